@@ -299,7 +299,7 @@ impl Broker {
         let (has_creations, has_batches) = (self.replicas.end_turn(), self.decompression.end_turn());
         self.needs_another_turn = has_creations || has_batches;
         // Update the logs first, so that a checkpoint continues in the same turn as its last flush.
-        self.with_storage(|storage, host| storage.settle_logs(host, now, effects));
+        self.with_storage(|storage, host| storage.poll_logs(host, now, effects));
         if self.process.is_level_durable() {
             let sent = self.repair.sent_snapshots();
             self.with_storage(|storage, host| storage.advance_checkpoint(host, now, &sent, effects));

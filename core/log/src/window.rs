@@ -126,10 +126,10 @@ impl Window {
     pub(super) fn handle(&mut self, operation: OperationId, result: &DiskResult) -> bool {
         let Some(mut wanted) = self.wanted.take_if(|wanted| wanted.operation == Some(operation)) else { return false };
         wanted.operation = None;
-        let (at, asked) = wanted.next_read();
+        let (at, requested) = wanted.next_read();
         let read = match result {
             Ok(DiskOutput::Read(bytes)) => {
-                assert!(bytes.len() <= asked, "a read returns no more than was asked for");
+                assert!(bytes.len() <= requested, "a read returns no more than was asked for");
                 Ok(bytes)
             }
             Ok(DiskOutput::Done | DiskOutput::List(_)) => panic!("a read is answered by bytes"),
@@ -151,13 +151,13 @@ impl Window {
                 return true;
             }
             (Some(blocks), read) => {
-                let is_last = read.is_ok_and(|bytes| bytes.len() < asked);
+                let is_last = read.is_ok_and(|bytes| bytes.len() < requested);
                 match (read, &mut self.rescue) {
                     (Ok(bytes), _) => blocks.bytes.extend_from_slice(bytes),
                     (Err(error @ DiskError::Io { .. }), Some(rescue)) if rescue.left > 0 => {
                         rescue.left -= 1;
-                        blocks.unreadable.push((at..at + asked as u64, error));
-                        blocks.bytes.resize(blocks.bytes.len() + asked, 0);
+                        blocks.unreadable.push((at..at + requested as u64, error));
+                        blocks.bytes.resize(blocks.bytes.len() + requested, 0);
                     }
                     (Err(error), _) => {
                         self.failed = Some((wanted.file, error));

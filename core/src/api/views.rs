@@ -201,7 +201,7 @@ fn is_intact(broker: &Broker, group: GroupId) -> bool {
         || replica.group.is_faulty()
         || broker.repair.is_receiving(group)
         || broker.storage.is_damaged(group)
-        || replica.partition().is_none_or(|partition| partition.log.lacks_before().is_some())
+        || replica.partition().is_none_or(|partition| partition.log.missing_before().is_some())
         || broker.process.is_stopping())
 }
 

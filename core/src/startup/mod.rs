@@ -444,7 +444,7 @@ impl Startup {
 fn names_checkpoint(recovery: &Recovery, base: &RecoveryAttempt) -> bool {
     let Some(done) = base.candidate.done() else { return true };
     // Records held back from the WAL's tail count too: they are rewritten durably before anything relies on them.
-    let is_kept_back = recovery.kept_back().any(|record| match record {
+    let is_kept_back = recovery.deferred_records().any(|record| match record {
         WalRecord::CheckpointDone { checkpoint } => CheckpointDone::decode(checkpoint) == Ok(done),
         WalRecord::Entry(_)
         | WalRecord::HardState { .. }

@@ -167,7 +167,7 @@ impl Survey {
                         return Ok(None);
                     }
                     Ok(Progress::Done) if names_checkpoint(&recovery, &base) => {
-                        for record in recovery.into_kept_back() {
+                        for record in recovery.into_deferred_records() {
                             self.kept.take_in(&record);
                             base.found.take_in(record)?;
                         }

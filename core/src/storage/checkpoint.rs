@@ -180,7 +180,7 @@ impl Checkpoints {
     }
 
     /// Files with entries that the checkpoint in progress refers to.
-    fn needs_under_way(&self) -> impl Iterator<Item = &EntryFile> {
+    fn needs_in_progress(&self) -> impl Iterator<Item = &EntryFile> {
         let capture = match &self.stage {
             Stage::Capturing(capture) | Stage::Writing(capture) | Stage::Recording { capture, .. } => Some(capture),
             Stage::Idle | Stage::Flushing { .. } => None,
@@ -256,7 +256,7 @@ impl Checkpoints {
     ) {
         loop {
             let stage = std::mem::replace(&mut self.stage, Stage::Idle);
-            let (stage, goes_on) = match stage {
+            let (stage, continues) = match stage {
                 Stage::Idle if self.is_due(host, now) => {
                     let carried_max = self.carried_max(host, now);
                     let flush_max = if host.process.is_stopping() { LAST_FLUSH_MAX } else { FLUSH_MAX };
@@ -280,7 +280,7 @@ impl Checkpoints {
                 Stage::Recording { capture, write } => (Stage::Recording { capture, write }, false),
             };
             self.stage = stage;
-            if !goes_on {
+            if !continues {
                 break;
             }
         }
@@ -417,11 +417,11 @@ impl Checkpoints {
         effects: &mut Effects,
     ) -> (Stage, bool) {
         use std::ops::Bound::{Excluded, Unbounded};
-        let mut is_whole = false;
+        let mut is_complete = false;
         while capture.writer.has_room() {
             let from = capture.reached.map_or(Unbounded, Excluded);
             let Some(id) = host.replicas.range((from, Unbounded)).next().map(|(id, _)| *id) else {
-                is_whole = true;
+                is_complete = true;
                 break;
             };
             // Wait for the snapshot switch to finish: its WAL record may be in writes that this checkpoint covers.
@@ -431,7 +431,7 @@ impl Checkpoints {
             self.capture_group(host.replicas, queues, id, &mut capture);
             capture.reached = Some(id);
         }
-        if is_whole {
+        if is_complete {
             let destroyed = host.replicas.destroyed().union(&capture.gone).copied().collect();
             capture.writer.close(destroyed);
             return (Stage::Writing(capture), true);
@@ -445,7 +445,7 @@ impl Checkpoints {
 
     fn capture_group(&mut self, replicas: &mut Replicas, queues: &mut Queues, id: GroupId, capture: &mut Capture) {
         let kept = &self.kept;
-        let images = |back: usize| kept.len().checked_sub(back).and_then(|place| kept[place].images.as_ref()?.get(&id));
+        let images = |back: usize| kept.len().checked_sub(back).and_then(|nth| kept[nth].images.as_ref()?.get(&id));
         let replica = &replicas[&id];
         let applied = replica.group.applied();
         // Never reuse the newest checkpoint's image, so that one damaged file cannot invalidate both kept checkpoints.
@@ -524,8 +524,8 @@ impl Checkpoints {
         let mut wal = unwanted.min(kept[first].from.file).max(host.replicas.wal().oldest_file());
         let mut checkpoint = kept[first].number;
         let is_due = now.monotonic >= self.release_at;
-        let nothing_goes = first == 0 && wal <= host.replicas.wal().oldest_file() && self.held.is_empty();
-        if !is_due || nothing_goes {
+        let releases_nothing = first == 0 && wal <= host.replicas.wal().oldest_file() && self.held.is_empty();
+        if !is_due || releases_nothing {
             return;
         }
         self.release_at = now.monotonic + RELEASE_INTERVAL;
@@ -574,7 +574,7 @@ impl Checkpoints {
         let remaining = &kept[kept.len().saturating_sub(CHECKPOINTS_KEPT)..];
         pinned.extend(remaining.iter().flat_map(|kept| &kept.needs).copied().filter(is_released));
         // Recovery from the checkpoint in progress will need the entries it refers to.
-        pinned.extend(self.needs_under_way().copied().filter(is_released));
+        pinned.extend(self.needs_in_progress().copied().filter(is_released));
         let keeps_for_members =
             !replicas.backpressure().is_wal_full() && replicas.wal().fill().0 <= KEPT_FOR_LAGGING_MEMBERS;
         let newest = self.kept.last().expect("two are kept");

@@ -26,13 +26,13 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    pub(crate) fn of(place: usize, read: EntryRead) -> Self {
+    pub(crate) fn of(nth: usize, read: EntryRead) -> Self {
         let EntryLocation { file, offset, .. } = read.location;
-        Self { file, start: offset, end: offset + read.length() as u64, entries: vec![(place, read)] }
+        Self { file, start: offset, end: offset + read.length() as u64, entries: vec![(nth, read)] }
     }
 
     /// Adds an entry if it is close enough. Returns whether it was added.
-    pub(crate) fn extend(&mut self, place: usize, read: EntryRead) -> bool {
+    pub(crate) fn extend(&mut self, nth: usize, read: EntryRead) -> bool {
         let EntryLocation { file, offset, .. } = read.location;
         let end = offset + read.length() as u64;
         let near = file == self.file && offset >= self.end && offset - self.end <= GAP_BYTES_MAX;
@@ -40,7 +40,7 @@ impl Run {
             return false;
         }
         self.end = end;
-        self.entries.push((place, read));
+        self.entries.push((nth, read));
         true
     }
 

@@ -19,7 +19,7 @@ use crate::{
         SEGMENT_REPAIR_PAUSE_MAX, SEGMENT_REPAIR_PAUSE_MIN, TRANSFER_PAUSE, TRANSFER_READS_MAX,
         TRANSFER_RESPONSE_BYTES_MAX, TRANSFER_RESPONSE_TIMEOUT, TRANSFERS_MAX,
     },
-    log::segment::{Offer, PartPlan, PartitionLog},
+    log::segment::{CompactedPlan, Offer, PartitionLog},
     network::PeerMessage,
     replicas::is_moving,
     replication::{
@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// After this many consecutive timeouts, the copy moves to another source.
-const UNANSWERED_MAX: u32 = 10;
+const TIMEOUTS_MAX: u32 = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct CompactedCopies {
@@ -39,7 +39,7 @@ pub(super) struct CompactedCopies {
     last_number: u64,
     responses: Vec<(NodeId, PeerResponse)>,
     /// The pending disk reads for responses.
-    reads: BTreeMap<OperationId, (PartPlan, NodeId, PeerRequest)>,
+    reads: BTreeMap<OperationId, (CompactedPlan, NodeId, PeerRequest)>,
     /// The result of the current poll.
     installed: Vec<GroupId>,
     /// The number of copies completed since the start.
@@ -50,19 +50,19 @@ pub(super) struct CompactedCopies {
 struct Copy {
     /// The source replica and the file that it offers.
     source: Option<(ReplicaId, Offer)>,
-    asked: Option<PendingRequest>,
+    pending: Option<PendingRequest>,
     /// Members that could not help in this round.
     tried: BTreeSet<ReplicaId>,
     /// The number of consecutive requests that timed out.
-    unanswered: u32,
+    timeouts: u32,
     /// The earliest time for the next request.
-    ask_at: Monotonic,
+    request_at: Monotonic,
     /// When the move budget allows the next request. Recomputed in every turn, because the throttle may change.
     throttled_until: Monotonic,
     /// Paces a copy that restores redundancy.
     throttle: Throttle,
     /// The copy waits for a disk operation and needs no timer.
-    waits: bool,
+    waits_for_disk: bool,
     pause: Duration,
 }
 
@@ -75,25 +75,25 @@ struct PendingRequest {
 
 impl Copy {
     fn new(now: Monotonic) -> Self {
-        let (source, asked, tried, throttle) = Default::default();
+        let (source, pending, tried, throttle) = Default::default();
         Self {
             source,
-            asked,
+            pending,
             tried,
             throttle,
-            unanswered: 0,
-            ask_at: now,
+            timeouts: 0,
+            request_at: now,
             throttled_until: now,
-            waits: false,
+            waits_for_disk: false,
             pause: SEGMENT_REPAIR_PAUSE_MIN,
         }
     }
 
     /// Gives up on the current source, so that the next member is tried.
     fn try_next_member(&mut self) {
-        let asked = self.asked.take().map(|asked| asked.replica);
+        let pending = self.pending.take().map(|pending| pending.replica);
         let source = self.source.take().map(|(replica, _)| replica);
-        self.tried.extend(asked.into_iter().chain(source));
+        self.tried.extend(pending.into_iter().chain(source));
     }
 }
 
@@ -101,7 +101,7 @@ impl CompactedCopies {
     /// Resumes the group's copy after a disk operation completed.
     pub(super) fn wake(&mut self, group: GroupId) {
         if let Some(copy) = self.copies.get_mut(&group) {
-            copy.waits = false;
+            copy.waits_for_disk = false;
         }
     }
 
@@ -110,9 +110,9 @@ impl CompactedCopies {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
-        let deadline = |copy: &Copy| match copy.asked {
-            Some(asked) => Some(asked.until),
-            None => (!copy.waits).then_some(copy.ask_at.max(copy.throttled_until)),
+        let deadline = |copy: &Copy| match copy.pending {
+            Some(pending) => Some(pending.until),
+            None => (!copy.waits_for_disk).then_some(copy.request_at.max(copy.throttled_until)),
         };
         self.copies.values().map(deadline).fold(None, earliest)
     }
@@ -143,25 +143,26 @@ impl CompactedCopies {
         let copies = self.copies.len();
         let copy = self.copies.get_mut(&group).expect("its key was just listed");
         copy.throttled_until = Monotonic(0);
-        if let Some(late) = copy.asked.take_if(|asked| now.monotonic >= asked.until) {
-            copy.unanswered += 1;
+        if let Some(late) = copy.pending.take_if(|pending| now.monotonic >= pending.until) {
+            copy.timeouts += 1;
             // Retry the same source a few times, so as not to lose the bytes received so far.
-            if copy.source.is_none() || copy.unanswered > UNANSWERED_MAX {
+            if copy.source.is_none() || copy.timeouts > TIMEOUTS_MAX {
                 copy.tried.insert(late.replica);
                 copy.source = None;
             }
         }
-        if copy.asked.is_some() || now.monotonic < copy.ask_at {
+        if copy.pending.is_some() || now.monotonic < copy.request_at {
             return;
         }
         let is_move = host.replicas.get(&group).is_some_and(|own| is_moving(host.image, own, own.group.replica()));
-        let Some((before, log)) = host.replicas.log_mut(group).and_then(|log| Some((log.lacks_before()?, log))) else {
+        let Some((before, log)) = host.replicas.log_mut(group).and_then(|log| Some((log.missing_before()?, log)))
+        else {
             return self.end_copy(host, queues, group);
         };
         let ask = match copy.source {
             Some((source, offer)) if log.is_compacting() => {
                 // The next position is unknown while the copy waits for the disk.
-                copy.waits = log.copied().is_none();
+                copy.waits_for_disk = log.copied().is_none();
                 let Some(place) = log.copied() else { return };
                 if is_move && budget.ready_at() > now.monotonic {
                     copy.throttled_until = budget.ready_at();
@@ -174,11 +175,11 @@ impl CompactedCopies {
             // The log abandoned the file, perhaps because the disk was full.
             Some(_) => {
                 copy.source = None;
-                copy.ask_at = now.monotonic + SEGMENT_REPAIR_PAUSE_MIN;
+                copy.request_at = now.monotonic + SEGMENT_REPAIR_PAUSE_MIN;
                 return;
             }
             None if log.is_compacting() => {
-                copy.waits = true;
+                copy.waits_for_disk = true;
                 return queues.writer.change(log).abandon_compaction();
             }
             None => None,
@@ -189,12 +190,12 @@ impl CompactedCopies {
                     self.copies.get_mut(&group).expect("looked at above").try_next_member();
                 }
             }
-            None => self.look_for_source(host, now, group, before),
+            None => self.find_source(host, now, group, before),
         }
     }
 
     /// Requests an offer from the next member. The leader comes first, because its file is the newest.
-    fn look_for_source(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, before: Offset) {
+    fn find_source(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, before: Offset) {
         let replica = &host.replicas[&group];
         let (own, leader) = (replica.group.replica(), replica.group.leader());
         // Include the leader: a joining replica knows no members yet.
@@ -211,7 +212,7 @@ impl CompactedCopies {
         // No member can help now. Back off, and clear the local damage mark in case the read error was transient.
         let copy = self.copies.get_mut(&group).expect("looked at above");
         copy.tried.clear();
-        copy.ask_at = now.monotonic + copy.pause;
+        copy.request_at = now.monotonic + copy.pause;
         copy.pause = (copy.pause * 2).min(SEGMENT_REPAIR_PAUSE_MAX);
         host.replicas.log_mut(group).expect("only partitions copy compacted files").forget_compacted_damage();
     }
@@ -224,7 +225,8 @@ impl CompactedCopies {
         let node = replica.node_of(to);
         let copy = self.copies.get_mut(&group).expect("the caller looked it up");
         if host.network.try_request(now, node, PeerMessage::CompactedRequest, request.encode()) {
-            copy.asked = Some(PendingRequest { replica: to, number, until: now.monotonic + TRANSFER_RESPONSE_TIMEOUT });
+            copy.pending =
+                Some(PendingRequest { replica: to, number, until: now.monotonic + TRANSFER_RESPONSE_TIMEOUT });
             return true;
         }
         copy.tried.insert(to);
@@ -245,28 +247,29 @@ impl CompactedCopies {
         let is_move = is_moving(host.image, replica, response.to);
         let sources = self.copies.values().filter(|copy| copy.source.is_some()).count();
         let Some(copy) = self.copies.get_mut(&group) else { return };
-        let is_answer = |asked: &mut PendingRequest| (asked.replica, asked.number) == (response.from, response.number);
-        let Some(log) = host.replicas.log_mut(group).filter(|_| copy.asked.take_if(is_answer).is_some()) else {
+        let matches =
+            |pending: &mut PendingRequest| (pending.replica, pending.number) == (response.from, response.number);
+        let Some(log) = host.replicas.log_mut(group).filter(|_| copy.pending.take_if(matches).is_some()) else {
             return;
         };
         let log = queues.writer.change(log);
-        copy.unanswered = 0;
+        copy.timeouts = 0;
         match response.reply {
             Reply::Offer(_) if copy.source.is_none() && sources >= TRANSFERS_MAX => {
-                copy.ask_at = now.monotonic + SEGMENT_REPAIR_PAUSE_MAX;
+                copy.request_at = now.monotonic + SEGMENT_REPAIR_PAUSE_MAX;
             }
-            Reply::Busy => copy.ask_at = now.monotonic + TRANSFER_PAUSE,
-            Reply::Offer(offer) if copy.source.is_none() && log.lacks_before().is_some_and(|b| offer.until >= b) => {
+            Reply::Busy => copy.request_at = now.monotonic + TRANSFER_PAUSE,
+            Reply::Offer(offer) if copy.source.is_none() && log.missing_before().is_some_and(|b| offer.until >= b) => {
                 if !log.is_compacting() {
                     log.begin_copy(offer);
                     copy.source = Some((response.from, offer));
                 }
             }
             Reply::Deleted if copy.source.is_none() => {
-                if let Some(before) = log.lacks_before() {
-                    log.known_gone_before(before);
+                if let Some(before) = log.missing_before() {
+                    log.set_deleted_before(before);
                 }
-                copy.ask_at = now.monotonic + TRANSFER_PAUSE;
+                copy.request_at = now.monotonic + TRANSFER_PAUSE;
             }
             Reply::Bytes(bytes) if copy.source.is_some() => {
                 if is_move {
@@ -275,7 +278,7 @@ impl CompactedCopies {
                     let left =
                         copy.source.zip(log.copied()).map_or(0, |((_, offer), place)| offer.file_bytes() - place);
                     copy.throttle.fetched(now.monotonic, bytes.len(), left);
-                    copy.ask_at = copy.throttle.ready_at();
+                    copy.request_at = copy.throttle.ready_at();
                 }
                 if log.copy(bytes).is_err() {
                     warn!(host.logger, "a copied file does not match the offer"; "group" => group.0,
@@ -320,14 +323,14 @@ impl CompactedCopies {
         let reply = match request.ask {
             RequestKind::Before(before) => match partition.log.offer(before) {
                 _ if partition.state.log_start() >= before => Reply::Deleted,
-                Some(offer) if partition.log.lacks_before().is_none() => Reply::Offer(offer),
+                Some(offer) if partition.log.missing_before().is_none() => Reply::Offer(offer),
                 Some(_) | None => Reply::Unavailable,
             },
             RequestKind::Bytes { .. } if self.reads.len() >= TRANSFER_READS_MAX => Reply::Busy,
             RequestKind::Bytes { .. } if is_move && budget.refuses(now.monotonic) => Reply::Busy,
             RequestKind::Bytes { file, place, bytes_max } => {
-                let most = if is_move { budget.response_bytes(1) } else { TRANSFER_RESPONSE_BYTES_MAX };
-                match partition.log.plan_offered(now.monotonic, file, place, most.min(bytes_max as usize)) {
+                let limit = if is_move { budget.response_bytes(1) } else { TRANSFER_RESPONSE_BYTES_MAX };
+                match partition.log.plan_offered(now.monotonic, file, place, limit.min(bytes_max as usize)) {
                     Some(plan) => {
                         if is_move {
                             budget.spend(now.monotonic, plan.bytes());

@@ -116,7 +116,7 @@ impl Compactions {
     /// discover that damage further on in the log can also be fixed by copying a peer's compacted file.
     pub(super) fn reset_pause(&mut self, group: GroupId) {
         self.due.remove(group);
-        self.want(group);
+        self.enqueue(group);
     }
 
     pub(super) fn forget(&mut self, group: GroupId) {
@@ -124,7 +124,7 @@ impl Compactions {
         self.passes.remove(&group);
     }
 
-    fn want(&mut self, group: GroupId) {
+    fn enqueue(&mut self, group: GroupId) {
         if !self.passes.contains_key(&group) {
             self.due.push(group);
         }
@@ -139,7 +139,7 @@ impl Compactions {
             && let Some(group) = self.due.pop(now)
         {
             let Some(partition) = host.replicas.partition_mut(group) else { continue };
-            let Some(target) = wanted(partition) else { continue };
+            let Some(target) = due_target(partition) else { continue };
             let settings = PassSettings {
                 memory_bytes: host.config.resources.compaction_key_bytes / self.threads,
                 // After a failure, the disk may still have room for a shorter pass without a scratch file.
@@ -208,10 +208,10 @@ impl Compactions {
         }
         for (id, replica) in host.replicas.iter() {
             let Machine::Partition(partition) = &replica.machine else { continue };
-            if partition.log.lacks_before().is_some() {
+            if partition.log.missing_before().is_some() {
                 queues.damage.needs_copy.insert(*id);
-            } else if wanted(partition).is_some() {
-                self.want(*id);
+            } else if due_target(partition).is_some() {
+                self.enqueue(*id);
             } else if let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving())
                 && !partition.log.is_compacting()
                 // The command carries a timestamp, so propose it only if a majority of the clocks agree on the time.
@@ -225,8 +225,8 @@ impl Compactions {
 
     /// Schedules a pass if the applied entry made one due.
     pub(super) fn applied(&mut self, partition: &Partition) {
-        if wanted(partition).is_some() {
-            self.want(partition.log.group());
+        if due_target(partition).is_some() {
+            self.enqueue(partition.log.group());
         }
     }
 
@@ -239,7 +239,7 @@ impl Compactions {
         match log.advance_pass() {
             PassStep::Read(result) => self.feed_pass(queues, host.ids, log, result),
             PassStep::Compute(work) => self.compute(host.ids, group, work),
-            PassStep::Waits => pass.state = State::Waiting,
+            PassStep::Waiting => pass.state = State::Waiting,
             PassStep::Over => self.end_pass(host.logger, now, log),
         }
     }
@@ -328,16 +328,16 @@ pub(crate) fn compaction_backlog(replicas: &BTreeMap<GroupId, Replica>, image: &
 }
 
 /// The replica's compaction target, if a pass is due and can start.
-fn wanted(partition: &Partition) -> Option<Compaction> {
+fn due_target(partition: &Partition) -> Option<Compaction> {
     let newest = partition.state.compactions().newest();
     let is_due = newest.until > partition.log.compacted_until().max(partition.log.log_start());
-    let is_whole = || {
+    let is_complete = || {
         // Postpone a log that lacks its beginning or is receiving a snapshot.
         partition.state.next_offset() == partition.log.next_offset()
-            && partition.log.lacks_before().is_none()
+            && partition.log.missing_before().is_none()
             && !partition.log.is_compacting()
     };
-    (is_due && is_whole()).then_some(newest)
+    (is_due && is_complete()).then_some(newest)
 }
 
 /// The next compaction for the leader to propose, if one is due.
@@ -346,7 +346,7 @@ fn next_compaction(configs: &TopicConfigs, partition: &Partition, now: Wall) -> 
         return None;
     }
     let ago = |milliseconds: i64| now.0.saturating_sub(milliseconds);
-    let dirt = CompactionPolicy {
+    let policy = CompactionPolicy {
         ratio: configs.min_cleanable_dirty_ratio(),
         settled_before: match configs.min_compaction_lag_ms() {
             0 => None,
@@ -355,7 +355,7 @@ fn next_compaction(configs: &TopicConfigs, partition: &Partition, now: Wall) -> 
         due_before: ago(configs.max_compaction_lag_ms()),
         stable: partition.state.compactable_end(),
     };
-    let until = partition.log.compaction_due(dirt)?;
+    let until = partition.log.compaction_due(policy)?;
     let next = partition.state.compactions().next(until, Wall(ago(configs.delete_retention_ms())));
     (until > partition.state.compactions().newest().until).then_some(next)
 }

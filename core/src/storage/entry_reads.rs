@@ -65,13 +65,13 @@ impl EntryReads {
         let missing = fetch.locations.len();
         let mut batch = EntryBatch { payloads: vec![None; missing], missing };
         let mut runs: Vec<Run> = Vec::new();
-        for (place, (location, term)) in fetch.locations.into_iter().zip(fetch.terms).enumerate() {
-            let read = EntryRead { group, index: LogIndex(fetch.first.0 + place as u64), term, location };
+        for (nth, (location, term)) in fetch.locations.into_iter().zip(fetch.terms).enumerate() {
+            let read = EntryRead { group, index: LogIndex(fetch.first.0 + nth as u64), term, location };
             if read.length() == 0 {
-                batch.payloads[place] = Some(Payload::default());
+                batch.payloads[nth] = Some(Payload::default());
                 batch.missing -= 1;
-            } else if !runs.last_mut().is_some_and(|run| run.extend(place, read)) {
-                runs.push(Run::of(place, read));
+            } else if !runs.last_mut().is_some_and(|run| run.extend(nth, read)) {
+                runs.push(Run::of(nth, read));
             }
         }
         for run in runs {
@@ -118,19 +118,19 @@ impl EntryReads {
         match open {
             // Retry each entry separately, since only one may be unreadable.
             OpenRead::Run(group, first, run) if bytes.is_none() && run.entries.len() > 1 => {
-                for (place, read) in run.entries {
-                    self.start(queues, ids, OpenRead::Run(group, first, Run::of(place, read)));
+                for (nth, read) in run.entries {
+                    self.start(queues, ids, OpenRead::Run(group, first, Run::of(nth, read)));
                 }
             }
             OpenRead::Run(group, first, run) => {
                 let bytes = bytes.unwrap_or_default();
-                for (place, read) in &run.entries {
+                for (nth, read) in &run.entries {
                     let payload = verified_payload(read, run.slice(&bytes, read));
                     if payload.is_none() {
                         queues.events.push(StorageEvent::EntryDamaged(*read));
                     }
                     if let Some(batch) = self.batches.get_mut(&(group, first)) {
-                        batch.payloads[*place] = payload;
+                        batch.payloads[*nth] = payload;
                         batch.missing -= 1;
                     }
                 }

@@ -1,8 +1,8 @@
 //! Tracks the partition logs that hold batches in memory or have writes in flight.
 //!
 //! Invariant: the totals use each log's last recorded size, and a log that changed is recorded
-//! ([`FlushScheduler::settle`]) before its turn ends. So the cost of a turn does not depend on the partition count; all
-//! logs are scanned only periodically, when [`crate::log::segment::writes_due`] chooses the next writes.
+//! ([`FlushScheduler::record_sizes`]) before its turn ends. So the cost of a turn does not depend on the partition
+//! count; all logs are scanned only periodically, when [`crate::log::segment::writes_due`] chooses the next writes.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -83,7 +83,7 @@ struct TrackedLog {
 impl FlushScheduler {
     /// Starts by tracking all `groups`, since any log may hold replayed batches.
     pub(super) fn new(now: Monotonic, budget: usize, groups: impl Iterator<Item = GroupId>) -> Self {
-        let mut live = Self {
+        let mut tracked = Self {
             logs: BTreeMap::new(),
             touched: BTreeSet::new(),
             memory: 0,
@@ -102,8 +102,8 @@ impl FlushScheduler {
             scan_at: now,
             is_scan_wanted: true,
         };
-        groups.for_each(|group| live.appended(group, now));
-        live
+        groups.for_each(|group| tracked.appended(group, now));
+        tracked
     }
 
     pub(super) fn budget(&self) -> usize {
@@ -147,7 +147,7 @@ impl FlushScheduler {
     }
 
     /// Requests a flush of the log. The caller repeats this in every turn while it waits.
-    pub(super) fn want(&mut self, group: GroupId) {
+    pub(super) fn request_flush(&mut self, group: GroupId) {
         self.wanted.insert(group);
     }
 
@@ -199,7 +199,7 @@ impl FlushScheduler {
     }
 
     /// Records a log's current sizes. Stops tracking a log that is removed or idle.
-    pub(super) fn settle(&mut self, group: GroupId, log: Option<&PartitionLog>) {
+    pub(super) fn record_sizes(&mut self, group: GroupId, log: Option<&PartitionLog>) {
         let Some(known) = self.logs.get_mut(&group) else { return };
         self.memory -= known.memory;
         self.unsynced -= known.unsynced;
@@ -218,14 +218,14 @@ impl FlushScheduler {
         self.extra_segments += known.extra_segments;
         self.writing += usize::from(known.is_writing);
         // The log is idle, so stop tracking it until its next batch.
-        if known.memory == 0 && known.unsynced == 0 && !known.is_writing && !log.is_mending() {
+        if known.memory == 0 && known.unsynced == 0 && !known.is_writing && !log.is_repairing() {
             self.logs.remove(&group);
         }
     }
 
     /// When the last batch of a log came; `None` if it holds nothing.
     pub(super) fn last_append(&self, group: GroupId) -> Option<Monotonic> {
-        self.logs.get(&group).map(|live| live.appended)
+        self.logs.get(&group).map(|tracked| tracked.appended)
     }
 
     pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
@@ -233,7 +233,7 @@ impl FlushScheduler {
     }
 
     pub(super) fn unsynced_each(&self) -> impl Iterator<Item = (GroupId, u64)> {
-        self.logs.iter().map(|(group, live)| (*group, live.unsynced))
+        self.logs.iter().map(|(group, tracked)| (*group, tracked.unsynced))
     }
 
     /// The bytes that all logs hold in memory.
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_completion_asks_for_a_scan_only_if_a_flush_can_follow() {
+    fn a_completion_requests_a_scan_only_if_a_flush_can_follow() {
         let mut scheduler = FlushScheduler::new(Monotonic(0), BUDGET, (0..300).map(GroupId));
         scheduler.scanned(Monotonic(0), 300, Writes { groups: vec![GroupId(2)], at_once: 0, urgent: true });
         scheduler.completed(GroupId(1), false);
@@ -350,30 +350,30 @@ mod tests {
     #[test]
     fn the_memory_limit_returns_to_the_budget_after_startup() {
         let now = Monotonic(0);
-        let mut live = FlushScheduler::new(now, BUDGET, std::iter::empty());
-        live.memory = STARTUP_BUDGETS * BUDGET;
-        live.scanned(now, 0, Writes::default());
-        assert!(!live.is_full(), "there is room for what comes");
-        live.memory += BUDGET;
-        assert!(live.is_full());
-        live.memory = 0;
-        live.scanned(now, 0, Writes::default());
-        live.memory = BUDGET;
-        assert!(!live.is_full());
-        live.memory += 1;
-        assert!(live.is_full(), "as if it had never been more");
+        let mut tracked = FlushScheduler::new(now, BUDGET, std::iter::empty());
+        tracked.memory = STARTUP_BUDGETS * BUDGET;
+        tracked.scanned(now, 0, Writes::default());
+        assert!(!tracked.is_full(), "there is room for what comes");
+        tracked.memory += BUDGET;
+        assert!(tracked.is_full());
+        tracked.memory = 0;
+        tracked.scanned(now, 0, Writes::default());
+        tracked.memory = BUDGET;
+        assert!(!tracked.is_full());
+        tracked.memory += 1;
+        assert!(tracked.is_full(), "as if it had never been more");
     }
 
     #[test]
-    fn a_log_that_is_gone_is_forgotten() {
+    fn a_removed_log_is_no_longer_tracked() {
         let now = Monotonic(0);
-        let mut live = FlushScheduler::new(now, BUDGET, [GroupId(1), GroupId(2)].into_iter());
-        assert_eq!(live.take_touched().len(), 2);
-        live.touch(GroupId(1));
-        for group in live.take_touched() {
-            live.settle(group, None);
+        let mut tracked = FlushScheduler::new(now, BUDGET, [GroupId(1), GroupId(2)].into_iter());
+        assert_eq!(tracked.take_touched().len(), 2);
+        tracked.touch(GroupId(1));
+        for group in tracked.take_touched() {
+            tracked.record_sizes(group, None);
         }
-        assert_eq!(live.groups().collect::<Vec<_>>(), [GroupId(2)]);
-        assert_eq!((live.memory(), live.unsynced(), live.writing()), (0, 0, 0));
+        assert_eq!(tracked.groups().collect::<Vec<_>>(), [GroupId(2)]);
+        assert_eq!((tracked.memory(), tracked.unsynced(), tracked.writing()), (0, 0, 0));
     }
 }

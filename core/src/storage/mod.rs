@@ -60,7 +60,7 @@ use self::{
     queues::{FinishedRead, Queues},
     reads::{Fetches, TransferReads},
     removals::Removals,
-    retention::RetentionClock,
+    retention::RetentionTimer,
     scrub::Scrub,
     segment_repair::SegmentRepairs,
     write_behind::WriteBehind,
@@ -106,7 +106,7 @@ pub struct Storage {
     transfer_reads: TransferReads,
     entry_reads: EntryReads,
     searches: searches::Searches,
-    retention: RetentionClock,
+    retention: RetentionTimer,
     small_segments: small_segments::SmallSegments,
     compactions: Compactions,
     compacted_copies: CompactedCopies,
@@ -209,7 +209,7 @@ impl Storage {
             transfer_reads: TransferReads::default(),
             entry_reads: EntryReads::default(),
             searches: searches::Searches::default(),
-            retention: RetentionClock::new(now, config.retention_check),
+            retention: RetentionTimer::new(now, config.retention_check),
             small_segments: small_segments::SmallSegments::default(),
             compactions: Compactions::new(now, config, random),
             compacted_copies: CompactedCopies::default(),
@@ -345,15 +345,15 @@ impl Storage {
         for group in self.compacted_copies.poll(host, queues, &self.moves.fetching, now) {
             self.compactions.reset_pause(group);
         }
-        self.indexes.poll(host, now.monotonic, queues.reads.take_side_file_bytes());
+        self.indexes.poll(host, now.monotonic, queues.reads.take_checksum_file_bytes());
     }
 
     pub(crate) fn check_retention(&mut self, host: &mut Host<'_>, now: Now) {
         self.queues.events.extend(self.retention.check(host, &mut self.queues.writer, now));
     }
 
-    pub(crate) fn settle_logs(&mut self, host: &mut Host<'_>, now: Now, effects: &mut Effects) {
-        self.write_behind.settle_logs(host, &mut self.queues, now, effects);
+    pub(crate) fn poll_logs(&mut self, host: &mut Host<'_>, now: Now, effects: &mut Effects) {
+        self.write_behind.poll_logs(host, &mut self.queues, now, effects);
     }
 
     pub(crate) fn advance_checkpoint(
@@ -449,7 +449,7 @@ impl Storage {
 
     /// Flushes the log ahead of others. Call it in every turn while waiting for the flush.
     pub(crate) fn flush(&mut self, group: GroupId) {
-        self.queues.writer.scheduler.want(group);
+        self.queues.writer.scheduler.request_flush(group);
     }
 
     /// Removes the files of a replica once `write`, which records its removal, is durable.
@@ -546,7 +546,7 @@ impl Storage {
 
     /// The number of replicas with unrepaired damage or a missing compacted file.
     pub(crate) fn damaged_replicas(&self, replicas: &Replicas) -> usize {
-        let incomplete = replicas.values().filter_map(|replica| replica.partition()?.log.lacks_before());
+        let incomplete = replicas.values().filter_map(|replica| replica.partition()?.log.missing_before());
         self.queues.damage.positions.len() + incomplete.count()
     }
 

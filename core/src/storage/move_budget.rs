@@ -48,7 +48,7 @@ pub(crate) struct MoveBudget {
     /// The operator's limit, in bytes per second.
     limit: Option<u64>,
     /// When the rate limit will have covered all bytes moved so far.
-    paid_at: Monotonic,
+    debt_until: Monotonic,
     window_start: Monotonic,
     window_bytes: u64,
     window_delay: Duration,
@@ -63,11 +63,12 @@ pub(crate) struct MoveBudget {
 
 impl Default for MoveBudget {
     fn default() -> Self {
-        let (paid_at, window_start, window_bytes, window_delay, writes, usual_write, total_bytes) = Default::default();
+        let (debt_until, window_start, window_bytes, window_delay, writes, usual_write, total_bytes) =
+            Default::default();
         Self {
             rate: MOVE_RATE_FIRST,
             limit: None,
-            paid_at,
+            debt_until,
             window_start,
             window_bytes,
             window_delay,
@@ -81,13 +82,13 @@ impl Default for MoveBudget {
 
 impl MoveBudget {
     pub(crate) fn ready_at(&self) -> Monotonic {
-        self.paid_at
+        self.debt_until
     }
 
     /// Whether to refuse a peer's request as busy. A refusal makes the peer wait `TRANSFER_PAUSE`, so refuse only when
     /// the rate limit calls for more than twice that delay.
     pub(crate) fn refuses(&self, now: Monotonic) -> bool {
-        self.paid_at > now + 2 * TRANSFER_PAUSE
+        self.debt_until > now + 2 * TRANSFER_PAUSE
     }
 
     /// The effective rate, in bytes per second.
@@ -104,11 +105,11 @@ impl MoveBudget {
 
     pub(crate) fn spend(&mut self, now: Monotonic, bytes: usize) {
         let nanos = bytes as u128 * Duration::from_secs(1).as_nanos() / u128::from(self.rate());
-        let delayed_until = self.paid_at.max(now);
-        self.paid_at = self.paid_at.max(now - CREDIT)
+        let delayed_until = self.debt_until.max(now);
+        self.debt_until = self.debt_until.max(now - CREDIT)
             + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX).min(1 << 56));
         if self.limit.is_none_or(|limit| self.rate < limit) {
-            self.window_delay += self.paid_at.since(delayed_until);
+            self.window_delay += self.debt_until.since(delayed_until);
         }
         self.window_bytes += bytes as u64;
         self.total_bytes += bytes as u64;
@@ -117,7 +118,7 @@ impl MoveBudget {
     /// Sets the operator's limit. A change clears the accumulated debt.
     fn set_limit(&mut self, limit: Option<u64>) {
         if self.limit != limit {
-            (self.limit, self.paid_at) = (limit, Monotonic(0));
+            (self.limit, self.debt_until) = (limit, Monotonic(0));
         }
     }
 

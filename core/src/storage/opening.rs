@@ -97,18 +97,18 @@ mod tests {
             opening.add(group, LogRecovery::without_image(settings));
         }
         let (mut effects, mut ids) = (Effects::default(), OperationIds::default());
-        let mut under_way: Vec<OperationId> = Vec::new();
+        let mut in_flight: Vec<OperationId> = Vec::new();
         let mut opened = BTreeSet::new();
         while !opening.is_done() {
             let finished = opening.poll(Monotonic(0), &mut effects, &mut ids).unwrap();
             opened.extend(finished.into_iter().map(|(group, _)| group));
             for operation in effects.disk.drain(..) {
                 assert!(matches!(operation.action, DiskAction::List { .. }), "no partition has files");
-                under_way.push(operation.id);
+                in_flight.push(operation.id);
             }
-            assert!(under_way.len() <= STARTUP_LOGS_MAX);
+            assert!(in_flight.len() <= STARTUP_LOGS_MAX);
             // Complete the operations in reverse order.
-            if let Some(operation) = under_way.pop() {
+            if let Some(operation) = in_flight.pop() {
                 opening.handle(operation, Ok(DiskOutput::List(Vec::new()))).unwrap();
             }
         }

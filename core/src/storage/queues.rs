@@ -43,7 +43,7 @@ pub(super) struct Reads {
     queued: Vec<DiskOperation>,
     /// The reads of partition logs that are in flight. Their readers keep the plans.
     open: BTreeMap<OperationId, FileName>,
-    side_file_bytes: usize,
+    checksum_file_bytes: usize,
 }
 
 /// The result of a read of a partition log. Its reader gets it with the log, or with `None` if that was removed.
@@ -67,7 +67,7 @@ impl Reads {
     pub(super) fn start(&mut self, ids: &mut OperationIds, reader: LogReader, action: DiskAction) -> OperationId {
         let DiskAction::Read { file, length, .. } = action else { unreachable!("a read plan only reads") };
         if let FileName::Segment { kind: SegmentFile::Checksums, .. } = file {
-            self.side_file_bytes += length;
+            self.checksum_file_bytes += length;
         }
         let id = ids.next_id(Issuer::LogRead(reader));
         self.open.insert(id, file);
@@ -94,8 +94,8 @@ impl Reads {
         effects.disk.append(&mut self.queued);
     }
 
-    /// Bytes read from side files since the last call.
-    pub(super) fn take_side_file_bytes(&mut self) -> usize {
-        std::mem::take(&mut self.side_file_bytes)
+    /// Bytes read from checksum files since the last call.
+    pub(super) fn take_checksum_file_bytes(&mut self) -> usize {
+        std::mem::take(&mut self.checksum_file_bytes)
     }
 }

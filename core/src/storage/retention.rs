@@ -17,11 +17,11 @@ use crate::{
 };
 
 #[derive(Debug)]
-pub(super) struct RetentionClock {
+pub(super) struct RetentionTimer {
     at: Monotonic,
 }
 
-impl RetentionClock {
+impl RetentionTimer {
     pub(super) fn new(now: Monotonic, interval: Duration) -> Self {
         // Kafka's log.initial.task.delay.ms: a node that restarts often must still get to its first check.
         Self { at: now + interval.min(Duration::from_secs(30)) }
@@ -97,7 +97,7 @@ impl Trims {
             self.written.pop_front();
             let is_same = host.replicas.get(&group).is_some_and(|replica| replica.group.replica() == of);
             if let Some(log) = host.replicas.log_mut(group).filter(|_| is_same) {
-                writer.change(log).begin_recorded(begin);
+                writer.change(log).trim_recorded(begin);
             }
         }
     }

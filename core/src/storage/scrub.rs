@@ -60,7 +60,7 @@ pub(super) struct Scrub {
     interval: Duration,
     stage: Stage,
     /// When the rate limit will have covered all reads so far.
-    paid_at: Monotonic,
+    debt_until: Monotonic,
     /// The next read begins at this time.
     begin_at: Monotonic,
     /// This scrub round resumed midway after a restart, so a full round follows it without a pause.
@@ -80,14 +80,14 @@ pub(super) struct Scrub {
 #[derive(Debug)]
 enum Stage {
     /// Waits for the next round.
-    Resting,
+    Paused,
     Segments(GroupId, ScrubCursor),
-    Checkpoint(CheckpointWalk),
+    Checkpoint(CheckpointScrub),
 }
 
 /// The progress of scrubbing a checkpoint.
 #[derive(Debug)]
-struct CheckpointWalk {
+struct CheckpointScrub {
     number: CheckpointNumber,
     /// The files that are not fully read yet.
     files: VecDeque<WrittenFile>,
@@ -103,7 +103,7 @@ struct Comparison {
     group: GroupId,
     digest: SegmentDigest,
     number: u64,
-    asked: Vec<ReplicaId>,
+    pending: Vec<ReplicaId>,
     responses: BTreeMap<ReplicaId, u32>,
     until: Monotonic,
 }
@@ -114,8 +114,8 @@ impl Scrub {
         Self {
             rate,
             interval,
-            stage: Stage::Resting,
-            paid_at: now,
+            stage: Stage::Paused,
+            debt_until: now,
             begin_at: now + SCRUB_FIRST_AFTER.min(interval),
             is_resumed: false,
             end: None,
@@ -130,7 +130,7 @@ impl Scrub {
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
         let is_reading = match &self.stage {
             Stage::Checkpoint(walk) => walk.is_reading,
-            Stage::Resting | Stage::Segments(..) => self.reading.is_some(),
+            Stage::Paused | Stage::Segments(..) => self.reading.is_some(),
         };
         let read = (self.rate > 0 && !is_reading).then_some(self.begin_at);
         let comparison = self.comparison.as_ref().map(|comparison| comparison.until);
@@ -138,16 +138,16 @@ impl Scrub {
     }
 
     /// Charges a read to the rate limit.
-    fn pay(&mut self, now: Monotonic, bytes: usize) {
+    fn charge(&mut self, now: Monotonic, bytes: usize) {
         self.counts.bytes += bytes as u64;
         let nanos = bytes as u128 * 1_000_000_000 / u128::from(self.rate.max(1));
-        self.paid_at = self.paid_at.max(now) + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-        self.begin_at = if self.paid_at.since(now) <= DEBT_MAX { now } else { self.paid_at };
+        self.debt_until = self.debt_until.max(now) + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
+        self.begin_at = if self.debt_until.since(now) <= DEBT_MAX { now } else { self.debt_until };
     }
 
-    fn rest(&mut self, now: Monotonic) {
+    fn end_round(&mut self, now: Monotonic) {
         self.counts.rounds += 1;
-        self.stage = Stage::Resting;
+        self.stage = Stage::Paused;
         self.begin_at = now + self.interval;
     }
 
@@ -172,8 +172,8 @@ impl Scrub {
             self.begin_at = now.monotonic + SCRUB_BUSY_PAUSE;
             return;
         }
-        match std::mem::replace(&mut self.stage, Stage::Resting) {
-            Stage::Resting => {
+        match std::mem::replace(&mut self.stage, Stage::Paused) {
+            Stage::Paused => {
                 let position = checkpoints.scrub_position();
                 self.is_resumed = position != ScrubPosition::default();
                 self.walk(host, queues, checkpoints, now, position.group, ScrubCursor::at(position));
@@ -201,9 +201,9 @@ impl Scrub {
                 if std::mem::take(&mut self.is_resumed) {
                     return self.walk(host, queues, checkpoints, now, GroupId(0), ScrubCursor::default());
                 }
-                let Some(number) = checkpoints.newest() else { return self.rest(now.monotonic) };
+                let Some(number) = checkpoints.newest() else { return self.end_round(now.monotonic) };
                 let files = checkpoints.files_of_newest();
-                let walk = CheckpointWalk { number, files, at: 0, crc: 0, is_reading: false };
+                let walk = CheckpointScrub { number, files, at: 0, crc: 0, is_reading: false };
                 return self.read_checkpoint(host, queues, checkpoints, now, walk);
             };
             self.end.take_if(|(of, _)| *of != id);
@@ -245,7 +245,7 @@ impl Scrub {
         };
         let bytes = plan.bytes();
         let Scrubbed { damage, digest } = log.complete_scrub(cursor, plan, read.result);
-        self.pay(read.ended_at, bytes);
+        self.charge(read.ended_at, bytes);
         if let Some(damage) = damage {
             queues.damage.report(read.group, &damage);
         }
@@ -267,7 +267,7 @@ impl Scrub {
         let replica = &host.replicas[&group];
         let own = replica.group.replica();
         let number = repairs.next_number();
-        let mut asked = Vec::new();
+        let mut pending = Vec::new();
         for to in replica.group.membership().members().into_iter().filter(|member| *member != own) {
             let SegmentDigest { position, bytes, .. } = digest;
             let request = PeerRequest {
@@ -278,12 +278,12 @@ impl Scrub {
                 ask: RangeAsk { position, bytes, kind: RequestKind::Digest },
             };
             if host.network.try_request(now, replica.node_of(to), PeerMessage::SegmentRequest, request.encode()) {
-                asked.push(to);
+                pending.push(to);
             }
         }
-        if !asked.is_empty() {
+        if !pending.is_empty() {
             let (responses, until) = (BTreeMap::new(), now.monotonic + SEGMENT_REPAIR_RESPONSE_TIMEOUT);
-            self.comparison = Some(Comparison { group, digest, number, asked, responses, until });
+            self.comparison = Some(Comparison { group, digest, number, pending, responses, until });
         }
     }
 
@@ -291,10 +291,10 @@ impl Scrub {
     pub(super) fn on_digest(&mut self, group: GroupId, from: ReplicaId, number: u64, reply: &Reply) {
         let comparison = self.comparison.as_mut();
         let Some(comparison) = comparison.filter(|open| (open.group, open.number) == (group, number)) else { return };
-        if !comparison.asked.contains(&from) {
+        if !comparison.pending.contains(&from) {
             return;
         }
-        comparison.asked.retain(|asked| *asked != from);
+        comparison.pending.retain(|pending| *pending != from);
         match reply {
             Reply::Digest(crc) => {
                 comparison.responses.insert(from, *crc);
@@ -304,7 +304,7 @@ impl Scrub {
     }
 
     fn finish_comparison(&mut self, host: &mut Host<'_>, now: Now) {
-        let is_over = |open: &mut Comparison| open.asked.is_empty() || now.monotonic >= open.until;
+        let is_over = |open: &mut Comparison| open.pending.is_empty() || now.monotonic >= open.until;
         let Some(Comparison { group, digest, responses, .. }) = self.comparison.take_if(is_over) else { return };
         let others = || responses.iter().filter(|(_, crc)| **crc != digest.crc);
         if others().next().is_none() {
@@ -332,7 +332,7 @@ impl Scrub {
         queues: &mut Queues,
         checkpoints: &Checkpoints,
         now: Now,
-        walk: CheckpointWalk,
+        walk: CheckpointScrub,
     ) {
         if walk.is_reading {
             self.stage = Stage::Checkpoint(walk);
@@ -342,7 +342,7 @@ impl Scrub {
         let is_newest = checkpoints.newest() == Some(walk.number);
         let Some(written) = walk.files.front().filter(|_| is_newest) else {
             debug!(host.logger, "everything was looked at"; "bytes" => self.counts.bytes);
-            return self.rest(now.monotonic);
+            return self.end_round(now.monotonic);
         };
         let length = (written.length - walk.at).min(SCRUB_READ_BYTES as u64);
         let action = DiskAction::Read {
@@ -351,7 +351,7 @@ impl Scrub {
             length: usize::try_from(length).expect("a read is bounded"),
         };
         queues.reads.issue(DiskOperation { id: host.ids.next_id(Issuer::CheckpointScrub), action });
-        self.stage = Stage::Checkpoint(CheckpointWalk { is_reading: true, ..walk });
+        self.stage = Stage::Checkpoint(CheckpointScrub { is_reading: true, ..walk });
     }
 
     pub(super) fn finish_checkpoint_read(
@@ -374,11 +374,11 @@ impl Scrub {
         let written = *walk.files.front().expect("it is being read");
         let is_over = walk.at >= written.length || bytes.is_empty();
         if is_over {
-            let is_whole = walk.at == written.length && walk.crc == written.crc;
+            let is_intact = walk.at == written.length && walk.crc == written.crc;
             let number = walk.number;
             walk.files.pop_front();
             (walk.at, walk.crc) = (0, 0);
-            if !is_whole && checkpoints.newest() == Some(number) {
+            if !is_intact && checkpoints.newest() == Some(number) {
                 // Scrubbing of this checkpoint ends once its replacement is done.
                 error!(logger, "the newest checkpoint is damaged: another one is taken"; "number" => number.0,
                     "file" => written.file.path());
@@ -387,6 +387,6 @@ impl Scrub {
                 checkpoints.replace(written.file);
             }
         }
-        self.pay(now.monotonic, bytes.len());
+        self.charge(now.monotonic, bytes.len());
     }
 }

@@ -4,8 +4,8 @@
 //! It reads the chunk again, then asks one member after another for a verified copy.
 //! If none has one, it discards deleted records at the chunk's start, or assembles the chunk from the damaged copies.
 //!
-//! Invariant: it installs only what [`PartitionLog::mend`] accepts, and sends unverified bytes only on request.
-//! Does not change identities, votes or positions.
+//! Invariant: it installs only what [`PartitionLog::install_repair`] accepts, and sends unverified bytes only on
+//! request. Does not change identities, votes or positions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -50,7 +50,7 @@ pub struct RepairCounts {
     pub found: u64,
     /// Chunks that were fetched from other replicas and written again.
     pub repaired: u64,
-    /// Side file entries that were rebuilt from the segment's bytes.
+    /// Checksum file entries that were rebuilt from the segment's bytes.
     pub rebuilt: u64,
 }
 
@@ -85,14 +85,14 @@ enum Stage {
     /// The repair failed. The batches around the chunk are read, to keep the intact ones.
     Rescuing(DamagedRange),
     /// Writes this many repaired chunks.
-    Mending(u64),
+    Writing(u64),
 }
 
 #[derive(Debug)]
 struct Fetching {
-    want: DamagedRange,
-    got: Vec<Bytes>,
-    got_bytes: usize,
+    range: DamagedRange,
+    received: Vec<Bytes>,
+    received_bytes: usize,
     /// No replica has an intact copy, so unverified copies are requested.
     accepts_unverified: bool,
     /// Members that were asked and did not help.
@@ -101,11 +101,11 @@ struct Fetching {
     lacking: BTreeSet<ReplicaId>,
     /// Where a member's log starts (offset and byte position), if that member has already deleted the wanted bytes.
     begin: Option<(Offset, u64)>,
-    /// The number of copies in `want.witnesses` that other members sent.
+    /// The number of copies in `range.unconfirmed` that other members sent.
     sent: usize,
     /// Times that a busy member was asked again.
     repeats: usize,
-    asked: Option<PendingRequest>,
+    pending: Option<PendingRequest>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -132,17 +132,18 @@ enum LocalRead {
 type PeerRead = (ServePlan, NodeId, PeerRequest);
 
 impl Fetching {
-    fn new(want: DamagedRange) -> Self {
-        let (got, got_bytes, accepts_unverified, tried, lacking, begin, sent, repeats, asked) = Default::default();
+    fn new(range: DamagedRange) -> Self {
+        let (received, received_bytes, accepts_unverified, tried, lacking, begin, sent, repeats, pending) =
+            Default::default();
         let mut fetching =
-            Self { want, got, got_bytes, accepts_unverified, tried, lacking, begin, sent, repeats, asked };
+            Self { range, received, received_bytes, accepts_unverified, tried, lacking, begin, sent, repeats, pending };
         fetching.drop_received();
         fetching
     }
 
     fn drop_received(&mut self) {
-        self.got = vec![vec![0; self.want.skipped].into()];
-        self.got_bytes = self.want.skipped;
+        self.received = vec![vec![0; self.range.skipped].into()];
+        self.received_bytes = self.range.skipped;
     }
 
     /// Gives up on the current member, so that the next one is tried.
@@ -150,8 +151,8 @@ impl Fetching {
         if self.accepts_unverified {
             self.drop_received();
         }
-        if let Some(asked) = self.asked.take() {
-            self.tried.insert(asked.replica);
+        if let Some(pending) = self.pending.take() {
+            self.tried.insert(pending.replica);
         }
     }
 }
@@ -164,9 +165,9 @@ impl SegmentRepairs {
     pub(super) fn next_deadline(&self, queues: &Queues) -> Option<Monotonic> {
         match &self.job {
             None => queues.damage.queue.next_at().map(|at| at.max(self.begin_at)),
-            Some(Job { stage: Stage::Fetching(fetching), .. }) => fetching.asked.map(|asked| asked.until),
+            Some(Job { stage: Stage::Fetching(fetching), .. }) => fetching.pending.map(|pending| pending.until),
             Some(Job {
-                stage: Stage::Rereading | Stage::Salvaging(_) | Stage::Rescuing(_) | Stage::Mending(_),
+                stage: Stage::Rereading | Stage::Salvaging(_) | Stage::Rescuing(_) | Stage::Writing(_),
                 ..
             }) => None,
         }
@@ -195,13 +196,13 @@ impl SegmentRepairs {
         match &mut self.job {
             None => {}
             Some(Job { stage: Stage::Rereading | Stage::Salvaging(_) | Stage::Rescuing(_), .. }) => return,
-            Some(Job { group, stage: Stage::Mending(chunks) }) => {
+            Some(Job { group, stage: Stage::Writing(chunks) }) => {
                 let (group, chunks) = (*group, *chunks);
                 let log = host.replicas[&group].partition().map(|partition| &partition.log);
-                if log.is_some_and(|log| log.is_mending()) {
+                if log.is_some_and(|log| log.is_repairing()) {
                     return;
                 }
-                if log.is_some_and(|log| log.is_mending_without_room()) {
+                if log.is_some_and(|log| log.repair_found_disk_full()) {
                     warn!(host.logger, "there is no room to repair a segment: it will be tried again"; "group" => group.0);
                     return self.give_up(queues, now.monotonic, group);
                 }
@@ -211,12 +212,12 @@ impl SegmentRepairs {
                 self.job = None;
             }
             Some(Job { stage: Stage::Fetching(fetching), .. }) => {
-                match fetching.asked.filter(|asked| now.monotonic >= asked.until) {
-                    Some(PendingRequest { is_busy: true, .. }) => fetching.asked = None,
+                match fetching.pending.filter(|pending| now.monotonic >= pending.until) {
+                    Some(PendingRequest { is_busy: true, .. }) => fetching.pending = None,
                     Some(_) => fetching.try_next_member(),
                     None => {}
                 }
-                if fetching.asked.is_none() {
+                if fetching.pending.is_none() {
                     self.request_next(host, queues, now);
                 }
                 if self.job.is_some() {
@@ -237,18 +238,18 @@ impl SegmentRepairs {
         let Some(log) = host.replicas.log_mut(group).filter(|log| log.is_damaged()) else {
             return damage.cancel_repair(group);
         };
-        let read = match log.look_again(damage.positions[&group]) {
+        let read = match log.plan_repair(damage.positions[&group]) {
             RepairStep::Chunks { plan, position, is_last } => {
                 damage.positions.insert(group, if is_last { 0 } else { position });
                 LocalRead::Chunks(plan)
             }
-            RepairStep::Learn(plan) => LocalRead::ChecksumFile(plan),
+            RepairStep::LoadChecksums(plan) => LocalRead::ChecksumFile(plan),
             RepairStep::Rebuild(plan) => {
                 self.begin_at = self.begin_at.max(now) + cost(host.config, plan.bytes());
                 LocalRead::Rebuild(plan)
             }
             RepairStep::Nothing => {
-                // Side file entries that are known in memory are rewritten when the log is next polled.
+                // Checksum file entries that are known in memory are rewritten when the log is next polled.
                 queues.writer.wake(group);
                 return damage.queue.push_at(group, now + SEGMENT_REPAIR_PAUSE_MIN);
             }
@@ -311,20 +312,20 @@ impl SegmentRepairs {
         let Partition { state, log } = partition;
         let Some(Job { group, stage }) = self.job.take_if(|job| job.group == log.group()) else { return };
         let fetching = match stage {
-            Stage::Rescuing(want) => {
+            Stage::Rescuing(range) => {
                 let epoch_at = |offset| state.epochs().epoch_at(offset);
-                for lost in log.rescue(&want, read, epoch_at, &mut self.rescue_budget).into_iter().flatten() {
+                for lost in log.rescue(&range, read, epoch_at, &mut self.rescue_budget).into_iter().flatten() {
                     error!(logger, "no reachable replica has these records intact: start any replica that is down, or seek consumers past them";
                         "group" => group.0, "offsets" => format!("{}..{}", lost.start, lost.end));
                 }
                 None
             }
             Stage::Salvaging(mut fetching) => {
-                fetching.want.copies.push(read.bytes.clone());
+                fetching.range.copies.push(read.bytes.clone());
                 Some(fetching)
             }
             // Nothing is fetched if the read error was transient and the bytes are intact.
-            Stage::Rereading | Stage::Fetching(_) | Stage::Mending(_) => log.want(read).map(Fetching::new),
+            Stage::Rereading | Stage::Fetching(_) | Stage::Writing(_) => log.still_damaged(read).map(Fetching::new),
         };
         self.job = fetching.map(|fetching| Job { group, stage: Stage::Fetching(fetching) });
     }
@@ -333,10 +334,11 @@ impl SegmentRepairs {
     fn request_next(&mut self, host: &mut Host<'_>, queues: &mut Queues, now: Now) {
         let Some(Job { group, stage: Stage::Fetching(fetching) }) = &mut self.job else { return };
         let group = *group;
-        if fetching.want.skipped == fetching.want.bytes {
-            return match log_of_job(host.replicas, group).mend(&fetching.want, &fetching.got[0], false) {
+        if fetching.range.skipped == fetching.range.bytes {
+            return match log_of_job(host.replicas, group).install_repair(&fetching.range, &fetching.received[0], false)
+            {
                 RepairOutcome::Accepted => self.begin_write(queues, group),
-                RepairOutcome::Mismatch | RepairOutcome::NeedsWitness | RepairOutcome::Moot => {
+                RepairOutcome::Mismatch | RepairOutcome::NeedsSecondCopy | RepairOutcome::Obsolete => {
                     self.give_up(queues, now.monotonic, group);
                 }
             };
@@ -358,8 +360,8 @@ impl SegmentRepairs {
                 to,
                 number,
                 ask: RangeAsk {
-                    position: fetching.want.position + fetching.got_bytes as u64,
-                    bytes: (fetching.want.bytes - fetching.got_bytes) as u64,
+                    position: fetching.range.position + fetching.received_bytes as u64,
+                    bytes: (fetching.range.bytes - fetching.received_bytes) as u64,
                     kind: if fetching.accepts_unverified { RequestKind::UnverifiedBytes } else { RequestKind::Bytes },
                 },
             };
@@ -369,29 +371,29 @@ impl SegmentRepairs {
                 let timeout =
                     if fetching.accepts_unverified { SEGMENT_SALVAGE_TIMEOUT } else { SEGMENT_REPAIR_RESPONSE_TIMEOUT };
                 let until = now.monotonic + timeout;
-                fetching.asked = Some(PendingRequest { replica: to, number: request.number, until, is_busy: false });
+                fetching.pending = Some(PendingRequest { replica: to, number: request.number, until, is_busy: false });
                 return;
             }
             fetching.tried.insert(to);
         }
         let log = &replica.partition().expect("only segments are repaired").log;
-        let may_discard = !fetching.accepts_unverified && !fetching.want.discards() && fetching.sent == 0;
-        if may_discard && log.skip_deleted(&mut fetching.want, fetching.begin) {
+        let may_discard = !fetching.accepts_unverified && !fetching.range.discards() && fetching.sent == 0;
+        if may_discard && log.skip_deleted(&mut fetching.range, fetching.begin) {
             debug!(host.logger, "discarding deleted records at the start of a damaged chunk"; "group" => group.0,
-                "position" => fetching.want.position, "bytes" => fetching.want.skipped);
+                "position" => fetching.range.position, "bytes" => fetching.range.skipped);
             fetching.drop_received();
             fetching.tried.clear();
             fetching.lacking.clear();
             return self.request_next(host, queues, now);
         }
-        let offsets = log.offsets_of(&fetching.want);
-        if !fetching.accepts_unverified && !fetching.want.discards() && fetching.want.witnesses.is_empty() {
+        let offsets = log.offsets_of(&fetching.range);
+        if !fetching.accepts_unverified && !fetching.range.discards() && fetching.range.unconfirmed.is_empty() {
             debug!(host.logger, "no replica has what is lost of a segment as it was"; "group" => group.0,
-                "position" => fetching.want.position);
+                "position" => fetching.range.position);
             fetching.accepts_unverified = true;
             fetching.tried.clear();
             fetching.drop_received();
-            return if fetching.want.copies.is_empty() {
+            return if fetching.range.copies.is_empty() {
                 self.salvage(host, queues)
             } else {
                 self.request_next(host, queues, now)
@@ -401,26 +403,26 @@ impl SegmentRepairs {
         let might_differ =
             |member: &&ReplicaId| !fetching.lacking.contains(member) && replica.node_of(**member).is_some();
         let is_only_copy = fetching.sent == 1 && fetching.tried.iter().filter(might_differ).count() == 1;
-        if is_only_copy && let Some(copy) = fetching.want.witnesses.last().cloned() {
+        if is_only_copy && let Some(copy) = fetching.range.unconfirmed.last().cloned() {
             let log = log_of_job(host.replicas, group);
-            if log.mend(&fetching.want, &copy, true) == RepairOutcome::Accepted {
+            if log.install_repair(&fetching.range, &copy, true) == RepairOutcome::Accepted {
                 return self.begin_write(queues, group);
             }
         }
         warn!(host.logger, "no replica could help to repair a segment"; "group" => group.0,
-            "position" => fetching.want.position, "offsets" => offsets.map(|range| format!("{}..{}", range.start, range.end)));
-        let want = fetching.want.clone();
+            "position" => fetching.range.position, "offsets" => offsets.map(|range| format!("{}..{}", range.start, range.end)));
+        let range = fetching.range.clone();
         self.give_up(queues, now.monotonic, group);
-        self.start_rescue(host, queues, group, want);
+        self.start_rescue(host, queues, group, range);
     }
 
-    fn start_rescue(&mut self, host: &mut Host<'_>, queues: &mut Queues, group: GroupId, want: DamagedRange) {
+    fn start_rescue(&mut self, host: &mut Host<'_>, queues: &mut Queues, group: GroupId, range: DamagedRange) {
         let replica = host.replicas.get(&group).expect("its repair just failed");
         // Rescue needs two damaged copies, unless the group has only one member.
-        if want.copies.len() >= replica.group.membership().members().len().clamp(1, 2)
-            && let Some(plan) = host.replicas.log_mut(group).and_then(|log| log.plan_rescue(&want))
+        if range.copies.len() >= replica.group.membership().members().len().clamp(1, 2)
+            && let Some(plan) = host.replicas.log_mut(group).and_then(|log| log.plan_rescue(&range))
         {
-            self.job = Some(Job { group, stage: Stage::Rescuing(want) });
+            self.job = Some(Job { group, stage: Stage::Rescuing(range) });
             self.start_read(queues, host.ids, LocalRead::Chunks(plan));
         }
     }
@@ -429,7 +431,7 @@ impl SegmentRepairs {
     fn begin_write(&mut self, queues: &mut Queues, group: GroupId) {
         let job = self.job.as_mut().expect("it is what this is for");
         let Stage::Fetching(fetching) = &job.stage else { unreachable!("the bytes were just fetched") };
-        job.stage = Stage::Mending(fetching.want.chunks.len() as u64);
+        job.stage = Stage::Writing(fetching.range.chunks.len() as u64);
         queues.damage.queue.remove(group);
         queues.damage.queue_repair(group);
         queues.writer.wake(group);
@@ -441,7 +443,7 @@ impl SegmentRepairs {
             unreachable!("the caller looked")
         };
         // There is no plan if the segment has changed meanwhile.
-        if let Some(plan) = log_of_job(host.replicas, group).plan_salvage(&fetching.want) {
+        if let Some(plan) = log_of_job(host.replicas, group).plan_salvage(&fetching.range) {
             self.job = Some(Job { group, stage: Stage::Salvaging(fetching) });
             self.start_read(queues, host.ids, LocalRead::Chunks(plan));
         }
@@ -458,21 +460,21 @@ impl SegmentRepairs {
     ) {
         let Some(job) = self.job.as_mut().filter(|job| job.group == response.group) else { return };
         let Stage::Fetching(fetching) = &mut job.stage else { return };
-        let is_answer = |asked: &PendingRequest| (asked.replica, asked.number) == (response.from, response.number);
-        if !fetching.asked.as_ref().is_some_and(is_answer) {
+        let matches = |pending: &PendingRequest| (pending.replica, pending.number) == (response.from, response.number);
+        if !fetching.pending.as_ref().is_some_and(matches) {
             return;
         }
         let slices = match response.reply {
             Reply::Bytes(slices) => slices,
             // The member's log ends within the chunk; keep the partial copy.
-            Reply::Unavailable if fetching.accepts_unverified && fetching.got_bytes > fetching.want.skipped => {
+            Reply::Unavailable if fetching.accepts_unverified && fetching.received_bytes > fetching.range.skipped => {
                 Vec::new()
             }
             // Retry a busy member. Replicas with the same damage repair at the same time, so they keep each other busy.
             Reply::Busy if fetching.accepts_unverified && fetching.repeats < BUSY_REPEATS_MAX => {
                 fetching.repeats += 1;
                 let until = now.monotonic + SEGMENT_REPAIR_PAUSE_MIN;
-                fetching.asked =
+                fetching.pending =
                     Some(PendingRequest { replica: response.from, number: response.number, until, is_busy: true });
                 return;
             }
@@ -489,48 +491,48 @@ impl SegmentRepairs {
             }
         };
         let bytes: usize = slices.iter().map(Bytes::len).sum();
-        if bytes > fetching.want.bytes - fetching.got_bytes {
+        if bytes > fetching.range.bytes - fetching.received_bytes {
             warn!(host.logger, "a segment repair response is larger than requested"; "from" => from.0);
             fetching.try_next_member();
             return;
         }
-        fetching.got.extend(slices);
-        fetching.got_bytes += bytes;
+        fetching.received.extend(slices);
+        fetching.received_bytes += bytes;
         self.begin_at = self.begin_at.max(now.monotonic) + cost(host.config, bytes);
-        if fetching.got_bytes < fetching.want.bytes && bytes > 0 {
+        if fetching.received_bytes < fetching.range.bytes && bytes > 0 {
             // Request the rest from the same member, which has it in its next segment.
-            fetching.asked = None;
+            fetching.pending = None;
             return;
         }
-        let mut whole = Bytes::from(fetching.got.concat());
+        let mut whole = Bytes::from(fetching.received.concat());
         let is_only_other = host.replicas[&response.group].group.membership().members().len() <= 2;
         let log = log_of_job(host.replicas, response.group);
         if fetching.accepts_unverified {
-            fetching.want.copies.push(whole);
-            let Some(merged) = log.merge(&fetching.want) else {
+            fetching.range.copies.push(whole);
+            let Some(merged) = log.merge(&fetching.range) else {
                 fetching.try_next_member();
                 return;
             };
             sometimes!(CopiesMerged);
             info!(host.logger, "reconstructed a chunk from damaged copies"; "group" => response.group.0,
-                "position" => fetching.want.position);
+                "position" => fetching.range.position);
             whole = merged;
         }
-        match log.mend(&fetching.want, &whole, is_only_other) {
+        match log.install_repair(&fetching.range, &whole, is_only_other) {
             RepairOutcome::Accepted => self.begin_write(queues, response.group),
             RepairOutcome::Mismatch => {
                 warn!(host.logger, "bytes from another replica do not match the damaged chunk"; "group" => response.group.0,
-                    "from" => from.0, "position" => fetching.want.position);
+                    "from" => from.0, "position" => fetching.range.position);
                 fetching.drop_received();
                 fetching.try_next_member();
             }
-            RepairOutcome::NeedsWitness => {
+            RepairOutcome::NeedsSecondCopy => {
                 fetching.sent += 1;
-                fetching.want.witnesses.push(whole);
+                fetching.range.unconfirmed.push(whole);
                 fetching.drop_received();
                 fetching.try_next_member();
             }
-            RepairOutcome::Moot => {
+            RepairOutcome::Obsolete => {
                 debug!(host.logger, "what was to be repaired has changed meanwhile"; "group" => response.group.0);
                 self.job = None;
             }
@@ -553,11 +555,11 @@ impl SegmentRepairs {
                 Reply::Begins { offset, position }
             }
             RequestKind::Bytes | RequestKind::UnverifiedBytes => {
-                let care = if range.kind == RequestKind::Bytes { ServeMode::Verified } else { ServeMode::AsItIs };
+                let mode = if range.kind == RequestKind::Bytes { ServeMode::Verified } else { ServeMode::Unverified };
                 // Reads of damaged data can be slow, and must not use up the slots for intact data.
-                let reads_max = if care == ServeMode::Verified { SEGMENT_REPAIR_READS_MAX } else { 1 };
+                let reads_max = if mode == ServeMode::Verified { SEGMENT_REPAIR_READS_MAX } else { 1 };
                 let length = usize::try_from(range.bytes).unwrap_or(usize::MAX).min(SEGMENT_REPAIR_RESPONSE_BYTES_MAX);
-                match log.serve(range.position, length, care) {
+                match log.serve(range.position, length, mode) {
                     Serving::NeedsDisk(plan) if self.peer_reads.len() >= reads_max => {
                         log.cancel_serve(plan);
                         Reply::Busy

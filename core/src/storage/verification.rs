@@ -32,8 +32,8 @@ const RESPONSE_VALID: Duration = Duration::from_secs(2);
 const EXPIRY: Duration = Duration::from_secs(20);
 /// Verification pauses for as long as it has read, leaving half the disk's time to clients. This is the minimum pause,
 /// because timers are too coarse for shorter ones.
-const REST_MIN: Duration = Duration::from_millis(10);
-const REST_MAX: Duration = Duration::from_millis(100);
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// A verification request or response. Its `number` is the move's assignment number.
 pub(super) type Message = rpc::Request<Kind>;
@@ -93,7 +93,7 @@ impl Pass {
 }
 
 fn has_damage(log: &PartitionLog) -> bool {
-    log.is_damaged() || log.lacks_before().is_some()
+    log.is_damaged() || log.missing_before().is_some()
 }
 
 impl Verifications {
@@ -257,8 +257,8 @@ impl Verifications {
         let (group, began, plan) = self.reading.take().expect("a verification keeps the plan of its open read");
         self.bytes += plan.bytes() as u64;
         self.busy += read.ended_at.since(began);
-        if self.busy >= REST_MIN {
-            self.read_at = read.ended_at + std::mem::take(&mut self.busy).min(REST_MAX);
+        if self.busy >= PAUSE_MIN {
+            self.read_at = read.ended_at + std::mem::take(&mut self.busy).min(PAUSE_MAX);
         }
         let Some(log) = log else { return };
         let pass = self.passes.get_mut(&group).expect("a pass stays while it reads");

@@ -12,7 +12,7 @@ type QueueKey = (Monotonic, u64);
 #[derive(Debug, Default)]
 pub(super) struct WorkQueue {
     order: BTreeMap<QueueKey, GroupId>,
-    places: BTreeMap<GroupId, QueueKey>,
+    keys: BTreeMap<GroupId, QueueKey>,
     /// The last pause of the partitions whose last attempt failed.
     pauses: BTreeMap<GroupId, Duration>,
     /// The time of the last [`WorkQueue::pop`].
@@ -23,7 +23,7 @@ pub(super) struct WorkQueue {
 impl WorkQueue {
     /// Queues a partition. One that is already queued keeps its position.
     pub(super) fn push(&mut self, group: GroupId) {
-        if !self.places.contains_key(&group) {
+        if !self.keys.contains_key(&group) {
             self.push_at(group, self.now);
         }
     }
@@ -32,7 +32,7 @@ impl WorkQueue {
     pub(super) fn push_at(&mut self, group: GroupId, at: Monotonic) {
         self.arrivals += 1;
         self.order.insert((at, self.arrivals), group);
-        if let Some(before) = self.places.insert(group, (at, self.arrivals)) {
+        if let Some(before) = self.keys.insert(group, (at, self.arrivals)) {
             self.order.remove(&before);
         }
     }
@@ -50,15 +50,15 @@ impl WorkQueue {
     pub(super) fn pop(&mut self, now: Monotonic) -> Option<GroupId> {
         self.now = now;
         let group = self.order.first_entry().filter(|first| first.key().0 <= now)?.remove();
-        self.places.remove(&group);
+        self.keys.remove(&group);
         Some(group)
     }
 
     /// Forgets the partition's place and its failures.
     pub(super) fn remove(&mut self, group: GroupId) {
         self.pauses.remove(&group);
-        if let Some(place) = self.places.remove(&group) {
-            self.order.remove(&place);
+        if let Some(key) = self.keys.remove(&group) {
+            self.order.remove(&key);
         }
     }
 

@@ -51,7 +51,7 @@ impl WriteBehind {
 
     /// Writes applied batches to segments.
     pub(super) fn poll(&mut self, host: &mut Host<'_>, queues: &mut Queues, now: Now, effects: &mut Effects) {
-        self.settle_logs(host, queues, now, effects);
+        self.poll_logs(host, queues, now, effects);
         if queues.writer.scheduler.is_scan_due(now.monotonic, host.replicas.schedule().has_ticked_at(now.monotonic)) {
             self.scan_logs(host, queues, now, effects);
         }
@@ -71,10 +71,10 @@ impl WriteBehind {
     }
 
     /// Advances the logs that changed in this turn, and records their sizes.
-    pub(super) fn settle_logs(&mut self, host: &mut Host<'_>, queues: &mut Queues, now: Now, effects: &mut Effects) {
+    pub(super) fn poll_logs(&mut self, host: &mut Host<'_>, queues: &mut Queues, now: Now, effects: &mut Effects) {
         let Host { replicas, ids, .. } = host;
         let Queues { writer, trims, .. } = queues;
-        let pressed = self.frames_held || writer.scheduler.memory() > writer.scheduler.budget() / 2;
+        let is_memory_short = self.frames_held || writer.scheduler.memory() > writer.scheduler.budget() / 2;
         for id in writer.scheduler.take_touched() {
             let mut log = replicas.log_mut(id);
             if let Some(log) = &mut log {
@@ -82,9 +82,9 @@ impl WriteBehind {
                 writer.write(now.monotonic, log, 0, effects, ids);
                 let last = writer.scheduler.last_append(id);
                 let idle = last.is_some_and(|at| now.monotonic.since(at) >= IDLE_AFTER);
-                log.release(if pressed || idle { 0 } else { TAIL_KEEP_BYTES });
+                log.release(if is_memory_short || idle { 0 } else { TAIL_KEEP_BYTES });
             }
-            writer.scheduler.settle(id, log.as_deref());
+            writer.scheduler.record_sizes(id, log.as_deref());
         }
     }
 
@@ -96,7 +96,7 @@ impl WriteBehind {
         self.frames_held = frames > frames_max;
         let groups: Vec<GroupId> = queues.writer.scheduler.groups().collect();
         groups.into_iter().for_each(|group| queues.writer.scheduler.touch(group));
-        self.settle_logs(host, queues, now, effects);
+        self.poll_logs(host, queues, now, effects);
         let logs = queues.writer.scheduler.groups().filter_map(|id| Some(&host.replicas.get(&id)?.partition()?.log));
         let unwritten: Vec<Unwritten> = logs.map(|log| log.unwritten()).collect();
         let writes = writes_due(&unwritten, queues.writer.scheduler.memory(), budget, self.frames_held, now.monotonic);
@@ -106,15 +106,15 @@ impl WriteBehind {
 
     /// When [`WriteBehind::poll`] has something to do, if nothing changes until then.
     pub(super) fn next_deadline(&self, queues: &Queues) -> Option<Monotonic> {
-        let look = queues.writer.scheduler.scan_deadline();
+        let scan_at = queues.writer.scheduler.scan_deadline();
         if let Some(retry_at) = queues.writer.scheduler.retry_at() {
-            return earliest(look, Some(retry_at));
+            return earliest(scan_at, Some(retry_at));
         }
         let room = self.segments_full.then(|| queues.writer.scheduler.has_room_at());
-        let look = earliest(look, room);
+        let scan_at = earliest(scan_at, room);
         let waits_for_pace =
             queues.writer.scheduler.has_chosen() && queues.writer.scheduler.writing() < SEGMENT_FILES_MAX;
-        earliest(look, waits_for_pace.then_some(queues.writer.pace.allowed_at()))
+        earliest(scan_at, waits_for_pace.then_some(queues.writer.pace.allowed_at()))
     }
 
     /// Starts flushes: first those that a checkpoint or snapshot transfer waits for, then those from the last scan.
@@ -134,7 +134,7 @@ impl WriteBehind {
             let leads = replicas.get(&id).is_some_and(|replica| replica.group.is_leader());
             let Some(log) = replicas.log_mut(id) else { continue };
             if !log.is_writing() && writer.write(now.monotonic, log, SEGMENT_WRITE_BYTES_MAX, effects, ids) > 0 {
-                writer.scheduler.settle(id, Some(log));
+                writer.scheduler.record_sizes(id, Some(log));
                 effects.served.extend(leads.then_some(id));
             }
         }

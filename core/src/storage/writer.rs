@@ -141,7 +141,7 @@ impl LogWriter {
         let mut write = |writer: &mut Self, log: &mut PartitionLog, is_due: bool| {
             writer.write(now, log, if is_due { SEGMENT_WRITE_BYTES_MAX } else { 0 }, effects, ids);
             log.release(0);
-            writer.scheduler.settle(log.group(), Some(log));
+            writer.scheduler.record_sizes(log.group(), Some(log));
         };
         for group in self.scheduler.take_touched() {
             if let Some(log) = groups.get_mut(&group).and_then(HasLog::log) {

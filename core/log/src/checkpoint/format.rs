@@ -102,7 +102,7 @@ impl Header {
         out.put_u64_le(self.from.file.0);
         out.put_u64_le(self.from.write.0);
         out.put_u64_le(self.scrub.group.0);
-        out.put_i64_le(self.scrub.place);
+        out.put_i64_le(self.scrub.progress);
         let crc = header_crc(&bytes);
         bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
         bytes
@@ -115,7 +115,7 @@ impl Header {
             key,
             number: CheckpointNumber(u64_at(bytes, 24)),
             from: WalPosition { file: FileSequence(u64_at(bytes, 32)), write: WriteNumber(u64_at(bytes, 40)) },
-            scrub: ScrubPosition { group: GroupId(u64_at(bytes, 48)), place: u64_at(bytes, 56).cast_signed() },
+            scrub: ScrubPosition { group: GroupId(u64_at(bytes, 48)), progress: u64_at(bytes, 56).cast_signed() },
         })
     }
 }

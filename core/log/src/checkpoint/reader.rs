@@ -148,7 +148,7 @@ impl Reader {
             let Some(body) = self.take(file, frame.length as usize)? else { return Ok(None) };
             self.frame = None;
             match frame.open(&body).map_err(|error| format_error(file, at, error))? {
-                Frame::Group(body) => self.take_in(&body, at)?,
+                Frame::Group(body) => self.add_section(&body, at)?,
                 Frame::Closing(closing) if closing.groups == self.sections.len() as u64 => {
                     self.closing = Some(closing);
                 }
@@ -162,8 +162,8 @@ impl Reader {
             Fetched::Wait => return Ok(None),
             Fetched::Failed(error) => return Err(Unusable::Disk { file: file.path(), error }),
         }
-        while let Some(&place) = self.images.front() {
-            if !self.read_image(place)? {
+        while let Some(&nth) = self.images.front() {
+            if !self.read_image(nth)? {
                 return Ok(None);
             }
             self.images.pop_front();
@@ -193,7 +193,7 @@ impl Reader {
         }
     }
 
-    fn take_in(&mut self, body: &Bytes, at: u64) -> Result<(), Unusable> {
+    fn add_section(&mut self, body: &Bytes, at: u64) -> Result<(), Unusable> {
         let file = FileName::Checkpoint(self.number);
         // A small section must not keep the whole read buffer alive.
         let body = if body.len() < CHECKPOINT_READ_BYTES / 2 { &Bytes::copy_from_slice(body) } else { body };
@@ -201,7 +201,7 @@ impl Reader {
             GroupSection::decode(body).map_err(|error| Unusable::Section { file: file.path(), offset: at, error })?;
         let placed = payloads
             .into_iter()
-            .map(|(place, from)| placed_entry(&section, place, EntryFile::Checkpoint(self.number), at + from))
+            .map(|(nth, from)| placed_entry(&section, nth, EntryFile::Checkpoint(self.number), at + from))
             .collect();
         let image = match &section.image {
             MachineImage::Inline(image) => image.clone(),
@@ -215,8 +215,8 @@ impl Reader {
     }
 
     /// Returns false while a read is pending.
-    fn read_image(&mut self, place: usize) -> Result<bool, Unusable> {
-        let FoundSection { section, image, .. } = &mut self.sections[place];
+    fn read_image(&mut self, nth: usize) -> Result<bool, Unusable> {
+        let FoundSection { section, image, .. } = &mut self.sections[nth];
         let MachineImage::File(ImageFile { checkpoint, length, crc }) = section.image else {
             panic!("only these are read")
         };

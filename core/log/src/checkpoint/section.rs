@@ -221,7 +221,7 @@ impl GroupSection {
         }
         out.write(|out| out.put_u32_le(length32(self.entries.len())));
         let mut payloads = Vec::new();
-        for (place, entry) in self.entries.iter().enumerate() {
+        for (nth, entry) in self.entries.iter().enumerate() {
             out.write(|out| {
                 out.put_u64_le(entry.term.0);
                 out.put_u8(kind_number(entry.kind));
@@ -234,7 +234,7 @@ impl GroupSection {
                         out.put_u32_le(length32(data.len()));
                         out.put_u32_le(*crc);
                     });
-                    payloads.push((place, out.length as u64));
+                    payloads.push((nth, out.length as u64));
                     out.put(context);
                     out.put(data);
                 }
@@ -309,7 +309,7 @@ impl GroupSection {
         let count = from.count(ENTRY_BYTES_MIN)?;
         section.entries.reserve_exact(count);
         let mut payloads = Vec::new();
-        for place in 0..count {
+        for nth in 0..count {
             let term = Term(from.u64()?);
             let kind = kind_of_number(from.u8()?)?;
             let place_kind = from.u8()?;
@@ -330,7 +330,7 @@ impl GroupSection {
                 let location = EntryLocation { file, offset: from.u64()?, context_length, data_length, crc };
                 if place_kind == LOST { SectionPayload::Lost(location) } else { SectionPayload::Located(location) }
             } else {
-                payloads.push((place, from.at as u64));
+                payloads.push((nth, from.at as u64));
                 let context = from.take(context_length as usize)?;
                 let data = from.take(data_length as usize)?;
                 SectionPayload::Inline { context, data, crc }
@@ -532,8 +532,8 @@ mod tests {
         let (decoded, payloads) = GroupSection::decode(&golden.clone().into()).unwrap();
         assert_eq!(decoded, section());
         assert_eq!(payloads, section().encode().payloads);
-        let (place, at) = payloads[0];
-        assert_eq!((place, &golden[at as usize..]), (2, &b"ctxdata\0"[..]));
+        let (nth, at) = payloads[0];
+        assert_eq!((nth, &golden[at as usize..]), (2, &b"ctxdata\0"[..]));
 
         let file = ImageFile { checkpoint: CheckpointNumber(7), length: 8, crc: 9 };
         let large = GroupSection { image: MachineImage::File(file), log: None, ..section() };
@@ -615,8 +615,8 @@ mod tests {
         #[test]
         fn damaged_bytes_never_panic(at in 0usize..400, value: u8, cut in 0usize..400) {
             let mut bytes = bytes_of(&section()).to_vec();
-            let place = at % bytes.len();
-            bytes[place] = value;
+            let nth = at % bytes.len();
+            bytes[nth] = value;
             bytes.truncate(cut.max(1));
             if let Ok((decoded, _)) = GroupSection::decode(&bytes.clone().into()) {
                 prop_assert_eq!(bytes_of(&decoded).len(), bytes.len());

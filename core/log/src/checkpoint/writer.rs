@@ -48,7 +48,7 @@ pub struct Writer {
     images: BTreeSet<FileName>,
     /// Queued image writes, and the final syncs or removals.
     actions: VecDeque<DiskAction>,
-    under_way: Option<InFlight>,
+    in_flight: Option<InFlight>,
     stage: Stage,
 }
 
@@ -82,7 +82,7 @@ impl Writer {
             groups: 0,
             images: BTreeSet::new(),
             actions: VecDeque::new(),
-            under_way: None,
+            in_flight: None,
             stage: Stage::Open,
         };
         let header = Header { key, number, from, scrub }.encode();
@@ -131,7 +131,7 @@ impl Writer {
         let placed = encoded
             .payloads
             .iter()
-            .map(|&(place, at)| placed_entry(section, place, EntryFile::Checkpoint(self.number), body + at))
+            .map(|&(nth, at)| placed_entry(section, nth, EntryFile::Checkpoint(self.number), body + at))
             .collect();
         self.append_frame(&FrameHeader::of_group(&encoded.slices), encoded.slices);
         self.groups += 1;
@@ -158,7 +158,7 @@ impl Writer {
     }
 
     pub fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
-        if self.under_way.is_some() {
+        if self.in_flight.is_some() {
             return;
         }
         if self.actions.is_empty() {
@@ -179,7 +179,7 @@ impl Writer {
         }
         let Some(action) = self.actions.pop_front() else { return };
         let id = ids.next_id(Issuer::CheckpointWriter);
-        self.under_way = Some(under_way(id, &action));
+        self.in_flight = Some(in_flight(id, &action));
         effects.disk.push(DiskOperation { id, action });
     }
 
@@ -198,7 +198,7 @@ impl Writer {
     ///
     /// [`Exit::DiskFailed`] for everything but a full disk.
     pub fn handle(&mut self, operation: OperationId, result: &DiskResult) -> Result<bool, Exit> {
-        let Some(done) = self.under_way.take_if(|under_way| under_way.id == operation) else { return Ok(false) };
+        let Some(done) = self.in_flight.take_if(|in_flight| in_flight.id == operation) else { return Ok(false) };
         match result {
             Ok(_) => {}
             Err(DiskError::Full) if self.stage != Stage::Removing => self.abandon(),
@@ -237,20 +237,20 @@ impl Writer {
     }
 }
 
-/// Locates inline entry number `place` of a section, whose payload starts at `offset` of `file`.
-pub(super) fn placed_entry(section: &GroupSection, place: usize, file: EntryFile, offset: u64) -> PlacedEntry {
-    let entry = &section.entries[place];
+/// Locates inline entry number `nth` of a section, whose payload starts at `offset` of `file`.
+pub(super) fn placed_entry(section: &GroupSection, nth: usize, file: EntryFile, offset: u64) -> PlacedEntry {
+    let entry = &section.entries[nth];
     let SectionPayload::Inline { context, data, crc } = &entry.payload else { panic!("only these have a place here") };
     let length = |bytes: &Bytes| u32::try_from(bytes.len()).expect("limits keep entries far below 4 GiB");
     PlacedEntry {
         group: section.group,
-        index: LogIndex(section.truncated.0 + 1 + place as u64),
+        index: LogIndex(section.truncated.0 + 1 + nth as u64),
         term: entry.term,
         location: EntryLocation { file, offset, context_length: length(context), data_length: length(data), crc: *crc },
     }
 }
 
-fn under_way(id: OperationId, action: &DiskAction) -> InFlight {
+fn in_flight(id: OperationId, action: &DiskAction) -> InFlight {
     let (verb, path) = match action {
         DiskAction::Write { file, .. } => ("write", file.path()),
         DiskAction::Sync { file } => ("sync", file.path()),

@@ -163,7 +163,7 @@ fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
         (2, boot) => Some(Move::Back(BootNumber(boot))),
         _ => return Err(damaged(bytes.len(), "the recorded move is invalid")),
     };
-    let before = take_before(&mut body);
+    let before = take_previous(&mut body);
     let home = take_home(&mut body);
     if body.iter().any(|byte| *byte != 0) {
         return Err(damaged(bytes.len(), "the file does not end where it should"));
@@ -195,7 +195,7 @@ fn decode_copy(bytes: &Bytes, at: usize) -> Result<Identity, Exit> {
 }
 
 /// Returns `None` if the fields are zero or missing.
-fn take_before(body: &mut Bytes) -> Option<PreviousIncarnation> {
+fn take_previous(body: &mut Bytes) -> Option<PreviousIncarnation> {
     let directory = DirectoryId(Uuid(take16(body)?));
     let wal_key = WalKey(body.try_get_u64_le().ok()?);
     let boot = BootNumber(body.try_get_u64_le().ok()?);

@@ -117,7 +117,7 @@ pub enum DirectoryState {
 }
 
 impl Identity {
-    fn as_before(&self) -> PreviousIncarnation {
+    fn as_previous(&self) -> PreviousIncarnation {
         PreviousIncarnation { directory: self.directory, wal_key: self.wal_key, boot: self.boot }
     }
 
@@ -201,7 +201,7 @@ impl IdentityKeeper {
         let before = match known.trust {
             DirectoryState::Sound | DirectoryState::Suspect | DirectoryState::Unexplained => {
                 // If the cluster never admitted the current incarnation, keep the earlier one: it has the full data.
-                Some(known.before.unwrap_or(known.as_before()))
+                Some(known.before.unwrap_or(known.as_previous()))
             }
             DirectoryState::AcksLost | DirectoryState::NeedsOperator => None,
         };
@@ -419,7 +419,7 @@ impl IdentityKeeper {
             Fetched::Wait => {}
             Fetched::Bytes(bytes) => {
                 self.step = Step::Idle;
-                self.take_over(&bytes)?;
+                self.load(&bytes)?;
             }
             Fetched::Failed(DiskError::NotFound) => self.step = Step::List,
             Fetched::Failed(error) => {
@@ -430,7 +430,7 @@ impl IdentityKeeper {
     }
 
     /// Validates the file and increments the boot number.
-    fn take_over(&mut self, bytes: &Bytes) -> Result<(), Exit> {
+    fn load(&mut self, bytes: &Bytes) -> Result<(), Exit> {
         let found = Identity::decode(bytes)?;
         if found.node != self.node {
             return Err(Exit::Refused(format!(

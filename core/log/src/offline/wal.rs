@@ -168,14 +168,14 @@ fn check_write(
         let what = format!("the file ends here, but had {} bytes before its first write", header.file_bytes);
         write.damage.push(finding(bytes.len() as u64, what));
     }
-    let place = |start: u64, length: u64| -> Option<Bytes> {
+    let bytes_at = |start: u64, length: u64| -> Option<Bytes> {
         let end = start.checked_add(length)?;
         (end <= bytes.len() as u64).then(|| bytes.slice(to_usize(start)..to_usize(end)))
     };
     let start = header.directory_start();
     let own = u64::from(header.directory.length);
-    let directory = place(start, own).filter(|directory| header.directory.matches(directory));
-    let copy = place(start + own, u64::from(header.previous_directory.length));
+    let directory = bytes_at(start, own).filter(|directory| header.directory.matches(directory));
+    let copy = bytes_at(start + own, u64::from(header.previous_directory.length));
     if !copy.is_some_and(|copy| header.previous_directory.matches(&copy)) {
         let what = format!("the copy of the previous directory in write {} is damaged", header.number);
         // Report it at `start`, like recovery, which checks the write's record directory and this copy as one unit.
@@ -195,11 +195,11 @@ fn check_write(
                 break;
             }
         };
-        let (behind, length) = item.payload().unwrap_or((0, 0));
-        let offset = header.payload_start().saturating_add(u64::from(behind));
+        let (following, length) = item.payload().unwrap_or((0, 0));
+        let offset = header.payload_start().saturating_add(u64::from(following));
         let (expected, seed) = item.checksum();
-        let payload =
-            place(offset, length).filter(|payload| item.payload().is_none() || crc::append(seed, payload) == expected);
+        let payload = bytes_at(offset, length)
+            .filter(|payload| item.payload().is_none() || crc::append(seed, payload) == expected);
         let intact = payload.is_some() || item.payload().is_none();
         let kind = WalItemKind::of(item);
         if !intact {
@@ -255,8 +255,8 @@ fn mark(
     }
 }
 
-fn to_usize(place: u64) -> usize {
-    usize::try_from(place).expect("it lies within bytes in memory")
+fn to_usize(position: u64) -> usize {
+    usize::try_from(position).expect("it lies within bytes in memory")
 }
 
 /// Finds the damage in a WAL. `base` is the oldest file that a checkpoint needs; without it the WAL must reach back to

@@ -24,8 +24,8 @@ pub(super) enum Header {
 /// The result of a checksum. A part that cannot be located counts as failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Checksum {
-    Holds,
-    Fails,
+    Matches,
+    Mismatch,
 }
 
 /// The part of a write that is damaged.
@@ -54,12 +54,12 @@ pub(super) enum Decision {
 pub(super) fn decide(proof: Proof, header: Header, directory: Checksum, payload: Checksum) -> Decision {
     match (proof, header, directory, payload) {
         (Proof::Proven, Header::Absent, _, _) => Decision::Damage(Part::Header),
-        (Proof::Proven, Header::Valid, Checksum::Fails, _) => Decision::Damage(Part::Directory),
-        (Proof::Proven, Header::Valid, Checksum::Holds, Checksum::Fails) => Decision::Damage(Part::Payload),
-        (Proof::Proven, Header::Valid, Checksum::Holds, Checksum::Holds) => Decision::Keep,
+        (Proof::Proven, Header::Valid, Checksum::Mismatch, _) => Decision::Damage(Part::Directory),
+        (Proof::Proven, Header::Valid, Checksum::Matches, Checksum::Mismatch) => Decision::Damage(Part::Payload),
+        (Proof::Proven, Header::Valid, Checksum::Matches, Checksum::Matches) => Decision::Keep,
         (Proof::Last, Header::Absent, _, _) => Decision::Seal,
-        (Proof::Last, Header::Valid, Checksum::Holds, Checksum::Holds) => Decision::CopyForward,
-        (Proof::Last, Header::Valid, Checksum::Fails, _) | (Proof::Last, Header::Valid, _, Checksum::Fails) => {
+        (Proof::Last, Header::Valid, Checksum::Matches, Checksum::Matches) => Decision::CopyForward,
+        (Proof::Last, Header::Valid, Checksum::Mismatch, _) | (Proof::Last, Header::Valid, _, Checksum::Mismatch) => {
             Decision::DiscardTorn
         }
     }
@@ -82,21 +82,21 @@ mod tests {
     }
 
     cells! {
-        proven_and_intact_is_kept: Proven, Valid, Holds, Holds => Keep;
-        proven_with_a_bad_payload_is_damage: Proven, Valid, Holds, Fails => Damage(Payload);
-        proven_with_a_bad_directory_is_damage: Proven, Valid, Fails, Holds => Damage(Directory);
-        proven_with_directory_and_payload_bad_is_damage: Proven, Valid, Fails, Fails => Damage(Directory);
-        proven_without_header_is_damage: Proven, Absent, Holds, Holds => Damage(Header);
-        proven_without_header_and_payload_is_damage: Proven, Absent, Holds, Fails => Damage(Header);
-        proven_without_header_and_directory_is_damage: Proven, Absent, Fails, Holds => Damage(Header);
-        proven_with_nothing_readable_is_damage: Proven, Absent, Fails, Fails => Damage(Header);
-        last_and_intact_is_copied_forward: Last, Valid, Holds, Holds => CopyForward;
-        last_with_a_bad_payload_is_torn: Last, Valid, Holds, Fails => DiscardTorn;
-        last_with_a_bad_directory_is_torn: Last, Valid, Fails, Holds => DiscardTorn;
-        last_with_directory_and_payload_bad_is_torn: Last, Valid, Fails, Fails => DiscardTorn;
-        last_without_header_ends_the_log: Last, Absent, Holds, Holds => Seal;
-        last_without_header_and_payload_ends_the_log: Last, Absent, Holds, Fails => Seal;
-        last_without_header_and_directory_ends_the_log: Last, Absent, Fails, Holds => Seal;
-        last_with_nothing_readable_ends_the_log: Last, Absent, Fails, Fails => Seal;
+        proven_and_intact_is_kept: Proven, Valid, Matches, Matches => Keep;
+        proven_with_a_bad_payload_is_damage: Proven, Valid, Matches, Mismatch => Damage(Payload);
+        proven_with_a_bad_directory_is_damage: Proven, Valid, Mismatch, Matches => Damage(Directory);
+        proven_with_directory_and_payload_bad_is_damage: Proven, Valid, Mismatch, Mismatch => Damage(Directory);
+        proven_without_header_is_damage: Proven, Absent, Matches, Matches => Damage(Header);
+        proven_without_header_and_payload_is_damage: Proven, Absent, Matches, Mismatch => Damage(Header);
+        proven_without_header_and_directory_is_damage: Proven, Absent, Mismatch, Matches => Damage(Header);
+        proven_with_nothing_readable_is_damage: Proven, Absent, Mismatch, Mismatch => Damage(Header);
+        last_and_intact_is_copied_forward: Last, Valid, Matches, Matches => CopyForward;
+        last_with_a_bad_payload_is_torn: Last, Valid, Matches, Mismatch => DiscardTorn;
+        last_with_a_bad_directory_is_torn: Last, Valid, Mismatch, Matches => DiscardTorn;
+        last_with_directory_and_payload_bad_is_torn: Last, Valid, Mismatch, Mismatch => DiscardTorn;
+        last_without_header_ends_the_log: Last, Absent, Matches, Matches => Seal;
+        last_without_header_and_payload_ends_the_log: Last, Absent, Matches, Mismatch => Seal;
+        last_without_header_and_directory_ends_the_log: Last, Absent, Mismatch, Matches => Seal;
+        last_with_nothing_readable_ends_the_log: Last, Absent, Mismatch, Mismatch => Seal;
     }
 }

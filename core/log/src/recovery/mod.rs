@@ -111,13 +111,13 @@ enum Part {
 #[derive(Debug)]
 struct End {
     /// The writes that remain in place, oldest first.
-    stretches: Vec<WriteRange>,
+    write_ranges: Vec<WriteRange>,
     /// The predecessor of the next write.
     tail: Tail,
     /// The number of the next write.
     number: WriteNumber,
     /// The records to rewrite in the next write.
-    kept_back: Vec<RecoveredRecord>,
+    deferred_records: Vec<RecoveredRecord>,
     last: WriteNumber,
     never_opened: Option<FileSequence>,
     free: Vec<FileSequence>,
@@ -217,15 +217,15 @@ impl Recovery {
     }
 
     /// The last records, possibly unsynced until [`Opening`] rewrites and returns them. Requires [`Progress::Done`].
-    pub fn kept_back(&self) -> impl Iterator<Item = &WalRecord> {
+    pub fn deferred_records(&self) -> impl Iterator<Item = &WalRecord> {
         let Phase::Done(end) = &self.phase else { panic!("recovery has not read everything") };
-        end.kept_back.iter().map(|found| &found.record)
+        end.deferred_records.iter().map(|found| &found.record)
     }
 
     /// The held-back records with their old locations, for read-only tools. Panics before [`Progress::Done`].
-    pub fn into_kept_back(self) -> Vec<RecoveredRecord> {
+    pub fn into_deferred_records(self) -> Vec<RecoveredRecord> {
         let Phase::Done(end) = self.phase else { panic!("recovery has not read everything") };
-        end.kept_back
+        end.deferred_records
     }
 
     /// Starts opening the WAL for writing; call after [`Progress::Done`]. Files before `needed_from` are recycled. If
@@ -244,9 +244,9 @@ enum Advance {
 
 impl Reading {
     fn new(rules: Rules, findings: Findings) -> Self {
-        let apart = usize::from(findings.may_be_carried);
-        let stretches = &findings.proven[..findings.proven.len() - apart];
-        let reader = Reader::new(rules, stretches.iter().copied());
+        let deferred_files = usize::from(findings.may_be_carried);
+        let write_ranges = &findings.proven[..findings.proven.len() - deferred_files];
+        let reader = Reader::new(rules, write_ranges.iter().copied());
         Self { reader, findings, part: Part::Proven, carried: Vec::new(), unproven: Vec::new() }
     }
 
@@ -308,27 +308,27 @@ impl Reading {
         last: WriteNumber,
         records: &mut Vec<RecoveredRecord>,
     ) -> End {
-        let mut stretches = std::mem::take(&mut self.findings.proven);
+        let mut write_ranges = std::mem::take(&mut self.findings.proven);
         let mut held = std::mem::take(&mut self.findings.held);
-        let mut kept_back = std::mem::take(&mut self.carried);
+        let mut deferred_records = std::mem::take(&mut self.carried);
         let carried_from = before.filter(|_| self.unproven.iter().all(can_be_carried));
         let (tail, number) = match carried_from {
             Some(before) => {
-                held.push(stretches.pop().expect("it is carried").file);
+                held.push(write_ranges.pop().expect("it is carried").file);
                 (before, WriteNumber(last.0 + 1))
             }
             None => {
-                records.append(&mut kept_back);
+                records.append(&mut deferred_records);
                 // A copied write keeps its number, which the previous run may have reported to peers.
                 let number = WriteNumber(last.0.max(proven.number.0 + 1));
                 (proven, number)
             }
         };
-        kept_back.append(&mut self.unproven);
+        deferred_records.append(&mut self.unproven);
         let (never_opened, free) = (self.findings.never_opened, std::mem::take(&mut self.findings.free));
         let mut unreadable = std::mem::take(&mut self.findings.unreadable);
         unreadable.extend(self.reader.unreadable());
-        End { stretches, tail, number, kept_back, last, never_opened, free, held, unreadable }
+        End { write_ranges, tail, number, deferred_records, last, never_opened, free, held, unreadable }
     }
 }
 

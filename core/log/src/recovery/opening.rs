@@ -59,7 +59,7 @@ enum Phase {
         replay: ReplayPlan,
     },
     /// A placeholder during a phase transition.
-    Between,
+    Transition,
 }
 
 /// All WAL files except the one that receives this run's first write.
@@ -148,13 +148,13 @@ impl Opening {
                     records.extend(opening.drain(..));
                     return Ok(Progress::Done);
                 }
-                Phase::Between => panic!("a phase follows another at once"),
+                Phase::Transition => panic!("a phase follows another at once"),
             }
         }
     }
 
     fn create(&mut self) {
-        let Phase::Discard { mut files, end } = std::mem::replace(&mut self.phase, Phase::Between) else {
+        let Phase::Discard { mut files, end } = std::mem::replace(&mut self.phase, Phase::Transition) else {
             panic!("called in this phase only")
         };
         let next = FileSequence(files.newest.0 + 1);
@@ -169,7 +169,7 @@ impl Opening {
     }
 
     fn open(&mut self) {
-        let Phase::Create { creation, files, end } = std::mem::replace(&mut self.phase, Phase::Between) else {
+        let Phase::Create { creation, files, end } = std::mem::replace(&mut self.phase, Phase::Transition) else {
             panic!("called in this phase only")
         };
         let start = WalStart {
@@ -178,7 +178,7 @@ impl Opening {
             number: end.number,
             previous: end.tail.previous,
             previous_directory: end.tail.directory.clone(),
-            opening: end.kept_back.iter().map(|found| found.record.clone()).collect(),
+            opening: end.deferred_records.iter().map(|found| found.record.clone()).collect(),
             older: files.needed,
             pool: files.pool,
         };
@@ -187,7 +187,7 @@ impl Opening {
 
     /// The first write of the new file is durable.
     fn opened(&mut self) {
-        let Phase::Open { wal, end, events } = std::mem::replace(&mut self.phase, Phase::Between) else {
+        let Phase::Open { wal, end, events } = std::mem::replace(&mut self.phase, Phase::Transition) else {
             panic!("called in this phase only")
         };
         let mut locations = events.into_iter().filter_map(|event| match event {
@@ -195,7 +195,7 @@ impl Opening {
             WalEvent::Durable(_) | WalEvent::Full | WalEvent::Room => None,
         });
         // The records now are in the new file.
-        let mut records = VecDeque::from(end.kept_back);
+        let mut records = VecDeque::from(end.deferred_records);
         for found in &mut records {
             found.write = end.number;
             found.location = match &found.record {
@@ -213,9 +213,9 @@ impl Opening {
             };
         }
         let (file, written) = wal.end();
-        let mut stretches = end.stretches;
-        stretches.push(WriteRange { file, start: 0, end: written });
-        let replay = ReplayPlan::new(self.rules, stretches);
+        let mut write_ranges = end.write_ranges;
+        write_ranges.push(WriteRange { file, start: 0, end: written });
+        let replay = ReplayPlan::new(self.rules, write_ranges);
         self.phase = Phase::Opened { wal, last: end.last, records, replay };
     }
 
@@ -227,7 +227,7 @@ impl Opening {
             Phase::Open { wal, events, .. } => wal.handle(now, operation, result, events),
             // These events only concern preallocation of the next file, which `Wal::is_full` also reports.
             Phase::Opened { wal, .. } => wal.handle(now, operation, result, &mut Vec::new()),
-            Phase::Between => panic!("a phase follows another at once"),
+            Phase::Transition => panic!("a phase follows another at once"),
         }
     }
 
@@ -235,7 +235,7 @@ impl Opening {
     pub fn next_deadline(&self) -> Option<Monotonic> {
         match &self.phase {
             Phase::Open { wal, .. } | Phase::Opened { wal, .. } => wal.next_deadline(),
-            Phase::Discard { .. } | Phase::Create { .. } | Phase::Between => None,
+            Phase::Discard { .. } | Phase::Create { .. } | Phase::Transition => None,
         }
     }
 

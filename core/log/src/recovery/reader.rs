@@ -40,7 +40,7 @@ pub(super) struct WriteRange {
 pub(super) struct Reader {
     rules: Rules,
     window: Window,
-    stretches: VecDeque<WriteRange>,
+    write_ranges: VecDeque<WriteRange>,
     /// The last write read. When starting from a checkpoint, `None` until the first header is read.
     tail: Option<Tail>,
     /// The file's size according to the last header.
@@ -69,7 +69,7 @@ enum Step {
     FindCopy {
         header: Header,
         crc: u32,
-        behind: Behind,
+        following: CopyLocation,
     },
     Copy {
         header: Header,
@@ -87,10 +87,10 @@ enum Step {
 
 /// Where the next write is looked for.
 #[derive(Clone, Copy, Debug)]
-enum Behind {
+enum CopyLocation {
     /// In the same file. That write need not be known to be synced: its record directory copy has its own checksum.
     InThisFile,
-    InTheNext,
+    InNextFile,
 }
 
 enum Flow {
@@ -109,11 +109,11 @@ pub(super) enum Next {
 }
 
 impl Reader {
-    pub(super) fn new(rules: Rules, stretches: impl IntoIterator<Item = WriteRange>) -> Self {
+    pub(super) fn new(rules: Rules, write_ranges: impl IntoIterator<Item = WriteRange>) -> Self {
         Self {
             rules,
             window: Window::default(),
-            stretches: stretches.into_iter().collect(),
+            write_ranges: write_ranges.into_iter().collect(),
             tail: rules.base.is_none().then(Tail::default),
             file_bytes: None,
             step: Step::Header,
@@ -121,8 +121,8 @@ impl Reader {
     }
 
     /// Adds more writes to read after [`Next::End`].
-    pub(super) fn extend(&mut self, stretch: WriteRange) {
-        self.stretches.push_back(stretch);
+    pub(super) fn extend(&mut self, range: WriteRange) {
+        self.write_ranges.push_back(range);
     }
 
     /// The last write. Valid after [`Next::End`].
@@ -145,19 +145,19 @@ impl Reader {
 
     pub(super) fn next(&mut self) -> Result<Next, Exit> {
         loop {
-            let Some(&stretch) = self.stretches.front() else { return Ok(Next::End) };
-            if stretch.start == stretch.end {
-                self.stretches.pop_front();
+            let Some(&range) = self.write_ranges.front() else { return Ok(Next::End) };
+            if range.start == range.end {
+                self.write_ranges.pop_front();
                 continue;
             }
             let flow = match &self.step {
-                Step::Header => self.read_header(stretch)?,
-                Step::Search { .. } => self.search(stretch)?,
-                Step::Rebuild { .. } => self.rebuild(stretch)?,
-                Step::Directory { header, crc } => self.read_directory(stretch, *header, *crc)?,
-                Step::FindCopy { header, crc, behind } => self.find_copy(stretch, *header, *crc, *behind)?,
-                Step::Copy { header, crc, next } => self.read_copy(stretch, *header, *crc, *next)?,
-                Step::Payloads { .. } => self.read_record(stretch)?,
+                Step::Header => self.read_header(range)?,
+                Step::Search { .. } => self.search(range)?,
+                Step::Rebuild { .. } => self.rebuild(range)?,
+                Step::Directory { header, crc } => self.read_directory(range, *header, *crc)?,
+                Step::FindCopy { header, crc, following } => self.find_copy(range, *header, *crc, *following)?,
+                Step::Copy { header, crc, next } => self.read_copy(range, *header, *crc, *next)?,
+                Step::Payloads { .. } => self.read_record(range)?,
             };
             match flow {
                 Flow::Continue => {}
@@ -167,8 +167,8 @@ impl Reader {
         }
     }
 
-    fn read_header(&mut self, stretch: WriteRange) -> Result<Flow, Exit> {
-        let WriteRange { file, start, end } = stretch;
+    fn read_header(&mut self, range: WriteRange) -> Result<Flow, Exit> {
+        let WriteRange { file, start, end } = range;
         let Some(bytes) = self.window.bytes(file, start, HEADER_BYTES) else { return Ok(Flow::Wait) };
         let number = self.tail.as_ref().map_or("which comes first".to_owned(), |tail| (tail.number.0 + 1).to_string());
         let (header, crc) = match Header::decode(&bytes, self.rules.key) {
@@ -178,7 +178,7 @@ impl Reader {
             }
             Ok(_) | Err(HeaderError::Absent | HeaderError::Foreign) => {
                 let what = format!("the header of write {number} is not readable, though a later write proves it");
-                return match self.reject(HeaderState::Absent, Checksum::Fails, stretch, start, what) {
+                return match self.reject(HeaderState::Absent, Checksum::Mismatch, range, start, what) {
                     // A file's first header cannot be rebuilt: nothing else holds its number and predecessor.
                     Err(damage @ Exit::Damaged { .. }) if start > 0 && self.file_bytes.is_some() => {
                         self.step = Step::Search { offset: start + WAL_BLOCK_BYTES as u64, damage };
@@ -195,8 +195,8 @@ impl Reader {
             directory_extent: header.previous_directory,
         });
         // Write numbers may jump at the first write after a restart, which replaces the writes whose records it copies.
-        let counts_on = header.number.0 == tail.number.0 + 1 || (header.opens && header.number > tail.number);
-        let follows = counts_on
+        let is_successor = header.number.0 == tail.number.0 + 1 || (header.opens && header.number > tail.number);
+        let follows = is_successor
             && header.synced.0 + 1 == header.number.0
             && header.previous == tail.previous
             && header.previous_directory == tail.directory_extent;
@@ -217,14 +217,14 @@ impl Reader {
     }
 
     /// Finds the write after a damaged header.
-    fn search(&mut self, stretch: WriteRange) -> Result<Flow, Exit> {
+    fn search(&mut self, range: WriteRange) -> Result<Flow, Exit> {
         let Step::Search { offset, damage } = &mut self.step else { panic!("called in this step only") };
         loop {
             // The next write need not be known to be synced, because the header rebuilt from it is verified by CRC.
-            let (file, at) = if *offset <= stretch.end {
-                (stretch.file, *offset)
+            let (file, at) = if *offset <= range.end {
+                (range.file, *offset)
             } else {
-                match self.stretches.get(1) {
+                match self.write_ranges.get(1) {
                     Some(next) => (next.file, next.start),
                     None => return Err(damage.clone()),
                 }
@@ -235,20 +235,20 @@ impl Reader {
                     self.step = Step::Rebuild { next, damage: damage.clone() };
                     return Ok(Flow::Continue);
                 }
-                Ok(_) | Err(_) if file != stretch.file => return Err(damage.clone()),
+                Ok(_) | Err(_) if file != range.file => return Err(damage.clone()),
                 Ok(_) | Err(_) => *offset += WAL_BLOCK_BYTES as u64,
             }
         }
     }
 
-    fn rebuild(&mut self, stretch: WriteRange) -> Result<Flow, Exit> {
+    fn rebuild(&mut self, range: WriteRange) -> Result<Flow, Exit> {
         let Step::Rebuild { next, damage } = &self.step else { panic!("called in this step only") };
         let start = next.directory_start() + u64::from(next.directory.length);
         let length = next.previous_directory.length as usize;
         let Some(bytes) = self.window.bytes(next.file, start, length) else { return Ok(Flow::Wait) };
         let tail = self.tail.as_ref().expect("it is not the first write that was read");
         let file_bytes = self.file_bytes.expect("a header of this file was read");
-        match rebuild(tail, (stretch.file, stretch.start, file_bytes), next, &bytes) {
+        match rebuild(tail, (range.file, range.start, file_bytes), next, &bytes) {
             Some((header, crc)) => {
                 self.has_directory(header, crc, &bytes);
                 Ok(Flow::Continue)
@@ -257,16 +257,16 @@ impl Reader {
         }
     }
 
-    fn read_directory(&mut self, stretch: WriteRange, header: Header, crc: u32) -> Result<Flow, Exit> {
+    fn read_directory(&mut self, range: WriteRange, header: Header, crc: u32) -> Result<Flow, Exit> {
         let length = usize::try_from(header.directories_length()).expect("a write lies within its file");
-        let Some(bytes) = self.window.bytes(stretch.file, header.directory_start(), length) else {
+        let Some(bytes) = self.window.bytes(range.file, header.directory_start(), length) else {
             return Ok(Flow::Wait);
         };
         let own = header.directory.length as usize;
         // Verify only this write's record directory. Its copy of the previous write's directory is not needed here.
         match bytes.get(..own).filter(|bytes| header.directory.matches(bytes)) {
             Some(directory) => self.has_directory(header, crc, directory),
-            None => self.step = Step::FindCopy { header, crc, behind: Behind::InThisFile },
+            None => self.step = Step::FindCopy { header, crc, following: CopyLocation::InThisFile },
         }
         Ok(Flow::Continue)
     }
@@ -279,51 +279,57 @@ impl Reader {
     }
 
     /// Finds the copy of a damaged record directory in the next write, in this file or the next.
-    fn find_copy(&mut self, stretch: WriteRange, header: Header, crc: u32, behind: Behind) -> Result<Flow, Exit> {
-        let place = match behind {
-            Behind::InThisFile => Some((stretch.file, header.end())),
-            Behind::InTheNext => self.stretches.get(1).map(|next| (next.file, next.start)),
+    fn find_copy(
+        &mut self,
+        range: WriteRange,
+        header: Header,
+        crc: u32,
+        following: CopyLocation,
+    ) -> Result<Flow, Exit> {
+        let location = match following {
+            CopyLocation::InThisFile => Some((range.file, header.end())),
+            CopyLocation::InNextFile => self.write_ranges.get(1).map(|next| (next.file, next.start)),
         };
-        let Some((file, offset)) = place else { return self.reject_directory(stretch, &header) };
+        let Some((file, offset)) = location else { return self.reject_directory(range, &header) };
         let Some(bytes) = self.window.bytes(file, offset, HEADER_BYTES) else { return Ok(Flow::Wait) };
         let next = Header::decode(&bytes, self.rules.key).ok().map(|(next, _)| next).filter(|next| {
             next.belongs(file, offset)
                 && next.previous == header.as_previous(crc)
                 && next.previous_directory == header.directory
         });
-        self.step = match (next, behind) {
+        self.step = match (next, following) {
             (Some(next), _) => Step::Copy { header, crc, next },
-            (None, Behind::InThisFile) => Step::FindCopy { header, crc, behind: Behind::InTheNext },
-            (None, Behind::InTheNext) => return self.reject_directory(stretch, &header),
+            (None, CopyLocation::InThisFile) => Step::FindCopy { header, crc, following: CopyLocation::InNextFile },
+            (None, CopyLocation::InNextFile) => return self.reject_directory(range, &header),
         };
         Ok(Flow::Continue)
     }
 
-    fn read_copy(&mut self, stretch: WriteRange, header: Header, crc: u32, next: Header) -> Result<Flow, Exit> {
+    fn read_copy(&mut self, range: WriteRange, header: Header, crc: u32, next: Header) -> Result<Flow, Exit> {
         let start = next.directory_start() + u64::from(next.directory.length);
         let length = next.previous_directory.length as usize;
         let Some(bytes) = self.window.bytes(next.file, start, length) else { return Ok(Flow::Wait) };
         if header.directory.matches(&bytes) {
             self.has_directory(header, crc, &bytes);
         } else if next.file == header.file {
-            self.step = Step::FindCopy { header, crc, behind: Behind::InTheNext };
+            self.step = Step::FindCopy { header, crc, following: CopyLocation::InNextFile };
         } else {
-            return self.reject_directory(stretch, &header);
+            return self.reject_directory(range, &header);
         }
         Ok(Flow::Continue)
     }
 
-    fn reject_directory(&mut self, stretch: WriteRange, header: &Header) -> Result<Flow, Exit> {
+    fn reject_directory(&mut self, range: WriteRange, header: &Header) -> Result<Flow, Exit> {
         let what = format!("the directory of write {} is damaged", header.number);
-        self.reject(HeaderState::Valid, Checksum::Fails, stretch, header.directory_start(), what)
+        self.reject(HeaderState::Valid, Checksum::Mismatch, range, header.directory_start(), what)
     }
 
-    fn read_record(&mut self, stretch: WriteRange) -> Result<Flow, Exit> {
+    fn read_record(&mut self, range: WriteRange) -> Result<Flow, Exit> {
         let Step::Payloads { header, crc, directory_bytes, directory, item } = &mut self.step else {
             panic!("called in this step only")
         };
         if item.is_none() {
-            *item = directory.next_item().map_err(|error| unusable(stretch.file, header, error))?;
+            *item = directory.next_item().map_err(|error| unusable(range.file, header, error))?;
         }
         let Some(found) = *item else {
             self.tail = Some(Tail {
@@ -332,7 +338,7 @@ impl Reader {
                 directory: std::mem::take(directory_bytes),
                 directory_extent: header.directory,
             });
-            self.stretches[0].start = header.end();
+            self.write_ranges[0].start = header.end();
             self.step = Step::Header;
             return Ok(Flow::Continue);
         };
@@ -340,20 +346,20 @@ impl Reader {
             *item = None;
             return Ok(Flow::Continue);
         }
-        let (place, length) = found.payload().unwrap_or((0, 0));
-        let offset = header.payload_start() + u64::from(place);
+        let (payload_pos, length) = found.payload().unwrap_or((0, 0));
+        let offset = header.payload_start() + u64::from(payload_pos);
         let length = usize::try_from(length).expect("a write lies within its file");
-        let payload = if length == 0 { Some(Bytes::new()) } else { self.window.bytes(stretch.file, offset, length) };
+        let payload = if length == 0 { Some(Bytes::new()) } else { self.window.bytes(range.file, offset, length) };
         let Some(payload) = payload else { return Ok(Flow::Wait) };
         let (expected, seed) = found.checksum();
-        let (write, location) = (header.number, found.location(stretch.file, header.payload_start()));
+        let (write, location) = (header.number, found.location(range.file, header.payload_start()));
         if payload.len() == length && crc::append(seed, &payload) == expected {
             *item = None;
             let record = found.into_record(payload);
             return Ok(Flow::Record(RecoveredRecord { write, record, location, payload: PayloadState::Intact }));
         }
         let what = format!("a payload of write {write} is damaged: {found:?}");
-        let rejected = self.reject(HeaderState::Valid, Checksum::Holds, stretch, offset, what);
+        let rejected = self.reject(HeaderState::Valid, Checksum::Matches, range, offset, what);
         match (rejected, found.without_payload()) {
             // The entry is fully identified, so a peer can repair its payload.
             (Err(Exit::Damaged { .. }), Some(record)) => {
@@ -370,14 +376,14 @@ impl Reader {
         &mut self,
         header: HeaderState,
         directory: Checksum,
-        stretch: WriteRange,
+        range: WriteRange,
         offset: u64,
         what: String,
     ) -> Result<Flow, Exit> {
-        match decide(Proof::Proven, header, directory, Checksum::Fails) {
-            Decision::Damage(_) => Err(damaged(stretch.file, offset, what)),
+        match decide(Proof::Proven, header, directory, Checksum::Mismatch) {
+            Decision::Damage(_) => Err(damaged(range.file, offset, what)),
             Decision::Seal | Decision::DiscardTorn => {
-                self.stretches.clear();
+                self.write_ranges.clear();
                 self.step = Step::Header;
                 Ok(Flow::Continue)
             }
@@ -392,7 +398,7 @@ pub(super) fn unusable(file: FileSequence, header: &Header, error: DirectoryErro
         DirectoryError::UnknownKind(_) | DirectoryError::UnknownEntryKind(_) => {
             not_readable_by_this_build(file, header.directory_start(), &error.to_string())
         }
-        DirectoryError::Length | DirectoryError::Place => {
+        DirectoryError::Length | DirectoryError::Position => {
             damaged(file, header.directory_start(), format!("the directory of write {}: {error}", header.number))
         }
     }

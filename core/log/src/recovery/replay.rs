@@ -19,12 +19,12 @@ use crate::record::{RecoveredRecord, WalRecord};
 #[derive(Clone, Debug)]
 pub struct ReplayPlan {
     rules: Rules,
-    stretches: Vec<WriteRange>,
+    write_ranges: Vec<WriteRange>,
 }
 
 impl ReplayPlan {
-    pub(super) fn new(rules: Rules, stretches: Vec<WriteRange>) -> Self {
-        Self { rules, stretches }
+    pub(super) fn new(rules: Rules, write_ranges: Vec<WriteRange>) -> Self {
+        Self { rules, write_ranges }
     }
 }
 
@@ -35,7 +35,7 @@ pub struct Replay {
 
 impl Replay {
     pub fn new(plan: ReplayPlan) -> Self {
-        Self { reader: Reader::new(plan.rules, plan.stretches) }
+        Self { reader: Reader::new(plan.rules, plan.write_ranges) }
     }
 
     /// Appends about [`WAL_READ_BYTES`] of entries and fills; see [`super::Recovery::poll`] for the rest.

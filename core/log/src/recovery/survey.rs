@@ -55,7 +55,7 @@ pub(super) struct Survey {
     file_bytes: u64,
     files: BTreeMap<FileSequence, u64>,
     /// The oldest file examined so far.
-    looked_at: FileSequence,
+    oldest_examined: FileSequence,
     /// The end of the previous file, as recorded in a newer file's torn first write. All earlier bytes were synced.
     proven_end: (FileSequence, u64),
     findings: Findings,
@@ -77,7 +77,7 @@ enum Step {
         walked: Walked,
     },
     /// Scan for a header after the missing one at `hole`.
-    Ahead {
+    PastHole {
         file: FileSequence,
         hole: Hole,
         offset: u64,
@@ -151,7 +151,7 @@ impl Survey {
             rules,
             file_bytes,
             files,
-            looked_at: FileSequence(u64::MAX),
+            oldest_examined: FileSequence(u64::MAX),
             proven_end: (FileSequence(0), 0),
             findings: Findings::default(),
             newest: None,
@@ -175,11 +175,11 @@ impl Survey {
             let flow = match &self.step {
                 Step::Candidate => self.next_candidate()?,
                 Step::Walk { file, walked } => self.walk(*file, *walked)?,
-                Step::Ahead { file, hole, offset, walked } => self.look_ahead(*file, *hole, *offset, *walked)?,
+                Step::PastHole { file, hole, offset, walked } => self.scan_past_hole(*file, *hole, *offset, *walked)?,
                 Step::Check { .. } => self.check_last()?,
                 Step::Chain { next } => self.follow_chain(*next)?,
-                Step::Leftovers { from } => self.look_at_leftover(*from)?,
-                Step::Leftover { file, first } => self.look_behind_opening(*file, *first)?,
+                Step::Leftovers { from } => self.examine_leftover(*from)?,
+                Step::Leftover { file, first } => self.scan_after_first_write(*file, *first)?,
                 Step::Done => {
                     self.findings.proven.reverse();
                     self.findings.unreadable.clone_from(self.window.unreadable());
@@ -194,10 +194,10 @@ impl Survey {
     }
 
     fn next_candidate(&mut self) -> Result<Flow, Exit> {
-        let Some((&file, _)) = self.files.range(..self.looked_at).next_back() else {
+        let Some((&file, _)) = self.files.range(..self.oldest_examined).next_back() else {
             return self.nothing_found();
         };
-        self.looked_at = file;
+        self.oldest_examined = file;
         self.step = Step::Walk { file, walked: Walked::default() };
         Ok(Flow::Continue)
     }
@@ -221,14 +221,14 @@ impl Survey {
     fn walk(&mut self, file: FileSequence, walked: Walked) -> Result<Flow, Exit> {
         let at = walked.last.map_or(0, |(last, _)| last.end());
         let (header, crc) = match self.header_at(file, at)? {
-            Found::Wait => return Ok(Flow::Wait),
-            found @ (Found::Nothing | Found::Unreadable) => {
+            HeaderRead::Wait => return Ok(Flow::Wait),
+            found @ (HeaderRead::Nothing | HeaderRead::Unreadable) => {
                 let offset = at.saturating_add(WAL_BLOCK_BYTES as u64);
-                let hole = Hole { offset: at, is_unreadable: matches!(found, Found::Unreadable) };
-                self.step = Step::Ahead { file, hole, offset, walked };
+                let hole = Hole { offset: at, is_unreadable: matches!(found, HeaderRead::Unreadable) };
+                self.step = Step::PastHole { file, hole, offset, walked };
                 return Ok(Flow::Continue);
             }
-            Found::Header(header, crc) => (header, crc),
+            HeaderRead::Header(header, crc) => (header, crc),
         };
         let follows = match &walked.last {
             Some((last, last_crc)) => {
@@ -250,37 +250,38 @@ impl Survey {
         Ok(Flow::Continue)
     }
 
-    fn look_ahead(&mut self, file: FileSequence, hole: Hole, offset: u64, walked: Walked) -> Result<Flow, Exit> {
+    fn scan_past_hole(&mut self, file: FileSequence, hole: Hole, offset: u64, walked: Walked) -> Result<Flow, Exit> {
         let size = self.files[&file];
         let (proven_file, proven_end) = self.proven_end;
-        let mut behind = (proven_file == file && hole.offset < proven_end).then_some(proven_end);
+        let mut following = (proven_file == file && hole.offset < proven_end).then_some(proven_end);
         let mut at = offset;
-        while behind.is_none() && at < size {
+        while following.is_none() && at < size {
             match self.header_at(file, at)? {
-                Found::Wait => {
-                    self.step = Step::Ahead { file, hole, offset: at, walked };
+                HeaderRead::Wait => {
+                    self.step = Step::PastHole { file, hole, offset: at, walked };
                     return Ok(Flow::Wait);
                 }
-                Found::Nothing | Found::Unreadable => at += WAL_BLOCK_BYTES as u64,
-                Found::Header(next, crc) => {
+                HeaderRead::Nothing | HeaderRead::Unreadable => at += WAL_BLOCK_BYTES as u64,
+                HeaderRead::Header(next, crc) => {
                     // The reader can rebuild one missing header from its neighbours, but not several or a file's first.
-                    let is_one = walked.last.is_some_and(|(last, _)| next.number.0 == last.number.0 + 2);
-                    if is_one && next.previous.file == file && next.previous.end == at {
+                    let is_single_gap = walked.last.is_some_and(|(last, _)| next.number.0 == last.number.0 + 2);
+                    if is_single_gap && next.previous.file == file && next.previous.end == at {
                         let bytes =
                             walked.bytes + u64::from(next.directory.length) + next.payload_length + (at - hole.offset);
                         let walked = Walked { last: Some((next, crc)), has_before: true, bytes, ..walked };
                         self.step = Step::Walk { file, walked };
                         return Ok(Flow::Continue);
                     }
-                    behind = Some(at);
+                    following = Some(at);
                 }
             }
         }
-        let proof = if behind.is_some() { Proof::Proven } else { Proof::Last };
-        match decide(proof, HeaderState::Absent, Checksum::Fails, Checksum::Fails) {
+        let proof = if following.is_some() { Proof::Proven } else { Proof::Last };
+        match decide(proof, HeaderState::Absent, Checksum::Mismatch, Checksum::Mismatch) {
             Decision::Damage(_) => {
-                let behind = behind.expect("only what is proven can be damaged");
-                let what = format!("there is no readable header here, but the log goes on to byte {behind} at least");
+                let following = following.expect("only what is proven can be damaged");
+                let what =
+                    format!("there is no readable header here, but the log goes on to byte {following} at least");
                 Err(damaged(file, hole.offset, what))
             }
             Decision::Seal if hole.is_unreadable => {
@@ -379,9 +380,9 @@ impl Survey {
             return Err(missing(file, end));
         }
         let header = match self.header_at(file, 0)? {
-            Found::Wait => return Ok(Flow::Wait),
-            Found::Header(header, _) => header,
-            Found::Nothing | Found::Unreadable => {
+            HeaderRead::Wait => return Ok(Flow::Wait),
+            HeaderRead::Header(header, _) => header,
+            HeaderRead::Nothing | HeaderRead::Unreadable => {
                 let what = "the header of the file's first write is not readable, though a later file names it";
                 return Err(damaged(file, 0, what.to_owned()));
             }
@@ -411,7 +412,7 @@ impl Survey {
     /// Called when the chain of files is complete, and still ordered newest first.
     fn leftovers(&mut self) -> Step {
         let Some((newest, walked)) = self.newest else { return Step::Done };
-        let is_proven = self.findings.proven.first().is_some_and(|stretch| stretch.file == newest);
+        let is_proven = self.findings.proven.first().is_some_and(|range| range.file == newest);
         let bytes_max = self.file_bytes / WAL_CARRIED_FILE_PART;
         let base_is_before = self.rules.base.is_none_or(|base| base.file < newest);
         self.findings.may_be_carried = is_proven && walked.opens && walked.bytes <= bytes_max && base_is_before;
@@ -419,10 +420,10 @@ impl Survey {
     }
 
     /// Classifies an older file outside the log: its records were rewritten, or it was released and not yet recycled.
-    fn look_at_leftover(&mut self, from: FileSequence) -> Result<Flow, Exit> {
+    fn examine_leftover(&mut self, from: FileSequence) -> Result<Flow, Exit> {
         let (newest, _) = self.newest.expect("there is a chain");
-        let is_proven = self.findings.proven.first().is_some_and(|stretch| stretch.file == newest);
-        let in_log = |file: FileSequence| self.findings.proven.iter().any(|stretch| stretch.file == file);
+        let is_proven = self.findings.proven.first().is_some_and(|range| range.file == newest);
+        let in_log = |file: FileSequence| self.findings.proven.iter().any(|range| range.file == file);
         let mut older = self.files.range(from..).map(|(file, _)| *file).take_while(|file| *file <= newest);
         let Some(file) = older.find(|file| !in_log(*file)) else {
             self.step = Step::Done;
@@ -435,22 +436,22 @@ impl Survey {
             return Ok(Flow::Continue);
         }
         match self.header_at(file, 0)? {
-            Found::Wait => return Ok(Flow::Wait),
+            HeaderRead::Wait => return Ok(Flow::Wait),
             // Without a first write, the file has no later ones.
-            Found::Nothing => self.leftover(file, true),
-            Found::Unreadable => self.leftover(file, false),
-            Found::Header(header, _) if header.opens => self.step = Step::Leftover { file, first: header },
-            Found::Header(..) => self.leftover(file, false),
+            HeaderRead::Nothing => self.leftover(file, true),
+            HeaderRead::Unreadable => self.leftover(file, false),
+            HeaderRead::Header(header, _) if header.opens => self.step = Step::Leftover { file, first: header },
+            HeaderRead::Header(..) => self.leftover(file, false),
         }
         Ok(Flow::Continue)
     }
 
-    fn look_behind_opening(&mut self, file: FileSequence, first: Header) -> Result<Flow, Exit> {
+    fn scan_after_first_write(&mut self, file: FileSequence, first: Header) -> Result<Flow, Exit> {
         match self.header_at(file, first.end())? {
-            Found::Wait => return Ok(Flow::Wait),
-            Found::Nothing => self.leftover(file, true),
-            Found::Unreadable => self.leftover(file, false),
-            Found::Header(..) => {
+            HeaderRead::Wait => return Ok(Flow::Wait),
+            HeaderRead::Nothing => self.leftover(file, true),
+            HeaderRead::Unreadable => self.leftover(file, false),
+            HeaderRead::Header(..) => {
                 // The second write proves `first` durable, so an older file that continues the log at the same point is
                 // obsolete.
                 if let Some(older) = self.proven_leftover.replace(first)
@@ -474,13 +475,13 @@ impl Survey {
     }
 
     /// Reads the header at an offset, ignoring stale headers from before recycling.
-    fn header_at(&mut self, file: FileSequence, offset: u64) -> Result<Found, Exit> {
+    fn header_at(&mut self, file: FileSequence, offset: u64) -> Result<HeaderRead, Exit> {
         if offset >= self.files[&file] {
-            return Ok(Found::Nothing);
+            return Ok(HeaderRead::Nothing);
         }
-        let Some(bytes) = self.window.bytes(file, offset, HEADER_BYTES) else { return Ok(Found::Wait) };
+        let Some(bytes) = self.window.bytes(file, offset, HEADER_BYTES) else { return Ok(HeaderRead::Wait) };
         if self.window.is_unreadable(offset, HEADER_BYTES) {
-            return Ok(Found::Unreadable);
+            return Ok(HeaderRead::Unreadable);
         }
         match Header::decode(&bytes, self.rules.key) {
             Ok((header, crc)) if header.belongs(file, offset) => {
@@ -490,7 +491,7 @@ impl Survey {
                         format!("the file ends here, but had {} bytes before its first write", header.file_bytes);
                     return Err(damaged(file, size, what));
                 }
-                Ok(Found::Header(Header { file, ..header }, crc))
+                Ok(HeaderRead::Header(Header { file, ..header }, crc))
             }
             // Offset 0 never holds payload that merely looks like a header, so the file really has another WAL's key.
             Err(HeaderError::Foreign) if offset == 0 => {
@@ -499,12 +500,12 @@ impl Survey {
             Err(HeaderError::Version(version)) => {
                 Err(not_readable_by_this_build(file, offset, &format!("format version {version}")))
             }
-            Ok(_) | Err(HeaderError::Absent | HeaderError::Foreign) => Ok(Found::Nothing),
+            Ok(_) | Err(HeaderError::Absent | HeaderError::Foreign) => Ok(HeaderRead::Nothing),
         }
     }
 }
 
-enum Found {
+enum HeaderRead {
     Header(Header, u32),
     Nothing,
     Unreadable,
@@ -527,7 +528,7 @@ impl Check {
                     let start = header.directory_start();
                     if header.payload_start().saturating_add(header.payload_length) > file_size {
                         // The file was truncated, or never grew to hold the write.
-                        return Ok(Some((Checksum::Fails, Checksum::Fails, file_size)));
+                        return Ok(Some((Checksum::Mismatch, Checksum::Mismatch, file_size)));
                     }
                     let length = usize::try_from(header.directories_length()).expect("it lies within the file");
                     let Some(bytes) = window.readable_bytes(file, start, length)? else { return Ok(None) };
@@ -536,22 +537,22 @@ impl Check {
                         || !header.directory.matches(&bytes[..own])
                         || !header.previous_directory.matches(&bytes[own..])
                     {
-                        return Ok(Some((Checksum::Fails, Checksum::Fails, start)));
+                        return Ok(Some((Checksum::Mismatch, Checksum::Mismatch, start)));
                     }
                     *self = Self::Payloads { directory: Directory::new(bytes.slice(..own), header), item: None };
                 }
                 Self::Payloads { directory, item } => {
                     let Some(partial) = item else {
                         let next = directory.next_item().map_err(|error| unusable(file, header, error))?;
-                        let Some(next) = next else { return Ok(Some((Checksum::Holds, Checksum::Holds, 0))) };
+                        let Some(next) = next else { return Ok(Some((Checksum::Matches, Checksum::Matches, 0))) };
                         *item = Some(Partial::new(next, header));
                         continue;
                     };
                     if partial.left == 0 {
                         if partial.crc != partial.item.checksum().0 {
-                            let (place, _) = partial.item.payload().unwrap_or((0, 0));
-                            let offset = header.payload_start() + u64::from(place);
-                            return Ok(Some((Checksum::Holds, Checksum::Fails, offset)));
+                            let (payload_pos, _) = partial.item.payload().unwrap_or((0, 0));
+                            let offset = header.payload_start() + u64::from(payload_pos);
+                            return Ok(Some((Checksum::Matches, Checksum::Mismatch, offset)));
                         }
                         *item = None;
                         continue;
@@ -560,7 +561,7 @@ impl Check {
                     let wanted = usize::try_from(length).expect("at most one piece");
                     let Some(bytes) = window.readable_bytes(file, partial.offset, wanted)? else { return Ok(None) };
                     if bytes.len() != wanted {
-                        return Ok(Some((Checksum::Holds, Checksum::Fails, partial.offset)));
+                        return Ok(Some((Checksum::Matches, Checksum::Mismatch, partial.offset)));
                     }
                     partial.crc = crc::append(partial.crc, &bytes);
                     partial.offset += length;
@@ -573,8 +574,8 @@ impl Check {
 
 impl Partial {
     fn new(item: Item, header: &Header) -> Self {
-        let (place, left) = item.payload().unwrap_or((0, 0));
-        Self { item, offset: header.payload_start() + u64::from(place), left, crc: item.checksum().1 }
+        let (payload_pos, left) = item.payload().unwrap_or((0, 0));
+        Self { item, offset: header.payload_start() + u64::from(payload_pos), left, crc: item.checksum().1 }
     }
 }
 

@@ -29,7 +29,7 @@ pub struct Unwritten {
     /// When the oldest of these bytes was appended.
     pub since: Option<Monotonic>,
     /// The flush also rewrites a damaged last block.
-    pub heals: bool,
+    pub repairs: bool,
 }
 
 /// The partitions to flush now, in order.
@@ -69,7 +69,7 @@ pub fn writes_due(unwritten: &[Unwritten], memory: usize, budget: usize, held: b
             .clone()
             .filter(|candidate| candidate.bytes > 0 && candidate.bytes < SEGMENT_FLUSH_BYTES as u64)
             .filter_map(|candidate| Some((candidate.since?, candidate)))
-            .filter(|(since, candidate)| candidate.heals || now.since(*since) >= DIRTY_MAX)
+            .filter(|(since, candidate)| candidate.repairs || now.since(*since) >= DIRTY_MAX)
             .map(|(since, candidate)| (since, candidate.group))
             .collect();
         old.sort_unstable();
@@ -96,24 +96,24 @@ pub fn fewest_to_write(candidates: impl IntoIterator<Item = (GroupId, u64)>, byt
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SyncPace {
     /// The earliest time for the next sync.
-    paid_at: Monotonic,
+    debt_until: Monotonic,
 }
 
 impl SyncPace {
     /// When the next flush may start.
     pub fn allowed_at(&self) -> Monotonic {
-        self.paid_at
+        self.debt_until
     }
 
     pub fn allows(&self, now: Monotonic) -> bool {
-        self.paid_at <= now
+        self.debt_until <= now
     }
 
     /// Charges started syncs against the rate limit.
     pub fn spend(&mut self, now: Monotonic, syncs: usize) {
         let syncs = u32::try_from(syncs).unwrap_or(u32::MAX);
-        let paid_at = self.paid_at.max(now) + SYNC_INTERVAL.saturating_mul(syncs);
-        self.paid_at = paid_at.min(now + SYNC_DEBT_MAX);
+        let debt_until = self.debt_until.max(now) + SYNC_INTERVAL.saturating_mul(syncs);
+        self.debt_until = debt_until.min(now + SYNC_DEBT_MAX);
     }
 }
 
@@ -142,7 +142,7 @@ mod tests {
             group: GroupId(group),
             bytes,
             since: Some(Monotonic(0) + Duration::from_secs(seconds)),
-            heals: group == 6,
+            repairs: group == 6,
         };
         let tails = [
             tail(1, 10, 20),
@@ -170,7 +170,7 @@ mod tests {
                     group: GroupId(*group),
                     bytes: *bytes,
                     since: Some(*since),
-                    heals: false,
+                    repairs: false,
                 })
                 .collect();
             let writes = writes_due(&unwritten, 0, BUDGET, false, now);
@@ -186,7 +186,7 @@ mod tests {
     #[test]
     fn full_writes_go_first_when_memory_is_short_too() {
         let tail =
-            |group, bytes, at| Unwritten { group: GroupId(group), bytes, since: Some(Monotonic(at)), heals: false };
+            |group, bytes, at| Unwritten { group: GroupId(group), bytes, since: Some(Monotonic(at)), repairs: false };
         let full = SEGMENT_WRITE_BYTES_MAX as u64;
         let tails = [tail(1, 1500 << 10, 1), tail(2, 2 * full, 3), tail(3, full, 2), tail(4, 1800 << 10, 1)];
         let memory = BUDGET / 2 + 2 * SEGMENT_WRITE_BYTES_MAX;
@@ -201,7 +201,7 @@ mod tests {
 
     /// Returns syncs per second and peak memory for a steady load per partition. A flush is instant and costs one sync.
     fn run(partitions: u64, bytes_per_second: u64) -> (f64, usize) {
-        let empty = |group| Unwritten { group, bytes: 0, since: None, heals: false };
+        let empty = |group| Unwritten { group, bytes: 0, since: None, repairs: false };
         let mut unwritten: Vec<_> = (0..partitions).map(GroupId).map(empty).collect();
         let (mut pace, mut syncs, mut most) = (SyncPace::default(), 0, 0);
         let seconds = 600;

@@ -23,7 +23,7 @@ mod verify;
 
 pub use self::{
     compacted::{
-        CompactedCheck, Compaction, CompactionPolicy, CopyMismatch, Offer, PartPlan, PassResult, PassSettings,
+        CompactedCheck, CompactedPlan, Compaction, CompactionPolicy, CopyMismatch, Offer, PassResult, PassSettings,
         PassStep, PassWork,
     },
     flush_policy::{SyncPace, Unwritten, Writes, fewest_to_write, writes_due},

@@ -20,8 +20,8 @@ use kauri_base::{
 
 use super::{
     compacted::{
-        Compacted, Compaction, CompactionPolicy, CopyMismatch, Offer, PartPlan, PassResult, PassSettings, PassStep,
-        PassWork,
+        Compacted, CompactedPlan, Compaction, CompactionPolicy, CopyMismatch, Offer, PassResult, PassSettings,
+        PassStep, PassWork,
     },
     flush_policy::Unwritten,
     format::{
@@ -36,8 +36,8 @@ use super::{
     },
     retention::Retention,
     store::{
-        AheadError, ApplyCursor, Arrival, Batches, Goal, LogSettings, Read, ReadLimits, ReadPlan, ReadResult, Reader,
-        Segment, Segments, Tail, Trimming, Writeback, check_ahead, pass_over,
+        AheadError, ApplyCursor, Batches, Goal, LogSettings, NewBatch, Read, ReadLimits, ReadPlan, ReadResult, Reader,
+        Segment, Segments, Tail, Trimming, Writeback, check_ahead, skip_batch,
     },
 };
 
@@ -53,14 +53,14 @@ pub struct PartitionLog {
     proven: VecDeque<ProvenSegment>,
     tail: Tail,
     writeback: Writeback,
-    mending: RepairWriter,
+    repairs: RepairWriter,
     planner: RepairPlanner,
     log_start: Offset,
     /// Set while the state machine is behind the log.
-    behind: Option<ApplyCursor>,
+    apply_cursor: Option<ApplyCursor>,
     missing_segments: usize,
     /// The partial last block of the bytes replayed so far, until WAL replay passes the end of the segment files.
-    replayed_edge: Bytes,
+    replayed_block: Bytes,
     /// With this many unsynced segments, segments roll only by size.
     unsynced_segments_max: usize,
     /// With this many [`PartitionLog::extra_small_segments`], segments roll only by size.
@@ -88,25 +88,26 @@ impl PartitionLog {
     ) -> Self {
         let synced = segments.last().map_or(image.begin.position, Segment::disk_end);
         let is_closed = segments.last().is_some_and(|last| last.proven_closing.is_some());
-        let edge = Bytes::copy_from_slice(&image.edge);
-        let (edge, replayed_edge) = if image.ends_at(synced) { (edge, Bytes::new()) } else { (Bytes::new(), edge) };
+        let partial_block = Bytes::copy_from_slice(&image.partial_block);
+        let (partial_block, replayed_block) =
+            if image.ends_at(synced) { (partial_block, Bytes::new()) } else { (Bytes::new(), partial_block) };
         // A closed segment is fully durable, so its last block needs no rewrite.
-        let edge = if is_closed { Bytes::new() } else { edge };
+        let partial_block = if is_closed { Bytes::new() } else { partial_block };
         let has_files = !segments.is_empty() || !proven.is_empty();
         Self {
             settings: LogSettings { segment_bytes: settings.segment_bytes.min(SEGMENT_BYTES_MAX), ..settings },
-            behind: image.applied.map(|applied| ApplyCursor::restored(applied, image.begin, &segments)),
+            apply_cursor: image.applied.map(|applied| ApplyCursor::restored(applied, image.begin, &segments)),
             segments: Segments::new(image, segments),
             compacted: Compacted::default(),
             trimming: Trimming::default(),
             tail: Tail::default(),
-            writeback: Writeback::new(&settings, synced, edge, has_files),
+            writeback: Writeback::new(&settings, synced, partial_block, has_files),
             proven,
-            mending: RepairWriter::default(),
+            repairs: RepairWriter::default(),
             planner: RepairPlanner::default(),
             log_start: image.log_start,
             missing_segments: 0,
-            replayed_edge,
+            replayed_block,
             unsynced_segments_max: SEGMENTS_UNSYNCED_OWN,
             small_segments_max: usize::MAX,
         }
@@ -120,7 +121,7 @@ impl PartitionLog {
             self.append_from(at, applied_batch(header, &bytes), std::mem::take(&mut on_disk))?;
             // Segment boundaries may differ after a restart, so recompute the applied position.
             if image.applied.is_some_and(|applied| applied.next_offset == self.next_offset()) {
-                self.behind = Some(ApplyCursor::at_end(&self.segments, self.next_offset()));
+                self.apply_cursor = Some(ApplyCursor::at_end(&self.segments, self.next_offset()));
             }
         }
         match last {
@@ -143,10 +144,10 @@ impl PartitionLog {
             self.tail.batch_at(synced).expect("the tail has it")
         };
         let (segments, content_crc) = self.segments.image(synced);
-        let edge = match segments.last() {
+        let partial_block = match segments.last() {
             Some(last) if last.closed => Bytes::new(),
-            Some(_) if synced < self.writeback.synced() => self.replayed_edge.clone(),
-            Some(_) => self.writeback.edge().clone(),
+            Some(_) if synced < self.writeback.synced() => self.replayed_block.clone(),
+            Some(_) => self.writeback.partial_block().clone(),
             None => Bytes::new(),
         };
         LogImage {
@@ -157,8 +158,8 @@ impl PartitionLog {
             content: self.segments.content(),
             segments,
             overlap: u32::try_from(synced - begin).expect("less than a batch"),
-            applied: self.behind.map(|behind| behind.image(self.segments.begin(), &self.segments)),
-            edge,
+            applied: self.apply_cursor.map(|apply_cursor| apply_cursor.image(self.segments.begin(), &self.segments)),
+            partial_block,
             tail: self.tail.slices(begin..end),
             only_trimmed: false,
         }
@@ -183,8 +184,9 @@ impl PartitionLog {
     /// The number of segments over the log's allowance: [`SEGMENTS_SMALL_OWN`], plus one per [`SEGMENT_SMALL_BYTES`]
     /// stored.
     pub fn extra_small_segments(&self) -> usize {
-        let paid = usize::try_from((self.bytes() - self.begins().1) / SEGMENT_SMALL_BYTES).unwrap_or(usize::MAX);
-        self.segments.len().saturating_sub(SEGMENTS_SMALL_OWN).saturating_sub(paid)
+        let allowed_by_size =
+            usize::try_from((self.bytes() - self.begins().1) / SEGMENT_SMALL_BYTES).unwrap_or(usize::MAX);
+        self.segments.len().saturating_sub(SEGMENTS_SMALL_OWN).saturating_sub(allowed_by_size)
     }
 
     /// Stops rolling by age once [`PartitionLog::extra_small_segments`] reaches `count`. The default is no limit.
@@ -236,11 +238,11 @@ impl PartitionLog {
 
     /// The input for the flush policy.
     pub fn unwritten(&self) -> Unwritten {
-        let heals = self.writeback.rewrites(&self.segments).is_some_and(|number| {
+        let repairs = self.writeback.rewrites(&self.segments).is_some_and(|number| {
             let segment = &self.segments[number];
-            segment.sound_until(segment.disk_bytes - 1) != u64::MAX
+            segment.intact_until(segment.disk_bytes - 1) != u64::MAX
         });
-        Unwritten { group: self.group(), bytes: self.unwritten_bytes(), since: self.dirty_since(), heals }
+        Unwritten { group: self.group(), bytes: self.unwritten_bytes(), since: self.dirty_since(), repairs }
     }
 
     pub fn unsynced_bytes(&self) -> u64 {
@@ -276,8 +278,8 @@ impl PartitionLog {
     pub fn append(&mut self, at: Monotonic, batch: AppliedBatch) -> Result<(), Damage> {
         check_header(&batch);
         assert_eq!(batch.base_offset, self.applied_offset(), "offsets are dense");
-        self.behind = match self.behind {
-            Some(ApplyCursor::Before { position, .. }) => pass_over(&self.segments, &self.settings, position, &batch)?,
+        self.apply_cursor = match self.apply_cursor {
+            Some(ApplyCursor::Before { position, .. }) => skip_batch(&self.segments, &self.settings, position, &batch)?,
             Some(ApplyCursor::Within(mut within)) => {
                 within.compare(&self.segments, &batch)?.then_some(ApplyCursor::Within(within))
             }
@@ -292,9 +294,9 @@ impl PartitionLog {
         let bytes = batch.header.len() + batch.body.len();
         let last_offset = Offset(batch.base_offset.0 + batch.records - 1);
         // Limit rolling by age: a producer's timestamps could force one file per batch, exhausting syncs and inodes.
-        let may_age = self.unsynced_segments() < self.unsynced_segments_max
+        let may_roll_by_age = self.unsynced_segments() < self.unsynced_segments_max
             && self.extra_small_segments() < self.small_segments_max;
-        let timestamp = may_age.then_some(batch.max_timestamp);
+        let timestamp = may_roll_by_age.then_some(batch.max_timestamp);
         let rolls = |last: &Segment| last.ends_before(bytes as u64, last_offset, timestamp, &self.settings);
         if present == 0 && self.segments.last().is_none_or(rolls) {
             self.roll();
@@ -302,16 +304,17 @@ impl PartitionLog {
         let position = self.segments.end() - present as u64;
         let segment = self.segments.append(&batch, present)?;
         if segment.end() > self.writeback.synced() {
-            self.replayed_edge = Bytes::new();
+            self.replayed_block = Bytes::new();
         } else {
             let in_header = present.min(batch.header.len());
             let (header, body) = (batch.header.slice(in_header..), batch.body.slice(present - in_header..));
-            self.replayed_edge = last_block::edge(&[self.replayed_edge.clone(), header, body], segment.bytes);
+            self.replayed_block =
+                last_block::partial_block(&[self.replayed_block.clone(), header, body], segment.bytes);
         }
         // Replayed batches that are already on disk need no copy in memory.
         if self.segments.end() > self.writeback.synced() || self.tail.first_offset().is_some() {
             let AppliedBatch { header, body, base_offset, allocation_bytes, .. } = batch;
-            self.tail.append(Arrival { header, body, allocation_bytes, position, base_offset, at });
+            self.tail.append(NewBatch { header, body, allocation_bytes, position, base_offset, at });
         }
         Ok(())
     }
@@ -321,8 +324,8 @@ impl PartitionLog {
         let start = self.segments.end();
         let (group, base) = (self.settings.group, self.next_offset());
         self.tail.begin_segment();
-        let goes_on = self.proven.front().is_some_and(|proven| proven.base == base);
-        let segment = match if goes_on { self.proven.pop_front() } else { None } {
+        let continues_log = self.proven.front().is_some_and(|proven| proven.base == base);
+        let segment = match if continues_log { self.proven.pop_front() } else { None } {
             None => {
                 // Files that do not continue the log are leftovers of a removal that a crash interrupted.
                 self.discard_proven();
@@ -335,7 +338,7 @@ impl PartitionLog {
             }
         };
         self.segments.push(segment);
-        self.replayed_edge = Bytes::new();
+        self.replayed_block = Bytes::new();
     }
 
     /// Advances the log start offset. [`PartitionLog::trim`] then removes older segments.
@@ -354,7 +357,7 @@ impl PartitionLog {
         // A file that is being removed may have the name of the next segment.
         let budget = if self.trimming.holds_writes() { 0 } else { budget };
         let bytes = self.writeback.poll(&self.segments, &mut self.tail, budget, effects, ids);
-        self.mending.poll(self.settings.group, &self.segments, effects, ids);
+        self.repairs.poll(self.settings.group, &self.segments, effects, ids);
         bytes
     }
 
@@ -365,7 +368,7 @@ impl PartitionLog {
             LogComponent::SegmentData | LogComponent::SegmentChecksums => {
                 self.writeback.handle(&mut self.segments, id, result)
             }
-            LogComponent::Repair => self.mending.handle(&mut self.segments, id, result),
+            LogComponent::Repair => self.repairs.handle(&mut self.segments, id, result),
             LogComponent::Trimming => self.trimming.handle(id, result),
             LogComponent::Compaction(file) => self.compacted.handle(file, id, result),
         }
@@ -398,7 +401,7 @@ impl PartitionLog {
             return ReadResult::OutOfRange;
         }
         let goal = Goal::Batches(ReadLimits { skips_fillers: false, ..self.limits(read) });
-        self.reader().look_for(read.from, goal)
+        self.reader().search(read.from, goal)
     }
 
     fn limits(&self, read: Read) -> ReadLimits {
@@ -431,14 +434,14 @@ impl PartitionLog {
     /// Extracts the batches from a completed read. Returns `NeedsDisk` if another read is required.
     pub fn complete_read(&mut self, plan: ReadPlan, result: DiskResult) -> Result<ReadResult, ReadError> {
         if let FileName::Compacted { .. } = plan.file {
-            return Ok(match self.compacted.complete_part_read(&plan, result)? {
+            return Ok(match self.compacted.complete_read(&plan, result)? {
                 Break(found) => found,
                 Continue(next) => self.search(next, plan.goal),
             });
         }
         self.segments.unpin(plan.file);
         let scanned =
-            plan.scan(result).inspect_err(|error| mark_unread(&mut self.segments, &self.mending, &plan, error))?;
+            plan.scan(result).inspect_err(|error| mark_unread(&mut self.segments, &self.repairs, &plan, error))?;
         self.reader().resume(&plan, scanned)
     }
 
@@ -458,39 +461,41 @@ impl PartitionLog {
     /// Closes the log and removes its files once no operation is in flight.
     pub fn remove(self) -> Removal {
         let reads = self.reads();
-        let Self { settings, writeback, mending, trimming, mut compacted, .. } = self;
+        let Self { settings, writeback, repairs, trimming, mut compacted, .. } = self;
         compacted.abandon();
-        Removal::after(settings.group, writeback, mending, trimming, compacted, reads)
+        Removal::after(settings.group, writeback, repairs, trimming, compacted, reads)
     }
 
     /// The next offset to apply. Below [`PartitionLog::next_offset`] if batches were appended by a state transfer.
     pub fn applied_offset(&self) -> Offset {
-        self.behind.map_or(self.next_offset(), |behind| behind.next_offset())
+        self.apply_cursor.map_or(self.next_offset(), |apply_cursor| apply_cursor.next_offset())
     }
 
     /// The partition position of [`PartitionLog::applied_offset`].
     pub fn applied_bytes(&self) -> u64 {
-        self.behind.map_or(self.bytes(), |behind| behind.image(self.segments.begin(), &self.segments).position)
+        self.apply_cursor
+            .map_or(self.bytes(), |apply_cursor| apply_cursor.image(self.segments.begin(), &self.segments).position)
     }
 
     /// Moves the applied position to an installed snapshot's. False, with no change, if the log cannot continue there.
     #[must_use]
     pub fn applied_to(&mut self, next_offset: Offset, position: u64) -> bool {
         if next_offset == self.next_offset() {
-            self.behind = None;
+            self.apply_cursor = None;
             return true;
         }
-        let place = AppliedImage { next_offset, position, rest_crc: None };
+        let applied = AppliedImage { next_offset, position, rest_crc: None };
         // If the snapshot ends before the first segment starts, the batches in between are missing.
-        let ApplyCursor::Within(within) = ApplyCursor::restored(place, self.segments.begin(), &self.segments) else {
+        let ApplyCursor::Within(within) = ApplyCursor::restored(applied, self.segments.begin(), &self.segments) else {
             return false;
         };
         // Apply will compare its batches with all later segments, so their checksums must be in memory.
-        let is_known = self.segments.get(within.segment..).is_some_and(|rest| rest.iter().all(|segment| segment.known));
+        let is_known =
+            self.segments.get(within.segment..).is_some_and(|rest| rest.iter().all(|segment| segment.is_loaded));
         if next_offset > self.next_offset() || position >= self.bytes() || !is_known {
             return false;
         }
-        self.behind = Some(ApplyCursor::Within(within));
+        self.apply_cursor = Some(ApplyCursor::Within(within));
         true
     }
 
@@ -498,9 +503,10 @@ impl PartitionLog {
     pub fn append_ahead(&mut self, at: Monotonic, bytes: &Bytes) -> Result<Offset, AheadError> {
         let batches = check_ahead(&self.segments, bytes)?;
         for (header, bytes) in batches {
-            let behind = self.behind.unwrap_or_else(|| ApplyCursor::at_end(&self.segments, self.next_offset()));
+            let apply_cursor =
+                self.apply_cursor.unwrap_or_else(|| ApplyCursor::at_end(&self.segments, self.next_offset()));
             self.append_from(at, applied_batch(header, &bytes), 0)?;
-            self.behind = Some(behind);
+            self.apply_cursor = Some(apply_cursor);
         }
         Ok(self.next_offset())
     }
@@ -511,7 +517,7 @@ impl PartitionLog {
     }
 
     /// Drops leading segments that are obsolete and not in use. Returns the new start ([`PartitionLog::begins`]) if a
-    /// WAL trim record must precede the files' removal. Call [`PartitionLog::begin_recorded`] once it is durable.
+    /// WAL trim record must precede the files' removal. Call [`PartitionLog::trim_recorded`] once it is durable.
     pub fn trim(&mut self) -> Option<(Offset, u64)> {
         self.drop_obsolete();
         self.trimming.wants_record().then(|| self.begins())
@@ -528,18 +534,19 @@ impl PartitionLog {
         if self.writeback.synced() < self.segments.begin().position {
             self.writeback.adopt(self.segments.begin().position);
         }
-        self.writeback.segments_gone(count);
-        self.mending.segments_gone(count);
-        self.planner.segments_gone(count);
-        if let Some(ApplyCursor::Within(within)) = &mut self.behind {
-            within.segments_gone(count);
+        self.writeback.segments_removed(count);
+        self.repairs.segments_removed(count);
+        self.planner.segments_removed(count);
+        if let Some(ApplyCursor::Within(within)) = &mut self.apply_cursor {
+            within.segments_removed(count);
         }
         self.trimming.add(gone.iter().flat_map(Segment::files));
     }
 
     fn is_obsolete(&self, number: usize) -> bool {
         let segment = &self.segments[number];
-        let is_free = segment.next_offset <= self.needed_from() && segment.reads == 0 && !self.mending.is_in(number);
+        let is_free =
+            segment.next_offset <= self.needed_from() && segment.reads == 0 && !self.repairs.targets_segment(number);
         // Unflushed bytes of an obsolete segment are never written.
         let is_over = segment.proven_closing.is_some() || self.proven.is_empty() && self.writeback.is_idle();
         is_free && is_over && segment.bytes >= segment.disk_bytes
@@ -553,7 +560,7 @@ impl PartitionLog {
     }
 
     /// Reports that the trim record for `begin` is durable. Call [`PartitionLog::poll`] afterwards.
-    pub fn begin_recorded(&mut self, begin: Offset) {
+    pub fn trim_recorded(&mut self, begin: Offset) {
         self.trimming.recorded(begin);
     }
 
@@ -564,17 +571,17 @@ impl PartitionLog {
     }
 
     /// Whether no read, flush or repair is in progress.
-    pub fn is_at_rest(&self) -> bool {
-        self.reads() == 0 && self.mending.is_idle() && self.writeback.is_idle() && !self.trimming.holds_writes()
+    pub fn is_quiescent(&self) -> bool {
+        self.reads() == 0 && self.repairs.is_idle() && self.writeback.is_idle() && !self.trimming.holds_writes()
     }
 
     /// Drops all segments and restarts the log at a later offset and position, because peers have deleted the batches
-    /// up to there. Applied batches below that offset are skipped. Requires [`PartitionLog::is_at_rest`].
+    /// up to there. Applied batches below that offset are skipped. Requires [`PartitionLog::is_quiescent`].
     pub fn begin_at(&mut self, offset: Offset, position: u64) {
-        assert!(self.is_at_rest(), "the caller asked");
+        assert!(self.is_quiescent(), "the caller asked");
         assert!(offset > self.next_offset() && position > self.bytes(), "a log begins anew behind its end");
         self.compacted.abandon();
-        let behind =
+        let apply_cursor =
             ApplyCursor::Before { next_offset: self.applied_offset(), position: Position(self.applied_bytes()) };
         self.discard_proven();
         self.trimming.add(self.segments.iter().flat_map(Segment::files));
@@ -583,16 +590,16 @@ impl PartitionLog {
         self.tail = Tail::default();
         self.writeback = Writeback::new(&self.settings, position, Bytes::new(), true);
         self.planner = RepairPlanner::default();
-        self.behind = Some(behind);
+        self.apply_cursor = Some(apply_cursor);
     }
 
     /// Removes the segments that replay never reached. No checkpoint lists them, and new files may reuse their names.
     fn discard_proven(&mut self) {
         let group = self.settings.group;
-        let unnamed = self.proven.drain(..).flat_map(|proven| {
+        let unlisted = self.proven.drain(..).flat_map(|proven| {
             [SegmentFile::Log, SegmentFile::Checksums].map(|kind| FileName::Segment { group, base: proven.base, kind })
         });
-        self.trimming.add_useless(unnamed);
+        self.trimming.add_obsolete(unlisted);
     }
 
     /// The log start offset that retention allows, never below the current one. Records in segments without timestamps
@@ -607,7 +614,7 @@ impl PartitionLog {
     }
 
     fn evictable(&mut self) -> impl Iterator<Item = &mut Segment> {
-        let is_idle = self.mending.is_idle() && self.planner.is_idle();
+        let is_idle = self.repairs.is_idle() && self.planner.is_idle();
         self.segments.evictable(self.applied_offset()).filter(move |_| is_idle)
     }
 
@@ -615,51 +622,51 @@ impl PartitionLog {
     pub fn served_from(&self) -> (Offset, u64) {
         let needed_from = self.needed_from();
         let old = self.segments.iter().take_while(|segment| segment.first_offset() <= needed_from);
-        old.filter(|segment| segment.discarded.place > 0).last().map_or(self.begins(), |segment| {
-            (segment.first_offset(), segment.start.0 + u64::from(segment.discarded.place))
+        old.filter(|segment| segment.discarded.file_pos > 0).last().map_or(self.begins(), |segment| {
+            (segment.first_offset(), segment.start.0 + u64::from(segment.discarded.file_pos))
         })
     }
 
-    /// Shrinks the damaged range `want` to skip deleted records at its start. Returns false if it finds no batch
+    /// Shrinks the damaged `range` to skip deleted records at its start. Returns false if it finds no batch
     /// boundary preceded only by deleted records. `peer_begin` is another replica's [`PartitionLog::served_from`].
-    pub fn skip_deleted(&self, want: &mut DamagedRange, peer_begin: Option<(Offset, u64)>) -> bool {
-        want.skip_deleted(&self.segments, self.needed_from(), peer_begin)
+    pub fn skip_deleted(&self, range: &mut DamagedRange, peer_begin: Option<(Offset, u64)>) -> bool {
+        range.skip_deleted(&self.segments, self.needed_from(), peer_begin)
     }
 
     /// Plans a page-by-page read of the damaged range. `None` if the range is no longer valid.
-    pub fn plan_salvage(&mut self, want: &DamagedRange) -> Option<ChunkPlan> {
-        want.plan_salvage(&mut self.segments)
+    pub fn plan_salvage(&mut self, range: &DamagedRange) -> Option<ChunkPlan> {
+        range.plan_salvage(&mut self.segments)
     }
 
     /// Verifies the chunks that were read and marks damaged ones.
     pub fn complete_chunks(&mut self, plan: ChunkPlan, result: DiskResult) -> ChunkRead {
-        plan.complete(&mut self.segments, &self.mending, result)
+        plan.complete(&mut self.segments, &self.repairs, result)
     }
 
     /// Like [`PartitionLog::complete_chunks`], but also for page-by-page reads. `Err` has the next read.
     #[expect(clippy::result_large_err, reason = "the plan moves once for each read of the disk")]
     pub fn complete_piece(&mut self, plan: ChunkPlan, result: DiskResult) -> Result<ChunkRead, ChunkPlan> {
-        plan.complete_piece(&mut self.segments, &self.mending, result)
+        plan.complete_piece(&mut self.segments, &self.repairs, result)
     }
 
     /// Reads bytes at a partition position for another replica's repair.
-    pub fn serve(&mut self, position: u64, length: usize, care: ServeMode) -> Serving {
-        serve(&mut self.segments, &mut self.tail, position, length, care)
+    pub fn serve(&mut self, position: u64, length: usize, mode: ServeMode) -> Serving {
+        serve(&mut self.segments, &mut self.tail, position, length, mode)
     }
 
     /// Continues [`PartitionLog::serve`] with the result of its read.
     pub fn complete_serve(&mut self, plan: ServePlan, result: DiskResult) -> Serving {
         match plan {
-            ServePlan::Learn { plan, position, length, care } => match self.complete_read(plan, result) {
-                Ok(ReadResult::Empty) => self.serve(position, length, care),
+            ServePlan::LoadChecksums { plan, position, length, mode } => match self.complete_read(plan, result) {
+                Ok(ReadResult::Empty) => self.serve(position, length, mode),
                 Ok(ReadResult::Ready(_) | ReadResult::NeedsDisk(_) | ReadResult::OutOfRange | ReadResult::Damaged) => {
                     unreachable!("nothing was looked for")
                 }
                 Err(_) => Serving::Unavailable,
             },
-            ServePlan::Chunks { plan, position, length, care } => match self.complete_piece(plan, result) {
-                Ok(read) => read.served(&self.segments, &mut self.tail, position, length, care),
-                Err(plan) => Serving::NeedsDisk(ServePlan::Chunks { plan, position, length, care }),
+            ServePlan::Chunks { plan, position, length, mode } => match self.complete_piece(plan, result) {
+                Ok(read) => read.served(&self.segments, &mut self.tail, position, length, mode),
+                Err(plan) => Serving::NeedsDisk(ServePlan::Chunks { plan, position, length, mode }),
             },
         }
     }
@@ -680,64 +687,64 @@ impl PartitionLog {
     }
 
     /// Whether a repair write is in progress.
-    pub fn is_mending(&self) -> bool {
-        !self.mending.is_idle()
+    pub fn is_repairing(&self) -> bool {
+        !self.repairs.is_idle()
     }
 
     /// Whether the last repair found the disk full. Nothing was repaired then.
-    pub fn is_mending_without_room(&self) -> bool {
-        self.mending.disk_full()
+    pub fn repair_found_disk_full(&self) -> bool {
+        self.repairs.disk_full()
     }
 
     /// Plans the next repair step from partition position `from`, wrapping around. The order is: chunks with a known
     /// checksum, lost checksums, then chunks that lost both.
-    pub fn look_again(&mut self, from: u64) -> RepairStep {
-        self.planner.look_again(&mut self.segments, &mut self.mending, from)
+    pub fn plan_repair(&mut self, from: u64) -> RepairStep {
+        self.planner.plan_repair(&mut self.segments, &mut self.repairs, from)
     }
 
     /// Continues a checksum rebuild. Returns the number of rebuilt entries when it ends.
     pub fn complete_rebuild(&mut self, plan: ChunkPlan, result: DiskResult) -> Option<usize> {
-        self.planner.complete_rebuild(&mut self.segments, &self.mending, plan, result)
+        self.planner.complete_rebuild(&mut self.segments, &self.repairs, plan, result)
     }
 
     /// The first range that is still damaged after a reread.
-    pub fn want(&self, read: &ChunkRead) -> Option<DamagedRange> {
+    pub fn still_damaged(&self, read: &ChunkRead) -> Option<DamagedRange> {
         still_damaged(&self.segments, read)
     }
 
     /// Verifies a fetched copy of the damaged range and writes it. If the local checksum is lost, two copies must
-    /// agree, unless `only` is set: the sender is the only other replica, and has verified its copy.
-    pub fn mend(&mut self, want: &DamagedRange, bytes: &Bytes, only: bool) -> RepairOutcome {
-        want.mend(&mut self.segments, &mut self.mending, bytes, only)
+    /// agree, unless `is_only_copy` is set: the sender is the only other replica, and has verified its copy.
+    pub fn install_repair(&mut self, range: &DamagedRange, bytes: &Bytes, is_only_copy: bool) -> RepairOutcome {
+        range.install_repair(&mut self.segments, &mut self.repairs, bytes, is_only_copy)
     }
 
-    /// The offsets that may be unreadable until `want` is repaired.
-    pub fn offsets_of(&self, want: &DamagedRange) -> Option<Range<Offset>> {
-        let segment = &self.segments[self.segments.segment_at(want.position)?];
-        let (first, end) = segment.span(&want.chunks);
+    /// The offsets that may be unreadable until `range` is repaired.
+    pub fn offsets_of(&self, range: &DamagedRange) -> Option<Range<Offset>> {
+        let segment = &self.segments[self.segments.segment_at(range.position)?];
+        let (first, end) = segment.span(&range.chunks);
         Some(first.offset..end.offset)
     }
 
     /// Assembles the range from its damaged copies. `None` if the result fails the checksums.
-    pub fn merge(&self, want: &DamagedRange) -> Option<Bytes> {
-        want.merge(&self.segments)
+    pub fn merge(&self, range: &DamagedRange) -> Option<Bytes> {
+        range.merge(&self.segments)
     }
 
     /// The read for [`PartitionLog::rescue`]. `None` if a rescue is impossible or would find nothing new.
-    pub fn plan_rescue(&mut self, want: &DamagedRange) -> Option<ChunkPlan> {
-        plan_rescue(&mut self.segments, want)
+    pub fn plan_rescue(&mut self, range: &DamagedRange) -> Option<ChunkPlan> {
+        plan_rescue(&mut self.segments, range)
     }
 
     /// Keeps in memory the damaged range's batches that are intact in some copy, and deducts their size from `budget`.
     /// Returns the offsets that remain unreadable, or `None` if the segment changed during the read.
     pub fn rescue(
         &mut self,
-        want: &DamagedRange,
+        range: &DamagedRange,
         read: &ChunkRead,
         epoch_at: impl Fn(Offset) -> Option<LeaderEpoch>,
         budget: &mut usize,
     ) -> Option<Vec<Range<Offset>>> {
-        rescue_batches(&mut self.segments, &mut self.tail, self.log_start, want, read, epoch_at, budget)
+        rescue_batches(&mut self.segments, &mut self.tail, self.log_start, range, read, epoch_at, budget)
     }
 
     /// The next scrub read, or `None` when the log is done.
@@ -747,7 +754,7 @@ impl PartitionLog {
 
     /// Verifies a scrub read and advances the cursor.
     pub fn complete_scrub(&mut self, cursor: &mut ScrubCursor, plan: ScrubPlan, result: DiskResult) -> Scrubbed {
-        cursor.complete(&mut self.segments, &self.mending, &mut self.compacted, plan, result)
+        cursor.complete(&mut self.segments, &self.repairs, &mut self.compacted, plan, result)
     }
 
     /// The CRC of the segment with exactly this position and size, if a scrub found it intact.
@@ -776,8 +783,8 @@ impl PartitionLog {
     }
 
     /// Set if this log must copy a peer's compacted file that reaches at least this offset.
-    pub fn lacks_before(&self) -> Option<Offset> {
-        self.compacted.lacks_before(&self.segments, self.log_start)
+    pub fn missing_before(&self) -> Option<Offset> {
+        self.compacted.missing_before(&self.segments, self.log_start)
     }
 
     /// Whether this log has all records from `log_start` on.
@@ -786,8 +793,8 @@ impl PartitionLog {
     }
 
     /// Records that a complete replica has no records below this offset.
-    pub fn known_gone_before(&mut self, offset: Offset) {
-        self.compacted.known_gone_before(offset);
+    pub fn set_deleted_before(&mut self, offset: Offset) {
+        self.compacted.set_deleted_before(offset);
     }
 
     /// Clears the compacted file's damage marks when no peer has a copy, so the next read checks again.
@@ -828,8 +835,8 @@ impl PartitionLog {
     }
 
     /// The offset to compact up to, or `None` if compaction is not due.
-    pub fn compaction_due(&self, dirt: CompactionPolicy) -> Option<Offset> {
-        self.compacted.compaction_due(&self.segments, self.log_start, dirt)
+    pub fn compaction_due(&self, policy: CompactionPolicy) -> Option<Offset> {
+        self.compacted.compaction_due(&self.segments, self.log_start, policy)
     }
 
     /// Starts a compaction pass. Apply must have passed `target.until`, and no records may be missing.
@@ -859,23 +866,29 @@ impl PartitionLog {
     fn search(&mut self, from: Offset, goal: Goal) -> ReadResult {
         let until = self.compacted.until();
         if from < until
-            && let Some(result) = self.compacted.look_in_part(from, 0, goal)
+            && let Some(result) = self.compacted.search_file(from, 0, goal)
         {
             // If the compacted file is damaged, do not fall back to segments: they still hold aborted batches, which
             // readers do not expect in the compacted range.
             return result;
         }
         let from = from.max(until);
-        if from < self.segments.begin().offset { ReadResult::Damaged } else { self.reader().look_for(from, goal) }
+        if from < self.segments.begin().offset { ReadResult::Damaged } else { self.reader().search(from, goal) }
     }
 
     /// Plans a read of compacted file `number` for another replica. `None` if the file is gone.
-    pub fn plan_offered(&mut self, now: Monotonic, number: u64, offset: u64, bytes_max: usize) -> Option<PartPlan> {
+    pub fn plan_offered(
+        &mut self,
+        now: Monotonic,
+        number: u64,
+        offset: u64,
+        bytes_max: usize,
+    ) -> Option<CompactedPlan> {
         self.compacted.plan_offered(now, number, offset, bytes_max)
     }
 
     /// Returns the bytes for another replica, or `None` if they are damaged.
-    pub fn complete_offered(&mut self, plan: PartPlan, result: DiskResult) -> Option<Bytes> {
+    pub fn complete_offered(&mut self, plan: CompactedPlan, result: DiskResult) -> Option<Bytes> {
         self.compacted.complete_offered(plan, result)
     }
 }

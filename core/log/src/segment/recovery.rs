@@ -16,8 +16,8 @@ use kauri_base::{
 use super::{
     compacted::{Compacted, Opening},
     format::{
-        CHUNK, Damage, DamageKind, LogImage, Position, Proof, ProvenSegment, RecoveryError, Salvaged, SegmentImage,
-        checksums, chunks_in,
+        CHUNK, Damage, DamageKind, LogImage, Position, ProvenChunks, ProvenSegment, RecoveryError, Salvaged,
+        SegmentImage, checksums, chunks_in,
     },
     partition_log::PartitionLog,
     store::{LogSettings, Operations, Segment, read_bytes},
@@ -56,7 +56,7 @@ struct Found {
     base: Offset,
     log_bytes: Option<u64>,
     checksum_bytes: Option<u64>,
-    side: Salvaged,
+    crc_file: Salvaged,
 }
 
 impl Found {
@@ -69,7 +69,7 @@ impl Found {
 
     /// A segment whose files are both missing.
     fn nothing(base: Offset) -> Self {
-        Self { base, log_bytes: None, checksum_bytes: None, side: Salvaged::default() }
+        Self { base, log_bytes: None, checksum_bytes: None, crc_file: Salvaged::default() }
     }
 }
 
@@ -212,7 +212,7 @@ impl LogRecovery {
             let bytes = result.map(read_bytes).unwrap_or_default();
             let base = self.found[number].base;
             let file = self.file(base, SegmentFile::Checksums);
-            self.found[number].side =
+            self.found[number].crc_file =
                 checksums::salvage(self.settings.group, base, &bytes).map_err(|kind| Damage::whole(file, kind))?;
             self.next_read(number + 1)?;
             return Ok(());
@@ -291,30 +291,30 @@ fn decide(settings: &LogSettings, image: &LogImage, found: VecDeque<Found>) -> R
             decision.kept.gone.extend(found.files(settings.group));
             continue;
         }
-        let Some(named) = known.next_if(|segment| segment.base == found.base) else {
-            if known.peek().is_some() && found.side.entries.iter().any(Option::is_some) {
+        let Some(listed) = known.next_if(|segment| segment.base == found.base) else {
+            if known.peek().is_some() && found.crc_file.entries.iter().any(Option::is_some) {
                 let file = FileName::Segment { group: settings.group, base: found.base, kind: SegmentFile::Log };
                 return Err(Damage::whole(file, DamageKind::SegmentUnknown));
             }
             let waits = known.peek().is_some();
             // The first segment must start where the image does.
             complete &= found.base == image.begin.offset || !decision.kept.is_empty() || waits;
-            complete = decision.keep_unnamed(settings, found, complete, &mut newest) || waits && complete;
+            complete = decision.keep_unlisted(settings, found, complete, &mut newest) || waits && complete;
             continue;
         };
         let next_offset = known.peek().map_or(image.next_offset, |next| next.base);
         let mut segment = if decision.kept.restored.len() < image.settled() {
-            decision.keep_settled(settings, named, start, next_offset, &found)
+            decision.keep_settled(settings, listed, start, next_offset, &found)
         } else {
             let (segment, is_closed) =
-                decision.keep_named(settings, image, named, (start, next_offset), &found, &mut newest)?;
+                decision.keep_listed(settings, image, listed, (start, next_offset), &found, &mut newest)?;
             complete = is_closed;
             segment
         };
         decision.kept.missing += usize::from(found.log_bytes.is_none() && segment.disk_bytes > 0);
         // Missing bytes count as damage.
-        let there = chunks_in(found.log_bytes.unwrap_or(0));
-        (there..segment.disk_chunks()).filter(|_| found.log_bytes.unwrap_or(0) < segment.disk_bytes).for_each(
+        let stored_chunks = chunks_in(found.log_bytes.unwrap_or(0));
+        (stored_chunks..segment.disk_chunks()).filter(|_| found.log_bytes.unwrap_or(0) < segment.disk_bytes).for_each(
             |chunk| {
                 segment.marks.damage(chunk);
             },
@@ -330,9 +330,9 @@ fn decide(settings: &LogSettings, image: &LogImage, found: VecDeque<Found>) -> R
 /// Adds placeholders for the image's segments that have no files.
 fn with_missing(image: &LogImage, found: VecDeque<Found>) -> Vec<Found> {
     let mut all: Vec<Found> = found.into();
-    for named in &image.segments {
-        if let Err(place) = all.binary_search_by_key(&named.base, |found| found.base) {
-            all.insert(place, Found::nothing(named.base));
+    for listed in &image.segments {
+        if let Err(nth) = all.binary_search_by_key(&listed.base, |found| found.base) {
+            all.insert(nth, Found::nothing(listed.base));
         }
     }
     all
@@ -343,37 +343,38 @@ impl Decision {
     fn keep_settled(
         &mut self,
         settings: &LogSettings,
-        named: &SegmentImage,
+        listed: &SegmentImage,
         start: Position,
         next_offset: Offset,
         found: &Found,
     ) -> Segment {
-        let mut segment = Segment::settled(settings.group, named, start, next_offset);
-        if found.checksum_bytes.is_none_or(|bytes| bytes < segment.side_file_bytes()) {
+        let mut segment = Segment::settled(settings.group, listed, start, next_offset);
+        if found.checksum_bytes.is_none_or(|bytes| bytes < segment.checksum_file_bytes()) {
             segment.marks.suspect();
         }
         self.cut(segment.log_file(), found.log_bytes, segment.bytes);
-        self.cut(segment.checksum_file(), found.checksum_bytes, segment.side_file_bytes());
+        self.cut(segment.checksum_file(), found.checksum_bytes, segment.checksum_file_bytes());
         segment
     }
 
     /// Restores a checkpointed segment that `keep_settled` does not handle. Also returns whether it is closed.
-    fn keep_named(
+    fn keep_listed(
         &mut self,
         settings: &LogSettings,
         image: &LogImage,
-        named: &SegmentImage,
+        listed: &SegmentImage,
         (start, next_offset): (Position, Offset),
         found: &Found,
         newest: &mut Option<FileName>,
     ) -> Result<(Segment, bool), Damage> {
-        let file = |kind| FileName::Segment { group: settings.group, base: named.base, kind };
+        let file = |kind| FileName::Segment { group: settings.group, base: listed.base, kind };
         let (log, checksums) = (file(SegmentFile::Log), file(SegmentFile::Checksums));
-        let last = image.segments.last().is_some_and(|last| last.base == named.base);
-        let recorded = named.proven_chunks as usize + usize::from(named.closed);
-        let rest = u32::try_from(u64::from(named.bytes) % CHUNK).expect("less than a chunk");
-        let (mut proof, lost) = found.side.fill(recorded, named.closed.then_some(rest));
-        if let Some(closing) = proof.closing.as_mut().filter(|_| named.closed && last && lost.contains(&(recorded - 1)))
+        let last = image.segments.last().is_some_and(|last| last.base == listed.base);
+        let recorded = listed.proven_chunks as usize + usize::from(listed.closed);
+        let rest = u32::try_from(u64::from(listed.bytes) % CHUNK).expect("less than a chunk");
+        let (mut proof, lost) = found.crc_file.fill(recorded, listed.closed.then_some(rest));
+        if let Some(closing) =
+            proof.closing.as_mut().filter(|_| listed.closed && last && lost.contains(&(recorded - 1)))
         {
             // Derive the lost CRC from the checkpoint now, because the log's running CRC needs it before repair can
             // run.
@@ -381,11 +382,11 @@ impl Decision {
         }
         if proof.segment_bytes() > found.log_bytes.unwrap_or(0) {
             // Missing bytes beyond the image are rewritten by replay.
-            let bytes = found.log_bytes.unwrap_or(0).max(u64::from(named.bytes));
-            proof.shorten(chunks_in(bytes), named.closed);
+            let bytes = found.log_bytes.unwrap_or(0).max(u64::from(listed.bytes));
+            proof.shorten(chunks_in(bytes), listed.closed);
         }
-        check_image(named, last, &proof, checksums)?;
-        let proven = proof.segment_bytes().max(u64::from(named.bytes));
+        check_image(listed, last, &proof, checksums)?;
+        let proven = proof.segment_bytes().max(u64::from(listed.bytes));
         self.cut(log, found.log_bytes, proven);
         if found.checksum_bytes > Some(proof.file_bytes()) {
             self.truncate.push((checksums, proof.file_bytes()));
@@ -395,13 +396,13 @@ impl Decision {
             *newest = Some(checksums);
         }
         let is_closed = proof.closing.is_some();
-        let mut segment = Segment::restored(settings.group, named, start, next_offset, proof);
-        segment.lose(&lost, found.side.has_header);
+        let mut segment = Segment::restored(settings.group, listed, start, next_offset, proof);
+        segment.mark_lost(&lost, found.crc_file.has_header);
         Ok((segment, is_closed))
     }
 
     /// Keeps the checksummed prefix of a segment that is not in the image, or removes it. Returns whether it is closed.
-    fn keep_unnamed(
+    fn keep_unlisted(
         &mut self,
         settings: &LogSettings,
         found: Found,
@@ -410,11 +411,11 @@ impl Decision {
     ) -> bool {
         let file = |kind| FileName::Segment { group: settings.group, base: found.base, kind };
         let (log, checksums) = (file(SegmentFile::Log), file(SegmentFile::Checksums));
-        let (mut proof, _) = found.side.fill(0, None);
+        let (mut proof, _) = found.crc_file.fill(0, None);
         if proof.segment_bytes() > found.log_bytes.unwrap_or(0) {
             proof.shorten(chunks_in(found.log_bytes.unwrap_or(0)), false);
         }
-        if proof.entries() == 0 || !complete || !found.side.has_header {
+        if proof.entries() == 0 || !complete || !found.crc_file.has_header {
             self.remove.extend(found.log_bytes.map(|_| log));
             self.remove.extend(found.checksum_bytes.map(|_| checksums));
             return false;
@@ -432,13 +433,13 @@ impl Decision {
 }
 
 /// Fails if the checksum file contradicts the image.
-fn check_image(image: &SegmentImage, last: bool, proof: &Proof, file: FileName) -> Result<(), Damage> {
+fn check_image(image: &SegmentImage, last: bool, proof: &ProvenChunks, file: FileName) -> Result<(), Damage> {
     let damage = |number, kind| Damage::entry(file, number, kind);
     let full = chunks_in(u64::from(image.bytes));
     let first = image.proven_chunks as usize;
-    for (place, entry) in image.entries.iter().enumerate().take(full - first) {
-        if proof.chunks.get(first + place).is_some_and(|chunk| chunk != entry) {
-            return Err(damage(first + place, DamageKind::ChecksumContradiction));
+    for (nth, entry) in image.entries.iter().enumerate().take(full - first) {
+        if proof.chunks.get(first + nth).is_some_and(|chunk| chunk != entry) {
+            return Err(damage(first + nth, DamageKind::ChecksumContradiction));
         }
     }
     let (ends, bytes) = (proof.segment_bytes(), u64::from(image.bytes));

@@ -24,7 +24,7 @@ pub struct Removal {
     group: GroupId,
     /// The log's components, kept until their operations complete.
     writeback: Option<Writeback>,
-    mending: RepairWriter,
+    repairs: RepairWriter,
     trimming: Trimming,
     compacted: Compacted,
     reads: usize,
@@ -49,7 +49,7 @@ impl Removal {
         Self {
             group,
             writeback: None,
-            mending: RepairWriter::default(),
+            repairs: RepairWriter::default(),
             trimming: Trimming::default(),
             compacted: Compacted::default(),
             reads: 0,
@@ -61,12 +61,12 @@ impl Removal {
     pub(super) fn after(
         group: GroupId,
         writeback: Writeback,
-        mending: RepairWriter,
+        repairs: RepairWriter,
         trimming: Trimming,
         compacted: Compacted,
         reads: usize,
     ) -> Self {
-        Self { writeback: Some(writeback), mending, trimming, compacted, reads, ..Self::new(group) }
+        Self { writeback: Some(writeback), repairs, trimming, compacted, reads, ..Self::new(group) }
     }
 
     pub fn group(&self) -> GroupId {
@@ -86,7 +86,7 @@ impl Removal {
     fn is_waiting(&self) -> bool {
         matches!(self.stage, Stage::Waiting)
             && (self.reads > 0
-                || self.mending.in_flight()
+                || self.repairs.in_flight()
                 || self.trimming.in_flight()
                 || self.compacted.in_flight()
                 || self.writeback.as_ref().is_some_and(Writeback::in_flight))
@@ -123,7 +123,7 @@ impl Removal {
                 LogComponent::SegmentData | LogComponent::SegmentChecksums => {
                     self.writeback.as_mut().expect("only a log that was open writes segments").abandon(id, result)
                 }
-                LogComponent::Repair => self.mending.abandon(id, result),
+                LogComponent::Repair => self.repairs.abandon(id, result),
                 LogComponent::Trimming => self.trimming.handle(id, result),
                 LogComponent::Compaction(file) => self.compacted.handle(file, id, result),
             };

@@ -41,10 +41,10 @@ impl Retention {
         untimed_until: Offset,
     ) -> Offset {
         let read_from = log_start.max(compacted.until());
-        let compacted = compacted.stretches().map(|stretch| Piece {
-            next_offset: stretch.next_offset,
-            bytes: stretch.bytes,
-            last: Some(stretch.max_timestamp),
+        let compacted = compacted.chunk_summaries().map(|index_entry| Piece {
+            next_offset: index_entry.next_offset,
+            bytes: index_entry.bytes,
+            last: Some(index_entry.max_timestamp),
         });
         let compacted = compacted.filter(|piece| piece.next_offset > log_start);
         let segments = segments.iter().skip_while(|segment| segment.next_offset <= read_from);

@@ -22,26 +22,26 @@ pub struct SegmentCheck {
 }
 
 impl SegmentCheck {
-    /// `side` is the checksum file, `log_bytes` the segment's length and `named` the checkpoint's image, if any.
+    /// `crc_file` is the checksum file, `log_bytes` the segment's length and `listed` the checkpoint's image, if any.
     pub fn new(
         group: GroupId,
         base: Offset,
-        side: Option<&[u8]>,
+        crc_file: Option<&[u8]>,
         log_bytes: Option<u64>,
-        named: Option<&LogImage>,
+        listed: Option<&LogImage>,
     ) -> Self {
         let file = |kind| FileName::Segment { group, base, kind };
-        let discarded = checksums::decode_header(group, base, side.unwrap_or_default()).unwrap_or_default();
+        let discarded = checksums::decode_header(group, base, crc_file.unwrap_or_default()).unwrap_or_default();
         let mut check =
             Self { log_file: file(SegmentFile::Log), chunks: Vec::new(), discarded, checked: 0, findings: Vec::new() };
-        let side_file = file(SegmentFile::Checksums);
+        let checksum_file = file(SegmentFile::Checksums);
         let damage =
-            |offset, kind: DamageKind| Finding { file: side_file, offset, what: kind.to_string(), entry: None };
-        match checksums::decode(group, base, side.unwrap_or_default()) {
+            |offset, kind: DamageKind| Finding { file: checksum_file, offset, what: kind.to_string(), entry: None };
+        match checksums::decode(group, base, crc_file.unwrap_or_default()) {
             Ok(proof) => check.chunks.extend(proof.chunks.into_iter().chain(proof.closing)),
             Err((entry, kind)) => check.findings.push(damage(entry.map_or(0, checksums::entry_offset), kind)),
         }
-        if let Some(image) = named.and_then(|image| image.segments.iter().find(|segment| segment.base == base)) {
+        if let Some(image) = listed.and_then(|image| image.segments.iter().find(|segment| segment.base == base)) {
             let proven = image.proven_chunks as usize;
             if check.chunks.len() < proven && check.findings.is_empty() {
                 check.findings.push(damage(checksums::entry_offset(check.chunks.len()), DamageKind::ChecksumEntry));
@@ -59,8 +59,8 @@ impl SegmentCheck {
         };
         if let Some((offset, kind)) = missing {
             check.findings.push(Finding { file: check.log_file, offset, what: kind.to_string(), entry: None });
-            let there = log_bytes.unwrap_or(0) / SEGMENT_CHUNK_BYTES as u64;
-            check.chunks.truncate(usize::try_from(there).expect("fewer chunks than were recorded"));
+            let stored_chunks = log_bytes.unwrap_or(0) / SEGMENT_CHUNK_BYTES as u64;
+            check.chunks.truncate(usize::try_from(stored_chunks).expect("fewer chunks than were recorded"));
         }
         check
     }

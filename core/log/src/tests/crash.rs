@@ -93,13 +93,13 @@ fn a_crash_at_every_operation_of_a_recovery_changes_nothing() {
 fn many_restarts_lose_nothing_durable() {
     for seed in sample(0..150, 31) {
         let mut machine = Machine::new(1000 + seed);
-        for life in 0..12 {
+        for incarnation in 0..12 {
             machine.operations_left = Some(machine.random.below(60));
             let turns = machine.random.below(80);
             let mut run = || {
                 let mut process = machine.start_and_check()?;
                 machine.work(&mut process, turns)?;
-                if life % 2 == 0 { machine.settle(&mut process) } else { Ok(()) }
+                if incarnation % 2 == 0 { machine.settle(&mut process) } else { Ok(()) }
             };
             ended(run());
             // Unsynced writes survive a kill in the page cache, but not a power loss.
@@ -121,12 +121,12 @@ fn a_crash_loop_does_not_fill_the_disk() {
         machine.work(&mut process, 30).unwrap();
         machine.settle(&mut process).unwrap();
         let before = machine.wal_files().len();
-        for life in 0..200 {
+        for incarnation in 0..200 {
             // Many runs crash after the new file is in use and before the old one is removed.
-            machine.operations_left = (life % 10 < 9).then(|| machine.random.below(24));
+            machine.operations_left = (incarnation % 10 < 9).then(|| machine.random.below(24));
             let completed = ended(machine.start_and_check()).is_some();
             let files = machine.wal_files().len();
-            assert!(!completed || files <= before + 2, "{files} files after {life} starts, {before} before");
+            assert!(!completed || files <= before + 2, "{files} files after {incarnation} starts, {before} before");
             machine.cut_power(mode);
         }
     }
@@ -236,18 +236,18 @@ fn a_full_disk_is_reported_and_survived() {
     let mut process = machine.start_and_check().unwrap();
     machine.settle(&mut process).unwrap();
     machine.disk.capacity = Some(FILE_BYTES as usize * 2 + 100);
-    let mut told_at = None;
+    let mut reported_at = None;
     for index in 1..40 {
         machine.append(&mut process, vec![entry(index, 3000)]);
         for _ in 0..20 {
             machine.turn(&mut process).unwrap();
             machine.complete_one(&mut process).unwrap();
         }
-        if process.events.contains(&WalEvent::Full) && told_at.is_none() {
-            told_at = Some((index, process.wal.durable()));
+        if process.events.contains(&WalEvent::Full) && reported_at.is_none() {
+            reported_at = Some((index, process.wal.durable()));
         }
     }
-    let (index, durable) = told_at.expect("the disk is full");
+    let (index, durable) = reported_at.expect("the disk is full");
     assert!(process.wal.is_full());
     assert!(process.wal.durable().0 > durable.0 + 5, "what is queued at {index} still fits");
     assert!(process.wal.queued_bytes() > 0, "then the file made ahead is full, too");
@@ -320,12 +320,12 @@ fn a_missing_file_is_damage() {
 fn write_numbers_never_decrease() {
     let mut machine = Machine::new(13);
     let mut last = WriteNumber(0);
-    for life in 0..30 {
+    for incarnation in 0..30 {
         let mut process = machine.start_and_check().unwrap();
         assert!(process.wal.durable() >= last);
-        machine.work(&mut process, life).unwrap();
+        machine.work(&mut process, incarnation).unwrap();
         last = process.wal.durable();
-        machine.cut_power(MODES[life as usize % 4]);
+        machine.cut_power(MODES[incarnation as usize % 4]);
     }
     let record = random_record(&mut machine.random);
     let mut process = machine.start_and_check().unwrap();

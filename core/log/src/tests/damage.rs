@@ -19,11 +19,11 @@ use crate::{
 };
 
 /// A machine after several restarts, whose last write is followed by a sync mark.
-pub(super) fn settled(seed: u64) -> Machine {
+pub(super) fn restarted_machine(seed: u64) -> Machine {
     let mut machine = Machine::new(seed);
-    for life in 0..3 {
+    for incarnation in 0..3 {
         let mut process = machine.start_and_check().unwrap();
-        machine.work(&mut process, 15 + 10 * life).unwrap();
+        machine.work(&mut process, 15 + 10 * incarnation).unwrap();
     }
     let mut process = machine.start_and_check().unwrap();
     machine.work(&mut process, 40).unwrap();
@@ -78,8 +78,8 @@ fn flip(machine: &Machine, file: FileName, byte: usize, bit: u8, recovery: Recov
                         let location = found.location.unwrap();
                         assert_eq!(location.crc, entry_crc(was.group, was.index, was.term, &was.context, &was.data));
                         let length = u64::from(location.context_length) + u64::from(location.data_length);
-                        let place = location.offset..location.offset + length;
-                        assert!(location.file.name() == file && place.contains(&(byte as u64)));
+                        let byte_range = location.offset..location.offset + length;
+                        assert!(location.file.name() == file && byte_range.contains(&(byte as u64)));
                         Outcome::EntryReported
                     }
                     _ => Outcome::Silent,
@@ -88,8 +88,8 @@ fn flip(machine: &Machine, file: FileName, byte: usize, bit: u8, recovery: Recov
             }
         }
         Err(End::Exit(Exit::Damaged { file: named, offset, what })) => {
-            let here = around.is_some_and(|(start, end)| named == file.path() && (start..end).contains(&offset));
-            if here { Outcome::Reported } else { Outcome::ReportedElsewhere(format!("{named} at {offset}: {what}")) }
+            let is_hit = around.is_some_and(|(start, end)| named == file.path() && (start..end).contains(&offset));
+            if is_hit { Outcome::Reported } else { Outcome::ReportedElsewhere(format!("{named} at {offset}: {what}")) }
         }
         Err(End::Exit(exit)) => panic!("{exit}"),
         Err(End::Crashed) => panic!("nothing crashes here"),
@@ -118,7 +118,7 @@ pub(super) fn for_some_bits(machine: &Machine, step: usize, mut check: impl FnMu
 #[test]
 fn a_flipped_bit_is_reported_where_it_is_or_has_no_effect() {
     for seed in sample(0..2, 2) {
-        let machine = settled(seed);
+        let machine = restarted_machine(seed);
         let (mut reported, mut entries, mut harmless) = (0, 0, 0);
         let weight = for_some_bits(&machine, 37, |file, byte, bit| {
             match flip(&machine, file, byte, bit, Recovery::new(CONFIG, true, None)) {
@@ -142,7 +142,7 @@ fn a_flipped_bit_is_reported_where_it_is_or_has_no_effect() {
 /// A header in a bad sector is rebuilt if a later write refers to it.
 #[test]
 fn a_bad_sector_loses_only_payloads_or_fails_startup() {
-    let machine = settled(1);
+    let machine = restarted_machine(1);
     let expected: Vec<WalRecord> = machine.history.values().flatten().cloned().collect();
     let (mut whole, mut entries, mut ended) = (0usize, 0, 0);
     for file in machine.wal_files() {
@@ -176,7 +176,7 @@ fn a_bad_sector_loses_only_payloads_or_fails_startup() {
 
 #[test]
 fn truncation_is_damage_unless_the_bytes_were_unused() {
-    let machine = settled(2);
+    let machine = restarted_machine(2);
     let (mut reported, mut harmless) = (0, 0);
     for file in machine.wal_files() {
         // Keep the first block: an empty file looks as if a crash had interrupted its creation.

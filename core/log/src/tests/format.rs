@@ -89,8 +89,8 @@ fn an_unknown_kind_stops_recovery() {
     bytes.resize(machine.disk.content(name).len(), 0);
     machine.disk.put(name, bytes);
     match machine.start() {
-        Err(End::Exit(Exit::Refused(sentence))) => {
-            assert!(sentence.contains("record kind 200") && sentence.contains("byte 4224"), "{sentence}");
+        Err(End::Exit(Exit::Refused(message))) => {
+            assert!(message.contains("record kind 200") && message.contains("byte 4224"), "{message}");
         }
         _ => panic!("an unknown record was passed over"),
     }
@@ -111,7 +111,7 @@ fn an_unknown_version_stops_recovery() {
     assert_eq!(Header::decode(&bytes, WalKey(1)), Err(HeaderError::Foreign));
     machine.disk.put(name, bytes);
     match machine.start() {
-        Err(End::Exit(Exit::Refused(sentence))) => assert!(sentence.contains("version 2"), "{sentence}"),
+        Err(End::Exit(Exit::Refused(message))) => assert!(message.contains("version 2"), "{message}"),
         _ => panic!("an unknown version was passed over"),
     }
 }

@@ -169,20 +169,20 @@ fn a_truncated_file_is_damage() {
 fn the_directory_of_another_node_is_refused_by_name() {
     let mut disk = Disk::default();
     started(&mut disk, 1);
-    let Err(Exit::Refused(sentence)) = Start::new(NodeId(4), 2, u64::MAX).settle(&mut disk) else {
+    let Err(Exit::Refused(message)) = Start::new(NodeId(4), 2, u64::MAX).settle(&mut disk) else {
         panic!("node 4 took node 3's directory")
     };
-    assert!(sentence.contains("belongs to node 3") && sentence.contains("says node 4"), "{sentence}");
+    assert!(message.contains("belongs to node 3") && message.contains("says node 4"), "{message}");
 }
 
 #[test]
 fn data_without_identity_is_refused() {
     let mut disk = Disk::default();
     disk.put(FileName::Wal(FileSequence(7)), vec![0; 4096]);
-    let Err(Exit::Refused(sentence)) = Start::new(NODE, 1, u64::MAX).settle(&mut disk) else {
+    let Err(Exit::Refused(message)) = Start::new(NODE, 1, u64::MAX).settle(&mut disk) else {
         panic!("someone's WAL got a new identity")
     };
-    assert!(sentence.contains("wal/0000000000000007.wal"), "{sentence}");
+    assert!(message.contains("wal/0000000000000007.wal"), "{message}");
 }
 
 fn golden(text: &str) -> Vec<u8> {

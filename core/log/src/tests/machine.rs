@@ -237,8 +237,8 @@ impl Machine {
         // Recovery may renumber writes, but must keep their order and atomicity.
         let mut at = 0;
         for (number, written) in &needed {
-            let there = records[at..].iter().take(written.len()).map(|found| &found.record);
-            if !written.iter().eq(there) {
+            let stored = records[at..].iter().take(written.len()).map(|found| &found.record);
+            if !written.iter().eq(stored) {
                 assert!(
                     *number > self.durable,
                     "write {number} was durable, but it was not recovered as it was written"

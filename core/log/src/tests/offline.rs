@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kauri_base::io::{Exit, FileName};
 
 use super::{
-    damage::{for_some_bits, settled},
+    damage::{for_some_bits, restarted_machine},
     machine::{CONFIG, End, Machine},
 };
 use crate::{
@@ -27,26 +27,26 @@ fn findings(machine: &Machine) -> Vec<Finding> {
 #[test]
 fn an_intact_log_has_no_findings_and_lists_every_record() {
     for seed in 0..4 {
-        let machine = settled(seed);
+        let machine = restarted_machine(seed);
         assert_eq!(findings(&machine), []);
-        let mut told = 0;
+        let mut reported = 0;
         for name in machine.wal_files() {
             let FileName::Wal(sequence) = name else { panic!("a WAL file") };
             let bytes = Bytes::copy_from_slice(machine.disk.content(name));
             wal::scan(CONFIG.key, sequence, &bytes, |item| {
                 assert!(item.intact);
-                told += 1;
+                reported += 1;
             });
         }
         let written: usize = machine.history.values().map(Vec::len).sum();
         // Writes that recovery rewrote appear in two files.
-        assert!(told >= written && written > 50, "{told} records told, {written} written");
+        assert!(reported >= written && written > 50, "{reported} records told, {written} written");
     }
 }
 
 #[test]
 fn both_fatal_and_recoverable_damage_is_found() {
-    let machine = settled(1);
+    let machine = restarted_machine(1);
     let (mut found, mut repaired, mut clean) = (0, 0, 0);
     let weight = for_some_bits(&machine, 37, |file, byte, bit| {
         let mut damaged = machine.clone();
@@ -58,9 +58,9 @@ fn both_fatal_and_recoverable_damage_is_found() {
                 // writes.
                 let is_reported = |finding: &Finding| match finding.entry {
                     Some((group, index)) => records.iter().any(|found| {
-                        let is_it = |entry: &EntryRecord| (entry.group, entry.index) == (group, index);
+                        let hits = |entry: &EntryRecord| (entry.group, entry.index) == (group, index);
                         found.payload == PayloadState::Damaged
-                            && matches!(&found.record, WalRecord::Entry(entry) | WalRecord::Fill(entry) if is_it(entry))
+                            && matches!(&found.record, WalRecord::Entry(entry) | WalRecord::Fill(entry) if hits(entry))
                     }),
                     None => finding.file == file,
                 };
@@ -83,7 +83,7 @@ fn both_fatal_and_recoverable_damage_is_found() {
 
 #[test]
 fn a_missing_file_is_a_finding() {
-    let machine = settled(3);
+    let machine = restarted_machine(3);
     let files = machine.wal_files();
     assert!(files.len() > 2);
     let rest: Vec<wal::WalFile> = files

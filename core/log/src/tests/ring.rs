@@ -40,7 +40,7 @@ fn entry(index: u64, length: u64) -> WalRecord {
 }
 
 /// Fills `files` more files, with a checkpoint at the start of each.
-fn go_round(machine: &mut Machine, process: &mut Process, files: u64) {
+fn recycle_files(machine: &mut Machine, process: &mut Process, files: u64) {
     let mut index = 1;
     for _ in 0..files {
         machine.begin_checkpoint(process);
@@ -76,7 +76,7 @@ fn describe(machine: &Machine) -> Vec<String> {
 fn ring(seed: u64) -> (Machine, Process) {
     let mut machine = Machine::new(seed);
     let mut process = machine.start_and_check().unwrap();
-    go_round(&mut machine, &mut process, 30);
+    recycle_files(&mut machine, &mut process, 30);
     (machine, process)
 }
 
@@ -85,7 +85,7 @@ fn a_recycled_wal_needs_no_new_file_and_stays_small() {
     let (mut machine, mut process) = ring(1);
     let files = machine.wal_files().len();
     let created = machine.disk.creations;
-    go_round(&mut machine, &mut process, 40);
+    recycle_files(&mut machine, &mut process, 40);
     assert_eq!(machine.disk.creations, created, "released files are used again");
     assert_eq!(machine.wal_files().len(), files);
     assert!(files <= 6, "two checkpoints a file apart, one file made ahead: {files} files");
@@ -123,7 +123,7 @@ fn an_oversized_file_is_not_recycled() {
     let (mut machine, mut process) = ring(3);
     machine.append(&mut process, vec![entry(1, FILE_BYTES * 2)]);
     machine.settle(&mut process).unwrap();
-    go_round(&mut machine, &mut process, 10);
+    recycle_files(&mut machine, &mut process, 10);
     for file in machine.wal_files() {
         assert_eq!(machine.disk.content(file).len() as u64, FILE_BYTES);
     }
@@ -159,7 +159,7 @@ fn a_crash_at_every_operation_of_a_recycled_wal_loses_nothing_durable() {
 fn many_restarts_from_either_checkpoint_lose_nothing_durable() {
     for seed in sample(0..150, 31) {
         let mut machine = Machine::new(2000 + seed);
-        for life in 0..14 {
+        for incarnation in 0..14 {
             machine.operations_left = Some(machine.random.below(120));
             let turns = machine.random.below(150);
             let mut run = || {
@@ -170,7 +170,7 @@ fn many_restarts_from_either_checkpoint_lose_nothing_durable() {
                 machine.check_from(base, &records);
                 machine.durable = process.wal.durable();
                 machine.work_with_checkpoints(&mut process, turns)?;
-                if life % 2 == 0 { machine.settle(&mut process) } else { Ok(()) }
+                if incarnation % 2 == 0 { machine.settle(&mut process) } else { Ok(()) }
             };
             ended(run());
             if machine.random.below(3) > 0 {
@@ -341,7 +341,7 @@ fn a_recycled_wal_starts_and_runs_on_a_full_disk() {
     drop(process);
     machine.disk.capacity = Some(machine.disk.wal_bytes() as usize);
     let mut process = machine.start_and_check().unwrap();
-    go_round(&mut machine, &mut process, 20);
+    recycle_files(&mut machine, &mut process, 20);
     assert!(!process.wal.is_full());
 }
 

@@ -217,23 +217,23 @@ pub(crate) enum Item {
     Fetched { group: GroupId, replica: ReplicaId, origin: BatchOrigin },
 }
 
-/// An entry. Its payload, context then data, starts at byte `place` of the write's payloads.
+/// An entry. Its payload, context then data, starts at byte `payload_pos` of the write's payloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EntryItem {
     pub(crate) group: GroupId,
     pub(crate) index: LogIndex,
     pub(crate) term: Term,
     pub(crate) kind: EntryKind,
-    pub(crate) place: u32,
+    pub(crate) payload_pos: u32,
     pub(crate) context_length: u32,
     pub(crate) data_length: u32,
     pub(crate) crc: u32,
 }
 
-/// Opaque bytes that start at byte `place` of the write's payloads.
+/// Opaque bytes that start at byte `payload_pos` of the write's payloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Blob {
-    pub(crate) place: u32,
+    pub(crate) payload_pos: u32,
     pub(crate) length: u32,
     pub(crate) crc: u32,
 }
@@ -248,7 +248,7 @@ pub(crate) enum DirectoryError {
     #[error("the directory ends within an item or holds more or fewer items than its header says")]
     Length,
     #[error("payloads do not lie one after the other")]
-    Place,
+    Position,
 }
 
 const KIND_ENTRY: u8 = 1;
@@ -291,12 +291,12 @@ fn entry_identity(group: GroupId, index: LogIndex, term: Term, context_length: u
 }
 
 impl Item {
-    /// Builds the directory item of a record whose payload starts at byte `place` of the write's payloads.
-    pub(crate) fn of(record: &WalRecord, place: u32) -> Self {
-        let blob = |bytes: &Bytes| Blob { place, length: length32(bytes.len()), crc: crc::of(bytes) };
+    /// Builds the directory item of a record whose payload starts at byte `payload_pos` of the write's payloads.
+    pub(crate) fn of(record: &WalRecord, payload_pos: u32) -> Self {
+        let blob = |bytes: &Bytes| Blob { payload_pos, length: length32(bytes.len()), crc: crc::of(bytes) };
         match *record {
-            WalRecord::Entry(ref entry) => Self::Entry(EntryItem::of(entry, place)),
-            WalRecord::Fill(ref entry) => Self::Fill(EntryItem::of(entry, place)),
+            WalRecord::Entry(ref entry) => Self::Entry(EntryItem::of(entry, payload_pos)),
+            WalRecord::Fill(ref entry) => Self::Fill(EntryItem::of(entry, payload_pos)),
             WalRecord::HardState { group, replica, term, vote, commit } => {
                 Self::HardState { group, replica, term, vote, commit }
             }
@@ -403,12 +403,12 @@ impl Item {
     pub(crate) fn payload(&self) -> Option<(u32, u64)> {
         match *self {
             Self::Entry(entry) | Self::Fill(entry) => {
-                Some((entry.place, u64::from(entry.context_length) + u64::from(entry.data_length)))
+                Some((entry.payload_pos, u64::from(entry.context_length) + u64::from(entry.data_length)))
             }
             Self::Create { blob, .. }
             | Self::Switch { blob, .. }
             | Self::Quarantine { blob, .. }
-            | Self::CheckpointDone { blob } => Some((blob.place, u64::from(blob.length))),
+            | Self::CheckpointDone { blob } => Some((blob.payload_pos, u64::from(blob.length))),
             Self::HardState { .. } | Self::Destroy { .. } | Self::Trim { .. } | Self::Fetched { .. } => None,
         }
     }
@@ -433,7 +433,7 @@ impl Item {
         match *self {
             Self::Entry(entry) | Self::Fill(entry) => Some(EntryLocation {
                 file: EntryFile::Wal(file),
-                offset: payload_start + u64::from(entry.place),
+                offset: payload_start + u64::from(entry.payload_pos),
                 context_length: entry.context_length,
                 data_length: entry.data_length,
                 crc: entry.crc,
@@ -502,7 +502,7 @@ fn encode_replica(kind: u8, group: GroupId, replica: ReplicaId, out: &mut Vec<u8
 }
 
 impl EntryItem {
-    fn of(entry: &EntryRecord, place: u32) -> Self {
+    fn of(entry: &EntryRecord, payload_pos: u32) -> Self {
         let before_data = entry_crc(entry.group, entry.index, entry.term, &entry.context, &[]);
         let crc = crc::append_known(before_data, &entry.data, entry.data_crc);
         Self {
@@ -510,7 +510,7 @@ impl EntryItem {
             index: entry.index,
             term: entry.term,
             kind: entry.kind,
-            place,
+            payload_pos,
             context_length: length32(entry.context.len()),
             data_length: length32(entry.data.len()),
             crc,
@@ -527,7 +527,7 @@ impl EntryItem {
         out.put_u64_le(self.group.0);
         out.put_u64_le(self.index.0);
         out.put_u64_le(self.term.0);
-        out.put_u32_le(self.place);
+        out.put_u32_le(self.payload_pos);
         out.put_u32_le(self.context_length);
         out.put_u32_le(self.data_length);
         out.put_u32_le(self.crc);
@@ -546,7 +546,7 @@ impl EntryItem {
             index: LogIndex(input.u64()?),
             term: Term(input.u64()?),
             kind,
-            place: input.u32()?,
+            payload_pos: input.u32()?,
             context_length: input.u32()?,
             data_length: input.u32()?,
             crc: input.u32()?,
@@ -569,13 +569,13 @@ impl EntryItem {
 
 impl Blob {
     fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u32_le(self.place);
+        out.put_u32_le(self.payload_pos);
         out.put_u32_le(self.length);
         out.put_u32_le(self.crc);
     }
 
     fn decode(input: &mut Fields<'_>) -> Result<Self, DirectoryError> {
-        Ok(Self { place: input.u32()?, length: input.u32()?, crc: input.u32()? })
+        Ok(Self { payload_pos: input.u32()?, length: input.u32()?, crc: input.u32()? })
     }
 }
 
@@ -585,13 +585,13 @@ pub(crate) struct Directory {
     bytes: Bytes,
     items_left: u32,
     /// Where the next payload must start.
-    place: u64,
+    payload_pos: u64,
     payload_length: u64,
 }
 
 impl Directory {
     pub(crate) fn new(bytes: Bytes, header: &Header) -> Self {
-        Self { bytes, items_left: header.items, place: 0, payload_length: header.payload_length }
+        Self { bytes, items_left: header.items, payload_pos: 0, payload_length: header.payload_length }
     }
 
     /// Returns the number of items in a record directory, and their total payload length.
@@ -612,20 +612,20 @@ impl Directory {
             if !self.bytes.is_empty() {
                 return Err(DirectoryError::Length);
             }
-            return if self.place == self.payload_length { Ok(None) } else { Err(DirectoryError::Place) };
+            return if self.payload_pos == self.payload_length { Ok(None) } else { Err(DirectoryError::Position) };
         }
         let mut fields = Fields(&self.bytes);
         let item = Item::decode(&mut fields)?;
         let used = self.bytes.len() - fields.0.len();
         self.bytes = self.bytes.slice(used..);
         self.items_left -= 1;
-        if let Some((place, length)) = item.payload() {
-            if u64::from(place) != self.place {
-                return Err(DirectoryError::Place);
+        if let Some((payload_pos, length)) = item.payload() {
+            if u64::from(payload_pos) != self.payload_pos {
+                return Err(DirectoryError::Position);
             }
-            self.place += length;
-            if self.place > self.payload_length {
-                return Err(DirectoryError::Place);
+            self.payload_pos += length;
+            if self.payload_pos > self.payload_length {
+                return Err(DirectoryError::Position);
             }
         }
         Ok(Some(item))

@@ -30,7 +30,7 @@ pub(super) struct PendingWrite {
 
 /// Where a write goes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place {
+pub(super) struct WriteLocation {
     pub(super) file: FileSequence,
     /// Size of the file before its first write.
     pub(super) file_bytes: u64,
@@ -55,8 +55,8 @@ impl PendingWrite {
     }
 
     pub(super) fn push(&mut self, record: WalRecord) {
-        let place = u32::try_from(self.payload_length).expect("a write holds less than 4 GiB");
-        let item = Item::of(&record, place);
+        let payload_pos = u32::try_from(self.payload_length).expect("a write holds less than 4 GiB");
+        let item = Item::of(&record, payload_pos);
         let expected = self.bytes() + Self::cost(&record);
         item.encode(&mut self.directory);
         self.items.push(item);
@@ -120,7 +120,7 @@ impl PendingWrite {
     pub(super) fn lay_out(
         self,
         key: WalKey,
-        Place { file, file_bytes, offset, opens }: Place,
+        WriteLocation { file, file_bytes, offset, opens }: WriteLocation,
         previous: PreviousWrite,
         previous_directory: &Bytes,
         events: &mut Vec<WalEvent>,

@@ -35,7 +35,7 @@ pub use self::{
 };
 use self::{
     format::PreviousWrite,
-    gathering::{PendingWrite, Place},
+    gathering::{PendingWrite, WriteLocation},
 };
 use super::record::{WalEvent, WalRecord};
 
@@ -282,8 +282,8 @@ impl Wal {
         let next = self.queue.pop_front().expect("looked at above");
         let (number, since, bytes, has_records) = (next.number, next.since, next.bytes(), !next.is_empty());
         let OpenFile { sequence: file, offset, size } = self.current;
-        let place = Place { file, file_bytes: size, offset, opens: number == self.opening };
-        let laid_out = next.lay_out(self.config.key, place, self.previous, &self.previous_directory, events);
+        let location = WriteLocation { file, file_bytes: size, offset, opens: number == self.opening };
+        let laid_out = next.lay_out(self.config.key, location, self.previous, &self.previous_directory, events);
         self.current.offset = laid_out.header.end();
         self.previous = laid_out.header.as_previous(laid_out.header_crc);
         self.previous_directory = laid_out.directory;

@@ -19,7 +19,7 @@ pub(crate) struct Pool {
     free: BTreeSet<FileSequence>,
     /// Files that may not be overwritten yet, with their sizes.
     held: BTreeMap<FileSequence, u64>,
-    useless: BTreeMap<FileSequence, u64>,
+    obsolete: BTreeMap<FileSequence, u64>,
     /// Files with bad sectors, released or not.
     avoided: BTreeSet<FileSequence>,
     removal: Option<(Removal, u64)>,
@@ -31,7 +31,7 @@ impl Pool {
             file_bytes,
             free: BTreeSet::new(),
             held: BTreeMap::new(),
-            useless: BTreeMap::new(),
+            obsolete: BTreeMap::new(),
             avoided: BTreeSet::new(),
             removal: None,
         }
@@ -42,14 +42,14 @@ impl Pool {
         if size == self.file_bytes && !self.avoided.remove(&file) {
             self.free.insert(file);
         } else {
-            self.useless.insert(file, size);
+            self.obsolete.insert(file, size);
         }
     }
 
     /// Prevents a file with unreadable sectors from being recycled.
     pub(crate) fn avoid(&mut self, file: FileSequence) {
         if self.free.remove(&file) {
-            self.useless.insert(file, self.file_bytes);
+            self.obsolete.insert(file, self.file_bytes);
         } else {
             self.avoided.insert(file);
         }
@@ -80,22 +80,23 @@ impl Pool {
     /// The size of all files, including those being removed.
     pub(crate) fn bytes(&self) -> u64 {
         let free = self.free.len() as u64 * self.file_bytes;
-        let sizes = self.held.values().chain(self.useless.values());
+        let sizes = self.held.values().chain(self.obsolete.values());
         free + sizes.sum::<u64>() + self.removal.as_ref().map_or(0, |(_, bytes)| *bytes)
     }
 
     pub(crate) fn is_removing(&self) -> bool {
-        !self.useless.is_empty() || self.removal.as_ref().is_some_and(|(removal, _)| !removal.is_done())
+        !self.obsolete.is_empty() || self.removal.as_ref().is_some_and(|(removal, _)| !removal.is_done())
     }
 
     /// Schedules free files for removal until at least `bytes` are being freed.
     pub(crate) fn shrink(&mut self, bytes: u64) {
-        let mut going = self.useless.values().sum::<u64>() + self.removal.as_ref().map_or(0, |(_, bytes)| *bytes);
-        while going < bytes
+        let mut removed_bytes =
+            self.obsolete.values().sum::<u64>() + self.removal.as_ref().map_or(0, |(_, bytes)| *bytes);
+        while removed_bytes < bytes
             && let Some(file) = self.free.pop_first()
         {
-            self.useless.insert(file, self.file_bytes);
-            going += self.file_bytes;
+            self.obsolete.insert(file, self.file_bytes);
+            removed_bytes += self.file_bytes;
         }
     }
 
@@ -103,10 +104,10 @@ impl Pool {
         if self.removal.as_ref().is_some_and(|(removal, _)| removal.is_done()) {
             self.removal = None;
         }
-        if self.removal.is_none() && !self.useless.is_empty() {
-            let useless = std::mem::take(&mut self.useless);
-            let bytes = useless.values().sum();
-            self.removal = Some((Removal::new(useless.into_keys().collect()), bytes));
+        if self.removal.is_none() && !self.obsolete.is_empty() {
+            let obsolete = std::mem::take(&mut self.obsolete);
+            let bytes = obsolete.values().sum();
+            self.removal = Some((Removal::new(obsolete.into_keys().collect()), bytes));
         }
         if let Some((removal, _)) = &mut self.removal {
             removal.poll(effects, ids);

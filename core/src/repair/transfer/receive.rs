@@ -268,7 +268,7 @@ fn local(replica: &Replica, source: Option<ReplicaId>, must_wait: bool) -> Local
         source,
         commit: reached(replica),
         log: log.map(|log| LogEnd { next_offset: log.next_offset(), bytes: log.bytes() }),
-        is_whole: replica.partition().is_none_or(|partition| partition.log.lacks_before().is_none()),
+        is_whole: replica.partition().is_none_or(|partition| partition.log.missing_before().is_none()),
         room: !must_wait && log.is_none_or(|log| log.unwritten_bytes() < SEGMENT_WRITE_BYTES_MAX as u64),
         moving: None,
     }

@@ -163,7 +163,7 @@ impl Repair {
         }
         let max_bytes = TRANSFER_RESPONSE_BYTES_MAX.min(bytes_max);
         let (begins, position) = partition.log.served_from();
-        if from < begins && partition.log.lacks_before().is_some() {
+        if from < begins && partition.log.missing_before().is_some() {
             // Do not report the range as deleted: it is only missing here, and the requester would drop what may be the
             // last copy.
             return Some(Reply::Refused(Refusal::Unreadable));

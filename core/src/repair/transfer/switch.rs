@@ -83,7 +83,7 @@ impl Repair {
         let is_behind =
             at.next_offset > log.next_offset() && (log.bytes() + 1..PARTITION_BYTES_MAX).contains(&at.bytes);
         let Some((position, start)) =
-            start.filter(|_| is_behind && log.is_at_rest() && !host.storage.reads_entries_of(id))
+            start.filter(|_| is_behind && log.is_quiescent() && !host.storage.reads_entries_of(id))
         else {
             // Pause and repeat the request, so that pending disk operations can finish.
             host.storage.wake(id);

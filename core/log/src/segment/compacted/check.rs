@@ -52,9 +52,9 @@ impl CompactedCheck {
             Stage::End => Some(tail(TRAILER_BYTES as u64)),
             Stage::Index(head) => Some(tail(tail_bytes(head.data_bytes))),
             Stage::Chunks { head, chunks, checked } if *checked < chunks.len() => {
-                let place = (checked * SEGMENT_CHUNK_BYTES) as u64;
-                let length = (head.data_bytes - place).min(SEGMENT_CHUNK_BYTES as u64);
-                Some((place, usize::try_from(length).expect("at most a chunk")))
+                let file_pos = (checked * SEGMENT_CHUNK_BYTES) as u64;
+                let length = (head.data_bytes - file_pos).min(SEGMENT_CHUNK_BYTES as u64);
+                Some((file_pos, usize::try_from(length).expect("at most a chunk")))
             }
             Stage::Chunks { .. } | Stage::Unknown => None,
         }

@@ -25,23 +25,23 @@ impl Compacted {
         &self,
         segments: &Segments,
         log_start: Offset,
-        dirt: CompactionPolicy,
+        policy: CompactionPolicy,
     ) -> Option<Offset> {
         let compacted = self.until();
         let (_, closed) = segments.split_last()?;
         let is_settled = |segment: &&Segment| {
             let last = segment.max_timestamp.map_or(i64::MAX, |(last, _)| last);
-            dirt.settled_before.is_none_or(|before| last < before)
+            policy.settled_before.is_none_or(|before| last < before)
         };
         let dirty = || {
             let new = closed.iter().filter(|segment| segment.next_offset > compacted.max(log_start));
-            new.take_while(|segment| segment.next_offset < dirt.stable).take_while(is_settled)
+            new.take_while(|segment| segment.next_offset < policy.stable).take_while(is_settled)
         };
         let until = dirty().last()?.next_offset;
         let dirty_bytes: u64 = dirty().map(|segment| segment.bytes).sum();
         let all_bytes = self.bytes() + dirty_bytes;
         let oldest = dirty().next()?.first_timestamp.filter(|first| *first >= 0);
-        let is_late = oldest.is_some_and(|first| first < dirt.due_before);
-        (is_late || dirty_bytes as f64 > dirt.ratio * all_bytes as f64).then_some(until)
+        let is_late = oldest.is_some_and(|first| first < policy.due_before);
+        (is_late || dirty_bytes as f64 > policy.ratio * all_bytes as f64).then_some(until)
     }
 }

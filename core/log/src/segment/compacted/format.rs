@@ -32,14 +32,14 @@ pub(super) struct Trailer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Chunk {
     pub(super) crc: u32,
-    pub(super) first: Option<First>,
+    pub(super) first: Option<FirstBatch>,
 }
 
 /// The batches that begin in a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct First {
+pub(super) struct FirstBatch {
     /// The first batch's byte position within the chunk.
-    pub(super) place: u32,
+    pub(super) file_pos: u32,
     pub(super) offset: Offset,
     /// The maximum over these batches, in milliseconds since 1970.
     pub(super) max_timestamp: i64,
@@ -55,7 +55,7 @@ pub(super) fn encode(group: GroupId, head: Trailer, chunks: &[Chunk]) -> Bytes {
     let mut out = BytesMut::with_capacity(chunks.len() * ENTRY_BYTES + TRAILER_BYTES);
     for chunk in chunks {
         out.put_u32_le(chunk.crc);
-        out.put_u32_le(chunk.first.map_or(NO_BATCH, |first| first.place));
+        out.put_u32_le(chunk.first.map_or(NO_BATCH, |first| first.file_pos));
         out.put_i64_le(chunk.first.map_or(0, |first| first.offset.0));
         out.put_i64_le(chunk.first.map_or(0, |first| first.max_timestamp));
     }
@@ -112,20 +112,20 @@ pub(super) fn decode_index(head: Trailer, tail: &[u8]) -> Option<Vec<Chunk>> {
         .map(|entry| {
             let u32_at = |at: usize| u32::from_le_bytes(entry[at..at + 4].try_into().expect("four bytes"));
             let i64_at = |at: usize| i64::from_le_bytes(entry[at..at + 8].try_into().expect("eight bytes"));
-            let place = u32_at(4);
-            let first = First { place, offset: Offset(i64_at(8)), max_timestamp: i64_at(16) };
-            Chunk { crc: u32_at(0), first: (place != NO_BATCH).then_some(first) }
+            let file_pos = u32_at(4);
+            let first = FirstBatch { file_pos, offset: Offset(i64_at(8)), max_timestamp: i64_at(16) };
+            Chunk { crc: u32_at(0), first: (file_pos != NO_BATCH).then_some(first) }
         })
         .collect();
     // The index may come from another replica, so validate the properties that lookups rely on.
-    let firsts = || chunks.iter().enumerate().filter_map(|(number, chunk)| Some((number, chunk.first?)));
-    let is_inside = |(number, first): (usize, First)| {
-        let place = (number * SEGMENT_CHUNK_BYTES) as u64 + u64::from(first.place);
-        (first.place as usize) < SEGMENT_CHUNK_BYTES && place < head.data_bytes
+    let first_batches = || chunks.iter().enumerate().filter_map(|(number, chunk)| Some((number, chunk.first?)));
+    let is_inside = |(number, first): (usize, FirstBatch)| {
+        let file_pos = (number * SEGMENT_CHUNK_BYTES) as u64 + u64::from(first.file_pos);
+        (first.file_pos as usize) < SEGMENT_CHUNK_BYTES && file_pos < head.data_bytes
     };
-    let begins = chunks.first().is_none_or(|chunk| chunk.first.is_some_and(|first| first.place == 0));
-    let is_sorted = firsts().is_sorted_by(|(_, one), (_, next)| one.offset < next.offset);
-    (begins && is_sorted && firsts().all(is_inside)).then_some(chunks)
+    let begins = chunks.first().is_none_or(|chunk| chunk.first.is_some_and(|first| first.file_pos == 0));
+    let is_sorted = first_batches().is_sorted_by(|(_, one), (_, next)| one.offset < next.offset);
+    (begins && is_sorted && first_batches().all(is_inside)).then_some(chunks)
 }
 
 #[cfg(test)]
@@ -139,7 +139,7 @@ mod tests {
     };
 
     fn chunks() -> Vec<Chunk> {
-        let first = First { place: 0, offset: Offset(30), max_timestamp: -1 };
+        let first = FirstBatch { file_pos: 0, offset: Offset(30), max_timestamp: -1 };
         vec![Chunk { crc: 1, first: Some(first) }, Chunk { crc: 2, first: None }]
     }
 

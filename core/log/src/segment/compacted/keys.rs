@@ -39,25 +39,25 @@ impl Keys {
             return;
         }
         for slot in std::mem::replace(&mut self.slots, vec![[0; 3]; slots]).into_iter().filter(|slot| slot[2] != 0) {
-            let place = self.place([slot[0], slot[1]]);
-            self.slots[place] = slot;
+            let slot_index = self.slot_index([slot[0], slot[1]]);
+            self.slots[slot_index] = slot;
         }
     }
 
     /// Inserts a record, in offset order. Returns the previous offset of its key.
-    pub(super) fn note(&mut self, (digest, offset): Entry) -> Option<i64> {
+    pub(super) fn track(&mut self, (digest, offset): Entry) -> Option<i64> {
         if self.len + self.len / 3 + 1 >= self.slots.len() {
             self.reserve(2 * self.len + 1);
         }
-        let place = self.place(digest);
-        let before = std::mem::replace(&mut self.slots[place], [digest[0], digest[1], offset.cast_unsigned() + 1]);
+        let slot_index = self.slot_index(digest);
+        let before = std::mem::replace(&mut self.slots[slot_index], [digest[0], digest[1], offset.cast_unsigned() + 1]);
         self.len += usize::from(before[2] == 0);
         before[2].checked_sub(1).map(u64::cast_signed)
     }
 
     /// Whether a later record has the same key.
     pub(super) fn has_newer(&self, (digest, offset): Entry) -> bool {
-        self.len > 0 && self.slots[self.place(digest)][2] > (offset + 1).cast_unsigned()
+        self.len > 0 && self.slots[self.slot_index(digest)][2] > (offset + 1).cast_unsigned()
     }
 
     pub(super) fn len(&self) -> usize {
@@ -65,14 +65,14 @@ impl Keys {
     }
 
     /// The slot of the key, or the free one that it would get.
-    fn place(&self, digest: Digest) -> usize {
-        let mut place = ((u128::from(digest[0]) * self.slots.len() as u128) >> 64) as usize;
+    fn slot_index(&self, digest: Digest) -> usize {
+        let mut slot_index = ((u128::from(digest[0]) * self.slots.len() as u128) >> 64) as usize;
         loop {
-            let [first, second, offset] = self.slots[place];
+            let [first, second, offset] = self.slots[slot_index];
             if offset == 0 || [first, second] == digest {
-                return place;
+                return slot_index;
             }
-            place = if place + 1 == self.slots.len() { 0 } else { place + 1 };
+            slot_index = if slot_index + 1 == self.slots.len() { 0 } else { slot_index + 1 };
         }
     }
 }

@@ -38,7 +38,7 @@ pub use self::{
     copy::{CopyMismatch, Offer},
     due::CompactionPolicy,
     pass::PassSettings,
-    reading::PartPlan,
+    reading::CompactedPlan,
     steps::{PassResult, PassStep, PassWork},
 };
 use self::{
@@ -69,7 +69,7 @@ record! {
 #[derive(Debug, Default)]
 pub(crate) struct Compacted {
     part: Option<CompactedFile>,
-    making: Option<PendingFile>,
+    pending: Option<PendingFile>,
     /// The highest file number used so far.
     last_number: u64,
     /// The number of reads in flight, by file.
@@ -79,10 +79,10 @@ pub(crate) struct Compacted {
     /// Damaged or incomplete files, kept because they may be the last copy.
     damaged: Vec<FileName>,
     /// Files to remove once no read is in flight.
-    useless: BTreeSet<FileName>,
+    obsolete: BTreeSet<FileName>,
     removals: Operations,
     /// No replica has records below this offset.
-    known_gone: Offset,
+    deleted_before: Offset,
     /// The offset that a compaction pass was meant to reach when it failed on damaged segments.
     unreadable_before: Offset,
 }
@@ -112,8 +112,8 @@ impl Compacted {
         self.part.as_ref().map_or(0, CompactedFile::file_bytes)
     }
 
-    pub(super) fn stretches(&self) -> impl Iterator<Item = ChunkSummary> {
-        self.part.iter().flat_map(CompactedFile::stretches)
+    pub(super) fn chunk_summaries(&self) -> impl Iterator<Item = ChunkSummary> {
+        self.part.iter().flat_map(CompactedFile::chunk_summaries)
     }
 
     /// See `PartitionLog::max_timestamp`.
@@ -131,24 +131,24 @@ impl Compacted {
 
     pub(super) fn in_flight(&self) -> bool {
         !self.removals.is_empty()
-            || self.making.as_ref().is_some_and(|making| making.writer.in_flight() || making.scratch.in_flight())
+            || self.pending.as_ref().is_some_and(|pending| pending.writer.in_flight() || pending.scratch.in_flight())
     }
 
     /// Completes an operation. Call [`Compacted::poll`] afterwards.
     pub(super) fn handle(&mut self, file: CompactionFile, id: OperationId, result: DiskResult) -> Result<(), Exit> {
-        match (file, &mut self.making) {
+        match (file, &mut self.pending) {
             (CompactionFile::Obsolete, _) => return self.removals.take(id).check(result).map(drop),
-            (CompactionFile::Output, Some(making)) => making.writer.handle(id, result)?,
-            (CompactionFile::Scratch, Some(making)) => {
-                if !making.scratch.handle(id, result)? {
-                    making.writer.abandon();
+            (CompactionFile::Output, Some(pending)) => pending.writer.handle(id, result)?,
+            (CompactionFile::Scratch, Some(pending)) => {
+                if !pending.scratch.handle(id, result)? {
+                    pending.writer.abandon();
                 }
             }
             (_, None) => unreachable!("a pending compacted file is kept until its operations complete"),
         }
-        if let Some(PendingFile { writer, scratch, source }) = self.making.take_if(|it| it.writer.is_durable()) {
+        if let Some(PendingFile { writer, scratch, source }) = self.pending.take_if(|it| it.writer.is_durable()) {
             assert!(!scratch.in_flight(), "a pass reads all that it has spilled before it ends");
-            self.useless.extend(scratch.file());
+            self.obsolete.extend(scratch.file());
             let (head, chunks) = source.into_found().expect("a file that is closed is whole");
             self.adopt(writer.file, head, &chunks);
         }
@@ -156,19 +156,19 @@ impl Compacted {
     }
 
     pub(super) fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
-        if let Some(making) = &mut self.making {
-            making.writer.poll(effects, ids);
-            if making.writer.is_open() {
-                making.scratch.poll(effects, ids);
+        if let Some(pending) = &mut self.pending {
+            pending.writer.poll(effects, ids);
+            if pending.writer.is_open() {
+                pending.scratch.poll(effects, ids);
             }
-            if making.writer.is_over() && !making.scratch.in_flight() {
-                self.useless.extend(making.scratch.file());
-                self.useless.insert(making.writer.file);
-                self.making = None;
+            if pending.writer.is_over() && !pending.scratch.in_flight() {
+                self.obsolete.extend(pending.scratch.file());
+                self.obsolete.insert(pending.writer.file);
+                self.pending = None;
             }
         }
-        let Self { useless, pinned, removals, .. } = self;
-        useless.retain(|file| {
+        let Self { obsolete, pinned, removals, .. } = self;
+        obsolete.retain(|file| {
             let is_read = pinned.contains_key(file);
             if !is_read {
                 let issuer = Issuer::Log(LogComponent::Compaction(CompactionFile::Obsolete));
@@ -184,8 +184,8 @@ impl Compacted {
         let FileName::Compacted { group, .. } = file else { unreachable!("a compacted file has a number") };
         let before = self.part.replace(CompactedFile::new(file, group, head, chunks));
         let before = before.map(|part| part.file);
-        self.useless.extend(before.filter(|file| !self.is_offered(*file)));
-        self.useless.extend(self.damaged.drain(..));
+        self.obsolete.extend(before.filter(|file| !self.is_offered(*file)));
+        self.obsolete.extend(self.damaged.drain(..));
     }
 
     fn is_offered(&self, file: FileName) -> bool {
@@ -194,17 +194,18 @@ impl Compacted {
 
     /// Pins the file with this number for a copy, and returns its name and length.
     fn offered(&mut self, now: Monotonic, number: u64) -> Option<(FileName, u64)> {
-        let is_it = |file: FileName| matches!(file, FileName::Compacted { number: here, .. } if here == number);
-        if let Some(part) = self.part.as_ref().filter(|part| is_it(part.file) && !self.is_offered(part.file)) {
+        let has_number =
+            |file: FileName| matches!(file, FileName::Compacted { number: own_number, .. } if own_number == number);
+        if let Some(part) = self.part.as_ref().filter(|part| has_number(part.file) && !self.is_offered(part.file)) {
             self.offered.push((part.file, part.file_bytes(), now));
         }
-        let (file, bytes, asked) = self.offered.iter_mut().find(|(file, ..)| is_it(*file))?;
-        *asked = now;
+        let (file, bytes, requested_at) = self.offered.iter_mut().find(|(file, ..)| has_number(*file))?;
+        *requested_at = now;
         Some((*file, *bytes))
     }
 
     fn begin(&mut self, settings: &LogSettings, source: Source) {
-        assert!(self.making.is_none(), "one file is made at a time");
+        assert!(self.pending.is_none(), "one file is made at a time");
         // The scratch file has the lower number, so startup removes it once the finished file exists.
         let [scratch, file] = [1, 2].map(|step| FileName::Compacted {
             group: settings.group,
@@ -212,13 +213,13 @@ impl Compacted {
             number: self.last_number + step,
         });
         self.last_number += 2;
-        self.making = Some(PendingFile { writer: Writer::new(file), scratch: Scratch::new(scratch), source });
+        self.pending = Some(PendingFile { writer: Writer::new(file), scratch: Scratch::new(scratch), source });
     }
 
     /// Abandons the pass or copy in progress.
     pub(super) fn abandon(&mut self) {
-        if let Some(making) = &mut self.making {
-            making.writer.abandon();
+        if let Some(pending) = &mut self.pending {
+            pending.writer.abandon();
         }
     }
 
@@ -226,11 +227,11 @@ impl Compacted {
     pub(super) fn forget_before(&mut self, log_start: Offset, begin: Offset) {
         let is_damaged = self.part.as_ref().is_some_and(CompactedFile::is_damaged);
         if self.until() <= log_start || is_damaged && begin <= log_start {
-            if self.until() > log_start && matches!(self.making, Some(PendingFile { source: Source::Pass(_), .. })) {
+            if self.until() > log_start && matches!(self.pending, Some(PendingFile { source: Source::Pass(_), .. })) {
                 // The pass knows no transactions below the dropped file's end, so it would keep aborted batches there.
                 self.abandon();
             }
-            self.useless.extend(self.part.take().map(|part| part.file));
+            self.obsolete.extend(self.part.take().map(|part| part.file));
         }
     }
 
@@ -247,7 +248,7 @@ impl Compacted {
     }
 
     pub(crate) fn is_compacting(&self) -> bool {
-        self.making.is_some()
+        self.pending.is_some()
     }
 
     pub(crate) fn abandon_damaged_pass(&mut self, target: Compaction) {
@@ -255,20 +256,20 @@ impl Compacted {
         self.abandon();
     }
 
-    pub(crate) fn lacks_before(&self, segments: &Segments, log_start: Offset) -> Option<Offset> {
+    pub(crate) fn missing_before(&self, segments: &Segments, log_start: Offset) -> Option<Offset> {
         let begin = segments.begin().offset;
         let part = self.part.as_ref();
         let is_whole = part.is_some_and(|part| part.head.compaction.until >= begin && !part.is_damaged());
-        let is_needed = begin > log_start.max(self.known_gone);
+        let is_needed = begin > log_start.max(self.deleted_before);
         let lacking = (is_needed && !is_whole).then_some(begin);
-        let gone = log_start.max(self.known_gone);
-        let there = gone.max(self.until());
-        let unreadable = Some(self.unreadable_before).filter(|before| *before > there);
+        let gone = log_start.max(self.deleted_before);
+        let covered_until = gone.max(self.until());
+        let unreadable = Some(self.unreadable_before).filter(|before| *before > covered_until);
         lacking.max(unreadable)
     }
 
-    pub(crate) fn known_gone_before(&mut self, offset: Offset) {
-        self.known_gone = self.known_gone.max(offset);
+    pub(crate) fn set_deleted_before(&mut self, offset: Offset) {
+        self.deleted_before = self.deleted_before.max(offset);
     }
 
     pub(crate) fn forget_damage(&mut self) {
@@ -286,10 +287,11 @@ impl Compacted {
 
     pub(crate) fn forget_offers(&mut self, now: Monotonic) -> bool {
         let current = self.part.as_ref().map(|part| part.file);
-        let is_over = |(_, _, asked): &mut (FileName, u64, Monotonic)| now.since(*asked) >= COMPACTED_OFFER;
+        let is_over =
+            |(_, _, requested_at): &mut (FileName, u64, Monotonic)| now.since(*requested_at) >= COMPACTED_OFFER;
         let over = self.offered.extract_if(.., is_over).map(|(file, ..)| file);
         let old: Vec<FileName> = over.filter(|file| Some(*file) != current).collect();
-        self.useless.extend(&old);
+        self.obsolete.extend(&old);
         !old.is_empty()
     }
 
@@ -299,14 +301,14 @@ impl Compacted {
     }
 
     pub(crate) fn copied(&self) -> Option<u64> {
-        match &self.making {
+        match &self.pending {
             Some(PendingFile { writer, source: Source::Copy(copy), .. }) if writer.has_room() => Some(copy.taken()),
             Some(_) | None => None,
         }
     }
 
     pub(crate) fn copy(&mut self, bytes: Bytes) -> Result<(), CopyMismatch> {
-        let Some(PendingFile { writer, source: Source::Copy(copy), .. }) = &mut self.making else { return Ok(()) };
+        let Some(PendingFile { writer, source: Source::Copy(copy), .. }) = &mut self.pending else { return Ok(()) };
         let taken = if writer.has_room() { copy.take(bytes, writer) } else { Ok(()) };
         taken.inspect_err(|_| writer.abandon())
     }

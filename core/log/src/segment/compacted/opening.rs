@@ -83,13 +83,13 @@ impl Opening {
     pub(crate) fn take(&mut self, result: DiskResult) {
         let tail = result.map(read_bytes).unwrap_or_default();
         let (file, bytes) = *self.waiting.front().expect("it was read");
-        let Some(head) = decode_head(self.group, &tail, bytes) else { return self.pass_over() };
+        let Some(head) = decode_head(self.group, &tail, bytes) else { return self.skip_file() };
         let length = usize::try_from(tail_bytes(head.data_bytes)).expect("an index fits into memory");
         debug_assert!(length >= TRAILER_BYTES);
         let Some(begin) = tail.len().checked_sub(length) else {
             if self.head.replace(head).is_some() {
                 // The second read did not return the whole index either.
-                self.pass_over();
+                self.skip_file();
             }
             return;
         };
@@ -98,12 +98,12 @@ impl Opening {
                 self.waiting.pop_front();
                 self.compacted.part = Some(CompactedFile::new(file, self.group, head, &chunks));
             }
-            None => self.pass_over(),
+            None => self.skip_file(),
         }
     }
 
     /// Skips a damaged or incomplete file.
-    fn pass_over(&mut self) {
+    fn skip_file(&mut self) {
         let (file, _) = self.waiting.pop_front().expect("it was read");
         self.head = None;
         self.compacted.damaged.push(file);
@@ -111,9 +111,9 @@ impl Opening {
 
     /// Ends the opening. Damaged files are removed only if the chosen file reaches `needed`, where segments take over.
     pub(crate) fn finish(mut self, needed: Offset) -> Compacted {
-        self.compacted.useless.extend(self.waiting.into_iter().map(|(file, _)| file));
+        self.compacted.obsolete.extend(self.waiting.into_iter().map(|(file, _)| file));
         if self.compacted.until() >= needed {
-            self.compacted.useless.extend(self.compacted.damaged.drain(..));
+            self.compacted.obsolete.extend(self.compacted.damaged.drain(..));
         }
         self.compacted
     }

@@ -12,7 +12,7 @@ use kauri_base::{
 };
 use kauri_protocol::crc;
 
-use super::format::{Chunk, First, Trailer, decode_head, decode_index, encode};
+use super::format::{Chunk, FirstBatch, Trailer, decode_head, decode_index, encode};
 use crate::segment::{
     format::{CHUNK, chunks_in},
     store::{Goal, ReadPlan},
@@ -26,7 +26,7 @@ pub(super) struct CompactedFile {
     /// One per chunk.
     crcs: Vec<u32>,
     /// The chunks in which a batch begins, by their numbers.
-    firsts: Vec<(usize, First)>,
+    first_batches: Vec<(usize, FirstBatch)>,
     damaged: BTreeSet<usize>,
 }
 
@@ -41,9 +41,10 @@ pub(crate) struct ChunkSummary {
 
 impl CompactedFile {
     pub(super) fn new(file: FileName, group: GroupId, head: Trailer, chunks: &[Chunk]) -> Self {
-        let firsts = chunks.iter().enumerate().filter_map(|(number, chunk)| Some((number, chunk.first?))).collect();
+        let first_batches =
+            chunks.iter().enumerate().filter_map(|(number, chunk)| Some((number, chunk.first?))).collect();
         let crcs = chunks.iter().map(|chunk| chunk.crc).collect();
-        Self { file, group, head, crcs, firsts, damaged: BTreeSet::new() }
+        Self { file, group, head, crcs, first_batches, damaged: BTreeSet::new() }
     }
 
     pub(super) fn file_bytes(&self) -> u64 {
@@ -52,54 +53,54 @@ impl CompactedFile {
 
     /// The last index entry at or before `from`, or else the first entry.
     fn first_of(&self, from: Offset) -> usize {
-        self.firsts.partition_point(|(_, first)| first.offset <= from).saturating_sub(1)
+        self.first_batches.partition_point(|(_, first)| first.offset <= from).saturating_sub(1)
     }
 
     /// The file position at which a scan for `from` starts.
-    pub(super) fn place_of(&self, from: Offset) -> u64 {
-        place(self.firsts[self.first_of(from)])
+    pub(super) fn position_of(&self, from: Offset) -> u64 {
+        file_pos(self.first_batches[self.first_of(from)])
     }
 
     /// The file position at which a scan for `timestamp` starts. Searches from offset `from` and chunk `chunk` on.
     pub(super) fn find_timestamp(&self, from: Offset, chunk: usize, timestamp: i64) -> Option<u64> {
-        let later = self.firsts.get(self.first_of(from)..)?;
-        later.iter().find(|(number, first)| *number >= chunk && first.max_timestamp >= timestamp).copied().map(place)
+        let later = self.first_batches.get(self.first_of(from)..)?;
+        later.iter().find(|(number, first)| *number >= chunk && first.max_timestamp >= timestamp).copied().map(file_pos)
     }
 
     /// The largest timestamp in or after the chunk that holds `from`, and an offset from which a scan will find it.
     pub(super) fn max_timestamp(&self, from: Offset) -> Option<(i64, Offset)> {
-        let later = self.firsts.iter().skip(self.first_of(from));
+        let later = self.first_batches.iter().skip(self.first_of(from));
         let latest = later.map(|(_, first)| (first.max_timestamp, first.offset));
         latest.reduce(|best, next| if next.0 > best.0 { next } else { best })
     }
 
-    pub(super) fn stretches(&self) -> impl Iterator<Item = ChunkSummary> + '_ {
-        let next = self.firsts.iter().skip(1).map(|next| (next.1.offset, place(*next)));
+    pub(super) fn chunk_summaries(&self) -> impl Iterator<Item = ChunkSummary> + '_ {
+        let next = self.first_batches.iter().skip(1).map(|next| (next.1.offset, file_pos(*next)));
         let next = next.chain([(self.head.compaction.until, self.head.data_bytes)]);
-        self.firsts.iter().zip(next).map(|(first, (next_offset, end))| ChunkSummary {
+        self.first_batches.iter().zip(next).map(|(first, (next_offset, end))| ChunkSummary {
             next_offset,
-            bytes: end - place(*first),
+            bytes: end - file_pos(*first),
             max_timestamp: first.1.max_timestamp,
         })
     }
 
-    /// Plans a read of at least `needed` bytes from the batch at `place`. `None` if they are damaged.
-    pub(super) fn plan(&self, place: u64, needed: usize, from: Offset, goal: Goal) -> Option<ReadPlan> {
+    /// Plans a read of at least `needed` bytes from the batch at `file_pos`. `None` if they are damaged.
+    pub(super) fn plan(&self, file_pos: u64, needed: usize, from: Offset, goal: Goal) -> Option<ReadPlan> {
         let wanted = match goal {
             Goal::Batches(allowance) => allowance.max_bytes.min(FETCH_BYTES_MAX).max(needed),
             Goal::Timestamp { .. } => needed,
         };
-        let begin = place / CHUNK * CHUNK;
-        let needed_end = (place + needed.max(1) as u64).min(self.head.data_bytes);
-        let end = (place + wanted.max(1) as u64).next_multiple_of(CHUNK).min(self.head.data_bytes);
+        let begin = file_pos / CHUNK * CHUNK;
+        let needed_end = (file_pos + needed.max(1) as u64).min(self.head.data_bytes);
+        let end = (file_pos + wanted.max(1) as u64).next_multiple_of(CHUNK).min(self.head.data_bytes);
         let first = chunks_in(begin);
-        let sound_end = self.damaged.range(first..).next().map_or(u64::MAX, |chunk| *chunk as u64 * CHUNK);
-        if sound_end < needed_end {
+        let intact_end = self.damaged.range(first..).next().map_or(u64::MAX, |chunk| *chunk as u64 * CHUNK);
+        if intact_end < needed_end {
             return None;
         }
-        let end = end.min(sound_end);
+        let end = end.min(intact_end);
         let checksums = self.crcs[first..chunks_in(end.next_multiple_of(CHUNK))].to_vec();
-        Some(ReadPlan::of_part(self.file, self.group, begin..end, checksums, place, from, goal))
+        Some(ReadPlan::of_compacted(self.file, self.group, begin..end, checksums, file_pos, from, goal))
     }
 
     /// Marks chunks as damaged.
@@ -146,21 +147,21 @@ impl CompactedFile {
             return Some(read);
         }
         let mut chunks: Vec<Chunk> = self.crcs.iter().map(|crc| Chunk { crc: *crc, first: None }).collect();
-        self.firsts.iter().for_each(|(number, first)| chunks[*number].first = Some(*first));
+        self.first_batches.iter().for_each(|(number, first)| chunks[*number].first = Some(*first));
         let tail = encode(self.group, self.head, &chunks);
         let skipped = usize::try_from(at.saturating_sub(self.head.data_bytes)).expect("it is within the tail");
         Some([&read[..batches], &tail[skipped..][..read.len() - batches]].concat().into())
     }
 
-    /// Verifies the whole chunks within `asked` and marks damaged ones. Returns the first of those.
-    pub(super) fn verify(&mut self, asked: Range<u64>, bytes: &[u8]) -> Option<usize> {
+    /// Verifies the whole chunks within `requested` and marks damaged ones. Returns the first of those.
+    pub(super) fn verify(&mut self, requested: Range<u64>, bytes: &[u8]) -> Option<usize> {
         let tail = self.crcs.len();
         let is_damaged = |chunk: &usize| {
             let span = self.span(*chunk);
-            if span.start < asked.start || span.end > asked.end {
+            if span.start < requested.start || span.end > requested.end {
                 return false;
             }
-            let at = |place: u64| usize::try_from(place - asked.start).expect("it is within a read");
+            let at = |file_pos: u64| usize::try_from(file_pos - requested.start).expect("it is within a read");
             let Some(bytes) = bytes.get(at(span.start)..at(span.end)) else { return true };
             match self.crcs.get(*chunk) {
                 Some(crc) => crc::of(bytes) != *crc,
@@ -170,13 +171,13 @@ impl CompactedFile {
                 }
             }
         };
-        let touched = chunks_in(asked.start)..tail.min(chunks_in(asked.end) + 1);
+        let touched = chunks_in(requested.start)..tail.min(chunks_in(requested.end) + 1);
         let damaged: Vec<usize> = touched.chain([tail]).filter(is_damaged).collect();
         self.damaged.extend(&damaged);
         damaged.first().copied()
     }
 }
 
-fn place((number, first): (usize, First)) -> u64 {
-    number as u64 * CHUNK + u64::from(first.place)
+fn file_pos((number, first): (usize, FirstBatch)) -> u64 {
+    number as u64 * CHUNK + u64::from(first.file_pos)
 }

@@ -57,21 +57,21 @@ pub(super) struct Pass {
     /// `None` until the first transactional batch.
     transactions: Option<Transactions>,
     /// A malformed batch was kept. A later tombstone may delete a key in it, so all later tombstones are kept too.
-    is_blind: bool,
+    keeps_tombstones: bool,
     chunks: Chunks,
     end: Offset,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Stage {
-    Noting,
-    /// Interrupts `Noting` at this offset, to find the results of all transactions that begin before `until`.
+    Indexing,
+    /// Interrupts `Indexing` at this offset, to find the results of all transactions that begin before `until`.
     Resolving(Offset),
     /// Adds the records before `compacted` to the spill.
-    NotingCompacted,
+    IndexingCompacted,
     /// Waiting for this block of the scratch file.
     Loading(Block),
-    Keeping,
+    Rewriting,
     Done,
 }
 
@@ -101,12 +101,12 @@ impl Pass {
             target,
             compacted,
             start,
-            stage: Stage::Noting,
+            stage: Stage::Indexing,
             from: compacted.max(start),
             keys: Keys::default(),
             spill: None,
             transactions: None,
-            is_blind: false,
+            keeps_tombstones: false,
             chunks: Chunks::default(),
             end: Offset(0),
         }
@@ -114,10 +114,10 @@ impl Pass {
 
     pub(super) fn wants(&self) -> PassInput {
         let upper = match self.stage {
-            Stage::Noting => self.target.until,
+            Stage::Indexing => self.target.until,
             Stage::Resolving(_) => Offset(i64::MAX),
-            Stage::NotingCompacted => self.compacted,
-            Stage::Keeping => self.range_end().unwrap_or(self.target.until),
+            Stage::IndexingCompacted => self.compacted,
+            Stage::Rewriting => self.range_end().unwrap_or(self.target.until),
             Stage::Loading(block) => return PassInput::Block(block),
             Stage::Done => return PassInput::Nothing,
         };
@@ -157,7 +157,7 @@ impl Pass {
     }
 
     fn take_batches(&mut self, bytes: Bytes, output: &mut Output) {
-        if matches!(self.stage, Stage::Keeping) {
+        if matches!(self.stage, Stage::Rewriting) {
             output.kept.reserve(bytes.len());
         }
         let mut entries = Vec::new();
@@ -165,9 +165,9 @@ impl Pass {
             let batch = batch.expect("a log returns whole batches");
             self.from = Offset(batch.header().next_offset());
             let wants_next = match self.stage {
-                Stage::Noting | Stage::NotingCompacted => self.note(&batch, &mut entries, output),
+                Stage::Indexing | Stage::IndexingCompacted => self.track(&batch, &mut entries, output),
                 Stage::Resolving(_) => self.resolve(&batch),
-                Stage::Keeping => {
+                Stage::Rewriting => {
                     self.keep(&batch, output);
                     true
                 }
@@ -182,16 +182,16 @@ impl Pass {
 
     fn end_stage(&mut self) {
         match self.stage {
-            Stage::Resolving(from) => (self.stage, self.from) = (Stage::Noting, from),
-            Stage::Noting if self.spill.is_some() => (self.stage, self.from) = (Stage::NotingCompacted, self.start),
-            Stage::Noting => (self.stage, self.from) = (Stage::Keeping, self.start),
-            Stage::NotingCompacted => {
+            Stage::Resolving(from) => (self.stage, self.from) = (Stage::Indexing, from),
+            Stage::Indexing if self.spill.is_some() => (self.stage, self.from) = (Stage::IndexingCompacted, self.start),
+            Stage::Indexing => (self.stage, self.from) = (Stage::Rewriting, self.start),
+            Stage::IndexingCompacted => {
                 self.from = self.start;
                 self.load_range(&[]);
             }
-            Stage::Keeping if self.range_end().is_some() => self.load_range(&[]),
+            Stage::Rewriting if self.range_end().is_some() => self.load_range(&[]),
             // Free the keys within the step, which may run off the log's thread.
-            Stage::Keeping => (self.stage, self.keys, self.spill) = (Stage::Done, Keys::default(), None),
+            Stage::Rewriting => (self.stage, self.keys, self.spill) = (Stage::Done, Keys::default(), None),
             Stage::Loading(_) | Stage::Done => unreachable!("no batches were wanted"),
         }
     }
@@ -202,7 +202,7 @@ impl Pass {
 
     fn load_range(&mut self, read: &[u8]) {
         let spill = self.spill.as_mut().expect("only a spill has ranges");
-        self.stage = spill.load_range(read).map_or(Stage::Keeping, Stage::Loading);
+        self.stage = spill.load_range(read).map_or(Stage::Rewriting, Stage::Loading);
     }
 
     /// An upper bound of the records before `end` that were never compacted.
@@ -216,7 +216,7 @@ impl Pass {
         if header.attributes.is_control() {
             transactions.end(batch);
         } else if header.attributes.is_transactional() && self.from <= self.target.until {
-            transactions.note(header);
+            transactions.track(header);
             if transactions.bytes() > self.settings.memory_bytes / 2 {
                 self.target.until = self.from;
             }
@@ -229,7 +229,7 @@ impl Pass {
     }
 
     /// Records the keys of a batch. Returns whether to continue with the next batch. `entries` is a scratch buffer.
-    fn note(&mut self, batch: &BatchView, entries: &mut Vec<Entry>, output: &mut Output) -> bool {
+    fn track(&mut self, batch: &BatchView, entries: &mut Vec<Entry>, output: &mut Output) -> bool {
         let (header, base) = (batch.header(), Offset(batch.header().base_offset));
         match &self.transactions {
             _ if header.attributes.is_control() => return true,
@@ -269,7 +269,7 @@ impl Pass {
                 self.keys.reserve(capacity.min(records));
             }
             for entry in entries {
-                self.keys.note(*entry);
+                self.keys.track(*entry);
             }
             return true;
         }
@@ -287,7 +287,7 @@ impl Pass {
         if batch.header().attributes.is_control() || is_aborted || batch.header().record_count == 0 {
             return;
         }
-        let tombstones = if self.is_blind { Offset(0) } else { self.target.tombstones };
+        let tombstones = if self.keeps_tombstones { Offset(0) } else { self.target.tombstones };
         let retained = batch.retain(COMPACTION_RECORDS_BYTES_MAX, |record| {
             output.record_bytes += record.bytes;
             let Some(key) = record.key else { return true };
@@ -304,7 +304,7 @@ impl Pass {
             Ok(Retained::Some(bytes)) => bytes,
             Ok(Retained::All) | Err(_) => batch.bytes(),
         };
-        self.is_blind |= retained.is_err();
+        self.keeps_tombstones |= retained.is_err();
         let header = BatchHeader::read(kept).ok().flatten().expect("a batch begins with its header");
         self.chunks.begin_batch(header.base_offset, header.max_timestamp);
         self.chunks.append(kept);

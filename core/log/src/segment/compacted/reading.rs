@@ -26,7 +26,7 @@ use crate::segment::{
 /// A raw read of a compacted file. Like a [`ReadPlan`], it must be returned to its log.
 #[derive(Debug)]
 #[must_use]
-pub struct PartPlan {
+pub struct CompactedPlan {
     pub(crate) file: FileName,
     offset: u64,
     length: usize,
@@ -34,7 +34,7 @@ pub struct PartPlan {
     chunks: Range<usize>,
 }
 
-impl PartPlan {
+impl CompactedPlan {
     pub fn action(&self) -> DiskAction {
         DiskAction::Read { file: self.file, offset: self.offset, length: self.length }
     }
@@ -50,28 +50,28 @@ impl PartPlan {
 
 impl Compacted {
     /// Searches the compacted file. A timestamp search starts at `chunk`. `None` if the file has no match.
-    pub(crate) fn look_in_part(&mut self, from: Offset, chunk: usize, goal: Goal) -> Option<ReadResult> {
+    pub(crate) fn search_file(&mut self, from: Offset, chunk: usize, goal: Goal) -> Option<ReadResult> {
         let part = self.part.as_ref()?;
-        let place = match goal {
+        let file_pos = match goal {
             Goal::Batches(allowance) if from >= allowance.upper => return Some(ReadResult::Empty),
-            Goal::Batches(_) => (from < part.head.end).then(|| part.place_of(from))?,
+            Goal::Batches(_) => (from < part.head.end).then(|| part.position_of(from))?,
             Goal::Timestamp { timestamp, upper } => {
                 part.find_timestamp(from, chunk, timestamp).filter(|_| from < part.head.end && from < upper)?
             }
         };
-        Some(self.plan_part(place, 0, from, goal))
+        Some(self.plan_read(file_pos, 0, from, goal))
     }
 
-    fn plan_part(&mut self, place: u64, needed: usize, from: Offset, goal: Goal) -> ReadResult {
+    fn plan_read(&mut self, file_pos: u64, needed: usize, from: Offset, goal: Goal) -> ReadResult {
         let part = self.part.as_ref().expect("the caller looked");
-        let Some(plan) = part.plan(place, needed, from, goal) else { return ReadResult::Damaged };
+        let Some(plan) = part.plan(file_pos, needed, from, goal) else { return ReadResult::Damaged };
         let file = part.file;
         self.pin(file);
         ReadResult::NeedsDisk(plan)
     }
 
     /// Extracts batches from a completed read. `Continue` has the offset at which the search starts again.
-    pub(crate) fn complete_part_read(
+    pub(crate) fn complete_read(
         &mut self,
         plan: &ReadPlan,
         result: DiskResult,
@@ -90,15 +90,15 @@ impl Compacted {
             Ok(Scan::Found(batches)) => Ok(Break(ReadResult::Ready(batches))),
             Ok(Scan::Checksums(_)) => unreachable!("a compacted file has no checksum file"),
             // The file was replaced, so its positions are stale.
-            Ok(Scan::Passed { next }) if data_bytes.is_none() => Ok(Continue(next)),
-            Ok(Scan::Passed { next }) => Ok(self
-                .look_in_part(next, plan.chunks().end, plan.goal)
-                .map_or(Continue(next.max(self.until())), Break)),
-            Ok(Scan::Short { place, needed, next }) => match data_bytes {
-                Some(bytes) if place + needed as u64 <= bytes => {
-                    Ok(Break(self.plan_part(place, needed, next, plan.goal)))
+            Ok(Scan::NoMatch { next }) if data_bytes.is_none() => Ok(Continue(next)),
+            Ok(Scan::NoMatch { next }) => {
+                Ok(self.search_file(next, plan.chunks().end, plan.goal).map_or(Continue(next.max(self.until())), Break))
+            }
+            Ok(Scan::Short { file_pos, needed, next }) => match data_bytes {
+                Some(bytes) if file_pos + needed as u64 <= bytes => {
+                    Ok(Break(self.plan_read(file_pos, needed, next, plan.goal)))
                 }
-                Some(bytes) if place < bytes => Err(plan.no_batch(place).into()),
+                Some(bytes) if file_pos < bytes => Err(plan.no_batch(file_pos).into()),
                 Some(_) => Ok(Continue(next.max(self.until()))),
                 None => Ok(Continue(next)),
             },
@@ -111,16 +111,16 @@ impl Compacted {
         number: u64,
         offset: u64,
         bytes_max: usize,
-    ) -> Option<PartPlan> {
+    ) -> Option<CompactedPlan> {
         let (file, bytes) = self.offered(now, number)?;
         let left = bytes.checked_sub(offset).filter(|left| *left > 0)?;
         let length = usize::try_from(left).unwrap_or(usize::MAX).min(bytes_max);
-        let plan = PartPlan { file, offset, length, chunks: 0..0 };
+        let plan = CompactedPlan { file, offset, length, chunks: 0..0 };
         self.pin(plan.file);
         Some(plan)
     }
 
-    pub(crate) fn complete_offered(&mut self, plan: PartPlan, result: DiskResult) -> Option<Bytes> {
+    pub(crate) fn complete_offered(&mut self, plan: CompactedPlan, result: DiskResult) -> Option<Bytes> {
         self.unpin(plan.file);
         match result {
             Ok(DiskOutput::Read(bytes)) if bytes.len() == plan.length => {
@@ -135,17 +135,17 @@ impl Compacted {
     }
 
     /// Plans a scrub read from `chunk` on, and returns the chunk after it.
-    pub(crate) fn scrub_part(&mut self, chunk: usize) -> Option<(PartPlan, usize)> {
+    pub(crate) fn plan_scrub(&mut self, chunk: usize) -> Option<(CompactedPlan, usize)> {
         let part = self.part.as_ref()?;
         let (chunks, span) = part.chunks_from(chunk, SEGMENT_REPAIR_CHUNKS_MAX)?;
         let length = usize::try_from(span.end - span.start).expect("a few chunks, or the index that is in memory too");
         let next = chunks.end;
-        let plan = PartPlan { file: part.file, offset: span.start, length, chunks };
+        let plan = CompactedPlan { file: part.file, offset: span.start, length, chunks };
         self.pin(plan.file);
         Some((plan, next))
     }
 
-    pub(crate) fn complete_part_scrub(&mut self, plan: &PartPlan, result: DiskResult) -> Option<ReadError> {
+    pub(crate) fn complete_scrub(&mut self, plan: &CompactedPlan, result: DiskResult) -> Option<ReadError> {
         self.unpin(plan.file);
         let part = self.part.as_mut().filter(|part| part.file == plan.file)?;
         let bytes = match result.map(read_bytes) {

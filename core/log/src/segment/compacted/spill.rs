@@ -110,8 +110,8 @@ impl Spill {
     /// Adds the entries of the batch with this base offset.
     pub(super) fn add(&mut self, base_offset: i64, entries: &[Entry]) {
         if self.range_entries >= self.memory_bytes / 2 / size_of::<i64>() {
-            let place = self.ranges.partition_point(|(start, _)| *start < base_offset);
-            self.ranges.insert(place, (base_offset, Bucket::default()));
+            let nth = self.ranges.partition_point(|(start, _)| *start < base_offset);
+            self.ranges.insert(nth, (base_offset, Bucket::default()));
             self.range_entries = 0;
         }
         self.range_entries += entries.len();
@@ -162,7 +162,7 @@ impl Spill {
             let replaced = if offset < self.compacted.0 {
                 self.keys.has_newer(entry).then_some(offset)
             } else {
-                self.keys.note(entry)
+                self.keys.track(entry)
             };
             if let Some(replaced) = replaced {
                 let range = self.ranges.partition_point(|(start, _)| *start <= replaced) - 1;

@@ -30,7 +30,7 @@ pub enum PassStep {
     Read(ReadResult),
     Compute(PassWork),
     /// The pass waits for a disk operation.
-    Waits,
+    Waiting,
     /// The pass has finished or was abandoned.
     Over,
 }
@@ -84,32 +84,32 @@ impl Compacted {
     }
 
     pub(crate) fn pass_work(&mut self, log_start: Offset, input: Vec<Bytes>) -> Option<PassWork> {
-        let making = self.making.as_mut().filter(|making| making.writer.is_open())?;
-        let Source::Pass(progress) = &mut making.source else { return None };
+        let pending = self.pending.as_mut().filter(|pending| pending.writer.is_open())?;
+        let Source::Pass(progress) = &mut pending.source else { return None };
         let Progress::Ready(pass) = std::mem::replace(progress, Progress::Computing) else {
             panic!("a pass takes one step at a time")
         };
-        Some(PassWork { file: making.writer.file, pass, input, log_start })
+        Some(PassWork { file: pending.writer.file, pass, input, log_start })
     }
 
     pub(crate) fn complete_step(&mut self, settings: &LogSettings, PassResult { file, pass, output, .. }: PassResult) {
-        let making = self.making.as_mut();
-        let Some(making) = making.filter(|making| making.writer.file == file && making.writer.is_open()) else {
+        let pending = self.pending.as_mut();
+        let Some(pending) = pending.filter(|pending| pending.writer.file == file && pending.writer.is_open()) else {
             return;
         };
         if !output.kept.is_empty() {
-            making.writer.append(output.kept.into());
+            pending.writer.append(output.kept.into());
         }
-        making.scratch.append(output.spilled);
-        making.source = Source::Pass(match pass.wants() {
+        pending.scratch.append(output.spilled);
+        pending.source = Source::Pass(match pass.wants() {
             PassInput::Batches { .. } => Progress::Ready(pass),
             PassInput::Block(block) => {
-                making.scratch.load(block);
+                pending.scratch.load(block);
                 Progress::Ready(pass)
             }
             PassInput::Nothing => {
                 let (head, chunks) = pass.finish();
-                making.writer.close(format::encode(settings.group, head, &chunks));
+                pending.writer.close(format::encode(settings.group, head, &chunks));
                 Progress::Finished(head, chunks)
             }
         });
@@ -117,7 +117,7 @@ impl Compacted {
 
     /// Returns the pass's next step, or `Continue` with a log read that the caller must perform for the pass.
     pub(crate) fn next_step(&mut self, log_start: Offset) -> ControlFlow<PassStep, Read> {
-        let Some(PendingFile { writer, scratch, source: Source::Pass(progress) }) = &mut self.making else {
+        let Some(PendingFile { writer, scratch, source: Source::Pass(progress) }) = &mut self.pending else {
             return Break(PassStep::Over);
         };
         let want = match progress {
@@ -134,10 +134,10 @@ impl Compacted {
                 Break(
                     block
                         .and_then(|block| self.pass_work(log_start, vec![block]))
-                        .map_or(PassStep::Waits, PassStep::Compute),
+                        .map_or(PassStep::Waiting, PassStep::Compute),
                 )
             }
-            PassInput::Nothing => Break(PassStep::Waits),
+            PassInput::Nothing => Break(PassStep::Waiting),
         }
     }
 }

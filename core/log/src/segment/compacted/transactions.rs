@@ -19,7 +19,7 @@ pub(super) struct Transactions {
 
 impl Transactions {
     /// Opens the batch's transaction, unless it is already open.
-    pub(super) fn note(&mut self, header: &BatchHeader) {
+    pub(super) fn track(&mut self, header: &BatchHeader) {
         self.open.entry(header.producer.id).or_insert(header.base_offset);
     }
 

@@ -16,7 +16,7 @@ use kauri_protocol::crc;
 
 use super::{
     super::store::Operations,
-    format::{Chunk, First},
+    format::{Chunk, FirstBatch},
 };
 
 const ISSUER: Issuer = Issuer::Log(LogComponent::Compaction(CompactionFile::Output));
@@ -154,14 +154,14 @@ pub(super) struct Chunks {
 struct Open {
     crc: u32,
     bytes: usize,
-    first: Option<First>,
+    first: Option<FirstBatch>,
 }
 
 impl Chunks {
     /// Indexes a batch that starts at the next byte.
     pub(super) fn begin_batch(&mut self, offset: Offset, max_timestamp: i64) {
-        let place = u32::try_from(self.open.bytes).expect("less than a chunk");
-        let first = self.open.first.get_or_insert(First { place, offset, max_timestamp });
+        let file_pos = u32::try_from(self.open.bytes).expect("less than a chunk");
+        let first = self.open.first.get_or_insert(FirstBatch { file_pos, offset, max_timestamp });
         first.max_timestamp = first.max_timestamp.max(max_timestamp);
     }
 

@@ -72,15 +72,15 @@ pub(crate) fn batches(bytes: &[u8]) -> impl Iterator<Item = Result<(usize, Batch
     let mut at = 0;
     std::iter::from_fn(move || match BatchHeader::read(&bytes[at..]) {
         Ok(Some(header)) if header.bytes <= bytes.len() - at => {
-            let place = at;
+            let file_pos = at;
             at += header.bytes;
-            Some(Ok((place, header)))
+            Some(Ok((file_pos, header)))
         }
         Ok(_) => None,
         Err(no_batch) => {
-            let place = at;
+            let file_pos = at;
             at = bytes.len();
-            Some(Err((place, no_batch)))
+            Some(Err((file_pos, no_batch)))
         }
     })
 }
@@ -141,7 +141,7 @@ impl AppliedBatch {
 pub(crate) fn check_header(batch: &AppliedBatch) {
     let header = BatchHeader::read(&batch.header).ok().flatten().expect("an applied batch has a header");
     assert_eq!(batch.header.len(), HEADER_BYTES, "the header is a slice of its own");
-    let said = BatchHeader {
+    let expected = BatchHeader {
         is_control: header.is_control,
         is_filler: header.is_filler,
         base_offset: batch.base_offset,
@@ -150,7 +150,7 @@ pub(crate) fn check_header(batch: &AppliedBatch) {
         max_timestamp: batch.max_timestamp,
         bytes: batch.header.len() + batch.body.len(),
     };
-    assert_eq!(header, said, "the header says what the caller says");
+    assert_eq!(header, expected, "the header says what the caller says");
     assert!(header.bytes <= BATCH_BYTES_MAX, "larger batches are refused before they are proposed");
 }
 

@@ -46,12 +46,12 @@ pub(crate) struct ChunkEntry {
     pub(crate) bytes: u32,
     pub(crate) crc: u32,
     /// `None` if no batch starts in the chunk.
-    pub(crate) stretch: Option<IndexEntry>,
+    pub(crate) index_entry: Option<IndexEntry>,
 }
 
 /// The valid entries of a checksum file. Their chunks are durable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Proof {
+pub(crate) struct ProvenChunks {
     pub(crate) discarded: Discarded,
     pub(crate) chunks: Vec<ChunkEntry>,
     /// Present if the segment was closed.
@@ -67,12 +67,12 @@ impl ChunkEntry {
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         out.put_u32_le(self.bytes);
         out.put_u32_le(self.crc);
-        match self.stretch {
-            Some(stretch) => {
-                let flags = if stretch.has_control { HAS_CONTROL } else { 0 };
-                out.put_u32_le(flags | (stretch.place % SEGMENT_CHUNK_BYTES as u32));
-                out.put_u32_le(stretch.offset_delta);
-                out.put_i64_le(stretch.max_timestamp);
+        match self.index_entry {
+            Some(index_entry) => {
+                let flags = if index_entry.has_control { HAS_CONTROL } else { 0 };
+                out.put_u32_le(flags | (index_entry.file_pos % SEGMENT_CHUNK_BYTES as u32));
+                out.put_u32_le(index_entry.offset_delta);
+                out.put_i64_le(index_entry.max_timestamp);
             }
             None => {
                 out.put_u32_le(NO_BATCH);
@@ -85,22 +85,22 @@ impl ChunkEntry {
     /// Decodes the entry of chunk `number`. Returns `None` if it is invalid.
     pub(crate) fn decode(number: usize, fields: &[u8]) -> Option<Self> {
         let u32_at = |at: usize| u32::from_le_bytes(fields[at..at + 4].try_into().expect("four bytes"));
-        let (bytes, crc, place, offset_delta) = (u32_at(0), u32_at(4), u32_at(8), u32_at(12));
+        let (bytes, crc, file_pos, offset_delta) = (u32_at(0), u32_at(4), u32_at(8), u32_at(12));
         let max_timestamp = i64::from_le_bytes(fields[16..24].try_into().expect("eight bytes"));
-        let has_control = place & HAS_CONTROL != 0;
-        let stretch = match place & !HAS_CONTROL {
-            _ if place == NO_BATCH => None,
-            place if place < bytes => {
-                let place = u32::try_from(number * SEGMENT_CHUNK_BYTES + place as usize).ok()?;
-                Some(IndexEntry { offset_delta, place, max_timestamp, has_control })
+        let has_control = file_pos & HAS_CONTROL != 0;
+        let index_entry = match file_pos & !HAS_CONTROL {
+            _ if file_pos == NO_BATCH => None,
+            file_pos if file_pos < bytes => {
+                let file_pos = u32::try_from(number * SEGMENT_CHUNK_BYTES + file_pos as usize).ok()?;
+                Some(IndexEntry { offset_delta, file_pos, max_timestamp, has_control })
             }
             _ => return None,
         };
-        (bytes as usize <= SEGMENT_CHUNK_BYTES).then_some(Self { bytes, crc, stretch })
+        (bytes as usize <= SEGMENT_CHUNK_BYTES).then_some(Self { bytes, crc, index_entry })
     }
 }
 
-impl Proof {
+impl ProvenChunks {
     pub(crate) fn entries(&self) -> usize {
         self.chunks.len() + usize::from(self.closing.is_some())
     }
@@ -140,8 +140,8 @@ pub(crate) fn encode_header(group: GroupId, base: Offset, discarded: Discarded) 
         header.put_i64_le(base.0);
     } else {
         header.put_u16_le(HAS_DISCARDED);
-        let Discarded { place, offset_delta, verified_from, crc } = discarded;
-        for field in [place, offset_delta, verified_from, crc, entry_check(group, base, 0, &[])] {
+        let Discarded { file_pos, offset_delta, verified_from, crc } = discarded;
+        for field in [file_pos, offset_delta, verified_from, crc, entry_check(group, base, 0, &[])] {
             header.put_u32_le(field);
         }
     }
@@ -174,8 +174,8 @@ pub(crate) struct Salvaged {
 impl Salvaged {
     /// Returns the entries, with placeholders for lost ones among the first `recorded`, and the lost entries' numbers.
     /// `rest` is the length of the partial chunk, if the last recorded entry closes the segment.
-    pub(crate) fn fill(&self, recorded: usize, rest: Option<u32>) -> (Proof, Vec<usize>) {
-        let (mut proof, mut lost) = (Proof { discarded: self.discarded, ..Proof::default() }, Vec::new());
+    pub(crate) fn fill(&self, recorded: usize, rest: Option<u32>) -> (ProvenChunks, Vec<usize>) {
+        let (mut proof, mut lost) = (ProvenChunks { discarded: self.discarded, ..ProvenChunks::default() }, Vec::new());
         let closing = rest.map(|_| recorded - 1);
         for number in 0..recorded.max(self.entries.len()) {
             let bytes = rest.filter(|_| closing == Some(number)).unwrap_or(SEGMENT_CHUNK_BYTES as u32);
@@ -185,7 +185,7 @@ impl Salvaged {
                 _ if number >= recorded => break,
                 _ => {
                     lost.push(number);
-                    ChunkEntry { bytes, crc: 0, stretch: None }
+                    ChunkEntry { bytes, crc: 0, index_entry: None }
                 }
             };
             if entry.bytes as usize == SEGMENT_CHUNK_BYTES {
@@ -211,7 +211,7 @@ pub(crate) fn salvage(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Salv
 }
 
 /// Decodes a checksum file strictly. An error includes the number of the bad entry, if any.
-pub(crate) fn decode(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Proof, (Option<usize>, DamageKind)> {
+pub(crate) fn decode(group: GroupId, base: Offset, bytes: &[u8]) -> Result<ProvenChunks, (Option<usize>, DamageKind)> {
     let entries = bytes.get(HEADER_BYTES..).unwrap_or_default().chunks_exact(ENTRY_BYTES);
     let mut valid =
         entries.enumerate().filter_map(|(number, entry)| Entry::decode(group, base, number, entry)).peekable();
@@ -219,9 +219,9 @@ pub(crate) fn decode(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Proof
     if let Err(kind) = header {
         // The header is synced before the first entry is written: without any entry it is merely torn.
         let torn = kind == DamageKind::ChecksumHeader && valid.peek().is_none();
-        return if torn { Ok(Proof::default()) } else { Err((None, kind)) };
+        return if torn { Ok(ProvenChunks::default()) } else { Err((None, kind)) };
     }
-    let mut proof = Proof { discarded: header.unwrap_or_default(), ..Proof::default() };
+    let mut proof = ProvenChunks { discarded: header.unwrap_or_default(), ..ProvenChunks::default() };
     while let Some(entry) = valid.next_if(|entry| entry.number == proof.entries()) {
         if proof.closing.is_some() {
             return Err((Some(entry.number), DamageKind::ChecksumBehindClosing));
@@ -272,7 +272,7 @@ pub(crate) fn decode_header(group: GroupId, base: Offset, bytes: &[u8]) -> Resul
     if fields[6..8] == HAS_DISCARDED.to_le_bytes() {
         let u32_at = |at: usize| u32::from_le_bytes(fields[at..at + 4].try_into().expect("four bytes"));
         discarded =
-            Discarded { place: u32_at(8), offset_delta: u32_at(12), verified_from: u32_at(16), crc: u32_at(20) };
+            Discarded { file_pos: u32_at(8), offset_delta: u32_at(12), verified_from: u32_at(16), crc: u32_at(20) };
     }
     // A valid header of another group, segment or chunk size is a misplaced file, not a torn one.
     if header != encode_header(group, base, discarded) { Err(DamageKind::ChecksumOwner) } else { Ok(discarded) }
@@ -290,16 +290,16 @@ fn number_u32(number: usize) -> u32 {
 }
 
 /// The base offset and file position of a segment's first undiscarded batch, according to its checksum file.
-pub fn first_batch(group: GroupId, base: Offset, side_file: &[u8]) -> (Offset, usize) {
-    let discarded = decode_header(group, base, side_file).unwrap_or_default();
-    (base.plus(discarded.offset_delta), discarded.place as usize)
+pub fn first_batch(group: GroupId, base: Offset, checksum_file: &[u8]) -> (Offset, usize) {
+    let discarded = decode_header(group, base, checksum_file).unwrap_or_default();
+    (base.plus(discarded.offset_delta), discarded.file_pos as usize)
 }
 
 /// A segment created after the checkpoint. WAL replay need not rewrite the bytes that its checksums cover.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ProvenSegment {
     pub(crate) base: Offset,
-    pub(crate) proof: Proof,
+    pub(crate) proof: ProvenChunks,
 }
 
 impl Damage {

@@ -54,9 +54,9 @@ impl ContentCrc {
     }
 }
 
-/// The CRC of a prefix, given the CRC of the `whole` and the CRC (`behind`) and length of the suffix. A CRC is linear,
+/// The CRC of a prefix, given the CRC of the `whole` and the CRC (`suffix`) and length of the suffix. A CRC is linear,
 /// so this solves 32 equations over GF(2).
-pub(super) fn without_end(whole: u32, behind: u32, bytes: usize) -> u32 {
+pub(super) fn without_end(whole: u32, suffix: u32, bytes: usize) -> u32 {
     // Gaussian elimination: pairs of a shifted value and its input bits, indexed by the value's highest bit.
     let mut basis = [(0u32, 0u32); 32];
     let reduce = |basis: &[(u32, u32); 32], mut value: u32, mut made_of: u32| {
@@ -74,7 +74,7 @@ pub(super) fn without_end(whole: u32, behind: u32, bytes: usize) -> u32 {
         let top = value.checked_ilog2().expect("no bytes make two CRCs one");
         basis[top as usize] = (value, made_of);
     }
-    let (rest, made_of) = reduce(&basis, whole ^ behind, 0);
+    let (rest, made_of) = reduce(&basis, whole ^ suffix, 0);
     assert_eq!(rest, 0, "every CRC comes from another one");
     made_of
 }

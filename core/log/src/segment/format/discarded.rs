@@ -19,10 +19,10 @@ use super::{
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Discarded {
     /// File position of the first batch after the discarded prefix.
-    pub(crate) place: u32,
+    pub(crate) file_pos: u32,
     /// The first remaining batch's base offset, relative to the segment's.
     pub(crate) offset_delta: u32,
-    /// File position where verification starts: at or before `place`, and in the same chunk.
+    /// File position where verification starts: at or before `file_pos`, and in the same chunk.
     pub(crate) verified_from: u32,
     /// The original CRC of the chunk's bytes before `verified_from`. Verification continues from this value, so the
     /// chunk's checksum in older checkpoints stays valid, and the chunk can still grow.
@@ -32,7 +32,7 @@ pub(crate) struct Discarded {
 impl Discarded {
     /// The first chunk that is verified.
     pub(crate) fn first_chunk(self) -> usize {
-        chunks_in(self.place.into())
+        chunks_in(self.file_pos.into())
     }
 
     /// How many of the first `bytes` of a chunk are not verified.

@@ -46,7 +46,7 @@ pub struct LogImage {
     /// Set if the state machine is behind the log.
     pub(crate) applied: Option<AppliedImage>,
     /// The partial last block of the last segment, unless that is closed.
-    pub(crate) edge: Bytes,
+    pub(crate) partial_block: Bytes,
     /// Batches that are not wholly in the files, back to back.
     pub(crate) tail: Vec<Bytes>,
     /// `applied` is set only because of [`LogImage::trim`], not a state transfer. Not encoded.
@@ -94,7 +94,7 @@ pub enum LogImageError {
     #[error("segment {number} of a log's image contradicts itself or the one before it")]
     Segment { number: usize },
     #[error("what a log's image says of the last block does not fit its segments")]
-    Edge,
+    PartialBlock,
     #[error("the tail of a log's image is no sequence of batches that continues the log")]
     Tail,
     #[error("the checksum of a log's image does not match its parts")]
@@ -121,7 +121,7 @@ impl LogImage {
             segments: Vec::new(),
             overlap: 0,
             applied: None,
-            edge: Bytes::new(),
+            partial_block: Bytes::new(),
             tail: Vec::new(),
             only_trimmed: false,
         }
@@ -175,7 +175,7 @@ impl LogImage {
             + applied
             + self.segments.len() * SEGMENT_BYTES
             + entries
-            + self.edge.len()
+            + self.partial_block.len()
             + self.tail_bytes()
     }
 
@@ -194,7 +194,7 @@ impl LogImage {
         head.put_u32_le(self.content_crc.value());
         head.put_u32_le(self.content.crc);
         head.put_u32_le(self.overlap);
-        head.put_u32_le(count(self.edge.len()));
+        head.put_u32_le(count(self.partial_block.len()));
         head.put_u64_le(self.tail_bytes() as u64);
         head.put_i64_le(self.begin.offset.0);
         head.put_u64_le(self.begin.position.0);
@@ -217,7 +217,7 @@ impl LogImage {
             head.put_u32_le(count(segment.entries.len()));
             segment.entries.iter().for_each(|entry| entry.encode(&mut head));
         }
-        head.put_slice(&self.edge);
+        head.put_slice(&self.partial_block);
         out.push(head.freeze());
         out.extend(self.tail.iter().cloned());
     }
@@ -237,7 +237,7 @@ impl LogImage {
         let content_crc = ContentCrc::new(bytes.get_u32_le());
         let crc = bytes.get_u32_le();
         let overlap = bytes.get_u32_le();
-        let edge_bytes = bytes.get_u32_le() as usize;
+        let partial_block_bytes = bytes.get_u32_le() as usize;
         let tail_bytes = bytes.get_u64_le();
         let begin = if bytes.len() < BEGIN_BYTES {
             return Err(LogImageError::Short);
@@ -262,13 +262,15 @@ impl LogImage {
             return Err(LogImageError::Begin);
         }
         let last = segments.last().filter(|last| !last.closed);
-        if edge_bytes > 0 && last.is_none_or(|last| u64::from(last.bytes) % BLOCK != edge_bytes as u64) {
-            return Err(LogImageError::Edge);
+        if partial_block_bytes > 0
+            && last.is_none_or(|last| u64::from(last.bytes) % BLOCK != partial_block_bytes as u64)
+        {
+            return Err(LogImageError::PartialBlock);
         }
-        if bytes.len() < edge_bytes {
+        if bytes.len() < partial_block_bytes {
             return Err(LogImageError::Short);
         }
-        let edge = bytes.split_to(edge_bytes);
+        let partial_block = bytes.split_to(partial_block_bytes);
         match (bytes.len() as u64).checked_sub(tail_bytes) {
             None => return Err(LogImageError::Short),
             Some(0) => {}
@@ -285,7 +287,7 @@ impl LogImage {
             segments,
             overlap,
             applied,
-            edge,
+            partial_block,
             tail,
             only_trimmed: false,
         };
@@ -301,18 +303,18 @@ impl LogImage {
         let mut next_offset = self.next_offset;
         let mut end = 0;
         for batch in batches(&tail) {
-            let (place, header) = batch.map_err(|_| LogImageError::Tail)?;
-            if header.base_offset != next_offset || place == 0 && overlap >= header.bytes {
+            let (file_pos, header) = batch.map_err(|_| LogImageError::Tail)?;
+            if header.base_offset != next_offset || file_pos == 0 && overlap >= header.bytes {
                 return Err(LogImageError::Tail);
             }
             next_offset = header.next_offset;
-            end = place + header.bytes;
+            end = file_pos + header.bytes;
         }
         if end != tail.len() || overlap > 0 && (tail.is_empty() || overlap as u64 > on_disk) {
             return Err(LogImageError::Tail);
         }
-        let there = on_disk + (tail.len() - overlap) as u64;
-        let bytes = self.begin.position.0.checked_add(there).ok_or(LogImageError::Begin)?;
+        let stored_bytes = on_disk + (tail.len() - overlap) as u64;
+        let bytes = self.begin.position.0.checked_add(stored_bytes).ok_or(LogImageError::Begin)?;
         let last = self.segments.last();
         // Only the checksum file has the CRC of a closed segment's partial chunk.
         if last.is_none_or(|last| !last.closed) {
@@ -336,8 +338,8 @@ impl LogImage {
     /// Derives the CRC of the last segment's partial chunk from the content CRC.
     pub(crate) fn rest_crc(&self) -> u32 {
         let tail = self.tail.concat();
-        let behind = &tail[self.overlap as usize..];
-        let on_disk = without_end(self.content.crc, crc::of(behind), behind.len());
+        let after_overlap = &tail[self.overlap as usize..];
+        let on_disk = without_end(self.content.crc, crc::of(after_overlap), after_overlap.len());
         let rest = self.segments.last().map_or(0, |last| u64::from(last.bytes) % CHUNK);
         self.content_crc.rest_of(on_disk, usize::try_from(rest).expect("less than a chunk"))
     }
@@ -367,8 +369,8 @@ impl LogImage {
             [one] => one.clone(),
             many => many.concat().into(),
         };
-        let places: Vec<_> = batches(&tail).map(|batch| batch.expect("an image holds whole batches")).collect();
-        places.into_iter().map(move |(place, header)| (header, tail.slice(place..place + header.bytes)))
+        let positions: Vec<_> = batches(&tail).map(|batch| batch.expect("an image holds whole batches")).collect();
+        positions.into_iter().map(move |(file_pos, header)| (header, tail.slice(file_pos..file_pos + header.bytes)))
     }
 
     /// The base offset of the first stored batch, or the log end offset.
@@ -400,8 +402,8 @@ impl LogImage {
             position
         } else {
             let is_behind = |batch: Result<(usize, BatchHeader), _>| {
-                let (place, header) = batch.expect("an image holds whole batches");
-                (header.base_offset >= before).then_some(place)
+                let (file_pos, header) = batch.expect("an image holds whole batches");
+                (header.base_offset >= before).then_some(file_pos)
             };
             let begin = batches(&tail).find_map(is_behind).unwrap_or(tail.len());
             tail = tail.slice(begin..);
@@ -410,7 +412,7 @@ impl LogImage {
         };
         self.begin = Begin { offset: before, position, counted };
         self.next_offset = before;
-        (self.overlap, self.edge) = (0, Bytes::new());
+        (self.overlap, self.partial_block) = (0, Bytes::new());
         self.tail = if tail.is_empty() { Vec::new() } else { vec![tail] };
     }
 

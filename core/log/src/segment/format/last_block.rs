@@ -13,7 +13,7 @@ use bytes::Bytes;
 pub(super) const BLOCK: u64 = 4 << 10;
 
 /// Copies the partial last block of a file of `length` bytes from its last write. Empty if the write does not cover it.
-pub(crate) fn edge(written: &[Bytes], length: u64) -> Bytes {
+pub(crate) fn partial_block(written: &[Bytes], length: u64) -> Bytes {
     let mut missing = usize::try_from(length % BLOCK).expect("less than a block");
     let mut parts: Vec<&[u8]> = Vec::new();
     for slice in written.iter().rev() {
@@ -33,11 +33,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_edge_reaches_back_to_the_beginning_of_its_block() {
+    fn a_partial_block_starts_at_a_block_boundary() {
         let written = [Bytes::from(vec![1; 4_000]), Bytes::from(vec![2; 10]), Bytes::from(vec![3; 100])];
-        assert_eq!(edge(&written, 4_110), [3; 14][..]);
-        assert_eq!(edge(&written, 2 * 4_096 + 112), [vec![1; 2], vec![2; 10], vec![3; 100]].concat());
-        assert_eq!(edge(&written, 8_192), [0; 0][..]);
-        assert_eq!(edge(&written[1..], 111), [0; 0][..]);
+        assert_eq!(partial_block(&written, 4_110), [3; 14][..]);
+        assert_eq!(partial_block(&written, 2 * 4_096 + 112), [vec![1; 2], vec![2; 10], vec![3; 100]].concat());
+        assert_eq!(partial_block(&written, 8_192), [0; 0][..]);
+        assert_eq!(partial_block(&written[1..], 111), [0; 0][..]);
     }
 }

@@ -19,11 +19,11 @@ pub use self::{
 };
 pub(super) use self::{
     batch::{BatchHeader, applied_batch, batches, check_header},
-    checksums::{ChunkEntry, Proof, ProvenSegment, Salvaged},
+    checksums::{ChunkEntry, ProvenChunks, ProvenSegment, Salvaged},
     content::{Closing, ContentCrc},
     discarded::Discarded,
     image::{AppliedImage, SegmentImage},
     index::{Entry, Index, IndexEntry},
-    last_block::edge,
+    last_block::partial_block,
     position::{Begin, CHUNK, Position, chunks_in},
 };

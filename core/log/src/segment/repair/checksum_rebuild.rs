@@ -35,12 +35,12 @@ pub(crate) struct Rebuild {
     end: usize,
     next: Offset,
     /// Where the next batch begins.
-    place: u64,
+    file_pos: u64,
     epoch: LeaderEpoch,
     /// Buffers a header that spans two chunks.
     header: Vec<u8>,
     batch: Option<Open>,
-    made: Vec<(usize, ChunkEntry)>,
+    rebuilt: Vec<(usize, ChunkEntry)>,
 }
 
 /// A partly scanned batch.
@@ -59,7 +59,7 @@ pub(crate) enum Step {
     /// A batch failed verification.
     Unproven,
     /// The last batch is only partly on disk.
-    Early,
+    Incomplete,
 }
 
 impl Rebuild {
@@ -68,21 +68,23 @@ impl Rebuild {
         let first = segment.marks.first_unknown()?;
         let end = (first..).find(|chunk| segment.marks.knows_checksum(*chunk)).expect("a segment ends");
         // The batch boundaries in the lost chunk can only be found from an earlier indexed batch.
-        let known = segment.index.before_chunk(first).filter(|stretch| stretch.place >= segment.discarded.place);
-        let (place, next) = known.map_or((segment.discarded.place.into(), segment.first_offset()), |stretch| {
-            (u64::from(stretch.place), segment.base.plus(stretch.offset_delta))
-        });
+        let known =
+            segment.index.before_chunk(first).filter(|index_entry| index_entry.file_pos >= segment.discarded.file_pos);
+        let (file_pos, next) = known
+            .map_or((segment.discarded.file_pos.into(), segment.first_offset()), |index_entry| {
+                (u64::from(index_entry.file_pos), segment.base.plus(index_entry.offset_delta))
+            });
         Some(Self {
             segment: number,
-            chunk: chunks_in(place),
+            chunk: chunks_in(file_pos),
             first,
             end,
             next,
-            place,
+            file_pos,
             epoch: LeaderEpoch(i32::MIN),
             header: Vec::new(),
             batch: None,
-            made: Vec::new(),
+            rebuilt: Vec::new(),
         })
     }
 
@@ -93,8 +95,8 @@ impl Rebuild {
     /// Scans the next chunk. The caller has verified it if its checksum is known.
     pub(crate) fn take(&mut self, segment: &Segment, bytes: &Bytes) -> Step {
         let start = self.chunk as u64 * CHUNK;
-        let mut stretch: Option<IndexEntry> = None;
-        let mut at = start.max(if self.batch.is_some() || !self.header.is_empty() { start } else { self.place });
+        let mut index_entry: Option<IndexEntry> = None;
+        let mut at = start.max(if self.batch.is_some() || !self.header.is_empty() { start } else { self.file_pos });
         let end = start + bytes.len() as u64;
         while at < end {
             let rest = &bytes[usize::try_from(at - start).expect("inside the chunk")..];
@@ -103,7 +105,7 @@ impl Rebuild {
                     let missing = HEADER_BYTES - self.header.len();
                     let taken = missing.min(rest.len());
                     if self.header.is_empty() {
-                        self.place = at;
+                        self.file_pos = at;
                     }
                     self.header.extend_from_slice(&rest[..taken]);
                     at += taken as u64;
@@ -111,11 +113,11 @@ impl Rebuild {
                         break;
                     }
                     let Some((header, open)) = self.open() else { return Step::Unproven };
-                    if self.place >= start {
-                        note(&mut stretch, segment.base, self.place, &header);
-                    } else if let Some((_, before)) = self.made.last_mut() {
+                    if self.file_pos >= start {
+                        index_batch(&mut index_entry, segment.base, self.file_pos, &header);
+                    } else if let Some((_, before)) = self.rebuilt.last_mut() {
                         // The batch started in the previous chunk.
-                        note(&mut before.stretch, segment.base, self.place, &header);
+                        index_batch(&mut before.index_entry, segment.base, self.file_pos, &header);
                     }
                     (self.next, self.epoch) = (header.next_offset, header.leader_epoch);
                     self.batch = Some(open);
@@ -131,29 +133,29 @@ impl Rebuild {
                 if open.crc != open.expected {
                     return Step::Unproven;
                 }
-                self.place = at;
+                self.file_pos = at;
             }
         }
         let fields = ChunkEntry {
             bytes: u32::try_from(bytes.len()).expect("a chunk"),
             crc: segment.discarded.checksum(self.chunk, bytes),
-            stretch,
+            index_entry,
         };
-        self.made.push((self.chunk, fields));
+        self.rebuilt.push((self.chunk, fields));
         self.chunk += 1;
-        self.arrive(segment, end)
+        self.try_finish(segment, end)
     }
 
     /// Finishes if the scan has reached an indexed batch or the end of the segment.
-    fn arrive(&mut self, segment: &Segment, at: u64) -> Step {
+    fn try_finish(&mut self, segment: &Segment, at: u64) -> Step {
         // The next indexed batch may start in this chunk or a later one.
-        let known = segment.index.stretch_from(self.end);
-        if let Some(known) = known.filter(|known| u64::from(known.place) < at) {
-            let (_, last) = self.made.last().expect("a chunk was just taken");
-            let is_it = last
-                .stretch
-                .is_some_and(|found| (found.place, found.offset_delta) == (known.place, known.offset_delta));
-            return if is_it { self.finish() } else { Step::Unproven };
+        let known = segment.index.entry_from(self.end);
+        if let Some(known) = known.filter(|known| u64::from(known.file_pos) < at) {
+            let (_, last) = self.rebuilt.last().expect("a chunk was just taken");
+            let matches_index = last
+                .index_entry
+                .is_some_and(|found| (found.file_pos, found.offset_delta) == (known.file_pos, known.offset_delta));
+            return if matches_index { self.finish() } else { Step::Unproven };
         }
         if at < segment.disk_bytes {
             return Step::More;
@@ -161,16 +163,16 @@ impl Rebuild {
         // The file of the active segment may end within a batch.
         let is_between = self.batch.is_none() && self.header.is_empty();
         if !is_between && (!segment.rolled || at < segment.bytes) {
-            return Step::Early;
+            return Step::Incomplete;
         }
         let is_whole = is_between && (!segment.rolled || self.next == segment.next_offset);
         if is_whole { self.finish() } else { Step::Unproven }
     }
 
     fn finish(&mut self) -> Step {
-        let mut made = std::mem::take(&mut self.made);
-        made.retain(|(chunk, _)| *chunk < self.end);
-        Step::Done(made)
+        let mut rebuilt = std::mem::take(&mut self.rebuilt);
+        rebuilt.retain(|(chunk, _)| *chunk < self.end);
+        Step::Done(rebuilt)
     }
 
     /// Validates the buffered header.
@@ -182,21 +184,21 @@ impl Rebuild {
             return None;
         }
         let covered = &self.header[UNCOVERED_BYTES as usize..];
-        let open = Open { end: self.place + header.bytes as u64, crc: crc::of(covered), expected: parsed.checksum };
+        let open = Open { end: self.file_pos + header.bytes as u64, crc: crc::of(covered), expected: parsed.checksum };
         Some((header, open))
     }
 }
 
-fn note(stretch: &mut Option<IndexEntry>, base: Offset, place: u64, header: &BatchHeader) {
-    match stretch {
-        Some(stretch) => {
-            stretch.max_timestamp = stretch.max_timestamp.max(header.max_timestamp);
-            stretch.has_control |= header.is_control;
+fn index_batch(index_entry: &mut Option<IndexEntry>, base: Offset, file_pos: u64, header: &BatchHeader) {
+    match index_entry {
+        Some(index_entry) => {
+            index_entry.max_timestamp = index_entry.max_timestamp.max(header.max_timestamp);
+            index_entry.has_control |= header.is_control;
         }
         None => {
-            *stretch = Some(IndexEntry {
+            *index_entry = Some(IndexEntry {
                 offset_delta: u32::try_from(header.base_offset.0 - base.0).unwrap_or(u32::MAX),
-                place: u32::try_from(place).expect("a segment is smaller than 4 GiB"),
+                file_pos: u32::try_from(file_pos).expect("a segment is smaller than 4 GiB"),
                 max_timestamp: header.max_timestamp,
                 has_control: header.is_control,
             });

@@ -56,17 +56,17 @@ pub struct ChunkRead {
 #[must_use]
 pub enum ServePlan {
     /// Loads the checksum file first.
-    Learn {
+    LoadChecksums {
         plan: ReadPlan,
         position: u64,
         length: usize,
-        care: ServeMode,
+        mode: ServeMode,
     },
     Chunks {
         plan: ChunkPlan,
         position: u64,
         length: usize,
-        care: ServeMode,
+        mode: ServeMode,
     },
 }
 
@@ -75,7 +75,7 @@ pub enum ServePlan {
 pub enum ServeMode {
     Verified,
     /// Sends all readable bytes. The requester verifies them.
-    AsItIs,
+    Unverified,
 }
 
 /// Bytes for another replica.
@@ -93,7 +93,7 @@ impl ChunkPlan {
     pub(crate) fn new(segments: &mut Segments, number: usize, chunks: Range<usize>) -> Self {
         segments.pin(number);
         let segment = &segments[number];
-        assert!(segment.known, "the checksum file is read first");
+        assert!(segment.is_loaded, "the checksum file is read first");
         let end = (chunks.end as u64 * CHUNK).min(segment.disk_bytes);
         let start = chunks.start as u64 * CHUNK;
         assert!(start < end, "the chunks are on disk");
@@ -145,7 +145,7 @@ impl ChunkPlan {
         Self { salvage: Some(Salvage::default()), ..self }
     }
 
-    pub(crate) fn complete(self, segments: &mut Segments, mending: &RepairWriter, result: DiskResult) -> ChunkRead {
+    pub(crate) fn complete(self, segments: &mut Segments, repairs: &RepairWriter, result: DiskResult) -> ChunkRead {
         segments.unpin(self.file);
         let Self { file, base, chunks, length, checksums, salvage: _ } = self;
         let number = segments.segment_of(base);
@@ -160,16 +160,16 @@ impl ChunkPlan {
             }
         };
         let mut damage = None;
-        for (place, (chunk, checksum)) in chunks.clone().zip(checksums).enumerate() {
-            let whole = place * SEGMENT_CHUNK_BYTES..((place + 1) * SEGMENT_CHUNK_BYTES).min(length);
+        for (nth, (chunk, checksum)) in chunks.clone().zip(checksums).enumerate() {
+            let whole = nth * SEGMENT_CHUNK_BYTES..((nth + 1) * SEGMENT_CHUNK_BYTES).min(length);
             let found = bytes.get(whole);
             // The repair in flight clears the mark itself.
-            if mending.is_mending(number, chunk) {
+            if repairs.is_repairing(number, chunk) {
                 continue;
             }
             match (found, checksum) {
                 (Some(found), Some(checksum)) if segment.discarded.verifies(chunk, found, checksum) => {
-                    segment.marks.is_sound(chunk);
+                    segment.marks.mark_intact(chunk);
                 }
                 (Some(_), None) => {}
                 (found, _) => {
@@ -186,10 +186,10 @@ impl ChunkPlan {
     pub(crate) fn complete_piece(
         mut self,
         segments: &mut Segments,
-        mending: &RepairWriter,
+        repairs: &RepairWriter,
         result: DiskResult,
     ) -> Result<ChunkRead, Self> {
-        let Some(mut salvage) = self.salvage.take() else { return Ok(self.complete(segments, mending, result)) };
+        let Some(mut salvage) = self.salvage.take() else { return Ok(self.complete(segments, repairs, result)) };
         let start = salvage.bytes.len();
         let end = start + self.piece_bytes(&salvage);
         match result.map(read_bytes) {
@@ -197,7 +197,7 @@ impl ChunkPlan {
             Err(error) => {
                 salvage.error = salvage.error.or(Some(error));
                 let (number, chunk) = (segments.segment_of(self.base), self.chunks.start + start / SEGMENT_CHUNK_BYTES);
-                if !mending.is_mending(number, chunk) {
+                if !repairs.is_repairing(number, chunk) {
                     segments[number].marks.damage(chunk);
                 }
             }
@@ -209,7 +209,7 @@ impl ChunkPlan {
         }
         let bytes = Bytes::from(salvage.bytes);
         let Some(error) = salvage.error else {
-            return Ok(self.complete(segments, mending, Ok(DiskOutput::Read(bytes))));
+            return Ok(self.complete(segments, repairs, Ok(DiskOutput::Read(bytes))));
         };
         segments.unpin(self.file);
         let damage = Some(ReadError::Disk { file: self.file, error });
@@ -220,14 +220,14 @@ impl ChunkPlan {
 impl ServePlan {
     pub fn action(&self) -> DiskAction {
         match self {
-            Self::Learn { plan, .. } => plan.action(),
+            Self::LoadChecksums { plan, .. } => plan.action(),
             Self::Chunks { plan, .. } => plan.action(),
         }
     }
 
     pub(crate) fn file(&self) -> FileName {
         match self {
-            Self::Learn { plan, .. } => plan.file,
+            Self::LoadChecksums { plan, .. } => plan.file,
             Self::Chunks { plan, .. } => plan.file,
         }
     }
@@ -242,37 +242,37 @@ pub(crate) fn serve(
     tail: &mut Tail,
     position: u64,
     length: usize,
-    care: ServeMode,
+    mode: ServeMode,
 ) -> Serving {
     let at = Position(position);
     let Some(number) = segments.segment_at(position).filter(|_| length > 0) else { return Serving::Unavailable };
     let segment = &segments[number];
-    let place = at - segment.start;
-    if place >= segment.disk_bytes {
+    let file_pos = at - segment.start;
+    if file_pos >= segment.disk_bytes {
         let end = (at + length as u64).min(segment.end());
         return Serving::Ready(tail.slices(at..end));
     }
-    if !segment.known {
+    if !segment.is_loaded {
         segments.pin(number);
         let segment = &segments[number];
-        let plan = ReadPlan::to_learn(segment);
-        return Serving::NeedsDisk(ServePlan::Learn { plan, position, length, care });
+        let plan = ReadPlan::to_load(segment);
+        return Serving::NeedsDisk(ServePlan::LoadChecksums { plan, position, length, mode });
     }
-    let first = chunks_in(place);
-    let end = (place + length as u64).min(segment.disk_bytes);
+    let first = chunks_in(file_pos);
+    let end = (file_pos + length as u64).min(segment.disk_bytes);
     let chunks = first..chunks_in(end + CHUNK - 1);
-    let marked = segment.marks.next_marked(first).filter(|_| care == ServeMode::Verified);
-    let sound = marked.unwrap_or(usize::MAX).min(chunks.end);
-    if sound <= first {
+    let marked = segment.marks.next_marked(first).filter(|_| mode == ServeMode::Verified);
+    let intact = marked.unwrap_or(usize::MAX).min(chunks.end);
+    if intact <= first {
         return Serving::Unavailable;
     }
-    let mut plan = ChunkPlan::new(segments, number, first..sound);
-    plan.salvage = (care == ServeMode::AsItIs).then(Salvage::default);
-    Serving::NeedsDisk(ServePlan::Chunks { plan, position, length, care })
+    let mut plan = ChunkPlan::new(segments, number, first..intact);
+    plan.salvage = (mode == ServeMode::Unverified).then(Salvage::default);
+    Serving::NeedsDisk(ServePlan::Chunks { plan, position, length, mode })
 }
 
 /// Marks the chunks of a failed read as damaged.
-pub(crate) fn mark_unread(segments: &mut Segments, mending: &RepairWriter, plan: &ReadPlan, error: &ReadError) {
+pub(crate) fn mark_unread(segments: &mut Segments, repairs: &RepairWriter, plan: &ReadPlan, error: &ReadError) {
     let number = segments.segment_of(plan.base);
     let segment = &mut segments[number];
     assert_eq!(segment.base, plan.base, "a segment stays while it is read");
@@ -301,7 +301,7 @@ pub(crate) fn mark_unread(segments: &mut Segments, mending: &RepairWriter, plan:
     };
     let first = chunks.start;
     for chunk in first..chunks.end {
-        if !mending.is_mending(number, chunk) {
+        if !repairs.is_repairing(number, chunk) {
             segment.marks.damage(chunk);
         }
     }
@@ -315,12 +315,12 @@ impl ChunkRead {
         tail: &mut Tail,
         position: u64,
         length: usize,
-        care: ServeMode,
+        mode: ServeMode,
     ) -> Serving {
         let segment = &segments[segments.segment_of(self.base)];
         let start = segment.start + self.chunks.start as u64 * CHUNK;
         let skip = usize::try_from(Position(position) - start).expect("inside the first chunk");
-        let is_refused = self.damage.is_some() && care == ServeMode::Verified;
+        let is_refused = self.damage.is_some() && mode == ServeMode::Verified;
         let is_discarded = Position(position) - segment.start < u64::from(segment.discarded.verified_from);
         if is_refused || is_discarded || self.bytes.len() <= skip {
             return Serving::Unavailable;

@@ -27,7 +27,7 @@ pub struct DamagedRange {
     pub position: u64,
     pub bytes: usize,
     /// If the checksum is lost: the copies received so far, all different. A new copy must match one to be accepted.
-    pub witnesses: Vec<Bytes>,
+    pub unconfirmed: Vec<Bytes>,
     /// If the checksum is known: damaged, possibly short copies for merging, the local one first.
     pub copies: Vec<Bytes>,
     /// The number of leading bytes that are discarded. They are filled with zeros instead of fetched.
@@ -51,7 +51,7 @@ impl DamagedRange {
         let Some(discarded) = self.discardable(segments, needed_from, peer_begin) else { return false };
         self.skipped = discarded.skipped(self.chunks.start, self.bytes);
         self.discard = Some(discarded);
-        self.witnesses.extend(self.copies.first().filter(|own| own.len() == self.bytes).cloned());
+        self.unconfirmed.extend(self.copies.first().filter(|own| own.len() == self.bytes).cloned());
         true
     }
 
@@ -61,16 +61,16 @@ impl DamagedRange {
         needed_from: Offset,
         peer_begin: Option<(Offset, u64)>,
     ) -> Option<Discarded> {
-        let segment = Some(&segments[segments.segment_at(self.position)?]).filter(|segment| segment.known)?;
+        let segment = Some(&segments[segments.segment_at(self.position)?]).filter(|segment| segment.is_loaded)?;
         let chunk = self.chunks.start;
         if self.chunks.len() != 1 {
             return None;
         }
-        let position_of = |place: u32| (segment.start + u64::from(place)).0;
-        let indexed = segment.index.stretch_from(chunk + 1);
-        let indexed = indexed.map(|next| (segment.base.plus(next.offset_delta), position_of(next.place)));
+        let position_of = |file_pos: u32| (segment.start + u64::from(file_pos)).0;
+        let indexed = segment.index.entry_from(chunk + 1);
+        let indexed = indexed.map(|next| (segment.base.plus(next.offset_delta), position_of(next.file_pos)));
         // Ignore the peer's start position if it falls inside the header of this chunk's first batch.
-        let first = segment.index.of_chunk(chunk).map(|first| position_of(first.place));
+        let first = segment.index.of_chunk(chunk).map(|first| position_of(first.file_pos));
         let cuts_header =
             |position: u64| first.is_some_and(|first| (first + 1..first + HEADER_BYTES as u64).contains(&position));
         let peer_begin = peer_begin.filter(|(_, position)| !cuts_header(*position));
@@ -80,13 +80,13 @@ impl DamagedRange {
         };
         // The end of an earlier discarded prefix is a candidate too: some deleted bytes before it may still be
         // checksummed.
-        let own = (segment.first_offset(), position_of(segment.discarded.place));
+        let own = (segment.first_offset(), position_of(segment.discarded.file_pos));
         let (offset, position) = indexed.into_iter().chain(peer_begin).chain([own]).find(is_usable)?;
-        let place = position - segment.start.0;
+        let file_pos = position - segment.start.0;
         // The recorded checksum covers only what is on disk.
-        let verified_from = place.min(chunk as u64 * CHUNK + self.bytes as u64).max(place / CHUNK * CHUNK);
+        let verified_from = file_pos.min(chunk as u64 * CHUNK + self.bytes as u64).max(file_pos / CHUNK * CHUNK);
         Some(Discarded {
-            place: u32::try_from(place).ok()?,
+            file_pos: u32::try_from(file_pos).ok()?,
             offset_delta: u32::try_from(offset.0 - segment.base.0).ok()?,
             verified_from: u32::try_from(verified_from).ok()?,
             crc: 0,
@@ -95,31 +95,31 @@ impl DamagedRange {
 
     pub(crate) fn plan_salvage(&self, segments: &mut Segments) -> Option<ChunkPlan> {
         let number = segments.segment_at(self.position)?;
-        let segment = Some(&segments[number]).filter(|segment| segment.known)?;
+        let segment = Some(&segments[number]).filter(|segment| segment.is_loaded)?;
         if self.chunks.end > segment.disk_chunks() {
             return None;
         }
         Some(ChunkPlan::new(segments, number, self.chunks.clone()).in_pieces())
     }
 
-    pub(crate) fn mend(
+    pub(crate) fn install_repair(
         &self,
         segments: &mut Segments,
-        mending: &mut RepairWriter,
+        repairs: &mut RepairWriter,
         bytes: &Bytes,
-        only: bool,
+        is_only_copy: bool,
     ) -> RepairOutcome {
-        let Some(number) = segments.segment_at(self.position) else { return RepairOutcome::Moot };
+        let Some(number) = segments.segment_at(self.position) else { return RepairOutcome::Obsolete };
         let segment = &mut segments[number];
-        let is_one = self.chunks.end <= segment.disk_chunks() && segment.known;
-        let sizes = self.chunks.clone().filter(|_| is_one).map(|chunk| segment.chunk_bytes(chunk));
+        let is_on_disk = self.chunks.end <= segment.disk_chunks() && segment.is_loaded;
+        let sizes = self.chunks.clone().filter(|_| is_on_disk).map(|chunk| segment.chunk_bytes(chunk));
         let sizes: Vec<u64> = sizes.collect();
         // The segment's last chunk may have grown since the copy was requested.
         let fits = sizes.iter().sum::<u64>() == bytes.len() as u64;
-        if !mending.is_idle() || !fits {
-            return RepairOutcome::Moot;
+        if !repairs.is_idle() || !fits {
+            return RepairOutcome::Obsolete;
         }
-        let agrees = |witness: &Bytes| witness.get(self.skipped..) == bytes.get(self.skipped..);
+        let agrees = |other_copy: &Bytes| other_copy.get(self.skipped..) == bytes.get(self.skipped..);
         let mut rest = bytes.clone();
         for (chunk, size) in self.chunks.clone().zip(sizes) {
             let found = rest.split_to(usize::try_from(size).expect("at most a chunk"));
@@ -127,22 +127,22 @@ impl DamagedRange {
             match segment.checksum_of(chunk).filter(|_| !self.discards()) {
                 Some(crc) if !segment.discarded.verifies(chunk, &found, crc) => return RepairOutcome::Mismatch,
                 Some(_) => {}
-                None if only || self.skipped == bytes.len() || self.witnesses.iter().any(agrees) => {}
-                None => return RepairOutcome::NeedsWitness,
+                None if is_only_copy || self.skipped == bytes.len() || self.unconfirmed.iter().any(agrees) => {}
+                None => return RepairOutcome::NeedsSecondCopy,
             }
         }
         if let Some(discarded) = self.discard {
             let crc = segment.stored_checksum(self.chunks.start);
             segment.discard(discarded.with_rest_of(self.chunks.start, bytes, crc));
             // A crash before the new header is durable leaves the chunk damaged, and the repair repeats.
-            segment.marks.lose_header();
+            segment.marks.mark_header_lost();
         }
-        mending.mend_chunks(number, segment, self.chunks.clone(), vec![bytes.clone()]);
+        repairs.write_chunks(number, segment, self.chunks.clone(), vec![bytes.clone()]);
         RepairOutcome::Accepted
     }
 
     pub(crate) fn merge(&self, segments: &Segments) -> Option<Bytes> {
-        let segment = Some(&segments[segments.segment_at(self.position)?]).filter(|segment| segment.known)?;
+        let segment = Some(&segments[segments.segment_at(self.position)?]).filter(|segment| segment.is_loaded)?;
         if self.chunks.end > segment.disk_chunks() || self.copies.iter().any(|copy| copy.len() > self.bytes) {
             return None;
         }
@@ -150,11 +150,12 @@ impl DamagedRange {
         for chunk in self.chunks.clone() {
             let crc = segment.checksum_of(chunk)?;
             let length = usize::try_from(segment.chunk_bytes(chunk)).expect("at most a chunk");
-            let place = |copy: &Bytes| merged.len().min(copy.len())..(merged.len() + length).min(copy.len());
-            let copies: Vec<&[u8]> = self.copies.iter().map(|copy| &copy[place(copy)]).collect();
-            let indexed = segment.index.of_chunk(chunk).map(|first| (first.place, first.offset_delta));
-            let first = indexed.map(|first| first.max((segment.discarded.place, segment.discarded.offset_delta)));
-            let first = first.map(|(place, delta)| (place as usize % SEGMENT_CHUNK_BYTES, segment.base.plus(delta)));
+            let range_in = |copy: &Bytes| merged.len().min(copy.len())..(merged.len() + length).min(copy.len());
+            let copies: Vec<&[u8]> = self.copies.iter().map(|copy| &copy[range_in(copy)]).collect();
+            let indexed = segment.index.of_chunk(chunk).map(|first| (first.file_pos, first.offset_delta));
+            let first = indexed.map(|first| first.max((segment.discarded.file_pos, segment.discarded.offset_delta)));
+            let first =
+                first.map(|(file_pos, delta)| (file_pos as usize % SEGMENT_CHUNK_BYTES, segment.base.plus(delta)));
             let chunk = merge(&copies, length, first, |bytes| segment.discarded.verifies(chunk, bytes, crc))?;
             merged.extend(chunk);
         }
@@ -170,9 +171,9 @@ pub enum RepairOutcome {
     /// The copy fails the checksum.
     Mismatch,
     /// The checksum is lost, so a second copy must agree.
-    NeedsWitness,
+    NeedsSecondCopy,
     /// The damaged range has changed, or another repair is in flight.
-    Moot,
+    Obsolete,
 }
 
 pub(crate) fn still_damaged(segments: &Segments, read: &ChunkRead) -> Option<DamagedRange> {
@@ -190,7 +191,7 @@ pub(crate) fn still_damaged(segments: &Segments, read: &ChunkRead) -> Option<Dam
     let is_known = segment.marks.knows_checksum(chunks.start);
     let bytes = usize::try_from(bytes).expect("a few chunks");
     let own: Vec<Bytes> = if own.len() < bytes { Vec::new() } else { vec![own.slice(..bytes)] };
-    let (copies, witnesses) = if is_known { (own, Vec::new()) } else { (Vec::new(), own) };
+    let (copies, unconfirmed) = if is_known { (own, Vec::new()) } else { (Vec::new(), own) };
     let skipped = segment.discarded.skipped(chunks.start, bytes);
-    Some(DamagedRange { chunks, position, bytes, witnesses, copies, skipped, discard: None })
+    Some(DamagedRange { chunks, position, bytes, unconfirmed, copies, skipped, discard: None })
 }

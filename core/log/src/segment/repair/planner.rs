@@ -26,7 +26,7 @@ pub(crate) struct RepairPlanner {
 #[must_use]
 pub enum RepairStep {
     /// Load a checksum file, then call `PartitionLog::complete_read`.
-    Learn(ReadPlan),
+    LoadChecksums(ReadPlan),
     /// Read batches to rebuild lost checksums, then call `PartitionLog::complete_rebuild`.
     Rebuild(ChunkPlan),
     Chunks {
@@ -42,7 +42,7 @@ pub enum RepairStep {
 
 impl RepairPlanner {
     /// Renumbers the rebuild after the first `count` segments were removed.
-    pub(crate) fn segments_gone(&mut self, count: usize) {
+    pub(crate) fn segments_removed(&mut self, count: usize) {
         if let Some(rebuild) = &mut self.rebuild {
             match rebuild.segment.checked_sub(count) {
                 Some(segment) => rebuild.segment = segment,
@@ -55,19 +55,19 @@ impl RepairPlanner {
         self.rebuild.is_none()
     }
 
-    pub(crate) fn look_again(&mut self, segments: &mut Segments, mending: &mut RepairWriter, from: u64) -> RepairStep {
-        if !mending.is_idle() {
+    pub(crate) fn plan_repair(&mut self, segments: &mut Segments, repairs: &mut RepairWriter, from: u64) -> RepairStep {
+        if !repairs.is_idle() {
             return RepairStep::Nothing;
         }
-        mending.try_again();
+        repairs.allow_retry();
         if let Some(number) = segments.iter().position(|segment| segment.marks.is_suspect()) {
             segments.pin(number);
-            return RepairStep::Learn(ReadPlan::to_learn(&segments[number]));
+            return RepairStep::LoadChecksums(ReadPlan::to_load(&segments[number]));
         }
-        if let Some(look) = look_at_damage(segments, from, true) {
+        if let Some(look) = plan_reread(segments, from, true) {
             return look;
         }
-        self.rebuild_plan(segments).or_else(|| look_at_damage(segments, from, false)).unwrap_or(RepairStep::Nothing)
+        self.rebuild_plan(segments).or_else(|| plan_reread(segments, from, false)).unwrap_or(RepairStep::Nothing)
     }
 
     /// Plans the next read of a checksum rebuild.
@@ -75,7 +75,7 @@ impl RepairPlanner {
         if self.rebuild.is_none() {
             let mut segments = segments.iter().enumerate();
             self.rebuild = segments.find_map(|(number, segment)| {
-                let rebuild = Rebuild::new(number, Some(segment).filter(|segment| segment.known)?)?;
+                let rebuild = Rebuild::new(number, Some(segment).filter(|segment| segment.is_loaded)?)?;
                 (!segment.marks.has_damaged_bytes(rebuild.chunk..rebuild.lost().end + 1)).then_some(rebuild)
             });
         }
@@ -92,11 +92,11 @@ impl RepairPlanner {
     pub(crate) fn complete_rebuild(
         &mut self,
         segments: &mut Segments,
-        mending: &RepairWriter,
+        repairs: &RepairWriter,
         plan: ChunkPlan,
         result: DiskResult,
     ) -> Option<usize> {
-        let read = plan.complete(segments, mending, result);
+        let read = plan.complete(segments, repairs, result);
         let rebuild = self.rebuild.as_mut()?;
         let segment = &mut segments[rebuild.segment];
         if read.damage.is_some() || segment.base != read.base || rebuild.chunk != read.chunks.start {
@@ -115,7 +115,7 @@ impl RepairPlanner {
                     self.rebuild = None;
                     return Some(found);
                 }
-                Step::Early => {
+                Step::Incomplete => {
                     self.rebuild = None;
                     return Some(0);
                 }
@@ -132,7 +132,7 @@ impl RepairPlanner {
     }
 }
 
-fn look_at_damage(segments: &mut Segments, from: u64, is_known: bool) -> Option<RepairStep> {
+fn plan_reread(segments: &mut Segments, from: u64, is_known: bool) -> Option<RepairStep> {
     // One chunk at a time: a bad sector fails a whole read, so two replicas with different bad chunks could not serve
     // each other a larger range.
     let run = |from: u64| {
@@ -143,10 +143,10 @@ fn look_at_damage(segments: &mut Segments, from: u64, is_known: bool) -> Option<
     };
     let (number, chunks) = run(from).or_else(|| run(0))?;
     let segment = &segments[number];
-    if !segment.known {
-        let plan = ReadPlan::to_learn(segment);
+    if !segment.is_loaded {
+        let plan = ReadPlan::to_load(segment);
         segments.pin(number);
-        return Some(RepairStep::Learn(plan));
+        return Some(RepairStep::LoadChecksums(plan));
     }
     let position = (segment.start + chunks.end as u64 * CHUNK).0;
     let is_last = run(position).is_none();

@@ -26,8 +26,8 @@ use crate::segment::{
 /// The maximum size of the batches that overlap a chunk under rescue. A rescue uses up to this much memory per copy.
 const SPAN_BYTES_MAX: u64 = 4 << 20;
 
-fn copied_bytes(want: &DamagedRange) -> usize {
-    want.copies.iter().map(Bytes::len).sum()
+fn copied_bytes(range: &DamagedRange) -> usize {
+    range.copies.iter().map(Bytes::len).sum()
 }
 
 /// Finds intact batches in `sources`, which are copies of the range `first..end`. Scans backwards from `end`, and also
@@ -66,48 +66,50 @@ fn intact_batches(sources: &[Bytes], first: Entry, is_anchored: bool, end: Offse
     found
 }
 
-pub(crate) fn plan_rescue(segments: &mut Segments, want: &DamagedRange) -> Option<ChunkPlan> {
-    let segment = &segments[segments.segment_at(want.position)?];
-    let (first, end) = segment.span(&want.chunks);
-    let is_new = segment.marks.rescued.attempts.get(&want.chunks.start).is_none_or(|had| *had < copied_bytes(want));
-    if !is_new || segment.marks.first_unknown().is_some() || end.place.checked_sub(first.place)? > SPAN_BYTES_MAX {
+pub(crate) fn plan_rescue(segments: &mut Segments, range: &DamagedRange) -> Option<ChunkPlan> {
+    let segment = &segments[segments.segment_at(range.position)?];
+    let (first, end) = segment.span(&range.chunks);
+    let is_new =
+        segment.marks.rescued.attempts.get(&range.chunks.start).is_none_or(|earlier| *earlier < copied_bytes(range));
+    if !is_new || segment.marks.first_unknown().is_some() || end.file_pos.checked_sub(first.file_pos)? > SPAN_BYTES_MAX
+    {
         return None;
     }
-    let chunks = chunks_in(first.place)..chunks_in(end.place + CHUNK - 1).min(segment.disk_chunks());
-    DamagedRange { chunks, ..want.clone() }.plan_salvage(segments)
+    let chunks = chunks_in(first.file_pos)..chunks_in(end.file_pos + CHUNK - 1).min(segment.disk_chunks());
+    DamagedRange { chunks, ..range.clone() }.plan_salvage(segments)
 }
 
 pub(crate) fn rescue_batches(
     segments: &mut Segments,
     tail: &mut Tail,
     log_start: Offset,
-    want: &DamagedRange,
+    range: &DamagedRange,
     read: &ChunkRead,
     epoch_at: impl Fn(Offset) -> Option<LeaderEpoch>,
     budget: &mut usize,
 ) -> Option<Vec<Range<Offset>>> {
-    let number = segments.segment_at(want.position)?;
+    let number = segments.segment_at(range.position)?;
     let segment = &mut segments[number];
-    let (first, end) = segment.span(&want.chunks);
+    let (first, end) = segment.span(&range.chunks);
     let read_from = read.chunks.start as u64 * CHUNK;
     let mut own = read.bytes.to_vec();
-    if end.place > segment.disk_bytes && read_from + own.len() as u64 == segment.disk_bytes {
-        own.extend(tail.slices(segment.disk_end()..segment.start + end.place).concat());
+    if end.file_pos > segment.disk_bytes && read_from + own.len() as u64 == segment.disk_bytes {
+        own.extend(tail.slices(segment.disk_end()..segment.start + end.file_pos).concat());
     }
-    let own = own.get(first.place.checked_sub(read_from)? as usize..(end.place - read_from) as usize)?;
-    let at = (want.chunks.start as u64 * CHUNK - first.place) as usize;
+    let own = own.get(first.file_pos.checked_sub(read_from)? as usize..(end.file_pos - read_from) as usize)?;
+    let at = (range.chunks.start as u64 * CHUNK - first.file_pos) as usize;
     let sources =
-        want.copies.iter().map(|copy| Some([own.get(..at)?, copy, own.get(at + copy.len()..)?].concat().into()));
+        range.copies.iter().map(|copy| Some([own.get(..at)?, copy, own.get(at + copy.len()..)?].concat().into()));
     let sources: Vec<Bytes> = sources.collect::<Option<_>>()?;
 
     // A misdirected write could put another partition's batch, with the expected offset, at the file's start. So scan
     // from there only if the first chunk is intact, or two copies agree on the first header.
-    let is_anchored = match want.chunks.start {
+    let is_anchored = match range.chunks.start {
         0 => distinct(sources.iter().map(|source| source.get(..HEADER_BYTES))).len() < sources.len(),
-        _ => first.place > 0 || segment.marks.next_marked(0) != Some(0),
+        _ => first.file_pos > 0 || segment.marks.next_marked(0) != Some(0),
     };
     let rescued = &mut segment.marks.rescued;
-    rescued.attempts.insert(want.chunks.start, copied_bytes(want));
+    rescued.attempts.insert(range.chunks.start, copied_bytes(range));
     for (header, batch) in intact_batches(&sources, first, is_anchored, end.offset) {
         if epoch_at(Offset(header.next_offset.0 - 1)).unwrap_or(LeaderEpoch::UNKNOWN) == header.leader_epoch
             && !rescued.batches.contains_key(&header.base_offset)

@@ -12,7 +12,7 @@ use kauri_protocol::crc;
 
 use super::{chunks::ChunkPlan, writes::RepairWriter};
 use crate::segment::{
-    compacted::{Compacted, PartPlan},
+    compacted::{Compacted, CompactedPlan},
     format::{CHUNK, ContentCrc, Damage, DamageKind, ReadError, checksums, chunks_in},
     store::{Segments, read_bytes},
 };
@@ -38,15 +38,15 @@ pub struct ScrubCursor {
 pub struct ScrubPosition {
     pub group: GroupId,
     /// The base offset of a segment, or the negated number of a chunk of the compacted file.
-    pub place: i64,
+    pub progress: i64,
 }
 
 #[derive(Debug)]
 #[must_use]
 pub enum ScrubPlan {
-    Side { file: FileName, group: GroupId, base: Offset, entries: usize },
+    ChecksumFile { file: FileName, group: GroupId, base: Offset, entries: usize },
     Chunks(ChunkPlan),
-    Compacted(PartPlan),
+    Compacted(CompactedPlan),
 }
 
 /// The checksum of an intact, closed segment.
@@ -67,13 +67,13 @@ pub struct Scrubbed {
 
 impl ScrubCursor {
     /// Resumes at a saved position.
-    pub fn at(ScrubPosition { place, .. }: ScrubPosition) -> Self {
-        let compacted_chunk = usize::try_from(place.saturating_neg()).unwrap_or(0);
-        Self { base: (place > 0).then_some(Offset(place)), compacted_chunk, ..Self::default() }
+    pub fn at(ScrubPosition { progress, .. }: ScrubPosition) -> Self {
+        let compacted_chunk = usize::try_from(progress.saturating_neg()).unwrap_or(0);
+        Self { base: (progress > 0).then_some(Offset(progress)), compacted_chunk, ..Self::default() }
     }
 
     pub fn position(&self, group: GroupId) -> ScrubPosition {
-        ScrubPosition { group, place: self.base.map_or(-(self.compacted_chunk as i64), |base| base.0) }
+        ScrubPosition { group, progress: self.base.map_or(-(self.compacted_chunk as i64), |base| base.0) }
     }
 
     /// Whether the scrub has finished all segments with records before this offset.
@@ -83,7 +83,7 @@ impl ScrubCursor {
 
     pub(crate) fn next_read(&mut self, segments: &mut Segments, compacted: &mut Compacted) -> Option<ScrubPlan> {
         if self.base.is_none()
-            && let Some((plan, next)) = compacted.scrub_part(self.compacted_chunk)
+            && let Some((plan, next)) = compacted.plan_scrub(self.compacted_chunk)
         {
             self.compacted_chunk = next;
             return Some(ScrubPlan::Compacted(plan));
@@ -103,7 +103,7 @@ impl ScrubCursor {
                 && let Some(known) = &self.checksums
             {
                 self.chunk = self.chunk.max(segment.discarded.first_chunk());
-                self.is_whole &= segment.discarded.place == 0;
+                self.is_whole &= segment.discarded.file_pos == 0;
                 let end = finished.min(known.len()).min(self.chunk + SEGMENT_REPAIR_CHUNKS_MAX);
                 if self.chunk >= end {
                     let chunks = segment.disk_chunks();
@@ -123,38 +123,36 @@ impl ScrubCursor {
             }
             let (file, group, base) = (segment.checksum_file(), segment.group, segment.base);
             *self = Self { base: Some(base), is_whole: true, ..Self::default() };
-            if segment.known && !segment.marks.is_empty() {
+            if segment.is_loaded && !segment.marks.is_empty() {
                 // Skip a segment under repair, which rereads it anyway.
                 *self = Self { base: Some(Offset(base.0 + 1)), ..Self::default() };
                 continue;
             }
-            let entries = if segment.known { segment.recorded_entries() } else { chunks_in(segment.bytes) + 1 };
+            let entries = if segment.is_loaded { segment.recorded_entries() } else { chunks_in(segment.bytes) + 1 };
             segments.pin(number);
-            return Some(ScrubPlan::Side { file, group, base, entries });
+            return Some(ScrubPlan::ChecksumFile { file, group, base, entries });
         }
     }
 
     pub(crate) fn complete(
         &mut self,
         segments: &mut Segments,
-        mending: &RepairWriter,
+        repairs: &RepairWriter,
         compacted: &mut Compacted,
         plan: ScrubPlan,
         result: DiskResult,
     ) -> Scrubbed {
         match plan {
-            ScrubPlan::Side { file, group, base, entries } => {
+            ScrubPlan::ChecksumFile { file, group, base, entries } => {
                 segments.unpin(file);
-                self.scrub_side_file(segments, (file, group, base), entries, result)
+                self.scrub_checksum_file(segments, (file, group, base), entries, result)
             }
-            ScrubPlan::Chunks(plan) => self.scrub_chunks(segments, mending, plan, result),
-            ScrubPlan::Compacted(plan) => {
-                Scrubbed { damage: compacted.complete_part_scrub(&plan, result), digest: None }
-            }
+            ScrubPlan::Chunks(plan) => self.scrub_chunks(segments, repairs, plan, result),
+            ScrubPlan::Compacted(plan) => Scrubbed { damage: compacted.complete_scrub(&plan, result), digest: None },
         }
     }
 
-    fn scrub_side_file(
+    fn scrub_checksum_file(
         &mut self,
         segments: &mut Segments,
         (file, group, base): (FileName, GroupId, Offset),
@@ -175,20 +173,20 @@ impl ScrubCursor {
         let number = segments.segment_of(base);
         let segment = &mut segments[number];
         assert_eq!(segment.base, base, "a segment stays while it is read");
-        let lost = if segment.known {
-            segment.compare_side_file(&found, entries)
+        let lost = if segment.is_loaded {
+            segment.compare_checksum_file(&found, entries)
         } else {
             let rest = u32::try_from(segment.bytes % CHUNK).expect("less than a chunk");
             let (proof, lost) = found.fill(chunks_in(segment.bytes) + 1, Some(rest));
-            if lost.is_empty() && found.has_header && found.discarded.place == 0 {
+            if lost.is_empty() && found.has_header && found.discarded.file_pos == 0 {
                 self.checksums = Some(proof.chunks.iter().chain(&proof.closing).map(|entry| entry.crc).collect());
                 None
             } else {
-                segment.learn(&found);
+                segment.load_checksums(&found);
                 lost.first().copied().or((!found.has_header).then_some(0))
             }
         };
-        if segment.known && segment.marks.first_unknown().is_none() {
+        if segment.is_loaded && segment.marks.first_unknown().is_none() {
             let all = 0..segment.finished_chunks();
             self.checksums = Some(all.filter_map(|chunk| segment.checksum_of(chunk)).collect());
         } else if self.checksums.is_none() {
@@ -201,11 +199,11 @@ impl ScrubCursor {
     fn scrub_chunks(
         &mut self,
         segments: &mut Segments,
-        mending: &RepairWriter,
+        repairs: &RepairWriter,
         plan: ChunkPlan,
         result: DiskResult,
     ) -> Scrubbed {
-        let read = plan.complete(segments, mending, result);
+        let read = plan.complete(segments, repairs, result);
         let segment = &mut segments.iter_mut().find(|segment| segment.base == read.base);
         let segment = segment.as_mut().expect("a segment stays while it is read");
         let known = self.checksums.as_ref().expect("chunks are read when their checksums are known");
@@ -235,7 +233,7 @@ impl ScrubCursor {
 impl ScrubPlan {
     pub fn action(&self) -> DiskAction {
         match self {
-            Self::Side { file, .. } => DiskAction::Read { file: *file, offset: 0, length: self.bytes() },
+            Self::ChecksumFile { file, .. } => DiskAction::Read { file: *file, offset: 0, length: self.bytes() },
             Self::Chunks(plan) => plan.action(),
             Self::Compacted(plan) => plan.action(),
         }
@@ -243,7 +241,7 @@ impl ScrubPlan {
 
     pub fn bytes(&self) -> usize {
         match self {
-            Self::Side { entries, .. } => {
+            Self::ChecksumFile { entries, .. } => {
                 usize::try_from(checksums::entry_offset(*entries)).expect("a checksum file has a largest length")
             }
             Self::Chunks(plan) => plan.bytes(),

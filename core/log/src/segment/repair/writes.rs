@@ -55,12 +55,10 @@ enum RepairTarget {
 }
 
 impl Stage {
-    fn mend(&self) -> Option<&RepairWrite> {
+    fn job(&self) -> Option<&RepairWrite> {
         match self {
             Self::Idle => None,
-            Self::Wanted(mend, _) | Self::Writing(mend) | Self::Syncing(mend) | Self::SyncingDirectory(mend) => {
-                Some(mend)
-            }
+            Self::Wanted(job, _) | Self::Writing(job) | Self::Syncing(job) | Self::SyncingDirectory(job) => Some(job),
         }
     }
 }
@@ -75,7 +73,7 @@ impl RepairWriter {
     }
 
     /// Allows a retry after a full disk.
-    pub(super) fn try_again(&mut self) {
+    pub(super) fn allow_retry(&mut self) {
         self.disk_full = false;
     }
 
@@ -84,35 +82,34 @@ impl RepairWriter {
     }
 
     /// Whether this segment is being repaired.
-    pub(crate) fn is_in(&self, segment: usize) -> bool {
-        self.stage.mend().is_some_and(|mend| mend.segment == segment)
+    pub(crate) fn targets_segment(&self, segment: usize) -> bool {
+        self.stage.job().is_some_and(|job| job.segment == segment)
     }
 
     /// Renumbers the repair after the first `count` segments were removed.
-    pub(crate) fn segments_gone(&mut self, count: usize) {
+    pub(crate) fn segments_removed(&mut self, count: usize) {
         match &mut self.stage {
             Stage::Idle => {}
-            Stage::Wanted(mend, _) | Stage::Writing(mend) | Stage::Syncing(mend) | Stage::SyncingDirectory(mend) => {
-                mend.segment = mend.segment.checked_sub(count).expect("a segment stays while it is repaired");
+            Stage::Wanted(job, _) | Stage::Writing(job) | Stage::Syncing(job) | Stage::SyncingDirectory(job) => {
+                job.segment = job.segment.checked_sub(count).expect("a segment stays while it is repaired");
             }
         }
     }
 
     /// Whether this chunk is being rewritten.
-    pub(crate) fn is_mending(&self, segment: usize, chunk: usize) -> bool {
-        self.stage.mend().is_some_and(|mend| {
-            mend.segment == segment && matches!(&mend.what, RepairTarget::Chunks(chunks) if chunks.contains(&chunk))
+    pub(crate) fn is_repairing(&self, segment: usize, chunk: usize) -> bool {
+        self.stage.job().is_some_and(|job| {
+            job.segment == segment && matches!(&job.what, RepairTarget::Chunks(chunks) if chunks.contains(&chunk))
         })
     }
 
     /// Queues verified bytes to overwrite these chunks.
-    pub(super) fn mend_chunks(&mut self, number: usize, segment: &Segment, chunks: Range<usize>, bytes: Vec<Bytes>) {
+    pub(super) fn write_chunks(&mut self, number: usize, segment: &Segment, chunks: Range<usize>, bytes: Vec<Bytes>) {
         assert!(self.is_idle(), "one repair at a time");
         self.disk_full = false;
         let offset = chunks.start as u64 * CHUNK;
-        let mend =
-            RepairWrite { segment: number, file: segment.log_file(), offset, what: RepairTarget::Chunks(chunks) };
-        self.stage = Stage::Wanted(mend, bytes);
+        let job = RepairWrite { segment: number, file: segment.log_file(), offset, what: RepairTarget::Chunks(chunks) };
+        self.stage = Stage::Wanted(job, bytes);
     }
 
     pub(crate) fn poll(&mut self, group: GroupId, segments: &[Segment], effects: &mut Effects, ids: &mut OperationIds) {
@@ -121,27 +118,27 @@ impl RepairWriter {
         }
         if self.is_idle()
             && !self.disk_full
-            && let Some((mend, slice)) =
+            && let Some((job, slice)) =
                 segments.iter().enumerate().find_map(|(number, segment)| entries_of(number, segment))
         {
-            self.stage = Stage::Wanted(mend, vec![slice]);
+            self.stage = Stage::Wanted(job, vec![slice]);
         }
         self.stage = match std::mem::take(&mut self.stage) {
             Stage::Idle => Stage::Idle,
-            Stage::Wanted(mend, slices) => {
-                let RepairWrite { file, offset, .. } = mend;
+            Stage::Wanted(job, slices) => {
+                let RepairWrite { file, offset, .. } = job;
                 self.operations.start(ISSUER, DiskAction::Write { file, offset, slices }, effects, ids);
-                Stage::Writing(mend)
+                Stage::Writing(job)
             }
-            Stage::Writing(mend) => {
-                self.operations.start(ISSUER, DiskAction::Sync { file: mend.file }, effects, ids);
-                Stage::Syncing(mend)
+            Stage::Writing(job) => {
+                self.operations.start(ISSUER, DiskAction::Sync { file: job.file }, effects, ids);
+                Stage::Syncing(job)
             }
-            Stage::Syncing(mend) => {
+            Stage::Syncing(job) => {
                 // The write may have recreated a missing file.
                 let directory = Directory::Group(group);
                 self.operations.start(ISSUER, DiskAction::SyncDirectory { directory }, effects, ids);
-                Stage::SyncingDirectory(mend)
+                Stage::SyncingDirectory(job)
             }
             Stage::SyncingDirectory(_) => unreachable!("it ends with its only operation"),
         };
@@ -160,10 +157,10 @@ impl RepairWriter {
                 operation.check(result)?;
             }
         }
-        if let Stage::SyncingDirectory(mend) = &self.stage {
-            let marks = &mut segments[mend.segment].marks;
-            match mend.what.clone() {
-                RepairTarget::Chunks(chunks) => chunks.for_each(|chunk| marks.is_sound(chunk)),
+        if let Stage::SyncingDirectory(job) = &self.stage {
+            let marks = &mut segments[job.segment].marks;
+            match job.what.clone() {
+                RepairTarget::Chunks(chunks) => chunks.for_each(|chunk| marks.mark_intact(chunk)),
                 RepairTarget::Entries(entries) => marks.restored(entries),
             }
             self.stage = Stage::Idle;
@@ -183,7 +180,7 @@ impl RepairWriter {
 
 /// Builds a write that restores lost checksum file entries from memory, along with the others in the same block.
 fn entries_of(number: usize, segment: &Segment) -> Option<(RepairWrite, Bytes)> {
-    if !segment.known || !segment.marks.has_lost_entries() {
+    if !segment.is_loaded || !segment.marks.has_lost_entries() {
         return None;
     }
     let entries = segment.recorded_entries();
@@ -191,20 +188,20 @@ fn entries_of(number: usize, segment: &Segment) -> Option<(RepairWrite, Bytes)> 
     let has_header = segment.marks.has_lost_header();
     let lost = if has_header { 0 } else { segment.marks.lost_entries().find(|entry| is_known(*entry))? };
     let block = |entry: usize| checksums::entry_offset(entry) / BLOCK_BYTES;
-    let beside = |entry: &usize| is_known(*entry) && block(*entry) == block(lost);
-    let first = (0..lost).rev().take_while(beside).last().unwrap_or(lost);
-    let end = (lost..entries).take_while(beside).last().map_or(lost, |last| last + 1);
+    let shares_block = |entry: &usize| is_known(*entry) && block(*entry) == block(lost);
+    let first = (0..lost).rev().take_while(shares_block).last().unwrap_or(lost);
+    let end = (lost..entries).take_while(shares_block).last().map_or(lost, |last| last + 1);
     let mut slice = Vec::new();
     if first == 0 {
         slice.extend_from_slice(&checksums::encode_header(segment.group, segment.base, segment.discarded));
     }
     // Encode each entry as its own write: its chunk is durable even if the other entries are torn.
     for entry in first..end {
-        let bytes = checksums::encode_entries(segment.group, segment.base, entry, &[segment.side_entry(entry)]);
+        let bytes = checksums::encode_entries(segment.group, segment.base, entry, &[segment.checksum_entry(entry)]);
         slice.extend_from_slice(&bytes);
     }
     let offset = if first == 0 { 0 } else { checksums::entry_offset(first) };
-    let mend =
+    let job =
         RepairWrite { segment: number, file: segment.checksum_file(), offset, what: RepairTarget::Entries(first..end) };
-    Some((mend, slice.into()))
+    Some((job, slice.into()))
 }

@@ -49,9 +49,9 @@ impl Marks {
 
     /// The first run of at most `most` damaged chunks from `chunk` on, with checksums all known or all lost.
     pub(crate) fn damaged_run(&self, chunk: usize, most: usize, is_known: bool) -> Option<Range<usize>> {
-        let is_one = |chunk: &usize| self.data.contains(chunk) && self.knows_checksum(*chunk) == is_known;
-        let first = *self.data.range(chunk..).find(|chunk| is_one(chunk))?;
-        let more = (first..first + most).take_while(is_one).count();
+        let is_in_run = |chunk: &usize| self.data.contains(chunk) && self.knows_checksum(*chunk) == is_known;
+        let first = *self.data.range(chunk..).find(|chunk| is_in_run(chunk))?;
+        let more = (first..first + most).take_while(is_in_run).count();
         Some(first..first + more)
     }
 
@@ -72,7 +72,7 @@ impl Marks {
     }
 
     /// Clears a chunk's damage mark.
-    pub(crate) fn is_sound(&mut self, chunk: usize) {
+    pub(crate) fn mark_intact(&mut self, chunk: usize) {
         if self.data.remove(&chunk) && self.data.is_empty() {
             self.rescued = Rescued::default();
         }
@@ -94,7 +94,7 @@ impl Marks {
     }
 
     /// The checksum of a chunk is known again; its entry is still to be written.
-    pub(super) fn learn_checksum(&mut self, chunk: usize) {
+    pub(super) fn restore_checksum(&mut self, chunk: usize) {
         self.unknown.remove(&chunk);
     }
 
@@ -108,15 +108,15 @@ impl Marks {
     }
 
     /// Records that the checksum file was read.
-    pub(super) fn looked_at(&mut self) {
+    pub(super) fn clear_suspect(&mut self) {
         self.suspect = false;
     }
 
-    pub(super) fn lose_entry(&mut self, entry: usize) {
+    pub(super) fn mark_entry_lost(&mut self, entry: usize) {
         self.entries.insert(entry);
     }
 
-    pub(crate) fn lose_header(&mut self) {
+    pub(crate) fn mark_header_lost(&mut self) {
         self.header = true;
     }
 

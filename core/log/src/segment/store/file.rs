@@ -15,7 +15,7 @@ use kauri_protocol::crc;
 use super::damage_marks::Marks;
 use crate::segment::format::{
     BatchHeader, CHUNK, ChunkEntry, Closing, ContentCrc, Damage, DamageKind, Discarded, Entry, Index, IndexEntry,
-    Position, Proof, Salvaged, SegmentImage, checksums, chunks_in,
+    Position, ProvenChunks, Salvaged, SegmentImage, checksums, chunks_in,
 };
 
 #[derive(Debug)]
@@ -36,7 +36,7 @@ pub(crate) struct Segment {
     /// The segment is no longer active.
     pub(crate) rolled: bool,
     /// Checksums and index are loaded. Otherwise the segment is closed and only its checksum file has them.
-    pub(crate) known: bool,
+    pub(crate) is_loaded: bool,
     /// CRCs of all full chunks, whether appended or already on disk.
     crcs: Vec<u32>,
     /// CRC of the appended bytes after the last full chunk.
@@ -72,7 +72,7 @@ impl Segment {
             max_timestamp: None,
             first_timestamp: None,
             rolled: false,
-            known: true,
+            is_loaded: true,
             crcs: Vec::new(),
             rest_crc: 0,
             disk_bytes: 0,
@@ -89,7 +89,7 @@ impl Segment {
     }
 
     /// A segment on disk whose batches WAL replay will append again.
-    pub(crate) fn proven(group: GroupId, base: Offset, start: Position, proof: Proof) -> Self {
+    pub(crate) fn proven(group: GroupId, base: Offset, start: Position, proof: ProvenChunks) -> Self {
         let mut segment = Self::new(group, base, start);
         segment.discard(proof.discarded);
         Self {
@@ -109,7 +109,7 @@ impl Segment {
         image: &SegmentImage,
         start: Position,
         next_offset: Offset,
-        proof: Proof,
+        proof: ProvenChunks,
     ) -> Self {
         let bytes = u64::from(image.bytes);
         let full = chunks_in(bytes);
@@ -119,7 +119,7 @@ impl Segment {
         let own = &image.entries[..full - proven_chunks];
         let mut index = Index::default();
         let kept = proof.chunks[..proven_chunks].iter().chain(own).chain(rest.as_ref());
-        kept.filter_map(|entry| entry.stretch).for_each(|stretch| index.restore(stretch));
+        kept.filter_map(|entry| entry.index_entry).for_each(|index_entry| index.restore(index_entry));
         let proven = proof.segment_bytes();
         let mut segment = Self::proven(group, image.base, start, proof);
         if proven < bytes {
@@ -144,7 +144,7 @@ impl Segment {
             max_timestamp: image.max_timestamp,
             first_timestamp: Some(image.first_timestamp),
             rolled: true,
-            known: false,
+            is_loaded: false,
             proven_chunks: chunks_in(bytes),
             proven_closing: Some(Closing { bytes: rest, crc: 0 }),
             created: true,
@@ -153,33 +153,33 @@ impl Segment {
     }
 
     /// The length of a closed segment's checksum file.
-    pub(crate) fn side_file_bytes(&self) -> u64 {
+    pub(crate) fn checksum_file_bytes(&self) -> u64 {
         checksums::entry_offset(chunks_in(self.disk_bytes) + 1)
     }
 
     /// Loads checksums and index from the checksum file, and marks lost entries.
-    pub(crate) fn learn(&mut self, found: &Salvaged) {
-        self.marks.looked_at();
-        if self.known {
+    pub(crate) fn load_checksums(&mut self, found: &Salvaged) {
+        self.marks.clear_suspect();
+        if self.is_loaded {
             return;
         }
         let rest = u32::try_from(self.bytes % CHUNK).expect("less than a chunk");
         let (proof, lost) = found.fill(self.full_chunks() + 1, Some(rest));
         let closing = proof.closing.expect("it is among those that are filled");
         self.crcs = proof.chunks.iter().map(|chunk| chunk.crc).collect();
-        let stretches = proof.chunks.iter().chain([&closing]).filter_map(|entry| entry.stretch);
-        stretches.for_each(|stretch| self.index.restore(stretch));
+        let stretches = proof.chunks.iter().chain([&closing]).filter_map(|entry| entry.index_entry);
+        stretches.for_each(|index_entry| self.index.restore(index_entry));
         self.rest_crc = closing.crc;
         self.disk_rest_crc = closing.crc;
         self.proven_closing = Some(closing.closing());
-        self.known = true;
+        self.is_loaded = true;
         self.discard(proof.discarded);
-        self.lose(&lost, found.has_header);
+        self.mark_lost(&lost, found.has_header);
     }
 
-    /// The reverse of [`Segment::learn`].
+    /// The reverse of [`Segment::load_checksums`].
     pub(crate) fn evict(&mut self) {
-        (self.known, self.crcs, self.index) = (false, Vec::new(), Index::default());
+        (self.is_loaded, self.crcs, self.index) = (false, Vec::new(), Index::default());
     }
 
     /// Memory that [`Segment::evict`] frees.
@@ -188,16 +188,16 @@ impl Segment {
     }
 
     /// Marks entries of the checksum file as lost.
-    pub(crate) fn lose(&mut self, entries: &[usize], has_header: bool) {
+    pub(crate) fn mark_lost(&mut self, entries: &[usize], has_header: bool) {
         for entry in entries {
-            self.marks.lose_entry(*entry);
+            self.marks.mark_entry_lost(*entry);
             // A closing entry may cover zero bytes, and then no checksum is lost.
             if (*entry as u64) * CHUNK < self.disk_bytes {
                 self.marks.forget_checksum(*entry);
             }
         }
         if !has_header {
-            self.marks.lose_header();
+            self.marks.mark_header_lost();
         }
     }
 
@@ -213,10 +213,10 @@ impl Segment {
             (self.rest_crc, self.disk_rest_crc) = (entry.crc, entry.crc);
             self.proven_closing = Some(entry.closing());
         }
-        if let Some(stretch) = entry.stretch {
-            self.index.insert(stretch);
+        if let Some(index_entry) = entry.index_entry {
+            self.index.insert(index_entry);
         }
-        self.marks.learn_checksum(chunk);
+        self.marks.restore_checksum(chunk);
     }
 
     pub(crate) fn log_file(&self) -> FileName {
@@ -328,7 +328,7 @@ impl Segment {
 
     /// The partial chunk at the end of the appended bytes.
     pub(crate) fn rest(&self) -> Closing {
-        assert!(self.known, "a segment that is settled is behind everything that asks for its end");
+        assert!(self.is_loaded, "a segment that is settled is behind everything that asks for its end");
         Closing { bytes: u32::try_from(self.bytes % CHUNK).expect("less than a chunk"), crc: self.rest_crc }
     }
 
@@ -351,20 +351,21 @@ impl Segment {
     }
 
     /// The expected contents of an entry of the checksum file.
-    pub(crate) fn side_entry(&self, number: usize) -> ChunkEntry {
+    pub(crate) fn checksum_entry(&self, number: usize) -> ChunkEntry {
         if number < self.proven_chunks { self.entry(number) } else { self.rest_entry(self.bytes, self.rest_crc) }
     }
 
     /// The entry of a full chunk.
     fn entry(&self, chunk: usize) -> ChunkEntry {
-        ChunkEntry { bytes: SEGMENT_CHUNK_BYTES as u32, crc: self.crcs[chunk], stretch: self.index.of_chunk(chunk) }
+        ChunkEntry { bytes: SEGMENT_CHUNK_BYTES as u32, crc: self.crcs[chunk], index_entry: self.index.of_chunk(chunk) }
     }
 
     /// The entry of the partial chunk that ends at `length`.
     fn rest_entry(&self, length: u64, crc: u32) -> ChunkEntry {
         let bytes = u32::try_from(length % CHUNK).expect("less than a chunk");
-        let begun = self.index.of_chunk(chunks_in(length)).filter(|stretch| u64::from(stretch.place) < length);
-        ChunkEntry { bytes, crc, stretch: begun }
+        let begun =
+            self.index.of_chunk(chunks_in(length)).filter(|index_entry| u64::from(index_entry.file_pos) < length);
+        ChunkEntry { bytes, crc, index_entry: begun }
     }
 
     /// The checkpoint image of the segment's first `length` bytes, which must be synced.
@@ -398,11 +399,11 @@ impl Segment {
     }
 
     /// The entries to append to the checksum file, including the closing one if it is due. Empty if there are fewer
-    /// than `worth` and the segment stays open.
-    pub(crate) fn unproven(&self, worth: usize) -> (Vec<ChunkEntry>, Option<Closing>) {
+    /// than `chunks_min` and the segment stays open.
+    pub(crate) fn unproven(&self, chunks_min: usize) -> (Vec<ChunkEntry>, Option<Closing>) {
         let full = chunks_in(self.disk_bytes);
         let closes = self.rolled && self.disk_bytes == self.bytes;
-        if self.proven_closing.is_some() || !closes && full - self.proven_chunks < worth {
+        if self.proven_closing.is_some() || !closes && full - self.proven_chunks < chunks_min {
             return (Vec::new(), None);
         }
         let mut entries: Vec<_> = (self.proven_chunks..full).map(|chunk| self.entry(chunk)).collect();
@@ -418,15 +419,15 @@ impl Segment {
     }
 
     /// The file position of the next marked chunk from `from` on, or `u64::MAX`.
-    pub(crate) fn sound_until(&self, from: u64) -> u64 {
+    pub(crate) fn intact_until(&self, from: u64) -> u64 {
         self.marks.next_marked(chunks_in(from)).map_or(u64::MAX, |chunk| chunk as u64 * CHUNK)
     }
 
     /// The CRCs for a read of `from..to`. Both are chunk boundaries, or `to` is the end of the file.
     pub(crate) fn checksums(&self, from: u64, to: u64) -> Vec<u32> {
-        assert!(self.known, "the checksum file is read first");
+        assert!(self.is_loaded, "the checksum file is read first");
         assert!(from.is_multiple_of(CHUNK) && from < to && to <= self.disk_bytes, "a read covers what is on disk");
-        assert!(self.sound_until(from) >= to, "damaged chunks are not read");
+        assert!(self.intact_until(from) >= to, "damaged chunks are not read");
         let mut crcs = self.crcs[chunks_in(from)..chunks_in(to)].to_vec();
         if !to.is_multiple_of(CHUNK) {
             assert_eq!(to, self.disk_bytes, "a read ends with a chunk or with what is on disk");
@@ -447,7 +448,7 @@ impl Segment {
 
     /// The checksum of the chunk's bytes on disk, or `None` if it is lost.
     pub(crate) fn checksum_of(&self, chunk: usize) -> Option<u32> {
-        assert!(self.known, "the checksum file is read first");
+        assert!(self.is_loaded, "the checksum file is read first");
         self.marks.knows_checksum(chunk).then(|| self.stored_checksum(chunk))
     }
 
@@ -472,28 +473,28 @@ impl Segment {
     }
 
     /// Marks the entries of the checksum file that differ from memory. Returns the first.
-    pub(crate) fn compare_side_file(&mut self, found: &Salvaged, entries: usize) -> Option<usize> {
-        let is_other = |number: &usize| {
-            let known = self.side_entry(*number);
+    pub(crate) fn compare_checksum_file(&mut self, found: &Salvaged, entries: usize) -> Option<usize> {
+        let differs = |number: &usize| {
+            let known = self.checksum_entry(*number);
             let found = found.entries.get(*number).copied().flatten();
             found.is_none_or(|found| (found.bytes, found.crc) != (known.bytes, known.crc))
         };
         let known = (0..entries).filter(|entry| self.marks.knows_checksum(*entry));
-        let lost: Vec<usize> = known.filter(is_other).collect();
-        lost.iter().for_each(|entry| self.marks.lose_entry(*entry));
+        let lost: Vec<usize> = known.filter(differs).collect();
+        lost.iter().for_each(|entry| self.marks.mark_entry_lost(*entry));
         let has_header = found.has_header && found.discarded == self.discarded;
         if !has_header {
-            self.marks.lose_header();
+            self.marks.mark_header_lost();
         }
         lost.first().copied().or((!has_header).then_some(0))
     }
 
     /// The indexed batch boundaries before and after the chunks.
     pub(crate) fn span(&self, chunks: &Range<usize>) -> (Entry, Entry) {
-        let entry = |stretch: IndexEntry| stretch.entry(self.base);
+        let entry = |index_entry: IndexEntry| index_entry.entry(self.base);
         (
-            self.index.before_chunk(chunks.start).map_or(Entry { offset: self.base, place: 0 }, entry),
-            self.index.stretch_from(chunks.end).map_or(Entry { offset: self.next_offset, place: self.bytes }, entry),
+            self.index.before_chunk(chunks.start).map_or(Entry { offset: self.base, file_pos: 0 }, entry),
+            self.index.entry_from(chunks.end).map_or(Entry { offset: self.next_offset, file_pos: self.bytes }, entry),
         )
     }
 }

@@ -25,8 +25,8 @@ pub(super) use self::{
     reader::Reader,
     segments::Segments,
     selection::{ReadLimits, Selection},
-    snapshot_batches::{ApplyCursor, check_ahead, pass_over},
-    tail::{Arrival, Tail},
+    snapshot_batches::{ApplyCursor, check_ahead, skip_batch},
+    tail::{NewBatch, Tail},
     trimming::Trimming,
     writeback::Writeback,
 };

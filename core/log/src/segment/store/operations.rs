@@ -16,31 +16,31 @@ pub(crate) struct Operations(Vec<Operation>);
 pub(crate) struct Operation {
     id: OperationId,
     verb: &'static str,
-    place: Place,
+    target: Target,
 }
 
 #[derive(Debug)]
-enum Place {
+enum Target {
     File(FileName),
     Directory(Directory),
 }
 
 impl Operations {
     pub(crate) fn start(&mut self, issuer: Issuer, action: DiskAction, effects: &mut Effects, ids: &mut OperationIds) {
-        let (verb, place) = match &action {
-            DiskAction::Create { file, .. } => ("creation", Place::File(*file)),
-            DiskAction::Write { file, .. } => ("write", Place::File(*file)),
-            DiskAction::Sync { file } => ("sync", Place::File(*file)),
-            DiskAction::SyncDirectory { directory } => ("sync", Place::Directory(*directory)),
-            DiskAction::Read { file, .. } => ("read", Place::File(*file)),
-            DiskAction::Truncate { file, .. } => ("truncation", Place::File(*file)),
-            DiskAction::Rename { from, .. } => ("rename", Place::File(*from)),
-            DiskAction::Remove { file } => ("removal", Place::File(*file)),
+        let (verb, target) = match &action {
+            DiskAction::Create { file, .. } => ("creation", Target::File(*file)),
+            DiskAction::Write { file, .. } => ("write", Target::File(*file)),
+            DiskAction::Sync { file } => ("sync", Target::File(*file)),
+            DiskAction::SyncDirectory { directory } => ("sync", Target::Directory(*directory)),
+            DiskAction::Read { file, .. } => ("read", Target::File(*file)),
+            DiskAction::Truncate { file, .. } => ("truncation", Target::File(*file)),
+            DiskAction::Rename { from, .. } => ("rename", Target::File(*from)),
+            DiskAction::Remove { file } => ("removal", Target::File(*file)),
             DiskAction::Previous(_) => unreachable!("a log has no previous incarnation"),
-            DiskAction::List { directory } => ("listing", Place::Directory(*directory)),
+            DiskAction::List { directory } => ("listing", Target::Directory(*directory)),
         };
         let id = ids.next_id(issuer);
-        self.0.push(Operation { id, verb, place });
+        self.0.push(Operation { id, verb, target });
         effects.disk.push(DiskOperation { id, action });
     }
 
@@ -57,9 +57,9 @@ impl Operations {
 
 impl Operation {
     pub(crate) fn failed(&self, error: DiskError) -> Exit {
-        let file = match self.place {
-            Place::File(file) => file.path(),
-            Place::Directory(directory) => format!("{}/", directory.path()),
+        let file = match self.target {
+            Target::File(file) => file.path(),
+            Target::Directory(directory) => format!("{}/", directory.path()),
         };
         Exit::DiskFailed { operation: self.verb, file, error }
     }

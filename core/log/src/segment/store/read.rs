@@ -45,7 +45,7 @@ enum Content {
         scan_from: u64,
     },
     /// The segment's checksum file, which must be loaded before its batches are read.
-    SideFile,
+    ChecksumFile,
 }
 
 /// The target of a search.
@@ -63,35 +63,35 @@ pub(crate) enum Scan {
     /// The contents of a checksum file.
     Checksums(Salvaged),
     /// No match. The search continues at offset `next`.
-    Passed {
+    NoMatch {
         next: Offset,
     },
-    /// The batch with offset `next` is cut off. Read `needed` bytes at file position `place`.
+    /// The batch with offset `next` is cut off. Read `needed` bytes at file position `file_pos`.
     Short {
-        place: u64,
+        file_pos: u64,
         needed: usize,
         next: Offset,
     },
 }
 
 impl ReadPlan {
-    /// Plans a read of at least `needed` bytes from the batch at `place`. `None` if they are damaged.
-    pub(crate) fn new(segment: &Segment, place: u64, needed: usize, from: Offset, goal: Goal) -> Option<Self> {
-        if segment.discarded.place > 0 && from < segment.first_offset() {
+    /// Plans a read of at least `needed` bytes from the batch at `file_pos`. `None` if they are damaged.
+    pub(crate) fn new(segment: &Segment, file_pos: u64, needed: usize, from: Offset, goal: Goal) -> Option<Self> {
+        if segment.discarded.file_pos > 0 && from < segment.first_offset() {
             return None;
         }
-        let place = place.max(segment.discarded.place.into());
+        let file_pos = file_pos.max(segment.discarded.file_pos.into());
         let wanted = match goal {
             Goal::Batches(allowance) => allowance.max_bytes.min(FETCH_BYTES_MAX).max(needed),
             Goal::Timestamp { .. } => needed,
         };
-        let offset = place / CHUNK * CHUNK;
-        let end = (place + wanted.max(1) as u64).next_multiple_of(CHUNK).min(segment.disk_bytes);
-        let sound = segment.sound_until(offset);
-        if sound < place + needed.max(1) as u64 {
+        let offset = file_pos / CHUNK * CHUNK;
+        let end = (file_pos + wanted.max(1) as u64).next_multiple_of(CHUNK).min(segment.disk_bytes);
+        let intact = segment.intact_until(offset);
+        if intact < file_pos + needed.max(1) as u64 {
             return None;
         }
-        let end = end.min(sound);
+        let end = end.min(intact);
         Some(Self {
             file: segment.log_file(),
             group: segment.group,
@@ -101,45 +101,45 @@ impl ReadPlan {
             content: Content::Batches {
                 checksums: segment.checksums(offset, end),
                 discarded: segment.discarded,
-                scan_from: place,
+                scan_from: file_pos,
             },
             from,
             goal,
         })
     }
 
-    /// A read of whole chunks of a compacted file; the batch at `place` is where to begin looking.
-    pub(crate) fn of_part(
+    /// A read of whole chunks of a compacted file; the batch at `file_pos` is where to begin looking.
+    pub(crate) fn of_compacted(
         file: FileName,
         group: GroupId,
         span: Range<u64>,
         checksums: Vec<u32>,
-        place: u64,
+        file_pos: u64,
         from: Offset,
         goal: Goal,
     ) -> Self {
         let length = usize::try_from(span.end - span.start).expect("a read is bounded");
-        let content = Content::Batches { checksums, discarded: Discarded::default(), scan_from: place };
+        let content = Content::Batches { checksums, discarded: Discarded::default(), scan_from: file_pos };
         Self { file, group, base: from, offset: span.start, length, content, from, goal }
     }
 
     /// Loads a segment's checksum file, after which the search continues.
-    pub(super) fn of_side_file(segment: &Segment, from: Offset, goal: Goal) -> Self {
+    pub(super) fn of_checksum_file(segment: &Segment, from: Offset, goal: Goal) -> Self {
         Self {
             file: segment.checksum_file(),
             group: segment.group,
             base: segment.base,
             offset: 0,
-            length: usize::try_from(segment.side_file_bytes()).expect("a checksum file has a largest length"),
-            content: Content::SideFile,
+            length: usize::try_from(segment.checksum_file_bytes()).expect("a checksum file has a largest length"),
+            content: Content::ChecksumFile,
             from,
             goal,
         }
     }
 
     /// Loads a segment's checksum file without searching.
-    pub(crate) fn to_learn(segment: &Segment) -> Self {
-        Self::of_side_file(segment, segment.base, Goal::Batches(ReadLimits::one_batch(segment.base)))
+    pub(crate) fn to_load(segment: &Segment) -> Self {
+        Self::of_checksum_file(segment, segment.base, Goal::Batches(ReadLimits::one_batch(segment.base)))
     }
 
     pub fn action(&self) -> DiskAction {
@@ -155,12 +155,12 @@ impl ReadPlan {
         chunks_in(self.offset)..chunks_in(self.offset + self.length as u64 + CHUNK - 1)
     }
 
-    pub(super) fn is_of_side_file(&self) -> bool {
-        matches!(self.content, Content::SideFile)
+    pub(super) fn is_of_checksum_file(&self) -> bool {
+        matches!(self.content, Content::ChecksumFile)
     }
 
     pub(crate) fn scan(&self, result: DiskResult) -> Result<Scan, ReadError> {
-        if self.is_of_side_file() {
+        if self.is_of_checksum_file() {
             // An unreadable or missing file counts as damaged.
             let bytes = result.map(read_bytes).unwrap_or_default();
             let salvaged = checksums::salvage(self.group, self.base, &bytes);
@@ -176,7 +176,7 @@ impl ReadPlan {
         }
         let (checksums, discarded, scan_from) = match &self.content {
             Content::Batches { checksums, discarded, scan_from } => (checksums, discarded, scan_from),
-            Content::SideFile => unreachable!("told apart above"),
+            Content::ChecksumFile => unreachable!("told apart above"),
         };
         self.verify(&bytes, checksums, *discarded)?;
         let first = usize::try_from(scan_from - self.offset).expect("inside the first chunk");
@@ -190,12 +190,12 @@ impl ReadPlan {
     fn verify(&self, bytes: &[u8], checksums: &[u32], discarded: Discarded) -> Result<(), Damage> {
         let chunks = bytes.chunks(SEGMENT_CHUNK_BYTES);
         assert_eq!(chunks.len(), checksums.len(), "a plan has a checksum for each chunk");
-        let mut sound = chunks
+        let mut intact = chunks
             .zip(checksums)
             .zip(self.chunks())
             .map(|((bytes, &crc), chunk)| discarded.verifies(chunk, bytes, crc));
-        let Some(first) = sound.position(|sound| !sound) else { return Ok(()) };
-        let more = sound.take_while(|sound| !sound).count();
+        let Some(first) = intact.position(|intact| !intact) else { return Ok(()) };
+        let more = intact.take_while(|intact| !intact).count();
         let first = chunks_in(self.offset) + first;
         Err(Damage::chunks(self.file, first..first + 1 + more, DamageKind::ChunkChecksum))
     }
@@ -210,7 +210,7 @@ impl ReadPlan {
                 Some(header) => header,
                 None if is_begun => break,
                 // The batch after the fillers may be in the next segment.
-                None if from > self.from => return Ok(Scan::Passed { next: from }),
+                None if from > self.from => return Ok(Scan::NoMatch { next: from }),
                 None => return Ok(self.short(at, HEADER_BYTES, self.from)),
             };
             if header.next_offset <= self.from {
@@ -247,7 +247,7 @@ impl ReadPlan {
         while at < bytes.len() {
             let Some(header) = self.header(bytes, at)? else { return Ok(self.short(at, HEADER_BYTES, next)) };
             if header.next_offset > upper {
-                return Ok(Scan::Passed { next: upper });
+                return Ok(Scan::NoMatch { next: upper });
             }
             if header.next_offset > self.from && header.max_timestamp >= timestamp {
                 if header.bytes > bytes.len() - at {
@@ -262,7 +262,7 @@ impl ReadPlan {
             next = next.max(header.next_offset);
             at += header.bytes;
         }
-        Ok(Scan::Passed { next })
+        Ok(Scan::NoMatch { next })
     }
 
     /// The header at `at`; `None` if the bytes end before it does.
@@ -272,7 +272,7 @@ impl ReadPlan {
     }
 
     fn short(&self, at: usize, needed: usize, next: Offset) -> Scan {
-        Scan::Short { place: self.offset + at as u64, needed, next }
+        Scan::Short { file_pos: self.offset + at as u64, needed, next }
     }
 
     fn damage(&self, at: usize, kind: DamageKind) -> Damage {
@@ -280,8 +280,8 @@ impl ReadPlan {
     }
 
     /// The error for a missing batch at a file position.
-    pub(crate) fn no_batch(&self, place: u64) -> Damage {
-        Damage { file: self.file, offset: place, bytes: HEADER_BYTES as u64, kind: DamageKind::NoBatch }
+    pub(crate) fn no_batch(&self, file_pos: u64) -> Damage {
+        Damage { file: self.file, offset: file_pos, bytes: HEADER_BYTES as u64, kind: DamageKind::NoBatch }
     }
 }
 

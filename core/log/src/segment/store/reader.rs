@@ -18,14 +18,14 @@ pub(crate) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    pub(crate) fn look_for(&mut self, from: Offset, goal: Goal) -> ReadResult {
+    pub(crate) fn search(&mut self, from: Offset, goal: Goal) -> ReadResult {
         match goal {
-            Goal::Batches(allowance) => self.look_for_batches(from, allowance),
-            Goal::Timestamp { timestamp, upper } => self.look_for_timestamp(from, timestamp, upper),
+            Goal::Batches(allowance) => self.search_batches(from, allowance),
+            Goal::Timestamp { timestamp, upper } => self.search_timestamp(from, timestamp, upper),
         }
     }
 
-    fn look_for_batches(&mut self, from: Offset, allowance: ReadLimits) -> ReadResult {
+    fn search_batches(&mut self, from: Offset, allowance: ReadLimits) -> ReadResult {
         if from >= allowance.upper {
             return ReadResult::Empty;
         }
@@ -37,20 +37,20 @@ impl Reader<'_> {
         let number = self.segments.segment_of(from);
         let segment = &self.segments[number];
         let goal = Goal::Batches(allowance);
-        if !segment.known {
-            return self.plan_side_file(number, from, goal);
+        if !segment.is_loaded {
+            return self.plan_checksum_file(number, from, goal);
         }
         let entry = segment.index.at_or_before(segment.base, from);
-        self.plan(number, entry.place, 0, from, goal)
+        self.plan(number, entry.file_pos, 0, from, goal)
     }
 
-    fn plan_side_file(&mut self, segment: usize, from: Offset, goal: Goal) -> ReadResult {
+    fn plan_checksum_file(&mut self, segment: usize, from: Offset, goal: Goal) -> ReadResult {
         self.segments.pin(segment);
-        ReadResult::NeedsDisk(ReadPlan::of_side_file(&self.segments[segment], from, goal))
+        ReadResult::NeedsDisk(ReadPlan::of_checksum_file(&self.segments[segment], from, goal))
     }
 
-    fn plan(&mut self, segment: usize, place: u64, needed: usize, from: Offset, goal: Goal) -> ReadResult {
-        match ReadPlan::new(&self.segments[segment], place, needed, from, goal) {
+    fn plan(&mut self, segment: usize, file_pos: u64, needed: usize, from: Offset, goal: Goal) -> ReadResult {
+        match ReadPlan::new(&self.segments[segment], file_pos, needed, from, goal) {
             Some(plan) => {
                 self.segments.pin(segment);
                 self.segments[segment].idle_sweeps = 0;
@@ -60,7 +60,7 @@ impl Reader<'_> {
         }
     }
 
-    fn look_for_timestamp(&mut self, from: Offset, timestamp: i64, upper: Offset) -> ReadResult {
+    fn search_timestamp(&mut self, from: Offset, timestamp: i64, upper: Offset) -> ReadResult {
         if from >= upper {
             return ReadResult::Empty;
         }
@@ -70,23 +70,24 @@ impl Reader<'_> {
         let mut candidates =
             later.filter(|(_, segment)| segment.max_timestamp.is_some_and(|(most, _)| most >= timestamp));
         let candidate = candidates.find_map(|(number, segment)| {
-            let entry = segment.known.then(|| segment.index.timestamp(segment.base, from, timestamp));
+            let entry = segment.is_loaded.then(|| segment.index.timestamp(segment.base, from, timestamp));
             // Without its index in memory, a segment is always a candidate.
-            let is_certain = segment.marks.first_unknown().is_none();
-            (!is_certain || entry.is_none_or(|entry| entry.is_some())).then(|| (number, entry.flatten(), is_certain))
+            let is_index_complete = segment.marks.first_unknown().is_none();
+            (!is_index_complete || entry.is_none_or(|entry| entry.is_some()))
+                .then(|| (number, entry.flatten(), is_index_complete))
         });
-        let Some((number, entry, is_certain)) = candidate else { return ReadResult::Empty };
-        if !is_certain {
+        let Some((number, entry, is_index_complete)) = candidate else { return ReadResult::Empty };
+        if !is_index_complete {
             // Some of the segment's index entries are lost.
             return ReadResult::Damaged;
         }
-        let Some(entry) = entry else { return self.plan_side_file(number, from, goal) };
+        let Some(entry) = entry else { return self.plan_checksum_file(number, from, goal) };
         let from = from.max(entry.offset);
         if from >= upper {
             return ReadResult::Empty;
         }
         if self.tail.first_offset().is_none_or(|first| from < first) {
-            return self.plan(number, entry.place, 0, from, goal);
+            return self.plan(number, entry.file_pos, 0, from, goal);
         }
         let Some(offset) = self.tail.find_timestamp(from, upper, timestamp) else { return ReadResult::Empty };
         let mut selection = Selection::new(ReadLimits::one_batch(upper));
@@ -100,21 +101,21 @@ impl Reader<'_> {
             Scan::Found(batches) => Ok(ReadResult::Ready(batches)),
             Scan::Checksums(found) => {
                 let segment = self.segments.segment_of(plan.base);
-                self.segments[segment].learn(&found);
-                Ok(self.look_for(plan.from, plan.goal))
+                self.segments[segment].load_checksums(&found);
+                Ok(self.search(plan.from, plan.goal))
             }
-            Scan::Passed { next } => Ok(self.look_for(next, plan.goal)),
+            Scan::NoMatch { next } => Ok(self.search(next, plan.goal)),
             Scan::Short { next, .. } if self.tail.first_offset().is_some_and(|first| next >= first) => {
-                Ok(self.look_for(next, plan.goal))
+                Ok(self.search(next, plan.goal))
             }
-            Scan::Short { place, needed, next } => {
+            Scan::Short { file_pos, needed, next } => {
                 let number = self.segments.segment_of(plan.base);
                 let segment = &self.segments[number];
                 assert_eq!(segment.base, plan.base, "a segment stays while it is read");
-                if place + needed as u64 > segment.disk_bytes {
-                    return Err(plan.no_batch(place).into());
+                if file_pos + needed as u64 > segment.disk_bytes {
+                    return Err(plan.no_batch(file_pos).into());
                 }
-                Ok(self.plan(number, place, needed, next, plan.goal))
+                Ok(self.plan(number, file_pos, needed, next, plan.goal))
             }
         }
     }

@@ -19,7 +19,7 @@ pub(crate) struct Segments {
     /// CRC of all bytes up to the last full chunk of the last segment.
     content_crc: ContentCrc,
     /// The log's running CRC, up to the last full chunk that the latest checkpoint image has in segment files.
-    imaged: CrcCursor,
+    checkpointed: CrcCursor,
 }
 
 impl std::ops::Deref for Segments {
@@ -68,7 +68,7 @@ impl Segments {
             // All segments but the last are rolled, even if their checksum files still lack the closing entry.
             before.iter_mut().for_each(|segment| segment.rolled = true);
         }
-        let imaged = CrcCursor {
+        let checkpointed = CrcCursor {
             segment: segments.len().saturating_sub(1),
             chunks: segments.last().map_or(0, |last| chunks_in(last.bytes)),
             crc: image.content_crc,
@@ -78,7 +78,7 @@ impl Segments {
             begin: image.begin,
             next_offset: image.next_offset,
             content_crc: image.content_crc,
-            imaged,
+            checkpointed,
         }
     }
 
@@ -111,13 +111,14 @@ impl Segments {
     }
 
     pub(crate) fn remove_front(&mut self, count: usize) -> Vec<Segment> {
-        if self.imaged.segment < count {
+        if self.checkpointed.segment < count {
             // Extend the running CRC over the removed segments now, because the next checkpoint continues from it.
             let last = &self.list[count - 1];
-            self.imaged.advance(&self.list[..count], chunks_in(last.bytes));
-            self.imaged = CrcCursor { segment: count, chunks: 0, crc: self.imaged.crc.with_rest(last.rest()) };
+            self.checkpointed.advance(&self.list[..count], chunks_in(last.bytes));
+            self.checkpointed =
+                CrcCursor { segment: count, chunks: 0, crc: self.checkpointed.crc.with_rest(last.rest()) };
         }
-        self.imaged.segment -= count;
+        self.checkpointed.segment -= count;
         let gone: Vec<Segment> = self.list.drain(..count).collect();
         let last = gone.last().expect("there is one");
         self.begin = Begin { offset: last.next_offset, position: last.end(), ..self.begin };
@@ -131,8 +132,8 @@ impl Segments {
 
     /// Removes all segments and restarts the content CRC at `begin`.
     pub(crate) fn reset(&mut self, begin: Begin) {
-        let (list, content_crc, imaged) = Default::default();
-        *self = Self { list, begin, next_offset: begin.offset, content_crc, imaged };
+        let (list, content_crc, checkpointed) = Default::default();
+        *self = Self { list, begin, next_offset: begin.offset, content_crc, checkpointed };
     }
 
     /// The images of the segments up to `synced`, and the content CRC up to the last full chunk there.
@@ -145,18 +146,18 @@ impl Segments {
         let segments: Vec<_> =
             held.iter().map(|segment| segment.image(segment.bytes.min(synced - segment.start))).collect();
         if let Some(last) = held.last() {
-            self.imaged.advance(held, chunks_in(last.bytes.min(synced - last.start)));
+            self.checkpointed.advance(held, chunks_in(last.bytes.min(synced - last.start)));
         }
-        (segments, self.imaged.crc)
+        (segments, self.checkpointed.crc)
     }
 
     /// The segments whose index can be reloaded from the checksum file, newest first.
     pub(crate) fn evictable(&mut self, applied: Offset) -> impl Iterator<Item = &mut Segment> {
-        // The next image needs the checksums from `imaged` on, and apply needs those from `applied` on.
-        self.list.iter_mut().take(self.imaged.segment).rev().filter(move |segment| {
+        // The next image needs the checksums from `checkpointed` on, and apply needs those from `applied` on.
+        self.list.iter_mut().take(self.checkpointed.segment).rev().filter(move |segment| {
             let is_closed = segment.proven_closing.is_some() && segment.bytes == segment.disk_bytes;
-            let is_intact = segment.marks.is_empty() && segment.discarded.place == 0;
-            segment.known && is_closed && is_intact && segment.reads == 0 && segment.next_offset < applied
+            let is_intact = segment.marks.is_empty() && segment.discarded.file_pos == 0;
+            segment.is_loaded && is_closed && is_intact && segment.reads == 0 && segment.next_offset < applied
         })
     }
 

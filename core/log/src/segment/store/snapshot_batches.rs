@@ -103,7 +103,7 @@ impl ApplyCursor {
 
 impl Within {
     /// Renumbers the position after the first `count` segments were removed.
-    pub(crate) fn segments_gone(&mut self, count: usize) {
+    pub(crate) fn segments_removed(&mut self, count: usize) {
         *self = match self.segment.checked_sub(count) {
             Some(segment) => Self { segment, ..*self },
             // The position was the end of the last removed segment.
@@ -184,7 +184,7 @@ pub(crate) fn check_ahead(segments: &Segments, bytes: &Bytes) -> Result<Vec<(Bat
 }
 
 /// Skips an applied batch below the first segment. Returns the state machine's new position.
-pub(crate) fn pass_over(
+pub(crate) fn skip_batch(
     segments: &Segments,
     settings: &LogSettings,
     position: Position,

@@ -63,7 +63,7 @@ struct Run {
 }
 
 /// One batch as it is appended.
-pub(crate) struct Arrival {
+pub(crate) struct NewBatch {
     pub(crate) header: Bytes,
     pub(crate) body: Bytes,
     /// Bytes of the allocations that `header` and `body` keep alive.
@@ -73,7 +73,7 @@ pub(crate) struct Arrival {
     pub(crate) at: Monotonic,
 }
 
-impl Arrival {
+impl NewBatch {
     fn bytes(&self) -> usize {
         self.header.len() + self.body.len()
     }
@@ -102,17 +102,17 @@ impl Tail {
 
     /// The append time of the run or batch that holds `position`.
     pub(crate) fn since(&self, position: Position) -> Option<Monotonic> {
-        self.pieces.get(self.piece_behind(position)).map(|piece| match &piece.storage {
+        self.pieces.get(self.piece_after(position)).map(|piece| match &piece.storage {
             Storage::Chunk(chunk) => chunk.since(position),
             Storage::Shared { since, .. } => *since,
         })
     }
 
-    pub(crate) fn append(&mut self, arrival: Arrival) {
+    pub(crate) fn append(&mut self, new_batch: NewBatch) {
         if let Some(last) = self.pieces.back() {
-            assert_eq!(last.end, arrival.position, "the tail has no gap");
+            assert_eq!(last.end, new_batch.position, "the tail has no gap");
         }
-        if arrival.bytes() < BATCH_SHARED_BYTES_MIN { self.copy(&arrival) } else { self.share(arrival) }
+        if new_batch.bytes() < BATCH_SHARED_BYTES_MIN { self.copy(&new_batch) } else { self.share(new_batch) }
     }
 
     /// Resets the buffer size to the minimum, because the new segment may receive few bytes.
@@ -130,55 +130,55 @@ impl Tail {
         }
     }
 
-    fn copy(&mut self, arrival: &Arrival) {
-        if !self.pieces.back().is_some_and(|piece| piece.has_room(arrival.bytes())) {
+    fn copy(&mut self, new_batch: &NewBatch) {
+        if !self.pieces.back().is_some_and(|piece| piece.has_room(new_batch.bytes())) {
             self.seal();
-            let capacity = self.chunk_bytes.max(arrival.bytes().next_power_of_two());
+            let capacity = self.chunk_bytes.max(new_batch.bytes().next_power_of_two());
             self.chunk_bytes = (capacity * 2).min(SEGMENT_CHUNK_BYTES);
             self.bytes += capacity;
             self.pieces.push_back(Piece {
-                start: arrival.position,
-                end: arrival.position,
-                base_offset: arrival.base_offset,
+                start: new_batch.position,
+                end: new_batch.position,
+                base_offset: new_batch.base_offset,
                 charge: capacity,
                 storage: Storage::Chunk(Chunk {
                     runs: Vec::new(),
                     open: BytesMut::with_capacity(capacity),
-                    open_start: arrival.position,
-                    open_offset: arrival.base_offset,
-                    open_since: arrival.at,
+                    open_start: new_batch.position,
+                    open_offset: new_batch.base_offset,
+                    open_since: new_batch.at,
                 }),
             });
         }
         let piece = self.pieces.back_mut().expect("a chunk with room was found or pushed");
         let Storage::Chunk(chunk) = &mut piece.storage else { unreachable!("only a chunk has room") };
         if chunk.open.is_empty() {
-            chunk.open_start = arrival.position;
-            chunk.open_offset = arrival.base_offset;
-            chunk.open_since = arrival.at;
+            chunk.open_start = new_batch.position;
+            chunk.open_offset = new_batch.base_offset;
+            chunk.open_since = new_batch.at;
         }
-        chunk.open.extend_from_slice(&arrival.header);
-        chunk.open.extend_from_slice(&arrival.body);
-        piece.end = arrival.end();
+        chunk.open.extend_from_slice(&new_batch.header);
+        chunk.open.extend_from_slice(&new_batch.body);
+        piece.end = new_batch.end();
     }
 
-    fn share(&mut self, arrival: Arrival) {
+    fn share(&mut self, new_batch: NewBatch) {
         self.seal();
-        let charge = arrival.allocation_bytes.max(arrival.bytes());
+        let charge = new_batch.allocation_bytes.max(new_batch.bytes());
         self.bytes += charge;
         self.pieces.push_back(Piece {
-            start: arrival.position,
-            end: arrival.end(),
-            base_offset: arrival.base_offset,
+            start: new_batch.position,
+            end: new_batch.end(),
+            base_offset: new_batch.base_offset,
             charge,
-            storage: Storage::Shared { header: arrival.header, body: arrival.body, since: arrival.at },
+            storage: Storage::Shared { header: new_batch.header, body: new_batch.body, since: new_batch.at },
         });
     }
 
     /// Returns the bytes of a range without copying them.
     pub(crate) fn slices(&mut self, range: Range<Position>) -> Vec<Bytes> {
         let mut slices = Vec::new();
-        let first = self.piece_behind(range.start);
+        let first = self.piece_after(range.start);
         for piece in self.pieces.range_mut(first..) {
             if piece.start >= range.end {
                 break;
@@ -196,7 +196,7 @@ impl Tail {
 
     /// The position and base offset of the batch that holds `position`, if it is in memory.
     pub(crate) fn batch_at(&self, position: Position) -> Option<(Position, Offset)> {
-        let piece = self.pieces.get(self.piece_behind(position)).filter(|piece| piece.start <= position)?;
+        let piece = self.pieces.get(self.piece_after(position)).filter(|piece| piece.start <= position)?;
         Some(piece.batch_at(position))
     }
 
@@ -241,7 +241,7 @@ impl Tail {
     }
 
     /// The first piece that ends after `position`.
-    fn piece_behind(&self, position: Position) -> usize {
+    fn piece_after(&self, position: Position) -> usize {
         self.pieces.partition_point(|piece| piece.end <= position)
     }
 }
@@ -271,8 +271,8 @@ impl Piece {
             let end = start + bytes.len() as u64;
             let (from, to) = (start.max(range.start), end.min(range.end));
             if from < to {
-                let place = |at: Position| usize::try_from(at - start).expect("inside a slice");
-                slices.push(bytes.slice(place(from)..place(to)));
+                let relative = |at: Position| usize::try_from(at - start).expect("inside a slice");
+                slices.push(bytes.slice(relative(from)..relative(to)));
             }
         };
         match &self.storage {
@@ -295,9 +295,9 @@ impl Piece {
             runs.find(|(start, bytes)| *start + bytes.len() as u64 > position).expect("the piece ends behind it");
         batches(bytes)
             .map(|batch| batch.expect(CHECKED))
-            .map(|(place, header)| (start + place as u64, header))
-            .find(|(place, header)| *place + header.bytes as u64 > position)
-            .map(|(place, header)| (place, header.base_offset))
+            .map(|(relative, header)| (start + relative as u64, header))
+            .find(|(relative, header)| *relative + header.bytes as u64 > position)
+            .map(|(relative, header)| (relative, header.base_offset))
             .expect("a run holds whole batches")
     }
 
@@ -344,7 +344,7 @@ fn select_run(run: &Bytes, from: Offset, selection: &mut Selection) -> bool {
     let mut taken: Option<Range<usize>> = None;
     let mut more = true;
     for batch in batches(run) {
-        let (place, header) = batch.expect(CHECKED);
+        let (relative, header) = batch.expect(CHECKED);
         if header.next_offset <= from {
             continue;
         }
@@ -356,8 +356,8 @@ fn select_run(run: &Bytes, from: Offset, selection: &mut Selection) -> bool {
             more = false;
             break;
         }
-        let start = taken.map_or(place, |range| range.start);
-        taken = Some(start..place + header.bytes);
+        let start = taken.map_or(relative, |range| range.start);
+        taken = Some(start..relative + header.bytes);
     }
     if let Some(range) = taken {
         selection.take(run.slice(range));
@@ -367,8 +367,8 @@ fn select_run(run: &Bytes, from: Offset, selection: &mut Selection) -> bool {
 
 impl Chunk {
     fn since(&self, position: Position) -> Monotonic {
-        let behind = self.runs.partition_point(|run| run.start + run.bytes.len() as u64 <= position);
-        self.runs.get(behind).map_or(self.open_since, |run| run.since)
+        let first_after = self.runs.partition_point(|run| run.start + run.bytes.len() as u64 <= position);
+        self.runs.get(first_after).map_or(self.open_since, |run| run.since)
     }
 
     /// Turns the batches appended since the last freeze into an immutable [`Run`]. Returns the extra memory charge.

@@ -13,11 +13,11 @@ use super::operations::Operations;
 #[derive(Debug, Default)]
 pub(crate) struct Trimming {
     /// Files that wait for a durable trim record.
-    named: Vec<FileName>,
-    /// A trim record has been requested for all `named` files.
+    awaiting_record: Vec<FileName>,
+    /// A trim record has been requested for all `awaiting_record` files.
     is_reported: bool,
     /// Files that can be removed now.
-    useless: Vec<FileName>,
+    obsolete: Vec<FileName>,
     /// Flushes wait for the removals, because a new file may reuse a name.
     holds_writes: bool,
     operations: Operations,
@@ -26,15 +26,15 @@ pub(crate) struct Trimming {
 impl Trimming {
     /// Adds files that a checkpoint may list.
     pub(crate) fn add(&mut self, files: impl IntoIterator<Item = FileName>) {
-        let before = self.named.len();
-        self.named.extend(files);
-        self.is_reported &= self.named.len() == before;
+        let before = self.awaiting_record.len();
+        self.awaiting_record.extend(files);
+        self.is_reported &= self.awaiting_record.len() == before;
     }
 
     /// Adds files that no checkpoint lists, and whose names may be reused.
-    pub(crate) fn add_useless(&mut self, files: impl IntoIterator<Item = FileName>) {
-        self.useless.extend(files);
-        self.holds_writes |= !self.useless.is_empty();
+    pub(crate) fn add_obsolete(&mut self, files: impl IntoIterator<Item = FileName>) {
+        self.obsolete.extend(files);
+        self.holds_writes |= !self.obsolete.is_empty();
     }
 
     /// Returns true once when a trim record is needed.
@@ -46,17 +46,17 @@ impl Trimming {
 
     /// Whether a trim record is needed and not yet requested.
     pub(crate) fn waits_for_record(&self) -> bool {
-        !self.is_reported && !self.named.is_empty()
+        !self.is_reported && !self.awaiting_record.is_empty()
     }
 
     /// Allows removal of the segment files below offset `begin`, whose trim record is now durable.
     pub(crate) fn recorded(&mut self, begin: Offset) {
         let is_before = |file: &mut FileName| matches!(file, FileName::Segment { base, .. } if *base < begin);
-        self.useless.extend(self.named.extract_if(.., is_before));
+        self.obsolete.extend(self.awaiting_record.extract_if(.., is_before));
     }
 
     pub(crate) fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
-        for file in self.useless.drain(..) {
+        for file in self.obsolete.drain(..) {
             self.operations.start(Issuer::Log(LogComponent::Trimming), DiskAction::Remove { file }, effects, ids);
         }
     }
@@ -72,7 +72,7 @@ impl Trimming {
     /// Completes an operation.
     pub(crate) fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<(), Exit> {
         self.operations.take(id).check(result)?;
-        self.holds_writes &= self.in_flight() || !self.useless.is_empty();
+        self.holds_writes &= self.in_flight() || !self.obsolete.is_empty();
         Ok(())
     }
 }

@@ -4,7 +4,7 @@
 //! segment. Checksum entries are batched, written, then synced. Invariant: an entry is written only after its chunk,
 //! and all entries of earlier segments, are synced.
 //!
-//! The first flush after a restart also rewrites the last partial block; see [`edge`].
+//! The first flush after a restart also rewrites the last partial block; see [`partial_block`].
 //!
 //! The caller starts a flush by passing a budget.
 
@@ -20,7 +20,7 @@ use super::{
     operations::Operations,
     tail::Tail,
 };
-use crate::segment::format::{CHUNK, Closing, Position, checksums, edge};
+use crate::segment::format::{CHUNK, Closing, Position, checksums, partial_block};
 
 const DATA: Issuer = Issuer::Log(LogComponent::SegmentData);
 const CHECKSUMS: Issuer = Issuer::Log(LogComponent::SegmentChecksums);
@@ -31,17 +31,17 @@ pub(crate) struct Writeback {
     /// The position after the last synced byte. During replay it may be ahead of the appended bytes.
     synced: Position,
     /// The partial block that ends at `synced`. Empty if there is none or it is unknown.
-    edge: Bytes,
-    /// The value of `edge` after the write in flight.
-    next_edge: Bytes,
+    partial_block: Bytes,
+    /// The value of `partial_block` after the write in flight.
+    next_partial_block: Bytes,
     /// This process has not rewritten the partial last block yet. A killed process may have left it unsynced.
-    is_edge_in_doubt: bool,
-    data: Data,
+    may_be_torn: bool,
+    data: DataStage,
     data_operations: Operations,
     /// The number of pending entries that triggers a write to the checksum file.
     pub(crate) prove_chunks: usize,
-    proof: Proof,
-    proof_operations: Operations,
+    checksum_stage: ChecksumStage,
+    checksum_operations: Operations,
     /// The directories above the segments are durable.
     directories_synced: bool,
     /// The last write found the disk full. It is retried only when `poll` is called with a nonzero budget.
@@ -53,7 +53,7 @@ fn sync_of(segment: &Segment) -> DiskAction {
 }
 
 #[derive(Debug)]
-enum Data {
+enum DataStage {
     Idle,
     /// `full` if one of the writes found no room.
     Writing {
@@ -72,11 +72,11 @@ struct Job {
     rest_crc: u32,
     new_file: bool,
     /// The flush also rewrites the previous segment's last block.
-    with_edge_before: bool,
+    with_partial_block: bool,
 }
 
 #[derive(Debug)]
-enum Proof {
+enum ChecksumStage {
     Idle,
     Writing(Entries),
     Syncing(Entries),
@@ -90,19 +90,24 @@ struct Entries {
 }
 
 impl Writeback {
-    /// `synced` is the end of the files, and `edge` their partial last block.
-    pub(crate) fn new(settings: &LogSettings, synced: Position, edge: Bytes, directories_synced: bool) -> Self {
+    /// `synced` is the end of the files, and `partial_block` their partial last block.
+    pub(crate) fn new(
+        settings: &LogSettings,
+        synced: Position,
+        partial_block: Bytes,
+        directories_synced: bool,
+    ) -> Self {
         Self {
             group: settings.group,
             prove_chunks: settings.prove_chunks,
             synced,
-            is_edge_in_doubt: !edge.is_empty(),
-            edge,
-            next_edge: Bytes::new(),
-            data: Data::Idle,
+            may_be_torn: !partial_block.is_empty(),
+            partial_block,
+            next_partial_block: Bytes::new(),
+            data: DataStage::Idle,
             data_operations: Operations::default(),
-            proof: Proof::Idle,
-            proof_operations: Operations::default(),
+            checksum_stage: ChecksumStage::Idle,
+            checksum_operations: Operations::default(),
             directories_synced,
             disk_full: false,
         }
@@ -112,8 +117,8 @@ impl Writeback {
         self.synced
     }
 
-    pub(crate) fn edge(&self) -> &Bytes {
-        &self.edge
+    pub(crate) fn partial_block(&self) -> &Bytes {
+        &self.partial_block
     }
 
     pub(crate) fn disk_full(&self) -> bool {
@@ -124,52 +129,52 @@ impl Writeback {
     pub(crate) fn adopt(&mut self, disk_end: Position) {
         assert!(disk_end >= self.synced, "segments follow one another");
         self.synced = disk_end;
-        self.edge = Bytes::new();
-        self.is_edge_in_doubt = false;
+        self.partial_block = Bytes::new();
+        self.may_be_torn = false;
     }
 
     /// The segment whose last block is written again along with the next bytes.
     pub(crate) fn rewrites(&self, segments: &[Segment]) -> Option<usize> {
         let next = segments.partition_point(|segment| segment.end() <= self.synced);
         let grows = segments.get(next)?.start < self.synced;
-        if self.edge.is_empty() {
+        if self.partial_block.is_empty() {
             None
         } else if grows {
             Some(next)
         } else {
-            next.checked_sub(1).filter(|_| self.is_edge_in_doubt)
+            next.checked_sub(1).filter(|_| self.may_be_torn)
         }
     }
 
     /// Renumbers the work in flight after the first `count` segments were removed.
-    pub(crate) fn segments_gone(&mut self, count: usize) {
+    pub(crate) fn segments_removed(&mut self, count: usize) {
         let renumber = |segment: &mut usize| {
             *segment = segment.checked_sub(count).expect("a segment stays while it is written");
         };
         match &mut self.data {
-            Data::Idle => {}
-            Data::Writing { job, .. } | Data::Syncing(job) => renumber(&mut job.segment),
+            DataStage::Idle => {}
+            DataStage::Writing { job, .. } | DataStage::Syncing(job) => renumber(&mut job.segment),
         }
-        match &mut self.proof {
-            Proof::Idle => {}
-            Proof::Writing(entries) | Proof::Syncing(entries) => renumber(&mut entries.segment),
+        match &mut self.checksum_stage {
+            ChecksumStage::Idle => {}
+            ChecksumStage::Writing(entries) | ChecksumStage::Syncing(entries) => renumber(&mut entries.segment),
         }
     }
 
     /// Whether both pipelines are idle.
     pub(crate) fn is_idle(&self) -> bool {
-        matches!((&self.data, &self.proof), (Data::Idle, Proof::Idle))
+        matches!((&self.data, &self.checksum_stage), (DataStage::Idle, ChecksumStage::Idle))
     }
 
     pub(crate) fn in_flight(&self) -> bool {
-        !self.data_operations.is_empty() || !self.proof_operations.is_empty()
+        !self.data_operations.is_empty() || !self.checksum_operations.is_empty()
     }
 
     /// Bytes on their way to the disk.
     pub(crate) fn writing(&self) -> u64 {
         match &self.data {
-            Data::Idle => 0,
-            Data::Writing { job, .. } | Data::Syncing(job) => job.target - self.synced,
+            DataStage::Idle => 0,
+            DataStage::Writing { job, .. } | DataStage::Syncing(job) => job.target - self.synced,
         }
     }
 
@@ -200,44 +205,44 @@ impl Writeback {
         effects: &mut Effects,
         ids: &mut OperationIds,
     ) -> u64 {
-        let Data::Idle = self.data else { return 0 };
+        let DataStage::Idle = self.data else { return 0 };
         let number = segments.partition_point(|segment| segment.end() <= self.synced);
         let Some(segment) = segments.get(number) else { return 0 };
         let from = self.synced;
         assert_eq!(from, segment.disk_end(), "a write begins where the file ends");
         let rewritten = self.rewrites(segments);
-        let with_edge_before = rewritten.is_some_and(|rewritten| rewritten < number);
-        let job = Job { with_edge_before, ..job(number, segment, from, budget) };
+        let with_partial_block = rewritten.is_some_and(|rewritten| rewritten < number);
+        let job = Job { with_partial_block, ..job(number, segment, from, budget) };
         let mut start = |action| self.data_operations.start(DATA, action, effects, ids);
         let mut slices = Vec::new();
-        if with_edge_before {
+        if with_partial_block {
             let before = &segments[number - 1];
-            let offset = before.disk_bytes - self.edge.len() as u64;
-            start(DiskAction::Write { file: before.log_file(), offset, slices: vec![self.edge.clone()] });
+            let offset = before.disk_bytes - self.partial_block.len() as u64;
+            start(DiskAction::Write { file: before.log_file(), offset, slices: vec![self.partial_block.clone()] });
         } else if rewritten.is_some() {
-            slices.push(self.edge.clone());
+            slices.push(self.partial_block.clone());
         }
-        let offset = from - segment.start - slices.iter().map(|edge| edge.len() as u64).sum::<u64>();
+        let offset = from - segment.start - slices.iter().map(|partial_block| partial_block.len() as u64).sum::<u64>();
         slices.extend(tail.slices(from..job.target));
-        self.next_edge = edge(&slices, job.target - segment.start);
+        self.next_partial_block = partial_block(&slices, job.target - segment.start);
         start(DiskAction::Write { file: segment.log_file(), offset, slices });
         if job.new_file {
             let header = checksums::encode_header(self.group, segment.base, segment.discarded);
             start(DiskAction::Write { file: segment.checksum_file(), offset: 0, slices: vec![header] });
         }
-        self.data = Data::Writing { job, full: false };
+        self.data = DataStage::Writing { job, full: false };
         job.target - from
     }
 
     fn sync_data(&mut self, segments: &[Segment], effects: &mut Effects, ids: &mut OperationIds) {
-        let Data::Writing { job, .. } = self.data else { return };
+        let DataStage::Writing { job, .. } = self.data else { return };
         if !self.data_operations.is_empty() {
             return;
         }
         let segment = &segments[job.segment];
         let mut start = |action| self.data_operations.start(DATA, action, effects, ids);
         start(sync_of(segment));
-        if job.with_edge_before {
+        if job.with_partial_block {
             start(sync_of(&segments[job.segment - 1]));
         }
         if job.new_file {
@@ -248,15 +253,15 @@ impl Writeback {
                 start(DiskAction::SyncDirectory { directory: Directory::Root });
             }
         }
-        self.data = Data::Syncing(job);
+        self.data = DataStage::Syncing(job);
     }
 
     fn write_entries(&mut self, segments: &[Segment], effects: &mut Effects, ids: &mut OperationIds) {
-        let Proof::Idle = self.proof else { return };
+        let ChecksumStage::Idle = self.checksum_stage else { return };
         // Checksum files are completed in order, so only the first segment without a closing entry can get new entries.
         let number = segments.partition_point(|segment| segment.proven_closing.is_some());
         let Some(segment) = segments.get(number) else { return };
-        if self.is_edge_in_doubt && segment.rolled && segment.disk_end() == self.synced {
+        if self.may_be_torn && segment.rolled && segment.disk_end() == self.synced {
             // A closed segment must be fully durable, so wait until its last block is rewritten.
             return;
         }
@@ -268,18 +273,18 @@ impl Writeback {
         let slice: Bytes = checksums::encode_entries(self.group, segment.base, segment.proven_chunks, &entries);
         let offset = checksums::entry_offset(segment.proven_chunks);
         let action = DiskAction::Write { file: segment.checksum_file(), offset, slices: vec![slice] };
-        self.proof_operations.start(CHECKSUMS, action, effects, ids);
-        self.proof = Proof::Writing(Entries { segment: number, chunks, closing });
+        self.checksum_operations.start(CHECKSUMS, action, effects, ids);
+        self.checksum_stage = ChecksumStage::Writing(Entries { segment: number, chunks, closing });
     }
 
     fn sync_entries(&mut self, segments: &[Segment], effects: &mut Effects, ids: &mut OperationIds) {
-        let Proof::Writing(entries) = self.proof else { return };
-        if !self.proof_operations.is_empty() {
+        let ChecksumStage::Writing(entries) = self.checksum_stage else { return };
+        if !self.checksum_operations.is_empty() {
             return;
         }
         let file = segments[entries.segment].checksum_file();
-        self.proof_operations.start(CHECKSUMS, DiskAction::Sync { file }, effects, ids);
-        self.proof = Proof::Syncing(entries);
+        self.checksum_operations.start(CHECKSUMS, DiskAction::Sync { file }, effects, ids);
+        self.checksum_stage = ChecksumStage::Syncing(entries);
     }
 
     /// Completes an operation. Call [`Writeback::poll`] afterwards.
@@ -287,8 +292,8 @@ impl Writeback {
         if id.issuer == DATA {
             let operation = self.data_operations.take(id);
             match (&mut self.data, result) {
-                (Data::Writing { full, .. }, Err(DiskError::Full)) => *full = true,
-                (Data::Idle | Data::Writing { .. } | Data::Syncing(_), result) => {
+                (DataStage::Writing { full, .. }, Err(DiskError::Full)) => *full = true,
+                (DataStage::Idle | DataStage::Writing { .. } | DataStage::Syncing(_), result) => {
                     operation.check(result)?;
                 }
             }
@@ -297,13 +302,13 @@ impl Writeback {
             }
             return Ok(());
         }
-        let operation = self.proof_operations.take(id);
-        match (&self.proof, result) {
-            (Proof::Writing(_), Err(DiskError::Full)) => {
+        let operation = self.checksum_operations.take(id);
+        match (&self.checksum_stage, result) {
+            (ChecksumStage::Writing(_), Err(DiskError::Full)) => {
                 self.disk_full = true;
-                self.proof = Proof::Idle;
+                self.checksum_stage = ChecksumStage::Idle;
             }
-            (Proof::Idle | Proof::Writing(_) | Proof::Syncing(_), result) => {
+            (ChecksumStage::Idle | ChecksumStage::Writing(_) | ChecksumStage::Syncing(_), result) => {
                 operation.check(result)?;
                 self.entries_step_done(segments);
             }
@@ -313,7 +318,8 @@ impl Writeback {
 
     /// Completes an operation of a removed log, without starting another.
     pub(crate) fn abandon(&mut self, id: OperationId, result: DiskResult) -> Result<(), Exit> {
-        let operation = if id.issuer == DATA { self.data_operations.take(id) } else { self.proof_operations.take(id) };
+        let operation =
+            if id.issuer == DATA { self.data_operations.take(id) } else { self.checksum_operations.take(id) };
         match result {
             Err(DiskError::Full) => Ok(()),
             result => operation.check(result).map(drop),
@@ -322,32 +328,32 @@ impl Writeback {
 
     fn data_step_done(&mut self, segments: &mut [Segment]) {
         match self.data {
-            Data::Idle => unreachable!("an operation was in flight"),
+            DataStage::Idle => unreachable!("an operation was in flight"),
             // A partial write is harmless, because the retry writes the same bytes.
-            Data::Writing { full: true, .. } => {
+            DataStage::Writing { full: true, .. } => {
                 self.disk_full = true;
-                self.data = Data::Idle;
+                self.data = DataStage::Idle;
             }
-            Data::Writing { full: false, .. } => self.disk_full = false,
-            Data::Syncing(job) => {
+            DataStage::Writing { full: false, .. } => self.disk_full = false,
+            DataStage::Syncing(job) => {
                 let segment = &mut segments[job.segment];
                 segment.synced(job.target - segment.start, job.rest_crc);
                 segment.created = true;
                 self.directories_synced = true;
                 self.synced = job.target;
-                self.edge = std::mem::take(&mut self.next_edge);
-                self.is_edge_in_doubt = false;
-                self.data = Data::Idle;
+                self.partial_block = std::mem::take(&mut self.next_partial_block);
+                self.may_be_torn = false;
+                self.data = DataStage::Idle;
             }
         }
     }
 
     fn entries_step_done(&mut self, segments: &mut [Segment]) {
-        if let Proof::Syncing(entries) = self.proof {
+        if let ChecksumStage::Syncing(entries) = self.checksum_stage {
             let segment = &mut segments[entries.segment];
             segment.proven_chunks += entries.chunks;
             segment.proven_closing = entries.closing;
-            self.proof = Proof::Idle;
+            self.checksum_stage = ChecksumStage::Idle;
         }
     }
 }
@@ -363,5 +369,5 @@ fn job(number: usize, segment: &Segment, from: Position, budget: usize) -> Job {
         let boundary = ((begin + budget) / CHUNK).max(begin / CHUNK + 1) * CHUNK;
         if boundary >= segment.bytes { (segment.end(), segment.rest().crc) } else { (segment.start + boundary, 0) }
     };
-    Job { segment: number, target, rest_crc, new_file: !segment.created, with_edge_before: false }
+    Job { segment: number, target, rest_crc, new_file: !segment.created, with_partial_block: false }
 }

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::{
     crash::{run_until, workload},
-    repair::sound,
+    repair::intact,
     restoring::{append_rest, image},
     *,
 };
@@ -23,7 +23,7 @@ const CRASHES: [Crash; 8] = [
 
 impl World {
     /// Finds damage by reading, repairs it locally, and checks that the log equals `batches`.
-    fn check_alone(&mut self, batches: &[AppliedBatch]) {
+    fn check_single_replica(&mut self, batches: &[AppliedBatch]) {
         self.flush();
         self.log.release(0);
         for batch in batches {
@@ -35,7 +35,7 @@ impl World {
                 result = next;
             }
         }
-        self.repair(|want| panic!("only this replica had {:?} from {} on", want.chunks, want.position));
+        self.repair(|range| panic!("only this replica had {:?} from {} on", range.chunks, range.position));
         assert!(self.read_all().expect("no damage") == concatenated(batches));
     }
 
@@ -54,7 +54,7 @@ impl World {
 #[test]
 fn an_image_taken_during_replay_holds_the_last_block() {
     for seed in sample(0..20, 7) {
-        let batches = sound(batches_of(&[700; 600], seed));
+        let batches = intact(batches_of(&[700; 600], seed));
         let mut world = World::new(1 << 30, seed);
         world.append_all(&batches[..300]);
         world.flush();
@@ -76,13 +76,13 @@ fn an_image_taken_during_replay_holds_the_last_block() {
         world.disk.crash(Crash::Blocks, &mut rng(seed));
         let mut world = World::restore(world.disk, 1 << 30, image, seed).expect("no damage");
         append_rest(&mut world, &batches);
-        world.check_alone(&batches);
+        world.check_single_replica(&batches);
     }
 }
 
 #[test]
 fn rolled_segments_are_closed_after_a_restart() {
-    let batches = sound(batches_of(&[50 * KIB; 60], 1));
+    let batches = intact(batches_of(&[50 * KIB; 60], 1));
     let segment_bytes = 300 * KIB as u64;
     let mut world = World::new(segment_bytes, 1);
     world.append_all(&batches[..12]);
@@ -107,7 +107,7 @@ fn lost_entry_of_a_batch_in_two_writes() -> (World, Vec<AppliedBatch>) {
     let mut sizes = vec![3_000; 40];
     sizes.push(200 * KIB);
     sizes.extend([3_000; 100]);
-    let batches = sound(batches_of(&sizes, 1));
+    let batches = intact(batches_of(&sizes, 1));
     let mut world = World::new(1 << 30, 1);
     world.append_all(&batches[..50]);
     world.poll(3 * CHUNK_BYTES);
@@ -124,23 +124,23 @@ fn lost_entry_of_a_batch_in_two_writes() -> (World, Vec<AppliedBatch>) {
 fn the_entry_of_a_partly_written_batch_is_rebuilt() {
     let (mut world, batches) = lost_entry_of_a_batch_in_two_writes();
     append_rest(&mut world, &batches);
-    world.check_alone(&batches);
+    world.check_single_replica(&batches);
 }
 
 #[test]
 fn a_rebuild_that_is_too_early_succeeds_later() {
     let (mut world, batches) = lost_entry_of_a_batch_in_two_writes();
-    let mut looks = 0;
-    while let RepairStep::Rebuild(plan) = world.log.look_again(0) {
+    let mut steps = 0;
+    while let RepairStep::Rebuild(plan) = world.log.plan_repair(0) {
         let result = world.disk.read(plan.action());
-        looks += 1;
+        steps += 1;
         if world.log.complete_rebuild(plan, result).is_some() {
             break;
         }
     }
-    assert!(looks > 0);
+    assert!(steps > 0);
     append_rest(&mut world, &batches);
-    world.check_alone(&batches);
+    world.check_single_replica(&batches);
 }
 
 proptest! {
@@ -150,14 +150,14 @@ proptest! {
     #[test]
     fn many_restarts_of_a_single_replica_lose_nothing(
         seed in any::<u64>(),
-        lives in prop::collection::vec((0..CRASHES.len(), 0..60usize, 1..12u64, 1..100usize, 1..4usize), 1..6),
+        incarnations in prop::collection::vec((0..CRASHES.len(), 0..60usize, 1..12u64, 1..100usize, 1..4usize), 1..6),
         unproven in prop::sample::select(vec![1usize, 3, 64]),
     ) {
-        let batches = sound(workload());
+        let batches = intact(workload());
         let mut disk = Disk::default();
         let mut random = rng(seed);
         let mut images = vec![LogImage::empty(Offset(0))];
-        for (crash, operations, segment, percent, generation) in lives {
+        for (crash, operations, segment, percent, generation) in incarnations {
             images.truncate(images.len().saturating_sub(generation - 1).max(1));
             let restored = images.last().expect("there is one").clone();
             let mut world = World::restore(disk, segment * 60 * KIB as u64, restored, random.next_u64()).expect("no damage");
@@ -171,7 +171,7 @@ proptest! {
         let last = images.pop().expect("there is one");
         let mut world = World::restore(disk, 300 * KIB as u64, last, seed).expect("no damage");
         append_rest(&mut world, &batches);
-        world.check_alone(&batches);
+        world.check_single_replica(&batches);
     }
 }
 
@@ -209,7 +209,7 @@ impl Scenario {
         sizes.extend([700; 60]);
         Self {
             world: World::new(100 * KIB as u64, seed),
-            batches: sound(batches_of(&sizes, seed)),
+            batches: intact(batches_of(&sizes, seed)),
             commands: Vec::new(),
             checkpoints: vec![Checkpoint { image: LogImage::empty(Offset(0)), commands: 0, begins: 0 }],
             begins: Vec::new(),
@@ -234,7 +234,7 @@ impl Scenario {
     }
 
     fn sync_begins(&mut self) {
-        self.begins[self.durable..].iter().for_each(|(begin, _)| self.world.log.begin_recorded(*begin));
+        self.begins[self.durable..].iter().for_each(|(begin, _)| self.world.log.trim_recorded(*begin));
         self.durable = self.begins.len();
         self.world.poll(0);
     }
@@ -271,9 +271,9 @@ impl Scenario {
         self.world.log.prove_chunks(unproven);
         let replayed = self.commands[commands..].to_vec();
         let early = if self.below(3) == 0 { self.below(replayed.len() + 1) } else { usize::MAX };
-        for (place, command) in replayed.into_iter().enumerate() {
-            if place == early {
-                self.checkpoint(commands + place);
+        for (nth, command) in replayed.into_iter().enumerate() {
+            if nth == early {
+                self.checkpoint(commands + nth);
             }
             if self.below(6) == 0 {
                 self.work();
@@ -290,8 +290,8 @@ impl Scenario {
 
     fn repair_a_little(&mut self) {
         let World { log, disk, .. } = &mut self.world;
-        match log.look_again(0) {
-            RepairStep::Learn(plan) => {
+        match log.plan_repair(0) {
+            RepairStep::LoadChecksums(plan) => {
                 let result = disk.read(plan.action());
                 let _ = log.complete_read(plan, result).expect("what it says is marked");
             }
@@ -309,9 +309,9 @@ impl Scenario {
 
     fn check(&mut self) {
         self.world.disk.room = None;
-        let there = self.world.log.log_start()..self.world.log.next_offset();
-        let left: Vec<_> = self.batches.iter().filter(|batch| there.contains(&batch.base_offset)).cloned().collect();
-        self.world.check_alone(&left);
+        let stored = self.world.log.log_start()..self.world.log.next_offset();
+        let left: Vec<_> = self.batches.iter().filter(|batch| stored.contains(&batch.base_offset)).cloned().collect();
+        self.world.check_single_replica(&left);
     }
 
     fn live(&mut self) {

@@ -78,8 +78,8 @@ impl Node {
 
     /// Chooses the compaction target as a leader would.
     fn decide(&mut self, forget: bool) -> Option<Compaction> {
-        let dirt = CompactionPolicy { ratio: 0.0, settled_before: None, due_before: 0, stable: Offset(i64::MAX) };
-        let until = self.world.log.compaction_due(dirt)?;
+        let policy = CompactionPolicy { ratio: 0.0, settled_before: None, due_before: 0, stable: Offset(i64::MAX) };
+        let until = self.world.log.compaction_due(policy)?;
         let tombstones = if forget { self.decided.until } else { self.decided.tombstones };
         self.decided = Compaction { until, tombstones };
         Some(self.decided)
@@ -123,7 +123,7 @@ impl Node {
                     self.compute(work);
                 }
                 PassStep::Compute(work) => self.compute(work),
-                PassStep::Waits => {
+                PassStep::Waiting => {
                     self.world.poll(0);
                     self.world.step().expect("the disk works");
                 }
@@ -136,7 +136,7 @@ impl Node {
     /// Removes compacted segments, as if the trim record were durable at once.
     fn trim(&mut self) {
         if let Some((begin, _)) = self.world.log.trim() {
-            self.world.log.begin_recorded(begin);
+            self.world.log.trim_recorded(begin);
         }
         self.world.poll(0);
         while self.world.step().expect("the disk works") {}
@@ -206,7 +206,7 @@ fn the_newest_record_of_each_key_stays_whatever_the_order_of_passes() {
             assert_eq!(node.world.log.compacted_until(), target.until);
             assert_eq!(node.read(), node.expected(target), "seed {seed}, round {round}");
             node.trim();
-            assert!(node.world.log.begins().0 <= target.until && node.world.log.lacks_before().is_none());
+            assert!(node.world.log.begins().0 <= target.until && node.world.log.missing_before().is_none());
             assert_eq!(node.read(), node.expected(target), "seed {seed}, round {round}, without segments");
         }
         assert!(node.world.log.begins().0 > Offset(0), "something was let go");
@@ -234,7 +234,7 @@ fn a_crash_at_any_moment_loses_nothing() {
             }
             let crash = CRASHES[node.world.rng.below(CRASHES.len() as u64) as usize];
             node.restart(&checkpoint.0, checkpoint.1, crash);
-            assert_eq!(node.world.log.lacks_before(), None, "seed {seed}");
+            assert_eq!(node.world.log.missing_before(), None, "seed {seed}");
             // The pass took effect fully or not at all.
             if node.world.log.compacted_until() == target.until {
                 done = target;
@@ -264,7 +264,7 @@ fn startup_syncs_a_compacted_file_before_using_it() {
         let checkpoint = (image(&mut node.world.log), node.batches.len());
         node.trim();
         node.restart(&checkpoint.0, checkpoint.1, Crash::Nothing);
-        assert_eq!(node.world.log.lacks_before(), None, "{steps} steps");
+        assert_eq!(node.world.log.missing_before(), None, "{steps} steps");
         let done = if node.world.log.compacted_until() == target.until { target } else { Compaction::default() };
         assert_eq!(node.read(), node.expected(done), "{steps} steps");
     }
@@ -335,21 +335,22 @@ fn another_replica_accepts_only_an_exact_copy() {
     let copy = |flip: Option<u64>| {
         let mut other = World::new(SEGMENT_BYTES, 9);
         other.log.begin_at(begins.0, begins.1);
-        assert_eq!(other.log.lacks_before(), Some(begins.0));
+        assert_eq!(other.log.missing_before(), Some(begins.0));
         other.log.begin_copy(offer);
         let mut disk = source.clone();
         loop {
             other.poll(0);
             while other.step().unwrap() {}
-            let Some(place) = other.log.copied().filter(|place| *place < offer.file_bytes()) else { break };
+            let Some(file_pos) = other.log.copied().filter(|file_pos| *file_pos < offer.file_bytes()) else { break };
             let replica = ReplicaId(1);
             let file = FileName::Compacted { group: GROUP, replica, number: offer.number };
-            let DiskOutput::Read(bytes) = disk.read(DiskAction::Read { file, offset: place, length: 1_000 }).unwrap()
+            let DiskOutput::Read(bytes) =
+                disk.read(DiskAction::Read { file, offset: file_pos, length: 1_000 }).unwrap()
             else {
                 unreachable!("a read returns bytes")
             };
             let mut bytes = bytes.to_vec();
-            if let Some(at) = flip.and_then(|at| at.checked_sub(place)).filter(|at| *at < bytes.len() as u64) {
+            if let Some(at) = flip.and_then(|at| at.checked_sub(file_pos)).filter(|at| *at < bytes.len() as u64) {
                 bytes[at as usize] ^= 1;
             }
             if other.log.copy(bytes.into()).is_err() {
@@ -359,14 +360,14 @@ fn another_replica_accepts_only_an_exact_copy() {
         other
     };
     let mut other = copy(None);
-    assert_eq!(other.log.lacks_before(), None);
+    assert_eq!(other.log.missing_before(), None);
     assert_eq!(other.log.compacted_until(), target.until);
     let read = Read { from: Offset(0), upper: target.until, max_bytes: 1 << 20, at_least_one: true };
     let result = other.log.read(Read { upper: Offset(i64::MAX), ..read });
     let theirs = other.finish(result).unwrap().unwrap();
     assert_eq!(bytes_of(&theirs), bytes_of(&node.world.read(read).unwrap()));
     for at in [0, offer.data_bytes / 2, offer.data_bytes + 3, offer.file_bytes() - 1] {
-        assert_eq!(copy(Some(at)).log.lacks_before(), Some(begins.0), "byte {at} is another one");
+        assert_eq!(copy(Some(at)).log.missing_before(), Some(begins.0), "byte {at} is another one");
     }
 }
 
@@ -383,7 +384,7 @@ fn damage_anywhere_in_a_file_is_found_by_scrubbing_and_never_copied() {
         let offer = node.world.log.offer(target.until).expect("it has everything");
         (node.world, offer)
     };
-    let (mut sound, offer) = compacted();
+    let (mut intact, offer) = compacted();
     let copy = |world: &mut World| -> Option<Vec<_>> {
         let split = offer.data_bytes + 7;
         let reads = [(0, split as usize), (split, 1 << 20)].into_iter().map(|(at, bytes)| {
@@ -395,7 +396,7 @@ fn damage_anywhere_in_a_file_is_found_by_scrubbing_and_never_copied() {
     };
     let file = FileName::Compacted { group: GROUP, replica: ReplicaId(1), number: offer.number };
     let mut whole = Vec::new();
-    sound.disk.corrupt(file, |bytes| whole = bytes.to_vec());
+    intact.disk.corrupt(file, |bytes| whole = bytes.to_vec());
     for flip in [None, Some(0), Some(offer.data_bytes - 1), Some(offer.data_bytes), Some(offer.file_bytes() - 1)] {
         for is_walk in [true, false] {
             let (mut world, _) = compacted();
@@ -413,7 +414,7 @@ fn damage_anywhere_in_a_file_is_found_by_scrubbing_and_never_copied() {
                 is_noticed = copy(&mut world).inspect(|parts| assert!(parts.concat() == whole, "{flip:?}")).is_none();
             }
             let expected = flip.is_some_and(|at| is_walk || at < offer.data_bytes);
-            let wants_copy = world.log.lacks_before().is_some();
+            let wants_copy = world.log.missing_before().is_some();
             assert_eq!((is_noticed, wants_copy), (expected, expected), "{flip:?}, walk: {is_walk}");
         }
     }
@@ -489,7 +490,7 @@ fn retention_counts_all_bytes_of_batches_that_are_larger_than_a_chunk() {
     node.world.append_all(&batches_of(&[200 * KIB; 4], 1));
     let target = node.decide(false).unwrap();
     node.compact(target);
-    let bytes: Vec<u64> = node.world.log.compacted().stretches().map(|stretch| stretch.bytes).collect();
+    let bytes: Vec<u64> = node.world.log.compacted().chunk_summaries().map(|index_entry| index_entry.bytes).collect();
     assert_eq!(bytes, [200 << 10; 3]);
 }
 

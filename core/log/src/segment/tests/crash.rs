@@ -51,9 +51,9 @@ pub(super) fn run_until(
 /// Reads the whole log. If a torn write damaged the last block, a flush must restore it.
 pub(super) fn read_healed(world: &mut World) -> Vec<u8> {
     if world.read_all().is_err() {
-        assert!(world.log.unwritten().heals, "this does not wait");
+        assert!(world.log.unwritten().repairs, "this does not wait");
         world.flush();
-        world.repair(|want| panic!("{want:?} is here"));
+        world.repair(|range| panic!("{range:?} is here"));
     }
     world.read_all().expect("no damage")
 }
@@ -189,12 +189,12 @@ proptest! {
     #[test]
     fn many_crashes_lose_nothing(
         seed in any::<u64>(),
-        lives in prop::collection::vec((0..5usize, 0..60usize, 1..12u64, 1..100usize), 1..6),
+        incarnations in prop::collection::vec((0..5usize, 0..60usize, 1..12u64, 1..100usize), 1..6),
     ) {
         let batches = workload();
         let mut disk = Disk::default();
         let mut random = rng(seed);
-        for (crash, operations, segment, percent) in lives {
+        for (crash, operations, segment, percent) in incarnations {
             let mut world = World::start(disk, segment * 60 * KIB as u64, random.next_u64()).expect("no damage");
             run_until(&mut world, &batches[..batches.len() * percent / 100], operations, |_| {});
             world.disk.crash(CRASHES[crash], &mut random);

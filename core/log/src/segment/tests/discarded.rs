@@ -49,25 +49,25 @@ impl World {
         for _ in 0..100 {
             self.poll(0);
             while self.step().expect("the disk works") {}
-            let plan = match self.log.look_again(0) {
+            let plan = match self.log.plan_repair(0) {
                 RepairStep::Chunks { plan, .. } => plan,
                 RepairStep::Rebuild(plan) => {
                     let result = self.disk.read(plan.action());
                     self.log.complete_rebuild(plan, result);
                     continue;
                 }
-                RepairStep::Learn(_) => panic!("the start has read the checksum file"),
+                RepairStep::LoadChecksums(_) => panic!("the start has read the checksum file"),
                 RepairStep::Nothing => break,
             };
             let result = self.disk.read(plan.action());
             let read = self.log.complete_chunks(plan, result);
-            let mut want = self.log.want(&read).expect("it is damaged");
-            let mut bytes = part(reference, &want);
-            if want.position + (want.skipped as u64) < begin.1 {
-                assert!(self.log.skip_deleted(&mut want, Some(begin)));
+            let mut range = self.log.still_damaged(&read).expect("it is damaged");
+            let mut bytes = part(reference, &range);
+            if range.position + (range.skipped as u64) < begin.1 {
+                assert!(self.log.skip_deleted(&mut range, Some(begin)));
             }
-            bytes[..want.skipped].fill(0);
-            assert_eq!(self.log.mend(&want, &bytes.into(), false), RepairOutcome::Accepted);
+            bytes[..range.skipped].fill(0);
+            assert_eq!(self.log.install_repair(&range, &bytes.into(), false), RepairOutcome::Accepted);
         }
         assert!(!self.log.is_damaged());
     }
@@ -146,20 +146,20 @@ fn live_records_are_never_discarded() {
     let plan = world.log.plan_chunks(0, 0..1);
     let result = world.disk.read(plan.action());
     let read = world.log.complete_chunks(plan, result);
-    let mut want = world.log.want(&read).expect("it is damaged");
-    assert!(!world.log.skip_deleted(&mut want, None), "what follows cannot be told from it");
-    assert!(!world.log.skip_deleted(&mut want, Some((batches[51].base_offset, 51 * 700))));
+    let mut range = world.log.still_damaged(&read).expect("it is damaged");
+    assert!(!world.log.skip_deleted(&mut range, None), "what follows cannot be told from it");
+    assert!(!world.log.skip_deleted(&mut range, Some((batches[51].base_offset, 51 * 700))));
     for nonsense in
         [(Offset(i64::MIN), 35_000), (Offset(0), 35_000), (batches[50].base_offset, 7), (Offset(-1), u64::MAX)]
     {
-        assert!(!world.log.skip_deleted(&mut want, Some(nonsense)));
+        assert!(!world.log.skip_deleted(&mut range, Some(nonsense)));
     }
-    assert!(world.log.skip_deleted(&mut want, Some((batches[50].base_offset, 50 * 700))));
-    assert_eq!(want.skipped, 50 * 700);
+    assert!(world.log.skip_deleted(&mut range, Some((batches[50].base_offset, 50 * 700))));
+    assert_eq!(range.skipped, 50 * 700);
     // A copy that differs from the local one needs a second copy to confirm it.
-    let mut bytes = part(&concatenated(&batches), &want);
+    let mut bytes = part(&concatenated(&batches), &range);
     bytes[40_000] ^= 1;
-    assert_eq!(world.log.mend(&want, &bytes.into(), false), RepairOutcome::NeedsWitness);
+    assert_eq!(world.log.install_repair(&range, &bytes.into(), false), RepairOutcome::NeedsSecondCopy);
 }
 
 #[test]
@@ -180,8 +180,8 @@ fn a_discard_survives_further_damage() {
     }
 
     // The checksum file's first sector holds the end of the discarded prefix and the first checksums.
-    let side_file = world.log.segments()[0].checksum_file();
-    world.disk.corrupt(side_file, |bytes| bytes[..512].fill(0));
+    let checksum_file = world.log.segments()[0].checksum_file();
+    world.disk.corrupt(checksum_file, |bytes| bytes[..512].fill(0));
     for is_damaged in [true, false] {
         let image = image(&mut world.log);
         world = World::restore(world.disk, SEGMENT_BYTES, image, 1).expect("the start goes on");

@@ -5,13 +5,13 @@ use proptest::prelude::*;
 use super::*;
 use crate::segment::format::{
     Index, IndexEntry,
-    checksums::{ChunkEntry, Proof, decode, encode_entries, encode_header},
+    checksums::{ChunkEntry, ProvenChunks, decode, encode_entries, encode_header},
 };
 
 const BASE: Offset = Offset(1_234_567);
 
 fn entry(bytes: usize, crc: u32) -> ChunkEntry {
-    ChunkEntry { bytes: bytes as u32, crc, stretch: None }
+    ChunkEntry { bytes: bytes as u32, crc, index_entry: None }
 }
 
 fn full(crcs: &[u32]) -> Vec<ChunkEntry> {
@@ -24,13 +24,13 @@ fn file(entries: &[ChunkEntry]) -> Vec<u8> {
 
 #[test]
 fn the_bytes_of_version_two() {
-    let begins = |offset_delta, place, max_timestamp| {
-        Some(IndexEntry { offset_delta, place, max_timestamp, has_control: false })
+    let begins = |offset_delta, file_pos, max_timestamp| {
+        Some(IndexEntry { offset_delta, file_pos, max_timestamp, has_control: false })
     };
     let bytes = file(&[
-        ChunkEntry { stretch: begins(0, 0, 1_700_000_000_000), ..entry(CHUNK_BYTES, 0x0102_0304) },
+        ChunkEntry { index_entry: begins(0, 0, 1_700_000_000_000), ..entry(CHUNK_BYTES, 0x0102_0304) },
         entry(CHUNK_BYTES, 0xffee_ddcc),
-        ChunkEntry { stretch: begins(77, 2 * 65_536 + 700, 1_600_000_000_000), ..entry(1_000, 0xa0b0_c0d0) },
+        ChunkEntry { index_entry: begins(77, 2 * 65_536 + 700, 1_600_000_000_000), ..entry(1_000, 0xa0b0_c0d0) },
     ]);
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     let golden = concat!(
@@ -67,7 +67,7 @@ fn an_unsynced_file_has_no_entries() {
         vec![0xab; 500],
         encode_header(GROUP, BASE, Default::default())[..20].to_vec(),
     ] {
-        assert_eq!(decode(GROUP, BASE, &bytes), Ok(Proof::default()));
+        assert_eq!(decode(GROUP, BASE, &bytes), Ok(ProvenChunks::default()));
     }
 }
 
@@ -88,8 +88,8 @@ proptest! {
             chunks.extend(full(write));
         }
         let torn = &mut bytes[synced..];
-        for (place, byte) in &damage {
-            torn[place.index(torn.len())] = *byte;
+        for (file_pos, byte) in &damage {
+            torn[file_pos.index(torn.len())] = *byte;
         }
         bytes.truncate(synced + length.index(bytes.len() - synced + 1));
         let proof = decode(GROUP, BASE, &bytes).expect("a torn write is not damage");
@@ -108,10 +108,10 @@ proptest! {
 #[test]
 fn the_checksum_file_marks_chunks_with_control_batches() {
     let mut index = Index::default();
-    for (place, is_control) in [(0, false), (100, true), (200, false), (70_000, false)] {
-        index.append(BASE, BASE, place, 0, is_control);
+    for (file_pos, is_control) in [(0, false), (100, true), (200, false), (70_000, false)] {
+        index.append(BASE, BASE, file_pos, 0, is_control);
     }
-    let entries = [0, 1].map(|chunk| ChunkEntry { stretch: index.stretch_from(chunk), ..entry(CHUNK_BYTES, 0) });
-    assert_eq!(entries.map(|entry| entry.stretch.unwrap().has_control), [true, false]);
+    let entries = [0, 1].map(|chunk| ChunkEntry { index_entry: index.entry_from(chunk), ..entry(CHUNK_BYTES, 0) });
+    assert_eq!(entries.map(|entry| entry.index_entry.unwrap().has_control), [true, false]);
     assert_eq!(decode(GROUP, BASE, &file(&entries)).unwrap().chunks, entries);
 }

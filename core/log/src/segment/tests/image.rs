@@ -28,7 +28,7 @@ fn written() -> (World, Vec<AppliedBatch>, LogImage) {
 fn the_bytes_of_version_two() {
     let mut random = rng(1);
     let batches: Vec<AppliedBatch> =
-        (0..4).map(|place| batch(Offset(place * 3), 3, 40_000, 1_700_000_000_000 + place, &mut random)).collect();
+        (0..4).map(|nth| batch(Offset(nth * 3), 3, 40_000, 1_700_000_000_000 + nth, &mut random)).collect();
     let small = batch(Offset(12), 1, 62, 1_600_000_000_000, &mut random);
     let mut world = World::new(100_000, 1);
     world.append_all(&batches[..2]);
@@ -42,10 +42,10 @@ fn the_bytes_of_version_two() {
         ..world.log.image()
     };
     let bytes = encoded(&image);
-    let (edge, tail) = (40_000 % 4_096, 40_062);
-    let (head, rest) = bytes.split_at(bytes.len() - tail - edge);
-    assert_eq!(rest[..edge], whole(&batches[2])[40_000 - edge..]);
-    assert_eq!(rest[edge..], concatenated(&[batches[3].clone(), small]));
+    let (partial_block, tail) = (40_000 % 4_096, 40_062);
+    let (head, rest) = bytes.split_at(bytes.len() - tail - partial_block);
+    assert_eq!(rest[..partial_block], whole(&batches[2])[40_000 - partial_block..]);
+    assert_eq!(rest[partial_block..], concatenated(&[batches[3].clone(), small]));
     let hex: String = head.iter().map(|byte| format!("{byte:02x}")).collect();
     let golden = concat!(
         // Version, flags, segments; log start offset and tail offset; checksums; overlap; lengths of edge and tail.
@@ -115,7 +115,7 @@ fn an_image_that_was_cut_or_extended_is_refused() {
 fn a_segment_missing_from_the_image_is_damage() {
     let (mut world, _, image) = written();
     let header = checksums::encode_header(GROUP, Offset(3), Default::default());
-    let entry = checksums::ChunkEntry { bytes: 100, crc: 5, stretch: None };
+    let entry = checksums::ChunkEntry { bytes: 100, crc: 5, index_entry: None };
     let entries = checksums::encode_entries(GROUP, Offset(3), 0, &[entry]);
     let mut ids = OperationIds::default();
     let mut write = |file, slices| {
@@ -183,9 +183,9 @@ proptest! {
         static ENCODED: std::sync::LazyLock<Vec<u8>> = std::sync::LazyLock::new(|| encoded(&written().2));
         let mut bytes = ENCODED.clone();
         let range = if head_only { 200 } else { bytes.len() };
-        for (place, byte) in changes {
-            let place = place.index(range);
-            bytes[place] = byte;
+        for (nth, byte) in changes {
+            let nth = nth.index(range);
+            bytes[nth] = byte;
         }
         if cut {
             bytes.truncate(length.index(bytes.len()));

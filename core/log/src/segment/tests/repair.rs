@@ -5,7 +5,7 @@ use super::{crash::check_whole, restoring::image, *};
 const SEGMENT_BYTES: u64 = 300 * KIB as u64;
 
 /// Batches whose checksums are right.
-pub(super) fn sound(batches: Vec<AppliedBatch>) -> Vec<AppliedBatch> {
+pub(super) fn intact(batches: Vec<AppliedBatch>) -> Vec<AppliedBatch> {
     let with_checksum = |batch: AppliedBatch| {
         let mut header = batch.header.to_vec();
         let crc = crc32c::crc32c_append(crc32c::crc32c(&header[21..]), &batch.body);
@@ -20,7 +20,7 @@ fn written() -> (World, Vec<AppliedBatch>, LogImage) {
     let mut sizes = vec![50 * KIB; 6];
     sizes.extend([3_000; 60]);
     sizes.extend([200 * KIB, 50 * KIB, 50 * KIB]);
-    let batches = sound(batches_of(&sizes, 1));
+    let batches = intact(batches_of(&sizes, 1));
     let mut world = World::new(SEGMENT_BYTES, 1);
     let last = batches.len() - 1;
     world.append_all(&batches[..last]);
@@ -48,8 +48,8 @@ impl World {
             if !self.log.is_damaged() {
                 return fetched;
             }
-            match self.log.look_again(0) {
-                RepairStep::Learn(plan) => {
+            match self.log.plan_repair(0) {
+                RepairStep::LoadChecksums(plan) => {
                     let result = self.disk.read(plan.action());
                     let _ = self.log.complete_read(plan, result).expect("what it says is marked");
                 }
@@ -60,14 +60,14 @@ impl World {
                 RepairStep::Chunks { plan, .. } => {
                     let result = self.disk.read(plan.action());
                     let read = self.log.complete_chunks(plan, result);
-                    let Some(mut want) = self.log.want(&read) else { continue };
+                    let Some(mut range) = self.log.still_damaged(&read) else { continue };
                     for _ in 0..3 {
-                        let bytes = Bytes::from(other(&want));
+                        let bytes = Bytes::from(other(&range));
                         fetched += bytes.len();
-                        match self.log.mend(&want, &bytes, false) {
-                            RepairOutcome::NeedsWitness => want.witnesses.push(bytes),
+                        match self.log.install_repair(&range, &bytes, false) {
+                            RepairOutcome::NeedsSecondCopy => range.unconfirmed.push(bytes),
                             RepairOutcome::Accepted => break,
-                            RepairOutcome::Mismatch | RepairOutcome::Moot => {}
+                            RepairOutcome::Mismatch | RepairOutcome::Obsolete => {}
                         }
                     }
                 }
@@ -97,9 +97,9 @@ impl World {
     }
 }
 
-pub(super) fn part(reference: &[u8], want: &DamagedRange) -> Vec<u8> {
-    let at = usize::try_from(want.position).unwrap();
-    reference[at..at + want.bytes].to_vec()
+pub(super) fn part(reference: &[u8], range: &DamagedRange) -> Vec<u8> {
+    let at = usize::try_from(range.position).unwrap();
+    reference[at..at + range.bytes].to_vec()
 }
 
 /// Damages the disk, restores the log from its image and repairs it. Returns the number of bytes fetched.
@@ -119,7 +119,7 @@ fn repair_after(damage: impl FnOnce(&mut Disk, [i64; 3])) -> usize {
             assert!(bytes_of(&found) == whole(batch), "at {}", batch.base_offset);
         }
     }
-    let fetched = world.repair(|want| part(&reference, want));
+    let fetched = world.repair(|range| part(&reference, range));
     check_whole(&mut world, &batches);
     let after = contents(&world);
     for ((file, before), (_, after)) in before.iter().zip(&after) {
@@ -176,8 +176,8 @@ fn lost_checksums_are_rebuilt_from_the_batches() {
         |bytes| bytes.resize(4 << 20, 7),
     ];
     for change in damage {
-        for place in sample(0..3, 3) {
-            assert_eq!(repair_after(|disk, bases| disk.corrupt(checksum_file(bases[place]), change)), 0);
+        for nth in sample(0..3, 3) {
+            assert_eq!(repair_after(|disk, bases| disk.corrupt(checksum_file(bases[nth]), change)), 0);
         }
     }
     assert_eq!(repair_after(|disk, bases| bases.iter().for_each(|base| disk.delete(checksum_file(*base)))), 0);
@@ -208,15 +208,15 @@ fn a_chunk_without_a_checksum_needs_two_equal_copies() {
     let reference = concatenated(&batches);
     let mut world = World::restore(world.disk, SEGMENT_BYTES, image, 1).expect("it starts");
     assert!(world.is_damaged_at(batches[1].base_offset));
-    let mut asked = 0;
-    world.repair(|want| {
-        asked += 1;
-        let mut bytes = part(&reference, want);
+    let mut requested = 0;
+    world.repair(|range| {
+        requested += 1;
+        let mut bytes = part(&reference, range);
         // The first peer sends wrong bytes.
-        bytes[77] ^= u8::from(asked == 1);
+        bytes[77] ^= u8::from(requested == 1);
         bytes
     });
-    assert_eq!(asked, 3, "two that agree");
+    assert_eq!(requested, 3, "two that agree");
     check_whole(&mut world, &batches);
 }
 
@@ -227,14 +227,14 @@ fn a_wrong_copy_is_not_installed() {
     world.disk.corrupt(log_file(0), |bytes| bytes[9] ^= 1);
     let mut world = World::restore(world.disk, SEGMENT_BYTES, image, 1).expect("it starts");
     assert!(world.is_damaged_at(Offset(0)));
-    let mut asked = 0;
-    let fetched = world.repair(|want| {
-        asked += 1;
-        let mut bytes = part(&reference, want);
-        bytes[60_000] ^= u8::from(asked <= 2);
+    let mut requested = 0;
+    let fetched = world.repair(|range| {
+        requested += 1;
+        let mut bytes = part(&reference, range);
+        bytes[60_000] ^= u8::from(requested <= 2);
         bytes
     });
-    assert_eq!((asked, fetched), (3, 3 * CHUNK_BYTES));
+    assert_eq!((requested, fetched), (3, 3 * CHUNK_BYTES));
     check_whole(&mut world, &batches);
 }
 
@@ -278,7 +278,7 @@ fn without_an_image_damaged_data_is_rewritten() {
 #[test]
 fn other_replicas_get_only_verified_bytes() {
     let (mut world, batches, _) = written();
-    let more = sound(vec![batch(world.log.next_offset(), 1, 5_000, 1, &mut rng(3))]);
+    let more = intact(vec![batch(world.log.next_offset(), 1, 5_000, 1, &mut rng(3))]);
     world.append_all(&more);
     let reference = [concatenated(&batches), concatenated(&more)].concat();
     world.disk.corrupt(log_file(0), |bytes| bytes[3 * CHUNK_BYTES] ^= 1);

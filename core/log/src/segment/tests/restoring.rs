@@ -32,7 +32,7 @@ fn mixed_sizes() -> Vec<usize> {
 }
 
 /// The metadata of each segment, for comparison.
-fn knowledge(log: &PartitionLog) -> Vec<String> {
+fn segment_metadata(log: &PartitionLog) -> Vec<String> {
     let of = |segment: &Segment| {
         let chunks = 0..chunks_in(segment.bytes);
         let crcs: Vec<u32> = chunks.map(|chunk| segment.chunk_crc(chunk)).collect();
@@ -83,7 +83,7 @@ fn an_image_of_any_moment_restores_the_log() {
             check_same(&mut restored, &batches[..=count]);
             assert_eq!(restored.log.max_timestamp(), world.log.max_timestamp());
             restored.append_all(&batches[count + 1..]);
-            assert_eq!(knowledge(&restored.log), knowledge(&original(&batches)));
+            assert_eq!(segment_metadata(&restored.log), segment_metadata(&original(&batches)));
             check_whole(&mut restored, &batches);
         }
     }
@@ -97,15 +97,15 @@ fn a_block_destroyed_by_a_torn_write_is_rewritten() {
         let batches = batches_of(&[700; 60], seed);
         let mut world = World::new(1 << 30, seed);
         world.log.prove_chunks(usize::MAX);
-        let imaged = 5 + seed as usize;
-        world.append_all(&batches[..imaged]);
+        let checkpointed = 5 + seed as usize;
+        world.append_all(&batches[..checkpointed]);
         world.flush();
         let image = image(&mut world.log);
-        world.append(&batches[imaged]);
+        world.append(&batches[checkpointed]);
         if world.rng.below(2) == 0 {
             world.flush();
         }
-        world.append_all(&batches[imaged + 1..50]);
+        world.append_all(&batches[checkpointed + 1..50]);
         world.poll(usize::MAX);
         // Complete the write but not its sync.
         world.step().expect("the disk works");
@@ -114,7 +114,7 @@ fn a_block_destroyed_by_a_torn_write_is_rewritten() {
         let mut restored = World::restore(world.disk, 1 << 30, image, seed).expect("no damage");
         append_rest(&mut restored, &batches);
         if restored.read_all().is_err() {
-            assert!(restored.log.unwritten().heals, "the next write puts it right, and does not wait");
+            assert!(restored.log.unwritten().repairs, "the next write puts it right, and does not wait");
             damaged += 1;
         }
         restored.flush();
@@ -263,7 +263,7 @@ fn a_restoration_reads_only_one_checksum_file() {
     }
     assert_eq!(restored.log.memory_bytes(), 0, "and holds nothing in memory");
     assert_eq!(restored.log.max_timestamp(), world.log.max_timestamp());
-    let known = |world: &World| world.log.segments().iter().filter(|segment| segment.known).count();
+    let known = |world: &World| world.log.segments().iter().filter(|segment| segment.is_loaded).count();
     assert_eq!(known(&restored), 1);
     let read = Read { max_bytes: 1, ..restored.read_from(batches[100].base_offset) };
     assert_eq!(bytes_of(&restored.read(read).expect("no damage")), whole(&batches[100]));
@@ -279,16 +279,16 @@ fn two_readers_may_load_the_same_checksum_file() {
     world.flush();
     let image = image(&mut world.log);
     let mut restored = World::restore(world.disk, SEGMENT_BYTES, image, 1).expect("no damage");
-    let plans = [0, 3].map(|place: usize| {
-        let read = Read { max_bytes: 1, ..restored.read_from(batches[place].base_offset) };
+    let plans = [0, 3].map(|nth: usize| {
+        let read = Read { max_bytes: 1, ..restored.read_from(batches[nth].base_offset) };
         let ReadResult::NeedsDisk(plan) = restored.log.read(read) else { panic!("nothing is in memory") };
-        (plan, place)
+        (plan, nth)
     });
-    for (plan, place) in plans {
+    for (plan, nth) in plans {
         let outcome = restored.disk.read(plan.action());
         let result = restored.log.complete_read(plan, outcome).expect("no damage");
         let found = restored.finish(result).expect("no damage").expect("there is a batch");
-        assert_eq!(bytes_of(&found), whole(&batches[place]));
+        assert_eq!(bytes_of(&found), whole(&batches[nth]));
     }
 }
 
@@ -347,12 +347,12 @@ fn a_file_that_was_removed_once_and_comes_back_is_removed_again() {
 }
 
 /// Restarts repeatedly from recent images. A run is (crash, operations, segment size, percent appended, image age).
-fn live_many_times(seed: u64, lives: &[(usize, usize, u64, usize, usize)], unproven: usize) {
+fn restart_many_times(seed: u64, incarnations: &[(usize, usize, u64, usize, usize)], unproven: usize) {
     let batches = workload();
     let mut disk = Disk::default();
     let mut random = rng(seed);
     let mut images = vec![LogImage::empty(Offset(0))];
-    for &(crash, operations, segment, percent, generation) in lives {
+    for &(crash, operations, segment, percent, generation) in incarnations {
         // Restoring an image invalidates all newer ones.
         images.truncate(images.len().saturating_sub(generation - 1).max(1));
         let image = images.last().expect("there is one").clone();
@@ -373,7 +373,7 @@ fn live_many_times(seed: u64, lives: &[(usize, usize, u64, usize, usize)], unpro
 
 #[test]
 fn a_kill_then_a_torn_write_with_smaller_segments_loses_nothing() {
-    live_many_times(8_342_770_014_381_043_567, &[(0, 8, 3, 7, 1), (4, 0, 1, 1, 1)], 1);
+    restart_many_times(8_342_770_014_381_043_567, &[(0, 8, 3, 7, 1), (4, 0, 1, 1, 1)], 1);
 }
 
 proptest! {
@@ -382,10 +382,10 @@ proptest! {
     #[test]
     fn many_restarts_from_images_lose_nothing(
         seed in any::<u64>(),
-        lives in prop::collection::vec((0..5usize, 0..60usize, 1..12u64, 1..100usize, 1..4usize), 1..6),
+        incarnations in prop::collection::vec((0..5usize, 0..60usize, 1..12u64, 1..100usize, 1..4usize), 1..6),
         unproven in prop::sample::select(vec![1usize, 3, 64]),
     ) {
-        live_many_times(seed, &lives, unproven);
+        restart_many_times(seed, &incarnations, unproven);
     }
 }
 

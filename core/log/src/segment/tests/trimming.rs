@@ -68,7 +68,7 @@ impl Node {
     /// Makes the trim records durable.
     fn sync(&mut self) {
         for (begin, _) in &self.begins[self.durable..] {
-            self.world.log.begin_recorded(*begin);
+            self.world.log.trim_recorded(*begin);
         }
         self.durable = self.begins.len();
         self.world.poll(0);
@@ -232,9 +232,9 @@ fn files_stay_until_the_trim_record_is_durable() {
 fn a_log_restarts_after_batches_that_peers_deleted() {
     let batches = transferred();
     let bytes_before = |batch: usize| concatenated(&batches[..batch]).len() as u64;
-    for (had, begin, crashes) in [(0, 40, true), (7, 20, false), (7, 70, true), (30, 31, true)] {
+    for (stored, begin, crashes) in [(0, 40, true), (7, 20, false), (7, 70, true), (30, 31, true)] {
         let mut world = World::new(SEGMENT_BYTES, 1);
-        world.append_all(&batches[..had]);
+        world.append_all(&batches[..stored]);
         world.flush();
         let at = (batches[begin].base_offset, bytes_before(begin));
         world.log.begin_at(at.0, at.1);
@@ -255,8 +255,8 @@ fn a_log_restarts_after_batches_that_peers_deleted() {
         if crashes {
             world = restart(world);
         }
-        let applied = had.max(begin - 1);
-        for batch in &batches[had..applied] {
+        let applied = stored.max(begin - 1);
+        for batch in &batches[stored..applied] {
             assert_eq!(world.log.applied_offset(), batch.base_offset);
             world.append(batch);
         }

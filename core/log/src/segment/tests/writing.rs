@@ -55,11 +55,12 @@ fn checksum_entries_are_written_last() {
     let mut world = World::new(1 << 30, 1);
     world.append_all(&batches_of(&[90 * KIB], 1));
     world.flush();
-    let place = |wanted: fn(&DiskAction) -> bool| world.disk.trace.iter().position(wanted).expect("it happened");
-    let write = place(|action| matches!(action, DiskAction::Write { file, .. } if *file == log_file(0)));
-    let sync = place(|action| matches!(action, DiskAction::Sync { file } if *file == log_file(0)));
-    let directory = place(|action| matches!(action, DiskAction::SyncDirectory { directory: Directory::Group(GROUP) }));
-    let entry = place(|action| matches!(action, DiskAction::Write { offset: 32, .. }));
+    let index_of = |wanted: fn(&DiskAction) -> bool| world.disk.trace.iter().position(wanted).expect("it happened");
+    let write = index_of(|action| matches!(action, DiskAction::Write { file, .. } if *file == log_file(0)));
+    let sync = index_of(|action| matches!(action, DiskAction::Sync { file } if *file == log_file(0)));
+    let directory =
+        index_of(|action| matches!(action, DiskAction::SyncDirectory { directory: Directory::Group(GROUP) }));
+    let entry = index_of(|action| matches!(action, DiskAction::Write { offset: 32, .. }));
     assert!(write < sync && sync < entry && directory < entry);
     assert_eq!(entry, world.disk.trace.len() - 2, "and synced");
 }
