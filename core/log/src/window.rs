@@ -129,10 +129,10 @@ impl Window {
         let (at, requested) = wanted.next_read();
         let read = match result {
             Ok(DiskOutput::Read(bytes)) => {
-                assert!(bytes.len() <= requested, "a read returns no more than was asked for");
+                assert!(bytes.len() <= requested, "a read returns at most the requested bytes");
                 Ok(bytes)
             }
-            Ok(DiskOutput::Done | DiskOutput::List(_)) => panic!("a read is answered by bytes"),
+            Ok(DiskOutput::Done | DiskOutput::List(_)) => panic!("a read returns bytes"),
             Err(error) => Err(*error),
         };
         let (bytes, unreadable) = match (&mut wanted.blocks, read) {
@@ -187,7 +187,7 @@ impl Wanted {
     fn next_read(&self) -> (u64, usize) {
         let Some(blocks) = &self.blocks else { return (self.offset, self.length) };
         let at = self.offset + blocks.bytes.len() as u64;
-        let in_block = usize::try_from(at % blocks.block_bytes as u64).expect("less than a block");
+        let in_block = usize::try_from(at % blocks.block_bytes as u64).expect("a block's size fits into usize");
         (at, (blocks.block_bytes - in_block).min(self.length - blocks.bytes.len()))
     }
 }

@@ -535,7 +535,7 @@ impl Checkpoints {
                 EntryFile::Checkpoint(number) => checkpoint = checkpoint.min(number),
             }
         }
-        let newest = self.kept.last().expect("two are kept");
+        let newest = self.kept.last().expect("files are released only while two checkpoints exist");
         host.replicas.release_files(wal, &newest.entries, |file| is_released(file, wal, checkpoint));
         let dropped = self.kept.iter().position(|kept| kept.number >= checkpoint).unwrap_or(0).min(first);
         if dropped > 0 {
@@ -577,7 +577,7 @@ impl Checkpoints {
         pinned.extend(self.needs_in_progress().copied().filter(is_released));
         let keeps_for_members =
             !replicas.backpressure().is_wal_full() && replicas.wal().fill().0 <= KEPT_FOR_LAGGING_MEMBERS;
-        let newest = self.kept.last().expect("two are kept");
+        let newest = self.kept.last().expect("files are released only while two checkpoints exist");
         for (id, replica) in replicas.iter() {
             let group = &replica.group;
             let wanted = sent.get(id).copied().map(LogIndex::next).into_iter().chain(group.first_needed_by_members());

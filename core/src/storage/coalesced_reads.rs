@@ -45,13 +45,13 @@ impl Run {
     }
 
     pub(crate) fn action(&self) -> DiskAction {
-        let length = usize::try_from(self.end - self.start).expect("a run is bounded");
+        let length = usize::try_from(self.end - self.start).expect("a merged read fits into memory");
         DiskAction::Read { file: self.file.name(), offset: self.start, length }
     }
 
     /// The bytes of one entry, truncated if the read was short.
     pub(crate) fn slice(&self, bytes: &Bytes, read: &EntryRead) -> Bytes {
-        let from = usize::try_from(read.location.offset - self.start).expect("a run is bounded");
+        let from = usize::try_from(read.location.offset - self.start).expect("a merged read fits into memory");
         let slice = bytes.slice(from.min(bytes.len())..(from + read.length()).min(bytes.len()));
         if slice.len() * 2 < bytes.len() { Bytes::copy_from_slice(&slice) } else { slice }
     }

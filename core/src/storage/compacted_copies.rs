@@ -141,7 +141,7 @@ impl CompactedCopies {
 
     fn advance(&mut self, host: &mut Host<'_>, queues: &mut Queues, budget: &MoveBudget, now: Now, group: GroupId) {
         let copies = self.copies.len();
-        let copy = self.copies.get_mut(&group).expect("its key was just listed");
+        let copy = self.copies.get_mut(&group).expect("the group has a copy in progress");
         copy.throttled_until = Monotonic(0);
         if let Some(late) = copy.pending.take_if(|pending| now.monotonic >= pending.until) {
             copy.timeouts += 1;
@@ -187,7 +187,7 @@ impl CompactedCopies {
         match ask {
             Some((to, ask)) => {
                 if !self.send_request(host, now, group, to, ask) {
-                    self.copies.get_mut(&group).expect("looked at above").try_next_member();
+                    self.copies.get_mut(&group).expect("the group has a copy in progress").try_next_member();
                 }
             }
             None => self.find_source(host, now, group, before),
@@ -210,7 +210,7 @@ impl CompactedCopies {
             }
         }
         // No member can help now. Back off, and clear the local damage mark in case the read error was transient.
-        let copy = self.copies.get_mut(&group).expect("looked at above");
+        let copy = self.copies.get_mut(&group).expect("the group has a copy in progress");
         copy.tried.clear();
         copy.request_at = now.monotonic + copy.pause;
         copy.pause = (copy.pause * 2).min(SEGMENT_REPAIR_PAUSE_MAX);
@@ -223,7 +223,7 @@ impl CompactedCopies {
         let number = self.last_number;
         let request = PeerRequest { group, from: replica.group.replica(), to, number, ask };
         let node = replica.node_of(to);
-        let copy = self.copies.get_mut(&group).expect("the caller looked it up");
+        let copy = self.copies.get_mut(&group).expect("the group has a copy in progress");
         if host.network.try_request(now, node, PeerMessage::CompactedRequest, request.encode()) {
             copy.pending =
                 Some(PendingRequest { replica: to, number, until: now.monotonic + TRANSFER_RESPONSE_TIMEOUT });

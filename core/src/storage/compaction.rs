@@ -131,7 +131,7 @@ impl Compactions {
     }
 
     fn pass(&mut self, group: GroupId) -> &mut Pass {
-        self.passes.get_mut(&group).expect("a pass is under way")
+        self.passes.get_mut(&group).expect("the group has a compaction pass in progress")
     }
 
     fn begin_passes(&mut self, host: &mut Host<'_>, now: Monotonic) {
@@ -161,7 +161,7 @@ impl Compactions {
 
     fn end_pass(&mut self, logger: &Logger, now: Monotonic, log: &PartitionLog) {
         let group = log.group();
-        let pass = self.passes.remove(&group).expect("a pass is under way");
+        let pass = self.passes.remove(&group).expect("the group has a compaction pass in progress");
         if log.compacted_until() > pass.from {
             self.done += 1;
             info!(logger, "a partition is compacted"; "group" => group.0, "until" => log.compacted_until().0,
@@ -281,7 +281,7 @@ impl Compactions {
         let Some((&group, pass)) = passes.iter_mut().find(|(_, pass)| pass.state == State::Computing(job)) else {
             return;
         };
-        let result: PassResult = *output.downcast().expect("the job was a step of this pass");
+        let result: PassResult = *output.downcast().expect("a compaction job returns a `PassResult`");
         if let Some(rate) = *throttle {
             let cost = Duration::from_nanos(result.disk_bytes() as u64 * 1_000_000_000 / rate);
             *step_at = (now.monotonic - CREDIT).max(*step_at) + cost;

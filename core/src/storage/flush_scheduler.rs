@@ -323,11 +323,11 @@ mod tests {
     fn the_scan_interval_grows_with_the_number_of_partitions() {
         let now = Monotonic(0) + Duration::from_secs(1);
         let mut many = FlushScheduler::new(now, BUDGET, (0..10_000).map(GroupId));
-        assert_eq!(many.scan_at, now, "after a start at once");
+        assert_eq!(many.scan_at, now, "the first scan is due at once");
         many.scanned(now, 10_000, Writes::default());
         assert!(many.scan_at.since(now) >= Duration::from_millis(250));
         many.wake(GroupId(1));
-        assert!(many.scan_at.since(now) >= Duration::from_millis(50), "ten thousand completions are not ten looks");
+        assert!(many.scan_at.since(now) >= Duration::from_millis(50), "many logs are scanned rarely");
 
         let mut few = FlushScheduler::new(now, BUDGET, (0..3).map(GroupId));
         few.scanned(now, 3, Writes::default());
@@ -353,7 +353,7 @@ mod tests {
         let mut tracked = FlushScheduler::new(now, BUDGET, std::iter::empty());
         tracked.memory = STARTUP_BUDGETS * BUDGET;
         tracked.scanned(now, 0, Writes::default());
-        assert!(!tracked.is_full(), "there is room for what comes");
+        assert!(!tracked.is_full(), "there is room for new batches");
         tracked.memory += BUDGET;
         assert!(tracked.is_full());
         tracked.memory = 0;
@@ -361,7 +361,7 @@ mod tests {
         tracked.memory = BUDGET;
         assert!(!tracked.is_full());
         tracked.memory += 1;
-        assert!(tracked.is_full(), "as if it had never been more");
+        assert!(tracked.is_full(), "the normal budget applies again");
     }
 
     #[test]

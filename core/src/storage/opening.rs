@@ -58,7 +58,7 @@ impl OpeningLogs {
                 self.due.insert(group);
             }
             let Some(group) = self.due.pop_first() else { return Ok(finished) };
-            let log = self.open.get_mut(&group).expect("what is due is open");
+            let log = self.open.get_mut(&group).expect("only logs that are being opened are scheduled");
             let first = effects.disk.len();
             log.poll(effects, ids);
             self.operations.extend(effects.disk[first..].iter().map(|operation| (operation.id, group)));

@@ -35,11 +35,11 @@ impl Removals {
 
     /// Queues a removal whose record is in WAL write `write`. Calls must come in write order.
     pub(super) fn add(&mut self, write: WriteNumber, removal: Removal) {
-        assert!(self.waiting.back().is_none_or(|(last, _)| *last <= write), "records come in the order of writes");
+        assert!(self.waiting.back().is_none_or(|(last, _)| *last <= write), "removals are queued in WAL order");
         let group = removal.group();
         self.waiting.push_back((write, group));
         let before = self.all.insert(group, removal);
-        assert!(before.is_none(), "a group ends once");
+        assert!(before.is_none(), "a group has at most one removal in progress");
     }
 
     /// Whether files of the group are still to be removed.
@@ -63,7 +63,7 @@ impl Removals {
                 self.due.insert(group);
             }
             let Some(group) = self.due.pop_first() else { return };
-            let removal = self.all.get_mut(&group).expect("what is due is not over");
+            let removal = self.all.get_mut(&group).expect("only unfinished removals are scheduled");
             let first = effects.disk.len();
             removal.poll(effects, ids);
             self.operations.extend(effects.disk[first..].iter().map(|operation| (operation.id, group)));

@@ -130,7 +130,7 @@ mod tests {
         assert_eq!(keeps(&[("retention.ms", "-1")], Some(1)), Retention::default());
         let both = [("retention.ms", "10"), ("retention.bytes", "7")];
         assert_eq!(keeps(&both, Some(15)), Retention { before: Some(5), bytes: Some(7) });
-        assert_eq!(keeps(&both, None), Retention { before: None, bytes: Some(7) }, "nobody knows the time");
+        assert_eq!(keeps(&both, None), Retention { before: None, bytes: Some(7) }, "the clocks do not agree");
         assert_eq!(keeps(&[("cleanup.policy", "compact"), ("retention.ms", "1")], Some(15)), Retention::default());
     }
 }

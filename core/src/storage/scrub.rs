@@ -348,7 +348,7 @@ impl Scrub {
         let action = DiskAction::Read {
             file: written.file,
             offset: walk.at,
-            length: usize::try_from(length).expect("a read is bounded"),
+            length: usize::try_from(length).expect("a read fits into memory"),
         };
         queues.reads.issue(DiskOperation { id: host.ids.next_id(Issuer::CheckpointScrub), action });
         self.stage = Stage::Checkpoint(CheckpointScrub { is_reading: true, ..walk });
@@ -371,7 +371,7 @@ impl Scrub {
         };
         walk.crc = crc::append(walk.crc, bytes);
         walk.at += bytes.len() as u64;
-        let written = *walk.files.front().expect("it is being read");
+        let written = *walk.files.front().expect("the scrubbed checkpoint file is still queued");
         let is_over = walk.at >= written.length || bytes.is_empty();
         if is_over {
             let is_intact = walk.at == written.length && walk.crc == written.crc;

@@ -376,7 +376,7 @@ impl SegmentRepairs {
             }
             fetching.tried.insert(to);
         }
-        let log = &replica.partition().expect("only segments are repaired").log;
+        let log = &replica.partition().expect("only partitions have segment repairs").log;
         let may_discard = !fetching.accepts_unverified && !fetching.range.discards() && fetching.sent == 0;
         if may_discard && log.skip_deleted(&mut fetching.range, fetching.begin) {
             debug!(host.logger, "discarding deleted records at the start of a damaged chunk"; "group" => group.0,
@@ -417,7 +417,7 @@ impl SegmentRepairs {
     }
 
     fn start_rescue(&mut self, host: &mut Host<'_>, queues: &mut Queues, group: GroupId, range: DamagedRange) {
-        let replica = host.replicas.get(&group).expect("its repair just failed");
+        let replica = host.replicas.get(&group).expect("a segment repair ends when its replica is removed");
         // Rescue needs two damaged copies, unless the group has only one member.
         if range.copies.len() >= replica.group.membership().members().len().clamp(1, 2)
             && let Some(plan) = host.replicas.log_mut(group).and_then(|log| log.plan_rescue(&range))
@@ -429,8 +429,8 @@ impl SegmentRepairs {
 
     /// Moves the job on to writing the accepted bytes.
     fn begin_write(&mut self, queues: &mut Queues, group: GroupId) {
-        let job = self.job.as_mut().expect("it is what this is for");
-        let Stage::Fetching(fetching) = &job.stage else { unreachable!("the bytes were just fetched") };
+        let job = self.job.as_mut().expect("bytes are accepted only during a repair");
+        let Stage::Fetching(fetching) = &job.stage else { unreachable!("a repair writes only after fetching") };
         job.stage = Stage::Writing(fetching.range.chunks.len() as u64);
         queues.damage.queue.remove(group);
         queues.damage.queue_repair(group);
@@ -440,7 +440,7 @@ impl SegmentRepairs {
     /// Reads the readable parts of a local chunk that no replica has intact.
     fn salvage(&mut self, host: &mut Host<'_>, queues: &mut Queues) {
         let Some(Job { group, stage: Stage::Fetching(fetching) }) = self.job.take() else {
-            unreachable!("the caller looked")
+            unreachable!("a repair salvages only after fetching")
         };
         // There is no plan if the segment has changed meanwhile.
         if let Some(plan) = log_of_job(host.replicas, group).plan_salvage(&fetching.range) {

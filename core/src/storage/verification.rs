@@ -261,7 +261,7 @@ impl Verifications {
             self.read_at = read.ended_at + std::mem::take(&mut self.busy).min(PAUSE_MAX);
         }
         let Some(log) = log else { return };
-        let pass = self.passes.get_mut(&group).expect("a pass stays while it reads");
+        let pass = self.passes.get_mut(&group).expect("a verification does not expire during its read");
         self.queue.push_back(group);
         if let Some(damage) = log.complete_scrub(&mut pass.cursor, plan, read.result).damage {
             pass.must_repeat = true;

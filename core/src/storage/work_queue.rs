@@ -77,7 +77,7 @@ mod tests {
         let mut queue = WorkQueue::default();
         let turns = (0..13).map(|now| {
             (1..=3).for_each(|group| queue.push(GroupId(group)));
-            let group = queue.pop(Monotonic(now)).expect("somebody can always work");
+            let group = queue.pop(Monotonic(now)).expect("some partition is always due");
             if group == GroupId(1) {
                 queue.push_failed(group, Monotonic(now), Duration::from_nanos(3)..=Duration::MAX);
             }

@@ -154,7 +154,7 @@ impl LogWriter {
         if has_room && excess > 0 && self.operations.len() < SEGMENT_FILES_MAX {
             let unwritten = |group| Some((group, groups.get_mut(&group)?.log()?.unwritten_bytes()));
             for group in fewest_to_write(self.scheduler.groups().filter_map(unwritten), excess as u64) {
-                write(self, groups.get_mut(&group).and_then(HasLog::log).expect("it has unwritten bytes"), true);
+                write(self, groups.get_mut(&group).and_then(HasLog::log).expect("only logs are flushed"), true);
             }
         }
         self.scheduler.memory() <= memory_max || has_room && self.operations.is_empty()

@@ -168,8 +168,8 @@ impl Reader {
             }
             self.images.pop_front();
         }
-        let closing = self.closing.clone().expect("looked at above");
-        let from = self.from.expect("a header was read");
+        let closing = self.closing.clone().expect("the checkpoint's closing frame was read");
+        let from = self.from.expect("a checkpoint's header is read before its frames");
         let done = CheckpointDone { number: self.number, length: self.offset, crc: self.crc, from };
         Ok(Some(Checkpoint {
             done,
@@ -218,7 +218,7 @@ impl Reader {
     fn read_image(&mut self, nth: usize) -> Result<bool, Unusable> {
         let FoundSection { section, image, .. } = &mut self.sections[nth];
         let MachineImage::File(ImageFile { checkpoint, length, crc }) = section.image else {
-            panic!("only these are read")
+            panic!("only images with a file of their own are queued for reading")
         };
         let group = section.group;
         let file = FileName::Image { group, checkpoint };

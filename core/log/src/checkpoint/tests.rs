@@ -67,7 +67,7 @@ impl Disk {
             let mut effects = Effects::default();
             writer.poll(&mut effects, &mut self.ids);
             let Some(operation) = effects.disk.pop() else { return };
-            assert!(effects.disk.is_empty(), "one after the other");
+            assert!(effects.disk.is_empty(), "the writer issues one operation at a time");
             let result = self.run(operation.action);
             assert!(writer.handle(operation.id, &result).unwrap());
         }
@@ -82,7 +82,7 @@ impl Disk {
                 Read::Unusable(unusable) => return Err(unusable),
                 Read::Waiting => {}
             }
-            let operation = effects.disk.pop().expect("it waits for the disk");
+            let operation = effects.disk.pop().expect("an operation is pending");
             let result = self.run(operation.action);
             assert!(reader.handle(operation.id, &result));
         }
@@ -168,7 +168,7 @@ fn an_image_is_written_in_slices() {
     let large = Bytes::from(vec![7; 5 * CHECKPOINT_READ_BYTES / 2]);
     let mut writer = Writer::new(KEY, NUMBER, FROM, Default::default());
     let image = writer.add_image(GroupId(2), large.clone());
-    assert!(!writer.has_room(), "the section waits for it");
+    assert!(!writer.has_room(), "the section waits for the image's write");
     let section = GroupSection { image: MachineImage::File(image), ..section(2, &Bytes::new()) };
     disk.drive(&mut writer);
     writer.add(&section);

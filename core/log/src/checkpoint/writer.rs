@@ -105,11 +105,11 @@ impl Writer {
 
     /// Writes a state machine's image to its own file. Returns the reference for the group's section.
     pub fn add_image(&mut self, group: GroupId, image: Bytes) -> ImageFile {
-        assert_eq!(self.stage, Stage::Open, "nothing is added after the end");
+        assert_eq!(self.stage, Stage::Open, "nothing is added to a closed checkpoint");
         let file = FileName::Image { group, checkpoint: self.number };
         let header = ImageHeader { key: self.key, group, checkpoint: self.number }.encode();
         let image_file = ImageFile { checkpoint: self.number, length: image.len() as u64, crc: crc::of(&image) };
-        assert!(self.images.insert(file), "a group is added once");
+        assert!(self.images.insert(file), "a checkpoint has one image for each group");
         let mut offset = header.len() as u64;
         let slices = vec![Bytes::copy_from_slice(&header)];
         self.actions.push_back(DiskAction::Write { file, offset: 0, slices });
@@ -125,7 +125,7 @@ impl Writer {
 
     /// Adds a group and returns the locations of its inline entries.
     pub fn add(&mut self, section: &GroupSection) -> Vec<PlacedEntry> {
-        assert_eq!(self.stage, Stage::Open, "nothing is added after the end");
+        assert_eq!(self.stage, Stage::Open, "nothing is added to a closed checkpoint");
         let encoded = section.encode();
         let body = self.length + FRAME_HEADER_BYTES as u64;
         let placed = encoded
@@ -240,7 +240,9 @@ impl Writer {
 /// Locates inline entry number `nth` of a section, whose payload starts at `offset` of `file`.
 pub(super) fn placed_entry(section: &GroupSection, nth: usize, file: EntryFile, offset: u64) -> PlacedEntry {
     let entry = &section.entries[nth];
-    let SectionPayload::Inline { context, data, crc } = &entry.payload else { panic!("only these have a place here") };
+    let SectionPayload::Inline { context, data, crc } = &entry.payload else {
+        panic!("only inline entries are located in a checkpoint")
+    };
     let length = |bytes: &Bytes| u32::try_from(bytes.len()).expect("limits keep entries far below 4 GiB");
     PlacedEntry {
         group: section.group,
@@ -261,7 +263,7 @@ fn in_flight(id: OperationId, action: &DiskAction) -> InFlight {
         | DiskAction::Truncate { .. }
         | DiskAction::Rename { .. }
         | DiskAction::Previous(_)
-        | DiskAction::List { .. } => panic!("a checkpoint is written, synced and removed"),
+        | DiskAction::List { .. } => panic!("a checkpoint writer only writes, syncs and removes"),
     };
     InFlight { id, verb, path }
 }

@@ -26,7 +26,7 @@ impl CheckpointDone {
 impl ImageFile {
     pub fn written(&self, key: WalKey, group: GroupId) -> WrittenFile {
         let header = ImageHeader { key, group, checkpoint: self.checkpoint }.encode();
-        let length = usize::try_from(self.length).expect("an image was in memory once");
+        let length = usize::try_from(self.length).expect("an image fits into memory");
         WrittenFile {
             file: FileName::Image { group, checkpoint: self.checkpoint },
             length: IMAGE_HEADER_BYTES as u64 + self.length,

@@ -48,7 +48,7 @@ impl Identity {
         out.put_u64_le(self.wal_key.0);
         out.put_u8(self.flags());
         out.put_slice(&self.cluster.unwrap_or_default().0.0);
-        out.put_u32_le(u32::try_from(self.formation.len()).expect("checked when it was set"));
+        out.put_u32_le(u32::try_from(self.formation.len()).expect("the formation record is below 4 GiB"));
         out.put_slice(&self.formation);
         let (kind, boot) = match self.moving {
             None => (0, 0),

@@ -191,13 +191,13 @@ impl IdentityKeeper {
 
     /// Rereads a file that looked damaged, in case the read error was transient.
     pub fn read_again(&mut self) {
-        assert!(self.wanted.is_none(), "what was read is believed");
+        assert!(self.wanted.is_none(), "the identity file is reread only if it could not be loaded");
         (self.step, self.window) = (Step::Read, window());
     }
 
     /// Gives the directory new ids in the same cluster. Panics before the file has been read.
     pub fn begin_incarnation(&mut self) {
-        let known = self.wanted.clone().expect("the start is counted first");
+        let known = self.wanted.clone().expect("the identity is loaded before it is changed");
         let before = match known.trust {
             DirectoryState::Sound | DirectoryState::Suspect | DirectoryState::Unexplained => {
                 // If the cluster never admitted the current incarnation, keep the earlier one: it has the full data.
@@ -221,31 +221,31 @@ impl IdentityKeeper {
 
     /// Rules out a rollback to the previous incarnation, once the cluster has assigned replicas to the new one.
     pub fn forget_before(&mut self) {
-        self.wanted.as_mut().expect("the start is counted first").before = None;
+        self.wanted.as_mut().expect("the identity is loaded before it is changed").before = None;
     }
 
     pub fn set_home(&mut self, home: Option<Home>) {
-        self.wanted.as_mut().expect("the start is counted first").home = home;
+        self.wanted.as_mut().expect("the identity is loaded before it is changed").home = home;
     }
 
     /// Makes the next boot number higher than `boot`. The node must exit once the change is durable.
     pub fn skip_boots(&mut self, boot: BootNumber) {
-        let wanted = self.wanted.as_mut().expect("the start is counted first");
+        let wanted = self.wanted.as_mut().expect("the identity is loaded before it is changed");
         wanted.boot = wanted.boot.max(boot);
     }
 
     pub fn set_needed(&mut self, is_needed: bool) {
-        self.wanted.as_mut().expect("the start is counted first").is_needed = is_needed;
+        self.wanted.as_mut().expect("the identity is loaded before it is changed").is_needed = is_needed;
     }
 
     /// Panics before the file has been read. Wait for [`IdentityKeeper::is_durable`] afterwards.
     pub fn set_trust(&mut self, trust: DirectoryState) {
-        self.wanted.as_mut().expect("the start is counted first").trust = trust;
+        self.wanted.as_mut().expect("the identity is loaded before it is changed").trust = trust;
     }
 
     /// Raises [`Identity::level`]. Write no data in the new formats until [`IdentityKeeper::has_level`] is true.
     pub fn raise_level(&mut self, level: FeatureLevel) {
-        let wanted = self.wanted.as_mut().expect("the start is counted first");
+        let wanted = self.wanted.as_mut().expect("the identity is loaded before it is changed");
         wanted.level = wanted.level.max(level);
     }
 
@@ -256,7 +256,7 @@ impl IdentityKeeper {
 
     /// `previous/` was removed.
     pub fn forget_previous_files(&mut self) {
-        let wanted = self.wanted.as_mut().expect("the start is counted first");
+        let wanted = self.wanted.as_mut().expect("the identity is loaded before it is changed");
         (wanted.has_previous_files, wanted.before) = (false, None);
     }
 
@@ -291,16 +291,16 @@ impl IdentityKeeper {
 
     /// Records the formed cluster. Panics before the file is read. Wait for [`IdentityKeeper::is_durable`] next.
     pub fn set_cluster(&mut self, cluster: ClusterId, formation: Bytes) {
-        let wanted = self.wanted.as_mut().expect("the start is counted first");
+        let wanted = self.wanted.as_mut().expect("the identity is loaded before it is changed");
         assert!(wanted.cluster.is_none_or(|known| known == cluster), "a directory never changes its cluster");
-        assert!(formation.len() <= IDENTITY_BYTES_MAX / 4, "a formation fits into the file, twice");
+        assert!(formation.len() <= IDENTITY_BYTES_MAX / 4, "the formation record fits into the identity file");
         wanted.cluster = Some(cluster);
         wanted.formation = formation;
     }
 
     /// The first write of the WAL is durable. From the next start on a missing WAL is damage.
     pub fn set_has_wal(&mut self) {
-        self.wanted.as_mut().expect("the start is counted first").has_wal = true;
+        self.wanted.as_mut().expect("the identity is loaded before it is changed").has_wal = true;
     }
 
     pub fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
@@ -308,7 +308,7 @@ impl IdentityKeeper {
             return;
         }
         if matches!(self.step, Step::Idle) && self.durable != self.wanted {
-            self.step = Step::Write(self.wanted.clone().expect("something is to be written"));
+            self.step = Step::Write(self.wanted.clone().expect("a changed identity exists"));
         }
         if let (Step::Idle, Some(Identity { moving: Some(moving), .. })) = (&self.step, &self.durable) {
             self.step = Step::Move(moving.actions().into());
@@ -402,13 +402,13 @@ impl IdentityKeeper {
                 }
                 actions.pop_front();
                 if actions.is_empty() {
-                    self.wanted.as_mut().expect("the start is counted first").moving = None;
+                    self.wanted.as_mut().expect("the identity is loaded before it is changed").moving = None;
                     Step::Idle
                 } else {
                     Step::Move(actions)
                 }
             }
-            Step::Read | Step::Idle => panic!("no operation is under way"),
+            Step::Read | Step::Idle => panic!("the identity keeper issues no operation while it reads or is idle"),
         };
         Ok(true)
     }
@@ -464,7 +464,7 @@ fn refuse_data_without_identity(result: &DiskResult) -> Result<(), Exit> {
              start as a new one",
             files[0].0.path()
         ))),
-        Ok(DiskOutput::Done | DiskOutput::Read(_)) => panic!("a listing is answered by a list"),
+        Ok(DiskOutput::Done | DiskOutput::Read(_)) => panic!("a directory listing returns a list"),
         Err(error) => Err(Exit::DiskFailed { operation: "listing", file: Directory::Wal.path(), error: *error }),
     }
 }

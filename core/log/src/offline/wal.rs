@@ -256,7 +256,7 @@ fn mark(
 }
 
 fn to_usize(position: u64) -> usize {
-    usize::try_from(position).expect("it lies within bytes in memory")
+    usize::try_from(position).expect("a position in a loaded WAL file fits into usize")
 }
 
 /// Finds the damage in a WAL. `base` is the oldest file that a checkpoint needs; without it the WAL must reach back to

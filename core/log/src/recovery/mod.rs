@@ -188,7 +188,7 @@ impl Recovery {
                 }
                 let list = match result {
                     Ok(DiskOutput::List(list)) => list,
-                    Ok(DiskOutput::Done | DiskOutput::Read(_)) => panic!("a listing is answered by a list"),
+                    Ok(DiskOutput::Done | DiskOutput::Read(_)) => panic!("a directory listing returns a list"),
                     Err(error) => {
                         let file = Directory::Wal.path();
                         return Err(Exit::DiskFailed { operation: "listing", file, error: *error });
@@ -218,20 +218,20 @@ impl Recovery {
 
     /// The last records, possibly unsynced until [`Opening`] rewrites and returns them. Requires [`Progress::Done`].
     pub fn deferred_records(&self) -> impl Iterator<Item = &WalRecord> {
-        let Phase::Done(end) = &self.phase else { panic!("recovery has not read everything") };
+        let Phase::Done(end) = &self.phase else { panic!("WAL recovery has not finished") };
         end.deferred_records.iter().map(|found| &found.record)
     }
 
     /// The held-back records with their old locations, for read-only tools. Panics before [`Progress::Done`].
     pub fn into_deferred_records(self) -> Vec<RecoveredRecord> {
-        let Phase::Done(end) = self.phase else { panic!("recovery has not read everything") };
+        let Phase::Done(end) = self.phase else { panic!("WAL recovery has not finished") };
         end.deferred_records
     }
 
     /// Starts opening the WAL for writing; call after [`Progress::Done`]. Files before `needed_from` are recycled. If
     /// that is `None`, old files stay until [`super::wal::Wal::release_before`].
     pub fn open(self, needed_from: Option<FileSequence>) -> Opening {
-        let Phase::Done(end) = self.phase else { panic!("recovery has not read everything") };
+        let Phase::Done(end) = self.phase else { panic!("WAL recovery has not finished") };
         Opening::new(self.config, self.rules, self.files, needed_from, end)
     }
 }
@@ -285,7 +285,7 @@ impl Reading {
         let tail = self.reader.tail().clone();
         let before = match std::mem::replace(&mut self.part, Part::Proven) {
             Part::Proven if self.findings.may_be_carried => {
-                let last = *self.findings.proven.last().expect("it may be carried");
+                let last = *self.findings.proven.last().expect("a WAL file to carry forward has synced writes");
                 self.reader.extend(last);
                 self.part = Part::Carried { before: tail };
                 return None;
@@ -314,7 +314,7 @@ impl Reading {
         let carried_from = before.filter(|_| self.unproven.iter().all(can_be_carried));
         let (tail, number) = match carried_from {
             Some(before) => {
-                held.push(write_ranges.pop().expect("it is carried").file);
+                held.push(write_ranges.pop().expect("a carried WAL file has a range of writes").file);
                 (before, WriteNumber(last.0 + 1))
             }
             None => {

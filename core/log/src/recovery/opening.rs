@@ -85,7 +85,7 @@ impl Opening {
         end.unreadable.iter().for_each(|file| pool.avoid(*file));
         let mut adopted = None;
         if let Some(file) = end.never_opened {
-            let size = sizes.remove(&file).expect("it was found");
+            let size = sizes.remove(&file).expect("recovery has listed this WAL file");
             // Reusing the preallocated file saves creating a new one.
             if size == config.file_bytes {
                 adopted = Some(file);
@@ -94,14 +94,14 @@ impl Opening {
             }
         }
         for file in &end.free {
-            pool.add(*file, sizes.remove(file).expect("it was found"));
+            pool.add(*file, sizes.remove(file).expect("recovery has listed this WAL file"));
         }
         for file in &end.held {
-            pool.hold(*file, sizes.remove(file).expect("it was found"));
+            pool.hold(*file, sizes.remove(file).expect("recovery has listed this WAL file"));
         }
         if let Some(needed_from) = needed_from {
             let is_before_base = rules.base.is_some_and(|base| needed_from <= base.file);
-            assert!(is_before_base, "what is read is needed");
+            assert!(is_before_base, "the WAL files to keep include those that recovery has read");
             let needed = sizes.split_off(&needed_from);
             std::mem::replace(&mut sizes, needed).into_iter().for_each(|(file, size)| pool.add(file, size));
         }
@@ -148,14 +148,14 @@ impl Opening {
                     records.extend(opening.drain(..));
                     return Ok(Progress::Done);
                 }
-                Phase::Transition => panic!("a phase follows another at once"),
+                Phase::Transition => panic!("opening the WAL never stops between two phases"),
             }
         }
     }
 
     fn create(&mut self) {
         let Phase::Discard { mut files, end } = std::mem::replace(&mut self.phase, Phase::Transition) else {
-            panic!("called in this phase only")
+            panic!("the WAL is not in the opening phase that this step belongs to")
         };
         let next = FileSequence(files.newest.0 + 1);
         let creation = match files.adopted {
@@ -170,7 +170,7 @@ impl Opening {
 
     fn open(&mut self) {
         let Phase::Create { creation, files, end } = std::mem::replace(&mut self.phase, Phase::Transition) else {
-            panic!("called in this phase only")
+            panic!("the WAL is not in the opening phase that this step belongs to")
         };
         let start = WalStart {
             file: creation.file(),
@@ -188,7 +188,7 @@ impl Opening {
     /// The first write of the new file is durable.
     fn opened(&mut self) {
         let Phase::Open { wal, end, events } = std::mem::replace(&mut self.phase, Phase::Transition) else {
-            panic!("called in this phase only")
+            panic!("the WAL is not in the opening phase that this step belongs to")
         };
         let mut locations = events.into_iter().filter_map(|event| match event {
             WalEvent::Placed { location, .. } => Some(location),
@@ -200,7 +200,7 @@ impl Opening {
             found.write = end.number;
             found.location = match &found.record {
                 WalRecord::Entry(_) | WalRecord::Fill(_) => {
-                    Some(locations.next().expect("each entry of the first write was placed"))
+                    Some(locations.next().expect("each entry of the first WAL write has a location"))
                 }
                 WalRecord::HardState { .. }
                 | WalRecord::Create { .. }
@@ -227,7 +227,7 @@ impl Opening {
             Phase::Open { wal, events, .. } => wal.handle(now, operation, result, events),
             // These events only concern preallocation of the next file, which `Wal::is_full` also reports.
             Phase::Opened { wal, .. } => wal.handle(now, operation, result, &mut Vec::new()),
-            Phase::Transition => panic!("a phase follows another at once"),
+            Phase::Transition => panic!("opening the WAL never stops between two phases"),
         }
     }
 
@@ -241,7 +241,7 @@ impl Opening {
 
     /// Panics before [`Progress::Done`].
     pub fn finish(self) -> Recovered {
-        let Phase::Opened { wal, last, replay, .. } = self.phase else { panic!("the log is not open") };
+        let Phase::Opened { wal, last, replay, .. } = self.phase else { panic!("the WAL is not open yet") };
         Recovered { wal, last, replay }
     }
 }

@@ -127,7 +127,7 @@ impl Reader {
 
     /// The last write. Valid after [`Next::End`].
     pub(super) fn tail(&self) -> &Tail {
-        self.tail.as_ref().expect("a base names a write, and so a file that was read")
+        self.tail.as_ref().expect("recovery has read at least one WAL write")
     }
 
     pub(super) fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
@@ -218,7 +218,7 @@ impl Reader {
 
     /// Finds the write after a damaged header.
     fn search(&mut self, range: WriteRange) -> Result<Flow, Exit> {
-        let Step::Search { offset, damage } = &mut self.step else { panic!("called in this step only") };
+        let Step::Search { offset, damage } = &mut self.step else { panic!("the WAL reader is not searching") };
         loop {
             // The next write need not be known to be synced, because the header rebuilt from it is verified by CRC.
             let (file, at) = if *offset <= range.end {
@@ -242,12 +242,12 @@ impl Reader {
     }
 
     fn rebuild(&mut self, range: WriteRange) -> Result<Flow, Exit> {
-        let Step::Rebuild { next, damage } = &self.step else { panic!("called in this step only") };
+        let Step::Rebuild { next, damage } = &self.step else { panic!("the WAL reader is not searching") };
         let start = next.directory_start() + u64::from(next.directory.length);
         let length = next.previous_directory.length as usize;
         let Some(bytes) = self.window.bytes(next.file, start, length) else { return Ok(Flow::Wait) };
-        let tail = self.tail.as_ref().expect("it is not the first write that was read");
-        let file_bytes = self.file_bytes.expect("a header of this file was read");
+        let tail = self.tail.as_ref().expect("an earlier WAL write was read");
+        let file_bytes = self.file_bytes.expect("a header has given the size of this WAL file");
         match rebuild(tail, (range.file, range.start, file_bytes), next, &bytes) {
             Some((header, crc)) => {
                 self.has_directory(header, crc, &bytes);
@@ -326,7 +326,7 @@ impl Reader {
 
     fn read_record(&mut self, range: WriteRange) -> Result<Flow, Exit> {
         let Step::Payloads { header, crc, directory_bytes, directory, item } = &mut self.step else {
-            panic!("called in this step only")
+            panic!("the WAL reader is not searching")
         };
         if item.is_none() {
             *item = directory.next_item().map_err(|error| unusable(range.file, header, error))?;
@@ -363,7 +363,7 @@ impl Reader {
         match (rejected, found.without_payload()) {
             // The entry is fully identified, so a peer can repair its payload.
             (Err(Exit::Damaged { .. }), Some(record)) => {
-                let Step::Payloads { item, .. } = &mut self.step else { panic!("called in this step only") };
+                let Step::Payloads { item, .. } = &mut self.step else { panic!("the WAL reader is not searching") };
                 *item = None;
                 Ok(Flow::Record(RecoveredRecord { write, record, location, payload: PayloadState::Damaged }))
             }
@@ -387,7 +387,7 @@ impl Reader {
                 self.step = Step::Header;
                 Ok(Flow::Continue)
             }
-            Decision::Keep | Decision::CopyForward => panic!("what is not intact is never kept"),
+            Decision::Keep | Decision::CopyForward => panic!("recovery never keeps a damaged WAL write"),
         }
     }
 }

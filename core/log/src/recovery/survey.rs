@@ -279,7 +279,7 @@ impl Survey {
         let proof = if following.is_some() { Proof::Proven } else { Proof::Last };
         match decide(proof, HeaderState::Absent, Checksum::Mismatch, Checksum::Mismatch) {
             Decision::Damage(_) => {
-                let following = following.expect("only what is proven can be damaged");
+                let following = following.expect("a write counts as damaged only if a later one follows");
                 let what =
                     format!("there is no readable header here, but the log goes on to byte {following} at least");
                 Err(damaged(file, hole.offset, what))
@@ -300,15 +300,15 @@ impl Survey {
                 Ok(Flow::Continue)
             }
             Decision::Keep | Decision::CopyForward | Decision::DiscardTorn => {
-                panic!("without a header there is nothing to keep or discard")
+                panic!("a WAL write without a header is neither copied nor discarded")
             }
         }
     }
 
     fn check_last(&mut self) -> Result<Flow, Exit> {
-        let Step::Check { walked, check } = &mut self.step else { panic!("called in this step only") };
+        let Step::Check { walked, check } = &mut self.step else { panic!("the WAL survey is not checking a write") };
         let walked = *walked;
-        let (last, _) = walked.last.expect("there is a last write to check");
+        let (last, _) = walked.last.expect("the WAL file being checked has a write");
         let Some((directory, payload, offset)) = check.advance(&last, &mut self.window, self.files[&last.file])? else {
             return Ok(Flow::Wait);
         };
@@ -349,7 +349,7 @@ impl Survey {
                 };
                 return Err(damaged(last.file, offset, format!("the {part} of write {} is damaged", last.number)));
             }
-            Decision::Seal => panic!("there is a header"),
+            Decision::Seal => panic!("a WAL file is sealed only where a header is missing"),
         };
         Ok(Flow::Continue)
     }
@@ -421,7 +421,7 @@ impl Survey {
 
     /// Classifies an older file outside the log: its records were rewritten, or it was released and not yet recycled.
     fn examine_leftover(&mut self, from: FileSequence) -> Result<Flow, Exit> {
-        let (newest, _) = self.newest.expect("there is a chain");
+        let (newest, _) = self.newest.expect("the newest WAL file is found before its predecessors");
         let is_proven = self.findings.proven.first().is_some_and(|range| range.file == newest);
         let in_log = |file: FileSequence| self.findings.proven.iter().any(|range| range.file == file);
         let mut older = self.files.range(from..).map(|(file, _)| *file).take_while(|file| *file <= newest);
@@ -530,7 +530,7 @@ impl Check {
                         // The file was truncated, or never grew to hold the write.
                         return Ok(Some((Checksum::Mismatch, Checksum::Mismatch, file_size)));
                     }
-                    let length = usize::try_from(header.directories_length()).expect("it lies within the file");
+                    let length = usize::try_from(header.directories_length()).expect("a write lies within its file");
                     let Some(bytes) = window.readable_bytes(file, start, length)? else { return Ok(None) };
                     let own = header.directory.length as usize;
                     if bytes.len() != length
@@ -558,7 +558,7 @@ impl Check {
                         continue;
                     }
                     let length = partial.left.min(WAL_READ_BYTES as u64);
-                    let wanted = usize::try_from(length).expect("at most one piece");
+                    let wanted = usize::try_from(length).expect("the length is at most that of one WAL read");
                     let Some(bytes) = window.readable_bytes(file, partial.offset, wanted)? else { return Ok(None) };
                     if bytes.len() != wanted {
                         return Ok(Some((Checksum::Matches, Checksum::Mismatch, partial.offset)));

@@ -41,7 +41,7 @@ impl Window {
                 Some(bytes)
             }
             Fetched::Wait => None,
-            Fetched::Failed(error) => unreachable!("a failed read ended the start: {error}"),
+            Fetched::Failed(error) => unreachable!("a failed WAL read ends start-up: {error}"),
         }
     }
 
@@ -106,7 +106,7 @@ mod tests {
             let mut effects = Effects::default();
             window.poll(&mut effects, &mut ids);
             let Some(operation) = effects.disk.pop() else { return Ok(()) };
-            let DiskAction::Read { offset, length, .. } = operation.action else { panic!("it reads") };
+            let DiskAction::Read { offset, length, .. } = operation.action else { panic!("expected a read") };
             let end = file_bytes.min(offset + length as u64);
             let result = if offset < unreadable.end && unreadable.start < end {
                 FAILED
@@ -126,7 +126,7 @@ mod tests {
         assert_eq!(window.bytes(FILE, 100, 50), Some(Bytes::from(vec![7; 50])));
         let around = window.bytes(FILE, 3 * block - 1, SECTOR_BYTES + 2).unwrap();
         let sevens = around.iter().filter(|byte| **byte == 7).count();
-        assert_eq!((sevens, around[0], around[SECTOR_BYTES + 1]), (2, 7, 7), "zeros in between");
+        assert_eq!((sevens, around[0], around[SECTOR_BYTES + 1]), (2, 7, 7), "the bad sector reads as zeros");
         assert_eq!(window.bytes(FILE, 8 * block - 10, 50).unwrap().len(), 10, "the file ends");
 
         let readable = window.readable_bytes(FILE, 3 * block - 100, 100);

@@ -141,7 +141,7 @@ impl PartitionLog {
         let (begin, next_offset) = if synced == end {
             (end, self.next_offset())
         } else {
-            self.tail.batch_at(synced).expect("the tail has it")
+            self.tail.batch_at(synced).expect("unsynced batches are in memory")
         };
         let (segments, content_crc) = self.segments.image(synced);
         let partial_block = match segments.last() {
@@ -157,7 +157,7 @@ impl PartitionLog {
             content_crc,
             content: self.segments.content(),
             segments,
-            overlap: u32::try_from(synced - begin).expect("less than a batch"),
+            overlap: u32::try_from(synced - begin).expect("a batch is below 4 GiB"),
             applied: self.apply_cursor.map(|apply_cursor| apply_cursor.image(self.segments.begin(), &self.segments)),
             partial_block,
             tail: self.tail.slices(begin..end),
@@ -277,7 +277,7 @@ impl PartitionLog {
     /// Appends the next applied batch, or compares it if already stored. After a mismatch the log must not be used.
     pub fn append(&mut self, at: Monotonic, batch: AppliedBatch) -> Result<(), Damage> {
         check_header(&batch);
-        assert_eq!(batch.base_offset, self.applied_offset(), "offsets are dense");
+        assert_eq!(batch.base_offset, self.applied_offset(), "batches are appended without offset gaps");
         self.apply_cursor = match self.apply_cursor {
             Some(ApplyCursor::Before { position, .. }) => skip_batch(&self.segments, &self.settings, position, &batch)?,
             Some(ApplyCursor::Within(mut within)) => {
@@ -290,7 +290,7 @@ impl PartitionLog {
 
     /// Adds a batch after the last one. Its first `present` bytes are in the last segment already.
     fn append_from(&mut self, at: Monotonic, batch: AppliedBatch, present: usize) -> Result<(), Damage> {
-        assert_eq!(batch.base_offset, self.next_offset(), "offsets are dense");
+        assert_eq!(batch.base_offset, self.next_offset(), "batches are appended without offset gaps");
         let bytes = batch.header.len() + batch.body.len();
         let last_offset = Offset(batch.base_offset.0 + batch.records - 1);
         // Limit rolling by age: a producer's timestamps could force one file per batch, exhausting syncs and inodes.
@@ -578,8 +578,8 @@ impl PartitionLog {
     /// Drops all segments and restarts the log at a later offset and position, because peers have deleted the batches
     /// up to there. Applied batches below that offset are skipped. Requires [`PartitionLog::is_quiescent`].
     pub fn begin_at(&mut self, offset: Offset, position: u64) {
-        assert!(self.is_quiescent(), "the caller asked");
-        assert!(offset > self.next_offset() && position > self.bytes(), "a log begins anew behind its end");
+        assert!(self.is_quiescent(), "a log is reset only while no disk work is in flight");
+        assert!(offset > self.next_offset() && position > self.bytes(), "a log is reset only past its end");
         self.compacted.abandon();
         let apply_cursor =
             ApplyCursor::Before { next_offset: self.applied_offset(), position: Position(self.applied_bytes()) };
@@ -660,7 +660,7 @@ impl PartitionLog {
             ServePlan::LoadChecksums { plan, position, length, mode } => match self.complete_read(plan, result) {
                 Ok(ReadResult::Empty) => self.serve(position, length, mode),
                 Ok(ReadResult::Ready(_) | ReadResult::NeedsDisk(_) | ReadResult::OutOfRange | ReadResult::Damaged) => {
-                    unreachable!("nothing was looked for")
+                    unreachable!("a read of a checksum file returns no batches")
                 }
                 Err(_) => Serving::Unavailable,
             },

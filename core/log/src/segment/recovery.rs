@@ -175,7 +175,7 @@ impl LogRecovery {
     fn read(&mut self, number: usize, effects: &mut Effects, ids: &mut OperationIds) -> Stage {
         let found = &self.found[number];
         let bytes = found.checksum_bytes.unwrap_or(0).min(checksums::FILE_BYTES_MAX);
-        let length = usize::try_from(bytes).expect("a checksum file has a largest length");
+        let length = usize::try_from(bytes).expect("a checksum file fits into memory");
         let file = self.file(found.base, SegmentFile::Checksums);
         self.operations.start(Issuer::Recovery, DiskAction::Read { file, offset: 0, length }, effects, ids);
         Stage::Reading(number)
@@ -224,7 +224,7 @@ impl LogRecovery {
                 self.found = by_segment(files);
                 self.find_compacted()?;
             }
-            DiskOutput::Read(_) => unreachable!("no read is in flight"),
+            DiskOutput::Read(_) => unreachable!("log recovery does not read in this stage"),
         }
         Ok(())
     }
@@ -371,7 +371,7 @@ impl Decision {
         let (log, checksums) = (file(SegmentFile::Log), file(SegmentFile::Checksums));
         let last = image.segments.last().is_some_and(|last| last.base == listed.base);
         let recorded = listed.proven_chunks as usize + usize::from(listed.closed);
-        let rest = u32::try_from(u64::from(listed.bytes) % CHUNK).expect("less than a chunk");
+        let rest = u32::try_from(u64::from(listed.bytes) % CHUNK).expect("a chunk is below 4 GiB");
         let (mut proof, lost) = found.crc_file.fill(recorded, listed.closed.then_some(rest));
         if let Some(closing) =
             proof.closing.as_mut().filter(|_| listed.closed && last && lost.contains(&(recorded - 1)))

@@ -112,7 +112,7 @@ impl Removal {
                 Stage::Syncing
             }
             Stage::Syncing | Stage::Done => Stage::Done,
-            Stage::Listing => unreachable!("the listing is in flight"),
+            Stage::Listing => unreachable!("a removal does not advance before its listing completes"),
         };
     }
 
@@ -141,7 +141,7 @@ impl Removal {
 
     /// Reports that a read of a file of the removed log completed.
     pub fn read_ended(&mut self, file: FileName) {
-        assert_eq!(file.directory(), Directory::Group(self.group), "a plan returns to the log that made it");
-        self.reads = self.reads.checked_sub(1).expect("every plan is given back once");
+        assert_eq!(file.directory(), Directory::Group(self.group), "a log reads only its group's files");
+        self.reads = self.reads.checked_sub(1).expect("each read releases its file once");
     }
 }

@@ -86,7 +86,7 @@ impl SegmentCheck {
     }
 
     pub fn finish(self) -> Vec<Finding> {
-        assert_eq!(self.checked, self.chunks.len(), "every chunk that can be checked is");
+        assert_eq!(self.checked, self.chunks.len(), "the check has read all chunks of the segment");
         self.findings
     }
 }

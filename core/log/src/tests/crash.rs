@@ -282,7 +282,7 @@ fn a_write_without_room_is_repeated() {
 fn a_missing_wal_is_damage() {
     let mut machine = Machine::new(10);
     let Err(End::Exit(Exit::Damaged { file, .. })) = machine.start_with(Recovery::new(CONFIG, true, None)) else {
-        panic!("nothing was there")
+        panic!("a missing WAL was accepted")
     };
     assert_eq!(file, "wal");
 }
@@ -311,7 +311,7 @@ fn a_missing_file_is_damage() {
         machine.disk.run(kauri_base::io::DiskAction::Remove { file: *file }).unwrap();
         match machine.start() {
             Err(End::Exit(Exit::Damaged { file: damaged, .. })) => assert_eq!(damaged, file.path(), "file {at}"),
-            _ => panic!("file {at} is not missed"),
+            _ => panic!("the loss of file {at} was not detected"),
         }
     }
 }

@@ -32,7 +32,7 @@ pub(super) fn restarted_machine(seed: u64) -> Machine {
 }
 
 fn sequence(file: FileName) -> FileSequence {
-    let FileName::Wal(sequence) = file else { panic!("a WAL file") };
+    let FileName::Wal(sequence) = file else { panic!("expected a WAL file") };
     sequence
 }
 
@@ -92,7 +92,7 @@ fn flip(machine: &Machine, file: FileName, byte: usize, bit: u8, recovery: Recov
             if is_hit { Outcome::Reported } else { Outcome::ReportedElsewhere(format!("{named} at {offset}: {what}")) }
         }
         Err(End::Exit(exit)) => panic!("{exit}"),
-        Err(End::Crashed) => panic!("nothing crashes here"),
+        Err(End::Crashed) => panic!("unexpected crash"),
     }
 }
 
@@ -166,7 +166,7 @@ fn a_bad_sector_loses_only_payloads_or_fails_startup() {
                     ended += 1;
                 }
                 Err(End::Exit(exit)) => panic!("{exit}"),
-                Err(End::Crashed) => panic!("nothing crashes here"),
+                Err(End::Crashed) => panic!("unexpected crash"),
             }
         }
     }

@@ -149,7 +149,7 @@ fn damage_of_both_copies_is_noticed() {
         disk.flip_bit(FileName::Identity, 4096 + byte * 7, 5);
         match Start::new(NODE, 2, u64::MAX).settle(&mut disk) {
             Err(Exit::Damaged { file, .. }) => assert_eq!(file, "identity"),
-            _ => panic!("it is not noticed at byte {byte}"),
+            _ => panic!("damage at byte {byte} was not detected"),
         }
     }
 }
@@ -209,7 +209,7 @@ fn the_identity_matches_golden_bytes() {
     };
     let mut older = golden(include_str!("identity-v2.hex"));
     older.resize(4096, 0);
-    assert!(matches!(Identity::decode(&older.repeat(2).into()), Err(Exit::Refused(_))), "it is not taken for damage");
+    assert!(matches!(Identity::decode(&older.repeat(2).into()), Err(Exit::Refused(_))), "an old file is not damage");
 
     let identity = Identity { has_previous_files: true, moving: Some(Move::Aside(BootNumber(7))), ..identity };
     let before = PreviousIncarnation {

@@ -257,7 +257,7 @@ impl Machine {
             None => Bytes::new(),
             Some(action) => match self.disk.run(action) {
                 Ok(DiskOutput::Read(bytes)) => bytes,
-                other => panic!("a read is answered by bytes, not {other:?}"),
+                other => panic!("a read returns bytes, not {other:?}"),
             },
         };
         assert_eq!(read.check(bytes), Ok((entry.context.clone(), entry.data.clone())));
@@ -338,7 +338,7 @@ impl Machine {
     pub(super) fn fail(&mut self, process: &mut Process, kind: &str) -> Exit {
         loop {
             self.turn(process).unwrap();
-            let operation = process.pending.next(&mut self.random).expect("something is to be done");
+            let operation = process.pending.next(&mut self.random).expect("an operation is pending");
             let fails = match operation.action {
                 DiskAction::Write { .. } => kind == "write",
                 DiskAction::Sync { .. } => kind == "sync",

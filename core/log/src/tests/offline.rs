@@ -17,7 +17,7 @@ fn findings(machine: &Machine) -> Vec<Finding> {
         .wal_files()
         .into_iter()
         .map(|name| {
-            let FileName::Wal(sequence) = name else { panic!("a WAL file") };
+            let FileName::Wal(sequence) = name else { panic!("expected a WAL file") };
             wal::scan(CONFIG.key, sequence, &Bytes::copy_from_slice(machine.disk.content(name)), |_| ())
         })
         .collect();
@@ -31,7 +31,7 @@ fn an_intact_log_has_no_findings_and_lists_every_record() {
         assert_eq!(findings(&machine), []);
         let mut reported = 0;
         for name in machine.wal_files() {
-            let FileName::Wal(sequence) = name else { panic!("a WAL file") };
+            let FileName::Wal(sequence) = name else { panic!("expected a WAL file") };
             let bytes = Bytes::copy_from_slice(machine.disk.content(name));
             wal::scan(CONFIG.key, sequence, &bytes, |item| {
                 assert!(item.intact);
@@ -40,7 +40,7 @@ fn an_intact_log_has_no_findings_and_lists_every_record() {
         }
         let written: usize = machine.history.values().map(Vec::len).sum();
         // Writes that recovery rewrote appear in two files.
-        assert!(reported >= written && written > 50, "{reported} records told, {written} written");
+        assert!(reported >= written && written > 50, "{reported} records reported, {written} written");
     }
 }
 
@@ -91,7 +91,7 @@ fn a_missing_file_is_a_finding() {
         .enumerate()
         .filter(|(number, _)| *number != 1)
         .map(|(_, name)| {
-            let FileName::Wal(sequence) = *name else { panic!("a WAL file") };
+            let FileName::Wal(sequence) = *name else { panic!("expected a WAL file") };
             wal::scan(CONFIG.key, sequence, &Bytes::copy_from_slice(machine.disk.content(*name)), |_| ())
         })
         .collect();

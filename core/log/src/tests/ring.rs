@@ -57,7 +57,7 @@ fn recycle_files(machine: &mut Machine, process: &mut Process, files: u64) {
 /// The writes in each file.
 fn describe(machine: &Machine) -> Vec<String> {
     let writes = |file: FileName| {
-        let FileName::Wal(sequence) = file else { panic!("a WAL file") };
+        let FileName::Wal(sequence) = file else { panic!("expected a WAL file") };
         let bytes = machine.disk.content(file);
         let mut text = format!("{sequence} ({} bytes):", bytes.len());
         let mut at = 0;
@@ -89,7 +89,7 @@ fn a_recycled_wal_needs_no_new_file_and_stays_small() {
     assert_eq!(machine.disk.creations, created, "released files are used again");
     assert_eq!(machine.wal_files().len(), files);
     assert!(files <= 6, "two checkpoints a file apart, one file made ahead: {files} files");
-    assert!(process.wal.current_file() > FileSequence(60), "each life has a name of its own");
+    assert!(process.wal.current_file() > FileSequence(60), "a recycled file gets a new name");
     assert_eq!(process.wal.disk_bytes(), machine.disk.wal_bytes());
     machine.start_and_check().unwrap();
 }
@@ -301,7 +301,7 @@ fn only_files_from_the_base_on_are_required() {
     let last = process.wal.current_file();
     let mut missed = 0;
     for file in machine.wal_files() {
-        let FileName::Wal(sequence) = file else { panic!("a WAL file") };
+        let FileName::Wal(sequence) = file else { panic!("expected a WAL file") };
         if sequence == last {
             // A node cannot detect the loss of its last WAL file. Only its peers can: they remember its last durable
             // write.
@@ -369,7 +369,7 @@ fn a_damaged_header_or_directory_is_restored_from_the_next_write() {
     let (_, expected) = machine.clone().start().unwrap();
     let mut restored = 0;
     for file in machine.wal_files() {
-        let FileName::Wal(sequence) = file else { panic!("a WAL file") };
+        let FileName::Wal(sequence) = file else { panic!("expected a WAL file") };
         if sequence < base.file || sequence > process.wal.current_file() {
             continue;
         }
@@ -430,7 +430,7 @@ fn a_first_write_that_fills_its_file_does_not_deadlock() {
         machine.turn(&mut process).unwrap();
         machine.complete_one(&mut process).unwrap();
     }
-    assert_eq!(process.wal.current_file(), FileSequence(2), "it takes a whole file");
+    assert_eq!(process.wal.current_file(), FileSequence(2), "the write fills a whole file");
     let mut process = machine.start_and_check().unwrap();
     let number = machine.append(&mut process, vec![entry(2, 10)]);
     machine.settle(&mut process).unwrap();

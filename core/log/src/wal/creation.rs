@@ -43,7 +43,7 @@ impl FileCreation {
 
     /// Recycles a released file.
     pub(crate) fn reuse(from: FileSequence, file: FileSequence, size: u64) -> Self {
-        assert!(from < file, "a file gets newer with each life");
+        assert!(from < file, "a recycled WAL file gets a higher sequence number");
         Self { file, size, stage: Stage::Rename { from }, operation: None }
     }
 
@@ -100,7 +100,7 @@ impl FileCreation {
             (Stage::Rename { .. }, Err(error)) => return Err(failed("renaming", *error)),
             (Stage::Sync | Stage::SyncDirectory, Err(error)) => return Err(failed("sync", *error)),
             (Stage::Remove, Err(error)) => return Err(failed("removal", *error)),
-            (Stage::Ready | Stage::NoRoom, Ok(_) | Err(_)) => panic!("no operation is under way in these stages"),
+            (Stage::Ready | Stage::NoRoom, Ok(_) | Err(_)) => panic!("a finished file creation has no operation"),
         };
         Ok(true)
     }

@@ -121,8 +121,8 @@ impl Header {
     /// positions in all versions.
     pub(crate) fn decode(bytes: &[u8], key: WalKey) -> Result<(Self, u32), HeaderError> {
         let Some(bytes) = bytes.get(..HEADER_BYTES) else { return Err(HeaderError::Absent) };
-        let u32_at = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
-        let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
+        let u32_at = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("the slice has 4 bytes"));
+        let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("the slice has 8 bytes"));
         if bytes[..8] != MAGIC || u32_at(CRC_AT) != header_crc(bytes) {
             return Err(HeaderError::Absent);
         }

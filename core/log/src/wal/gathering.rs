@@ -74,7 +74,7 @@ impl PendingWrite {
             | WalRecord::Trim { .. }
             | WalRecord::Fetched { .. } => {}
         }
-        assert_eq!(self.bytes(), expected, "a record costs what was reckoned");
+        assert_eq!(self.bytes(), expected, "a WAL record has its predicted size");
     }
 
     fn push_payload(&mut self, payload: Bytes) {
@@ -136,7 +136,7 @@ impl PendingWrite {
             // At most one write is in flight: this one is issued after the one before was synced.
             synced: WriteNumber(self.number.0 - 1),
             previous,
-            items: u32::try_from(self.items.len()).expect("an item takes more than a byte of a write below 4 GiB"),
+            items: u32::try_from(self.items.len()).expect("a WAL write has fewer than 2^32 items"),
             directory: Extent::of(&self.directory),
             previous_directory: Extent::of(previous_directory),
             payload_length: self.payload_length as u64,
@@ -156,7 +156,7 @@ impl PendingWrite {
         slices.extend(self.payloads);
         let used = slices.iter().map(|slice| slice.len() as u64).sum::<u64>();
         // Zeros up to the next block: blocks are always written whole, so no stale byte survives in them.
-        let padding = usize::try_from(length - used).expect("less than a block");
+        let padding = usize::try_from(length - used).expect("a block's size fits into usize");
         if padding > 0 {
             slices.push(Bytes::from_static(&ZEROS[..padding]));
         }

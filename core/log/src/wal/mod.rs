@@ -149,7 +149,7 @@ impl Wal {
         assert!(start.number.0 > 0, "writes are counted from 1");
         assert!(
             config.budget_bytes >= WAL_FILES_MIN * config.file_bytes,
-            "a budget was checked with the configuration"
+            "the WAL's budget holds its minimum number of files"
         );
         let mut opening = PendingWrite::new(start.number);
         for record in start.opening {
@@ -190,7 +190,7 @@ impl Wal {
             self.queue.push_back(PendingWrite::new(self.next_number));
             self.next_number.0 += 1;
         }
-        let open = self.queue.back_mut().expect("one was just made sure of");
+        let open = self.queue.back_mut().expect("the WAL has an open write");
         for record in records {
             open.push(record);
         }
@@ -279,7 +279,7 @@ impl Wal {
             self.older.insert(full.sequence, full.bytes());
             self.spare = Spare::Wanted { file: FileSequence(sequence.0 + 1) };
         }
-        let next = self.queue.pop_front().expect("looked at above");
+        let next = self.queue.pop_front().expect("the queue of WAL writes is not empty");
         let (number, since, bytes, has_records) = (next.number, next.since, next.bytes(), !next.is_empty());
         let OpenFile { sequence: file, offset, size } = self.current;
         let location = WriteLocation { file, file_bytes: size, offset, opens: number == self.opening };
@@ -337,7 +337,7 @@ impl Wal {
             }
             return Ok(true);
         }
-        let done = self.in_flight.take().expect("it is in flight");
+        let done = self.in_flight.take().expect("the completed WAL write was in flight");
         assert_eq!(done.number.0, self.durable.0 + 1, "writes become durable in order");
         self.durable = done.number;
         self.queued_bytes -= done.bytes;

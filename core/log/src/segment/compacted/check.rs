@@ -38,7 +38,7 @@ impl CompactedCheck {
     /// # Panics
     /// If `file` is not a compacted file.
     pub fn new(file: FileName, length: u64) -> Self {
-        let FileName::Compacted { group, .. } = file else { panic!("{} is no compacted file", file.path()) };
+        let FileName::Compacted { group, .. } = file else { panic!("{} is not a compacted file", file.path()) };
         Self { file, group, length, stage: Stage::End, findings: Vec::new() }
     }
 
@@ -54,7 +54,7 @@ impl CompactedCheck {
             Stage::Chunks { head, chunks, checked } if *checked < chunks.len() => {
                 let file_pos = (checked * SEGMENT_CHUNK_BYTES) as u64;
                 let length = (head.data_bytes - file_pos).min(SEGMENT_CHUNK_BYTES as u64);
-                Some((file_pos, usize::try_from(length).expect("at most a chunk")))
+                Some((file_pos, usize::try_from(length).expect("a chunk's size fits into usize")))
             }
             Stage::Chunks { .. } | Stage::Unknown => None,
         }
@@ -75,7 +75,7 @@ impl CompactedCheck {
                 }
                 Stage::Chunks { head, chunks, checked: checked + 1 }
             }
-            Stage::Unknown => unreachable!("nothing was wanted"),
+            Stage::Unknown => unreachable!("the check of an unknown file requests no bytes"),
         };
         if matches!(self.stage, Stage::Unknown) {
             self.find(self.length.saturating_sub(TRAILER_BYTES as u64), DamageKind::CompactedEnd);
@@ -95,7 +95,7 @@ impl CompactedCheck {
     }
 
     pub fn finish(self) -> Vec<Finding> {
-        assert_eq!(self.wanted(), None, "everything that can be checked is");
+        assert_eq!(self.wanted(), None, "the check has read the whole compacted file");
         self.findings
     }
 }

@@ -81,8 +81,8 @@ pub(super) fn encode(group: GroupId, head: Trailer, chunks: &[Chunk]) -> Bytes {
 /// Decodes the trailer from a file's last bytes. `None` if the file is incomplete, damaged or of another group.
 pub(super) fn decode_head(group: GroupId, tail: &[u8], file_bytes: u64) -> Option<Trailer> {
     let trailer: &[u8; TRAILER_BYTES] = tail.last_chunk()?;
-    let u32_at = |at: usize| u32::from_le_bytes(trailer[at..at + 4].try_into().expect("four bytes"));
-    let u64_at = |at: usize| u64::from_le_bytes(trailer[at..at + 8].try_into().expect("eight bytes"));
+    let u32_at = |at: usize| u32::from_le_bytes(trailer[at..at + 4].try_into().expect("the slice has 4 bytes"));
+    let u64_at = |at: usize| u64::from_le_bytes(trailer[at..at + 8].try_into().expect("the slice has 8 bytes"));
     let checked = TRAILER_BYTES - 4;
     let is_ours = trailer[..4] == MAGIC
         && trailer[4..8] == [VERSION as u8, (VERSION >> 8) as u8, 0, 0]
@@ -110,8 +110,8 @@ pub(super) fn decode_index(head: Trailer, tail: &[u8]) -> Option<Vec<Chunk>> {
     let chunks: Vec<Chunk> = index
         .chunks_exact(ENTRY_BYTES)
         .map(|entry| {
-            let u32_at = |at: usize| u32::from_le_bytes(entry[at..at + 4].try_into().expect("four bytes"));
-            let i64_at = |at: usize| i64::from_le_bytes(entry[at..at + 8].try_into().expect("eight bytes"));
+            let u32_at = |at: usize| u32::from_le_bytes(entry[at..at + 4].try_into().expect("the slice has 4 bytes"));
+            let i64_at = |at: usize| i64::from_le_bytes(entry[at..at + 8].try_into().expect("the slice has 8 bytes"));
             let file_pos = u32_at(4);
             let first = FirstBatch { file_pos, offset: Offset(i64_at(8)), max_timestamp: i64_at(16) };
             Chunk { crc: u32_at(0), first: (file_pos != NO_BATCH).then_some(first) }

@@ -149,7 +149,7 @@ impl Compacted {
         if let Some(PendingFile { writer, scratch, source }) = self.pending.take_if(|it| it.writer.is_durable()) {
             assert!(!scratch.in_flight(), "a pass reads all that it has spilled before it ends");
             self.obsolete.extend(scratch.file());
-            let (head, chunks) = source.into_found().expect("a file that is closed is whole");
+            let (head, chunks) = source.into_found().expect("a durable compacted file is complete");
             self.adopt(writer.file, head, &chunks);
         }
         Ok(())
@@ -205,7 +205,7 @@ impl Compacted {
     }
 
     fn begin(&mut self, settings: &LogSettings, source: Source) {
-        assert!(self.pending.is_none(), "one file is made at a time");
+        assert!(self.pending.is_none(), "a log writes one compacted file at a time");
         // The scratch file has the lower number, so startup removes it once the finished file exists.
         let [scratch, file] = [1, 2].map(|step| FileName::Compacted {
             group: settings.group,
@@ -240,7 +240,7 @@ impl Compacted {
     }
 
     pub(super) fn unpin(&mut self, file: FileName) {
-        let reads = self.pinned.get_mut(&file).expect("every plan is given back once");
+        let reads = self.pinned.get_mut(&file).expect("each read releases its file once");
         *reads -= 1;
         if *reads == 0 {
             self.pinned.remove(&file);

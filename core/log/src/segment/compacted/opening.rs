@@ -82,7 +82,7 @@ impl Opening {
     /// Handles a completed read. An unreadable file counts as damaged.
     pub(crate) fn take(&mut self, result: DiskResult) {
         let tail = result.map(read_bytes).unwrap_or_default();
-        let (file, bytes) = *self.waiting.front().expect("it was read");
+        let (file, bytes) = *self.waiting.front().expect("the compacted file that was read is still queued");
         let Some(head) = decode_head(self.group, &tail, bytes) else { return self.skip_file() };
         let length = usize::try_from(tail_bytes(head.data_bytes)).expect("an index fits into memory");
         debug_assert!(length >= TRAILER_BYTES);
@@ -104,7 +104,7 @@ impl Opening {
 
     /// Skips a damaged or incomplete file.
     fn skip_file(&mut self) {
-        let (file, _) = self.waiting.pop_front().expect("it was read");
+        let (file, _) = self.waiting.pop_front().expect("the compacted file that was read is still queued");
         self.head = None;
         self.compacted.damaged.push(file);
     }

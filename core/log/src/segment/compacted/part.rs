@@ -149,7 +149,7 @@ impl CompactedFile {
         let mut chunks: Vec<Chunk> = self.crcs.iter().map(|crc| Chunk { crc: *crc, first: None }).collect();
         self.first_batches.iter().for_each(|(number, first)| chunks[*number].first = Some(*first));
         let tail = encode(self.group, self.head, &chunks);
-        let skipped = usize::try_from(at.saturating_sub(self.head.data_bytes)).expect("it is within the tail");
+        let skipped = usize::try_from(at.saturating_sub(self.head.data_bytes)).expect("the index fits into memory");
         Some([&read[..batches], &tail[skipped..][..read.len() - batches]].concat().into())
     }
 
@@ -161,7 +161,8 @@ impl CompactedFile {
             if span.start < requested.start || span.end > requested.end {
                 return false;
             }
-            let at = |file_pos: u64| usize::try_from(file_pos - requested.start).expect("it is within a read");
+            let at =
+                |file_pos: u64| usize::try_from(file_pos - requested.start).expect("the position is within the read");
             let Some(bytes) = bytes.get(at(span.start)..at(span.end)) else { return true };
             match self.crcs.get(*chunk) {
                 Some(crc) => crc::of(bytes) != *crc,

@@ -171,7 +171,7 @@ impl Pass {
                     self.keep(&batch, output);
                     true
                 }
-                Stage::Loading(_) | Stage::Done => unreachable!("no batches were wanted"),
+                Stage::Loading(_) | Stage::Done => unreachable!("a pass gets only the batches that it requests"),
             };
             if !wants_next || output.records > STEP_RECORDS_MAX || output.record_bytes > STEP_BYTES_MAX {
                 break;
@@ -192,7 +192,7 @@ impl Pass {
             Stage::Rewriting if self.range_end().is_some() => self.load_range(&[]),
             // Free the keys within the step, which may run off the log's thread.
             Stage::Rewriting => (self.stage, self.keys, self.spill) = (Stage::Done, Keys::default(), None),
-            Stage::Loading(_) | Stage::Done => unreachable!("no batches were wanted"),
+            Stage::Loading(_) | Stage::Done => unreachable!("a pass gets only the batches that it requests"),
         }
     }
 
@@ -201,7 +201,7 @@ impl Pass {
     }
 
     fn load_range(&mut self, read: &[u8]) {
-        let spill = self.spill.as_mut().expect("only a spill has ranges");
+        let spill = self.spill.as_mut().expect("only a pass that has spilled keys loads ranges");
         self.stage = spill.load_range(read).map_or(Stage::Rewriting, Stage::Loading);
     }
 

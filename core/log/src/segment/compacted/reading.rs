@@ -63,7 +63,7 @@ impl Compacted {
     }
 
     fn plan_read(&mut self, file_pos: u64, needed: usize, from: Offset, goal: Goal) -> ReadResult {
-        let part = self.part.as_ref().expect("the caller looked");
+        let part = self.part.as_ref().expect("a read is planned only if the compacted file exists");
         let Some(plan) = part.plan(file_pos, needed, from, goal) else { return ReadResult::Damaged };
         let file = part.file;
         self.pin(file);
@@ -138,7 +138,7 @@ impl Compacted {
     pub(crate) fn plan_scrub(&mut self, chunk: usize) -> Option<(CompactedPlan, usize)> {
         let part = self.part.as_ref()?;
         let (chunks, span) = part.chunks_from(chunk, SEGMENT_REPAIR_CHUNKS_MAX)?;
-        let length = usize::try_from(span.end - span.start).expect("a few chunks, or the index that is in memory too");
+        let length = usize::try_from(span.end - span.start).expect("a read of a compacted file fits into memory");
         let next = chunks.end;
         let plan = CompactedPlan { file: part.file, offset: span.start, length, chunks };
         self.pin(plan.file);

@@ -148,7 +148,7 @@ impl Spill {
         if let Some(block) = self.ranges[0].1.blocks.pop_front() {
             return Some(block);
         }
-        let (_, bucket) = self.ranges.pop_front().expect("it was looked at above");
+        let (_, bucket) = self.ranges.pop_front().expect("the spill has another range");
         self.load(&bucket.rest);
         self.replaced.sort_unstable_by(|one, other| other.cmp(one));
         None

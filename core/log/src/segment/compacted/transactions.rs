@@ -28,7 +28,7 @@ impl Transactions {
         let header = marker.header();
         let Some(first) = self.open.remove(&header.producer.id) else { return };
         let key = marker.records(usize::MAX).ok().and_then(|mut records| records.next()?.ok()?.key);
-        if !key.expect("the partition wrote this marker").ends_with(&[1]) {
+        if !key.expect("a stored transaction marker is well-formed").ends_with(&[1]) {
             self.aborted.insert((header.producer.id, header.base_offset), first);
         }
     }

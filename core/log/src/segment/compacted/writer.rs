@@ -67,7 +67,7 @@ impl Writer {
     }
 
     pub(super) fn append(&mut self, slice: Bytes) {
-        assert_eq!(self.stage, Stage::Open, "nothing follows the end");
+        assert_eq!(self.stage, Stage::Open, "nothing is appended to a closed compacted file");
         self.pending_bytes += slice.len();
         self.pending.push(slice);
     }
@@ -160,7 +160,7 @@ struct Open {
 impl Chunks {
     /// Indexes a batch that starts at the next byte.
     pub(super) fn begin_batch(&mut self, offset: Offset, max_timestamp: i64) {
-        let file_pos = u32::try_from(self.open.bytes).expect("less than a chunk");
+        let file_pos = u32::try_from(self.open.bytes).expect("a chunk is below 4 GiB");
         let first = self.open.first.get_or_insert(FirstBatch { file_pos, offset, max_timestamp });
         first.max_timestamp = first.max_timestamp.max(max_timestamp);
     }

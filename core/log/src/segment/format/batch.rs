@@ -108,7 +108,7 @@ impl AppliedBatch {
     /// may not fit the last offset delta. Such a filler is alone in its segment.
     pub fn filler(offsets: Range<Offset>, leader_epoch: LeaderEpoch, max_timestamp: i64) -> Self {
         let count = offsets.end.0 - offsets.start.0;
-        assert!(count > 0, "a filler takes an offset");
+        assert!(count > 0, "a filler batch covers at least one offset");
         let mut header = records::BatchHeader {
             base_offset: offsets.start.0,
             batch_bytes: HEADER_BYTES,
@@ -150,7 +150,7 @@ pub(crate) fn check_header(batch: &AppliedBatch) {
         max_timestamp: batch.max_timestamp,
         bytes: batch.header.len() + batch.body.len(),
     };
-    assert_eq!(header, expected, "the header says what the caller says");
+    assert_eq!(header, expected, "an applied batch's fields match its encoded header");
     assert!(header.bytes <= BATCH_BYTES_MAX, "larger batches are refused before they are proposed");
 }
 

@@ -84,9 +84,9 @@ impl ChunkEntry {
 
     /// Decodes the entry of chunk `number`. Returns `None` if it is invalid.
     pub(crate) fn decode(number: usize, fields: &[u8]) -> Option<Self> {
-        let u32_at = |at: usize| u32::from_le_bytes(fields[at..at + 4].try_into().expect("four bytes"));
+        let u32_at = |at: usize| u32::from_le_bytes(fields[at..at + 4].try_into().expect("the slice has 4 bytes"));
         let (bytes, crc, file_pos, offset_delta) = (u32_at(0), u32_at(4), u32_at(8), u32_at(12));
-        let max_timestamp = i64::from_le_bytes(fields[16..24].try_into().expect("eight bytes"));
+        let max_timestamp = i64::from_le_bytes(fields[16..24].try_into().expect("the slice has 8 bytes"));
         let has_control = file_pos & HAS_CONTROL != 0;
         let index_entry = match file_pos & !HAS_CONTROL {
             _ if file_pos == NO_BATCH => None,
@@ -135,7 +135,7 @@ pub(crate) fn encode_header(group: GroupId, base: Offset, discarded: Discarded) 
     header.put_u16_le(VERSION);
     if discarded == Discarded::default() {
         header.put_u16_le(0);
-        header.put_u32_le(u32::try_from(SEGMENT_CHUNK_BYTES).expect("a chunk is small"));
+        header.put_u32_le(u32::try_from(SEGMENT_CHUNK_BYTES).expect("a chunk is below 4 GiB"));
         header.put_u64_le(group.0);
         header.put_i64_le(base.0);
     } else {
@@ -247,7 +247,7 @@ struct Entry {
 
 impl Entry {
     fn decode(group: GroupId, base: Offset, number: usize, entry: &[u8]) -> Option<Self> {
-        let u32_at = |at: usize| u32::from_le_bytes(entry[at..at + 4].try_into().expect("four bytes"));
+        let u32_at = |at: usize| u32::from_le_bytes(entry[at..at + 4].try_into().expect("the slice has 4 bytes"));
         let checked = ENTRY_BYTES - 4;
         if u32_at(checked) != entry_check(group, base, number, &entry[..checked]) {
             return None;
@@ -270,7 +270,7 @@ pub(crate) fn decode_header(group: GroupId, base: Offset, bytes: &[u8]) -> Resul
     }
     let mut discarded = Discarded::default();
     if fields[6..8] == HAS_DISCARDED.to_le_bytes() {
-        let u32_at = |at: usize| u32::from_le_bytes(fields[at..at + 4].try_into().expect("four bytes"));
+        let u32_at = |at: usize| u32::from_le_bytes(fields[at..at + 4].try_into().expect("the slice has 4 bytes"));
         discarded =
             Discarded { file_pos: u32_at(8), offset_delta: u32_at(12), verified_from: u32_at(16), crc: u32_at(20) };
     }
@@ -311,7 +311,7 @@ impl Damage {
 
     /// The numbers of the chunks whose data or checksum is lost. `None` if the whole segment is affected.
     pub fn lost_chunks(&self) -> Option<Range<u64>> {
-        let FileName::Segment { kind, .. } = self.file else { unreachable!("damage of a segment's files") };
+        let FileName::Segment { kind, .. } = self.file else { unreachable!("this damage is in a segment file") };
         let end = self.offset + self.bytes;
         match kind {
             SegmentFile::Log if self.bytes > 0 => {

@@ -71,11 +71,11 @@ pub(super) fn without_end(whole: u32, suffix: u32, bytes: usize) -> u32 {
     };
     for bit in 0..32 {
         let (value, made_of) = reduce(&basis, crc::combine(1 << bit, 0, bytes), 1 << bit);
-        let top = value.checked_ilog2().expect("no bytes make two CRCs one");
+        let top = value.checked_ilog2().expect("appending bytes keeps distinct CRCs distinct");
         basis[top as usize] = (value, made_of);
     }
     let (rest, made_of) = reduce(&basis, whole ^ suffix, 0);
-    assert_eq!(rest, 0, "every CRC comes from another one");
+    assert_eq!(rest, 0, "appending bytes to a CRC is invertible");
     made_of
 }
 

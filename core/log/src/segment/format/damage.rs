@@ -81,7 +81,7 @@ impl Damage {
 
     /// The group and the base offset of the segment.
     pub fn segment(&self) -> (GroupId, Offset) {
-        let FileName::Segment { group, base, .. } = self.file else { unreachable!("damage of a segment's files") };
+        let FileName::Segment { group, base, .. } = self.file else { unreachable!("this damage is in a segment file") };
         (group, base)
     }
 }

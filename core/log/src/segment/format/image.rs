@@ -341,7 +341,7 @@ impl LogImage {
         let after_overlap = &tail[self.overlap as usize..];
         let on_disk = without_end(self.content.crc, crc::of(after_overlap), after_overlap.len());
         let rest = self.segments.last().map_or(0, |last| u64::from(last.bytes) % CHUNK);
-        self.content_crc.rest_of(on_disk, usize::try_from(rest).expect("less than a chunk"))
+        self.content_crc.rest_of(on_disk, usize::try_from(rest).expect("a chunk is below 4 GiB"))
     }
 
     /// Whether the image's segments end at this position.
@@ -502,5 +502,5 @@ impl SegmentImage {
 }
 
 fn count(items: usize) -> u32 {
-    u32::try_from(items).expect("fewer than 2^32 of anything")
+    u32::try_from(items).expect("each list in a log image has fewer than 2^32 items")
 }

@@ -14,7 +14,7 @@ pub(super) const BLOCK: u64 = 4 << 10;
 
 /// Copies the partial last block of a file of `length` bytes from its last write. Empty if the write does not cover it.
 pub(crate) fn partial_block(written: &[Bytes], length: u64) -> Bytes {
-    let mut missing = usize::try_from(length % BLOCK).expect("less than a block");
+    let mut missing = usize::try_from(length % BLOCK).expect("a block's size fits into usize");
     let mut parts: Vec<&[u8]> = Vec::new();
     for slice in written.iter().rev() {
         let part = &slice[slice.len().saturating_sub(missing)..];

@@ -66,7 +66,9 @@ impl Rebuild {
     /// Starts at the segment's first lost checksum, if there is one.
     pub(crate) fn new(number: usize, segment: &Segment) -> Option<Self> {
         let first = segment.marks.first_unknown()?;
-        let end = (first..).find(|chunk| segment.marks.knows_checksum(*chunk)).expect("a segment ends");
+        let end = (first..)
+            .find(|chunk| segment.marks.knows_checksum(*chunk))
+            .expect("only finitely many checksums are lost");
         // The batch boundaries in the lost chunk can only be found from an earlier indexed batch.
         let known =
             segment.index.before_chunk(first).filter(|index_entry| index_entry.file_pos >= segment.discarded.file_pos);
@@ -99,7 +101,7 @@ impl Rebuild {
         let mut at = start.max(if self.batch.is_some() || !self.header.is_empty() { start } else { self.file_pos });
         let end = start + bytes.len() as u64;
         while at < end {
-            let rest = &bytes[usize::try_from(at - start).expect("inside the chunk")..];
+            let rest = &bytes[usize::try_from(at - start).expect("the position is within the chunk")..];
             match &mut self.batch {
                 None => {
                     let missing = HEADER_BYTES - self.header.len();
@@ -124,7 +126,8 @@ impl Rebuild {
                     self.header.clear();
                 }
                 Some(open) => {
-                    let taken = usize::try_from((open.end - at).min(rest.len() as u64)).expect("inside the chunk");
+                    let taken = usize::try_from((open.end - at).min(rest.len() as u64))
+                        .expect("the position is within the chunk");
                     open.crc = crc::append(open.crc, &rest[..taken]);
                     at += taken as u64;
                 }
@@ -137,7 +140,7 @@ impl Rebuild {
             }
         }
         let fields = ChunkEntry {
-            bytes: u32::try_from(bytes.len()).expect("a chunk"),
+            bytes: u32::try_from(bytes.len()).expect("a chunk is below 4 GiB"),
             crc: segment.discarded.checksum(self.chunk, bytes),
             index_entry,
         };
@@ -151,7 +154,7 @@ impl Rebuild {
         // The next indexed batch may start in this chunk or a later one.
         let known = segment.index.entry_from(self.end);
         if let Some(known) = known.filter(|known| u64::from(known.file_pos) < at) {
-            let (_, last) = self.rebuilt.last().expect("a chunk was just taken");
+            let (_, last) = self.rebuilt.last().expect("at least one checksum entry was rebuilt");
             let matches_index = last
                 .index_entry
                 .is_some_and(|found| (found.file_pos, found.offset_delta) == (known.file_pos, known.offset_delta));

@@ -93,14 +93,14 @@ impl ChunkPlan {
     pub(crate) fn new(segments: &mut Segments, number: usize, chunks: Range<usize>) -> Self {
         segments.pin(number);
         let segment = &segments[number];
-        assert!(segment.is_loaded, "the checksum file is read first");
+        assert!(segment.is_loaded, "a segment's checksums are loaded before its data is read");
         let end = (chunks.end as u64 * CHUNK).min(segment.disk_bytes);
         let start = chunks.start as u64 * CHUNK;
-        assert!(start < end, "the chunks are on disk");
+        assert!(start < end, "a chunk read covers bytes that are on disk");
         Self {
             file: segment.log_file(),
             base: segment.base,
-            length: usize::try_from(end - start).expect("a read is bounded"),
+            length: usize::try_from(end - start).expect("a read fits into memory"),
             checksums: chunks.clone().map(|chunk| segment.checksum_of(chunk)).collect(),
             chunks,
             salvage: None,
@@ -113,7 +113,7 @@ impl ChunkPlan {
         Self {
             file: segment.log_file(),
             base: segment.base,
-            length: usize::try_from(end - chunks.start as u64 * CHUNK).expect("a read is bounded"),
+            length: usize::try_from(end - chunks.start as u64 * CHUNK).expect("a read fits into memory"),
             checksums: checksums.iter().copied().map(Some).collect(),
             chunks,
             salvage: None,
@@ -150,7 +150,7 @@ impl ChunkPlan {
         let Self { file, base, chunks, length, checksums, salvage: _ } = self;
         let number = segments.segment_of(base);
         let segment = &mut segments[number];
-        assert_eq!(segment.base, base, "a segment stays while it is read");
+        assert_eq!(segment.base, base, "a segment is not removed during a read");
         let bytes = match result.map(read_bytes) {
             Ok(bytes) => bytes,
             Err(error) => {
@@ -275,7 +275,7 @@ pub(crate) fn serve(
 pub(crate) fn mark_unread(segments: &mut Segments, repairs: &RepairWriter, plan: &ReadPlan, error: &ReadError) {
     let number = segments.segment_of(plan.base);
     let segment = &mut segments[number];
-    assert_eq!(segment.base, plan.base, "a segment stays while it is read");
+    assert_eq!(segment.base, plan.base, "a segment is not removed during a read");
     let FileName::Segment { kind: SegmentFile::Log, .. } = plan.file else { return };
     let chunks = match error {
         ReadError::Disk { .. } => plan.chunks(),
@@ -319,7 +319,7 @@ impl ChunkRead {
     ) -> Serving {
         let segment = &segments[segments.segment_of(self.base)];
         let start = segment.start + self.chunks.start as u64 * CHUNK;
-        let skip = usize::try_from(Position(position) - start).expect("inside the first chunk");
+        let skip = usize::try_from(Position(position) - start).expect("the position is in the first chunk");
         let is_refused = self.damage.is_some() && mode == ServeMode::Verified;
         let is_discarded = Position(position) - segment.start < u64::from(segment.discarded.verified_from);
         if is_refused || is_discarded || self.bytes.len() <= skip {

@@ -122,7 +122,7 @@ impl DamagedRange {
         let agrees = |other_copy: &Bytes| other_copy.get(self.skipped..) == bytes.get(self.skipped..);
         let mut rest = bytes.clone();
         for (chunk, size) in self.chunks.clone().zip(sizes) {
-            let found = rest.split_to(usize::try_from(size).expect("at most a chunk"));
+            let found = rest.split_to(usize::try_from(size).expect("a chunk's size fits into usize"));
             // Without the discarded bytes, the recorded checksum cannot verify the rest.
             match segment.checksum_of(chunk).filter(|_| !self.discards()) {
                 Some(crc) if !segment.discarded.verifies(chunk, &found, crc) => return RepairOutcome::Mismatch,
@@ -149,7 +149,7 @@ impl DamagedRange {
         let mut merged = Vec::with_capacity(self.bytes);
         for chunk in self.chunks.clone() {
             let crc = segment.checksum_of(chunk)?;
-            let length = usize::try_from(segment.chunk_bytes(chunk)).expect("at most a chunk");
+            let length = usize::try_from(segment.chunk_bytes(chunk)).expect("a chunk's size fits into usize");
             let range_in = |copy: &Bytes| merged.len().min(copy.len())..(merged.len() + length).min(copy.len());
             let copies: Vec<&[u8]> = self.copies.iter().map(|copy| &copy[range_in(copy)]).collect();
             let indexed = segment.index.of_chunk(chunk).map(|first| (first.file_pos, first.offset_delta));
@@ -189,7 +189,7 @@ pub(crate) fn still_damaged(segments: &Segments, read: &ChunkRead) -> Option<Dam
     let skip = (chunks.start - read.chunks.start) * SEGMENT_CHUNK_BYTES;
     let own = read.bytes.slice(skip.min(read.bytes.len())..);
     let is_known = segment.marks.knows_checksum(chunks.start);
-    let bytes = usize::try_from(bytes).expect("a few chunks");
+    let bytes = usize::try_from(bytes).expect("a damaged range fits into memory");
     let own: Vec<Bytes> = if own.len() < bytes { Vec::new() } else { vec![own.slice(..bytes)] };
     let (copies, unconfirmed) = if is_known { (own, Vec::new()) } else { (Vec::new(), own) };
     let skipped = segment.discarded.skipped(chunks.start, bytes);

@@ -172,11 +172,11 @@ impl ScrubCursor {
         };
         let number = segments.segment_of(base);
         let segment = &mut segments[number];
-        assert_eq!(segment.base, base, "a segment stays while it is read");
+        assert_eq!(segment.base, base, "a segment is not removed during a read");
         let lost = if segment.is_loaded {
             segment.compare_checksum_file(&found, entries)
         } else {
-            let rest = u32::try_from(segment.bytes % CHUNK).expect("less than a chunk");
+            let rest = u32::try_from(segment.bytes % CHUNK).expect("a chunk is below 4 GiB");
             let (proof, lost) = found.fill(chunks_in(segment.bytes) + 1, Some(rest));
             if lost.is_empty() && found.has_header && found.discarded.file_pos == 0 {
                 self.checksums = Some(proof.chunks.iter().chain(&proof.closing).map(|entry| entry.crc).collect());
@@ -205,7 +205,7 @@ impl ScrubCursor {
     ) -> Scrubbed {
         let read = plan.complete(segments, repairs, result);
         let segment = &mut segments.iter_mut().find(|segment| segment.base == read.base);
-        let segment = segment.as_mut().expect("a segment stays while it is read");
+        let segment = segment.as_mut().expect("a segment is not removed during a read");
         let known = self.checksums.as_ref().expect("chunks are read when their checksums are known");
         if self.has_rest {
             return Scrubbed { damage: read.damage, digest: None };
@@ -221,7 +221,7 @@ impl ScrubCursor {
         if !is_closed || !self.is_whole {
             return Scrubbed { damage: read.damage, digest: None };
         }
-        let rest = usize::try_from(segment.disk_bytes % CHUNK).expect("less than a chunk");
+        let rest = usize::try_from(segment.disk_bytes % CHUNK).expect("a chunk is below 4 GiB");
         let last = if rest > 0 { known[self.chunk - 1] } else { 0 };
         let crc = crc::combine(self.crc.value(), last, rest);
         segment.digest = Some(crc);
@@ -242,7 +242,7 @@ impl ScrubPlan {
     pub fn bytes(&self) -> usize {
         match self {
             Self::ChecksumFile { entries, .. } => {
-                usize::try_from(checksums::entry_offset(*entries)).expect("a checksum file has a largest length")
+                usize::try_from(checksums::entry_offset(*entries)).expect("a checksum file fits into memory")
             }
             Self::Chunks(plan) => plan.bytes(),
             Self::Compacted(plan) => plan.bytes(),

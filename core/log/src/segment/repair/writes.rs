@@ -91,7 +91,7 @@ impl RepairWriter {
         match &mut self.stage {
             Stage::Idle => {}
             Stage::Wanted(job, _) | Stage::Writing(job) | Stage::Syncing(job) | Stage::SyncingDirectory(job) => {
-                job.segment = job.segment.checked_sub(count).expect("a segment stays while it is repaired");
+                job.segment = job.segment.checked_sub(count).expect("a segment is not removed during a repair");
             }
         }
     }
@@ -105,7 +105,7 @@ impl RepairWriter {
 
     /// Queues verified bytes to overwrite these chunks.
     pub(super) fn write_chunks(&mut self, number: usize, segment: &Segment, chunks: Range<usize>, bytes: Vec<Bytes>) {
-        assert!(self.is_idle(), "one repair at a time");
+        assert!(self.is_idle(), "a log writes one repair at a time");
         self.disk_full = false;
         let offset = chunks.start as u64 * CHUNK;
         let job = RepairWrite { segment: number, file: segment.log_file(), offset, what: RepairTarget::Chunks(chunks) };
@@ -140,7 +140,7 @@ impl RepairWriter {
                 self.operations.start(ISSUER, DiskAction::SyncDirectory { directory }, effects, ids);
                 Stage::SyncingDirectory(job)
             }
-            Stage::SyncingDirectory(_) => unreachable!("it ends with its only operation"),
+            Stage::SyncingDirectory(_) => unreachable!("a repair ends when its directory sync completes"),
         };
     }
 

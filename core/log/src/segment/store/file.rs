@@ -136,7 +136,7 @@ impl Segment {
     /// Restores a closed segment. Its checksum file is loaded on demand.
     pub(crate) fn settled(group: GroupId, image: &SegmentImage, start: Position, next_offset: Offset) -> Self {
         let bytes = u64::from(image.bytes);
-        let rest = u32::try_from(bytes % CHUNK).expect("less than a chunk");
+        let rest = u32::try_from(bytes % CHUNK).expect("a chunk is below 4 GiB");
         Self {
             bytes,
             disk_bytes: bytes,
@@ -163,9 +163,9 @@ impl Segment {
         if self.is_loaded {
             return;
         }
-        let rest = u32::try_from(self.bytes % CHUNK).expect("less than a chunk");
+        let rest = u32::try_from(self.bytes % CHUNK).expect("a chunk is below 4 GiB");
         let (proof, lost) = found.fill(self.full_chunks() + 1, Some(rest));
-        let closing = proof.closing.expect("it is among those that are filled");
+        let closing = proof.closing.expect("a closed segment has a closing checksum entry");
         self.crcs = proof.chunks.iter().map(|chunk| chunk.crc).collect();
         let stretches = proof.chunks.iter().chain([&closing]).filter_map(|entry| entry.index_entry);
         stretches.for_each(|index_entry| self.index.restore(index_entry));
@@ -209,7 +209,7 @@ impl Segment {
         if let Some(crc) = self.crcs.get_mut(chunk) {
             *crc = entry.crc;
         } else {
-            assert_eq!(chunk, chunks_in(self.disk_bytes), "the last chunk of a segment that is closed");
+            assert_eq!(chunk, chunks_in(self.disk_bytes), "only a segment's last chunk is partial");
             (self.rest_crc, self.disk_rest_crc) = (entry.crc, entry.crc);
             self.proven_closing = Some(entry.closing());
         }
@@ -305,7 +305,7 @@ impl Segment {
 
     fn extend(&mut self, mut slice: &[u8], content: &mut ContentCrc) -> Result<(), Damage> {
         while !slice.is_empty() {
-            let room = usize::try_from(CHUNK - self.bytes % CHUNK).expect("at most a chunk");
+            let room = usize::try_from(CHUNK - self.bytes % CHUNK).expect("a chunk's size fits into usize");
             let (now, later) = slice.split_at(room.min(slice.len()));
             self.rest_crc = crc::append(self.rest_crc, now);
             self.bytes += now.len() as u64;
@@ -328,8 +328,8 @@ impl Segment {
 
     /// The partial chunk at the end of the appended bytes.
     pub(crate) fn rest(&self) -> Closing {
-        assert!(self.is_loaded, "a segment that is settled is behind everything that asks for its end");
-        Closing { bytes: u32::try_from(self.bytes % CHUNK).expect("less than a chunk"), crc: self.rest_crc }
+        assert!(self.is_loaded, "a segment's checksums are loaded before its last chunk is used");
+        Closing { bytes: u32::try_from(self.bytes % CHUNK).expect("a chunk is below 4 GiB"), crc: self.rest_crc }
     }
 
     fn full_chunks(&self) -> usize {
@@ -362,7 +362,7 @@ impl Segment {
 
     /// The entry of the partial chunk that ends at `length`.
     fn rest_entry(&self, length: u64, crc: u32) -> ChunkEntry {
-        let bytes = u32::try_from(length % CHUNK).expect("less than a chunk");
+        let bytes = u32::try_from(length % CHUNK).expect("a chunk is below 4 GiB");
         let begun =
             self.index.of_chunk(chunks_in(length)).filter(|index_entry| u64::from(index_entry.file_pos) < length);
         ChunkEntry { bytes, crc, index_entry: begun }
@@ -370,7 +370,7 @@ impl Segment {
 
     /// The checkpoint image of the segment's first `length` bytes, which must be synced.
     pub(crate) fn image(&self, length: u64) -> SegmentImage {
-        assert!(length > 0 && length <= self.disk_bytes && length <= self.bytes, "an image names what is on disk");
+        assert!(length > 0 && length <= self.disk_bytes && length <= self.bytes, "an image covers only bytes on disk");
         let full = chunks_in(length);
         let proven = self.proven_chunks.min(full);
         let closed = self.proven_closing.is_some() && length == self.disk_bytes;
@@ -425,7 +425,7 @@ impl Segment {
 
     /// The CRCs for a read of `from..to`. Both are chunk boundaries, or `to` is the end of the file.
     pub(crate) fn checksums(&self, from: u64, to: u64) -> Vec<u32> {
-        assert!(self.is_loaded, "the checksum file is read first");
+        assert!(self.is_loaded, "a segment's checksums are loaded before its data is read");
         assert!(from.is_multiple_of(CHUNK) && from < to && to <= self.disk_bytes, "a read covers what is on disk");
         assert!(self.intact_until(from) >= to, "damaged chunks are not read");
         let mut crcs = self.crcs[chunks_in(from)..chunks_in(to)].to_vec();
@@ -448,7 +448,7 @@ impl Segment {
 
     /// The checksum of the chunk's bytes on disk, or `None` if it is lost.
     pub(crate) fn checksum_of(&self, chunk: usize) -> Option<u32> {
-        assert!(self.is_loaded, "the checksum file is read first");
+        assert!(self.is_loaded, "a segment's checksums are loaded before its data is read");
         self.marks.knows_checksum(chunk).then(|| self.stored_checksum(chunk))
     }
 

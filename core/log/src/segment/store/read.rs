@@ -97,7 +97,7 @@ impl ReadPlan {
             group: segment.group,
             base: segment.base,
             offset,
-            length: usize::try_from(end - offset).expect("a read is bounded"),
+            length: usize::try_from(end - offset).expect("a read fits into memory"),
             content: Content::Batches {
                 checksums: segment.checksums(offset, end),
                 discarded: segment.discarded,
@@ -118,7 +118,7 @@ impl ReadPlan {
         from: Offset,
         goal: Goal,
     ) -> Self {
-        let length = usize::try_from(span.end - span.start).expect("a read is bounded");
+        let length = usize::try_from(span.end - span.start).expect("a read fits into memory");
         let content = Content::Batches { checksums, discarded: Discarded::default(), scan_from: file_pos };
         Self { file, group, base: from, offset: span.start, length, content, from, goal }
     }
@@ -130,7 +130,7 @@ impl ReadPlan {
             group: segment.group,
             base: segment.base,
             offset: 0,
-            length: usize::try_from(segment.checksum_file_bytes()).expect("a checksum file has a largest length"),
+            length: usize::try_from(segment.checksum_file_bytes()).expect("a checksum file fits into memory"),
             content: Content::ChecksumFile,
             from,
             goal,
@@ -176,10 +176,10 @@ impl ReadPlan {
         }
         let (checksums, discarded, scan_from) = match &self.content {
             Content::Batches { checksums, discarded, scan_from } => (checksums, discarded, scan_from),
-            Content::ChecksumFile => unreachable!("told apart above"),
+            Content::ChecksumFile => unreachable!("a checksum file is not scanned for batches"),
         };
         self.verify(&bytes, checksums, *discarded)?;
-        let first = usize::try_from(scan_from - self.offset).expect("inside the first chunk");
+        let first = usize::try_from(scan_from - self.offset).expect("the position is in the first chunk");
         let scan = match self.goal {
             Goal::Batches(allowance) => self.scan_batches(&bytes, first, allowance),
             Goal::Timestamp { timestamp, upper } => self.scan_timestamps(&bytes, first, timestamp, upper),

@@ -111,7 +111,7 @@ impl Reader<'_> {
             Scan::Short { file_pos, needed, next } => {
                 let number = self.segments.segment_of(plan.base);
                 let segment = &self.segments[number];
-                assert_eq!(segment.base, plan.base, "a segment stays while it is read");
+                assert_eq!(segment.base, plan.base, "a segment is not removed during a read");
                 if file_pos + needed as u64 > segment.disk_bytes {
                     return Err(plan.no_batch(file_pos).into());
                 }

@@ -103,7 +103,7 @@ impl Segments {
     /// Adds a batch to the last segment, which already holds its first `present` bytes.
     pub(crate) fn append(&mut self, batch: &AppliedBatch, present: usize) -> Result<&Segment, Damage> {
         let next_offset = batch.base_offset.plus(batch.records);
-        let segment = self.list.last_mut().expect("there is one after a roll");
+        let segment = self.list.last_mut().expect("a log rolls a segment before its first append");
         let slices = [&batch.header[..], &batch.body[..]];
         segment.append(slices, present, batch.base_offset, next_offset, batch.max_timestamp, &mut self.content_crc)?;
         self.next_offset = next_offset;
@@ -120,12 +120,12 @@ impl Segments {
         }
         self.checkpointed.segment -= count;
         let gone: Vec<Segment> = self.list.drain(..count).collect();
-        let last = gone.last().expect("there is one");
+        let last = gone.last().expect("at least one segment is removed");
         self.begin = Begin { offset: last.next_offset, position: last.end(), ..self.begin };
         if self.list.is_empty() {
             self.content_crc = self.content_crc.with_rest(last.rest());
         }
-        assert!(gone.iter().all(|segment| segment.reads == 0), "a segment stays while it is read");
+        assert!(gone.iter().all(|segment| segment.reads == 0), "a segment is not removed during a read");
         assert!(self.first().is_none_or(|first| first.start == self.begin.position), "segments are contiguous");
         gone
     }
@@ -163,11 +163,11 @@ impl Segments {
 
     /// Ends a read that [`Segments::pin`] counted.
     pub(crate) fn unpin(&mut self, file: FileName) {
-        let FileName::Segment { group, base, .. } = file else { unreachable!("a read of a segment") };
+        let FileName::Segment { group, base, .. } = file else { unreachable!("only segment files are pinned") };
         let number = self.segment_of(base);
         let segment = &mut self.list[number];
-        assert_eq!((segment.group, segment.base), (group, base), "a plan returns to its segment");
-        segment.reads = segment.reads.checked_sub(1).expect("every plan is given back once");
+        assert_eq!((segment.group, segment.base), (group, base), "a read releases the segment that it pinned");
+        segment.reads = segment.reads.checked_sub(1).expect("each read releases its file once");
     }
 
     pub(crate) fn content(&self) -> Content {

@@ -126,7 +126,7 @@ impl Within {
         }
         for mut slice in slices {
             while !slice.is_empty() {
-                let room = usize::try_from(CHUNK - self.bytes % CHUNK).expect("at most a chunk");
+                let room = usize::try_from(CHUNK - self.bytes % CHUNK).expect("a chunk's size fits into usize");
                 let (now, later) = slice.split_at(room.min(slice.len()));
                 self.rest_crc = self.rest_crc.map(|crc| crc::append(crc, now));
                 self.bytes += now.len() as u64;

@@ -151,7 +151,7 @@ impl Tail {
             });
         }
         let piece = self.pieces.back_mut().expect("a chunk with room was found or pushed");
-        let Storage::Chunk(chunk) = &mut piece.storage else { unreachable!("only a chunk has room") };
+        let Storage::Chunk(chunk) = &mut piece.storage else { unreachable!("only a chunk of copied batches has room") };
         if chunk.open.is_empty() {
             chunk.open_start = new_batch.position;
             chunk.open_offset = new_batch.base_offset;
@@ -189,7 +189,7 @@ impl Tail {
         assert_eq!(
             slices.iter().map(|slice| slice.len() as u64).sum::<u64>(),
             range.end - range.start,
-            "what is not on disk is in memory"
+            "unsynced bytes are in memory"
         );
         slices
     }
@@ -231,11 +231,11 @@ impl Tail {
     /// Drops the oldest pieces that end by `synced`, with their spare capacity, until at most `keep` bytes are held.
     pub(crate) fn release(&mut self, synced: Position, keep: usize) {
         while self.bytes > keep && self.pieces.front().is_some_and(|piece| piece.end <= synced) {
-            let piece = self.pieces.pop_front().expect("the front was looked at");
+            let piece = self.pieces.pop_front().expect("the tail is not empty");
             self.bytes -= piece.charge;
         }
         if self.pieces.is_empty() {
-            assert_eq!(self.bytes, 0, "every charge is returned");
+            assert_eq!(self.bytes, 0, "an empty tail accounts for no memory");
             self.chunk_bytes = TAIL_CHUNK_BYTES_MIN;
         }
     }
@@ -271,7 +271,7 @@ impl Piece {
             let end = start + bytes.len() as u64;
             let (from, to) = (start.max(range.start), end.min(range.end));
             if from < to {
-                let relative = |at: Position| usize::try_from(at - start).expect("inside a slice");
+                let relative = |at: Position| usize::try_from(at - start).expect("the position is within the slice");
                 slices.push(bytes.slice(relative(from)..relative(to)));
             }
         };
@@ -291,8 +291,9 @@ impl Piece {
         };
         let runs = chunk.runs.iter().map(|run| (run.start, &run.bytes[..]));
         let mut runs = runs.chain([(chunk.open_start, &chunk.open[..])]);
-        let (start, bytes) =
-            runs.find(|(start, bytes)| *start + bytes.len() as u64 > position).expect("the piece ends behind it");
+        let (start, bytes) = runs
+            .find(|(start, bytes)| *start + bytes.len() as u64 > position)
+            .expect("the piece contains the position");
         batches(bytes)
             .map(|batch| batch.expect(CHECKED))
             .map(|(relative, header)| (start + relative as u64, header))

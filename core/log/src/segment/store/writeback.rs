@@ -149,7 +149,7 @@ impl Writeback {
     /// Renumbers the work in flight after the first `count` segments were removed.
     pub(crate) fn segments_removed(&mut self, count: usize) {
         let renumber = |segment: &mut usize| {
-            *segment = segment.checked_sub(count).expect("a segment stays while it is written");
+            *segment = segment.checked_sub(count).expect("a segment is not removed during a write");
         };
         match &mut self.data {
             DataStage::Idle => {}
@@ -328,7 +328,7 @@ impl Writeback {
 
     fn data_step_done(&mut self, segments: &mut [Segment]) {
         match self.data {
-            DataStage::Idle => unreachable!("an operation was in flight"),
+            DataStage::Idle => unreachable!("an idle segment writer has no operation in flight"),
             // A partial write is harmless, because the retry writes the same bytes.
             DataStage::Writing { full: true, .. } => {
                 self.disk_full = true;

@@ -12,7 +12,7 @@ pub(super) fn sealed(batches: Vec<AppliedBatch>) -> Vec<AppliedBatch> {
     batches
         .into_iter()
         .map(|batch| {
-            let mut header = BatchHeader::parse(&batch.header).expect("it is a header");
+            let mut header = BatchHeader::parse(&batch.header).expect("the batch header is valid");
             let covered = [&batch.header[21..], &batch.body[..]].concat();
             header.checksum = crc32c::crc32c(&covered);
             AppliedBatch { header: Bytes::copy_from_slice(&header.encode()), ..batch }
@@ -32,7 +32,7 @@ fn transferred_batches_are_compared_and_not_rewritten() {
     let batches = transferred();
     let mut world = World::new(SEGMENT_BYTES, 1);
     world.append_all(&batches[..3]);
-    let next = world.log.append_ahead(Monotonic(0), &concatenated(&batches[3..]).into()).expect("they are sound");
+    let next = world.log.append_ahead(Monotonic(0), &concatenated(&batches[3..]).into()).expect("valid batches");
     assert_eq!(next, world.log.next_offset());
     assert_eq!(world.log.applied_offset(), batches[3].base_offset);
     world.flush();
@@ -55,7 +55,7 @@ fn transfer_and_state_machine_take_turns() {
     for part in batches.chunks(7) {
         let bytes = concatenated(part).into();
         if part[0].base_offset == world.log.next_offset() {
-            world.log.append_ahead(Monotonic(0), &bytes).expect("they are sound");
+            world.log.append_ahead(Monotonic(0), &bytes).expect("valid batches");
         }
         let count = world.rng.below(12) as usize;
         for batch in batches[applied..].iter().take(count) {
@@ -78,7 +78,7 @@ fn refused(change: impl FnOnce(&mut Vec<u8>)) -> AheadError {
     world.append_all(&batches[..3]);
     let mut bytes = concatenated(&batches[3..9]);
     change(&mut bytes);
-    let error = world.log.append_ahead(Monotonic(0), &bytes.into()).expect_err("they are not sound");
+    let error = world.log.append_ahead(Monotonic(0), &bytes.into()).expect_err("the batches are invalid");
     assert_eq!(world.log.next_offset(), batches[3].base_offset, "nothing was appended");
     world.append_all(&batches[3..]);
     check_whole(&mut world, &batches);
@@ -107,13 +107,13 @@ fn apply_that_differs_from_a_transfer_is_damage() {
     for different in [3, 5, 60, batches.len() - 1] {
         let mut world = World::new(SEGMENT_BYTES, 1);
         world.append_all(&batches[..3]);
-        world.log.append_ahead(Monotonic(0), &concatenated(&batches[3..]).into()).expect("they are sound");
+        world.log.append_ahead(Monotonic(0), &concatenated(&batches[3..]).into()).expect("valid batches");
         let mut own = batches.clone();
         let mut body = own[different].body.to_vec();
         body[20] ^= 1;
         own[different].body = body.into();
         let damage = own[3..].iter().find_map(|batch| world.log.append(Monotonic(0), batch.clone()).err());
-        let damage = damage.expect("it is noticed when the chunk is complete");
+        let damage = damage.expect("a complete chunk is compared");
         assert_eq!(damage.kind, DamageKind::ChunkRegenerated);
     }
 }
@@ -122,7 +122,7 @@ fn apply_that_differs_from_a_transfer_is_damage() {
 fn a_snapshot_at_the_log_end_stops_the_comparison() {
     let batches = transferred();
     let mut world = World::new(SEGMENT_BYTES, 1);
-    world.log.append_ahead(Monotonic(0), &concatenated(&batches[..50]).into()).expect("they are sound");
+    world.log.append_ahead(Monotonic(0), &concatenated(&batches[..50]).into()).expect("valid batches");
     world.flush();
     let image = image(&mut world.log);
     assert_eq!(image.applied_offset(), Offset(0));
@@ -139,11 +139,11 @@ fn a_log_may_be_ahead_of_an_installed_snapshot() {
     for count in sample(0..batches.len(), 7) {
         let position = concatenated(&batches[..count]).len() as u64;
         let mut world = World::new(SEGMENT_BYTES, 1);
-        world.log.append_ahead(Monotonic(0), &concatenated(&batches).into()).expect("they are sound");
+        world.log.append_ahead(Monotonic(0), &concatenated(&batches).into()).expect("valid batches");
         world.flush();
         assert!(world.log.applied_to(batches[count].base_offset, position));
         assert_eq!((world.log.applied_offset(), world.log.applied_bytes()), (batches[count].base_offset, position));
-        let image = LogImage::decode(encoded(&image(&mut world.log)).into()).expect("it was just encoded");
+        let image = LogImage::decode(encoded(&image(&mut world.log)).into()).expect("an encoded image decodes");
         let mut again = World::restore(world.disk.clone(), SEGMENT_BYTES, image, 1).expect("no damage");
         for world in [&mut world, &mut again] {
             world.disk.trace.clear();
@@ -162,10 +162,10 @@ fn a_log_may_be_ahead_of_an_installed_snapshot() {
 fn a_snapshot_outside_the_log_is_refused() {
     let batches = transferred();
     let mut world = World::new(SEGMENT_BYTES, 1);
-    world.log.append_ahead(Monotonic(0), &concatenated(&batches[..9]).into()).expect("they are sound");
+    world.log.append_ahead(Monotonic(0), &concatenated(&batches[..9]).into()).expect("valid batches");
     let bytes = world.log.bytes();
-    assert!(!world.log.applied_to(batches[10].base_offset, bytes), "it has more than the log");
-    assert!(!world.log.applied_to(batches[8].base_offset, bytes), "it stands at the end of the bytes");
+    assert!(!world.log.applied_to(batches[10].base_offset, bytes), "the snapshot is ahead of the log");
+    assert!(!world.log.applied_to(batches[8].base_offset, bytes), "the position does not match the offset");
     assert_eq!(world.log.applied_offset(), Offset(0), "nothing changed");
     assert!(world.log.applied_to(batches[9].base_offset, bytes));
     world.append_all(&batches[9..]);
@@ -179,14 +179,14 @@ fn batches_after_a_snapshot_are_compared() {
     let position = concatenated(&batches[..3]).len() as u64;
     for different in [5, 60, batches.len() - 1] {
         let mut world = World::new(SEGMENT_BYTES, 1);
-        world.log.append_ahead(Monotonic(0), &concatenated(&batches).into()).expect("they are sound");
+        world.log.append_ahead(Monotonic(0), &concatenated(&batches).into()).expect("valid batches");
         assert!(world.log.applied_to(batches[3].base_offset, position));
         let mut own = batches.clone();
         let mut body = own[different].body.to_vec();
         body[20] ^= 1;
         own[different].body = body.into();
         let damage = own[3..].iter().find_map(|batch| world.log.append(Monotonic(0), batch.clone()).err());
-        assert_eq!(damage.expect("it is noticed when the chunk is complete").kind, DamageKind::ChunkRegenerated);
+        assert_eq!(damage.expect("a complete chunk is compared").kind, DamageKind::ChunkRegenerated);
     }
 }
 
@@ -195,7 +195,7 @@ fn other_replicas_can_read_all_stored_batches() {
     let batches = transferred();
     let mut world = World::new(SEGMENT_BYTES, 1);
     world.append_all(&batches[..40]);
-    world.log.append_ahead(Monotonic(0), &concatenated(&batches[40..]).into()).expect("they are sound");
+    world.log.append_ahead(Monotonic(0), &concatenated(&batches[40..]).into()).expect("valid batches");
     world.log.advance_log_start(batches[20].base_offset);
     for written in [false, true] {
         let mut all = Vec::new();
@@ -203,8 +203,8 @@ fn other_replicas_can_read_all_stored_batches() {
         while from < world.log.next_offset() {
             let read = Read { max_bytes: 50 * KIB, ..world.read_from(from) };
             let result = world.log.read_kept(read);
-            let found = world.finish(result).expect("no damage").expect("there is more");
-            from = found.next_offset.expect("a batch at least");
+            let found = world.finish(result).expect("no damage").expect("more batches follow");
+            from = found.next_offset.expect("a read returns at least one batch");
             all.extend(bytes_of(&found));
         }
         assert_eq!(all, concatenated(&batches));
@@ -234,7 +234,7 @@ proptest! {
         let batches = transferred();
         let mut world = World::new(SEGMENT_BYTES, 1);
         world.append_all(&batches[..applied]);
-        world.log.append_ahead(Monotonic(0), &concatenated(&batches[applied..]).into()).expect("they are sound");
+        world.log.append_ahead(Monotonic(0), &concatenated(&batches[applied..]).into()).expect("valid batches");
         if written {
             world.flush();
         }

@@ -98,7 +98,7 @@ fn rolled_segments_are_closed_after_a_restart() {
     let mut world = World::restore(world.disk, segment_bytes, image, 1).expect("no damage");
     append_rest(&mut world, &batches);
     world.flush();
-    let (_, before) = world.log.segments().split_last().expect("there are some");
+    let (_, before) = world.log.segments().split_last().expect("the log has segments");
     assert!(before.iter().all(|segment| segment.proven_closing.is_some()));
 }
 
@@ -159,7 +159,7 @@ proptest! {
         let mut images = vec![LogImage::empty(Offset(0))];
         for (crash, operations, segment, percent, generation) in incarnations {
             images.truncate(images.len().saturating_sub(generation - 1).max(1));
-            let restored = images.last().expect("there is one").clone();
+            let restored = images.last().expect("an image was taken").clone();
             let mut world = World::restore(disk, segment * 60 * KIB as u64, restored, random.next_u64()).expect("no damage");
             world.log.prove_chunks(unproven);
             let known = batches.iter().filter(|batch| batch.base_offset < world.log.next_offset()).count();
@@ -168,7 +168,7 @@ proptest! {
             world.disk.crash(CRASHES[crash], &mut random);
             disk = world.disk;
         }
-        let last = images.pop().expect("there is one");
+        let last = images.pop().expect("an image was taken");
         let mut world = World::restore(disk, 300 * KIB as u64, last, seed).expect("no damage");
         append_rest(&mut world, &batches);
         world.check_single_replica(&batches);
@@ -262,7 +262,7 @@ impl Scenario {
         let survived = self.durable + self.below(recorded + 1);
         self.begins.truncate(survived);
         self.durable = survived;
-        let Checkpoint { image, commands, begins } = self.checkpoints.last().expect("there is one");
+        let Checkpoint { image, commands, begins } = self.checkpoints.last().expect("an image was taken");
         let (mut image, commands) = (image.clone(), *commands);
         self.begins[*begins..].iter().for_each(|(begin, position)| image.trim(*begin, *position));
         let segment_bytes = ((1 + self.below(12)) * 30 * KIB) as u64;
@@ -293,7 +293,7 @@ impl Scenario {
         match log.plan_repair(0) {
             RepairStep::LoadChecksums(plan) => {
                 let result = disk.read(plan.action());
-                let _ = log.complete_read(plan, result).expect("what it says is marked");
+                let _ = log.complete_read(plan, result).expect("damage is marked, not returned");
             }
             RepairStep::Rebuild(plan) => {
                 let result = disk.read(plan.action());
@@ -340,7 +340,7 @@ impl Scenario {
                     let rest = self.batches.iter().filter(|batch| batch.base_offset >= next);
                     let ahead: Vec<u8> = rest.take(3).map(whole).collect::<Vec<_>>().concat();
                     if !ahead.is_empty() {
-                        self.world.log.append_ahead(Monotonic(0), &ahead.into()).expect("they are sound");
+                        self.world.log.append_ahead(Monotonic(0), &ahead.into()).expect("valid batches");
                     }
                 }
                 _ => {
@@ -356,7 +356,7 @@ impl Scenario {
         self.begins.extend(self.world.log.trim());
         self.sync_begins();
         self.world.flush();
-        assert_eq!((self.world.log.kept_bytes(), self.world.disk.files().count()), (0, 0), "all is let go");
+        assert_eq!((self.world.log.kept_bytes(), self.world.disk.files().count()), (0, 0), "all segments are removed");
     }
 }
 

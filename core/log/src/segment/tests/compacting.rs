@@ -119,7 +119,7 @@ impl Node {
             match self.world.log.advance_pass() {
                 PassStep::Read(result) => {
                     let batches = self.world.finish(result).expect("no damage");
-                    let work = self.world.log.feed_pass(batches.unwrap_or_default()).expect("the pass goes on");
+                    let work = self.world.log.feed_pass(batches.unwrap_or_default()).expect("the pass continues");
                     self.compute(work);
                 }
                 PassStep::Compute(work) => self.compute(work),
@@ -209,10 +209,10 @@ fn the_newest_record_of_each_key_stays_whatever_the_order_of_passes() {
             assert!(node.world.log.begins().0 <= target.until && node.world.log.missing_before().is_none());
             assert_eq!(node.read(), node.expected(target), "seed {seed}, round {round}, without segments");
         }
-        assert!(node.world.log.begins().0 > Offset(0), "something was let go");
+        assert!(node.world.log.begins().0 > Offset(0), "some segments were removed");
         let files: Vec<_> = node.world.disk.files().collect();
         let compacted = files.iter().filter(|file| matches!(file, FileName::Compacted { .. }));
-        assert_eq!(compacted.count(), 1, "older ones go");
+        assert_eq!(compacted.count(), 1, "older compacted files are removed");
     }
 }
 
@@ -328,7 +328,7 @@ fn another_replica_accepts_only_an_exact_copy() {
     assert!(node.pass(usize::MAX));
     node.trim();
     let begins = node.world.log.begins();
-    let offer = node.world.log.offer(begins.0).expect("it has everything");
+    let offer = node.world.log.offer(begins.0).expect("the compacted file is complete");
     assert_eq!(node.world.log.offer(target.until.plus(1)), None);
 
     let source = node.world.disk.clone();
@@ -367,7 +367,7 @@ fn another_replica_accepts_only_an_exact_copy() {
     let theirs = other.finish(result).unwrap().unwrap();
     assert_eq!(bytes_of(&theirs), bytes_of(&node.world.read(read).unwrap()));
     for at in [0, offer.data_bytes / 2, offer.data_bytes + 3, offer.file_bytes() - 1] {
-        assert_eq!(copy(Some(at)).log.missing_before(), Some(begins.0), "byte {at} is another one");
+        assert_eq!(copy(Some(at)).log.missing_before(), Some(begins.0), "byte {at} was changed");
     }
 }
 
@@ -381,7 +381,7 @@ fn damage_anywhere_in_a_file_is_found_by_scrubbing_and_never_copied() {
         node.begin_pass(target);
         assert!(node.pass(usize::MAX));
         node.trim();
-        let offer = node.world.log.offer(target.until).expect("it has everything");
+        let offer = node.world.log.offer(target.until).expect("the compacted file is complete");
         (node.world, offer)
     };
     let (mut intact, offer) = compacted();

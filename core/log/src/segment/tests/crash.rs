@@ -51,9 +51,9 @@ pub(super) fn run_until(
 /// Reads the whole log. If a torn write damaged the last block, a flush must restore it.
 pub(super) fn read_healed(world: &mut World) -> Vec<u8> {
     if world.read_all().is_err() {
-        assert!(world.log.unwritten().repairs, "this does not wait");
+        assert!(world.log.unwritten().repairs, "the damaged block is rewritten at once");
         world.flush();
-        world.repair(|range| panic!("{range:?} is here"));
+        world.repair(|range| panic!("{range:?} needs no other replica"));
     }
     world.read_all().expect("no damage")
 }
@@ -67,9 +67,9 @@ pub(super) fn check_whole(world: &mut World, batches: &[AppliedBatch]) {
     assert_eq!(world.log.memory_bytes(), 0);
     assert_eq!(world.read_all().expect("no damage"), reference, "from disk");
     let on_disk: Vec<u8> = world.log.files().map(|(file, _)| world.disk.content(file)).collect::<Vec<_>>().concat();
-    assert_eq!(on_disk, reference, "the files are the log");
+    assert_eq!(on_disk, reference, "the files hold exactly the log's bytes");
     assert_eq!(world.log.content().crc, crc32c::crc32c(&reference));
-    assert_eq!(world.disk.files().count(), world.log.files().count() * 2, "nothing else lies around");
+    assert_eq!(world.disk.files().count(), world.log.files().count() * 2, "no other files remain");
 }
 
 #[test]

@@ -35,7 +35,7 @@ fn a_read_detects_a_changed_byte_in_its_chunk() {
     let at = CHUNK_BYTES + 77;
     world.disk.corrupt(log_file(0), |bytes| bytes[at] ^= 1);
     let read = Read { max_bytes: 1, ..world.read_from(Offset(0)) };
-    assert_eq!(bytes_of(&world.read(read).expect("its chunk is sound")), whole(&batches[0]));
+    assert_eq!(bytes_of(&world.read(read).expect("the chunk is intact")), whole(&batches[0]));
     let read = world.read_from(batches[1].base_offset);
     let damage = Damage { file: log_file(0), offset: CHUNK, bytes: CHUNK, kind: DamageKind::ChunkChecksum };
     assert_eq!(damage.lost_chunks(), Some(1..2));
@@ -60,17 +60,17 @@ fn a_read_that_ends_early_or_fails_is_reported() {
     let (mut world, _) = written();
     world.log.release(0);
     let read = world.read_from(Offset(0));
-    let ReadResult::NeedsDisk(plan) = world.log.read(read) else { panic!("it is on disk") };
+    let ReadResult::NeedsDisk(plan) = world.log.read(read) else { panic!("expected a disk read") };
     let short = Ok(DiskOutput::Read(Bytes::from_static(b"short")));
-    let ReadResult::NeedsDisk(whole) = world.log.read(read) else { panic!("it is on disk") };
+    let ReadResult::NeedsDisk(whole) = world.log.read(read) else { panic!("expected a disk read") };
     let bytes = whole.bytes() as u64 - 5;
     world.log.cancel_read(whole);
     let damage = Damage { file: log_file(0), offset: 5, bytes, kind: DamageKind::ReadShort };
     assert_eq!(world.log.complete_read(plan, short).err(), Some(ReadError::Damaged(damage)));
-    assert!(matches!(world.log.read(read), ReadResult::Damaged), "it is not tried again and again");
+    assert!(matches!(world.log.read(read), ReadResult::Damaged), "a damaged chunk is not reread");
     let (mut world, _) = written();
     world.log.release(0);
-    let ReadResult::NeedsDisk(plan) = world.log.read(read) else { panic!("it is on disk") };
+    let ReadResult::NeedsDisk(plan) = world.log.read(read) else { panic!("expected a disk read") };
     let error = DiskError::Io { errno: 5 };
     let failed = world.log.complete_read(plan, Err(error)).err();
     assert_eq!(failed, Some(ReadError::Disk { file: log_file(0), error }));
@@ -93,7 +93,7 @@ fn a_closed_segment_ends_where_it_was_closed() {
     let mut world = World::start(world.disk, SEGMENT_BYTES, 1).expect("no damage");
     world.append_all(&batches[..5]);
     let longer = batch(world.log.next_offset(), 1, 60 * KIB, 1, &mut rng(1));
-    let damage = world.log.append(Monotonic(0), longer).expect_err("it was shorter");
+    let damage = world.log.append(Monotonic(0), longer).expect_err("the stored batch is shorter");
     assert_eq!(damage.file, log_file(0));
     // A sixth batch with the same length but different bytes in the partial chunk.
     let (world, batches) = written();
@@ -103,7 +103,7 @@ fn a_closed_segment_ends_where_it_was_closed() {
     let mut body = other.body.to_vec();
     *body.last_mut().expect("not empty") ^= 1;
     other.body = body.into();
-    let damage = world.log.append(Monotonic(0), other).expect_err("it was another one");
+    let damage = world.log.append(Monotonic(0), other).expect_err("the stored batch differs");
     assert_eq!(damage, Damage::chunk(log_file(0), 4, DamageKind::ChunkRegenerated));
 }
 
@@ -130,7 +130,7 @@ fn a_checksum_file_of_another_version_is_not_touched() {
         bytes[28..32].copy_from_slice(&check);
     });
     let before = world.disk.content(checksum_file(0)).to_vec();
-    let exit = recover(&mut world.disk, SEGMENT_BYTES, 1).expect_err("it may hold what this build does not know");
+    let exit = recover(&mut world.disk, SEGMENT_BYTES, 1).expect_err("an unknown version is refused");
     assert_eq!(exit, Damage::whole(checksum_file(0), DamageKind::ChecksumVersion { version: 9 }).into());
     assert_eq!(world.disk.content(checksum_file(0)).to_vec(), before);
 }

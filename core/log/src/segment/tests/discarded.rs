@@ -12,7 +12,7 @@ impl World {
         while from < self.log.next_offset() {
             let read = self.read_from(from);
             let result = self.log.read_kept(read);
-            let batches = self.finish(result).expect("no damage").expect("it goes on");
+            let batches = self.finish(result).expect("no damage").expect("more batches follow");
             all.extend(bytes_of(&batches));
             from = batches.next_offset.expect("a read returns at least one batch");
         }
@@ -37,7 +37,7 @@ impl World {
             let from = other.log.next_offset();
             let read = Read { max_bytes: 100_000, ..self.read_from(from) };
             let result = self.log.read_kept(read);
-            let batches = self.finish(result).expect("no damage").expect("it goes on");
+            let batches = self.finish(result).expect("no damage").expect("more batches follow");
             other.log.append_ahead(Monotonic(0), &bytes_of(&batches).into()).expect("each can be verified");
             other.flush();
         }
@@ -61,7 +61,7 @@ impl World {
             };
             let result = self.disk.read(plan.action());
             let read = self.log.complete_chunks(plan, result);
-            let mut range = self.log.still_damaged(&read).expect("it is damaged");
+            let mut range = self.log.still_damaged(&read).expect("the chunk is damaged");
             let mut bytes = part(reference, &range);
             if range.position + (range.skipped as u64) < begin.1 {
                 assert!(self.log.skip_deleted(&mut range, Some(begin)));
@@ -103,7 +103,7 @@ fn records_after_a_discarded_prefix_are_readable() {
         assert_eq!(world.log.content(), content, "all checksums are what they were");
         assert_eq!(world.read_all().expect("no damage"), reference[position(start)..position(written.len())]);
         let Serving::NeedsDisk(plan) = world.log.serve(hit as u64, 1, ServeMode::Verified) else {
-            panic!("it is on disk")
+            panic!("expected a disk read")
         };
         let result = world.disk.read(plan.action());
         assert!(
@@ -114,7 +114,7 @@ fn records_after_a_discarded_prefix_are_readable() {
         let mut other = world.transfer(seed);
         let (_, begins) = other.log.begins();
         assert!(begins <= position(start) as u64, "everything that can be read is there");
-        assert_eq!(other.read_kept(), reference[begins as usize..position(written.len())], "and is what was written");
+        assert_eq!(other.read_kept(), reference[begins as usize..position(written.len())], "served bytes match");
 
         let image = image(&mut world.log);
         world.disk.crash(Crash::Nothing, &mut rng(seed));
@@ -146,8 +146,8 @@ fn live_records_are_never_discarded() {
     let plan = world.log.plan_chunks(0, 0..1);
     let result = world.disk.read(plan.action());
     let read = world.log.complete_chunks(plan, result);
-    let mut range = world.log.still_damaged(&read).expect("it is damaged");
-    assert!(!world.log.skip_deleted(&mut range, None), "what follows cannot be told from it");
+    let mut range = world.log.still_damaged(&read).expect("the chunk is damaged");
+    assert!(!world.log.skip_deleted(&mut range, None), "no batch boundary is known");
     assert!(!world.log.skip_deleted(&mut range, Some((batches[51].base_offset, 51 * 700))));
     for nonsense in
         [(Offset(i64::MIN), 35_000), (Offset(0), 35_000), (batches[50].base_offset, 7), (Offset(-1), u64::MAX)]
@@ -184,7 +184,7 @@ fn a_discard_survives_further_damage() {
     world.disk.corrupt(checksum_file, |bytes| bytes[..512].fill(0));
     for is_damaged in [true, false] {
         let image = image(&mut world.log);
-        world = World::restore(world.disk, SEGMENT_BYTES, image, 1).expect("the start goes on");
+        world = World::restore(world.disk, SEGMENT_BYTES, image, 1).expect("recovery succeeds");
         assert_eq!(world.scrub_finds_damage(), is_damaged);
         world.repair_from(&reference, begin);
         assert!(world.read_kept() == reference[100_000..]);

@@ -125,7 +125,7 @@ fn a_segment_missing_from_the_image_is_damage() {
     };
     write(checksum_file(3), vec![header, entries]);
     write(log_file(3), vec![Bytes::from_static(&[1; 100])]);
-    let exit = restore(&mut world.disk, SEGMENT_BYTES, image, 1).expect_err("it proves something");
+    let exit = restore(&mut world.disk, SEGMENT_BYTES, image, 1).expect_err("an unlisted segment is damage");
     assert_eq!(exit, Damage::whole(log_file(3), DamageKind::SegmentUnknown).into());
 }
 
@@ -144,9 +144,9 @@ fn a_checksum_file_that_contradicts_an_image_is_damage() {
     let mut world = World::new(1 << 30, 1);
     world.append_all(&batches);
     world.flush();
-    let exit = restore(&mut world.disk, 1 << 30, lazy(&others), 1).expect_err("they differ");
+    let exit = restore(&mut world.disk, 1 << 30, lazy(&others), 1).expect_err("the batches differ");
     assert_eq!(exit, Damage::entry(checksum_file(0), 0, DamageKind::ChecksumContradiction).into());
-    restore(&mut world.disk, 1 << 30, lazy(&batches), 1).expect("these are the same");
+    restore(&mut world.disk, 1 << 30, lazy(&batches), 1).expect("the batches match");
 }
 
 #[test]
@@ -167,9 +167,9 @@ fn a_different_closing_entry_is_damage() {
     assert!(own.segments[0].closed);
     let (file, kind) = (checksum_file(0), DamageKind::ChecksumContradiction);
     let strange = LogImage { tail: own.tail.clone(), overlap: own.overlap, next_offset: own.next_offset, ..other };
-    let exit = restore(&mut world.disk, SEGMENT_BYTES, strange, 1).expect_err("they differ");
+    let exit = restore(&mut world.disk, SEGMENT_BYTES, strange, 1).expect_err("the batches differ");
     assert_eq!(exit, Damage::whole(file, kind).into());
-    restore(&mut world.disk, SEGMENT_BYTES, own, 1).expect("these are the same");
+    restore(&mut world.disk, SEGMENT_BYTES, own, 1).expect("the batches match");
 }
 
 proptest! {

@@ -195,15 +195,15 @@ impl World {
             match result {
                 ReadResult::Ready(batches) => return Ok(Some(batches)),
                 ReadResult::Empty => return Ok(None),
-                ReadResult::OutOfRange => panic!("the offset is in range"),
-                ReadResult::Damaged => panic!("it is known to be damaged"),
+                ReadResult::OutOfRange => panic!("the offset is out of range"),
+                ReadResult::Damaged => panic!("the range is marked as damaged"),
                 ReadResult::NeedsDisk(plan) => {
                     let outcome = self.disk.read(plan.action());
                     result = self.log.complete_read(plan, outcome)?;
                 }
             }
         }
-        panic!("a read ends");
+        panic!("the read does not end");
     }
 
     fn read_from(&mut self, from: Offset) -> Read {

@@ -133,7 +133,7 @@ fn a_log_may_change_while_it_is_read() {
     world.log.release(0);
     // The plan ends in the middle of a chunk; before it is carried out, that chunk fills and a new segment begins.
     let read = world.read_from(Offset(0));
-    let ReadResult::NeedsDisk(plan) = world.log.read(read) else { panic!("nothing is in memory") };
+    let ReadResult::NeedsDisk(plan) = world.log.read(read) else { panic!("expected a disk read") };
     world.append_all(&batches[9..]);
     world.flush();
     world.log.release(0);
@@ -177,7 +177,7 @@ fn a_timestamp_is_found_in_memory_and_on_disk() {
         world.log.release(keep);
     }
     let largest = batches.iter().map(|batch| batch.max_timestamp).max().expect("there are batches");
-    let first = batches.iter().find(|batch| batch.max_timestamp == largest).expect("one has it");
+    let first = batches.iter().find(|batch| batch.max_timestamp == largest).expect("a batch has the largest timestamp");
     assert_eq!(world.log.max_timestamp(), Some((largest, first.base_offset)));
 }
 
@@ -194,7 +194,7 @@ fn no_file_is_removed_before_its_last_read_ended() {
         world
     };
     let read = Read { from: Offset(0), upper: log.next_offset(), max_bytes: 1 << 20, at_least_one: true };
-    let ReadResult::NeedsDisk(plan) = log.read(read) else { panic!("it is on disk") };
+    let ReadResult::NeedsDisk(plan) = log.read(read) else { panic!("expected a disk read") };
     let mut removal = log.remove();
     removal.poll(&mut effects, &mut ids);
     assert!(effects.is_empty(), "the write in flight and the read are waited for");

@@ -51,7 +51,7 @@ impl World {
             match self.log.plan_repair(0) {
                 RepairStep::LoadChecksums(plan) => {
                     let result = self.disk.read(plan.action());
-                    let _ = self.log.complete_read(plan, result).expect("what it says is marked");
+                    let _ = self.log.complete_read(plan, result).expect("damage is marked, not returned");
                 }
                 RepairStep::Rebuild(plan) => {
                     let result = self.disk.read(plan.action());
@@ -75,7 +75,7 @@ impl World {
             }
         }
         let marks: Vec<_> = self.log.segments().iter().map(|segment| &segment.marks).collect();
-        panic!("a repair ends: {marks:?}");
+        panic!("the repair does not end: {marks:?}");
     }
 
     fn is_damaged_at(&mut self, from: Offset) -> bool {
@@ -110,12 +110,12 @@ fn repair_after(damage: impl FnOnce(&mut Disk, [i64; 3])) -> usize {
     let reference = concatenated(&batches);
     let bases: Vec<i64> = image.segments.iter().map(|segment| segment.base.0).collect();
     damage(&mut world.disk, bases.try_into().unwrap());
-    let mut world = World::restore(world.disk, SEGMENT_BYTES, image, 1).expect("it starts all the same");
+    let mut world = World::restore(world.disk, SEGMENT_BYTES, image, 1).expect("recovery succeeds");
     // A read returns the right bytes or reports damage.
     for batch in &batches[..batches.len() - 1] {
         if !world.is_damaged_at(batch.base_offset) {
             let read = world.read_from(batch.base_offset);
-            let found = world.read(Read { max_bytes: 1, ..read }).expect("it is sound");
+            let found = world.read(Read { max_bytes: 1, ..read }).expect("the batch is intact");
             assert!(bytes_of(&found) == whole(batch), "at {}", batch.base_offset);
         }
     }
@@ -123,9 +123,9 @@ fn repair_after(damage: impl FnOnce(&mut Disk, [i64; 3])) -> usize {
     check_whole(&mut world, &batches);
     let after = contents(&world);
     for ((file, before), (_, after)) in before.iter().zip(&after) {
-        let FileName::Segment { base, kind, .. } = *file else { panic!("a segment's file") };
+        let FileName::Segment { base, kind, .. } = *file else { panic!("expected a segment file") };
         match kind {
-            SegmentFile::Log => assert!(before == after, "{} is as it was", file.path()),
+            SegmentFile::Log => assert!(before == after, "{} is restored", file.path()),
             // Compare decoded entries, because the encoding also records which were written together.
             SegmentFile::Checksums => assert_eq!(
                 checksums::decode(GROUP, base, after),
@@ -206,7 +206,7 @@ fn a_chunk_without_a_checksum_needs_two_equal_copies() {
     let (mut world, batches, image) = written();
     both(&mut world);
     let reference = concatenated(&batches);
-    let mut world = World::restore(world.disk, SEGMENT_BYTES, image, 1).expect("it starts");
+    let mut world = World::restore(world.disk, SEGMENT_BYTES, image, 1).expect("recovery succeeds");
     assert!(world.is_damaged_at(batches[1].base_offset));
     let mut requested = 0;
     world.repair(|range| {
@@ -216,7 +216,7 @@ fn a_chunk_without_a_checksum_needs_two_equal_copies() {
         bytes[77] ^= u8::from(requested == 1);
         bytes
     });
-    assert_eq!(requested, 3, "two that agree");
+    assert_eq!(requested, 3, "copies are fetched until two agree");
     check_whole(&mut world, &batches);
 }
 
@@ -225,7 +225,7 @@ fn a_wrong_copy_is_not_installed() {
     let (mut world, batches, image) = written();
     let reference = concatenated(&batches);
     world.disk.corrupt(log_file(0), |bytes| bytes[9] ^= 1);
-    let mut world = World::restore(world.disk, SEGMENT_BYTES, image, 1).expect("it starts");
+    let mut world = World::restore(world.disk, SEGMENT_BYTES, image, 1).expect("recovery succeeds");
     assert!(world.is_damaged_at(Offset(0)));
     let mut requested = 0;
     let fetched = world.repair(|range| {
@@ -242,7 +242,7 @@ fn a_wrong_copy_is_not_installed() {
 fn a_transient_read_error_needs_only_a_reread() {
     let (mut world, batches, _) = written();
     let read = world.read_from(Offset(0));
-    let ReadResult::NeedsDisk(plan) = world.log.read(read) else { panic!("it is on disk") };
+    let ReadResult::NeedsDisk(plan) = world.log.read(read) else { panic!("expected a disk read") };
     let wrong = Ok(DiskOutput::Read(Bytes::from(vec![1; plan.bytes()])));
     assert!(world.log.complete_read(plan, wrong).is_err());
     assert!(matches!(world.log.read(read), ReadResult::Damaged));
@@ -268,7 +268,7 @@ fn without_an_image_damaged_data_is_rewritten() {
     for change in damage {
         let (mut world, batches, image) = written();
         change(&mut world.disk, 0, image.segments[1].base.0);
-        let mut world = World::start(world.disk, SEGMENT_BYTES, 1).expect("it starts");
+        let mut world = World::start(world.disk, SEGMENT_BYTES, 1).expect("recovery succeeds");
         assert!(!world.log.is_damaged());
         world.append_all(&batches);
         check_whole(&mut world, &batches);
@@ -304,7 +304,7 @@ fn other_replicas_get_only_verified_bytes() {
             }
             None => {
                 let touched = (at, at + 50_000);
-                assert!(touched.0 < 4 * CHUNK_BYTES && touched.1 > 3 * CHUNK_BYTES, "{touched:?} is sound");
+                assert!(touched.0 < 4 * CHUNK_BYTES && touched.1 > 3 * CHUNK_BYTES, "{touched:?} is intact");
                 at = 4 * CHUNK_BYTES;
             }
         }

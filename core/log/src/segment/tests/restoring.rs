@@ -16,7 +16,7 @@ pub(super) fn image(log: &mut PartitionLog) -> LogImage {
     image.encode(&mut encoded);
     let encoded = encoded.concat();
     assert_eq!(encoded.len(), image.encoded_bytes());
-    let decoded = LogImage::decode(encoded.into()).expect("an image is sound");
+    let decoded = LogImage::decode(encoded.into()).expect("the image decodes");
     assert_eq!(decoded.content(), log.content());
     assert_eq!(decoded.tail.concat(), image.tail.concat());
     assert_eq!(LogImage { tail: Vec::new(), ..decoded.clone() }, LogImage { tail: Vec::new(), ..image });
@@ -114,14 +114,14 @@ fn a_block_destroyed_by_a_torn_write_is_rewritten() {
         let mut restored = World::restore(world.disk, 1 << 30, image, seed).expect("no damage");
         append_rest(&mut restored, &batches);
         if restored.read_all().is_err() {
-            assert!(restored.log.unwritten().repairs, "the next write puts it right, and does not wait");
+            assert!(restored.log.unwritten().repairs, "the damaged block is rewritten at once");
             damaged += 1;
         }
         restored.flush();
         restored.log.release(0);
         assert_eq!(restored.disk.content(log_file(0)), concatenated(&batches));
     }
-    assert!(damaged > 20, "{damaged} crashes took what was synced before");
+    assert!(damaged > 20, "only {damaged} crashes damaged synced bytes");
 }
 
 /// A killed process leaves a dirty last block in the page cache. A power loss can destroy it even after the next
@@ -261,13 +261,13 @@ fn a_restoration_reads_only_one_checksum_file() {
             | DiskAction::Remove { .. } => panic!("{action:?}"),
         }
     }
-    assert_eq!(restored.log.memory_bytes(), 0, "and holds nothing in memory");
+    assert_eq!(restored.log.memory_bytes(), 0, "the restored log holds nothing in memory");
     assert_eq!(restored.log.max_timestamp(), world.log.max_timestamp());
     let known = |world: &World| world.log.segments().iter().filter(|segment| segment.is_loaded).count();
     assert_eq!(known(&restored), 1);
     let read = Read { max_bytes: 1, ..restored.read_from(batches[100].base_offset) };
     assert_eq!(bytes_of(&restored.read(read).expect("no damage")), whole(&batches[100]));
-    assert_eq!(known(&restored), 2, "and a segment is known once it was read");
+    assert_eq!(known(&restored), 2, "a read loads the segment's checksums");
     check_same(&mut restored, &batches);
 }
 
@@ -281,7 +281,7 @@ fn two_readers_may_load_the_same_checksum_file() {
     let mut restored = World::restore(world.disk, SEGMENT_BYTES, image, 1).expect("no damage");
     let plans = [0, 3].map(|nth: usize| {
         let read = Read { max_bytes: 1, ..restored.read_from(batches[nth].base_offset) };
-        let ReadResult::NeedsDisk(plan) = restored.log.read(read) else { panic!("nothing is in memory") };
+        let ReadResult::NeedsDisk(plan) = restored.log.read(read) else { panic!("expected a disk read") };
         (plan, nth)
     });
     for (plan, nth) in plans {
@@ -340,7 +340,7 @@ fn a_file_that_was_removed_once_and_comes_back_is_removed_again() {
         world.disk.issue([DiskOperation { id: ids.next_id(Issuer::Recovery), action: write(file) }]);
         world.disk.step(&mut rng(1)).1.expect("the disk works");
     }
-    let mut restored = World::restore(world.disk, 1 << 30, image, 1).expect("it proves nothing");
+    let mut restored = World::restore(world.disk, 1 << 30, image, 1).expect("the stale file is ignored");
     assert!(restored.disk.files().all(|file| file != log_file(stale)));
     append_rest(&mut restored, &batches);
     check_whole(&mut restored, &batches);
@@ -355,7 +355,7 @@ fn restart_many_times(seed: u64, incarnations: &[(usize, usize, u64, usize, usiz
     for &(crash, operations, segment, percent, generation) in incarnations {
         // Restoring an image invalidates all newer ones.
         images.truncate(images.len().saturating_sub(generation - 1).max(1));
-        let image = images.last().expect("there is one").clone();
+        let image = images.last().expect("an image was taken").clone();
         let segment_bytes = segment * 60 * KIB as u64;
         let mut world = World::restore(disk, segment_bytes, image, random.next_u64()).expect("no damage");
         world.log.prove_chunks(unproven);
@@ -365,7 +365,7 @@ fn restart_many_times(seed: u64, incarnations: &[(usize, usize, u64, usize, usiz
         world.disk.crash(CRASHES[crash], &mut random);
         disk = world.disk;
     }
-    let image = images.pop().expect("there is one");
+    let image = images.pop().expect("an image was taken");
     let mut world = World::restore(disk, SEGMENT_BYTES, image, seed).expect("no damage");
     append_rest(&mut world, &batches);
     check_whole(&mut world, &batches);

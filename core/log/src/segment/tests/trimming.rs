@@ -162,7 +162,7 @@ fn retained_batches_survive_many_restarts() {
         node.world.flush();
         assert_eq!(node.world.log.kept_bytes(), 0, "seed {seed}");
         assert_eq!(node.world.disk.files().next(), None, "seed {seed}");
-        assert_eq!(node.world.log.bytes(), concatenated(&node.batches).len() as u64, "positions go on");
+        assert_eq!(node.world.log.bytes(), concatenated(&node.batches).len() as u64, "positions continue");
     }
 }
 
@@ -197,7 +197,7 @@ fn a_segment_stays_while_it_is_read() {
     node.checkpoint();
     node.world.log.release(0);
     let read = node.world.read_from(Offset(0));
-    let ReadResult::NeedsDisk(plan) = node.world.log.read(read) else { panic!("it is on disk only") };
+    let ReadResult::NeedsDisk(plan) = node.world.log.read(read) else { panic!("expected a disk read") };
     node.command(Command::Start(30));
     node.trim();
     assert!(node.world.log.holds_old_segments());
@@ -250,7 +250,7 @@ fn a_log_restarts_after_batches_that_peers_deleted() {
             world = restart(world);
         }
         let part = begin + (batches.len() - begin) / 2;
-        world.log.append_ahead(Monotonic(0), &concatenated(&batches[begin..part]).into()).expect("they are sound");
+        world.log.append_ahead(Monotonic(0), &concatenated(&batches[begin..part]).into()).expect("valid batches");
         world.flush();
         if crashes {
             world = restart(world);
@@ -261,11 +261,11 @@ fn a_log_restarts_after_batches_that_peers_deleted() {
             world.append(batch);
         }
         let first = world.read_from(Offset(0));
-        assert!(matches!(world.log.read(first), ReadResult::Damaged), "it is not here, and others may have it");
-        world.log.append_ahead(Monotonic(0), &concatenated(&batches[part..]).into()).expect("they are sound");
+        assert!(matches!(world.log.read(first), ReadResult::Damaged), "a missing batch counts as damage");
+        world.log.append_ahead(Monotonic(0), &concatenated(&batches[part..]).into()).expect("valid batches");
         // Either a snapshot or apply takes the state machine to the log's end.
         if crashes {
-            assert!(!world.log.applied_to(batches[begin - 1].base_offset, bytes_before(begin - 1)), "before it all");
+            assert!(!world.log.applied_to(batches[begin - 1].base_offset, bytes_before(begin - 1)), "before the log");
             assert!(world.log.applied_to(world.log.next_offset(), world.log.bytes()));
         } else {
             world.append_all(&batches[applied..]);
@@ -287,8 +287,8 @@ fn retention_takes_whole_segments_from_the_front() {
     assert!(segments.len() > 5);
     let keep = |before, bytes| log.start_to_keep(Retention { before, bytes }, Offset(0));
     assert_eq!(keep(None, None), Offset(0));
-    assert_eq!(keep(Some(i64::MAX), None), log.next_offset(), "the last one, too");
-    assert_eq!(keep(Some(segments[0].2), None), Offset(0), "its last record is not before that");
+    assert_eq!(keep(Some(i64::MAX), None), log.next_offset(), "the last segment expires too");
+    assert_eq!(keep(Some(segments[0].2), None), Offset(0), "the last record is too new");
     let all: u64 = segments.iter().map(|(_, bytes, _)| bytes).sum();
     assert_eq!(keep(None, Some(all)), Offset(0));
     assert_eq!(keep(None, Some(all - segments[0].1)), segments[1].0);

@@ -55,14 +55,15 @@ fn checksum_entries_are_written_last() {
     let mut world = World::new(1 << 30, 1);
     world.append_all(&batches_of(&[90 * KIB], 1));
     world.flush();
-    let index_of = |wanted: fn(&DiskAction) -> bool| world.disk.trace.iter().position(wanted).expect("it happened");
+    let index_of =
+        |wanted: fn(&DiskAction) -> bool| world.disk.trace.iter().position(wanted).expect("the action was issued");
     let write = index_of(|action| matches!(action, DiskAction::Write { file, .. } if *file == log_file(0)));
     let sync = index_of(|action| matches!(action, DiskAction::Sync { file } if *file == log_file(0)));
     let directory =
         index_of(|action| matches!(action, DiskAction::SyncDirectory { directory: Directory::Group(GROUP) }));
     let entry = index_of(|action| matches!(action, DiskAction::Write { offset: 32, .. }));
     assert!(write < sync && sync < entry && directory < entry);
-    assert_eq!(entry, world.disk.trace.len() - 2, "and synced");
+    assert_eq!(entry, world.disk.trace.len() - 2, "only a sync follows the checksum entries");
 }
 
 #[test]
@@ -133,8 +134,7 @@ fn a_failed_write_or_sync_ends_the_process() {
                 break;
             };
             if steps == fails_at {
-                let exit =
-                    world.log.handle(id, Err(DiskError::Io { errno: 5 })).expect_err("what is on the disk is unknown");
+                let exit = world.log.handle(id, Err(DiskError::Io { errno: 5 })).expect_err("an I/O error is fatal");
                 assert!(matches!(exit, Exit::DiskFailed { .. }), "{exit}");
                 break;
             }
