@@ -123,7 +123,7 @@ impl Broker {
     /// [`Exit::Damaged`] if the record of the cluster's formation cannot be read.
     pub(crate) fn new(now: Now, start: Start) -> Result<Self, Exit> {
         let Start { config, logger, keeper, wal, recovered, replicas, destroyed, writer, checkpoints, ids } = start;
-        let identity = keeper.identity().expect("a start ends with its identity durable").clone();
+        let identity = keeper.identity().expect("the identity file is durable after start-up").clone();
         let boot = identity.boot;
         let stream = |purpose| Stream::new(config.seed, config.node, purpose, boot.0);
         let incarnation = crate::codec::hash(&identity.directory.0.0) ^ stream("transactions").next_u64();
@@ -211,7 +211,7 @@ impl Broker {
             | Input::LinkAccepted { .. }
             | Input::LinkFrame { .. }
             | Input::LinkWritten { .. }
-            | Input::LinkDown { .. } => unreachable!("sessions and peers take their own inputs"),
+            | Input::LinkDown { .. } => unreachable!("client and link inputs are handled before this point"),
         }
         Urgency::Now
     }
@@ -624,7 +624,7 @@ impl Broker {
     }
 
     fn apply(&mut self, now: Now, id: GroupId, own: ReplicaId, entry: &Entry) -> Result<(), PoisonEntry> {
-        let machine = self.replicas.machine_mut(id).expect("it has committed the entry");
+        let machine = self.replicas.machine_mut(id).expect("a group that applies entries is hosted here");
         let poison = self.config.poison.as_ref();
         let applied = match self.storage.appending(machine, |machine| machine.apply(now, entry, poison)) {
             Ok(applied) => applied,
@@ -856,7 +856,7 @@ impl Broker {
         self.create_replicas(now);
         let deleted = self.replicas.deleted_groups(self.cluster.image(), &earlier, &delta);
         for group in &deleted {
-            assert!(self.cluster.image().is_deleted(*group), "a group goes only on proof");
+            assert!(self.cluster.image().is_deleted(*group), "a removed group is deleted in the metadata");
             self.remove_group(*group, "its topic is deleted");
             // The request that created the topic may still wait for its leaders.
             self.waits.wake(*group);

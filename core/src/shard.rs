@@ -211,14 +211,14 @@ impl Shard {
         }
         match &mut self.phase {
             Phase::Over(exit) => effects.exit = Some(exit.clone()),
-            Phase::Starting(_) => unreachable!("a start that goes on has returned"),
+            Phase::Starting(_) => unreachable!("poll returns early during start-up"),
             Phase::Running(_) => self.run(now, effects),
         }
     }
 
     /// Alternates between requests and the broker until neither makes progress, then ends the turn.
     fn run(&mut self, now: Now, effects: &mut Effects) {
-        let Phase::Running(broker) = &mut self.phase else { unreachable!("the caller looked") };
+        let Phase::Running(broker) = &mut self.phase else { unreachable!("requests run only in the Running phase") };
         for (connection, reason) in self.sessions.close_stalled(now, effects) {
             broker.clients.client_closed(&broker.logger, connection, reason);
             forget(&mut self.requests, broker, connection);

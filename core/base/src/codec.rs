@@ -88,7 +88,7 @@ pub fn encode_list<'a, T: Codec + 'a>(elements: impl ExactSizeIterator<Item = &'
     for element in elements {
         let start = out.len();
         element.encode(out);
-        debug_assert!(out.len() - start >= T::BYTES_MIN, "the decoder would reject this list");
+        debug_assert!(out.len() - start >= T::BYTES_MIN, "an encoded element has at least BYTES_MIN bytes");
     }
 }
 
@@ -212,7 +212,7 @@ impl<'a> Decoder<'a> {
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], CodecError> {
-        Ok(self.take(N)?.try_into().expect("take returns exactly as many bytes as asked for"))
+        Ok(self.take(N)?.try_into().expect("`take` returns exactly N bytes"))
     }
 
     pub fn u8(&mut self) -> Result<u8, CodecError> {

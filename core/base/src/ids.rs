@@ -233,7 +233,7 @@ impl LeaderEpoch {
 
     /// The only conversion from a term to an epoch. Panics after 2^31 elections.
     pub fn from_term(term: Term) -> Self {
-        Self(i32::try_from(term.0).expect("a group holds fewer than 2^31 elections"))
+        Self(i32::try_from(term.0).expect("a Raft term stays below 2^31"))
     }
 }
 

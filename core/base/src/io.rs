@@ -580,7 +580,7 @@ mod tests {
         for file in files {
             assert_eq!(FileName::parse(file.directory(), &file.name()), Some(file));
         }
-        assert_eq!(FileName::parse(Directory::Wal, "1.wal"), None, "only the canonical spelling is ours");
+        assert_eq!(FileName::parse(Directory::Wal, "1.wal"), None, "only canonical file names are parsed");
         assert_eq!(FileName::parse(Directory::Wal, "lost+found"), None);
     }
 }

@@ -297,33 +297,35 @@ pub const SCRUB_INTERVAL: Duration = Duration::from_secs(3600);
 
 const _: () = assert!(CLIENT_STALL_CROWDED_MAX.as_nanos() < CLIENT_STALL_MAX.as_nanos());
 const _: () = assert!(BATCH_BYTES_MAX < PEER_FRAME_BYTES_MAX, "the largest batch fits into a peer's frame");
-const _: () = assert!(WAL_WRITE_BYTES_MAX as u64 * 2 < WAL_FILE_BYTES, "a file holds several writes");
-const _: () = assert!(WAL_RESERVED_FILES < WAL_FILES_MIN, "a budget leaves room for data");
+const _: () = assert!(WAL_WRITE_BYTES_MAX as u64 * 2 < WAL_FILE_BYTES, "a WAL file holds several writes");
+const _: () = assert!(WAL_RESERVED_FILES < WAL_FILES_MIN, "the smallest WAL has unreserved files");
 const _: () = assert!(WAL_SLOW_FROM < WAL_SLOWEST_FROM && WAL_SLOWEST_FROM < 1000);
-const _: () = assert!(WAL_FILES_MIN * WAL_FILE_BYTES <= WAL_BUDGET_BYTES, "the defaults fit each other");
-const _: () = assert!(NODE_TEXT_BYTES_MAX * 2 + 1024 < PEER_HELLO_BYTES_MAX, "a hello names a host and a rack");
+const _: () =
+    assert!(WAL_FILES_MIN * WAL_FILE_BYTES <= WAL_BUDGET_BYTES, "the default WAL budget holds the smallest WAL");
+const _: () = assert!(NODE_TEXT_BYTES_MAX * 2 + 1024 < PEER_HELLO_BYTES_MAX, "a host and a rack fit into a hello");
 const _: () = assert!(PEER_GROUP_WINDOW_BYTES <= PEER_WINDOW_BYTES);
 const _: () = assert!(RAFT_MESSAGE_BYTES_MAX as usize <= PEER_GROUP_WINDOW_BYTES);
 const _: () = assert!(RAFT_LANE_PAYLOAD_BYTES_MAX < PEER_FRAME_BYTES_TARGET);
 const _: () = assert!(PEER_FRAME_BYTES_TARGET <= RAFT_LANE_UNSENT_BYTES_MAX);
 const _: () = assert!(RAFT_MESSAGE_STRIPPED_BYTES_MAX + BATCH_BYTES_MAX < PEER_FRAME_BYTES_MAX);
 const _: () = assert!(PEER_RELINK_AFTER.as_nanos() < PEER_DOWN_AFTER.as_nanos());
-const _: () = assert!(PING_INTERVAL.as_nanos() * 4 < PEER_DOWN_AFTER.as_nanos(), "three lost pings are no alarm");
+const _: () =
+    assert!(PING_INTERVAL.as_nanos() * 4 < PEER_DOWN_AFTER.as_nanos(), "three lost pings do not mark a peer down");
 const _: () = assert!(PEER_DOWN_AFTER.as_nanos() < TICK.as_nanos() * ELECTION_TICKS as u128);
 const _: () = assert!(RAFT_ENTRY_BYTES_MAX < PEER_FRAME_BYTES_MAX, "the largest entry fits into a peer's frame");
 const _: () = assert!(GROUP_PROPOSED_BYTES_MAX < GROUP_UNAPPLIED_BYTES_MAX, "followers hold what a leader may propose");
 const _: () = assert!(SEGMENT_CHUNK_BYTES > BATCH_SHARED_BYTES_MIN);
 const _: () = assert!(TAIL_CHUNK_BYTES_MIN.is_power_of_two() && SEGMENT_CHUNK_BYTES.is_power_of_two());
-const _: () = assert!(SEGMENT_WRITE_BYTES_MAX.is_multiple_of(SEGMENT_CHUNK_BYTES), "writes end between chunks");
+const _: () = assert!(SEGMENT_WRITE_BYTES_MAX.is_multiple_of(SEGMENT_CHUNK_BYTES), "writes end at chunk boundaries");
 const _: () = assert!(SEGMENT_FLUSH_BYTES <= SEGMENT_WRITE_BYTES_MAX);
 const _: () = assert!(SEGMENT_BYTES_MAX + (BATCH_BYTES_MAX as u64) < u32::MAX as u64, "a position fits 32 bits");
 const _: () = assert!(HEARTBEAT_TICKS * 3 < ELECTION_TICKS, "two lost heartbeats start no election");
 const _: () = assert!(TRANSFER_RESPONSE_BYTES_MAX <= PEER_GROUP_WINDOW_BYTES);
 const _: () =
-    assert!(TRANSFER_RESPONSE_TIMEOUT.as_nanos() * 2 < TRANSFER_SILENCE.as_nanos(), "a lost answer is no failure");
+    assert!(TRANSFER_RESPONSE_TIMEOUT.as_nanos() * 2 < TRANSFER_SILENCE.as_nanos(), "a lost response can be retried");
 const _: () = assert!(TRANSFER_SILENCE.as_nanos() < TRANSFER_STUCK.as_nanos());
 const _: () = assert!(TRANSFER_RATE_MIN <= TRANSFER_RATE_MAX);
 const _: () =
     assert!(TRANSFER_IMAGE_BYTES_MAX as u64 + (1 << 20) < WAL_FILE_BYTES, "the largest image fits into a WAL file");
-const _: () = assert!(2 * GROUPS_BYTES_MAX < TRANSFER_IMAGE_BYTES_MAX, "there is room for what known members say");
+const _: () = assert!(2 * GROUPS_BYTES_MAX < TRANSFER_IMAGE_BYTES_MAX, "a snapshot has room for full groups to grow");
 const _: () = assert!(2 * SECURITY_BYTES_MAX <= TRANSFER_IMAGE_BYTES_MAX, "half of the image is left for topics");

@@ -29,7 +29,7 @@ impl Stream {
 
     /// A number below `bound`. The bias of the modulo is below 2^-32 for the bounds used here (all below 2^32).
     pub fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "a range of numbers holds at least one");
+        assert!(bound > 0, "the bound of a random number is positive");
         self.0.next_u64() % bound
     }
 

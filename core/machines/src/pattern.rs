@@ -124,7 +124,7 @@ fn translate(text: &str) -> Result<(String, Size), PatternError> {
                 (out, atom) = (out + opening, None);
             }
             (Some('|'), None) => {
-                let (start, ended) = groups.last_mut().expect("the whole expression is a group");
+                let (start, ended) = groups.last_mut().expect("the outermost regex group is never popped");
                 *ended = Some(place.or(*ended));
                 place = Place { size: place.size, ..*start };
                 place.pass(2, 0);

@@ -26,17 +26,18 @@ fn measure(record_bytes: usize, batch_bytes: usize, compression: Compression) {
     let mut random = 1u64;
     for record in 0..records {
         let value = event(record_bytes, &mut random);
-        builder.append(record as i64 / 10, Some(&record.to_be_bytes()), Some(&value), &[]).expect("it is small");
+        builder.append(record as i64 / 10, Some(&record.to_be_bytes()), Some(&value), &[]).expect("the records fit");
     }
     let unpacked = builder.len();
-    let batch = BatchView::new(builder.build(NO_PRODUCER).expect("it is small")).expect("it was just built");
-    let checksum = time_of(&|| batch.validate_crc().expect("it was just built"));
+    let batch =
+        BatchView::new(builder.build(NO_PRODUCER).expect("the records fit")).expect("a newly built batch is valid");
+    let checksum = time_of(&|| batch.validate_crc().expect("a newly built batch is valid"));
     let all = time_of(&|| {
-        batch.validate_crc().expect("it was just built");
+        batch.validate_crc().expect("a newly built batch is valid");
         let mut newest = -1;
         batch
             .validate_records(&mut usize::MAX.clone(), |record| newest = newest.max(record.timestamp))
-            .expect("it was just built");
+            .expect("a newly built batch is valid");
         assert!(newest >= 0);
     });
     println!(
@@ -62,7 +63,7 @@ fn time_of(work: &dyn Fn()) -> Duration {
         }
         start.elapsed() / rounds
     };
-    (0..15).map(|_| mean()).min().expect("there are some")
+    (0..15).map(|_| mean()).min().expect("there are 15 measurements")
 }
 
 /// Text as applications log it: words that repeat and numbers that do not.

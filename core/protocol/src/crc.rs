@@ -31,7 +31,7 @@ pub fn of(bytes: &[u8]) -> u32 {
 pub fn append(front: u32, bytes: &[u8]) -> u32 {
     let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, u64::from(!front));
     digest.update(bytes);
-    u32::try_from(digest.finalize()).expect("the algorithm has 32 bits")
+    u32::try_from(digest.finalize()).expect("a CRC-32C has 32 bits")
 }
 
 /// Like [`append`], but does not read `bytes` if their own checksum is `known`.

@@ -103,11 +103,11 @@ impl FrameSplitter {
     pub fn commit(&mut self, count: usize) {
         if let Some(large) = &mut self.large {
             large.filled += count;
-            assert!(large.filled <= large.bytes.len(), "more bytes were received than there was room for");
+            assert!(large.filled <= large.bytes.len(), "the received bytes fit into the read buffer");
             return;
         }
         self.filled += count;
-        assert!(self.filled <= self.buffer.len(), "more bytes were received than there was room for");
+        assert!(self.filled <= self.buffer.len(), "the received bytes fit into the read buffer");
         if self.filled == self.buffer.len() {
             self.buffer_bytes_next = (self.buffer.len() * 2).clamp(READ_BUFFER_BYTES_MIN, READ_BUFFER_BYTES_MAX);
         } else if count < self.buffer_bytes_next / 8 {
@@ -332,16 +332,16 @@ mod tests {
         let (mut filled, mut address) = (96, None);
         while filled < body.len() {
             let spare = splitter.spare();
-            assert!(spare.len() <= body.len() - filled, "nothing behind the frame gets into its allocation");
+            assert!(spare.len() <= body.len() - filled, "the buffer ends with the frame");
             address.get_or_insert(spare.as_ptr());
             let count = spare.len();
             spare.copy_from_slice(&body[filled..filled + count]);
             splitter.commit(count);
             filled += count;
         }
-        let frame = splitter.next_frame().unwrap().expect("all of it was committed");
+        let frame = splitter.next_frame().unwrap().expect("the whole frame was received");
         assert_eq!(frame, body);
-        assert_eq!(Some(frame[96..].as_ptr()), address, "what was filled first has not moved");
+        assert_eq!(Some(frame[96..].as_ptr()), address, "received bytes are not copied");
         let mut frames = Vec::new();
         splitter.push(&stream[4 + body.len()..], &mut frames).unwrap();
         assert_eq!(frames, [Bytes::from_static(b"next")]);

@@ -62,7 +62,7 @@ fn decoding_from_a_frame_copies_no_payload() {
     let data = &decoded.entries[0].data;
     assert_eq!(data.len(), 100_000);
     assert!(within.contains(&data.as_ptr()), "the entry's data lies in the frame");
-    assert!(within.contains(&decoded.entries[0].context.as_ptr()), "and so does its context");
+    assert!(within.contains(&decoded.entries[0].context.as_ptr()), "the entry's context lies in the frame");
 }
 
 #[test]

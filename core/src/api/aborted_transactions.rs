@@ -107,8 +107,8 @@ impl AbortedTransactions {
     }
 
     pub(super) fn page_read(&mut self, responses: &mut [FetchPartitionData], outcome: ReadOutcome) {
-        let Part { part, offsets, pages, .. } = self.parts.last_mut().expect("a page was being read");
-        let page = pages.as_mut().and_then(Vec::pop).expect("a page was being read");
+        let Part { part, offsets, pages, .. } = self.parts.last_mut().expect("a completed page read is pending");
+        let page = pages.as_mut().and_then(Vec::pop).expect("a completed page read is pending");
         match outcome {
             ReadOutcome::Records(batches) => match Aborted::read_page(batches.slices.concat().into(), page) {
                 Some(rows) => {
@@ -117,13 +117,13 @@ impl AbortedTransactions {
                 None => self.give_up(responses, ErrorCode::None),
             },
             ReadOutcome::Failed(error) => self.give_up(responses, error),
-            ReadOutcome::Found(_) => unreachable!("a fetch does not search"),
+            ReadOutcome::Found(_) => unreachable!("a fetch starts no timestamp search"),
         }
     }
 
     /// Drops the last part's records from the response and sets its error.
     fn give_up(&mut self, responses: &mut [FetchPartitionData], error: ErrorCode) {
-        let response = &mut responses[self.parts.pop().expect("the caller works on one").part as usize];
+        let response = &mut responses[self.parts.pop().expect("the failed partition is still pending").part as usize];
         (response.error_code, response.records, response.aborted_transactions) =
             (error, Some(Records::new()), Some(Vec::new()));
     }

@@ -173,7 +173,7 @@ impl Access<'_> {
         let api = self.context.api;
         assert!(
             table::row(api).access.contains(&(operation, resource)),
-            "the row of {api} lacks {operation:?} {resource:?}"
+            "the API table must list {operation:?} {resource:?} for {api}"
         );
     }
 }

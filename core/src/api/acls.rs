@@ -65,7 +65,7 @@ pub(super) fn describe(
         if resources.last().is_none_or(|last| (last.resource_type, last.pattern_type, &last.resource_name) != key) {
             resources.push(DescribeAclsResource { resource_type, resource_name, pattern_type, acls: Vec::new() });
         }
-        resources.last_mut().expect("there is one now").acls.push(AclDescription {
+        resources.last_mut().expect("the ACL's resource was just found or pushed").acls.push(AclDescription {
             principal,
             host,
             operation,

@@ -58,7 +58,7 @@ pub(crate) fn append(
     let valid = broker.decompression.validate(context, wall, Unvalidated { part: waiter.part, records, rules });
     let Valid { batch, max_timestamp } = valid?;
     let batch = detached_if_small(batch, context);
-    let header = BatchHeader::parse(&batch).expect("it was just validated");
+    let header = BatchHeader::parse(&batch).expect("a validated batch has a valid header");
     check_producer_id(broker, context, &header, transactional_id)?;
     let command = PartitionCommand::Append(batch);
     let proposal = Proposal::new(command.kind(), command.into_data(), ProposalOrigin::Produce(waiter));

@@ -165,7 +165,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Ad
                     Ok(MetadataOutcome::PartitionsAdded(id)) => {
                         pending.leaders.watch(broker, context.id, part, id);
                     }
-                    Ok(other) => unreachable!("calls end with an outcome that fits, not with {other:?}"),
+                    Ok(other) => unreachable!("the controller's outcome does not match the command: {other:?}"),
                     Err(error) => *result = failed(result.name.clone(), &error),
                 }
             }

@@ -190,7 +190,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Cr
                         result.topic_id = id.0;
                         pending.leaders.watch(broker, context.id, part, id);
                     }
-                    Ok(other) => unreachable!("calls end with an outcome that fits, not with {other:?}"),
+                    Ok(other) => unreachable!("the controller's outcome does not match the command: {other:?}"),
                     Err(error) => fail(result, &error),
                 }
             }

@@ -86,7 +86,7 @@ fn delete(broker: &mut Broker, now: Now, context: &RequestContext, request: Dele
     for topic in asked {
         let mut result =
             DeletableTopicResult { name: topic.name.clone(), topic_id: topic.topic_id, ..Default::default() };
-        let times = times.get_mut(&(topic.name.clone(), topic.topic_id)).expect("it was counted");
+        let times = times.get_mut(&(topic.name.clone(), topic.topic_id)).expect("every requested topic was counted");
         match times {
             Occurrences::Once => {}
             Occurrences::More => {

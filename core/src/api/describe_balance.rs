@@ -103,7 +103,7 @@ fn describe_node(image: &MetadataImage, status: &NodeStatus, sole: &BTreeMap<Nod
 }
 
 fn describe_move(image: &MetadataImage, status: &MoveStatus) -> BalanceMove {
-    let (topic, index) = image.topic_of_group(status.group).expect("the report is of this image");
+    let (topic, index) = image.topic_of_group(status.group).expect("a moving partition is in the image");
     BalanceMove {
         topic: topic.name.as_str().into(),
         partition_index: index.0,

@@ -122,5 +122,5 @@ fn answer(
 }
 
 fn cursor(topic_name: Str, partition: usize) -> Cursor {
-    Cursor { topic_name, partition_index: i32::try_from(partition).expect("a topic has few partitions") }
+    Cursor { topic_name, partition_index: i32::try_from(partition).expect("a partition count fits 31 bits") }
 }

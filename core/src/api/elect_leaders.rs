@@ -198,7 +198,7 @@ impl Electing {
             if response.replica_election_results.last().is_none_or(|last: &ReplicaElectionResult| last.topic != topic) {
                 response.replica_election_results.push(ReplicaElectionResult { topic, ..Default::default() });
             }
-            let last = response.replica_election_results.last_mut().expect("it was just made sure of");
+            let last = response.replica_election_results.last_mut().expect("the topic has a result entry");
             let (error_code, error_message) = match result {
                 Ok(()) => (ErrorCode::None, None),
                 Err((code, message)) => (code, Some(Str::from(message)).filter(|message| !message.is_empty())),

@@ -447,7 +447,7 @@ impl Pending {
                 response.records = Some(batches.slices.into_iter().collect());
             }
             ReadOutcome::Failed(error) => response.error_code = error,
-            ReadOutcome::Found(_) => unreachable!("a fetch reads to send, not to find"),
+            ReadOutcome::Found(_) => unreachable!("a fetch starts no timestamp search"),
         }
     }
 

@@ -100,7 +100,7 @@ impl<D: Described> Describing<D> {
         }
         wait(self, |broker, _, context, mut this, Read::Confirmed { part, result }| {
             let group = &mut this.groups[part as usize];
-            let Err((name, partition)) = &*group else { unreachable!("each group is confirmed once") };
+            let Err((name, partition)) = &*group else { unreachable!("each group's read index is confirmed once") };
             let (id, known) = (Str::from(name.as_str()), get(broker, *partition, name));
             *group = Ok(match result.map_err(|_| ErrorCode::NotCoordinator).and(check_response_room(broker)) {
                 Err(error) => D::refused(id, error),

@@ -143,7 +143,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
     match event {
         Event::Appended { part, outcome } => pending.fill(part, outcome.map(|it| (it.log_start_offset, it.imported))),
         Event::Confirmed { part, result } => {
-            let group = pending.parts[part as usize].2.expect("only a started part gets an event");
+            let group = pending.parts[part as usize].2.expect("only a started import gets a confirmation");
             // Leadership may have changed since the confirmation, so check it again.
             let led = broker.cluster.check_led(&broker.network, &broker.replicas, group, LeaderEpoch::UNKNOWN);
             let state = led.ok().and_then(|it| Some(&it.partition()?.state)).ok_or(ErrorCode::NotLeaderOrFollower);

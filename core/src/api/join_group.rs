@@ -154,7 +154,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pend
             }
             refused(context, error, pending.member)
         }
-        Ok(other) => unreachable!("JoinGroup waits for its generation, not for {other:?}"),
+        Ok(other) => unreachable!("unexpected coordinator reply to JoinGroup: {other:?}"),
     };
     done(context, &response)
 }

@@ -79,7 +79,7 @@ fn resume(_: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending
         Err(error_code) => {
             return done(context, &LeaveGroupResponse { error_code, ..Default::default() });
         }
-        Ok(other) => unreachable!("LeaveGroup waits for its members, not for {other:?}"),
+        Ok(other) => unreachable!("unexpected coordinator reply to LeaveGroup: {other:?}"),
     }
     finish(context, pending)
 }
@@ -88,7 +88,7 @@ fn finish(context: &RequestContext, pending: Pending) -> Progress {
     let members = pending.members.into_iter().map(|(identity, result)| MemberResponse {
         member_id: identity.member_id,
         group_instance_id: identity.group_instance_id,
-        error_code: result.expect("every member has its result"),
+        error_code: result.expect("every leaving member has a result"),
     });
     let members: Vec<MemberResponse> = members.collect();
     if context.version < 3 {

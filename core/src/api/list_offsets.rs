@@ -199,11 +199,11 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pend
         Event::Read { part, outcome } => match outcome {
             ReadOutcome::Found(found) => pending.searched(broker, context, part, found),
             ReadOutcome::Failed(error) => pending.close(part, |answer| answer.error_code = error),
-            ReadOutcome::Records(_) => unreachable!("a search reads to find, not to send"),
+            ReadOutcome::Records(_) => unreachable!("a timestamp search returns no records"),
         },
         Event::Deadline => {
             for part in 0..pending.parts.len() {
-                let part = u32::try_from(part).expect("counted in u32");
+                let part = u32::try_from(part).expect("a partition count fits a u32");
                 pending.close(part, |answer| answer.error_code = ErrorCode::RequestTimedOut);
             }
         }

@@ -202,7 +202,7 @@ fn submit(
             (pending.respond)(context, Err((ErrorCode::GroupIdNotFound, why)))
         }
         Err(error) => (pending.respond)(context, Err(refused(error))),
-        Ok(other) => unreachable!("a heartbeat waits for its member's state, not for {other:?}"),
+        Ok(other) => unreachable!("unexpected coordinator reply to a heartbeat: {other:?}"),
     })
 }
 

@@ -89,7 +89,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
         let mut placer = (!missing.is_empty()).then(|| Placer::new(broker.image()));
         for (name, part) in missing.into_iter().zip(0..) {
             let waiter = Waiter { request: context.id, part };
-            let placer = placer.as_mut().expect("there is one if a topic is missing");
+            let placer = placer.as_mut().expect("a placer exists whenever a topic is missing");
             let partitions = broker.config.default_partitions.unsigned_abs() as usize;
             if charge_mutations(broker, now, context, partitions, &mut 0).is_ok()
                 && topics::create_default_topic(broker, now, placer, name, context.client.owner(), waiter).is_ok()

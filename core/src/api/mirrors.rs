@@ -85,8 +85,8 @@ pub(super) fn describe(
             Some(DescribedMirror {
                 name: topic.name.as_str().into(),
                 topic_id: topic.id.0,
-                partitions: i32::try_from(topic.partitions.len()).expect("a topic has few partitions"),
-                state: STATES.iter().find(|(_, state)| *state == mirror.state).expect("it lists all").0,
+                partitions: i32::try_from(topic.partitions.len()).expect("a partition count fits 31 bits"),
+                state: STATES.iter().find(|(_, state)| *state == mirror.state).expect("STATES lists all states").0,
                 source_cluster_id: Str::from(&*mirror.source.cluster),
                 source_topic_id: mirror.source.topic.0,
             })
@@ -139,7 +139,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
     match event {
         Event::Controller { part, outcome } if pending.open.remove(&part) => match outcome {
             Ok(MetadataOutcome::MirrorAltered(id)) => pending.leaders.watch(broker, context.id, part, id),
-            Ok(other) => unreachable!("calls end with an outcome that fits, not with {other:?}"),
+            Ok(other) => unreachable!("the controller's outcome does not match the command: {other:?}"),
             Err(error) => pending.fail(part, &error),
         },
         Event::Controller { .. } | Event::Woken => {}
@@ -216,7 +216,7 @@ impl Planner {
             }
             Some(known) => {
                 known.check_mirror(&command.source, state)?;
-                let count = i32::try_from(known.partitions.len()).expect("a topic has few partitions");
+                let count = i32::try_from(known.partitions.len()).expect("a partition count fits 31 bits");
                 command.first_index = count.unsigned_abs();
                 if asked.partitions > count {
                     let placer = self.admit(broker, asked.partitions, count)?;

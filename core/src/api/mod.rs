@@ -177,7 +177,7 @@ fn respond_in_version<M: Message>(context: &RequestContext, body: &M, version: i
         Ok(slices) => Reply::Frame { slices, extra_held_bytes: 0, errors },
         // Not a bug: an error message may quote an overlong name from the client.
         Err(EncodeError::TooLong { .. }) => Reply::Close(CloseReason::TooLarge),
-        Err(error) => panic!("a handler fills only what the version has: {error}"),
+        Err(error) => panic!("a response sets only fields of its API version: {error}"),
     }
 }
 

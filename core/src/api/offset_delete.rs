@@ -69,7 +69,7 @@ fn resume(_: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending
         Err(error_code) => {
             pending.response = OffsetDeleteResponse { error_code, ..Default::default() };
         }
-        Ok(other) => unreachable!("OffsetDelete waits for its group, not for {other:?}"),
+        Ok(other) => unreachable!("unexpected coordinator reply to OffsetDelete: {other:?}"),
     }
     done(context, &pending.response)
 }

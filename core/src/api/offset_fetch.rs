@@ -86,7 +86,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
     let Event::Confirmed { part, result } = event;
     pending.open -= 1;
     let asked = &mut pending.groups[part as usize];
-    let (group, partition) = asked.waits.take().expect("each is confirmed once");
+    let (group, partition) = asked.waits.take().expect("each group's read index is confirmed once");
     let confirmed = result.map_err(|_| ErrorCode::NotCoordinator).and(groups::check_response_room(broker));
     match confirmed.and_then(|()| asked.check_member(groups::get(broker, partition, &group))) {
         Ok(()) => asked.fill(broker, context, &group, partition, pending.require_stable),
@@ -106,7 +106,7 @@ fn respond_if_complete(context: &RequestContext, pending: Pending) -> Progress {
     if context.version >= 8 {
         return done(context, &OffsetFetchResponse { groups: groups.collect(), ..Default::default() });
     }
-    let only = groups.next().expect("there is one before version 8");
+    let only = groups.next().expect("before version 8, OffsetFetch has exactly one group");
     done(context, &OffsetFetchResponse { topics: only.topics, error_code: only.error_code, ..Default::default() })
 }
 
@@ -179,7 +179,7 @@ impl GroupFetch {
                         ..Default::default()
                     });
                 }
-                all.last_mut().expect("it was just pushed").partition_indexes.push(partition.0);
+                all.last_mut().expect("the topic has a result entry").partition_indexes.push(partition.0);
             }
             all.retain(|topic| access(broker, context).may(Operation::Describe, Resource::Topic, &topic.name));
             all

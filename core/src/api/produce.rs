@@ -180,7 +180,8 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
             // The batch may still be committed: the outcome is unknown, which is what REQUEST_TIMED_OUT means.
             broker.replicas.withdraw(context.id);
             for part in 0..pending.open.len() {
-                pending.fill(u32::try_from(part).expect("counted in u32"), Err(ErrorCode::RequestTimedOut));
+                pending
+                    .fill(u32::try_from(part).expect("a partition count fits a u32"), Err(ErrorCode::RequestTimedOut));
             }
         }
     }

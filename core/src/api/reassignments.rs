@@ -102,7 +102,7 @@ fn reassign(
                 }
                 done(context, &response)
             }
-            Ok(other) => unreachable!("calls end with an outcome that fits, not with {other:?}"),
+            Ok(other) => unreachable!("the controller's outcome does not match the command: {other:?}"),
             Err(error) => refuse(context, error),
         }
     })
@@ -169,7 +169,8 @@ fn ongoing(broker: &Broker, request: ListPartitionReassignmentsRequest) -> Vec<O
     });
     let mut topics: BTreeMap<&str, Vec<OngoingPartitionReassignment>> = BTreeMap::new();
     for partition in broker.cluster.moving_partitions() {
-        let (topic, index) = broker.image().topic_of_group(partition.group).expect("the partition is of this image");
+        let (topic, index) =
+            broker.image().topic_of_group(partition.group).expect("a moving partition is in the image");
         let name = topic.name.as_str();
         if asked.as_ref().is_none_or(|asked| asked.get(name).is_some_and(|indexes| indexes.contains(&index.0))) {
             topics.entry(name).or_default().push(OngoingPartitionReassignment {

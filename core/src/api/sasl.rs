@@ -133,7 +133,7 @@ fn reply(context: &RequestContext, response: SaslAuthenticateResponse) -> Reply 
     if response.error_code != ErrorCode::None {
         return Reply::Silent;
     }
-    let length = u32::try_from(response.auth_bytes.len()).expect("the messages of a login are short");
+    let length = u32::try_from(response.auth_bytes.len()).expect("a SASL message is far below 4 GiB");
     let frame = [&length.to_be_bytes()[..], &response.auth_bytes].concat();
     Reply::Frame { slices: vec![frame.into()], extra_held_bytes: 0, errors: Vec::new() }
 }

@@ -79,7 +79,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, sender: Sender,
             }
         }
         Err(error_code) => SyncGroupResponse { error_code, ..Default::default() },
-        Ok(other) => unreachable!("SyncGroup waits for its assignment, not for {other:?}"),
+        Ok(other) => unreachable!("unexpected coordinator reply to SyncGroup: {other:?}"),
     };
     done(context, &response)
 }

@@ -73,7 +73,7 @@ pub(super) fn plan_partitions(
     nodes: Option<Vec<Vec<NodeId>>>,
     user: Option<UserId>,
 ) -> Result<AddPartitions, ControllerError> {
-    let has = i32::try_from(topic.partitions.len()).expect("a topic has few partitions");
+    let has = i32::try_from(topic.partitions.len()).expect("a partition count fits 31 bits");
     if count <= has {
         return Err(Refusal::HasPartitions(has).into());
     }
@@ -85,7 +85,8 @@ pub(super) fn plan_partitions(
             return Err(ControllerError::new(ErrorCode::InvalidReplicaAssignment, message));
         }
         None => {
-            let replicas = i16::try_from(topic.partitions[0].replicas.len()).expect("a partition has few replicas");
+            let replicas = i16::try_from(topic.partitions[0].replicas.len())
+                .expect("a replication factor is at most REPLICAS_MAX");
             let demand = Demand::numbers(count - has, replicas);
             placer.place_beside(&topic.partitions, &demand, broker.process.mint_mut().next_u64())?
         }

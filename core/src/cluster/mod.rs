@@ -214,7 +214,7 @@ impl Cluster {
 
     pub(crate) fn assert_invariants(&self, replicas: &Replicas) {
         let applied = replicas.metadata_image().filter(|_| !replicas.has_newer_image());
-        assert!(applied.is_none_or(|image| image.version() == self.image.version()), "the node misses a new image");
+        assert!(applied.is_none_or(|image| image.version() == self.image.version()), "the served image is up to date");
         let moving = self.image.partitions().filter(|partition| partition.moving.is_some());
         assert_eq!(moving.map(|partition| partition.group).collect::<BTreeSet<_>>(), self.moving);
     }

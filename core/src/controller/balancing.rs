@@ -323,7 +323,7 @@ impl Controller {
             let running = image.partitions().filter_map(|partition| running_move(image, facts, partition));
             let plan = balancer::plan(image, facts);
             let waiting = |group, to: Vec<NodeId>, cause, obstacle: Option<Obstacle>| {
-                let partition = image.partition_of_group(group).expect("the plan is of this image");
+                let partition = image.partition_of_group(group).expect("a planned partition is in the image");
                 let copies = to.iter().filter(|node| !partition.is_on(**node)).count().max(obstacle.iter().count());
                 let bytes = facts.bytes_of(partition) * copies as u64;
                 MoveStatus {

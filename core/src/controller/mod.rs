@@ -143,6 +143,6 @@ impl Controller {
     }
 
     pub(crate) fn assert_invariants(&self, replicas: &Replicas) {
-        assert!(self.reading.is_empty() || replicas.may_lead(GroupId::METADATA), "reads wait for a former controller");
+        assert!(self.reading.is_empty() || replicas.may_lead(GroupId::METADATA), "only the controller serves reads");
     }
 }

@@ -128,7 +128,8 @@ impl Coordinators {
             return;
         }
         let context = host.leader_context(now, &self.pace);
-        let state_of = |id| host.replicas[&id].machine.coordinator().expect("the runtime leads coordinators only");
+        let state_of =
+            |id| host.replicas[&id].machine.coordinator().expect("a coordinator's group has a coordinator state");
         let entries = self.runtime.poll(&context, state_of);
         self.queue_entries(host, entries);
         self.collect_share_orders();
@@ -189,7 +190,7 @@ impl Coordinators {
 
     pub(crate) fn assert_invariants(&self, replicas: &Replicas) {
         for id in self.runtime.led_partitions() {
-            assert!(replicas.may_lead(id), "group {id} is coordinated, and is not led here");
+            assert!(replicas.may_lead(id), "group {id} has an active coordinator, so it must be led here");
         }
         self.assert_joins();
     }

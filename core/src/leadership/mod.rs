@@ -187,7 +187,7 @@ impl Leadership {
 
     pub(crate) fn assert_invariants(&self, replicas: &Replicas) {
         for id in self.preferred.keys().chain(&self.handing_over) {
-            assert!(replicas.may_lead(*id), "group {id} is handed over, and is not led here");
+            assert!(replicas.may_lead(*id), "group {id} has a leader transfer, so it must be led here");
         }
     }
 }

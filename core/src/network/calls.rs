@@ -115,14 +115,14 @@ impl<Request: Tagged + Clone, Reply: Codec, Purpose: Clone> Calls<Request, Reply
     }
 
     fn pause(&mut self, now: Monotonic, id: u64) {
-        let call = self.open.get_mut(&id).expect("the caller looked it up");
+        let call = self.open.get_mut(&id).expect("the call to reschedule is open");
         let due = now + call.pause;
         call.pause = (2 * call.pause).min(PAUSE_MAX);
         self.set_due(id, due);
     }
 
     fn set_due(&mut self, id: u64, due: Monotonic) {
-        let call = self.open.get_mut(&id).expect("the caller looked it up");
+        let call = self.open.get_mut(&id).expect("the call to reschedule is open");
         self.due.remove(&(std::mem::replace(&mut call.due, due), id));
         self.due.insert((due, id));
     }
@@ -140,7 +140,7 @@ impl<Request: Tagged + Clone, Reply: Codec, Purpose: Clone> Calls<Request, Reply
         if frames.last().is_none_or(|frame| frame.len() >= RAFT_LANE_PAYLOAD_BYTES_MAX / 2) {
             frames.push(vec![VERSION]);
         }
-        let out = frames.last_mut().expect("there is one now");
+        let out = frames.last_mut().expect("an open frame exists or was just pushed");
         match message {
             Message::Request { call, group, request } => {
                 (call, (request.tag(), group)).encode(out);

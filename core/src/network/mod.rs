@@ -131,7 +131,7 @@ impl Network {
     }
 
     pub(crate) fn assert_invariants(&self) {
-        assert!(self.outbox.waiting.values().all(|queue| !queue.is_empty()), "an empty queue holds messages back");
+        assert!(self.outbox.waiting.values().all(|queue| !queue.is_empty()), "the outbox keeps no empty queue");
     }
 
     /// Like [`Self::try_send`], for a replica that may have no node. Returns whether the request was sent.

@@ -93,8 +93,8 @@ impl Process {
 
     /// Adopts the cluster id once the identity file has it.
     pub(crate) fn on_cluster_formed(&mut self, network: &mut Network) {
-        self.identity = self.keeper.identity().expect("it was durable since the start").clone();
-        let cluster = self.identity.cluster.expect("it was just set");
+        self.identity = self.keeper.identity().expect("the identity file is durable after start-up").clone();
+        let cluster = self.identity.cluster.expect("a formed cluster's id is in the identity file");
         info!(self.logger, "the cluster is formed"; "cluster" => %cluster);
         network.peers_mut().set_cluster(cluster);
     }
@@ -153,7 +153,7 @@ impl Process {
     }
 
     pub(crate) fn assert_invariants(&self, config: &NodeConfig) {
-        assert!(self.identity.level <= config.newest_level, "the node writes a level that it does not know");
+        assert!(self.identity.level <= config.newest_level, "this build supports the node's feature level");
     }
 
     pub(crate) fn is_ending(&self) -> bool {

@@ -563,10 +563,10 @@ impl Offline for QuorumLossRecovery {
                 RecoveryStep::Waiting => return Ok(None),
                 RecoveryStep::Done(done) => return Ok(Some(done)),
                 RecoveryStep::Elsewhere { directory, read } => {
-                    let action = read.action().expect("nothing is looked for elsewhere that is empty");
+                    let action = read.action().expect("only a non-empty payload is read from disk");
                     let bytes = disks(directory, action).map(|output| match output {
                         DiskOutput::Read(bytes) => bytes,
-                        DiskOutput::Done | DiskOutput::List(_) => panic!("a read is answered by bytes"),
+                        DiskOutput::Done | DiskOutput::List(_) => panic!("a disk read returns bytes"),
                     });
                     self.supply(now, bytes);
                 }

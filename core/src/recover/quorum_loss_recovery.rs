@@ -174,7 +174,7 @@ impl QuorumLossRecovery {
         {
             match result {
                 Ok(DiskOutput::Read(bytes)) => self.supply(now, Ok(bytes)),
-                Ok(DiskOutput::Done | DiskOutput::List(_)) => panic!("a read is answered by bytes"),
+                Ok(DiskOutput::Done | DiskOutput::List(_)) => panic!("a disk read returns bytes"),
                 Err(error) => self.supply(now, Err(error)),
             }
             return Ok(());
@@ -185,9 +185,9 @@ impl QuorumLossRecovery {
     /// Applies the entry that was read, locally or for [`RecoveryStep::Elsewhere`].
     pub(crate) fn supply(&mut self, now: Now, bytes: Result<Bytes, DiskError>) {
         let Stage::Reading { order, read, .. } = std::mem::replace(&mut self.stage, Stage::Next) else {
-            panic!("nothing is read")
+            panic!("a payload arrives only in the Reading stage")
         };
-        let replica = self.start.replicas.get_mut(&order.group).expect("it was looked up when its turn began");
+        let replica = self.start.replicas.get_mut(&order.group).expect("the group to recover is in this directory");
         let file = read.location.file.name().path();
         let applied = bytes
             .map_err(|error| RebuildError::Unreadable { file, error })
@@ -302,7 +302,7 @@ impl QuorumLossRecovery {
         applied = applied.next();
         let term = log.log_term(applied);
         let elsewhere = order.fills.get(&applied).map(|(_, location)| *location);
-        let location = elsewhere.or_else(|| log.location(applied)).expect("everything that a start finds has a place");
+        let location = elsewhere.or_else(|| log.location(applied)).expect("a recovered entry has a disk location");
         let read = EntryRead { group: order.group, index: applied, term, location };
         // Skip empty entries, and membership changes, which the recovery overrides.
         let is_command = log.kind(applied) == EntryKind::Normal && read.length() > 0;
@@ -312,7 +312,7 @@ impl QuorumLossRecovery {
         }
         let operation = elsewhere.is_none().then(|| ids.next_id(Issuer::Recovery));
         if let Some(id) = operation {
-            let action = read.action().expect("its payload is not empty");
+            let action = read.action().expect("only a non-empty payload is read from disk");
             effects.disk.push(DiskOperation { id, action });
         }
         self.stage = Stage::Reading { order, read, operation };
@@ -321,7 +321,7 @@ impl QuorumLossRecovery {
 
     /// Appends the rebuilt state to the WAL, once all entries are applied and flushed.
     fn append(&mut self, order: &RecoveryOrder) -> Result<Rebuilt, RebuildError> {
-        let replica = self.start.replicas.get_mut(&order.group).expect("it was looked up when its turn began");
+        let replica = self.start.replicas.get_mut(&order.group).expect("the group to recover is in this directory");
         let next_offset = match &mut replica.machine {
             Machine::Metadata(state) => {
                 state.skip_ids();
@@ -354,7 +354,7 @@ impl QuorumLossRecovery {
     /// Appends the records that replace a replica's Raft state. Its applied batches must be on the disk.
     fn switch(&mut self, group: GroupId, state: NewState) {
         let NewState { position: (index, truncated_term), history, term, membership, removed } = state;
-        let replica = self.start.replicas.get_mut(&group).expect("the caller looked it up");
+        let replica = self.start.replicas.get_mut(&group).expect("the group to recover is in this directory");
         let log = replica.machine.log_image();
         let section = GroupSection {
             level: replica.machine.level(),

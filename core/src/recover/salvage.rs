@@ -82,8 +82,9 @@ impl Cut {
             }
             DiskAction::Read { file: FileName::Wal(file), offset, length } if file == self.file => {
                 let end = offset.saturating_add(length as u64).min(self.size);
-                let length =
-                    |from: u64, to: u64| usize::try_from(to.saturating_sub(from)).expect("as long as was asked");
+                let length = |from: u64, to: u64| {
+                    usize::try_from(to.saturating_sub(from)).expect("the range is within one read")
+                };
                 let mut bytes = Vec::new();
                 if offset < self.offset {
                     let length = length(offset, end.min(self.offset));

@@ -118,7 +118,7 @@ fn a_damaged_entry_is_filled_from_another_copy_or_ends_the_log() {
     // Neither a different entry at that index nor a damaged one can supply the payload.
     let stranger = with_five(start(2, &[1, 2], &[], 2));
     let plan = decide(GROUP, &[copy(0, &best), copy(1, &stranger)]);
-    assert_eq!(alone(&plan).end, (LogIndex(3), Term(2)), "the other one, whole, ends later than this one at 2");
+    assert_eq!(alone(&plan).end, (LogIndex(3), Term(2)), "the intact copy is longer than the damaged one's prefix");
     assert_eq!(alone(&plan).replica, ReplicaId(2));
     let damaged_too = with_five(start(2, &[1, 1], &[3], 2));
     let plan = decide(GROUP, &[copy(0, &best), copy(1, &damaged_too)]);
@@ -143,7 +143,7 @@ fn a_copy_with_a_cut_wal_does_not_count_towards_a_majority() {
     let (whole, cut) = (start(1, &[1, 1, 1], &[], 4), start(2, &[1, 1], &[], 3));
     let of_cut = || Copy { is_cut: true, ..copy(1, &cut) };
     let plan = decide(GROUP, &[copy(0, &whole), of_cut()]);
-    assert_eq!((alone(&plan).replica, &alone(&plan).given_up), (ReplicaId(1), &vec![1]), "it may not even follow");
+    assert_eq!((alone(&plan).replica, &alone(&plan).given_up), (ReplicaId(1), &vec![1]), "the other copy is discarded");
     assert!(alone(&plan).removed.contains(&ReplicaId(2)));
     let plan = decide(GROUP, &[of_cut()]);
     assert_eq!((alone(&plan).replica, alone(&plan).end.0, alone(&plan).all_here), (ReplicaId(2), LogIndex(3), false));
@@ -202,5 +202,5 @@ fn a_group_that_was_rebuilt_needs_nothing_more() {
     rebuilt.membership = voters(&[1]);
     rebuilt.removed = ids(&[2, 3]);
     assert_eq!(decide(GROUP, &[copy(0, &rebuilt)]).verdict, Verdict::Sound);
-    assert_eq!(decide(GROUP, &[copy(0, &old), copy(1, &rebuilt)]).verdict, Verdict::Sound, "its term is above all");
+    assert_eq!(decide(GROUP, &[copy(0, &old), copy(1, &rebuilt)]).verdict, Verdict::Sound, "the rebuilt copy wins");
 }

@@ -121,7 +121,7 @@ impl Repair {
             if !self.repairs.asking[&id].is_waiting() && !self.may_request_more(host.replicas) {
                 return;
             }
-            let asking = self.repairs.asking.get_mut(&id).expect("its key was just listed");
+            let asking = self.repairs.asking.get_mut(&id).expect("the group has a payload search");
             let own = replica.group.replica();
             let others: BTreeSet<ReplicaId> =
                 replica.group.membership().members().into_iter().filter(|member| *member != own).collect();
@@ -132,7 +132,7 @@ impl Repair {
                     let node = replica.node_of(request.to);
                     let sent = host.network.try_request(now, node, PeerMessage::EntryRequest, request.encode());
                     if !sent {
-                        self.repairs.asking.get_mut(&id).expect("it was just polled").not_sent();
+                        self.repairs.asking.get_mut(&id).expect("the group has a payload search").not_sent();
                     }
                 }
                 Next::Compacted => {

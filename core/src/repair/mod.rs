@@ -87,12 +87,22 @@ impl Repair {
     }
 
     pub(crate) fn assert_invariants(&self, replicas: &Replicas) {
-        assert!(self.stopped.is_empty(), "requests still wait for replicas that have stopped");
+        assert!(self.stopped.is_empty(), "the requests of stopped replicas fail within the turn");
         for (id, replica) in replicas.iter() {
             let is_replaced = self.is_switching(*id) || self.is_quarantine_pending(*id);
-            assert!(!replica.suspended || is_replaced || replica.has_diverged, "group {id} stays suspended for good");
-            assert!(replica.suspended || !self.is_switching(*id), "group {id} runs while its state is replaced");
-            assert_eq!(replica.has_diverged, self.divergences.leaving.contains_key(id), "group {id}");
+            assert!(
+                !replica.suspended || is_replaced || replica.has_diverged,
+                "group {id} is suspended only for a snapshot or a divergence"
+            );
+            assert!(
+                replica.suspended || !self.is_switching(*id),
+                "group {id} is suspended while it installs a snapshot"
+            );
+            assert_eq!(
+                replica.has_diverged,
+                self.divergences.leaving.contains_key(id),
+                "group {id} is being discarded exactly if it has diverged"
+            );
         }
     }
 

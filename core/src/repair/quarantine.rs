@@ -134,7 +134,7 @@ impl Entries {
         let Some(run) = self.reads.remove(&operation) else { return };
         let bytes = match result {
             Ok(DiskOutput::Read(bytes)) => bytes.clone(),
-            Ok(DiskOutput::Done | DiskOutput::List(_)) => unreachable!("a read returns bytes"),
+            Ok(DiskOutput::Done | DiskOutput::List(_)) => unreachable!("a disk read returns bytes"),
             Err(_) => Bytes::new(),
         };
         for (_, read) in &run.entries {
@@ -236,12 +236,12 @@ impl Repair {
         let durable = host.replicas.wal().durable();
         let waiting = &mut self.quarantines.waiting;
         let group = waiting.iter().find(|(_, waiting)| waiting.write <= durable).map(|(id, _)| *id)?;
-        let Waiting { is_intact, .. } = waiting.remove(&group).expect("its key was just found");
-        let replica = host.replicas.get(&group).expect("a group that is removed does not wait");
+        let Waiting { is_intact, .. } = waiting.remove(&group).expect("the chosen group awaits a rebuild");
+        let replica = host.replicas.get(&group).expect("a group to rebuild is hosted here");
         let stage = if is_intact {
             Stage::Entries(Box::new(Entries::behind(replica.group.applied())))
         } else if let Some(Transferred { index, image, .. }) = &replica.transferred {
-            let state = State::restore(replica.creation.machine, image).expect("it was restored before");
+            let state = State::restore(replica.creation.machine, image).expect("an installed snapshot decodes again");
             Stage::Entries(Box::new(Entries::from(state, *index)))
         } else if let Some(reader) = host.storage.checkpoints().reader_of_newest() {
             Stage::Checkpoint(Box::new(reader))
@@ -255,7 +255,7 @@ impl Repair {
     fn created_entries(&self, replicas: &Replicas, id: GroupId) -> Entries {
         let replica = &replicas[&id];
         Entries::from(
-            State::empty(replica.creation.machine).expect("the replica runs such a machine"),
+            State::empty(replica.creation.machine).expect("a hosted replica's state machine kind is known"),
             LogIndex::TRUNCATED_AT_CREATION,
         )
     }
@@ -315,7 +315,7 @@ impl Repair {
                     return Err(format!("it ends at offset {made}, and what is stored at {stored}"));
                 }
             }
-            host.replicas.machine_mut(id).expect("the rebuild is told when it is removed").replace_state(state);
+            host.replicas.machine_mut(id).expect("a group to rebuild is hosted here").replace_state(state);
         }
         // Load the unapplied entries into memory, so that every checkpoint stores them.
         for (index, payload) in std::mem::take(&mut entries.payloads) {
@@ -330,7 +330,7 @@ impl Repair {
             entries.read(wanted, host.ids, host.storage);
             return Ok(false);
         }
-        let hold = replica.hold.as_ref().expect("a replica is held until the process ends");
+        let hold = replica.hold.as_ref().expect("a quarantine lasts until the process ends");
         info!(host.logger, "rebuilt the state of a quarantined replica"; "group" => id.0,
             "applied" => entries.applied.0, "held_at" => hold.index.0);
         host.replicas.set_suspended(id, false);

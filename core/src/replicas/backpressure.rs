@@ -138,7 +138,7 @@ mod tests {
         for budget in [GROUP_PROPOSED_BYTES_MAX, SHARD_PROPOSED_BYTES_MAX] {
             assert_eq!(allowed(Fill(0), budget), budget);
             assert_eq!(allowed(Fill(700), budget), budget);
-            assert_eq!(allowed(Fill(825), budget) * 100 / budget, 50, "half way about half");
+            assert_eq!(allowed(Fill(825), budget) * 100 / budget, 50, "half of the budget remains at the midpoint");
             assert_eq!(allowed(Fill(950), budget), budget / 64);
             assert_eq!(allowed(Fill(999), budget), budget / 64);
             assert_eq!(allowed(Fill(1000), budget), 0);

@@ -137,7 +137,7 @@ impl Replicas {
                 campaigns.is_crowded = true;
                 break;
             }
-            let replica = replicas.get_mut(&id).expect("it was just looked at");
+            let replica = replicas.get_mut(&id).expect("a campaigning group is hosted here");
             let electorate = electorate(network, replica);
             let Some(campaign) = &mut replica.campaign else { continue };
             let campaigns = campaign.poll(now.monotonic, &electorate.as_ref(), jitter);
@@ -163,7 +163,7 @@ impl Replicas {
         leads: bool,
     ) {
         self.campaigns.won += u64::from(leads);
-        let replica = self.replicas.get_mut(&id).expect("the caller looked it up");
+        let replica = self.replicas.get_mut(&id).expect("a group that changes leader is hosted here");
         if leader.is_some_and(|node| network.is_up(node)) {
             if replica.campaign.take().is_some_and(|campaign| campaign.is_under_way(now.monotonic)) {
                 self.campaigns.ended(now.monotonic);

@@ -113,7 +113,7 @@ impl Replicas {
     /// As [`Self::lacks_room`]. After a refusal, the same producer's later batches in flight are refused too.
     pub(crate) fn refuses_batch(&mut self, network: &Network, group: GroupId, records: &Bytes) -> Option<&'static str> {
         let full = self.lacks_room(network, group);
-        let refused = &mut self.replicas.get_mut(&group).expect("it was just found to lead").refused_batches;
+        let refused = &mut self.replicas.get_mut(&group).expect("a led group is hosted here").refused_batches;
         let full = full.inspect(|_| refused.insert(records));
         let behind = "an earlier batch of this producer was refused, and must be sent again first";
         full.or_else(|| refused.holds_back(records).then_some(behind))
@@ -121,7 +121,7 @@ impl Replicas {
 
     /// Remembers a batch that was refused with a retriable error for another reason than disk space.
     pub(crate) fn batch_refused(&mut self, group: GroupId, records: &Bytes) {
-        self.replicas.get_mut(&group).expect("it was just found to lead").refused_batches.insert(records);
+        self.replicas.get_mut(&group).expect("a led group is hosted here").refused_batches.insert(records);
     }
 
     pub(crate) fn check_coordinator_room(&self, network: &Network, partition: GroupId) -> Result<(), ErrorCode> {

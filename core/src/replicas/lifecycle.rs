@@ -145,7 +145,7 @@ impl Replicas {
 
     /// Removes a replica that has no waiters. Returns it, and the WAL write with its removal record.
     pub(crate) fn remove(&mut self, id: GroupId, why: &str) -> (Replica, WriteNumber) {
-        let replica = self.replicas.remove(&id).expect("the caller looked it up");
+        let replica = self.replicas.remove(&id).expect("the group to remove is hosted here");
         let own = replica.group.replica();
         info!(self.logger, "a replica is removed"; "group" => id.0, "replica" => own.0, "why" => why);
         let write = self.wal.append([WalRecord::Destroy { group: id, replica: own }]);

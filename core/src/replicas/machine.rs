@@ -120,7 +120,7 @@ impl<P: BorrowMut<PartitionState>> Machine<P> {
         let applied = catch_unwind(AssertUnwindSafe(|| {
             if let Some(poison) = poison.filter(|poison| !poison.is_empty()) {
                 let is_poisoned = entry.data.windows(poison.len()).any(|window| window == &poison[..]);
-                assert!(!is_poisoned, "this build was told not to apply such a command");
+                assert!(!is_poisoned, "injected failure: the command is configured to panic");
             }
             match self {
                 Self::Metadata(state) => Applied::Metadata(output_of(state, entry)),
@@ -142,7 +142,7 @@ impl Machine {
                 partition.log.append(now.monotonic, batch).map_err(|damage| ApplyFailure::Exit(damage.into()))?;
             }
             // Compare with the applied offset: after a snapshot transfer, the log may hold unapplied batches.
-            assert_eq!(partition.state.next_offset(), partition.log.applied_offset(), "state and storage go together");
+            assert_eq!(partition.state.next_offset(), partition.log.applied_offset(), "state and log offsets agree");
             partition.log.advance_log_start(partition.state.log_start());
         }
         Ok(applied)

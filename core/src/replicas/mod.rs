@@ -202,13 +202,17 @@ impl Replicas {
 
     pub(crate) fn assert_invariants(&self) {
         for (id, replica) in &self.replicas {
-            assert!(!self.was_destroyed(*id, replica.group.replica()), "a removed replica of group {id} runs again");
-            assert!(replica.campaign.is_none() || self.campaigns.groups.contains(id), "group {id} never campaigns");
+            assert!(!self.was_destroyed(*id, replica.group.replica()), "no removed replica of group {id} runs");
+            assert!(replica.campaign.is_none() || self.campaigns.groups.contains(id), "group {id} is set to campaign");
             let has_waiters = !(replica.queue.is_empty() && replica.proposed.is_empty());
-            assert!(!has_waiters || self.may_lead(*id), "proposals wait for group {id}, which is not led here");
+            assert!(!has_waiters || self.may_lead(*id), "group {id} has pending proposals, so it must be led here");
         }
         let counted = self.proposed_bytes.by_group.iter().filter(|(id, _)| self.replicas.contains_key(id));
-        assert_eq!(counted.map(|(_, bytes)| bytes).sum::<usize>(), self.proposed_bytes.total(), "proposed bytes leak");
+        assert_eq!(
+            counted.map(|(_, bytes)| bytes).sum::<usize>(),
+            self.proposed_bytes.total(),
+            "the total of proposed bytes is the sum over all groups"
+        );
     }
 
     pub(crate) fn backpressure(&self) -> &Backpressure {

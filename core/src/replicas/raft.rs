@@ -130,14 +130,14 @@ impl Replicas {
         change: RoleChange,
     ) {
         debug!(self.logger, "role changed"; "group" => id.0, "term" => change.term.0, "role" => ?change.role, "leader" => change.leader.map(|leader| leader.0));
-        let replica = self.replicas.get_mut(&id).expect("its own poll reported this");
+        let replica = self.replicas.get_mut(&id).expect("a group that changes leader is hosted here");
         replica.served_term = None;
         replica.refused_batches = Default::default();
         replica.configured = None;
         let leads = change.role == Role::Leader;
         if leads {
             let since_beat = (self.schedule.ticks() + id.0 / HEARTBEAT_GROUPS) % limits::HEARTBEAT_TICKS as u64;
-            replica.group.beat_earlier_by(usize::try_from(since_beat).expect("it is below a small constant"));
+            replica.group.beat_earlier_by(usize::try_from(since_beat).expect("the value is below HEARTBEAT_TICKS"));
         }
         replica.led_since = leads.then_some(now.monotonic);
         let leader = change.leader.and_then(|leader| replica.node_of(leader));
@@ -185,7 +185,7 @@ impl Replicas {
         let spared = if spares { self.full_nodes() } else { BTreeSet::new() };
         let wall = if proposes { network.wall(now) } else { now.wall };
         let topic = if proposes { image.topic_of_group(id).map(|(topic, _)| Arc::clone(topic)) } else { None };
-        let replica = self.replicas.get_mut(&id).expect("it was just looked at");
+        let replica = self.replicas.get_mut(&id).expect("a polled group is hosted here");
         if proposes {
             let before = replica.group.unapplied_bytes();
             let allowed = self.backpressure.group_budget(self.wal.fill(), self.wal.room_bytes(), before);
@@ -244,7 +244,7 @@ impl Replicas {
     }
 
     pub(crate) fn applied_to(&mut self, id: GroupId, index: LogIndex) {
-        self.replicas.get_mut(&id).expect("it has just applied entries").group.applied_to(index);
+        self.replicas.get_mut(&id).expect("a group that applies entries is hosted here").group.applied_to(index);
         self.image_moved |= id == GroupId::METADATA;
     }
 
@@ -280,7 +280,7 @@ impl Replicas {
 
     /// Steps down in favour of a replica with a shorter log, and does not campaign before `until`.
     pub(crate) fn yield_to(&mut self, id: GroupId, successor: ReplicaId, until: Monotonic) {
-        self.replicas.get_mut(&id).expect("the caller looked it up").campaigns_from = until;
+        self.replicas.get_mut(&id).expect("a led group is hosted here").campaigns_from = until;
         self.change(id, |group| group.yield_to(successor));
     }
 
@@ -300,7 +300,7 @@ impl Replicas {
 
     /// Proposes a membership change. Returns false during a leader transfer; the next periodic run retries.
     pub(crate) fn propose_change(&mut self, id: GroupId, steps: &[MembershipStep], number: AssignmentNumber) -> bool {
-        let group = &mut self.replicas.get_mut(&id).expect("the caller looked it up").group;
+        let group = &mut self.replicas.get_mut(&id).expect("a led group is hosted here").group;
         let result = group.propose_membership(steps, number);
         match result {
             Ok((_, index)) => {

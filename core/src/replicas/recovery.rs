@@ -86,7 +86,7 @@ impl Replicas {
 
     /// Writes the payload of a lost entry again. Returns false if it does not match the entry.
     pub(crate) fn repair_entry(&mut self, id: GroupId, index: LogIndex, term: Term, payload: Payload) -> bool {
-        let replica = self.replicas.get_mut(&id).expect("the caller looked it up");
+        let replica = self.replicas.get_mut(&id).expect("a group under repair is hosted here");
         let Some(record) = replica.group.repair(index, term, payload) else { return false };
         let write = self.wal.append([record]);
         self.has_changes = true;
@@ -103,7 +103,7 @@ impl Replicas {
         start: &GroupStart,
         (state, image): (&State, &Bytes),
     ) -> WriteNumber {
-        let replica = self.replicas.get_mut(&id).expect("the caller looked it up");
+        let replica = self.replicas.get_mut(&id).expect("a snapshot's receiver is hosted here");
         let log = replica.machine.log_image();
         let section = GroupSection {
             level: state.level(),
@@ -145,7 +145,7 @@ impl Replicas {
         transferred: Transferred,
         leader: Option<ReplicaId>,
     ) -> Result<(), Exit> {
-        let replica = self.replicas.get_mut(&id).expect("a group that is removed is not switched any more");
+        let replica = self.replicas.get_mut(&id).expect("a snapshot's receiver is hosted here");
         // All entries of the old log are durable by now, and have their WAL locations.
         start.keep_suffix(replica.group.log(), replica.group.commit_index());
         let timeouts = Stream::new(config.seed, self.node, "election", id.0);
@@ -163,7 +163,7 @@ impl Replicas {
         replica.machine.replace_state(state);
         self.image_moved |= id == GroupId::METADATA;
         if let Some(partition) = replica.machine.partition_mut() {
-            assert!(partition.state.next_offset() == partition.log.applied_offset(), "checked before the switch");
+            assert!(partition.state.next_offset() == partition.log.applied_offset(), "state and log offsets agree");
             partition.log.advance_log_start(partition.state.log_start());
         }
         self.schedule.mark(id);
@@ -173,7 +173,7 @@ impl Replicas {
     /// Suspends a replica before an entry that it cannot apply. Returns the WAL write that records this.
     pub(crate) fn hold(&mut self, config: &NodeConfig, id: GroupId, poisonous: &PoisonEntry) -> WriteNumber {
         let PoisonEntry { index, term, what } = poisonous;
-        let replica = self.replicas.get_mut(&id).expect("its entry was applied");
+        let replica = self.replicas.get_mut(&id).expect("a group that applies entries is hosted here");
         sometimes!(ReplicaHeld);
         error!(self.logger, "an entry cannot be applied: its replica is quarantined until another build starts";
             "group" => id.0, "topic" => replica.creation.topic.map(|(topic, partition)| format!("{topic}-{partition}")),
@@ -190,25 +190,25 @@ impl Replicas {
 
     /// Suspends or resumes a quarantined replica. Checkpoints wait while it is suspended.
     pub(crate) fn set_suspended(&mut self, id: GroupId, is_suspended: bool) {
-        self.replicas.get_mut(&id).expect("the caller looked it up").suspended = is_suspended;
+        self.replicas.get_mut(&id).expect("a group to suspend or resume is hosted here").suspended = is_suspended;
         // No metadata image was published while the replica was suspended, so the served image may be stale.
         self.image_moved |= id == GroupId::METADATA && !is_suspended;
     }
 
     /// Brings an entry of a quarantined replica into memory.
     pub(crate) fn supply(&mut self, id: GroupId, index: LogIndex, payload: Payload) {
-        let group = &mut self.replicas.get_mut(&id).expect("the caller looked it up").group;
+        let group = &mut self.replicas.get_mut(&id).expect("a quarantined group is hosted here").group;
         group.supply(index, group.log().log_term(index), payload);
     }
 
     /// Pauses the replica until it is removed. Returns false if it had diverged before.
     pub(crate) fn mark_diverged(&mut self, id: GroupId) -> bool {
-        !std::mem::replace(&mut self.replicas.get_mut(&id).expect("the caller looked it up").has_diverged, true)
+        !std::mem::replace(&mut self.replicas.get_mut(&id).expect("a diverged group is hosted here").has_diverged, true)
     }
 
     /// Turns a permanently paused replica into a follower without a leader.
     pub(crate) fn leave_group(&mut self, id: GroupId) -> Option<RoleChange> {
-        let replica = self.replicas.get_mut(&id).expect("the caller paused it");
+        let replica = self.replicas.get_mut(&id).expect("a diverged group is hosted here");
         replica.campaign = None;
         replica.group.stand_down();
         replica.group.take_role_change()

@@ -253,7 +253,7 @@ impl Replica {
                     self.refused.extend(self.queue.take_all().map(|proposal: Proposal| proposal.owner));
                     return;
                 }
-                Err(ProposeError::TooLarge(_)) => unreachable!("what is queued was checked against smaller limits"),
+                Err(ProposeError::TooLarge(_)) => unreachable!("a queued proposal has passed a stricter size limit"),
             }
         }
     }

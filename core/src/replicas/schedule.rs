@@ -141,7 +141,7 @@ impl Replicas {
         for (id, replica) in self.replicas.iter().take(100) {
             let is_visited =
                 self.schedule.active.contains(id) || self.schedule.marked.contains(id) || replica.is_paused();
-            assert!(is_visited || replica.group.hibernates_until().is_some(), "group {id} is awake and gets no ticks");
+            assert!(is_visited || replica.group.hibernates_until().is_some(), "awake group {id} is scheduled to tick");
         }
     }
 

@@ -45,7 +45,7 @@ impl Replicas {
         }
         // A new leader checks with the coordinator before it adds to a transaction that is already open.
         let open = self.participant(id).map(|state| state.all_open()).unwrap_or_default();
-        let replica = self.replicas.get_mut(&id).expect("it is led here");
+        let replica = self.replicas.get_mut(&id).expect("a led group is hosted here");
         replica.inherited_transactions = open.iter().map(|open| open.producer.id).collect();
         replica.served_term = Some(replica.group.term());
         self.schedule.mark(id);
@@ -54,7 +54,7 @@ impl Replicas {
 
     /// Stops treating a producer's transaction as inherited, once the coordinator confirms it or it is no longer open.
     pub(crate) fn forget_inherited(&mut self, group: GroupId, producer: ProducerId) {
-        self.replicas.get_mut(&group).expect("it is led here").inherited_transactions.remove(&producer);
+        self.replicas.get_mut(&group).expect("a led group is hosted here").inherited_transactions.remove(&producer);
     }
 
     /// Proposes the entries that a new leader needs to serve. Returns false if not ready; call again after apply.
@@ -126,7 +126,7 @@ impl Replicas {
 
     /// Queues a command for a group that this node leads.
     pub(crate) fn queue_proposal(&mut self, network: &Network, group: GroupId, proposal: Proposal) {
-        self.replicas.get_mut(&group).expect("the caller found it to lead").queue.push(proposal);
+        self.replicas.get_mut(&group).expect("a led group is hosted here").queue.push(proposal);
         self.report_proposed(network, group);
         self.schedule.mark(group);
     }
@@ -143,7 +143,7 @@ impl Replicas {
 
     /// Queues a command of the metadata group, which this node leads.
     pub(crate) fn propose_metadata(&mut self, command: MetadataCommand, owner: ProposalOrigin) {
-        let replica = self.replicas.get_mut(&GroupId::METADATA).expect("the caller found it to lead");
+        let replica = self.replicas.get_mut(&GroupId::METADATA).expect("the controller hosts the metadata group");
         replica.queue.push(Proposal::new(command.kind(), command.encode(), owner));
         self.schedule.mark(GroupId::METADATA);
     }
@@ -204,7 +204,7 @@ impl Replicas {
             ReadError::NotLeader { .. } => ErrorCode::NotLeaderOrFollower,
             ReadError::Busy => ErrorCode::OffsetNotAvailable,
         })?;
-        self.replicas.get_mut(&group).expect("it was just found").confirming.insert(token, waiter);
+        self.replicas.get_mut(&group).expect("a led group is hosted here").confirming.insert(token, waiter);
         Ok(())
     }
 
@@ -212,7 +212,7 @@ impl Replicas {
     pub(crate) fn read_index(&mut self, id: GroupId) -> Result<ReadToken, ReadError> {
         self.last_read_token += 1;
         let token = ReadToken(self.last_read_token);
-        self.replicas.get_mut(&id).expect("the caller looked it up").group.read_index(token)?;
+        self.replicas.get_mut(&id).expect("a led group is hosted here").group.read_index(token)?;
         self.schedule.mark(id);
         Ok(token)
     }
@@ -227,7 +227,7 @@ impl Replicas {
     }
 
     pub(crate) fn fail_confirmations(&mut self, waits: &mut Waits, id: GroupId, error: ErrorCode) {
-        let replica = self.replicas.get_mut(&id).expect("the caller looked it up");
+        let replica = self.replicas.get_mut(&id).expect("a group with pending reads is hosted here");
         for Waiter { request, part } in std::mem::take(&mut replica.confirming).into_values() {
             waits.notify(request, Event::Confirmed { part, result: Err(error) });
         }

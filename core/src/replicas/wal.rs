@@ -105,7 +105,7 @@ impl Replicas {
         checkpoint: CheckpointNumber,
         image: MachineImage,
     ) -> GroupSection {
-        let replica = self.replicas.get_mut(&id).expect("the caller looked it up");
+        let replica = self.replicas.get_mut(&id).expect("a checkpointed group is hosted here");
         if let Some(transferred) = &mut replica.transferred {
             transferred.captured = Some(checkpoint);
         }

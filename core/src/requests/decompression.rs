@@ -108,7 +108,7 @@ impl Decompression {
         output: JobOutput,
     ) -> Option<(ConnectionId, JobOutput)> {
         let (connection, _) = self.running.remove(&job).filter(|(_, is_open)| *is_open)?;
-        let validated: Box<Validated> = output.downcast().expect("`offload` made the job");
+        let validated: Box<Validated> = output.downcast().expect("a validation job returns `Validated`");
         if validated.unvalidated.is_empty() {
             return Some((connection, validated));
         }
@@ -123,7 +123,8 @@ impl Decompression {
 
     /// Called before a request starts, with the output of its job if it had one.
     pub(crate) fn begin_request(&mut self, output: Option<JobOutput>) {
-        self.request = output.map_or_else(Validated::default, |it| *it.downcast().expect("`offload` made the job"));
+        self.request =
+            output.map_or_else(Validated::default, |it| *it.downcast().expect("a validation job returns `Validated`"));
     }
 
     /// Validates a batch of the current request, unless its job did so under the same rules.

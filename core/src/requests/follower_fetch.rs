@@ -48,7 +48,10 @@ const UNUSED_AFTER: Duration = Duration::from_secs(60);
 /// The most distinct offsets past a follower's end that one user may wait for in a partition.
 const AWAITED_MAX: usize = 16;
 
-const _: () = assert!(TICK.as_nanos() * 2 * (HEARTBEAT_TICKS as u128) < STALE_AFTER.as_nanos(), "one may be lost");
+const _: () = assert!(
+    TICK.as_nanos() * 2 * (HEARTBEAT_TICKS as u128) < STALE_AFTER.as_nanos(),
+    "one lost heartbeat does not make a follower stale"
+);
 
 /// A consumer's fetch position in one partition.
 #[derive(Clone, Copy, Debug)]
@@ -432,7 +435,7 @@ mod tests {
         assert!(!followed.may_wait(later, None, Offset(1000), Offset(0)));
         let waiting = (2..100).filter(|offset| followed.may_wait(later, None, Offset(*offset), Offset(0))).count();
         assert_eq!((waiting, followed.awaited[&None].len()), (AWAITED_MAX - 1, AWAITED_MAX));
-        assert!(followed.may_wait(later, Some(UserId(1)), Offset(1000), Offset(0)), "another user has its own");
+        assert!(followed.may_wait(later, Some(UserId(1)), Offset(1000), Offset(0)), "the limit applies per user");
         assert!(followed.may_wait(later, None, Offset(100), Offset(99)), "applied offsets make room");
     }
 }

@@ -223,8 +223,8 @@ impl Connection {
             return;
         }
         let place = sequence.checked_sub(self.first_sequence).and_then(|place| usize::try_from(place).ok());
-        let slot = place.and_then(|place| self.started.get_mut(place)).expect("a request is answered while it waits");
-        assert!(slot.reply.is_none(), "a request is answered once");
+        let slot = place.and_then(|place| self.started.get_mut(place)).expect("a reply belongs to a request in flight");
+        assert!(slot.reply.is_none(), "a request gets only one reply");
         self.unsent.answered(reply.held_bytes());
         match &reply {
             Reply::Frame { .. } | Reply::Silent => {}
@@ -320,10 +320,10 @@ impl Connection {
     pub(super) fn flush(&mut self) -> Flushed {
         let mut out = Flushed::default();
         while !self.closed && self.started.front().is_some_and(|slot| slot.reply.is_some()) {
-            let slot = self.started.pop_front().expect("it was just looked at");
+            let slot = self.started.pop_front().expect("the oldest request has a reply");
             self.first_sequence += 1;
             out.credit += slot.frame_bytes;
-            let reply = slot.reply.expect("it was just looked at");
+            let reply = slot.reply.expect("the oldest request has a reply");
             let held_bytes = reply.held_bytes();
             match reply {
                 Reply::Frame { slices, .. } => {
@@ -469,7 +469,7 @@ mod tests {
         connection.reply(0, Reply::Silent);
         assert!(!connection.can_start());
         connection.flush();
-        assert!(connection.can_start(), "no byte has to be written before");
+        assert!(connection.can_start(), "a silent reply frees its slot without a write");
     }
 
     #[test]
@@ -503,7 +503,7 @@ mod tests {
         connection.receive(metadata_frame(2));
         let first = connection.start_next(Monotonic(0)).unwrap();
         assert!(connection.start_next(Monotonic(0)).is_none());
-        assert_eq!(connection.flush().close, None, "the first request is not answered yet");
+        assert_eq!(connection.flush().close, None, "the first request has no response yet");
         connection.reply(first.context.id.sequence, frame(b"first"));
         let out = connection.flush();
         assert_eq!(out.slices, [Bytes::from_static(b"first")]);

@@ -46,7 +46,7 @@ impl ConnectionQuotas {
 
     pub(super) fn ended(&mut self, address: IpAddr) {
         self.total -= 1;
-        let of_address = self.by_address.get_mut(&address).expect("it was counted when it was opened");
+        let of_address = self.by_address.get_mut(&address).expect("an open connection's address has a count");
         *of_address -= 1;
         if *of_address == 0 {
             self.by_address.remove(&address);
@@ -117,7 +117,7 @@ mod tests {
         let later = Monotonic(1) + REPORT_PAUSE;
         assert_eq!(quotas.take_report(Monotonic(later.0 - 1)), None);
         assert_eq!(quotas.take_report(later), Some(SurplusReport { closed: 1, ..crowd }));
-        assert_eq!(quotas.take_report(later + REPORT_PAUSE), None, "nothing happened");
+        assert_eq!(quotas.take_report(later + REPORT_PAUSE), None, "no connection was closed since the last report");
         for address in [one, one, other] {
             quotas.ended(address);
         }

@@ -215,7 +215,7 @@ impl Authenticator {
                     }
                 }
             }
-            _ => unreachable!("a driver verifies what it was asked to"),
+            _ => unreachable!("a verification result has the kind of its request"),
         }
     }
 
@@ -225,7 +225,7 @@ impl Authenticator {
     }
 
     fn validate_token(&self, now: Now, acts_as: &str, claims: &Claims) -> Result<Session, &'static str> {
-        let wanted = self.config.oauth.as_ref().expect("the mechanism was offered");
+        let wanted = self.config.oauth.as_ref().expect("OAUTHBEARER is offered only if configured");
         let left = claims.expires.0.saturating_sub(now.wall.0);
         let left = if left > 0 { left } else { left.saturating_add(CLOCK_SKEW_MS) };
         let checks = [

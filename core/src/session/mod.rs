@@ -293,14 +293,14 @@ impl Sessions {
     /// Delays an unstarted request and later ones of its connection. [`Self::next_request`] returns it at `until`.
     pub fn throttle(&mut self, request: Request, until: Monotonic) {
         let id = request.context.id.connection;
-        self.connections.get_mut(&id).expect("the request has just come from it").is_throttled = true;
+        self.connections.get_mut(&id).expect("a starting request's connection exists").is_throttled = true;
         self.throttled.insert((until, request.context.started, id), request);
     }
 
     /// Delays an unstarted request and later ones of its connection until [`Self::resume`], which keeps their order.
     pub fn pause(&mut self, request: Request) {
         let connection = self.connections.get_mut(&request.context.id.connection);
-        connection.expect("the request has just come from it").pause(request);
+        connection.expect("a starting request's connection exists").pause(request);
     }
 
     /// [`Self::next_request`] returns the paused request again, with `output`. Ignored if the connection is closed.
@@ -323,7 +323,7 @@ impl Sessions {
             let ((_, since, id), request) = self.throttled.first_entry().filter(|it| it.key().0 <= now)?.remove_entry();
             let user = request.context.client.user_id();
             if has_proposal_room && self.unsent.has_room(user) && self.work.waits_until(now, user).is_none() {
-                self.connections.get_mut(&id).expect("its requests go with a connection").is_throttled = false;
+                self.connections.get_mut(&id).expect("a throttled request's connection exists").is_throttled = false;
                 self.admission.wake(now, id);
                 self.ready.insert(id);
                 return Some(request);
@@ -394,7 +394,7 @@ impl Sessions {
         let early = self.admission.blocking_holders(throttled(true).map(|(.., id)| id));
         let early: Vec<_> = throttled(true).filter(|(.., id)| early.contains(id)).collect();
         for key @ (_, since, id) in early {
-            let request = self.throttled.remove(&key).expect("it was just listed");
+            let request = self.throttled.remove(&key).expect("the key comes from the throttled requests");
             self.throttled.insert((now.monotonic, since, id), Request { skips_quota: true, ..request });
         }
         let overdue =

@@ -49,7 +49,7 @@ impl Form {
     fn rank(self, of_name: &Secret) -> [u8; 8] {
         let bytes = if let SaltForm::Bytes(count) = self.salt { count as u64 } else { u64::MAX };
         let rank = of_name.derive("rank", &[u64::from(self.iterations), bytes].map(u64::to_be_bytes).concat());
-        *rank.expose().first_chunk().expect("a hash is longer")
+        *rank.expose().first_chunk().expect("an HMAC is longer than the rank taken from it")
     }
 }
 

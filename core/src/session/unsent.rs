@@ -37,7 +37,7 @@ impl Unsent {
     /// Records that `bytes` were written to the socket.
     pub(super) fn take(&mut self, mut bytes: usize) {
         while bytes > 0 {
-            let first = self.given.front_mut().expect("the socket takes only what it was given");
+            let first = self.given.front_mut().expect("the socket writes only bytes that were queued");
             let taken = first.left_bytes.min(bytes);
             first.left_bytes -= taken;
             bytes -= taken;

@@ -114,8 +114,8 @@ impl Queues {
     /// Takes the first connection of a user that may continue.
     pub(super) fn pop(&mut self, may_go_on: impl Fn(Option<UserId>) -> bool) -> Option<ConnectionId> {
         let user = self.users().find(|user| may_go_on(*user))?;
-        let queue = self.by_user.get_mut(&user).expect("it was just listed");
-        let id = queue.pop_front().expect("no queue is empty");
+        let queue = self.by_user.get_mut(&user).expect("the chosen user has a queue");
+        let id = queue.pop_front().expect("a user's queue is removed when it empties");
         if queue.is_empty() {
             self.by_user.remove(&user);
         }

@@ -113,7 +113,7 @@ impl Candidates {
                         return None;
                     }
                     let Step::Older { newest, .. } = std::mem::replace(&mut self.step, Step::Waiting) else {
-                        unreachable!("matched above")
+                        unreachable!("the step is unchanged since it was matched")
                     };
                     self.step = match from {
                         Some(from) if self.wal_files.contains(&from.file) => {
@@ -125,7 +125,7 @@ impl Candidates {
                 }
                 Step::Ready(_) => {
                     let Step::Ready(candidate) = std::mem::replace(&mut self.step, Step::Waiting) else {
-                        unreachable!("matched above")
+                        unreachable!("the step is unchanged since it was matched")
                     };
                     return Some(candidate);
                 }
@@ -154,7 +154,7 @@ impl Candidates {
 
     /// Rejects the last candidate checkpoint, because the WAL has no completion record for it.
     pub(super) fn give_up(&mut self) {
-        assert!(matches!(self.step, Step::Waiting), "one was handed out");
+        assert!(matches!(self.step, Step::Waiting), "a checkpoint candidate is being tried");
         self.given_up += 1;
         self.step = self.next_candidate();
     }
@@ -178,7 +178,7 @@ impl Candidates {
 
     /// Accepts the last candidate and deletes all newer checkpoints. [`Candidates::is_done`] reports completion.
     pub(super) fn settle(&mut self) {
-        assert!(matches!(self.step, Step::Waiting), "one was handed out");
+        assert!(matches!(self.step, Step::Waiting), "a checkpoint candidate is being tried");
         let mut actions: VecDeque<DiskAction> = self.found[..self.given_up]
             .iter()
             .map(|number| DiskAction::Remove { file: FileName::Checkpoint(*number) })
@@ -216,7 +216,7 @@ impl Candidates {
         let list = match result {
             Ok(DiskOutput::List(list)) => list,
             Ok(DiskOutput::Done) => return Ok(true),
-            Ok(DiskOutput::Read(_)) => panic!("nothing is read by itself"),
+            Ok(DiskOutput::Read(_)) => panic!("checkpoint reads complete in their reader"),
             Err(error) => {
                 let (verb, directory) = match &self.step {
                     Step::ListImages => ("listing", Directory::Images),
@@ -270,7 +270,7 @@ impl Candidates {
                 self.step = self.next_candidate();
             }
             Step::Read(_) | Step::Older { .. } | Step::Ready(_) | Step::Waiting | Step::Discard(_) | Step::Done => {
-                panic!("nothing else is listed")
+                panic!("a directory listing completes only in a List step")
             }
         }
         Ok(true)
@@ -317,7 +317,7 @@ impl Candidate {
             needs: checkpoint.sections.iter().flat_map(|found| GroupStart::files_needed(&found.section)).collect(),
         });
         let kept: Vec<KeptCheckpoint> = older.into_iter().chain(own).collect();
-        assert!(kept.len() <= CHECKPOINTS_KEPT, "this one and an older one");
+        assert!(kept.len() <= CHECKPOINTS_KEPT, "at most CHECKPOINTS_KEPT checkpoints remain");
         let newest = candidates.found.first().copied().unwrap_or_default().max(newest_named);
         let others = candidates.found[candidates.given_up..].iter();
         let held = others.filter(|number| kept.iter().all(|kept| kept.number != **number)).copied().collect();

@@ -269,7 +269,7 @@ impl Found {
                 }
             })?;
         // Keep the old log's entries after the snapshot, as the original switch did.
-        let before = self.groups.remove(&group).expect("a group that is not here was handled above");
+        let before = self.groups.remove(&group).expect("a snapshot record's group was recovered");
         found.start.keep_suffix(&before.start.log, before.start.hard_state.commit);
         // Keep the old write number so that the rest of this WAL write is not skipped: start-up may have merged writes.
         self.groups.insert(group, FoundGroup { write: before.write, inline: before.inline, ..found });

@@ -263,7 +263,7 @@ impl Startup {
                 },
                 Stage::Discard { recovery, mut base } => {
                     let none = base.candidates.poll(effects, &mut self.ids);
-                    assert!(none.is_none(), "one was chosen");
+                    assert!(none.is_none(), "no candidate follows the accepted checkpoint");
                     if !base.candidates.is_done() {
                         self.stage = Stage::Discard { recovery, base };
                         return Ok(None);
@@ -313,7 +313,7 @@ impl Startup {
                 Stage::Files { mut recovered, mut found, mut opening, mut logs, checkpoints } => {
                     recovered.wal.poll(now, effects, &mut self.ids, &mut Vec::new());
                     for (id, log) in opening.poll(now.monotonic, effects, &mut self.ids)? {
-                        let group = found.groups.remove(&id).expect("its files were recovered because it was found");
+                        let group = found.groups.remove(&id).expect("recovered segments belong to a recovered group");
                         logs.add_partition(group, log)?;
                     }
                     if !opening.is_done() {
@@ -340,7 +340,7 @@ impl Startup {
                         }
                     }
                 }
-                Stage::Done => unreachable!("a start is polled until it is done"),
+                Stage::Done => unreachable!("start-up is not polled after it completes"),
             };
         }
     }
@@ -372,7 +372,7 @@ impl Startup {
 
     /// Reads the WAL from where a checkpoint ends.
     fn begin_with(&self, candidates: Candidates, mut candidate: Candidate) -> Result<Stage, Exit> {
-        let identity = self.keeper.identity().expect("it is durable");
+        let identity = self.keeper.identity().expect("the identity is durable before WAL recovery");
         let config = WalConfig {
             file_bytes: self.config.wal_file_bytes,
             budget_bytes: self.config.wal_budget_bytes,

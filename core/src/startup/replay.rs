@@ -115,7 +115,7 @@ impl Replaying {
     }
 
     pub(super) fn handle(&mut self, now: Now, operation: OperationId, result: DiskResult) -> Result<(), Exit> {
-        let (wal, replay) = self.wal.as_mut().zip(self.replay.as_mut()).expect("the replay has begun");
+        let (wal, replay) = self.wal.as_mut().zip(self.replay.as_mut()).expect("the WAL replay has been started");
         match operation.issuer {
             Issuer::Wal => wal.handle(now, operation, &result, &mut Vec::new()).map(drop),
             Issuer::Log(_) => self.writer.handle(&mut self.groups, operation, result),
@@ -124,7 +124,7 @@ impl Replaying {
     }
 
     pub(super) fn poll(&mut self, now: Now, effects: &mut Effects, ids: &mut OperationIds) -> Result<Progress, Exit> {
-        let wal = self.wal.as_mut().expect("the replay has begun");
+        let wal = self.wal.as_mut().expect("the WAL replay has been started");
         wal.poll(now, effects, ids, &mut Vec::new());
         if !self.writer.poll_replay(now.monotonic, &mut self.groups, effects, ids) {
             return Ok(Progress::Waiting);
@@ -133,7 +133,8 @@ impl Replaying {
             return Ok(Progress::Done);
         }
         let mut records = Vec::new();
-        let progress = self.replay.as_mut().expect("the replay has begun").poll(effects, ids, &mut records)?;
+        let progress =
+            self.replay.as_mut().expect("the WAL replay has been started").poll(effects, ids, &mut records)?;
         for recovered in records {
             let (WalRecord::Entry(record) | WalRecord::Fill(record)) = recovered.record else { continue };
             let location = recovered.location.expect("recovery locates every entry");
@@ -175,7 +176,7 @@ impl Replaying {
             replicas.insert(id, replica);
         }
         Ok(Replayed {
-            wal: self.wal.expect("the replay has begun"),
+            wal: self.wal.expect("the WAL replay has been started"),
             replicas,
             destroyed: self.removed,
             writer: self.writer,

@@ -187,7 +187,7 @@ impl Survey {
                         Stage::Checkpoints(Box::new(base.candidates))
                     }
                 },
-                Stage::Done => unreachable!("a survey is polled until it is done"),
+                Stage::Done => unreachable!("a directory scan is not polled after it completes"),
             };
         }
     }

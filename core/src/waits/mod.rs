@@ -91,7 +91,7 @@ impl Waits {
     }
 
     pub(crate) fn assert_invariants(&self, open_requests: usize) {
-        assert!(self.deadlines.len().max(self.watch.len()) <= open_requests, "a request that has ended still waits");
+        assert!(self.deadlines.len().max(self.watch.len()) <= open_requests, "only open requests have waits");
     }
 }
 

@@ -132,7 +132,7 @@ impl BrokerKey {
     }
 
     const fn dynamic(self, range: ConfigKind, store: fn(&mut NodeConfig, &str)) -> Self {
-        let Source::Other { value, .. } = self.source else { panic!("a setting declares this in its own row") };
+        let Source::Other { value, .. } = self.source else { panic!("`dynamic` belongs in the setting's own row") };
         Self { dynamic: Some(range), source: Source::Other { value, store: Some(store) }, ..self }
     }
 }

@@ -113,7 +113,8 @@ impl NodeConfig {
 
     /// The default replication factor: the configured one, or else 3, or the number of nodes if there are fewer.
     pub fn replication_factor(&self) -> i16 {
-        self.default_replication_factor.unwrap_or(i16::try_from(self.cluster_nodes.clamp(1, 3)).expect("at most 3"))
+        self.default_replication_factor
+            .unwrap_or(i16::try_from(self.cluster_nodes.clamp(1, 3)).expect("a value clamped to 1..=3 fits an i16"))
     }
 
     /// The advertised address of the first listener, which the node's own tools use.

@@ -238,7 +238,7 @@ impl Setting {
 
     /// Writes a result of [`Self::canonical`] to the field. Panics if the setting has none.
     pub fn store(&self, config: &mut NodeConfig, canonical: &str) {
-        let (_, setter) = self.field.expect("the setting has a field");
+        let (_, setter) = self.field.expect("only settings with a field in NodeConfig are stored");
         setter(config, canonical, self.syntax);
     }
 
@@ -339,7 +339,7 @@ fn time_unit(syntax: Syntax) -> Duration {
 }
 
 pub(super) fn parsed<T: FromStr>(value: &str) -> T {
-    value.parse().unwrap_or_else(|_| panic!("the range in the table fits the field, and {value} is in it"))
+    value.parse().unwrap_or_else(|_| panic!("the validated value {value} fits the type of its field"))
 }
 
 /// Bytes, saturating. The units are those of Kubernetes, with or without a B: G is 10^9 and Gi is 2^30.

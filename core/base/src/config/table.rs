@@ -111,7 +111,7 @@ settings! {
         /// The default is no limit, because thousands of clients may share the address of a proxy.
         MaxConnectionsPerAddress = count("max_connections_per_address", POSITIVE)
             .kafka("max.connections.per.ip").dynamic(),
-            connections_per_address: NonZeroU32 = NonZeroU32::new(i32::MAX as u32).expect("it is not zero");
+            connections_per_address: NonZeroU32 = NonZeroU32::new(i32::MAX as u32).expect("i32::MAX is not zero");
         /// The maximum number of fetch sessions.
         FetchSessions = count("max_incremental_fetch_session_cache_slots", NOT_NEGATIVE)
             .kafka("max.incremental.fetch.session.cache.slots")

@@ -375,7 +375,7 @@ impl Disk {
     /// Damages a file, which must be synced.
     pub fn corrupt(&mut self, file: FileName, change: impl FnOnce(&mut Vec<u8>)) {
         let inode = &mut self.inodes[self.names[&file]];
-        assert!(inode.unsynced.is_empty(), "only synced files are damaged");
+        assert!(inode.unsynced.is_empty(), "a file is synced before a test corrupts it");
         change(Arc::make_mut(&mut inode.content));
     }
 

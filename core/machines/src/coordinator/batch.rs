@@ -35,10 +35,10 @@ impl Batch {
 
 /// The commands of a committed entry. Panics if it is malformed, which quarantines the replica.
 pub fn commands<C: Codec>(entry: &Entry) -> Vec<(WaiterToken, C)> {
-    assert_eq!(entry.header.kind, ENTRY_KIND, "entries of coordinators are of one kind");
+    assert_eq!(entry.header.kind, ENTRY_KIND, "a coordinator's log holds only command batches");
     // A new leader may append an entry without commands, so that its log differs from any log lost in a restore.
     if entry.data.is_empty() {
         return Vec::new();
     }
-    Vec::from_bytes(&entry.data).expect("a leader encoded it at a level that this replica supports")
+    Vec::from_bytes(&entry.data).expect("a committed command decodes at this replica's feature level")
 }

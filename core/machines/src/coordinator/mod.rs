@@ -126,7 +126,7 @@ pub fn partition_in(image: &MetadataImage, topic: &str, key: &str) -> Option<Gro
 fn partition_of(key: &str, partitions: usize) -> PartitionIndex {
     let hash = key.encode_utf16().fold(0i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(unit.into()));
     let hash = if hash == i32::MIN { 0 } else { hash.abs() };
-    let partitions = i32::try_from(partitions).expect("a topic has far fewer partitions");
+    let partitions = i32::try_from(partitions).expect("a partition count fits 31 bits");
     PartitionIndex(hash % partitions)
 }
 

@@ -67,7 +67,7 @@ impl Batches {
         if self.entries.is_empty() || self.is_last_full() {
             self.entries.push((Ticket { partition: self.partition, tokens: None }, Batch::default()));
         }
-        let (ticket, batch) = self.entries.last_mut().expect("there is one now");
+        let (ticket, batch) = self.entries.last_mut().expect("an open batch exists or was just pushed");
         batch.push(token, command);
         if token != WaiterToken::NONE {
             ticket.tokens.get_or_insert((token, token)).1 = token;
@@ -127,14 +127,14 @@ impl Runtime {
         command: &C::Command,
         caller: Caller,
     ) -> Vec<(Ticket, Bytes)> {
-        assert!(self.leader::<C>(partition).is_some(), "the caller looked the coordinator up");
+        assert!(self.leader::<C>(partition).is_some(), "commands go only to coordinators led here");
         self.last_token += 1;
         let token = WaiterToken(self.last_token);
         self.waiting.insert((partition, token), caller);
         if let Caller::Client(waiter) = caller {
             self.by_request.insert((waiter.request, partition, token));
         }
-        let batches = &mut self.led.get_mut(&partition).expect("it has a leader").batches;
+        let batches = &mut self.led.get_mut(&partition).expect("commands go only to coordinators led here").batches;
         batches.push(token, command);
         if batches.is_last_full() { batches.take().collect() } else { Vec::new() }
     }

@@ -143,7 +143,7 @@ mod tests {
         let subtract = |words: &str| change("cleanup.policy", ConfigOperation::Subtract(words.to_owned()));
         let default = TopicConfigs::default();
         let both = default.changed(&[append("compact,delete")]).unwrap();
-        assert_eq!(explicit(&both), [("cleanup.policy", "delete,compact")], "the default is where it begins");
+        assert_eq!(explicit(&both), [("cleanup.policy", "delete,compact")], "appending starts from the default value");
         let one = both.changed(&[subtract("delete, other")]).unwrap();
         assert_eq!(explicit(&one), [("cleanup.policy", "compact")]);
         let none = one.changed(&[subtract("compact")]).unwrap();

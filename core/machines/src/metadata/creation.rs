@@ -121,7 +121,7 @@ mod tests {
         let creation = creation();
         let directory = DirectoryId(Uuid([1; 16]));
         assert_eq!(creation.replica_on(NodeId(1), directory), Some(ReplicaId(11)));
-        assert_eq!(creation.replica_on(NodeId(1), DirectoryId(Uuid([8; 16]))), None, "a replaced disk");
+        assert_eq!(creation.replica_on(NodeId(1), DirectoryId(Uuid([8; 16]))), None, "the directory was replaced");
         assert_eq!(creation.replica_on(NodeId(2), directory), None);
         assert_eq!(creation.preferred_leader(), Some(ReplicaId(11)), "learners do not lead");
     }

@@ -108,7 +108,7 @@ impl DynamicKey {
 
     pub fn kind(&self) -> ConfigKind {
         match self.target {
-            Target::Topics(_) => self.of_topics().expect("the table names topic configurations").kind,
+            Target::Topics(_) => self.of_topics().expect("a topic default names an existing topic key").kind,
             Target::Groups(key) => key.kind,
             Target::Node(kind, _) => kind,
         }

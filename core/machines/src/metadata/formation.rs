@@ -335,7 +335,7 @@ impl Formation {
 
     /// The record given by [`Step::MakeDurable`] is durable.
     pub fn durable(&mut self) {
-        let State::Forming(record) = &self.state else { unreachable!("only a record under way becomes durable") };
+        let State::Forming(record) = &self.state else { unreachable!("only a forming cluster writes its record") };
         let record = record.clone();
         let bytes = self.formed(&record);
         for node in self.nodes.keys().filter(|node| **node != self.own) {

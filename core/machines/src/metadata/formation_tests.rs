@@ -267,7 +267,7 @@ fn a_wiped_node_joins_the_existing_cluster() {
     }
     assert!(!world.nodes[&NodeId(2)].formation.came_later());
     world.crash(1);
-    assert!(world.nodes[&NodeId(1)].formation.came_later(), "it still is after a restart");
+    assert!(world.nodes[&NodeId(1)].formation.came_later(), "the node is still a late joiner after a restart");
 }
 
 /// Node 1 is wiped after its formation record reached only node 2. Node 3 then responds `Empty` to the new node 1.

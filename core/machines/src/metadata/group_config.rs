@@ -324,7 +324,8 @@ impl<'a> GroupConfig<'a> {
 
     /// From 2 to 25.
     pub fn delivery_count_limit(self) -> u16 {
-        u16::try_from(number(self.text("share.delivery.count.limit"))).expect("the table allows at most 25")
+        u16::try_from(number(self.text("share.delivery.count.limit")))
+            .expect("the validated delivery limit is at most 25")
     }
 
     /// From 100 to 10,000.
@@ -341,7 +342,7 @@ impl<'a> GroupConfig<'a> {
     }
 
     pub fn offset_reset(self) -> OffsetReset {
-        OffsetReset::parse(self.text(OFFSET_RESET)).expect("only legal values were let in")
+        OffsetReset::parse(self.text(OFFSET_RESET)).expect("a stored offset reset policy was validated")
     }
 
     /// How long a record waits after this many failed attempts.
@@ -445,7 +446,7 @@ impl<'a> GroupConfig<'a> {
     }
 
     fn named(self, name: &str) -> (&'a str, ConfigSource) {
-        self.value(find(name).expect("asked with names of the table only"))
+        self.value(find(name).expect("the configuration key is in the table"))
     }
 
     fn text(self, name: &str) -> &'a str {
@@ -463,5 +464,5 @@ impl<'a> GroupConfig<'a> {
 }
 
 fn number(text: &str) -> u32 {
-    text.parse().expect("only numbers in the range of the table were let in")
+    text.parse().expect("a stored numeric configuration was validated")
 }

@@ -356,7 +356,7 @@ impl Topics {
             replaced |= self.runs.insert(run.first, (topic.id, run.index)).is_some();
         }
         replaced |= self.by_id.insert(topic.id, topic).is_some();
-        assert!(!replaced, "a new topic shares nothing with one that exists");
+        assert!(!replaced, "a new topic's id, name and groups are unused");
     }
 
     fn resize(&mut self, owner: Option<UserId>, before: Footprint, after: Footprint) {
@@ -369,7 +369,7 @@ impl Topics {
 
     /// Removes a topic that exists.
     pub(super) fn remove(&mut self, id: TopicId) -> Arc<Topic> {
-        let topic = self.by_id.remove(&id).expect("the caller looked the topic up");
+        let topic = self.by_id.remove(&id).expect("the topic to remove is in the image");
         self.partition_count -= topic.partitions.len();
         self.replica_count -= topic.created_replicas();
         self.resize(topic.owner, Footprint::of(&topic), Footprint::default());
@@ -378,7 +378,7 @@ impl Topics {
         for run in topic.runs() {
             removed &= self.runs.remove(&run.first).is_some();
         }
-        assert!(removed, "every index of the topics names every topic");
+        assert!(removed, "every topic is in all topic indexes");
         topic
     }
 }
@@ -459,7 +459,7 @@ impl DeletedGroups {
 
     /// Adds the groups from `first` to `last`, joining ranges that touch.
     pub(super) fn insert(&mut self, mut first: GroupId, mut last: GroupId) {
-        assert!(first <= last, "a range of groups holds at least one");
+        assert!(first <= last, "a range of deleted groups is not empty");
         assert!(
             self.0.range(..=last).next_back().is_none_or(|(_, before)| *before < first),
             "a group is deleted only once"
@@ -503,7 +503,7 @@ fn differences<K: Ord, V: PartialEq>(
                 found(None, Some(new));
                 after.next();
             }
-            (Some(_), None) => unreachable!("the arm before takes every old key without a new one"),
+            (Some(_), None) => unreachable!("the previous arm handles an old key without a new one"),
         }
     }
 }

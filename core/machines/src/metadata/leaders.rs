@@ -287,7 +287,7 @@ mod tests {
         assert_eq!(two.record(GROUP).unwrap().epoch(), LeaderEpoch(4));
         assert!(one.digest().is_empty());
         one.withdraw(GroupId(8), Term(4));
-        assert_eq!(one.record(GroupId(8)), None, "who never led has nothing to withdraw");
+        assert_eq!(one.record(GroupId(8)), None, "a node that never led withdraws nothing");
     }
 
     #[test]

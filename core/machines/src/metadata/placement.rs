@@ -277,7 +277,7 @@ impl Plan {
                     break;
                 }
                 let rank = self.partitions[partition].iter().position(|place| *place == from);
-                let rank = rank.expect("the move was found to be possible");
+                let rank = rank.expect("the source node of a move has the replica");
                 self.partitions[partition][rank] = to;
                 self.replicas[from].remove();
                 self.replicas[to].add();
@@ -322,7 +322,7 @@ impl Plan {
                         if is_end(to) {
                             let steps = path(&reached, from, to).into_iter();
                             let step = |(partition, to): (usize, Slot)| {
-                                let (_, from) = reached[to].expect("it is on the path");
+                                let (_, from) = reached[to].expect("every node on the path has a predecessor");
                                 Move { partition, from, to }
                             };
                             return Some(steps.map(step).collect());
@@ -342,7 +342,7 @@ impl Plan {
             for (partition, to) in path {
                 let rank = self.partitions[partition].iter().position(|place| *place == to);
                 let from = self.partitions[partition][0];
-                self.partitions[partition].swap(0, rank.expect("the path leads along replicas"));
+                self.partitions[partition].swap(0, rank.expect("the new leader is a replica of the partition"));
                 self.leaders[from].remove();
                 self.leaders[to].add();
             }
@@ -419,7 +419,7 @@ fn path(reached: &[Option<(usize, Slot)>], from: Slot, to: Slot) -> Vec<(usize, 
     let mut steps = Vec::new();
     let mut place = to;
     while place != from {
-        let (partition, before) = reached[place].expect("every step was reached from the one before");
+        let (partition, before) = reached[place].expect("every node on the path has a predecessor");
         steps.push((partition, place));
         place = before;
     }

@@ -173,7 +173,7 @@ impl MetadataState {
 
     pub(super) fn change_node(&mut self, node: NodeId, version: ImageVersion, change: impl FnOnce(&mut Node)) {
         let nodes = Arc::make_mut(&mut self.image.nodes);
-        let node = nodes.get_mut(&node).expect("the command looked the node up before it changes it");
+        let node = nodes.get_mut(&node).expect("the node to change is in the image");
         change(Arc::make_mut(node));
         self.image.version = version;
     }
@@ -206,9 +206,10 @@ impl MetadataState {
         version: ImageVersion,
         change: impl FnOnce(&mut Topic, usize),
     ) {
-        let (topic, index) = self.image.topic_of_group(group).expect("the command looked the group up");
-        let (id, index) = (topic.id, usize::try_from(index.0).expect("it is the index of a partition"));
-        let topic = Arc::make_mut(&mut self.image.topics).by_id.get_mut(&id).expect("it was just found");
+        let (topic, index) = self.image.topic_of_group(group).expect("the partition to change is in the image");
+        let (id, index) = (topic.id, usize::try_from(index.0).expect("a partition index is not negative"));
+        let topic =
+            Arc::make_mut(&mut self.image.topics).by_id.get_mut(&id).expect("a partition's topic is in the image");
         change(Arc::make_mut(topic), index);
         self.image.version = version;
     }
@@ -300,7 +301,7 @@ impl StateMachine for MetadataState {
     fn apply(&mut self, entry: &Entry, out: &mut ApplyOutput<MetadataResponse, MetadataIntent>) {
         self.image.level = self.image.level.max(entry.header.level);
         let command = MetadataCommand::decode(entry.header.kind, &entry.data)
-            .expect("committed commands were encoded by a leader of a level that this replica understands");
+            .expect("a committed command decodes at this replica's feature level");
         let version = ImageVersion(entry.index.0);
         // A node's first command after it starts is one of these, so ids are skipped before a restored node gets any.
         if matches!(

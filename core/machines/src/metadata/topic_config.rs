@@ -251,12 +251,12 @@ impl TopicConfigs {
     }
 
     pub fn max_message_bytes(&self) -> u32 {
-        u32::try_from(self.number(MAX_MESSAGE_BYTES)).expect("the table allows nothing negative")
+        u32::try_from(self.number(MAX_MESSAGE_BYTES)).expect("a validated size limit is not negative")
     }
 
     /// The size limit of one record in a compressed batch.
     pub fn max_decompressed_bytes(&self) -> usize {
-        usize::try_from(self.number(MAX_DECOMPRESSED_BYTES)).expect("the table allows nothing negative")
+        usize::try_from(self.number(MAX_DECOMPRESSED_BYTES)).expect("a validated size limit is not negative")
     }
 
     pub fn timestamp_type(&self) -> TimestampType {
@@ -278,8 +278,7 @@ impl TopicConfigs {
 
     /// Size of a segment file, if it was set for this topic or the cluster; the node's default otherwise.
     pub fn segment_bytes(&self) -> Option<u64> {
-        self.configured(SEGMENT_BYTES)
-            .map(|value| value.parse().expect("only numbers in the range of the table were let in"))
+        self.configured(SEGMENT_BYTES).map(|value| value.parse().expect("a stored numeric configuration was validated"))
     }
 
     /// Capped at `max.compaction.lag.ms` for compacted topics, because the active segment is not compacted.
@@ -295,7 +294,7 @@ impl TopicConfigs {
 
     /// From 0 to 1.
     pub fn min_cleanable_dirty_ratio(&self) -> f64 {
-        self.named(MIN_CLEANABLE_DIRTY_RATIO).parse().expect("only numbers in the range of the table were let in")
+        self.named(MIN_CLEANABLE_DIRTY_RATIO).parse().expect("a stored numeric configuration was validated")
     }
 
     pub fn min_compaction_lag_ms(&self) -> i64 {
@@ -330,11 +329,11 @@ impl TopicConfigs {
     }
 
     fn named(&self, name: &str) -> &str {
-        self.value(find(name).expect("asked with names of the table only"))
+        self.value(find(name).expect("the configuration key is in the table"))
     }
 
     fn number(&self, name: &str) -> i64 {
-        self.named(name).parse().expect("only numbers in the range of the table were let in")
+        self.named(name).parse().expect("a stored numeric configuration was validated")
     }
 }
 

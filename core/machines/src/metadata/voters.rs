@@ -50,7 +50,7 @@ pub fn choose_voters(image: &MetadataImage, is_dead: impl Fn(NodeId) -> bool) ->
             )
         };
         let best = (0..left.len()).min_by_key(|position| rank(left[*position]));
-        voters.push(left.swap_remove(best.expect("no more are wanted than there are")));
+        voters.push(left.swap_remove(best.expect("there are at least as many candidates as voters")));
     }
     // The rack of a voter that has not registered yet is unknown.
     if wanted == current && voters.iter().all(|node| node.voter && node.registration.is_some()) {

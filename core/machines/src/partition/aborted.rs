@@ -114,7 +114,7 @@ pub(super) fn marker_batch(marker: Marker, stamp: Wall, page: &[Aborted]) -> Bat
     let mut builder = BatchBuilder::with_kind(Compression::None, BatchKind::TransactionMarker);
     let producer = Producer { id: marker.producer.id.0, epoch: marker.producer.epoch.0, base_sequence: -1 };
     let batch = builder.append(stamp.0, Some(&key), Some(&value), &[]).and_then(|_| builder.build(producer));
-    batch.and_then(BatchView::new).expect("a marker is one small record")
+    batch.and_then(BatchView::new).expect("a transaction marker forms a valid batch")
 }
 
 #[cfg(test)]

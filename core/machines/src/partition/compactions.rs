@@ -83,7 +83,7 @@ mod tests {
         };
         assert_eq!(compact(&mut compactions, 10, 1_000), 0);
         assert_eq!(compact(&mut compactions, 20, 1_050), 0);
-        assert_eq!(compact(&mut compactions, 30, 1_140), 0, "the first was done at 1,050 at the latest");
+        assert_eq!(compact(&mut compactions, 30, 1_140), 0, "the first compaction ended by 1,050");
         assert_eq!(compact(&mut compactions, 40, 1_151), 10);
         assert_eq!(compact(&mut compactions, 50, 1_300), 30);
     }
@@ -95,7 +95,7 @@ mod tests {
         for now in 0..10_000 {
             let next = compactions.next(Offset(now + 1), Wall(now - 1_000));
             compactions.decide(next, Wall(now));
-            assert!(compactions.newest().tombstones.0 <= (now - 1_000).max(0), "none goes too early");
+            assert!(compactions.newest().tombstones.0 <= (now - 1_000).max(0), "no tombstone is removed early");
             assert!(compactions.newest().tombstones >= forgotten);
             forgotten = compactions.newest().tombstones;
         }

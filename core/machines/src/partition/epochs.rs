@@ -82,7 +82,7 @@ mod tests {
         }
         assert_eq!(epochs.0.len(), LEADER_EPOCHS_MAX);
         assert_eq!(epochs.epoch_at(Offset(10)), Some(LeaderEpoch(1)));
-        assert_eq!(epochs.epoch_at(Offset(3000)), Some(LeaderEpoch(1)), "joined to the oldest");
+        assert_eq!(epochs.epoch_at(Offset(3000)), Some(LeaderEpoch(1)), "dropped epochs merge into the oldest");
         assert_eq!(epochs.epoch_at(Offset(i64::from(count) * 10)), Some(LeaderEpoch(count)));
         assert_eq!(LeaderEpochs::from_bytes(&epochs.to_bytes()), Ok(epochs));
     }
@@ -105,6 +105,6 @@ mod tests {
         assert_eq!(epochs.epoch_at(Offset(10)), Some(LeaderEpoch(4)));
         assert_eq!(epochs.end_of(LeaderEpoch(2), Offset(50)), (LeaderEpoch(2), Offset(10)));
         epochs.forget_before(Offset(50));
-        assert_eq!(epochs.epoch_at(Offset(50)), Some(LeaderEpoch(7)), "what is written next may be of the same");
+        assert_eq!(epochs.epoch_at(Offset(50)), Some(LeaderEpoch(7)), "the log end has the latest epoch");
     }
 }

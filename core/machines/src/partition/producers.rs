@@ -129,7 +129,7 @@ impl Producers {
             sometimes!(DuplicateRecognised);
             return Verdict::Duplicate { base_offset: batch.base_offset, log_append_time: batch.log_append_time };
         }
-        let last = known.batches.back().expect("a producer is known by its batches");
+        let last = known.batches.back().expect("a tracked producer has at least one batch");
         let expected = if last.last_sequence == i32::MAX { 0 } else { last.last_sequence + 1 };
         if producer.base_sequence == expected {
             if expected <= last.first_sequence {
@@ -221,7 +221,8 @@ impl Producers {
     /// Evicts the oldest producer if there are over [`PRODUCERS_MAX`]. `is_spared` must exempt fewer than that many.
     pub fn forget_surplus(&mut self, is_spared: impl Fn(ProducerId) -> bool) {
         if self.by_id.len() > PRODUCERS_MAX {
-            let oldest = *self.by_age.iter().find(|(_, id)| !is_spared(*id)).expect("few are spared");
+            let oldest =
+                *self.by_age.iter().find(|(_, id)| !is_spared(*id)).expect("some producer has no open transaction");
             self.by_age.remove(&oldest);
             self.by_id.remove(&oldest.1);
         }
@@ -259,7 +260,7 @@ impl Producers {
             out.put_i64(id.0);
             out.put_i16(state.epoch.0);
             out.put_i64(state.last.0);
-            out.put_u8(u8::try_from(state.batches.len()).expect("their number is bounded"));
+            out.put_u8(u8::try_from(state.batches.len()).expect("a producer has under 256 cached batches"));
             for batch in &state.batches {
                 out.put_i32(batch.first_sequence);
                 out.put_i32(batch.last_sequence);
@@ -339,7 +340,7 @@ mod tests {
         /// Retries a batch while the error is retriable. Returns the number of retries and the final verdict.
         fn judge_at_last(&mut self, epoch: i16, sequence: i32) -> (usize, Verdict) {
             let verdicts = (0..).map(|attempt| (attempt, self.judge_one(epoch, sequence)));
-            verdicts.into_iter().find(|(_, verdict)| *verdict != TOO_EARLY).expect("there is an end")
+            verdicts.into_iter().find(|(_, verdict)| *verdict != TOO_EARLY).expect("retries end with a final result")
         }
     }
 
@@ -370,7 +371,7 @@ mod tests {
     fn a_persistent_sequence_gap_is_out_of_order() {
         let mut producers = after(&[0, 1]);
         assert_eq!(producers.judge_at_last(3, 3), (3, OUT_OF_ORDER));
-        assert_eq!(producers.judge_one(3, 9), TOO_EARLY, "it is behind the gap");
+        assert_eq!(producers.judge_one(3, 9), TOO_EARLY, "a batch after the gap is retriable");
         assert_eq!(producers.judge_one(3, 3), OUT_OF_ORDER);
         assert_eq!(producers.judge_one(3, 2), Verdict::Accept);
     }
@@ -420,7 +421,7 @@ mod tests {
         assert_eq!(
             producers.judge(producer(3, 4), 5, Wall(0), Term(1)),
             OUT_OF_ORDER,
-            "other bounds are another batch"
+            "another sequence range is not a duplicate"
         );
     }
 
@@ -458,9 +459,9 @@ mod tests {
         let mut producers = after(&[0, 1]);
         producers.judge(producer(3, 9), 9, Wall(101), Term(1));
         producers.expire(Wall(101), |_| false);
-        assert_eq!(producers.len(), 1, "its last batch was stamped 101");
+        assert_eq!(producers.len(), 1, "the producer last wrote at 101");
         producers.expire(Wall(102), |_| true);
-        assert_eq!(producers.len(), 1, "it has an open transaction");
+        assert_eq!(producers.len(), 1, "a producer with an open transaction stays");
         producers.expire(Wall(102), |_| false);
         assert_eq!(producers, Producers::default());
     }
@@ -503,7 +504,7 @@ mod tests {
                 let attempts = std::iter::repeat_with(|| producers.judge(producer(epoch, first), last, Wall(0), Term(1)));
                 // A batch after an abandoned one needs a few more attempts.
                 let verdict = attempts.take(4 + PRODUCER_BATCHES).find(|verdict| *verdict != TOO_EARLY);
-                let verdict = verdict.expect("nobody is refused for ever");
+                let verdict = verdict.expect("retries end with a final result");
                 prop_assert_eq!(verdict, model.judge(epoch, first, last));
                 if verdict == Verdict::Accept {
                     producers.wrote(producer(epoch, first), last, Offset(offset), Wall(offset), None, Offset(0));

@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn batches_are_held_back_until_the_refused_one_comes_again_or_is_given_up() {
         assert_eq!(held([(2, 0, 1), (1, 0, 1), (1, 0, 0), (1, 0, 1)]), [false, true, false, false]);
-        assert_eq!(held([(1, 1, 1)]), [false], "a new epoch");
+        assert_eq!(held([(1, 1, 1)]), [false], "a new epoch is not held back");
         assert_eq!(held([(1, 0, 1); 5]), [true, true, true, true, false]);
     }
 }

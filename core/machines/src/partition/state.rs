@@ -440,7 +440,7 @@ impl StateMachine for PartitionState {
     fn apply(&mut self, entry: &Entry, out: &mut ApplyOutput<Self::Response>) {
         self.level = self.level.max(entry.header.level);
         let command = PartitionCommand::decode(entry.header.kind, &entry.data)
-            .expect("committed commands were encoded by a leader of a level that this replica understands");
+            .expect("a committed command decodes at this replica's feature level");
         match command {
             PartitionCommand::Append(batch) => {
                 let outcome = self.append(entry, batch, &mut out.batches);
@@ -592,7 +592,7 @@ mod tests {
         assert_eq!(batches[0].leader_epoch, LeaderEpoch(2));
         let (outcome, batches) = apply(&mut state, &entry(5, 2, 0, first_again()));
         assert_eq!(outcome.unwrap().unwrap().base_offset, Offset(0));
-        assert!(batches.is_empty(), "it is in the log already");
+        assert!(batches.is_empty(), "a duplicate is not appended");
         assert_eq!(state.next_offset(), Offset(5));
         assert_eq!(state.epochs().epoch_at(Offset(2)), Some(LeaderEpoch(1)));
         assert_eq!(state.epochs().epoch_at(Offset(3)), Some(LeaderEpoch(2)));

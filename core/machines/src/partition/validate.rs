@@ -283,16 +283,12 @@ mod tests {
             let fewer = |bytes: &mut Vec<u8>| (bytes[26], bytes[60]) = (3, 4);
             assert_eq!(lying(|_| {}), None);
             assert_eq!(lying(more), Some(ErrorCode::InvalidRecord), "{compression}: more records than counted");
-            assert_eq!(lying(fewer), Some(ErrorCode::InvalidRecord), "{compression}: fewer");
+            assert_eq!(lying(fewer), Some(ErrorCode::InvalidRecord), "{compression}: fewer records than counted");
         }
         let beyond = forged(stamped(Compression::None, &[NOW.0; 3], |_| true), |bytes| bytes[61] = 200);
         assert_eq!(check(beyond, 11), Some(ErrorCode::InvalidRecord), "a length beyond the batch");
         let beyond = forged(plain(), |bytes| bytes[57] = 0x7f);
-        assert_eq!(
-            check(beyond, 11),
-            Some(ErrorCode::InvalidRecord),
-            "a count beyond the batch, never to become right"
-        );
+        assert_eq!(check(beyond, 11), Some(ErrorCode::InvalidRecord), "a count beyond the batch is not retriable");
     }
 
     #[test]
@@ -333,7 +329,7 @@ mod tests {
             assert_eq!((code, &records[..]), (ErrorCode::InvalidTimestamp, &[1, 3][..]), "{compression}");
         }
         let (code, records, _) = refused(compacted, stamped(Compression::Lz4, &[NOW.0, 0], |index| index == 1));
-        assert_eq!((code, &records[..]), (ErrorCode::InvalidTimestamp, &[0, 1][..]), "one reason each");
+        assert_eq!((code, &records[..]), (ErrorCode::InvalidTimestamp, &[0, 1][..]), "one error per invalid record");
         let many = vec![NOW.0; RECORD_ERRORS_MAX + 5];
         let large = Rules { message_bytes_max: usize::MAX, ..compacted };
         let (_, records, message) = refused(large, stamped(Compression::Zstd, &many, |_| false));
@@ -352,7 +348,7 @@ mod tests {
             let invalid = validate(batch.clone(), 11, rules, NOW, &mut left).unwrap_err();
             // The Java producer splits the batch on this error.
             assert_eq!(invalid.code, ErrorCode::MessageTooLarge, "{compression}");
-            assert!(left < LIMIT / 8, "{compression}: what was unpacked is counted, {left} are left");
+            assert!(left < LIMIT / 8, "{compression}: decompression uses the budget, {left} bytes are left");
             let mut left = 9 * LIMIT;
             validate(batch, 11, rules, NOW, &mut left).unwrap();
             assert!((LIMIT - 100..LIMIT).contains(&left), "{compression}: {left} are left");
@@ -401,7 +397,7 @@ mod tests {
         assert_eq!(with(|b| b.extend(plain())), Some(ErrorCode::InvalidRecord), "two batches");
         assert_eq!(with(|b| b[16] = 1), Some(ErrorCode::InvalidRecord), "an old format");
         assert_eq!(with(|b| *b.last_mut().unwrap() ^= 1), Some(ErrorCode::CorruptMessage));
-        assert_eq!(with(|b| b[57] = 0x7f), Some(ErrorCode::CorruptMessage), "a count that was damaged on its way");
+        assert_eq!(with(|b| b[57] = 0x7f), Some(ErrorCode::CorruptMessage), "a corrupt count fails the checksum");
         assert_eq!(check(vec![0; 2000], 11), Some(ErrorCode::InvalidRecord));
         assert_eq!(
             check(batch(Compression::Zstd, Producer::default(), NOW.0), 6),

@@ -32,7 +32,7 @@ impl WriteTimes {
         }
         if marks.len() > MARKS_MAX {
             let gap_without = |place: &usize| marks[place + 1].1.0.saturating_sub(marks[place - 1].1.0);
-            let place = (1..MARKS_MAX).min_by_key(gap_without).expect("the range is not empty");
+            let place = (1..MARKS_MAX).min_by_key(gap_without).expect("MARKS_MAX is above 1");
             marks.remove(place);
         }
     }

@@ -201,7 +201,7 @@ macro_rules! each_request {
             | ApiKey::Import
             | ApiKey::ExportUsers
             | ApiKey::ImportUsers => {
-                unreachable!("Kauri's own")
+                unreachable!("the oracle has no Kauri-specific APIs")
             }
         }
     };
@@ -281,7 +281,7 @@ macro_rules! each_response {
             | ApiKey::Import
             | ApiKey::ExportUsers
             | ApiKey::ImportUsers => {
-                unreachable!("Kauri's own")
+                unreachable!("the oracle has no Kauri-specific APIs")
             }
         }
     };

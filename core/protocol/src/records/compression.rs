@@ -326,10 +326,10 @@ mod libraries {
         context.reset();
         output.extend_from_slice(&GZIP_HEADER);
         loop {
-            let packed = usize::try_from(context.total_in()).expect("a part of the body");
+            let packed = usize::try_from(context.total_in()).expect("gzip consumes at most the body's length");
             output.reserve((body.len() - packed).max(1024));
             let status = context.compress_vec(&body[packed..], output, FlushCompress::Finish);
-            match status.expect("packing goes on until it is told to finish") {
+            match status.expect("gzip compression into memory cannot fail") {
                 Status::StreamEnd => break,
                 Status::Ok | Status::BufError => {}
             }

@@ -176,7 +176,7 @@ impl BatchHeader {
     #[must_use]
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let length =
-            i32::try_from(self.batch_bytes - LENGTH_OVERHEAD).expect("parsed from 32 bits, or checked by the builder");
+            i32::try_from(self.batch_bytes - LENGTH_OVERHEAD).expect("a parsed or built batch's length fits an i32");
         let mut bytes = [0; HEADER_BYTES];
         put(&mut bytes, 0, self.base_offset.to_be_bytes());
         put(&mut bytes, 8, length.to_be_bytes());

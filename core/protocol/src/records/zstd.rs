@@ -56,7 +56,7 @@ mod reference {
         let mut packed = Vec::with_capacity(compress_bound(body.len()));
         PACK.with_borrow_mut(|kept| {
             let context = kept.get_or_insert_default();
-            context.compress(&mut packed, body, 0).expect("there is room for the worst case");
+            context.compress(&mut packed, body, 0).expect("the buffer has the size of zstd's compress_bound");
             if context.sizeof() > KEPT_BYTES_MAX {
                 *kept = None;
             }

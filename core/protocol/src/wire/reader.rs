@@ -87,7 +87,7 @@ impl Reader {
     #[inline]
     fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let bytes = self.take(N)?;
-        Ok(bytes.try_into().expect("take returns exactly as many bytes as asked"))
+        Ok(bytes.try_into().expect("`take` returns exactly N bytes"))
     }
 
     #[inline]
@@ -282,7 +282,7 @@ mod tests {
     fn compact_strings_have_the_same_length_limit() {
         assert_eq!(reader(&[0x80, 0x80, 0x02]).string_length(true), Ok(Some(32_767)));
         assert_eq!(reader(&[0x81, 0x80, 0x02]).string_length(true), Err(DecodeError::InvalidLength { length: 32_768 }));
-        assert_eq!(reader(&[0x81, 0x80, 0x02]).length(true), Ok(Some(32_768)), "bytes may be");
+        assert_eq!(reader(&[0x81, 0x80, 0x02]).length(true), Ok(Some(32_768)), "byte arrays may be longer");
     }
 
     #[test]

@@ -28,7 +28,7 @@ impl Str {
 
     #[must_use]
     pub fn as_str(&self) -> &str {
-        std::str::from_utf8(&self.0).expect("checked when the Str was made, and Bytes do not change")
+        std::str::from_utf8(&self.0).expect("a Str is validated as UTF-8 when it is created")
     }
 
     #[must_use]

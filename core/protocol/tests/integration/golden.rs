@@ -33,7 +33,7 @@ fn check_requests_of(client: &str, capture: &str, compressions: &[Compression]) 
         let header = RequestHeader::decode(&mut reader).unwrap();
         assert_eq!((header.api_key.api().name, header.api_version.to_string().as_str()), (api, version));
         if !header.version_is_supported() {
-            assert_eq!(header.api_key, ApiKey::ApiVersions, "only this one is answered in a version we do not know");
+            assert_eq!(header.api_key, ApiKey::ApiVersions, "only ApiVersions accepts an unknown version");
             continue;
         }
         let request = Request::decode(header.api_key, &mut reader, header.api_version).unwrap();

@@ -83,7 +83,7 @@ impl Group {
 
     /// Records that the delivered entries up to `index` are applied.
     pub fn applied_to(&mut self, index: LogIndex) {
-        assert!(self.applied < index && index <= self.delivered, "apply follows what was handed out");
+        assert!(self.applied < index && index <= self.delivered, "only delivered entries are applied, in order");
         self.applied = index;
         // Empty entries that follow count as applied too.
         while self.applied < self.delivered {

@@ -210,7 +210,7 @@ impl Group {
                 .max_by_key(|member| member.matched);
             if let Some(successor) = successor {
                 self.handed_over_in = Some(self.term());
-                self.transfer_leader(successor.replica).expect("a voter, and not this leader");
+                self.transfer_leader(successor.replica).expect("the successor is another voter");
             }
             return;
         }

@@ -286,7 +286,7 @@ impl Group {
         BatchOrigin {
             index,
             term: log.log_term(index),
-            hash: log.hashes().at(index).expect("it lies between the first and the last hash"),
+            hash: log.hashes().at(index).expect("the index is within the hashed part of the log"),
             milestone: log.hashes().milestone_at(index).unwrap_or_default(),
             sender_term: self.term(),
         }

@@ -24,7 +24,7 @@ impl ElectionTimeout {
         if self.seen != Some((term, role, leader)) {
             self.seen = Some((term, role, leader));
             let extra = self.stream.below(ELECTION_TICKS as u64);
-            self.ticks = ELECTION_TICKS + usize::try_from(extra).expect("below the number of election ticks");
+            self.ticks = ELECTION_TICKS + usize::try_from(extra).expect("the jitter is below ELECTION_TICKS");
         }
         self.ticks
     }

@@ -98,7 +98,7 @@ impl Group {
         log.faulty().filter(|index| !self.faulty.repairs.contains_key(index)).map(|index| FaultyEntry {
             index,
             term: log.log_term(index),
-            crc: log.location(index).expect("what was damaged lay somewhere").crc,
+            crc: log.location(index).expect("a damaged entry has a disk location").crc,
         })
     }
 
@@ -134,7 +134,7 @@ impl Group {
         if !log.is_faulty(index) || self.faulty.repairs.contains_key(&index) {
             return None;
         }
-        let location = log.location(index).expect("what was damaged lay somewhere");
+        let location = log.location(index).expect("a damaged entry has a disk location");
         let crc = entry_crc(self.group, index, term, &payload.context, &payload.data);
         let lengths = (payload.context.len(), payload.data.len());
         let is_it = log.log_term(index) == term
@@ -152,7 +152,7 @@ impl Group {
 
     /// Notes that the repaired entry at `index` went into WAL write `write`, which may not be durable yet.
     pub fn wrote_repair(&mut self, index: LogIndex, write: WriteNumber) {
-        let repair = self.faulty.repairs.get_mut(&index).expect("what was handed out is written");
+        let repair = self.faulty.repairs.get_mut(&index).expect("a written repair is pending");
         repair.write = Some(write);
     }
 
@@ -175,7 +175,7 @@ impl Group {
             .map(|(index, _)| *index)
             .collect();
         for index in done {
-            let repair = self.faulty.repairs.remove(&index).expect("its key was just listed");
+            let repair = self.faulty.repairs.remove(&index).expect("a completed repair is still in the map");
             let log = self.node.mut_store();
             // A leader may have truncated the entry meanwhile.
             if log.is_faulty(index) && log.log_term(index) == repair.term {
@@ -201,7 +201,7 @@ impl Group {
             let is_it = entry_crc(self.group, index, term, &payload.context, &payload.data) == crc;
             return if is_it { Copy::Payload(payload) } else { Copy::Absent };
         }
-        let location = log.location(index).expect("an entry whose payload is not in memory has a place on disk");
+        let location = log.location(index).expect("an entry whose payload is not cached has a disk location");
         if location.crc != crc {
             return Copy::Absent;
         }

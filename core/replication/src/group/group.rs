@@ -106,7 +106,7 @@ impl Group {
             max_uncommitted_size: NO_LIMIT,
             max_committed_size_per_ready: NO_LIMIT,
         };
-        let node = RawNode::new(&config, log, &logger).expect("what a start needs was checked");
+        let node = RawNode::new(&config, log, &logger).expect("the Raft configuration and log were validated");
         let mut known = start.membership.members();
         known.extend(start.introduced);
         let mut group = Self {
@@ -177,7 +177,7 @@ impl Group {
 
     /// Advances a new leader's heartbeat timer by less than one interval, to align it with those of other groups.
     pub fn beat_earlier_by(&mut self, ticks: usize) {
-        assert!(ticks < limits::HEARTBEAT_TICKS, "the first one is not due yet");
+        assert!(ticks < limits::HEARTBEAT_TICKS, "the heartbeat timer advances by less than one interval");
         self.raft(|node| {
             for _ in 0..ticks {
                 node.tick();
@@ -195,7 +195,7 @@ impl Group {
         if !self.node.raft.promotable() || self.waits_as_single_voter() || self.is_faulty() {
             return;
         }
-        self.raft(|node| node.campaign()).expect("campaigning is refused by doing nothing");
+        self.raft(|node| node.campaign()).expect("raft-rs never returns an error from campaign");
     }
 
     /// Steps down as on a failed CheckQuorum, when the caller already knows that a majority is unreachable. Does

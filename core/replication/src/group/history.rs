@@ -125,7 +125,7 @@ impl Hashes {
 
     /// Adds the entry after [`Hashes::last`].
     pub(super) fn push(&mut self, term: Term, crc: u32, is_command: bool) {
-        let hash = next_hash(*self.hashes.back().expect("it is never empty"), term, crc);
+        let hash = next_hash(*self.hashes.back().expect("the hash chain always has its initial hash"), term, crc);
         self.hashes.push_back(hash);
         if self.milestones.last().is_none_or(|last| last.term != term || is_command && !last.is_command) {
             self.milestones.push(Milestone { index: self.last(), term, hash, is_command });
@@ -149,7 +149,7 @@ impl Hashes {
     }
 
     fn position(&self, index: LogIndex) -> usize {
-        usize::try_from(index.0 - self.first.0).expect("as long as a deque")
+        usize::try_from(index.0 - self.first.0).expect("a position in the log fits a usize")
     }
 
     fn milestones_to(&self, index: LogIndex) -> usize {

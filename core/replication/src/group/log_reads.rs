@@ -92,8 +92,8 @@ impl Group {
 
     /// Completes a [`Fetch`] with damaged payloads (`None`). The caller first reports those to [`Group::damaged`].
     pub fn fetched_partly(&mut self, first: LogIndex, payloads: Vec<Option<Payload>>) {
-        let under_way = self.log_reads.under_way.remove(&first).expect("a read is answered once");
-        assert_eq!(payloads.len(), under_way.terms.len(), "a read is answered as a whole");
+        let under_way = self.log_reads.under_way.remove(&first).expect("a log read completes only once");
+        assert_eq!(payloads.len(), under_way.terms.len(), "a log read returns one result per entry");
         let log = self.node.mut_store();
         for ((index, term), payload) in (first.0..).map(LogIndex).zip(under_way.terms).zip(payloads) {
             if let Some(payload) = payload {
@@ -109,6 +109,6 @@ impl Group {
 
     /// A [`Fetch`] failed. It is started again when the entries are needed again.
     pub fn fetch_failed(&mut self, first: LogIndex) {
-        self.log_reads.under_way.remove(&first).expect("a read is answered once");
+        self.log_reads.under_way.remove(&first).expect("a log read completes only once");
     }
 }

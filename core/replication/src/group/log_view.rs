@@ -83,7 +83,7 @@ impl PackedFile {
             EntryFile::Wal(sequence) => (sequence.0, 0),
             EntryFile::Checkpoint(number) => (number.0, Self::IS_CHECKPOINT),
         };
-        assert!(number != 0 && number < Self::IS_CHECKPOINT, "files are counted from 1");
+        assert!(number != 0 && number < Self::IS_CHECKPOINT, "a file number is positive and below the checkpoint flag");
         Self(number | flag)
     }
 
@@ -195,7 +195,7 @@ impl LogView {
 
     /// Marks the payload of an entry in the log as damaged.
     pub fn mark_faulty(&mut self, index: LogIndex) {
-        assert!(self.payload(index).is_none(), "a payload in memory is not lost");
+        assert!(self.payload(index).is_none(), "an entry with a cached payload is never marked faulty");
         self.item(index);
         self.faulty.insert(index);
     }
@@ -236,7 +236,7 @@ impl LogView {
 
     /// Term of an index within the log or of the truncated index.
     pub fn log_term(&self, index: LogIndex) -> Term {
-        assert!(self.truncated <= index && index <= self.last_log_index(), "{index} lies in the log");
+        assert!(self.truncated <= index && index <= self.last_log_index(), "index {index} is within the log");
         self.terms.term(index)
     }
 
@@ -274,7 +274,7 @@ impl LogView {
     pub(super) fn append(&mut self, entries: &[Entry]) {
         for entry in entries {
             let index = LogIndex(entry.index);
-            assert!(self.applied < index && index <= self.last_log_index().next(), "raft's entries continue the log");
+            assert!(self.applied < index && index <= self.last_log_index().next(), "appends continue the applied log");
             self.truncate(index);
             self.terms.push(index, Term(entry.term));
             let payload = Payload { context: entry.context.clone(), data: entry.data.clone() };
@@ -316,9 +316,9 @@ impl LogView {
         let mut rest = Self::new(index, term, self.history(index));
         for index in (index.0 + 1..=self.last_log_index().0).map(LogIndex) {
             let item = self.item(index);
-            let location = item.location().expect("everything is on disk");
+            let location = item.location().expect("every entry of the suffix is on disk");
             let taken = rest.recover(index, self.log_term(index), item.kind, location);
-            taken.expect("a part of a log is a log");
+            taken.expect("a suffix of a valid log is valid");
             if self.is_faulty(index) {
                 rest.faulty.insert(index);
             }
@@ -328,7 +328,7 @@ impl LogView {
 
     /// Forgets everything up to `index`, which is applied.
     pub(super) fn compact(&mut self, index: LogIndex) {
-        assert!(index <= self.applied, "only what is applied is compacted");
+        assert!(index <= self.applied, "only applied entries are compacted");
         if index <= self.truncated {
             return;
         }
@@ -336,10 +336,10 @@ impl LogView {
         self.hashes.compact(index);
         while self.truncated < index {
             if self.recent.len() == self.items.len() {
-                let payload = self.recent.pop_front().expect("as many as there are entries");
+                let payload = self.recent.pop_front().expect("every remaining entry has a cached payload");
                 self.recent_bytes -= payload.bytes();
             }
-            self.items.pop_front().expect("the log reaches up to what is applied");
+            self.items.pop_front().expect("the log contains the entries to compact");
             self.truncated = self.truncated.next();
         }
         self.faulty = self.faulty.split_off(&index.next());
@@ -395,7 +395,7 @@ impl LogView {
     }
 
     pub(super) fn apply_to(&mut self, index: LogIndex) {
-        assert!(self.applied <= index && index <= self.last_log_index(), "apply moves forwards within the log");
+        assert!(self.applied <= index && index <= self.last_log_index(), "the applied index grows within the log");
         while self.applied < index {
             self.applied = self.applied.next();
             let item = self.item(self.applied);
@@ -422,7 +422,7 @@ impl LogView {
             if index > self.applied.min(last) || self.item(index).location().is_none() {
                 break;
             }
-            let payload = self.recent.pop_front().expect("there is one");
+            let payload = self.recent.pop_front().expect("the payload cache is not empty");
             self.recent_bytes -= payload.bytes();
             freed += payload.bytes();
         }
@@ -483,7 +483,7 @@ impl LogView {
         }
         let first_recent = self.last_log_index().0 + 1 - self.recent.len() as u64;
         match index.0.checked_sub(first_recent) {
-            Some(at) => Some(self.recent[usize::try_from(at).expect("as long as a deque")].clone()),
+            Some(at) => Some(self.recent[usize::try_from(at).expect("a position in the log fits a usize")].clone()),
             None => self.fetched.get(&index).cloned(),
         }
     }
@@ -503,7 +503,7 @@ impl LogView {
         assert_eq!(
             (item.context_length as usize, item.data_length as usize),
             (payload.context.len(), payload.data.len()),
-            "what is read back was checked against the WAL's directory"
+            "a payload read from disk has its recorded lengths"
         );
         self.fetched.insert(index, payload);
     }
@@ -526,7 +526,7 @@ impl LogView {
         let mut index = first;
         while index <= self.last_log_index() && self.payload(index).is_none() && !self.is_faulty(index) {
             let location =
-                self.item(index).location().expect("an entry whose payload is not in memory has a place on disk");
+                self.item(index).location().expect("an entry whose payload is not cached has a disk location");
             total += self.item(index).bytes() as u64;
             if !locations.is_empty() && total > bytes {
                 break;
@@ -555,8 +555,8 @@ impl LogView {
     }
 
     fn position(&self, index: LogIndex) -> usize {
-        assert!(self.truncated < index && index <= self.last_log_index(), "{index} lies in the log");
-        usize::try_from(index.0 - self.truncated.0 - 1).expect("as long as a deque")
+        assert!(self.truncated < index && index <= self.last_log_index(), "index {index} is within the log");
+        usize::try_from(index.0 - self.truncated.0 - 1).expect("a position in the log fits a usize")
     }
 
     fn item(&self, index: LogIndex) -> &Item {
@@ -612,7 +612,7 @@ impl Storage for LogView {
         if low <= self.truncated.0 {
             return Err(StorageError::Compacted.into());
         }
-        assert!(high <= self.last_log_index().0 + 1, "raft-rs knows where its log ends");
+        assert!(high <= self.last_log_index().0 + 1, "raft-rs requests no entry beyond the end of the log");
         let indexes = (low..high).map(LogIndex);
         if !context.can_async() {
             // Omit the payloads, which would need a synchronous disk read. raft-rs only counts membership changes and
@@ -707,7 +707,7 @@ mod tests {
     #[test]
     fn reads_return_the_cached_prefix() {
         let mut log = evicted();
-        assert_eq!(read(&log, 5, 6, 0), Some(vec!["five".to_owned()]), "one at least");
+        assert_eq!(read(&log, 5, 6, 0), Some(vec!["five".to_owned()]), "a read returns at least one entry");
         assert_eq!(read(&log, 2, 6, u64::MAX), None);
         assert_eq!(log.take_reads().len(), 1);
         let places = [location(200, "two"), location(300, "three"), location(400, "four")];

@@ -60,7 +60,7 @@ impl Membership {
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![Self::VERSION];
         bytes.extend(self.assignment.0.to_be_bytes());
-        self.to_conf_state().encode(&mut bytes).expect("a vector has room");
+        self.to_conf_state().encode(&mut bytes).expect("encoding into a Vec cannot fail");
         bytes
     }
 
@@ -79,7 +79,7 @@ impl Membership {
     /// configuration names no assignment.
     pub(super) fn changed(&self, change: &ConfChangeV2, conf_state: &ConfState) -> Self {
         let named = change.context.first_chunk().map(|bytes| AssignmentNumber(u64::from_be_bytes(*bytes)));
-        let members = Self::from_conf_state(conf_state).expect("raft-rs keeps its members in order");
+        let members = Self::from_conf_state(conf_state).expect("raft-rs produces a valid ConfState");
         Self { assignment: named.unwrap_or(self.assignment), ..members }
     }
 

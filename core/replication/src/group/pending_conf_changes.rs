@@ -19,7 +19,7 @@ use super::{
 
 fn entry_type(kind: EntryKind) -> EntryType {
     let all = [EntryType::EntryNormal, EntryType::EntryConfChange, EntryType::EntryConfChangeV2];
-    all.into_iter().find(|entry_type| kind_of(*entry_type) == kind).expect("each kind has a type")
+    all.into_iter().find(|entry_type| kind_of(*entry_type) == kind).expect("every entry kind maps to a Raft entry type")
 }
 
 impl Membership {
@@ -94,7 +94,7 @@ mod tests {
         let joint = Membership { voters_outgoing: ids(&[1, 2, 3]), ..Membership::new(ids(&[1, 2, 9]), []) };
         assert_eq!(after(&[&add, &swap]), joint);
         assert_eq!(after(&[&add, &swap, &leave]), Membership::new(ids(&[1, 2, 9]), []));
-        assert_eq!(after(&[&leave]), before, "what a group refuses changes nothing");
+        assert_eq!(after(&[&leave]), before, "an invalid change leaves the membership as it is");
         assert_eq!(after(&[&Bytes::from_static(b"\xff\xff")]), before);
         assert_eq!(named_by_change(EntryKind::ConfChangeV2, &swap), ids(&[3, 9]));
         assert_eq!(Membership::default().after([(EntryKind::ConfChangeV2, &add)]), Membership::default());

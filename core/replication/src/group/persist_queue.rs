@@ -57,7 +57,7 @@ impl PersistQueue {
     }
 
     pub(super) fn push(&mut self, number: ReadyNumber, has_records: bool, changes_vote: bool, messages: Vec<Message>) {
-        assert!(has_records || !changes_vote, "a vote is a record");
+        assert!(has_records || !changes_vote, "a changed vote comes with a WAL record");
         let records = if has_records { Records::HandedOut } else { Records::None };
         self.steps.push_back(Step { number, records, changes_vote, messages });
     }
@@ -68,8 +68,8 @@ impl PersistQueue {
             .steps
             .iter_mut()
             .find(|step| step.records == Records::HandedOut)
-            .expect("only records that were handed out are written");
-        assert_eq!(step.number, number, "records are written in the order they were handed out in");
+            .expect("a reported WAL write has a Ready that awaits it");
+        assert_eq!(step.number, number, "WAL writes are reported in the order of their Ready numbers");
         step.records = Records::Written(write);
     }
 
@@ -84,7 +84,7 @@ impl PersistQueue {
         if !is_durable {
             return None;
         }
-        let step = self.steps.pop_front().expect("the front was just looked at");
+        let step = self.steps.pop_front().expect("the persist queue is not empty");
         Some(Durable { number: step.number, messages: step.messages })
     }
 }
@@ -103,7 +103,7 @@ mod tests {
         queue.push(ReadyNumber(1), true, false, vec![]);
         queue.push(ReadyNumber(2), false, false, vec![]);
         queue.push(ReadyNumber(3), true, true, vec![]);
-        assert_eq!(numbers(&mut queue, 100), [0; 0], "what was not written is not durable");
+        assert_eq!(numbers(&mut queue, 100), [0; 0], "unwritten records are not durable");
 
         queue.wrote(ReadyNumber(1), WriteNumber(7));
         queue.wrote(ReadyNumber(3), WriteNumber(7));

@@ -94,7 +94,7 @@ impl Group {
         match self.raft(|node| node.step(message)) {
             Ok(()) => Ok((self.term(), first)),
             Err(raft::Error::ProposalDropped) => Err(ProposeError::Transferring),
-            Err(error) => panic!("raft-rs refuses a leader's proposal for nothing else: {error}"),
+            Err(error) => panic!("raft-rs fails a leader's proposal only with ProposalDropped: {error}"),
         }
     }
 

@@ -115,7 +115,7 @@ mod tests {
 
         reads.confirm(1, LogIndex(10));
         reads.poll(LogIndex(9), &mut out);
-        assert!(out.is_empty(), "the state is not there yet");
+        assert!(out.is_empty(), "the read index is not applied yet");
         reads.poll(LogIndex(10), &mut out);
         assert_eq!(out.reads_ready, [(ReadToken(1), LogIndex(10)), (ReadToken(2), LogIndex(10))]);
 

@@ -78,7 +78,8 @@ impl Group {
         });
 
         for state in read_states {
-            let round = u64::from_le_bytes(state.request_ctx.try_into().expect("every round is named by us"));
+            let round =
+                u64::from_le_bytes(state.request_ctx.try_into().expect("a read context is an 8-byte round number"));
             self.reads.confirm(round, LogIndex(state.index));
         }
 

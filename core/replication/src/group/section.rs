@@ -113,7 +113,7 @@ impl Group {
             (Some(location), _) if index <= self.applied => SectionPayload::Located(location),
             (Some(location), None) => SectionPayload::Located(location),
             (location, payload) => {
-                let Payload { context, data } = payload.expect("what has no place on disk yet is in memory");
+                let Payload { context, data } = payload.expect("an entry without a disk location is cached");
                 let crc = location
                     .map_or_else(|| entry_crc(self.group, index, term, &context, &data), |location| location.crc);
                 SectionPayload::Inline { context, data, crc }
@@ -188,7 +188,7 @@ impl GroupStart {
                     continue;
                 }
                 SectionPayload::Inline { context, data, .. } => {
-                    let location = placed.next().expect("each inline entry has a place").location;
+                    let location = placed.next().expect("each inline entry has a disk location").location;
                     let payload = Payload { context: context.clone(), data: data.clone() };
                     inline.push(InlineEntry { index, term, kind, location, payload });
                     location

@@ -99,7 +99,8 @@ impl Group {
         heartbeat.set_msg_type(MessageType::MsgHeartbeat);
         self.step_checked(heartbeat)?;
         if self.leader() == Some(ReplicaId(message.from)) {
-            let membership = Membership::from_conf_state(metadata.get_conf_state()).expect("the message was checked");
+            let membership = Membership::from_conf_state(metadata.get_conf_state())
+                .expect("a validated snapshot has a valid membership");
             self.snapshot_offer = Some(SnapshotOffer {
                 from: ReplicaId(message.from),
                 position,
@@ -135,7 +136,7 @@ impl Group {
         membership: Membership,
         removed: &BTreeSet<ReplicaId>,
     ) -> GroupStart {
-        assert!(self.may_switch(position), "the caller asked whether it may");
+        assert!(self.may_switch(position), "a snapshot is installed only at a position that was checked");
         let mut removed = removed | &self.removed;
         removed.extend(self.membership.members());
         removed.retain(|member| !membership.contains(*member));
@@ -193,7 +194,7 @@ impl Group {
         };
         append.set_msg_type(MessageType::MsgAppend);
         // A matching append without entries leaves the log unchanged.
-        self.step_checked(append).expect("a message of a leader is stepped whoever is a member");
+        self.step_checked(append).expect("an append is accepted even from a non-member");
     }
 
     /// Handles a member's report that it installed the snapshot at `position`: replication continues from there.
@@ -213,7 +214,7 @@ impl Group {
             ..Message::default()
         };
         response.set_msg_type(MessageType::MsgAppendResponse);
-        self.step_checked(response).expect("it was just found to be a member");
+        self.step_checked(response).expect("the snapshot's receiver is a member");
         // raft-rs may still wait for the outcome of another snapshot that it offered.
         self.report_snapshot(replica, SnapshotOutcome::Installed);
     }

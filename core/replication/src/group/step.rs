@@ -85,7 +85,7 @@ impl Group {
         match self.raft(|node| node.step(message)) {
             Ok(()) => Ok(()),
             Err(raft::Error::StepPeerNotFound) => Err(Refused::NotMember),
-            Err(error) => panic!("raft-rs refuses nothing else that was checked: {error}"),
+            Err(error) => panic!("raft-rs fails a validated message only with StepPeerNotFound: {error}"),
         }
     }
 

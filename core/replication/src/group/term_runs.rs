@@ -19,13 +19,13 @@ impl TermRuns {
     /// The term at `index`, which must not precede the truncated index.
     pub(super) fn term(&self, index: LogIndex) -> Term {
         let behind = self.runs.partition_point(|&(first, _)| first <= index);
-        assert!(behind > 0, "terms are asked for within the log only");
+        assert!(behind > 0, "a term is looked up only for an index within the log");
         self.runs[behind - 1].1
     }
 
     /// Records the term of the next entry.
     pub(super) fn push(&mut self, index: LogIndex, term: Term) {
-        let &(first, last) = self.runs.last().expect("there is always the run of the truncated index");
+        let &(first, last) = self.runs.last().expect("the term of the truncated index is always kept");
         assert!(index > first && term >= last, "terms never decrease along a log: {term} at {index} follows {last}");
         if term > last {
             self.runs.push((index, term));
@@ -42,7 +42,7 @@ impl TermRuns {
     /// Forgets the terms before `index`.
     pub(super) fn compact(&mut self, index: LogIndex) {
         let behind = self.runs.partition_point(|&(first, _)| first <= index);
-        assert!(behind > 0, "logs are compacted forwards");
+        assert!(behind > 0, "the truncated index never decreases");
         self.runs.drain(..behind - 1);
         self.runs[0].0 = index;
     }

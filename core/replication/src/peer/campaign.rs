@@ -19,7 +19,7 @@ const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a group without a live majority rechecks whether to campaign, in case no event triggers the check.
 const CAMPAIGN_NO_QUORUM_PAUSE: Duration = Duration::from_secs(2);
 /// The jitter of each campaign slot, except for the first-ranked replica's first slot.
-const JITTER: Duration = CAMPAIGN_INTERVAL.saturating_mul(2).checked_div(5).expect("five is not zero");
+const JITTER: Duration = CAMPAIGN_INTERVAL.saturating_mul(2).checked_div(5).expect("the divisor is not zero");
 
 /// How many times the timeout of an attempt may double.
 const DOUBLINGS_MAX: u32 = 2;
@@ -177,11 +177,11 @@ mod tests {
         // The leader R1 is down.
         let voters = [(R1, false), (R2, true), (R3, true)];
         let (second, third) = (times(R2, &voters, 8000), times(R3, &voters, 8000));
-        assert_eq!(second[0], 0, "the first one that is up waits for nothing");
+        assert_eq!(second[0], 0, "the first live replica campaigns at once");
         assert!((200..=280).contains(&third[0]), "{third:?}");
         assert_ne!(second, third);
         for times in [second, third] {
-            assert!(times.len() >= 5, "and again until a leader is known: {times:?}");
+            assert!(times.len() >= 5, "campaigns repeat until a leader is known: {times:?}");
             let pauses = times.windows(2).map(|pair| pair[1] - pair[0]);
             // The time for an attempt doubles.
             for (pause, least) in pauses.zip([400, 800].into_iter().chain(std::iter::repeat(1600))) {
@@ -208,7 +208,8 @@ mod tests {
         let view = |electable| Electorate { voters: &voters, own: R2, electable };
         let mut campaign = Campaign::new(at(0), &view(false), &mut jitter);
         assert!((0..1000).all(|ms| !campaign.poll(at(ms), &view(false), &mut jitter)));
-        let wait = (1000..2000).find(|&ms| campaign.poll(at(ms), &view(true), &mut jitter)).expect("it campaigns");
+        let wait =
+            (1000..2000).find(|&ms| campaign.poll(at(ms), &view(true), &mut jitter)).expect("the replica campaigns");
         assert!(wait < 1300);
         assert!(majority_up([R1, R2, R3], |replica| replica != R1));
         assert!(!majority_up([R1, R2, R3], |replica| replica == R2));

@@ -89,7 +89,7 @@ fn median(mut offsets: Vec<i64>) -> Option<i64> {
         return Some(upper);
     }
     let lower = offsets[middle - 1];
-    Some(i64::try_from((i128::from(lower) + i128::from(upper)) / 2).expect("a mean lies between two numbers"))
+    Some(i64::try_from((i128::from(lower) + i128::from(upper)) / 2).expect("the mean of two i64 values fits an i64"))
 }
 
 #[cfg(test)]
@@ -104,7 +104,7 @@ mod tests {
         let later = Now { monotonic: Monotonic(3_000_000_000), wall: Wall(7_000) };
         assert_eq!(sample.offset(later), 3_010);
         let jumped = Now { wall: Wall(4_007_000), ..later };
-        assert_eq!(sample.offset(jumped), -3_996_990, "our own jump shows at once");
+        assert_eq!(sample.offset(jumped), -3_996_990, "a local clock jump changes the offset at once");
     }
 
     #[test]
@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn one_wrong_clock_of_three_does_not_move_the_median() {
         assert_eq!(median(vec![0, 40, 31_536_000_000]), Some(40));
-        assert_eq!(median(vec![0, 31_536_000_000]), Some(15_768_000_000), "of two, neither is right");
+        assert_eq!(median(vec![0, 31_536_000_000]), Some(15_768_000_000), "the median of two clocks is their mean");
         assert_eq!(median(vec![]), None);
     }
 
@@ -128,7 +128,7 @@ mod tests {
         assert_eq!(agreed(vec![0], 1), Some(0));
         assert_eq!(agreed(vec![0, 40, year], 3), Some(40));
         assert_eq!(agreed(vec![0, 40], 3), Some(20));
-        assert_eq!(agreed(vec![0, year], 3), None, "one is away, and one is wrong");
+        assert_eq!(agreed(vec![0, year], 3), None, "two clocks that differ are no majority");
         assert_eq!(agreed(vec![0], 3), None);
         assert_eq!(agreed(vec![0, 0, year], 5), None);
         assert_eq!(agreed(vec![0, 0, 0, year], 5), Some(0));

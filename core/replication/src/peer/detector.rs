@@ -132,7 +132,7 @@ impl Detector {
 
     /// Replaces the default timeouts. Call before [`Self::set_peers`].
     pub fn set_timeouts(&mut self, timeouts: Timeouts) {
-        assert!(self.pairs.is_empty(), "no peer is tracked yet");
+        assert!(self.pairs.is_empty(), "timeouts are set before any peer is tracked");
         self.timeouts = timeouts;
     }
 

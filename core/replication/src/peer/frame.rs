@@ -329,7 +329,7 @@ impl FrameBuilder {
     pub fn finish(mut self, header: &Header) -> Vec<Bytes> {
         self.seal();
         let length = self.bytes() - PREFIX_BYTES;
-        assert!(length <= limits::PEER_FRAME_BYTES_MAX, "a frame of {length} bytes was built");
+        assert!(length <= limits::PEER_FRAME_BYTES_MAX, "a frame of {length} bytes exceeds the peer frame limit");
         let mut head = [0; PREFIX_BYTES + HEADER_BYTES];
         let (prefix, fields) = head.split_at_mut(PREFIX_BYTES);
         prefix.copy_from_slice(&(length as u32).to_be_bytes());

@@ -73,7 +73,7 @@ impl Peers {
         if self.configured.as_ref().is_some_and(|configured| !configured.contains_key(&node))
             && is_address(&hello.address)
         {
-            self.peers.get_mut(&node).expect("it was admitted").has_told_address = true;
+            self.peers.get_mut(&node).expect("an admitted guest is a peer").has_told_address = true;
             self.set_address(now, node, hello.address.clone());
         }
     }

@@ -269,7 +269,7 @@ impl Peers {
     }
 
     fn set_address(&mut self, now: Monotonic, node: NodeId, address: String) {
-        let peer = self.peers.get_mut(&node).expect("the caller looked it up");
+        let peer = self.peers.get_mut(&node).expect("addresses are set only for known peers");
         if peer.address != address {
             peer.address = address;
             for lane in Lane::ALL {
@@ -282,7 +282,7 @@ impl Peers {
         let gone: Vec<NodeId> =
             self.peers.iter().filter(|(node, peer)| is_gone(**node, peer)).map(|(node, _)| *node).collect();
         for node in &gone {
-            let peer = self.peers.remove(node).expect("the key was just listed");
+            let peer = self.peers.remove(node).expect("the node to remove is a peer");
             self.closes.extend(peer.outgoing.iter().filter_map(Outgoing::link));
             self.closes.extend(peer.incoming.iter().flatten());
             for link in peer.incoming.iter().flatten() {
@@ -336,7 +336,7 @@ impl Peers {
 
     /// The cluster is formed or joined: frames carry its id from now on.
     pub fn set_cluster(&mut self, cluster: ClusterId) {
-        assert!(self.own.cluster.is_none_or(|known| known == cluster), "a node belongs to one cluster for ever");
+        assert!(self.own.cluster.is_none_or(|known| known == cluster), "a node's cluster id never changes");
         self.own.cluster = Some(cluster);
     }
 
@@ -408,7 +408,7 @@ impl Peers {
     /// # Panics
     /// If `to` is this node, or message and envelope name different replicas.
     pub fn send_raft(&mut self, now: Now, to: NodeId, envelope: Envelope, message: Message) -> Result<(), NotSent> {
-        assert!(to != self.own.node, "messages to the own node do not travel");
+        assert!(to != self.own.node, "a node sends no peer messages to itself");
         let peer = self.peers.get_mut(&to).ok_or(NotSent::UnknownNode)?;
         self.rest = None;
         let append = message.msg_type == MessageType::MsgAppend as i32;
@@ -440,7 +440,7 @@ impl Peers {
         kind: ControlKind,
         parts: Vec<Bytes>,
     ) -> Result<(), NotSent> {
-        assert!(to != self.own.node, "messages to the own node do not travel");
+        assert!(to != self.own.node, "a node sends no peer messages to itself");
         let peer = self.peers.get_mut(&to).ok_or(NotSent::UnknownNode)?;
         self.rest = None;
         let bytes = parts.iter().map(Bytes::len).sum();
@@ -578,7 +578,7 @@ impl Peers {
         // The hello gets its own frame, because a receiver limits the size of a link's first frame.
         let (frame, _) = outgoing.frame_for(0);
         hello.encode(frame);
-        assert!(frame.bytes() <= limits::PEER_HELLO_BYTES_MAX, "texts of the configuration are short");
+        assert!(frame.bytes() <= limits::PEER_HELLO_BYTES_MAX, "a hello fits into PEER_HELLO_BYTES_MAX");
         outgoing.complete();
     }
 
@@ -648,7 +648,7 @@ impl Peers {
 
     /// Closes the link that we dialled to a node for a lane, and dials again at once.
     fn renew_lane(&mut self, now: Monotonic, node: NodeId, lane: Lane) {
-        let peer = self.peers.get_mut(&node).expect("links are renewed for peers");
+        let peer = self.peers.get_mut(&node).expect("the node of a link is a peer");
         let outgoing = &mut peer.outgoing[lane.index()];
         if outgoing.established().is_some() {
             self.events.push(PeerEvent::Unreachable(node));
@@ -673,7 +673,7 @@ impl Peers {
             match reason {
                 LinkTimeout::No => {}
                 LinkTimeout::DialTimeout => {
-                    let peer = self.peers.get_mut(&node).expect("it was just looked at");
+                    let peer = self.peers.get_mut(&node).expect("the node of a link is a peer");
                     peer.refuses_since = None;
                     self.closes.extend(peer.outgoing[lane.index()].link());
                     self.dialled_link_lost(now, node, lane);

@@ -76,7 +76,7 @@ pub enum Rejection {
 
 impl Peers {
     pub(super) fn link_accepted(&mut self, now: Now, link: LinkId) {
-        assert!(!LinkIds::is_dialled(link), "a driver names accepted links with the top bit clear");
+        assert!(!LinkIds::is_dialled(link), "the id of an accepted link has its top bit clear");
         let deadline = now.monotonic + limits::PEER_HELLO_TIMEOUT;
         let before = self.incoming.insert(link, Incoming::Fresh { deadline });
         assert!(before.is_none(), "link ids are unique");
@@ -244,7 +244,7 @@ impl Peers {
             return Err(Rejection::PositionLost { witness: header.from, seen, durable });
         }
         let is_up = self.detector.is_up(header.from);
-        let peer = self.peers.get_mut(&header.from).expect("the header was checked");
+        let peer = self.peers.get_mut(&header.from).expect("the sender of a validated frame is a peer");
         let theirs = hello.directory;
         if peer.replaced.contains(&theirs) || self.removed.contains(&theirs) {
             return Err(Rejection::ReplacedDirectory(theirs));
@@ -267,7 +267,7 @@ impl Peers {
             Some(_) if !peer.hears_us => {}
             Some(_) | None => self.check_boot(header)?,
         }
-        let peer = self.peers.get_mut(&header.from).expect("the header was checked");
+        let peer = self.peers.get_mut(&header.from).expect("the sender of a validated frame is a peer");
         // Links of an earlier process are no longer of use on either lane.
         for before in &mut peer.incoming {
             let Some(&Incoming::Open(open)) = before.and_then(|before| self.incoming.get(&before)) else { continue };
@@ -276,7 +276,7 @@ impl Peers {
                 return Err(Rejection::StaleLink);
             }
             if !same_process || open.lane == header.lane {
-                let before = before.take().expect("it is open");
+                let before = before.take().expect("the link to replace exists");
                 self.incoming.remove(&before);
                 self.closes.push(before);
             }
@@ -304,12 +304,12 @@ impl Peers {
     /// Processes the header of a valid frame. Returns whether it acknowledged frames in flight.
     fn heard(&mut self, now: Now, link: LinkId, header: &Header, length: usize) -> bool {
         let Some(Incoming::Open(open)) = self.incoming.get_mut(&link) else {
-            panic!("frames are heard on open links");
+            panic!("frames are processed only on open links");
         };
         open.frame = open.frame.max(header.number);
-        let peer = self.peers.get_mut(&header.from).expect("the header was checked");
+        let peer = self.peers.get_mut(&header.from).expect("the sender of a validated frame is a peer");
         peer.unacknowledged += length;
-        let seen = peer.seen.as_mut().expect("the hello of the link said which directory");
+        let seen = peer.seen.as_mut().expect("a peer's hello has recorded its data directory");
         peer.hears_us |= header.echo.is_some_and(|echo| echo.boot == self.own.boot);
         if peer.hears_us {
             seen.durable = seen.durable.max(header.durable);

@@ -190,7 +190,7 @@ impl Section {
 
 fn rest(cursor: &mut Cursor) -> Bytes {
     let count = cursor.remaining();
-    cursor.bytes(count).expect("as many bytes as remain")
+    cursor.bytes(count).expect("the remaining bytes can always be read")
 }
 
 const UUID_BYTES: usize = 16;
@@ -232,7 +232,7 @@ impl Hello {
             out.put_slice(&seen.directory.0.0);
             out.put_u64(seen.durable.0);
         }
-        assert_eq!(out.len() - before, length, "the length of a hello is computed as it is written");
+        assert_eq!(out.len() - before, length, "an encoded hello has its computed length");
     }
 
     fn decode(cursor: &mut Cursor) -> Result<Self, SectionError> {
@@ -257,7 +257,7 @@ impl Hello {
 }
 
 fn put_text(out: &mut impl BufMut, text: &str) {
-    out.put_u32(u32::try_from(text.len()).expect("texts of the configuration are short"));
+    out.put_u32(u32::try_from(text.len()).expect("an address or rack is far below 4 GiB"));
     out.put_slice(text.as_bytes());
 }
 
@@ -337,7 +337,7 @@ impl RaftSection {
         for payload in &self.payloads {
             out.put_u32(payload.len() as u32);
         }
-        self.message.encode(out).expect("a chunk has the room that was reserved");
+        self.message.encode(out).expect("space for the message was reserved");
         for (payload, entry) in self.payloads.into_iter().zip(&self.message.entries) {
             frame.payload(payload, entry.data_crc);
         }
@@ -387,7 +387,7 @@ fn decode_raft(cursor: &mut Cursor) -> Result<(Envelope, Message), SectionError>
         if !entry.data.is_empty() {
             return Err(SectionError::PayloadInMessage);
         }
-        let length = lengths.u32().expect("one length per entry was cut out");
+        let length = lengths.u32().expect("the section has one length per entry");
         entry.data = cursor.bytes(length as usize).ok_or(cut)?;
     }
     if (message.from, message.to) != (envelope.from.0, envelope.to.0) {

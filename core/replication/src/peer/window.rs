@@ -57,7 +57,7 @@ impl SendWindow {
     pub(super) fn acknowledged(&mut self, lane: Lane, frame: u64) -> bool {
         let mut news = false;
         while self.charges[lane.index()].front().is_some_and(|charge| charge.frame <= frame) {
-            let charge = self.charges[lane.index()].pop_front().expect("the front was just looked at");
+            let charge = self.charges[lane.index()].pop_front().expect("the lane has an unacknowledged frame");
             self.release(lane, &charge);
             news = true;
         }
@@ -74,7 +74,7 @@ impl SendWindow {
     fn release(&mut self, lane: Lane, charge: &Charge) {
         self.total -= charge.bytes;
         if let Some(group) = charge.group {
-            let lanes = self.groups.get_mut(&group).expect("a group with charges has its sum");
+            let lanes = self.groups.get_mut(&group).expect("a group with bytes in flight has a counter");
             lanes[lane.index()] -= charge.bytes;
             if lanes.iter().all(|&bytes| bytes == 0) {
                 self.groups.remove(&group);
@@ -130,7 +130,7 @@ mod tests {
         assert!(window.admits(group(2)) && window.admits(None));
         assert!(window.acknowledged(Lane::Bulk, 1));
         assert!(window.admits(group(1)));
-        assert!(!window.acknowledged(Lane::Bulk, 1), "the same acknowledgement again is no news");
+        assert!(!window.acknowledged(Lane::Bulk, 1), "a repeated acknowledgement frees nothing");
     }
 
     #[test]
@@ -146,7 +146,7 @@ mod tests {
         assert!(!window.admits(None));
         window.link_lost(Lane::Bulk);
         assert!(window.admits(None) && window.is_idle(Lane::Bulk));
-        assert_eq!((window.total, window.groups.len()), (0, 0), "nothing is charged for ever");
+        assert_eq!((window.total, window.groups.len()), (0, 0), "the window is empty again");
     }
 
     #[test]
@@ -177,9 +177,9 @@ mod tests {
         }
         assert_eq!(handed_on, limits::PEER_BACKLOG_BYTES_MAX);
         backlog.handed_on(0);
-        assert!(!backlog.admit(1), "handed on, but the WAL cannot have it yet");
+        assert!(!backlog.admit(1), "delivered appends count until the WAL has them");
         backlog.handed_on(limits::PEER_BACKLOG_BYTES_MAX);
-        assert!(!backlog.admit(1), "the WAL has it, and is behind");
+        assert!(!backlog.admit(1), "appends count until they are durable");
         backlog.handed_on(0);
         assert!(backlog.admit(1));
     }

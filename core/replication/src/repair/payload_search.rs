@@ -209,9 +209,9 @@ mod tests {
         assert_eq!((fixture.asked(), fixture.poll()), (2, Next::Wait));
         fixture.now = fixture.now + REPAIR_RESPONSE_TIMEOUT;
         assert_eq!(fixture.asked(), 3);
-        assert_eq!(fixture.hear(2, Reply::Refused(Refusal::Absent)), None, "it was not asked");
+        assert_eq!(fixture.hear(2, Reply::Refused(Refusal::Absent)), None, "an unsolicited response is ignored");
         assert_eq!(fixture.hear(3, Reply::Refused(Refusal::Lost)), None);
-        assert_eq!(fixture.poll(), Next::Unknown, "member 2 may have it");
+        assert_eq!(fixture.poll(), Next::Unknown, "member 2 may have the payload");
         assert_eq!(fixture.poll(), Next::Wait);
         fixture.now = fixture.asking.next_deadline().unwrap();
         assert_eq!(fixture.asked(), 2);

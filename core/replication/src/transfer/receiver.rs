@@ -337,7 +337,7 @@ impl Receiver {
     }
 
     fn batches(&mut self, now: Monotonic, local: &Local, open: &Open, end: LogEnd, bytes: usize) {
-        let log = local.log.expect("a group without segments asks for no batches");
+        let log = local.log.expect("only a partition requests record batches");
         let gap = end.bytes.saturating_sub(log.bytes + bytes as u64);
         if !open.is_move {
             self.throttle.fetched(now, bytes, gap);
@@ -385,7 +385,7 @@ impl Receiver {
     }
 
     fn image(&mut self, now: Monotonic, bytes: &Bytes) {
-        let Stage::Delta(delta) = &mut self.stage else { unreachable!("an image is asked for only for a snapshot") };
+        let Stage::Delta(delta) = &mut self.stage else { unreachable!("only the Delta stage fetches image bytes") };
         let left = delta.head.image_bytes - delta.image.len() as u64;
         if bytes.is_empty() || bytes.len() as u64 > left {
             self.again(now);
@@ -399,7 +399,7 @@ impl Receiver {
     }
 
     fn check_image(&mut self, now: Monotonic) {
-        let Stage::Delta(delta) = &self.stage else { unreachable!("the caller just put it there") };
+        let Stage::Delta(delta) = &self.stage else { unreachable!("the image is checked only in the Delta stage") };
         if delta.has_image() && crc::of(&delta.image) != delta.head.image_crc {
             self.again(now);
         }
@@ -501,10 +501,10 @@ impl Receiver {
     /// If the snapshot is not complete.
     pub fn complete(&mut self) -> Complete {
         let Stage::Delta(delta) = std::mem::replace(&mut self.stage, Stage::Switching) else {
-            panic!("a state is switched to when there is one")
+            panic!("a transfer completes only from the Delta stage")
         };
         self.wake = None;
-        assert!(delta.has_image(), "a state is switched to when it is complete");
+        assert!(delta.has_image(), "a transfer completes only with the whole snapshot image");
         Complete { head: delta.head, image: Bytes::from(delta.image) }
     }
 

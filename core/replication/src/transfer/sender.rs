@@ -160,7 +160,7 @@ mod tests {
         assert_eq!(sender.next_deadline(), Some(AT + TRANSFER_SILENCE));
         assert_eq!(sender.expire(AT + TRANSFER_SILENCE - Duration::from_nanos(1)), []);
         sender.asked(AT + Duration::from_secs(1), LAGGARD);
-        assert_eq!(sender.expire(AT + TRANSFER_SILENCE), [], "it was heard of; and of the other, Raft expects nothing");
+        assert_eq!(sender.expire(AT + TRANSFER_SILENCE), [], "active and unannounced transfers do not fail");
         assert!(!sender.serves(ReplicaId(4)));
         assert_eq!(sender.expire(AT + TRANSFER_SILENCE + Duration::from_secs(1)), [LAGGARD]);
         assert_eq!(sender.expire(AT + Duration::from_secs(60)), []);
@@ -172,7 +172,7 @@ mod tests {
         let mut sender = Sender::default();
         sender.announced(AT, LAGGARD);
         assert_eq!(sender.ended(LAGGARD, Ended::Failed), Some(Ended::Failed));
-        assert_eq!(sender.ended(LAGGARD, Ended::Failed), None, "a duplicate");
+        assert_eq!(sender.ended(LAGGARD, Ended::Failed), None, "a duplicate report is ignored");
         let installed = Ended::Installed(SnapshotPosition { index: LogIndex(9), term: Term(2) });
         assert_eq!(sender.ended(LAGGARD, installed), Some(installed), "fetched from an earlier leader");
     }
@@ -186,9 +186,9 @@ mod tests {
         assert_eq!(part(&sender, 1, 0).as_deref(), Some(&b"0123"[..]));
         assert_eq!(part(&sender, 1, 8).as_deref(), Some(&b"89"[..]));
         assert_eq!(part(&sender, 1, 10).as_deref(), Some(&b""[..]));
-        assert_eq!(part(&sender, 1, 11), None, "behind its end");
+        assert_eq!(part(&sender, 1, 11), None, "the offset is beyond the image");
         assert_eq!(part(&sender, 1, u64::MAX), None);
-        assert_eq!(sender.image(ReplicaId(4), SnapshotNumber(1), 0, 4), None, "it was made for another");
+        assert_eq!(sender.image(ReplicaId(4), SnapshotNumber(1), 0, 4), None, "the snapshot is not replica 4's");
         assert_eq!((sender.pinned(), sender.image_bytes()), (Some(LogIndex(50)), 10));
         sender.keep(AT, LAGGARD, &head(2, 60, &image), image.clone());
         assert_eq!(part(&sender, 1, 0), None);

@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn a_growing_gap_raises_the_rate() {
-        assert!(seconds(100 * MIB, 100).is_some_and(|seconds| seconds < 120), "although 100 MiB come each second");
+        assert!(seconds(100 * MIB, 100).is_some_and(|seconds| seconds < 120), "a gap growing by 100 MiB/s closes");
     }
 
     #[test]

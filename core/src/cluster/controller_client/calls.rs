@@ -440,7 +440,7 @@ mod tests {
         calls.poll(NOW, OWN, Some(LEADER), &mut steps);
         calls.not_proposed(0);
         calls.poll(NOW, OWN, Some(OWN), &mut steps);
-        assert_eq!(steps.len(), 1, "not at once: whoever turned it down would do so again");
+        assert_eq!(steps.len(), 1, "a refused call is retried only after a pause");
         let later = calls.next_deadline().unwrap();
         assert!(later <= NOW + RETRY);
         calls.poll(later, OWN, Some(OWN), &mut steps);
@@ -464,7 +464,7 @@ mod tests {
         let earlier = first(Calls::new(directory(1), BootNumber(2)));
         assert!(!calls.is_at(earlier, LEADER), "a call of an earlier process had this number");
         let replaced = first(Calls::new(directory(2), BootNumber(3)));
-        assert!(!calls.is_at(replaced, LEADER), "a call of the disk before had this number");
+        assert!(!calls.is_at(replaced, LEADER), "a call of the replaced directory had this number");
         let call = first(Calls::new(directory(1), BootNumber(3)));
         assert!(calls.is_at(call, LEADER) && !calls.is_at(call, NodeId(3)));
         let other = MetadataOutcome::ProducerIds { first: ProducerId(5), count: 1 };

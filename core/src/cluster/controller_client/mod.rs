@@ -243,7 +243,7 @@ impl ControllerClient {
         }
         actions.extend(steps.into_iter().map(|step| match step {
             Step::Propose { call } => {
-                Action::Propose { call, command: self.calls.command(call).expect("it is open").clone() }
+                Action::Propose { call, command: self.calls.command(call).expect("a proposed call is open").clone() }
             }
             Step::Forward { to, call, bytes } => Action::Forward { to, call, bytes },
         }));

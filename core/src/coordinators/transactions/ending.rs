@@ -114,7 +114,7 @@ impl Coordinators {
     pub(super) fn expire_waiting_commands(&mut self, waits: &mut Waits, now: Now) {
         while self.transactions.endings.next_deadline().is_some_and(|at| at <= now.monotonic) {
             let Endings { by_id, deadlines, .. } = &mut self.transactions.endings;
-            let (_, key) = deadlines.pop_front().expect("it was just looked at");
+            let (_, key) = deadlines.pop_front().expect("the deadline queue is not empty");
             let waiting = by_id.get_mut(&key).map(|ending| &mut ending.waiting);
             let waiting = waiting.filter(|waiting| waiting.front().is_some_and(|(at, ..)| *at <= now.monotonic));
             if let Some((.., caller)) = waiting.and_then(VecDeque::pop_front) {
@@ -176,7 +176,7 @@ impl Coordinators {
         if !endings.by_id[&key].missing.is_empty() {
             return;
         }
-        let Ending { marker, waiting, .. } = endings.by_id.remove(&key).expect("it was just looked at");
+        let Ending { marker, waiting, .. } = endings.by_id.remove(&key).expect("the transaction to complete is ending");
         *(if marker.is_commit { &mut endings.completed.0 } else { &mut endings.completed.1 }) += 1;
         let (partition, id) = key;
         let complete = TransactionCommand { id, action: Action::Complete { number: marker.number } };

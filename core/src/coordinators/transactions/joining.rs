@@ -181,7 +181,7 @@ impl Coordinators {
                 host.replicas.forget_inherited(group, producer.id);
             }
         }
-        let Join { tag, writes, .. } = self.transactions.joins.take(&key).expect("it was just looked at");
+        let Join { tag, writes, .. } = self.transactions.joins.take(&key).expect("the transaction has a pending join");
         let newest = host.replicas.participant(group).and_then(|state| {
             let open = state.open_of(producer.id).map(|open| (open.tag.number, open.producer));
             open.max(state.last_marker(producer.id).map(|marker| (marker.number, marker.producer)))
@@ -231,7 +231,7 @@ impl Coordinators {
     }
 
     fn fail_join(&mut self, waits: &mut Waits, key: &Key, error: ErrorCode) {
-        let join = self.transactions.joins.take(key).expect("the caller looked it up");
+        let join = self.transactions.joins.take(key).expect("the transaction has a pending join");
         self.transactions.calls.cancel(join.call);
         join.writes.into_iter().for_each(|write| self.fail_write(waits, write, error));
     }
@@ -251,7 +251,7 @@ impl Coordinators {
 
     pub(in crate::coordinators) fn assert_joins(&self) {
         let Joins { waiting, deadlines, bytes } = &self.transactions.joins;
-        assert_eq!(waiting.len(), deadlines.len(), "a join lacks its deadline, or has left it behind");
+        assert_eq!(waiting.len(), deadlines.len(), "every pending join has exactly one deadline");
         assert_eq!(waiting.values().flat_map(|join| &join.writes).map(Write::bytes).sum::<usize>(), *bytes);
     }
 }

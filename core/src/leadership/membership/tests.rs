@@ -118,7 +118,7 @@ fn a_recovered_group_adds_only_replacement_replicas() {
         case.target.is_move = false;
         case.steps()
     };
-    assert_eq!(recovered(&[1, 2, 3], &[1], &[]), [], "replicas that are gone are not asked for");
+    assert_eq!(recovered(&[1, 2, 3], &[1], &[]), [], "lost replicas are not added again");
     assert_eq!(recovered(&[1, 3, 9], &[1], &[]), [AddLearner(ReplicaId(9))]);
     assert_eq!(recovered(&[1, 3, 9], &[1], &[9]), [Promote(ReplicaId(9))]);
 }

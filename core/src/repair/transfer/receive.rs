@@ -118,7 +118,7 @@ impl Repair {
             if self.transfers.switching.contains_key(&id) {
                 continue;
             }
-            let receiver = self.transfers.receivers.get_mut(&id).expect("its key was just listed");
+            let receiver = self.transfers.receivers.get_mut(&id).expect("the group is receiving a snapshot");
             match receiver.status(now.monotonic, &local) {
                 TransferStatus::UnderWay => {}
                 TransferStatus::Complete => self.try_switch(host, now, id),
@@ -131,7 +131,7 @@ impl Repair {
                     info!(host.logger, "a snapshot transfer was abandoned"; "group" => id.0, "why" => ?status,
                         "at" => receiver.describe(), "log" => ?local.log, "room" => local.room,
                         "from" => ?local.source);
-                    let receiver = self.transfers.receivers.remove(&id).expect("looked at above");
+                    let receiver = self.transfers.receivers.remove(&id).expect("the group is receiving a snapshot");
                     if let Some(source) = local.source {
                         let request = receiver.give_up(source, &mut self.transfers.last_request);
                         // If this message is lost, the leader's timeout has the same effect.
@@ -141,7 +141,7 @@ impl Repair {
                 }
             }
             let Transfers { receivers, last_request, .. } = &mut self.transfers;
-            let receiver = receivers.get_mut(&id).expect("it is removed above only");
+            let receiver = receivers.get_mut(&id).expect("the group is receiving a snapshot");
             if let Some(request) = receiver.poll(now.monotonic, &local, last_request)
                 && !self.send_snapshot_request(host, now, &request)
                 && let Some(receiver) = self.transfers.receivers.get_mut(&id)
@@ -163,7 +163,7 @@ impl Repair {
         let is_up = |member: &ReplicaId| replica.node_of(*member).is_some_and(|node| network.is_up(node));
         let members = replica.group.membership().members();
         let others: Vec<ReplicaId> = members.into_iter().filter(|member| *member != own).filter(is_up).collect();
-        let turn = usize::try_from(now.0 / SOURCE_TURN.as_nanos() as u64).expect("a count of seconds");
+        let turn = usize::try_from(now.0 / SOURCE_TURN.as_nanos() as u64).expect("the uptime in seconds fits a usize");
         others.get(turn.checked_rem(others.len())?).copied()
     }
 
@@ -227,9 +227,9 @@ impl Repair {
             }
             host.storage.moves_mut().fetching.spend(now.monotonic, batches.len());
         }
-        let machine = host.replicas.machine_mut(id).expect("it was just found");
+        let machine = host.replicas.machine_mut(id).expect("a snapshot's receiver is hosted here");
         let appended = host.storage.appending(machine, |machine| {
-            let partition = machine.partition_mut().expect("a group without segments asks for no batches");
+            let partition = machine.partition_mut().expect("only a partition requests record batches");
             partition.log.append_ahead(now.monotonic, &batches)
         });
         match appended {

@@ -125,7 +125,7 @@ impl Repair {
     }
 
     fn transfer_ended(&mut self, replicas: &mut Replicas, id: GroupId, replica: ReplicaId, ended: Ended) -> Reply {
-        let sender = self.transfers.senders.get_mut(&id).expect("whoever asks is remembered");
+        let sender = self.transfers.senders.get_mut(&id).expect("a snapshot request has created its sender");
         let ended = sender.ended(replica, ended);
         if sender.is_empty() {
             self.transfers.senders.remove(&id);
@@ -214,7 +214,7 @@ impl Repair {
     /// Takes a snapshot of the current state, for a replica that has fetched nearly all batches.
     fn snapshot_for(&mut self, host: &mut Host<'_>, now: Monotonic, id: GroupId, asking: ReplicaId) -> Reply {
         let kept: usize = self.transfers.senders.values().map(|sender| sender.image_bytes()).sum();
-        let replica = host.replicas.get(&id).expect("the caller looked it up");
+        let replica = host.replicas.get(&id).expect("a snapshot's source is hosted here");
         let image = replica.machine.image();
         let (log_start, end) = log_bounds(replica);
         if image.len() > TRANSFER_IMAGE_BYTES_MAX {
@@ -237,7 +237,7 @@ impl Repair {
             image_crc: crc::of(&image),
             history: replica.group.log().history(index),
         };
-        let sender = self.transfers.senders.get_mut(&id).expect("whoever asks is remembered");
+        let sender = self.transfers.senders.get_mut(&id).expect("a snapshot request has created its sender");
         sender.keep(now, asking, &head, Bytes::from(image));
         Reply::Snapshot(Box::new(head))
     }

@@ -39,8 +39,8 @@ impl Repair {
     /// Appends the switch record once Raft allows it and the snapshot's unflushed batches fit into the record.
     pub(super) fn try_switch(&mut self, host: &mut Host<'_>, now: Now, id: GroupId) {
         let replica = &host.replicas[&id];
-        let receiver = self.transfers.receivers.get_mut(&id).expect("the caller looked it up");
-        let head = receiver.head().expect("it is complete");
+        let receiver = self.transfers.receivers.get_mut(&id).expect("the group is receiving a snapshot");
+        let head = receiver.head().expect("a complete transfer has a snapshot header");
         let position = head.position;
         if let Some(partition) = replica.partition()
             && partition.log.unsynced_bytes() >= SEGMENT_FLUSH_BYTES as u64
@@ -87,7 +87,7 @@ impl Repair {
         else {
             // Pause and repeat the request, so that pending disk operations can finish.
             host.storage.wake(id);
-            self.transfers.receivers.get_mut(&id).expect("the caller looked it up").pause(now.monotonic);
+            self.transfers.receivers.get_mut(&id).expect("the group is receiving a snapshot").pause(now.monotonic);
             return;
         };
         sometimes!(LogBegunAnew);
@@ -96,7 +96,7 @@ impl Repair {
         log.begin_at(at.next_offset, at.bytes);
         let replica = &host.replicas[&id];
         let image = encode_image(&replica.machine);
-        let state = State::restore(replica.creation.machine, &image).expect("it was just encoded");
+        let state = State::restore(replica.creation.machine, &image).expect("a newly encoded image decodes");
         host.storage.restarted(id);
         self.append_switch(host.replicas, id, position, start, (state, image), false);
     }
@@ -127,7 +127,7 @@ impl Repair {
             .map(|(id, _)| *id)
             .collect();
         for id in ready {
-            let switching = self.transfers.switching.remove(&id).expect("its key was just listed");
+            let switching = self.transfers.switching.remove(&id).expect("the group is installing a snapshot");
             self.finish_switch(host, now, id, switching);
         }
     }

@@ -160,7 +160,7 @@ struct CachedPartition {
 
 impl FetchSessions {
     pub(crate) fn new(resources: &Resources, random: &mut Stream) -> Self {
-        let last_id = i32::try_from(random.below(1 << 31)).expect("31 bits");
+        let last_id = i32::try_from(random.below(1 << 31)).expect("a number below 2^31 fits an i32");
         let partitions = resources.fetch_session_partitions;
         Self {
             sessions: BTreeMap::new(),
@@ -191,7 +191,7 @@ impl FetchSessions {
         let opened = self.open(now, version, request)?;
         self.set_busy(opened.0, true);
         if let Session::Created(id) = opened.0 {
-            self.sessions.get_mut(&id).expect("it was just created").owner = user.cloned();
+            self.sessions.get_mut(&id).expect("a newly created fetch session exists").owner = user.cloned();
         }
         Ok(opened)
     }
@@ -436,21 +436,21 @@ mod tests {
     fn a_session_remembers_its_partitions_and_returns_only_changes() {
         let mut sessions = sessions();
         let (session, targets) = sessions.open(NOW, NAMES, &mut request(0, 0, &[(0, 5), (1, 6)])).unwrap();
-        let Session::Created(id) = session else { panic!("a session was asked for: {session:?}") };
+        let Session::Created(id) = session else { panic!("expected a new session: {session:?}") };
         assert_eq!(offsets(&targets), [(0, 5), (1, 6)]);
         let place = |index| (TopicKey::Name(Str::from("t")), index);
-        assert!(sessions.record_result(session, &place(0), None, false, (5, 5, 0)), "the first answer is full");
+        assert!(sessions.record_result(session, &place(0), None, false, (5, 5, 0)), "the first response is full");
         assert!(sessions.record_result(session, &place(1), None, false, (6, 6, 0)));
 
         let (session, targets) = sessions.open(NOW, NAMES, &mut request(id, 1, &[(0, 7)])).unwrap();
         assert_eq!(session, Session::Incremental(id));
         assert_eq!(offsets(&targets), [(0, 7), (1, 6)]);
-        assert!(sessions.record_result(session, &place(0), None, true, (7, 7, 0)), "records are news");
+        assert!(sessions.record_result(session, &place(0), None, true, (7, 7, 0)), "new records are reported");
         assert!(!sessions.record_result(session, &place(1), None, false, (6, 6, 0)), "nothing changed");
 
         let (session, targets) = sessions.open(NOW, NAMES, &mut request(id, 2, &[])).unwrap();
-        assert_eq!(offsets(&targets), [(1, 6), (0, 7)], "what gave records goes to the end");
-        assert!(sessions.record_result(session, &place(1), None, false, (9, 9, 0)), "a moved high watermark is told");
+        assert_eq!(offsets(&targets), [(1, 6), (0, 7)], "a partition with records moves to the end");
+        assert!(sessions.record_result(session, &place(1), None, false, (9, 9, 0)), "a new high watermark is sent");
     }
 
     #[test]
@@ -538,10 +538,10 @@ mod tests {
                 Ok(_) => epoch += 1,
                 Err(error) => break error,
             }
-            assert!(epoch <= 16, "16 MiB are enough");
+            assert!(epoch <= 16, "names are limited to 16 MiB");
         };
         assert_eq!(error, ErrorCode::FetchSessionIdNotFound);
-        assert_eq!(sessions.size, Size::default(), "it is gone, and the client begins another one");
+        assert_eq!(sessions.size, Size::default(), "the oversized session is removed");
         for topic in 0..20 {
             sessions.open(NOW, NAMES, &mut long(0, 0, topic)).unwrap();
         }
@@ -549,6 +549,6 @@ mod tests {
         let full = sessions.sessions.len();
         let later = NOW + EVICTABLE_AFTER;
         assert!(matches!(sessions.open(later, NAMES, &mut long(0, 0, 30)), Ok((Session::Created(_), _))));
-        assert_eq!(sessions.sessions.len(), full, "one that was idle for long gave way");
+        assert_eq!(sessions.sessions.len(), full, "an idle session was evicted");
     }
 }

@@ -110,7 +110,7 @@ impl Security {
 
     /// Takes the next message of a SASL exchange.
     pub(crate) fn login_step(&mut self, cluster: &Cluster, now: Now, exchange: &Exchange, message: &[u8]) -> Step {
-        let authenticator = self.authenticator.as_mut().expect("it has begun the exchange");
+        let authenticator = self.authenticator.as_mut().expect("a SASL exchange has an authenticator");
         authenticator.step(now, cluster.image().security(), exchange, message)
     }
 
@@ -126,7 +126,7 @@ impl Security {
     ) -> Step {
         self.unverified.remove(&request);
         let now = Now { wall: network.wall(now), ..now };
-        let authenticator = self.authenticator.as_mut().expect("it has begun the exchange");
+        let authenticator = self.authenticator.as_mut().expect("a SASL exchange has an authenticator");
         authenticator.verified(now, cluster.image().security(), login, result)
     }
 

@@ -49,13 +49,16 @@ impl Verifications {
             let Some((address, queue)) = next.or_else(|| self.queues.first_key_value()) else { return };
             let request = queue[0];
             (self.last, self.running) = (Some(*address), self.running + 1);
-            effects.verifications.push(Verification { request, proof: self.take(request).expect("it is in a queue") });
+            effects.verifications.push(Verification {
+                request,
+                proof: self.take(request).expect("a queued verification has credentials"),
+            });
         }
     }
 
     fn take(&mut self, request: RequestId) -> Option<Proof> {
         let (address, proof) = self.waiting.remove(&request)?;
-        let queue = self.queues.get_mut(&address).expect("what waits is in a queue");
+        let queue = self.queues.get_mut(&address).expect("a waiting login is in its address's queue");
         queue.retain(|other| *other != request);
         if queue.is_empty() {
             self.queues.remove(&address);

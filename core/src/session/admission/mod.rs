@@ -227,7 +227,7 @@ impl Admission {
         while let Some(place @ (_, id)) = next {
             next = self.queue.range(place..).nth(1).copied();
             let account = &self.accounts[&id];
-            let frame = account.frame.expect("it is in the queue");
+            let frame = account.frame.expect("a queued connection has a pending frame");
             let gate = match account.borrowed.incomplete {
                 0 if account.unanswered >= WINDOW_BYTES_MAX => Gate::Closed,
                 0 => gate(id, frame.api),
@@ -369,7 +369,7 @@ impl Admission {
             }
         }
         for account in self.queue.iter().chain(&self.deferred).map(|(_, id)| &self.accounts[id]) {
-            let frame = account.frame.expect("it is in a queue");
+            let frame = account.frame.expect("a queued connection has a pending frame");
             for scope in account.scopes().filter(|_| frame.began + STARVED_AFTER <= now) {
                 let Some(Overdue { sum, needed, .. }) = by_scope.get_mut(&scope) else { continue };
                 // Close overdue clients only if that unblocks the frame, or if they hold over half the scope's memory.
@@ -435,7 +435,7 @@ impl Admission {
         if borrowed.total() > 0 {
             self.borrowers.remove(&id);
             for scope in scopes {
-                let sum = self.borrowed.get_mut(&scope).expect("it was added");
+                let sum = self.borrowed.get_mut(&scope).expect("a scope that borrowed memory has a total");
                 sum.incomplete -= borrowed.incomplete;
                 sum.complete -= borrowed.complete;
                 if sum.total() == 0 {

@@ -183,7 +183,7 @@ impl ClassicGroup {
         for member in self.members.values() {
             let mut liked = member.profile.protocols.iter();
             let vote = liked.find_map(|liked| votes.iter().position(|(name, _)| *name == &*liked.name));
-            votes[vote.expect("a member that shares no protocol with the others was refused")].1 += 1;
+            votes[vote.expect("every member supports one of the group's common protocols")].1 += 1;
         }
         let most = votes.iter().map(|(_, count)| *count).max()?;
         votes.iter().find(|(_, count)| *count == most).map(|(name, _)| (*name).into())
@@ -219,7 +219,7 @@ impl ClassicGroup {
     ///
     /// If there is no such member.
     pub(super) fn remove(&mut self, id: &MemberId, out: &mut Replies) {
-        let member = self.members.remove(id).expect("the command looked the member up");
+        let member = self.members.remove(id).expect("the member to remove is in the group");
         if let Some(waiter) = member.waiter() {
             waiter.answer(Err(Refusal::UnknownMember), out);
         }
@@ -263,7 +263,7 @@ impl ClassicGroup {
         self.phase = Phase::CompletingRebalance;
         let ids: Vec<MemberId> = self.members.keys().cloned().collect();
         for id in ids {
-            let member = self.members.get_mut(&id).expect("its id was just read");
+            let member = self.members.get_mut(&id).expect("the id comes from the group's members");
             member.assignment = Default::default();
             if let RebalanceStep::Joined(waiter) = member.place {
                 member.place = RebalanceStep::AwaitingSync;
@@ -280,7 +280,7 @@ impl ClassicGroup {
         let describe = |(id, member): (&MemberId, &Member)| JoinedMember {
             id: id.clone(),
             instance: member.profile.instance.clone(),
-            metadata: member.profile.metadata(protocol).expect("all members know the protocol").clone(),
+            metadata: member.profile.metadata(protocol).expect("every member supports the chosen protocol").clone(),
         };
         Joined {
             generation: self.generation,
@@ -306,7 +306,7 @@ impl ClassicGroup {
     pub(super) fn respond_to_sync(&mut self, id: &MemberId, waiter: Waiter, out: &mut Replies) {
         let assigned = self.assigned(&self.members[id]);
         waiter.answer(Ok(GroupReply::Assigned(assigned)), out);
-        self.members.get_mut(id).expect("it was just read").place = RebalanceStep::Assigned;
+        self.members.get_mut(id).expect("the id comes from the group's members").place = RebalanceStep::Assigned;
     }
 
     /// Checks that phase, leader, protocol and members are consistent.

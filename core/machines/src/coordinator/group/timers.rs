@@ -182,7 +182,7 @@ impl Timers {
         while self.given().map(|(.., weight)| weight).sum::<usize>() >= GROUP_IDS_GIVEN_MAX {
             let Some(loser) = self.eviction_candidate(user, group) else { return false };
             // The client of the evicted id requests a new one.
-            let mut timer = self.take(&loser).expect("it holds ids");
+            let mut timer = self.take(&loser).expect("a group with pending member ids has a timer");
             timer.given.pop_first();
             self.set(&loser, now, timer);
         }
@@ -234,8 +234,8 @@ impl Timers {
     /// The commands that are due.
     pub fn poll(&mut self, now: Monotonic, state: &GroupsState, out: &mut Vec<GroupCommand>) {
         while self.due.first().is_some_and(|(due, _)| *due <= now) {
-            let (_, name) = self.due.pop_first().expect("it was just seen");
-            let mut timer = self.groups.remove(&name).expect("what is due is known");
+            let (_, name) = self.due.pop_first().expect("the deadline queue is not empty");
+            let mut timer = self.groups.remove(&name).expect("a group with a deadline has a timer");
             timer.given.retain(|_, until| *until > now);
             let due = match state.get(&name) {
                 Some(group) => timer.look(now, self.term, self.initial_delay, group, |action| {

@@ -163,7 +163,7 @@ impl Node {
         self.runtime
             .take_results()
             .map(|(caller, result)| {
-                let Caller::Client(waiter) = caller else { panic!("only clients ask") };
+                let Caller::Client(waiter) = caller else { panic!("every caller in this test is a client") };
                 (waiter.request.sequence, result.map(AnyReply::of::<Lock>))
             })
             .collect()
@@ -196,7 +196,7 @@ fn requests_fail_with_their_entry_or_with_the_leadership() {
     let mut node = Node::new(false);
     let ((_, first), (second, _)) = (node.turn(&[1]), node.turn(&[2]));
     node.apply(1, first);
-    assert_eq!(node.results(), [], "the same token in another term");
+    assert_eq!(node.results(), [], "a token of another term completes no request");
     node.runtime.fail(second);
     assert_eq!(node.results(), [(2, Err(ErrorCode::NotCoordinator))]);
     node.runtime.resign(PARTITION);

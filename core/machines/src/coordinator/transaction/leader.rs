@@ -102,14 +102,15 @@ impl Leader<TransactionsState> for TransactionsLeader {
         let mut commands = Vec::new();
         while let Some((_, id)) = self.due.first().filter(|(at, _)| *at <= now).cloned() {
             let timeout @ Timeout { number, since, age, expires } =
-                self.stop_timeout(&id).expect("what is due has a timeout");
+                self.stop_timeout(&id).expect("a transaction with a deadline has a timeout");
             if expires <= now {
                 commands.push(TransactionCommand { id, action: Action::Expire { number } });
                 continue;
             }
             // Keep the remaining space of a full disk for aborts and markers.
             if !context.has_full_disk {
-                let age_ms = u32::try_from((age + now.since(since)).as_millis()).expect("it is below the timeout");
+                let age_ms = u32::try_from((age + now.since(since)).as_millis())
+                    .expect("a transaction's age is below its 32-bit timeout");
                 commands.push(TransactionCommand { id: id.clone(), action: Action::Age { number, age_ms } });
             }
             self.run_timeout(now, id, timeout);

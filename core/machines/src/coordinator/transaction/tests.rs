@@ -118,7 +118,7 @@ fn a_repeated_end_gets_the_same_response_and_the_opposite_one_an_error() {
 fn after_a_timeout_the_producer_cannot_commit_and_can_continue() {
     let mut log = Log::open();
     log.apply(Action::Expire { number: 0 }).unwrap();
-    assert_eq!(log.known().phase, Phase::Open, "the timeout of an earlier transaction");
+    assert_eq!(log.known().phase, Phase::Open, "an earlier transaction's timeout is ignored");
     log.apply(Action::Expire { number: 1 }).unwrap();
     log.complete();
     assert_eq!([1, 2].map(|version| log.end(version, producer(0), true)), [Err(Refusal::Fenced); 2]);

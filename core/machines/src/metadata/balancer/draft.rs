@@ -122,7 +122,7 @@ impl<'a> Draft<'a> {
     }
 
     fn slot(&self, node: NodeId) -> Slot {
-        self.nodes.binary_search_by_key(&node, |known| known.node.id).expect("a node with a replica is a member")
+        self.nodes.binary_search_by_key(&node, |known| known.node.id).expect("every replica's node is in the draft")
     }
 
     /// Skips nodes that are not members.

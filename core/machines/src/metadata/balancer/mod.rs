@@ -211,7 +211,7 @@ impl Plan {
             if facts.mode != BalanceMode::Auto && !is_required || next.len() == REASSIGNMENTS_MAX {
                 continue;
             }
-            let partition = image.partition_of_group(group).expect("the plan is of this image");
+            let partition = image.partition_of_group(group).expect("a planned partition is in the image");
             let from = partition.nodes();
             let change = if cause == MoveCause::Cancellation {
                 Change::Cancel

@@ -36,7 +36,7 @@ impl AddPartitions {
         }
         let count = topic.partitions.len();
         if self.to as usize != count || self.partitions.is_empty() {
-            return Err(Refusal::HasPartitions(i32::try_from(count).expect("a topic has few partitions")));
+            return Err(Refusal::HasPartitions(i32::try_from(count).expect("a partition count fits 31 bits")));
         }
         if count + self.partitions.len() > TOPIC_PARTITIONS_MAX as usize {
             return Err(Refusal::InvalidPartitions);

@@ -114,7 +114,7 @@ impl AlterMirror {
 
     /// The partitions that the topic still lacks.
     fn growth(&self, known: &Topic) -> Option<AddPartitions> {
-        let to = u32::try_from(known.partitions.len()).expect("a topic has few partitions");
+        let to = u32::try_from(known.partitions.len()).expect("a partition count fits 31 bits");
         let new = self.partitions.get(to.checked_sub(self.first_index)? as usize..).filter(|new| !new.is_empty())?;
         Some(AddPartitions { topic: known.id, to, partitions: new.to_vec(), are_pinned: false, user: None })
     }

@@ -40,7 +40,7 @@ impl FormCluster {
         state.image.cluster = Some(self.cluster);
         state.image.version = version;
         let last = self.members.iter().map(|member| member.replica.0).max();
-        state.next_replica = last.expect("consistent members are not empty") + 1;
+        state.next_replica = last.expect("a validated cluster has at least one member") + 1;
         Ok(MetadataOutcome::ClusterFormed)
     }
 

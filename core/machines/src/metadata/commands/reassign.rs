@@ -98,7 +98,7 @@ impl Reassignment {
             partition.factor_before_removal = None;
         }
         if cause == MoveCause::Removal && nodes.len() < before.len() {
-            let factor = u8::try_from(before.len()).expect("a partition has few replicas");
+            let factor = u8::try_from(before.len()).expect("a replication factor is at most REPLICAS_MAX");
             partition.factor_before_removal = partition.factor_before_removal.max(Some(factor));
         }
         if nodes.len() != before.len() || nodes.iter().any(|node| !before.contains(node)) {

@@ -34,7 +34,7 @@ impl SetNodeIntent {
         });
         match factors.max_by_key(|(replicas, _)| *replicas) {
             Some((replicas, topic)) if replicas > staying && !self.lowers_replicas => {
-                let small = |number| u8::try_from(number).expect("a partition has few replicas");
+                let small = |number| u8::try_from(number).expect("a replication factor is at most REPLICAS_MAX");
                 Err(Refusal::TooFewNodes { topic: topic.to_string(), replicas: small(replicas), nodes: small(staying) })
             }
             Some(_) | None => Ok(()),

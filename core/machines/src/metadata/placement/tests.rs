@@ -111,15 +111,11 @@ fn nodes_that_are_down_count_as_long_as_a_majority_of_each_partition_is_up() {
         assert_eq!(partition.len(), 5);
     }
     for partition in numbers(&image, 20, 4).unwrap() {
-        assert_eq!(
-            partition.iter().filter(|node| image.is_live(**node)).count(),
-            3,
-            "no more of the others than it takes"
-        );
+        assert_eq!(partition.iter().filter(|node| image.is_live(**node)).count(), 3, "live nodes are preferred");
     }
     take_down(&mut image, 1);
     let refusal = Refusal::InvalidReplicationFactor { asked: 4, live: 2 };
-    assert_eq!(numbers(&image, 1, 4), Err(refusal), "nobody could lead it");
+    assert_eq!(numbers(&image, 1, 4), Err(refusal), "no majority of the replicas would be live");
     for partition in numbers(&image, 20, 3).unwrap() {
         assert_eq!(partition.iter().filter(|node| image.is_live(**node)).count(), 2);
     }
@@ -172,7 +168,7 @@ fn a_node_that_comes_back_empty_gets_its_share_and_no_more() {
     let placed = numbers(&image, 30, 1).unwrap();
     assert_eq!(placed.iter().flatten().filter(|node| **node == NodeId(3)).count(), 10);
     let single = numbers(&image, 1, 1).unwrap();
-    assert_eq!(single, [[NodeId(3)]], "what cannot be shared goes to who has least");
+    assert_eq!(single, [[NodeId(3)]], "a single replica goes to the least loaded node");
 }
 
 #[test]

@@ -272,7 +272,7 @@ impl Acls {
         self.rules.retain(|_, by_name| !by_name.is_empty());
         self.len -= 1;
         for counts in self.counts_of(acl) {
-            let count = counts.get_mut(&acl.user).expect("every rule is counted");
+            let count = counts.get_mut(&acl.user).expect("the user of every stored ACL has a count");
             *count -= 1;
             if *count == 0 {
                 counts.remove(&acl.user);

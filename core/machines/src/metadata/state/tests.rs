@@ -126,7 +126,7 @@ impl Replica {
         };
         let mut out = ApplyOutput::default();
         self.state.apply(&entry, &mut out);
-        let [Response { token, response, .. }] = &out.responses[..] else { panic!("every command has one answer") };
+        let [Response { token, response, .. }] = &out.responses[..] else { panic!("every command has one response") };
         assert_eq!(*token, WaiterToken(self.index));
         assert_eq!(response.version, self.state.image.version);
         response.result.clone()
@@ -144,7 +144,7 @@ fn commands_are_refused_before_the_cluster_is_formed() {
     assert_eq!(replica.apply(create("t", 1, &[&[1]])), Err(Refusal::NotFormed));
     assert_eq!(replica.image().version(), ImageVersion(0));
     assert_eq!(replica.apply(form(3)), Ok(MetadataOutcome::ClusterFormed));
-    assert_eq!(replica.apply(form(3)), Ok(MetadataOutcome::ClusterFormed), "a new leader that did not know");
+    assert_eq!(replica.apply(form(3)), Ok(MetadataOutcome::ClusterFormed), "forming the same cluster is idempotent");
     let other = FormCluster { cluster: ClusterId(Uuid([1; 16])), members: Vec::new() };
     assert_eq!(replica.apply(MetadataCommand::FormCluster(other)), Err(Refusal::AlreadyFormed(CLUSTER)));
     assert_eq!(replica.image().cluster(), Some(CLUSTER));
@@ -191,7 +191,7 @@ fn a_replaced_directory_does_not_register() {
     assert_eq!(
         replica.apply(register(1, 4)),
         Err(Refusal::StaleBoot { node: NodeId(1), registered: BootNumber(5), offered: BootNumber(4) }),
-        "a request of an earlier start that was long on its way"
+        "a delayed registration of an earlier boot is refused"
     );
 }
 
@@ -211,7 +211,7 @@ fn a_wiped_node_gets_new_replicas_and_its_old_directory_never_comes_back() {
         MetadataOutcome::NodeRegistered { replica: ReplicaId(10), members: image.metadata_members() },
         "three replicas of group 0 and six of the topic came before"
     );
-    assert!(image.is_live(NodeId(2)), "although its boot numbers begin again");
+    assert!(image.is_live(NodeId(2)), "a new directory restarts its boot numbers");
     assert_eq!(image.node(NodeId(2)).unwrap().directory, directory(12));
 
     let delta = image.changes_since(&before);
@@ -225,7 +225,7 @@ fn a_wiped_node_gets_new_replicas_and_its_old_directory_never_comes_back() {
     assert_eq!(hosted(directory(12)), [(1, 11), (2, 12)]);
     assert!(hosted(directory(2)).is_empty());
     let (creation, own) = delta.creations(NodeId(2), directory(12)).next().unwrap();
-    assert_eq!(creation.member(own), None, "whoever joins later does not start with the first membership");
+    assert_eq!(creation.member(own), None, "a replacement replica is not an initial member");
     let members: Vec<u64> = creation.members.iter().map(|member| member.replica.0).collect();
     assert_eq!(members, [4, 5], "a replica that missed the topic's creation starts as the others did");
 
@@ -234,7 +234,7 @@ fn a_wiped_node_gets_new_replicas_and_its_old_directory_never_comes_back() {
     assert_eq!(replica.apply(replace(2, 2)), Err(gone.clone()));
     replica.apply(down(2, 1)).unwrap();
     assert_eq!(replica.apply(replace(2, 2)), Err(gone));
-    assert_eq!(replica.apply(replace(2, 12)), Ok(outcome), "the same again is a registration");
+    assert_eq!(replica.apply(replace(2, 12)), Ok(outcome), "a repeated replacement is idempotent");
     assert_eq!(ids(&replica.image().topic(topic_id(1)).unwrap().partitions[0].replicas), [4, 11]);
 
     // A second wipe leaves the group's initial replicas unchanged.
@@ -285,7 +285,7 @@ fn liveness_applies_to_one_boot() {
     replica.apply(set(1, false)).unwrap();
     assert!(!replica.image().is_live(NodeId(2)));
     replica.apply(register(2, 2)).unwrap();
-    assert!(replica.apply(set(1, false)).is_err(), "this was said about the start before");
+    assert!(replica.apply(set(1, false)).is_err(), "liveness of an earlier boot is refused");
     assert!(replica.image().is_live(NodeId(2)));
     let before = replica.image().version();
     replica.apply(set(2, true)).unwrap();
@@ -300,14 +300,14 @@ fn group_and_replica_ids_are_never_reused() {
     replica.apply(create("a", 2, &[&[3, 1]])).unwrap();
     let image = replica.image();
     let topic = image.topic_by_name("a").unwrap();
-    assert_eq!(topic.id, topic_id(2), "another topic than the deleted one");
+    assert_eq!(topic.id, topic_id(2), "a recreated topic has a new id");
     assert_eq!(topic.partitions[0].group, GroupId(3));
     let ids: Vec<u64> = topic.partitions[0].replicas.iter().map(|replica| replica.id.0).collect();
     assert_eq!(ids, [8, 9], "three replicas of group 0 and four of the deleted topic came before");
     assert_eq!(image.topic_of_group(GroupId(3)).unwrap().1, PartitionIndex(0));
     assert!(image.topic_of_group(GroupId(1)).is_none());
     assert!(image.is_deleted(GroupId(1)) && image.is_deleted(GroupId(2)));
-    assert!(!image.is_deleted(GroupId(3)) && !image.is_deleted(GroupId(4)), "unknown is not deleted");
+    assert!(!image.is_deleted(GroupId(3)) && !image.is_deleted(GroupId(4)), "an unknown group is not deleted");
     assert!(!image.is_deleted(GroupId::METADATA));
     assert_eq!(image.partition_count(), 1);
 }
@@ -387,8 +387,8 @@ fn a_topic_gets_more_partitions_and_keeps_those_it_has() {
     replica.apply(create("b", 2, &[&[1, 2]])).unwrap();
     let before = replica.image();
     assert_eq!(replica.apply(add(1, 2, &[&[3, 1], &[1, 2]])), Ok(MetadataOutcome::PartitionsAdded(topic_id(1))));
-    assert_eq!(replica.apply(add(1, 2, &[&[3, 1]])), Err(Refusal::HasPartitions(4)), "somebody was faster");
-    assert_eq!(replica.apply(add(2, 1, &[&[3]])), Err(Refusal::OutdatedPlan), "others have two replicas");
+    assert_eq!(replica.apply(add(1, 2, &[&[3, 1]])), Err(Refusal::HasPartitions(4)), "the partitions already exist");
+    assert_eq!(replica.apply(add(2, 1, &[&[3]])), Err(Refusal::OutdatedPlan), "the replication factor must match");
     assert_eq!(replica.apply(add(7, 1, &[&[3]])), Err(Refusal::UnknownTopic(topic_id(7))));
     let image = replica.image();
     let groups = |image: &MetadataImage| {
@@ -467,7 +467,7 @@ fn topics_of_one_user(nodes: u8, topics: u8) {
         assert_eq!(MetadataCommand::decode(command.kind(), &command.encode()).as_ref(), Ok(&command));
         command.apply(&mut replica.state, ImageVersion(12)).map(drop)
     };
-    assert_eq!((grow_as(1), grow_as(3)), (Err(Refusal::ShareFull), Ok(())), "it counts for whoever makes it larger");
+    assert_eq!((grow_as(1), grow_as(3)), (Err(Refusal::ShareFull), Ok(())), "growth is charged to the requester");
 }
 
 /// The image is in checkpoints: after a release, a change needs a new feature level.

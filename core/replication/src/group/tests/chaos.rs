@@ -426,7 +426,7 @@ fn run(seed: u64) -> (u64, Tally) {
     world.run(90_000);
     world.events.retain(|_, event| !matches!(event, Event::Propose | Event::Reconfigure));
     world.run(110_000);
-    let leader = world.leader().unwrap_or_else(|| panic!("seed {seed}: somebody leads"));
+    let leader = world.leader().unwrap_or_else(|| panic!("seed {seed}: no leader was elected"));
     let (state, term): (State, Term) = {
         let leader = &world.members[&leader];
         (leader.state, leader.group.as_ref().unwrap().term())
@@ -435,7 +435,7 @@ fn run(seed: u64) -> (u64, Tally) {
     assert!(!membership.is_joint(), "seed {seed}: no change is left half done");
     for replica in membership.members() {
         let member = &world.members[&replica.0];
-        assert_eq!(member.state, state, "seed {seed}: replica {replica} follows");
+        assert_eq!(member.state, state, "seed {seed}: replica {replica} has the leader's state");
         assert_eq!(member.group.as_ref().unwrap().term(), term, "seed {seed}");
     }
     (world.trace, world.tally)
@@ -457,5 +457,5 @@ fn replicas_agree_under_chaos_and_a_seed_always_gives_the_same_trace() {
         total.fetches += tally.fetches;
     }
     let met = [total.crashes, total.elections, total.installs, total.changes, total.joint, total.fetches];
-    assert!(met.iter().all(|&count| count as usize * stride(16) >= 32), "the runs meet everything: {total:?}");
+    assert!(met.iter().all(|&count| count as usize * stride(16) >= 32), "all event kinds occur: {total:?}");
 }

@@ -49,7 +49,7 @@ impl Cluster {
     }
 
     pub(super) fn member(&mut self, id: u64) -> &mut Member {
-        self.members.get_mut(&id).expect("a member of the test")
+        self.members.get_mut(&id).expect("the replica is in the test cluster")
     }
 
     pub(super) fn group(&mut self, id: u64) -> &mut super::super::Group {
@@ -72,7 +72,7 @@ impl Cluster {
     /// Delivers, syncs and applies until nothing moves.
     pub(super) fn settle(&mut self) {
         for round in 0.. {
-            assert!(round < 10_000, "the cluster comes to rest");
+            assert!(round < 10_000, "the cluster becomes idle");
             let mut moved = false;
             let ids: Vec<u64> = self.members.keys().copied().collect();
             for id in ids {
@@ -114,7 +114,7 @@ impl Cluster {
             return;
         }
         // Encode and decode, as the network does.
-        let message = Message::decode(Bytes::from(message.encode_to_vec())).expect("what was encoded");
+        let message = Message::decode(Bytes::from(message.encode_to_vec())).expect("an encoded message decodes");
         self.delivered.push(message.clone());
         if let Some(member) = self.members.get_mut(&message.to)
             && member.is_running()

@@ -130,7 +130,7 @@ impl Disk {
                     if let WalRecord::Entry(entry) | WalRecord::Fill(entry) = record
                         && entry.index == index
                     {
-                        self.damaged.insert(location.expect("entries have a place").offset);
+                        self.damaged.insert(location.expect("an entry has a disk location").offset);
                     }
                 }
             }
@@ -159,7 +159,7 @@ impl Disk {
             hard_state = HardState { term: image.truncated_term, vote: None, commit: image.truncated };
         }
         let log =
-            self.recover_log().behind(image.truncated, image.truncated_term).expect("it was applied, so it is there");
+            self.recover_log().behind(image.truncated, image.truncated_term).expect("the applied index is in the log");
         let start = GroupStart {
             group,
             replica: self.replica,

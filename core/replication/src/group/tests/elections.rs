@@ -16,7 +16,7 @@ use super::{
 fn a_cluster_elects_a_leader_and_replicates() {
     let mut cluster = Cluster::new(3);
     cluster.tick_elections();
-    let leader = cluster.leader().expect("somebody leads");
+    let leader = cluster.leader().expect("a leader is elected");
     cluster.propose(leader, "a");
     cluster.propose(leader, "b");
     cluster.tick(limits::HEARTBEAT_TICKS);
@@ -25,7 +25,7 @@ fn a_cluster_elects_a_leader_and_replicates() {
         assert_eq!(cluster.group(id).leader(), Some(ReplicaId(leader)));
     }
     let term = cluster.group(leader).term();
-    assert!(term > Term(1), "the term of the creation belongs to nobody");
+    assert!(term > Term(1), "the initial term has no leader");
     let change = RoleChange { term, role: Role::Leader, leader: Some(ReplicaId(leader)) };
     assert_eq!(cluster.member(leader).roles.last(), Some(&change));
     assert!(cluster.group(leader).applied_is_current_term());
@@ -59,11 +59,11 @@ fn election_timeouts_come_from_the_seeded_stream() {
     };
     for seed in 0..20 {
         let ticks = ticks_to_campaign(seed);
-        assert_eq!(ticks, ticks_to_campaign(seed), "the same stream gives the same timeouts");
+        assert_eq!(ticks, ticks_to_campaign(seed), "the same seed gives the same timeouts");
         let range = limits::ELECTION_TICKS..=2 * limits::ELECTION_TICKS;
         assert!(ticks.iter().all(|ticks| range.contains(ticks)), "{ticks:?}");
     }
-    assert_ne!(ticks_to_campaign(1), ticks_to_campaign(2), "and another one others");
+    assert_ne!(ticks_to_campaign(1), ticks_to_campaign(2), "another seed gives other timeouts");
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn a_vote_is_refused_during_the_leader_lease_unless_it_is_ignored() {
 
     cluster.group(2).campaign();
     cluster.settle();
-    assert_ne!(cluster.group(2).role(), Role::Leader, "3 heard of 1 just now");
+    assert_ne!(cluster.group(2).role(), Role::Leader, "replica 3 still honours the leader's lease");
 
     // With `ignore_lease` set, replica 3 grants the next vote request, although it ignored the first.
     cluster.group(3).ignore_lease(true);
@@ -132,7 +132,7 @@ fn a_leader_that_stepped_down_may_be_elected_again_at_once() {
     cluster.cut.extend([(1, 2), (2, 1)]);
     cluster.group(2).campaign();
     cluster.settle();
-    assert_ne!(cluster.group(2).role(), Role::Leader, "3 follows the old leader still");
+    assert_ne!(cluster.group(2).role(), Role::Leader, "replica 3 still honours the leader's lease");
     cluster.group(1).campaign();
     cluster.settle();
     assert_eq!(cluster.group(1).role(), Role::Leader);

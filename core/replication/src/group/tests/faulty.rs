@@ -46,13 +46,13 @@ impl Cluster {
 
     /// Repairs the first faulty entry from another member. Returns false if none has it.
     fn repair(&mut self, id: u64) -> bool {
-        let entry = self.group(id).faulty().next().expect("something is lost");
+        let entry = self.group(id).faulty().next().expect("the replica has a faulty entry");
         for other in self.members.keys().copied().collect::<Vec<_>>() {
             if other != id
                 && self.member(other).is_running()
                 && let Some(payload) = self.copy(other, entry.index, entry.term, entry.crc)
             {
-                let record = self.group(id).repair(entry.index, entry.term, payload).expect("it is what is missing");
+                let record = self.group(id).repair(entry.index, entry.term, payload).expect("the payload matches");
                 let (write, placed) = self.member(id).disk.append(vec![record]);
                 self.group(id).wrote_repair(entry.index, write);
                 for (index, term, location) in placed {
@@ -84,16 +84,16 @@ fn a_commit_counts_intact_copies() {
     cluster.cut.remove(&(2, 1));
     let (_, index) = cluster.propose(1, "c");
     cluster.tick(3 * limits::HEARTBEAT_TICKS);
-    assert_eq!(cluster.group(2).last_index(), index, "it takes what comes");
-    assert_eq!(cluster.acknowledged(2), FIRST.0, "and acknowledges nothing from the lost entry on");
+    assert_eq!(cluster.group(2).last_index(), index, "a faulty replica still appends");
+    assert_eq!(cluster.acknowledged(2), FIRST.0, "acknowledgements stop before the faulty entry");
     assert!(cluster.group(1).commit_index() < index);
-    assert_eq!(cluster.applied(2), ["a"], "nothing lost is applied, nor what follows");
+    assert_eq!(cluster.applied(2), ["a"], "apply stops before the faulty entry");
 
     assert!(cluster.repair(2));
     cluster.member(2).pump();
     assert_eq!(cluster.acknowledged(2), FIRST.0, "a repair counts when it is durable");
     cluster.settle();
-    assert_eq!(cluster.acknowledged(2), index.0, "what was held back goes out at once");
+    assert_eq!(cluster.acknowledged(2), index.0, "withheld acknowledgements are sent at once");
     assert_eq!(cluster.group(1).commit_index(), index);
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
     assert_eq!(cluster.applied(2), ["a", "b", "c"]);
@@ -150,7 +150,7 @@ fn a_faulty_replica_votes_with_its_whole_log_and_never_leads() {
     };
     assert_eq!(cluster.group(2).step(timeout_now), Err(Refused::Faulty));
 
-    assert!(cluster.repair(2), "3 leads nobody, and gives what it has");
+    assert!(cluster.repair(2), "a follower can supply the payload");
     cluster.settle();
     cluster.tick_elections();
     assert_eq!(cluster.group(2).role(), Role::Leader);
@@ -165,7 +165,7 @@ fn a_faulty_replica_votes_after_the_lease_expires() {
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
     cluster.isolate(1);
     cluster.tick_elections();
-    assert_eq!(cluster.group(3).role(), Role::Leader, "with the vote of 2");
+    assert_eq!(cluster.group(3).role(), Role::Leader, "the faulty replica's vote elects replica 3");
 }
 
 #[test]
@@ -195,13 +195,13 @@ fn repair_accepts_only_the_matching_payload() {
     let other = Payload { context, data };
     assert_eq!(cluster.group(2).repair(entry.index, entry.term, other), None, "another payload of the same length");
     assert_eq!(cluster.group(2).repair(entry.index, Term(entry.term.0 + 1), whole.clone()), None);
-    assert_eq!(cluster.group(2).repair(LogIndex(FIRST.0 + 1), entry.term, whole.clone()), None, "that one is intact");
+    assert_eq!(cluster.group(2).repair(LogIndex(FIRST.0 + 1), entry.term, whole.clone()), None, "the entry is intact");
     assert_eq!(cluster.group(3).copy_of(entry.index, Term(entry.term.0 + 1), entry.crc), Copy::Absent);
     assert_eq!(cluster.group(3).copy_of(LogIndex(99), entry.term, entry.crc), Copy::Absent);
     assert_eq!(cluster.group(2).copy_of(entry.index, entry.term, entry.crc), Copy::Faulty);
     let record = cluster.group(2).repair(entry.index, entry.term, whole.clone());
     assert!(matches!(record, Some(WalRecord::Fill(fill)) if (fill.index, fill.term) == (entry.index, entry.term)));
-    assert_eq!(cluster.group(2).repair(entry.index, entry.term, whole), None, "it is on its way");
+    assert_eq!(cluster.group(2).repair(entry.index, entry.term, whole), None, "the repair is already being written");
 }
 
 #[test]
@@ -235,8 +235,8 @@ fn an_applied_entry_that_turns_out_to_be_damaged_is_not_needed_again() {
     cluster.heal();
     cluster.tick(4 * limits::HEARTBEAT_TICKS);
     assert_eq!((cluster.group(1).role(), cluster.group(1).is_faulty()), (Role::Leader, false));
-    assert!(cluster.group(1).log().truncated_index() >= FIRST, "the log begins behind it");
-    assert_eq!(cluster.state(3), cluster.state(1), "3 got the state instead");
+    assert!(cluster.group(1).log().truncated_index() >= FIRST, "the damaged entry is compacted");
+    assert_eq!(cluster.state(3), cluster.state(1), "replica 3 catches up by snapshot");
 }
 
 #[test]

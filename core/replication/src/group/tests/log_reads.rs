@@ -26,7 +26,7 @@ fn a_lagging_member_is_served_from_disk() {
     cluster.heal();
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
     assert_eq!(cluster.applied(3), ["a", "b", "c", "d"]);
-    assert_eq!(cluster.group(1).cached_bytes(), 0, "what was read back is gone again");
+    assert_eq!(cluster.group(1).cached_bytes(), 0, "payloads read from disk are released");
 }
 
 #[test]
@@ -35,10 +35,10 @@ fn one_read_serves_all_that_wait_for_it_and_a_failed_one_is_repeated() {
     cluster.member(1).holds_fetches = true;
     cluster.heal();
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
-    assert_eq!(cluster.member(1).fetches.len(), 1, "however often it was tried");
+    assert_eq!(cluster.member(1).fetches.len(), 1, "retries share one disk read");
     assert_eq!(cluster.applied(3), [""; 0]);
     let fetch = cluster.member(1).fetches.pop_front().unwrap();
-    assert_eq!(fetch.locations.len(), 4, "all that fits into a message");
+    assert_eq!(fetch.locations.len(), 4, "the read covers one full message");
     cluster.group(1).fetch_failed(fetch.first);
     cluster.settle();
     cluster.tick(2 * limits::HEARTBEAT_TICKS);

@@ -162,7 +162,7 @@ impl Member {
         // A real node also restarts its random stream at each boot.
         let stream = Stream::new(self.seed, NodeId(self.id.0 as i32), "election", GROUP.0);
         let logger = Logger::root(Discard, slog::o!());
-        self.group = Some(Group::new(start, stream, &logger).expect("what the disk holds is consistent"));
+        self.group = Some(Group::new(start, stream, &logger).expect("the recovered state is consistent"));
         self.state = state;
         self.applied.clear();
     }
@@ -238,7 +238,7 @@ impl Member {
     fn apply(&mut self) -> bool {
         let group = self.group.as_mut().expect("the replica runs");
         let before = group.applied();
-        match group.next_committed(64 << 10).expect("commands are ours") {
+        match group.next_committed(64 << 10).expect("committed commands have valid headers") {
             Committed::Entries(entries) => {
                 for entry in &entries {
                     self.state.apply(&entry.data);
@@ -249,7 +249,7 @@ impl Member {
                         state: self.state,
                     });
                 }
-                group.applied_to(entries.last().expect("never empty").index);
+                group.applied_to(entries.last().expect("a batch of committed entries is not empty").index);
                 true
             }
             Committed::Reading | Committed::None => group.applied() > before,

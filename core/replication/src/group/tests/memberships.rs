@@ -47,7 +47,7 @@ fn a_new_replica_is_a_learner_before_it_votes() {
     assert!(cluster.group(1).has_caught_up(ReplicaId(2)));
     cluster.change(1, &[Promote(ReplicaId(2))]);
     assert_eq!(cluster.membership(2), Membership::new(ids(&[1, 2]), []));
-    assert_eq!(cluster.state(1), cluster.state(2), "by state transfer and what followed");
+    assert_eq!(cluster.state(1), cluster.state(2), "the learner catches up by snapshot and log");
     cluster.propose(1, "b");
     cluster.tick(limits::HEARTBEAT_TICKS);
     assert_eq!(cluster.applied(2), ["b"]);
@@ -102,9 +102,9 @@ fn a_removed_leader_steps_down() {
     assert_eq!(cluster.membership(2), Membership::new(ids(&[1, 3]), []));
     assert_eq!(cluster.group(2).role(), Role::Follower);
     let last = cluster.member(2).memberships.last().unwrap();
-    assert!(last.removed, "its caller is told to destroy it");
+    assert!(last.removed, "the replica reports its own removal");
     cluster.tick_elections();
-    let leader = cluster.leader().expect("the others go on");
+    let leader = cluster.leader().expect("the remaining voters elect a leader");
     assert_ne!(leader, 2);
 }
 
@@ -152,7 +152,7 @@ fn ids_of_removed_replicas_do_not_come_back_after_a_restart() {
     let refused = cluster.group(1).propose_membership(&[AddLearner(ReplicaId(3))], AssignmentNumber(0));
     assert_eq!(refused, Err(MembershipError::Reused(ReplicaId(3))));
     cluster.group(1).introduce(ReplicaId(3));
-    assert!(!cluster.group(1).known.contains(&ReplicaId(3)), "nor is it listened to");
+    assert!(!cluster.group(1).known.contains(&ReplicaId(3)), "the removed replica's messages are refused");
 }
 
 /// raft-rs may fail to leave a joint membership when the leader that entered it is gone.
@@ -191,12 +191,12 @@ fn a_leader_that_the_joint_change_removes_hands_over_before_it_ends() {
     cluster.settle();
     cluster.ignore_leases(false);
     cluster.tick(6 * limits::HEARTBEAT_TICKS);
-    let leader = cluster.leader().expect("somebody leads");
+    let leader = cluster.leader().expect("a leader is elected");
     assert_ne!(leader, 2);
     assert_eq!(cluster.membership(leader), Membership::new(ids(&[1, 3, 4]), []));
     let led = cluster.member(2).roles.iter().any(|change| change.role == Role::Leader);
-    assert!(led, "it did lead");
-    assert!(cluster.sent(MessageType::MsgTimeoutNow) > 0, "and handed over");
+    assert!(led, "the removed replica was the leader");
+    assert!(cluster.sent(MessageType::MsgTimeoutNow) > 0, "the leader transferred its leadership");
 }
 
 /// A removed replica keeps its term and may campaign for a while; it must not depose anybody.
@@ -224,6 +224,6 @@ fn a_membership_keeps_the_assignment_of_its_last_change() {
     cluster.tick(4 * limits::HEARTBEAT_TICKS);
     let expected = Membership { assignment: AssignmentNumber(9), ..Membership::new(ids(&[1, 2, 4]), []) };
     for member in [1, 2, 4] {
-        assert_eq!(cluster.membership(member), expected, "also after the joint configuration");
+        assert_eq!(cluster.membership(member), expected, "the membership persists after the joint configuration");
     }
 }

@@ -216,7 +216,7 @@ fn small_entries_do_not_hold_on_to_the_frame_they_came_in() {
     cluster.group(2).step(message).unwrap();
     cluster.settle();
     let applied = &cluster.member(2).applied;
-    let [.., small, large] = applied.as_slice() else { panic!("both are applied") };
+    let [.., small, large] = applied.as_slice() else { panic!("both entries are applied") };
     assert_eq!((small.data.len(), large.data.len()), (100, limits::BATCH_SHARED_BYTES_MIN));
     assert!(!within.contains(&small.data.as_ptr()), "copied");
     assert!(within.contains(&large.data.as_ptr()), "shared");
@@ -255,7 +255,7 @@ fn a_follower_that_lags_with_apply_drops_appends() {
             Err(refused) => break refused,
         }
         cluster.member(2).pump();
-        assert!(index < next + 10, "the bound holds");
+        assert!(index < next + 10, "unapplied entries are bounded");
     };
     assert_eq!(refused, Refused::Full);
 

@@ -36,23 +36,23 @@ fn nothing_is_sent_before_the_term_is_durable() {
     cluster.group(1).campaign();
     cluster.settle();
     assert_eq!(cluster.group(1).role(), Role::Leader);
-    assert_eq!(cluster.delivered.len(), 0, "the election itself");
+    assert_eq!(cluster.delivered.len(), 0, "nothing is sent before the term is durable");
     // Later proposals and heartbeats are in the same unsynced term.
     cluster.propose(1, "lost");
     cluster.group(1).beat();
     cluster.settle();
-    assert_eq!(cluster.delivered.len(), 0, "and everything after it");
+    assert_eq!(cluster.delivered.len(), 0, "nothing is sent before the term is durable");
 
     let first_term = cluster.group(1).term();
     cluster.member(1).crash(0);
     cluster.member(1).start();
     cluster.slow_disks.clear();
     cluster.elect(1);
-    assert_eq!(cluster.group(1).term(), first_term, "the crash took the term with it");
+    assert_eq!(cluster.group(1).term(), first_term, "the crash lost the unsynced term");
     cluster.propose(1, "kept");
     cluster.tick(limits::HEARTBEAT_TICKS);
     assert_eq!(cluster.applied(1), ["kept"]);
-    assert_eq!(cluster.applied(2), ["kept"], "the learner never saw the lost one");
+    assert_eq!(cluster.applied(2), ["kept"], "the learner never saw the lost entry");
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn a_durable_leader_sends_entries_before_they_are_durable() {
     let (_, index) = cluster.propose(1, "a");
     cluster.settle();
     assert_eq!(cluster.group(1).commit_index(), index, "the disks of the other two suffice");
-    assert!(cluster.applied(1).is_empty(), "but nothing is applied that this disk could lose (rule 14)");
+    assert!(cluster.applied(1).is_empty(), "only locally durable entries are applied");
     cluster.member(1).sync_all();
     assert_eq!(cluster.applied(1), ["a"]);
 }
@@ -99,7 +99,7 @@ fn the_last_voter_waits_for_its_disk_before_it_campaigns() {
         cluster.group(1).campaign();
         cluster.settle();
     }
-    assert_eq!(cluster.group(1).role(), Role::Follower, "not before the disk is through");
+    assert_eq!(cluster.group(1).role(), Role::Follower, "the campaign waits for the disk sync");
     cluster.member(1).sync_all();
     cluster.tick(1);
     assert_eq!(cluster.group(1).role(), Role::Leader);
@@ -120,7 +120,7 @@ fn a_repeated_append_is_acknowledged_only_when_durable() {
 
     cluster.group(2).step(append).unwrap();
     cluster.settle();
-    assert_eq!(cluster.sent(MessageType::MsgAppendResponse), responses, "neither the first nor the second is answered");
+    assert_eq!(cluster.sent(MessageType::MsgAppendResponse), responses, "no append is acknowledged before the sync");
     assert!(cluster.group(1).commit_index() < index);
 
     cluster.member(2).sync_all();
@@ -138,7 +138,7 @@ fn a_vote_is_sent_only_when_it_is_durable() {
     assert_eq!(cluster.sent(MessageType::MsgRequestVoteResponse), 0);
     cluster.member(2).crash(0);
     cluster.member(2).start();
-    assert_eq!(cluster.group(2).term(), Term(1), "2 forgot that it was asked");
+    assert_eq!(cluster.group(2).term(), Term(1), "replica 2 lost its unsynced vote");
     cluster.slow_disks.clear();
     cluster.elect(1);
 }
@@ -280,13 +280,13 @@ fn the_commit_index_is_written_only_with_entries() {
     member.sync_all();
     member.crash(0);
     member.start();
-    assert_eq!(member.group().commit_index(), LogIndex(2), "what the last write knew");
+    assert_eq!(member.group().commit_index(), LogIndex(2), "the commit index is that of the last write");
 
     member.group().campaign();
     member.pump();
     member.sync_all();
     assert_eq!(member.group().commit_index(), LogIndex(4));
     let record = member.group().commit_record();
-    assert!(matches!(record, Some(WalRecord::HardState { commit: LogIndex(4), .. })), "but may be had");
+    assert!(matches!(record, Some(WalRecord::HardState { commit: LogIndex(4), .. })), "a commit record is available");
     assert_eq!(member.group().commit_record(), None, "once");
 }

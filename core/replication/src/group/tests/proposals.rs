@@ -31,7 +31,7 @@ fn messages_keep_their_size_limit() {
     let largest = cluster.delivered.iter().map(|message| message.encoded_len() as u64).max().unwrap();
     assert!(largest <= limits::RAFT_MESSAGE_BYTES_MAX + 4096, "{largest}");
     let appends = cluster.delivered.iter().filter(|message| message.entries.len() > 1).count();
-    assert!(appends > 0, "and several entries share a message");
+    assert!(appends > 0, "several entries share a message");
 }
 
 /// raft-rs forwards a follower's proposal to the leader, silently.
@@ -138,11 +138,11 @@ fn the_end_of_a_leadership_is_reported() {
     cluster.member(1).roles.clear();
     cluster.heal();
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
-    let change = *cluster.member(1).roles.last().expect("a change");
+    let change = *cluster.member(1).roles.last().expect("a role change is reported");
     assert!(change.term > term && change.role == Role::Follower);
     assert_eq!(change.leader, Some(ReplicaId(2)));
     assert_eq!(cluster.applied(1), ["kept"]);
-    assert_ne!(cluster.group(1).log().log_term(index), term, "its place was taken");
+    assert_ne!(cluster.group(1).log().log_term(index), term, "the entry was overwritten");
 }
 
 /// A new leader knows the commit index only after it has committed an entry of its own term.
@@ -154,7 +154,7 @@ fn a_new_leader_does_not_know_the_commit_index_yet() {
     cluster.settle();
     cluster.lost.insert(MessageType::MsgAppend);
     cluster.elect(2);
-    assert!(cluster.group(2).commit_index() < index, "committed by 1, which 2 was not told");
+    assert!(cluster.group(2).commit_index() < index, "replica 2 has not learned the commit index");
     assert!(!cluster.group(2).commit_is_current_term());
     cluster.heal();
     cluster.tick(2 * limits::HEARTBEAT_TICKS);

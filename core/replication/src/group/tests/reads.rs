@@ -17,7 +17,7 @@ fn a_read_is_confirmed_by_a_majority_and_waits_for_apply() {
     cluster.settle();
     cluster.group(1).read_index(ReadToken(1)).unwrap();
     cluster.settle();
-    assert!(cluster.member(1).reads_ready.is_empty(), "what it has to see is not applied");
+    assert!(cluster.member(1).reads_ready.is_empty(), "the read index is not applied yet");
     cluster.member(1).holds_apply = false;
     cluster.settle();
     assert_eq!(cluster.member(1).reads_ready, [(ReadToken(1), index)]);
@@ -32,7 +32,7 @@ fn a_deposed_leader_serves_no_read() {
     cluster.elect(2);
     cluster.propose(2, "newer");
     cluster.settle();
-    assert_eq!(cluster.group(1).role(), Role::Leader, "it does not know yet");
+    assert_eq!(cluster.group(1).role(), Role::Leader, "the deposed leader has not seen the new term");
     cluster.group(1).read_index(ReadToken(1)).unwrap();
     cluster.settle();
     assert!(cluster.member(1).reads_ready.is_empty());
@@ -54,7 +54,7 @@ fn reads_share_rounds() {
     }
     cluster.settle();
     assert_eq!(cluster.member(1).reads_ready.len(), 100);
-    assert_eq!(cluster.sent(MessageType::MsgHeartbeat), heartbeats + 2, "one to each follower");
+    assert_eq!(cluster.sent(MessageType::MsgHeartbeat), heartbeats + 2, "one heartbeat goes to each follower");
 }
 
 /// raft-rs drops a read if the leader has not yet committed in its term. `Group` queues the read instead.

@@ -37,12 +37,12 @@ fn behind() -> Cluster {
 fn a_member_that_needs_compacted_entries_is_offered_a_snapshot() {
     let mut cluster = behind();
     assert_eq!(cluster.member(1).snapshots_wanted, [ReplicaId(3)].into());
-    assert_eq!(cluster.sent(MessageType::MsgSnapshot), 0, "nothing is made up");
+    assert_eq!(cluster.sent(MessageType::MsgSnapshot), 0, "no snapshot is sent before one is provided");
     cluster.member(1).provide_snapshots();
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
     assert_eq!(cluster.sent(MessageType::MsgSnapshot), 1);
 
-    let offer = cluster.member(3).offers.pop_front().expect("an offer");
+    let offer = cluster.member(3).offers.pop_front().expect("a snapshot is offered");
     assert_eq!(offer.from, ReplicaId(1));
     assert!(cluster.member(3).install(&offer));
     cluster.group(1).report_snapshot(ReplicaId(3), SnapshotOutcome::Installed);
@@ -71,7 +71,7 @@ fn a_replica_votes_and_campaigns_during_a_transfer() {
     cluster.group(3).ignore_lease(true);
     cluster.group(3).campaign();
     cluster.settle();
-    assert_ne!(cluster.group(3).role(), Role::Leader, "refused: its log is behind");
+    assert_ne!(cluster.group(3).role(), Role::Leader, "a candidate with a shorter log loses");
     for _ in 0..4 * limits::ELECTION_TICKS {
         cluster.group(3).tick();
         cluster.settle();
@@ -96,7 +96,7 @@ fn a_failed_transfer_is_reported_and_repeated() {
     assert_eq!(state(&mut cluster), ReplicationState::Snapshot);
     cluster.member(3).offers.clear();
     cluster.tick(4 * limits::HEARTBEAT_TICKS);
-    assert_eq!(cluster.sent(MessageType::MsgSnapshot), 1, "it waits");
+    assert_eq!(cluster.sent(MessageType::MsgSnapshot), 1, "the leader waits for the transfer's result");
     assert_eq!(state(&mut cluster), ReplicationState::Snapshot);
 
     cluster.group(1).report_snapshot(ReplicaId(3), SnapshotOutcome::Failed);
@@ -115,14 +115,14 @@ fn a_snapshot_names_its_receiver() {
     cluster.propose(1, "a");
     cluster.settle();
     let refused = cluster.group(1).provide_snapshot(ReplicaId(3), bytes::Bytes::new());
-    assert_eq!(refused, Err(SnapshotError::NotMember(ReplicaId(3))), "it would predate the membership of 3");
+    assert_eq!(refused, Err(SnapshotError::NotMember(ReplicaId(3))), "the snapshot predates replica 3");
     let refused = cluster.group(2).provide_snapshot(ReplicaId(1), bytes::Bytes::new());
     assert_eq!(refused, Err(SnapshotError::NotLeader { leader: Some(ReplicaId(1)) }));
 
     cluster.members.insert(3, Member::newcomer(3, [1, 2], 1));
     cluster.group(1).propose_membership(&[MembershipStep::AddLearner(ReplicaId(3))], AssignmentNumber(0)).unwrap();
     cluster.tick(4 * limits::HEARTBEAT_TICKS);
-    assert_eq!(cluster.sent(MessageType::MsgSnapshot), 1, "one was enough");
+    assert_eq!(cluster.sent(MessageType::MsgSnapshot), 1, "the snapshot is offered only once");
     assert!(cluster.group(3).membership().contains(ReplicaId(3)));
 }
 
@@ -132,7 +132,7 @@ fn replication_continues_after_a_newer_snapshot_than_announced() {
     let mut cluster = behind();
     cluster.member(1).provide_snapshots();
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
-    let announced = cluster.member(3).offers.pop_front().expect("an offer");
+    let announced = cluster.member(3).offers.pop_front().expect("a snapshot is offered");
     cluster.propose(1, "e");
     cluster.settle();
     cluster.member(1).checkpoint(0);
@@ -146,16 +146,16 @@ fn replication_continues_after_a_newer_snapshot_than_announced() {
     let stranger = SnapshotPosition { index: LogIndex(position.index.0 + 1), ..position };
     cluster.group(1).installed(ReplicaId(3), stranger);
     let state = |cluster: &mut Cluster| cluster.group(1).progress_of(ReplicaId(3)).unwrap().state;
-    assert_eq!(state(&mut cluster), ReplicationState::Snapshot, "it has no such entry itself");
+    assert_eq!(state(&mut cluster), ReplicationState::Snapshot, "a snapshot beyond the leader's log is ignored");
 
     assert!(cluster.member(3).install(&later));
-    assert_eq!(cluster.group(3).leader(), Some(ReplicaId(1)), "it stays with the leader that it followed");
+    assert_eq!(cluster.group(3).leader(), Some(ReplicaId(1)), "the replica keeps its leader");
     cluster.member(3).outbox.clear();
     cluster.group(1).installed(ReplicaId(3), position);
     cluster.propose(1, "f");
     cluster.settle();
     assert_eq!(cluster.applied(3), ["f"]);
-    assert_eq!(cluster.sent(MessageType::MsgSnapshot), 1, "it was not announced again");
+    assert_eq!(cluster.sent(MessageType::MsgSnapshot), 1, "the snapshot is offered only once");
     cluster.group(1).installed(ReplicaId(3), position);
     cluster.propose(1, "g");
     cluster.settle();
@@ -170,7 +170,7 @@ fn a_replica_acknowledges_an_installed_snapshot() {
     let mut cluster = behind();
     cluster.member(1).provide_snapshots();
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
-    let offer = cluster.member(3).offers.pop_front().expect("an offer");
+    let offer = cluster.member(3).offers.pop_front().expect("a snapshot is offered");
     assert!(cluster.member(3).install(&offer));
     cluster.settle();
     assert_ne!(cluster.group(1).progress_of(ReplicaId(3)).unwrap().state, ReplicationState::Snapshot);
@@ -184,10 +184,10 @@ fn only_a_newer_snapshot_of_a_known_term_is_installed() {
     let commit = cluster.group(3).commit_index();
     let may = |cluster: &mut Cluster, id, index, term| cluster.group(id).may_switch(SnapshotPosition { index, term });
     assert!(may(&mut cluster, 3, last, term));
-    assert!(!may(&mut cluster, 3, commit, term), "it is here");
+    assert!(!may(&mut cluster, 3, commit, term), "the index is already committed locally");
     assert!(!may(&mut cluster, 3, last, Term(term.0 + 1)), "a vote of that term could be forgotten");
-    assert!(!may(&mut cluster, 1, LogIndex(last.0 + 1), term), "it leads");
-    assert!(!may(&mut cluster, 2, last, term), "its log has the entry");
+    assert!(!may(&mut cluster, 1, LogIndex(last.0 + 1), term), "a leader installs no snapshot");
+    assert!(!may(&mut cluster, 2, last, term), "the log already has the entry");
 }
 
 #[test]

@@ -79,7 +79,7 @@ impl World {
     fn step(&mut self) {
         let now = self.now;
         while self.wire.front().is_some_and(|frame| frame.0 <= now) {
-            let (_, from, to, heard) = self.wire.pop_front().expect("a frame is there");
+            let (_, from, to, heard) = self.wire.pop_front().expect("a frame is in flight");
             if let Some(node) = self.nodes.get_mut(&to) {
                 node.inbox.push((from, heard));
             }
@@ -136,7 +136,7 @@ impl World {
         let (when, _) = verdicts
             .iter()
             .find(|(_, verdict)| *verdict == Verdict::Down(other))
-            .unwrap_or_else(|| panic!("{node} noticed nothing: {verdicts:?}"));
+            .unwrap_or_else(|| panic!("{node} did not mark its peer down: {verdicts:?}"));
         when.since(since)
     }
 }
@@ -151,7 +151,7 @@ fn two_healthy_nodes_are_up_at_once_and_stay_so() {
     world.run_for(300);
     assert!(world.is_up(A, B) && world.is_up(B, A));
     world.run_for(120_000);
-    assert_eq!(world.verdicts(A).len(), 1, "up, and nothing else for two minutes");
+    assert_eq!(world.verdicts(A).len(), 1, "the peer stays up for two minutes");
     assert_eq!(world.verdicts(B).len(), 1);
 }
 
@@ -191,7 +191,7 @@ fn a_partial_partition_affects_only_the_cut_pair() {
     world.run_for(5000);
     assert!(!world.is_up(A, C) && !world.is_up(C, A), "B's view of either does not count");
     assert!(world.is_up(A, B) && world.is_up(B, A) && world.is_up(B, C) && world.is_up(C, B));
-    assert_eq!(world.verdicts(B).len(), 2, "the bridge saw both come up and nothing else");
+    assert_eq!(world.verdicts(B).len(), 2, "B sees both peers come up and stay up");
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn a_paused_node_is_declared_down_and_declares_no_peer_down() {
     let noticed = world.down_after(A, B, since);
     assert!(milliseconds(noticed) <= 600, "{noticed:?}");
     assert!(world.is_up(A, B));
-    assert_eq!(world.verdicts(B), [], "B did not run: A's silence was its own");
+    assert_eq!(world.verdicts(B), [], "a paused node marks no peer down");
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn a_failed_redial_marks_the_peer_down_at_once() {
     let now = world.now;
     let detector = &mut world.node(A).detector;
     detector.handle_link(now, B, LinkChange::Lost);
-    assert_eq!(detector.poll(now).collect::<Vec<_>>(), [], "a lost connection alone is not the end");
+    assert_eq!(detector.poll(now).collect::<Vec<_>>(), [], "one lost connection does not mark the peer down");
     detector.handle_link(now, B, LinkChange::DialFailed);
     assert_eq!(detector.poll(now).collect::<Vec<_>>(), [Verdict::Down(B)]);
 }
@@ -303,10 +303,10 @@ fn an_echo_from_before_a_lost_connection_does_not_keep_the_peer_up() {
     detector.handle_link(at(26), B, LinkChange::DialFailed);
     assert_eq!(detector.poll(at(26)).collect::<Vec<_>>(), [Verdict::Up(B), Verdict::Down(B)]);
     detector.handle_frame(at(27), B, &echo(third));
-    assert_eq!(detector.poll(at(27)).collect::<Vec<_>>(), [], "nor does it revise the verdict");
+    assert_eq!(detector.poll(at(27)).collect::<Vec<_>>(), [], "an old echo does not mark the peer up");
     let fourth = detector.stamp(at(28), B).ping;
     detector.handle_frame(at(30), B, &echo(fourth));
-    assert_eq!(detector.poll(at(30)).collect::<Vec<_>>(), [Verdict::Up(B)], "what was sent after the verdict counts");
+    assert_eq!(detector.poll(at(30)).collect::<Vec<_>>(), [Verdict::Up(B)], "the echo of a new ping marks the peer up");
 }
 
 #[test]
@@ -361,7 +361,7 @@ fn false_alarms_double_the_limit_up_to_the_election_timeout_and_it_decays() {
         while world.is_up(A, B) {
             world.run_for(5);
             waited += 5;
-            assert!(waited < 10_000, "a dead pair is found at last");
+            assert!(waited < 10_000, "a dead peer is eventually marked down");
         }
         waits.push(milliseconds(world.down_after(A, B, since)));
         world.run_for(100);
@@ -418,7 +418,7 @@ fn frames_that_waited_in_a_cut_do_not_revive_a_dead_node() {
     for heard in &held {
         detector.handle_frame(at(1000), B, heard);
     }
-    assert!(!detector.is_up(B), "these are older than the verdict");
+    assert!(!detector.is_up(B), "delayed frames do not mark the peer up");
 }
 
 #[test]
@@ -459,7 +459,7 @@ fn a_peer_that_never_responds_is_reported_once() {
     }
     assert_eq!(verdicts, [Verdict::Down(B)]);
     detector.set_peers(at(2000), [C]);
-    assert_eq!(detector.next_deadline(), Some(at(2500)), "a forgotten peer needs no attention");
+    assert_eq!(detector.next_deadline(), Some(at(2500)), "a removed peer has no deadline");
 }
 
 #[test]

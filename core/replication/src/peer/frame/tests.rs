@@ -69,7 +69,7 @@ fn append(payloads: &[Bytes]) -> Message {
 }
 
 fn raft(frame: &mut FrameBuilder, message: Message) {
-    RaftSection::new(envelope(), message).expect("it is small enough").encode(frame);
+    RaftSection::new(envelope(), message).expect("the message fits into a frame").encode(frame);
 }
 
 fn joined(slices: &[Bytes]) -> Bytes {
@@ -192,7 +192,7 @@ fn large_payloads_are_never_copied() {
     let slices = frame.finish(&header());
     for payload in [&large, &huge] {
         let copies = slices.iter().filter(|slice| slice.as_ptr() == payload.as_ptr() && slice.len() == payload.len());
-        assert_eq!(copies.count(), 2, "the slices that leave are the slices that came");
+        assert_eq!(copies.count(), 2, "payloads are not copied");
     }
 
     let bytes = delivered(&slices);
@@ -203,7 +203,7 @@ fn large_payloads_are_never_copied() {
                 message.entries.into_iter().flat_map(|entry| [entry.data, entry.context]).collect()
             }
             Section::Control(_, bytes) => vec![bytes],
-            Section::Hello(_) => panic!("there is none"),
+            Section::Hello(_) => panic!("the frame has no hello"),
         };
         for payload in payloads {
             assert!(within.contains(&payload.as_ptr()), "a decoded payload lies in the frame that arrived");
@@ -237,7 +237,7 @@ fn another_version_is_refused_by_name() {
 fn forged(body: &[u8]) -> Frame {
     let mut frame = FrameBuilder::new();
     frame.payload(Bytes::copy_from_slice(body), None);
-    Frame::decode(delivered(&frame.finish(&header()))).expect("the header is good")
+    Frame::decode(delivered(&frame.finish(&header()))).expect("the frame header is valid")
 }
 
 fn forged_section(kind: u8, body: &[u8]) -> Result<Vec<Section>, FrameError> {
@@ -257,7 +257,7 @@ fn forged_raft(lengths: &[u32], announced: u32, message: &Message, payload: &[u8
     body.put_slice(payload);
     match forged_section(2, &body) {
         Err(FrameError::Section { kind: SectionKind::Raft, error }) => error,
-        other => panic!("it was taken: {other:?}"),
+        other => panic!("expected a malformed Raft section: {other:?}"),
     }
 }
 
@@ -393,7 +393,7 @@ fn build(sections: Vec<Section>, header: &Header) -> Bytes {
                 let section = RaftSection::new(envelope, message).unwrap();
                 let bytes = section.bytes();
                 section.encode(&mut frame);
-                assert_eq!(frame.bytes() - before, bytes, "a section is as long as it said");
+                assert_eq!(frame.bytes() - before, bytes, "a section has its computed length");
             }
             Section::Control(kind, bytes) => section::encode_control(kind, [bytes], &mut frame),
         }

@@ -16,7 +16,7 @@ use crate::peer::PeerEvent;
 fn down_after(world: &mut World, node: NodeId, other: NodeId, since: Monotonic) -> u128 {
     let verdicts = world.verdicts(node, other);
     let down = verdicts.iter().find(|(_, up)| !up);
-    down.unwrap_or_else(|| panic!("{node} noticed nothing")).0.since(since).as_millis()
+    down.unwrap_or_else(|| panic!("{node} did not mark its peer down")).0.since(since).as_millis()
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn a_one_way_cut_is_down_on_both_sides_and_heals() {
         assert!(noticed <= 700, "{node}: {noticed} ms");
         assert!(!world.is_up(node, other));
     }
-    assert!(world.is_up(A, C) && world.is_up(C, B), "the others are not concerned");
+    assert!(world.is_up(A, C) && world.is_up(C, B), "other pairs stay up");
     world.cut.clear();
     world.run_for(2500);
     assert!(world.is_up(A, B) && world.is_up(B, A));
@@ -207,10 +207,10 @@ fn a_removed_peer_is_not_dialled_until_it_is_added_again() {
     world.turn(A);
     let dials = world.node(A).dials;
     world.run_for(5000);
-    assert_eq!(world.verdicts(A, B).len(), 1, "it is down, so that nobody waits for it");
+    assert_eq!(world.verdicts(A, B).len(), 1, "a removed peer is reported as down");
     assert_eq!(world.node(A).dials, dials);
     assert!(!world.is_up(A, B) && world.is_up(A, C));
-    assert!(!world.is_up(B, A), "B hears nothing of A any more");
+    assert!(!world.is_up(B, A), "B marks A down");
     let now = world.now_at(A);
     world.node(A).peers.set_peers(now, &addresses(&[A, B, C]));
     world.turn(A);

@@ -74,7 +74,7 @@ fn a_receiver_that_takes_nothing_is_sent_a_bounded_amount() {
     assert!(sent.abs_diff(limits::PEER_WINDOW_BYTES) <= MIB, "{sent}");
     assert!(refused > 0);
     world.run_for(1000);
-    world.send(A, B, 1, append(500, MIB)).expect("what arrived makes room");
+    world.send(A, B, 1, append(500, MIB)).expect("acknowledgements free the send window");
     assert!(world.verdicts(A, B).is_empty());
 }
 
@@ -195,11 +195,11 @@ fn the_median_of_the_clocks_needs_a_majority() {
     let year = 365 * 24 * 3600 * 1000;
     world.set_wall(A, year);
     world.run_for(300);
-    assert!((offset(&world, A).unwrap() + year).abs() <= 2, "A is wrong and sees it");
-    assert!(offset(&world, B).unwrap().abs() <= 2, "B is not moved by A");
+    assert!((offset(&world, A).unwrap() + year).abs() <= 2, "A detects its own clock offset");
+    assert!(offset(&world, B).unwrap().abs() <= 2, "A's clock does not affect B's offset");
     world.kill(C, Death::Refused);
     world.run_for(300);
-    assert_eq!(offset(&world, B), None, "of two that differ, neither is right");
+    assert_eq!(offset(&world, B), None, "two clocks that differ are no majority");
     world.kill(A, Death::Refused);
     world.run_for(300);
     assert_eq!(offset(&world, B), None);
@@ -216,7 +216,7 @@ fn without_a_majority_time_is_extrapolated_or_taken_from_the_latest_clock() {
     world.kill(C, Death::Refused);
     world.set_wall(A, -year);
     world.run_for(300);
-    assert!((ahead(&world, A) - year).abs() <= 2, "it was told the time before");
+    assert!((ahead(&world, A) - year).abs() <= 2, "A extrapolates the last agreed time");
     assert!(ahead(&world, B).abs() <= 2);
 
     let mut world = World::new(&[A, B, C]);
@@ -224,5 +224,5 @@ fn without_a_majority_time_is_extrapolated_or_taken_from_the_latest_clock() {
     world.set_wall(A, -year);
     world.run_for(2_000);
     assert!((ahead(&world, A) - year).abs() <= 2, "the clock of B is later");
-    assert!(ahead(&world, B).abs() <= 2, "its own is");
+    assert!(ahead(&world, B).abs() <= 2, "B's own clock is the latest");
 }

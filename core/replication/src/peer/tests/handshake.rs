@@ -64,7 +64,7 @@ impl Listener {
         assert_eq!(self.closes, [LINK]);
         match self.events.pop() {
             Some(PeerEvent::Rejected { link: LINK, reason, .. }) => reason,
-            other => panic!("nothing was refused: {other:?}"),
+            other => panic!("expected a rejected link: {other:?}"),
         }
     }
 
@@ -206,7 +206,7 @@ fn garbage_closes_the_link_and_says_why() {
     let mut door = Listener::new();
     door.input(Input::LinkFrame { link: LINK, frame: Bytes::from_static(b"GET / HTTP/1.1\r\n") });
     assert_eq!(door.closes, [LINK]);
-    let Some(PeerEvent::Rejected { from: None, reason, .. }) = door.events.pop() else { panic!("it is refused") };
+    let Some(PeerEvent::Rejected { from: None, reason, .. }) = door.events.pop() else { panic!("no link rejected") };
     assert_eq!(reason, Rejection::Frame(FrameError::Magic(0x4745_5420)));
     assert_eq!(reason.to_string(), "it does not start like a frame of a Kauri node but with 0x47455420");
     door.input(Input::LinkDown { link: LINK });
@@ -217,7 +217,7 @@ fn a_link_without_a_hello_times_out() {
     let mut door = Listener::new();
     let deadline = door.now.monotonic + limits::PEER_HELLO_TIMEOUT;
     while door.closes.is_empty() {
-        let next = door.peers.next_deadline().expect("somebody still owes a hello");
+        let next = door.peers.next_deadline().expect("a link without a hello has a deadline");
         assert!(next > door.now.monotonic && next <= deadline);
         door.now.monotonic = next;
         let mut effects = Effects::default();
@@ -236,7 +236,7 @@ fn accepted_links_are_bounded() {
     }
     assert_eq!(door.closes.len(), 1000 - limits::PEER_ACCEPTED_LINKS_MAX);
     door.frame(LINK, with_raft(greeting(&hello(1))), &header(1));
-    assert_eq!(door.raft_messages(), 1, "who was there first is served");
+    assert_eq!(door.raft_messages(), 1, "the established link still works");
 }
 
 #[test]
@@ -251,7 +251,7 @@ fn a_rolled_back_disk_is_detected_before_any_message() {
         let seen = Some(Seen { directory, durable: WriteNumber(durable) });
         let mut door = Listener::new();
         door.frame(LINK, with_raft(greeting(&Hello { seen, ..hello(1) })), &header(1));
-        assert_eq!(door.raft_messages(), 1, "an equal position and another directory are no proof of anything");
+        assert_eq!(door.raft_messages(), 1, "an equal position or another directory shows no rollback");
     }
 }
 
@@ -294,7 +294,7 @@ fn a_node_with_a_new_disk_is_let_in_although_its_boot_numbers_begin_again() {
     assert!(world.is_up(A, B) && world.is_up(B, A));
     let directory = wiped(B, 1).directory;
     let seen = Some(Seen { directory, durable: WriteNumber(2) });
-    assert_eq!(world.node(A).peers.position_of(B), seen, "what the old disk held says nothing about the new one");
+    assert_eq!(world.node(A).peers.position_of(B), seen, "WAL positions are tracked per directory");
     assert!(world.node(A).peers.is_up_with(B, directory));
     assert!(!world.node(A).peers.is_up_with(B, identity(B, 7).directory));
 }
@@ -306,7 +306,7 @@ fn a_replaced_directory_is_refused() {
     let now = world.now_at(A);
     world.node(A).peers.set_directories(now, [(B, wiped(B, 1).directory, BTreeSet::from([old]))]);
     world.run_for(3000);
-    assert!(!world.is_up(A, B), "not even a process that was connected");
+    assert!(!world.is_up(A, B), "a connected process of a replaced directory is down");
     let told = world.take_events(A).into_iter().any(|(_, event)| match event {
         PeerEvent::Rejected { from: Some(B), reason, .. } => reason == Rejection::ReplacedDirectory(old),
         _ => false,
@@ -355,7 +355,7 @@ fn before_a_cluster_is_formed_only_control_messages_pass() {
         assert!(door.events.iter().any(|event| matches!(event, PeerEvent::Control { kind: ControlKind(3), .. })));
         door.peers.set_cluster(CLUSTER);
         door.frame(LINK, with_raft(FrameBuilder::new()), &header(2));
-        assert_eq!(door.raft_messages(), 1, "once both know the cluster, replicas may speak");
+        assert_eq!(door.raft_messages(), 1, "Raft messages pass once both know the cluster");
     }
 }
 
@@ -442,7 +442,7 @@ fn extreme_header_values_do_not_panic() {
     door.frame(LINK, greeting(&hello(u64::MAX)), &absurd);
     door.now.monotonic = Monotonic(u64::MAX);
     door.frame(LINK, FrameBuilder::new(), &absurd);
-    assert!(!door.peers.is_up(B), "an echo of what was never sent proves nothing");
+    assert!(!door.peers.is_up(B), "the echo of an unsent ping is ignored");
     assert_eq!(door.peers.median_clock_offset(door.now), None);
 }
 

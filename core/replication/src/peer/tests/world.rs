@@ -180,7 +180,7 @@ impl World {
 
     /// Starts a killed process again, with the next boot number.
     pub(super) fn restart(&mut self, node: NodeId, peers: &[NodeId]) {
-        let (dead, _) = self.dead.remove(&node).expect("only the dead start again");
+        let (dead, _) = self.dead.remove(&node).expect("only a killed node restarts");
         let boot = BootNumber(dead.identity.boot.0 + 1);
         self.start_with(Identity { boot, ..dead.identity }, peers, dead.durable);
     }
@@ -200,7 +200,7 @@ impl World {
 
     /// Resets one connection in both directions: frames in flight are lost.
     fn reset_connection(&mut self, id: u64) {
-        self.connections.get_mut(&id).expect("it exists").open = false;
+        self.connections.get_mut(&id).expect("the connection exists").open = false;
         self.happenings.retain(|_, (of, happening)| *of != id || matches!(happening, NetworkEvent::Gone { .. }));
         self.schedule(id, NetworkEvent::Gone { at_dialler: true });
         self.schedule(id, NetworkEvent::Gone { at_dialler: false });
@@ -303,7 +303,7 @@ impl World {
         let wall = Wall(1_700_000_000_000 + (self.now.0 / 1_000_000) as i64 + node.wall_offset);
         let now = Now { monotonic: self.now, wall };
         for input in std::mem::take(&mut node.inbox) {
-            assert!(node.peers.handle(now, &input).is_some(), "links are the peers' business");
+            assert!(node.peers.handle(now, &input).is_some(), "Peers handles every link input");
         }
         let (mut effects, mut events) = (Effects::default(), Vec::new());
         node.peers.poll(now, node.backlog, &mut effects, &mut events);
@@ -324,7 +324,7 @@ impl World {
             self.schedule(self.counter, NetworkEvent::Dial);
         }
         for send in effects.peer_sends {
-            let connection = self.connection_of(id, send.link).expect("frames go to links that are there");
+            let connection = self.connection_of(id, send.link).expect("frames are sent on existing links");
             let mut bytes: Bytes = send.slices.concat().into();
             let total = bytes.len();
             while !bytes.is_empty() {
@@ -338,7 +338,7 @@ impl World {
         for link in effects.peer_closes {
             let Some(connection) = self.connection_of(id, link) else { continue };
             let at_dialler = self.connections[&connection].from != id;
-            self.connections.get_mut(&connection).expect("just found").open = false;
+            self.connections.get_mut(&connection).expect("the connection exists").open = false;
             self.schedule(connection, NetworkEvent::Gone { at_dialler });
         }
     }
@@ -389,7 +389,7 @@ impl World {
                 }
                 (_, Some(when)) if when <= end => {
                     self.now = self.now.max(when);
-                    let Reverse((_, number)) = self.heap.pop().expect("just peeked");
+                    let Reverse((_, number)) = self.heap.pop().expect("the event queue is not empty");
                     if let Some((connection, happening)) = self.happenings.remove(&number) {
                         self.happen(connection, happening);
                     }
@@ -429,7 +429,7 @@ impl World {
             NetworkEvent::Dial if self.nodes.contains_key(&to) => {
                 self.counter += 1;
                 let accepted = LinkId(self.counter);
-                self.connections.get_mut(&id).expect("it exists").accepted = Some(accepted);
+                self.connections.get_mut(&id).expect("the connection exists").accepted = Some(accepted);
                 self.give(to, Input::LinkAccepted { link: accepted });
                 self.schedule(id, NetworkEvent::Accepted);
             }
@@ -438,7 +438,7 @@ impl World {
             NetworkEvent::Dial => {
                 let refused = self.dead.get(&to).is_none_or(|(_, death)| *death == Death::Refused);
                 if refused && dialler_lives {
-                    self.connections.get_mut(&id).expect("it exists").open = false;
+                    self.connections.get_mut(&id).expect("the connection exists").open = false;
                     self.give(from, Input::LinkDown { link });
                 }
             }

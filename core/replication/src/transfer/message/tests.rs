@@ -143,16 +143,16 @@ fn values_out_of_range_are_rejected() {
     assert!(with(|_| ()).is_ok());
     assert!(with(|head| head.position.index = LogIndex(0)).is_err());
     assert!(with(|head| head.position.term = Term(u64::from(u32::MAX))).is_err());
-    assert!(with(|head| head.removed = [ReplicaId(2)].into()).is_err(), "a member was not removed");
+    assert!(with(|head| head.removed = [ReplicaId(2)].into()).is_err(), "a member cannot also be removed");
     assert!(with(|head| head.log_start = Offset(0x0305)).is_err(), "a log starts before it ends");
-    assert!(with(|head| head.image_bytes = u64::MAX).is_err(), "nobody has the memory");
+    assert!(with(|head| head.image_bytes = u64::MAX).is_err(), "an oversized image is rejected");
     let installed = RequestKind::Installed { position: SnapshotPosition { index: LogIndex(1 << 60), term: Term(1) } };
     assert!(PeerRequest::decode(&question(installed).encode()).is_err());
     let before_all = RequestKind::Batches { from: Offset(-1), upper: Offset(1), bytes_max: 1 };
     assert!(PeerRequest::decode(&question(before_all).encode()).is_err());
     let mut later = question(RequestKind::Snapshot).encode().to_vec();
     later[0] = 2;
-    assert!(PeerRequest::decode(&later).is_err(), "another version");
+    assert!(PeerRequest::decode(&later).is_err(), "an unknown version is rejected");
 }
 
 proptest! {

@@ -131,11 +131,11 @@ impl Pair {
         match self.ask() {
             Some(request) => {
                 let reply = self.reply(request.ask);
-                assert!(self.deliver(&request, reply).is_some(), "the answer fits");
+                assert!(self.deliver(&request, reply).is_some(), "the response matches the request");
             }
             None => {
-                let wait = self.receiver.next_deadline().expect("it waits for time");
-                assert!(wait > self.now, "it does not wait for the past");
+                let wait = self.receiver.next_deadline().expect("an idle receiver has a deadline");
+                assert!(wait > self.now, "the deadline is in the future");
                 self.now = wait;
             }
         }
@@ -152,7 +152,7 @@ impl Pair {
             }
             self.step();
         }
-        panic!("it never ends: {:?}", self.receiver);
+        panic!("the transfer does not complete: {:?}", self.receiver);
     }
 
     /// The kinds of the sent requests, without consecutive repetitions.
@@ -186,7 +186,7 @@ fn a_transfer_fetches_batches_then_the_snapshot_then_the_rest() {
     assert_eq!(
         pair.asked.iter().filter(|asked| matches!(asked.ask, RequestKind::Batches { .. })).count(),
         20,
-        "none twice"
+        "no batch is requested twice"
     );
 
     let complete = pair.receiver.complete();
@@ -196,7 +196,7 @@ fn a_transfer_fetches_batches_then_the_snapshot_then_the_rest() {
     pair.step();
     assert_eq!(pair.order().last(), Some(&"installed"));
     assert_eq!(pair.status(), TransferStatus::Reported);
-    assert!(pair.sender.is_empty(), "nothing is kept for it");
+    assert!(pair.sender.is_empty(), "the sender releases the transfer");
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn a_group_without_segments_fetches_an_image() {
 fn a_lost_response_is_retried_and_a_late_one_ignored() {
     let mut pair = Pair::new(20, b"");
     let lost = pair.ask().unwrap();
-    assert_eq!(pair.ask(), None, "one question at a time");
+    assert_eq!(pair.ask(), None, "one request is in flight at a time");
     pair.now = pair.now + TRANSFER_RESPONSE_TIMEOUT;
     let again = pair.ask().unwrap();
     let (RequestKind::Batches { from, .. }, RequestKind::Batches { from: first, .. }) = (&again.ask, &lost.ask) else {
@@ -223,9 +223,9 @@ fn a_lost_response_is_retried_and_a_late_one_ignored() {
     };
     assert_eq!(from, first);
     let reply = pair.reply(lost.ask);
-    assert_eq!(pair.deliver(&lost, reply.clone()), None, "too late");
+    assert_eq!(pair.deliver(&lost, reply.clone()), None, "a late response is ignored");
     assert!(pair.deliver(&again, reply.clone()).is_some());
-    assert_eq!(pair.deliver(&again, reply), None, "a duplicate");
+    assert_eq!(pair.deliver(&again, reply), None, "a duplicate response is ignored");
 }
 
 #[test]
@@ -265,11 +265,7 @@ fn timeouts_shrink_the_response_size() {
     for _ in 0..500 {
         pair.step();
     }
-    assert_eq!(
-        size(pair.asked.last().unwrap()),
-        TRANSFER_RESPONSE_BYTES_MAX,
-        "when they come in time, bit by bit again"
-    );
+    assert_eq!(size(pair.asked.last().unwrap()), TRANSFER_RESPONSE_BYTES_MAX, "timely responses restore the size");
 }
 
 #[test]
@@ -287,13 +283,13 @@ fn a_transfer_resumes_with_a_new_leader() {
     };
     pair.local.source = None;
     pair.now = pair.now + TRANSFER_RESPONSE_TIMEOUT;
-    assert_eq!((pair.ask(), pair.receiver.next_deadline()), (None, None), "there is nobody to ask");
+    assert_eq!((pair.ask(), pair.receiver.next_deadline()), (None, None), "nothing is requested without a leader");
     pair.local.source = Some(ReplicaId(2));
     let next = pair.ask().unwrap();
     let onwards = RequestKind::Batches { from: reached, upper: Offset(i64::MAX), bytes_max: MIB as u32 };
     assert_eq!((next.to, next.ask), (ReplicaId(2), onwards));
     let reply = pair.reply(open.ask);
-    assert_eq!(pair.deliver(&open, reply), None, "it was asked of another");
+    assert_eq!(pair.deliver(&open, reply), None, "a former leader's response is ignored");
     let reply = pair.reply(next.ask);
     pair.deliver(&next, reply);
 
@@ -336,7 +332,7 @@ fn a_corrupt_image_is_fetched_again() {
             None => pair.now = pair.receiver.next_deadline().unwrap(),
         }
     };
-    let RequestKind::Image { snapshot, offset, .. } = request.ask else { panic!("an image") };
+    let RequestKind::Image { snapshot, offset, .. } = request.ask else { panic!("expected a request for the image") };
     pair.deliver(&request, Reply::Image { snapshot, offset, bytes: Bytes::from_static(b"oooo") });
     pair.run_until_complete();
     assert_eq!(pair.snapshots, 2);
@@ -347,7 +343,7 @@ fn a_corrupt_image_is_fetched_again() {
 fn nothing_is_fetched_while_there_is_no_room_or_faster_than_allowed() {
     let mut pair = Pair::new(100, b"");
     pair.local.room = false;
-    assert_eq!((pair.ask(), pair.receiver.next_deadline()), (None, None), "it waits for room, not for a time");
+    assert_eq!((pair.ask(), pair.receiver.next_deadline()), (None, None), "a receiver without room has no deadline");
     pair.local.room = true;
     let start = pair.now;
     for _ in 0..40 {
@@ -376,7 +372,7 @@ fn a_stale_snapshot_or_one_without_this_member_is_ignored() {
     while pair.snapshots < 1 {
         pair.step();
     }
-    assert_eq!(pair.status(), TransferStatus::UnderWay, "older than what is here");
+    assert_eq!(pair.status(), TransferStatus::UnderWay, "a stale snapshot is ignored");
     pair.run_until_complete();
     assert_eq!(pair.receiver.complete().head.position.index, LogIndex(102));
 

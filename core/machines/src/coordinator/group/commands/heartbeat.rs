@@ -164,7 +164,7 @@ impl Heartbeat {
         let known = state.get(name);
         let converted = self.convert(known, at.index)?;
         let group =
-            converted.as_ref().or(known.and_then(Group::managed)).expect("the group is of this type or converted");
+            converted.as_ref().or(known.and_then(Group::managed)).expect("the group is managed or was just converted");
         let replaces = if self.is_join() {
             self.check_join(group)?
         } else {
@@ -172,7 +172,8 @@ impl Heartbeat {
             Some(self.member.clone())
         };
         if self.epoch < JOIN_EPOCH {
-            let group = state.group_mut(name).and_then(Group::managed_mut).expect("the member was found in it");
+            let group =
+                state.group_mut(name).and_then(Group::managed_mut).expect("a leaving member's group is managed");
             if self.epoch == STATIC_LEAVE_EPOCH {
                 group.suspend(&self.member, at.index, out);
             } else {
@@ -202,7 +203,7 @@ impl Heartbeat {
                 GroupType::Share => Kind::Share(ShareGroup::new(converted)),
             };
         }
-        let group = group.managed_mut().expect("the group is of this type");
+        let group = group.managed_mut().expect("the group is managed or was just converted");
         group.admit(&self.member, replaces.as_ref(), settings, at.index, out);
         let has_lost_response = !self.is_join() && epoch_before != Some(self.epoch);
         if !has_lost_response {

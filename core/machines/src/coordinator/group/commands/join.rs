@@ -90,7 +90,8 @@ impl Join {
                 let joined = Joined { replaced: replaces, ..classic.joined(id) };
                 at.waiter.answer(Ok(GroupReply::Joined(joined)), out);
             } else {
-                classic.members.get_mut(id).expect("it was admitted").place = RebalanceStep::Joined(at.waiter);
+                classic.members.get_mut(id).expect("an admitted member is in the group").place =
+                    RebalanceStep::Joined(at.waiter);
             }
             return Ok(Some(classic));
         }
@@ -143,7 +144,7 @@ impl Join {
 
     /// Replaces and fences a restarted static member's old id. A stable group rebalances only if its protocol changes.
     fn replace(self, before: &MemberId, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
-        let old = group.members.remove(before).expect("the static member was just found");
+        let old = group.members.remove(before).expect("the replaced static member is in the group");
         if let Some(waiter) = old.waiter() {
             waiter.answer(Err(Refusal::FencedInstance), out);
         }
@@ -164,14 +165,15 @@ impl Join {
         if group.phase != Phase::PreparingRebalance {
             // The group leader may be assigning partitions to the old member id right now, so restart the rebalance.
             group.prepare_rebalance(out);
-            group.members.get_mut(&id).expect("it was just inserted").place = RebalanceStep::Joined(at.waiter);
+            group.members.get_mut(&id).expect("the new member was just inserted").place =
+                RebalanceStep::Joined(at.waiter);
         }
         Ok(None)
     }
 
     fn join_again(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
         let leads = group.leader.as_ref() == Some(&self.member);
-        let member = group.members.get_mut(&self.member).expect("it was checked to be a member");
+        let member = group.members.get_mut(&self.member).expect("a rejoining member is in the group");
         member.active = at.index;
         let is_same = member.profile.protocols == self.profile.protocols;
         // An unchanged member gets the current generation again: it may have lost the response. The leader of a stable
@@ -198,7 +200,8 @@ impl Join {
         if group.phase != Phase::PreparingRebalance {
             group.prepare_rebalance(out);
         }
-        group.members.get_mut(&self.member).expect("it is still a member").place = RebalanceStep::Joined(at.waiter);
+        group.members.get_mut(&self.member).expect("a rejoining member is in the group").place =
+            RebalanceStep::Joined(at.waiter);
         Ok(None)
     }
 }

@@ -50,7 +50,7 @@ impl Sync {
             return Err(Refusal::InconsistentProtocol);
         }
         let leads = group.leader.as_ref() == Some(&self.member);
-        let member = group.members.get_mut(&self.member).expect("it was checked to be a member");
+        let member = group.members.get_mut(&self.member).expect("a syncing member is in the group");
         member.active = at.index;
         match group.phase {
             Phase::Empty | Phase::PreparingRebalance => return Err(Refusal::RebalanceInProgress),

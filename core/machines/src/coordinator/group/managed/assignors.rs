@@ -111,7 +111,7 @@ fn uniform(input: &Input<'_>) -> Vec<Partitions> {
     for (pool, shares) in &mut pools {
         let mut takers = by_load(pool, &loads);
         for partition in pool.partitions().filter(|partition| !kept.contains(partition)) {
-            let (load, place) = takers.pop_first().expect("a pool has a member");
+            let (load, place) = takers.pop_first().expect("a pool of topics has a subscriber");
             shares[place].push(partition);
             loads[pool.members[place]] += 1;
             takers.insert((load + 1, place));
@@ -149,7 +149,7 @@ fn balance(pool: &Pool, shares: &mut [Vec<Partition>], loads: &mut [usize]) -> u
     while let Some((most, giver)) = givers.pop_last()
         && let Some(&(least, taker)) = takers.first().filter(|(least, _)| most > least + 1)
     {
-        let partition = shares[giver].pop().expect("a giver has a partition");
+        let partition = shares[giver].pop().expect("the most loaded member has a partition");
         shares[taker].push(partition);
         givers.remove(&(least, taker));
         givers.extend((!shares[giver].is_empty()).then_some((most - 1, giver)));

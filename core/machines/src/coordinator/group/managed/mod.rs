@@ -490,7 +490,7 @@ impl ManagedGroup {
 
     /// Takes a member out for a change that leaves its settings as they are.
     fn take(&mut self, id: &MemberId) -> Member {
-        let member = self.members.remove(id).expect("the command looked the member up");
+        let member = self.members.remove(id).expect("the member to remove is in the group");
         member.held().for_each(|(partition, _)| _ = count_down(&mut self.holders, *partition));
         self.bytes -= member.bytes_beside_settings();
         member
@@ -499,7 +499,7 @@ impl ManagedGroup {
     fn put(&mut self, id: MemberId, member: Member) {
         member.held().for_each(|(partition, _)| *self.holders.entry(*partition).or_default() += 1);
         self.bytes += member.bytes_beside_settings();
-        assert!(self.members.insert(id, member).is_none(), "a member is taken before it is put");
+        assert!(self.members.insert(id, member).is_none(), "a member is removed before it is reinserted");
     }
 
     /// Checks that epochs, topics and instance ids are consistent.
@@ -545,7 +545,7 @@ fn topic_bytes(topic: &AssignedTopic) -> usize {
 
 /// Returns the new count.
 fn count_down<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) -> usize {
-    let Entry::Occupied(mut count) = counts.entry(key) else { unreachable!("every member is counted") };
+    let Entry::Occupied(mut count) = counts.entry(key) else { unreachable!("a key that is decremented has a count") };
     *count.get_mut() -= 1;
     if *count.get() == 0 { count.remove() } else { *count.get() }
 }

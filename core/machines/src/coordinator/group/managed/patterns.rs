@@ -117,7 +117,7 @@ fn pack(distinct: &mut BTreeSet<Matches>, bits: &[bool]) -> Matches {
     let packed: Matches =
         bits.chunks(8).map(|bits| bits.iter().rfold(0, |byte, bit| byte << 1 | u8::from(*bit))).collect();
     distinct.insert(Arc::clone(&packed));
-    Arc::clone(distinct.get(&packed).expect("it was just inserted"))
+    Arc::clone(distinct.get(&packed).expect("the set of matches was just inserted"))
 }
 
 fn unpack(matches: &Matches) -> impl Iterator<Item = bool> {

@@ -106,7 +106,7 @@ impl Targets {
     ) -> usize {
         let (now, mut nanos) = (context.now.monotonic, 0);
         while nanos < TURN_NANOS && self.due.first().is_some_and(|(due, _)| *due <= now) {
-            let (_, name) = self.due.pop_first().expect("it was just seen");
+            let (_, name) = self.due.pop_first().expect("the deadline queue is not empty");
             nanos += state.get(&name).and_then(Group::share).map_or(0, |it| it.members.names()) * ELEMENT_NANOS;
             if let Some(group) = self.needs_check(context, state, &name) {
                 if members(group).regexes().next().is_some() {
@@ -184,7 +184,7 @@ impl Targets {
         nanos: &mut usize,
     ) -> Option<GroupCommand> {
         let name = queue.groups.front()?.clone();
-        let watched = self.groups.get_mut(&name).expect("a queued group is watched");
+        let watched = self.groups.get_mut(&name).expect("a queued group is tracked");
         let mut target = None;
         if let Some(group) = active(state, &name) {
             let resolver = queue.resolver.get_or_insert_with(|| {
@@ -232,7 +232,7 @@ fn active<'a>(state: &'a GroupsState, name: &GroupName) -> Option<&'a Group> {
 }
 
 fn members(group: &Group) -> &ManagedGroup {
-    group.managed().expect("the group was found to be active")
+    group.managed().expect("an active group is a managed group")
 }
 
 /// The least time between two targets.
@@ -325,7 +325,7 @@ fn input<'a>(
     *nanos += elements * ELEMENT_NANOS;
     let (mut pools, mut topics) = (BTreeMap::<Vec<usize>, Vec<(TopicId, u32)>>::new(), Topics::new());
     for (id, classes) in subscribers {
-        let topic = image.topic(id).expect("it is from this image");
+        let topic = image.topic(id).expect("a subscribed topic id is in the image");
         let partitions = assignable(group, topic);
         if partitions > 0 {
             pools.entry(classes).or_default().push((id, partitions));

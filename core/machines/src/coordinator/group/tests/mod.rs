@@ -59,7 +59,7 @@ impl Coordinator {
         self.state.apply(&entry, &mut out);
         for response in out.responses {
             let before = self.answers.insert(response.token.0, response.response);
-            assert_eq!(before, None, "a request is answered once");
+            assert_eq!(before, None, "a request gets only one response");
         }
         for (_, group) in self.state.iter() {
             assert_eq!(group.classic().map(ClassicGroup::check), Some(Ok(())));
@@ -76,20 +76,20 @@ impl Coordinator {
 
     fn answer(&mut self, action: Action) -> GroupResponse {
         let token = self.ask(action);
-        self.answers.remove(&token).expect("it is answered at once")
+        self.answers.remove(&token).expect("the command gets an immediate response")
     }
 
     fn joined(&mut self, token: u64) -> Joined {
         match self.answers.remove(&token) {
             Some(Ok(GroupReply::Joined(joined))) => joined,
-            other => panic!("{other:?} tells of no generation"),
+            other => panic!("expected Joined, got {other:?}"),
         }
     }
 
     fn assigned(&mut self, token: u64) -> Bytes {
         match self.answers.remove(&token) {
             Some(Ok(GroupReply::Assigned(Assigned { assignment, .. }))) => assignment,
-            other => panic!("{other:?} assigns nothing"),
+            other => panic!("expected Assigned, got {other:?}"),
         }
     }
 
@@ -98,7 +98,7 @@ impl Coordinator {
     }
 
     fn any_group(&self) -> &Group {
-        self.state.get(&Self::name()).expect("the group is there")
+        self.state.get(&Self::name()).expect("the group exists")
     }
 
     /// A stable group of these members; the first leads.
@@ -200,7 +200,7 @@ fn members_join_and_receive_the_leaders_assignments() {
     let mut group = Coordinator::default();
     let a = group.ask(join("a", true));
     let b = group.ask(join("b", true));
-    assert!(group.answers.is_empty(), "others may come");
+    assert!(group.answers.is_empty(), "the first rebalance waits for more members");
     assert!(group.group().is_first_generation() && group.group().has_all_joined());
     group.complete();
     let (a, b) = (group.joined(a), group.joined(b));
@@ -213,7 +213,7 @@ fn members_join_and_receive_the_leaders_assignments() {
     let a = group.ask(Action::Sync(sync("a", 1, &["a", "b"])));
     assert_eq!((group.assigned(a), group.assigned(b)), (Bytes::from("a"), Bytes::from("b")));
     let again = group.ask(Action::Sync(sync("b", 1, &["a", "b"])));
-    assert_eq!(group.assigned(again), "b", "the answer may have been lost");
+    assert_eq!(group.assigned(again), "b", "a retried sync gets the same assignment");
 }
 
 #[test]
@@ -222,11 +222,11 @@ fn a_new_member_triggers_a_rebalance() {
     assert_eq!(group.group().heartbeat(1, &id("b"), None), Ok(()));
     let c = group.ask(join("c", true));
     assert_eq!(group.group().heartbeat(1, &id("b"), None), Err(Refusal::RebalanceInProgress));
-    assert!(!group.group().is_first_generation(), "and nobody waits for more newcomers");
+    assert!(!group.group().is_first_generation(), "the initial rebalance delay is over");
     group.ask(join("a", false));
     group.complete();
     assert_eq!(group.joined(c).generation, 2);
-    assert_eq!(group.group().heartbeat(1, &id("b"), None), Err(Refusal::UnknownMember), "it had time enough");
+    assert_eq!(group.group().heartbeat(1, &id("b"), None), Err(Refusal::UnknownMember), "the late member is removed");
     assert_eq!(group.group().heartbeat(1, &id("a"), None), Err(Refusal::IllegalGeneration));
 }
 
@@ -243,11 +243,11 @@ fn a_retried_join_gets_the_same_generation() {
     group.answers.clear();
     group.settle(&["a", "b"]);
     let follower = group.ask(join("b", false));
-    assert_eq!(group.joined(follower).generation, 1, "nothing has changed");
+    assert_eq!(group.joined(follower).generation, 1, "an unchanged rejoin keeps the generation");
     group.answer(Action::ExpireSync(ExpireSync { generation: 1 })).unwrap();
-    assert_eq!(group.group().members().len(), 2, "and nobody waits for it");
+    assert_eq!(group.group().members().len(), 2, "the retry adds no member");
     group.ask(join("a", false));
-    assert_eq!(group.group().phase(), Phase::PreparingRebalance, "a leader asks when there is something new to assign");
+    assert_eq!(group.group().phase(), Phase::PreparingRebalance, "the leader's rejoin starts a rebalance");
 }
 
 #[test]
@@ -288,7 +288,7 @@ fn a_static_member_rejoins_without_a_rebalance() {
     assert_eq!(group.group().heartbeat(1, &id("s-2"), Some(&instance)), Ok(()));
     assert_eq!(group.group().heartbeat(1, &id("t"), None), Ok(()));
     let sync = group.ask(Action::Sync(Sync { instance: Some(instance), ..sync("s-2", 1, &["x"]) }));
-    assert_eq!(group.assigned(sync), "s-1", "what it had before");
+    assert_eq!(group.assigned(sync), "s-1", "the static member keeps its assignment");
 }
 
 #[test]
@@ -303,8 +303,8 @@ fn a_static_member_that_is_away_keeps_its_place_in_the_next_generation() {
     let t = group.joined(t);
     assert_eq!((t.leader, t.members.len()), (id("t"), 2));
     group.answer(Action::ExpireSync(ExpireSync { generation: 2 })).unwrap();
-    assert!(group.group().members().contains_key(&id("s-1")), "nobody has told it of the generation");
-    assert!(!group.group().members().contains_key(&id("t")), "it was told, and did not ask");
+    assert!(group.group().members().contains_key(&id("s-1")), "an absent static member need not sync");
+    assert!(!group.group().members().contains_key(&id("t")), "a member that joined but did not sync expires");
 }
 
 #[test]
@@ -313,11 +313,11 @@ fn only_members_of_the_present_generation_commit() {
     assert_eq!(group.answer(commit(Some("a"), 1, 10)), Ok(GroupReply::Done));
     assert_eq!(group.answer(commit(Some("a"), 0, 11)), Err(Refusal::IllegalGeneration));
     assert_eq!(group.answer(commit(Some("x"), 1, 12)), Err(Refusal::UnknownMember));
-    assert_eq!(group.answer(commit(None, -1, 13)), Err(Refusal::UnknownMember), "offsets belong to the members");
+    assert_eq!(group.answer(commit(None, -1, 13)), Err(Refusal::UnknownMember), "only members may commit offsets");
     assert_eq!(committed(&group), Some(10));
 
     group.ask(join("a", false));
-    assert_eq!(group.answer(commit(Some("b"), 1, 14)), Ok(GroupReply::Done), "work that is done before the next one");
+    assert_eq!(group.answer(commit(Some("b"), 1, 14)), Ok(GroupReply::Done), "commits work before the join phase ends");
     group.ask(join("b", false));
     group.complete();
     assert_eq!(group.answer(commit(Some("b"), 1, 15)), Err(Refusal::IllegalGeneration));
@@ -346,7 +346,7 @@ fn a_group_is_empty_as_soon_as_its_last_member_leaves() {
     assert_eq!(group.answer(leave("a")), Ok(GroupReply::Each(vec![Ok(())])));
     assert_eq!(group.answer(leave("b")), Ok(GroupReply::Each(vec![Ok(())])));
     assert_eq!((group.group().phase(), group.group().generation()), (Phase::Empty, 2));
-    assert_eq!(group.answer(commit(None, -1, 3)), Ok(GroupReply::Done), "somebody resets the offsets");
+    assert_eq!(group.answer(commit(None, -1, 3)), Ok(GroupReply::Done), "an empty group's offsets can be reset");
     assert_eq!(committed(&group), Some(3));
 }
 
@@ -379,7 +379,7 @@ fn a_later_command_cancels_a_members_expiry() {
     let seen = group.group().members()[&id("b")].active;
     group.answer(expire(seen)).unwrap();
     assert!(!group.group().members().contains_key(&id("b")));
-    assert_eq!(group.group().phase(), Phase::PreparingRebalance, "the others take its work over");
+    assert_eq!(group.group().phase(), Phase::PreparingRebalance, "removing a member starts a rebalance");
 }
 
 #[test]
@@ -391,7 +391,7 @@ fn a_full_group_refuses_new_members() {
         |member| Action::Join(Join { members_max: 2, ..join_as(member, false, None, &[("range", "orders")]) });
     group.ask(lowered("a"));
     group.ask(lowered("b"));
-    assert_eq!(group.answer(lowered("c")), Err(Refusal::GroupFull), "a limit that was lowered");
+    assert_eq!(group.answer(lowered("c")), Err(Refusal::GroupFull), "a lowered member limit applies");
     assert!(group.group().has_all_joined());
 }
 
@@ -422,7 +422,7 @@ fn a_newer_commit_survives_an_expiry() {
     assert_eq!(committed(&group), Some(6));
     let seen = group.any_group().offsets().get("orders", PartitionIndex(0)).unwrap().committed;
     group.answer(expire(seen)).unwrap();
-    assert!(group.state.get(&Coordinator::name()).is_none(), "and nothing is left of the group");
+    assert!(group.state.get(&Coordinator::name()).is_none(), "the unused group is removed");
 }
 
 #[test]
@@ -434,7 +434,7 @@ fn idle_offsets_expire_unless_a_member_joins() {
     group.answer(leave("a")).unwrap();
     assert!(
         group.state.expiry_commands(|_| false, Some(group.any_group().empty_since), 0).is_empty(),
-        "it has just left"
+        "the group has only just become empty"
     );
     let commands = idle(&group);
     assert_eq!(commands.len(), 1);
@@ -458,7 +458,7 @@ fn offsets_of_deleted_partitions_and_unused_groups_expire() {
         }
     };
     tidy(&mut group);
-    assert_eq!((committed(&group), group.group().phase()), (None, Phase::Stable), "its partition is deleted");
+    assert_eq!((committed(&group), group.group().phase()), (None, Phase::Stable), "the stale offset expires");
     group.answer(leave("a")).unwrap();
     tidy(&mut group);
     assert!(group.state.get(&Coordinator::name()).is_none());

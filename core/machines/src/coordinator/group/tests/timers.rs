@@ -53,7 +53,7 @@ impl Timed {
         self.apply_due();
         let end = self.now + Duration::from_secs(seconds);
         while let Some(due) = self.timers.next_deadline().filter(|due| *due <= end) {
-            assert!(due > self.now, "what was due is done");
+            assert!(due > self.now, "a poll leaves no overdue timer");
             self.now = due;
             self.apply_due();
         }
@@ -97,7 +97,7 @@ fn a_rebalance_waits_for_a_pending_member_id() {
     assert!(group.timers.is_given(&name, &id("b")));
     group.ask(join("b", true));
     assert_eq!((group.phase(), group.coordinator.group().members().len()), (Phase::CompletingRebalance, 2));
-    assert!(!group.timers.is_given(&name, &id("b")), "it is a member now");
+    assert!(!group.timers.is_given(&name, &id("b")), "a joined member's id is no longer pending");
 
     group.timers.add_pending_id(group.now, None, &name, id("c"), Duration::from_secs(10));
     group.coordinator.settle(&["a", "b"]);
@@ -106,7 +106,7 @@ fn a_rebalance_waits_for_a_pending_member_id() {
     group.pass(9);
     assert_eq!(group.phase(), Phase::PreparingRebalance);
     group.pass(1);
-    assert_eq!(group.phase(), Phase::CompletingRebalance, "but not for ever");
+    assert_eq!(group.phase(), Phase::CompletingRebalance, "the wait for a pending id times out");
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn only_members_without_heartbeats_expire() {
     }
     let members = group.coordinator.group().members();
     assert!(members.contains_key(&id("a")) && !members.contains_key(&id("b")));
-    assert_eq!(group.phase(), Phase::PreparingRebalance, "the other one shall take over its work");
+    assert_eq!(group.phase(), Phase::PreparingRebalance, "removing a member starts a rebalance");
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn a_rebalance_goes_on_at_the_next_coordinator() {
     group.timers = new_leader(group.now, &group.coordinator.state);
     group.coordinator.answers.clear();
     let a = group.ask(join("a", false));
-    assert_eq!(group.coordinator.joined(a).generation, 2, "it joined before");
+    assert_eq!(group.coordinator.joined(a).generation, 2, "the join survives the coordinator change");
     let again = group.ask(Action::Sync(sync("b", 2, &["a", "b"])));
     group.ask(Action::Sync(sync("a", 2, &["a", "b"])));
     assert_eq!(group.coordinator.assigned(again), "b");

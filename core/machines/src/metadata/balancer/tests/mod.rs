@@ -169,7 +169,7 @@ impl Cluster {
             self.copies += copies;
             self.apply(MetadataCommand::ReportMoves(ReportMoves(reports))).unwrap();
         }
-        panic!("moving does not end");
+        panic!("the balancer does not converge");
     }
 
     fn replicas(&self) -> Vec<usize> {
@@ -273,7 +273,7 @@ fn a_partition_regains_the_replicas_that_a_removal_took() {
         cluster.state = MetadataState::restore_image(&image).unwrap();
         cluster.join("");
         cluster.settle();
-        assert_eq!(factors(&cluster), [3, 3, 2, 2], "the operator's nodes count");
+        assert_eq!(factors(&cluster), [3, 3, 2, 2], "a manual assignment sets the factor");
     }
 }
 

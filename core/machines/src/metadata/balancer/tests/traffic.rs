@@ -108,7 +108,7 @@ fn a_small_node_gets_less_and_is_not_filled_again_at_night() {
     (cluster.now, cluster.traffic) = (Wall(DAY_MS), Traffic::default());
     assert_eq!(cluster.plan(), Plan::default());
     cluster.set_traffic(|partition| partition.is_on(NodeId(3)).then(|| produced(1)));
-    assert!(cluster.plan().moves.iter().all(|planned| planned.to != [NodeId(3)]), "nor if it has traffic at night");
+    assert!(cluster.plan().moves.iter().all(|planned| planned.to != [NodeId(3)]), "nothing moves to the small node");
     cluster.traffic = Traffic::default();
     cluster.join("");
     cluster.settle();

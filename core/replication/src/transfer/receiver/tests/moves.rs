@@ -80,7 +80,7 @@ fn a_follower_is_not_asked_for_batches_that_the_leader_has_deleted() {
         pair.now = pair.now + ROUND_TRIP;
         let Some(request) = pair.ask() else { continue };
         if request.to == FOLLOWER {
-            assert_eq!(told, 0, "the follower would keep the log from coming to rest");
+            assert_eq!(told, 0, "the follower gets no request for deleted batches");
             let reply = pair.reply(request.ask);
             pair.deliver(&request, reply);
         } else {
