@@ -13,153 +13,153 @@ macro_rules! with_api_table {
     ($callback:ident) => {
         $callback! {
             // librdkafka silently turns compression off unless version 0 is advertised (KAFKA-18659).
-            Produce = 0, supported 3..=13, advertised from 0, flexible from 9,
+            Produce = 0, supported 3..=13, advertised from 0, flexible from 9, records InRequest,
                 produce::{ProduceRequest, ProduceResponse};
             // Versions 17 and 18 only add tagged fields for Kafka's followers, which are skipped like all unknown tags.
-            Fetch = 1, supported 4..=18, advertised from 4, flexible from 12,
+            Fetch = 1, supported 4..=18, advertised from 4, flexible from 12, records InResponse,
                 fetch::{FetchRequest, FetchResponse};
-            ListOffsets = 2, supported 1..=11, advertised from 1, flexible from 6,
+            ListOffsets = 2, supported 1..=11, advertised from 1, flexible from 6, records No,
                 list_offsets::{ListOffsetsRequest, ListOffsetsResponse};
-            Metadata = 3, supported 0..=13, advertised from 0, flexible from 9,
+            Metadata = 3, supported 0..=13, advertised from 0, flexible from 9, records No,
                 metadata::{MetadataRequest, MetadataResponse};
-            OffsetCommit = 8, supported 2..=10, advertised from 2, flexible from 8,
+            OffsetCommit = 8, supported 2..=10, advertised from 2, flexible from 8, records No,
                 offset_commit::{OffsetCommitRequest, OffsetCommitResponse};
-            OffsetFetch = 9, supported 1..=10, advertised from 1, flexible from 6,
+            OffsetFetch = 9, supported 1..=10, advertised from 1, flexible from 6, records No,
                 offset_fetch::{OffsetFetchRequest, OffsetFetchResponse};
-            FindCoordinator = 10, supported 0..=6, advertised from 0, flexible from 3,
+            FindCoordinator = 10, supported 0..=6, advertised from 0, flexible from 3, records No,
                 find_coordinator::{FindCoordinatorRequest, FindCoordinatorResponse};
             // librdkafka enables consumer groups only if all of these APIs advertise version 0.
-            JoinGroup = 11, supported 0..=9, advertised from 0, flexible from 6,
+            JoinGroup = 11, supported 0..=9, advertised from 0, flexible from 6, records No,
                 join_group::{JoinGroupRequest, JoinGroupResponse};
-            Heartbeat = 12, supported 0..=4, advertised from 0, flexible from 4,
+            Heartbeat = 12, supported 0..=4, advertised from 0, flexible from 4, records No,
                 heartbeat::{HeartbeatRequest, HeartbeatResponse};
-            LeaveGroup = 13, supported 0..=5, advertised from 0, flexible from 4,
+            LeaveGroup = 13, supported 0..=5, advertised from 0, flexible from 4, records No,
                 leave_group::{LeaveGroupRequest, LeaveGroupResponse};
-            SyncGroup = 14, supported 0..=5, advertised from 0, flexible from 4,
+            SyncGroup = 14, supported 0..=5, advertised from 0, flexible from 4, records No,
                 sync_group::{SyncGroupRequest, SyncGroupResponse};
-            DescribeGroups = 15, supported 0..=6, advertised from 0, flexible from 5,
+            DescribeGroups = 15, supported 0..=6, advertised from 0, flexible from 5, records No,
                 describe_groups::{DescribeGroupsRequest, DescribeGroupsResponse};
-            ListGroups = 16, supported 0..=5, advertised from 0, flexible from 3,
+            ListGroups = 16, supported 0..=5, advertised from 0, flexible from 3, records No,
                 list_groups::{ListGroupsRequest, ListGroupsResponse};
             // After a version 0 handshake, the client sends raw SASL tokens without a request header.
-            SaslHandshake = 17, supported 0..=1, advertised from 0, flexible from 2,
+            SaslHandshake = 17, supported 0..=1, advertised from 0, flexible from 2, records No,
                 sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
-            ApiVersions = 18, supported 0..=5, advertised from 0, flexible from 3,
+            ApiVersions = 18, supported 0..=5, advertised from 0, flexible from 3, records No,
                 api_versions::{ApiVersionsRequest, ApiVersionsResponse};
-            CreateTopics = 19, supported 2..=7, advertised from 2, flexible from 5,
+            CreateTopics = 19, supported 2..=7, advertised from 2, flexible from 5, records No,
                 create_topics::{CreateTopicsRequest, CreateTopicsResponse};
-            DeleteTopics = 20, supported 1..=6, advertised from 1, flexible from 4,
+            DeleteTopics = 20, supported 1..=6, advertised from 1, flexible from 4, records No,
                 delete_topics::{DeleteTopicsRequest, DeleteTopicsResponse};
-            DeleteRecords = 21, supported 0..=2, advertised from 0, flexible from 2,
+            DeleteRecords = 21, supported 0..=2, advertised from 0, flexible from 2, records No,
                 delete_records::{DeleteRecordsRequest, DeleteRecordsResponse};
-            InitProducerId = 22, supported 0..=5, advertised from 0, flexible from 2,
+            InitProducerId = 22, supported 0..=5, advertised from 0, flexible from 2, records No,
                 init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
-            OffsetForLeaderEpoch = 23, supported 2..=4, advertised from 2, flexible from 4,
+            OffsetForLeaderEpoch = 23, supported 2..=4, advertised from 2, flexible from 4, records No,
                 offset_for_leader_epoch::{OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse};
-            AddPartitionsToTxn = 24, supported 0..=3, advertised from 0, flexible from 3,
+            AddPartitionsToTxn = 24, supported 0..=3, advertised from 0, flexible from 3, records No,
                 add_partitions_to_txn::{AddPartitionsToTxnRequest, AddPartitionsToTxnResponse};
-            AddOffsetsToTxn = 25, supported 0..=4, advertised from 0, flexible from 3,
+            AddOffsetsToTxn = 25, supported 0..=4, advertised from 0, flexible from 3, records No,
                 add_offsets_to_txn::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse};
-            EndTxn = 26, supported 0..=5, advertised from 0, flexible from 3,
+            EndTxn = 26, supported 0..=5, advertised from 0, flexible from 3, records No,
                 end_txn::{EndTxnRequest, EndTxnResponse};
-            WriteTxnMarkers = 27, supported 1..=2, advertised from 1, flexible from 1,
+            WriteTxnMarkers = 27, supported 1..=2, advertised from 1, flexible from 1, records No,
                 write_txn_markers::{WriteTxnMarkersRequest, WriteTxnMarkersResponse};
-            TxnOffsetCommit = 28, supported 0..=6, advertised from 0, flexible from 3,
+            TxnOffsetCommit = 28, supported 0..=6, advertised from 0, flexible from 3, records No,
                 txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
-            DescribeAcls = 29, supported 1..=3, advertised from 1, flexible from 2,
+            DescribeAcls = 29, supported 1..=3, advertised from 1, flexible from 2, records No,
                 describe_acls::{DescribeAclsRequest, DescribeAclsResponse};
-            CreateAcls = 30, supported 1..=3, advertised from 1, flexible from 2,
+            CreateAcls = 30, supported 1..=3, advertised from 1, flexible from 2, records No,
                 create_acls::{CreateAclsRequest, CreateAclsResponse};
-            DeleteAcls = 31, supported 1..=3, advertised from 1, flexible from 2,
+            DeleteAcls = 31, supported 1..=3, advertised from 1, flexible from 2, records No,
                 delete_acls::{DeleteAclsRequest, DeleteAclsResponse};
-            DescribeConfigs = 32, supported 1..=4, advertised from 1, flexible from 4,
+            DescribeConfigs = 32, supported 1..=4, advertised from 1, flexible from 4, records No,
                 describe_configs::{DescribeConfigsRequest, DescribeConfigsResponse};
-            AlterConfigs = 33, supported 0..=2, advertised from 0, flexible from 2,
+            AlterConfigs = 33, supported 0..=2, advertised from 0, flexible from 2, records No,
                 alter_configs::{AlterConfigsRequest, AlterConfigsResponse};
-            DescribeLogDirs = 35, supported 1..=5, advertised from 1, flexible from 2,
+            DescribeLogDirs = 35, supported 1..=5, advertised from 1, flexible from 2, records No,
                 describe_log_dirs::{DescribeLogDirsRequest, DescribeLogDirsResponse};
-            SaslAuthenticate = 36, supported 0..=2, advertised from 0, flexible from 2,
+            SaslAuthenticate = 36, supported 0..=2, advertised from 0, flexible from 2, records No,
                 sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
-            CreatePartitions = 37, supported 0..=3, advertised from 0, flexible from 2,
+            CreatePartitions = 37, supported 0..=3, advertised from 0, flexible from 2, records No,
                 create_partitions::{CreatePartitionsRequest, CreatePartitionsResponse};
-            DeleteGroups = 42, supported 0..=3, advertised from 0, flexible from 2,
+            DeleteGroups = 42, supported 0..=3, advertised from 0, flexible from 2, records No,
                 delete_groups::{DeleteGroupsRequest, DeleteGroupsResponse};
-            ElectLeaders = 43, supported 0..=2, advertised from 0, flexible from 2,
+            ElectLeaders = 43, supported 0..=2, advertised from 0, flexible from 2, records No,
                 elect_leaders::{ElectLeadersRequest, ElectLeadersResponse};
-            IncrementalAlterConfigs = 44, supported 0..=1, advertised from 0, flexible from 1,
+            IncrementalAlterConfigs = 44, supported 0..=1, advertised from 0, flexible from 1, records No,
                 incremental_alter_configs::{IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse};
-            AlterPartitionReassignments = 45, supported 0..=1, advertised from 0, flexible from 0,
+            AlterPartitionReassignments = 45, supported 0..=1, advertised from 0, flexible from 0, records No,
                 alter_partition_reassignments::{AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse};
-            ListPartitionReassignments = 46, supported 0..=0, advertised from 0, flexible from 0,
+            ListPartitionReassignments = 46, supported 0..=0, advertised from 0, flexible from 0, records No,
                 list_partition_reassignments::{ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse};
-            OffsetDelete = 47, supported 0..=0, advertised from 0, flexible from 1,
+            OffsetDelete = 47, supported 0..=0, advertised from 0, flexible from 1, records No,
                 offset_delete::{OffsetDeleteRequest, OffsetDeleteResponse};
-            DescribeClientQuotas = 48, supported 0..=1, advertised from 0, flexible from 1,
+            DescribeClientQuotas = 48, supported 0..=1, advertised from 0, flexible from 1, records No,
                 describe_client_quotas::{DescribeClientQuotasRequest, DescribeClientQuotasResponse};
-            AlterClientQuotas = 49, supported 0..=1, advertised from 0, flexible from 1,
+            AlterClientQuotas = 49, supported 0..=1, advertised from 0, flexible from 1, records No,
                 alter_client_quotas::{AlterClientQuotasRequest, AlterClientQuotasResponse};
-            DescribeUserScramCredentials = 50, supported 0..=0, advertised from 0, flexible from 0,
+            DescribeUserScramCredentials = 50, supported 0..=0, advertised from 0, flexible from 0, records No,
                 describe_user_scram_credentials::{
                     DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse
                 };
-            AlterUserScramCredentials = 51, supported 0..=0, advertised from 0, flexible from 0,
+            AlterUserScramCredentials = 51, supported 0..=0, advertised from 0, flexible from 0, records No,
                 alter_user_scram_credentials::{AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse};
-            DescribeQuorum = 55, supported 0..=2, advertised from 0, flexible from 0,
+            DescribeQuorum = 55, supported 0..=2, advertised from 0, flexible from 0, records No,
                 describe_quorum::{DescribeQuorumRequest, DescribeQuorumResponse};
-            UpdateFeatures = 57, supported 0..=2, advertised from 0, flexible from 0,
+            UpdateFeatures = 57, supported 0..=2, advertised from 0, flexible from 0, records No,
                 update_features::{UpdateFeaturesRequest, UpdateFeaturesResponse};
-            DescribeCluster = 60, supported 0..=2, advertised from 0, flexible from 0,
+            DescribeCluster = 60, supported 0..=2, advertised from 0, flexible from 0, records No,
                 describe_cluster::{DescribeClusterRequest, DescribeClusterResponse};
-            DescribeProducers = 61, supported 0..=0, advertised from 0, flexible from 0,
+            DescribeProducers = 61, supported 0..=0, advertised from 0, flexible from 0, records No,
                 describe_producers::{DescribeProducersRequest, DescribeProducersResponse};
-            UnregisterBroker = 64, supported 0..=0, advertised from 0, flexible from 0,
+            UnregisterBroker = 64, supported 0..=0, advertised from 0, flexible from 0, records No,
                 unregister_broker::{UnregisterBrokerRequest, UnregisterBrokerResponse};
-            DescribeTransactions = 65, supported 0..=0, advertised from 0, flexible from 0,
+            DescribeTransactions = 65, supported 0..=0, advertised from 0, flexible from 0, records No,
                 describe_transactions::{DescribeTransactionsRequest, DescribeTransactionsResponse};
-            ListTransactions = 66, supported 0..=2, advertised from 0, flexible from 0,
+            ListTransactions = 66, supported 0..=2, advertised from 0, flexible from 0, records No,
                 list_transactions::{ListTransactionsRequest, ListTransactionsResponse};
-            ConsumerGroupHeartbeat = 68, supported 0..=1, advertised from 0, flexible from 0,
+            ConsumerGroupHeartbeat = 68, supported 0..=1, advertised from 0, flexible from 0, records No,
                 consumer_group_heartbeat::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};
-            ConsumerGroupDescribe = 69, supported 0..=1, advertised from 0, flexible from 0,
+            ConsumerGroupDescribe = 69, supported 0..=1, advertised from 0, flexible from 0, records No,
                 consumer_group_describe::{ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse};
-            ListConfigResources = 74, supported 0..=1, advertised from 0, flexible from 0,
+            ListConfigResources = 74, supported 0..=1, advertised from 0, flexible from 0, records No,
                 list_config_resources::{ListConfigResourcesRequest, ListConfigResourcesResponse};
-            DescribeTopicPartitions = 75, supported 0..=0, advertised from 0, flexible from 0,
+            DescribeTopicPartitions = 75, supported 0..=0, advertised from 0, flexible from 0, records No,
                 describe_topic_partitions::{DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse};
-            ShareGroupHeartbeat = 76, supported 1..=1, advertised from 1, flexible from 0,
+            ShareGroupHeartbeat = 76, supported 1..=1, advertised from 1, flexible from 0, records No,
                 share_group_heartbeat::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
-            ShareGroupDescribe = 77, supported 1..=1, advertised from 1, flexible from 0,
+            ShareGroupDescribe = 77, supported 1..=1, advertised from 1, flexible from 0, records No,
                 share_group_describe::{ShareGroupDescribeRequest, ShareGroupDescribeResponse};
-            ShareFetch = 78, supported 1..=2, advertised from 1, flexible from 0,
+            ShareFetch = 78, supported 1..=2, advertised from 1, flexible from 0, records InResponse,
                 share_fetch::{ShareFetchRequest, ShareFetchResponse};
-            ShareAcknowledge = 79, supported 1..=2, advertised from 1, flexible from 0,
+            ShareAcknowledge = 79, supported 1..=2, advertised from 1, flexible from 0, records No,
                 share_acknowledge::{ShareAcknowledgeRequest, ShareAcknowledgeResponse};
-            DescribeShareGroupOffsets = 90, supported 0..=1, advertised from 0, flexible from 0,
+            DescribeShareGroupOffsets = 90, supported 0..=1, advertised from 0, flexible from 0, records No,
                 describe_share_group_offsets::{DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse};
-            AlterShareGroupOffsets = 91, supported 0..=0, advertised from 0, flexible from 0,
+            AlterShareGroupOffsets = 91, supported 0..=0, advertised from 0, flexible from 0, records No,
                 alter_share_group_offsets::{AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse};
-            DeleteShareGroupOffsets = 92, supported 0..=0, advertised from 0, flexible from 0,
+            DeleteShareGroupOffsets = 92, supported 0..=0, advertised from 0, flexible from 0, records No,
                 delete_share_group_offsets::{DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse};
             // Kauri's own APIs. Clients skip unknown keys; other vendors' keys start at 10000 and 15000.
-            AlterNodes = 21000, supported 0..=1, advertised from 0, flexible from 0,
+            AlterNodes = 21000, supported 0..=1, advertised from 0, flexible from 0, records No,
                 alter_nodes::{AlterNodesRequest, AlterNodesResponse};
-            DescribeBalance = 21001, supported 0..=0, advertised from 0, flexible from 0,
+            DescribeBalance = 21001, supported 0..=0, advertised from 0, flexible from 0, records No,
                 describe_balance::{DescribeBalanceRequest, DescribeBalanceResponse};
-            UnpinPartitions = 21002, supported 0..=0, advertised from 0, flexible from 0,
+            UnpinPartitions = 21002, supported 0..=0, advertised from 0, flexible from 0, records No,
                 unpin_partitions::{UnpinPartitionsRequest, UnpinPartitionsResponse};
-            CheckStop = 21003, supported 0..=0, advertised from 0, flexible from 0,
+            CheckStop = 21003, supported 0..=0, advertised from 0, flexible from 0, records No,
                 check_stop::{CheckStopRequest, CheckStopResponse};
-            DescribeReplicas = 21004, supported 0..=0, advertised from 0, flexible from 0,
+            DescribeReplicas = 21004, supported 0..=0, advertised from 0, flexible from 0, records No,
                 describe_replicas::{DescribeReplicasRequest, DescribeReplicasResponse};
-            AlterMirror = 21005, supported 0..=0, advertised from 0, flexible from 0,
+            AlterMirror = 21005, supported 0..=0, advertised from 0, flexible from 0, records No,
                 alter_mirror::{AlterMirrorRequest, AlterMirrorResponse};
-            DescribeMirrors = 21006, supported 0..=0, advertised from 0, flexible from 0,
+            DescribeMirrors = 21006, supported 0..=0, advertised from 0, flexible from 0, records No,
                 describe_mirrors::{DescribeMirrorsRequest, DescribeMirrorsResponse};
-            Import = 21007, supported 0..=0, advertised from 0, flexible from 0,
+            Import = 21007, supported 0..=0, advertised from 0, flexible from 0, records InRequest,
                 import::{ImportRequest, ImportResponse};
-            ExportUsers = 21008, supported 0..=0, advertised from 0, flexible from 0,
+            ExportUsers = 21008, supported 0..=0, advertised from 0, flexible from 0, records No,
                 export_users::{ExportUsersRequest, ExportUsersResponse};
-            ImportUsers = 21009, supported 0..=0, advertised from 0, flexible from 0,
+            ImportUsers = 21009, supported 0..=0, advertised from 0, flexible from 0, records No,
                 import_users::{ImportUsersRequest, ImportUsersResponse};
         }
     };
@@ -168,7 +168,7 @@ pub(crate) use with_api_table;
 
 macro_rules! declare_api_keys {
     ($($name:ident = $key:literal, supported $min:literal ..= $max:literal, advertised from $advertised:literal,
-        flexible from $flexible:literal, $module:ident::{$request:ident, $response:ident};)*) => {
+        flexible from $flexible:literal, records $records:ident, $module:ident::{$request:ident, $response:ident};)*) => {
         /// The APIs that Kauri speaks.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(i16)]
@@ -190,6 +190,7 @@ macro_rules! declare_api_keys {
                         supported: Versions { min: $min, max: $max },
                         advertised: Versions { min: $advertised, max: $max },
                         flexible_from: $flexible,
+                        records: CarriesRecords::$records,
                     } },)*
                 }
             }
@@ -283,6 +284,15 @@ pub struct Api {
     pub advertised: Versions,
     /// The first version with compact lengths and tagged fields.
     pub flexible_from: i16,
+    pub records: CarriesRecords,
+}
+
+/// Whether an API carries record batches. This selects its frame limit, byte rate quota and traffic metric.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CarriesRecords {
+    No,
+    InRequest,
+    InResponse,
 }
 
 impl Api {

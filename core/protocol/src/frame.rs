@@ -11,7 +11,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 use thiserror::Error;
 
-use crate::api::ApiKey;
+use crate::api::{ApiKey, CarriesRecords};
 
 const LENGTH_BYTES: usize = 4;
 const API_KEY_BYTES: usize = 2;
@@ -223,7 +223,7 @@ impl FrameSplitter {
                 let key = self.buffer[LENGTH_BYTES..self.filled].first_chunk::<API_KEY_BYTES>();
                 match key.map(|key| ApiKey::try_from(i16::from_be_bytes(*key))) {
                     None => return Ok(None),
-                    Some(Ok(ApiKey::Produce | ApiKey::Import)) => produce_bytes_max,
+                    Some(Ok(key)) if key.api().records == CarriesRecords::InRequest => produce_bytes_max,
                     Some(_) => other_bytes_max,
                 }
             }

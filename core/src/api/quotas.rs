@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use kauri_protocol::{
-    api::ApiKey,
+    api::{ApiKey, CarriesRecords},
     error::ErrorCode,
     messages::{
         AlterClientQuotasRequest, AlterClientQuotasResponse, DescribeClientQuotasRequest, DescribeClientQuotasResponse,
@@ -65,10 +65,10 @@ pub(super) fn charge_request(broker: &mut Broker, now: Now, context: &RequestCon
 
 /// The time until which a byte rate quota delays reading and starting a request, if it does.
 pub(crate) fn over_byte_rate_until(broker: &Broker, now: Now, client: &Client, api: ApiKey) -> Option<Monotonic> {
-    let key = match api {
-        ApiKey::Produce | ApiKey::Import => QuotaKey::ProducerBytes,
-        ApiKey::Fetch | ApiKey::ShareFetch => QuotaKey::ConsumerBytes,
-        _ => return None,
+    let key = match api.api().records {
+        CarriesRecords::InRequest => QuotaKey::ProducerBytes,
+        CarriesRecords::InResponse => QuotaKey::ConsumerBytes,
+        CarriesRecords::No => return None,
     };
     broker.security.in_debt_until(&broker.cluster, now.monotonic, client, key)
 }

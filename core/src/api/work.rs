@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use kauri_protocol::api::ApiKey;
+use kauri_protocol::api::{ApiKey, CarriesRecords};
 
 use crate::{broker::Broker, metadata::MetadataImage, session::RequestContext};
 
@@ -77,7 +77,7 @@ pub(super) fn of_partitions(count: usize) -> Duration {
 
 /// The cost of encoding a response. Zero for a fetch, which does not copy its records.
 pub(crate) fn of_response(api: ApiKey, bytes: usize) -> Duration {
-    if matches!(api, ApiKey::Fetch | ApiKey::ShareFetch) {
+    if api.api().records == CarriesRecords::InResponse {
         Duration::ZERO
     } else {
         Duration::from_nanos(bytes as u64 * RESPONSE_BYTE_NANOS)

@@ -30,7 +30,7 @@ use connection::Connection;
 pub use connection::{CloseReason, Reply};
 use connection_quotas::ConnectionQuotas;
 pub use connection_quotas::SurplusReport;
-use kauri_protocol::api::ApiKey;
+use kauri_protocol::api::{ApiKey, CarriesRecords};
 pub use login::{Login, Session, is_user_name};
 pub use read_credit::ReadCredit;
 pub use request::{Budget, Client, Request, RequestContext};
@@ -385,11 +385,10 @@ impl Sessions {
         }
         // Only requests with records may start before their throttle ends: their quota also limits socket reads.
         // For any other API, a client could evade its quota by sending large requests.
-        let has_gate = |request: &Request| {
-            matches!(request.context.api, ApiKey::Produce | ApiKey::Import | ApiKey::Fetch | ApiKey::ShareFetch)
+        let has_records = |request: &Request| request.context.api.api().records != CarriesRecords::No;
+        let throttled = |gated| {
+            self.throttled.iter().filter(move |(_, request)| has_records(request) == gated).map(|(key, _)| *key)
         };
-        let throttled =
-            |gated| self.throttled.iter().filter(move |(_, request)| has_gate(request) == gated).map(|(key, _)| *key);
         let parked: BTreeSet<ConnectionId> = throttled(false).map(|(.., id)| id).collect();
         let early = self.admission.blocking_holders(throttled(true).map(|(.., id)| id));
         let early: Vec<_> = throttled(true).filter(|(.., id)| early.contains(id)).collect();

@@ -6,7 +6,7 @@
 use std::{collections::VecDeque, time::Duration};
 
 use kauri_protocol::{
-    api::ApiKey,
+    api::{ApiKey, CarriesRecords},
     messages::describe_replicas::{TRAFFIC_INTERVAL_MS, TRAFFIC_INTERVALS, TrafficReport},
 };
 
@@ -32,11 +32,11 @@ impl Traffic {
 
     /// Counts a completed request, with the sizes of its frame and of its response.
     pub fn answered(&mut self, now: Now, api: ApiKey, time: Duration, bytes_in: usize, bytes_out: usize) {
-        if matches!(api, ApiKey::Produce | ApiKey::Import) {
+        if api.api().records == CarriesRecords::InRequest {
             let interval = self.at(now.wall.0);
             interval.produced_bytes += bytes_in;
             interval.produce_times.record(time);
-        } else if matches!(api, ApiKey::Fetch | ApiKey::ShareFetch) {
+        } else if api.api().records == CarriesRecords::InResponse {
             self.at(now.wall.0).fetched_bytes += bytes_out;
         }
     }

@@ -115,7 +115,7 @@ pub(crate) fn encode_context(api: &'static Api, version: i16) -> Result<Context,
 
 macro_rules! declare_message_enums {
     ($($name:ident = $key:literal, supported $min:literal ..= $max:literal, advertised from $advertised:literal,
-        flexible from $flexible:literal, $module:ident::{$request:ident, $response:ident};)*) => {
+        flexible from $flexible:literal, records $records:ident, $module:ident::{$request:ident, $response:ident};)*) => {
         $(pub use $module::{$request, $response};)*
 
         declare_message_enums! { @ "The body of any request." Request $($name $request)* }
