@@ -122,9 +122,9 @@ pub(crate) fn start(broker: &mut Broker, now: Now, request: &mut Request) -> Pro
         return Progress::Done(api_versions::unsupported(&request.context));
     }
     broker.decompression.begin_request(request.prepared.take());
-    let progress = (table::row(request.context.api).handler)(broker, now, request);
-    let work = work::of_request(&request.context, request.body.elements())
-        + work::of_scan(request.context.api, broker.image());
+    let row = table::row(request.context.api);
+    let progress = (row.handler)(broker, now, request);
+    let work = work::of_request(row.cost, &request.context, request.body.elements(), broker.image());
     broker.clients.add_work(work);
     quotas::charge_request(broker, now, &request.context, work);
     progress

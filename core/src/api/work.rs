@@ -10,7 +10,6 @@ use kauri_protocol::api::{ApiKey, CarriesRecords};
 use crate::{broker::Broker, metadata::MetadataImage, session::RequestContext};
 
 const REQUEST: Duration = Duration::from_micros(2);
-/// The base cost of a request that may scan all topics, groups or users.
 const SEARCH: Duration = Duration::from_micros(200);
 const ELEMENT_NANOS: u64 = 1000;
 /// The cost for a fetch to check a partition without new records.
@@ -19,50 +18,31 @@ const PARTITION_NANOS: u64 = 100;
 const RECORD_BYTES_PER_NANO: u64 = 4;
 const RESPONSE_BYTE_NANOS: u64 = 4;
 
-/// The cost of decoding and starting a request with `elements` array elements.
-pub(super) fn of_request(context: &RequestContext, elements: usize) -> Duration {
-    use ApiKey::{
-        AddOffsetsToTxn, AddPartitionsToTxn, ApiVersions, ConsumerGroupHeartbeat, EndTxn, Fetch, FindCoordinator,
-        Heartbeat, ListOffsets, OffsetCommit, Produce, TxnOffsetCommit,
-    };
-    let base = match context.api {
-        Produce | Fetch | ListOffsets | Heartbeat | OffsetCommit | FindCoordinator | ApiVersions
-        | AddPartitionsToTxn | AddOffsetsToTxn | TxnOffsetCommit | EndTxn => REQUEST,
-        ApiKey::ShareFetch | ApiKey::ShareAcknowledge | ApiKey::Import => REQUEST,
-        // Only a heartbeat that lists topics or partitions may take long.
-        ConsumerGroupHeartbeat | ApiKey::ShareGroupHeartbeat if elements == 0 => REQUEST,
-        _ => SEARCH,
-    };
-    base + Duration::from_nanos(elements as u64 * ELEMENT_NANOS + context.frame_bytes as u64 / RECORD_BYTES_PER_NANO)
+/// What a request costs besides decoding it: a column of the API table.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Cost {
+    /// Touches only what it names.
+    Light,
+    /// A heartbeat: `Search` if it lists topics or partitions, otherwise `Light`.
+    LightIfEmpty,
+    /// May scan all topics, groups or users.
+    Search,
+    /// `Search`, and visits all partitions or copies all topics.
+    AllPartitions,
+    /// `Search`, and visits or copies all users, ACLs and quotas.
+    AllSecurity,
 }
 
-/// The cost of the administrative requests that look at all partitions, or copy all topics or all users and ACLs.
-pub(super) fn of_scan(api: ApiKey, image: &MetadataImage) -> Duration {
-    use ApiKey::*;
-    of_partitions(match api {
-        CreateTopics
-        | CreatePartitions
-        | DeleteTopics
-        | AlterConfigs
-        | IncrementalAlterConfigs
-        | AlterMirror
-        | ElectLeaders
-        | AlterPartitionReassignments
-        | ListPartitionReassignments
-        | UnpinPartitions
-        | AlterNodes
-        | UnregisterBroker
-        | DescribeBalance
-        | CheckStop => image.partition_count(),
-        CreateAcls
-        | DeleteAcls
-        | DescribeAcls
-        | AlterUserScramCredentials
-        | ImportUsers
-        | AlterClientQuotas
-        | DescribeClientQuotas => image.security().entries(),
-        _ => 0,
-    })
+/// The cost of decoding and starting a request with `elements` array elements.
+pub(super) fn of_request(cost: Cost, context: &RequestContext, elements: usize, image: &MetadataImage) -> Duration {
+    let base = match cost {
+        Cost::Light => REQUEST,
+        Cost::LightIfEmpty if elements == 0 => REQUEST,
+        Cost::LightIfEmpty | Cost::Search => SEARCH,
+        Cost::AllPartitions => SEARCH + of_partitions(image.partition_count()),
+        Cost::AllSecurity => SEARCH + of_partitions(image.security().entries()),
+    };
+    base + Duration::from_nanos(elements as u64 * ELEMENT_NANOS + context.frame_bytes as u64 / RECORD_BYTES_PER_NANO)
 }
 
 /// Charges the current request for work that depends on the node's state, and not on the request's size.
