@@ -823,9 +823,7 @@ impl Broker {
                 self.process.keeper_mut().skip_boots(registered);
                 self.process.distrust(Exit::Restart("its data directory is a copy from before its last start"));
             }
-            Action::Rejected(reason) => {
-                self.process.end(Exit::Refused(reason));
-            }
+            Action::Rejected(exit) => self.process.end(exit),
         }
     }
 

@@ -546,16 +546,12 @@ pub enum Exit {
     /// The data directory belongs to another node or cluster, or is unknown for this node id.
     #[error("{0}")]
     Refused(String),
+    /// The cluster has removed the node, so its data directory is useless.
+    #[error("{0}")]
+    Removed(String),
     /// The node has changed its data directory in a way that needs a restart. The driver restarts it at once.
     #[error("the node has to start again: {0}")]
     Restart(&'static str),
-}
-
-impl Exit {
-    /// Whether the cluster has removed the node or replaced its data directory, which is then useless.
-    pub fn is_removal(&self) -> bool {
-        matches!(self, Self::Refused(why) if why.contains("was removed from the cluster"))
-    }
 }
 
 #[cfg(test)]

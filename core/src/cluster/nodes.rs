@@ -147,7 +147,7 @@ impl Cluster {
     }
 
     fn end_removed(&mut self, process: &mut Process) {
-        process.end(Exit::Refused(Refusal::NodeRemoved(self.node).to_string()));
+        process.end(Exit::Removed(Refusal::NodeRemoved(self.node).to_string()));
     }
 
     fn end_replaced(&mut self, process: &mut Process) {

@@ -119,7 +119,7 @@ impl Process {
             match exit {
                 Exit::Stopped => info!(self.logger, "stopped"),
                 Exit::Restart(why) => warn!(self.logger, "the node starts again"; "reason" => why),
-                Exit::DiskFailed { .. } | Exit::Damaged { .. } | Exit::Refused(_) => {
+                Exit::DiskFailed { .. } | Exit::Damaged { .. } | Exit::Refused(_) | Exit::Removed(_) => {
                     error!(self.logger, "the node ends"; "reason" => %exit);
                 }
             }

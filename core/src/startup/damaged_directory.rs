@@ -20,6 +20,6 @@ pub(super) fn is_loss(exit: &Exit) -> bool {
         Exit::DiskFailed { operation, file, error: DiskError::Io { .. } } => {
             *operation == "read" && *file != FileName::Identity.path()
         }
-        Exit::DiskFailed { .. } | Exit::Refused(_) | Exit::Restart(_) | Exit::Stopped => false,
+        Exit::DiskFailed { .. } | Exit::Refused(_) | Exit::Removed(_) | Exit::Restart(_) | Exit::Stopped => false,
     }
 }

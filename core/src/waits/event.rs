@@ -102,11 +102,13 @@ pub(crate) struct Found {
 pub(crate) struct ControllerError {
     pub(crate) code: ErrorCode,
     pub(crate) message: String,
+    /// The cause is [`Refusal::NodeRemoved`], which has no error code of its own.
+    pub(crate) is_node_removed: bool,
 }
 
 impl ControllerError {
     pub(crate) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
+        Self { code, message: message.into(), is_node_removed: false }
     }
 
     /// The error for a linearizable metadata read that timed out.
@@ -117,12 +119,13 @@ impl ControllerError {
 
 impl From<ErrorCode> for ControllerError {
     fn from(code: ErrorCode) -> Self {
-        Self { code, message: code.message().to_owned() }
+        Self::new(code, code.message())
     }
 }
 
 impl From<Refusal> for ControllerError {
     fn from(refusal: Refusal) -> Self {
-        Self { code: refusal.code(), message: refusal.to_string() }
+        let is_node_removed = matches!(refusal, Refusal::NodeRemoved(_));
+        Self { code: refusal.code(), message: refusal.to_string(), is_node_removed }
     }
 }

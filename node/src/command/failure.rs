@@ -277,7 +277,7 @@ impl Failure {
             | Self::GroupHasMembers { .. }
             | Self::NotTakenBack { why: TakeBackError::NothingBefore | TakeBackError::Replaced, .. }
             | Self::ServerDirectory { .. }
-            | Self::NodeEnded { end: NodeEnd::Exit(Exit::Refused(_)), .. } => 3,
+            | Self::NodeEnded { end: NodeEnd::Exit(Exit::Refused(_) | Exit::Removed(_)), .. } => 3,
             Self::DataDirectory(_)
             | Self::Listen { .. }
             | Self::System(_)

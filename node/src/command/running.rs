@@ -140,7 +140,7 @@ impl Running {
                 drop(node.state().wait_for(|state| state.serving).await);
             }
             let has_failed = |(_, node): &(NodeId, Node)| match &node.state().borrow().end {
-                Some(NodeEnd::Exit(exit)) => !exit.is_removal(),
+                Some(NodeEnd::Exit(exit)) => !matches!(exit, Exit::Removed(_)),
                 end => end.is_some(),
             };
             if self.nodes.iter().any(has_failed) || self.alive(|state| state.serving).is_empty() {
@@ -235,7 +235,7 @@ async fn end_of(
         Err(_) => None,
     };
     match (end, removed) {
-        (Some(NodeEnd::Exit(exit)), Some(removed)) if exit.is_removal() => {
+        (Some(NodeEnd::Exit(Exit::Removed(_))), Some(removed)) => {
             let _ = removed.send(node);
             (node, NodeEnd::Exit(Exit::Stopped))
         }

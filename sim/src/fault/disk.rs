@@ -280,9 +280,10 @@ impl<C: Core> World<C> {
         match exit {
             Exit::DiskFailed { error: DiskError::Io { .. }, .. } => process.seen_errors.io,
             Exit::DiskFailed { error: DiskError::Full, .. } => process.seen_errors.full,
-            Exit::DiskFailed { error: DiskError::NotFound, .. } | Exit::Damaged { .. } | Exit::Refused(_) => {
-                is_node_damaged
-            }
+            Exit::DiskFailed { error: DiskError::NotFound, .. }
+            | Exit::Damaged { .. }
+            | Exit::Refused(_)
+            | Exit::Removed(_) => is_node_damaged,
             Exit::Restart(_) => is_node_damaged || self.aftermath.has_happened || self.copies.is_over_budget(),
             Exit::Stopped => false,
         }
@@ -321,7 +322,7 @@ impl<C: Core> World<C> {
         match exit {
             Exit::DiskFailed { .. } | Exit::Restart(_) | Exit::Stopped => RESTART,
             // A supervisor backs off, because a restart alone does not repair damage.
-            Exit::Damaged { .. } | Exit::Refused(_) => RESTART_DAMAGED,
+            Exit::Damaged { .. } | Exit::Refused(_) | Exit::Removed(_) => RESTART_DAMAGED,
         }
     }
 

@@ -157,7 +157,7 @@ impl<C: Core> World<C> {
 
     /// Returns whether the process exited because its node was removed. If so, switches the machine off or restarts it.
     pub(crate) fn ends_removed(&mut self, index: usize, exit: &Exit) -> bool {
-        if !matches!(exit, Exit::Refused(_)) || !self.is_removed(index) {
+        if !matches!(exit, Exit::Refused(_) | Exit::Removed(_)) || !self.is_removed(index) {
             return false;
         }
         let tries_again = Rng::new(self.plan.seed, "removed", index, self.nodes[index].starts as usize).below(4) == 0;

@@ -394,12 +394,13 @@ impl<C: Core> World<C> {
                 Ok(())
             }
             // No injected fault explains any other exit.
-            Exit::Stopped | Exit::DiskFailed { .. } | Exit::Damaged { .. } | Exit::Refused(_) | Exit::Restart(_) => {
-                self.ended_wrongly(
-                    index,
-                    Failure::new("unexpected_exit", format!("node {index} ended by itself: {exit}")),
-                )
-            }
+            Exit::Stopped
+            | Exit::DiskFailed { .. }
+            | Exit::Damaged { .. }
+            | Exit::Refused(_)
+            | Exit::Removed(_)
+            | Exit::Restart(_) => self
+                .ended_wrongly(index, Failure::new("unexpected_exit", format!("node {index} ended by itself: {exit}"))),
         }
     }
 }

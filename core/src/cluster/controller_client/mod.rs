@@ -27,6 +27,7 @@ use self::{
 };
 use crate::{
     ids::{BootNumber, ImageVersion, NodeId, ProducerId, RequestId, UserId, Waiter},
+    io::Exit,
     limits::METADATA_TIMEOUT,
     metadata::{
         MetadataCommand, MetadataOutcome, Refusal,
@@ -102,7 +103,7 @@ pub(crate) enum Action {
     Wake(RequestId, Event),
     Registered,
     /// The cluster will never accept this data directory.
-    Rejected(String),
+    Rejected(Exit),
     /// The metadata has a later boot number for this directory, so the directory was rolled back. The node must
     /// register with a boot number above this one.
     SkipBoots(BootNumber),
@@ -274,7 +275,8 @@ impl ControllerClient {
                 actions.push(Action::Registered);
             }
             (Caller::Registration, Err(error)) if error.code == ErrorCode::DuplicateBrokerRegistration => {
-                actions.push(Action::Rejected(error.message));
+                let exit = if error.is_node_removed { Exit::Removed } else { Exit::Refused };
+                actions.push(Action::Rejected(exit(error.message)));
             }
             (Caller::Registration, Err(error)) => {
                 self.warn_unregistered(now, &error);

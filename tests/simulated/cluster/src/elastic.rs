@@ -103,9 +103,7 @@ impl World {
 
     fn run_until_removed(&mut self, nodes: &[i32]) {
         self.run_until("the nodes end", |world| {
-            ids(nodes)
-                .iter()
-                .all(|node| matches!(&world.nodes[node].exit, Some(Exit::Refused(why)) if why.contains("removed")))
+            ids(nodes).iter().all(|node| matches!(&world.nodes[node].exit, Some(Exit::Removed(_))))
         });
     }
 

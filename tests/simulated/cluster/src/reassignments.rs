@@ -152,7 +152,7 @@ fn only_a_node_without_replicas_is_unregistered() {
     assert_eq!(unregister(3), ErrorCode::PolicyViolation);
     assert_eq!(unregister(4), ErrorCode::None);
     assert_eq!(unregister(4), ErrorCode::BrokerIdNotRegistered);
-    world.run_until("node 4 ends", |world| world.nodes[&NodeId(4)].exit.as_ref().is_some_and(Exit::is_removal));
+    world.run_until("node 4 ends", |world| matches!(world.nodes[&NodeId(4)].exit, Some(Exit::Removed(_))));
 }
 
 #[test]
