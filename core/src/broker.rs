@@ -241,7 +241,7 @@ impl Broker {
 
     /// Does the work that new inputs made possible. May be called again in a turn, after events were delivered.
     pub(crate) fn advance(&mut self, now: Now, effects: &mut Effects) {
-        if self.process.is_distrusted() || self.process.has_disk_failed() {
+        if self.process.is_halted() || self.process.has_disk_failed() {
             return;
         }
         if self.replicas.tick_if_due(&mut self.network, now) {
@@ -276,7 +276,7 @@ impl Broker {
             self.with_storage(|storage, host| storage.poll(host, now));
             self.advance_metadata(now, effects);
             self.security.advance_barrier(&mut self.waits, &mut self.network, &self.cluster, now);
-            if self.process.is_distrusted() {
+            if self.process.is_halted() {
                 return;
             }
             let has_calls = self.coordinators.transactions().has_work() || self.share_groups.has_work(now.monotonic);
@@ -289,7 +289,7 @@ impl Broker {
 
     /// Ends a turn and emits its accumulated effects.
     pub(crate) fn finish(&mut self, now: Now, effects: &mut Effects) {
-        if !self.process.ends_distrusted(&mut self.ids, effects) && !self.process.has_disk_failed() {
+        if !self.process.poll_halt(&mut self.ids, effects) && !self.process.has_disk_failed() {
             self.finish_turn(now, effects);
         }
         self.process.report_to_driver(effects);
@@ -324,7 +324,7 @@ impl Broker {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
-        if self.process.is_distrusted() {
+        if self.process.is_halted() {
             // The node only waits for the identity file's write before it exits.
             return None;
         }
@@ -353,7 +353,7 @@ impl Broker {
         self.cluster.announce_in_sync(host!(self, cluster), now);
         self.cluster.reveal_partitions(host!(self, cluster), now);
         self.leadership.review_leaders(host!(self, leadership), now);
-        self.follower_fetch.recall_stranded(&self.config, &self.network, &mut self.replicas, &self.cluster, now);
+        self.follower_fetch.transfer_for_stranded(&self.config, &self.network, &mut self.replicas, &self.cluster, now);
         #[cfg(feature = "simulation")]
         self.leadership.move_leaders(&mut self.replicas, now);
         self.repair.watch_histories(host!(self, repair), now);
@@ -362,7 +362,7 @@ impl Broker {
         self.leadership.hand_over_for_maintenance(host!(self, leadership));
         self.repair.remove_leftovers_if_refilled(host!(self, repair));
         self.repair.update_needed(host!(self, repair));
-        self.cluster.follow_confirmed_addresses(host!(self, cluster), now);
+        self.cluster.adopt_confirmed_addresses(host!(self, cluster), now);
         self.cluster.watch_nodes(host!(self, cluster), now);
         self.controller.measure_traffic(host!(self, controller), now);
         self.controller.balance(host!(self, controller), now);
@@ -414,18 +414,18 @@ impl Broker {
                     None => warn!(self.logger, "a message of an unknown kind"; "from" => from.0, "kind" => kind.0),
                 },
                 PeerEvent::Level(level) => {
-                    self.process.follow_level(&self.config, &mut self.network, level);
+                    self.process.adopt_level(&self.config, &mut self.network, level);
                 }
                 PeerEvent::IdInUse { address } => self.cluster.on_id_in_use(host!(self, cluster), &address),
                 PeerEvent::Rejected { from, reason, .. } => {
                     if let Rejection::Level(level) = reason {
-                        self.process.follow_level(&self.config, &mut self.network, level);
+                        self.process.adopt_level(&self.config, &mut self.network, level);
                     }
                     if let (Some(node), Rejection::ReplacedDirectory(directory)) = (from, &reason) {
                         self.cluster.send_replaced(&mut self.network, now, node, *directory);
                     }
                     if let Rejection::PositionLost { .. } = reason {
-                        self.repair.lose_trust(host!(self, repair), &reason);
+                        self.repair.on_acks_lost(host!(self, repair), &reason);
                     }
                     self.network.log_rejection(&self.logger, now, from, &reason);
                 }
@@ -691,7 +691,7 @@ impl Broker {
 
     fn role_changed(&mut self, now: Now, id: GroupId, change: RoleChange) {
         self.replicas.on_role_change(&self.network, &self.process, now, id, change);
-        self.leadership.forget_offers(id);
+        self.leadership.reset_transfer_attempts(id);
         self.waits.wake(id);
         self.coordinators.resign(&mut self.waits, id);
         self.share_groups.resign(&mut self.waits, id);
@@ -779,7 +779,7 @@ impl Broker {
         }
         self.coordinators.resign(&mut self.waits, id);
         self.share_groups.resign(&mut self.waits, id);
-        self.leadership.forget_offers(id);
+        self.leadership.reset_transfer_attempts(id);
         self.repair.forget(id);
         self.storage.remove(id, replica, write);
     }
@@ -787,19 +787,19 @@ impl Broker {
     /// Publishes a new image, gossips leaders, and advances calls to and from the controller.
     fn advance_metadata(&mut self, now: Now, effects: &mut Effects) {
         self.cluster.advance_formation(host!(self, cluster), now, effects);
-        if self.replicas.take_image_moved() {
-            self.follow_image(now);
+        if self.replicas.take_image_changed() {
+            self.adopt_image(now);
             // Wake the fetches that wait for a topic to be created.
             self.waits.wake(GroupId::METADATA);
         }
         self.cluster.send_gossip(&mut self.network, now);
         self.controller.send_responses(host!(self, controller), now);
         for action in self.cluster.poll_controller_client(host!(self, cluster), now) {
-            self.act_for_client(now, action);
+            self.run_client_action(now, action);
         }
     }
 
-    fn act_for_client(&mut self, now: Now, action: Action) {
+    fn run_client_action(&mut self, now: Now, action: Action) {
         match action {
             Action::Propose { call, command } => self.replicas.propose_metadata(command, ProposalOrigin::Call(call)),
             Action::Forward { to, call, bytes } => {
@@ -813,24 +813,24 @@ impl Broker {
             Action::Wake(request, event) => self.waits.notify(request, event),
             Action::Registered => {
                 self.network.peers_mut().set_seeds(now, &[]);
-                self.cluster.follow_confirmed_addresses(host!(self, cluster), now);
+                self.cluster.adopt_confirmed_addresses(host!(self, cluster), now);
                 self.process.on_serving();
                 let groups = self.replicas.keys().copied().collect();
-                self.repair.give_up_orphans(host!(self, repair), groups);
+                self.repair.discard_orphans(host!(self, repair), groups);
                 self.stop_replicas(now);
             }
             Action::SkipBoots(registered) => {
                 self.process.keeper_mut().skip_boots(registered);
-                self.process.distrust(Exit::Restart("its data directory is a copy from before its last start"));
+                self.process.halt(Exit::Restart("its data directory is a copy from before its last start"));
             }
             Action::Rejected(exit) => self.process.end(exit),
         }
     }
 
     /// Adopts the metadata group's current image and acts on the changes.
-    fn follow_image(&mut self, now: Now) {
+    fn adopt_image(&mut self, now: Now) {
         let Some(image) = self.replicas.metadata_image().cloned() else { return };
-        if !self.process.follow_level(&self.config, &mut self.network, image.level()) {
+        if !self.process.adopt_level(&self.config, &mut self.network, image.level()) {
             return;
         }
         let delta = image.changes_since(self.cluster.image());
@@ -841,16 +841,16 @@ impl Broker {
             self.storage.reconfigure(now.monotonic, &self.config);
         }
         self.security.follow(self.cluster.image().security(), image.security());
-        let is_starting = !self.takes_requests();
+        let is_starting = !self.accepts_requests();
         let earlier = self.cluster.replace_image(host!(self, cluster), now, image, &delta, is_starting);
         self.controller.forget_removed_nodes(&self.cluster, &delta);
-        self.coordinators.follow_topics(now, &earlier, self.cluster.image(), &delta);
+        self.coordinators.on_topics_changed(now, &earlier, self.cluster.image(), &delta);
         let partitions = delta.changed.iter().chain(&delta.created).flat_map(|topic| {
             topic.partitions.iter().skip(earlier.topic(topic.id).map_or(0, |before| before.partitions.len()))
         });
-        self.repair.give_up_orphans(host!(self, repair), partitions.map(|partition| partition.group).collect());
+        self.repair.discard_orphans(host!(self, repair), partitions.map(|partition| partition.group).collect());
         self.stop_replicas(now);
-        self.replicas.expect_placed(&self.process, &delta);
+        self.replicas.queue_assigned(&self.process, &delta);
         self.create_replicas(now);
         let deleted = self.replicas.deleted_groups(self.cluster.image(), &earlier, &delta);
         for group in &deleted {
@@ -862,7 +862,7 @@ impl Broker {
         self.cluster.forget_leaders(deleted);
         self.cluster.reveal_partitions(host!(self, cluster), now);
         self.replicas.forget_deleted(self.cluster.image(), |group| self.storage.has_files_of(group));
-        for group in self.replicas.follow_topics(&self.config, &earlier, &delta) {
+        for group in self.replicas.on_topics_changed(&self.config, &earlier, &delta) {
             self.remove_if_retired(group);
         }
     }
@@ -887,12 +887,12 @@ impl Broker {
     /// Drops a request whose connection closed before its response.
     pub(crate) fn abandon(&mut self, request: RequestId) {
         self.forget(request);
-        self.replicas.withdraw_if_crowded(request);
+        self.replicas.withdraw_if_over_budget(request);
     }
 
     /// Whether requests may start. That needs the first checkpoint since start-up, and metadata to serve.
-    pub(crate) fn takes_requests(&self) -> bool {
-        !self.process.is_distrusted()
+    pub(crate) fn accepts_requests(&self) -> bool {
+        !self.process.is_halted()
             && self.storage.checkpoints().has_begun()
             && self.cluster.controller_client().may_serve_metadata()
     }
@@ -928,7 +928,7 @@ impl Broker {
 
     /// Lends [`Storage`] the components that it may call, and then routes its events.
     pub(crate) fn with_storage<T>(&mut self, work: impl FnOnce(&mut Storage, &mut storage::Host<'_>) -> T) -> T {
-        let (image, is_catching_up) = (self.cluster.image(), !self.takes_requests() || self.repair.receiving() > 0);
+        let (image, is_catching_up) = (self.cluster.image(), !self.accepts_requests() || self.repair.receiving() > 0);
         let Self { config, logger, ids, network, process, replicas, .. } = self;
         let host = &mut storage::Host { config, logger, ids, network, process, replicas, image, is_catching_up };
         let result = work(&mut self.storage, host);

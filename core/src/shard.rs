@@ -36,7 +36,7 @@ pub struct Shard {
     requests: BTreeMap<RequestId, Started>,
     measured: Requests,
     /// Peer links accepted during start-up. They are closed, and the peers redial.
-    too_early: Vec<LinkId>,
+    early_links: Vec<LinkId>,
     grace: StartupGrace,
     readiness: Readiness,
     /// Calls of [`Shard::assert_invariants`] that were skipped since the last real check.
@@ -76,7 +76,7 @@ impl Shard {
             sessions,
             requests: BTreeMap::new(),
             measured: Requests::default(),
-            too_early: Vec::new(),
+            early_links: Vec::new(),
             grace: StartupGrace::New,
             readiness: Readiness::default(),
             unchecked_turns: 0,
@@ -128,7 +128,7 @@ impl Shard {
                     if let Input::Shutdown = input {
                         self.phase = Phase::Over(Exit::Stopped);
                     } else if let Input::LinkAccepted { link } = input {
-                        self.too_early.push(link);
+                        self.early_links.push(link);
                     }
                 }
                 Phase::Over(_) => {}
@@ -189,18 +189,18 @@ impl Shard {
                 forget(&mut self.requests, broker, connection);
             }
             if let Some(crowd) = self.sessions.take_surplus_report(now) {
-                broker.clients.clients_crowded(&broker.config, &broker.logger, &crowd);
+                broker.clients.warn_connection_limit(&broker.config, &broker.logger, &crowd);
             }
         }
         if let Phase::Starting(startup) = &mut self.phase {
             match startup.poll(now, effects) {
                 Ok(None) => {
-                    effects.peer_closes.append(&mut self.too_early);
-                    self.turn_away(now, effects);
+                    effects.peer_closes.append(&mut self.early_links);
+                    self.refuse_during_startup(now, effects);
                     return;
                 }
                 Ok(Some(start)) => {
-                    effects.peer_closes.append(&mut self.too_early);
+                    effects.peer_closes.append(&mut self.early_links);
                     self.phase = match Broker::new(now, start) {
                         Ok(broker) => Phase::Running(Box::new(broker)),
                         Err(exit) => Phase::Over(exit),
@@ -259,7 +259,7 @@ impl Shard {
                     pending(broker, now, &context, if is_confirmed { Event::MetadataConfirmed } else { event });
                 self.requests.extend(settle(&mut self.sessions, &mut self.measured, broker, now, context, progress));
             }
-            while broker.takes_requests()
+            while broker.accepts_requests()
                 && let Some(mut request) = self.sessions.next_request(now, broker.has_proposal_room())
             {
                 moved = true;
@@ -299,7 +299,7 @@ impl Shard {
                     forget(&mut self.requests, broker, connection);
                 }
             }
-            let may_start = broker.takes_requests() && self.sessions.may_start(broker.has_proposal_room());
+            let may_start = broker.accepts_requests() && self.sessions.may_start(broker.has_proposal_room());
             if !moved && !may_start {
                 break;
             }
@@ -307,16 +307,16 @@ impl Shard {
         }
         broker.finish(now, effects);
         self.sessions.limit_connections(&broker.config);
-        if !broker.takes_requests() {
-            self.turn_away(now, effects);
+        if !broker.accepts_requests() {
+            self.refuse_during_startup(now, effects);
         }
     }
 
     /// Disconnects clients once the start-up grace period is over, so that they try another node.
-    fn turn_away(&mut self, now: Now, effects: &mut Effects) {
+    fn refuse_during_startup(&mut self, now: Now, effects: &mut Effects) {
         let StartupGrace::Over = self.grace else { return };
         while let Some(request) = self.sessions.next_request(now, true) {
-            self.sessions.reply(request.context.id, api::turn_away(request));
+            self.sessions.reply(request.context.id, api::refuse_during_startup(request));
         }
         for (connection, reason) in self.sessions.flush(now, effects) {
             if let Phase::Running(broker) = &mut self.phase {
@@ -504,8 +504,8 @@ fn settle(
         Reply::Silent => {}
     }
     let time = now.monotonic.since(context.started);
-    measured.answered(context.api, time, context.frame_bytes, reply.bytes());
-    broker.traffic.answered(now, context.api, time, context.frame_bytes, reply.bytes());
+    measured.record_request(context.api, time, context.frame_bytes, reply.bytes());
+    broker.traffic.record_request(now, context.api, time, context.frame_bytes, reply.bytes());
     sessions.add_work(now, &context.client, api::work::of_response(context.api, reply.bytes()));
     sessions.reply(context.id, reply);
     None

@@ -48,7 +48,7 @@ impl Subscription {
         let mut reader = Reader::new(bytes);
         let version = reader.i16()?;
         let count = reader.length(false)?.unwrap_or_default();
-        reader.pay_for(count, 2, size_of::<Str>())?;
+        reader.charge_array(count, 2, size_of::<Str>())?;
         let topics = (0..count).map(|_| string(&mut reader)).collect::<Result<_, _>>()?;
         let user_data = byte_string(&mut reader)?;
         let owned = if version >= 1 { places(&mut reader, usize::MAX)? } else { BTreeSet::new() };
@@ -145,7 +145,7 @@ fn places(reader: &mut Reader, count_max: usize) -> Result<BTreeSet<TopicPartiti
     for _ in 0..reader.length(false)?.unwrap_or_default() {
         let topic = string(reader)?;
         let count = reader.length(false)?.unwrap_or_default();
-        reader.pay_for(count, 4, size_of::<TopicPartition>())?;
+        reader.charge_array(count, 4, size_of::<TopicPartition>())?;
         for _ in 0..count {
             let partition = reader.i32()?;
             if places.len() == count_max {

@@ -37,7 +37,7 @@ pub const USER_TURN: Duration = Duration::from_millis(5);
 pub const BATCH_BYTES_MAX: usize = PRODUCE_FRAME_BYTES_MAX;
 /// The hard limit of decompressed bytes per request. Validating a request blocks the event loop, and peers consider a
 /// node down after half a second of silence.
-pub const UNPACKED_BYTES_MAX: usize = 128 << 20;
+pub const DECOMPRESSED_BYTES_MAX: usize = 128 << 20;
 /// Record errors reported for one batch, and approximately for a whole response.
 pub const RECORD_ERRORS_MAX: usize = 1000;
 /// Batches of at least this size keep using their frame's buffer. Smaller ones are copied, at most twice.
@@ -56,10 +56,10 @@ pub const WAL_FILES_MIN: u64 = 8;
 /// Files of the WAL budget that are reserved: the preallocated next file, and one each for two restarts.
 pub const WAL_RESERVED_FILES: u64 = 3;
 /// WAL usage, in thousandths, at which throttling of producers begins.
-pub const WAL_SLOW_FROM: u32 = 700;
-/// From this WAL usage until the WAL is full, producers get 1/[`WAL_SLOW_REST_PART`] of the proposal budgets.
-pub const WAL_SLOWEST_FROM: u32 = 950;
-pub const WAL_SLOW_REST_PART: usize = 64;
+pub const WAL_THROTTLE_FROM: u32 = 700;
+/// From this WAL usage until the WAL is full, producers get 1/[`WAL_THROTTLE_DIVISOR_MAX`] of the proposal budgets.
+pub const WAL_FULL_THROTTLE_FROM: u32 = 950;
+pub const WAL_THROTTLE_DIVISOR_MAX: usize = 64;
 /// An idle WAL appends an empty write within this time, which proves to recovery that the previous one was synced.
 pub const WAL_MARK_DELAY: Duration = Duration::from_millis(50);
 /// The read size of recovery and replay, unless a single payload is larger.
@@ -162,7 +162,7 @@ pub const PING_INTERVAL: Duration = Duration::from_millis(100);
 /// A peer counts as down after this long without an echo of a ping.
 pub const PEER_DOWN_AFTER: Duration = Duration::from_millis(500);
 /// After a lost connection, a peer counts as down unless both directions work again within this time.
-pub const PEER_RELINK_AFTER: Duration = Duration::from_millis(200);
+pub const PEER_RECONNECT_AFTER: Duration = Duration::from_millis(200);
 /// An accepted link without a valid hello for this long is closed.
 pub const PEER_HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to redial a down peer. A connection may stay silent long after a network partition heals.
@@ -249,7 +249,7 @@ pub const SEGMENT_SMALL_BYTES: u64 = 64 << 10;
 pub const SEGMENT_FILES_MAX: usize = 8;
 
 /// Bytes that compaction may decompress from one batch. A larger batch is kept unchanged.
-pub const COMPACTION_RECORDS_BYTES_MAX: usize = UNPACKED_BYTES_MAX;
+pub const COMPACTION_RECORDS_BYTES_MAX: usize = DECOMPRESSED_BYTES_MAX;
 
 /// Snapshots that a shard receives concurrently. Further transfers are queued.
 pub const TRANSFERS_MAX: usize = 8;
@@ -277,9 +277,9 @@ pub const TRANSFER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The backoff after a refused transfer request.
 pub const TRANSFER_PAUSE: Duration = Duration::from_millis(100);
 /// A transfer without progress for this long is abandoned. The leader announces another if needed.
-pub const TRANSFER_STUCK: Duration = Duration::from_secs(30);
+pub const TRANSFER_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// A leader considers a transfer failed if the receiver is silent for this long.
-pub const TRANSFER_SILENCE: Duration = Duration::from_secs(10);
+pub const TRANSFER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Chunks of a segment that are repaired at once; a shard repairs one such run at a time.
 pub const SEGMENT_REPAIR_CHUNKS_MAX: usize = 4;
@@ -299,7 +299,7 @@ const _: () = assert!(CLIENT_STALL_CROWDED_MAX.as_nanos() < CLIENT_STALL_MAX.as_
 const _: () = assert!(BATCH_BYTES_MAX < PEER_FRAME_BYTES_MAX, "the largest batch fits into a peer's frame");
 const _: () = assert!(WAL_WRITE_BYTES_MAX as u64 * 2 < WAL_FILE_BYTES, "a WAL file holds several writes");
 const _: () = assert!(WAL_RESERVED_FILES < WAL_FILES_MIN, "the smallest WAL has unreserved files");
-const _: () = assert!(WAL_SLOW_FROM < WAL_SLOWEST_FROM && WAL_SLOWEST_FROM < 1000);
+const _: () = assert!(WAL_THROTTLE_FROM < WAL_FULL_THROTTLE_FROM && WAL_FULL_THROTTLE_FROM < 1000);
 const _: () =
     assert!(WAL_FILES_MIN * WAL_FILE_BYTES <= WAL_BUDGET_BYTES, "the default WAL budget holds the smallest WAL");
 const _: () = assert!(NODE_TEXT_BYTES_MAX * 2 + 1024 < PEER_HELLO_BYTES_MAX, "a host and a rack fit into a hello");
@@ -308,7 +308,7 @@ const _: () = assert!(RAFT_MESSAGE_BYTES_MAX as usize <= PEER_GROUP_WINDOW_BYTES
 const _: () = assert!(RAFT_LANE_PAYLOAD_BYTES_MAX < PEER_FRAME_BYTES_TARGET);
 const _: () = assert!(PEER_FRAME_BYTES_TARGET <= RAFT_LANE_UNSENT_BYTES_MAX);
 const _: () = assert!(RAFT_MESSAGE_STRIPPED_BYTES_MAX + BATCH_BYTES_MAX < PEER_FRAME_BYTES_MAX);
-const _: () = assert!(PEER_RELINK_AFTER.as_nanos() < PEER_DOWN_AFTER.as_nanos());
+const _: () = assert!(PEER_RECONNECT_AFTER.as_nanos() < PEER_DOWN_AFTER.as_nanos());
 const _: () =
     assert!(PING_INTERVAL.as_nanos() * 4 < PEER_DOWN_AFTER.as_nanos(), "three lost pings do not mark a peer down");
 const _: () = assert!(PEER_DOWN_AFTER.as_nanos() < TICK.as_nanos() * ELECTION_TICKS as u128);
@@ -321,9 +321,11 @@ const _: () = assert!(SEGMENT_FLUSH_BYTES <= SEGMENT_WRITE_BYTES_MAX);
 const _: () = assert!(SEGMENT_BYTES_MAX + (BATCH_BYTES_MAX as u64) < u32::MAX as u64, "a position fits 32 bits");
 const _: () = assert!(HEARTBEAT_TICKS * 3 < ELECTION_TICKS, "two lost heartbeats start no election");
 const _: () = assert!(TRANSFER_RESPONSE_BYTES_MAX <= PEER_GROUP_WINDOW_BYTES);
-const _: () =
-    assert!(TRANSFER_RESPONSE_TIMEOUT.as_nanos() * 2 < TRANSFER_SILENCE.as_nanos(), "a lost response can be retried");
-const _: () = assert!(TRANSFER_SILENCE.as_nanos() < TRANSFER_STUCK.as_nanos());
+const _: () = assert!(
+    TRANSFER_RESPONSE_TIMEOUT.as_nanos() * 2 < TRANSFER_IDLE_TIMEOUT.as_nanos(),
+    "a lost response can be retried"
+);
+const _: () = assert!(TRANSFER_IDLE_TIMEOUT.as_nanos() < TRANSFER_STALL_TIMEOUT.as_nanos());
 const _: () = assert!(TRANSFER_RATE_MIN <= TRANSFER_RATE_MAX);
 const _: () =
     assert!(TRANSFER_IMAGE_BYTES_MAX as u64 + (1 << 20) < WAL_FILE_BYTES, "the largest image fits into a WAL file");

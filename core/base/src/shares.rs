@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_who_holds_nothing_is_not_remembered() {
+    fn a_user_without_usage_has_no_entry() {
         let mut shares = Shares::from_iter([(Some(UserId(1)), 7)]);
         shares.replace((Some(UserId(1)), 7), (None, 3));
         assert_eq!(shares, Shares::from_iter([(None, 3)]));

@@ -63,35 +63,45 @@ struct Size {
     steps: usize,
 }
 
-/// A place in the expression: the size of what precedes it, and the fewest and most characters that match that.
+/// A prefix of the expression: its size, and the fewest and most characters that match it.
 #[derive(Clone, Copy, Default)]
-struct Place {
+struct Prefix {
     size: Size,
-    least: usize,
-    most: usize,
+    length_min: usize,
+    length_max: usize,
 }
 
-impl Place {
+impl Prefix {
     /// Passes states that match `length` characters together.
     fn pass(&mut self, states: usize, length: usize) {
         self.size.states += states;
-        self.size.steps += states * (self.most - self.least + 1).min(POSITIONS);
-        (self.least, self.most) = (self.least + length, self.most + length);
+        self.size.steps += states * (self.length_max - self.length_min + 1).min(POSITIONS);
+        (self.length_min, self.length_max) = (self.length_min + length, self.length_max + length);
     }
 
     /// Repeats what began at `start`.
-    fn repeat(&mut self, start: Self, least: usize, most: Option<usize>) {
-        let states = (self.size.states - start.size.states + most.map_or(2, |_| 1)) * most.unwrap_or(least).max(1);
-        let least = start.least + (self.least - start.least) * least;
-        let most = most.map_or(usize::MAX, |most| start.most + (self.most - start.most) * most);
+    fn repeat(&mut self, start: Self, length_min: usize, length_max: Option<usize>) {
+        let states = (self.size.states - start.size.states + length_max.map_or(2, |_| 1))
+            * length_max.unwrap_or(length_min).max(1);
+        let length_min = start.length_min + (self.length_min - start.length_min) * length_min;
+        let length_max = length_max
+            .map_or(usize::MAX, |length_max| start.length_max + (self.length_max - start.length_max) * length_max);
         // Capping the spread keeps the numbers small. It never falls, so that an outer repetition can subtract.
-        *self = Self { size: start.size, least, most: most.min(least + POSITIONS.max(start.most - start.least)) };
+        *self = Self {
+            size: start.size,
+            length_min,
+            length_max: length_max.min(length_min + POSITIONS.max(start.length_max - start.length_min)),
+        };
         self.pass(states, 0);
     }
 
     /// The place after two alternatives, of which this is the later one.
     fn or(self, earlier: Option<Self>) -> Self {
-        earlier.map_or(self, |it| Self { least: self.least.min(it.least), most: self.most.max(it.most), ..self })
+        earlier.map_or(self, |it| Self {
+            length_min: self.length_min.min(it.length_min),
+            length_max: self.length_max.max(it.length_max),
+            ..self
+        })
     }
 }
 
@@ -99,45 +109,47 @@ impl Place {
 fn translate(text: &str) -> Result<(String, Size), PatternError> {
     let (mut out, mut rest, mut is_quoted) = (String::from(r"\A(?:"), text, false);
     // Where the last atom began. For each open group: where it began, and where its earlier alternatives ended.
-    let (mut place, mut atom, mut groups) = (Place::default(), None, vec![(Place::default(), None)]);
+    let (mut prefix, mut atom, mut groups) = (Prefix::default(), None, vec![(Prefix::default(), None)]);
     while let Some(first) = rest.chars().next() {
-        let (before, mut length) = (place, first.len_utf8());
+        let (before, mut length) = (prefix, first.len_utf8());
         if rest.starts_with(if is_quoted { r"\E" } else { r"\Q" }) {
             (rest, is_quoted) = (&rest[2..], !is_quoted);
             continue;
         }
         match (Some(first).filter(|_| !is_quoted), repetition(rest)) {
-            (Some(_), Some((bytes, least, most))) => {
+            (Some(_), Some((bytes, length_min, length_max))) => {
                 length = bytes + usize::from(rest[bytes..].starts_with('?'));
-                place.repeat(
-                    atom.take().filter(|_| most.is_none_or(|most| least <= most)).ok_or(INVALID)?,
-                    least,
-                    most,
+                prefix.repeat(
+                    atom.take()
+                        .filter(|_| length_max.is_none_or(|length_max| length_min <= length_max))
+                        .ok_or(INVALID)?,
+                    length_min,
+                    length_max,
                 );
                 out += &rest[..length];
             }
             (Some('('), None) => {
                 let opening;
                 (length, opening) = group_opening(rest).ok_or(INVALID)?;
-                groups.extend(opening.ends_with(':').then_some((place, None)));
-                place.pass(1, 0);
+                groups.extend(opening.ends_with(':').then_some((prefix, None)));
+                prefix.pass(1, 0);
                 (out, atom) = (out + opening, None);
             }
             (Some('|'), None) => {
                 let (start, ended) = groups.last_mut().expect("the outermost regex group is never popped");
-                *ended = Some(place.or(*ended));
-                place = Place { size: place.size, ..*start };
-                place.pass(2, 0);
+                *ended = Some(prefix.or(*ended));
+                prefix = Prefix { size: prefix.size, ..*start };
+                prefix.pass(2, 0);
                 (out, atom) = (out + "|", None);
             }
             (Some(')'), None) => {
                 let (start, ended) = groups.pop().filter(|_| !groups.is_empty()).ok_or(INVALID)?;
-                (place, out, atom) = (place.or(ended), out + ")", Some(start));
+                (prefix, out, atom) = (prefix.or(ended), out + ")", Some(start));
             }
             (Some('[' | '\\' | '.' | '^' | '$'), None) => {
                 length = atom_length(rest).ok_or(INVALID)?;
                 let is_assertion = ["^", "$", r"\A", r"\z", r"\b", r"\B"].contains(&&rest[..length]);
-                place.pass(1 + length / 16, usize::from(!is_assertion));
+                prefix.pass(1 + length / 16, usize::from(!is_assertion));
                 // In RE2, a hyphen after a class such as `\w` is a character.
                 let escape = |text: String, class| text.replace(&format!(r"\{class}-"), &format!(r"\{class}\-"));
                 let text = rest[..length].replace(r"\\", r"\x5c");
@@ -145,19 +157,19 @@ fn translate(text: &str) -> Result<(String, Size), PatternError> {
                 atom = Some(before);
             }
             _ => {
-                place.pass(1, 1);
+                prefix.pass(1, 1);
                 // In RE2 these two are characters, and in regex-lite they are assertions if escaped.
                 out.extend((first.is_ascii_punctuation() && !"<>".contains(first)).then_some('\\'));
                 out.push(first);
                 atom = Some(before);
             }
         }
-        if place.size.states > STATES_FREE + 3 * text.len() || place.size.steps > STEPS_MAX {
+        if prefix.size.states > STATES_FREE + 3 * text.len() || prefix.size.steps > STEPS_MAX {
             return Err(TOO_COSTLY);
         }
         rest = &rest[length..];
     }
-    if groups.len() == 1 { Ok((out + r")\z", place.size)) } else { Err(INVALID) }
+    if groups.len() == 1 { Ok((out + r")\z", prefix.size)) } else { Err(INVALID) }
 }
 
 /// The length and the counts of the repetition that `text` begins with. A `{` without counts is a character.
@@ -169,9 +181,13 @@ fn repetition(text: &str) -> Option<(usize, usize, Option<usize>)> {
         b'{' => {
             let rest = text[1..].trim_start_matches(|it: char| it.is_ascii_digit() || it == ',').strip_prefix('}')?;
             let counts = &text[1..text.len() - rest.len() - 1];
-            let (least, most) = counts.split_once(',').unwrap_or((counts, counts));
+            let (length_min, length_max) = counts.split_once(',').unwrap_or((counts, counts));
             let count = |digits: &str| digits.parse::<u32>().ok().map(|count| count as usize);
-            Some((counts.len() + 2, count(least)?, if most.is_empty() { None } else { Some(count(most)?) }))
+            Some((
+                counts.len() + 2,
+                count(length_min)?,
+                if length_max.is_empty() { None } else { Some(count(length_max)?) },
+            ))
         }
         _ => None,
     }

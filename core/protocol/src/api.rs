@@ -212,7 +212,7 @@ with_api_table!(declare_api_keys);
 
 /// The keys and names of Kafka APIs that Kauri does not support, for error messages.
 #[rustfmt::skip]
-static LACKING: &[(i16, &str)] = &[
+static UNSUPPORTED: &[(i16, &str)] = &[
     (34, "AlterReplicaLogDirs"),
     (38, "CreateDelegationToken"),
     (39, "RenewDelegationToken"),
@@ -250,7 +250,7 @@ static LACKING: &[(i16, &str)] = &[
 pub fn name(key: i16) -> Option<&'static str> {
     match ApiKey::try_from(key) {
         Ok(known) => Some(known.api().name),
-        Err(_) => LACKING.iter().find(|(lacking, _)| *lacking == key).map(|(_, name)| *name),
+        Err(_) => UNSUPPORTED.iter().find(|(unsupported, _)| *unsupported == key).map(|(_, name)| *name),
     }
 }
 

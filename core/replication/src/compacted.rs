@@ -102,11 +102,11 @@ mod tests {
 
     use super::*;
 
-    fn question(ask: RequestKind) -> PeerRequest {
+    fn request_of(ask: RequestKind) -> PeerRequest {
         PeerRequest { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(3), number: 4, ask }
     }
 
-    fn answer(reply: Reply) -> PeerResponse {
+    fn response_of(reply: Reply) -> PeerResponse {
         PeerResponse { group: GroupId(1), from: ReplicaId(3), to: ReplicaId(2), number: 4, reply }
     }
 
@@ -114,23 +114,23 @@ mod tests {
     fn golden_bytes() {
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let head = "010000000000000001000000000000000200000000000000030000000000000004";
-        assert_eq!(hex(&question(RequestKind::Before(Offset(7))).encode()), format!("{head}010000000000000007"));
+        assert_eq!(hex(&request_of(RequestKind::Before(Offset(7))).encode()), format!("{head}010000000000000007"));
         let head = "010000000000000001000000000000000300000000000000020000000000000004";
         let offer = Offer { number: 1, until: Offset(2), data_bytes: 3 };
-        let bytes = answer(Reply::Offer(offer)).encode().concat();
+        let bytes = response_of(Reply::Offer(offer)).encode().concat();
         assert_eq!(hex(&bytes), format!("{head}01000000000000000100000000000000020000000000000003"));
     }
 
     #[test]
     fn messages_round_trip() {
         for ask in [RequestKind::Before(Offset(9)), RequestKind::Bytes { file: 1, place: 2, bytes_max: 3 }] {
-            assert_eq!(PeerRequest::decode(&question(ask).encode()), Ok(question(ask)));
+            assert_eq!(PeerRequest::decode(&request_of(ask).encode()), Ok(request_of(ask)));
         }
         let offer = Offer { number: 1, until: Offset(2), data_bytes: 3 };
         let bytes = Reply::Bytes(Bytes::from_static(b"batches"));
         for reply in [Reply::Offer(offer), bytes, Reply::Deleted, Reply::Unavailable, Reply::Busy] {
-            let encoded = Bytes::from(answer(reply.clone()).encode().concat());
-            assert_eq!(PeerResponse::decode(&encoded), Ok(answer(reply)));
+            let encoded = Bytes::from(response_of(reply.clone()).encode().concat());
+            assert_eq!(PeerResponse::decode(&encoded), Ok(response_of(reply)));
         }
     }
 

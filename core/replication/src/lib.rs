@@ -38,10 +38,10 @@ pub fn is_command(entry: &RaftEntry) -> bool {
 }
 
 /// Whether a message is a vote request without any payload, and so is cheap to buffer.
-pub fn asks_for_vote_only(message: &RaftMessage) -> bool {
+pub fn is_plain_vote_request(message: &RaftMessage) -> bool {
     use raft::prelude::MessageType;
 
-    let asks_for_vote = message.msg_type == MessageType::MsgRequestPreVote as i32
+    let is_vote_request = message.msg_type == MessageType::MsgRequestPreVote as i32
         || message.msg_type == MessageType::MsgRequestVote as i32;
-    asks_for_vote && message.entries.is_empty() && message.snapshot.is_none() && message.context.is_empty()
+    is_vote_request && message.entries.is_empty() && message.snapshot.is_none() && message.context.is_empty()
 }

@@ -111,7 +111,7 @@ mod tests {
 
     use super::*;
 
-    fn question(ask: RequestKind) -> PeerRequest {
+    fn request_of(ask: RequestKind) -> PeerRequest {
         let (from, to) = (ReplicaId(2), ReplicaId(3));
         PeerRequest {
             group: GroupId(1),
@@ -122,7 +122,7 @@ mod tests {
         }
     }
 
-    fn answer(reply: Reply) -> PeerResponse {
+    fn response_of(reply: Reply) -> PeerResponse {
         PeerResponse { group: GroupId(1), from: ReplicaId(3), to: ReplicaId(2), number: 4, reply }
     }
 
@@ -130,9 +130,9 @@ mod tests {
     fn golden_bytes() {
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let head = "01000000000000000100000000000000020000000000000003000000000000000401";
-        let place = "00000000000100000000000000020000";
-        assert_eq!(hex(&question(RequestKind::Bytes).encode()), format!("{head}{place}"));
-        let bytes = answer(Reply::Digest(0x0102_0304)).encode().concat();
+        let range_hex = "00000000000100000000000000020000";
+        assert_eq!(hex(&request_of(RequestKind::Bytes).encode()), format!("{head}{range_hex}"));
+        let bytes = response_of(Reply::Digest(0x0102_0304)).encode().concat();
         let head = "0100000000000000010000000000000003000000000000000200000000000000040201020304";
         assert_eq!(hex(&bytes), head);
     }
@@ -140,18 +140,18 @@ mod tests {
     #[test]
     fn messages_round_trip() {
         for ask in [RequestKind::Bytes, RequestKind::Digest, RequestKind::UnverifiedBytes] {
-            assert_eq!(PeerRequest::decode(&question(ask).encode()), Ok(question(ask)));
+            assert_eq!(PeerRequest::decode(&request_of(ask).encode()), Ok(request_of(ask)));
         }
         let bytes = Reply::Bytes(vec![Bytes::from_static(b"chunk")]);
         let begins = Reply::Begins { offset: Offset(8), position: 9 };
         for reply in [bytes, Reply::Digest(7), Reply::Unavailable, Reply::Busy, begins] {
-            let encoded = Bytes::from(answer(reply.clone()).encode().concat());
-            assert_eq!(PeerResponse::decode(&encoded), Ok(answer(reply)));
+            let encoded = Bytes::from(response_of(reply.clone()).encode().concat());
+            assert_eq!(PeerResponse::decode(&encoded), Ok(response_of(reply)));
         }
-        assert!(PeerResponse::decode(&Bytes::from(answer(Reply::Bytes(Vec::new())).encode().concat())).is_err());
+        assert!(PeerResponse::decode(&Bytes::from(response_of(Reply::Bytes(Vec::new())).encode().concat())).is_err());
         let endless = PeerRequest {
             ask: RangeAsk { position: u64::MAX, bytes: 1, kind: RequestKind::Bytes },
-            ..question(RequestKind::Bytes)
+            ..request_of(RequestKind::Bytes)
         };
         assert!(PeerRequest::decode(&endless.encode()).is_err());
     }

@@ -52,10 +52,10 @@ impl AbortedTransactions {
     }
 
     pub(super) fn records_read(&mut self, part: u32, batches: &Batches) {
-        if let (Ok(place), Some(end)) =
+        if let (Ok(position), Some(end)) =
             (self.parts.binary_search_by_key(&part, |known| known.part), batches.next_offset)
         {
-            self.parts[place].offsets.end = end;
+            self.parts[position].offsets.end = end;
         }
     }
 
@@ -74,13 +74,13 @@ impl AbortedTransactions {
                 continue;
             }
             if self.listed >= ABORTED_LISTED_MAX {
-                self.give_up(responses, ErrorCode::None);
+                self.fail_partition(responses, ErrorCode::None);
                 continue;
             }
             if pages.is_none() {
                 let state = views::state_of_view(broker, *view);
                 let Some((rows, found)) = state.and_then(|state| state.aborted().find(offsets)) else {
-                    self.give_up(responses, ErrorCode::None);
+                    self.fail_partition(responses, ErrorCode::None);
                     continue;
                 };
                 list(response, rows);
@@ -99,8 +99,8 @@ impl AbortedTransactions {
             match broker.with_storage(|storage, host| storage.read(host, view.group, read, waiter)) {
                 ReadStart::Waiting { .. } => return false,
                 ReadStart::Ready(batches) => self.page_read(responses, ReadOutcome::Records(batches)),
-                ReadStart::Empty | ReadStart::OutOfRange => self.give_up(responses, ErrorCode::None),
-                ReadStart::Failed(error) => self.give_up(responses, error),
+                ReadStart::Empty | ReadStart::OutOfRange => self.fail_partition(responses, ErrorCode::None),
+                ReadStart::Failed(error) => self.fail_partition(responses, error),
             }
         }
         true
@@ -114,15 +114,15 @@ impl AbortedTransactions {
                 Some(rows) => {
                     list(&mut responses[*part as usize], rows.into_iter().filter(|row| row.overlaps(offsets)));
                 }
-                None => self.give_up(responses, ErrorCode::None),
+                None => self.fail_partition(responses, ErrorCode::None),
             },
-            ReadOutcome::Failed(error) => self.give_up(responses, error),
+            ReadOutcome::Failed(error) => self.fail_partition(responses, error),
             ReadOutcome::Found(_) => unreachable!("a fetch starts no timestamp search"),
         }
     }
 
     /// Drops the last part's records from the response and sets its error.
-    fn give_up(&mut self, responses: &mut [FetchPartitionData], error: ErrorCode) {
+    fn fail_partition(&mut self, responses: &mut [FetchPartitionData], error: ErrorCode) {
         let response = &mut responses[self.parts.pop().expect("the failed partition is still pending").part as usize];
         (response.error_code, response.records, response.aborted_transactions) =
             (error, Some(Records::new()), Some(Vec::new()));

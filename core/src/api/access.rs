@@ -49,7 +49,7 @@ impl Access<'_> {
         let (reason, is_enforced) = match &client.login.session {
             _ if lacks_tls && config.mode == Mode::On => ("the connection is plaintext", true),
             _ if matches!(api, ApiKey::SaslHandshake | ApiKey::SaslAuthenticate) => return true,
-            Some(session) if session.is_over(now) => ("the session is over", true),
+            Some(session) if session.is_expired(now) => ("the session is over", true),
             _ if api == ApiKey::ApiVersions && self.context.id.sequence < VERSION_REQUESTS_MAX => return true,
             _ if lacks_tls => ("the connection is plaintext", false),
             None => ("the client has not logged in", config.mode == Mode::On),
@@ -122,8 +122,8 @@ impl Access<'_> {
     }
 
     /// The authorized operations bit field of a response, if the client requested it (KIP-430).
-    pub(super) fn operations(self, is_asked: bool, resource: Resource, name: &str) -> i32 {
-        if !is_asked {
+    pub(super) fn operations(self, is_requested: bool, resource: Resource, name: &str) -> i32 {
+        if !is_requested {
             return AUTHORIZED_OPERATIONS_OMITTED;
         }
         if resource == Resource::Cluster && !self.passes(Operation::Describe, resource, name) {

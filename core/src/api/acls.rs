@@ -60,7 +60,7 @@ pub(super) fn describe(
             operation,
             permission_type,
             ..
-        } = on_wire(&acl);
+        } = to_wire(&acl);
         let key = (resource_type, pattern_type, &resource_name);
         if resources.last().is_none_or(|last| (last.resource_type, last.pattern_type, &last.resource_name) != key) {
             resources.push(DescribeAclsResource { resource_type, resource_name, pattern_type, acls: Vec::new() });
@@ -103,14 +103,14 @@ fn delete_matching(
 ) -> Progress {
     let all: Vec<Acl> = broker.image().security().acls().iter().take_while(|_| ready.is_ok()).collect();
     let (mut response, mut removed, mut listed) = (DeleteAclsResponse::default(), BTreeSet::new(), 0);
-    for (place, filter) in request.filters.iter().enumerate() {
-        let has_room = place * all.len() < COMPARISONS_MAX && listed < SECURITY_ENTRIES_MAX;
+    for (position, filter) in request.filters.iter().enumerate() {
+        let has_room = position * all.len() < COMPARISONS_MAX && listed < SECURITY_ENTRIES_MAX;
         let too_many = (ErrorCode::InvalidRequest, "the request has too many filters: send this one again");
         let checked = ready.and_then(|()| check(filter)).and(has_room.then_some(()).ok_or(too_many));
         let matching: Vec<&Acl> =
             all.iter().take_while(|_| checked.is_ok()).filter(|acl| matches(filter, acl)).collect();
         let (error_code, error_message) = result_of(&checked);
-        let matching_acls = matching.iter().copied().map(on_wire).collect();
+        let matching_acls = matching.iter().copied().map(to_wire).collect();
         response.filter_results.push(DeleteAclsFilterResult { error_code, error_message, matching_acls });
         listed += matching.len();
         removed.extend(matching);
@@ -172,7 +172,7 @@ fn matches(filter: &DeleteAclsFilter, acl: &Acl) -> bool {
         && filter.host_filter.as_deref().is_none_or(|host| host == acl.host.as_str())
 }
 
-fn on_wire(acl: &Acl) -> DeleteAclsMatchingAcl {
+fn to_wire(acl: &Acl) -> DeleteAclsMatchingAcl {
     DeleteAclsMatchingAcl {
         resource_type: acl.resource as i8,
         resource_name: Str::from(&*acl.name),

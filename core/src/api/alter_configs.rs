@@ -65,15 +65,15 @@ waits_for! {
 }
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: AlterConfigsRequest) -> Progress {
-    let asked = request.resources.into_iter().map(|resource| ResourceChange {
+    let requested = request.resources.into_iter().map(|resource| ResourceChange {
         authorized: Ok(()),
         kind: resource.resource_type,
         name: resource.resource_name,
         replaces: true,
         configs: resource.configs.into_iter().map(|config| (config.name, 0, config.value)).collect(),
     });
-    let asked = asked.collect();
-    confirm(broker, now, context, asked, request.validate_only)
+    let requested = requested.collect();
+    confirm(broker, now, context, requested, request.validate_only)
 }
 
 pub(super) fn start_incremental(
@@ -82,7 +82,7 @@ pub(super) fn start_incremental(
     context: &RequestContext,
     request: IncrementalAlterConfigsRequest,
 ) -> Progress {
-    let asked = request.resources.into_iter().map(|resource| ResourceChange {
+    let requested = request.resources.into_iter().map(|resource| ResourceChange {
         authorized: Ok(()),
         kind: resource.resource_type,
         name: resource.resource_name,
@@ -93,41 +93,42 @@ pub(super) fn start_incremental(
             .map(|config| (config.name, config.config_operation, config.value))
             .collect(),
     });
-    let asked = asked.collect();
-    confirm(broker, now, context, asked, request.validate_only)
+    let requested = requested.collect();
+    confirm(broker, now, context, requested, request.validate_only)
 }
 
 fn confirm(
     broker: &mut Broker,
     now: Now,
     context: &RequestContext,
-    mut asked: Vec<ResourceChange>,
+    mut requested: Vec<ResourceChange>,
     validate_only: bool,
 ) -> Progress {
-    for asked in &mut asked {
-        asked.authorized = check_access(broker, context, asked);
+    for requested in &mut requested {
+        requested.authorized = check_access(broker, context, requested);
     }
-    if asked.iter().all(|asked| asked.authorized.is_err()) {
-        return change(broker, now, context, asked, validate_only);
+    if requested.iter().all(|requested| requested.authorized.is_err()) {
+        return change(broker, now, context, requested, validate_only);
     }
     broker.cluster.controller_client_mut().confirm_metadata(context.id);
     broker.waits.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
-    wait((asked, validate_only), confirmed)
+    wait((requested, validate_only), confirmed)
 }
 
 /// Dead letters are written as the users who name their topic and switch copies on. A user without Write on that topic
 /// is refused here already, because the letters would stay pending.
-fn check_access(broker: &Broker, context: &RequestContext, asked: &ResourceChange) -> Result<(), ErrorCode> {
-    authorize(broker, context, Operation::AlterConfigs, asked.kind, &asked.name)?;
-    if asked.kind != GROUP {
+fn check_access(broker: &Broker, context: &RequestContext, requested: &ResourceChange) -> Result<(), ErrorCode> {
+    authorize(broker, context, Operation::AlterConfigs, requested.kind, &requested.name)?;
+    if requested.kind != GROUP {
         return Ok(());
     }
     let change = |key: &str| {
-        let (_, operation, value) = asked.configs.iter().find(|(name, ..)| name.as_str() == key)?;
+        let (_, operation, value) = requested.configs.iter().find(|(name, ..)| name.as_str() == key)?;
         Some(value.as_ref().filter(|_| *operation == 0).map_or("", |value| value.trim()))
     };
     let copies = change(group_config::DEAD_LETTER_COPY).is_some_and(|value| value.eq_ignore_ascii_case("true"));
-    let kept = broker.image().group_config(&asked.name).dead_letter_topic().filter(|_| copies && !asked.replaces);
+    let kept =
+        broker.image().group_config(&requested.name).dead_letter_topic().filter(|_| copies && !requested.replaces);
     let topic = change(group_config::DEAD_LETTER_TOPIC).or(kept).filter(|topic| !topic.is_empty());
     topic.map_or(Ok(()), |topic| access(broker, context).topic(Operation::Write, topic))
 }
@@ -136,14 +137,14 @@ fn confirmed(
     broker: &mut Broker,
     now: Now,
     context: &RequestContext,
-    (asked, validate_only): (Vec<ResourceChange>, bool),
+    (requested, validate_only): (Vec<ResourceChange>, bool),
     read: MetadataRead,
 ) -> Progress {
     match read {
-        MetadataRead::MetadataConfirmed => change(broker, now, context, asked, validate_only),
+        MetadataRead::MetadataConfirmed => change(broker, now, context, requested, validate_only),
         MetadataRead::Deadline => {
             let error = ControllerError::not_confirmed();
-            answer(context, asked.iter().map(|asked| response(asked, Some(&error))).collect())
+            build_response(context, requested.iter().map(|requested| response(requested, Some(&error))).collect())
         }
     }
 }
@@ -166,29 +167,29 @@ fn resume(_: &mut Broker, _: Now, context: &RequestContext, changing: Changing, 
             open.iter().for_each(|part| fail(&mut responses[*part as usize], &error));
         }
     }
-    answer(context, responses)
+    build_response(context, responses)
 }
 
 fn change(
     broker: &mut Broker,
     now: Now,
     context: &RequestContext,
-    asked: Vec<ResourceChange>,
+    requested: Vec<ResourceChange>,
     validate_only: bool,
 ) -> Progress {
     let mut times: BTreeMap<(i8, &str), usize> = BTreeMap::new();
-    for asked in &asked {
-        *times.entry((asked.kind, asked.name.as_str())).or_default() += 1;
+    for requested in &requested {
+        *times.entry((requested.kind, requested.name.as_str())).or_default() += 1;
     }
     let mut responses = Vec::new();
     let mut open = BTreeSet::new();
-    for (part, asked) in (0u32..).zip(&asked) {
-        let started = if let Err(refused) = asked.authorized {
+    for (part, requested) in (0u32..).zip(&requested) {
+        let started = if let Err(refused) = requested.authorized {
             Err(refused.into())
-        } else if times[&(asked.kind, asked.name.as_str())] > 1 {
+        } else if times[&(requested.kind, requested.name.as_str())] > 1 {
             Err(ControllerError::new(ErrorCode::InvalidRequest, "the resource is named more than once"))
         } else {
-            command(broker, context, asked).and_then(|command| {
+            command(broker, context, requested).and_then(|command| {
                 if validate_only {
                     return Ok(());
                 }
@@ -202,10 +203,10 @@ fn change(
                 Ok(())
             })
         };
-        responses.push(response(asked, started.err().as_ref()));
+        responses.push(response(requested, started.err().as_ref()));
     }
     if open.is_empty() {
-        return answer(context, responses);
+        return build_response(context, responses);
     }
     broker.waits.set_deadline(context.id, now.monotonic + CHANGE_WAIT);
     wait(Changing { responses, open }, resume)
@@ -215,12 +216,12 @@ fn change(
 fn command(
     broker: &Broker,
     context: &RequestContext,
-    asked: &ResourceChange,
+    requested: &ResourceChange,
 ) -> Result<MetadataCommand, ControllerError> {
     let invalid = |message: &str| ControllerError::new(ErrorCode::InvalidRequest, message);
     let mut names = BTreeSet::new();
     let mut changes = Vec::new();
-    for (name, operation, value) in &asked.configs {
+    for (name, operation, value) in &requested.configs {
         if !names.insert(name.as_str()) {
             return Err(invalid("a configuration is named more than once"));
         }
@@ -240,19 +241,19 @@ fn command(
         };
         changes.push(ConfigChange { name: name.to_string(), operation });
     }
-    let replaces = asked.replaces;
+    let replaces = requested.replaces;
     // Deleting an unsupported key is a no-op: it already has its default.
     let is_deletion = |change: &ConfigChange| change.operation == ConfigOperation::Delete;
-    match asked.kind {
+    match requested.kind {
         TOPIC => {
-            let topic = broker.image().topic_by_name(&asked.name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+            let topic = broker.image().topic_by_name(&requested.name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
             changes.retain(|change| !is_deletion(change) || topic_config::find(&change.name).is_some());
             let command = AlterTopicConfigs { topic: topic.id, replaces, changes, user: context.client.owner() };
             command.outcome(&topic.configs)?;
             Ok(MetadataCommand::AlterTopicConfigs(command))
         }
         BROKER => {
-            let node = (!asked.name.is_empty()).then(|| asked.name.parse().map(NodeId)).transpose();
+            let node = (!requested.name.is_empty()).then(|| requested.name.parse().map(NodeId)).transpose();
             let node = node.map_err(|_| invalid("the name of a broker is its id, or empty for the cluster"))?;
             changes.retain(|change| !is_deletion(change) || dynamic_config::find(&change.name).is_some());
             let command = AlterBrokerConfigs { node, replaces, changes };
@@ -261,11 +262,11 @@ fn command(
                 .map_err(|error| ControllerError::new(ErrorCode::InvalidConfig, error.to_string()))?;
             Ok(MetadataCommand::AlterBrokerConfigs(command))
         }
-        GROUP if asked.name.is_empty() => Err(invalid("the name of the group is missing")),
+        GROUP if requested.name.is_empty() => Err(invalid("the name of the group is missing")),
         GROUP => {
             changes.retain(|change| !is_deletion(change) || group_config::find(&change.name).is_some());
             let (user, author) = (context.client.owner(), context.client.author(broker.image().version()));
-            let command = AlterGroupConfigs { group: asked.name.to_string(), replaces, changes, user, author };
+            let command = AlterGroupConfigs { group: requested.name.to_string(), replaces, changes, user, author };
             command.outcome(broker.image())?;
             Ok(MetadataCommand::AlterGroupConfigs(command))
         }
@@ -273,10 +274,10 @@ fn command(
     }
 }
 
-fn response(asked: &ResourceChange, error: Option<&ControllerError>) -> AlterConfigsResourceResponse {
+fn response(requested: &ResourceChange, error: Option<&ControllerError>) -> AlterConfigsResourceResponse {
     let mut response = AlterConfigsResourceResponse {
-        resource_type: asked.kind,
-        resource_name: asked.name.detached(),
+        resource_type: requested.kind,
+        resource_name: requested.name.detached(),
         ..Default::default()
     };
     if let Some(error) = error {
@@ -294,7 +295,7 @@ fn fail(response: &mut AlterConfigsResourceResponse, error: &ControllerError) {
     response.error_message = Some(Str::from(error.message.as_str()));
 }
 
-fn answer(context: &RequestContext, responses: Vec<AlterConfigsResourceResponse>) -> Progress {
+fn build_response(context: &RequestContext, responses: Vec<AlterConfigsResourceResponse>) -> Progress {
     if context.api == ApiKey::AlterConfigs {
         done(context, &AlterConfigsResponse { responses, ..Default::default() })
     } else {

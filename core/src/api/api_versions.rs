@@ -20,11 +20,11 @@ use crate::{broker::Broker, ids::FeatureLevel, metadata::node, session::Reply, t
 pub(super) const FIXED_FEATURES: &[(&str, u8)] = &[(GROUP_VERSION, 1), (SHARE_VERSION, 2)];
 
 pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, request: ApiVersionsRequest) -> Progress {
-    Progress::Done(answer(context, request, Some(broker)))
+    Progress::Done(build_response(context, request, Some(broker)))
 }
 
 /// Builds the response. `broker` is `None` while the node has no metadata; then only the APIs are listed.
-pub(super) fn answer(context: &RequestContext, request: ApiVersionsRequest, broker: Option<&Broker>) -> Reply {
+pub(super) fn build_response(context: &RequestContext, request: ApiVersionsRequest, broker: Option<&Broker>) -> Reply {
     if let Err(error_code) = check(context, &request, broker) {
         return respond(context, &ApiVersionsResponse { error_code, ..Default::default() });
     }
@@ -49,9 +49,9 @@ fn check(context: &RequestContext, request: &ApiVersionsRequest, broker: Option<
         return Err(ErrorCode::InvalidRequest);
     }
     // Check that the client reached the node it meant: the address may now belong to another node (KIP-1242).
-    if let (Some(meant), Some(broker)) = (&request.cluster_id, broker)
+    if let (Some(expected), Some(broker)) = (&request.cluster_id, broker)
         && let Some(cluster) = broker.process.cluster_id()
-        && (request.node_id != broker.config.node.0 || meant.as_str() != cluster.to_string())
+        && (request.node_id != broker.config.node.0 || expected.as_str() != cluster.to_string())
     {
         return Err(ErrorCode::RebootstrapRequired);
     }

@@ -51,8 +51,8 @@ pub(crate) fn append(
         return Err(Refusal::explained(error, "the topic is a mirror, and takes records once it is promoted"));
     }
     let rules = Rules { record_errors_max, ..Rules::of(&topic.configs) };
-    if let Some(sentence) = broker.replicas.refuses_batch(&broker.network, group, &records) {
-        return Err(Refusal::explained(ErrorCode::KafkaStorageError, sentence));
+    if let Some(reason) = broker.replicas.refuses_batch(&broker.network, group, &records) {
+        return Err(Refusal::explained(ErrorCode::KafkaStorageError, reason));
     }
     let wall = broker.network.wall(now);
     let valid = broker.decompression.validate(context, wall, Unvalidated { part: waiter.part, records, rules });

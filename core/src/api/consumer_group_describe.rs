@@ -78,7 +78,7 @@ pub(super) fn visible<'a>(
 ) -> Result<&'a ManagedGroup, (ErrorCode, Str)> {
     let Some(group) = known.filter(|known| known.group_type() == group_type).and_then(Group::managed) else {
         let error = if name.is_empty() { ErrorCode::InvalidGroupId } else { ErrorCode::GroupIdNotFound };
-        return Err((error, groups::why_not_found(known)));
+        return Err((error, groups::not_found_message(known)));
     };
     let access = access(broker, context);
     if !group.topics().values().all(|topic| access.may(Operation::Describe, Resource::Topic, &topic.name)) {

@@ -52,10 +52,10 @@ pub(super) fn start(
     if !request.topics.iter().any(|topic| access(broker, context).may(Operation::Alter, Resource::Topic, &topic.name)) {
         return add(broker, now, context, request);
     }
-    let give_up = context.deadline(request.timeout_ms);
+    let deadline = context.deadline(request.timeout_ms);
     broker.cluster.controller_client_mut().confirm_metadata(context.id);
     // The metadata read gets `CONFIRM_WAIT` even if the client's timeout is shorter.
-    broker.waits.set_deadline(context.id, give_up.max(now.monotonic + CONFIRM_WAIT));
+    broker.waits.set_deadline(context.id, deadline.max(now.monotonic + CONFIRM_WAIT));
     wait(request, confirmed)
 }
 
@@ -77,7 +77,7 @@ fn confirmed(
 }
 
 fn add(broker: &mut Broker, now: Now, context: &RequestContext, request: CreatePartitionsRequest) -> Progress {
-    let give_up = context.deadline(request.timeout_ms);
+    let deadline = context.deadline(request.timeout_ms);
     let mut pending =
         Adding { response: CreatePartitionsResponse::default(), open: BTreeSet::new(), leaders: NewLeaders::default() };
     let mut placer = None;
@@ -121,7 +121,7 @@ fn add(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateP
     if pending.open.is_empty() {
         return done(context, &pending.response);
     }
-    broker.waits.set_deadline(context.id, give_up);
+    broker.waits.set_deadline(context.id, deadline);
     wait(pending, resume)
 }
 
@@ -130,30 +130,30 @@ fn plan(
     broker: &mut Broker,
     context: &RequestContext,
     placer: &mut Placer,
-    asked: CreatePartitionsTopic,
+    requested: CreatePartitionsTopic,
     partitions: &mut usize,
 ) -> Result<AddPartitions, ControllerError> {
-    let topic = broker.image().topic_by_name(&asked.name).cloned();
+    let topic = broker.image().topic_by_name(&requested.name).cloned();
     let topic = topic.ok_or_else(|| ControllerError::from(ErrorCode::UnknownTopicOrPartition))?;
     if topic.is_mirror() {
         let message = "the topic is a mirror: add the partitions at its source, or promote it";
         return Err(ControllerError::new(ErrorCode::PolicyViolation, message));
     }
-    if asked.count > TOPIC_PARTITIONS_MAX {
+    if requested.count > TOPIC_PARTITIONS_MAX {
         return Err(crate::metadata::refusal::Refusal::InvalidPartitions.into());
     }
     // Check the partition limit first: planning takes time per partition, even if the command is later refused.
-    let new = usize::try_from(asked.count).unwrap_or(0).saturating_sub(topic.partitions.len());
+    let new = usize::try_from(requested.count).unwrap_or(0).saturating_sub(topic.partitions.len());
     *partitions += new.max(1);
     if *partitions > TOPIC_PARTITIONS_MAX as usize {
         let message = format!("a request creates at most {TOPIC_PARTITIONS_MAX} partitions");
         return Err(ControllerError::new(ErrorCode::InvalidPartitions, message));
     }
-    let nodes = asked.assignments.map(|assignments| {
+    let nodes = requested.assignments.map(|assignments| {
         let nodes = |ids: Vec<i32>| ids.into_iter().map(NodeId).collect();
         assignments.into_iter().map(|assignment| nodes(assignment.broker_ids)).collect()
     });
-    topics::plan_partitions(broker, placer, &topic, asked.count, nodes, context.client.owner())
+    topics::plan_partitions(broker, placer, &topic, requested.count, nodes, context.client.owner())
 }
 
 fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Adding, event: Event) -> Progress {

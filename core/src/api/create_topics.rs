@@ -52,9 +52,9 @@ waits_for! {
 
 /// First waits for a new cluster's nodes to register, because clients do not retry INVALID_REPLICATION_FACTOR.
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateTopicsRequest) -> Progress {
-    let give_up = context.deadline(request.timeout_ms);
-    if now.monotonic < give_up && lacks_nodes(broker, &request) {
-        broker.waits.set_deadline(context.id, give_up.min(now.monotonic + REGISTRATION_CHECK_INTERVAL));
+    let deadline = context.deadline(request.timeout_ms);
+    if now.monotonic < deadline && lacks_nodes(broker, &request) {
+        broker.waits.set_deadline(context.id, deadline.min(now.monotonic + REGISTRATION_CHECK_INTERVAL));
         return wait(request, |broker, now, context, request, _: Event| start(broker, now, context, request));
     }
     let access = access(broker, context);
@@ -64,7 +64,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
     {
         broker.cluster.controller_client_mut().confirm_metadata(context.id);
         // The metadata read gets `CONFIRM_WAIT` even if the client's timeout is shorter.
-        broker.waits.set_deadline(context.id, give_up.max(now.monotonic + CONFIRM_WAIT));
+        broker.waits.set_deadline(context.id, deadline.max(now.monotonic + CONFIRM_WAIT));
         return wait(request, confirmed);
     }
     create(broker, now, context, request)
@@ -91,7 +91,7 @@ fn lacks_nodes(broker: &Broker, request: &CreateTopicsRequest) -> bool {
 }
 
 fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateTopicsRequest) -> Progress {
-    let give_up = context.deadline(request.timeout_ms);
+    let deadline = context.deadline(request.timeout_ms);
     let mut pending =
         Creating { response: CreateTopicsResponse::default(), open: BTreeSet::new(), leaders: NewLeaders::default() };
     // Created lazily, because building a placer scans every partition.
@@ -163,7 +163,7 @@ fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: Crea
     if pending.open.is_empty() {
         return done(context, &pending.response);
     }
-    broker.waits.set_deadline(context.id, give_up);
+    broker.waits.set_deadline(context.id, deadline);
     wait(pending, resume)
 }
 

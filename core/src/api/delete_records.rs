@@ -53,11 +53,11 @@ pub(super) fn start(
         for partition in topic.partitions {
             let part = u32::try_from(waiting.len()).expect("a frame holds fewer than 2^32 partitions");
             let waiter = Waiter { request: context.id, part };
-            let place = (&*topic.name, partition.partition_index);
+            let key = (&*topic.name, partition.partition_index);
             let started = match (authorized, partition.offset) {
                 (Err(refused), _) => Err(refused.into()),
-                (_, HIGH_WATERMARK) => append::delete_records(broker, place, None, waiter),
-                (_, offset @ 0..) => append::delete_records(broker, place, Some(Offset(offset)), waiter),
+                (_, HIGH_WATERMARK) => append::delete_records(broker, key, None, waiter),
+                (_, offset @ 0..) => append::delete_records(broker, key, Some(Offset(offset)), waiter),
                 _ => Err(ErrorCode::OffsetOutOfRange.into()),
             };
             let error_code = match started {

@@ -76,14 +76,14 @@ fn timeout(request: &DeleteTopicsRequest) -> Duration {
 
 fn delete(broker: &mut Broker, now: Now, context: &RequestContext, request: DeleteTopicsRequest) -> Progress {
     let timeout = timeout(&request);
-    let asked = request.topics;
+    let requested = request.topics;
     let mut pending = Deleting { response: DeleteTopicsResponse::default(), open: BTreeSet::new() };
     let mut times: BTreeMap<(Option<Str>, Uuid), Occurrences> = BTreeMap::new();
-    for topic in &asked {
+    for topic in &requested {
         let known = times.entry((topic.name.clone(), topic.topic_id)).or_insert(Occurrences::Never);
         *known = if *known == Occurrences::Never { Occurrences::Once } else { Occurrences::More };
     }
-    for topic in asked {
+    for topic in requested {
         let mut result =
             DeletableTopicResult { name: topic.name.clone(), topic_id: topic.topic_id, ..Default::default() };
         let times = times.get_mut(&(topic.name.clone(), topic.topic_id)).expect("every requested topic was counted");
@@ -170,20 +170,20 @@ fn not_confirmed(context: &RequestContext, request: DeleteTopicsRequest) -> Dele
 fn find(
     broker: &Broker,
     context: &RequestContext,
-    asked: &DeleteTopicState,
+    requested: &DeleteTopicState,
     result: &mut DeletableTopicResult,
 ) -> Result<(TopicId, usize), ControllerError> {
     let (image, access) = (broker.image(), access(broker, context));
     let authorize = |name| access.topic_or_cluster(Operation::Delete, name, Operation::Delete);
-    let topic = match &asked.name {
-        Some(_) if asked.topic_id != Uuid::ZERO => {
+    let topic = match &requested.name {
+        Some(_) if requested.topic_id != Uuid::ZERO => {
             return Err(ControllerError::new(ErrorCode::InvalidRequest, "name a topic or its id, not both"));
         }
         Some(name) => {
             authorize(name).and_then(|()| image.topic_by_name(name).ok_or(ErrorCode::UnknownTopicOrPartition))?
         }
         None => {
-            let topic = image.topic(TopicId(asked.topic_id)).ok_or(ErrorCode::UnknownTopicId)?;
+            let topic = image.topic(TopicId(requested.topic_id)).ok_or(ErrorCode::UnknownTopicId)?;
             let name = topic.name.as_str();
             result.name = access.may(Operation::Describe, Resource::Topic, name).then(|| Str::from(name));
             authorize(name).map(|()| topic)?

@@ -53,7 +53,7 @@ pub(super) fn start(
             && broker.image().topic_by_name(&resource.resource_name).is_none()
     };
     if !request.resources.iter().any(is_unknown) {
-        return answer(broker, context, &request, true);
+        return build_response(broker, context, &request, true);
     }
     broker.cluster.controller_client_mut().confirm_metadata(context.id);
     broker.waits.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
@@ -61,11 +61,16 @@ pub(super) fn start(
 }
 
 fn resume(broker: &mut Broker, _: Now, context: &RequestContext, pending: Pending, event: MetadataRead) -> Progress {
-    answer(broker, context, &pending.0, matches!(event, MetadataRead::MetadataConfirmed))
+    build_response(broker, context, &pending.0, matches!(event, MetadataRead::MetadataConfirmed))
 }
 
 /// Builds the response. Missing topics are reported as unknown only if `is_confirmed`.
-fn answer(broker: &Broker, context: &RequestContext, request: &DescribeConfigsRequest, is_confirmed: bool) -> Progress {
+fn build_response(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &DescribeConfigsRequest,
+    is_confirmed: bool,
+) -> Progress {
     // Deduplicate, so that a small request cannot cause a huge response.
     let (mut seen, mut groups) = (BTreeSet::new(), 0);
     let resources = request.resources.iter();

@@ -34,7 +34,7 @@ impl Described for DescribedGroup {
             Some(group) => group,
             None if context.version < 6 => return Self { authorized_operations: operations, ..dead },
             None => {
-                let error_message = Some(groups::why_not_found(known));
+                let error_message = Some(groups::not_found_message(known));
                 return Self { error_code: ErrorCode::GroupIdNotFound, error_message, ..dead };
             }
         };

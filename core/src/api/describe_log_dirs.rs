@@ -22,18 +22,19 @@ pub(super) fn start(
     if let Err(error_code) = access(broker, context).cluster(Operation::Describe) {
         return done(context, &DescribeLogDirsResponse { error_code, ..Default::default() });
     }
-    let asked = request.topics.map(|topics| {
-        let mut asked: BTreeMap<Str, BTreeSet<i32>> = BTreeMap::new();
+    let requested = request.topics.map(|topics| {
+        let mut requested: BTreeMap<Str, BTreeSet<i32>> = BTreeMap::new();
         for topic in topics {
-            asked.entry(topic.topic).or_default().extend(topic.partitions);
+            requested.entry(topic.topic).or_default().extend(topic.partitions);
         }
-        asked
+        requested
     });
     let mut topics: BTreeMap<String, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
     for (topic, index, bytes) in views::stored_partitions(broker) {
-        let is_asked =
-            asked.as_ref().is_none_or(|asked| asked.get(topic).is_some_and(|partitions| partitions.contains(&index.0)));
-        if is_asked {
+        let is_requested = requested
+            .as_ref()
+            .is_none_or(|requested| requested.get(topic).is_some_and(|partitions| partitions.contains(&index.0)));
+        if is_requested {
             topics.entry(topic.to_owned()).or_default().push(DescribeLogDirsPartition {
                 partition_index: index.0,
                 partition_size: i64::try_from(bytes).unwrap_or(i64::MAX),

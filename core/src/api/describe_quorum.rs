@@ -30,13 +30,13 @@ pub(super) fn start(
     if let Err(error_code) = access(broker, context).cluster(Operation::Describe) {
         return done(context, &failed(error_code, error_code.message()));
     }
-    let is_meant = match &request.topics[..] {
+    let is_metadata_topic = match &request.topics[..] {
         [topic] => {
             &*topic.topic_name == TOPIC && topic.partitions.iter().all(|partition| partition.partition_index == 0)
         }
         _ => false,
     };
-    if !is_meant {
+    if !is_metadata_topic {
         let message = format!("only {TOPIC} has a quorum, with partition 0");
         return done(context, &failed(ErrorCode::InvalidRequest, &message));
     }

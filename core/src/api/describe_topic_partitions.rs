@@ -34,7 +34,7 @@ pub(super) fn start(
     let mut visible =
         request.topics.iter().filter(|it| access(broker, context).may(Operation::Describe, Resource::Topic, &it.name));
     if visible.all(|topic| broker.image().topic_by_name(&topic.name).is_some()) {
-        return done(context, &answer(broker, context, request, true));
+        return done(context, &build_response(broker, context, request, true));
     }
     broker.cluster.controller_client_mut().confirm_metadata(context.id);
     broker.waits.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
@@ -42,11 +42,11 @@ pub(super) fn start(
 }
 
 fn resume(broker: &mut Broker, _: Now, context: &RequestContext, pending: Pending, event: MetadataRead) -> Progress {
-    done(context, &answer(broker, context, pending.0, matches!(event, MetadataRead::MetadataConfirmed)))
+    done(context, &build_response(broker, context, pending.0, matches!(event, MetadataRead::MetadataConfirmed)))
 }
 
 /// Builds the response. Missing topics are reported as unknown only if `is_confirmed`.
-fn answer(
+fn build_response(
     broker: &Broker,
     context: &RequestContext,
     request: DescribeTopicPartitionsRequest,

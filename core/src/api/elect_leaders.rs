@@ -39,7 +39,7 @@ enum Pending {
     /// Waits for a linearizable metadata read.
     Confirming {
         request: ElectLeadersRequest,
-        give_up: Monotonic,
+        deadline: Monotonic,
     },
     Electing(Electing),
 }
@@ -68,20 +68,20 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
         return refuse(context, ErrorCode::InvalidRequest);
     }
     let timeout = Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0)).min(ELECTION_MAX);
-    let give_up = now.monotonic + timeout;
+    let deadline = now.monotonic + timeout;
     broker.cluster.controller_client_mut().confirm_metadata(context.id);
-    broker.waits.set_deadline(context.id, give_up.max(now.monotonic + CONFIRM_WAIT));
-    wait(Pending::Confirming { request, give_up }, resume)
+    broker.waits.set_deadline(context.id, deadline.max(now.monotonic + CONFIRM_WAIT));
+    wait(Pending::Confirming { request, deadline }, resume)
 }
 
 fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pending, event: Event) -> Progress {
     let mut electing = match pending {
-        Pending::Confirming { request, give_up } => {
+        Pending::Confirming { request, deadline } => {
             if !matches!(event, Event::MetadataConfirmed) {
                 return refuse(context, ErrorCode::RequestTimedOut);
             }
             let electing = elect(broker, now, context, request);
-            broker.waits.set_deadline(context.id, give_up);
+            broker.waits.set_deadline(context.id, deadline);
             electing
         }
         Pending::Electing(electing) => electing,
@@ -106,10 +106,11 @@ fn refuse(context: &RequestContext, error: ErrorCode) -> Progress {
 
 /// Sets the error on every partition, as Kafka does, so that version 0 clients see it too.
 fn refuse_each(context: &RequestContext, request: ElectLeadersRequest, error: ErrorCode) -> Progress {
-    let asked = request.topic_partitions.into_iter().flatten();
-    let asked = asked.flat_map(|topic| topic.partitions.into_iter().map(move |index| (topic.topic.clone(), index)));
+    let requested = request.topic_partitions.into_iter().flatten();
+    let requested =
+        requested.flat_map(|topic| topic.partitions.into_iter().map(move |index| (topic.topic.clone(), index)));
     let electing =
-        Electing { results: asked.map(|partition| (partition, Err((error, "")))).collect(), ..Default::default() };
+        Electing { results: requested.map(|partition| (partition, Err((error, "")))).collect(), ..Default::default() };
     let error_code = if context.version >= 1 { error } else { ErrorCode::None };
     done(context, &ElectLeadersResponse { error_code, ..electing.into_response() })
 }
@@ -117,7 +118,7 @@ fn refuse_each(context: &RequestContext, request: ElectLeadersRequest, error: Er
 fn elect(broker: &mut Broker, now: Now, context: &RequestContext, request: ElectLeadersRequest) -> Electing {
     let mut electing = Electing::default();
     let wants_all = request.topic_partitions.is_none();
-    let asked: BTreeSet<(Str, i32)> = match request.topic_partitions {
+    let requested: BTreeSet<(Str, i32)> = match request.topic_partitions {
         Some(topics) => {
             let partitions = topics
                 .into_iter()
@@ -133,7 +134,7 @@ fn elect(broker: &mut Broker, now: Now, context: &RequestContext, request: Elect
             partitions.collect()
         }
     };
-    for (topic, index) in asked {
+    for (topic, index) in requested {
         let known = broker.image().topic_by_name(&topic).and_then(|topic| topic.partition(PartitionIndex(index)));
         let Some((group, preferred)) = known.map(|partition| (partition.group, partition.replicas[0].node)) else {
             // No message: it would make the response much larger than the request.

@@ -49,12 +49,12 @@ const ROUTE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 struct Pending {
     session: Session,
     targets: Vec<Target>,
-    answers: Vec<FetchPartitionData>,
-    /// Which replica serves each partition in `answers`; `None` if the partition was refused at once.
+    responses: Vec<FetchPartitionData>,
+    /// Which replica serves each partition in `responses`; `None` if the partition was refused at once.
     routes: Vec<Option<Route>>,
     /// The consumer's rack, if it has a valid length.
     rack: Option<Str>,
-    /// Memory that the records in `answers` keep alive.
+    /// Memory that the records in `responses` keep alive.
     held_bytes: usize,
     bytes_min: usize,
     bytes_max: usize,
@@ -109,7 +109,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
     let mut pending = Pending {
         session,
         targets,
-        answers: Vec::new(),
+        responses: Vec::new(),
         routes: Vec::new(),
         rack: (1..=NODE_TEXT_BYTES_MAX).contains(&request.rack_id.len()).then(|| request.rack_id.detached()),
         held_bytes: 0,
@@ -182,7 +182,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
             pending.wait(broker, context, &evaluated);
         }
         (Event::Read { outcome, .. }, Phase::Listing) => {
-            pending.aborted.page_read(&mut pending.answers, outcome);
+            pending.aborted.page_read(&mut pending.responses, outcome);
             return pending.finish(broker, now, context);
         }
         // While reads are pending, only their completion ends the fetch.
@@ -219,7 +219,7 @@ struct Evaluated {
     read_bytes: usize,
     reads: usize,
     /// A partition has a new error or a redirect for the client.
-    has_news: bool,
+    has_update: bool,
     /// A partition has an error that the client has already received.
     repeats: bool,
     /// Partitions that can be read, or will be in a moment.
@@ -236,7 +236,7 @@ impl Evaluated {
                 self.readable += 1;
                 target.last_sent = None;
             }
-            failure if failure != target.last_sent => self.has_news = true,
+            failure if failure != target.last_sent => self.has_update = true,
             // The fetch is woken when the topic is created.
             Some(Failure { error: ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId, .. }) => {
                 self.unknown += 1;
@@ -264,7 +264,7 @@ impl Pending {
         self.phase = Phase::Polling;
         // Drop the records and read them again later: no memory budget counts them during the wait, and the client
         // chooses how long that is.
-        self.answers.iter_mut().for_each(|response| response.records = None);
+        self.responses.iter_mut().for_each(|response| response.records = None);
         if !sum.room.at_least_one {
             broker.response_budget.starve(context.id);
         }
@@ -296,13 +296,13 @@ impl Pending {
             bytes: 0,
             read_bytes: 0,
             reads: 0,
-            has_news: false,
+            has_update: false,
             repeats: false,
             readable: 0,
             unknown: 0,
         };
         self.work += work;
-        self.answers.clear();
+        self.responses.clear();
         self.routes.clear();
         self.aborted = AbortedTransactions::default();
         self.held_bytes = 0;
@@ -310,15 +310,15 @@ impl Pending {
         for (part, target) in self.targets.iter_mut().enumerate() {
             // Check access in every evaluation, so that a revocation also affects waiting fetches.
             let authorized = match &last_topic {
-                Some((topic, authorized)) if *topic == target.place.0 => *authorized,
-                _ => last_topic.insert((target.place.0.clone(), authorize(broker, context, &target.place.0))).1,
+                Some((topic, authorized)) if *topic == target.key.0 => *authorized,
+                _ => last_topic.insert((target.key.0.clone(), authorize(broker, context, &target.key.0))).1,
             };
             let waiter = Waiter {
                 request: context.id,
                 part: u32::try_from(part).expect("a frame holds fewer than 2^32 partitions"),
             };
             let mut response =
-                FetchPartitionData { partition_index: target.place.1, high_watermark: -1, ..Default::default() };
+                FetchPartitionData { partition_index: target.key.1, high_watermark: -1, ..Default::default() };
             let group = authorized.and_then(|()| target.group(broker.image())).map_err(Refusal::from);
             let routed = group.and_then(|group| {
                 views::route_fetch(
@@ -361,7 +361,7 @@ impl Pending {
                         }
                         Route::Redirect(follower) => {
                             response.preferred_read_replica = follower.0;
-                            sum.has_news = true;
+                            sum.has_update = true;
                             ReadStart::Empty
                         }
                         Route::Behind => ReadStart::Empty,
@@ -398,14 +398,14 @@ impl Pending {
                 }
             }
             sum.count(target, &response);
-            self.answers.push(response);
+            self.responses.push(response);
         }
         sum
     }
 
     fn is_complete(&self, sum: &Evaluated, now: Now) -> bool {
         sum.reads == 0
-            && (sum.has_news
+            && (sum.has_update
                 || sum.must_end
                 || sum.repeats && now.monotonic >= self.repeat_at
                 || sum.bytes >= self.bytes_min.min(sum.limit.max(1))
@@ -416,21 +416,21 @@ impl Pending {
 
     /// Whether the response is empty, the memory budget is exhausted, and there is still time to wait for room.
     fn is_starved(&self, broker: &Broker, now: Now) -> bool {
-        let has_news = |response: &FetchPartitionData| {
+        let has_update = |response: &FetchPartitionData| {
             response.error_code != ErrorCode::None
                 || response.records.as_ref().is_some_and(|records| !records.is_empty())
         };
         now.monotonic < self.deadline
             && !views::response_room(broker).at_least_one
-            && !self.answers.iter().any(has_news)
+            && !self.responses.iter().any(has_update)
     }
 
     /// Handles the read index result for an offset that was past the high watermark.
     fn on_confirmed(&mut self, part: u32, high_watermark: Result<Offset, ErrorCode>) {
-        let asked = self.targets[part as usize].offset;
-        let response = &mut self.answers[part as usize];
+        let requested = self.targets[part as usize].offset;
+        let response = &mut self.responses[part as usize];
         match high_watermark {
-            Ok(high_watermark) if asked > high_watermark.0 => response.error_code = ErrorCode::OffsetOutOfRange,
+            Ok(high_watermark) if requested > high_watermark.0 => response.error_code = ErrorCode::OffsetOutOfRange,
             // The offset has become valid meanwhile; the client's next fetch reads it.
             Ok(high_watermark) => response.high_watermark = high_watermark.0,
             Err(error) => response.error_code = error,
@@ -438,7 +438,7 @@ impl Pending {
     }
 
     fn fill(&mut self, broker: &mut Broker, context: &RequestContext, part: u32, outcome: ReadOutcome) {
-        let response = &mut self.answers[part as usize];
+        let response = &mut self.responses[part as usize];
         match outcome {
             ReadOutcome::Records(batches) => {
                 self.aborted.records_read(part, &batches);
@@ -452,7 +452,7 @@ impl Pending {
     }
 
     fn finish(mut self, broker: &mut Broker, now: Now, context: &RequestContext) -> Progress {
-        if !self.aborted.fill(broker, context.id, &mut self.answers) {
+        if !self.aborted.fill(broker, context.id, &mut self.responses) {
             if matches!(self.phase, Phase::Polling) {
                 broker.response_budget.keep(context.id, self.held_bytes);
             }
@@ -468,13 +468,13 @@ impl Pending {
             ..Default::default()
         };
         let mut record_bytes = 0;
-        let mut places: BTreeMap<TopicKey, usize> = BTreeMap::new();
-        for ((target, mut answer), route) in self.targets.into_iter().zip(self.answers).zip(self.routes) {
-            if route == Some(Route::Follower) && answer.error_code == ErrorCode::KafkaStorageError {
+        let mut topic_indexes: BTreeMap<TopicKey, usize> = BTreeMap::new();
+        for ((target, mut data), route) in self.targets.into_iter().zip(self.responses).zip(self.routes) {
+            if route == Some(Route::Follower) && data.error_code == ErrorCode::KafkaStorageError {
                 // Send the client to the leader, whose copy may be readable.
-                answer.error_code = ErrorCode::NotLeaderOrFollower;
+                data.error_code = ErrorCode::NotLeaderOrFollower;
             }
-            if answer.error_code == ErrorCode::NotLeaderOrFollower
+            if data.error_code == ErrorCode::NotLeaderOrFollower
                 && let (Some(rack), Ok(group)) = (&self.rack, target.group(broker.image()))
                 && let Some(leader) = broker.follower_fetch.send_back(
                     &broker.config,
@@ -485,9 +485,9 @@ impl Pending {
                     rack,
                 )
             {
-                answer.preferred_read_replica = leader.0;
+                data.preferred_read_replica = leader.0;
             }
-            let bytes = answer.records.as_ref().map_or(0, Records::len);
+            let bytes = data.records.as_ref().map_or(0, Records::len);
             record_bytes += bytes;
             if let Some(route) = route {
                 broker.follower_fetch.count_fetch(route, bytes);
@@ -499,20 +499,20 @@ impl Pending {
             }
             // Treat a redirect to another replica like records, so that an incremental response includes the partition.
             let has_records = bytes > 0 || matches!(route, Some(Route::Redirect(_)));
-            let failure = Failure::of(&answer);
-            let ends = (answer.high_watermark, answer.last_stable_offset, answer.log_start_offset);
-            if !broker.fetch_sessions.record_result(self.session, &target.place, failure, has_records, ends) {
+            let failure = Failure::of(&data);
+            let ends = (data.high_watermark, data.last_stable_offset, data.log_start_offset);
+            if !broker.fetch_sessions.record_result(self.session, &target.key, failure, has_records, ends) {
                 continue;
             }
-            if context.version >= 16 && answer.current_leader.leader_id >= 0 {
-                add_endpoint(broker, context, &mut response.node_endpoints, NodeId(answer.current_leader.leader_id));
+            if context.version >= 16 && data.current_leader.leader_id >= 0 {
+                add_endpoint(broker, context, &mut response.node_endpoints, NodeId(data.current_leader.leader_id));
             }
-            let topic = *places.entry(target.place.0.clone()).or_insert_with(|| {
-                let (topic, topic_id) = target.place.0.into_fields();
+            let topic = *topic_indexes.entry(target.key.0.clone()).or_insert_with(|| {
+                let (topic, topic_id) = target.key.0.into_fields();
                 response.responses.push(FetchableTopicResponse { topic, topic_id, ..Default::default() });
                 response.responses.len() - 1
             });
-            response.responses[topic].partitions.push(answer);
+            response.responses[topic].partitions.push(data);
         }
         response.throttle_time_ms = quotas::charge(broker, now, context, QuotaKey::ConsumerBytes, record_bytes);
         Progress::Done(respond_with_records(context, &response, self.held_bytes.saturating_sub(record_bytes)))

@@ -30,7 +30,7 @@ type LookupError = (ErrorCode, &'static str);
 struct Pending {
     request: FindCoordinatorRequest,
     topic: &'static str,
-    give_up: Monotonic,
+    deadline: Monotonic,
 }
 
 waits_for! {
@@ -47,55 +47,59 @@ pub(super) fn start(
     context: &RequestContext,
     request: FindCoordinatorRequest,
 ) -> Progress {
-    let give_up = now.monotonic + WAIT_MAX;
+    let deadline = now.monotonic + WAIT_MAX;
     let resource = if request.key_type == 0 { Resource::Group } else { Resource::TransactionalId };
     let has_key = keys(context, &request).any(|key| access(broker, context).may(Operation::Describe, resource, key));
     let Some(topic) = topic_of(request.key_type).filter(|_| has_key) else {
-        return done(context, &answer(broker, context, request));
+        return done(context, &build_response(broker, context, request));
     };
     if broker.image().topic_by_name(topic).is_none() {
         let waiter = Waiter { request: context.id, part: 0 };
         if topics::create_internal_topic(broker, now, topic, broker.config.coordinator_partitions, waiter).is_err() {
             // Too few nodes are up for the topic's replication factor.
-            return done(context, &answer(broker, context, request));
+            return done(context, &build_response(broker, context, request));
         }
-        broker.waits.set_deadline(context.id, give_up);
-        return wait(Pending { request, topic, give_up }, resume);
+        broker.waits.set_deadline(context.id, deadline);
+        return wait(Pending { request, topic, deadline }, resume);
     }
-    wait_for_leaders(broker, now, context, Pending { request, topic, give_up })
+    wait_for_leaders(broker, now, context, Pending { request, topic, deadline })
 }
 
 fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pending, event: Event) -> Progress {
     match event {
         // Ignore the creation's result: the image shows whether the topic exists.
         Event::Controller | Event::Woken => wait_for_leaders(broker, now, context, pending),
-        Event::Deadline => done(context, &answer(broker, context, pending.request)),
+        Event::Deadline => done(context, &build_response(broker, context, pending.request)),
     }
 }
 
 fn wait_for_leaders(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pending) -> Progress {
-    let is_unled = |key: &Str| {
+    let is_leaderless = |key: &Str| {
         partition_in(broker.image(), pending.topic, key).filter(|partition| !views::is_led(broker, *partition))
     };
     let is_waiting =
-        now.monotonic < pending.give_up && keys(context, &pending.request).any(|key| is_unled(key).is_some());
+        now.monotonic < pending.deadline && keys(context, &pending.request).any(|key| is_leaderless(key).is_some());
     if let Some(topic) = broker.image().topic_by_name(pending.topic).map(|topic| topic.id).filter(|_| is_waiting) {
         views::watch_topic(broker, topic, context.id);
-        broker.waits.set_deadline(context.id, pending.give_up);
+        broker.waits.set_deadline(context.id, pending.deadline);
         return wait(pending, resume);
     }
-    done(context, &answer(broker, context, pending.request))
+    done(context, &build_response(broker, context, pending.request))
 }
 
 fn keys<'a>(context: &RequestContext, request: &'a FindCoordinatorRequest) -> impl Iterator<Item = &'a Str> + use<'a> {
     request.coordinator_keys.iter().chain((context.version < 4).then_some(&request.key))
 }
 
-fn answer(broker: &Broker, context: &RequestContext, request: FindCoordinatorRequest) -> FindCoordinatorResponse {
+fn build_response(
+    broker: &Broker,
+    context: &RequestContext,
+    request: FindCoordinatorRequest,
+) -> FindCoordinatorResponse {
     if context.version >= 4 {
-        let coordinators = request.coordinator_keys.into_iter().enumerate().map(|(place, key)| {
+        let coordinators = request.coordinator_keys.into_iter().enumerate().map(|(position, key)| {
             let mut coordinator = coordinator(broker, context, request.key_type, &key);
-            coordinator.error_message = coordinator.error_message.filter(|_| place < ERROR_MESSAGES_MAX);
+            coordinator.error_message = coordinator.error_message.filter(|_| position < ERROR_MESSAGES_MAX);
             Coordinator { key, ..coordinator }
         });
         return FindCoordinatorResponse { coordinators: coordinators.collect(), ..Default::default() };

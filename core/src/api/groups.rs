@@ -63,7 +63,7 @@ struct Describing<D> {
     /// Each group's description, or its name and coordinator partition while its read index is pending.
     groups: Vec<Result<D, (GroupName, GroupId)>>,
     pending: usize,
-    asks_operations: bool,
+    wants_operations: bool,
 }
 
 waits_for! {
@@ -77,7 +77,7 @@ pub(super) fn describe<D: Described>(
     broker: &mut Broker,
     context: &RequestContext,
     names: Vec<Str>,
-    asks_operations: bool,
+    wants_operations: bool,
 ) -> Progress {
     // Deduplicate, so that a small request cannot cause a huge response.
     let mut seen = BTreeSet::new();
@@ -90,7 +90,7 @@ pub(super) fn describe<D: Described>(
     });
     let groups: Vec<_> = groups.collect();
     let pending = groups.iter().filter(|group| group.is_err()).count();
-    Describing { groups, pending, asks_operations }.respond_if_complete(context)
+    Describing { groups, pending, wants_operations }.respond_if_complete(context)
 }
 
 impl<D: Described> Describing<D> {
@@ -105,10 +105,10 @@ impl<D: Described> Describing<D> {
             *group = Ok(match result.map_err(|_| ErrorCode::NotCoordinator).and(check_response_room(broker)) {
                 Err(error) => D::refused(id, error),
                 Ok(()) => {
-                    let operations = access(broker, context).operations(this.asks_operations, Resource::Group, &id);
-                    let bytes = known.map_or(0, Group::bytes_beside_offsets) * DESCRIPTION_FACTOR;
+                    let operations = access(broker, context).operations(this.wants_operations, Resource::Group, &id);
+                    let bytes = known.map_or(0, Group::bytes_without_offsets) * DESCRIPTION_FACTOR;
                     let described = D::new(broker, context, id, known, operations);
-                    broker.response_budget.keep_unexpected(context.id, bytes);
+                    broker.response_budget.keep_unreserved(context.id, bytes);
                     described
                 }
             });
@@ -183,7 +183,8 @@ pub(super) fn submit(
     part: u32,
 ) {
     work::charge(broker, get(broker, partition, group).map_or(0, |known| action.nanos(known)));
-    if action.enlarges(get(broker, partition, group)) && !memory(broker, context, partition, group).may_grow() {
+    if action.needs_more_memory(get(broker, partition, group)) && !memory(broker, context, partition, group).may_grow()
+    {
         let refusal =
             if matches!(action, Action::CommitOffsets(_)) { Refusal::OffsetsFull } else { Refusal::GroupFull };
         return broker.waits.notify(context.id, Event::Coordinator { part, outcome: Err(refusal.code()) });
@@ -199,7 +200,7 @@ pub(super) fn get<'a>(broker: &'a Broker, partition: GroupId, group: &GroupName)
 }
 
 /// The message for a request about a group that does not exist, or has another type than the request is for.
-pub(super) fn why_not_found(known: Option<&Group>) -> Str {
+pub(super) fn not_found_message(known: Option<&Group>) -> Str {
     known.map_or(Str::from_static("there is no such group"), |known| {
         format!("this is a {} group", known.group_type().name()).into()
     })
@@ -224,9 +225,9 @@ pub(super) fn timers(broker: &mut Broker, partition: GroupId) -> Option<&mut Tim
 }
 
 /// Renews the session of a member. A deposed coordinator may do so a little longer, but it cannot commit anything.
-pub(super) fn heard(broker: &mut Broker, now: Now, partition: GroupId, group: &GroupName, member: &MemberId) {
+pub(super) fn renew_session(broker: &mut Broker, now: Now, partition: GroupId, group: &GroupName, member: &MemberId) {
     if let Some(timers) = timers(broker, partition) {
-        timers.heard(now.monotonic, group, member);
+        timers.renew_session(now.monotonic, group, member);
     }
 }
 
@@ -238,7 +239,7 @@ pub(super) fn release_pending_id(
     group: &GroupName,
     member: &MemberId,
 ) -> bool {
-    timers(broker, partition).is_some_and(|timers| timers.take_back(now.monotonic, group, member))
+    timers(broker, partition).is_some_and(|timers| timers.remove_pending_id(now.monotonic, group, member))
 }
 
 /// Resolves the topic name of an offset request. The newest versions send a topic id instead (KIP-848, KIP-1319).

@@ -14,19 +14,19 @@ use crate::{
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: HeartbeatRequest) -> Progress {
     let authorized = access(broker, context).group(Operation::Read, &request.group_id);
-    let error_code = authorized.and_then(|()| beat(broker, now, &request)).err().unwrap_or(ErrorCode::None);
+    let error_code = authorized.and_then(|()| handle_heartbeat(broker, now, &request)).err().unwrap_or(ErrorCode::None);
     done(context, &HeartbeatResponse { error_code, ..Default::default() })
 }
 
-fn beat(broker: &mut Broker, now: Now, request: &HeartbeatRequest) -> Result<(), ErrorCode> {
+fn handle_heartbeat(broker: &mut Broker, now: Now, request: &HeartbeatRequest) -> Result<(), ErrorCode> {
     let name = groups::group_with_members(&request.group_id)?;
     let partition = views::coordinated::<GroupsState>(broker, name.as_str())?;
     let member = groups::member(&request.member_id).ok_or(ErrorCode::UnknownMemberId)?;
     let instance = groups::instance(request.group_instance_id.as_ref());
     let group = groups::get(broker, partition, &name).ok_or(ErrorCode::UnknownMemberId)?;
-    let beat = group.heartbeat(request.generation_id, &member, instance.as_ref());
-    if matches!(beat, Ok(()) | Err(Refusal::RebalanceInProgress)) {
-        groups::heard(broker, now, partition, &name, &member);
+    let result = group.heartbeat(request.generation_id, &member, instance.as_ref());
+    if matches!(result, Ok(()) | Err(Refusal::RebalanceInProgress)) {
+        groups::renew_session(broker, now, partition, &name, &member);
     }
-    beat.map_err(Refusal::code)
+    result.map_err(Refusal::code)
 }

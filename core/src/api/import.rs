@@ -103,35 +103,35 @@ fn begin(
     broker: &mut Broker,
     context: &RequestContext,
     topic: &Topic,
-    asked: ImportPartition,
+    requested: ImportPartition,
     waiter: Waiter,
 ) -> Result<GroupId, Refusal> {
     if topic.mirror.is_none() {
         return Err(Refusal::explained(ErrorCode::PolicyViolation, "the topic is no mirror"));
     }
-    if asked.from_offset == POSITION {
-        let group = views::fetch_view(broker, topic.name.as_str(), asked.partition, LeaderEpoch::UNKNOWN)?.group;
+    if requested.from_offset == POSITION {
+        let group = views::fetch_view(broker, topic.name.as_str(), requested.partition, LeaderEpoch::UNKNOWN)?.group;
         broker.replicas.confirm(group, waiter)?;
         return Ok(group);
     }
-    let group = append::group_to_append(broker, topic.name.as_str(), asked.partition)?;
-    let records = asked.records.unwrap_or_default().to_bytes();
+    let group = append::group_to_append(broker, topic.name.as_str(), requested.partition)?;
+    let records = requested.records.unwrap_or_default().to_bytes();
     // An import without batches is taken even on a full disk, because its log start frees space.
     if !records.is_empty()
-        && let Some(sentence) = broker.replicas.lacks_room(&broker.network, group)
+        && let Some(reason) = broker.replicas.lacks_room(&broker.network, group)
     {
-        return Err(Refusal::explained(ErrorCode::KafkaStorageError, sentence));
+        return Err(Refusal::explained(ErrorCode::KafkaStorageError, reason));
     }
     let tag = ImportTag {
-        from: Offset(asked.from_offset),
-        log_start: Offset(asked.log_start_offset),
-        synced: Wall(asked.synced_ms),
+        from: Offset(requested.from_offset),
+        log_start: Offset(requested.log_start_offset),
+        synced: Wall(requested.synced_ms),
     };
     let offsets = check_import(tag, &records, LeaderEpoch::from_term(broker.replicas[&group].group.term()))?;
     broker.decompression.validate_import(waiter.part, &records)?;
     if !broker.storage.admit_import(&broker.replicas, group, offsets) {
-        let sentence = "the gaps between imported offsets need more segments than the node allows now";
-        return Err(Refusal::explained(ErrorCode::ThrottlingQuotaExceeded, sentence));
+        let reason = "the gaps between imported offsets need more segments than the node allows now";
+        return Err(Refusal::explained(ErrorCode::ThrottlingQuotaExceeded, reason));
     }
     let command = PartitionCommand::Import(append::detached_if_small(records, context));
     let proposal = Proposal::new(command.kind(), command.into_data(), ProposalOrigin::Produce(waiter));

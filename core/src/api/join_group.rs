@@ -35,7 +35,7 @@ const MEMBER_PREFIX_BYTES_MAX: usize = 200;
 struct Pending {
     member: Str,
     /// A newly issued member id. A failed join releases it; otherwise the rebalance would wait for that member.
-    given: Option<(GroupId, GroupName, MemberId)>,
+    pending_id: Option<(GroupId, GroupName, MemberId)>,
 }
 
 /// Why a join was refused, and the member id to return.
@@ -52,7 +52,7 @@ impl From<ErrorCode> for Refused {
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: JoinGroupRequest) -> Progress {
     match join(broker, now, context, &request) {
-        Ok(given) => wait(Pending { member: request.member_id.detached(), given }, resume),
+        Ok(pending_id) => wait(Pending { member: request.member_id.detached(), pending_id }, resume),
         Err(Refused { error, member }) => {
             let member = member.map_or(request.member_id, |member| Str::from(member.as_str()));
             done(context, &refused(context, error, member))
@@ -82,9 +82,9 @@ fn join(
     if request.member_id.is_empty() && groups::is_full(broker, context, partition, &group) {
         // A restarted static member replaces itself, so it needs no room.
         let known = groups::get(broker, partition, &group);
-        let is_back =
+        let is_rejoin =
             known.zip(instance.as_ref()).is_some_and(|(known, instance)| known.static_member(instance).is_some());
-        if !is_back {
+        if !is_rejoin {
             return Err(ErrorCode::GroupMaxSizeReached.into());
         }
     }
@@ -96,8 +96,8 @@ fn join(
     };
     let (member, is_new) = match groups::member(&request.member_id) {
         Some(member) => {
-            let is_new = groups::timers(broker, partition).is_some_and(|timers| timers.is_given(&group, &member));
-            groups::heard(broker, now, partition, &group, &member);
+            let is_new = groups::timers(broker, partition).is_some_and(|timers| timers.is_pending_id(&group, &member));
+            groups::renew_session(broker, now, partition, &group, &member);
             (member, is_new)
         }
         None => {
@@ -136,20 +136,20 @@ fn join(
         protocols: protocols.collect(),
     };
     let protocol_type = request.protocol_type.as_str().into();
-    let given = is_new.then(|| (partition, group.clone(), member.clone()));
+    let pending_id = is_new.then(|| (partition, group.clone(), member.clone()));
     let join = Join { member, is_new, members_max, protocol_type, profile };
     groups::submit(broker, context, partition, &group, Action::Join(join), 0);
-    Ok(given)
+    Ok(pending_id)
 }
 
 fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pending, event: GroupEvent) -> Progress {
     let response = match event.outcome {
-        Ok(GroupReply::Joined(joined)) => answer(context, joined),
+        Ok(GroupReply::Joined(joined)) => build_response(context, joined),
         Err(error) => {
-            if let (ErrorCode::GroupMaxSizeReached | ErrorCode::InconsistentGroupProtocol, Some(given)) =
-                (error, pending.given)
+            if let (ErrorCode::GroupMaxSizeReached | ErrorCode::InconsistentGroupProtocol, Some(pending_id)) =
+                (error, pending.pending_id)
             {
-                let (partition, group, member) = given;
+                let (partition, group, member) = pending_id;
                 groups::release_pending_id(broker, now, partition, &group, &member);
             }
             refused(context, error, pending.member)
@@ -159,7 +159,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pend
     done(context, &response)
 }
 
-fn answer(context: &RequestContext, joined: Joined) -> JoinGroupResponse {
+fn build_response(context: &RequestContext, joined: Joined) -> JoinGroupResponse {
     let Joined { generation, protocol_type, protocol, mut leader, member, mut members, replaced } = joined;
     let mut skip_assignment = false;
     if let Some(before) = replaced

@@ -31,18 +31,18 @@ pub(super) fn start(
         return done(context, &ListConfigResourcesResponse { error_code, ..Default::default() });
     }
     // Version 0 lists only client metrics.
-    let is_asked =
+    let is_requested =
         |kind| context.version >= 1 && (request.resource_types.is_empty() || request.resource_types.contains(&kind));
     let mut config_resources = Vec::new();
     let mut list =
         |resource_type, resource_name| config_resources.push(ConfigResource { resource_name, resource_type });
-    if is_asked(BROKER) {
+    if is_requested(BROKER) {
         broker.cluster.listed_nodes().for_each(|node| list(BROKER, Str::from(node.id.to_string())));
     }
-    if is_asked(TOPIC) {
+    if is_requested(TOPIC) {
         broker.image().topics().for_each(|topic| list(TOPIC, Str::from(topic.name.as_str())));
     }
-    if is_asked(GROUP) {
+    if is_requested(GROUP) {
         broker.image().configured_groups().for_each(|group| list(GROUP, Str::from(group)));
     }
     done(context, &ListConfigResourcesResponse { config_resources, ..Default::default() })

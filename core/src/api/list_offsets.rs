@@ -37,7 +37,7 @@ enum Pending {
     /// Some partitions have a new leader that does not serve yet.
     Unserved {
         request: ListOffsetsRequest,
-        give_up: Monotonic,
+        deadline: Monotonic,
     },
     Lookups(Lookups),
 }
@@ -54,8 +54,8 @@ struct Lookups {
 #[derive(Debug)]
 struct Part {
     topic: Str,
-    topic_place: usize,
-    place: usize,
+    topic_slot: usize,
+    slot: usize,
     group: GroupId,
     leader_epoch: LeaderEpoch,
     timestamp: i64,
@@ -111,7 +111,7 @@ fn wait_for_leaders(
     now: Now,
     context: &RequestContext,
     request: ListOffsetsRequest,
-    give_up: Monotonic,
+    deadline: Monotonic,
 ) -> Progress {
     let visible =
         request.topics.iter().filter(|it| access(broker, context).may(Operation::Describe, Resource::Topic, &it.name));
@@ -123,15 +123,15 @@ fn wait_for_leaders(
     });
     let unserved =
         partitions.filter_map(|(topic, index, epoch)| views::unserved(broker, topic, index, LeaderEpoch(epoch)));
-    let unserved: Vec<GroupId> = if now.monotonic < give_up { unserved.collect() } else { Vec::new() };
+    let unserved: Vec<GroupId> = if now.monotonic < deadline { unserved.collect() } else { Vec::new() };
     if unserved.is_empty() {
         return start_lookups(broker, now, context, request);
     }
     for group in unserved {
         broker.waits.watch(group, context.id);
     }
-    broker.waits.set_deadline(context.id, give_up);
-    wait(Pending::Unserved { request, give_up }, resume)
+    broker.waits.set_deadline(context.id, deadline);
+    wait(Pending::Unserved { request, deadline }, resume)
 }
 
 fn start_lookups(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOffsetsRequest) -> Progress {
@@ -140,10 +140,10 @@ fn start_lookups(broker: &mut Broker, now: Now, context: &RequestContext, reques
     let mut searched = BTreeSet::new();
     for topic in request.topics {
         let authorized = access(broker, context).topic(Operation::Describe, &topic.name);
-        let topic_place = pending.response.topics.len();
+        let topic_slot = pending.response.topics.len();
         let mut partitions = Vec::with_capacity(topic.partitions.len());
         for partition in topic.partitions {
-            let mut answer =
+            let mut entry =
                 ListOffsetsPartitionResponse { partition_index: partition.partition_index, ..Default::default() };
             let leader_epoch = LeaderEpoch(partition.current_leader_epoch);
             let part = u32::try_from(pending.parts.len()).expect("a frame holds fewer than 2^32 partitions");
@@ -163,8 +163,8 @@ fn start_lookups(broker: &mut Broker, now: Now, context: &RequestContext, reques
                     pending.open += 1;
                     pending.parts.push(Part {
                         topic: topic.name.clone(),
-                        topic_place,
-                        place: partitions.len(),
+                        topic_slot,
+                        slot: partitions.len(),
                         group,
                         leader_epoch,
                         timestamp: partition.timestamp,
@@ -173,9 +173,9 @@ fn start_lookups(broker: &mut Broker, now: Now, context: &RequestContext, reques
                         bisection: None,
                     });
                 }
-                Err(error) => answer.error_code = error,
+                Err(error) => entry.error_code = error,
             }
-            partitions.push(answer);
+            partitions.push(entry);
         }
         pending.response.topics.push(ListOffsetsTopicResponse { name: topic.name, partitions });
     }
@@ -189,22 +189,22 @@ fn start_lookups(broker: &mut Broker, now: Now, context: &RequestContext, reques
 fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pending, event: Event) -> Progress {
     let mut pending = match pending {
         Pending::Lookups(pending) => pending,
-        Pending::Unserved { request, give_up } => return wait_for_leaders(broker, now, context, request, give_up),
+        Pending::Unserved { request, deadline } => return wait_for_leaders(broker, now, context, request, deadline),
     };
     match event {
         Event::Confirmed { part, result } => match result {
-            Ok(high_watermark) => pending.answer(broker, context, part, high_watermark),
-            Err(error) => pending.close(part, |answer| answer.error_code = error),
+            Ok(high_watermark) => pending.resolve(broker, context, part, high_watermark),
+            Err(error) => pending.close(part, |entry| entry.error_code = error),
         },
         Event::Read { part, outcome } => match outcome {
             ReadOutcome::Found(found) => pending.searched(broker, context, part, found),
-            ReadOutcome::Failed(error) => pending.close(part, |answer| answer.error_code = error),
+            ReadOutcome::Failed(error) => pending.close(part, |entry| entry.error_code = error),
             ReadOutcome::Records(_) => unreachable!("a timestamp search returns no records"),
         },
         Event::Deadline => {
             for part in 0..pending.parts.len() {
                 let part = u32::try_from(part).expect("a partition count fits a u32");
-                pending.close(part, |answer| answer.error_code = ErrorCode::RequestTimedOut);
+                pending.close(part, |entry| entry.error_code = ErrorCode::RequestTimedOut);
             }
         }
         // A late wake-up from the wait for new leaders.
@@ -218,33 +218,37 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pend
 
 impl Lookups {
     /// Completes a part whose leader was confirmed, or starts the search it needs.
-    fn answer(&mut self, broker: &mut Broker, context: &RequestContext, part: u32, high_watermark: Offset) {
-        let asked = &self.parts[part as usize];
+    fn resolve(&mut self, broker: &mut Broker, context: &RequestContext, part: u32, high_watermark: Offset) {
+        let requested = &self.parts[part as usize];
         // Leadership may have changed since the confirmation, so check it again.
-        let view =
-            match broker.cluster.fetch_view_of(&broker.network, &broker.replicas, asked.group, asked.leader_epoch) {
-                Ok(view) => view,
-                Err(refusal) => {
-                    let error = not_available(context.version, refusal.error);
-                    return self.close(part, |answer| answer.error_code = error);
-                }
-            };
-        let asked = &mut self.parts[part as usize];
+        let view = match broker.cluster.fetch_view_of(
+            &broker.network,
+            &broker.replicas,
+            requested.group,
+            requested.leader_epoch,
+        ) {
+            Ok(view) => view,
+            Err(refusal) => {
+                let error = not_available(context.version, refusal.error);
+                return self.close(part, |entry| entry.error_code = error);
+            }
+        };
+        let requested = &mut self.parts[part as usize];
         if self.read_committed {
-            asked.end = view.last_stable_offset;
+            requested.end = view.last_stable_offset;
         }
         let latest = if self.read_committed { view.last_stable_offset } else { high_watermark };
-        let query = match asked.timestamp {
+        let query = match requested.timestamp {
             LATEST_TIMESTAMP => {
-                return self.close(part, |answer| {
-                    answer.offset = latest.0;
-                    answer.leader_epoch = view.leader_epoch.0;
+                return self.close(part, |entry| {
+                    entry.offset = latest.0;
+                    entry.leader_epoch = view.leader_epoch.0;
                 });
             }
             EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => {
-                return self.close(part, |answer| {
-                    answer.offset = view.log_start.0;
-                    answer.leader_epoch = view.log_start_epoch.0;
+                return self.close(part, |entry| {
+                    entry.offset = view.log_start.0;
+                    entry.leader_epoch = view.log_start_epoch.0;
                 });
             }
             // Kauri has no tiered storage, so return no offset, as if nothing had been uploaded yet.
@@ -263,10 +267,10 @@ impl Lookups {
     fn searched(&mut self, broker: &mut Broker, context: &RequestContext, part: u32, found: Option<Found>) {
         // About a nanosecond for each byte.
         work::charge(broker, found.map_or(0, |found| found.searched_bytes));
-        let asked = &mut self.parts[part as usize];
-        let (next, found) = match &mut asked.bisection {
+        let requested = &mut self.parts[part as usize];
+        let (next, found) = match &mut requested.bisection {
             Some(bisection) => (bisection.advance(found), bisection.best),
-            none if found.is_none() && asked.timestamp == MAX_TIMESTAMP => {
+            none if found.is_none() && requested.timestamp == MAX_TIMESTAMP => {
                 (Some(none.insert(Bisection::START).goal), None)
             }
             None => (None, found),
@@ -274,7 +278,7 @@ impl Lookups {
         if let Some(goal) = next {
             return self.search(broker, context, part, TimeQuery::AtLeast(Wall(goal)));
         }
-        let found = found.filter(|found| found.offset < asked.end);
+        let found = found.filter(|found| found.offset < requested.end);
         self.close(part, |response| {
             if let Some(found) = found {
                 response.timestamp = found.timestamp.0;
@@ -288,9 +292,9 @@ impl Lookups {
         let part = &mut self.parts[part as usize];
         if std::mem::take(&mut part.open) {
             self.open -= 1;
-            let topic = &mut self.response.topics[part.topic_place];
+            let topic = &mut self.response.topics[part.topic_slot];
             debug_assert_eq!(topic.name, part.topic);
-            let response = &mut topic.partitions[part.place];
+            let response = &mut topic.partitions[part.slot];
             fill(response);
         }
     }

@@ -157,7 +157,7 @@ pub(super) fn start(
         {
             timer.note_connection(context.id.connection);
         }
-        return answer(broker, now, context, &pending, reply);
+        return build_response(broker, now, context, &pending, reply);
     }
     let Some(classic) = upgraded(broker, &pending) else { return submit(broker, now, context, pending, heartbeat) };
     work::charge(broker, classic.claims_nanos());
@@ -196,7 +196,7 @@ fn submit(
     }
     groups::submit(broker, context, pending.partition, &pending.group, Action::Heartbeat(heartbeat), 0);
     wait(pending, |broker, now, context, pending, GroupEvent { outcome }| match outcome {
-        Ok(GroupReply::Member(reply)) => answer(broker, now, context, &pending, reply),
+        Ok(GroupReply::Member(reply)) => build_response(broker, now, context, &pending, reply),
         Err(ErrorCode::GroupIdNotFound) => {
             let why = "the group has another type, and cannot be converted: use another group id";
             (pending.respond)(context, Err((ErrorCode::GroupIdNotFound, why)))
@@ -218,19 +218,19 @@ fn admit(
     let member = known.and_then(|known| known.managed()?.members().get(&pending.member));
     if heartbeat.is_join() {
         views::coordinated_with_room::<GroupsState>(broker, pending.group.as_str())?;
-        let has_place = member.is_some()
+        let is_admitted = member.is_some()
             || known.zip(heartbeat.instance.as_ref()).is_some_and(|(known, it)| known.static_member(it).is_some());
-        if !has_place && groups::is_full(broker, context, pending.partition, &pending.group) {
+        if !is_admitted && groups::is_full(broker, context, pending.partition, &pending.group) {
             return Err(ErrorCode::GroupMaxSizeReached);
         }
     }
     let is_sender = heartbeat.is_join() || known.is_some_and(|known| heartbeat.sender(known).is_some());
     let Some(member) = member.filter(|_| is_sender) else { return Ok(()) };
-    let gives_up = heartbeat.is_join() || heartbeat.gives_up_partitions(member);
-    groups::heard(broker, now, pending.partition, &pending.group, &pending.member);
+    let releases = heartbeat.is_join() || heartbeat.releases_partitions(member);
+    groups::renew_session(broker, now, pending.partition, &pending.group, &pending.member);
     let is_late = member_timer(broker, now, pending).is_some_and(|timer| timer.note_connection(context.id.connection));
     // A request that the member has abandoned may say that it owns less than it does by now. A live one is repeated.
-    if is_late && gives_up { Err(ErrorCode::CoordinatorLoadInProgress) } else { Ok(()) }
+    if is_late && releases { Err(ErrorCode::CoordinatorLoadInProgress) } else { Ok(()) }
 }
 
 /// The sender's timers, if it is a member.
@@ -239,13 +239,19 @@ fn member_timer<'a>(broker: &'a mut Broker, now: Now, pending: &Pending) -> Opti
     groups::timers(broker, pending.partition)?.member(now.monotonic, &pending.group, &pending.member)
 }
 
-fn answer(broker: &mut Broker, now: Now, context: &RequestContext, pending: &Pending, reply: Membership) -> Progress {
+fn build_response(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    pending: &Pending,
+    reply: Membership,
+) -> Progress {
     let Settings { session_timeout, interval, .. } = settings(broker, pending.group.as_str(), pending.group_type);
     let mut interval = interval.unwrap_or_else(|| {
         let led = broker.coordinators.led_coordinators::<GroupsState>(&broker.replicas);
         timers::usual_interval(led.map(GroupsState::managed_members).sum(), session_timeout)
     });
-    groups::heard(broker, now, pending.partition, &pending.group, &pending.member);
+    groups::renew_session(broker, now, pending.partition, &pending.group, &pending.member);
     let group = groups::get(broker, pending.partition, &pending.group).and_then(Group::managed);
     if group.zip(reply.assignment.as_ref()).is_some_and(|(group, it)| !groups::may_see(broker, context, group, it)) {
         // The member asks again, and its next target lacks those topics.

@@ -140,7 +140,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
         Event::MetadataConfirmed => true,
         Event::Deadline => false,
     };
-    done(context, &answer(broker, context, pending.request, is_confirmed))
+    done(context, &build_response(broker, context, pending.request, is_confirmed))
 }
 
 /// Waits until the created topics are visible to clients. The deadline set for their creation still applies.
@@ -161,13 +161,13 @@ fn wait_for_leaders(broker: &mut Broker, now: Now, context: &RequestContext, req
 /// Responds to the request. If a topic is unknown to this node, first does a linearizable metadata read.
 fn confirm(broker: &mut Broker, now: Now, context: &RequestContext, request: MetadataRequest) -> Progress {
     let image = broker.image();
-    let is_unknown = |asked: &MetadataRequestTopic| match &asked.name {
+    let is_unknown = |requested: &MetadataRequestTopic| match &requested.name {
         Some(name) => image.topic_by_name(name).is_none() && TopicName::new(name).is_ok(),
-        None => asked.topic_id != Uuid::ZERO && image.topic(TopicId(asked.topic_id)).is_none(),
+        None => requested.topic_id != Uuid::ZERO && image.topic(TopicId(requested.topic_id)).is_none(),
     };
     let is_confirmed = !visible(broker, context, &request).any(is_unknown);
     if is_confirmed {
-        return done(context, &answer(broker, context, request, true));
+        return done(context, &build_response(broker, context, request, true));
     }
     broker.cluster.controller_client_mut().confirm_metadata(context.id);
     broker.waits.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
@@ -175,7 +175,12 @@ fn confirm(broker: &mut Broker, now: Now, context: &RequestContext, request: Met
 }
 
 /// Builds the response. Missing topics are reported as unknown only if `is_confirmed`.
-fn answer(broker: &Broker, context: &RequestContext, request: MetadataRequest, is_confirmed: bool) -> MetadataResponse {
+fn build_response(
+    broker: &Broker,
+    context: &RequestContext,
+    request: MetadataRequest,
+    is_confirmed: bool,
+) -> MetadataResponse {
     let image = broker.image();
     let all = match &request.topics {
         None => true,
@@ -190,8 +195,8 @@ fn answer(broker: &Broker, context: &RequestContext, request: MetadataRequest, i
         let shown = shown.filter(|topic| access.may(Operation::Describe, Resource::Topic, topic.name.as_str()));
         shown.map(|topic| describe(broker, context, topic)).collect()
     } else {
-        let asked = request.topics.into_iter().flatten();
-        asked.map(|asked| describe_asked(broker, context, asked, is_confirmed, creates)).collect()
+        let requested = request.topics.into_iter().flatten();
+        requested.map(|requested| describe_requested(broker, context, requested, is_confirmed, creates)).collect()
     };
     for topic in topics.iter_mut().filter(|topic| topic.error_code != ErrorCode::TopicAuthorizationFailed) {
         topic.topic_authorized_operations =
@@ -216,25 +221,25 @@ fn brokers(broker: &Broker, context: &RequestContext) -> Vec<MetadataResponseBro
         .collect()
 }
 
-fn describe_asked(
+fn describe_requested(
     broker: &Broker,
     context: &RequestContext,
-    asked: MetadataRequestTopic,
+    requested: MetadataRequestTopic,
     is_confirmed: bool,
     creates: bool,
 ) -> MetadataResponseTopic {
     let (image, access) = (broker.image(), access(broker, context));
     // Clients soon retry after LEADER_NOT_AVAILABLE.
     let unknown = |error| if is_confirmed { error } else { ErrorCode::LeaderNotAvailable };
-    let Some(name) = asked.name else {
-        let topic = image.topic(TopicId(asked.topic_id)).filter(|_| asked.topic_id != Uuid::ZERO);
+    let Some(name) = requested.name else {
+        let topic = image.topic(TopicId(requested.topic_id)).filter(|_| requested.topic_id != Uuid::ZERO);
         let error_code = match topic.map(|topic| (topic, access.topic(Operation::Describe, topic.name.as_str()))) {
             Some((topic, Ok(()))) => return describe(broker, context, topic),
             Some((_, Err(refused))) => refused,
             None => unknown(ErrorCode::UnknownTopicId),
         };
         let name = if context.version >= 12 { None } else { Some(Str::default()) };
-        return MetadataResponseTopic { error_code, name, topic_id: asked.topic_id, ..Default::default() };
+        return MetadataResponseTopic { error_code, name, topic_id: requested.topic_id, ..Default::default() };
     };
     let may_create =
         || access.may_on_cluster(Operation::Create) || access.may(Operation::Create, Resource::Topic, &name);

@@ -175,14 +175,14 @@ impl Planner {
     fn plan(
         &mut self,
         broker: &mut Broker,
-        asked: &AlterMirrorTopic,
+        requested: &AlterMirrorTopic,
         skipped: &mut Vec<Str>,
     ) -> Result<AlterMirror, ControllerError> {
-        let state = STATES.iter().find(|(code, _)| *code == asked.state).map(|(_, state)| *state);
-        if state.is_none() && asked.state != -1 || asked.source_cluster_id.len() > NODE_TEXT_BYTES_MAX {
+        let state = STATES.iter().find(|(code, _)| *code == requested.state).map(|(_, state)| *state);
+        if state.is_none() && requested.state != -1 || requested.source_cluster_id.len() > NODE_TEXT_BYTES_MAX {
             return Err(ControllerError::new(ErrorCode::InvalidRequest, "the state or the cluster id is not valid"));
         }
-        let configs = asked.configs.as_ref().map(|sent| {
+        let configs = requested.configs.as_ref().map(|sent| {
             let mut configs = TopicConfigs::default();
             configs.inherit(&broker.image().dynamic_configs().topic_defaults());
             let refused = sent.iter().filter(|it| !configs.adopt(&it.name, &it.value, it.is_override));
@@ -190,24 +190,24 @@ impl Planner {
             configs
         });
         let mut command = AlterMirror {
-            name: asked.name.to_string(),
+            name: requested.name.to_string(),
             source: MirrorSource {
-                cluster: asked.source_cluster_id.as_str().into(),
-                topic: TopicId(asked.source_topic_id),
+                cluster: requested.source_cluster_id.as_str().into(),
+                topic: TopicId(requested.source_topic_id),
             },
             topic: TopicId::default(),
             state,
             first_index: 0,
             partitions: Vec::new(),
-            source_epoch: asked.leader_epoch.max(0).unsigned_abs(),
+            source_epoch: requested.leader_epoch.max(0).unsigned_abs(),
             configs,
         };
-        match broker.image().topic_by_name(&asked.name).cloned() {
+        match broker.image().topic_by_name(&requested.name).cloned() {
             None if state.is_some() => return Err(ErrorCode::UnknownTopicOrPartition.into()),
             None => {
-                let placer = self.admit(broker, asked.partitions, 0)?;
-                let demand = Demand::default_factor(asked.partitions, broker.config.replication_factor());
-                let creation = topics::plan_topic(broker, placer, &asked.name, &demand, Vec::new(), None)?;
+                let placer = self.admit(broker, requested.partitions, 0)?;
+                let demand = Demand::default_factor(requested.partitions, broker.config.replication_factor());
+                let creation = topics::plan_topic(broker, placer, &requested.name, &demand, Vec::new(), None)?;
                 if creation.machine != MachineKind::PARTITION {
                     let message = "an internal topic cannot be a mirror";
                     return Err(ControllerError::new(ErrorCode::InvalidTopicException, message));
@@ -218,9 +218,9 @@ impl Planner {
                 known.check_mirror(&command.source, state)?;
                 let count = i32::try_from(known.partitions.len()).expect("a partition count fits 31 bits");
                 command.first_index = count.unsigned_abs();
-                if asked.partitions > count {
-                    let placer = self.admit(broker, asked.partitions, count)?;
-                    let growth = topics::plan_partitions(broker, placer, &known, asked.partitions, None, None)?;
+                if requested.partitions > count {
+                    let placer = self.admit(broker, requested.partitions, count)?;
+                    let growth = topics::plan_partitions(broker, placer, &known, requested.partitions, None, None)?;
                     command.partitions = growth.partitions;
                 }
             }

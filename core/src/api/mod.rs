@@ -131,7 +131,7 @@ pub(crate) fn start(broker: &mut Broker, now: Now, request: &mut Request) -> Pro
 }
 
 /// Handles a request while the node has no metadata: serves ApiVersions, and otherwise closes the connection.
-pub(crate) fn turn_away(mut request: Request) -> Reply {
+pub(crate) fn refuse_during_startup(mut request: Request) -> Reply {
     if request.unknown_version {
         return api_versions::unsupported(&request.context);
     }
@@ -139,13 +139,13 @@ pub(crate) fn turn_away(mut request: Request) -> Reply {
         return Reply::Close(CloseReason::NotServing);
     }
     decode(&mut request.body, request.context.version)
-        .map_or_else(Reply::Close, |body| api_versions::answer(&request.context, body, None))
+        .map_or_else(Reply::Close, |body| api_versions::build_response(&request.context, body, None))
 }
 
 /// Adds a leader's endpoint to the response, once. This saves the client a Metadata request (KIP-951).
 fn add_endpoint(broker: &Broker, context: &RequestContext, endpoints: &mut Vec<NodeEndpoint>, leader: NodeId) {
-    let is_told = endpoints.iter().any(|known| known.node_id == leader.0);
-    endpoints.extend(broker.cluster.node_endpoint(leader, &context.client.listener).filter(|_| !is_told));
+    let is_listed = endpoints.iter().any(|known| known.node_id == leader.0);
+    endpoints.extend(broker.cluster.node_endpoint(leader, &context.client.listener).filter(|_| !is_listed));
 }
 
 /// Decodes a request body. Ignores trailing bytes, as Kafka does: librdkafka sends three when it requests all topics.

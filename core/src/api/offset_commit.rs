@@ -127,17 +127,17 @@ fn collect<'a>(
     (results, topics)
 }
 
-fn position(topic: &Topic, asked: &OffsetCommitRequestPartition) -> Result<(PartitionIndex, Position), ErrorCode> {
-    let index = PartitionIndex(asked.partition_index);
+fn position(topic: &Topic, requested: &OffsetCommitRequestPartition) -> Result<(PartitionIndex, Position), ErrorCode> {
+    let index = PartitionIndex(requested.partition_index);
     let partition = topic.partition(index).ok_or(ErrorCode::UnknownTopicOrPartition)?;
-    let metadata = asked.committed_metadata.as_deref().unwrap_or_default();
+    let metadata = requested.committed_metadata.as_deref().unwrap_or_default();
     if metadata.len() > OFFSET_METADATA_BYTES_MAX {
         return Err(ErrorCode::OffsetMetadataTooLarge);
     }
     let position = Position {
         log: partition.group,
-        offset: Offset(asked.committed_offset),
-        leader_epoch: LeaderEpoch(asked.committed_leader_epoch),
+        offset: Offset(requested.committed_offset),
+        leader_epoch: LeaderEpoch(requested.committed_leader_epoch),
         metadata: metadata.into(),
         retention_ms: None,
     };
@@ -162,7 +162,7 @@ fn commit(
         if context.version < MEMBER_EPOCH_FROM && known.is_some_and(|known| !known.is_classic()) {
             return Err(ErrorCode::UnsupportedVersion);
         }
-        groups::heard(broker, now, partition, &group, member);
+        groups::renew_session(broker, now, partition, &group, member);
     }
     let instance = groups::instance(request.group_instance_id.as_ref());
     let commit = CommitOffsets { generation: request.generation_id_or_member_epoch, member, instance, topics };

@@ -57,44 +57,44 @@ waits_for! {
 }
 
 pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, request: OffsetFetchRequest) -> Progress {
-    let asked = if context.version >= 8 {
+    let requested = if context.version >= 8 {
         request.groups
     } else {
         vec![OffsetFetchRequestGroup { group_id: request.group_id, topics: request.topics, ..Default::default() }]
     };
     // Deduplicate, so that a small request cannot cause a huge response.
     let mut seen = BTreeSet::new();
-    let asked = asked.into_iter().filter(|group| seen.insert(group.group_id.clone()));
-    let groups = asked.zip(0..).map(|(request, part)| {
+    let requested = requested.into_iter().filter(|group| seen.insert(group.group_id.clone()));
+    let groups = requested.zip(0..).map(|(request, part)| {
         let response = OffsetFetchResponseGroup { group_id: request.group_id.clone(), ..Default::default() };
-        let mut asked = GroupFetch { request, waits: None, response };
-        let authorized = access(broker, context).group(Operation::Describe, &asked.request.group_id);
+        let mut requested = GroupFetch { request, waits: None, response };
+        let authorized = access(broker, context).group(Operation::Describe, &requested.request.group_id);
         match authorized
-            .and_then(|()| groups::confirm(broker, &asked.request.group_id, Waiter { request: context.id, part }))
+            .and_then(|()| groups::confirm(broker, &requested.request.group_id, Waiter { request: context.id, part }))
         {
-            Ok(waits) => asked.waits = Some(waits),
-            Err(error) => asked.fail(context.version, error),
+            Ok(waits) => requested.waits = Some(waits),
+            Err(error) => requested.fail(context.version, error),
         }
-        asked
+        requested
     });
     let groups: Vec<_> = groups.collect();
-    let open = groups.iter().filter(|asked| asked.waits.is_some()).count();
+    let open = groups.iter().filter(|requested| requested.waits.is_some()).count();
     respond_if_complete(context, Pending { groups, open, require_stable: request.require_stable })
 }
 
 fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
     let Event::Confirmed { part, result } = event;
     pending.open -= 1;
-    let asked = &mut pending.groups[part as usize];
-    let (group, partition) = asked.waits.take().expect("each group's read index is confirmed once");
+    let requested = &mut pending.groups[part as usize];
+    let (group, partition) = requested.waits.take().expect("each group's read index is confirmed once");
     let confirmed = result.map_err(|_| ErrorCode::NotCoordinator).and(groups::check_response_room(broker));
-    match confirmed.and_then(|()| asked.check_member(groups::get(broker, partition, &group))) {
-        Ok(()) => asked.fill(broker, context, &group, partition, pending.require_stable),
-        Err(error) => asked.fail(context.version, error),
+    match confirmed.and_then(|()| requested.check_member(groups::get(broker, partition, &group))) {
+        Ok(()) => requested.fill(broker, context, &group, partition, pending.require_stable),
+        Err(error) => requested.fail(context.version, error),
     }
-    let partitions = asked.response.topics.iter().flat_map(|topic| &topic.partitions);
+    let partitions = requested.response.topics.iter().flat_map(|topic| &topic.partitions);
     let bytes = partitions.map(|it| size_of_val(it) + it.metadata.as_ref().map_or(0, |text| text.len()));
-    broker.response_budget.keep_unexpected(context.id, bytes.sum());
+    broker.response_budget.keep_unreserved(context.id, bytes.sum());
     respond_if_complete(context, pending)
 }
 
@@ -102,7 +102,7 @@ fn respond_if_complete(context: &RequestContext, pending: Pending) -> Progress {
     if pending.open > 0 {
         return wait(pending, resume);
     }
-    let mut groups = pending.groups.into_iter().map(|asked| asked.response);
+    let mut groups = pending.groups.into_iter().map(|requested| requested.response);
     if context.version >= 8 {
         return done(context, &OffsetFetchResponse { groups: groups.collect(), ..Default::default() });
     }
@@ -186,13 +186,13 @@ impl GroupFetch {
         });
         // Deduplicate, so that a small request cannot cause a huge response.
         let mut seen = BTreeSet::new();
-        let describe = |mut asked: OffsetFetchRequestTopic| {
-            let (sent, id) = (asked.name.clone(), asked.topic_id);
-            asked.partition_indexes.retain(|index| seen.insert((*index, id, sent.clone())));
+        let describe = |mut requested: OffsetFetchRequestTopic| {
+            let (sent, id) = (requested.name.clone(), requested.topic_id);
+            requested.partition_indexes.retain(|index| seen.insert((*index, id, sent.clone())));
             let name = groups::topic_name(broker, context, &sent, id);
             let authorized = name.and_then(|name| access(broker, context).topic(Operation::Describe, name));
             let name = name.unwrap_or_default();
-            describe(asked, |index| {
+            describe(requested, |index| {
                 authorized?;
                 if unstable.contains(&(name, index)) {
                     return Err(ErrorCode::UnstableOffsetCommit);
@@ -213,10 +213,10 @@ fn current<'a>(broker: &'a Broker, offsets: &'a Offsets) -> impl Iterator<Item =
 
 /// Builds one topic's response from the committed offsets of the requested partitions.
 fn describe<'a>(
-    asked: OffsetFetchRequestTopic,
+    requested: OffsetFetchRequestTopic,
     committed: impl Fn(PartitionIndex) -> Result<Option<&'a Committed>, ErrorCode>,
 ) -> OffsetFetchResponseTopic {
-    let partitions = asked.partition_indexes.into_iter().map(|partition_index| {
+    let partitions = requested.partition_indexes.into_iter().map(|partition_index| {
         let nothing = OffsetFetchResponsePartition { partition_index, ..Default::default() };
         match committed(PartitionIndex(partition_index)) {
             Ok(None) => nothing,
@@ -229,5 +229,5 @@ fn describe<'a>(
             },
         }
     });
-    OffsetFetchResponseTopic { name: asked.name, topic_id: asked.topic_id, partitions: partitions.collect() }
+    OffsetFetchResponseTopic { name: requested.name, topic_id: requested.topic_id, partitions: partitions.collect() }
 }

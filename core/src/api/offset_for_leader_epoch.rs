@@ -33,11 +33,11 @@ struct Pending {
 
 #[derive(Debug)]
 struct Part {
-    topic_place: usize,
-    place: usize,
+    topic_slot: usize,
+    slot: usize,
     group: GroupId,
     current: LeaderEpoch,
-    asked: LeaderEpoch,
+    requested: LeaderEpoch,
 }
 
 waits_for! {
@@ -71,9 +71,9 @@ pub(super) fn start(
             });
             let error_code = match started {
                 Ok(group) => {
-                    let asked = LeaderEpoch(partition.leader_epoch);
-                    let topic_place = response.topics.len();
-                    waiting.push(Part { topic_place, place: partitions.len(), group, current, asked });
+                    let requested = LeaderEpoch(partition.leader_epoch);
+                    let topic_slot = response.topics.len();
+                    waiting.push(Part { topic_slot, slot: partitions.len(), group, current, requested });
                     ErrorCode::RequestTimedOut
                 }
                 Err(error) => error,
@@ -92,10 +92,10 @@ pub(super) fn start(
 fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
     match event {
         Event::Confirmed { part, result } => {
-            let Part { topic_place, place, group, current, asked } = pending.waiting[part as usize];
-            let response = &mut pending.response.topics[topic_place].partitions[place];
-            let end =
-                result.and_then(|_| views::epoch_end(broker, group, current, asked).map_err(|refusal| refusal.error));
+            let Part { topic_slot, slot, group, current, requested } = pending.waiting[part as usize];
+            let response = &mut pending.response.topics[topic_slot].partitions[slot];
+            let end = result
+                .and_then(|_| views::epoch_end(broker, group, current, requested).map_err(|refusal| refusal.error));
             response.error_code = end.err().unwrap_or(ErrorCode::None);
             if let Ok(Some((epoch, end))) = end {
                 response.leader_epoch = epoch.0;

@@ -129,21 +129,21 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
                     append::append(broker, now, context, produced, record_errors_left, waiter)
                 }
             };
-            let mut answer = PartitionProduceResponse { index: partition.index, base_offset: -1, ..Default::default() };
+            let mut entry = PartitionProduceResponse { index: partition.index, base_offset: -1, ..Default::default() };
             match result {
                 Ok(()) => open.push(Some((response.responses.len(), partitions.len()))),
                 Err(refusal) => {
                     failed = true;
-                    fill_refusal(context, &mut response.node_endpoints, &mut answer, broker, &refusal);
+                    fill_refusal(context, &mut response.node_endpoints, &mut entry, broker, &refusal);
                     if context.version >= 8 {
                         // Each refused batch reports at least one record error, so that its client can make progress.
-                        answer.record_errors = refusal.records;
-                        record_errors_left = record_errors_left.saturating_sub(answer.record_errors.len());
+                        entry.record_errors = refusal.records;
+                        record_errors_left = record_errors_left.saturating_sub(entry.record_errors.len());
                     }
                     open.push(None);
                 }
             }
-            partitions.push(answer);
+            partitions.push(entry);
         }
         response.responses.push(TopicProduceResponse {
             name: topic.name,
@@ -169,7 +169,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
     match event {
         Event::Appended { part, outcome } => {
             if outcome == Err(ErrorCode::NotLeaderOrFollower) {
-                pending.name_this_leader(broker, context, part);
+                pending.add_leader_hint(broker, context, part);
             }
             pending.fill(part, outcome);
             if pending.open_count > 0 {
@@ -191,7 +191,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
 impl Pending {
     /// Names this node as the current leader in the error for a sequence gap. Otherwise franz-go waits for its next
     /// metadata refresh before each retry, 5 s by default.
-    fn name_this_leader(&mut self, broker: &Broker, context: &RequestContext, part: u32) {
+    fn add_leader_hint(&mut self, broker: &Broker, context: &RequestContext, part: u32) {
         let Some((topic, partition)) = self.open[part as usize] else { return };
         let topic = &mut self.response.responses[topic];
         let response = &mut topic.partition_responses[partition];
@@ -232,16 +232,16 @@ impl Pending {
 fn fill_refusal(
     context: &RequestContext,
     endpoints: &mut Vec<NodeEndpoint>,
-    answer: &mut PartitionProduceResponse,
+    entry: &mut PartitionProduceResponse,
     broker: &Broker,
     refusal: &Refusal,
 ) {
-    answer.error_code = refusal.error;
+    entry.error_code = refusal.error;
     if context.version >= 8 {
-        answer.error_message = refusal.message.as_deref().map(Str::from);
+        entry.error_message = refusal.message.as_deref().map(Str::from);
     }
     if let Some(leader) = refusal.leader.filter(|_| context.version >= 10) {
-        answer.current_leader = LeaderIdAndEpoch { leader_id: leader.node.0, leader_epoch: leader.epoch.0 };
+        entry.current_leader = LeaderIdAndEpoch { leader_id: leader.node.0, leader_epoch: leader.epoch.0 };
         add_endpoint(broker, context, endpoints, leader.node);
     }
 }

@@ -110,7 +110,7 @@ pub(super) fn describe(
             let values = own
                 .iter()
                 .map(|(key, quota)| QuotaValue { key: Str::from_static(key.name()), value: quota.per_second() });
-            QuotaEntry { entity: on_wire(entity), values: values.collect() }
+            QuotaEntry { entity: to_wire(entity), values: values.collect() }
         });
         entries.collect()
     });
@@ -149,7 +149,7 @@ fn matches(request: &DescribeClientQuotasRequest, entity: &Entity) -> bool {
     })
 }
 
-fn on_wire(entity: &Entity) -> Vec<QuotaEntity> {
+fn to_wire(entity: &Entity) -> Vec<QuotaEntity> {
     let parts = parts(entity).into_iter().filter(|(_, name)| **name != Name::Any);
     let parts = parts.map(|(kind, name)| QuotaEntity {
         entity_type: Str::from_static(kind),
@@ -195,7 +195,7 @@ fn parse(entry: &QuotaAlteration) -> Result<Vec<Change>, Invalid> {
     };
     let entity = Entity { user: name(USER)?, client: name(CLIENT)?, address: name(ADDRESS)? };
     let (is_address, parts) = (entity.address != Name::Any, entry.entity.len());
-    if parts == 0 || on_wire(&entity).len() != parts || is_address && parts > 1 {
+    if parts == 0 || to_wire(&entity).len() != parts || is_address && parts > 1 {
         return Err(invalid("a quota is for a user, a client-id, both, or an ip"));
     }
     let mut keys = Vec::new();

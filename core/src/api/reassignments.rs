@@ -72,10 +72,10 @@ fn reassign(
     let (mut changes, mut positions) = (Vec::new(), Vec::new());
     for topic in request.topics {
         let mut partitions = Vec::new();
-        for asked in topic.partitions {
+        for requested in topic.partitions {
             let mut result =
-                ReassignablePartitionResponse { partition_index: asked.partition_index, ..Default::default() };
-            match plan(broker.image(), &topic.name, asked, allow_replication_factor_change) {
+                ReassignablePartitionResponse { partition_index: requested.partition_index, ..Default::default() };
+            match plan(broker.image(), &topic.name, requested, allow_replication_factor_change) {
                 Ok(change) => {
                     changes.push(change);
                     positions.push((response.responses.len(), partitions.len()));
@@ -111,12 +111,13 @@ fn reassign(
 fn plan(
     image: &MetadataImage,
     topic: &str,
-    asked: ReassignablePartition,
+    requested: ReassignablePartition,
     may_change_factor: bool,
 ) -> Result<Reassignment, ControllerError> {
-    let partition = image.topic_by_name(topic).and_then(|topic| topic.partition(PartitionIndex(asked.partition_index)));
+    let partition =
+        image.topic_by_name(topic).and_then(|topic| topic.partition(PartitionIndex(requested.partition_index)));
     let partition = partition.ok_or(Refusal::UnknownPartition)?;
-    let change = match asked.replicas {
+    let change = match requested.replicas {
         Some(nodes) => Change::To(nodes.into_iter().map(NodeId).collect(), MoveCause::Operator),
         None => Change::Cancel,
     };
@@ -160,19 +161,22 @@ pub(super) fn list(
 }
 
 fn ongoing(broker: &Broker, request: ListPartitionReassignmentsRequest) -> Vec<OngoingTopicReassignment> {
-    let asked = request.topics.map(|topics| {
-        let mut asked: BTreeMap<Str, BTreeSet<i32>> = BTreeMap::new();
+    let requested = request.topics.map(|topics| {
+        let mut requested: BTreeMap<Str, BTreeSet<i32>> = BTreeMap::new();
         for topic in topics {
-            asked.entry(topic.name).or_default().extend(topic.partition_indexes);
+            requested.entry(topic.name).or_default().extend(topic.partition_indexes);
         }
-        asked
+        requested
     });
     let mut topics: BTreeMap<&str, Vec<OngoingPartitionReassignment>> = BTreeMap::new();
     for partition in broker.cluster.moving_partitions() {
         let (topic, index) =
             broker.image().topic_of_group(partition.group).expect("a moving partition is in the image");
         let name = topic.name.as_str();
-        if asked.as_ref().is_none_or(|asked| asked.get(name).is_some_and(|indexes| indexes.contains(&index.0))) {
+        if requested
+            .as_ref()
+            .is_none_or(|requested| requested.get(name).is_some_and(|indexes| indexes.contains(&index.0)))
+        {
             topics.entry(name).or_default().push(OngoingPartitionReassignment {
                 partition_index: index.0,
                 replicas: partition.all_replicas().map(|replica| replica.node.0).collect(),
@@ -203,12 +207,14 @@ pub(super) fn unpin(
 }
 
 fn pinned(broker: &Broker, request: UnpinPartitionsRequest) -> Result<Vec<Reassignment>, ControllerError> {
-    let asked: Option<BTreeSet<Str>> = request.topics.map(BTreeSet::from_iter);
-    if asked.iter().flatten().any(|name| broker.image().topic_by_name(name).is_none()) {
+    let requested: Option<BTreeSet<Str>> = request.topics.map(BTreeSet::from_iter);
+    if requested.iter().flatten().any(|name| broker.image().topic_by_name(name).is_none()) {
         return Err(ControllerError::new(ErrorCode::UnknownTopicOrPartition, "the topic does not exist"));
     }
-    let topics =
-        broker.image().topics().filter(|topic| asked.as_ref().is_none_or(|asked| asked.contains(topic.name.as_str())));
+    let topics = broker
+        .image()
+        .topics()
+        .filter(|topic| requested.as_ref().is_none_or(|requested| requested.contains(topic.name.as_str())));
     let partitions = topics.flat_map(|topic| &topic.partitions).filter(|partition| partition.is_pinned);
     Ok(partitions
         .map(|partition| Reassignment { group: partition.group, change: Change::Unpin, planned_from: None })

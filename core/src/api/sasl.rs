@@ -76,7 +76,7 @@ pub(super) fn authenticate(
     let Some(exchange) = &context.client.login.exchange else {
         let response = refusal(ErrorCode::IllegalSaslState, "SaslHandshake must come first");
         let session = context.client.login.session.as_ref();
-        return if session.map_or(broker.config.requires_login(), |session| session.is_over(now)) {
+        return if session.map_or(broker.config.requires_login(), |session| session.is_expired(now)) {
             Progress::Login(respond(context, &response), Err(CloseReason::NotLoggedIn))
         } else {
             done(context, &response)

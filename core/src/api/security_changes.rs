@@ -161,11 +161,11 @@ fn audit(broker: &Broker, context: &RequestContext, change: &Change) {
         ),
         Change::Quota { entity, key, quota } => {
             let value = quota.map_or_else(|| "none".to_owned(), |quota| quota.per_second().to_string());
-            let whom = match key {
+            let entity_kind = match key {
                 QuotaKey::Connections => format!("Ip:{}", entity.address),
                 _ => format!("User:{} Client:{}", entity.user, entity.client),
             };
-            ("SetQuota", whom, format!("{}={value}", key.name()))
+            ("SetQuota", entity_kind, format!("{}={value}", key.name()))
         }
     };
     broker.security.audit().record_change(context, operation, &resource, &rule);

@@ -40,7 +40,7 @@ fn sync(
     let group = groups::group_with_members(&request.group_id)?;
     let partition = views::coordinated_with_room::<GroupsState>(broker, group.as_str())?;
     let member = groups::member(&request.member_id).ok_or(ErrorCode::UnknownMemberId)?;
-    groups::heard(broker, now, partition, &group, &member);
+    groups::renew_session(broker, now, partition, &group, &member);
     let text = |text: &Option<Str>| text.as_ref().map(|text| text.as_str().into());
     let mut assignments = Vec::with_capacity(request.assignments.len());
     for assignment in &request.assignments {

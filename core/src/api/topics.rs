@@ -35,7 +35,7 @@ pub(super) fn plan_topic(
     if broker.cluster.image().topic_by_name(name).is_some() {
         return Err(Refusal::TopicExists.into());
     }
-    let partitions = placer.place(demand, broker.process.mint_mut().next_u64())?;
+    let partitions = placer.place(demand, broker.process.id_rng_mut().next_u64())?;
     let topic = TopicId(broker.process.random_uuid());
     let machine = kind_for_topic(name);
     let owner = owner.filter(|_| machine == MachineKind::PARTITION);
@@ -88,7 +88,7 @@ pub(super) fn plan_partitions(
             let replicas = i16::try_from(topic.partitions[0].replicas.len())
                 .expect("a replication factor is at most REPLICAS_MAX");
             let demand = Demand::numbers(count - has, replicas);
-            placer.place_beside(&topic.partitions, &demand, broker.process.mint_mut().next_u64())?
+            placer.place_additional(&topic.partitions, &demand, broker.process.id_rng_mut().next_u64())?
         }
     };
     Ok(AddPartitions { topic: topic.id, to: has.cast_unsigned(), partitions, are_pinned, user })

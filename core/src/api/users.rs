@@ -78,7 +78,7 @@ pub(super) fn alter(
     request: AlterUserScramCredentialsRequest,
 ) -> Progress {
     let authorized = access(broker, context).cluster(Operation::Alter);
-    if_secure(broker, now, context, (authorized, request), change)
+    require_secure(broker, now, context, (authorized, request), change)
 }
 
 pub(super) fn export(broker: &mut Broker, now: Now, context: &RequestContext, request: ExportUsersRequest) -> Progress {
@@ -86,7 +86,7 @@ pub(super) fn export(broker: &mut Broker, now: Now, context: &RequestContext, re
         return done(context, &ExportUsersResponse::default());
     }
     let authorized = access(broker, context).super_user();
-    if_secure(broker, now, context, (authorized, request), |broker, _, context, request, ready| {
+    require_secure(broker, now, context, (authorized, request), |broker, _, context, request, ready| {
         let (error_code, error_message) = result_of(&ready);
         let mut response = ExportUsersResponse { error_code, error_message, ..Default::default() };
         let wanted: Option<BTreeSet<&str>> = request.users.as_ref().map(|it| it.iter().map(Str::as_str).collect());
@@ -114,7 +114,7 @@ pub(super) fn import(broker: &mut Broker, now: Now, context: &RequestContext, re
         return done(context, &ImportUsersResponse::default());
     }
     let authorized = access(broker, context).super_user();
-    if_secure(broker, now, context, (authorized, request), |broker, now, context, request, ready| {
+    require_secure(broker, now, context, (authorized, request), |broker, now, context, request, ready| {
         let changes = ready.and_then(|()| request.credentials.iter().map(parse_stored).collect::<Result<Vec<_>, _>>());
         let (error_code, error_message) = result_of(&changes);
         let (mut changes, users) = (changes.unwrap_or_default(), broker.image().security().users());
@@ -126,7 +126,7 @@ pub(super) fn import(broker: &mut Broker, now: Now, context: &RequestContext, re
 }
 
 /// Calls `next` after a linearizable metadata read, or at once with the reason why credentials may not be sent here.
-fn if_secure<R: Send + 'static>(
+fn require_secure<R: Send + 'static>(
     broker: &mut Broker,
     now: Now,
     context: &RequestContext,

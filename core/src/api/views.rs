@@ -50,21 +50,21 @@ pub(super) fn state_of_view(broker: &Broker, view: View) -> Option<&PartitionSta
     is_same.then_some(&partition.state)
 }
 
-/// The newest epoch up to `asked` and its end offset; `None` if there was no such epoch. See
+/// The newest epoch up to `requested` and its end offset; `None` if there was no such epoch. See
 /// [`LeaderEpochs::end_of`](crate::partition::LeaderEpochs::end_of).
 pub(super) fn epoch_end(
     broker: &Broker,
     group: GroupId,
     epoch: LeaderEpoch,
-    asked: LeaderEpoch,
+    requested: LeaderEpoch,
 ) -> Result<Option<(LeaderEpoch, Offset)>, Refusal> {
     let replica = broker.cluster.check_led(&broker.network, &broker.replicas, group, epoch)?;
-    if asked < LeaderEpoch(0) || asked > LeaderEpoch::from_term(replica.group.term()) {
+    if requested < LeaderEpoch(0) || requested > LeaderEpoch::from_term(replica.group.term()) {
         return Ok(None);
     }
     // A coordinator's partition appears empty to consumers.
-    let Some(partition) = replica.partition() else { return Ok(Some((asked, Offset(0)))) };
-    Ok(Some(partition.state.epochs().end_of(asked, partition.state.next_offset())))
+    let Some(partition) = replica.partition() else { return Ok(Some((requested, Offset(0)))) };
+    Ok(Some(partition.state.epochs().end_of(requested, partition.state.next_offset())))
 }
 
 /// Wakes the request when the high watermark or leader of any of the topic's partitions changes. Returns their groups.

@@ -26,7 +26,7 @@ const ABORTS_MAX: usize = 100;
 struct Pending {
     response: WriteTxnMarkersResponse,
     /// Each part's (marker, topic, partition) position in the response.
-    places: Vec<(usize, usize, usize)>,
+    slots: Vec<(usize, usize, usize)>,
     ended: usize,
 }
 
@@ -51,10 +51,10 @@ pub(super) fn start(
             for partition_index in topic.partition_indexes {
                 let started = if authorized.is_err() {
                     authorized
-                } else if marker.transaction_result || pending.places.len() == ABORTS_MAX {
+                } else if marker.transaction_result || pending.slots.len() == ABORTS_MAX {
                     Err(ErrorCode::InvalidRequest)
                 } else {
-                    let waiter = Waiter { request: context.id, part: pending.places.len() as u32 };
+                    let waiter = Waiter { request: context.id, part: pending.slots.len() as u32 };
                     broker.coordinators.abort_transaction(
                         host!(broker, coordinators),
                         now,
@@ -64,7 +64,7 @@ pub(super) fn start(
                     )
                 };
                 if started.is_ok() {
-                    pending.places.push((pending.response.markers.len(), topics.len(), partitions.len()));
+                    pending.slots.push((pending.response.markers.len(), topics.len(), partitions.len()));
                 }
                 let error_code = started.err().unwrap_or(ErrorCode::None);
                 partitions.push(WritableTxnMarkerPartitionResult { partition_index, error_code });
@@ -77,11 +77,11 @@ pub(super) fn start(
 }
 
 fn respond_if_complete(context: &RequestContext, pending: Pending) -> Progress {
-    if pending.ended == pending.places.len() {
+    if pending.ended == pending.slots.len() {
         return done(context, &pending.response);
     }
     wait(pending, |_, _, context, mut pending, Event::Aborted { part, result }| {
-        let (marker, topic, partition) = pending.places[part as usize];
+        let (marker, topic, partition) = pending.slots[part as usize];
         let error_code = result.err().unwrap_or(ErrorCode::None);
         pending.response.markers[marker].topics[topic].partitions[partition].error_code = error_code;
         pending.ended += 1;

@@ -28,17 +28,17 @@ pub(crate) struct Liveness {
     /// Nodes with a pending liveness command. A refused command, as during a leader transfer, is proposed again.
     proposed: BTreeSet<NodeId>,
     /// Unreachable nodes, and since when. Every node tracks this, so the timer survives a controller change.
-    missed: BTreeMap<NodeId, Monotonic>,
+    unreachable: BTreeMap<NodeId, Monotonic>,
     /// Nodes that the metadata marks as down, and when this node first saw that.
     went_down: BTreeMap<NodeId, Monotonic>,
     /// Nodes that are down but still listed to clients.
-    lately_down: BTreeSet<NodeId>,
+    recently_down: BTreeSet<NodeId>,
 }
 
 impl Liveness {
     /// Whether the node is down, and clients are still told about it.
-    pub(super) fn is_lately_down(&self, node: NodeId) -> bool {
-        self.lately_down.contains(&node)
+    pub(super) fn is_recently_down(&self, node: NodeId) -> bool {
+        self.recently_down.contains(&node)
     }
 
     /// How long the node has been down, counted from this process's start at the earliest. Zero if it is up.
@@ -51,7 +51,7 @@ impl Cluster {
     /// Updates the liveness observations and, on the controller, proposes changes to the metadata.
     pub(crate) fn watch_nodes(&mut self, host: &mut Host<'_>, now: Now) {
         self.liveness.went_down.retain(|node, _| self.image.node(*node).is_some());
-        self.liveness.missed.retain(|node, _| self.image.node(*node).is_some());
+        self.liveness.unreachable.retain(|node, _| self.image.node(*node).is_some());
         for node in self.image.nodes() {
             if node.is_live() {
                 self.liveness.went_down.remove(&node.id);
@@ -60,19 +60,19 @@ impl Cluster {
             }
             // A peer with a different data directory does not count as that node yet.
             if host.network.is_up_with(node.id, node.directory) {
-                self.liveness.missed.remove(&node.id);
+                self.liveness.unreachable.remove(&node.id);
             } else {
-                self.liveness.missed.entry(node.id).or_insert(now.monotonic);
+                self.liveness.unreachable.entry(node.id).or_insert(now.monotonic);
             }
         }
         let is_alone = !self.reaches_metadata_voters(host);
         if is_alone {
             // This node is the isolated one, so its observations say nothing about the others.
-            self.liveness.missed.clear();
+            self.liveness.unreachable.clear();
         }
         self.lost_majority.watch(now.monotonic, is_alone, host.network);
         let lately = |since: &Monotonic| now.monotonic.since(*since) < LISTED_AFTER_DOWN;
-        self.liveness.lately_down =
+        self.liveness.recently_down =
             self.liveness.went_down.iter().filter(|(_, since)| lately(since)).map(|(node, _)| *node).collect();
         let Some(replica) = host.replicas.get(&GroupId::METADATA) else { return };
         if is_alone || !replica.is_serving() {
@@ -81,12 +81,12 @@ impl Cluster {
         let mut changes = Vec::new();
         for node in self.image.nodes() {
             let Some(registration) = &node.registration else { continue };
-            let missed = self.liveness.missed.get(&node.id);
-            let up = missed.is_none();
-            let is_asked = self.liveness.proposed.contains(&node.id);
+            let unreachable = self.liveness.unreachable.get(&node.id);
+            let up = unreachable.is_none();
+            let is_proposed = self.liveness.proposed.contains(&node.id);
             if up != node.up
-                && !is_asked
-                && match missed {
+                && !is_proposed
+                && match unreachable {
                     None => host.network.boot_of(node.id) == Some(registration.boot),
                     Some(since) => now.monotonic.since(*since) >= CONNECT_MAX,
                 }

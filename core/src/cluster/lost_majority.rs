@@ -35,8 +35,8 @@ pub(super) struct LostMajority {
     /// When a node will have been down for long enough to check the leaders that depend on it.
     check_at: Option<Monotonic>,
     /// Nodes that this node considers down while it cannot reach a majority of the metadata voters.
-    missed: BTreeSet<NodeId>,
-    /// The nodes in `missed` that are no longer listed to clients.
+    unreachable: BTreeSet<NodeId>,
+    /// The nodes in `unreachable` that are no longer listed to clients.
     gone: BTreeSet<NodeId>,
 }
 
@@ -54,18 +54,18 @@ impl LostMajority {
         self.down_since.remove(&node);
     }
 
-    /// Updates `missed` and `gone`. `is_alone`: this node reaches no majority of the voters of the metadata group.
+    /// Updates `unreachable` and `gone`. `is_alone`: this node reaches no majority of the voters of the metadata group.
     pub(super) fn watch(&mut self, now: Monotonic, is_alone: bool, peers: &Peers) {
         let is_for = |since: Monotonic, least: Duration| is_alone && now.since(since) >= least;
-        let missed = self.down_since.iter().filter(|(_, since)| is_for(**since, CONNECT_MAX));
-        self.missed = missed.map(|(node, _)| *node).collect();
+        let unreachable = self.down_since.iter().filter(|(_, since)| is_for(**since, CONNECT_MAX));
+        self.unreachable = unreachable.map(|(node, _)| *node).collect();
         // Hide a node from clients only if it refuses connections. A timeout may mean that this node is cut off.
         let refuses = |node: &NodeId| peers.refuses_since(*node).is_some_and(|since| is_for(since, LISTED_AFTER_DOWN));
-        self.gone = self.missed.iter().copied().filter(refuses).collect();
+        self.gone = self.unreachable.iter().copied().filter(refuses).collect();
     }
 
-    pub(super) fn is_missed(&self, node: NodeId) -> bool {
-        self.missed.contains(&node)
+    pub(super) fn is_unreachable(&self, node: NodeId) -> bool {
+        self.unreachable.contains(&node)
     }
 
     pub(super) fn is_gone(&self, node: NodeId) -> bool {
@@ -98,6 +98,6 @@ impl Cluster {
 /// count as reachable; CheckQuorum covers them.
 fn has_majority(replica: &Replica, is_lost: impl Fn(NodeId) -> bool) -> bool {
     let membership = replica.group.membership();
-    let may_hear = |member| !replica.node_of(member).is_some_and(&is_lost);
-    is_quorum(membership, may_hear)
+    let is_reachable = |member| !replica.node_of(member).is_some_and(&is_lost);
+    is_quorum(membership, is_reachable)
 }

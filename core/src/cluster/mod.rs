@@ -140,7 +140,7 @@ impl Cluster {
         self.moving.retain(|group| !self.image.is_deleted(*group));
         self.new_partitions.follow(now, delta, first || is_starting);
         if first || !delta.nodes.is_empty() {
-            self.follow_nodes(host, now);
+            self.on_nodes_changed(host, now);
         }
         earlier
     }
@@ -187,7 +187,7 @@ impl Cluster {
                     if host.replicas.was_destroyed(GroupId::METADATA, *replica) {
                         // The assigned replica diverged and was removed here. Register again until the controller
                         // assigns a new one.
-                        let report = (GroupId::METADATA, MoveReport::Spent(*replica));
+                        let report = (GroupId::METADATA, MoveReport::Retired(*replica));
                         self.controller_client.report_moves(now.monotonic, ReportMoves(vec![report]));
                         self.on_call_result(call, Forwarded::Lost);
                         return Ok(());

@@ -26,7 +26,7 @@ use crate::{
 
 impl Cluster {
     /// Updates peers and metadata members after the cluster's nodes or their addresses changed.
-    pub(super) fn follow_nodes(&mut self, host: &mut Host<'_>, now: Now) {
+    pub(super) fn on_nodes_changed(&mut self, host: &mut Host<'_>, now: Now) {
         let own = self.node;
         if self.image.node(own).is_some_and(|node| node.replaced.contains(&host.process.identity().directory)) {
             self.end_replaced(host.process);
@@ -46,13 +46,13 @@ impl Cluster {
         );
         let before = (self.joining.members().to_vec(), self.joining.member_addresses());
         self.joining.set_members(self.image.version(), self.image.metadata_members(), addresses);
-        self.place_metadata_members(host, now);
+        self.assign_metadata_members(host, now);
         host.network.peers_mut().set_removed(self.image.removed_directories().keys().copied());
         host.network.peers_mut().set_directories(
             now,
             self.image.nodes().map(|node| (node.id, node.directory, node.replaced.iter().copied().collect())),
         );
-        if self.joining.addresses.take_news()
+        if self.joining.addresses.take_changed()
             || before.0 != self.joining.members()
             || before.1 != self.joining.member_addresses()
         {
@@ -64,11 +64,11 @@ impl Cluster {
     }
 
     /// Uses the addresses that peers have confirmed meanwhile. Called periodically.
-    pub(crate) fn follow_confirmed_addresses(&mut self, host: &mut Host<'_>, now: Now) {
+    pub(crate) fn adopt_confirmed_addresses(&mut self, host: &mut Host<'_>, now: Now) {
         if self.joining.addresses.trusts_metadata() {
             return;
         }
-        self.follow_nodes(host, now);
+        self.on_nodes_changed(host, now);
         if let Some(nodes) = self.joining.addresses.due_warning(now.monotonic, &self.image) {
             warn!(self.logger, "this data directory is new at this address, and does not use the stored addresses of some nodes: \
                 if it has moved, name a running node in `join` here, or this node in `join` there; \
@@ -76,9 +76,9 @@ impl Cluster {
         }
     }
 
-    fn place_metadata_members(&mut self, host: &mut Host<'_>, now: Now) {
+    fn assign_metadata_members(&mut self, host: &mut Host<'_>, now: Now) {
         host.network.peers_mut().set_peers(now, &self.joining.member_addresses());
-        host.replicas.place_metadata_replica(&self.image, self.joining.members());
+        host.replicas.assign_metadata_replica(&self.image, self.joining.members());
     }
 
     pub(crate) fn send_members(&mut self, network: &mut Network, now: Now, node: NodeId) {
@@ -89,9 +89,9 @@ impl Cluster {
 
     pub(crate) fn on_members(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &[u8]) {
         if self.joining.on_members(from, bytes) {
-            self.place_metadata_members(host, now);
+            self.assign_metadata_members(host, now);
         }
-        self.follow_confirmed_addresses(host, now);
+        self.adopt_confirmed_addresses(host, now);
     }
 
     /// Creates this node's metadata replica after the controller has admitted its directory at `version`.
@@ -117,7 +117,7 @@ impl Cluster {
         host.replicas.create_group(host.config, &self.image, host.network, host.process, now, (creation, own));
         host.process.keeper_mut().forget_before();
         self.joining.set_members(version, members, Addresses::new());
-        self.place_metadata_members(host, now);
+        self.assign_metadata_members(host, now);
     }
 
     /// Notifies a peer that its directory was replaced or removed. It has no other way to find out.

@@ -196,7 +196,7 @@ impl Cluster {
             let epoch = LeaderEpoch::from_term(replica.group.term());
             let in_sync = match &gossip {
                 Some(gossip) if gossip.epoch == epoch => gossip.in_sync.clone(),
-                Some(_) | None => replica.places.nodes().collect(),
+                Some(_) | None => replica.assignment.nodes().collect(),
             };
             Some(KnownLeader { node, epoch, in_sync })
         });
@@ -208,7 +208,7 @@ impl Cluster {
     }
 
     pub fn is_live(&self, node: NodeId) -> bool {
-        self.image.is_live(node) && !self.lost_majority.is_missed(node)
+        self.image.is_live(node) && !self.lost_majority.is_unreachable(node)
     }
 
     /// Registered nodes that are up or recently down, in id order. Recently down nodes stay because librdkafka pauses
@@ -216,7 +216,7 @@ impl Cluster {
     /// that it sees as down.
     pub fn listed_nodes(&self) -> impl Iterator<Item = &Node> {
         let listed = |node: &&Node| {
-            (node.is_live() || self.liveness.is_lately_down(node.id))
+            (node.is_live() || self.liveness.is_recently_down(node.id))
                 && !self.lost_majority.is_gone(node.id)
                 && self.joining.addresses.is_confirmed(node)
         };
@@ -240,14 +240,14 @@ impl Cluster {
     /// The controller's node, if it is reachable. A remote controller may not be serving yet.
     pub(crate) fn metadata_leader(&self, network: &Network, replicas: &Replicas) -> Option<NodeId> {
         let leader = self.leader_of(replicas, GroupId::METADATA)?.node;
-        let is_there = if leader == self.node { replicas.leads_metadata() } else { network.is_up(leader) };
-        is_there.then_some(leader)
+        let is_reachable = if leader == self.node { replicas.leads_metadata() } else { network.is_up(leader) };
+        is_reachable.then_some(leader)
     }
 
     /// Nodes that must not receive leadership: their disks are full, or they are in maintenance.
-    pub(crate) fn unfit_leaders(&self, replicas: &Replicas) -> BTreeSet<NodeId> {
-        let resting = self.image.nodes().filter(|node| node.is_in_maintenance());
-        resting.map(|node| node.id).chain(replicas.full_nodes()).collect()
+    pub(crate) fn ineligible_leaders(&self, replicas: &Replicas) -> BTreeSet<NodeId> {
+        let in_maintenance = self.image.nodes().filter(|node| node.is_in_maintenance());
+        in_maintenance.map(|node| node.id).chain(replicas.full_nodes()).collect()
     }
 
     /// Whether the group has a known serving leader. That leader must be up, since gossip may still name a dead one.

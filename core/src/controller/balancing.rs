@@ -17,7 +17,7 @@ use crate::{
     io::DiskSpace,
     metadata::{
         MetadataCommand, MetadataDelta, MetadataImage, MoveCause, Node, NodeIntent, Partition,
-        balancer::{self, Facts, NodeFacts, Obstacle},
+        balancer::{self, Facts, NodeInputs, Obstacle},
         commands::{Change, Reassign, RemoveNode, SetVoters},
         voters::choose_voters,
     },
@@ -279,7 +279,7 @@ impl Controller {
     ) -> T {
         let node = |node: &Node| {
             let (load, full) = (self.balancing.loads.get(&node.id), self.balancing.full.get(&node.id));
-            let facts = NodeFacts {
+            let facts = NodeInputs {
                 down_for: cluster.liveness().down_for(now.monotonic, node.id),
                 full_for: full
                     .filter(|_| replicas.is_full(node.id))
@@ -373,7 +373,7 @@ impl Controller {
             let ((replicas, leaders), known) = (counts.get(&node.id).copied().unwrap_or_default(), facts.node(node.id));
             let bytes = known.replicas.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
             let (intent, is_up, is_voter) = (node.intent, node.is_live(), node.voter);
-            let NodeFacts { down_for, disk, .. } = known;
+            let NodeInputs { down_for, disk, .. } = known;
             let traffic = traffic.as_ref().map(|traffic| traffic[&node.id]);
             NodeStatus { node: node.id, intent, is_up, down_for, is_voter, replicas, leaders, bytes, disk, traffic }
         };

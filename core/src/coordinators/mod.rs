@@ -106,7 +106,7 @@ impl Coordinators {
     }
 
     /// Tells the coordinators if the partitions that consumers could be assigned have changed.
-    pub(crate) fn follow_topics(
+    pub(crate) fn on_topics_changed(
         &mut self,
         now: Now,
         earlier: &MetadataImage,

@@ -32,14 +32,14 @@ const INHERITED_CHECK: Duration = Duration::from_secs(10);
 pub(super) struct ProducerExpiry {
     at: Monotonic,
     /// The last group that was checked in this round.
-    passed: Option<GroupId>,
+    cursor: Option<GroupId>,
     /// The next check of transactions inherited from earlier leaders. Used if expiry rounds are less frequent.
     inherited_at: Monotonic,
 }
 
 impl ProducerExpiry {
     pub(super) fn new(now: Monotonic, interval: Duration) -> Self {
-        Self { at: now + interval.min(FIRST_CHECK), passed: None, inherited_at: now + INHERITED_CHECK }
+        Self { at: now + interval.min(FIRST_CHECK), cursor: None, inherited_at: now + INHERITED_CHECK }
     }
 
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
@@ -62,22 +62,23 @@ impl Coordinators {
         let agreed = host.network.agreed_wall(now);
         let expiration = i64::try_from(host.config.producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
         // Without a time that nodes agree on, no producer expires.
-        let is_over = agreed.is_none_or(|wall| self.expire_in_some(host, now, Wall(wall.0.saturating_sub(expiration))));
+        let is_over =
+            agreed.is_none_or(|wall| self.expire_next_partitions(host, now, Wall(wall.0.saturating_sub(expiration))));
         let pause = if is_over { host.config.producer_id_expiration_check } else { PRODUCER_EXPIRY_PAUSE };
         self.producer_expiry.at = now.monotonic + pause;
         if is_over {
-            self.producer_expiry.passed = None;
+            self.producer_expiry.cursor = None;
         }
     }
 
     /// Checks the next partitions of this round. Returns whether the round is complete.
-    fn expire_in_some(&mut self, host: &mut Host<'_>, now: Now, before: Wall) -> bool {
-        let from = self.producer_expiry.passed.map_or(Unbounded, Excluded);
+    fn expire_next_partitions(&mut self, host: &mut Host<'_>, now: Now, before: Wall) -> bool {
+        let from = self.producer_expiry.cursor.map_or(Unbounded, Excluded);
         let mut rest = host.replicas.range((from, Unbounded));
         let (mut due, mut led) = (Vec::new(), Vec::new());
         let mut producers = 0;
         for (id, replica) in rest.by_ref().take(PRODUCER_EXPIRY_PARTITIONS) {
-            self.producer_expiry.passed = Some(*id);
+            self.producer_expiry.cursor = Some(*id);
             led.extend(replica.is_serving().then_some(*id));
             let Machine::Partition(partition) = &replica.machine else { continue };
             if replica.is_serving() {

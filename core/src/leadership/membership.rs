@@ -50,7 +50,7 @@ struct GroupView<'a> {
     /// The replica's node is up, and its lag is small.
     is_in_sync: &'a dyn Fn(ReplicaId) -> bool,
     /// The replica has responded within the last election timeout.
-    is_heard: &'a dyn Fn(ReplicaId) -> bool,
+    is_responsive: &'a dyn Fn(ReplicaId) -> bool,
     /// The replica's data directory was replaced, so it never comes back.
     is_lost: &'a dyn Fn(ReplicaId) -> bool,
 }
@@ -112,7 +112,7 @@ impl Target {
         // A removed replica id can never rejoin, so a move reports it to get a new id. Outside of a move, a node gets a
         // new replica id only when its disk is replaced.
         if let Some(spent) = self.members().find(|replica| self.is_move && removed.contains(replica)) {
-            return Some(Next::Report(MoveReport::Spent(spent)));
+            return Some(Next::Report(MoveReport::Retired(spent)));
         }
         if let Some(missing) =
             self.members().find(|replica| !membership.contains(*replica) && !removed.contains(replica))
@@ -126,7 +126,7 @@ impl Target {
     }
 
     fn swap_voters(&self, group: GroupView<'_>) -> Option<Next> {
-        let GroupView { own, membership, has_caught_up, is_in_sync, is_heard, is_lost, .. } = group;
+        let GroupView { own, membership, has_caught_up, is_in_sync, is_responsive, is_lost, .. } = group;
         let is_ready = |replica: &ReplicaId| membership.learners.contains(replica) && has_caught_up(*replica);
         let mut promoted: Vec<ReplicaId> = self.voters.iter().copied().filter(is_ready).collect();
         let mut extra: Vec<ReplicaId> =
@@ -139,7 +139,7 @@ impl Target {
         let dropped = if is_filled { surplus } else { promoted.len() };
         if !self.voters.contains(&own) && dropped > extra.len() {
             let can_lead =
-                |voter: &&ReplicaId| membership.voters.contains(voter) && is_in_sync(**voter) && is_heard(**voter);
+                |voter: &&ReplicaId| membership.voters.contains(voter) && is_in_sync(**voter) && is_responsive(**voter);
             if let Some(successor) = self.voters.iter().find(can_lead) {
                 return Some(Next::HandOver(*successor));
             }
@@ -198,7 +198,7 @@ impl Leadership {
                     );
                 }
                 Some((Next::Report(report), _)) if reports.len() < REASSIGNMENTS_MAX => {
-                    if let MoveReport::Spent(_) = report {
+                    if let MoveReport::Retired(_) = report {
                         sometimes!(SpentReplicaReported);
                     }
                     reports.push((id, report));
@@ -234,18 +234,18 @@ impl Leadership {
         let mut target = Target::of(host.cluster.image(), id, replica)?;
         if !target.voters.contains(&group.replica()) {
             // A node that is unfit to lead is the last choice for a successor.
-            let unfit = host.cluster.unfit_leaders(host.replicas);
-            target.voters.sort_by_key(|voter| replica.node_of(*voter).is_some_and(|node| unfit.contains(&node)));
+            let ineligible = host.cluster.ineligible_leaders(host.replicas);
+            target.voters.sort_by_key(|voter| replica.node_of(*voter).is_some_and(|node| ineligible.contains(&node)));
         }
         let is_in_sync = &|member| {
             replica.node_of(member).is_some_and(|node| host.network.is_up(node))
                 && group.progress_of(member).is_some_and(|progress| is_within_lag(replica, progress.matched))
         };
-        let is_heard = &|member| group.progress_of(member).is_some_and(|progress| progress.recently_active);
+        let is_responsive = &|member| group.progress_of(member).is_some_and(|progress| progress.recently_active);
         let is_lost = &|member| replica.node_of(member).is_none();
         let has_caught_up = &|member| group.has_caught_up(member);
         let (own, membership, removed) = (group.replica(), group.membership(), group.removed());
-        let view = GroupView { own, membership, removed, has_caught_up, is_in_sync, is_heard, is_lost };
+        let view = GroupView { own, membership, removed, has_caught_up, is_in_sync, is_responsive, is_lost };
         let next = match target.next(view)? {
             // Reporting makes the old replicas get deleted, so the voters must first know that the membership change is
             // committed. Any later entry tells them, so propose one if none is in flight.

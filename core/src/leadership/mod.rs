@@ -50,16 +50,16 @@ struct Stuck {
 
 /// Attempts to transfer one leadership to the preferred replica.
 #[derive(Debug, Default)]
-struct Offers {
+struct TransferAttempts {
     /// When the preferred replica became ready to take over.
-    able_since: Option<Monotonic>,
+    ready_since: Option<Monotonic>,
     /// The number of failed attempts.
     count: u32,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Leadership {
-    preferred: BTreeMap<GroupId, Offers>,
+    preferred: BTreeMap<GroupId, TransferAttempts>,
     /// Groups that were offered to another node because this one should not lead.
     handing_over: BTreeSet<GroupId>,
     /// Groups led here that cannot commit their last batches, because the followers' disks are full.
@@ -92,36 +92,36 @@ impl Leadership {
     }
 
     /// Forgets the leader transfer attempts of a replica that changed its role or was removed.
-    pub(crate) fn forget_offers(&mut self, id: GroupId) {
+    pub(crate) fn reset_transfer_attempts(&mut self, id: GroupId) {
         self.preferred.remove(&id);
         self.handing_over.remove(&id);
     }
 
     /// Whether the periodic tasks have to visit a group although it hibernates.
     pub(crate) fn has_tasks(&self, image: &MetadataImage, id: GroupId, replica: &Replica) -> bool {
-        self.preferred.get(&id).is_some_and(|offers| offers.able_since.is_some())
+        self.preferred.get(&id).is_some_and(|attempts| attempts.ready_since.is_some())
             || has_changes_pending(image, id, replica)
     }
 
     /// Hands leadership to the preferred replica once it is up and in sync.
     fn prefer_leaders(&mut self, host: &mut Host<'_>, now: Now) {
         let mut transfers = Vec::new();
-        let unfit = host.cluster.unfit_leaders(host.replicas);
+        let ineligible = host.cluster.ineligible_leaders(host.replicas);
         for (id, replica) in host.replicas.active() {
-            let able = able_successor(host.network, &unfit, host.config.node, replica);
-            let Some(preferred) = able.filter(|_| !host.process.is_stopping()) else {
-                self.preferred.entry(*id).and_modify(|offers| offers.able_since = None);
+            let ready = ready_successor(host.network, &ineligible, host.config.node, replica);
+            let Some(preferred) = ready.filter(|_| !host.process.is_stopping()) else {
+                self.preferred.entry(*id).and_modify(|attempts| attempts.ready_since = None);
                 continue;
             };
-            let offers = self.preferred.entry(*id).or_default();
-            let since = *offers.able_since.get_or_insert(now.monotonic);
+            let attempts = self.preferred.entry(*id).or_default();
+            let since = *attempts.ready_since.get_or_insert(now.monotonic);
             // A transfer blocks proposals, so back off exponentially if the target fails, as with a hung disk.
-            let doubled = host.config.preferred_leader_after * (1 << offers.count.min(16));
+            let doubled = host.config.preferred_leader_after * (1 << attempts.count.min(16));
             let pause = doubled.min(PREFERRED_LEADER_AFTER_MAX);
             // Skip a target that has not responded recently, such as a quarantined replica.
-            let is_heard = replica.group.progress_of(preferred).is_some_and(|progress| progress.recently_active);
-            if now.monotonic.since(since) >= pause && transfers.len() < TRANSFERS_MAX && is_heard {
-                *offers = Offers { able_since: None, count: offers.count + 1 };
+            let is_responsive = replica.group.progress_of(preferred).is_some_and(|progress| progress.recently_active);
+            if now.monotonic.since(since) >= pause && transfers.len() < TRANSFERS_MAX && is_responsive {
+                *attempts = TransferAttempts { ready_since: None, count: attempts.count + 1 };
                 transfers.push((*id, preferred));
             }
         }
@@ -174,10 +174,10 @@ impl Leadership {
             if !is_needed && rare!(LeadershipMoves) {
                 let progress = replica.group.progress();
                 let own = replica.group.replica();
-                let able = progress
+                let ready = progress
                     .iter()
                     .filter(|member| member.replica != own && crate::replicas::is_within_lag(replica, member.matched));
-                if let Some(to) = able.map(|member| member.replica).next_back() {
+                if let Some(to) = ready.map(|member| member.replica).next_back() {
                     // The transfer is refused if the target is a learner or this leader was just deposed.
                     replicas.transfer_leader(id, to);
                 }
@@ -192,13 +192,14 @@ impl Leadership {
     }
 }
 
-/// The preferred replica, if it is on another node and could take over now. `unfit`: see [`Cluster::unfit_leaders`].
-fn able_successor(peers: &Peers, unfit: &BTreeSet<NodeId>, own: NodeId, replica: &Replica) -> Option<ReplicaId> {
+/// The preferred replica, if it is on another node and could take over now. `ineligible`: see
+/// [`Cluster::ineligible_leaders`].
+fn ready_successor(peers: &Peers, ineligible: &BTreeSet<NodeId>, own: NodeId, replica: &Replica) -> Option<ReplicaId> {
     let voters = &replica.group.membership().voters;
-    let preferred = replica.places.ranked().find(|(member, _)| voters.contains(member));
+    let preferred = replica.assignment.ranked().find(|(member, _)| voters.contains(member));
     let (preferred, node) = preferred.filter(|(_, node)| *node != own)?;
     let progress = replica.group.progress_of(preferred)?;
-    can_take_over(peers, unfit, replica, node, &progress).then_some(preferred)
+    can_take_over(peers, ineligible, replica, node, &progress).then_some(preferred)
 }
 
 /// The other voter with the longest log that can win an election without this node's vote.

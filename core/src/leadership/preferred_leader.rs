@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use super::{Host, Leadership, able_successor};
+use super::{Host, Leadership, ready_successor};
 use crate::{
     codec::{Codec, CodecError},
     ids::{GroupId, ReplicaId},
@@ -31,13 +31,13 @@ impl Leadership {
     }
 
     fn hand_to_preferred(&mut self, host: &mut Host<'_>, id: GroupId) {
-        let unfit = host.cluster.unfit_leaders(host.replicas);
+        let ineligible = host.cluster.ineligible_leaders(host.replicas);
         let Some(replica) = host.replicas.get(&id) else { return };
         // A transfer to an unresponsive replica would block the group for an election timeout.
-        let is_heard =
+        let is_responsive =
             |member: &ReplicaId| replica.group.progress_of(*member).is_some_and(|progress| progress.recently_active);
-        let able = able_successor(host.network, &unfit, host.config.node, replica).filter(is_heard);
-        if let Some(preferred) = able {
+        let ready = ready_successor(host.network, &ineligible, host.config.node, replica).filter(is_responsive);
+        if let Some(preferred) = ready {
             // A refusal means that this replica stopped leading meanwhile.
             host.replicas.transfer_leader(id, preferred);
         }

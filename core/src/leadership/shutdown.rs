@@ -60,22 +60,22 @@ impl Leadership {
             if host.replicas.schedule().ticks().is_multiple_of(2 * ELECTION_TICKS as u64) {
                 self.handing_over.clear();
             }
-            let unfit = host.cluster.unfit_leaders(host.replicas);
-            self.hand_over(host, |_, _| true, |node| !unfit.contains(&node));
+            let ineligible = host.cluster.ineligible_leaders(host.replicas);
+            self.hand_over(host, |_, _| true, |node| !ineligible.contains(&node));
         }
     }
 
-    /// Transfers leadership of the groups that match `is_meant` to nodes that match `is_able`. Returns whether any
-    /// transferable group is still led here.
+    /// Transfers leadership of the groups that match `is_selected` to nodes that match `is_eligible`. Returns whether
+    /// any transferable group is still led here.
     fn hand_over(
         &mut self,
         host: &mut Host<'_>,
-        is_meant: impl Fn(GroupId, &Replica) -> bool,
-        is_able: impl Fn(NodeId) -> bool,
+        is_selected: impl Fn(GroupId, &Replica) -> bool,
+        is_eligible: impl Fn(NodeId) -> bool,
     ) -> bool {
         let (mut leads, mut transfers) = (false, Vec::new());
         for (id, replica) in host.replicas.iter() {
-            if !is_meant(*id, replica) || !replica.group.is_leader() {
+            if !is_selected(*id, replica) || !replica.group.is_leader() {
                 continue;
             }
             let own = replica.group.replica();
@@ -86,7 +86,9 @@ impl Leadership {
                 .filter(|member| {
                     member.replica != own
                         && replica.group.membership().is_voter(member.replica)
-                        && replica.node_of(member.replica).is_some_and(|node| host.network.is_up(node) && is_able(node))
+                        && replica
+                            .node_of(member.replica)
+                            .is_some_and(|node| host.network.is_up(node) && is_eligible(node))
                 })
                 .collect();
             leads |= !candidates.is_empty();

@@ -97,7 +97,7 @@ impl Network {
 
     /// Drops the gossip queued for a node. Called before the full gossip state is resent.
     pub(crate) fn drop_gossip(&mut self, node: NodeId) {
-        self.outbox.forget_large(node);
+        self.outbox.drop_large(node);
     }
 
     pub(crate) fn poll(&mut self, now: Now, wal_queued_bytes: usize, effects: &mut Effects) {

@@ -25,9 +25,9 @@ pub(super) struct Outbox {
 
 impl Outbox {
     pub(super) fn send(&mut self, now: Now, peers: &mut Peers, to: NodeId, kind: ControlKind, bytes: Bytes) {
-        let way = (to, bytes.len() > RAFT_LANE_PAYLOAD_BYTES_MAX);
-        if self.waiting.contains_key(&way) || must_wait(now, peers, to, kind, &bytes) {
-            self.waiting.entry(way).or_default().push_back((kind, bytes));
+        let key = (to, bytes.len() > RAFT_LANE_PAYLOAD_BYTES_MAX);
+        if self.waiting.contains_key(&key) || must_wait(now, peers, to, kind, &bytes) {
+            self.waiting.entry(key).or_default().push_back((kind, bytes));
         }
     }
 
@@ -45,7 +45,7 @@ impl Outbox {
     }
 
     /// Drops the large messages queued for a node. They are gossip, which is about to be resent in full.
-    pub(super) fn forget_large(&mut self, node: NodeId) {
+    pub(super) fn drop_large(&mut self, node: NodeId) {
         self.waiting.remove(&(node, true));
     }
 }

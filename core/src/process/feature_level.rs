@@ -11,11 +11,11 @@ use crate::{config::NodeConfig, ids::FeatureLevel, io::Exit, metadata::Refusal, 
 
 impl Process {
     /// Adopts a finalized level from the metadata or a peer's frame. Returns false if this build is too old and exits.
-    pub(crate) fn follow_level(&mut self, config: &NodeConfig, network: &mut Network, level: FeatureLevel) -> bool {
+    pub(crate) fn adopt_level(&mut self, config: &NodeConfig, network: &mut Network, level: FeatureLevel) -> bool {
         if level > config.newest_level {
             sometimes!(BuildTooOld);
             // Unlike `end`, this stops the rest of the turn: this build cannot write a state of that level.
-            self.distrust(Exit::Refused(Refusal::UnknownLevel(level).to_string()));
+            self.halt(Exit::Refused(Refusal::UnknownLevel(level).to_string()));
             return false;
         }
         if level > self.identity.level {

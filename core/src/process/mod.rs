@@ -1,6 +1,6 @@
 //! The node's process: its identity on disk, and whether and why it exits.
 //!
-//! Invariants: the first exit reason wins. After [`Process::distrust`], the process writes only its identity file, and
+//! Invariants: the first exit reason wins. After [`Process::halt`], the process writes only its identity file, and
 //! exits once that is durable.
 
 mod feature_level;
@@ -21,31 +21,21 @@ pub(crate) struct Process {
     logger: Logger,
     identity: Identity,
     keeper: IdentityKeeper,
-    mint: Stream,
+    id_rng: Stream,
     notices: Vec<Notice>,
     /// The deadline of a requested shutdown.
     stop_by: Option<Monotonic>,
     /// The metadata replica was removed, so all state that this process derived from its image is invalid.
     must_restart: bool,
     /// A pending exit, delayed until the identity file is durable.
-    distrusted: Option<Exit>,
+    halted: Option<Exit>,
     exit: Option<Exit>,
 }
 
 impl Process {
-    pub(crate) fn new(logger: Logger, identity: Identity, keeper: IdentityKeeper, mint: Stream) -> Self {
+    pub(crate) fn new(logger: Logger, identity: Identity, keeper: IdentityKeeper, id_rng: Stream) -> Self {
         let notices = vec![Notice::Recovered];
-        Self {
-            logger,
-            identity,
-            keeper,
-            mint,
-            notices,
-            stop_by: None,
-            must_restart: false,
-            distrusted: None,
-            exit: None,
-        }
+        Self { logger, identity, keeper, id_rng, notices, stop_by: None, must_restart: false, halted: None, exit: None }
     }
 
     /// Ends the process after this turn.
@@ -54,12 +44,12 @@ impl Process {
     }
 
     /// Stops all work at once, and ends the process when its identity file is durable.
-    pub(crate) fn distrust(&mut self, exit: Exit) {
-        self.distrusted.get_or_insert(exit);
+    pub(crate) fn halt(&mut self, exit: Exit) {
+        self.halted.get_or_insert(exit);
     }
 
-    pub(crate) fn is_distrusted(&self) -> bool {
-        self.distrusted.is_some()
+    pub(crate) fn is_halted(&self) -> bool {
+        self.halted.is_some()
     }
 
     pub(crate) fn begin_stop(&mut self, by: Monotonic) {
@@ -134,8 +124,8 @@ impl Process {
     }
 
     /// Whether an exit is pending. Until then the node only writes its identity file.
-    pub(crate) fn ends_distrusted(&mut self, ids: &mut OperationIds, effects: &mut Effects) -> bool {
-        let Some(exit) = self.distrusted.clone() else { return false };
+    pub(crate) fn poll_halt(&mut self, ids: &mut OperationIds, effects: &mut Effects) -> bool {
+        let Some(exit) = self.halted.clone() else { return false };
         self.save_identity(ids, effects);
         if self.keeper.is_durable() {
             self.end(exit);
@@ -145,7 +135,7 @@ impl Process {
 
     /// 128 random bits, for ids that must never repeat.
     pub(crate) fn random_uuid(&mut self) -> Uuid {
-        Uuid(self.mint.bytes16())
+        Uuid(self.id_rng.bytes16())
     }
 
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
@@ -157,7 +147,7 @@ impl Process {
     }
 
     pub(crate) fn is_ending(&self) -> bool {
-        self.distrusted.is_some() || self.exit.is_some()
+        self.halted.is_some() || self.exit.is_some()
     }
 
     pub(crate) fn identity(&self) -> &Identity {
@@ -172,8 +162,8 @@ impl Process {
         &mut self.keeper
     }
 
-    pub(crate) fn mint_mut(&mut self) -> &mut Stream {
-        &mut self.mint
+    pub(crate) fn id_rng_mut(&mut self) -> &mut Stream {
+        &mut self.id_rng
     }
 }
 

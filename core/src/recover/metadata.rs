@@ -11,7 +11,7 @@ use crate::{
     ids::{GroupId, LogIndex, NodeId, PartitionIndex, ReplicaId},
     log::record::EntryKind,
     metadata::{MetadataImage, MetadataState, TopicName},
-    startup::SurveyedGroup,
+    startup::ScannedGroup,
 };
 
 /// A partition as clients know it.
@@ -29,14 +29,14 @@ impl fmt::Display for PartitionName {
 
 /// The newest image that any directory knows to be committed.
 pub(super) fn committed_image(directories: &[Directory]) -> MetadataImage {
-    let commit = |group: &SurveyedGroup| group.start.hard_state.commit.min(group.start.log.last_log_index());
+    let commit = |group: &ScannedGroup| group.start.hard_state.commit.min(group.start.log.last_log_index());
     let images = copies(directories).map(|copy| image_of(copy, commit(copy), directories));
     images.max_by_key(MetadataImage::version).unwrap_or_default()
 }
 
 /// The image after applying all of the most up-to-date log. Entries beyond its commit index are usually committed too.
 pub(super) fn latest_image(directories: &[Directory]) -> MetadataImage {
-    let last = |group: &SurveyedGroup| {
+    let last = |group: &ScannedGroup| {
         let last = group.start.log.last_log_index();
         (group.start.log.log_term(last), last)
     };
@@ -51,12 +51,12 @@ pub(super) fn image_at(directories: &[Directory], number: usize, end: LogIndex) 
     copy.map(|copy| image_of(copy, end, directories)).unwrap_or_default()
 }
 
-fn copies(directories: &[Directory]) -> impl Iterator<Item = &SurveyedGroup> {
+fn copies(directories: &[Directory]) -> impl Iterator<Item = &ScannedGroup> {
     directories.iter().filter_map(|directory| directory.content.as_ref().ok()?.get(&GroupId::METADATA))
 }
 
 /// Applies a metadata replica's log up to `end`, taking lost payloads from any other copy.
-fn image_of(group: &SurveyedGroup, end: LogIndex, directories: &[Directory]) -> MetadataImage {
+fn image_of(group: &ScannedGroup, end: LogIndex, directories: &[Directory]) -> MetadataImage {
     let (start, log) = (&group.start, &group.start.log);
     let mut state = match &group.machine {
         Some(image) => MetadataState::restore_image(image).unwrap_or_default(),
@@ -64,7 +64,7 @@ fn image_of(group: &SurveyedGroup, end: LogIndex, directories: &[Directory]) -> 
     };
     for index in (start.applied.0 + 1..=end.0).map(LogIndex) {
         let location = log.location(index);
-        let is_empty = location.is_some_and(|place| place.context_length == 0 && place.data_length == 0);
+        let is_empty = location.is_some_and(|it| it.context_length == 0 && it.data_length == 0);
         if log.kind(index) != EntryKind::Normal || is_empty {
             continue;
         }
@@ -90,23 +90,23 @@ pub(super) fn names(image: &MetadataImage) -> BTreeMap<GroupId, PartitionName> {
     partitions.collect()
 }
 
-/// Adds the nodes of current and former replicas to `places`, without overwriting existing entries.
-pub(super) fn add_places(
+/// Adds the nodes of current and former replicas to `replica_nodes`, without overwriting existing entries.
+pub(super) fn add_replica_nodes(
     image: &MetadataImage,
     directories: &[Directory],
-    places: &mut BTreeMap<(GroupId, ReplicaId), NodeId>,
+    replica_nodes: &mut BTreeMap<(GroupId, ReplicaId), NodeId>,
 ) {
     for member in image.metadata_members() {
-        places.entry((GroupId::METADATA, member.replica)).or_insert(member.node);
+        replica_nodes.entry((GroupId::METADATA, member.replica)).or_insert(member.node);
     }
     for partition in image.topics().flat_map(|topic| &topic.partitions) {
         for replica in partition.all_replicas().chain(partition.created_with()) {
-            places.entry((partition.group, replica.id)).or_insert(replica.node);
+            replica_nodes.entry((partition.group, replica.id)).or_insert(replica.node);
         }
     }
     for (id, group) in directories.iter().flat_map(Directory::groups) {
         for member in &group.creation.members {
-            places.entry((*id, member.replica)).or_insert(member.node);
+            replica_nodes.entry((*id, member.replica)).or_insert(member.node);
         }
     }
 }

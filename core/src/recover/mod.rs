@@ -38,7 +38,7 @@ use crate::{
     },
     metadata::{MetadataImage, Restore},
     replication::group::named_by_change,
-    startup::{Startup, Survey, SurveyedGroup},
+    startup::{DirectoryScan, ScannedGroup, Startup},
     time::{Monotonic, Now, Wall},
 };
 
@@ -56,7 +56,7 @@ pub type Disks<'a> = dyn FnMut(usize, DiskAction) -> Result<DiskOutput, DiskErro
 /// A data directory as it was read.
 pub struct Directory {
     pub identity: Identity,
-    content: Result<BTreeMap<GroupId, SurveyedGroup>, Exit>,
+    content: Result<BTreeMap<GroupId, ScannedGroup>, Exit>,
     /// Set if start-up would refuse the WAL, which was read only up to this point.
     cut: Option<Cut>,
 }
@@ -79,17 +79,17 @@ pub struct Plan {
     /// Partitions of which no directory has a copy.
     pub absent: Vec<GroupId>,
     /// Replicas that this build has quarantined. After the plan is carried out, they retry the entry that failed.
-    pub held: Vec<Held>,
+    pub held: Vec<QuarantinedReplica>,
     restore: Option<Restore>,
     /// The resulting offsets of the partitions that would be rebuilt.
     offsets: BTreeMap<GroupId, Offsets>,
     names: BTreeMap<GroupId, PartitionName>,
-    places: BTreeMap<(GroupId, ReplicaId), NodeId>,
+    replica_nodes: BTreeMap<(GroupId, ReplicaId), NodeId>,
 }
 
 /// A quarantined replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct QuarantinedReplica {
     pub group: GroupId,
     pub replica: ReplicaId,
     pub directory: usize,
@@ -142,11 +142,11 @@ impl Directory {
         let config = wal_config(&identity, number, disks);
         let mut cut: Option<Cut> = None;
         loop {
-            let survey = Survey::new(&identity, config, logger.clone());
+            let survey = DirectoryScan::new(&identity, config, logger.clone());
             let content = match &cut {
                 None => Driver::default().drive(survey, number, disks),
                 Some(cut) => {
-                    let mut shown = |number: usize, action: DiskAction| cut.show(number, action, disks);
+                    let mut shown = |number: usize, action: DiskAction| cut.run_masked(number, action, disks);
                     Driver::default().drive(survey, number, &mut shown)
                 }
             };
@@ -161,7 +161,7 @@ impl Directory {
         }
     }
 
-    fn groups(&self) -> impl Iterator<Item = (&GroupId, &SurveyedGroup)> {
+    fn groups(&self) -> impl Iterator<Item = (&GroupId, &ScannedGroup)> {
         self.content.iter().flatten()
     }
 }
@@ -194,19 +194,19 @@ impl Plan {
     fn decide(given: &[Directory], is_restore: bool) -> Result<Self, Unfit> {
         check(given)?;
         // A truncated WAL may have lost votes and acknowledgements, so its replicas may continue only as sole voters.
-        let mut lenders = BTreeSet::new();
-        let Decided { image, mut places, groups, ids } = loop {
-            let decided = Decided::new(given, &lenders, is_restore);
-            let known = lenders.len();
+        let mut payload_sources = BTreeSet::new();
+        let Decided { image, mut replica_nodes, groups, ids } = loop {
+            let decided = Decided::new(given, &payload_sources, is_restore);
+            let known = payload_sources.len();
             let is_cut = |number: &usize| given[*number].cut.is_some() && !decided.are_rebuilt_in(given, *number);
-            lenders.extend((0..given.len()).filter(is_cut));
-            if lenders.len() == known {
+            payload_sources.extend((0..given.len()).filter(is_cut));
+            if payload_sources.len() == known {
                 break decided;
             }
         };
         let latest = metadata::latest_image(given);
-        metadata::add_places(&latest, given, &mut places);
-        metadata::add_places(&image, given, &mut places);
+        metadata::add_replica_nodes(&latest, given, &mut replica_nodes);
+        metadata::add_replica_nodes(&image, given, &mut replica_nodes);
         // Take names from possibly uncommitted topics too, but report only committed partitions as lost.
         let committed = metadata::names(&image);
         let absent = committed.keys().copied().filter(|id| !ids.contains(id)).collect();
@@ -228,7 +228,7 @@ impl Plan {
             restore: None,
             offsets: BTreeMap::new(),
             names,
-            places,
+            replica_nodes,
         };
         plan.offsets = plan.alone().filter_map(|(id, alone)| Some((id, offsets(given, id, alone)?))).collect();
         plan.restore = is_restore
@@ -260,24 +260,24 @@ impl Plan {
 
     /// The node that a replica is or was on.
     pub fn node_of(&self, group: GroupId, replica: ReplicaId) -> Option<NodeId> {
-        self.places.get(&(group, replica)).copied()
+        self.replica_nodes.get(&(group, replica)).copied()
     }
 }
 
 struct Decided {
     image: MetadataImage,
-    places: BTreeMap<(GroupId, ReplicaId), NodeId>,
+    replica_nodes: BTreeMap<(GroupId, ReplicaId), NodeId>,
     groups: Vec<GroupPlan>,
     /// The groups found in any directory, including those of deleted topics.
     ids: BTreeSet<GroupId>,
 }
 
 impl Decided {
-    /// Plans every group. The directories in `lenders` only supply entry payloads that other copies have lost.
-    fn new(given: &[Directory], lenders: &BTreeSet<usize>, is_restore: bool) -> Self {
+    /// Plans every group. The directories in `payload_sources` only supply entry payloads that other copies have lost.
+    fn new(given: &[Directory], payload_sources: &BTreeSet<usize>, is_restore: bool) -> Self {
         let mut image = metadata::committed_image(given);
         let ids: BTreeSet<GroupId> = given.iter().flat_map(Directory::groups).map(|(group, _)| *group).collect();
-        let mut places = BTreeMap::new();
+        let mut replica_nodes = BTreeMap::new();
         let mut groups = Vec::new();
         // The metadata group comes first: rebuilding it commits more of its log, which affects the other groups.
         for id in ids.iter().copied() {
@@ -291,9 +291,9 @@ impl Decided {
                 if topic.is_some() && topic != group.creation.topic {
                     return None;
                 }
-                places.insert((id, group.start.replica), directory.identity.node);
-                let belongs = !is_replaced(directory, &image) && !lenders.contains(&number);
-                Some(Copy { is_cut: directory.cut.is_some(), ..copy(number, belongs, group) })
+                replica_nodes.insert((id, group.start.replica), directory.identity.node);
+                let is_admitted = !is_replaced(directory, &image) && !payload_sources.contains(&number);
+                Some(Copy { is_cut: directory.cut.is_some(), ..copy(number, is_admitted, group) })
             });
             let copies: Vec<Copy<'_>> = here.collect();
             let group = if is_restore { decide_restored(id, &copies) } else { decide(id, &copies) };
@@ -302,7 +302,7 @@ impl Decided {
             }
             groups.push(group);
         }
-        Self { image, places, groups, ids }
+        Self { image, replica_nodes, groups, ids }
     }
 
     /// Whether all recoverable groups with a copy in this directory are rebuilt from that copy.
@@ -324,7 +324,7 @@ fn is_replaced(directory: &Directory, image: &MetadataImage) -> bool {
 }
 
 /// The replicas that this build would quarantine at start-up, in groups that need no rebuild.
-fn held(given: &[Directory], groups: &[GroupPlan]) -> Vec<Held> {
+fn held(given: &[Directory], groups: &[GroupPlan]) -> Vec<QuarantinedReplica> {
     let mut all = Vec::new();
     for plan in groups.iter().filter(|plan| plan.verdict == Verdict::Sound) {
         let held_at = |member: &plan::Member| {
@@ -338,7 +338,7 @@ fn held(given: &[Directory], groups: &[GroupPlan]) -> Vec<Held> {
         let is_paused = run * 2 <= voters.count();
         all.extend(plan.members.iter().filter_map(|member| {
             let (directory, index) = held_at(member)?;
-            Some(Held { group: plan.group, replica: member.replica, directory, index, is_paused })
+            Some(QuarantinedReplica { group: plan.group, replica: member.replica, directory, index, is_paused })
         }));
     }
     all
@@ -380,7 +380,7 @@ fn offsets(given: &[Directory], id: GroupId, alone: &Alone) -> Option<Offsets> {
 }
 
 /// Extracts the facts about a replica that the plan depends on.
-fn copy(directory: usize, belongs: bool, group: &SurveyedGroup) -> Copy<'_> {
+fn copy(directory: usize, is_admitted: bool, group: &ScannedGroup) -> Copy<'_> {
     let (start, log) = (&group.start, &group.start.log);
     let mut named: BTreeSet<ReplicaId> = group.creation.members.iter().map(|member| member.replica).collect();
     let commit = start.hard_state.commit.max(start.applied).min(log.last_log_index());
@@ -404,7 +404,7 @@ fn copy(directory: usize, belongs: bool, group: &SurveyedGroup) -> Copy<'_> {
     }
     Copy {
         directory,
-        belongs,
+        is_admitted,
         start,
         membership: start.membership.after(changes),
         named,
@@ -526,8 +526,8 @@ trait Offline {
     fn poll(&mut self, now: Now, effects: &mut Effects, disks: &mut Disks<'_>) -> Result<Option<Self::Outcome>, Exit>;
 }
 
-impl Offline for Survey {
-    type Outcome = BTreeMap<GroupId, SurveyedGroup>;
+impl Offline for DirectoryScan {
+    type Outcome = BTreeMap<GroupId, ScannedGroup>;
 
     fn handle(&mut self, _: Now, operation: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
         Self::handle(self, operation, &result)
@@ -562,7 +562,7 @@ impl Offline for QuorumLossRecovery {
             match Self::poll(self, now, effects)? {
                 RecoveryStep::Waiting => return Ok(None),
                 RecoveryStep::Done(done) => return Ok(Some(done)),
-                RecoveryStep::Elsewhere { directory, read } => {
+                RecoveryStep::ReadOtherDirectory { directory, read } => {
                     let action = read.action().expect("only a non-empty payload is read from disk");
                     let bytes = disks(directory, action).map(|output| match output {
                         DiskOutput::Read(bytes) => bytes,

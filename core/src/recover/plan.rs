@@ -25,7 +25,7 @@ pub struct Copy<'a> {
     /// The index of the directory in the given list.
     pub directory: usize,
     /// The cluster would still admit this directory: it has not been replaced.
-    pub belongs: bool,
+    pub is_admitted: bool,
     pub start: &'a GroupStart,
     /// The membership as of the commit index that this copy knows.
     pub membership: Membership,
@@ -129,7 +129,7 @@ impl Copy<'_> {
     }
 
     fn can_start(&self) -> bool {
-        self.belongs && !self.unfinished && !self.is_cut
+        self.is_admitted && !self.unfinished && !self.is_cut
     }
 
     /// Whether this copy can follow `best` truncated at `end`, which requires that all its committed entries are kept.
@@ -161,7 +161,7 @@ impl Copy<'_> {
     }
 
     /// The location of an intact local payload for the entry that `other` has at `index`.
-    fn filling(&self, other: &Self, index: LogIndex) -> Option<EntryLocation> {
+    fn payload_for(&self, other: &Self, index: LogIndex) -> Option<EntryLocation> {
         let (log, wanted) = (&self.start.log, other.start.log.location(index)?);
         let is_here = log.truncated_index() < index
             && index <= log.last_log_index()
@@ -185,9 +185,9 @@ fn usable(copy: &Copy<'_>, copies: &[Copy<'_>]) -> Usable {
     let mut fills = BTreeMap::new();
     let mut end = copy.last();
     for index in copy.damaged() {
-        let filling = copies.iter().find_map(|other| Some((other.directory, other.filling(copy, index)?)));
-        match filling {
-            Some(filling) => drop(fills.insert(index, filling)),
+        let source = copies.iter().find_map(|other| Some((other.directory, other.payload_for(copy, index)?)));
+        match source {
+            Some(source) => drop(fills.insert(index, source)),
             None => {
                 end = LogIndex(index.0 - 1);
                 break;
@@ -199,7 +199,7 @@ fn usable(copy: &Copy<'_>, copies: &[Copy<'_>]) -> Usable {
 
 fn finding(copy: &Copy<'_>, copies: &[Copy<'_>]) -> CopyFinding {
     let damaged: Vec<LogIndex> = copy.damaged().collect();
-    let is_lost = |index: &LogIndex| copies.iter().all(|other| other.filling(copy, *index).is_none());
+    let is_lost = |index: &LogIndex| copies.iter().all(|other| other.payload_for(copy, *index).is_none());
     CopyFinding {
         directory: copy.directory,
         term: copy.start.hard_state.term,
@@ -213,7 +213,7 @@ fn finding(copy: &Copy<'_>, copies: &[Copy<'_>]) -> CopyFinding {
 
 /// Whether copies committed different entries, or could elect a leader that lacks an entry committed by `newest`.
 fn is_rolled_back(newest: &Copy<'_>, copies: &[Copy<'_>]) -> bool {
-    let whole = copies.iter().filter(|copy| copy.belongs && !copy.is_cut && copy.knows_voters());
+    let whole = copies.iter().filter(|copy| copy.is_admitted && !copy.is_cut && copy.knows_voters());
     let committed = (newest.term_of(newest.commit()), newest.commit());
     let behind: Vec<&Copy<'_>> =
         whole.clone().filter(|copy| (copy.term_of(copy.last()), copy.last()) < committed).collect();
@@ -247,7 +247,7 @@ fn decide_group(group: GroupId, copies: &[Copy<'_>], is_restore: bool) -> GroupP
     // If two directories have the same replica, take the newer; the other is an old disk or a backup.
     let copy_of = |replica: ReplicaId| {
         let same = copies.iter().filter(|copy| copy.start.replica == replica && copy.knows_voters());
-        same.max_by_key(|copy| (copy.belongs, copy.start.hard_state.term, copy.last()))
+        same.max_by_key(|copy| (copy.is_admitted, copy.start.hard_state.term, copy.last()))
     };
     let members: Vec<Member> = membership
         .members()
@@ -260,22 +260,22 @@ fn decide_group(group: GroupId, copies: &[Copy<'_>], is_restore: bool) -> GroupP
         .collect();
     // Running nodes cannot fetch payloads from a directory that is no longer in the cluster.
     let others: Vec<&Copy<'_>> =
-        membership.members().into_iter().filter_map(copy_of).filter(|copy| copy.belongs).collect();
-    let is_sound = |replica: &ReplicaId| {
+        membership.members().into_iter().filter_map(copy_of).filter(|copy| copy.is_admitted).collect();
+    let is_intact = |replica: &ReplicaId| {
         let is_whole = |copy: &Copy<'_>| {
-            copy.damaged().all(|index| others.iter().any(|other| other.filling(copy, index).is_some()))
+            copy.damaged().all(|index| others.iter().any(|other| other.payload_for(copy, index).is_some()))
         };
-        copy_of(*replica).is_some_and(|copy| copy.belongs && !copy.is_cut && is_whole(copy))
+        copy_of(*replica).is_some_and(|copy| copy.is_admitted && !copy.is_cut && is_whole(copy))
     };
     let has_majority =
-        |voters: &BTreeSet<ReplicaId>| voters.iter().filter(|replica| is_sound(replica)).count() > voters.len() / 2;
+        |voters: &BTreeSet<ReplicaId>| voters.iter().filter(|replica| is_intact(replica)).count() > voters.len() / 2;
     let has_quorum = has_majority(&membership.voters)
         && (membership.voters_outgoing.is_empty() || has_majority(&membership.voters_outgoing));
     let verdict = if has_quorum && !is_restore {
         Verdict::Sound
     } else {
         let candidates = membership.members().into_iter().filter_map(copy_of);
-        let candidates = candidates.filter(|copy| copy.belongs && !copy.unfinished);
+        let candidates = candidates.filter(|copy| copy.is_admitted && !copy.unfinished);
         let candidates = candidates.map(|copy| (copy, usable(copy, copies)));
         let best = candidates.max_by_key(|(copy, usable)| {
             let votes = membership.is_voter(copy.start.replica);
@@ -330,7 +330,7 @@ fn alone(copy: &Copy<'_>, usable: &Usable, copies: &[Copy<'_>], members: &[Membe
     };
     let given_up = copies.iter().filter(is_given_up).map(|other| other.directory).collect();
     let others: Vec<&Copy<'_>> =
-        copies.iter().filter(|other| other.directory != copy.directory && other.belongs && !other.is_cut).collect();
+        copies.iter().filter(|other| other.directory != copy.directory && other.is_admitted && !other.is_cut).collect();
     // If there are several followers, make them learners too. They rejoin one by one, and each would treat the old
     // members that its snapshot does not list as removed.
     let is_one_of_several =

@@ -86,7 +86,7 @@ pub(crate) enum RecoveryStep {
     /// Waits for disk operations or a timer.
     Waiting,
     /// The caller must do this read in another directory and pass the result to [`QuorumLossRecovery::supply`].
-    Elsewhere {
+    ReadOtherDirectory {
         directory: usize,
         read: EntryRead,
     },
@@ -182,7 +182,7 @@ impl QuorumLossRecovery {
         self.start.writer.handle(&mut self.start.replicas, operation, result)
     }
 
-    /// Applies the entry that was read, locally or for [`RecoveryStep::Elsewhere`].
+    /// Applies the entry that was read, locally or for [`RecoveryStep::ReadOtherDirectory`].
     pub(crate) fn supply(&mut self, now: Now, bytes: Result<Bytes, DiskError>) {
         let Stage::Reading { order, read, .. } = std::mem::replace(&mut self.stage, Stage::Next) else {
             panic!("a payload arrives only in the Reading stage")
@@ -214,7 +214,7 @@ impl QuorumLossRecovery {
                 Stage::Reading { order, read, operation: None } => {
                     let (directory, _) = order.fills[&read.index];
                     self.stage = Stage::Reading { order, read, operation: None };
-                    return Ok(RecoveryStep::Elsewhere { directory, read });
+                    return Ok(RecoveryStep::ReadOtherDirectory { directory, read });
                 }
                 Stage::Reading { order, read, operation } => {
                     self.stage = Stage::Reading { order, read, operation };

@@ -67,7 +67,7 @@ impl Cut {
     }
 
     /// Runs a disk operation as if the WAL ended at the cut.
-    pub(super) fn show(
+    pub(super) fn run_masked(
         &self,
         number: usize,
         action: DiskAction,

@@ -34,11 +34,11 @@ fn location(index: u64, term: u64, file: u64) -> EntryLocation {
 fn start(replica: u64, terms: &[u64], damaged: &[u64], commit: u64) -> GroupStart {
     let mut log = LogView::at_creation();
     for (index, term) in (2..).zip(terms) {
-        let place = location(index, *term, replica);
+        let stored = location(index, *term, replica);
         if damaged.contains(&index) {
-            log.recover_damaged(LogIndex(index), Term(*term), EntryKind::Normal, place).unwrap();
+            log.recover_damaged(LogIndex(index), Term(*term), EntryKind::Normal, stored).unwrap();
         } else {
-            log.recover(LogIndex(index), Term(*term), EntryKind::Normal, place).unwrap();
+            log.recover(LogIndex(index), Term(*term), EntryKind::Normal, stored).unwrap();
         }
     }
     let term = terms.last().copied().map_or(TERM_AT_CREATION, Term);
@@ -49,7 +49,7 @@ fn start(replica: u64, terms: &[u64], damaged: &[u64], commit: u64) -> GroupStar
 fn copy(directory: usize, start: &GroupStart) -> Copy<'_> {
     Copy {
         directory,
-        belongs: true,
+        is_admitted: true,
         start,
         membership: start.membership.clone(),
         named: BTreeSet::new(),
@@ -181,7 +181,7 @@ fn the_newest_membership_counts() {
 #[test]
 fn an_unusable_copy_only_supplies_payloads() {
     let (best, replaced) = (start(1, &[1, 1, 1], &[3], 4), start(2, &[1, 1, 1], &[], 4));
-    let of_replaced = Copy { belongs: false, ..copy(1, &replaced) };
+    let of_replaced = Copy { is_admitted: false, ..copy(1, &replaced) };
     let plan = decide(GROUP, &[copy(0, &best), of_replaced]);
     assert_eq!((alone(&plan).replica, alone(&plan).end.0), (ReplicaId(1), LogIndex(4)));
     assert_eq!(alone(&plan).fills.len(), 1);

@@ -33,7 +33,7 @@ const REPAIR_READS_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub(crate) struct Repairs {
     /// Groups of this node that lost entries.
-    asking: BTreeMap<GroupId, PayloadSearch>,
+    searches: BTreeMap<GroupId, PayloadSearch>,
     /// Groups with an entry that no other replica has either.
     lost: BTreeSet<GroupId>,
     last_request: u64,
@@ -46,7 +46,7 @@ pub(crate) struct Repairs {
 
 impl Repairs {
     pub(super) fn forget(&mut self, group: GroupId) {
-        self.asking.remove(&group);
+        self.searches.remove(&group);
         self.lost.remove(&group);
     }
 
@@ -66,39 +66,40 @@ impl Repair {
             warn!(host.logger, "payloads of the write-ahead log are damaged and will be fetched from other replicas";
                 "group" => id.0, "entries" => group.faulty().count(),
                 "first" => group.first_faulty().map(|index| index.0));
-            self.repairs.asking.insert(id, PayloadSearch::default());
+            self.repairs.searches.insert(id, PayloadSearch::default());
         }
     }
 
     /// When the next repair request is due or times out.
     pub(super) fn entry_repair_deadline(&self, replicas: &Replicas) -> Option<Monotonic> {
-        if self.repairs.asking.is_empty() {
+        if self.repairs.searches.is_empty() {
             return None;
         }
         let has_room = self.may_request_more(replicas);
-        let asking = self.repairs.asking.iter().filter(|(id, asking)| {
+        let search = self.repairs.searches.iter().filter(|(id, search)| {
             let lacks = |replica: &Replica| !replica.is_paused() && replica.group.faulty().next().is_some();
-            (asking.is_waiting() || has_room) && replicas.get(id).is_some_and(lacks)
+            (search.is_waiting() || has_room) && replicas.get(id).is_some_and(lacks)
         });
-        asking.map(|(_, asking)| asking.next_deadline()).fold(None, earliest)
+        search.map(|(_, search)| search.next_deadline()).fold(None, earliest)
     }
 
     /// Whether the number of pending repair requests is below its limit.
     fn may_request_more(&self, replicas: &Replicas) -> bool {
         // Do not count paused replicas, which ignore responses.
         let runs = |id| replicas.get(id).is_some_and(|replica| !replica.is_paused());
-        self.repairs.asking.iter().filter(|(id, asking)| asking.is_waiting() && runs(*id)).count() < REPAIR_REQUESTS_MAX
+        self.repairs.searches.iter().filter(|(id, search)| search.is_waiting() && runs(*id)).count()
+            < REPAIR_REQUESTS_MAX
     }
 
     /// Sends due repair requests and queued responses. Called in every turn.
     pub(super) fn advance_entry_repairs(&mut self, host: &mut Host<'_>, now: Now) {
-        let ids: Vec<GroupId> = self.repairs.asking.keys().copied().collect();
+        let ids: Vec<GroupId> = self.repairs.searches.keys().copied().collect();
         for id in ids {
             self.advance_repair(host, now, id);
         }
-        for (node, answer) in std::mem::take(&mut self.repairs.responses) {
-            let refused = PeerResponse { reply: Reply::Refused(Refusal::Busy), ..answer };
-            let parts = PeerResponse { reply: answer.reply, ..refused.clone() }.encode();
+        for (node, response) in std::mem::take(&mut self.repairs.responses) {
+            let refused = PeerResponse { reply: Reply::Refused(Refusal::Busy), ..response };
+            let parts = PeerResponse { reply: response.reply, ..refused.clone() }.encode();
             if !host.network.try_send_parts(now, node, PeerMessage::EntryResponse, parts) {
                 // The response was not sent, so try a small refusal. If that fails too, the requester times out.
                 host.network.try_send_parts(now, node, PeerMessage::EntryResponse, refused.encode());
@@ -110,7 +111,7 @@ impl Repair {
         // A member that cannot be reached is skipped at once, so a round may end within one turn.
         loop {
             let Some(replica) = host.replicas.get(&id).filter(|replica| replica.group.is_faulty()) else {
-                if self.repairs.asking.remove(&id).is_some() {
+                if self.repairs.searches.remove(&id).is_some() {
                     info!(host.logger, "all lost entries of a replica are repaired"; "group" => id.0);
                 }
                 self.repairs.lost.remove(&id);
@@ -118,32 +119,32 @@ impl Repair {
             };
             // All lost entries may already be repaired but not yet durable.
             let Some(entry) = replica.group.faulty().next().filter(|_| !replica.is_paused()) else { return };
-            if !self.repairs.asking[&id].is_waiting() && !self.may_request_more(host.replicas) {
+            if !self.repairs.searches[&id].is_waiting() && !self.may_request_more(host.replicas) {
                 return;
             }
-            let asking = self.repairs.asking.get_mut(&id).expect("the group has a payload search");
+            let search = self.repairs.searches.get_mut(&id).expect("the group has a payload search");
             let own = replica.group.replica();
             let others: BTreeSet<ReplicaId> =
                 replica.group.membership().members().into_iter().filter(|member| *member != own).collect();
             let (group, last) = ((id, own), &mut self.repairs.last_request);
-            match asking.poll(now.monotonic, group, entry, &others, last) {
+            match search.poll(now.monotonic, group, entry, &others, last) {
                 Next::Wait => return,
-                Next::RequestKind(request) => {
+                Next::Request(request) => {
                     let node = replica.node_of(request.to);
                     let sent = host.network.try_request(now, node, PeerMessage::EntryRequest, request.encode());
                     if !sent {
-                        self.repairs.asking.get_mut(&id).expect("the group has a payload search").not_sent();
+                        self.repairs.searches.get_mut(&id).expect("the group has a payload search").not_sent();
                     }
                 }
                 Next::Compacted => {
                     self.repairs.lost.remove(&id);
                     self.request_snapshot(host, now, id, entry.index);
                 }
-                Next::Nowhere => {
+                Next::Lost => {
                     if self.repairs.lost.insert(id) {
                         error!(host.logger, "an entry is lost: no other replica has it, so this replica is paused";
                             "group" => id.0, "index" => entry.index.0, "term" => entry.term.0,
-                            "alone" => replica.group.is_lost_alone());
+                            "alone" => replica.group.is_faulty_sole_voter());
                     }
                 }
                 Next::Unknown => {}
@@ -152,17 +153,17 @@ impl Repair {
     }
 
     pub(crate) fn on_entry_response(&mut self, host: &mut Host<'_>, from: NodeId, bytes: &Bytes) -> Decoded {
-        let answer = PeerResponse::decode(bytes)?;
-        let id = answer.group;
-        let (Some(replica), Some(asking)) = (host.replicas.get(&id), self.repairs.asking.get_mut(&id)) else {
+        let response = PeerResponse::decode(bytes)?;
+        let id = response.group;
+        let (Some(replica), Some(search)) = (host.replicas.get(&id), self.repairs.searches.get_mut(&id)) else {
             return Ok(());
         };
-        let is_for_us = replica.node_of(answer.from) == Some(from) && answer.to == replica.group.replica();
+        let is_for_us = replica.node_of(response.from) == Some(from) && response.to == replica.group.replica();
         if !is_for_us || replica.is_paused() {
             return Ok(());
         }
-        let sender = answer.from;
-        let Some((entry, payload)) = asking.answer(answer) else { return Ok(()) };
+        let sender = response.from;
+        let Some((entry, payload)) = search.on_response(response) else { return Ok(()) };
         if host.replicas.repair_entry(id, entry.index, entry.term, payload) {
             info!(host.logger, "an entry is repaired"; "group" => id.0, "index" => entry.index.0, "from" => sender.0);
             sometimes!(EntryRepaired);
@@ -207,7 +208,7 @@ impl Repair {
         &mut self,
         host: &mut Host<'_>,
         read: &EntryRead,
-        asked: &PendingRepairRead,
+        pending: &PendingRepairRead,
         payload: Option<Payload>,
     ) {
         self.repairs.reads -= 1;
@@ -219,7 +220,7 @@ impl Repair {
                 Reply::Refused(Refusal::Busy)
             }
         };
-        self.queue_entry_response(asked.node, &asked.request, reply);
+        self.queue_entry_response(pending.node, &pending.request, reply);
     }
 
     /// Handles a local entry that failed its checksum or could not be read.
@@ -227,7 +228,7 @@ impl Repair {
         let damage = host.replicas.mark_damaged(read);
         let file = read.location.file.name().path();
         match damage {
-            Damage::Needless => {}
+            Damage::Unneeded => {}
             Damage::Compacted => {
                 warn!(host.logger, "an applied entry is damaged: compacting the Raft log past it"; "file" => file,
                     "offset" => read.location.offset, "group" => read.group.0, "index" => read.index.0);
@@ -237,7 +238,7 @@ impl Repair {
             Damage::Faulty => {
                 warn!(host.logger, "an entry is damaged and will be fetched from another replica"; "file" => file,
                     "offset" => read.location.offset, "group" => read.group.0, "index" => read.index.0);
-                self.repairs.asking.entry(read.group).or_default();
+                self.repairs.searches.entry(read.group).or_default();
             }
         }
     }

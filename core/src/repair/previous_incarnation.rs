@@ -73,17 +73,18 @@ impl Repair {
     /// Records in the identity file whether some group has no majority without this node. Start-up uses that flag if
     /// the WAL is unreadable.
     pub(crate) fn update_needed(&mut self, host: &mut Host<'_>) {
-        let goes_on = |replica: &Replica| has_majority_without(replica.group.membership(), replica.group.replica());
+        let keeps_quorum =
+            |replica: &Replica| has_majority_without(replica.group.membership(), replica.group.replica());
         // Check the active groups first, to avoid a full scan: the membership of a hibernating group cannot change.
         let may_be_needed =
-            host.process.identity().is_needed || !host.replicas.active().all(|(_, replica)| goes_on(replica));
-        let is_needed = may_be_needed && !host.replicas.values().all(goes_on);
+            host.process.identity().is_needed || !host.replicas.active().all(|(_, replica)| keeps_quorum(replica));
+        let is_needed = may_be_needed && !host.replicas.values().all(keeps_quorum);
         host.process.set_needed(is_needed);
     }
 
     /// Handles proof that the disk lost votes or acknowledgements: records it in the identity file, then exits.
-    pub(crate) fn lose_trust(&mut self, host: &mut Host<'_>, proof: &Rejection) {
-        if host.process.is_distrusted() {
+    pub(crate) fn on_acks_lost(&mut self, host: &mut Host<'_>, proof: &Rejection) {
+        if host.process.is_halted() {
             return;
         }
         let reason = format!("{proof}: this disk lost what it had made durable, so this node must not vote as itself");
@@ -98,7 +99,7 @@ impl Repair {
         };
         host.process.keeper_mut().set_trust(trust);
         warn!(host.logger, "this node must not continue under its directory id"; "reason" => &reason);
-        host.process.distrust(Exit::Refused(format!("{reason}; {next}")));
+        host.process.halt(Exit::Refused(format!("{reason}; {next}")));
     }
 
     pub(crate) fn remove_leftovers_of(&mut self, group: GroupId) {

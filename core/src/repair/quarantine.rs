@@ -25,8 +25,8 @@ use crate::{
         read::EntryRead,
         record::EntryKind,
     },
-    replicas::{Hold, PoisonEntry, ReplayFailure, Replicas, State, Transferred, entry_of},
-    replication::group::{Group, Payload, Stored},
+    replicas::{PoisonEntry, QuarantineState, ReplayFailure, Replicas, State, Transferred, entry_of},
+    replication::group::{Group, Payload, PayloadSource},
     storage::{Run, Storage},
 };
 
@@ -51,7 +51,7 @@ struct Waiting {
 struct StateRebuild {
     group: GroupId,
     /// The replica was removed, but its pending reads must still complete.
-    is_gone: bool,
+    is_removed: bool,
     stage: Stage,
 }
 
@@ -68,13 +68,13 @@ struct Entries {
     /// The last index applied to `state`.
     applied: LogIndex,
     /// The entries stored in the checkpoint. Entries that are not commands have no payload.
-    carried: BTreeMap<LogIndex, (Term, Option<Payload>)>,
+    inline: BTreeMap<LogIndex, (Term, Option<Payload>)>,
     /// Payloads read from disk; `None` if damaged.
     payloads: BTreeMap<LogIndex, Option<Payload>>,
     reads: BTreeMap<OperationId, Run>,
     damaged: Vec<EntryRead>,
     /// The last index for which a read was issued.
-    asked: LogIndex,
+    requested: LogIndex,
 }
 
 impl Quarantines {
@@ -82,7 +82,7 @@ impl Quarantines {
     pub(super) fn forget(&mut self, group: GroupId) {
         self.waiting.remove(&group);
         if let Some(rebuild) = self.current.as_mut().filter(|rebuild| rebuild.group == group) {
-            rebuild.is_gone = true;
+            rebuild.is_removed = true;
         }
     }
 
@@ -98,25 +98,25 @@ impl Quarantines {
 
 impl Entries {
     /// Starts loading the entries after `applied`, for a replica whose state is intact.
-    fn behind(applied: LogIndex) -> Self {
+    fn after(applied: LogIndex) -> Self {
         Self {
             state: None,
             applied,
-            carried: BTreeMap::new(),
+            inline: BTreeMap::new(),
             payloads: BTreeMap::new(),
             reads: BTreeMap::new(),
             damaged: Vec::new(),
-            asked: applied,
+            requested: applied,
         }
     }
 
     /// Issues reads for entries that are not in memory.
     fn read(&mut self, wanted: Vec<EntryRead>, ids: &mut OperationIds, logs: &mut Storage) {
-        self.asked = wanted.last().map_or(self.asked, |read| self.asked.max(read.index));
+        self.requested = wanted.last().map_or(self.requested, |read| self.requested.max(read.index));
         let mut runs: Vec<Run> = Vec::new();
-        for (place, read) in wanted.into_iter().enumerate() {
-            if !runs.last_mut().is_some_and(|run| run.extend(place, read)) {
-                runs.push(Run::of(place, read));
+        for (position, read) in wanted.into_iter().enumerate() {
+            if !runs.last_mut().is_some_and(|run| run.extend(position, read)) {
+                runs.push(Run::of(position, read));
             }
         }
         for run in runs {
@@ -127,7 +127,7 @@ impl Entries {
     }
 
     fn from(state: State, applied: LogIndex) -> Self {
-        Self { state: Some(state), ..Self::behind(applied) }
+        Self { state: Some(state), ..Self::after(applied) }
     }
 
     fn handle(&mut self, operation: OperationId, result: &DiskResult) {
@@ -152,7 +152,7 @@ impl Entries {
         let log = group.log();
         // Entries that were uncommitted when the checkpoint was taken may have been overwritten since.
         let is_in_force = |term: Term| index <= log.truncated_index() || log.log_term(index) == term;
-        if let Some((term, payload)) = self.carried.remove(&index)
+        if let Some((term, payload)) = self.inline.remove(&index)
             && is_in_force(term)
         {
             return Ok(payload.map_or(Next::NoCommand, |payload| Next::Command(term, payload)));
@@ -165,10 +165,10 @@ impl Entries {
             None => {}
         }
         match group.stored(index, READ_BYTES) {
-            Stored::NoCommand => Ok(Next::NoCommand),
-            Stored::InMemory(payload) => Ok(Next::Command(log.log_term(index), payload)),
-            Stored::OnDisk(reads) => Ok(Next::Read(reads)),
-            Stored::Gone => Err(format!("entry {index} is not there any more")),
+            PayloadSource::NoCommand => Ok(Next::NoCommand),
+            PayloadSource::InMemory(payload) => Ok(Next::Command(log.log_term(index), payload)),
+            PayloadSource::OnDisk(reads) => Ok(Next::Read(reads)),
+            PayloadSource::Gone => Err(format!("entry {index} is not there any more")),
         }
     }
 }
@@ -182,7 +182,7 @@ enum Next {
 impl Repair {
     /// Resumes the quarantines that start-up found, from a WAL record or from a failure during replay.
     pub(crate) fn resume_quarantines(&mut self, host: &mut Host<'_>) {
-        let held: Vec<(GroupId, Hold)> =
+        let held: Vec<(GroupId, QuarantineState)> =
             host.replicas.iter().filter_map(|(id, replica)| Some((*id, replica.hold.clone()?))).collect();
         for (id, hold) in held {
             match hold.found {
@@ -239,7 +239,7 @@ impl Repair {
         let Waiting { is_intact, .. } = waiting.remove(&group).expect("the chosen group awaits a rebuild");
         let replica = host.replicas.get(&group).expect("a group to rebuild is hosted here");
         let stage = if is_intact {
-            Stage::Entries(Box::new(Entries::behind(replica.group.applied())))
+            Stage::Entries(Box::new(Entries::after(replica.group.applied())))
         } else if let Some(Transferred { index, image, .. }) = &replica.transferred {
             let state = State::restore(replica.creation.machine, image).expect("an installed snapshot decodes again");
             Stage::Entries(Box::new(Entries::from(state, *index)))
@@ -248,7 +248,7 @@ impl Repair {
         } else {
             Stage::Entries(Box::new(self.created_entries(host.replicas, group)))
         };
-        Some(StateRebuild { group, is_gone: false, stage })
+        Some(StateRebuild { group, is_removed: false, stage })
     }
 
     /// Starts a rebuild from the empty state, for a group that no checkpoint has yet.
@@ -272,7 +272,7 @@ impl Repair {
             match &mut rebuild.stage {
                 Stage::Checkpoint(reader) => match reader.poll(effects, host.ids) {
                     Read::Waiting => return Ok(false),
-                    Read::Whole(_) | Read::Unusable(_) if rebuild.is_gone => return Ok(true),
+                    Read::Whole(_) | Read::Unusable(_) if rebuild.is_removed => return Ok(true),
                     Read::Unusable(why) => return Err(why.to_string()),
                     Read::Whole(checkpoint) => {
                         let replica = &host.replicas[&id];
@@ -283,7 +283,7 @@ impl Repair {
                     }
                 },
                 Stage::Entries(entries) if !entries.reads.is_empty() => return Ok(false),
-                Stage::Entries(_) if rebuild.is_gone => return Ok(true),
+                Stage::Entries(_) if rebuild.is_removed => return Ok(true),
                 Stage::Entries(entries) => return self.advance_entries(host, id, entries),
             }
         }
@@ -324,8 +324,8 @@ impl Repair {
             }
         }
         let replica = &host.replicas[&id];
-        if let Some(index) = replica.group.next_on_disk(entries.asked.max(entries.applied))
-            && let Stored::OnDisk(wanted) = replica.group.stored(index, READ_BYTES)
+        if let Some(index) = replica.group.next_on_disk(entries.requested.max(entries.applied))
+            && let PayloadSource::OnDisk(wanted) = replica.group.stored(index, READ_BYTES)
         {
             entries.read(wanted, host.ids, host.storage);
             return Ok(false);
@@ -369,7 +369,7 @@ fn from_checkpoint(
             SectionPayload::Located(_) | SectionPayload::Lost(_) => continue,
         };
         let command = is_command(entry.kind, &payload).then_some(payload);
-        entries.carried.insert(index, (entry.term, command));
+        entries.inline.insert(index, (entry.term, command));
     }
     Ok(Some(entries))
 }

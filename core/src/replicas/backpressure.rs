@@ -4,7 +4,10 @@
 //! hard states, elections, membership changes, metadata commands and record deletion always proceed.
 
 use crate::{
-    limits::{GROUP_PROPOSED_BYTES_MAX, SHARD_PROPOSED_BYTES_MAX, WAL_SLOW_FROM, WAL_SLOW_REST_PART, WAL_SLOWEST_FROM},
+    limits::{
+        GROUP_PROPOSED_BYTES_MAX, SHARD_PROPOSED_BYTES_MAX, WAL_FULL_THROTTLE_FROM, WAL_THROTTLE_DIVISOR_MAX,
+        WAL_THROTTLE_FROM,
+    },
     log::wal::Fill,
     time::Monotonic,
 };
@@ -95,19 +98,19 @@ impl Backpressure {
 
 /// Whether the WAL is full enough to slow producers down.
 fn is_slow(fill: Fill) -> bool {
-    fill.0 > WAL_SLOW_FROM
+    fill.0 > WAL_THROTTLE_FROM
 }
 
 /// Scales a proposal budget by WAL usage: whole up to 70 %, falling linearly to a minimum at 95 %, and zero when full.
 fn allowed(fill: Fill, budget: usize) -> usize {
-    let rest = budget / WAL_SLOW_REST_PART;
+    let rest = budget / WAL_THROTTLE_DIVISOR_MAX;
     match fill.0 {
-        0..=WAL_SLOW_FROM => budget,
+        0..=WAL_THROTTLE_FROM => budget,
         FULL.. => 0,
-        WAL_SLOWEST_FROM.. => rest,
+        WAL_FULL_THROTTLE_FROM.. => rest,
         between => {
-            let left = (WAL_SLOWEST_FROM - between) as usize;
-            let width = (WAL_SLOWEST_FROM - WAL_SLOW_FROM) as usize;
+            let left = (WAL_FULL_THROTTLE_FROM - between) as usize;
+            let width = (WAL_FULL_THROTTLE_FROM - WAL_THROTTLE_FROM) as usize;
             rest + (budget - rest) / width * left
         }
     }
@@ -126,7 +129,7 @@ mod tests {
         assert_eq!(backpressure.group_budget(Fill(0), u64::MAX, 0), GROUP_PROPOSED_BYTES_MAX);
         assert_eq!(backpressure.group_budget(Fill(0), 100, 20), 120, "no more than the WAL has room for");
 
-        let (fill, shared) = (Fill(960), SHARD_PROPOSED_BYTES_MAX / WAL_SLOW_REST_PART);
+        let (fill, shared) = (Fill(960), SHARD_PROPOSED_BYTES_MAX / WAL_THROTTLE_DIVISOR_MAX);
         backpressure.begin_proposing(fill, [shared - 1000, 10].into_iter());
         assert_eq!(backpressure.group_budget(fill, u64::MAX, 10), 1000);
         backpressure.proposed(990);

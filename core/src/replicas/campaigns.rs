@@ -16,7 +16,7 @@ use crate::{
         group::Role,
         peer::{
             Peers,
-            campaign::{Campaign, Electorate},
+            campaign::{Campaign, VoterStatus},
         },
     },
     rng::Stream,
@@ -32,9 +32,9 @@ pub(crate) struct Campaigns {
     /// A peer went up or down, so campaigns must recompute their rank.
     view_changed: bool,
     /// The number of started campaigns that may still succeed. Recounted at each scan.
-    under_way: usize,
+    running: usize,
     /// More campaigns are due than may run at once.
-    is_crowded: bool,
+    is_saturated: bool,
     /// Times that a replica of this node became the leader.
     won: u64,
     jitter: Stream,
@@ -42,7 +42,7 @@ pub(crate) struct Campaigns {
 
 impl Campaigns {
     pub(super) fn new(jitter: Stream) -> Self {
-        Self { groups: BTreeSet::new(), at: None, view_changed: false, under_way: 0, is_crowded: false, won: 0, jitter }
+        Self { groups: BTreeSet::new(), at: None, view_changed: false, running: 0, is_saturated: false, won: 0, jitter }
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
@@ -55,9 +55,9 @@ impl Campaigns {
 
     /// Records that a running campaign ended because the group elected a leader.
     fn ended(&mut self, now: Monotonic) {
-        self.under_way = self.under_way.saturating_sub(1);
+        self.running = self.running.saturating_sub(1);
         // Finding the next campaigns to start scans all of them, so wait until half of the slots are free.
-        if self.is_crowded && self.under_way <= limits::CAMPAIGNS_MAX / 2 {
+        if self.is_saturated && self.running <= limits::CAMPAIGNS_MAX / 2 {
             self.at = Some(now);
         }
     }
@@ -88,12 +88,12 @@ impl Replicas {
         }
         // A node that is shutting down votes, but does not campaign.
         if replica.campaign.is_none() && !process.is_stopping() {
-            let electorate = electorate(network, replica);
-            let mut campaign = electorate.start(now, &mut self.campaigns.jitter);
+            let voter_status = voter_status(network, replica);
+            let mut campaign = voter_status.start(now, &mut self.campaigns.jitter);
             if replica.group.role() == Role::Candidate {
                 // A leader transfer has already started an election. Count it as the campaign's first attempt, because
                 // a second election would discard the votes.
-                campaign.poll(now.monotonic, &electorate.as_ref(), &mut self.campaigns.jitter);
+                campaign.poll(now.monotonic, &voter_status.as_ref(), &mut self.campaigns.jitter);
             }
             self.campaigns.at = earliest(self.campaigns.at, campaign.next_deadline());
             self.campaigns.groups.insert(group);
@@ -108,12 +108,12 @@ impl Replicas {
         }
         let Self { campaigns, replicas, schedule, .. } = self;
         let jitter = &mut campaigns.jitter;
-        let (mut due, mut under_way, mut next) = (Vec::new(), 0, None);
+        let (mut due, mut running, mut next) = (Vec::new(), 0, None);
         campaigns.groups.retain(|id| {
             let Some(replica) = replicas.get_mut(id) else { return false };
             let Some(mut campaign) = replica.campaign.take().filter(|_| !process.is_stopping()) else { return false };
             if view_changed {
-                campaign.follow(now.monotonic, &electorate(network, replica).as_ref(), jitter);
+                campaign.reschedule(now.monotonic, &voter_status(network, replica).as_ref(), jitter);
             }
             match campaign.next_deadline() {
                 Some(at) if at <= now.monotonic => {
@@ -122,7 +122,7 @@ impl Replicas {
                     due.push((!(has_served && campaign.is_fresh()), at, *id));
                 }
                 at => {
-                    under_way += usize::from(campaign.is_under_way(now.monotonic));
+                    running += usize::from(campaign.is_running(now.monotonic));
                     next = earliest(next, at);
                 }
             }
@@ -130,30 +130,30 @@ impl Replicas {
             true
         });
         due.sort_unstable();
-        campaigns.is_crowded = false;
+        campaigns.is_saturated = false;
         for (_, _, id) in due {
             // A slot frees up at the latest when the first running campaign times out.
-            if under_way >= limits::CAMPAIGNS_MAX {
-                campaigns.is_crowded = true;
+            if running >= limits::CAMPAIGNS_MAX {
+                campaigns.is_saturated = true;
                 break;
             }
             let replica = replicas.get_mut(&id).expect("a campaigning group is hosted here");
-            let electorate = electorate(network, replica);
+            let voter_status = voter_status(network, replica);
             let Some(campaign) = &mut replica.campaign else { continue };
-            let campaigns = campaign.poll(now.monotonic, &electorate.as_ref(), jitter);
+            let campaigns = campaign.poll(now.monotonic, &voter_status.as_ref(), jitter);
             next = earliest(next, campaign.next_deadline());
             if campaigns && !replica.is_paused() && replica.campaigns_from <= now.monotonic {
-                under_way += 1;
+                running += 1;
                 replica.group.campaign();
                 schedule.mark(id);
             }
         }
-        campaigns.under_way = under_way;
+        campaigns.running = running;
         campaigns.at = next;
     }
 
     /// Updates the campaign after a group's term, role or leader changed.
-    pub(super) fn follow_leader(
+    pub(super) fn track_leader(
         &mut self,
         network: &Network,
         process: &Process,
@@ -165,7 +165,7 @@ impl Replicas {
         self.campaigns.won += u64::from(leads);
         let replica = self.replicas.get_mut(&id).expect("a group that changes leader is hosted here");
         if leader.is_some_and(|node| network.is_up(node)) {
-            if replica.campaign.take().is_some_and(|campaign| campaign.is_under_way(now.monotonic)) {
+            if replica.campaign.take().is_some_and(|campaign| campaign.is_running(now.monotonic)) {
                 self.campaigns.ended(now.monotonic);
             }
             replica.group.ignore_lease(false);
@@ -206,7 +206,7 @@ impl Replicas {
     pub(crate) fn unreachable(&mut self, node: NodeId) {
         for (id, replica) in &mut self.replicas {
             if replica.group.is_leader() {
-                for (member, _) in replica.places.ranked().filter(|(_, at)| *at == node) {
+                for (member, _) in replica.assignment.ranked().filter(|(_, at)| *at == node) {
                     replica.group.unreachable(member);
                     self.schedule.mark(*id);
                 }
@@ -225,7 +225,7 @@ impl Replicas {
 
 /// Whether this node reaches a majority of the group's voters.
 pub(crate) fn is_electable(peers: &Peers, replica: &Replica) -> bool {
-    !replica.group.membership().voters.is_empty() && electorate(peers, replica).electable
+    !replica.group.membership().voters.is_empty() && voter_status(peers, replica).electable
 }
 
 /// The voters of a group, and whether this node can reach each.
@@ -236,8 +236,8 @@ struct VoterView {
 }
 
 impl VoterView {
-    fn as_ref(&self) -> Electorate<'_> {
-        Electorate { voters: &self.voters, own: self.own, electable: self.electable }
+    fn as_ref(&self) -> VoterStatus<'_> {
+        VoterStatus { voters: &self.voters, own: self.own, electable: self.electable }
     }
 
     fn start(&self, now: Now, jitter: &mut Stream) -> Campaign {
@@ -245,12 +245,12 @@ impl VoterView {
     }
 }
 
-fn electorate(peers: &Peers, replica: &Replica) -> VoterView {
+fn voter_status(peers: &Peers, replica: &Replica) -> VoterView {
     let membership = replica.group.membership();
     let up = |id: ReplicaId| replica.node_of(id).is_some_and(|node| peers.is_up(node));
     // Order the voters by rank, so that the preferred leader campaigns first. Voters without a node come last: they
     // lost their disks, or are newer than the local metadata.
-    let (placed, voters) = (&replica.places, &membership.voters);
+    let (placed, voters) = (&replica.assignment, &membership.voters);
     let ranked = placed.ranked().map(|(member, _)| member).filter(|member| membership.is_voter(*member));
     let others = voters.union(&membership.voters_outgoing).copied().filter(|member| placed.node_of(*member).is_none());
     let voters: Vec<(ReplicaId, bool)> = ranked.chain(others).map(|member| (member, up(member))).collect();

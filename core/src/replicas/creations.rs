@@ -81,11 +81,11 @@ impl Replicas {
                 self.creations.deferred.insert(group);
                 continue;
             }
-            let (places, has_moved) = (ReplicaAssignment::of_partition(partition), partition.has_moved());
+            let (assignment, has_moved) = (ReplicaAssignment::of_partition(partition), partition.has_moved());
             self.creations.room -= 1;
             self.create_group(config, image, network, process, now, (creation, own));
             if let Some(replica) = self.replicas.get_mut(&group) {
-                replica.place(places, has_moved);
+                replica.reassign(assignment, has_moved);
             }
         }
     }
@@ -116,7 +116,7 @@ impl Replicas {
     }
 
     /// Queues the replicas that a change of the image places on this node.
-    pub(crate) fn expect_placed(&mut self, process: &Process, delta: &MetadataDelta) {
+    pub(crate) fn queue_assigned(&mut self, process: &Process, delta: &MetadataDelta) {
         let placed = delta.creations(self.node, process.identity().directory).map(|(creation, _)| creation.group);
         self.creations.pending.extend(placed.filter(|group| !self.replicas.contains_key(group)));
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     ids::{GroupId, NodeId},
-    replication::{RaftMessage, asks_for_vote_only, peer::Envelope},
+    replication::{RaftMessage, is_plain_vote_request, peer::Envelope},
 };
 
 /// Vote requests kept for replicas that are about to be created.
@@ -24,7 +24,7 @@ impl EarlyVotes {
     /// Buffers a vote request. Drops other messages: they are resent anyway, and would keep their frames in memory.
     pub(super) fn keep(&mut self, from: NodeId, envelope: Envelope, message: RaftMessage) {
         let has_room = self.requests.len() < EARLY_VOTES_MAX || self.requests.contains_key(&envelope.group);
-        if asks_for_vote_only(&message) && has_room {
+        if is_plain_vote_request(&message) && has_room {
             sometimes!(EarlyVoteKept);
             self.requests.insert(envelope.group, (from, envelope, message));
         }
@@ -34,7 +34,7 @@ impl EarlyVotes {
         self.requests.remove(&group)
     }
 
-    pub(super) fn retain(&mut self, may_come: impl Fn(GroupId) -> bool) {
-        self.requests.retain(|group, _| may_come(*group));
+    pub(super) fn retain(&mut self, is_expected: impl Fn(GroupId) -> bool) {
+        self.requests.retain(|group, _| is_expected(*group));
     }
 }

@@ -24,12 +24,12 @@ const IN_SYNC_LAG_ENTRIES_MAX: u64 = 1000;
 const IN_SYNC_LAG_BYTES_MAX: usize = 2 * PEER_GROUP_WINDOW_BYTES;
 
 /// For this long, a new leader assumes that followers on live nodes are in sync until they respond.
-const IN_SYNC_UNHEARD_MAX: std::time::Duration = std::time::Duration::from_secs(2);
+const IN_SYNC_SILENCE_MAX: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// The live nodes whose replicas are in sync, including the leader's. Liveness comes from the peer connections, because
 /// an idle group sends heartbeats too rarely.
 pub(crate) fn in_sync(peers: &Peers, replica: &Replica, now: Now) -> Vec<NodeId> {
-    let is_new = replica.led_since.is_some_and(|since| now.monotonic.since(since) < IN_SYNC_UNHEARD_MAX);
+    let is_new = replica.led_since.is_some_and(|since| now.monotonic.since(since) < IN_SYNC_SILENCE_MAX);
     let progress = replica.group.progress();
     let voters = progress.iter().filter(|member| replica.group.membership().is_voter(member.replica));
     let keeps_up = voters.filter_map(|member| {
@@ -62,7 +62,7 @@ pub(crate) fn is_replicating(replica: &Replica, progress: &ReplicaProgress) -> b
 
 /// Whether a member with this match index is within the in-sync lag limits.
 pub(crate) fn is_within_lag(replica: &Replica, matched: LogIndex) -> bool {
-    replica.group.lacks_at_most(matched, IN_SYNC_LAG_ENTRIES_MAX, IN_SYNC_LAG_BYTES_MAX)
+    replica.group.lags_at_most(matched, IN_SYNC_LAG_ENTRIES_MAX, IN_SYNC_LAG_BYTES_MAX)
 }
 
 /// Whether a move is adding `member` to the replica's group.

@@ -91,12 +91,12 @@ impl Replicas {
         // find its entries in the WAL.
         self.creations.forget_destroyed(|group| image.is_deleted(group) && !has_files(group));
         // Keep buffered vote requests only for groups that may still be created here.
-        let may_come = |group| image.topic_of_group(group).is_none() || self.creations.is_pending(group);
-        self.early_votes.retain(|group| !image.is_deleted(group) && may_come(group));
+        let is_expected = |group| image.topic_of_group(group).is_none() || self.creations.is_pending(group);
+        self.early_votes.retain(|group| !image.is_deleted(group) && is_expected(group));
     }
 
     /// Gives replicas their new assignment and configuration. Returns their groups.
-    pub(crate) fn follow_topics(
+    pub(crate) fn on_topics_changed(
         &mut self,
         config: &NodeConfig,
         earlier: &MetadataImage,
@@ -111,7 +111,7 @@ impl Replicas {
             };
             for (_, partition) in topic.partitions.iter().enumerate().filter(is_new) {
                 if let Some(replica) = self.replicas.get_mut(&partition.group) {
-                    replica.place(ReplicaAssignment::of_partition(partition), partition.has_moved());
+                    replica.reassign(ReplicaAssignment::of_partition(partition), partition.has_moved());
                     if let Some(partition) = replica.machine.partition_mut() {
                         partition.log.limit_segments(segment_bytes(&topic.configs, config), topic.configs.segment_ms());
                     }
@@ -123,10 +123,10 @@ impl Replicas {
         changed
     }
 
-    pub(crate) fn place_metadata_replica(&mut self, image: &MetadataImage, members: &[GroupMember]) {
+    pub(crate) fn assign_metadata_replica(&mut self, image: &MetadataImage, members: &[GroupMember]) {
         if let Some(replica) = self.replicas.get_mut(&GroupId::METADATA) {
             let has_moved = image.metadata_assignment() != AssignmentNumber(0);
-            replica.place(ReplicaAssignment::of_members(members), has_moved);
+            replica.reassign(ReplicaAssignment::of_members(members), has_moved);
         }
     }
 

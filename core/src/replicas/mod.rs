@@ -40,7 +40,7 @@ pub(crate) use self::{
     lifecycle::{first_start, has_majority_without, settings},
     machine::{Applied, ApplyFailure, Machine, Partition, PoisonEntry, State, encode_image, entry_of},
     proposals::Proposal,
-    recovery::{Hold, ReplayFailure, Transferred, end_of, log_bounds},
+    recovery::{QuarantineState, ReplayFailure, Transferred, end_of, log_bounds},
     replica::{ProposalOrigin, Replica},
 };
 use crate::{
@@ -76,7 +76,7 @@ pub struct Replicas {
     /// Some group has changed since the last checkpoint began.
     has_changes: bool,
     /// The state of the metadata group may be newer than the image that the node serves.
-    image_moved: bool,
+    image_changed: bool,
     /// Membership changes applied since the start.
     membership_changes: u64,
 }
@@ -114,7 +114,7 @@ impl Replicas {
             wal_events: Vec::new(),
             full_disks: FullDisks::default(),
             has_changes: true,
-            image_moved: true,
+            image_changed: true,
             membership_changes: 0,
         }
     }
@@ -152,11 +152,11 @@ impl Replicas {
     }
 
     pub(crate) fn has_newer_image(&self) -> bool {
-        self.image_moved
+        self.image_changed
     }
 
-    pub(crate) fn take_image_moved(&mut self) -> bool {
-        std::mem::take(&mut self.image_moved)
+    pub(crate) fn take_image_changed(&mut self) -> bool {
+        std::mem::take(&mut self.image_changed)
     }
 
     pub(crate) fn membership_changes(&self) -> u64 {

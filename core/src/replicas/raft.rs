@@ -37,7 +37,7 @@ const HEARTBEAT_GROUPS: u64 = 64;
 /// The most payload bytes handed to a state machine at once.
 const APPLY_BYTES: usize = 4 << 20;
 /// Entries that every member has may fill one in this many parts of the cache. Only a new leader would need them.
-const REPLICATED_PART: usize = 16;
+const REPLICATED_CACHE_DIVISOR: usize = 16;
 
 impl Replicas {
     /// Returns whether the groups have ticked.
@@ -46,7 +46,7 @@ impl Replicas {
             return false;
         }
         network.peers_mut().tick(now);
-        let is_anxious = self.schedule.ticks().is_multiple_of(UNACKNOWLEDGED_HEARTBEAT_TICKS);
+        let is_retry_tick = self.schedule.ticks().is_multiple_of(UNACKNOWLEDGED_HEARTBEAT_TICKS);
         self.schedule.visit_active(&mut self.replicas, |id, replica| {
             if replica.is_paused() {
                 return false;
@@ -54,7 +54,7 @@ impl Replicas {
             let own = replica.group.replica();
             let is_up = |member| {
                 member == own
-                    || replica.places.node_of(member).is_some_and(|node| node != self.node && network.is_up(node))
+                    || replica.assignment.node_of(member).is_some_and(|node| node != self.node && network.is_up(node))
             };
             // The metadata group never hibernates: every node depends on it, and one group costs little.
             if *id == GroupId::METADATA {
@@ -63,8 +63,8 @@ impl Replicas {
                 replica.group.tick_or_hibernate(now.monotonic, is_up);
             }
             // Only live members need the extra heartbeat; the others catch up when they reconnect.
-            if is_anxious && replica.group.has_unacknowledged(is_up) {
-                replica.group.beat();
+            if is_retry_tick && replica.group.has_unacknowledged(is_up) {
+                replica.group.send_heartbeats();
             }
             // Also visit a leader that does not serve yet: its initial proposal may have been refused.
             let waits = !replica.queue.is_empty() && replica.is_serving();
@@ -95,13 +95,13 @@ impl Replicas {
         let is_from_leader = is_from_leader(&message);
         // Drop client data when disk or memory is full: the remaining space is for votes, membership changes and
         // deletions. Metadata entries and Raft's own entries are small and always accepted.
-        let known = replica.creation.topic.and_then(|_| replica.group.known_of(&message));
+        let known = replica.creation.topic.and_then(|_| replica.group.matching_entries(&message));
         let mut taken = None;
-        for (place, entry) in message.entries.iter().enumerate().skip(known.unwrap_or_default()) {
+        for (position, entry) in message.entries.iter().enumerate().skip(known.unwrap_or_default()) {
             let has_room =
                 !is_crowded && self.wal.takes_appends(self.backpressure.unwritten_appends() + entry_bytes(entry));
             if known.is_some() && !has_room && holds_data(replica, entry) {
-                taken = Some(place);
+                taken = Some(position);
                 break;
             }
             self.backpressure.append_accepted(entry_bytes(entry));
@@ -137,11 +137,13 @@ impl Replicas {
         let leads = change.role == Role::Leader;
         if leads {
             let since_beat = (self.schedule.ticks() + id.0 / HEARTBEAT_GROUPS) % limits::HEARTBEAT_TICKS as u64;
-            replica.group.beat_earlier_by(usize::try_from(since_beat).expect("the value is below HEARTBEAT_TICKS"));
+            replica
+                .group
+                .advance_heartbeat_timer(usize::try_from(since_beat).expect("the value is below HEARTBEAT_TICKS"));
         }
         replica.led_since = leads.then_some(now.monotonic);
         let leader = change.leader.and_then(|leader| replica.node_of(leader));
-        self.follow_leader(network, process, now, id, leader, leads);
+        self.track_leader(network, process, now, id, leader, leads);
     }
 
     /// Updates the proposal budget. Called before the scheduled groups are advanced.
@@ -245,7 +247,7 @@ impl Replicas {
 
     pub(crate) fn applied_to(&mut self, id: GroupId, index: LogIndex) {
         self.replicas.get_mut(&id).expect("a group that applies entries is hosted here").group.applied_to(index);
-        self.image_moved |= id == GroupId::METADATA;
+        self.image_changed |= id == GroupId::METADATA;
     }
 
     pub(crate) fn on_entries_read(&mut self, id: GroupId, first: LogIndex, payloads: Vec<Option<Payload>>) {
@@ -289,7 +291,7 @@ impl Replicas {
     }
 
     pub(crate) fn send_heartbeat(&mut self, id: GroupId) {
-        self.change(id, Group::beat);
+        self.change(id, Group::send_heartbeats);
     }
 
     pub(crate) fn send_commits_at_once(&mut self, id: GroupId, at_once: bool) {
@@ -328,7 +330,8 @@ impl Replicas {
         self.backpressure.set_entry_bytes(cached);
         let budget = config.resources.entry_cache_bytes;
         let excess = cached.saturating_sub(budget).max(beyond.min(cached));
-        let freed = self.evict(cached.saturating_sub(budget / REPLICATED_PART).max(excess), Group::evict_replicated);
+        let freed =
+            self.evict(cached.saturating_sub(budget / REPLICATED_CACHE_DIVISOR).max(excess), Group::evict_replicated);
         self.evict(excess.saturating_sub(freed), Group::evict);
     }
 

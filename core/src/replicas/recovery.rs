@@ -31,7 +31,7 @@ use crate::{
 
 /// A replica's quarantine: the replica stays paused just before an entry that it cannot apply.
 #[derive(Clone, Debug)]
-pub(crate) struct Hold {
+pub(crate) struct QuarantineState {
     pub(crate) index: LogIndex,
     /// The build that could not apply the entry.
     pub(crate) build: Bytes,
@@ -47,7 +47,7 @@ pub(crate) struct ReplayFailure {
     pub(crate) is_intact: bool,
 }
 
-impl Hold {
+impl QuarantineState {
     pub(crate) fn quarantine(&self) -> Quarantine {
         Quarantine { index: self.index, build: self.build.clone() }
     }
@@ -77,8 +77,8 @@ impl Replicas {
         if let EntryFile::Wal(file) = read.location.file {
             self.wal.avoid(file);
         }
-        let damage = self.replicas.get_mut(&read.group).map_or(Damage::Needless, |replica| replica.group.damaged(read));
-        if !matches!(damage, Damage::Needless) {
+        let damage = self.replicas.get_mut(&read.group).map_or(Damage::Unneeded, |replica| replica.group.damaged(read));
+        if !matches!(damage, Damage::Unneeded) {
             self.schedule.mark(read.group);
         }
         damage
@@ -161,7 +161,7 @@ impl Replicas {
         replica.suspended = false;
         replica.transferred = Some(transferred);
         replica.machine.replace_state(state);
-        self.image_moved |= id == GroupId::METADATA;
+        self.image_changed |= id == GroupId::METADATA;
         if let Some(partition) = replica.machine.partition_mut() {
             assert!(partition.state.next_offset() == partition.log.applied_offset(), "state and log offsets agree");
             partition.log.advance_log_start(partition.state.log_start());
@@ -183,7 +183,7 @@ impl Replicas {
         let record = WalRecord::Quarantine { group: id, replica: own, index: *index, build: build.clone() };
         let write = self.wal.append([record]);
         self.has_changes = true;
-        replica.hold = Some(Hold { index: *index, build, found: None });
+        replica.hold = Some(QuarantineState { index: *index, build, found: None });
         replica.suspended = true;
         write
     }
@@ -192,7 +192,7 @@ impl Replicas {
     pub(crate) fn set_suspended(&mut self, id: GroupId, is_suspended: bool) {
         self.replicas.get_mut(&id).expect("a group to suspend or resume is hosted here").suspended = is_suspended;
         // No metadata image was published while the replica was suspended, so the served image may be stale.
-        self.image_moved |= id == GroupId::METADATA && !is_suspended;
+        self.image_changed |= id == GroupId::METADATA && !is_suspended;
     }
 
     /// Brings an entry of a quarantined replica into memory.
@@ -210,7 +210,7 @@ impl Replicas {
     pub(crate) fn leave_group(&mut self, id: GroupId) -> Option<RoleChange> {
         let replica = self.replicas.get_mut(&id).expect("a diverged group is hosted here");
         replica.campaign = None;
-        replica.group.stand_down();
+        replica.group.suspend_as_follower();
         replica.group.take_role_change()
     }
 

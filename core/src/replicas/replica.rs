@@ -9,7 +9,7 @@ use super::{
     assignment::ReplicaAssignment,
     machine::{Machine, Partition},
     proposals::{Proposal, ProposalQueue},
-    recovery::{Hold, Transferred},
+    recovery::{QuarantineState, Transferred},
 };
 use crate::{
     command::{CommandHeader, WaiterToken},
@@ -33,14 +33,14 @@ pub struct Replica {
     node: NodeId,
     pub(crate) group: Group,
     pub(crate) creation: GroupCreation,
-    pub(crate) places: ReplicaAssignment,
+    pub(crate) assignment: ReplicaAssignment,
     /// The assigned replicas differ from those that the group was created with.
     pub(crate) has_moved: bool,
     pub(crate) machine: Machine,
     /// The group is paused until a snapshot or a rebuilt state replaces the current one.
     pub(crate) suspended: bool,
     /// Set if an entry cannot be applied. The group is then paused until this process exits.
-    pub(crate) hold: Option<Hold>,
+    pub(crate) hold: Option<QuarantineState>,
     /// The replica's history differs from its group's, so it is paused until it is removed.
     pub(crate) has_diverged: bool,
     /// The image of the last received snapshot, kept until a checkpoint covers it.
@@ -111,7 +111,7 @@ impl Replica {
         Self {
             node,
             group,
-            places: ReplicaAssignment::of_creation(&creation),
+            assignment: ReplicaAssignment::of_creation(&creation),
             has_moved: false,
             creation,
             machine,
@@ -135,7 +135,7 @@ impl Replica {
     }
 
     /// Sets the quarantine and the snapshot that start-up found.
-    pub(crate) fn found_at_start(&mut self, hold: Option<Hold>, transferred: Option<Transferred>) {
+    pub(crate) fn found_at_start(&mut self, hold: Option<QuarantineState>, transferred: Option<Transferred>) {
         self.hold = hold;
         self.transferred = transferred;
     }
@@ -160,16 +160,16 @@ impl Replica {
         if replica == self.group.replica() {
             return Some(self.node);
         }
-        self.places.node_of(replica).filter(|node| *node != self.node)
+        self.assignment.node_of(replica).filter(|node| *node != self.node)
     }
 
     /// Updates the replica assignment from the metadata. `has_moved` is set if it is not the group's first assignment.
-    pub(super) fn place(&mut self, places: ReplicaAssignment, has_moved: bool) {
-        for (replica, _) in places.ranked() {
+    pub(super) fn reassign(&mut self, assignment: ReplicaAssignment, has_moved: bool) {
+        for (replica, _) in assignment.ranked() {
             // A new member may send messages before this replica learns that it was added.
-            self.group.introduce(replica);
+            self.group.allow_sender(replica);
         }
-        self.places = places;
+        self.assignment = assignment;
         self.has_moved = has_moved;
     }
 

@@ -148,7 +148,7 @@ impl Replicas {
     /// Wakes the groups that depend on a node that went down or came up: a restarted node does not know they hibernate.
     pub(crate) fn wake_groups_of(&mut self, node: NodeId) {
         for (id, replica) in &mut self.replicas {
-            let is_follower = || replica.group.is_leader() && replica.places.ranked().any(|(_, at)| at == node);
+            let is_follower = || replica.group.is_leader() && replica.assignment.ranked().any(|(_, at)| at == node);
             if replica.leader_node() == Some(node) || is_follower() {
                 replica.group.wake();
                 self.schedule.activate(*id);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_paused_group_asks_for_no_turn_until_apply_resumes() {
+    fn a_paused_group_is_not_scheduled_until_apply_resumes() {
         let mut schedule = Schedule::new(Monotonic(0), TICK, std::iter::empty());
         schedule.pause_apply(GroupId(4));
         assert_eq!(schedule.next_deadline(), Monotonic(0) + TICK);

@@ -180,7 +180,7 @@ impl Replicas {
     }
 
     /// Removes the queued proposals of a disconnected client, but only if the proposal budget is exhausted.
-    pub(crate) fn withdraw_if_crowded(&mut self, request: RequestId) {
+    pub(crate) fn withdraw_if_over_budget(&mut self, request: RequestId) {
         if !self.proposed_bytes.has_room() {
             self.withdraw(request);
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use slog::{debug, warn};
 
-use super::{Replicas, recovery::Hold};
+use super::{Replicas, recovery::QuarantineState};
 use crate::{
     ids::{CheckpointNumber, FileSequence, GroupId, Offset, OperationId, ReplicaId, WriteNumber},
     io::{DiskResult, Effects, Exit, OperationIds, Urgency},
@@ -110,7 +110,7 @@ impl Replicas {
             transferred.captured = Some(checkpoint);
         }
         let log = replica.machine.log_image();
-        let quarantine = replica.hold.as_ref().map(Hold::quarantine);
+        let quarantine = replica.hold.as_ref().map(QuarantineState::quarantine);
         let parts = SectionParts {
             level: replica.machine.level(),
             creation: replica.creation.encode().into(),

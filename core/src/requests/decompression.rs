@@ -5,10 +5,10 @@
 //! validates all other batches itself, and also those that a job found invalid. So a job only saves time: the response
 //! is the same without it. The job of an import is different: its errors are final, and each batch has a budget of its
 //! own, because only administrators import and they cannot split the source's batches. It queues again after
-//! each [`UNPACKED_TURN_BYTES`], so that it holds up no producer.
+//! each [`DECOMPRESSED_TURN_BYTES`], so that it holds up no producer.
 //!
 //! Invariants: a Produce request decompresses to at most a fixed size plus a multiple of its own size. Once the shard
-//! has decompressed [`UNPACKED_TURN_BYTES`] in a turn, further requests with records wait for the next turn.
+//! has decompressed [`DECOMPRESSED_TURN_BYTES`] in a turn, further requests with records wait for the next turn.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,18 +18,18 @@ use kauri_protocol::records::BatchHeader;
 use crate::{
     ids::{ConnectionId, OperationId},
     io::{Effects, Issuer, Job, JobOutput, OperationIds},
-    limits::UNPACKED_BYTES_MAX,
+    limits::DECOMPRESSED_BYTES_MAX,
     partition::{Invalid, Rules, Valid, validate, validate_import},
     session::RequestContext,
     time::Wall,
 };
 
-const UNPACKED_RATIO_MAX: usize = 64;
-/// Validation may decompress a request to this many bytes plus [`UNPACKED_RATIO_MAX`] times its length. Repetitive text
-/// compresses a hundredfold, and clients fill batches by their compressed size.
-const UNPACKED_BYTES_FREE: usize = 16 << 20;
+const COMPRESSION_RATIO_MAX: usize = 64;
+/// Validation may decompress a request to this many bytes plus [`COMPRESSION_RATIO_MAX`] times its length. Repetitive
+/// text compresses a hundredfold, and clients fill batches by their compressed size.
+const DECOMPRESSED_BYTES_FREE: usize = 16 << 20;
 /// Once a turn has decompressed this many bytes, further produce requests wait for the next turn.
-const UNPACKED_TURN_BYTES: usize = 16 << 20;
+const DECOMPRESSED_TURN_BYTES: usize = 16 << 20;
 
 /// One batch of a Produce request.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ pub(crate) struct Unvalidated {
 /// What is known about the request that is being validated.
 #[derive(Debug, Default)]
 struct Validated {
-    unpacked_bytes: usize,
+    decompressed_bytes: usize,
     /// The parts that a job found valid, with the rules that it applied.
     parts: BTreeMap<u32, (Rules, Option<i64>)>,
     /// The validation result for each partition of an Import request, if a job has validated it.
@@ -76,7 +76,7 @@ impl Decompression {
             let mut validated = Validated::default();
             for Unvalidated { part, records, rules } in batches {
                 let (Ok(valid), bytes) = validated.check(records, version, frame_bytes, rules, wall) else { break };
-                validated.unpacked_bytes += bytes;
+                validated.decompressed_bytes += bytes;
                 validated.parts.insert(part, (rules, valid.max_timestamp));
             }
             validated
@@ -141,7 +141,7 @@ impl Decompression {
             return Ok(Valid { batch: records, max_timestamp });
         }
         let (result, bytes) = self.request.check(records, context.version, context.frame_bytes, rules, wall);
-        self.request.unpacked_bytes += bytes;
+        self.request.decompressed_bytes += bytes;
         self.turn_bytes = self.turn_bytes.saturating_add(bytes);
         result
     }
@@ -154,12 +154,12 @@ impl Decompression {
 
     /// Whether a request with records may start in this turn.
     pub(crate) fn has_room(&self) -> bool {
-        self.turn_bytes < UNPACKED_TURN_BYTES
+        self.turn_bytes < DECOMPRESSED_TURN_BYTES
     }
 
     /// Whether a disconnected client's request may start. It cannot wait for another turn, so its limit is higher.
     pub(crate) fn has_room_for_last(&self) -> bool {
-        self.turn_bytes < UNPACKED_BYTES_MAX
+        self.turn_bytes < DECOMPRESSED_BYTES_MAX
     }
 
     /// Resets the budget. Returns whether it was exhausted, so that requests may be waiting.
@@ -173,10 +173,11 @@ impl Decompression {
 impl Validated {
     fn import_job(mut self, id: OperationId) -> Job {
         Job::new(id, move || {
-            let mut unpacked_bytes = 0;
-            while let Some(rest) = self.unvalidated.front_mut().filter(|_| unpacked_bytes < UNPACKED_TURN_BYTES) {
+            let mut decompressed_bytes = 0;
+            while let Some(rest) = self.unvalidated.front_mut().filter(|_| decompressed_bytes < DECOMPRESSED_TURN_BYTES)
+            {
                 let length = BatchHeader::batch_bytes(rest).map_or(rest.len(), |length| length.min(rest.len()));
-                let result = validate_import(rest.split_to(length), &mut unpacked_bytes);
+                let result = validate_import(rest.split_to(length), &mut decompressed_bytes);
                 if rest.is_empty() || result.is_err() {
                     self.unvalidated.pop_front();
                     self.imports.push(result);
@@ -196,9 +197,9 @@ impl Validated {
         rules: Rules,
         wall: Wall,
     ) -> (Result<Valid, Invalid>, usize) {
-        let (paid, free) = (frame_bytes.saturating_mul(UNPACKED_RATIO_MAX), UNPACKED_BYTES_FREE);
-        let total = paid.saturating_add(free.max(rules.message_bytes_max)).min(UNPACKED_BYTES_MAX);
-        let allowed = total.saturating_sub(self.unpacked_bytes);
+        let (paid, free) = (frame_bytes.saturating_mul(COMPRESSION_RATIO_MAX), DECOMPRESSED_BYTES_FREE);
+        let total = paid.saturating_add(free.max(rules.message_bytes_max)).min(DECOMPRESSED_BYTES_MAX);
+        let allowed = total.saturating_sub(self.decompressed_bytes);
         let mut left = allowed;
         let result = validate(records, version, rules, wall, &mut left);
         (result, allowed - left)

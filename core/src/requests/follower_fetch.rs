@@ -38,7 +38,7 @@ const REPORTS_MAX: usize = RAFT_LANE_PAYLOAD_BYTES_MAX / REPORT_BYTES_MAX - 1;
 /// A follower sends consumers back after waiting this long for its leader, a committed entry or a requested offset.
 const STALE_AFTER: Duration = Duration::from_secs(3);
 /// For this long after a follower reports that it serves consumers, the leader sends commit indexes without delay.
-const PROMPT_FOR: Duration = Duration::from_secs(15);
+const EAGER_COMMITS_FOR: Duration = Duration::from_secs(15);
 /// A leader avoids a follower for this long after the follower has sent a consumer back.
 const AVOIDED_FOR: Duration = Duration::from_secs(30);
 /// Expired state is removed this often.
@@ -87,7 +87,7 @@ impl Report {
     /// How often to resend the report while it remains true, since the message may be lost.
     fn interval(self) -> Duration {
         match self {
-            Self::Serving => PROMPT_FOR / 3,
+            Self::Serving => EAGER_COMMITS_FOR / 3,
             Self::SentBack(_) => Duration::from_millis(250),
         }
     }
@@ -100,7 +100,7 @@ pub(crate) struct FollowerFetch {
     /// Reports to send at the end of the turn, by leader.
     reports: BTreeMap<NodeId, Vec<(GroupId, Report)>>,
     /// Groups led here that send each new commit index to followers without delay, and until when they do so.
-    prompt: BTreeMap<GroupId, Monotonic>,
+    eager_commits: BTreeMap<GroupId, Monotonic>,
     /// Followers that get no redirects, for one user or for all, and until when.
     avoided: BTreeMap<(GroupId, NodeId, Option<UserId>), Monotonic>,
     pub(super) redirected: Redirects,
@@ -115,7 +115,7 @@ pub(crate) struct FollowerFetch {
 struct Followed {
     used: Monotonic,
     /// A commit index of the leader that this replica has not applied yet, and when this replica learned of it.
-    lacking: Option<(LogIndex, Monotonic)>,
+    unapplied: Option<(LogIndex, Monotonic)>,
     /// Requested offsets beyond the log end, each with the time of its first request. One wait spans several fetches.
     awaited: BTreeMap<Option<UserId>, Vec<(Offset, Monotonic)>>,
     /// To which leader and when each [`Report`] was last sent.
@@ -124,8 +124,8 @@ struct Followed {
 
 impl Followed {
     fn keeps_up(&mut self, now: Monotonic, applied: LogIndex, leader_commit: LogIndex) -> bool {
-        self.lacking.take_if(|(index, _)| *index <= applied);
-        applied >= leader_commit || now.since(self.lacking.get_or_insert((leader_commit, now)).1) < STALE_AFTER
+        self.unapplied.take_if(|(index, _)| *index <= applied);
+        applied >= leader_commit || now.since(self.unapplied.get_or_insert((leader_commit, now)).1) < STALE_AFTER
     }
 
     /// Whether a consumer may go on waiting for an offset beyond `end`.
@@ -244,7 +244,7 @@ impl FollowerFetch {
                 (Report::Serving, Some(replica)) => {
                     let is_awake = replica.group.hibernates_until().is_none();
                     replicas.send_commits_at_once(id, true);
-                    let is_first = self.prompt.insert(id, now.monotonic + PROMPT_FOR).is_none();
+                    let is_first = self.eager_commits.insert(id, now.monotonic + EAGER_COMMITS_FOR).is_none();
                     if is_first && is_awake {
                         // The follower may lack the last commit index.
                         replicas.send_heartbeat(id);
@@ -257,7 +257,7 @@ impl FollowerFetch {
 
     /// Sends the turn's reports, and periodically removes expired state.
     pub(crate) fn flush_reports(&mut self, network: &mut Network, replicas: &mut Replicas, now: Now) {
-        let Self { followed, reports, prompt, avoided, redirected, sweep_at, .. } = self;
+        let Self { followed, reports, eager_commits, avoided, redirected, sweep_at, .. } = self;
         for (leader, reports) in std::mem::take(reports) {
             for reports in reports.chunks(REPORTS_MAX) {
                 // Ignore a failed send: a later fetch triggers the report again.
@@ -271,7 +271,7 @@ impl FollowerFetch {
         followed.retain(|_, followed| followed.sweep(now.monotonic));
         avoided.retain(|_, until| now.monotonic < *until);
         redirected.sweep(|group, term| replicas.get(&group).is_some_and(|replica| replica.group.term() == term));
-        prompt.retain(|group, until| {
+        eager_commits.retain(|group, until| {
             let has_expired = *until <= now.monotonic;
             if has_expired {
                 replicas.send_commits_at_once(*group, false);
@@ -293,7 +293,7 @@ impl FollowerFetch {
     ) -> Option<NodeId> {
         let replica = replicas.get(&group).filter(|replica| replica.partition().is_some())?;
         let is_avoided = |key| self.avoided.get(&key).is_some_and(|until| now.monotonic < *until);
-        let found = replica.places.ranked().find(|&(member, node)| {
+        let found = replica.assignment.ranked().find(|&(member, node)| {
             member != replica.group.replica()
                 && replica.node_of(member).is_some()
                 && cluster.image().node(node).is_some_and(|node| node.rack() == Some(rack))
@@ -350,7 +350,7 @@ impl FollowerFetch {
         replica.leader_node().filter(|leader| {
             *leader != config.node
                 && replica.group.membership().is_voter(own)
-                && replica.places.node_of(own).is_some()
+                && replica.assignment.node_of(own).is_some()
                 && replica.group.is_history_confirmed()
                 && replica.group.leader_silence(config.timeouts.tick()) < STALE_AFTER
                 && network.is_up(*leader)

@@ -50,7 +50,7 @@ impl Clients {
     }
 
     /// Warns that connections were closed because of a connection limit.
-    pub(crate) fn clients_crowded(&self, config: &NodeConfig, logger: &Logger, crowd: &SurplusReport) {
+    pub(crate) fn warn_connection_limit(&self, config: &NodeConfig, logger: &Logger, crowd: &SurplusReport) {
         warn!(logger, "clients have too many connections: some were closed"; "closed" => crowd.closed,
             "connections" => crowd.connections, "most_from" => %crowd.address, "from_there" => crowd.of_address,
             "max_connections" => config.resources.connections,

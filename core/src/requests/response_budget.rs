@@ -125,7 +125,7 @@ impl ResponseBudget {
     }
 
     /// As [`Self::keep`], for a part that was not expected. It counts twice for its user, which leaves room for others.
-    pub(crate) fn keep_unexpected(&mut self, request: RequestId, bytes: usize) {
+    pub(crate) fn keep_unreserved(&mut self, request: RequestId, bytes: usize) {
         self.keep(request, bytes);
         self.expect(request, self.parts.get(&request).copied().unwrap_or(0));
     }

@@ -46,7 +46,7 @@ impl Redirects {
 
 impl FollowerFetch {
     /// Transfers leadership where consumers were redirected to a node that is now down. Called periodically.
-    pub(crate) fn recall_stranded(
+    pub(crate) fn transfer_for_stranded(
         &mut self,
         config: &NodeConfig,
         network: &Network,
@@ -54,18 +54,18 @@ impl FollowerFetch {
         cluster: &Cluster,
         now: Now,
     ) {
-        let (unfit, mut transfers) = (cluster.unfit_leaders(replicas), 0);
+        let (ineligible, mut transfers) = (cluster.ineligible_leaders(replicas), 0);
         let down = self.redirected.0.iter_mut().filter(|(node, _)| !cluster.image().is_live(**node));
         for (id, redirect) in down.flat_map(|(_, groups)| groups) {
             let Some(replica) = replicas.get(id) else { continue };
             if replica.group.term() != redirect.term || now.monotonic < redirect.transfer_from {
                 continue;
             }
-            let successor = replica.places.ranked().find(|&(member, node)| {
+            let successor = replica.assignment.ranked().find(|&(member, node)| {
                 node != config.node
                     && replica.group.membership().voters.contains(&member)
                     && replica.group.progress_of(member).is_some_and(|progress| {
-                        progress.recently_active && can_take_over(network, &unfit, replica, node, &progress)
+                        progress.recently_active && can_take_over(network, &ineligible, replica, node, &progress)
                     })
             });
             let Some((successor, _)) = successor.filter(|_| !replica.is_paused()) else { continue };

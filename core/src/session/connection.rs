@@ -95,7 +95,7 @@ pub(super) struct Connection {
     client: Arc<Client>,
     budget_of: fn(ApiKey) -> Budget,
     /// When the connection was opened or last sent a request.
-    heard: Monotonic,
+    last_active: Monotonic,
     /// Frames that were received and not started yet. Bounded by the credit given to the driver.
     waiting: VecDeque<Bytes>,
     /// Started requests in order, the first being `first_sequence`.
@@ -104,7 +104,7 @@ pub(super) struct Connection {
     unsent: Unsent,
     /// A request that must finish before any later one starts. So a connection holds the records of one fetch at most,
     /// as in Kafka, and no request overtakes a login.
-    alone: Option<u64>,
+    exclusive: Option<u64>,
     /// The newest request waits for a quota.
     pub(super) is_throttled: bool,
     /// The newest request, if it was paused before its handler ran. No later request starts before it.
@@ -139,14 +139,14 @@ impl Connection {
     pub(super) fn new(id: ConnectionId, client: Client, budget_of: fn(ApiKey) -> Budget) -> Self {
         Self {
             id,
-            heard: client.connected,
+            last_active: client.connected,
             client: Arc::new(client),
             budget_of,
             waiting: VecDeque::new(),
             started: VecDeque::new(),
             first_sequence: 0,
             unsent: Unsent::default(),
-            alone: None,
+            exclusive: None,
             is_throttled: false,
             paused: None,
             requests_max: CLIENT_REQUESTS_MAX,
@@ -182,11 +182,11 @@ impl Connection {
 
     /// The eviction order: whether the connection has pending requests or responses, then when it was last active.
     pub(super) fn idle_since(&self) -> (bool, Monotonic) {
-        (!(self.waiting.is_empty() && self.started.is_empty() && self.unsent.is_taken()), self.heard)
+        (!(self.waiting.is_empty() && self.started.is_empty() && self.unsent.is_taken()), self.last_active)
     }
 
-    pub(super) fn heard(&mut self, now: Monotonic) {
-        self.heard = now;
+    pub(super) fn touch(&mut self, now: Monotonic) {
+        self.last_active = now;
     }
 
     pub(super) fn receive(&mut self, frame: Bytes) {
@@ -203,7 +203,7 @@ impl Connection {
 
     /// Whether a further request would wait for an earlier one to start, or for a long poll to end.
     pub(super) fn is_backed_up(&self) -> bool {
-        !self.waiting.is_empty() || self.is_throttled || self.alone.is_some() || self.is_parked()
+        !self.waiting.is_empty() || self.is_throttled || self.exclusive.is_some() || self.is_parked()
     }
 
     /// Whether the client controls how long its requests wait, through a long poll or by not reading responses.
@@ -222,10 +222,12 @@ impl Connection {
         if self.closed {
             return;
         }
-        let place = sequence.checked_sub(self.first_sequence).and_then(|place| usize::try_from(place).ok());
-        let slot = place.and_then(|place| self.started.get_mut(place)).expect("a reply belongs to a request in flight");
+        let position = sequence.checked_sub(self.first_sequence).and_then(|position| usize::try_from(position).ok());
+        let slot = position
+            .and_then(|position| self.started.get_mut(position))
+            .expect("a reply belongs to a request in flight");
         assert!(slot.reply.is_none(), "a request gets only one reply");
-        self.unsent.answered(reply.held_bytes());
+        self.unsent.on_response(reply.held_bytes());
         match &reply {
             Reply::Frame { .. } | Reply::Silent => {}
             Reply::Close(_) => {
@@ -234,8 +236,8 @@ impl Connection {
             }
         }
         slot.reply = Some(reply);
-        if self.alone == Some(sequence) {
-            self.alone = None;
+        if self.exclusive == Some(sequence) {
+            self.exclusive = None;
         }
     }
 
@@ -282,7 +284,7 @@ impl Connection {
         }
         !self.waiting.is_empty()
             && !self.closing
-            && self.alone.is_none()
+            && self.exclusive.is_none()
             && !self.is_throttled
             && self.started.len() < self.requests_max
             && self.unsent.held_bytes() < CLIENT_UNSENT_BYTES_MAX
@@ -306,7 +308,7 @@ impl Connection {
                 );
                 self.started.push_back(Slot { frame_bytes, is_long_poll, reply: None });
                 if matches!((self.budget_of)(request.context.api), Budget::Records | Budget::Login) {
-                    self.alone = Some(id.sequence);
+                    self.exclusive = Some(id.sequence);
                 }
                 Some(request)
             }

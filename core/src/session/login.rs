@@ -91,7 +91,7 @@ pub(crate) struct Authenticator {
 }
 
 /// The credential that a password is checked against.
-struct Stored {
+struct StoredCredential {
     salt: Vec<u8>,
     iterations: u32,
     keys: Vec<Keys>,
@@ -99,7 +99,7 @@ struct Stored {
 }
 
 impl Session {
-    pub(crate) fn is_over(&self, now: Now) -> bool {
+    pub(crate) fn is_expired(&self, now: Now) -> bool {
         self.until.is_some_and(|until| until <= now.monotonic)
     }
 
@@ -153,7 +153,7 @@ impl Authenticator {
             _ if message.len() > LOGIN_BYTES_MAX => malformed(),
             Exchange::Chosen(Mechanism::Scram(hash)) => {
                 let Some(first) = ClientFirst::parse(message) else { return malformed() };
-                let Stored { salt, iterations, .. } = self.stored(state, &first.user, *hash);
+                let StoredCredential { salt, iterations, .. } = self.stored(state, &first.user, *hash);
                 self.nonces += 1;
                 let nonce = scram::printable(self.process_key.derive("nonce", &self.nonces.to_be_bytes()).expose());
                 let (response, challenge) = first.challenge(*hash, &salt, iterations, &nonce);
@@ -249,29 +249,29 @@ impl Authenticator {
     }
 
     /// Looks up a credential. An unknown user gets a realistic salt, and keys that match no password.
-    fn stored(&mut self, state: &SecurityState, user: &str, hash: Hash) -> Stored {
+    fn stored(&mut self, state: &SecurityState, user: &str, hash: Hash) -> StoredCredential {
         let key = &self.config.keys[0];
         // Compute the fake salt for known users too, so that both cases take the same time.
         let (salt, iterations) = self.unknown_users.challenge(state, key, user, hash);
         let nobody = Keys { stored: self.process_key.clone(), server: self.process_key.clone() };
         match state.credential(user, hash) {
-            _ if user == ADMIN => Stored {
+            _ if user == ADMIN => StoredCredential {
                 salt: derived_salt(key, user, hash),
                 iterations: *scram::ITERATIONS.start(),
                 keys: self.admin[&hash].clone(),
                 credential: None,
             },
-            Some(known) => Stored {
+            Some(known) => StoredCredential {
                 salt: known.salt.clone(),
                 iterations: known.iterations,
                 keys: vec![known.keys.clone()],
                 credential: Some((hash, known.since)),
             },
-            None => Stored { salt, iterations, keys: vec![nobody], credential: None },
+            None => StoredCredential { salt, iterations, keys: vec![nobody], credential: None },
         }
     }
 
-    fn session(&self, now: Now, user: &str, mechanism: Mechanism, stored: &Stored) -> Session {
+    fn session(&self, now: Now, user: &str, mechanism: Mechanism, stored: &StoredCredential) -> Session {
         let until = Some(now.monotonic + self.config.session_lifetime);
         Session { user: user.into(), mechanism: Some(mechanism), until, credential: stored.credential }
     }
@@ -300,7 +300,7 @@ fn failed(user: &str, reason: &'static str) -> Step {
     Step::Failed(Failure { user: user.to_owned(), reason })
 }
 
-fn wrong_password(user: &str, stored: &Stored) -> Step {
+fn wrong_password(user: &str, stored: &StoredCredential) -> Step {
     failed(
         user,
         if stored.credential.is_some() || user == ADMIN {

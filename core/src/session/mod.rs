@@ -353,7 +353,7 @@ impl Sessions {
 
     pub fn frame(&mut self, now: Now, id: ConnectionId, frame: Bytes) {
         if let Some(connection) = self.connections.get_mut(&id) {
-            connection.heard(now.monotonic);
+            connection.touch(now.monotonic);
             self.admission.received(now.monotonic, id, frame.len());
             connection.receive(frame);
             self.ready.insert(id);
@@ -418,10 +418,10 @@ impl Sessions {
             self.unsent.resize(connection.user(), before, connection.held_bytes());
             if connection.is_taken() {
                 self.stalls.remove(id);
-            } else if self.await_response_room.users().next().is_none() || !self.unsent.is_short(connection.user()) {
+            } else if self.await_response_room.users().next().is_none() || !self.unsent.is_limited(connection.user()) {
                 // Reset the stall timer only if no request needs the memory, or a slow reader could hold it
                 // indefinitely.
-                self.stalls.took(id, now.monotonic);
+                self.stalls.reset(id, now.monotonic);
             }
             self.ready.insert(id);
         }
@@ -461,13 +461,15 @@ impl Sessions {
         while let Some(id) = self.next_waiting(now.monotonic).or_else(|| self.next_ready()) {
             let Some(connection) = self.connections.get_mut(&id) else { continue };
             let user = connection.user();
-            if connection.held_bytes() > 0 && self.unsent.is_short(user) {
+            if connection.held_bytes() > 0 && self.unsent.is_limited(user) {
                 continue;
             }
             match connection.next_budget() {
                 None => {}
                 Some(_) if self.work.waits_until(now.monotonic, user).is_some() => self.await_turn.push(user, id),
-                Some(Budget::Proposals) if self.unsent.has_all(user) => self.await_response_room.push(user, id),
+                Some(Budget::Proposals) if self.unsent.holds_whole_budget(user) => {
+                    self.await_response_room.push(user, id)
+                }
                 Some(Budget::Proposals) if !has_proposal_room => {
                     self.await_proposal_room.insert(id);
                 }
@@ -515,17 +517,17 @@ impl Sessions {
             let out = connection.flush();
             self.unsent.resize(connection.user(), before, connection.held_bytes());
             if !out.slices.is_empty() {
-                self.stalls.given(id, now.monotonic);
+                self.stalls.start(id, now.monotonic);
                 effects.client_sends.push(ClientSend { connection: id, slices: out.slices });
             }
             if out.credit > 0 {
-                self.admission.answered(now.monotonic, id, out.credit);
+                self.admission.on_response(now.monotonic, id, out.credit);
             }
             if let Some(reason) = out.close {
                 effects.client_closes.push(id);
                 closed.push((id, reason));
             } else if connection.can_start()
-                && (connection.held_bytes() == 0 || !self.unsent.is_short(connection.user()))
+                && (connection.held_bytes() == 0 || !self.unsent.is_limited(connection.user()))
             {
                 // The sent responses made room for another request.
                 self.ready.insert(id);
@@ -550,8 +552,8 @@ impl Sessions {
 
     /// The connection that is closed next if it reads nothing, and when.
     fn next_stalled(&self) -> Option<(Monotonic, ConnectionId)> {
-        let is_short = |(_, id): &(Monotonic, ConnectionId)| self.unsent.is_short(self.connections[id].user());
-        let crowded = if self.unsent.is_crowded() { self.stalls.iter().find(is_short) } else { None };
+        let is_limited = |(_, id): &(Monotonic, ConnectionId)| self.unsent.is_limited(self.connections[id].user());
+        let crowded = if self.unsent.is_under_pressure() { self.stalls.iter().find(is_limited) } else { None };
         let any = self.stalls.first().map(|(since, id)| (since + CLIENT_STALL_MAX, id));
         crowded.map(|(since, id)| (since + CLIENT_STALL_CROWDED_MAX, id)).into_iter().chain(any).min()
     }

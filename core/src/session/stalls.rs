@@ -14,17 +14,17 @@ pub(super) struct Stalls {
 
 impl Stalls {
     /// Starts the timer when a connection gets bytes to send. A running timer is not reset.
-    pub(super) fn given(&mut self, id: ConnectionId, at: Monotonic) {
-        if let std::collections::btree_map::Entry::Vacant(place) = self.by_connection.entry(id) {
-            place.insert(at);
+    pub(super) fn start(&mut self, id: ConnectionId, at: Monotonic) {
+        if let std::collections::btree_map::Entry::Vacant(entry) = self.by_connection.entry(id) {
+            entry.insert(at);
             self.by_time.insert((at, id));
         }
     }
 
     /// Resets the timer after a partial write.
-    pub(super) fn took(&mut self, id: ConnectionId, at: Monotonic) {
+    pub(super) fn reset(&mut self, id: ConnectionId, at: Monotonic) {
         self.remove(id);
-        self.given(id, at);
+        self.start(id, at);
     }
 
     /// Stops the timer of a connection that is drained or closed.
@@ -53,11 +53,11 @@ mod tests {
     fn only_written_bytes_reset_the_stall_timer() {
         let (one, other) = (ConnectionId(1), ConnectionId(2));
         let mut stalls = Stalls::default();
-        stalls.given(one, Monotonic(10));
-        stalls.given(other, Monotonic(20));
-        stalls.given(one, Monotonic(30));
+        stalls.start(one, Monotonic(10));
+        stalls.start(other, Monotonic(20));
+        stalls.start(one, Monotonic(30));
         assert_eq!(stalls.first(), Some((Monotonic(10), one)));
-        stalls.took(one, Monotonic(40));
+        stalls.reset(one, Monotonic(40));
         assert_eq!(stalls.first(), Some((Monotonic(20), other)));
         stalls.remove(other);
         assert_eq!(stalls.first(), Some((Monotonic(40), one)));

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 #[derive(Debug, Default)]
 pub(super) struct Unsent {
     /// Responses handed to the driver, in order.
-    given: VecDeque<QueuedResponse>,
+    queued: VecDeque<QueuedResponse>,
     /// The memory of all responses, including those that wait for an earlier one.
     held_bytes: usize,
 }
@@ -20,7 +20,7 @@ struct QueuedResponse {
 
 impl Unsent {
     /// Counts a completed response.
-    pub(super) fn answered(&mut self, held_bytes: usize) {
+    pub(super) fn on_response(&mut self, held_bytes: usize) {
         self.held_bytes += held_bytes;
     }
 
@@ -31,19 +31,19 @@ impl Unsent {
 
     /// Records that the next response was handed to the driver.
     pub(super) fn give(&mut self, bytes: usize, held_bytes: usize) {
-        self.given.push_back(QueuedResponse { left_bytes: bytes, held_bytes });
+        self.queued.push_back(QueuedResponse { left_bytes: bytes, held_bytes });
     }
 
     /// Records that `bytes` were written to the socket.
     pub(super) fn take(&mut self, mut bytes: usize) {
         while bytes > 0 {
-            let first = self.given.front_mut().expect("the socket writes only bytes that were queued");
+            let first = self.queued.front_mut().expect("the socket writes only bytes that were queued");
             let taken = first.left_bytes.min(bytes);
             first.left_bytes -= taken;
             bytes -= taken;
             if first.left_bytes == 0 {
                 self.held_bytes -= first.held_bytes;
-                self.given.pop_front();
+                self.queued.pop_front();
             }
         }
     }
@@ -54,7 +54,7 @@ impl Unsent {
 
     /// Whether the driver has written all its responses to the socket.
     pub(super) fn is_taken(&self) -> bool {
-        self.given.is_empty()
+        self.queued.is_empty()
     }
 }
 
@@ -65,8 +65,8 @@ mod tests {
     #[test]
     fn a_response_holds_its_memory_until_its_last_byte_is_written() {
         let mut unsent = Unsent::default();
-        unsent.answered(1000);
-        unsent.answered(50);
+        unsent.on_response(1000);
+        unsent.on_response(50);
         unsent.give(100, 1000);
         unsent.take(99);
         assert_eq!(unsent.held_bytes(), 1050);

@@ -48,17 +48,17 @@ impl UnsentBytes {
     }
 
     /// Whether the user alone holds all the memory. Then even its Produce requests wait: their responses can be large.
-    pub(super) fn has_all(&self, user: Option<UserId>) -> bool {
+    pub(super) fn holds_whole_budget(&self, user: Option<UserId>) -> bool {
         self.shares.of(user) >= self.budget
     }
 
     /// Whether the user gets only small responses.
-    pub(super) fn is_short(&self, user: Option<UserId>) -> bool {
+    pub(super) fn is_limited(&self, user: Option<UserId>) -> bool {
         self.counted_for(user) >= self.budget
     }
 
     /// Whether any user may be limited to small responses.
-    pub(super) fn is_crowded(&self) -> bool {
+    pub(super) fn is_under_pressure(&self) -> bool {
         2 * self.total() >= self.budget && self.total() + self.shares.largest() >= self.budget
     }
 
@@ -112,8 +112,8 @@ impl Queues {
     }
 
     /// Takes the first connection of a user that may continue.
-    pub(super) fn pop(&mut self, may_go_on: impl Fn(Option<UserId>) -> bool) -> Option<ConnectionId> {
-        let user = self.users().find(|user| may_go_on(*user))?;
+    pub(super) fn pop(&mut self, may_proceed: impl Fn(Option<UserId>) -> bool) -> Option<ConnectionId> {
+        let user = self.users().find(|user| may_proceed(*user))?;
         let queue = self.by_user.get_mut(&user).expect("the chosen user has a queue");
         let id = queue.pop_front().expect("a user's queue is removed when it empties");
         if queue.is_empty() {

@@ -49,7 +49,7 @@ pub(super) struct Candidates {
     images: Vec<FileName>,
     wal_files: BTreeSet<FileSequence>,
     /// How many checkpoints in `found` were rejected.
-    given_up: usize,
+    rejected: usize,
 }
 
 #[derive(Debug)]
@@ -62,7 +62,7 @@ enum Step {
     Older {
         newest: Box<Checkpoint>,
         reader: Box<Reader>,
-        place: usize,
+        position: usize,
     },
     Ready(Candidate),
     /// Waits for the caller to accept or reject a candidate.
@@ -82,7 +82,7 @@ impl Candidates {
             found: Vec::new(),
             images: Vec::new(),
             wal_files: BTreeSet::new(),
-            given_up: 0,
+            rejected: 0,
         }
     }
 
@@ -98,17 +98,17 @@ impl Candidates {
                 Step::ListWal => return self.list(Directory::Wal, effects, ids),
                 Step::Read(reader) => match reader.poll(effects, ids) {
                     Read::Waiting => return None,
-                    Read::Whole(newest) => self.step = self.look_for_older(newest, self.given_up + 1),
+                    Read::Whole(newest) => self.step = self.find_older(newest, self.rejected + 1),
                     Read::Unusable(reason) => {
                         warn!(self.logger, "skipping a damaged checkpoint"; "reason" => %reason);
                         sometimes!(CheckpointPassedOver);
-                        self.given_up += 1;
+                        self.rejected += 1;
                         self.step = self.next_candidate();
                     }
                 },
-                Step::Older { reader, place, .. } => {
+                Step::Older { reader, position, .. } => {
                     let read = reader.poll(effects, ids);
-                    let (from, place) = (reader.from(), *place);
+                    let (from, position) = (reader.from(), *position);
                     if from.is_none() && matches!(read, Read::Waiting) {
                         return None;
                     }
@@ -117,10 +117,10 @@ impl Candidates {
                     };
                     self.step = match from {
                         Some(from) if self.wal_files.contains(&from.file) => {
-                            let older = Some((self.found[place], from));
+                            let older = Some((self.found[position], from));
                             Step::Ready(Candidate { checkpoint: Some(*newest), older })
                         }
-                        Some(_) | None => self.look_for_older(newest, place + 1),
+                        Some(_) | None => self.find_older(newest, position + 1),
                     };
                 }
                 Step::Ready(_) => {
@@ -153,24 +153,24 @@ impl Candidates {
     }
 
     /// Rejects the last candidate checkpoint, because the WAL has no completion record for it.
-    pub(super) fn give_up(&mut self) {
+    pub(super) fn reject(&mut self) {
         assert!(matches!(self.step, Step::Waiting), "a checkpoint candidate is being tried");
-        self.given_up += 1;
+        self.rejected += 1;
         self.step = self.next_candidate();
     }
 
     fn next_candidate(&self) -> Step {
-        match self.found.get(self.given_up) {
+        match self.found.get(self.rejected) {
             Some(number) => Step::Read(Box::new(Reader::new(self.key, *number))),
             None => Step::Ready(Candidate { checkpoint: None, older: None }),
         }
     }
 
-    fn look_for_older(&self, newest: Box<Checkpoint>, place: usize) -> Step {
-        match self.found.get(place) {
+    fn find_older(&self, newest: Box<Checkpoint>, position: usize) -> Step {
+        match self.found.get(position) {
             Some(number) => {
                 let reader = Box::new(Reader::new(self.key, *number));
-                Step::Older { newest, reader, place }
+                Step::Older { newest, reader, position }
             }
             None => Step::Ready(Candidate { checkpoint: Some(*newest), older: None }),
         }
@@ -179,7 +179,7 @@ impl Candidates {
     /// Accepts the last candidate and deletes all newer checkpoints. [`Candidates::is_done`] reports completion.
     pub(super) fn settle(&mut self) {
         assert!(matches!(self.step, Step::Waiting), "a checkpoint candidate is being tried");
-        let mut actions: VecDeque<DiskAction> = self.found[..self.given_up]
+        let mut actions: VecDeque<DiskAction> = self.found[..self.rejected]
             .iter()
             .map(|number| DiskAction::Remove { file: FileName::Checkpoint(*number) })
             .collect();
@@ -298,7 +298,7 @@ impl Candidate {
     }
 
     /// The checkpoint state for the running node.
-    pub(super) fn start(&self, candidates: &Candidates, newest_named: CheckpointNumber) -> CheckpointStart {
+    pub(super) fn start(&self, candidates: &Candidates, newest_checkpoint: CheckpointNumber) -> CheckpointStart {
         // The fallback checkpoint's dependencies are not known, so no earlier checkpoint is deleted while it is kept.
         let older = self.older.map(|(number, from)| KeptCheckpoint {
             number,
@@ -318,8 +318,8 @@ impl Candidate {
         });
         let kept: Vec<KeptCheckpoint> = older.into_iter().chain(own).collect();
         assert!(kept.len() <= CHECKPOINTS_KEPT, "at most CHECKPOINTS_KEPT checkpoints remain");
-        let newest = candidates.found.first().copied().unwrap_or_default().max(newest_named);
-        let others = candidates.found[candidates.given_up..].iter();
+        let newest = candidates.found.first().copied().unwrap_or_default().max(newest_checkpoint);
+        let others = candidates.found[candidates.rejected..].iter();
         let held = others.filter(|number| kept.iter().all(|kept| kept.number != **number)).copied().collect();
         CheckpointStart {
             key: candidates.key,

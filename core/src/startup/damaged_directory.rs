@@ -14,7 +14,7 @@ pub(super) const NEEDS_OPERATOR: &str = "this disk lost what it had made durable
     save what you need of it (kauri log dump), then empty the directory";
 
 /// Whether the error means that durable data is missing or unreadable.
-pub(super) fn is_loss(exit: &Exit) -> bool {
+pub(super) fn is_data_loss(exit: &Exit) -> bool {
     match exit {
         Exit::Damaged { .. } => true,
         Exit::DiskFailed { operation, file, error: DiskError::Io { .. } } => {

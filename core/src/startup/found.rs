@@ -17,13 +17,13 @@ use crate::{
         segment::{LogImage, LogImageError, LogSettings},
     },
     metadata::GroupCreation,
-    replicas::{Hold, Transferred, first_start, settings},
+    replicas::{QuarantineState, Transferred, first_start, settings},
     replication::group::{GroupStart, InlineEntry, StartError},
 };
 
 #[derive(Debug, Default)]
-pub(super) struct Found {
-    pub(super) groups: BTreeMap<GroupId, FoundGroup>,
+pub(super) struct RecoveredGroups {
+    pub(super) groups: BTreeMap<GroupId, RecoveredGroup>,
     /// Permanently removed replicas, whose files may remain.
     pub(super) removed: BTreeSet<(GroupId, ReplicaId)>,
     /// The checkpoints that WAL records mark as complete.
@@ -32,7 +32,7 @@ pub(super) struct Found {
 
 /// One replica, as recovered from the checkpoint and the WAL.
 #[derive(Debug)]
-pub(super) struct FoundGroup {
+pub(super) struct RecoveredGroup {
     pub(super) creation: GroupCreation,
     pub(super) start: GroupStart,
     /// The restored state already includes the WAL writes up to this one.
@@ -44,7 +44,7 @@ pub(super) struct FoundGroup {
     /// The quarantine recorded by an earlier process.
     pub(super) quarantine: Option<Quarantine>,
     /// The quarantine that applies to this process.
-    pub(super) hold: Option<Hold>,
+    pub(super) hold: Option<QuarantineState>,
 }
 
 /// Why a group's checkpoint section cannot be restored.
@@ -79,7 +79,7 @@ pub(super) struct Restored {
     pub(super) applied: LogIndex,
 }
 
-impl Found {
+impl RecoveredGroups {
     /// Restores the groups of a checkpoint. `is_here` tells whether a file with entries still exists.
     pub(super) fn from_checkpoint(
         checkpoint: &mut Checkpoint,
@@ -93,7 +93,8 @@ impl Found {
             if found.removed.contains(&(id, section.section.replica)) {
                 continue;
             }
-            let group = FoundGroup::from_section(section, &is_here, file).map_err(|error| error.into_exit(id, file))?;
+            let group =
+                RecoveredGroup::from_section(section, &is_here, file).map_err(|error| error.into_exit(id, file))?;
             found.groups.insert(id, group);
         }
         Ok(found)
@@ -104,12 +105,12 @@ impl Found {
         self.done.contains(done)
     }
 
-    pub(super) fn newest_named(&self) -> CheckpointNumber {
+    pub(super) fn newest_checkpoint(&self) -> CheckpointNumber {
         self.done.iter().map(|done| done.number).max().unwrap_or_default()
     }
 
     /// Processes the next record of the WAL. Payloads are dropped: a replay reads them again.
-    pub(super) fn take_in(&mut self, recovered: RecoveredRecord) -> Result<(), Exit> {
+    pub(super) fn add_record(&mut self, recovered: RecoveredRecord) -> Result<(), Exit> {
         let write = recovered.write;
         let damaged =
             |what: String| Exit::Damaged { file: "wal".to_owned(), offset: 0, what: format!("write {write}: {what}") };
@@ -129,7 +130,7 @@ impl Found {
                 let is_lost = recovered.payload == PayloadState::Damaged;
                 let Some(found) = self.group_of_record(entry.group, write, "an entry").map_err(damaged)? else {
                     if is_lost && let Some(found) = self.groups.get_mut(&entry.group) {
-                        found.start.lose(entry.index, entry.term, location);
+                        found.start.mark_damaged(entry.index, entry.term, location);
                     }
                     return Ok(());
                 };
@@ -220,7 +221,7 @@ impl Found {
             return Err(format!("group {group} is created twice"));
         }
         let start = first_start(&creation, replica);
-        self.groups.insert(group, FoundGroup::created(creation, start, write));
+        self.groups.insert(group, RecoveredGroup::created(creation, start, write));
         Ok(())
     }
 
@@ -235,7 +236,7 @@ impl Found {
         group: GroupId,
         write: WriteNumber,
         what: &str,
-    ) -> Result<Option<&mut FoundGroup>, String> {
+    ) -> Result<Option<&mut RecoveredGroup>, String> {
         if !self.groups.contains_key(&group) {
             return if self.is_removed(group) {
                 Ok(None)
@@ -262,7 +263,7 @@ impl Found {
         }
         let mut found = FoundSection { section, image, placed: Vec::new() };
         let mut found =
-            FoundGroup::from_section(&mut found, |_| true, FileName::Wal(Default::default())).map_err(|error| {
+            RecoveredGroup::from_section(&mut found, |_| true, FileName::Wal(Default::default())).map_err(|error| {
                 match error {
                     SectionError::Damaged(error) => what(error),
                     SectionError::Unknown(_) => error,
@@ -272,12 +273,12 @@ impl Found {
         let before = self.groups.remove(&group).expect("a snapshot record's group was recovered");
         found.start.keep_suffix(&before.start.log, before.start.hard_state.commit);
         // Keep the old write number so that the rest of this WAL write is not skipped: start-up may have merged writes.
-        self.groups.insert(group, FoundGroup { write: before.write, inline: before.inline, ..found });
+        self.groups.insert(group, RecoveredGroup { write: before.write, inline: before.inline, ..found });
         Ok(())
     }
 }
 
-impl FoundGroup {
+impl RecoveredGroup {
     /// A newly created replica. WAL writes before `write` are ignored: they may belong to the group's previous replica.
     fn created(creation: GroupCreation, start: GroupStart, write: WriteNumber) -> Self {
         let write = WriteNumber(write.0.saturating_sub(1));
@@ -315,7 +316,7 @@ impl FoundGroup {
     pub(super) fn resolve_quarantine(&mut self, build: &str) {
         let quarantine = self.quarantine.take();
         let stays = quarantine.filter(|known| known.build == build && known.index > self.start.applied);
-        self.hold = stays.map(|Quarantine { index, build }| Hold { index, build, found: None });
+        self.hold = stays.map(|Quarantine { index, build }| QuarantineState { index, build, found: None });
     }
 
     /// The received snapshot, if no checkpoint covers it yet.

@@ -17,7 +17,7 @@ use slog::{Logger, error, info, warn};
 
 use self::{
     checkpoints::{Candidate, Candidates},
-    found::Found,
+    found::RecoveredGroups,
     replay::{Replayed, Replaying},
 };
 use crate::{
@@ -39,7 +39,7 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-pub(crate) use self::survey::{Survey, SurveyedGroup};
+pub(crate) use self::survey::{DirectoryScan, ScannedGroup};
 
 /// The start-up state machine. [`Startup::poll`] must follow any number of calls of the other methods.
 pub(crate) struct Startup {
@@ -55,7 +55,7 @@ pub(crate) struct Startup {
     /// Start-up may have modified files, so reading them again would not show the original state.
     has_written: bool,
     /// Start-up has failed, and only waits for the identity file to record that.
-    is_over: bool,
+    has_failed: bool,
 }
 
 enum Stage {
@@ -85,7 +85,7 @@ enum Stage {
     },
     Files {
         recovered: Box<Recovered>,
-        found: Found,
+        found: RecoveredGroups,
         opening: Box<OpeningLogs>,
         logs: Box<Replaying>,
         checkpoints: CheckpointStart,
@@ -102,7 +102,7 @@ enum Stage {
 struct RecoveryAttempt {
     candidates: Candidates,
     candidate: Candidate,
-    found: Found,
+    found: RecoveredGroups,
 }
 
 impl Startup {
@@ -118,7 +118,7 @@ impl Startup {
             damage: None,
             has_reread: false,
             has_written: false,
-            is_over: false,
+            has_failed: false,
         }
     }
 
@@ -138,7 +138,7 @@ impl Startup {
 
     /// Handles a failure as [`damaged_directory`] describes. Returns the error if it is fatal.
     fn on_failure(&mut self, exit: Exit) -> Result<(), Exit> {
-        if self.is_over || !damaged_directory::is_loss(&exit) || !cluster_survives_loss(&self.config) {
+        if self.has_failed || !damaged_directory::is_data_loss(&exit) || !cluster_survives_loss(&self.config) {
             return Err(exit);
         }
         if !self.has_reread && !self.has_written {
@@ -167,7 +167,7 @@ impl Startup {
             };
             warn!(self.logger, "start-up failed; the reason is recorded for the next start"; "reason" => %exit, "next" => ?next);
             self.keeper.set_trust(next);
-            self.is_over = true;
+            self.has_failed = true;
             self.stage = Stage::Ending(exit);
         } else {
             sometimes!(PromisesForgotten);
@@ -275,7 +275,7 @@ impl Startup {
                     let mut records: Vec<RecoveredRecord> = Vec::new();
                     let progress = opening.poll(now, effects, &mut self.ids, &mut records)?;
                     for record in records {
-                        base.found.take_in(record)?;
+                        base.found.add_record(record)?;
                     }
                     match progress {
                         Progress::More => Stage::Opening { opening, base },
@@ -296,7 +296,7 @@ impl Startup {
                         return Ok(None);
                     }
                     let RecoveryAttempt { candidates, candidate, mut found } = *base;
-                    let checkpoints = candidate.start(&candidates, found.newest_named());
+                    let checkpoints = candidate.start(&candidates, found.newest_checkpoint());
                     info!(self.logger, "the write-ahead log is recovered"; "groups" => found.groups.len(), "last_write" => recovered.last.0);
                     let mut opening = Box::<OpeningLogs>::default();
                     let logs = Box::new(Replaying::new(&self.config));
@@ -379,8 +379,8 @@ impl Startup {
             key: identity.wal_key,
         };
         let found = match &mut candidate.checkpoint {
-            Some(checkpoint) => Found::from_checkpoint(checkpoint, |file| candidates.has(file))?,
-            None => Found::default(),
+            Some(checkpoint) => RecoveredGroups::from_checkpoint(checkpoint, |file| candidates.has(file))?,
+            None => RecoveredGroups::default(),
         };
         let recovery = Box::new(Recovery::new(config, identity.has_wal, candidate.base()));
         Ok(Stage::Wal { recovery, base: Box::new(RecoveryAttempt { candidates, candidate, found }) })
@@ -389,12 +389,12 @@ impl Startup {
     fn read_wal(
         &mut self,
         recovery: &mut Recovery,
-        found: &mut Found,
+        found: &mut RecoveredGroups,
         effects: &mut Effects,
     ) -> Result<Progress, Exit> {
         let mut records: Vec<RecoveredRecord> = Vec::new();
         let progress = recovery.poll(effects, &mut self.ids, &mut records)?;
-        records.into_iter().try_for_each(|record| found.take_in(record))?;
+        records.into_iter().try_for_each(|record| found.add_record(record))?;
         Ok(progress)
     }
 
@@ -406,7 +406,7 @@ impl Startup {
         if !is_damage || base.candidate.done().is_none() {
             return Err(first);
         }
-        base.candidates.give_up();
+        base.candidates.reject();
         Ok(Stage::Checkpoints(Box::new(base.candidates)))
     }
 
@@ -420,7 +420,7 @@ impl Startup {
             base.candidates.settle();
             return Stage::Discard { recovery, base };
         }
-        base.candidates.give_up();
+        base.candidates.reject();
         Stage::Checkpoints(Box::new(base.candidates))
     }
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use slog::Logger;
 
-use super::found::FoundGroup;
+use super::found::RecoveredGroup;
 use crate::{
     command::ImageError,
     config::NodeConfig,
@@ -21,7 +21,7 @@ use crate::{
         segment::PartitionLog,
         wal::Wal,
     },
-    replicas::{ApplyFailure, Hold, Machine, Partition, ReplayFailure, Replica, State, entry_of},
+    replicas::{ApplyFailure, Machine, Partition, QuarantineState, ReplayFailure, Replica, State, entry_of},
     replication::group::{Group, InlineEntry, Payload},
     rng::Stream,
     storage::{HasLog, LogWriter},
@@ -30,7 +30,7 @@ use crate::{
 
 #[derive(Default)]
 pub(super) struct Replaying {
-    groups: BTreeMap<GroupId, (FoundGroup, Machine)>,
+    groups: BTreeMap<GroupId, (RecoveredGroup, Machine)>,
     wal: Option<Wal>,
     replay: Option<Replay>,
     /// See [`NodeConfig::build`] and [`NodeConfig::poison`].
@@ -42,7 +42,7 @@ pub(super) struct Replaying {
     writer: LogWriter,
 }
 
-impl HasLog for (FoundGroup, Machine) {
+impl HasLog for (RecoveredGroup, Machine) {
     fn log(&mut self) -> Option<&mut PartitionLog> {
         if let Machine::Partition(partition) = &mut self.1 { Some(&mut partition.log) } else { None }
     }
@@ -61,7 +61,7 @@ impl Replaying {
         Self { writer: LogWriter::new(config.resources.tail_bytes), ..Self::default() }
     }
 
-    pub(super) fn add_partition(&mut self, group: FoundGroup, mut log: PartitionLog) -> Result<(), Exit> {
+    pub(super) fn add_partition(&mut self, group: RecoveredGroup, mut log: PartitionLog) -> Result<(), Exit> {
         let State::Partition(state) = restore(&group)? else { unreachable!("only partitions have logs") };
         if state.next_offset() != log.applied_offset() {
             let what = format!("the state ends at offset {}, the log at {}", state.next_offset(), log.applied_offset());
@@ -76,7 +76,7 @@ impl Replaying {
     }
 
     /// Adds a group without a log of records.
-    pub(super) fn add_state(&mut self, group: FoundGroup) -> Result<(), Exit> {
+    pub(super) fn add_state(&mut self, group: RecoveredGroup) -> Result<(), Exit> {
         let machine = restore(&group)?.with_log(None);
         self.groups.insert(group.creation.group, (group, machine));
         Ok(())
@@ -188,7 +188,7 @@ impl Replaying {
 fn apply(
     now: Now,
     (build, poison): (&str, Option<&Bytes>),
-    found: &mut FoundGroup,
+    found: &mut RecoveredGroup,
     machine: &mut Machine,
     record: EntryRecord,
     location: EntryLocation,
@@ -219,7 +219,7 @@ fn apply(
                 };
                 if met.is_some() {
                     let build = Bytes::copy_from_slice(build.as_bytes());
-                    found.hold = Some(Hold { index, build, found: met });
+                    found.hold = Some(QuarantineState { index, build, found: met });
                     start.supply(index, term, Payload { context: record.context, data: record.data });
                     return Ok(());
                 }
@@ -238,7 +238,7 @@ fn apply(
 }
 
 /// The state from a checkpoint or a snapshot, or else the empty one.
-fn restore(group: &FoundGroup) -> Result<State, Exit> {
+fn restore(group: &RecoveredGroup) -> Result<State, Exit> {
     let kind = group.creation.machine;
     let state =
         group.restored.as_ref().map_or_else(|| State::empty(kind), |restored| State::restore(kind, &restored.machine));
@@ -252,10 +252,10 @@ fn restore(group: &FoundGroup) -> Result<State, Exit> {
     })
 }
 
-fn contradiction(group: &FoundGroup, what: &str) -> Exit {
+fn contradiction(group: &RecoveredGroup, what: &str) -> Exit {
     Exit::Damaged { file: file_of(group), offset: 0, what: format!("group {}: {what}", group.creation.group) }
 }
 
-fn file_of(group: &FoundGroup) -> String {
+fn file_of(group: &RecoveredGroup) -> String {
     group.restored.as_ref().map_or("wal".to_owned(), |restored| restored.file.path())
 }

@@ -13,7 +13,7 @@ use slog::Logger;
 use super::{
     RecoveryAttempt,
     checkpoints::{Candidate, Candidates},
-    found::{Found, FoundGroup},
+    found::{RecoveredGroup, RecoveredGroups},
     names_checkpoint,
 };
 use crate::{
@@ -33,8 +33,9 @@ use crate::{
     replication::group::{GroupStart, Payload},
 };
 
-/// A read-only scan of a data directory. [`Survey::poll`] must follow any number of calls of [`Survey::handle`].
-pub(crate) struct Survey {
+/// A read-only scan of a data directory. [`DirectoryScan::poll`] must follow any number of calls of
+/// [`DirectoryScan::handle`].
+pub(crate) struct DirectoryScan {
     wal: WalConfig,
     has_wal: bool,
     logger: Logger,
@@ -53,7 +54,7 @@ enum Stage {
 
 /// One replica as start-up would find it.
 #[derive(Debug)]
-pub(crate) struct SurveyedGroup {
+pub(crate) struct ScannedGroup {
     pub(crate) creation: GroupCreation,
     pub(crate) start: GroupStart,
     /// The state machine as of `start.applied`; `None`: it begins empty.
@@ -85,7 +86,7 @@ struct KeptOfGroup {
 
 impl KeptOfGroup {
     /// Records an entry, unless its index is already known.
-    fn take_in(&mut self, group: GroupId, index: LogIndex, term: Term, kind: EntryKind, payload: &Payload) {
+    fn add_record(&mut self, group: GroupId, index: LogIndex, term: Term, kind: EntryKind, payload: &Payload) {
         if group == GroupId::METADATA || kind != EntryKind::Normal {
             self.entries.entry(index).or_insert_with(|| KeptEntry { term, payload: payload.clone().detached() });
         } else if let Ok(header) = CommandHeader::decode(&payload.context) {
@@ -98,7 +99,7 @@ impl KeptOfGroup {
 }
 
 impl KeptEntries {
-    fn take_in(&mut self, recovered: &RecoveredRecord) {
+    fn add_record(&mut self, recovered: &RecoveredRecord) {
         match &recovered.record {
             WalRecord::Entry(entry) | WalRecord::Fill(entry) => {
                 let of_group = self.0.entry(entry.group).or_default();
@@ -108,7 +109,7 @@ impl KeptEntries {
                 }
                 if recovered.payload == PayloadState::Intact {
                     let payload = Payload { context: entry.context.clone(), data: entry.data.clone() };
-                    of_group.take_in(entry.group, entry.index, entry.term, entry.kind, &payload);
+                    of_group.add_record(entry.group, entry.index, entry.term, entry.kind, &payload);
                 }
             }
             WalRecord::Create { group, .. } | WalRecord::Destroy { group, .. } => drop(self.0.remove(group)),
@@ -122,7 +123,7 @@ impl KeptEntries {
     }
 }
 
-impl Survey {
+impl DirectoryScan {
     /// Starts a scan. Of the `wal` configuration, only the key matters.
     pub(crate) fn new(identity: &Identity, wal: WalConfig, logger: Logger) -> Self {
         let candidates = Box::new(Candidates::new(identity, logger.clone()));
@@ -150,7 +151,7 @@ impl Survey {
     /// # Errors
     ///
     /// The errors that start-up would report for this directory.
-    pub(crate) fn poll(&mut self, effects: &mut Effects) -> Result<Option<BTreeMap<GroupId, SurveyedGroup>>, Exit> {
+    pub(crate) fn poll(&mut self, effects: &mut Effects) -> Result<Option<BTreeMap<GroupId, ScannedGroup>>, Exit> {
         loop {
             self.stage = match std::mem::replace(&mut self.stage, Stage::Done) {
                 Stage::Checkpoints(mut candidates) => match candidates.poll(effects, &mut self.ids) {
@@ -168,13 +169,13 @@ impl Survey {
                     }
                     Ok(Progress::Done) if names_checkpoint(&recovery, &base) => {
                         for record in recovery.into_deferred_records() {
-                            self.kept.take_in(&record);
-                            base.found.take_in(record)?;
+                            self.kept.add_record(&record);
+                            base.found.add_record(record)?;
                         }
                         return Ok(Some(self.finish(base.found)));
                     }
                     Ok(Progress::Done) => {
-                        base.candidates.give_up();
+                        base.candidates.reject();
                         Stage::Checkpoints(Box::new(base.candidates))
                     }
                     Err(exit) => {
@@ -183,7 +184,7 @@ impl Survey {
                         if !is_damage || base.candidate.done().is_none() {
                             return Err(first);
                         }
-                        base.candidates.give_up();
+                        base.candidates.reject();
                         Stage::Checkpoints(Box::new(base.candidates))
                     }
                 },
@@ -195,38 +196,43 @@ impl Survey {
     fn begin_with(&mut self, candidates: Candidates, mut candidate: Candidate) -> Result<Stage, Exit> {
         self.kept = KeptEntries::default();
         let found = match &mut candidate.checkpoint {
-            Some(checkpoint) => Found::from_checkpoint(checkpoint, |file| candidates.has(file))?,
-            None => Found::default(),
+            Some(checkpoint) => RecoveredGroups::from_checkpoint(checkpoint, |file| candidates.has(file))?,
+            None => RecoveredGroups::default(),
         };
         slog::debug!(self.logger, "a directory is read"; "checkpoint" => candidate.done().map(|done| done.number.0));
         let recovery = Box::new(Recovery::new(self.wal, self.has_wal, candidate.base()));
         Ok(Stage::Wal { recovery, base: Box::new(RecoveryAttempt { candidates, candidate, found }) })
     }
 
-    fn read(&mut self, recovery: &mut Recovery, found: &mut Found, effects: &mut Effects) -> Result<Progress, Exit> {
+    fn read(
+        &mut self,
+        recovery: &mut Recovery,
+        found: &mut RecoveredGroups,
+        effects: &mut Effects,
+    ) -> Result<Progress, Exit> {
         let mut records: Vec<RecoveredRecord> = Vec::new();
         let progress = recovery.poll(effects, &mut self.ids, &mut records)?;
         for record in records {
-            self.kept.take_in(&record);
-            found.take_in(record)?;
+            self.kept.add_record(&record);
+            found.add_record(record)?;
         }
         Ok(progress)
     }
 
-    fn finish(&mut self, found: Found) -> BTreeMap<GroupId, SurveyedGroup> {
+    fn finish(&mut self, found: RecoveredGroups) -> BTreeMap<GroupId, ScannedGroup> {
         let mut kept = std::mem::take(&mut self.kept).0;
         let groups = found.groups.into_iter().map(|(id, mut group)| {
             let log = group.take_log();
-            let FoundGroup { creation, start, restored, inline, quarantine, .. } = group;
+            let RecoveredGroup { creation, start, restored, inline, quarantine, .. } = group;
             let mut of_group = kept.remove(&id).unwrap_or_default();
             // Add the checkpoint's entries last, so that the newer ones from the WAL take precedence.
             for entry in &inline {
-                of_group.take_in(id, entry.index, entry.term, entry.kind, &entry.payload);
+                of_group.add_record(id, entry.index, entry.term, entry.kind, &entry.payload);
             }
             let machine = restored.map(|restored| restored.machine);
             let KeptOfGroup { entries: kept, records } = of_group;
             let quarantine = quarantine.filter(|known| known.index > start.applied);
-            (id, SurveyedGroup { creation, start, machine, log, quarantine, kept, records })
+            (id, ScannedGroup { creation, start, machine, log, quarantine, kept, records })
         });
         groups.collect()
     }

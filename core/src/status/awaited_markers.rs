@@ -41,19 +41,19 @@ pub(crate) fn awaited_markers(broker: &Broker) -> Vec<AwaitedMarker> {
 /// The term in which this node leads the coordinator, if the transaction is decided but not complete.
 fn term_if_decided(broker: &Broker, coordinator: GroupId, producer: ProducerId, number: u64) -> Option<Term> {
     let term = broker.replicas.led_term(coordinator).filter(|_| broker.coordinators.runtime().leads(coordinator))?;
-    let is_it = |phase| matches!(phase, Phase::Ending(it) if (it.producer.id, it.number) == (producer, number));
+    let is_match = |phase| matches!(phase, Phase::Ending(it) if (it.producer.id, it.number) == (producer, number));
     broker
         .replicas
         .coordinator::<TransactionsState>(coordinator)?
         .iter()
-        .any(|(_, known)| is_it(known.phase))
+        .any(|(_, known)| is_match(known.phase))
         .then_some(term)
 }
 
 fn is_ready_for_marker(broker: &Broker, id: GroupId, replica: &Replica) -> bool {
-    !broker.process.is_distrusted()
+    !broker.process.is_halted()
         && !replica.is_paused()
-        && replica.group.takes_proposals()
+        && replica.group.accepts_proposals()
         && replica.group.applied() == replica.group.last_index()
         && broker.cluster.leader_of(&broker.replicas, id).is_some_and(|leader| leader.node == broker.config.node)
 }

@@ -164,14 +164,14 @@ fn measure_groups(broker: &Broker, families: &mut Vec<Family>) {
         .led_coordinators::<GroupsState>(&broker.replicas)
         .flat_map(|groups| groups.iter())
         .partition(has_members);
-    let (mut told, mut untold) = (0, 0);
+    let (mut reported, mut omitted) = (0, 0);
     for (name, group) in running.into_iter().chain(others) {
         let samples = 3 + group.offsets().iter().count();
-        if told + samples > GROUP_SAMPLES_MAX || name.as_str().len() > GROUP_LABEL_BYTES_MAX {
-            untold += 1;
+        if reported + samples > GROUP_SAMPLES_MAX || name.as_str().len() > GROUP_LABEL_BYTES_MAX {
+            omitted += 1;
             continue;
         }
-        told += samples;
+        reported += samples;
         let label = || [("group", Cow::Owned(name.as_str().to_owned()))];
         members.add(label(), group.member_count() as f64);
         rebalances.add(label(), f64::from(group.epoch()));
@@ -189,7 +189,7 @@ fn measure_groups(broker: &Broker, families: &mut Vec<Family>) {
                 Gauge,
                 "kauri_groups_left_out",
                 "Groups that are coordinated here and not told of one by one, because they are too many or their names too long.",
-                f64::from(untold),
+                f64::from(omitted),
             ),
         ]);
 }
@@ -202,17 +202,17 @@ fn measure_share_groups(broker: &Broker, families: &mut Vec<Family>) {
         ("kauri_share_group_pending_dead_letters", "Dead letters of a share group that are not in their topic yet."),
     ]
     .map(|(name, help)| Family::new(Gauge, name, help));
-    let (mut told, mut pending) = (0, 0);
+    let (mut reported, mut pending) = (0, 0);
     for (id, replica) in broker.replicas.iter().filter(|(_, replica)| replica.is_serving()) {
         let (Some(partition), Some((topic, index))) = (replica.partition(), broker.image().topic_of_group(*id)) else {
             continue;
         };
         for (group, state) in partition.state.shares().iter() {
             pending += state.letters().offsets();
-            if told >= GROUP_SAMPLES_MAX || group.as_str().len() > GROUP_LABEL_BYTES_MAX {
+            if reported >= GROUP_SAMPLES_MAX || group.as_str().len() > GROUP_LABEL_BYTES_MAX {
                 continue;
             }
-            told += by_partition.len();
+            reported += by_partition.len();
             let (lag, locked) =
                 (state.lag(partition.state.next_offset()), broker.share_groups.locked(&(*id, group.clone())));
             let values = [state.start().0.unsigned_abs(), lag, locked, state.letters().offsets()];

@@ -90,7 +90,7 @@ impl ConfigKind {
             }
             Double(min, max) => {
                 let number = value.strip_suffix(['d', 'D', 'f', 'F']).unwrap_or(value).parse::<f64>().ok()?;
-                (min..=max).contains(&number).then(|| as_java_prints(number))
+                (min..=max).contains(&number).then(|| format_like_java(number))
             }
             Choice(words) => words.contains(&value).then(|| value.to_owned()),
             Words(words) => {
@@ -105,7 +105,7 @@ impl ConfigKind {
 }
 
 /// Java's `Double.toString`: at least one decimal, and an exponent for very small and very large numbers.
-fn as_java_prints(number: f64) -> String {
+fn format_like_java(number: f64) -> String {
     if number == 0.0 || (1e-3..1e7).contains(&number.abs()) {
         return format!("{number:?}");
     }

@@ -288,10 +288,10 @@ mod tests {
 
     #[test]
     fn each_invalid_config_gets_its_own_error() {
-        let check = |change: fn(&mut NodeConfig), sentence: &str| {
+        let check = |change: fn(&mut NodeConfig), message: &str| {
             let mut config = three();
             change(&mut config);
-            assert_eq!(config.check().unwrap_err().to_string(), sentence);
+            assert_eq!(config.check().unwrap_err().to_string(), message);
         };
         check(|c| c.peers[2].node = NodeId(-3), "node ids start at 0, and -3 is below");
         check(|c| c.peers[2].node = NodeId(2), "node 2 is configured twice");

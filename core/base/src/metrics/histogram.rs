@@ -17,8 +17,8 @@ impl Histogram {
     ];
 
     pub fn record(&mut self, time: Duration) {
-        let place = Self::BOUNDS.partition_point(|bound| Duration::from_micros(*bound) < time);
-        self.counts[place] += 1;
+        let bucket = Self::BOUNDS.partition_point(|bound| Duration::from_micros(*bound) < time);
+        self.counts[bucket] += 1;
         self.sum = self.sum.saturating_add(time);
     }
 

@@ -24,11 +24,11 @@ struct ApiMetrics {
 
 impl Requests {
     /// Records a completed request.
-    pub fn answered(&mut self, api: ApiKey, time: Duration, bytes_in: usize, bytes_out: usize) {
-        let answered = self.by_api.entry(api).or_default();
-        answered.times.record(time);
-        answered.bytes_in += bytes_in as u64;
-        answered.bytes_out += bytes_out as u64;
+    pub fn record_request(&mut self, api: ApiKey, time: Duration, bytes_in: usize, bytes_out: usize) {
+        let metrics = self.by_api.entry(api).or_default();
+        metrics.times.record(time);
+        metrics.bytes_in += bytes_in as u64;
+        metrics.bytes_out += bytes_out as u64;
     }
 
     /// Records an error in one or more parts of a response.
@@ -43,12 +43,12 @@ impl Requests {
         let mut bytes_out = Family::new(Kind::Counter, "kauri_response_bytes_total", "Bytes of responses.");
         let mut errors =
             Family::new(Kind::Counter, "kauri_request_errors_total", "Responses that contained this error.");
-        for (api, answered) in &self.by_api {
+        for (api, metrics) in &self.by_api {
             let labels = || [("api", api.api().name.into())];
-            times.add_times(labels(), &answered.times);
-            bytes_in.add(labels(), answered.bytes_in as f64);
-            bytes_out.add(labels(), answered.bytes_out as f64);
-            for (error, count) in &answered.errors {
+            times.add_times(labels(), &metrics.times);
+            bytes_in.add(labels(), metrics.bytes_in as f64);
+            bytes_out.add(labels(), metrics.bytes_out as f64);
+            for (error, count) in &metrics.errors {
                 errors.add([("api", api.api().name.into()), ("error", (*error).into())], *count as f64);
             }
         }

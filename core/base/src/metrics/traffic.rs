@@ -31,7 +31,7 @@ impl Traffic {
     const INTERVALS: usize = TRAFFIC_INTERVALS as usize;
 
     /// Counts a completed request, with the sizes of its frame and of its response.
-    pub fn answered(&mut self, now: Now, api: ApiKey, time: Duration, bytes_in: usize, bytes_out: usize) {
+    pub fn record_request(&mut self, now: Now, api: ApiKey, time: Duration, bytes_in: usize, bytes_out: usize) {
         if api.api().records == CarriesRecords::InRequest {
             let interval = self.at(now.wall.0);
             interval.produced_bytes += bytes_in;

@@ -31,25 +31,25 @@ pub enum ConfigOperation {
 impl ConfigChange {
     /// Applies this change to the value `current`, without validating the result. `None` means the default.
     pub(super) fn value_after(&self, kind: ConfigKind, current: &str) -> Result<Option<String>, Refusal> {
-        let mut list: Vec<&str> = words_of(current).collect();
+        let mut list: Vec<&str> = list_items(current).collect();
         match &self.operation {
             ConfigOperation::Delete => return Ok(None),
             // Bound the input too: it goes into the log even if the resulting value is short.
             ConfigOperation::Set(text) | ConfigOperation::Append(text) | ConfigOperation::Subtract(text)
                 if text.len() > kind.bytes_max() =>
             {
-                return Err(Refusal::InvalidConfigValue(shown(&self.name)));
+                return Err(Refusal::InvalidConfigValue(truncated(&self.name)));
             }
             ConfigOperation::Set(value) => return Ok(Some(value.clone())),
             _ if !matches!(kind, ConfigKind::Words(_) | ConfigKind::List) => {
-                return Err(Refusal::NotAList(shown(&self.name)));
+                return Err(Refusal::NotAList(truncated(&self.name)));
             }
             ConfigOperation::Append(words) => {
                 let mut known: BTreeSet<&str> = list.iter().copied().collect();
-                list.extend(words_of(words).filter(|word| known.insert(word)));
+                list.extend(list_items(words).filter(|word| known.insert(word)));
             }
             ConfigOperation::Subtract(words) => {
-                let removed: BTreeSet<&str> = words_of(words).collect();
+                let removed: BTreeSet<&str> = list_items(words).collect();
                 list.retain(|word| !removed.contains(word));
             }
         }
@@ -96,7 +96,7 @@ impl TopicConfigs {
             match find(&change.name) {
                 Some(key) => configs.set(key, change.value_after(key.kind, self.value(key))?.as_deref())?,
                 None if change.operation == ConfigOperation::Delete => {}
-                None => return Err(Refusal::UnknownConfig(shown(&change.name))),
+                None => return Err(Refusal::UnknownConfig(truncated(&change.name))),
             }
         }
         Ok(configs)
@@ -104,11 +104,11 @@ impl TopicConfigs {
 }
 
 /// Truncates a refused name for the error message.
-pub(super) fn shown(name: &str) -> String {
+pub(super) fn truncated(name: &str) -> String {
     name.chars().take(100).collect()
 }
 
-fn words_of(list: &str) -> impl Iterator<Item = &str> {
+fn list_items(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|word| !word.is_empty())
 }
 

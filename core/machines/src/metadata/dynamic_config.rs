@@ -16,7 +16,7 @@ use kauri_base::{
 };
 
 use super::{
-    config_change::{ConfigChange, shown},
+    config_change::{ConfigChange, truncated},
     group_config,
     refusal::Refusal,
     topic_config::{self, ConfigKey, TopicDefaults},
@@ -148,7 +148,7 @@ impl DynamicConfigs {
     }
 
     pub(super) fn change(&mut self, node: Option<NodeId>, change: &ConfigChange) -> Result<(), Refusal> {
-        let key = find(&change.name).ok_or_else(|| Refusal::NotDynamic(shown(&change.name)))?;
+        let key = find(&change.name).ok_or_else(|| Refusal::NotDynamic(truncated(&change.name)))?;
         let current = self.get(node, key.name).or(key.of_topics().map(|key| key.default)).unwrap_or_default();
         match change.value_after(key.kind(), current)? {
             Some(value) => self.set(node, key, &value)?,

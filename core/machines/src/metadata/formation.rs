@@ -1,11 +1,13 @@
 //! Cluster formation: the one-time bootstrap of a new cluster.
 //!
-//! The configuration lists the nodes and the voters of the metadata group. The voter with the lowest id, the *minter*,
-//! asks every node whether it is empty and has the same configuration. When all confirm, it generates the cluster id
-//! and a formation record with every node's data directory. Each node persists the record before it sends or uses it.
+//! The configuration lists the nodes and the voters of the metadata group. The voter with the lowest id, the
+//! *initiator*, asks every node whether it is empty and has the same configuration. When all confirm, it generates the
+//! cluster id and a formation record with every node's data directory. Each node persists the record before it sends or
+//! uses it.
 //!
 //! Invariant: a data directory belongs to at most one cluster, for ever. An `Empty` response is a promise to the
-//! minter's current directory: the node then ignores a delayed record from an earlier, wiped directory of the minter.
+//! initiator's current directory: the node then ignores a delayed record from an earlier, wiped directory of the
+//! initiator.
 //!
 //! A wiped or new node, whose directory is not in the record, still adopts the cluster id. The metadata group must then
 //! admit it. A node that is configured to join never forms a cluster.
@@ -30,8 +32,8 @@ use kauri_log::identity::Identity;
 use super::creation::{GroupCreation, GroupMember};
 use crate::metadata::TopicConfigs;
 
-/// The retry interval of [`Message::Ask`].
-const ASK_INTERVAL: Duration = Duration::from_millis(200);
+/// The retry interval of [`Message::Probe`].
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval of warnings while the cluster has not formed.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -47,8 +49,8 @@ record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     enum Message {
         /// Asks whether the receiver is empty and has this configuration hash. `directory` is the sender's.
-        Ask { configuration: u64, directory: DirectoryId } = 1,
-        /// Confirms an `Ask`. `directory` is the sender's, and `to` the requester's.
+        Probe { configuration: u64, directory: DirectoryId } = 1,
+        /// Confirms a `Probe`. `directory` is the sender's, and `to` the requester's.
         Empty { configuration: u64, directory: DirectoryId, to: DirectoryId } = 2,
         /// The node with data directory `by` belongs to this cluster.
         Formed { by: DirectoryId, record: FormationRecord } = 3,
@@ -79,13 +81,13 @@ pub struct Formation {
     /// The configured nodes, and whether each is a voter of the metadata group.
     nodes: BTreeMap<NodeId, bool>,
     /// The node that forms the cluster: the voter with the lowest id. `None` if this node is configured to join.
-    minter: Option<NodeId>,
+    initiator: Option<NodeId>,
     /// Nodes that belong to a cluster and have sent a hello.
     contacts: BTreeSet<NodeId>,
     /// On the node that created the formation record: the nodes that have not confirmed it yet. Not persisted.
     unconfirmed: BTreeSet<NodeId>,
     state: State,
-    mint: Stream,
+    id_rng: Stream,
     steps: Vec<Step>,
 }
 
@@ -93,10 +95,10 @@ pub struct Formation {
 enum State {
     Empty {
         /// On the node that forms the cluster: the data directories of the nodes that responded in this round.
-        answers: BTreeMap<NodeId, DirectoryId>,
-        ask_at: Monotonic,
+        responses: BTreeMap<NodeId, DirectoryId>,
+        probe_at: Monotonic,
         /// The first round of requests has begun.
-        has_asked: bool,
+        has_probed: bool,
         warn_at: Monotonic,
         /// The data directory of the node that forms the cluster, once this node has responded `Empty` to it.
         promised: Option<DirectoryId>,
@@ -176,12 +178,12 @@ impl Formation {
     /// # Errors
     ///
     /// Fails if the stored formation record is damaged or from a newer build.
-    pub fn new(now: Now, config: &NodeConfig, identity: &Identity, mint: Stream) -> Result<Self, CodecError> {
+    pub fn new(now: Now, config: &NodeConfig, identity: &Identity, id_rng: Stream) -> Result<Self, CodecError> {
         let state = match identity.cluster {
             None => State::Empty {
-                answers: BTreeMap::new(),
-                ask_at: now.monotonic + if config.join.is_empty() { config.formation_delay } else { Duration::ZERO },
-                has_asked: false,
+                responses: BTreeMap::new(),
+                probe_at: now.monotonic + if config.join.is_empty() { config.formation_delay } else { Duration::ZERO },
+                has_probed: false,
                 warn_at: now.monotonic + WARNING_INTERVAL,
                 promised: None,
             },
@@ -192,11 +194,16 @@ impl Formation {
             directory: identity.directory,
             configuration: configuration_hash(config),
             nodes: config.peers.iter().map(|peer| (peer.node, peer.voter)).collect(),
-            minter: config.peers.iter().filter(|peer| peer.voter && config.join.is_empty()).map(|peer| peer.node).min(),
+            initiator: config
+                .peers
+                .iter()
+                .filter(|peer| peer.voter && config.join.is_empty())
+                .map(|peer| peer.node)
+                .min(),
             contacts: BTreeSet::new(),
             unconfirmed: BTreeSet::new(),
             state,
-            mint,
+            id_rng,
             steps: Vec::new(),
         })
     }
@@ -210,7 +217,7 @@ impl Formation {
     }
 
     /// The cluster was formed without this data directory.
-    pub fn came_later(&self) -> bool {
+    pub fn is_late_joiner(&self) -> bool {
         self.record().is_some_and(|record| !record.names(self.own, self.directory))
     }
 
@@ -228,7 +235,7 @@ impl Formation {
             State::Empty { .. } if !empty => {
                 self.contacts.insert(from);
             }
-            State::Empty { .. } if configuration != self.configuration && self.minter.is_some() => {
+            State::Empty { .. } if configuration != self.configuration && self.initiator.is_some() => {
                 self.steps.push(Step::Warn(format!(
                     "node {from} is configured with other nodes or voters than this one: no cluster forms until both agree"
                 )));
@@ -239,33 +246,33 @@ impl Formation {
 
     /// Resends this round's request to a peer that has just connected.
     pub fn peer_up(&mut self, node: NodeId) {
-        if matches!(self.state, State::Empty { has_asked: true, .. }) && self.nodes.contains_key(&node) {
-            let ask = Message::Ask { configuration: self.configuration, directory: self.directory };
-            self.steps.push(Step::Send { to: node, bytes: ask.encode() });
+        if matches!(self.state, State::Empty { has_probed: true, .. }) && self.nodes.contains_key(&node) {
+            let probe = Message::Probe { configuration: self.configuration, directory: self.directory };
+            self.steps.push(Step::Send { to: node, bytes: probe.encode() });
         }
     }
 
     /// Handles a peer's message. Returns true once, on the formation record's creator, when all nodes have the record.
     pub fn message(&mut self, from: NodeId, bytes: &[u8]) -> Result<bool, CodecError> {
         let message = Message::from_versioned(bytes, "a message about formation", VERSION)?;
-        let minter = self.minter;
+        let initiator = self.initiator;
         let own = self.directory;
         match (message, &mut self.state) {
-            (Message::Ask { .. }, State::Formed(record)) => {
+            (Message::Probe { .. }, State::Formed(record)) => {
                 let bytes = Message::Formed { by: own, record: record.clone() }.encode();
                 self.steps.push(Step::Send { to: from, bytes });
             }
-            (Message::Ask { configuration, directory }, State::Empty { promised, .. }) => {
-                if configuration == self.configuration && Some(from) == minter {
+            (Message::Probe { configuration, directory }, State::Empty { promised, .. }) => {
+                if configuration == self.configuration && Some(from) == initiator {
                     *promised = Some(directory);
                     let response = Message::Empty { configuration, directory: own, to: directory };
                     self.steps.push(Step::Send { to: from, bytes: response.encode() });
                 }
             }
-            (Message::Empty { configuration, directory, to }, State::Empty { answers, .. }) => {
+            (Message::Empty { configuration, directory, to }, State::Empty { responses, .. }) => {
                 if configuration == self.configuration && to == self.directory && self.nodes.contains_key(&from) {
-                    answers.insert(from, directory);
-                    self.mint_if_complete();
+                    responses.insert(from, directory);
+                    self.form_if_complete();
                 }
             }
             (Message::Formed { by, record }, State::Empty { promised, .. }) => {
@@ -275,7 +282,7 @@ impl Formation {
             (Message::Formed { .. }, State::Formed(_)) => {
                 return Ok(self.unconfirmed.remove(&from) && self.unconfirmed.is_empty());
             }
-            (Message::Ask { .. } | Message::Formed { .. }, State::Forming(_))
+            (Message::Probe { .. } | Message::Formed { .. }, State::Forming(_))
             | (Message::Empty { .. }, State::Forming(_) | State::Formed(_)) => {}
         }
         Ok(false)
@@ -283,22 +290,22 @@ impl Formation {
 
     /// Handles a formation record that a member of that cluster sent to this empty node.
     fn join(&mut self, record: FormationRecord, (from, by): (NodeId, DirectoryId), promised: Option<DirectoryId>) {
-        // Ignore a record from before the minter was wiped if this node has responded `Empty` to the minter since.
-        // Accept it only if the minter can no longer form a second cluster: either the minter itself sent the record,
-        // or this node was wiped too and the sender, which holds the record, will never respond `Empty`.
-        let minted_by = self.minter.and_then(|minter| record.member(minter)).map(|member| member.directory);
+        // Ignore a record from before the initiator was wiped if this node has responded `Empty` to the initiator
+        // since. Accept it only if the initiator can no longer form a second cluster: either the initiator itself sent
+        // the record, or this node was wiped too and the sender, which holds the record, will never respond `Empty`.
+        let initiated_by = self.initiator.and_then(|initiator| record.member(initiator)).map(|member| member.directory);
         let was_wiped = !record.names(self.own, self.directory);
-        let is_released = if Some(from) == self.minter { promised == Some(by) } else { was_wiped };
-        if promised.is_some() && minted_by != promised && !is_released {
+        let is_released = if Some(from) == self.initiator { promised == Some(by) } else { was_wiped };
+        if promised.is_some() && initiated_by != promised && !is_released {
             return;
         }
         self.form(record);
     }
 
-    fn mint_if_complete(&mut self) {
-        let State::Empty { answers, .. } = &self.state else { return };
+    fn form_if_complete(&mut self) {
+        let State::Empty { responses, .. } = &self.state else { return };
         let directory_of =
-            |node: NodeId| if node == self.own { Some(self.directory) } else { answers.get(&node).copied() };
+            |node: NodeId| if node == self.own { Some(self.directory) } else { responses.get(&node).copied() };
         let members: Option<Vec<GroupMember>> = self
             .nodes
             .iter()
@@ -322,7 +329,7 @@ impl Formation {
                 ));
                 return;
             }
-            let cluster = ClusterId(Uuid(self.mint.bytes16()));
+            let cluster = ClusterId(Uuid(self.id_rng.bytes16()));
             self.unconfirmed = self.nodes.keys().copied().filter(|node| *node != self.own).collect();
             self.form(FormationRecord { cluster, members });
         }
@@ -345,26 +352,26 @@ impl Formation {
     }
 
     pub fn poll(&mut self, now: Now) -> Vec<Step> {
-        // Every empty node sends `Ask`, in case it missed the formation record. Only the minter gets `Empty` back.
-        let mints = self.minter == Some(self.own);
-        if let State::Empty { answers, ask_at, has_asked, warn_at, .. } = &mut self.state
-            && *ask_at <= now.monotonic
+        // Every empty node sends `Probe`, in case it missed the formation record. Only the initiator gets `Empty` back.
+        let is_initiator = self.initiator == Some(self.own);
+        if let State::Empty { responses, probe_at, has_probed, warn_at, .. } = &mut self.state
+            && *probe_at <= now.monotonic
         {
-            (*ask_at, *has_asked) = (now.monotonic + ASK_INTERVAL, true);
+            (*probe_at, *has_probed) = (now.monotonic + PROBE_INTERVAL, true);
             if *warn_at <= now.monotonic {
                 *warn_at = now.monotonic + WARNING_INTERVAL;
                 self.steps.push(Step::StillWaiting);
             }
             // The responses of an incomplete round may be stale.
-            answers.clear();
-            let ask = Message::Ask { configuration: self.configuration, directory: self.directory }.encode();
+            responses.clear();
+            let probe = Message::Probe { configuration: self.configuration, directory: self.directory }.encode();
             let contacts = self.contacts.iter().filter(|node| !self.nodes.contains_key(node));
             for node in self.nodes.keys().chain(contacts).filter(|node| **node != self.own) {
-                self.steps.push(Step::Send { to: *node, bytes: ask.clone() });
+                self.steps.push(Step::Send { to: *node, bytes: probe.clone() });
             }
             // A single node needs no confirmations, but forms no cluster once an existing cluster has contacted it.
-            if mints && (self.nodes.len() > 1 || self.contacts.is_empty()) {
-                self.mint_if_complete();
+            if is_initiator && (self.nodes.len() > 1 || self.contacts.is_empty()) {
+                self.form_if_complete();
             }
         }
         std::mem::take(&mut self.steps)
@@ -372,7 +379,7 @@ impl Formation {
 
     pub fn next_deadline(&self) -> Option<Monotonic> {
         match &self.state {
-            State::Empty { ask_at, .. } => Some(*ask_at),
+            State::Empty { probe_at, .. } => Some(*probe_at),
             State::Forming(_) | State::Formed(_) => None,
         }
     }

@@ -128,12 +128,13 @@ impl World {
         self.poll(id);
     }
 
-    fn deliver(&mut self, place: usize, keep: bool) {
+    fn deliver(&mut self, position: usize, keep: bool) {
         if self.network.is_empty() {
             return;
         }
-        let place = place % self.network.len();
-        let (from, to, bytes) = if keep { self.network[place].clone() } else { self.network.remove(place).unwrap() };
+        let position = position % self.network.len();
+        let (from, to, bytes) =
+            if keep { self.network[position].clone() } else { self.network.remove(position).unwrap() };
         if let Some(node) = self.nodes.get_mut(&to) {
             node.formation.message(from, &bytes).unwrap();
             self.poll(to.0);
@@ -143,7 +144,7 @@ impl World {
     /// Runs without faults until the nodes are idle.
     fn settle(&mut self) {
         for _ in 0..20 {
-            self.now.monotonic = self.now.monotonic + ASK_INTERVAL;
+            self.now.monotonic = self.now.monotonic + PROBE_INTERVAL;
             let ids: Vec<i32> = self.nodes.keys().map(|node| node.0).collect();
             for id in &ids {
                 self.poll(*id);
@@ -199,18 +200,18 @@ fn nothing_forms_while_a_node_is_missing_or_configured_otherwise() {
 fn a_waiting_node_warns_periodically() {
     let (config, mut now) = (config(2, THREE), Now::default());
     let mut formation = start(&config, &identity(2, 2), now);
-    let mut told = 0;
-    for _ in 0..(WARNING_INTERVAL * 3).as_millis() / ASK_INTERVAL.as_millis() {
-        now.monotonic = now.monotonic + ASK_INTERVAL;
-        told += formation.poll(now).iter().filter(|step| **step == Step::StillWaiting).count();
+    let mut warnings = 0;
+    for _ in 0..(WARNING_INTERVAL * 3).as_millis() / PROBE_INTERVAL.as_millis() {
+        now.monotonic = now.monotonic + PROBE_INTERVAL;
+        warnings += formation.poll(now).iter().filter(|step| **step == Step::StillWaiting).count();
     }
-    assert_eq!(told, 3);
+    assert_eq!(warnings, 3);
 }
 
 #[test]
 fn a_record_that_was_not_durable_was_never_sent() {
     let mut world = World::new(THREE);
-    world.now.monotonic = world.now.monotonic + ASK_INTERVAL;
+    world.now.monotonic = world.now.monotonic + PROBE_INTERVAL;
     world.poll(1);
     while !world.network.is_empty() {
         world.deliver(0, false);
@@ -241,7 +242,7 @@ fn a_node_that_missed_the_record_gets_it_when_it_comes_back() {
 }
 
 #[test]
-fn a_node_that_every_message_missed_asks_for_the_record() {
+fn a_node_that_missed_every_message_requests_the_record() {
     let mut world = World::new(THREE);
     world.settle();
     let node = world.nodes.get_mut(&NodeId(3)).unwrap();
@@ -263,16 +264,16 @@ fn a_wiped_node_joins_the_existing_cluster() {
         assert_eq!(world.clusters(), before);
         let node = &world.nodes[&NodeId(id)];
         assert!(node.identity.cluster.is_some());
-        assert!(node.formation.came_later());
+        assert!(node.formation.is_late_joiner());
     }
-    assert!(!world.nodes[&NodeId(2)].formation.came_later());
+    assert!(!world.nodes[&NodeId(2)].formation.is_late_joiner());
     world.crash(1);
-    assert!(world.nodes[&NodeId(1)].formation.came_later(), "the node is still a late joiner after a restart");
+    assert!(world.nodes[&NodeId(1)].formation.is_late_joiner(), "the node is still a late joiner after a restart");
 }
 
 /// Node 1 is wiped after its formation record reached only node 2. Node 3 then responds `Empty` to the new node 1.
 #[test]
-fn a_wiped_minter_releases_promises_when_it_learns_of_the_cluster() {
+fn a_wiped_initiator_releases_promises_when_it_learns_of_the_cluster() {
     let mut world = World::new(&[(1, true), (2, true), (3, true)]);
     world.poll(1);
     while !world.network.is_empty() {
@@ -288,7 +289,7 @@ fn a_wiped_minter_releases_promises_when_it_learns_of_the_cluster() {
     let before = world.clusters();
     world.wipe(1);
     world.network.retain(|(_, to, _)| to.0 == 3);
-    world.now.monotonic = world.now.monotonic + ASK_INTERVAL;
+    world.now.monotonic = world.now.monotonic + PROBE_INTERVAL;
     world.poll(1);
     world.network.retain(|(from, to, _)| (from.0, to.0) == (1, 3));
     while !world.network.is_empty() {
@@ -305,11 +306,11 @@ proptest! {
         steps in proptest::collection::vec((0u8..12, 1i32..4, any::<u8>()), 0..120),
     ) {
         let mut world = World::new(THREE);
-        for (kind, id, place) in steps {
+        for (kind, id, position) in steps {
             world.now.monotonic = world.now.monotonic + Duration::from_millis(70);
             match kind {
-                0..=3 => world.deliver(place.into(), false),
-                4 => world.deliver(place.into(), true),
+                0..=3 => world.deliver(position.into(), false),
+                4 => world.deliver(position.into(), true),
                 5 | 6 => world.poll(id),
                 7 | 8 => world.sync(id),
                 9 => { world.network.pop_front(); }
@@ -317,7 +318,7 @@ proptest! {
                 _ => {
                     // A wiped node reconnects, so messages that it sent earlier are lost. Old messages to it may still
                     // arrive.
-                    if place % 8 == 0 {
+                    if position % 8 == 0 {
                         world.network.retain(|(from, _, _)| from.0 != id);
                         world.wipe(id);
                     }

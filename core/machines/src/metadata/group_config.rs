@@ -16,7 +16,7 @@ use kauri_base::{
 };
 
 use super::{
-    config_change::{ConfigChange, ConfigOperation, shown},
+    config_change::{ConfigChange, ConfigOperation, truncated},
     dynamic_config::DynamicConfigs,
     refusal::Refusal,
     security::Author,
@@ -387,7 +387,7 @@ impl<'a> GroupConfig<'a> {
                 Some(key) => key,
                 None if change.operation == ConfigOperation::Delete => continue,
                 None => {
-                    let message = format!("'{}' is not a group configuration", shown(&change.name));
+                    let message = format!("'{}' is not a group configuration", truncated(&change.name));
                     return Err(Refusal::InvalidGroupConfig(message));
                 }
             };
@@ -413,7 +413,7 @@ impl<'a> GroupConfig<'a> {
     fn check_bounds(self, key: &GroupKey, value: &str) -> Result<(), Refusal> {
         let (name, prefix) = (key.own.name, self.of_cluster(&DEAD_LETTER_PREFIX));
         if name == DEAD_LETTER_TOPIC && !value.is_empty() && !value.starts_with(prefix) {
-            return Err(must_be(name, &format!("a name that begins with '{}'", shown(prefix))));
+            return Err(must_be(name, &format!("a name that begins with '{}'", truncated(prefix))));
         }
         match &key.cluster {
             Some(keys) if self.clamped(keys, value) != value => {

@@ -339,7 +339,7 @@ impl MetadataImage {
         let is_full = bytes > 0 && !self.topics.bytes.has_room(owner, bytes, TOPICS_BYTES_MAX)
             || partitions > 0
                 && !self.topics.partitions.has_room(owner, partitions, self.nodes.len() * SHARED_PARTITIONS_PER_NODE);
-        if is_full && owner.is_some() { Err(Refusal::ShareFull) } else { Ok(()) }
+        if is_full && owner.is_some() { Err(Refusal::UserLimitReached) } else { Ok(()) }
     }
 }
 

@@ -179,9 +179,9 @@ impl Leaders {
     pub fn merge(&mut self, from: NodeId, message: &[u8], image: &MetadataImage) -> Result<Vec<GroupId>, CodecError> {
         let mut changed = Vec::new();
         for (group, leader) in decode(from, message)? {
-            let news = self.known.get(&group).is_none_or(|known| known.position() < leader.position());
+            let is_newer = self.known.get(&group).is_none_or(|known| known.position() < leader.position());
             let room = self.known.len() < CLUSTER_PARTITIONS_MAX || self.known.contains_key(&group);
-            if news && room && !image.is_deleted(group) {
+            if is_newer && room && !image.is_deleted(group) {
                 self.known.insert(group, leader);
                 self.generation += 1;
                 changed.push(group);
@@ -228,7 +228,7 @@ mod tests {
         nodes.iter().map(|node| NodeId(*node)).collect()
     }
 
-    fn tell(from: &[Bytes], sender: i32, to: &mut Leaders) -> Vec<GroupId> {
+    fn deliver(from: &[Bytes], sender: i32, to: &mut Leaders) -> Vec<GroupId> {
         let image = MetadataImage::empty();
         from.iter().flat_map(|message| to.merge(NodeId(sender), message, &image).unwrap()).collect()
     }
@@ -255,18 +255,18 @@ mod tests {
         let mut three = Leaders::new(NodeId(3));
         one.announce(GROUP, ReplicaId(1), Term(4), nodes(&[1, 2]), Vec::new());
         let first = one.take_delta();
-        assert_eq!(tell(&first, 1, &mut three), [GROUP]);
+        assert_eq!(deliver(&first, 1, &mut three), [GROUP]);
         assert_eq!(three.leader(GROUP).unwrap().node, NodeId(1));
         assert_eq!(three.leader(GROUP).unwrap().epoch(), LeaderEpoch(4));
 
         two.announce(GROUP, ReplicaId(1), Term(5), nodes(&[2]), Vec::new());
-        tell(&two.take_delta(), 2, &mut three);
+        deliver(&two.take_delta(), 2, &mut three);
         assert_eq!(three.leader(GROUP).unwrap().node, NodeId(2));
-        assert!(tell(&first, 1, &mut three).is_empty(), "an old message changes nothing");
+        assert!(deliver(&first, 1, &mut three).is_empty(), "an old message changes nothing");
         assert_eq!(three.leader(GROUP).unwrap().node, NodeId(2));
 
         // The deposed leader's node gets the gossip before its replica steps down.
-        tell(&two.digest(), 2, &mut one);
+        deliver(&two.digest(), 2, &mut one);
         one.announce(GROUP, ReplicaId(1), Term(4), nodes(&[1]), Vec::new());
         one.withdraw(GROUP, Term(4));
         assert_eq!(one.leader(GROUP).unwrap().node, NodeId(2));
@@ -281,8 +281,8 @@ mod tests {
         one.announce(GROUP, ReplicaId(1), Term(4), nodes(&[1]), Vec::new());
         let announced = one.take_delta();
         one.withdraw(GROUP, Term(4));
-        tell(&one.take_delta(), 1, &mut two);
-        tell(&announced, 1, &mut two);
+        deliver(&one.take_delta(), 1, &mut two);
+        deliver(&announced, 1, &mut two);
         assert_eq!(two.leader(GROUP), None, "messages may overtake each other");
         assert_eq!(two.record(GROUP).unwrap().epoch(), LeaderEpoch(4));
         assert!(one.digest().is_empty());
@@ -312,7 +312,7 @@ mod tests {
         let mut image = MetadataImage::empty();
         std::sync::Arc::make_mut(&mut image.deleted).insert(GROUP, GROUP);
         let mut two = Leaders::new(NodeId(2));
-        tell(&announced, 1, &mut two);
+        deliver(&announced, 1, &mut two);
         two.forget([GROUP]);
         assert_eq!(two.merge(NodeId(1), &announced[0], &image), Ok(Vec::new()));
         assert_eq!(two.record(GROUP), None);
@@ -327,7 +327,7 @@ mod tests {
         let digest = one.digest();
         assert_eq!(digest.len(), 2);
         let mut two = Leaders::new(NodeId(2));
-        assert_eq!(tell(&digest, 1, &mut two).len(), LEADER_RECORDS_MAX + 1);
+        assert_eq!(deliver(&digest, 1, &mut two).len(), LEADER_RECORDS_MAX + 1);
     }
 
     #[test]
@@ -341,7 +341,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_goes_backwards_and_all_agree_in_the_end(
+        fn gossip_is_monotonic_and_converges(
             // Leaders of growing terms on three nodes; messages arrive in any order, some twice, some never.
             steps in proptest::collection::vec((0usize..3, 0u64..3, any::<bool>()), 1..40),
             deliveries in proptest::collection::vec((any::<prop::sample::Index>(), 0usize..3), 0..80),

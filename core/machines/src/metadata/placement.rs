@@ -15,11 +15,11 @@ use kauri_base::{
     limits::{REPLICAS_MAX, TOPIC_PARTITIONS_MAX},
 };
 
-use super::{MetadataImage, Node, NodeIntent, Partition, Refusal, commands::Chosen};
+use super::{MetadataImage, Node, NodeIntent, Partition, Refusal, commands::Specified};
 
 /// The requested partition count and replication factor, or an explicit assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Demand(Kind, Chosen);
+pub struct Demand(Kind, Specified);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Kind {
@@ -29,22 +29,22 @@ enum Kind {
 
 impl Demand {
     pub fn numbers(partitions: i32, replication_factor: i16) -> Self {
-        Self(Kind::Numbers { partitions, replication_factor }, Chosen::Factor)
+        Self(Kind::Numbers { partitions, replication_factor }, Specified::Factor)
     }
 
     /// A request without a replication factor from the client; `replication_factor` is the default.
     pub fn default_factor(partitions: i32, replication_factor: i16) -> Self {
-        Self(Kind::Numbers { partitions, replication_factor }, Chosen::Nothing)
+        Self(Kind::Numbers { partitions, replication_factor }, Specified::Nothing)
     }
 
-    pub fn chosen(&self) -> Chosen {
+    pub fn chosen(&self) -> Specified {
         self.1
     }
 
     /// The nodes of each partition, as the client wants them, the preferred leader first.
     pub fn assigned<'a>(partitions: impl IntoIterator<Item = &'a [i32]>) -> Self {
         let nodes = |nodes: &[i32]| nodes.iter().map(|node| NodeId(*node)).collect();
-        Self(Kind::Assigned(partitions.into_iter().map(nodes).collect()), Chosen::Nodes)
+        Self(Kind::Assigned(partitions.into_iter().map(nodes).collect()), Specified::Nodes)
     }
 
     pub fn partitions(&self) -> i32 {
@@ -98,11 +98,11 @@ impl Placer {
 
     /// See [`place`].
     pub fn place(&mut self, demand: &Demand, spread: u64) -> Result<Vec<Vec<NodeId>>, Refusal> {
-        self.place_beside(&[], demand, spread)
+        self.place_additional(&[], demand, spread)
     }
 
     /// Places additional partitions of an existing topic.
-    pub fn place_beside(
+    pub fn place_additional(
         &mut self,
         existing: &[Partition],
         demand: &Demand,
@@ -142,16 +142,16 @@ fn assign(
                 nodes.sort_by_key(|node| node.id);
             }
             if factor == 0 || factor > nodes.len().min(REPLICAS_MAX) {
-                let asked = i32::from(*replication_factor);
+                let requested = i32::from(*replication_factor);
                 let is_closed = |node: &&Node| matches!(node.intent, NodeIntent::Cordoned | NodeIntent::Leaving);
                 let closed: Vec<&Node> = image.nodes().filter(|node| node.is_live()).filter(is_closed).collect();
                 if let Some(node) =
                     closed.first().filter(|_| (1..=REPLICAS_MAX.min(live + closed.len())).contains(&factor))
                 {
-                    return Err(Refusal::TooFewActiveNodes { asked, node: node.id });
+                    return Err(Refusal::TooFewActiveNodes { requested, node: node.id });
                 }
                 let live = i32::try_from(live + closed.len()).expect("a cluster has at most a thousand nodes");
-                return Err(Refusal::InvalidReplicationFactor { asked, live });
+                return Err(Refusal::InvalidReplicationFactor { requested, live });
             }
             let mut plan = Plan::new(&nodes, loads, spread);
             existing.iter().for_each(|partition| plan.count(partition));
@@ -213,9 +213,9 @@ impl Plan {
     fn new(candidates: &[&Node], loads: &BTreeMap<NodeId, (usize, usize)>, spread: u64) -> Self {
         let nodes: Vec<NodeId> = candidates.iter().map(|node| node.id).collect();
         let mut names = BTreeMap::new();
-        let racks = candidates.iter().enumerate().map(|(place, node)| match node.rack() {
-            None => place,
-            Some(rack) => *names.entry(rack).or_insert(place),
+        let racks = candidates.iter().enumerate().map(|(slot, node)| match node.rack() {
+            None => slot,
+            Some(rack) => *names.entry(rack).or_insert(slot),
         });
         let loads = || nodes.iter().map(|node| loads.get(node).copied().unwrap_or_default());
         Self {
@@ -231,9 +231,9 @@ impl Plan {
     /// Adds an existing partition to the topic's counts. The totals already include it.
     fn count(&mut self, partition: &Partition) {
         for (rank, replica) in partition.replicas.iter().enumerate() {
-            if let Some(place) = self.nodes.iter().position(|node| *node == replica.node) {
-                self.replicas[place].topic += 1;
-                self.leaders[place].topic += usize::from(rank == 0);
+            if let Some(slot) = self.nodes.iter().position(|node| *node == replica.node) {
+                self.replicas[slot].topic += 1;
+                self.leaders[slot].topic += usize::from(rank == 0);
             }
         }
     }
@@ -243,24 +243,24 @@ impl Plan {
         let number = self.partitions.len() as u64;
         let mut chosen: Vec<Slot> = Vec::with_capacity(factor);
         for _ in 0..factor {
-            let free = (0..self.nodes.len()).filter(|place| !chosen.contains(place));
-            let best = free.min_by_key(|&place| {
-                let shared = chosen.iter().filter(|other| self.racks[**other] == self.racks[place]).count();
-                let load = self.replicas[place];
+            let free = (0..self.nodes.len()).filter(|slot| !chosen.contains(slot));
+            let best = free.min_by_key(|&slot| {
+                let shared = chosen.iter().filter(|other| self.racks[**other] == self.racks[slot]).count();
+                let load = self.replicas[slot];
                 // Put the preferred leader on a node that leads few partitions, and the followers on nodes that lead
                 // many. The nodes that lead few then keep room for the next topic's leaders.
-                let leads = self.leaders[place].total;
+                let leads = self.leaders[slot].total;
                 let by_leaders = if chosen.is_empty() { leads } else { usize::MAX - leads };
-                (shared, load.topic, load.total, by_leaders, self.tie(number, place))
+                (shared, load.topic, load.total, by_leaders, self.tie(number, slot))
             });
             chosen.push(best.expect("there are at least as many nodes as replicas"));
         }
-        for &place in &chosen {
-            self.replicas[place].add();
+        for &slot in &chosen {
+            self.replicas[slot].add();
         }
         let first = (0..factor).min_by_key(|&rank| {
-            let place = chosen[rank];
-            (self.leaders[place].topic, self.leaders[place].total, self.tie(number, place))
+            let slot = chosen[rank];
+            (self.leaders[slot].topic, self.leaders[slot].total, self.tie(number, slot))
         });
         chosen.swap(0, first.expect("a partition has a replica"));
         self.leaders[chosen[0]].add();
@@ -276,7 +276,7 @@ impl Plan {
                     // An earlier step moved another replica of this partition, so the path is stale. Search again.
                     break;
                 }
-                let rank = self.partitions[partition].iter().position(|place| *place == from);
+                let rank = self.partitions[partition].iter().position(|slot| *slot == from);
                 let rank = rank.expect("the source node of a move has the replica");
                 self.partitions[partition][rank] = to;
                 self.replicas[from].remove();
@@ -292,8 +292,8 @@ impl Plan {
     /// Whether a replica can move between these nodes without reducing the spread over racks.
     fn may_move(&self, partition: &[Slot], from: Slot, to: Slot) -> bool {
         let in_rack = |rack: usize| {
-            let others = partition.iter().filter(|place| **place != from);
-            others.filter(|place| self.racks[**place] == rack).count()
+            let others = partition.iter().filter(|slot| **slot != from);
+            others.filter(|slot| self.racks[**slot] == rack).count()
         };
         partition.contains(&from) && !partition.contains(&to) && in_rack(self.racks[to]) <= in_rack(self.racks[from])
     }
@@ -302,23 +302,23 @@ impl Plan {
     fn uneven_replicas(&self) -> Option<Vec<Move>> {
         let mut held = vec![Vec::new(); self.nodes.len()];
         for (number, partition) in self.partitions.iter().enumerate() {
-            partition.iter().for_each(|place| held[*place].push(number));
+            partition.iter().for_each(|slot| held[*slot].push(number));
         }
-        let places = 0..self.nodes.len();
-        for from in places.clone() {
+        let slots = 0..self.nodes.len();
+        for from in slots.clone() {
             let is_end = |to: Slot| self.replicas[from].exceeds(self.replicas[to]);
-            if !places.clone().any(is_end) {
+            if !slots.clone().any(is_end) {
                 continue;
             }
             let mut reached: Vec<Option<(usize, Slot)>> = vec![None; self.nodes.len()];
             let mut queue = VecDeque::from([from]);
-            while let Some(place) = queue.pop_front() {
-                for &partition in &held[place] {
-                    for to in places.clone().filter(|to| *to != from) {
-                        if reached[to].is_some() || !self.may_move(&self.partitions[partition], place, to) {
+            while let Some(slot) = queue.pop_front() {
+                for &partition in &held[slot] {
+                    for to in slots.clone().filter(|to| *to != from) {
+                        if reached[to].is_some() || !self.may_move(&self.partitions[partition], slot, to) {
                             continue;
                         }
-                        reached[to] = Some((partition, place));
+                        reached[to] = Some((partition, slot));
                         if is_end(to) {
                             let steps = path(&reached, from, to).into_iter();
                             let step = |(partition, to): (usize, Slot)| {
@@ -340,7 +340,7 @@ impl Plan {
         for _ in 0..self.rounds() {
             let Some(path) = self.uneven_leaders() else { return };
             for (partition, to) in path {
-                let rank = self.partitions[partition].iter().position(|place| *place == to);
+                let rank = self.partitions[partition].iter().position(|slot| *slot == to);
                 let from = self.partitions[partition][0];
                 self.partitions[partition].swap(0, rank.expect("the new leader is a replica of the partition"));
                 self.leaders[from].remove();
@@ -358,13 +358,13 @@ impl Plan {
         for from in 0..self.nodes.len() {
             let mut reached: Vec<Option<(usize, Slot)>> = vec![None; self.nodes.len()];
             let mut queue = VecDeque::from([from]);
-            while let Some(place) = queue.pop_front() {
-                for &partition in &led[place] {
+            while let Some(slot) = queue.pop_front() {
+                for &partition in &led[slot] {
                     for &to in &self.partitions[partition][1..] {
                         if to == from || reached[to].is_some() {
                             continue;
                         }
-                        reached[to] = Some((partition, place));
+                        reached[to] = Some((partition, slot));
                         if self.leaders[from].exceeds(self.leaders[to]) {
                             return Some(path(&reached, from, to));
                         }
@@ -382,16 +382,16 @@ impl Plan {
     }
 
     /// Breaks ties differently for each partition, so that replica sets vary.
-    fn tie(&self, partition: u64, place: Slot) -> u64 {
+    fn tie(&self, partition: u64, slot: Slot) -> u64 {
         // The finalizer of SplitMix64.
-        let mut mixed = self.spread ^ (partition << 32) ^ place as u64;
+        let mut mixed = self.spread ^ (partition << 32) ^ slot as u64;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         mixed ^ (mixed >> 31)
     }
 
     fn into_assignment(self) -> Vec<Vec<NodeId>> {
-        let nodes = |places: &Vec<Slot>| places.iter().map(|place| self.nodes[*place]).collect();
+        let nodes = |slots: &Vec<Slot>| slots.iter().map(|slot| self.nodes[*slot]).collect();
         self.partitions.iter().map(nodes).collect()
     }
 }
@@ -417,11 +417,11 @@ impl Load {
 /// The steps that lead from `from` to `to`, the last one first.
 fn path(reached: &[Option<(usize, Slot)>], from: Slot, to: Slot) -> Vec<(usize, Slot)> {
     let mut steps = Vec::new();
-    let mut place = to;
-    while place != from {
-        let (partition, before) = reached[place].expect("every node on the path has a predecessor");
-        steps.push((partition, place));
-        place = before;
+    let mut slot = to;
+    while slot != from {
+        let (partition, before) = reached[slot].expect("every node on the path has a predecessor");
+        steps.push((partition, slot));
+        slot = before;
     }
     steps
 }

@@ -61,19 +61,19 @@ record! {
         #[error(
             "the topics of this user take their whole share of the cluster: delete some, add nodes, or create the topic as kauri-admin"
         )]
-        ShareFull = 46,
+        UserLimitReached = 46,
         #[error("the memory of the nodes holds {0} replicas of partitions: delete topics, add nodes, or raise `memory`")]
         NoMemoryForReplicas(u64) = 53,
         #[error(
-            "a replication factor of {asked} is not possible: {live} nodes are up, and at most {} replicas are allowed",
+            "a replication factor of {requested} is not possible: {live} nodes are up, and at most {} replicas are allowed",
             kauri_base::limits::REPLICAS_MAX
         )]
-        InvalidReplicationFactor { asked: i32, live: i32 } = 15,
+        InvalidReplicationFactor { requested: i32, live: i32 } = 15,
         /// Returned only by placement, on the node that received the request.
         #[error(
-            "a replication factor of {asked} is not possible while node {node} is cordoned or leaving: run `kauri node activate {node}`, or add a node"
+            "a replication factor of {requested} is not possible while node {node} is cordoned or leaving: run `kauri node activate {node}`, or add a node"
         )]
-        TooFewActiveNodes { node: NodeId, asked: i32 } = 47,
+        TooFewActiveNodes { node: NodeId, requested: i32 } = 47,
         #[error(
             "a replica assignment names each of its nodes once, all nodes are members, and all partitions have the same number of replicas"
         )]
@@ -214,7 +214,7 @@ impl Refusal {
             Self::InvalidSuccessor(_)
             | Self::ConfigsFull
             | Self::GroupConfigsFull
-            | Self::ShareFull
+            | Self::UserLimitReached
             | Self::NoMemoryForReplicas(_) => ErrorCode::PolicyViolation,
             Self::Promoted => ErrorCode::PolicyViolation,
             Self::SourceEpochTooHigh => ErrorCode::InvalidRequest,
@@ -248,7 +248,7 @@ mod tests {
             Refusal::UnknownTopic(TopicId(id)),
             Refusal::InvalidPartitions,
             Refusal::TooManyPartitions,
-            Refusal::InvalidReplicationFactor { asked: 3, live: 2 },
+            Refusal::InvalidReplicationFactor { requested: 3, live: 2 },
             Refusal::InvalidReplicaAssignment,
             Refusal::UnknownConfig("x".to_owned()),
             Refusal::InvalidConfigValue("y".to_owned()),
@@ -279,8 +279,8 @@ mod tests {
             Refusal::NodeLacksLevel { node, level: FeatureLevel(2) },
             Refusal::InvalidSuccessor(node),
             Refusal::ConfigsFull,
-            Refusal::ShareFull,
-            Refusal::TooFewActiveNodes { asked: 3, node },
+            Refusal::UserLimitReached,
+            Refusal::TooFewActiveNodes { requested: 3, node },
             Refusal::InvalidGroupConfig("c".to_owned()),
             Refusal::GroupConfigsFull,
             Refusal::OtherSource,

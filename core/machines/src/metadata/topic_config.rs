@@ -9,7 +9,7 @@ use kauri_base::codec::{Codec, CodecError, Decoder, Encode};
 pub use kauri_base::config::{ConfigKind, DescribedType};
 use kauri_protocol::records::TimestampType;
 
-use super::{config_change::shown, refusal::Refusal};
+use super::{config_change::truncated, refusal::Refusal};
 
 #[derive(Debug)]
 pub struct ConfigKey {
@@ -171,7 +171,7 @@ impl TopicConfigs {
     pub fn new<'a>(configs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, Refusal> {
         let mut checked = Self::default();
         for (name, value) in configs {
-            checked.set(find(name).ok_or_else(|| Refusal::UnknownConfig(shown(name)))?, Some(value))?;
+            checked.set(find(name).ok_or_else(|| Refusal::UnknownConfig(truncated(name)))?, Some(value))?;
         }
         Ok(checked)
     }
@@ -416,13 +416,13 @@ mod tests {
 
     #[test]
     fn the_error_for_an_invalid_value_lists_the_valid_ones() {
-        let said = |name, value| single(name, value).unwrap_err().to_string();
+        let error_of = |name, value| single(name, value).unwrap_err().to_string();
         assert_eq!(
-            said("retention.ms", "soon"),
+            error_of("retention.ms", "soon"),
             "the value of 'retention.ms' is not allowed: it must be a whole number from -1 to 9223372036854775807"
         );
         assert_eq!(
-            said("cleanup.policy", "shred"),
+            error_of("cleanup.policy", "shred"),
             "the value of 'cleanup.policy' is not allowed: it must be one or several of compact, delete, with commas between them"
         );
     }

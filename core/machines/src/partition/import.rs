@@ -9,7 +9,7 @@
 use bytes::Bytes;
 use kauri_base::{
     ids::{LeaderEpoch, Offset},
-    limits::{BATCH_SHARED_BYTES_MIN, UNPACKED_BYTES_MAX},
+    limits::{BATCH_SHARED_BYTES_MIN, DECOMPRESSED_BYTES_MAX},
     time::Wall,
 };
 use kauri_log::segment::AppliedBatch;
@@ -90,12 +90,12 @@ pub fn check_import(tag: ImportTag, records: &Bytes, leader_epoch: LeaderEpoch) 
 }
 
 /// Checks the checksums and records of the batches that [`check_import`] can frame. No limit of the topic applies,
-/// because the source has accepted them. Adds the decompressed bytes to `unpacked_bytes`.
-pub fn validate_import(records: Bytes, unpacked_bytes: &mut usize) -> Result<(), Invalid> {
+/// because the source has accepted them. Adds the decompressed bytes to `decompressed_bytes`.
+pub fn validate_import(records: Bytes, decompressed_bytes: &mut usize) -> Result<(), Invalid> {
     Batches::new(records).map_while(Result::ok).try_for_each(|batch| {
-        let mut left = UNPACKED_BYTES_MAX;
+        let mut left = DECOMPRESSED_BYTES_MAX;
         let result = batch.validate_crc().and_then(|()| batch.validate_sparse_records(&mut left));
-        *unpacked_bytes += UNPACKED_BYTES_MAX - left;
+        *decompressed_bytes += DECOMPRESSED_BYTES_MAX - left;
         result.map_err(|error| {
             let code = match error {
                 BatchError::ChecksumMismatch { .. } => ErrorCode::CorruptMessage,

@@ -19,7 +19,7 @@ pub use aborted::{Aborted, AbortedIndex};
 pub use compactions::Compactions;
 pub use epochs::LeaderEpochs;
 pub use import::{Imported, SEGMENT_OFFSETS, check_import, validate_import};
-pub use producers::{KnownProducer, Producers, Verdict};
+pub use producers::{KnownProducer, Producers, SequenceCheck};
 pub use refused::RefusedBatches;
 pub use state::{AppendOutcome, ApplyConfig, PartitionCommand, PartitionState};
 pub use validate::{Invalid, Rules, Valid, validate};

@@ -68,7 +68,7 @@ struct Batch {
 
 /// The result of checking a batch's epoch and sequence numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum SequenceCheck {
     Accept,
     /// The batch is already in the log at this offset.
     Duplicate {
@@ -78,8 +78,8 @@ pub enum Verdict {
     Reject(ErrorCode),
 }
 
-const OUT_OF_ORDER: Verdict = Verdict::Reject(ErrorCode::OutOfOrderSequenceNumber);
-const TOO_EARLY: Verdict = Verdict::Reject(ErrorCode::NotLeaderOrFollower);
+const OUT_OF_ORDER: SequenceCheck = SequenceCheck::Reject(ErrorCode::OutOfOrderSequenceNumber);
+const TOO_EARLY: SequenceCheck = SequenceCheck::Reject(ErrorCode::NotLeaderOrFollower);
 
 /// A summary of a producer's state, as in DescribeProducers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,31 +103,31 @@ impl Producers {
     }
 
     /// Checks the epoch and sequence numbers of an idempotent batch, and records a sequence gap.
-    pub fn judge(&mut self, producer: Producer, last_sequence: i32, stamp: Wall, term: Term) -> Verdict {
+    pub fn check_batch(&mut self, producer: Producer, last_sequence: i32, stamp: Wall, term: Term) -> SequenceCheck {
         let Some(known) = self.by_id.get(&ProducerId(producer.id)) else {
             return if producer.base_sequence == 0 {
-                Verdict::Accept
+                SequenceCheck::Accept
             } else {
-                self.judge_gap(producer, stamp, term, Verdict::Accept)
+                self.check_gap(producer, stamp, term, SequenceCheck::Accept)
             };
         };
         let epoch = ProducerEpoch(producer.epoch);
         if epoch < known.epoch {
             sometimes!(ProducerFenced);
-            return Verdict::Reject(ErrorCode::InvalidProducerEpoch);
+            return SequenceCheck::Reject(ErrorCode::InvalidProducerEpoch);
         }
         if epoch > known.epoch {
             return if producer.base_sequence == 0 {
-                Verdict::Accept
+                SequenceCheck::Accept
             } else {
-                self.judge_gap(producer, stamp, term, OUT_OF_ORDER)
+                self.check_gap(producer, stamp, term, OUT_OF_ORDER)
             };
         }
         let same =
             |batch: &&Batch| batch.first_sequence == producer.base_sequence && batch.last_sequence == last_sequence;
         if let Some(batch) = known.batches.iter().find(same) {
             sometimes!(DuplicateRecognised);
-            return Verdict::Duplicate { base_offset: batch.base_offset, log_append_time: batch.log_append_time };
+            return SequenceCheck::Duplicate { base_offset: batch.base_offset, log_append_time: batch.log_append_time };
         }
         let last = known.batches.back().expect("a tracked producer has at least one batch");
         let expected = if last.last_sequence == i32::MAX { 0 } else { last.last_sequence + 1 };
@@ -135,16 +135,22 @@ impl Producers {
             if expected <= last.first_sequence {
                 sometimes!(SequenceWrapped);
             }
-            Verdict::Accept
+            SequenceCheck::Accept
         } else if is_ahead(producer.base_sequence, expected) {
-            self.judge_gap(producer, stamp, term, OUT_OF_ORDER)
+            self.check_gap(producer, stamp, term, OUT_OF_ORDER)
         } else {
             OUT_OF_ORDER
         }
     }
 
     /// Checks a batch after a sequence gap. Returns `final_verdict` once enough retries show that the gap is final.
-    fn judge_gap(&mut self, producer: Producer, stamp: Wall, term: Term, final_verdict: Verdict) -> Verdict {
+    fn check_gap(
+        &mut self,
+        producer: Producer,
+        stamp: Wall,
+        term: Term,
+        final_verdict: SequenceCheck,
+    ) -> SequenceCheck {
         let (epoch, sequence) = (ProducerEpoch(producer.epoch), producer.base_sequence);
         let new = Gap { epoch, sequence, refusals: 0, behind: 0, term, last: stamp };
         let gap = self.gaps.entry(ProducerId(producer.id)).or_insert(new);
@@ -218,11 +224,11 @@ impl Producers {
         });
     }
 
-    /// Evicts the oldest producer if there are over [`PRODUCERS_MAX`]. `is_spared` must exempt fewer than that many.
-    pub fn forget_surplus(&mut self, is_spared: impl Fn(ProducerId) -> bool) {
+    /// Evicts the oldest producer if there are over [`PRODUCERS_MAX`]. `is_pinned` must exempt fewer than that many.
+    pub fn evict_excess(&mut self, is_pinned: impl Fn(ProducerId) -> bool) {
         if self.by_id.len() > PRODUCERS_MAX {
             let oldest =
-                *self.by_age.iter().find(|(_, id)| !is_spared(*id)).expect("some producer has no open transaction");
+                *self.by_age.iter().find(|(_, id)| !is_pinned(*id)).expect("some producer has no open transaction");
             self.by_age.remove(&oldest);
             self.by_id.remove(&oldest.1);
         }
@@ -233,11 +239,11 @@ impl Producers {
     }
 
     /// Forgets producers whose last batch was stamped before `before`.
-    pub fn expire(&mut self, before: Wall, is_spared: impl Fn(ProducerId) -> bool) {
+    pub fn expire(&mut self, before: Wall, is_pinned: impl Fn(ProducerId) -> bool) {
         self.gaps.retain(|_, gap| gap.last >= before);
         let by_age = &mut self.by_age;
         self.by_id.retain(|id, state| {
-            let keep = state.last >= before || is_spared(*id);
+            let keep = state.last >= before || is_pinned(*id);
             if !keep && let Some(batch) = state.batches.back() {
                 sometimes!(ProducerExpired);
                 by_age.remove(&(batch.base_offset, *id));
@@ -327,19 +333,19 @@ mod tests {
         producers
     }
 
-    fn duplicate_at(offset: i64) -> Verdict {
-        Verdict::Duplicate { base_offset: Offset(offset), log_append_time: None }
+    fn duplicate_at(offset: i64) -> SequenceCheck {
+        SequenceCheck::Duplicate { base_offset: Offset(offset), log_append_time: None }
     }
 
     impl Producers {
         /// Judges a batch of one record that is sent at 1000.
-        fn judge_one(&mut self, epoch: i16, sequence: i32) -> Verdict {
-            self.judge(producer(epoch, sequence), sequence, Wall(1000), Term(1))
+        fn check_one(&mut self, epoch: i16, sequence: i32) -> SequenceCheck {
+            self.check_batch(producer(epoch, sequence), sequence, Wall(1000), Term(1))
         }
 
         /// Retries a batch while the error is retriable. Returns the number of retries and the final verdict.
-        fn judge_at_last(&mut self, epoch: i16, sequence: i32) -> (usize, Verdict) {
-            let verdicts = (0..).map(|attempt| (attempt, self.judge_one(epoch, sequence)));
+        fn check_until_final(&mut self, epoch: i16, sequence: i32) -> (usize, SequenceCheck) {
+            let verdicts = (0..).map(|attempt| (attempt, self.check_one(epoch, sequence)));
             verdicts.into_iter().find(|(_, verdict)| *verdict != TOO_EARLY).expect("retries end with a final result")
         }
     }
@@ -347,8 +353,8 @@ mod tests {
     #[test]
     fn an_unknown_producer_may_start_at_any_sequence_after_retries() {
         let mut producers = Producers::default();
-        assert_eq!(producers.judge_one(0, 0), Verdict::Accept);
-        assert_eq!(producers.judge_at_last(0, 17), (3, Verdict::Accept));
+        assert_eq!(producers.check_one(0, 0), SequenceCheck::Accept);
+        assert_eq!(producers.check_until_final(0, 17), (3, SequenceCheck::Accept));
     }
 
     #[test]
@@ -356,70 +362,70 @@ mod tests {
         let mut producers = Producers::default();
         // Another node refused sequences 0 to 3; the client still has 4 to 7 in flight.
         for sequence in [4, 5, 6, 7] {
-            assert_eq!(producers.judge_one(0, sequence), TOO_EARLY);
+            assert_eq!(producers.check_one(0, sequence), TOO_EARLY);
         }
         for sequence in [0, 4, 5] {
-            assert_eq!(producers.judge_one(0, sequence), Verdict::Accept);
+            assert_eq!(producers.check_one(0, sequence), SequenceCheck::Accept);
             producers.wrote(producer(0, sequence), sequence.max(3), Offset(sequence.into()), Wall(0), None, Offset(0));
         }
         // Now the producer is known, and 6 is missing.
-        assert_eq!([7, 8, 7, 9].map(|sequence| producers.judge_one(0, sequence)), [TOO_EARLY; 4]);
-        assert_eq!(producers.judge_one(0, 6), Verdict::Accept);
+        assert_eq!([7, 8, 7, 9].map(|sequence| producers.check_one(0, sequence)), [TOO_EARLY; 4]);
+        assert_eq!(producers.check_one(0, 6), SequenceCheck::Accept);
     }
 
     #[test]
     fn a_persistent_sequence_gap_is_out_of_order() {
         let mut producers = after(&[0, 1]);
-        assert_eq!(producers.judge_at_last(3, 3), (3, OUT_OF_ORDER));
-        assert_eq!(producers.judge_one(3, 9), TOO_EARLY, "a batch after the gap is retriable");
-        assert_eq!(producers.judge_one(3, 3), OUT_OF_ORDER);
-        assert_eq!(producers.judge_one(3, 2), Verdict::Accept);
+        assert_eq!(producers.check_until_final(3, 3), (3, OUT_OF_ORDER));
+        assert_eq!(producers.check_one(3, 9), TOO_EARLY, "a batch after the gap is retriable");
+        assert_eq!(producers.check_one(3, 3), OUT_OF_ORDER);
+        assert_eq!(producers.check_one(3, 2), SequenceCheck::Accept);
     }
 
     #[test]
-    fn a_producer_whose_batches_expire_one_after_the_other_is_told_of_the_gap() {
+    fn a_sequence_gap_is_reported_when_successive_batches_expire() {
         for mut producers in [Producers::default(), after(&[0])] {
-            let verdicts: Vec<Verdict> = (17..24).map(|sequence| producers.judge_one(3, sequence)).collect();
+            let verdicts: Vec<SequenceCheck> = (17..24).map(|sequence| producers.check_one(3, sequence)).collect();
             assert_eq!(verdicts, [&[TOO_EARLY; 1 + PRODUCER_BATCHES][..], &[OUT_OF_ORDER]].concat());
-            assert_eq!(producers.judge_one(4, 0), Verdict::Accept);
+            assert_eq!(producers.check_one(4, 0), SequenceCheck::Accept);
         }
     }
 
     #[test]
     fn leader_changes_that_stop_only_the_first_batch_do_not_make_the_gap_final() {
         let mut producers = Producers::default();
-        assert_eq!(producers.judge_one(3, 17), TOO_EARLY);
+        assert_eq!(producers.check_one(3, 17), TOO_EARLY);
         for (term, later) in (2..6).flat_map(|term| (18..22).map(move |later| (Term(term), later))) {
-            assert_eq!(producers.judge(producer(3, later), later, Wall(1000), term), TOO_EARLY);
+            assert_eq!(producers.check_batch(producer(3, later), later, Wall(1000), term), TOO_EARLY);
         }
-        assert_eq!(producers.judge_at_last(3, 17), (2, Verdict::Accept));
+        assert_eq!(producers.check_until_final(3, 17), (2, SequenceCheck::Accept));
     }
 
     #[test]
     fn an_older_epoch_is_fenced() {
-        assert_eq!(after(&[0]).judge_one(2, 1), Verdict::Reject(ErrorCode::InvalidProducerEpoch));
+        assert_eq!(after(&[0]).check_one(2, 1), SequenceCheck::Reject(ErrorCode::InvalidProducerEpoch));
     }
 
     #[test]
     fn a_newer_epoch_begins_at_zero() {
-        assert_eq!(after(&[0, 1]).judge_one(4, 0), Verdict::Accept);
-        assert_eq!(after(&[0, 1]).judge_at_last(4, 2), (3, OUT_OF_ORDER));
+        assert_eq!(after(&[0, 1]).check_one(4, 0), SequenceCheck::Accept);
+        assert_eq!(after(&[0, 1]).check_until_final(4, 2), (3, OUT_OF_ORDER));
     }
 
     #[test]
     fn the_next_sequence_is_accepted() {
-        assert_eq!(after(&[0, 1]).judge(producer(3, 2), 9, Wall(0), Term(1)), Verdict::Accept);
+        assert_eq!(after(&[0, 1]).check_batch(producer(3, 2), 9, Wall(0), Term(1)), SequenceCheck::Accept);
     }
 
     #[test]
     fn the_last_five_batches_are_recognised_and_older_ones_are_out_of_order() {
         let mut producers = after(&[0, 1, 2, 3, 4, 5]);
         for sequence in 1..=5 {
-            assert_eq!(producers.judge_one(3, sequence), duplicate_at(100 + i64::from(sequence)));
+            assert_eq!(producers.check_one(3, sequence), duplicate_at(100 + i64::from(sequence)));
         }
-        assert_eq!(producers.judge_one(3, 0), OUT_OF_ORDER);
+        assert_eq!(producers.check_one(3, 0), OUT_OF_ORDER);
         assert_eq!(
-            producers.judge(producer(3, 4), 5, Wall(0), Term(1)),
+            producers.check_batch(producer(3, 4), 5, Wall(0), Term(1)),
             OUT_OF_ORDER,
             "another sequence range is not a duplicate"
         );
@@ -439,25 +445,28 @@ mod tests {
         for sequence in 0..50 {
             let verdict =
                 if sequence >= 10 && sequence % 10 >= 5 { duplicate_at(sequence.into()) } else { OUT_OF_ORDER };
-            assert_eq!(producers.judge_one(0, sequence), verdict, "{sequence}");
+            assert_eq!(producers.check_one(0, sequence), verdict, "{sequence}");
         }
     }
 
     #[test]
     fn sequences_wrap_from_the_largest_to_zero() {
-        assert_eq!(after(&[i32::MAX - 1, i32::MAX]).judge(producer(3, 0), 4, Wall(0), Term(1)), Verdict::Accept);
-        assert_eq!(after(&[i32::MAX - 1, i32::MAX]).judge_one(3, 1), TOO_EARLY);
+        assert_eq!(
+            after(&[i32::MAX - 1, i32::MAX]).check_batch(producer(3, 0), 4, Wall(0), Term(1)),
+            SequenceCheck::Accept
+        );
+        assert_eq!(after(&[i32::MAX - 1, i32::MAX]).check_one(3, 1), TOO_EARLY);
         let mut producers = Producers::default();
         // A batch that wraps inside: its last sequence is small.
         producers.wrote(producer(0, i32::MAX), 1, Offset(0), Wall(0), None, Offset(0));
-        assert_eq!(producers.judge_one(0, 2), Verdict::Accept);
-        assert_eq!(producers.judge(producer(0, i32::MAX), 1, Wall(0), Term(1)), duplicate_at(0));
+        assert_eq!(producers.check_one(0, 2), SequenceCheck::Accept);
+        assert_eq!(producers.check_batch(producer(0, i32::MAX), 1, Wall(0), Term(1)), duplicate_at(0));
     }
 
     #[test]
     fn silent_producers_expire() {
         let mut producers = after(&[0, 1]);
-        producers.judge(producer(3, 9), 9, Wall(101), Term(1));
+        producers.check_batch(producer(3, 9), 9, Wall(101), Term(1));
         producers.expire(Wall(101), |_| false);
         assert_eq!(producers.len(), 1, "the producer last wrote at 101");
         producers.expire(Wall(102), |_| true);
@@ -471,17 +480,17 @@ mod tests {
     struct Model(Vec<(i16, i32, i32, i64)>);
 
     impl Model {
-        fn judge(&self, epoch: i16, first: i32, last: i32) -> Verdict {
-            let Some(&(newest, _, end, _)) = self.0.last() else { return Verdict::Accept };
+        fn check_batch(&self, epoch: i16, first: i32, last: i32) -> SequenceCheck {
+            let Some(&(newest, _, end, _)) = self.0.last() else { return SequenceCheck::Accept };
             let recent: Vec<_> = self.0.iter().rev().take_while(|b| b.0 == newest).take(5).collect();
             if epoch < newest {
-                Verdict::Reject(ErrorCode::InvalidProducerEpoch)
+                SequenceCheck::Reject(ErrorCode::InvalidProducerEpoch)
             } else if epoch > newest {
-                if first == 0 { Verdict::Accept } else { OUT_OF_ORDER }
+                if first == 0 { SequenceCheck::Accept } else { OUT_OF_ORDER }
             } else if let Some(batch) = recent.iter().find(|b| (b.1, b.2) == (first, last)) {
                 duplicate_at(batch.3)
             } else if i64::from(first) == (i64::from(end) + 1) % (1 << 31) {
-                Verdict::Accept
+                SequenceCheck::Accept
             } else {
                 OUT_OF_ORDER
             }
@@ -501,12 +510,13 @@ mod tests {
                 let first = ((next + back).rem_euclid(1 << 31)) as i32;
                 let first = if epoch > model.0.last().map_or(0, |b| b.0) && back == 0 { 0 } else { first };
                 let last = ((i64::from(first) + records) % (1 << 31)) as i32;
-                let attempts = std::iter::repeat_with(|| producers.judge(producer(epoch, first), last, Wall(0), Term(1)));
+                let attempts =
+                    std::iter::repeat_with(|| producers.check_batch(producer(epoch, first), last, Wall(0), Term(1)));
                 // A batch after an abandoned one needs a few more attempts.
                 let verdict = attempts.take(4 + PRODUCER_BATCHES).find(|verdict| *verdict != TOO_EARLY);
                 let verdict = verdict.expect("retries end with a final result");
-                prop_assert_eq!(verdict, model.judge(epoch, first, last));
-                if verdict == Verdict::Accept {
+                prop_assert_eq!(verdict, model.check_batch(epoch, first, last));
+                if verdict == SequenceCheck::Accept {
                     producers.wrote(producer(epoch, first), last, Offset(offset), Wall(offset), None, Offset(0));
                     model.0.push((epoch, first, last, offset));
                     next = i64::from(last) + 1;

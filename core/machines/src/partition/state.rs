@@ -16,7 +16,7 @@ use kauri_protocol::{
 use kauri_replication::command::{ApplyOutput, Entry, StateMachine};
 
 use super::{
-    Aborted, AbortedIndex, Compactions, Imported, LeaderEpochs, Producers, Verdict, WriteTimes,
+    Aborted, AbortedIndex, Compactions, Imported, LeaderEpochs, Producers, SequenceCheck, WriteTimes,
     aborted::marker_batch,
     share::{ShareCommand, ShareStates, Span},
 };
@@ -203,7 +203,7 @@ impl PartitionState {
 
     /// Whether [`PartitionCommand::ExpireProducers`] would forget anything if it were stamped `now`.
     pub fn has_idle_producers(&self, before: Wall, now: Wall) -> bool {
-        self.producers.iter().any(|producer| producer.last < before && !is_spared(&self.transactions, producer.id))
+        self.producers.iter().any(|producer| producer.last < before && !is_pinned(&self.transactions, producer.id))
             || self.transactions.has_markers_before(markers_before(before, now))
     }
 
@@ -254,12 +254,12 @@ impl PartitionState {
         let log_append_time = config.log_append_time.then_some(entry.header.stamp);
         let idempotent = header.producer.id >= 0;
         if idempotent {
-            match self.judge(&header, entry) {
-                Verdict::Accept => {}
-                Verdict::Duplicate { base_offset, log_append_time } => {
+            match self.check_batch(&header, entry) {
+                SequenceCheck::Accept => {}
+                SequenceCheck::Duplicate { base_offset, log_append_time } => {
                     return Ok(self.outcome(base_offset, log_append_time));
                 }
-                Verdict::Reject(error) => return Err(error),
+                SequenceCheck::Reject(error) => return Err(error),
             }
         }
         let base_offset = self.next_offset;
@@ -291,7 +291,7 @@ impl PartitionState {
                     self.first_unstable = Some(first);
                 }
             }
-            self.producers.forget_surplus(|producer| self.transactions.get(producer).is_some());
+            self.producers.evict_excess(|producer| self.transactions.get(producer).is_some());
         }
         self.next_offset = base_offset.plus(records);
         if max_timestamp < 0 {
@@ -345,45 +345,50 @@ impl PartitionState {
     }
 
     /// Checks a batch with a producer id: its epoch, whether it is a duplicate, its transaction, its sequence.
-    fn judge(&mut self, header: &BatchHeader, entry: &Entry) -> Verdict {
+    fn check_batch(&mut self, header: &BatchHeader, entry: &Entry) -> SequenceCheck {
         let producer = ProducerIdentity::new(header.producer.id, header.producer.epoch);
         if self.transactions.is_fenced(producer) {
-            return Verdict::Reject(ErrorCode::InvalidProducerEpoch);
+            return SequenceCheck::Reject(ErrorCode::InvalidProducerEpoch);
         }
         let open = self.transactions.get(producer.id);
-        let verdict = self.producers.judge(header.producer, header.last_sequence(), entry.header.stamp, entry.term);
+        let verdict =
+            self.producers.check_batch(header.producer, header.last_sequence(), entry.header.stamp, entry.term);
         let Some(tag) = entry.header.transaction else {
-            let interrupts = open.is_some() && verdict == Verdict::Accept;
-            return if interrupts { Verdict::Reject(ErrorCode::InvalidTxnState) } else { verdict };
+            let interrupts = open.is_some() && verdict == SequenceCheck::Accept;
+            return if interrupts { SequenceCheck::Reject(ErrorCode::InvalidTxnState) } else { verdict };
         };
         // Compare transaction numbers: after a restore, a stale open transaction may have the same epoch and sequences.
         let first = open.filter(|open| open.tag.number == tag.number).map(|open| open.written);
         match verdict {
-            Verdict::Reject(ErrorCode::InvalidProducerEpoch) => verdict,
+            SequenceCheck::Reject(ErrorCode::InvalidProducerEpoch) => verdict,
             // The match is from an earlier, possibly aborted transaction. Kafka would acknowledge and lose the new
             // batch.
-            Verdict::Duplicate { base_offset, .. }
+            SequenceCheck::Duplicate { base_offset, .. }
                 if !self.transactions.has_ended(producer.id, tag.number)
                     && first.is_none_or(|first| base_offset < first) =>
             {
-                Verdict::Reject(ErrorCode::OutOfOrderSequenceNumber)
+                SequenceCheck::Reject(ErrorCode::OutOfOrderSequenceNumber)
             }
-            Verdict::Duplicate { .. } => verdict,
-            Verdict::Accept | Verdict::Reject(_) => match self.transactions.admit(producer.id, tag.number) {
-                Err(error) => Verdict::Reject(error),
-                Ok(()) if first.is_some() || verdict != Verdict::Accept => verdict,
-                Ok(()) if self.aborted.is_full() => Verdict::Reject(ErrorCode::PolicyViolation),
-                // Each transaction of version 2 has its own epoch, so its first batch has sequence 0 (KIP-890).
-                Ok(()) if tag.version >= 2 && header.producer.base_sequence != 0 && !self.knows(producer) => {
-                    Verdict::Reject(ErrorCode::OutOfOrderSequenceNumber)
+            SequenceCheck::Duplicate { .. } => verdict,
+            SequenceCheck::Accept | SequenceCheck::Reject(_) => {
+                match self.transactions.admit(producer.id, tag.number) {
+                    Err(error) => SequenceCheck::Reject(error),
+                    Ok(()) if first.is_some() || verdict != SequenceCheck::Accept => verdict,
+                    Ok(()) if self.aborted.is_full() => SequenceCheck::Reject(ErrorCode::PolicyViolation),
+                    // Each transaction of version 2 has its own epoch, so its first batch has sequence 0 (KIP-890).
+                    Ok(())
+                        if tag.version >= 2 && header.producer.base_sequence != 0 && !self.has_producer(producer) =>
+                    {
+                        SequenceCheck::Reject(ErrorCode::OutOfOrderSequenceNumber)
+                    }
+                    Ok(()) => verdict,
                 }
-                Ok(()) => verdict,
-            },
+            }
         }
     }
 
     /// Whether a batch of this producer and epoch is remembered.
-    pub fn knows(&self, producer: ProducerIdentity) -> bool {
+    pub fn has_producer(&self, producer: ProducerIdentity) -> bool {
         self.producers.epoch_of(producer.id) == Some(producer.epoch)
     }
 
@@ -414,13 +419,13 @@ impl PartitionState {
     }
 
     fn expire_producers(&mut self, before: Wall, now: Wall) {
-        self.producers.expire(before, |producer| is_spared(&self.transactions, producer));
+        self.producers.expire(before, |producer| is_pinned(&self.transactions, producer));
         self.transactions.forget_markers(markers_before(before, now));
     }
 }
 
 /// A producer does not expire while its transaction is open.
-fn is_spared(transactions: &Transactions<Offset>, producer: ProducerId) -> bool {
+fn is_pinned(transactions: &Transactions<Offset>, producer: ProducerId) -> bool {
     transactions.get(producer).is_some()
 }
 
@@ -590,14 +595,14 @@ mod tests {
             apply(&mut state, &entry(4, 2, 0, PartitionCommand::Append(batch(idempotent(0, 3), 2))));
         assert_eq!(outcome.unwrap().unwrap().base_offset, Offset(3));
         assert_eq!(batches[0].leader_epoch, LeaderEpoch(2));
-        let (outcome, batches) = apply(&mut state, &entry(5, 2, 0, first_again()));
+        let (outcome, batches) = apply(&mut state, &entry(5, 2, 0, retry_of_first()));
         assert_eq!(outcome.unwrap().unwrap().base_offset, Offset(0));
         assert!(batches.is_empty(), "a duplicate is not appended");
         assert_eq!(state.next_offset(), Offset(5));
         assert_eq!(state.epochs().epoch_at(Offset(2)), Some(LeaderEpoch(1)));
         assert_eq!(state.epochs().epoch_at(Offset(3)), Some(LeaderEpoch(2)));
 
-        fn first_again() -> PartitionCommand {
+        fn retry_of_first() -> PartitionCommand {
             PartitionCommand::Append(batch(idempotent(0, 0), 3))
         }
     }

@@ -68,13 +68,13 @@ impl Rules {
 }
 
 /// Validates one partition's records in a Produce request of `version`: exactly one whole producer batch (KIP-98) of
-/// format 2, with a valid checksum. `unpack_bytes` is the decompression budget; a refused batch is charged too.
+/// format 2, with a valid checksum. `budget_bytes` is the decompression budget; a refused batch is charged too.
 pub fn validate(
     records: Bytes,
     version: i16,
     rules: Rules,
     wall: Wall,
-    unpack_bytes: &mut usize,
+    budget_bytes: &mut usize,
 ) -> Result<Valid, Invalid> {
     let invalid = |code, message: &str| Err(Invalid::new(code, message));
     if records.is_empty() {
@@ -108,14 +108,14 @@ pub fn validate(
     if header.attributes.timestamp_type() == TimestampType::LogAppendTime {
         return invalid(ErrorCode::InvalidTimestamp, "only the broker stamps batches with its own time");
     }
-    let newest = validate_records(&view, rules, wall, unpack_bytes)?;
+    let newest = validate_records(&view, rules, wall, budget_bytes)?;
     let max_timestamp = (newest != header.max_timestamp).then_some(newest);
     Ok(Valid { batch: records, max_timestamp })
 }
 
 /// Validates every record, and returns the largest timestamp.
-fn validate_records(view: &BatchView, rules: Rules, wall: Wall, unpack_bytes: &mut usize) -> Result<i64, Invalid> {
-    let limit = *unpack_bytes;
+fn validate_records(view: &BatchView, rules: Rules, wall: Wall, budget_bytes: &mut usize) -> Result<i64, Invalid> {
+    let limit = *budget_bytes;
     let is_compressed = view.header().attributes.compression() != Ok(Compression::None);
     let mut left = limit;
     let mut newest = NO_TIMESTAMP;
@@ -135,7 +135,7 @@ fn validate_records(view: &BatchView, rules: Rules, wall: Wall, unpack_bytes: &m
             named.push(BatchIndexAndErrorMessage { batch_index: record.index, batch_index_error_message });
         }
     });
-    *unpack_bytes -= limit - left;
+    *budget_bytes -= limit - left;
     match result {
         Ok(()) => {}
         // This error code makes producers split the batch, if they can.

@@ -31,9 +31,9 @@ impl WriteTimes {
             _ => marks.push((end, at)),
         }
         if marks.len() > MARKS_MAX {
-            let gap_without = |place: &usize| marks[place + 1].1.0.saturating_sub(marks[place - 1].1.0);
-            let place = (1..MARKS_MAX).min_by_key(gap_without).expect("MARKS_MAX is above 1");
-            marks.remove(place);
+            let gap_without = |index: &usize| marks[index + 1].1.0.saturating_sub(marks[index - 1].1.0);
+            let index = (1..MARKS_MAX).min_by_key(gap_without).expect("MARKS_MAX is above 1");
+            marks.remove(index);
         }
     }
 

@@ -205,7 +205,7 @@ mod tests {
     #[test]
     fn hints_are_left_out_of_versions_that_cannot_carry_them() {
         let hint = LeaderIdAndEpoch { leader_id: 1, leader_epoch: 2 };
-        let answer = |current_leader| ProduceResponse {
+        let response_with = |current_leader| ProduceResponse {
             responses: vec![produce::TopicProduceResponse {
                 partition_responses: vec![PartitionProduceResponse {
                     error_code: ErrorCode::NotLeaderOrFollower,
@@ -216,8 +216,8 @@ mod tests {
             }],
             ..ProduceResponse::default()
         };
-        assert_eq!(encode(&answer(hint.clone()), 9), encode(&answer(LeaderIdAndEpoch::default()), 9));
-        assert_ne!(encode(&answer(hint), 10), encode(&answer(LeaderIdAndEpoch::default()), 10));
+        assert_eq!(encode(&response_with(hint.clone()), 9), encode(&response_with(LeaderIdAndEpoch::default()), 9));
+        assert_ne!(encode(&response_with(hint), 10), encode(&response_with(LeaderIdAndEpoch::default()), 10));
     }
 
     #[test]

@@ -143,7 +143,7 @@ mod libraries {
 
     // Reused, since creating a context costs more than compressing a small batch. Resets keep output deterministic.
     thread_local! {
-        static PACK_GZIP: RefCell<Option<Compress>> = const { RefCell::new(None) };
+        static GZIP_COMPRESSOR: RefCell<Option<Compress>> = const { RefCell::new(None) };
     }
 
     pub(super) fn decompress(compression: Compression, body: &[u8], limit_bytes: usize) -> Result<Vec<u8>, BatchError> {
@@ -152,7 +152,7 @@ mod libraries {
             Compression::Gzip => read_limited(compression, flate2::read::MultiGzDecoder::new(body), limit_bytes),
             Compression::Snappy => snappy(body, limit_bytes),
             Compression::Lz4 => read_limited(compression, lz4(body)?, limit_bytes),
-            Compression::Zstd => zstd::unpack(body, |decoder| read_limited(compression, decoder, limit_bytes)),
+            Compression::Zstd => zstd::decompress(body, |decoder| read_limited(compression, decoder, limit_bytes)),
         }
     }
 
@@ -169,7 +169,7 @@ mod libraries {
             Compression::Snappy => reading.read(SnappyReader::new(body)?),
             Compression::Lz4 => reading.read(lz4(body)?),
             Compression::Zstd => {
-                zstd::unpack(body, |decoder| reading.read(BufReader::with_capacity(PIECE_BYTES, decoder)))
+                zstd::decompress(body, |decoder| reading.read(BufReader::with_capacity(PIECE_BYTES, decoder)))
             }
         }
     }
@@ -255,8 +255,8 @@ mod libraries {
             {
                 self.block.clear();
                 self.position = 0;
-                let unpacked = block.and_then(|block| snappy_block(block, SNAPPY_BLOCK_BYTES_MAX, &mut self.block));
-                unpacked.map_err(io::Error::other)?;
+                let decompressed = block.and_then(|block| snappy_block(block, SNAPPY_BLOCK_BYTES_MAX, &mut self.block));
+                decompressed.map_err(io::Error::other)?;
             }
             Ok(&self.block[self.position..])
         }
@@ -295,18 +295,18 @@ mod libraries {
         match compression {
             Compression::None => output.extend_from_slice(body),
             Compression::Gzip => {
-                PACK_GZIP.with_borrow_mut(|kept| {
+                GZIP_COMPRESSOR.with_borrow_mut(|kept| {
                     let context = kept.get_or_insert_with(|| Compress::new(flate2::Compression::default(), false));
-                    pack_gzip(context, body, output);
+                    compress_gzip(context, body, output);
                 });
             }
             Compression::Snappy => {
                 output.extend_from_slice(&XERIAL_HEADER);
                 let mut encoder = snap::raw::Encoder::new();
                 for block in body.chunks(SNAPPY_BLOCK_BYTES) {
-                    let packed = encoder.compress_vec(block).expect("a block is far below snappy's limit of 4 GiB");
-                    output.extend_from_slice(&(packed.len() as u32).to_be_bytes());
-                    output.extend_from_slice(&packed);
+                    let compressed = encoder.compress_vec(block).expect("a block is far below snappy's limit of 4 GiB");
+                    output.extend_from_slice(&(compressed.len() as u32).to_be_bytes());
+                    output.extend_from_slice(&compressed);
                 }
             }
             Compression::Lz4 => {
@@ -317,18 +317,18 @@ mod libraries {
                 encoder.write_all(body).expect(MEMORY);
                 encoder.finish().expect(MEMORY);
             }
-            Compression::Zstd => zstd::pack(body, output)?,
+            Compression::Zstd => zstd::compress(body, output)?,
         }
         Ok(())
     }
 
-    fn pack_gzip(context: &mut Compress, body: &[u8], output: &mut Vec<u8>) {
+    fn compress_gzip(context: &mut Compress, body: &[u8], output: &mut Vec<u8>) {
         context.reset();
         output.extend_from_slice(&GZIP_HEADER);
         loop {
-            let packed = usize::try_from(context.total_in()).expect("gzip consumes at most the body's length");
-            output.reserve((body.len() - packed).max(1024));
-            let status = context.compress_vec(&body[packed..], output, FlushCompress::Finish);
+            let compressed = usize::try_from(context.total_in()).expect("gzip consumes at most the body's length");
+            output.reserve((body.len() - compressed).max(1024));
+            let status = context.compress_vec(&body[compressed..], output, FlushCompress::Finish);
             match status.expect("gzip compression into memory cannot fail") {
                 Status::StreamEnd => break,
                 Status::Ok | Status::BufError => {}

@@ -46,15 +46,15 @@ impl BatchView {
         let body = compression.decompress(self.body(), limit_bytes)?;
         let mut kept: Vec<Range<usize>> = Vec::new();
         let (mut count, mut max_timestamp) = (0, i64::MIN);
-        walk(header, &body, |keyed, place, timestamp| {
+        walk(header, &body, |keyed, range, timestamp| {
             if !keep(keyed) {
                 return;
             }
             count += 1;
             max_timestamp = max_timestamp.max(timestamp);
             match kept.last_mut() {
-                Some(last) if last.end == place.start => last.end = place.end,
-                Some(_) | None => kept.push(place),
+                Some(last) if last.end == range.start => last.end = range.end,
+                Some(_) | None => kept.push(range),
             }
         })?;
         if count == header.record_count {
@@ -63,7 +63,7 @@ impl BatchView {
         if count == 0 {
             return Ok(Retained::Nothing);
         }
-        let records = kept.into_iter().map(|place| &body[place]).collect::<Vec<_>>().concat();
+        let records = kept.into_iter().map(|range| &body[range]).collect::<Vec<_>>().concat();
         let mut bytes = Vec::with_capacity(HEADER_BYTES + records.len());
         bytes.resize(HEADER_BYTES, 0);
         compression.compress(&records, &mut bytes)?;
@@ -101,9 +101,9 @@ fn walk(
         let base = header.base_timestamp;
         let timestamp =
             base.checked_add(timestamp_delta).ok_or(BatchError::InvalidTimestamp { base, delta: timestamp_delta })?;
-        let place = start..body.len() - rest.len();
-        let (offset, bytes) = (header.base_offset + i64::from(delta), place.len());
-        visit(Keyed { offset, key, is_tombstone: value.is_none(), bytes }, place, timestamp);
+        let range = start..body.len() - rest.len();
+        let (offset, bytes) = (header.base_offset + i64::from(delta), range.len());
+        visit(Keyed { offset, key, is_tombstone: value.is_none(), bytes }, range, timestamp);
     }
     match rest.len() {
         0 => Ok(()),

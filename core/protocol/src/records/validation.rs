@@ -24,24 +24,24 @@ pub struct RecordSummary {
 impl BatchView {
     /// Passes each record to `visit`. Rejects a wrong count or length, non-consecutive offsets, and trailing bytes.
     ///
-    /// `unpack_bytes` is the decompression budget and is reduced by the bytes decompressed. Exceeding it returns
+    /// `budget_bytes` is the decompression budget and is reduced by the bytes decompressed. Exceeding it returns
     /// [`BatchError::OverLimit`]. A failed check is also charged for the decompressor's read-ahead.
     pub fn validate_records(
         &self,
-        unpack_bytes: &mut usize,
+        budget_bytes: &mut usize,
         visit: impl FnMut(RecordSummary),
     ) -> Result<(), BatchError> {
-        self.validate(unpack_bytes, 0, visit)
+        self.validate(budget_bytes, 0, visit)
     }
 
     /// As [`BatchView::validate_records`], for a batch that compaction may have thinned: offsets only have to ascend.
-    pub fn validate_sparse_records(&self, unpack_bytes: &mut usize) -> Result<(), BatchError> {
-        self.validate(unpack_bytes, i32::MAX, |_| {})
+    pub fn validate_sparse_records(&self, budget_bytes: &mut usize) -> Result<(), BatchError> {
+        self.validate(budget_bytes, i32::MAX, |_| {})
     }
 
     fn validate(
         &self,
-        unpack_bytes: &mut usize,
+        budget_bytes: &mut usize,
         gap_max: i32,
         visit: impl FnMut(RecordSummary),
     ) -> Result<(), BatchError> {
@@ -50,7 +50,7 @@ impl BatchView {
         let body = &self.bytes()[HEADER_BYTES..];
         // Uncompressed records are not charged to the budget.
         let mut everything = usize::MAX;
-        let left = if compression == Compression::None { &mut everything } else { unpack_bytes };
+        let left = if compression == Compression::None { &mut everything } else { budget_bytes };
         let limit_bytes = *left;
         if limit_bytes == 0 {
             return Err(BatchError::OverLimit { limit_bytes });

@@ -3,11 +3,11 @@
 //! Invariant: each library reads the other's output, and both refuse a frame that asks for a large window.
 
 #[cfg(not(any(feature = "libzstd", feature = "ruzstd")))]
-pub(super) use self::missing::{pack, unpack};
+pub(super) use self::missing::{compress, decompress};
 #[cfg(feature = "libzstd")]
-pub(super) use self::reference::{pack, unpack};
+pub(super) use self::reference::{compress, decompress};
 #[cfg(all(feature = "ruzstd", not(feature = "libzstd")))]
-pub(super) use self::rust::{pack, unpack};
+pub(super) use self::rust::{compress, decompress};
 use super::{BatchError, Compression};
 
 /// Limits the window that a frame can make zstd allocate. Common clients need at most 2²³ bytes at any level.
@@ -27,16 +27,16 @@ mod reference {
 
     // Reused, since creating a context costs more than compressing a small batch. Resets keep output deterministic.
     thread_local! {
-        static PACK: RefCell<Option<CCtx<'static>>> = const { RefCell::new(None) };
-        static UNPACK: RefCell<Option<DCtx<'static>>> = const { RefCell::new(None) };
+        static COMPRESSOR: RefCell<Option<CCtx<'static>>> = const { RefCell::new(None) };
+        static DECOMPRESSOR: RefCell<Option<DCtx<'static>>> = const { RefCell::new(None) };
     }
 
-    pub(in crate::records) fn unpack<T>(
+    pub(in crate::records) fn decompress<T>(
         body: &[u8],
         read: impl FnOnce(&mut dyn Read) -> Result<T, BatchError>,
     ) -> Result<T, BatchError> {
         let damaged = BatchError::DamagedCompression { compression: Compression::Zstd };
-        UNPACK.with_borrow_mut(|kept| {
+        DECOMPRESSOR.with_borrow_mut(|kept| {
             let context = kept.get_or_insert_default();
             context.reset(ResetDirective::SessionAndParameters).map_err(|_| damaged.clone())?;
             let mut decoder = zstd::stream::read::Decoder::with_context(body, context);
@@ -52,16 +52,16 @@ mod reference {
 
     /// Compresses in one call, so that zstd knows the input length. In streaming mode it would clear a megabyte or more
     /// of tables, however small the batch is.
-    pub(in crate::records) fn pack(body: &[u8], output: &mut Vec<u8>) -> Result<(), BatchError> {
-        let mut packed = Vec::with_capacity(compress_bound(body.len()));
-        PACK.with_borrow_mut(|kept| {
+    pub(in crate::records) fn compress(body: &[u8], output: &mut Vec<u8>) -> Result<(), BatchError> {
+        let mut compressed = Vec::with_capacity(compress_bound(body.len()));
+        COMPRESSOR.with_borrow_mut(|kept| {
             let context = kept.get_or_insert_default();
-            context.compress(&mut packed, body, 0).expect("the buffer has the size of zstd's compress_bound");
+            context.compress(&mut compressed, body, 0).expect("the buffer has the size of zstd's compress_bound");
             if context.sizeof() > KEPT_BYTES_MAX {
                 *kept = None;
             }
         });
-        output.extend_from_slice(&packed);
+        output.extend_from_slice(&compressed);
         Ok(())
     }
 }
@@ -72,7 +72,7 @@ mod rust {
 
     use ruzstd::{
         decoding::{BlockDecodingStrategy, FrameDecoder},
-        encoding::{CompressionLevel, compress},
+        encoding::{self, CompressionLevel},
     };
 
     use super::{BatchError, Compression, WINDOW_LOG_MAX};
@@ -105,7 +105,7 @@ mod rust {
         }
     }
 
-    pub(in crate::records) fn unpack<T>(
+    pub(in crate::records) fn decompress<T>(
         mut body: &[u8],
         read: impl FnOnce(&mut dyn Read) -> Result<T, BatchError>,
     ) -> Result<T, BatchError> {
@@ -115,8 +115,8 @@ mod rust {
         read(&mut Frames { rest: body, decoder })
     }
 
-    pub(in crate::records) fn pack(body: &[u8], output: &mut Vec<u8>) -> Result<(), BatchError> {
-        compress(body, output, CompressionLevel::Fastest);
+    pub(in crate::records) fn compress(body: &[u8], output: &mut Vec<u8>) -> Result<(), BatchError> {
+        encoding::compress(body, output, CompressionLevel::Fastest);
         Ok(())
     }
 }
@@ -125,14 +125,14 @@ mod rust {
 mod missing {
     use super::{BatchError, Compression};
 
-    pub(in crate::records) fn unpack<T>(
+    pub(in crate::records) fn decompress<T>(
         _: &[u8],
         _: impl FnOnce(&mut dyn std::io::Read) -> Result<T, BatchError>,
     ) -> Result<T, BatchError> {
         Err(BatchError::CompressionNotBuilt { compression: Compression::Zstd })
     }
 
-    pub(in crate::records) fn pack(_: &[u8], _: &mut Vec<u8>) -> Result<(), BatchError> {
+    pub(in crate::records) fn compress(_: &[u8], _: &mut Vec<u8>) -> Result<(), BatchError> {
         Err(BatchError::CompressionNotBuilt { compression: Compression::Zstd })
     }
 }
@@ -163,22 +163,22 @@ mod tests {
 
         #[test]
         fn each_library_reads_the_frames_of_both(first in body(), second in body()) {
-            let mut packed = Vec::new();
-            reference::pack(&first, &mut packed).unwrap();
-            rust::pack(&second, &mut packed).unwrap();
+            let mut compressed = Vec::new();
+            reference::compress(&first, &mut compressed).unwrap();
+            rust::compress(&second, &mut compressed).unwrap();
             let both = Ok([first, second].concat());
-            prop_assert!(reference::unpack(&packed, all) == both);
-            prop_assert!(rust::unpack(&packed, all) == both);
+            prop_assert!(reference::decompress(&compressed, all) == both);
+            prop_assert!(rust::decompress(&compressed, all) == both);
         }
 
         #[test]
         fn corruption_does_not_panic_and_truncation_is_an_error(body in body(), at: prop::sample::Index, byte: u8) {
-            let mut packed = Vec::new();
-            reference::pack(&body, &mut packed).unwrap();
-            let at = at.index(packed.len());
-            prop_assert!(rust::unpack(&packed[..at], all).is_err());
-            packed[at] = byte;
-            drop(rust::unpack(&packed, all));
+            let mut compressed = Vec::new();
+            reference::compress(&body, &mut compressed).unwrap();
+            let at = at.index(compressed.len());
+            prop_assert!(rust::decompress(&compressed[..at], all).is_err());
+            compressed[at] = byte;
+            drop(rust::decompress(&compressed, all));
         }
     }
 
@@ -186,7 +186,7 @@ mod tests {
     fn a_large_window_is_refused() {
         // Magic, no flags, the window's exponent, and an empty last block.
         let frame = |window_log: u8| [0x28, 0xb5, 0x2f, 0xfd, 0, (window_log - 10) << 3, 1, 0, 0];
-        assert_eq!(rust::unpack(&frame(23), all), Ok(Vec::new()));
-        assert!(rust::unpack(&frame(24), all).is_err());
+        assert_eq!(rust::decompress(&frame(23), all), Ok(Vec::new()));
+        assert!(rust::decompress(&frame(24), all).is_err());
     }
 }

@@ -207,7 +207,7 @@ impl<T: Wire> Wire for Option<Vec<T>> {
         let Some(count) = reader.length(context.flexible)? else {
             return Ok(None);
         };
-        reader.pay_for(count, T::size_min(context), size_of::<T>())?;
+        reader.charge_array(count, T::size_min(context), size_of::<T>())?;
         let mut elements = Vec::with_capacity(count);
         for _ in 0..count {
             elements.push(T::decode(reader, context)?);

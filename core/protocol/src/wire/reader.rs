@@ -192,19 +192,19 @@ impl Reader {
     /// Checks that `count` elements of at least `size_min` wire bytes can follow and draws `count * memory` bytes from
     /// the budget. After this, and only after this, may a vector of `count` elements be allocated.
     #[inline]
-    pub fn pay_for(&mut self, count: usize, size_min: usize, memory: usize) -> Result<(), DecodeError> {
+    pub fn charge_array(&mut self, count: usize, size_min: usize, memory: usize) -> Result<(), DecodeError> {
         let remaining = self.remaining();
         // Assume at least one byte per element; otherwise any count of zero-sized elements would pass this check.
         if count.checked_mul(size_min.max(1)).is_none_or(|bytes| bytes > remaining) {
             return Err(DecodeError::CountExceedsBytes { count, remaining });
         }
         self.elements = self.elements.saturating_add(count);
-        self.draw(count.saturating_mul(memory))
+        self.charge(count.saturating_mul(memory))
     }
 
     /// Draws memory from the frame's budget, for an allocation that does not depend on a count.
     #[inline]
-    pub fn draw(&mut self, memory: usize) -> Result<(), DecodeError> {
+    pub fn charge(&mut self, memory: usize) -> Result<(), DecodeError> {
         match self.budget.checked_sub(memory) {
             Some(left) => {
                 self.budget = left;
@@ -298,9 +298,9 @@ mod tests {
     fn the_budget_is_spent_across_arrays() {
         let mut reader = Reader::new(Bytes::from(vec![0; 1000]));
         let budget = 1000 * Reader::BUDGET_PER_BYTE + Reader::BUDGET_BASE_BYTES;
-        reader.pay_for(1000, 1, 16).unwrap();
-        reader.pay_for(16, 1, 1024).unwrap();
-        assert_eq!(reader.pay_for(1, 1, 1), Err(DecodeError::OverBudget { budget_bytes: budget }));
+        reader.charge_array(1000, 1, 16).unwrap();
+        reader.charge_array(16, 1, 1024).unwrap();
+        assert_eq!(reader.charge_array(1, 1, 1), Err(DecodeError::OverBudget { budget_bytes: budget }));
     }
 
     #[test]

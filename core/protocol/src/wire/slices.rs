@@ -87,7 +87,7 @@ impl Wire for Option<Records> {
     fn decode(reader: &mut Reader, context: Context) -> Result<Self, DecodeError> {
         let bytes = Option::<Bytes>::decode(reader, context)?;
         if bytes.as_ref().is_some_and(|bytes| !bytes.is_empty()) {
-            reader.draw(size_of::<Bytes>())?;
+            reader.charge(size_of::<Bytes>())?;
         }
         Ok(bytes.map(|bytes| Records { slices: if bytes.is_empty() { Vec::new() } else { vec![bytes] } }))
     }

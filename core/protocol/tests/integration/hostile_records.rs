@@ -179,11 +179,11 @@ fn the_old_format_of_lz4_is_refused() {
 }
 
 /// Checks the records of a batch, and returns how many were seen before the end or an error, and the peak of memory.
-fn validated(batch: &BatchView, unpack_bytes: usize) -> (usize, Result<(), BatchError>, usize) {
+fn validated(batch: &BatchView, budget_bytes: usize) -> (usize, Result<(), BatchError>, usize) {
     let mut seen = 0;
-    let mut left = unpack_bytes;
+    let mut left = budget_bytes;
     let (result, peak) = peak_of(|| batch.validate_records(&mut left, |_| seen += 1));
-    assert!(left <= unpack_bytes);
+    assert!(left <= budget_bytes);
     (seen, result, peak)
 }
 

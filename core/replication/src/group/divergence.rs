@@ -145,7 +145,7 @@ impl Group {
         let at = |index: LogIndex| self.origin_at(index.min(self.last_hashed()).max(self.log().truncated_index()));
         for message in outbox.iter_mut().filter(|message| message.anchor.is_none()) {
             let origin = match (self.disputed(), self.uncommitted_origin()) {
-                _ if is_from_leader(message) => at(built_on(message)),
+                _ if is_from_leader(message) => at(previous_index(message)),
                 (None, Some(origin)) => {
                     if is_vote(message) {
                         message.context = Bytes::from_static(FETCHED);
@@ -197,7 +197,7 @@ impl Group {
             return Err(Refused::NotComparable);
         }
         // The leader has not yet hashed the entry that this message expects here. Drop the message; the leader retries.
-        if index < built_on(message).min(self.divergence.last_at_start) {
+        if index < previous_index(message).min(self.divergence.last_at_start) {
             return Err(Refused::NotComparable);
         }
         self.divergence.is_confirmed |= comparison == Comparison::Same && index >= self.divergence.commit_at_start;
@@ -330,7 +330,7 @@ fn is_vote(message: &Message) -> bool {
 }
 
 /// The entry that a leader's message expects in the follower's log.
-fn built_on(message: &Message) -> LogIndex {
+fn previous_index(message: &Message) -> LogIndex {
     LogIndex(match &message.snapshot {
         Some(snapshot) => snapshot.get_metadata().index,
         None if message.msg_type == MessageType::MsgAppend as i32 => message.index,

@@ -51,7 +51,7 @@ pub enum Copy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Damage {
     /// The log no longer needs the damaged bytes.
-    Needless,
+    Unneeded,
     /// The entry is applied, so the log was compacted up to it.
     Compacted,
     /// The entry must be repaired.
@@ -64,7 +64,7 @@ pub(super) struct Faulty {
     /// Payloads that came from other members, until they are durable here.
     repairs: BTreeMap<LogIndex, Repair>,
     /// The highest append acknowledgement that is withheld because of a damaged entry.
-    held: Option<Held>,
+    held: Option<WithheldAck>,
 }
 
 #[derive(Debug)]
@@ -76,7 +76,7 @@ struct Repair {
 }
 
 #[derive(Debug)]
-struct Held {
+struct WithheldAck {
     response: Message,
     /// The highest index that was acknowledged so far.
     sent: u64,
@@ -103,7 +103,7 @@ impl Group {
     }
 
     /// Whether this replica is the only voter and has a faulty entry.
-    pub fn is_lost_alone(&self) -> bool {
+    pub fn is_faulty_sole_voter(&self) -> bool {
         self.is_faulty() && self.is_single_voter()
     }
 
@@ -111,7 +111,7 @@ impl Group {
     pub fn damaged(&mut self, read: &EntryRead) -> Damage {
         let log = self.log();
         if !log.holds(read.index, read.term, read.location) || log.payload(read.index).is_some() {
-            return Damage::Needless;
+            return Damage::Unneeded;
         }
         if read.index <= self.applied {
             self.node.mut_store().compact(read.index);
@@ -137,10 +137,10 @@ impl Group {
         let location = log.location(index).expect("a damaged entry has a disk location");
         let crc = entry_crc(self.group, index, term, &payload.context, &payload.data);
         let lengths = (payload.context.len(), payload.data.len());
-        let is_it = log.log_term(index) == term
+        let is_match = log.log_term(index) == term
             && crc == location.crc
             && lengths == (location.context_length as usize, location.data_length as usize);
-        if !is_it {
+        if !is_match {
             return None;
         }
         let kind = log.kind(index);
@@ -198,8 +198,8 @@ impl Group {
             return Copy::Faulty;
         }
         if let Some(payload) = log.payload(index) {
-            let is_it = entry_crc(self.group, index, term, &payload.context, &payload.data) == crc;
-            return if is_it { Copy::Payload(payload) } else { Copy::Absent };
+            let is_match = entry_crc(self.group, index, term, &payload.context, &payload.data) == crc;
+            return if is_match { Copy::Payload(payload) } else { Copy::Absent };
         }
         let location = log.location(index).expect("an entry whose payload is not cached has a disk location");
         if location.crc != crc {
@@ -236,7 +236,7 @@ impl Group {
             }
             let sent = self.faulty.held.as_ref().map_or(0, |held| held.sent).max(limit);
             if self.faulty.held.as_ref().is_none_or(|held| held.response.index <= message.index) {
-                self.faulty.held = Some(Held { response: message.clone(), sent });
+                self.faulty.held = Some(WithheldAck { response: message.clone(), sent });
             }
             message.index = limit;
         }

@@ -70,8 +70,8 @@ impl Group {
     pub fn new(start: GroupStart, timeouts: Stream, logger: &Logger) -> Result<Self, StartError> {
         start.check()?;
         // raft-rs logs its internals at info level. Drop everything below warning unless trace logging is enabled.
-        let traces = logger.is_trace_enabled();
-        let quiet = logger.clone().filter(move |record| traces || record.level().is_at_least(Level::Warning));
+        let is_tracing = logger.is_trace_enabled();
+        let quiet = logger.clone().filter(move |record| is_tracing || record.level().is_at_least(Level::Warning));
         let logger = Logger::root(quiet.fuse(), o!("group" => start.group.0, "replica" => start.replica.0));
         let commit = start.commit();
         let HardState { term, vote, commit: _ } = start.hard_state;
@@ -176,7 +176,7 @@ impl Group {
     }
 
     /// Advances a new leader's heartbeat timer by less than one interval, to align it with those of other groups.
-    pub fn beat_earlier_by(&mut self, ticks: usize) {
+    pub fn advance_heartbeat_timer(&mut self, ticks: usize) {
         assert!(ticks < limits::HEARTBEAT_TICKS, "the heartbeat timer advances by less than one interval");
         self.raft(|node| {
             for _ in 0..ticks {
@@ -186,7 +186,7 @@ impl Group {
     }
 
     /// Sends heartbeats now, if this replica is the leader.
-    pub fn beat(&mut self) {
+    pub fn send_heartbeats(&mut self) {
         self.raft(RawNode::ping);
     }
 
@@ -212,7 +212,7 @@ impl Group {
     }
 
     /// Accepts messages of a replica that the group is about to add, or has added.
-    pub fn introduce(&mut self, replica: ReplicaId) {
+    pub fn allow_sender(&mut self, replica: ReplicaId) {
         if !self.removed.contains(&replica) {
             self.known.insert(replica);
         }

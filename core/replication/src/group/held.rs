@@ -14,7 +14,7 @@ use super::{Group, Payload};
 
 /// Where the payload of a log entry can be found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Stored {
+pub enum PayloadSource {
     /// An empty entry or a membership change.
     NoCommand,
     InMemory(Payload),
@@ -27,7 +27,7 @@ pub enum Stored {
 impl Group {
     /// Becomes a follower without a leader, in the same term and with the same vote. Messages that wait are dropped.
     /// From now on the caller neither ticks nor steps this group.
-    pub fn stand_down(&mut self) {
+    pub fn suspend_as_follower(&mut self) {
         self.raft(|node| {
             let term = node.raft.term;
             node.raft.become_follower(term, INVALID_ID);
@@ -36,23 +36,23 @@ impl Group {
     }
 
     /// Locates the payload at `index`, which must not be past the log. Reads cover up to `bytes`, or one larger entry.
-    pub fn stored(&self, index: LogIndex, bytes: u64) -> Stored {
+    pub fn stored(&self, index: LogIndex, bytes: u64) -> PayloadSource {
         let log = self.log();
         if index <= log.truncated_index() {
-            return Stored::Gone;
+            return PayloadSource::Gone;
         }
         if log.kind(index) != EntryKind::Normal || log.entry_bytes(index) == 0 {
-            return Stored::NoCommand;
+            return PayloadSource::NoCommand;
         }
         if let Some(payload) = log.payload(index) {
-            return Stored::InMemory(payload);
+            return PayloadSource::InMemory(payload);
         }
         let read = |(index, location): (LogIndex, EntryLocation)| {
             let term: Term = log.log_term(index);
             EntryRead { group: self.group, index, term, location }
         };
         let reads: Vec<EntryRead> = (index.0..).map(LogIndex).zip(log.locations(index, bytes)).map(read).collect();
-        if reads.is_empty() { Stored::Gone } else { Stored::OnDisk(reads) }
+        if reads.is_empty() { PayloadSource::Gone } else { PayloadSource::OnDisk(reads) }
     }
 
     /// The next entry after `index` that is on disk only.

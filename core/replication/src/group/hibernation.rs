@@ -50,7 +50,7 @@ impl Group {
         if self.hibernation.until.is_some_and(|until| until <= now) {
             self.hibernation.until = None;
             self.hibernation.agreed.clear();
-            self.beat();
+            self.send_heartbeats();
         }
         if self.is_idle() {
             self.hibernation.idle_ticks = self.hibernation.idle_ticks.saturating_add(1);
@@ -65,7 +65,7 @@ impl Group {
             self.hibernation.until = None;
         }
         self.tick();
-        self.ask_for_heartbeats();
+        self.request_heartbeats();
     }
 
     /// When hibernation expires. The group needs no tick before then, unless a call wakes it. `None` if awake.
@@ -110,7 +110,7 @@ impl Group {
         }
     }
 
-    fn ask_for_heartbeats(&mut self) {
+    fn request_heartbeats(&mut self) {
         let silence = self.node.raft.election_elapsed;
         if silence > HEARTBEAT_TICKS
             && silence.is_multiple_of(HEARTBEAT_TICKS)

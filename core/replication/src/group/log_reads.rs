@@ -19,7 +19,7 @@ const RAFT_FETCH_WAITERS_MAX: usize = 16;
 
 #[derive(Debug, Default)]
 pub(super) struct LogReads {
-    under_way: BTreeMap<LogIndex, PendingRead>,
+    in_flight: BTreeMap<LogIndex, PendingRead>,
     to_start: Vec<Fetch>,
 }
 
@@ -51,8 +51,8 @@ impl Group {
             }
             for read in reads {
                 let log = self.node.store();
-                let is_there = read.first <= log.truncated_index() || log.payload(read.first).is_some();
-                if is_there {
+                let is_present = read.first <= log.truncated_index() || log.payload(read.first).is_some();
+                if is_present {
                     self.raft(|node| node.on_entries_fetched(read.context));
                 } else {
                     self.fetch(read.first, Some(read.context));
@@ -64,13 +64,13 @@ impl Group {
     /// Starts reading payloads from `first` on, unless that read is running. The append `delivery` is sent afterwards.
     pub(super) fn fetch(&mut self, first: LogIndex, delivery: Option<GetEntriesContext>) {
         let reads = &mut self.log_reads;
-        if let Some(under_way) = reads.under_way.get_mut(&first) {
-            if under_way.deliveries.len() < RAFT_FETCH_WAITERS_MAX {
-                under_way.deliveries.extend(delivery);
+        if let Some(in_flight) = reads.in_flight.get_mut(&first) {
+            if in_flight.deliveries.len() < RAFT_FETCH_WAITERS_MAX {
+                in_flight.deliveries.extend(delivery);
             }
             return;
         }
-        if reads.under_way.len() >= RAFT_FETCHES_MAX {
+        if reads.in_flight.len() >= RAFT_FETCHES_MAX {
             return;
         }
         let log = self.node.store();
@@ -81,7 +81,7 @@ impl Group {
         }
         let terms: Vec<_> = (first.0..).map(LogIndex).take(locations.len()).map(|index| log.log_term(index)).collect();
         let deliveries = delivery.into_iter().collect();
-        reads.under_way.insert(first, PendingRead { terms: terms.clone(), deliveries });
+        reads.in_flight.insert(first, PendingRead { terms: terms.clone(), deliveries });
         reads.to_start.push(Fetch { first, terms, locations });
     }
 
@@ -92,16 +92,16 @@ impl Group {
 
     /// Completes a [`Fetch`] with damaged payloads (`None`). The caller first reports those to [`Group::damaged`].
     pub fn fetched_partly(&mut self, first: LogIndex, payloads: Vec<Option<Payload>>) {
-        let under_way = self.log_reads.under_way.remove(&first).expect("a log read completes only once");
-        assert_eq!(payloads.len(), under_way.terms.len(), "a log read returns one result per entry");
+        let in_flight = self.log_reads.in_flight.remove(&first).expect("a log read completes only once");
+        assert_eq!(payloads.len(), in_flight.terms.len(), "a log read returns one result per entry");
         let log = self.node.mut_store();
-        for ((index, term), payload) in (first.0..).map(LogIndex).zip(under_way.terms).zip(payloads) {
+        for ((index, term), payload) in (first.0..).map(LogIndex).zip(in_flight.terms).zip(payloads) {
             if let Some(payload) = payload {
                 log.supply(index, term, payload);
             }
         }
         // raft-rs retries: compacted entries now cause a snapshot, and relocated entries another read.
-        for delivery in under_way.deliveries {
+        for delivery in in_flight.deliveries {
             self.raft(|node| node.on_entries_fetched(delivery));
         }
         self.node.mut_store().release_fetched();
@@ -109,6 +109,6 @@ impl Group {
 
     /// A [`Fetch`] failed. It is started again when the entries are needed again.
     pub fn fetch_failed(&mut self, first: LogIndex) {
-        self.log_reads.under_way.remove(&first).expect("a log read completes only once");
+        self.log_reads.in_flight.remove(&first).expect("a log read completes only once");
     }
 }

@@ -139,7 +139,7 @@ impl LogView {
     }
 
     /// The empty log of a replica that was added later. It starts at index 0, so it needs a snapshot.
-    pub fn of_newcomer() -> Self {
+    pub fn of_new_replica() -> Self {
         Self::new(LogIndex(0), Term(0), History::default())
     }
 
@@ -173,7 +173,7 @@ impl LogView {
             kind,
         });
         self.unapplied_bytes += location.context_length as usize + location.data_length as usize;
-        self.hash_placed();
+        self.hash_written();
         Ok(())
     }
 
@@ -219,7 +219,7 @@ impl LogView {
     }
 
     /// Compacts away damaged entries up to `applied`. The state machine has applied them, so they need no repair.
-    pub(super) fn pass_faulty(&mut self, applied: LogIndex) {
+    pub(super) fn compact_faulty(&mut self, applied: LogIndex) {
         if let Some(last) = self.faulty.range(..=applied).next_back().copied() {
             self.compact(last);
         }
@@ -249,7 +249,7 @@ impl LogView {
     }
 
     /// Whether the entry at `index` is damaged, and matches `term` and the lengths and CRC in `location`.
-    fn misses(&self, index: LogIndex, term: Term, location: EntryLocation) -> bool {
+    fn is_damaged_copy(&self, index: LogIndex, term: Term, location: EntryLocation) -> bool {
         let key = |location: EntryLocation| (location.context_length, location.data_length, location.crc);
         self.is_faulty(index)
             && self.log_term(index) == term
@@ -258,7 +258,7 @@ impl LogView {
 
     /// Records the location of a repaired payload. Ignored unless it matches a faulty entry.
     pub(super) fn fill(&mut self, index: LogIndex, term: Term, location: EntryLocation) {
-        if self.misses(index, term, location) {
+        if self.is_damaged_copy(index, term, location) {
             self.placed(index, term, location);
             self.repaired(index);
         }
@@ -267,7 +267,7 @@ impl LogView {
     pub(super) fn start(&mut self, initial: RaftState, applied: LogIndex) {
         self.initial = initial;
         self.apply_to(applied);
-        self.pass_faulty(applied);
+        self.compact_faulty(applied);
     }
 
     /// Adds entries that are about to be written, truncating what they overwrite.
@@ -308,7 +308,7 @@ impl LogView {
     }
 
     /// The log after `index`, if the entry there has this term. All entries must be on disk.
-    pub fn behind(&self, index: LogIndex, term: Term) -> Option<Self> {
+    pub fn suffix_after(&self, index: LogIndex, term: Term) -> Option<Self> {
         let holds = self.truncated <= index && index <= self.last_log_index() && self.log_term(index) == term;
         if !holds {
             return None;
@@ -361,11 +361,11 @@ impl LogView {
         item.file = PackedFile::new(location.file);
         item.offset = location.offset;
         item.crc = location.crc;
-        self.hash_placed();
+        self.hash_written();
     }
 
     /// Extends the running hash over the entries whose checksums the WAL has computed.
-    fn hash_placed(&mut self) {
+    fn hash_written(&mut self) {
         while self.hashes.last() < self.last_log_index() {
             let index = self.hashes.last().next();
             let item = *self.item(index);
@@ -456,15 +456,15 @@ impl LogView {
     }
 
     /// The last entry up to `end` whose file matches the predicate.
-    pub(super) fn last_in(&self, end: LogIndex, is_such: impl Fn(EntryFile) -> bool) -> Option<LogIndex> {
+    pub(super) fn last_in(&self, end: LogIndex, predicate: impl Fn(EntryFile) -> bool) -> Option<LogIndex> {
         let count = usize::try_from(end.0.saturating_sub(self.truncated.0)).unwrap_or(usize::MAX);
         let mut known = (PackedFile::NONE, false);
-        for (place, item) in self.items.iter().enumerate().take(count).rev() {
+        for (position, item) in self.items.iter().enumerate().take(count).rev() {
             if item.file != known.0 {
-                known = (item.file, item.file.file().is_some_and(&is_such));
+                known = (item.file, item.file.file().is_some_and(&predicate));
             }
             if known.1 {
-                return Some(LogIndex(self.truncated.0 + 1 + place as u64));
+                return Some(LogIndex(self.truncated.0 + 1 + position as u64));
             }
         }
         None
@@ -710,9 +710,9 @@ mod tests {
         assert_eq!(read(&log, 5, 6, 0), Some(vec!["five".to_owned()]), "a read returns at least one entry");
         assert_eq!(read(&log, 2, 6, u64::MAX), None);
         assert_eq!(log.take_reads().len(), 1);
-        let places = [location(200, "two"), location(300, "three"), location(400, "four")];
-        assert_eq!(log.locations(LogIndex(2), u64::MAX), places);
-        assert_eq!(log.locations(LogIndex(2), 8), places[..2]);
+        let locations = [location(200, "two"), location(300, "three"), location(400, "four")];
+        assert_eq!(log.locations(LogIndex(2), u64::MAX), locations);
+        assert_eq!(log.locations(LogIndex(2), 8), locations[..2]);
 
         log.supply(LogIndex(2), Term(2), Payload { context: Bytes::new(), data: Bytes::from_static(b"two") });
         log.supply(LogIndex(3), Term(2), Payload { context: Bytes::new(), data: Bytes::from_static(b"three") });

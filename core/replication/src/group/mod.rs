@@ -46,7 +46,7 @@ pub use apply::{ApplyError, Committed};
 pub use changes::{MembershipError, MembershipStep};
 pub use faulty::{Copy, Damage, FaultyEntry};
 pub use group::Group;
-pub use held::Stored;
+pub use held::PayloadSource;
 pub use history::{History, Milestone};
 pub use log_view::LogView;
 pub use membership::{Membership, MembershipDecodeError};

@@ -66,7 +66,7 @@ impl Group {
     }
 
     /// Whether a member with match index `matched` lags by at most `entries` entries and `bytes` payload bytes.
-    pub fn lacks_at_most(&self, matched: LogIndex, entries: u64, bytes: usize) -> bool {
+    pub fn lags_at_most(&self, matched: LogIndex, entries: u64, bytes: usize) -> bool {
         let (last, log) = (self.last_index(), self.log());
         if matched >= last {
             return true;

@@ -51,7 +51,7 @@ impl Group {
     }
 
     /// Whether [`Group::propose`] takes a small command now.
-    pub fn takes_proposals(&self) -> bool {
+    pub fn accepts_proposals(&self) -> bool {
         self.membership.is_voter(self.replica) && self.check_proposal(std::iter::empty()).is_ok()
     }
 

@@ -32,7 +32,7 @@ pub enum ReadError {
 pub(super) struct ReadIndex {
     last_round: u64,
     /// Reads that the running round will confirm.
-    under_way: Option<Vec<ReadToken>>,
+    in_flight: Option<Vec<ReadToken>>,
     /// Reads that wait for the next round.
     joining: Vec<ReadToken>,
     /// Reads that are confirmed at an index that is not applied yet.
@@ -57,10 +57,10 @@ impl ReadIndex {
 
     /// Starts a heartbeat round if reads are waiting and none is running. Returns the number to send as its context.
     pub(super) fn start_round(&mut self) -> Option<u64> {
-        if self.under_way.is_some() || self.joining.is_empty() {
+        if self.in_flight.is_some() || self.joining.is_empty() {
             return None;
         }
-        self.under_way = Some(std::mem::take(&mut self.joining));
+        self.in_flight = Some(std::mem::take(&mut self.joining));
         self.last_round += 1;
         Some(self.last_round)
     }
@@ -69,7 +69,7 @@ impl ReadIndex {
     pub(super) fn confirm(&mut self, round: u64, index: LogIndex) {
         // Rounds of an earlier leadership were failed already.
         if round == self.last_round
-            && let Some(tokens) = self.under_way.take()
+            && let Some(tokens) = self.in_flight.take()
         {
             self.confirmed.entry(index).or_default().extend(tokens);
         }
@@ -77,7 +77,7 @@ impl ReadIndex {
 
     /// Fails all reads after a change of role or term, when raft-rs drops its round.
     pub(super) fn fail(&mut self) {
-        self.failed.extend(self.under_way.take().into_iter().flatten());
+        self.failed.extend(self.in_flight.take().into_iter().flatten());
         self.failed.extend(self.joining.drain(..));
         while let Some((_, tokens)) = self.confirmed.pop_first() {
             self.failed.extend(tokens);

@@ -91,7 +91,7 @@ impl Group {
         let changes_vote = (hard_state.term, hard_state.vote) != (self.written.term, self.written.vote);
         let mut records = Vec::new();
         for entry in entries {
-            self.introduce_members_of(&entry);
+            self.allow_senders_in(&entry);
             records.push(WalRecord::Entry(EntryRecord {
                 group: self.group,
                 index: LogIndex(entry.index),
@@ -122,10 +122,10 @@ impl Group {
     }
 
     /// Accepts messages of the replicas that a membership change names, even before it is applied.
-    fn introduce_members_of(&mut self, entry: &Entry) {
+    fn allow_senders_in(&mut self, entry: &Entry) {
         let Some(change) = membership_change(entry.get_entry_type(), &entry.data) else { return };
         for step in &change.changes {
-            self.introduce(ReplicaId(step.node_id));
+            self.allow_sender(ReplicaId(step.node_id));
         }
     }
 }

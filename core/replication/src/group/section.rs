@@ -137,9 +137,9 @@ impl Group {
     /// The file that holds an entry; `None` if the entry is not written yet, faulty, or not in the log.
     pub fn file_of(&self, index: LogIndex) -> Option<EntryFile> {
         let log = self.log();
-        let is_there = log.truncated_index() < index && index <= log.last_log_index();
+        let is_present = log.truncated_index() < index && index <= log.last_log_index();
         // A damaged payload is never read, so its file need not be kept.
-        (is_there && !log.is_faulty(index)).then(|| log.location(index)).flatten().map(|location| location.file)
+        (is_present && !log.is_faulty(index)).then(|| log.location(index)).flatten().map(|location| location.file)
     }
 
     /// The files that hold the entries from `first` on.
@@ -162,11 +162,11 @@ impl GroupStart {
         is_here: impl Fn(EntryFile) -> bool,
     ) -> Result<(Self, Vec<InlineEntry>), SectionStartError> {
         let section = &found.section;
-        let index_of = |place: usize| LogIndex(section.truncated.0 + 1 + place as u64);
+        let index_of = |position: usize| LogIndex(section.truncated.0 + 1 + position as u64);
         let mut truncated = section.truncated;
-        for (place, entry) in section.entries.iter().enumerate() {
+        for (position, entry) in section.entries.iter().enumerate() {
             let SectionPayload::Located(location) = &entry.payload else { continue };
-            let index = index_of(place);
+            let index = index_of(position);
             if is_here(location.file) {
                 continue;
             }
@@ -179,8 +179,8 @@ impl GroupStart {
         let mut log = LogView::new(section.truncated, section.truncated_term, history);
         let mut inline = Vec::new();
         let mut placed = found.placed.iter();
-        for (place, entry) in section.entries.iter().enumerate() {
-            let (index, term, kind) = (index_of(place), entry.term, entry.kind);
+        for (position, entry) in section.entries.iter().enumerate() {
+            let (index, term, kind) = (index_of(position), entry.term, entry.kind);
             let location = match &entry.payload {
                 SectionPayload::Located(location) => *location,
                 SectionPayload::Lost(location) => {
@@ -224,7 +224,7 @@ impl GroupStart {
     }
 
     /// Marks the payload at this location as damaged. Ignored if the log does not hold that entry there.
-    pub fn lose(&mut self, index: LogIndex, term: Term, location: EntryLocation) {
+    pub fn mark_damaged(&mut self, index: LogIndex, term: Term, location: EntryLocation) {
         if self.log.holds(index, term, location) && self.log.entry_bytes(index) > 0 {
             self.log.mark_faulty(index);
         }

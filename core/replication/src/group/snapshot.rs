@@ -115,9 +115,9 @@ impl Group {
     /// log, or cover a faulty entry. Its term must be known here, and all pending records must be in the WAL.
     pub fn may_switch(&self, position: SnapshotPosition) -> bool {
         let matches = self.node.raft.raft_log.match_term(position.index.0, position.term.0);
-        let is_news = position.index > self.commit_index() && !matches;
+        let is_newer = position.index > self.commit_index() && !matches;
         let repairs = matches && self.first_faulty().is_some_and(|first| first <= position.index);
-        (is_news || repairs) && position.term <= self.written.term && !self.has_unwritten_state() && !self.is_leader()
+        (is_newer || repairs) && position.term <= self.written.term && !self.has_unwritten_state() && !self.is_leader()
     }
 
     /// Whether records, term or vote are still unwritten. A group rebuilt from a snapshot now would lose them.

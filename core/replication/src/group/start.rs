@@ -88,7 +88,7 @@ impl GroupStart {
             group,
             replica,
             hard_state: HardState::default(),
-            log: LogView::of_newcomer(),
+            log: LogView::of_new_replica(),
             applied: LogIndex(0),
             membership: Membership::default(),
             introduced,
@@ -101,7 +101,7 @@ impl GroupStart {
     /// been acknowledged (Raft, section 7). Otherwise its entries are in the snapshot or were never committed.
     pub fn keep_suffix(&mut self, log: &LogView, commit: LogIndex) {
         let (index, term) = (self.log.truncated_index(), self.log.log_term(self.log.truncated_index()));
-        if let Some(log) = log.behind(index, term) {
+        if let Some(log) = log.suffix_after(index, term) {
             self.hard_state.commit = self.hard_state.commit.max(commit.min(log.last_log_index()));
             self.log = log;
         }

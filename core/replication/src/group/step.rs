@@ -114,12 +114,12 @@ impl Group {
     /// leader limits uncommitted bytes itself.
     fn is_full_for(&self, message: &Message) -> bool {
         self.applied.0 < self.node.raft.raft_log.committed
-            && self.would_only_lengthen(message)
+            && self.only_appends(message)
             && self.unapplied_bytes() >= limits::GROUP_UNAPPLIED_BYTES_MAX
     }
 
     /// Whether a message only appends at the end of this log. It may then be dropped: the leader sends it again.
-    fn would_only_lengthen(&self, message: &Message) -> bool {
+    fn only_appends(&self, message: &Message) -> bool {
         let last = self.last_index().0;
         message.msg_type == MessageType::MsgAppend as i32
             && !message.entries.is_empty()
@@ -129,7 +129,7 @@ impl Group {
     }
 
     /// How many leading entries of an append this log already has. `None` unless it is a matching append of this term.
-    pub fn known_of(&self, message: &Message) -> Option<usize> {
+    pub fn matching_entries(&self, message: &Message) -> Option<usize> {
         let log = &self.node.raft.raft_log;
         let appends = message.msg_type == MessageType::MsgAppend as i32
             && message.term == self.term().0

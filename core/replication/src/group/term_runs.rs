@@ -60,17 +60,17 @@ mod tests {
             let mut terms = vec![1u64];
             let mut start = 5u64;
             let mut runs = TermRuns::starting_at(LogIndex(start), Term(1));
-            for (kind, more, place) in steps {
+            for (kind, more, position) in steps {
                 let end = start + terms.len() as u64;
                 match kind {
                     0 => {
-                        let to = start + place % terms.len() as u64;
+                        let to = start + position % terms.len() as u64;
                         terms.drain(..(to - start) as usize);
                         start = to;
                         runs.compact(LogIndex(to));
                     }
                     1 if terms.len() > 1 => {
-                        let from = start + 1 + place % (terms.len() as u64 - 1);
+                        let from = start + 1 + position % (terms.len() as u64 - 1);
                         terms.truncate((from - start) as usize);
                         runs.truncate(LogIndex(from));
                     }

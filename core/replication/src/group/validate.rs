@@ -28,13 +28,13 @@ pub enum Invalid {
     #[error("the message is for replica {0}")]
     Receiver(ReplicaId),
     #[error("replica {0} is not known in this group")]
-    Stranger(ReplicaId),
+    UnknownSender(ReplicaId),
     #[error("term {0} is out of range")]
     Term(u64),
     #[error("index {0} is out of range")]
     Index(u64),
     #[error("the message holds something that its type does not have")]
-    Excess,
+    UnexpectedField,
     #[error("an entry has the unknown type {0}")]
     EntryType(i32),
     #[error("an entry with index {found} stands where {expected} belongs")]
@@ -113,7 +113,7 @@ impl Receiver<'_> {
             return Err(Invalid::Receiver(ReplicaId(message.to)));
         }
         if sender == self.replica || !self.known.contains(&sender) {
-            return Err(Invalid::Stranger(sender));
+            return Err(Invalid::UnknownSender(sender));
         }
         Ok(())
     }
@@ -121,8 +121,9 @@ impl Receiver<'_> {
     fn check_snapshot(&self, message: &Message) -> Result<(), Invalid> {
         let metadata = message.get_snapshot().get_metadata();
         let membership = Membership::from_conf_state(metadata.get_conf_state()).ok_or(Invalid::Snapshot)?;
-        let has_place = (1..=INDEX_MAX).contains(&metadata.index) && (1..=message.term).contains(&metadata.term);
-        if has_place && membership.contains(self.replica) { Ok(()) } else { Err(Invalid::Snapshot) }
+        let has_valid_position =
+            (1..=INDEX_MAX).contains(&metadata.index) && (1..=message.term).contains(&metadata.term);
+        if has_valid_position && membership.contains(self.replica) { Ok(()) } else { Err(Invalid::Snapshot) }
     }
 }
 
@@ -177,7 +178,7 @@ fn check_parts(message: &Message, message_type: MessageType) -> Result<(), Inval
         || message.request_snapshot != 0
         || message.priority != 0
         || message.deprecated_priority != 0;
-    if excess { Err(Invalid::Excess) } else { Ok(()) }
+    if excess { Err(Invalid::UnexpectedField) } else { Ok(()) }
 }
 
 fn check_entries(message: &Message) -> Result<(), Invalid> {

@@ -26,7 +26,7 @@ const DOUBLINGS_MAX: u32 = 2;
 
 /// One replica's current view of its group's voters.
 #[derive(Clone, Copy, Debug)]
-pub struct Electorate<'a> {
+pub struct VoterStatus<'a> {
     /// Voters in rank order (any fixed order that all replicas agree on) and whether their nodes are up from our
     /// view. In a joint configuration the voters of both halves, each once. Our own node is always up.
     pub voters: &'a [(ReplicaId, bool)],
@@ -38,26 +38,26 @@ pub struct Electorate<'a> {
 
 /// Whether more than half of the voters satisfy `up`. An empty half of a configuration is always satisfied.
 pub fn majority_up(voters: impl IntoIterator<Item = ReplicaId>, mut up: impl FnMut(ReplicaId) -> bool) -> bool {
-    let (mut all, mut living) = (0, 0);
+    let (mut all, mut live) = (0, 0);
     for voter in voters {
         all += 1;
-        living += usize::from(up(voter));
+        live += usize::from(up(voter));
     }
-    all == 0 || living * 2 > all
+    all == 0 || live * 2 > all
 }
 
 /// One replica's schedule while its group has no leader that we know of.
 #[derive(Debug)]
 pub struct Campaign {
     /// This replica's rank among the voters that are up. `None` if it is not a voter.
-    place: Option<Rank>,
-    /// The last known value of [`Electorate::electable`].
+    own_rank: Option<Rank>,
+    /// The last known value of [`VoterStatus::electable`].
     electable: bool,
     next: Option<Monotonic>,
     /// Campaigns started since the leader was lost.
     attempts: u32,
     /// An attempt is running until `next`.
-    under_way: bool,
+    running: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,44 +68,44 @@ struct Rank {
 
 impl Campaign {
     /// Starts a schedule when the leader is lost.
-    pub fn new(now: Monotonic, electorate: &Electorate<'_>, jitter: &mut Stream) -> Self {
-        let place = Rank::of(electorate);
-        let next = place.map(|place| place.first_slot(now, jitter));
-        Self { place, electable: electorate.electable, next, attempts: 0, under_way: false }
+    pub fn new(now: Monotonic, voter_status: &VoterStatus<'_>, jitter: &mut Stream) -> Self {
+        let own_rank = Rank::of(voter_status);
+        let next = own_rank.map(|own_rank| own_rank.first_slot(now, jitter));
+        Self { own_rank, electable: voter_status.electable, next, attempts: 0, running: false }
     }
 
     /// Adapts the schedule to the current view of the voters.
-    pub fn follow(&mut self, now: Monotonic, electorate: &Electorate<'_>, jitter: &mut Stream) {
-        let place = Rank::of(electorate);
-        let was_electable = std::mem::replace(&mut self.electable, electorate.electable);
-        if place != self.place || electorate.electable && !was_electable {
-            self.place = place;
+    pub fn reschedule(&mut self, now: Monotonic, voter_status: &VoterStatus<'_>, jitter: &mut Stream) {
+        let own_rank = Rank::of(voter_status);
+        let was_electable = std::mem::replace(&mut self.electable, voter_status.electable);
+        if own_rank != self.own_rank || voter_status.electable && !was_electable {
+            self.own_rank = own_rank;
             // A voter that goes down or comes back never delays the next attempt.
-            let first = place.map(|place| place.first_slot(now, jitter));
+            let first = own_rank.map(|own_rank| own_rank.first_slot(now, jitter));
             self.next = first.map(|first| self.next.map_or(first, |next| next.min(first)));
         }
     }
 
     /// Whether to campaign now.
-    pub fn poll(&mut self, now: Monotonic, electorate: &Electorate<'_>, jitter: &mut Stream) -> bool {
-        self.follow(now, electorate, jitter);
-        let (Some(place), Some(next)) = (self.place, self.next) else { return false };
+    pub fn poll(&mut self, now: Monotonic, voter_status: &VoterStatus<'_>, jitter: &mut Stream) -> bool {
+        self.reschedule(now, voter_status, jitter);
+        let (Some(own_rank), Some(next)) = (self.own_rank, self.next) else { return false };
         if next > now {
             return false;
         }
-        self.under_way = electorate.electable;
-        if self.under_way {
-            self.next = Some(place.next_slot(now, self.attempts.min(DOUBLINGS_MAX), jitter));
+        self.running = voter_status.electable;
+        if self.running {
+            self.next = Some(own_rank.next_slot(now, self.attempts.min(DOUBLINGS_MAX), jitter));
             self.attempts += 1;
         } else {
             self.next = Some(now + CAMPAIGN_NO_QUORUM_PAUSE);
         }
-        self.under_way
+        self.running
     }
 
     /// Whether an attempt was begun that may still succeed.
-    pub fn is_under_way(&self, now: Monotonic) -> bool {
-        self.under_way && self.next.is_some_and(|next| next > now)
+    pub fn is_running(&self, now: Monotonic) -> bool {
+        self.running && self.next.is_some_and(|next| next > now)
     }
 
     /// Whether nothing was tried yet.
@@ -120,17 +120,17 @@ impl Campaign {
 }
 
 impl Rank {
-    fn of(electorate: &Electorate<'_>) -> Option<Self> {
-        let mut place = None;
+    fn of(voter_status: &VoterStatus<'_>) -> Option<Self> {
+        let mut own_rank = None;
         let mut up = 0;
-        for &(replica, is_up) in electorate.voters {
-            let own = replica == electorate.own;
+        for &(replica, is_up) in voter_status.voters {
+            let own = replica == voter_status.own;
             if own {
-                place = Some(up);
+                own_rank = Some(up);
             }
             up += u32::from(is_up || own);
         }
-        place.map(|rank| Self { rank, of: up })
+        own_rank.map(|rank| Self { rank, of: up })
     }
 
     fn first_slot(self, now: Monotonic, jitter: &mut Stream) -> Monotonic {
@@ -166,10 +166,10 @@ mod tests {
 
     /// Times in milliseconds at which `own` campaigns within `until`.
     fn times(own: ReplicaId, voters: &[(ReplicaId, bool)], until: u64) -> Vec<u64> {
-        let electorate = Electorate { voters, own, electable: true };
+        let voter_status = VoterStatus { voters, own, electable: true };
         let mut jitter = stream(own.0 as i32);
-        let mut campaign = Campaign::new(at(0), &electorate, &mut jitter);
-        (0..until).filter(|&ms| campaign.poll(at(ms), &electorate, &mut jitter)).collect()
+        let mut campaign = Campaign::new(at(0), &voter_status, &mut jitter);
+        (0..until).filter(|&ms| campaign.poll(at(ms), &voter_status, &mut jitter)).collect()
     }
 
     #[test]
@@ -196,16 +196,16 @@ mod tests {
         let mut jitter = stream(3);
         let view = |second| [(R1, false), (R2, second), (R3, true)];
         let (both, alone) = (view(true), view(false));
-        let mut campaign = Campaign::new(at(0), &Electorate { voters: &both, own, electable: true }, &mut jitter);
-        assert!(!campaign.poll(at(50), &Electorate { voters: &both, own, electable: true }, &mut jitter));
-        assert!(campaign.poll(at(60), &Electorate { voters: &alone, own, electable: true }, &mut jitter));
+        let mut campaign = Campaign::new(at(0), &VoterStatus { voters: &both, own, electable: true }, &mut jitter);
+        assert!(!campaign.poll(at(50), &VoterStatus { voters: &both, own, electable: true }, &mut jitter));
+        assert!(campaign.poll(at(60), &VoterStatus { voters: &alone, own, electable: true }, &mut jitter));
     }
 
     #[test]
     fn campaigns_start_only_with_a_reachable_majority() {
         let voters = [(R1, false), (R2, true), (R3, false)];
         let mut jitter = stream(2);
-        let view = |electable| Electorate { voters: &voters, own: R2, electable };
+        let view = |electable| VoterStatus { voters: &voters, own: R2, electable };
         let mut campaign = Campaign::new(at(0), &view(false), &mut jitter);
         assert!((0..1000).all(|ms| !campaign.poll(at(ms), &view(false), &mut jitter)));
         let wait =
@@ -223,11 +223,11 @@ mod tests {
     }
 
     #[test]
-    fn collisions_do_not_last() {
+    fn jitter_separates_colliding_campaigns() {
         // R2 and R3 each see only themselves as up, so their slots coincide.
         let a = times(R2, &[(R1, false), (R2, true), (R3, false)], 5000);
         let b = times(R3, &[(R1, false), (R2, false), (R3, true)], 5000);
-        let lonely = a.iter().filter(|&&a| b.iter().all(|&b| a.abs_diff(b) > 20)).count();
-        assert!(lonely > a.len() / 3, "{a:?} {b:?}");
+        let uncontested = a.iter().filter(|&&a| b.iter().all(|&b| a.abs_diff(b) > 20)).count();
+        assert!(uncontested > a.len() / 3, "{a:?} {b:?}");
     }
 }

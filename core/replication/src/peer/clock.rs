@@ -44,7 +44,7 @@ impl Peers {
     /// The median offset of the reachable nodes' wall clocks from the local one, in milliseconds. `None` unless a
     /// majority of all nodes is close to the median: with one node down, one wrong clock could otherwise move it.
     pub fn median_clock_offset(&self, now: Now) -> Option<i64> {
-        let members = || self.peers.iter().filter(|(_, peer)| peer.standing == PeerRole::Member);
+        let members = || self.peers.iter().filter(|(_, peer)| peer.role == PeerRole::Member);
         let offsets: Vec<i64> = members()
             .filter(|(node, _)| self.detector.is_up(**node))
             .filter_map(|(_, peer)| peer.clock)

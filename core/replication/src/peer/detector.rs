@@ -18,7 +18,7 @@ use kauri_base::{
 };
 
 /// False alarms double a peer's failure timeout. It is halved again each time the peer stays up for this long.
-const PEER_ALARM_DECAY: Duration = Duration::from_secs(30);
+const PEER_TIMEOUT_DECAY: Duration = Duration::from_secs(30);
 /// A longer gap between event loop turns means that this node was paused, and is not counted as peer silence.
 const PEER_OWN_PAUSE: Duration = Duration::from_millis(200);
 
@@ -65,7 +65,7 @@ pub enum LinkChange {
 
 /// A change in the liveness of a peer, as this node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum LivenessChange {
     Up(NodeId),
     Down(NodeId),
 }
@@ -77,7 +77,7 @@ pub struct Detector {
     timeouts: Timeouts,
     pairs: BTreeMap<NodeId, Pair>,
     last_turn: Option<Monotonic>,
-    verdicts: Vec<Verdict>,
+    changes: Vec<LivenessChange>,
 }
 
 #[derive(Debug)]
@@ -91,12 +91,12 @@ struct Pair {
     sent: Option<Ping>,
     echoed: Option<Ping>,
     /// The last time both directions were known to work. Before the first echo, the time when tracking began.
-    proven: Monotonic,
+    confirmed_at: Monotonic,
     /// Set after a connection was lost, until an echo shows that the peer is still reachable.
-    relink: Option<Relink>,
-    /// How often false alarms have doubled the timeout. The count decays over time, measured from `calm_since`.
+    reconnect: Option<Reconnect>,
+    /// How often false alarms have doubled the timeout. The count decays over time, measured from `stable_since`.
     doublings: u32,
-    calm_since: Monotonic,
+    stable_since: Monotonic,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,11 +115,11 @@ enum Cause {
     /// No fresh echo, or a lost connection: may turn out to be a false alarm.
     Silence,
     /// The peer was never seen, or has restarted. This cannot be a false alarm.
-    Certain,
+    NewProcess,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Relink {
+struct Reconnect {
     lost: Monotonic,
     deadline: Monotonic,
 }
@@ -127,7 +127,7 @@ struct Relink {
 impl Detector {
     /// `boot` is our own boot number.
     pub fn new(boot: BootNumber) -> Self {
-        Self { boot, timeouts: Timeouts::DEFAULT, pairs: BTreeMap::new(), last_turn: None, verdicts: Vec::new() }
+        Self { boot, timeouts: Timeouts::DEFAULT, pairs: BTreeMap::new(), last_turn: None, changes: Vec::new() }
     }
 
     /// Replaces the default timeouts. Call before [`Self::set_peers`].
@@ -142,8 +142,8 @@ impl Detector {
         let mut before = std::mem::take(&mut self.pairs);
         let new = || Pair::new(now, self.timeouts);
         self.pairs = peers.into_iter().map(|node| (node, before.remove(&node).unwrap_or_else(new))).collect();
-        self.verdicts.retain(|verdict| match verdict {
-            Verdict::Up(node) | Verdict::Down(node) => self.pairs.contains_key(node),
+        self.changes.retain(|liveness| match liveness {
+            LivenessChange::Up(node) | LivenessChange::Down(node) => self.pairs.contains_key(node),
         });
     }
 
@@ -163,7 +163,7 @@ impl Detector {
         let Some(pair) = self.pairs.get_mut(&node) else { return };
         if pair.boot.is_some_and(|known| boot > known) {
             if pair.state == State::Up {
-                self.verdicts.push(Verdict::Down(node));
+                self.changes.push(LivenessChange::Down(node));
             }
             pair.restarted(now);
         }
@@ -175,7 +175,7 @@ impl Detector {
         self.observe(now);
         let Some(pair) = self.pairs.get_mut(&node) else { return };
         if pair.state == State::Up {
-            self.verdicts.push(Verdict::Down(node));
+            self.changes.push(LivenessChange::Down(node));
         }
         pair.restarted(now);
         pair.boot = Some(boot);
@@ -194,7 +194,7 @@ impl Detector {
         if let Some(echo) = heard.echo.filter(|echo| echo.boot == self.boot)
             && pair.prove(now, &echo)
         {
-            self.verdicts.push(Verdict::Up(node));
+            self.changes.push(LivenessChange::Up(node));
         }
     }
 
@@ -202,13 +202,14 @@ impl Detector {
     pub fn handle_link(&mut self, now: Monotonic, node: NodeId, change: LinkChange) {
         self.observe(now);
         let Some(pair) = self.pairs.get_mut(&node) else { return };
-        match (pair.state, change, pair.relink) {
+        match (pair.state, change, pair.reconnect) {
             (State::Up, LinkChange::Lost, None) => {
-                pair.relink = Some(Relink { lost: now, deadline: now + pair.doubled(limits::PEER_RELINK_AFTER) });
+                pair.reconnect =
+                    Some(Reconnect { lost: now, deadline: now + pair.doubled(limits::PEER_RECONNECT_AFTER) });
             }
             // A failed redial means that the process is gone. A peer with recent false alarms gets the full timeout.
-            (State::Up, LinkChange::DialFailed, Some(relink)) if pair.doublings == 0 => {
-                pair.relink = Some(Relink { deadline: now, ..relink });
+            (State::Up, LinkChange::DialFailed, Some(reconnect)) if pair.doublings == 0 => {
+                pair.reconnect = Some(Reconnect { deadline: now, ..reconnect });
             }
             (State::Up, LinkChange::Lost, Some(_))
             | (State::Up, LinkChange::DialFailed, Some(_) | None)
@@ -217,15 +218,15 @@ impl Detector {
     }
 
     /// The liveness changes since the last call, in order.
-    pub fn poll(&mut self, now: Monotonic) -> impl Iterator<Item = Verdict> + '_ {
+    pub fn poll(&mut self, now: Monotonic) -> impl Iterator<Item = LivenessChange> + '_ {
         self.pass(now);
         for (node, pair) in &mut self.pairs {
             if pair.deadline().is_some_and(|deadline| deadline <= now) {
-                pair.give_up(now);
-                self.verdicts.push(Verdict::Down(*node));
+                pair.mark_down(now);
+                self.changes.push(LivenessChange::Down(*node));
             }
         }
-        self.verdicts.drain(..)
+        self.changes.drain(..)
     }
 
     /// Shows that this node is not paused; call it in turns with no other call. Returns whether a deadline moved.
@@ -238,8 +239,8 @@ impl Detector {
     }
 
     /// Whether liveness changes wait for the next poll.
-    pub fn has_verdicts(&self) -> bool {
-        !self.verdicts.is_empty()
+    pub fn has_changes(&self) -> bool {
+        !self.changes.is_empty()
     }
 
     pub fn next_deadline(&self) -> Option<Monotonic> {
@@ -286,10 +287,10 @@ impl Pair {
             heard: None,
             sent: None,
             echoed: None,
-            proven: now,
-            relink: None,
+            confirmed_at: now,
+            reconnect: None,
             doublings: 0,
-            calm_since: now,
+            stable_since: now,
         }
     }
 
@@ -297,10 +298,10 @@ impl Pair {
     fn restarted(&mut self, now: Monotonic) {
         self.state = match self.state {
             State::Starting => State::Starting,
-            State::Up | State::Down { .. } => State::Down { since: now, cause: Cause::Certain },
+            State::Up | State::Down { .. } => State::Down { since: now, cause: Cause::NewProcess },
         };
         self.heard = None;
-        self.relink = None;
+        self.reconnect = None;
     }
 
     /// Handles the echo of one of our pings. Returns true if the peer came up.
@@ -314,17 +315,17 @@ impl Pair {
         // the peer's delay before echoing at one ping interval, because a longer delay means that later pings were
         // lost.
         let pinged = Monotonic(echo.ping.0);
-        self.proven = self.proven.max(pinged + echo.hold.min(limits::PING_INTERVAL)).min(now);
-        if self.relink.is_some_and(|relink| pinged >= relink.lost) {
-            self.relink = None;
+        self.confirmed_at = self.confirmed_at.max(pinged + echo.hold.min(limits::PING_INTERVAL)).min(now);
+        if self.reconnect.is_some_and(|reconnect| pinged >= reconnect.lost) {
+            self.reconnect = None;
         }
-        if now.since(self.proven) >= self.limit() {
+        if now.since(self.confirmed_at) >= self.limit() {
             return false;
         }
         match self.state {
             State::Up => false,
             State::Starting => {
-                self.come_up(now);
+                self.mark_up(now);
                 true
             }
             // Only a ping sent after the peer was declared down can bring it up.
@@ -335,32 +336,32 @@ impl Pair {
                 if cause == Cause::Silence && now.since(since) < election && self.limit() < election {
                     self.doublings += 1;
                 }
-                self.come_up(now);
+                self.mark_up(now);
                 true
             }
         }
     }
 
-    fn come_up(&mut self, now: Monotonic) {
+    fn mark_up(&mut self, now: Monotonic) {
         self.state = State::Up;
-        self.relink = None;
-        self.calm_since = now;
+        self.reconnect = None;
+        self.stable_since = now;
     }
 
-    fn give_up(&mut self, now: Monotonic) {
+    fn mark_down(&mut self, now: Monotonic) {
         let cause = match self.state {
-            State::Starting => Cause::Certain,
+            State::Starting => Cause::NewProcess,
             State::Up | State::Down { .. } => Cause::Silence,
         };
         self.state = State::Down { since: now, cause };
-        self.relink = None;
+        self.reconnect = None;
     }
 
     /// When the peer will be declared down unless an echo arrives. `None` if it is already down.
     fn deadline(&self) -> Option<Monotonic> {
         match self.state {
             State::Starting | State::Up => {
-                earliest(Some(self.proven + self.limit()), self.relink.map(|relink| relink.deadline))
+                earliest(Some(self.confirmed_at + self.limit()), self.reconnect.map(|reconnect| reconnect.deadline))
             }
             State::Down { .. } => None,
         }
@@ -377,17 +378,17 @@ impl Pair {
     /// Halves the timeout for each period without an alarm. Returns whether it shrank.
     fn decay(&mut self, now: Monotonic) -> bool {
         let before = self.doublings;
-        while self.doublings > 0 && self.state == State::Up && now.since(self.calm_since) >= PEER_ALARM_DECAY {
+        while self.doublings > 0 && self.state == State::Up && now.since(self.stable_since) >= PEER_TIMEOUT_DECAY {
             self.doublings -= 1;
-            self.calm_since = self.calm_since + PEER_ALARM_DECAY;
+            self.stable_since = self.stable_since + PEER_TIMEOUT_DECAY;
         }
         self.doublings != before
     }
 
     fn extend_deadlines(&mut self, now: Monotonic, pause: Duration) {
-        self.proven = (self.proven + pause).min(now);
-        if let Some(relink) = &mut self.relink {
-            relink.deadline = relink.deadline + pause;
+        self.confirmed_at = (self.confirmed_at + pause).min(now);
+        if let Some(reconnect) = &mut self.reconnect {
+            reconnect.deadline = reconnect.deadline + pause;
         }
     }
 }

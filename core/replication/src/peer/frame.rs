@@ -108,7 +108,7 @@ pub enum FrameError {
     #[error("node id {0} is negative")]
     Node(i32),
     #[error("a section is cut off")]
-    Cut,
+    Truncated,
     #[error("section kind {0} is unknown")]
     Kind(u8),
     #[error("a section of kind {kind:?} is malformed: {error}")]
@@ -253,10 +253,10 @@ impl Iterator for Sections {
 
 impl Sections {
     fn section(rest: &mut Cursor) -> Result<Section, FrameError> {
-        let kind = rest.u8().ok_or(FrameError::Cut)?;
+        let kind = rest.u8().ok_or(FrameError::Truncated)?;
         let kind = SectionKind::from_number(kind).ok_or(FrameError::Kind(kind))?;
-        let length = rest.u32().ok_or(FrameError::Cut)?;
-        let body = usize::try_from(length).ok().and_then(|length| rest.bytes(length)).ok_or(FrameError::Cut)?;
+        let length = rest.u32().ok_or(FrameError::Truncated)?;
+        let body = usize::try_from(length).ok().and_then(|length| rest.bytes(length)).ok_or(FrameError::Truncated)?;
         Section::decode(kind, body).map_err(|error| FrameError::Section { kind, error })
     }
 }

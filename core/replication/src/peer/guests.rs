@@ -35,10 +35,10 @@ impl Peers {
 
     /// Sets the seed addresses, which this node keeps dialling in order to join. Replaces the earlier seeds.
     pub fn set_seeds(&mut self, now: Now, addresses: &[String]) {
-        self.remove_peers(now.monotonic, |_, peer| peer.standing == PeerRole::Seed);
+        self.remove_peers(now.monotonic, |_, peer| peer.role == PeerRole::Seed);
         for (address, number) in addresses.iter().zip(1..) {
             self.peers.insert(NodeId(-number), Peer::new(now.monotonic, address.clone(), PeerRole::Seed));
-            self.rest = None;
+            self.idle = None;
         }
     }
 
@@ -50,14 +50,14 @@ impl Peers {
     pub(super) fn admit(&mut self, now: Monotonic, node: NodeId, hello: &Hello) -> Result<(), Rejection> {
         let guest = PeerRole::Guest { until: now + GUEST_TIMEOUT };
         if let Some(peer) = self.peers.get_mut(&node) {
-            if peer.standing != PeerRole::Member {
-                peer.standing = guest;
+            if peer.role != PeerRole::Member {
+                peer.role = guest;
             }
             return Ok(());
         }
-        let has_seeds = self.peers.values().any(|peer| peer.standing == PeerRole::Seed);
-        let is_alone = self.peers.values().all(|peer| peer.standing != PeerRole::Member);
-        let guests = self.peers.values().filter(|peer| matches!(peer.standing, PeerRole::Guest { .. })).count();
+        let has_seeds = self.peers.values().any(|peer| peer.role == PeerRole::Seed);
+        let is_alone = self.peers.values().all(|peer| peer.role != PeerRole::Member);
+        let guests = self.peers.values().filter(|peer| matches!(peer.role, PeerRole::Guest { .. })).count();
         let is_open = self.configured.is_some() && (self.own.cluster.is_some() || has_seeds || is_alone);
         if !is_open || guests >= PEER_GUESTS_MAX || !is_address(&hello.address) {
             return Err(Rejection::UnknownNode(node));
@@ -73,14 +73,14 @@ impl Peers {
         if self.configured.as_ref().is_some_and(|configured| !configured.contains_key(&node))
             && is_address(&hello.address)
         {
-            self.peers.get_mut(&node).expect("an admitted guest is a peer").has_told_address = true;
+            self.peers.get_mut(&node).expect("an admitted guest is a peer").has_hello_address = true;
             self.set_address(now, node, hello.address.clone());
         }
     }
 
     pub(super) fn expire_guests(&mut self, now: Monotonic) {
-        let is_over = |peer: &Peer| matches!(peer.standing, PeerRole::Guest { until } if until <= now);
-        let over = self.peers.iter().filter(|(node, peer)| is_over(peer) && !self.detector.is_up(**node));
+        let is_expired = |peer: &Peer| matches!(peer.role, PeerRole::Guest { until } if until <= now);
+        let over = self.peers.iter().filter(|(node, peer)| is_expired(peer) && !self.detector.is_up(**node));
         let over: Vec<NodeId> = over.map(|(node, _)| *node).collect();
         self.remove_peers(now, |node, _| over.contains(&node));
     }

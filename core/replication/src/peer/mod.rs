@@ -31,7 +31,7 @@ use raft::prelude::{Message, MessageType};
 
 use self::{
     clock::ClockSample,
-    detector::{Detector, LinkChange, Verdict},
+    detector::{Detector, LinkChange, LivenessChange},
     frame::{Header, Lane, Received},
     guests::PeerRole,
     links::{Incoming, LinkIds, LinkTimeout, Outgoing},
@@ -40,7 +40,7 @@ use self::{
 };
 pub use self::{
     receive::Rejection,
-    section::{ControlKind, Envelope, Hello, MessageSummary, Seen},
+    section::{ControlKind, Envelope, Hello, MessageSummary, WalPosition},
 };
 
 #[cfg(test)]
@@ -154,7 +154,7 @@ pub struct Peers {
     /// Collected since the last poll.
     events: Vec<PeerEvent>,
     /// Set when a poll leaves no work, and cleared by any later event.
-    rest: Option<Idle>,
+    idle: Option<Idle>,
 }
 
 /// Nothing is to be done before `until`, unless something happens.
@@ -167,10 +167,10 @@ struct Idle {
 struct Peer {
     address: String,
     /// The address comes from the peer's own hello.
-    has_told_address: bool,
+    has_hello_address: bool,
     /// The address of a member in the metadata. The configuration or a hello may override it in `address`.
     registered_address: String,
-    standing: PeerRole,
+    role: PeerRole,
     outgoing: [Outgoing; 2],
     window: SendWindow,
     /// Per lane the newest link that the peer dialled.
@@ -183,23 +183,23 @@ struct Peer {
     /// Since when connections to the peer's address have been refused.
     refuses_since: Option<Monotonic>,
     /// The data directory in the peer's last hello, and the highest durable WAL position reported for that directory.
-    seen: Option<Seen>,
+    seen: Option<WalPosition>,
     /// The process id in the peer's last hello.
     process: Option<u64>,
     /// The peer's process has echoed a ping, so it runs at the dialled address and is not a clone running elsewhere.
-    hears_us: bool,
+    has_echoed: bool,
     /// The peer's directory in the metadata. `replaced` holds its earlier ones.
     registered: Option<DirectoryId>,
     replaced: BTreeSet<DirectoryId>,
 }
 
 impl Peer {
-    fn new(now: Monotonic, address: String, standing: PeerRole) -> Self {
+    fn new(now: Monotonic, address: String, role: PeerRole) -> Self {
         Self {
             address,
-            has_told_address: false,
+            has_hello_address: false,
             registered_address: String::new(),
-            standing,
+            role,
             outgoing: [Outgoing::new(now), Outgoing::new(now)],
             window: SendWindow::default(),
             incoming: [None; 2],
@@ -209,7 +209,7 @@ impl Peer {
             refuses_since: None,
             seen: None,
             process: None,
-            hears_us: false,
+            has_echoed: false,
             registered: None,
             replaced: BTreeSet::new(),
         }
@@ -241,7 +241,7 @@ impl Peers {
             closes: Vec::new(),
             agreed: None,
             events: Vec::new(),
-            rest: None,
+            idle: None,
         }
     }
 
@@ -254,14 +254,14 @@ impl Peers {
     /// Links to a member that is no longer named or has moved are closed.
     pub fn set_peers(&mut self, now: Now, addresses: &BTreeMap<NodeId, String>) {
         let now = now.monotonic;
-        self.remove_peers(now, |node, peer| peer.standing == PeerRole::Member && !addresses.contains_key(&node));
+        self.remove_peers(now, |node, peer| peer.role == PeerRole::Member && !addresses.contains_key(&node));
         let own = self.own.node;
         for (&node, registered) in addresses.iter().filter(|&(&node, _)| node != own) {
             let address = self.configured_address(node).unwrap_or(registered).clone();
             let peer = self.peers.entry(node).or_insert_with(|| Peer::new(now, address.clone(), PeerRole::Member));
-            peer.standing = PeerRole::Member;
+            peer.role = PeerRole::Member;
             peer.registered_address.clone_from(registered);
-            if !peer.has_told_address {
+            if !peer.has_hello_address {
                 self.set_address(now, node, address);
             }
         }
@@ -298,15 +298,15 @@ impl Peers {
     }
 
     fn peers_changed(&mut self, now: Monotonic) {
-        self.rest = None;
-        let nodes = self.peers.iter().filter(|(_, peer)| peer.standing != PeerRole::Seed);
+        self.idle = None;
+        let nodes = self.peers.iter().filter(|(_, peer)| peer.role != PeerRole::Seed);
         self.detector.set_peers(now, nodes.map(|(node, _)| *node));
     }
 
     /// The other members, and the guests that are up.
     pub fn others(&self) -> impl Iterator<Item = NodeId> + Clone {
         let others =
-            self.peers.iter().filter(|(node, peer)| peer.standing == PeerRole::Member || self.detector.is_up(**node));
+            self.peers.iter().filter(|(node, peer)| peer.role == PeerRole::Member || self.detector.is_up(**node));
         others.map(|(node, _)| *node)
     }
 
@@ -321,7 +321,7 @@ impl Peers {
         now: Now,
         directories: impl IntoIterator<Item = (NodeId, DirectoryId, BTreeSet<DirectoryId>)>,
     ) {
-        self.rest = None;
+        self.idle = None;
         for (node, registered, replaced) in directories {
             self.is_registered |= (node, registered) == (self.own.node, self.own.directory);
             let Some(peer) = self.peers.get_mut(&node) else { continue };
@@ -372,7 +372,7 @@ impl Peers {
             | Input::DiskSpace(_)
             | Input::Shutdown => return None,
         }
-        self.rest = None;
+        self.idle = None;
         Some(Urgency::Now)
     }
 
@@ -380,16 +380,16 @@ impl Peers {
     fn settle(&mut self, now: Monotonic, made_room: bool) -> Urgency {
         let owes_frame = |peer: &Peer| peer.ping_now || peer.unacknowledged >= ACKNOWLEDGE_BYTES;
         let until = self.find_deadline();
-        let is_calm = !made_room
+        let is_idle = !made_room
             && self.events.is_empty()
             && self.closes.is_empty()
-            && !self.detector.has_verdicts()
+            && !self.detector.has_changes()
             && until.is_none_or(|until| until > now)
             && !self.peers.values().any(owes_frame);
         // Work that was pending before this frame is still pending.
-        let had_rest = self.rest.is_some();
-        self.rest = (is_calm && had_rest).then_some(Idle { until });
-        if is_calm { Urgency::CanWait } else { Urgency::Now }
+        let was_idle = self.idle.is_some();
+        self.idle = (is_idle && was_idle).then_some(Idle { until });
+        if is_idle { Urgency::CanWait } else { Urgency::Now }
     }
 
     /// Sends pings that are almost due on this tick, so that they need no timer wake-up of their own.
@@ -398,7 +398,7 @@ impl Peers {
         for peer in self.peers.values_mut() {
             if peer.outgoing[Lane::Raft.index()].ping_due_soon(now.monotonic) {
                 peer.ping_now = true;
-                self.rest = None;
+                self.idle = None;
             }
         }
     }
@@ -410,7 +410,7 @@ impl Peers {
     pub fn send_raft(&mut self, now: Now, to: NodeId, envelope: Envelope, message: Message) -> Result<(), NotSent> {
         assert!(to != self.own.node, "a node sends no peer messages to itself");
         let peer = self.peers.get_mut(&to).ok_or(NotSent::UnknownNode)?;
-        self.rest = None;
+        self.idle = None;
         let append = message.msg_type == MessageType::MsgAppend as i32;
         let section = RaftSection::new(envelope, message).ok_or(NotSent::TooLarge)?;
         // Stay behind the group's appends on the bulk lane: the follower would reject an append that overtakes them.
@@ -442,7 +442,7 @@ impl Peers {
     ) -> Result<(), NotSent> {
         assert!(to != self.own.node, "a node sends no peer messages to itself");
         let peer = self.peers.get_mut(&to).ok_or(NotSent::UnknownNode)?;
-        self.rest = None;
+        self.idle = None;
         let bytes = parts.iter().map(Bytes::len).sum();
         let length = section::control_bytes(bytes);
         if length > section::SECTION_BYTES_MAX {
@@ -456,21 +456,21 @@ impl Peers {
     /// times in a turn. `backlog` is the bytes that wait for the WAL: above [`limits::PEER_BACKLOG_BYTES_MAX`],
     /// incoming appends are dropped.
     pub fn poll(&mut self, now: Now, backlog: usize, effects: &mut Effects, events: &mut Vec<PeerEvent>) {
-        self.backlog.handed_on(backlog);
+        self.backlog.on_delivered(backlog);
         // Fast path: most turns have no work for the peers.
         let moved = self.detector.pass(now.monotonic);
-        if let Some(Idle { until }) = self.rest
+        if let Some(Idle { until }) = self.idle
             && !moved
             && until.is_none_or(|until| until > now.monotonic)
         {
             return;
         }
-        self.give_up_links(now.monotonic);
-        let verdicts: Vec<Verdict> = self.detector.poll(now.monotonic).collect();
-        for verdict in verdicts {
-            match verdict {
-                Verdict::Up(node) => events.push(PeerEvent::Up(node)),
-                Verdict::Down(node) => {
+        self.close_timed_out_links(now.monotonic);
+        let changes: Vec<LivenessChange> = self.detector.poll(now.monotonic).collect();
+        for liveness in changes {
+            match liveness {
+                LivenessChange::Up(node) => events.push(PeerEvent::Up(node)),
+                LivenessChange::Down(node) => {
                     events.push(PeerEvent::Down(node));
                     // Redial, because an old connection may stay silent long after a network partition has healed.
                     for lane in Lane::ALL {
@@ -483,12 +483,12 @@ impl Peers {
         }
         events.append(&mut self.events);
         self.flush(now, effects);
-        self.rest = Some(Idle { until: self.find_deadline() });
+        self.idle = Some(Idle { until: self.find_deadline() });
     }
 
     /// When [`Peers::poll`] has to be called if nothing else happens.
     pub fn next_deadline(&self) -> Option<Monotonic> {
-        match self.rest {
+        match self.idle {
             Some(Idle { until }) => until,
             None => self.find_deadline(),
         }
@@ -551,7 +551,7 @@ impl Peers {
     }
 
     /// A peer's current directory, and the highest durable WAL position that it has reported.
-    pub fn position_of(&self, node: NodeId) -> Option<Seen> {
+    pub fn position_of(&self, node: NodeId) -> Option<WalPosition> {
         self.peers.get(&node).and_then(|peer| peer.seen)
     }
 
@@ -617,7 +617,7 @@ impl Peers {
         let established = outgoing.established().is_some();
         outgoing.lost(now, &mut self.jitter);
         peer.window.link_lost(lane);
-        if peer.standing == PeerRole::Seed {
+        if peer.role == PeerRole::Seed {
             return;
         }
         let change = if established { LinkChange::Lost } else { LinkChange::DialFailed };
@@ -658,18 +658,18 @@ impl Peers {
     }
 
     /// Closes links that have timed out.
-    fn give_up_links(&mut self, now: Monotonic) {
-        let mut hopeless = Vec::new();
+    fn close_timed_out_links(&mut self, now: Monotonic) {
+        let mut timed_out = Vec::new();
         for (&node, peer) in &self.peers {
             let down = !self.detector.is_up(node);
             for lane in Lane::ALL {
                 match peer.outgoing[lane.index()].timeout_kind(now, lane, down) {
                     LinkTimeout::No => {}
-                    reason @ (LinkTimeout::DialTimeout | LinkTimeout::Silent) => hopeless.push((node, lane, reason)),
+                    reason @ (LinkTimeout::DialTimeout | LinkTimeout::Silent) => timed_out.push((node, lane, reason)),
                 }
             }
         }
-        for (node, lane, reason) in hopeless {
+        for (node, lane, reason) in timed_out {
             match reason {
                 LinkTimeout::No => {}
                 LinkTimeout::DialTimeout => {
@@ -736,7 +736,7 @@ impl Peers {
             }
             for lane in Lane::ALL {
                 if let Some(link) = peer.outgoing[lane.index()].dial(now.monotonic, &mut self.ids) {
-                    let node = (peer.standing != PeerRole::Seed).then_some(node);
+                    let node = (peer.role != PeerRole::Seed).then_some(node);
                     effects.peer_dials.push(PeerDial { link, node, address: peer.address.clone() });
                 }
             }

@@ -21,7 +21,7 @@ use crate::peer::{
     frame::{Frame, FrameError, Header, Lane, Sections},
     guests::PeerRole,
     links::{Incoming, LinkIds, OpenLink},
-    section::{ControlKind, Hello, Section, Seen},
+    section::{ControlKind, Hello, Section, WalPosition},
 };
 
 /// How often the wall time that a majority agrees on is recorded.
@@ -68,7 +68,7 @@ pub enum Rejection {
     #[error("peers have opened too many links")]
     TooManyLinks,
     #[error("a peer sent on a link that it was only to receive from")]
-    WrongWay,
+    WrongDirection,
     /// This node must stop: its WAL ends before a position that it reported as durable, after damage or a rollback.
     #[error("node {witness} saw this node's WAL durable up to write {seen}, but it ends at write {durable}")]
     PositionLost { witness: NodeId, seen: WriteNumber, durable: WriteNumber },
@@ -87,17 +87,17 @@ impl Peers {
 
     /// Handles a received frame. Returns whether it freed room in a send window.
     pub(super) fn link_frame(&mut self, now: Now, link: LinkId, frame: Bytes) -> bool {
-        let verdict = match self.incoming.get(&link) {
-            Some(&incoming) => self.take_frame(now, link, incoming, frame),
+        let result = match self.incoming.get(&link) {
+            Some(&incoming) => self.handle_frame(now, link, incoming, frame),
             None => match self.dialled(link) {
                 Some((node, lane)) => {
                     self.closes.push(link);
-                    let is_seed = self.peers[&node].standing == PeerRole::Seed;
+                    let is_seed = self.peers[&node].role == PeerRole::Seed;
                     let refusal = if is_seed { self.decode_refusal(frame) } else { None };
                     self.events.push(refusal.unwrap_or(PeerEvent::Rejected {
                         link,
                         from: Some(node),
-                        reason: Rejection::WrongWay,
+                        reason: Rejection::WrongDirection,
                     }));
                     self.dialled_link_lost(now.monotonic, node, lane);
                     return true;
@@ -106,7 +106,7 @@ impl Peers {
                 None => return false,
             },
         };
-        match verdict {
+        match result {
             Ok(made_room) => made_room,
             Err((from, reason)) => {
                 self.reject(now.monotonic, link, from, reason);
@@ -122,7 +122,7 @@ impl Peers {
         self.incoming_link_lost(now, link, &incoming);
     }
 
-    fn take_frame(
+    fn handle_frame(
         &mut self,
         now: Now,
         link: LinkId,
@@ -133,48 +133,51 @@ impl Peers {
         let frame = Frame::decode(bytes).map_err(|error| (None, error.into()))?;
         let header = frame.header;
         let from = header.from;
-        let blame = |reason| (Some(from), reason);
-        self.check_header(&header, !matches!(incoming, Incoming::Open(_))).map_err(blame)?;
+        let with_sender = |reason| (Some(from), reason);
+        self.check_header(&header, !matches!(incoming, Incoming::Open(_))).map_err(with_sender)?;
         let mut sections = frame.sections();
         let hello = match incoming {
             Incoming::Fresh { .. } => {
-                let hello = first_hello(&mut sections).map_err(blame)?;
+                let hello = first_hello(&mut sections).map_err(with_sender)?;
                 if header.to.0 < 0 {
-                    return self.take_introduction(now.monotonic, link, from, &hello).map(|()| true).map_err(blame);
+                    return self
+                        .handle_seed_dial(now.monotonic, link, from, &hello)
+                        .map(|()| true)
+                        .map_err(with_sender);
                 }
-                self.admit(now.monotonic, from, &hello).map_err(blame)?;
-                self.open(now.monotonic, link, &header, &hello).map_err(blame)?;
+                self.admit(now.monotonic, from, &hello).map_err(with_sender)?;
+                self.open(now.monotonic, link, &header, &hello).map_err(with_sender)?;
                 self.learn_address(now.monotonic, from, &hello);
                 Some(hello)
             }
             Incoming::Refused { .. } => return Ok(false),
             Incoming::Open(open) => {
-                self.check_boot(&header).map_err(blame)?;
+                self.check_boot(&header).map_err(with_sender)?;
                 if (open.node, open.lane, open.boot) != (from, header.lane, header.boot) {
-                    return Err(blame(Rejection::Changed));
+                    return Err(with_sender(Rejection::Changed));
                 }
                 None
             }
         };
-        let made_room = self.heard(now, link, &header, length);
-        let hears_us = self.peers[&from].hears_us;
-        if hears_us && header.level > self.level && self.own.cluster.is_some() && self.own.cluster == header.cluster {
+        let made_room = self.on_header(now, link, &header, length);
+        let has_echoed = self.peers[&from].has_echoed;
+        if has_echoed && header.level > self.level && self.own.cluster.is_some() && self.own.cluster == header.cluster {
             self.events.push(PeerEvent::Level(header.level));
         }
         if let Some(hello) = hello.filter(|_| header.lane == Lane::Raft) {
             self.events.push(PeerEvent::Hello { from, boot: header.boot, cluster: header.cluster, hello });
         }
         for section in sections {
-            match section.map_err(|error| blame(error.into()))? {
-                Section::Hello(_) => return Err(blame(Rejection::SecondHello)),
+            match section.map_err(|error| with_sender(error.into()))? {
+                Section::Hello(_) => return Err(with_sender(Rejection::SecondHello)),
                 Section::Raft(envelope, message) => {
                     // Deliver Raft messages only if both nodes have the same cluster id.
                     let same = self.own.cluster.is_some() && self.own.cluster == header.cluster;
-                    if same && hears_us && self.admits(&message) {
+                    if same && has_echoed && self.admits(&message) {
                         self.events.push(PeerEvent::Raft { from, envelope, message });
                     }
                 }
-                Section::Control(kind, _) if !hears_us && kind != ControlKind::REPLACED => {}
+                Section::Control(kind, _) if !has_echoed && kind != ControlKind::REPLACED => {}
                 Section::Control(kind, bytes) => self.events.push(PeerEvent::Control { from, kind, bytes }),
             }
         }
@@ -182,13 +185,7 @@ impl Peers {
     }
 
     /// Handles a joining node that dialled this node as a seed. A node's seeds may include itself.
-    fn take_introduction(
-        &mut self,
-        now: Monotonic,
-        link: LinkId,
-        from: NodeId,
-        hello: &Hello,
-    ) -> Result<(), Rejection> {
+    fn handle_seed_dial(&mut self, now: Monotonic, link: LinkId, from: NodeId, hello: &Hello) -> Result<(), Rejection> {
         if self.refuse_duplicate(now, link, from, hello) {
             return Ok(());
         }
@@ -264,7 +261,7 @@ impl Peers {
             }
             // Skip the boot number check: the known process never echoed a ping, so it may have been a clone of the
             // node.
-            Some(_) if !peer.hears_us => {}
+            Some(_) if !peer.has_echoed => {}
             Some(_) | None => self.check_boot(header)?,
         }
         let peer = self.peers.get_mut(&header.from).expect("the sender of a validated frame is a peer");
@@ -284,7 +281,7 @@ impl Peers {
         peer.incoming[header.lane.index()] = Some(link);
         if known != Some(theirs) {
             // Reset the peer's WAL position, which applied only to its previous data directory.
-            peer.seen = Some(Seen { directory: theirs, durable: WriteNumber(0) });
+            peer.seen = Some(WalPosition { directory: theirs, durable: WriteNumber(0) });
             peer.clock = None;
         }
         // The peer is new or has lost a link, and needs an echo at once.
@@ -293,7 +290,7 @@ impl Peers {
         self.incoming.insert(link, Incoming::Open(open));
         peer.process = Some(hello.process);
         if is_new_process && known.is_some() {
-            peer.hears_us = false;
+            peer.has_echoed = false;
             self.detector.handle_replacement(now, header.from, header.boot);
         } else {
             self.detector.handle_boot(now, header.from, header.boot);
@@ -302,7 +299,7 @@ impl Peers {
     }
 
     /// Processes the header of a valid frame. Returns whether it acknowledged frames in flight.
-    fn heard(&mut self, now: Now, link: LinkId, header: &Header, length: usize) -> bool {
+    fn on_header(&mut self, now: Now, link: LinkId, header: &Header, length: usize) -> bool {
         let Some(Incoming::Open(open)) = self.incoming.get_mut(&link) else {
             panic!("frames are processed only on open links");
         };
@@ -310,8 +307,8 @@ impl Peers {
         let peer = self.peers.get_mut(&header.from).expect("the sender of a validated frame is a peer");
         peer.unacknowledged += length;
         let seen = peer.seen.as_mut().expect("a peer's hello has recorded its data directory");
-        peer.hears_us |= header.echo.is_some_and(|echo| echo.boot == self.own.boot);
-        if peer.hears_us {
+        peer.has_echoed |= header.echo.is_some_and(|echo| echo.boot == self.own.boot);
+        if peer.has_echoed {
             seen.durable = seen.durable.max(header.durable);
         }
         let mut made_room = false;

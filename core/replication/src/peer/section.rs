@@ -49,12 +49,12 @@ pub struct Hello {
     /// The sender's data directory holds no cluster yet.
     pub empty: bool,
     /// The highest durable position of the receiver's WAL that the receiver has ever reported to the sender.
-    pub seen: Option<Seen>,
+    pub seen: Option<WalPosition>,
 }
 
 /// A reported WAL position and its data directory. Positions of different directories cannot be compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct WalPosition {
     pub directory: DirectoryId,
     pub durable: WriteNumber,
 }
@@ -106,7 +106,7 @@ pub struct ControlKind(pub u16);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SectionError {
     #[error("it ends too early")]
-    Cut,
+    Truncated,
     #[error("{0} bytes follow its end")]
     Trailing(usize),
     #[error("a text is not UTF-8")]
@@ -177,7 +177,7 @@ impl Section {
                 Self::Raft(envelope, message)
             }
             SectionKind::Control => {
-                let kind = ControlKind(cursor.u16().ok_or(SectionError::Cut)?);
+                let kind = ControlKind(cursor.u16().ok_or(SectionError::Truncated)?);
                 Self::Control(kind, rest(&mut cursor))
             }
         };
@@ -236,19 +236,19 @@ impl Hello {
     }
 
     fn decode(cursor: &mut Cursor) -> Result<Self, SectionError> {
-        let cut = SectionError::Cut;
+        let truncated = SectionError::Truncated;
         Ok(Self {
-            directory: DirectoryId(Uuid(cursor.array().ok_or(cut)?)),
-            process: cursor.u64().ok_or(cut)?,
-            link: LinkId(cursor.u64().ok_or(cut)?),
-            configuration: cursor.u64().ok_or(cut)?,
+            directory: DirectoryId(Uuid(cursor.array().ok_or(truncated)?)),
+            process: cursor.u64().ok_or(truncated)?,
+            link: LinkId(cursor.u64().ok_or(truncated)?),
+            configuration: cursor.u64().ok_or(truncated)?,
             address: text(cursor)?,
-            advertised: cursor.u64().ok_or(cut)?,
+            advertised: cursor.u64().ok_or(truncated)?,
             rack: if boolean(cursor)? { Some(text(cursor)?) } else { None },
             empty: boolean(cursor)?,
             seen: if boolean(cursor)? {
-                let directory = DirectoryId(Uuid(cursor.array().ok_or(cut)?));
-                Some(Seen { directory, durable: WriteNumber(cursor.u64().ok_or(cut)?) })
+                let directory = DirectoryId(Uuid(cursor.array().ok_or(truncated)?));
+                Some(WalPosition { directory, durable: WriteNumber(cursor.u64().ok_or(truncated)?) })
             } else {
                 None
             },
@@ -262,13 +262,13 @@ fn put_text(out: &mut impl BufMut, text: &str) {
 }
 
 fn text(cursor: &mut Cursor) -> Result<String, SectionError> {
-    let length = cursor.u32().ok_or(SectionError::Cut)?;
-    let bytes = usize::try_from(length).ok().and_then(|length| cursor.bytes(length)).ok_or(SectionError::Cut)?;
+    let length = cursor.u32().ok_or(SectionError::Truncated)?;
+    let bytes = usize::try_from(length).ok().and_then(|length| cursor.bytes(length)).ok_or(SectionError::Truncated)?;
     String::from_utf8(bytes.to_vec()).map_err(|_| SectionError::Text)
 }
 
 fn boolean(cursor: &mut Cursor) -> Result<bool, SectionError> {
-    match cursor.u8().ok_or(SectionError::Cut)? {
+    match cursor.u8().ok_or(SectionError::Truncated)? {
         0 => Ok(false),
         1 => Ok(true),
         other => Err(SectionError::Bool(other)),
@@ -361,22 +361,22 @@ pub(super) fn encode_control(kind: ControlKind, parts: impl IntoIterator<Item = 
 }
 
 fn decode_raft(cursor: &mut Cursor) -> Result<(Envelope, Message), SectionError> {
-    let cut = SectionError::Cut;
+    let truncated = SectionError::Truncated;
     let envelope = Envelope {
-        group: GroupId(cursor.u64().ok_or(cut)?),
-        from: ReplicaId(cursor.u64().ok_or(cut)?),
-        to: ReplicaId(cursor.u64().ok_or(cut)?),
+        group: GroupId(cursor.u64().ok_or(truncated)?),
+        from: ReplicaId(cursor.u64().ok_or(truncated)?),
+        to: ReplicaId(cursor.u64().ok_or(truncated)?),
     };
-    let message_bytes = cursor.u32().ok_or(cut)?;
-    let announced = cursor.u32().ok_or(cut)?;
+    let message_bytes = cursor.u32().ok_or(truncated)?;
+    let announced = cursor.u32().ok_or(truncated)?;
     if announced as usize > limits::RAFT_MESSAGE_ENTRIES_MAX {
         return Err(SectionError::Entries(announced));
     }
     if message_bytes as usize > limits::RAFT_MESSAGE_STRIPPED_BYTES_MAX {
         return Err(SectionError::Message(message_bytes));
     }
-    let mut lengths = Cursor::new(cursor.bytes(4 * announced as usize).ok_or(cut)?);
-    let message = cursor.bytes(message_bytes as usize).ok_or(cut)?;
+    let mut lengths = Cursor::new(cursor.bytes(4 * announced as usize).ok_or(truncated)?);
+    let message = cursor.bytes(message_bytes as usize).ok_or(truncated)?;
     // Count the entries before decoding them: an entry can take two bytes on the wire but a hundred in memory.
     let present = count_entries(message.clone()).ok_or(SectionError::Encoding)?;
     if present != announced {
@@ -388,7 +388,7 @@ fn decode_raft(cursor: &mut Cursor) -> Result<(Envelope, Message), SectionError>
             return Err(SectionError::PayloadInMessage);
         }
         let length = lengths.u32().expect("the section has one length per entry");
-        entry.data = cursor.bytes(length as usize).ok_or(cut)?;
+        entry.data = cursor.bytes(length as usize).ok_or(truncated)?;
     }
     if (message.from, message.to) != (envelope.from.0, envelope.to.0) {
         return Err(SectionError::Envelope);

@@ -55,13 +55,13 @@ impl SendWindow {
 
     /// Releases the messages of a lane's frames up to this number. Returns whether there were any.
     pub(super) fn acknowledged(&mut self, lane: Lane, frame: u64) -> bool {
-        let mut news = false;
+        let mut has_advanced = false;
         while self.charges[lane.index()].front().is_some_and(|charge| charge.frame <= frame) {
             let charge = self.charges[lane.index()].pop_front().expect("the lane has an unacknowledged frame");
             self.release(lane, &charge);
-            news = true;
+            has_advanced = true;
         }
-        news
+        has_advanced
     }
 
     /// Releases all messages of a lane whose link was lost.
@@ -94,7 +94,7 @@ pub(super) struct Backlog {
 
 impl Backlog {
     /// Called when a poll delivers the admitted appends. `waiting` is the bytes of earlier appends not yet durable.
-    pub(super) fn handed_on(&mut self, waiting: usize) {
+    pub(super) fn on_delivered(&mut self, waiting: usize) {
         *self = Self { waiting: waiting.saturating_add(self.added), added: 0 };
     }
 
@@ -171,16 +171,16 @@ mod tests {
     #[test]
     fn appends_are_dropped_while_the_wal_is_behind_and_not_after() {
         let mut backlog = Backlog::default();
-        let mut handed_on = 0;
+        let mut delivered = 0;
         while backlog.admit(MIB) {
-            handed_on += MIB;
+            delivered += MIB;
         }
-        assert_eq!(handed_on, limits::PEER_BACKLOG_BYTES_MAX);
-        backlog.handed_on(0);
+        assert_eq!(delivered, limits::PEER_BACKLOG_BYTES_MAX);
+        backlog.on_delivered(0);
         assert!(!backlog.admit(1), "delivered appends count until the WAL has them");
-        backlog.handed_on(limits::PEER_BACKLOG_BYTES_MAX);
+        backlog.on_delivered(limits::PEER_BACKLOG_BYTES_MAX);
         assert!(!backlog.admit(1), "appends count until they are durable");
-        backlog.handed_on(0);
+        backlog.on_delivered(0);
         assert!(backlog.admit(1));
     }
 }

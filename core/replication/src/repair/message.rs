@@ -96,12 +96,12 @@ mod tests {
 
     use super::*;
 
-    fn question() -> PeerRequest {
+    fn request_of() -> PeerRequest {
         let entry = FaultyEntry { index: LogIndex(5), term: Term(6), crc: 7 };
         PeerRequest { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(3), number: 4, ask: entry }
     }
 
-    fn answer(reply: Reply) -> PeerResponse {
+    fn response_of(reply: Reply) -> PeerResponse {
         PeerResponse { group: GroupId(1), from: ReplicaId(3), to: ReplicaId(2), number: 4, reply }
     }
 
@@ -115,40 +115,40 @@ mod tests {
         let eight = u64::to_be_bytes;
         let head = [&[1][..], &eight(1), &eight(2), &eight(3), &eight(4)].concat();
         let golden = [&head[..], &eight(5), &eight(6), &[0, 0, 0, 7]].concat();
-        assert_eq!(question().encode(), golden);
-        assert_eq!(PeerRequest::decode(&golden), Ok(question()));
+        assert_eq!(request_of().encode(), golden);
+        assert_eq!(PeerRequest::decode(&golden), Ok(request_of()));
 
         let head = [&[1][..], &eight(1), &eight(3), &eight(2), &eight(4)].concat();
         let golden = Bytes::from([&head[..], &[1, 0, 0, 0, 3], b"ctxdata"].concat());
-        assert_eq!(answer(payload()).encode().concat(), golden);
-        assert_eq!(PeerResponse::decode(&golden), Ok(answer(payload())));
+        assert_eq!(response_of(payload()).encode().concat(), golden);
+        assert_eq!(PeerResponse::decode(&golden), Ok(response_of(payload())));
         for (refusal, number) in [(Refusal::Compacted, 1), (Refusal::Lost, 2), (Refusal::Absent, 3), (Refusal::Busy, 4)]
         {
             let golden = Bytes::from([&head[..], &[2, number]].concat());
-            assert_eq!(answer(Reply::Refused(refusal)).encode().concat(), golden);
-            assert_eq!(PeerResponse::decode(&golden), Ok(answer(Reply::Refused(refusal))));
+            assert_eq!(response_of(Reply::Refused(refusal)).encode().concat(), golden);
+            assert_eq!(PeerResponse::decode(&golden), Ok(response_of(Reply::Refused(refusal))));
         }
     }
 
     #[test]
     fn malformed_messages_are_rejected() {
-        let bytes = question().encode();
+        let bytes = request_of().encode();
         for end in 0..bytes.len() {
             assert!(PeerRequest::decode(&bytes[..end]).is_err());
         }
         assert!(PeerRequest::decode(&[&bytes[..], &[0]].concat()).is_err());
-        let nowhere = PeerRequest { ask: FaultyEntry { index: LogIndex(0), ..question().ask }, ..question() };
+        let nowhere = PeerRequest { ask: FaultyEntry { index: LogIndex(0), ..request_of().ask }, ..request_of() };
         assert!(PeerRequest::decode(&nowhere.encode()).is_err());
         let long = Payload { context: Bytes::new(), data: Bytes::from(vec![0; RAFT_ENTRY_BYTES_MAX + 1]) };
-        assert!(PeerResponse::decode(&answer(Reply::Payload(long)).encode().concat().into()).is_err());
+        assert!(PeerResponse::decode(&response_of(Reply::Payload(long)).encode().concat().into()).is_err());
     }
 
     proptest! {
         #[test]
         fn damaged_bytes_never_panic(at in 0usize..50, value: u8, cut in 0usize..60) {
-            let mut bytes = answer(payload()).encode().concat();
-            let place = at % bytes.len();
-            bytes[place] = value;
+            let mut bytes = response_of(payload()).encode().concat();
+            let position = at % bytes.len();
+            bytes[position] = value;
             bytes.truncate(cut);
             let _ = PeerResponse::decode(&bytes.clone().into());
             let _ = PeerRequest::decode(&bytes);

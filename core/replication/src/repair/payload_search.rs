@@ -28,7 +28,7 @@ const REPAIR_PAUSE_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct PayloadSearch {
     entry: Option<FaultyEntry>,
-    open: Option<Open>,
+    open: Option<InFlight>,
     /// The result from each member in this round.
     round: BTreeMap<ReplicaId, MemberResult>,
     /// The member that got the last request. Members take turns in id order.
@@ -39,7 +39,7 @@ pub struct PayloadSearch {
 
 /// The request in flight.
 #[derive(Debug)]
-struct Open {
+struct InFlight {
     number: u64,
     to: ReplicaId,
     until: Monotonic,
@@ -50,7 +50,7 @@ enum MemberResult {
     /// The member did not respond, or was busy.
     Nothing,
     Compacted,
-    HasNot,
+    Missing,
 }
 
 /// The next step of a repair.
@@ -58,11 +58,11 @@ enum MemberResult {
 pub enum Next {
     /// A request is in flight, or a pause is running.
     Wait,
-    RequestKind(PeerRequest),
+    Request(PeerRequest),
     /// A round ended without the payload, and a member has applied and compacted the entry.
     Compacted,
     /// Every member responded, and none has the payload or has compacted the entry.
-    Nowhere,
+    Lost,
     /// A round ended without the payload, and some member was busy or did not respond.
     Unknown,
 }
@@ -107,18 +107,18 @@ impl PayloadSearch {
         };
         *number += 1;
         self.last = to;
-        self.open = Some(Open { number: *number, to, until: now + REPAIR_RESPONSE_TIMEOUT });
-        Next::RequestKind(PeerRequest { group, from: replica, to, number: *number, ask: entry })
+        self.open = Some(InFlight { number: *number, to, until: now + REPAIR_RESPONSE_TIMEOUT });
+        Next::Request(PeerRequest { group, from: replica, to, number: *number, ask: entry })
     }
 
     fn end_round(&mut self, now: Monotonic) -> Next {
         let round = std::mem::take(&mut self.round);
         self.pause_until = Some(now + self.pause);
         self.pause = (self.pause * 2).min(REPAIR_PAUSE_MAX);
-        if round.values().any(|heard| *heard == MemberResult::Compacted) {
+        if round.values().any(|result| *result == MemberResult::Compacted) {
             Next::Compacted
-        } else if round.values().all(|heard| *heard == MemberResult::HasNot) {
-            Next::Nowhere
+        } else if round.values().all(|result| *result == MemberResult::Missing) {
+            Next::Lost
         } else {
             Next::Unknown
         }
@@ -132,24 +132,24 @@ impl PayloadSearch {
     }
 
     /// Handles a response. Returns the requested entry and the unverified payload, if there is one.
-    pub fn answer(&mut self, answer: PeerResponse) -> Option<(FaultyEntry, Payload)> {
+    pub fn on_response(&mut self, response: PeerResponse) -> Option<(FaultyEntry, Payload)> {
         let entry = self.entry?;
-        let Some(open) = self.open.take_if(|open| (open.to, open.number) == (answer.from, answer.number)) else {
+        let Some(open) = self.open.take_if(|open| (open.to, open.number) == (response.from, response.number)) else {
             // Accept a large payload even if late, since it may time out on every try. Its checksum is still verified.
-            let Reply::Payload(payload) = answer.reply else { return None };
+            let Reply::Payload(payload) = response.reply else { return None };
             return (payload.data.len() as u64 > RAFT_MESSAGE_BYTES_MAX).then_some((entry, payload));
         };
-        let heard = match answer.reply {
+        let result = match response.reply {
             Reply::Payload(payload) => {
                 // If the payload turns out to be wrong, this member counts as not having it.
-                self.round.insert(open.to, MemberResult::HasNot);
+                self.round.insert(open.to, MemberResult::Missing);
                 return Some((entry, payload));
             }
             Reply::Refused(Refusal::Compacted) => MemberResult::Compacted,
-            Reply::Refused(Refusal::Lost | Refusal::Absent) => MemberResult::HasNot,
+            Reply::Refused(Refusal::Lost | Refusal::Absent) => MemberResult::Missing,
             Reply::Refused(Refusal::Busy) => MemberResult::Nothing,
         };
-        self.round.insert(open.to, heard);
+        self.round.insert(open.to, result);
         None
     }
 
@@ -175,65 +175,65 @@ mod tests {
     const OWN: (GroupId, ReplicaId) = (GroupId(7), ReplicaId(1));
 
     struct Fixture {
-        asking: PayloadSearch,
+        search: PayloadSearch,
         number: u64,
         now: Monotonic,
     }
 
     impl Fixture {
         fn new() -> Self {
-            Self { asking: PayloadSearch::default(), number: 0, now: AT }
+            Self { search: PayloadSearch::default(), number: 0, now: AT }
         }
 
         fn poll(&mut self) -> Next {
             let others = [2, 3].map(ReplicaId).into();
-            self.asking.poll(self.now, OWN, ENTRY, &others, &mut self.number)
+            self.search.poll(self.now, OWN, ENTRY, &others, &mut self.number)
         }
 
-        fn asked(&mut self) -> u64 {
+        fn next_target(&mut self) -> u64 {
             match self.poll() {
-                Next::RequestKind(request) => request.to.0,
+                Next::Request(request) => request.to.0,
                 other => panic!("{other:?}"),
             }
         }
 
-        fn hear(&mut self, from: u64, reply: Reply) -> Option<(FaultyEntry, Payload)> {
+        fn respond(&mut self, from: u64, reply: Reply) -> Option<(FaultyEntry, Payload)> {
             let number = self.number;
-            self.asking.answer(PeerResponse { group: OWN.0, from: ReplicaId(from), to: OWN.1, number, reply })
+            self.search.on_response(PeerResponse { group: OWN.0, from: ReplicaId(from), to: OWN.1, number, reply })
         }
     }
 
     #[test]
     fn members_are_tried_in_turn_and_a_timeout_is_inconclusive() {
         let mut fixture = Fixture::new();
-        assert_eq!((fixture.asked(), fixture.poll()), (2, Next::Wait));
+        assert_eq!((fixture.next_target(), fixture.poll()), (2, Next::Wait));
         fixture.now = fixture.now + REPAIR_RESPONSE_TIMEOUT;
-        assert_eq!(fixture.asked(), 3);
-        assert_eq!(fixture.hear(2, Reply::Refused(Refusal::Absent)), None, "an unsolicited response is ignored");
-        assert_eq!(fixture.hear(3, Reply::Refused(Refusal::Lost)), None);
+        assert_eq!(fixture.next_target(), 3);
+        assert_eq!(fixture.respond(2, Reply::Refused(Refusal::Absent)), None, "an unsolicited response is ignored");
+        assert_eq!(fixture.respond(3, Reply::Refused(Refusal::Lost)), None);
         assert_eq!(fixture.poll(), Next::Unknown, "member 2 may have the payload");
         assert_eq!(fixture.poll(), Next::Wait);
-        fixture.now = fixture.asking.next_deadline().unwrap();
-        assert_eq!(fixture.asked(), 2);
+        fixture.now = fixture.search.next_deadline().unwrap();
+        assert_eq!(fixture.next_target(), 2);
         let payload = Payload { context: Bytes::new(), data: Bytes::from_static(b"five") };
-        assert_eq!(fixture.hear(2, Reply::Payload(payload.clone())), Some((ENTRY, payload)));
+        assert_eq!(fixture.respond(2, Reply::Payload(payload.clone())), Some((ENTRY, payload)));
     }
 
     #[test]
     fn a_round_distinguishes_lost_and_compacted_entries() {
         let mut fixture = Fixture::new();
         for (replies, next) in [
-            ([Refusal::Absent, Refusal::Lost], Next::Nowhere),
+            ([Refusal::Absent, Refusal::Lost], Next::Lost),
             ([Refusal::Compacted, Refusal::Lost], Next::Compacted),
             ([Refusal::Busy, Refusal::Compacted], Next::Compacted),
             ([Refusal::Busy, Refusal::Absent], Next::Unknown),
         ] {
             for reply in replies {
-                let member = fixture.asked();
-                fixture.hear(member, Reply::Refused(reply));
+                let member = fixture.next_target();
+                fixture.respond(member, Reply::Refused(reply));
             }
             assert_eq!(fixture.poll(), next);
-            let pause = fixture.asking.next_deadline().unwrap();
+            let pause = fixture.search.next_deadline().unwrap();
             assert!(pause > fixture.now);
             fixture.now = pause;
         }
@@ -245,31 +245,31 @@ mod tests {
         let mut last = Duration::ZERO;
         for _ in 0..20 {
             for _ in 0..2 {
-                fixture.asked();
-                fixture.asking.not_sent();
+                fixture.next_target();
+                fixture.search.not_sent();
             }
             assert_eq!(fixture.poll(), Next::Unknown);
-            let pause = fixture.asking.next_deadline().unwrap().since(fixture.now);
+            let pause = fixture.search.next_deadline().unwrap().since(fixture.now);
             assert!(pause >= last && pause <= REPAIR_PAUSE_MAX);
-            (last, fixture.now) = (pause, fixture.asking.next_deadline().unwrap());
+            (last, fixture.now) = (pause, fixture.search.next_deadline().unwrap());
         }
         assert_eq!(last, REPAIR_PAUSE_MAX);
         let next = FaultyEntry { index: LogIndex(6), ..ENTRY };
         let others = [2, 3].map(ReplicaId).into();
         for _ in 0..2 {
             assert!(matches!(
-                fixture.asking.poll(fixture.now, OWN, next, &others, &mut fixture.number),
-                Next::RequestKind(_)
+                fixture.search.poll(fixture.now, OWN, next, &others, &mut fixture.number),
+                Next::Request(_)
             ));
-            fixture.asking.not_sent();
+            fixture.search.not_sent();
         }
-        assert_eq!(fixture.asking.poll(fixture.now, OWN, next, &others, &mut fixture.number), Next::Unknown);
-        assert_eq!(fixture.asking.next_deadline(), Some(fixture.now + REPAIR_PAUSE_MIN));
+        assert_eq!(fixture.search.poll(fixture.now, OWN, next, &others, &mut fixture.number), Next::Unknown);
+        assert_eq!(fixture.search.next_deadline(), Some(fixture.now + REPAIR_PAUSE_MIN));
     }
 
     #[test]
     fn without_other_members_the_entry_is_lost() {
-        let mut asking = PayloadSearch::default();
-        assert_eq!(asking.poll(AT, OWN, ENTRY, &BTreeSet::new(), &mut 0), Next::Nowhere);
+        let mut search = PayloadSearch::default();
+        assert_eq!(search.poll(AT, OWN, ENTRY, &BTreeSet::new(), &mut 0), Next::Lost);
     }
 }

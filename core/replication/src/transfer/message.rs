@@ -78,9 +78,9 @@ pub enum Reply {
         bytes: Bytes,
     },
     /// The requested batches are deleted. The first remaining batch begins at this boundary.
-    Begins(LogEnd, BatchOrigin),
+    LogStart(LogEnd, BatchOrigin),
     /// Acknowledges [`RequestKind::Installed`] or [`RequestKind::GaveUp`].
-    Noted,
+    Ack,
     Refused(Refusal),
 }
 
@@ -155,8 +155,9 @@ impl Codec for SnapshotPosition {
 
     fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let position = Self { index: LogIndex(from.u64()?), term: Term(from.u64()?) };
-        let is_place = (1..1 << 60).contains(&position.index.0) && (1..=i32::MAX as u64).contains(&position.term.0);
-        if is_place { Ok(position) } else { Err(CodecError::Value("a place in a log")) }
+        let is_valid_position =
+            (1..1 << 60).contains(&position.index.0) && (1..=i32::MAX as u64).contains(&position.term.0);
+        if is_valid_position { Ok(position) } else { Err(CodecError::Value("a place in a log")) }
     }
 }
 
@@ -190,7 +191,7 @@ impl rpc::ResponseBody for Reply {
                 out.put_u64(offset);
                 vec![bytes]
             }
-            Self::Noted => {
+            Self::Ack => {
                 out.put_u8(4);
                 Vec::new()
             }
@@ -199,7 +200,7 @@ impl rpc::ResponseBody for Reply {
                 refusal.encode(out);
                 Vec::new()
             }
-            Self::Begins(at, origin) => {
+            Self::LogStart(at, origin) => {
                 out.put_u8(6);
                 at.encode(out);
                 origin.words().into_iter().for_each(|word| out.put_u64(word));
@@ -226,9 +227,9 @@ impl rpc::ResponseBody for Reply {
                 let (snapshot, offset) = (SnapshotNumber(from.u64()?), from.u64()?);
                 Self::Image { snapshot, offset, bytes: rest(bytes, from)? }
             }
-            4 => Self::Noted,
+            4 => Self::Ack,
             5 => Self::Refused(from.read()?),
-            6 => Self::Begins(LogEnd::decode(from)?, BatchOrigin::from_words(|| from.u64())?),
+            6 => Self::LogStart(LogEnd::decode(from)?, BatchOrigin::from_words(|| from.u64())?),
             _ => return Err(CodecError::Value("the kind of a response")),
         };
         Ok(reply)

@@ -13,7 +13,7 @@ use kauri_base::{
     ids::{GroupId, LogIndex, Offset, ReplicaId},
     limits::{
         BATCH_BYTES_MAX, TRANSFER_PAUSE, TRANSFER_RESPONSE_BYTES_MAX, TRANSFER_RESPONSE_BYTES_MIN,
-        TRANSFER_RESPONSE_TIMEOUT, TRANSFER_STUCK,
+        TRANSFER_RESPONSE_TIMEOUT, TRANSFER_STALL_TIMEOUT,
     },
     time::{Monotonic, earliest},
 };
@@ -40,11 +40,11 @@ pub struct Receiver {
     /// The announced snapshot index. The transfer is unnecessary once the commit index reaches it.
     target: LogIndex,
     stage: Stage,
-    open: Option<Open>,
+    open: Option<InFlight>,
     throttle: Throttle,
     choice: SourceChoice,
     /// The size limit of a response. It halves after each timeout, to cope with a congested link.
-    answer_bytes_max: usize,
+    response_limit: usize,
     pause_until: Monotonic,
     /// The time of the last progress. `reached` is the log end at that time.
     progressed: Monotonic,
@@ -78,7 +78,7 @@ struct Delta {
 
 /// The request in flight.
 #[derive(Debug)]
-struct Open {
+struct InFlight {
     number: u64,
     to: ReplicaId,
     at: Monotonic,
@@ -88,21 +88,21 @@ struct Open {
 
 /// The current state of the receiving replica.
 #[derive(Clone, Copy, Debug)]
-pub struct Local {
+pub struct LocalReplica {
     /// The replica to fetch from, normally the leader.
     pub source: Option<ReplicaId>,
     pub commit: LogIndex,
     /// The end of the stored batches; `None` for a group without segments.
     pub log: Option<LogEnd>,
     /// Whether the replica has the compacted records that precede its segments.
-    pub is_whole: bool,
+    pub has_compacted: bool,
     /// Whether there is memory for batches.
     pub room: bool,
     /// Set for a partition move, `None` if the transfer restores redundancy. Only [`Receiver::poll`] reads this.
     pub moving: Option<Move>,
 }
 
-/// A transfer to the new replica of a partition that is moving. The caller throttles it through [`Local::room`].
+/// A transfer to the new replica of a partition that is moving. The caller throttles it through [`LocalReplica::room`].
 #[derive(Clone, Copy, Debug)]
 pub struct Move {
     /// Serves batches in place of the leader.
@@ -112,7 +112,7 @@ pub struct Move {
 
 /// The caller's action after a response.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Taken {
+pub enum ReceiverAction {
     Nothing,
     /// Verify these batches and append them ahead of the state machine.
     Append {
@@ -130,7 +130,7 @@ pub enum TransferStatus {
     /// The whole snapshot is fetched. The caller switches to it when possible.
     Complete,
     /// Ordinary replication has reached the announced index.
-    Needless,
+    Unneeded,
     /// The leader knows that the snapshot is installed, or no longer needs to be told.
     Reported,
     /// The transfer has made no progress for too long.
@@ -155,7 +155,7 @@ impl Receiver {
             open: None,
             throttle: Throttle::default(),
             choice: SourceChoice::new(now),
-            answer_bytes_max: TRANSFER_RESPONSE_BYTES_MAX,
+            response_limit: TRANSFER_RESPONSE_BYTES_MAX,
             pause_until: now,
             progressed: now,
             reached: Offset(0),
@@ -171,7 +171,7 @@ impl Receiver {
     }
 
     /// The next request, if one is due. `number` counts the requests of all transfers of this process.
-    pub fn poll(&mut self, now: Monotonic, local: &Local, number: &mut u64) -> Option<PeerRequest> {
+    pub fn poll(&mut self, now: Monotonic, local: &LocalReplica, number: &mut u64) -> Option<PeerRequest> {
         self.wake = None;
         if let Some(log) = local.log
             && log.next_offset > self.reached
@@ -179,20 +179,20 @@ impl Receiver {
             self.reached = log.next_offset;
             self.progressed = now;
         }
-        if !local.is_whole {
+        if !local.has_compacted {
             // The compacted file is being copied separately. That counts as progress, and the snapshot waits for it.
             self.progressed = now;
             if let Stage::Snapshot = self.stage {
                 self.stage = Stage::Behind;
             }
         }
-        self.follow(now, local);
+        self.drop_stale_request(now, local);
         if let Some(open) = &self.open {
             self.wake = Some(open.at + TRANSFER_RESPONSE_TIMEOUT);
             return None;
         }
         let leader = local.source?;
-        let mut ask = self.ask(local)?;
+        let mut ask = self.next_request(local)?;
         let at = match ask {
             RequestKind::Batches { .. } | RequestKind::Image { .. } => self.pause_until.max(self.throttle.ready_at()),
             RequestKind::Snapshot | RequestKind::Installed { .. } | RequestKind::GaveUp => self.pause_until,
@@ -208,22 +208,22 @@ impl Receiver {
         if let (RequestKind::Batches { bytes_max, .. }, Some(moving)) = (&mut ask, local.moving) {
             let most =
                 if source == Source::Keepalive { TRANSFER_RESPONSE_BYTES_MIN } else { moving.response_bytes_max };
-            *bytes_max = self.answer_bytes_max.min(most) as u32;
+            *bytes_max = self.response_limit.min(most) as u32;
         }
         *number += 1;
-        self.open = Some(Open { number: *number, to, at: now, source, is_move: local.moving.is_some() });
+        self.open = Some(InFlight { number: *number, to, at: now, source, is_move: local.moving.is_some() });
         self.wake = Some(now + TRANSFER_RESPONSE_TIMEOUT);
         Some(PeerRequest { group: self.group, from: self.replica, to, number: *number, ask })
     }
 
     /// Drops a request that has timed out or went to a former leader.
-    fn follow(&mut self, now: Monotonic, local: &Local) {
-        let is_late = |open: &mut Open| now.since(open.at) >= TRANSFER_RESPONSE_TIMEOUT;
+    fn drop_stale_request(&mut self, now: Monotonic, local: &LocalReplica) {
+        let is_late = |open: &mut InFlight| now.since(open.at) >= TRANSFER_RESPONSE_TIMEOUT;
         if let Some(late) = self.open.take_if(is_late) {
             if late.source == Source::Follower {
                 self.choice.fall_back(now);
             } else if local.source == Some(late.to) {
-                self.answer_bytes_max = (self.answer_bytes_max / 2).max(TRANSFER_RESPONSE_BYTES_MIN);
+                self.response_limit = (self.response_limit / 2).max(TRANSFER_RESPONSE_BYTES_MIN);
             }
         }
         self.open
@@ -237,9 +237,9 @@ impl Receiver {
         }
     }
 
-    fn ask(&self, local: &Local) -> Option<RequestKind> {
+    fn next_request(&self, local: &LocalReplica) -> Option<RequestKind> {
         let batches = |log: LogEnd, upper| {
-            let bytes_max = self.answer_bytes_max as u32;
+            let bytes_max = self.response_limit as u32;
             local.room.then_some(RequestKind::Batches { from: log.next_offset, upper, bytes_max })
         };
         match &self.stage {
@@ -252,7 +252,7 @@ impl Receiver {
                 _ if !delta.has_image() => Some(RequestKind::Image {
                     snapshot: delta.head.snapshot,
                     offset: delta.image.len() as u64,
-                    bytes_max: self.answer_bytes_max as u32,
+                    bytes_max: self.response_limit as u32,
                 }),
                 Some(log) if !delta.has_batches(Some(log)) => batches(log, delta.head.end.next_offset),
                 Some(_) | None => None,
@@ -263,80 +263,91 @@ impl Receiver {
     }
 
     /// Handles a response. `None` if it does not match the request in flight.
-    pub fn answer(&mut self, now: Monotonic, local: &Local, answer: PeerResponse) -> Option<Taken> {
-        let asked = self.ask(local);
+    pub fn on_response(
+        &mut self,
+        now: Monotonic,
+        local: &LocalReplica,
+        response: PeerResponse,
+    ) -> Option<ReceiverAction> {
+        let expected = self.next_request(local);
         // A single large batch cannot be requested in parts, and may time out on every try. So a late response that
         // carries such a batch is accepted as the response to the retry.
-        let is_large_and_next = match (&answer.reply, asked) {
+        let is_large_and_next = match (&response.reply, expected) {
             (Reply::Batches { from, batches, .. }, Some(RequestKind::Batches { from: next, .. })) => {
                 *from == next && batches.iter().map(Bytes::len).sum::<usize>() > TRANSFER_RESPONSE_BYTES_MAX
             }
             _ => false,
         };
         let open = self.open.take_if(|open| {
-            (answer.group, answer.from, answer.to) == (self.group, open.to, self.replica)
-                && (answer.number == open.number || is_large_and_next)
+            (response.group, response.from, response.to) == (self.group, open.to, self.replica)
+                && (response.number == open.number || is_large_and_next)
         })?;
-        self.answer_bytes_max = (self.answer_bytes_max + TRANSFER_RESPONSE_BYTES_MIN).min(TRANSFER_RESPONSE_BYTES_MAX);
-        match (answer.reply, asked) {
+        self.response_limit = (self.response_limit + TRANSFER_RESPONSE_BYTES_MIN).min(TRANSFER_RESPONSE_BYTES_MAX);
+        match (response.reply, expected) {
             (
                 Reply::Batches { from, end, origin, batches },
-                Some(RequestKind::Batches { from: asked, bytes_max, .. }),
-            ) if from == asked => {
+                Some(RequestKind::Batches { from: expected, bytes_max, .. }),
+            ) if from == expected => {
                 let batches = match <[Bytes; 1]>::try_from(batches) {
                     Ok([batches]) => batches,
                     Err(slices) => Bytes::from(slices.concat()),
                 };
                 if batches.len() > BATCH_BYTES_MAX.max(bytes_max as usize) {
                     self.reject(now);
-                    return Some(Taken::Nothing);
+                    return Some(ReceiverAction::Nothing);
                 }
                 self.batches(now, local, &open, end, batches.len());
-                Some(if batches.is_empty() { Taken::Nothing } else { Taken::Append { from, origin, batches } })
+                Some(if batches.is_empty() {
+                    ReceiverAction::Nothing
+                } else {
+                    ReceiverAction::Append { from, origin, batches }
+                })
             }
             (reply, _) if open.source == Source::Follower => {
                 self.follower_declined(now, &reply);
-                Some(Taken::Nothing)
+                Some(ReceiverAction::Nothing)
             }
             (Reply::Snapshot(head), Some(RequestKind::Snapshot)) => {
                 self.snapshot(now, local, open.to, *head);
-                Some(Taken::Nothing)
+                Some(ReceiverAction::Nothing)
             }
             (
                 Reply::Image { snapshot, offset, bytes },
                 Some(RequestKind::Image { snapshot: of, offset: at, bytes_max }),
             ) if snapshot == of && offset == at && bytes.len() <= bytes_max as usize => {
                 self.image(now, &bytes);
-                Some(Taken::Nothing)
+                Some(ReceiverAction::Nothing)
             }
-            (Reply::Noted, Some(RequestKind::Installed { position })) => {
+            (Reply::Ack, Some(RequestKind::Installed { position })) => {
                 self.stage = Stage::Reporting { position, until: now };
-                Some(Taken::Nothing)
+                Some(ReceiverAction::Nothing)
             }
-            (Reply::Begins(at, origin), Some(RequestKind::Batches { from: asked, .. })) if at.next_offset > asked => {
+            (Reply::LogStart(at, origin), Some(RequestKind::Batches { from: expected, .. }))
+                if at.next_offset > expected =>
+            {
                 // Drop any snapshot that is being fetched: the batches that it needs may have been deleted too.
                 self.stage = Stage::Behind;
                 // The caller resets the log only if it is idle, so this response may be needed again. Send the next
                 // request to the leader, because a follower may still serve the deleted batches.
-                self.choice.ask_leader_once();
-                Some(Taken::Begin(at, origin))
+                self.choice.use_leader_once();
+                Some(ReceiverAction::Begin(at, origin))
             }
             (Reply::Refused(refusal), _) => {
                 self.refused(now, refusal);
-                Some(Taken::Nothing)
+                Some(ReceiverAction::Nothing)
             }
             // The response is stale or invalid, so the request is repeated.
             (
-                Reply::Batches { .. } | Reply::Snapshot(_) | Reply::Image { .. } | Reply::Begins(..) | Reply::Noted,
+                Reply::Batches { .. } | Reply::Snapshot(_) | Reply::Image { .. } | Reply::LogStart(..) | Reply::Ack,
                 _,
             ) => {
                 self.pause_until = now + TRANSFER_PAUSE;
-                Some(Taken::Nothing)
+                Some(ReceiverAction::Nothing)
             }
         }
     }
 
-    fn batches(&mut self, now: Monotonic, local: &Local, open: &Open, end: LogEnd, bytes: usize) {
+    fn batches(&mut self, now: Monotonic, local: &LocalReplica, open: &InFlight, end: LogEnd, bytes: usize) {
         let log = local.log.expect("only a partition requests record batches");
         let gap = end.bytes.saturating_sub(log.bytes + bytes as u64);
         if !open.is_move {
@@ -346,7 +357,7 @@ impl Receiver {
             // The follower may be far behind, so only the leader can tell that little is missing.
             _ if open.source == Source::Follower && (bytes == 0 || gap == 0) => self.choice.fall_back(now),
             _ if open.source == Source::Follower => self.choice.follower_served(),
-            Stage::Behind if !local.is_whole => {
+            Stage::Behind if !local.has_compacted => {
                 if bytes == 0 {
                     self.pause_until = now + TRANSFER_PAUSE;
                 }
@@ -362,17 +373,17 @@ impl Receiver {
     fn follower_declined(&mut self, now: Monotonic, reply: &Reply) {
         match reply {
             // Only the leader decides where this log begins.
-            Reply::Begins(..) => self.choice.ask_leader_once(),
+            Reply::LogStart(..) => self.choice.use_leader_once(),
             // `Reply::Batches` gets here only if this node has run short of memory since it sent the request.
             Reply::Refused(Refusal::Busy) | Reply::Batches { .. } => {
                 self.choice.follower_busy(now);
                 self.pause_until = now + TRANSFER_PAUSE;
             }
-            Reply::Refused(_) | Reply::Snapshot(_) | Reply::Image { .. } | Reply::Noted => self.choice.fall_back(now),
+            Reply::Refused(_) | Reply::Snapshot(_) | Reply::Image { .. } | Reply::Ack => self.choice.fall_back(now),
         }
     }
 
-    fn snapshot(&mut self, now: Monotonic, local: &Local, source: ReplicaId, head: SnapshotHead) {
+    fn snapshot(&mut self, now: Monotonic, local: &LocalReplica, source: ReplicaId, head: SnapshotHead) {
         // A snapshot at or below the local commit index comes from a new leader that is still catching up: retry later.
         // A snapshot may end before the stored batches; the extra ones are checked when their entries are applied.
         let behind = head.position.index <= local.commit;
@@ -388,7 +399,7 @@ impl Receiver {
         let Stage::Delta(delta) = &mut self.stage else { unreachable!("only the Delta stage fetches image bytes") };
         let left = delta.head.image_bytes - delta.image.len() as u64;
         if bytes.is_empty() || bytes.len() as u64 > left {
-            self.again(now);
+            self.restart(now);
             return;
         }
         delta.image.extend_from_slice(bytes);
@@ -401,7 +412,7 @@ impl Receiver {
     fn check_image(&mut self, now: Monotonic) {
         let Stage::Delta(delta) = &self.stage else { unreachable!("the image is checked only in the Delta stage") };
         if delta.has_image() && crc::of(&delta.image) != delta.head.image_crc {
-            self.again(now);
+            self.restart(now);
         }
     }
 
@@ -416,12 +427,12 @@ impl Receiver {
             | Refusal::TooLarge => {
                 self.pause_until = now + TRANSFER_PAUSE;
             }
-            Refusal::Gone => self.again(now),
+            Refusal::Gone => self.restart(now),
         }
     }
 
     /// Requests a new snapshot after a pause.
-    fn again(&mut self, now: Monotonic) {
+    fn restart(&mut self, now: Monotonic) {
         self.stage = Stage::Snapshot;
         self.pause_until = now + TRANSFER_PAUSE;
     }
@@ -434,7 +445,7 @@ impl Receiver {
 
     /// Discards a fetched snapshot that cannot be installed.
     pub fn discard(&mut self, now: Monotonic) {
-        self.again(now);
+        self.restart(now);
     }
 
     /// Records that the received batches were invalid. They are requested again from the leader.
@@ -448,7 +459,7 @@ impl Receiver {
         self.pause_until = now + TRANSFER_PAUSE;
     }
 
-    pub fn status(&self, now: Monotonic, local: &Local) -> TransferStatus {
+    pub fn status(&self, now: Monotonic, local: &LocalReplica) -> TransferStatus {
         match &self.stage {
             Stage::Reporting { position, until } => {
                 // A commit index beyond the snapshot shows that the leader already knows that the snapshot is
@@ -460,9 +471,11 @@ impl Receiver {
                 }
             }
             Stage::Behind | Stage::Snapshot | Stage::Delta(_) if local.commit >= self.target => {
-                TransferStatus::Needless
+                TransferStatus::Unneeded
             }
-            Stage::Behind | Stage::Snapshot | Stage::Delta(_) if now.since(self.progressed) >= TRANSFER_STUCK => {
+            Stage::Behind | Stage::Snapshot | Stage::Delta(_)
+                if now.since(self.progressed) >= TRANSFER_STALL_TIMEOUT =>
+            {
                 TransferStatus::Stuck
             }
             Stage::Delta(delta) if delta.has_image() && delta.has_batches(local.log) => TransferStatus::Complete,

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kauri_base::{
     ids::{LogIndex, ReplicaId},
-    limits::TRANSFER_SILENCE,
+    limits::TRANSFER_IDLE_TIMEOUT,
     time::{Monotonic, earliest},
 };
 
@@ -24,14 +24,14 @@ pub struct Sender {
 
 #[derive(Debug)]
 struct Receiver {
-    heard: Monotonic,
+    last_active: Monotonic,
     /// Raft waits for the outcome.
     announced: bool,
-    snapshot: Option<Kept>,
+    snapshot: Option<PinnedSnapshot>,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct PinnedSnapshot {
     number: SnapshotNumber,
     position: SnapshotPosition,
     image: Bytes,
@@ -48,25 +48,26 @@ pub enum Ended {
 impl Sender {
     /// Records that Raft has sent a snapshot message to the replica.
     pub fn announced(&mut self, now: Monotonic, to: ReplicaId) {
-        self.heard(now, to).announced = true;
+        self.touch(now, to).announced = true;
     }
 
     /// Records a request of the replica, which restarts its timeout.
-    pub fn asked(&mut self, now: Monotonic, by: ReplicaId) {
-        self.heard(now, by);
+    pub fn on_request(&mut self, now: Monotonic, by: ReplicaId) {
+        self.touch(now, by);
     }
 
-    fn heard(&mut self, now: Monotonic, replica: ReplicaId) -> &mut Receiver {
+    fn touch(&mut self, now: Monotonic, replica: ReplicaId) -> &mut Receiver {
         let receiver =
-            self.receivers.entry(replica).or_insert(Receiver { heard: now, announced: false, snapshot: None });
-        receiver.heard = now;
+            self.receivers.entry(replica).or_insert(Receiver { last_active: now, announced: false, snapshot: None });
+        receiver.last_active = now;
         receiver
     }
 
     /// Keeps a snapshot for a replica, in place of an earlier one.
     pub fn keep(&mut self, now: Monotonic, replica: ReplicaId, head: &SnapshotHead, image: Bytes) {
         assert_eq!(head.image_bytes, image.len() as u64, "the head of a snapshot describes its image");
-        self.heard(now, replica).snapshot = Some(Kept { number: head.snapshot, position: head.position, image });
+        self.touch(now, replica).snapshot =
+            Some(PinnedSnapshot { number: head.snapshot, position: head.position, image });
     }
 
     /// A part of the image kept for this replica. `None` for another snapshot or an offset beyond the image.
@@ -90,7 +91,7 @@ impl Sender {
     pub fn expire(&mut self, now: Monotonic) -> Vec<ReplicaId> {
         let mut failed = Vec::new();
         self.receivers.retain(|replica, receiver| {
-            let alive = now.since(receiver.heard) < TRANSFER_SILENCE;
+            let alive = now.since(receiver.last_active) < TRANSFER_IDLE_TIMEOUT;
             if !alive && receiver.announced {
                 failed.push(*replica);
             }
@@ -102,7 +103,7 @@ impl Sender {
     pub fn next_deadline(&self) -> Option<Monotonic> {
         self.receivers
             .values()
-            .map(|receiver| receiver.heard + TRANSFER_SILENCE)
+            .map(|receiver| receiver.last_active + TRANSFER_IDLE_TIMEOUT)
             .fold(None, |a, b| earliest(a, Some(b)))
     }
 
@@ -135,7 +136,7 @@ mod tests {
     use super::*;
     use crate::{group::Membership, transfer::message::LogEnd};
 
-    const LAGGARD: ReplicaId = ReplicaId(3);
+    const FOLLOWER: ReplicaId = ReplicaId(3);
     const AT: Monotonic = Monotonic(1_000_000_000);
 
     fn head(number: u64, index: u64, image: &Bytes) -> SnapshotHead {
@@ -143,7 +144,7 @@ mod tests {
             history: crate::group::History::default(),
             snapshot: SnapshotNumber(number),
             position: SnapshotPosition { index: LogIndex(index), term: Term(1) },
-            membership: Membership::new([ReplicaId(1), LAGGARD], []),
+            membership: Membership::new([ReplicaId(1), FOLLOWER], []),
             removed: BTreeSet::new(),
             log_start: Offset(0),
             end: LogEnd::default(),
@@ -155,14 +156,14 @@ mod tests {
     #[test]
     fn a_silent_receiver_is_reported_as_failed_once() {
         let mut sender = Sender::default();
-        sender.announced(AT, LAGGARD);
-        sender.asked(AT, ReplicaId(4));
-        assert_eq!(sender.next_deadline(), Some(AT + TRANSFER_SILENCE));
-        assert_eq!(sender.expire(AT + TRANSFER_SILENCE - Duration::from_nanos(1)), []);
-        sender.asked(AT + Duration::from_secs(1), LAGGARD);
-        assert_eq!(sender.expire(AT + TRANSFER_SILENCE), [], "active and unannounced transfers do not fail");
+        sender.announced(AT, FOLLOWER);
+        sender.on_request(AT, ReplicaId(4));
+        assert_eq!(sender.next_deadline(), Some(AT + TRANSFER_IDLE_TIMEOUT));
+        assert_eq!(sender.expire(AT + TRANSFER_IDLE_TIMEOUT - Duration::from_nanos(1)), []);
+        sender.on_request(AT + Duration::from_secs(1), FOLLOWER);
+        assert_eq!(sender.expire(AT + TRANSFER_IDLE_TIMEOUT), [], "active and unannounced transfers do not fail");
         assert!(!sender.serves(ReplicaId(4)));
-        assert_eq!(sender.expire(AT + TRANSFER_SILENCE + Duration::from_secs(1)), [LAGGARD]);
+        assert_eq!(sender.expire(AT + TRANSFER_IDLE_TIMEOUT + Duration::from_secs(1)), [FOLLOWER]);
         assert_eq!(sender.expire(AT + Duration::from_secs(60)), []);
         assert!(sender.is_empty());
     }
@@ -170,19 +171,19 @@ mod tests {
     #[test]
     fn raft_gets_installations_and_failures_of_announced_transfers() {
         let mut sender = Sender::default();
-        sender.announced(AT, LAGGARD);
-        assert_eq!(sender.ended(LAGGARD, Ended::Failed), Some(Ended::Failed));
-        assert_eq!(sender.ended(LAGGARD, Ended::Failed), None, "a duplicate report is ignored");
+        sender.announced(AT, FOLLOWER);
+        assert_eq!(sender.ended(FOLLOWER, Ended::Failed), Some(Ended::Failed));
+        assert_eq!(sender.ended(FOLLOWER, Ended::Failed), None, "a duplicate report is ignored");
         let installed = Ended::Installed(SnapshotPosition { index: LogIndex(9), term: Term(2) });
-        assert_eq!(sender.ended(LAGGARD, installed), Some(installed), "fetched from an earlier leader");
+        assert_eq!(sender.ended(FOLLOWER, installed), Some(installed), "fetched from an earlier leader");
     }
 
     #[test]
     fn a_snapshot_is_served_in_parts_and_replaced_by_a_later_one() {
         let mut sender = Sender::default();
         let image = Bytes::from_static(b"0123456789");
-        sender.keep(AT, LAGGARD, &head(1, 50, &image), image.clone());
-        let part = |sender: &Sender, number, offset| sender.image(LAGGARD, SnapshotNumber(number), offset, 4);
+        sender.keep(AT, FOLLOWER, &head(1, 50, &image), image.clone());
+        let part = |sender: &Sender, number, offset| sender.image(FOLLOWER, SnapshotNumber(number), offset, 4);
         assert_eq!(part(&sender, 1, 0).as_deref(), Some(&b"0123"[..]));
         assert_eq!(part(&sender, 1, 8).as_deref(), Some(&b"89"[..]));
         assert_eq!(part(&sender, 1, 10).as_deref(), Some(&b""[..]));
@@ -190,10 +191,10 @@ mod tests {
         assert_eq!(part(&sender, 1, u64::MAX), None);
         assert_eq!(sender.image(ReplicaId(4), SnapshotNumber(1), 0, 4), None, "the snapshot is not replica 4's");
         assert_eq!((sender.pinned(), sender.image_bytes()), (Some(LogIndex(50)), 10));
-        sender.keep(AT, LAGGARD, &head(2, 60, &image), image.clone());
+        sender.keep(AT, FOLLOWER, &head(2, 60, &image), image.clone());
         assert_eq!(part(&sender, 1, 0), None);
         assert_eq!((sender.pinned(), sender.image_bytes()), (Some(LogIndex(60)), 10));
-        sender.expire(AT + TRANSFER_SILENCE);
+        sender.expire(AT + TRANSFER_IDLE_TIMEOUT);
         assert_eq!((sender.pinned(), sender.image_bytes()), (None, 0));
     }
 }

@@ -6,15 +6,16 @@
 use std::time::Duration;
 
 use kauri_base::{
-    limits::{TRANSFER_RESPONSE_TIMEOUT, TRANSFER_SILENCE},
+    limits::{TRANSFER_IDLE_TIMEOUT, TRANSFER_RESPONSE_TIMEOUT},
     time::Monotonic,
 };
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// After the follower fails to serve a request, requests go to the leader for this long.
 const FALLBACK: Duration = Duration::from_secs(20);
-const _: () =
-    assert!(KEEPALIVE_INTERVAL.as_nanos() + 2 * TRANSFER_RESPONSE_TIMEOUT.as_nanos() < TRANSFER_SILENCE.as_nanos());
+const _: () = assert!(
+    KEEPALIVE_INTERVAL.as_nanos() + 2 * TRANSFER_RESPONSE_TIMEOUT.as_nanos() < TRANSFER_IDLE_TIMEOUT.as_nanos()
+);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Source {
@@ -63,7 +64,7 @@ impl SourceChoice {
         }
     }
 
-    pub(super) fn ask_leader_once(&mut self) {
+    pub(super) fn use_leader_once(&mut self) {
         self.is_leader_next = true;
     }
 

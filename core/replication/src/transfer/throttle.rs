@@ -13,7 +13,7 @@ use kauri_base::{
 /// The interval between two samples of the receiver's lag.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The rate is high enough if the gap closes within this time.
-const CLOSED_WITHIN: Duration = Duration::from_secs(60);
+const CATCH_UP_TIME: Duration = Duration::from_secs(60);
 
 /// An adaptive rate limiter for one transfer.
 #[derive(Debug)]
@@ -21,36 +21,36 @@ pub struct Throttle {
     /// Bytes per second.
     rate: u64,
     /// When the bytes fetched so far would have finished arriving at `rate`. The next fetch waits until then.
-    paid_at: Monotonic,
-    looked: Option<(Monotonic, u64)>,
+    next_fetch_at: Monotonic,
+    last_sample: Option<(Monotonic, u64)>,
 }
 
 impl Default for Throttle {
     fn default() -> Self {
-        Self { rate: TRANSFER_RATE_MIN, paid_at: Monotonic(0), looked: None }
+        Self { rate: TRANSFER_RATE_MIN, next_fetch_at: Monotonic(0), last_sample: None }
     }
 }
 
 impl Throttle {
     /// When the next bytes may be fetched.
     pub fn ready_at(&self) -> Monotonic {
-        self.paid_at
+        self.next_fetch_at
     }
 
     /// Records that `bytes` were fetched and `gap` bytes are still missing.
     pub fn fetched(&mut self, now: Monotonic, bytes: usize, gap: u64) {
         let nanos = bytes as u128 * Duration::from_secs(1).as_nanos() / u128::from(self.rate);
         let cost = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-        self.paid_at = self.paid_at.max(now) + cost;
-        match self.looked {
-            None => self.looked = Some((now, gap)),
+        self.next_fetch_at = self.next_fetch_at.max(now) + cost;
+        match self.last_sample {
+            None => self.last_sample = Some((now, gap)),
             Some((at, before)) if now.since(at) >= SAMPLE_INTERVAL => {
                 let closed = u128::from(before.saturating_sub(gap));
-                let in_time = closed * CLOSED_WITHIN.as_nanos() >= u128::from(gap) * now.since(at).as_nanos();
+                let in_time = closed * CATCH_UP_TIME.as_nanos() >= u128::from(gap) * now.since(at).as_nanos();
                 if !in_time {
                     self.rate = (self.rate * 2).min(TRANSFER_RATE_MAX);
                 }
-                self.looked = Some((now, gap));
+                self.last_sample = Some((now, gap));
             }
             Some(_) => {}
         }

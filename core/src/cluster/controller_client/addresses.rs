@@ -44,7 +44,7 @@ pub(in crate::cluster) struct AddressBook {
     confirmed: BTreeSet<(NodeId, String)>,
     /// The hash of each node's addresses for clients, from its hello message.
     advertised: BTreeMap<NodeId, u64>,
-    has_news: bool,
+    has_changed: bool,
     warn_at: Option<Monotonic>,
 }
 
@@ -64,7 +64,7 @@ impl AddressBook {
             usable,
             confirmed: BTreeSet::from([(config.node, address)]),
             advertised: BTreeMap::from([(config.node, advertised)]),
-            has_news: false,
+            has_changed: false,
             warn_at: None,
         }
     }
@@ -98,23 +98,23 @@ impl AddressBook {
     /// Whether the registered addresses of `node` may be used.
     pub(in crate::cluster) fn is_confirmed(&self, node: &Node) -> bool {
         let Some(registered) = node.registration.as_ref().filter(|_| !self.trusts_metadata()) else { return true };
-        let told = self.advertised.get(&node.id);
+        let advertised = self.advertised.get(&node.id);
         self.confirmed.contains(&(node.id, registered.peer_address.clone()))
-            && told.is_none_or(|told| *told == advertised_hash(&registered.listeners))
+            && advertised.is_none_or(|advertised| *advertised == advertised_hash(&registered.listeners))
     }
 
     /// Records a peer address reported by a connected node. `advertised` is set if the node reports its own.
     pub(super) fn confirm(&mut self, node: NodeId, address: &str, advertised: Option<u64>) {
         if !self.trusts_metadata() && self.confirmed.len() < CONFIRMED_MAX {
-            self.has_news |= self.confirmed.insert((node, address.to_owned()));
+            self.has_changed |= self.confirmed.insert((node, address.to_owned()));
             self.usable.entry(node).or_insert_with(|| address.to_owned());
             self.advertised.extend(advertised.map(|hash| (node, hash)));
         }
     }
 
     /// Whether an address was confirmed since the last call.
-    pub(in crate::cluster) fn take_news(&mut self) -> bool {
-        std::mem::take(&mut self.has_news)
+    pub(in crate::cluster) fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.has_changed)
     }
 
     /// Takes the addresses of newer metadata, from [`AddressBook::follow`] or from a peer.

@@ -67,7 +67,7 @@ pub(super) struct Calls {
     /// Calls that have not been proposed anywhere yet.
     unsent: BTreeSet<u64>,
     /// Applied calls that wait for this node's image to catch up.
-    behind: BTreeMap<(ImageVersion, u64), (Caller, Result<MetadataOutcome, Refusal>)>,
+    awaiting_image: BTreeMap<(ImageVersion, u64), (Caller, Result<MetadataOutcome, Refusal>)>,
     ended: Vec<Ended>,
 }
 
@@ -75,7 +75,7 @@ pub(super) struct Calls {
 struct Call {
     caller: Caller,
     command: MetadataCommand,
-    give_up: Monotonic,
+    deadline: Monotonic,
     /// The node that the call was sent to, and the response deadline.
     sent: Option<(NodeId, Monotonic)>,
     retry: Retry,
@@ -116,14 +116,14 @@ impl Calls {
     }
 
     /// Whether the call awaits a response from `node`.
-    pub(super) fn is_at(&self, call: u64, node: NodeId) -> bool {
+    pub(super) fn awaits_node(&self, call: u64, node: NodeId) -> bool {
         self.open.get(&call).is_some_and(|call| call.sent.is_some_and(|(to, _)| to == node))
     }
 
     pub(super) fn start(&mut self, now: Monotonic, command: MetadataCommand, caller: Caller) {
         let id = self.next;
         self.next += 1;
-        self.open.insert(id, Call { caller, command, give_up: now + CALL_MAX, sent: None, retry: Retry::AtOnce });
+        self.open.insert(id, Call { caller, command, deadline: now + CALL_MAX, sent: None, retry: Retry::AtOnce });
         self.unsent.insert(id);
     }
 
@@ -132,7 +132,7 @@ impl Calls {
         let late: Vec<u64> = self
             .open
             .iter()
-            .filter(|(_, call)| call.give_up <= now || call.sent.is_some_and(|(_, until)| until <= now))
+            .filter(|(_, call)| call.deadline <= now || call.sent.is_some_and(|(_, until)| until <= now))
             .map(|(id, _)| *id)
             .collect();
         for id in late {
@@ -173,16 +173,16 @@ impl Calls {
 
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
         let next = |call: &Call| match (call.sent, call.retry) {
-            (Some((_, until)), _) => until.min(call.give_up),
+            (Some((_, until)), _) => until.min(call.deadline),
             // A call that waits for a leader needs no retry timer: the election triggers a poll.
-            (None, Retry::At(at)) => at.min(call.give_up),
-            (None, Retry::AtOnce | Retry::Paused) => call.give_up,
+            (None, Retry::At(at)) => at.min(call.deadline),
+            (None, Retry::AtOnce | Retry::Paused) => call.deadline,
         };
         self.open.values().map(next).min()
     }
 
     /// Whether [`Calls::poll`] has work to do.
-    pub(super) fn are_open(&self) -> bool {
+    pub(super) fn has_work(&self) -> bool {
         !self.open.is_empty()
     }
 
@@ -191,7 +191,7 @@ impl Calls {
     }
 
     /// Records the response to an applied command.
-    pub(super) fn answered(&mut self, id: u64, response: MetadataResponse, image: ImageVersion) {
+    pub(super) fn on_response(&mut self, id: u64, response: MetadataResponse, image: ImageVersion) {
         let Some(call) = self.open.remove(&id) else { return };
         self.unsent.remove(&id);
         if let Ok(outcome) = &response.result
@@ -208,7 +208,7 @@ impl Calls {
             let outcome = response.result.map_err(ControllerError::from);
             self.ended.push(Ended { caller: call.caller, outcome });
         } else {
-            self.behind.insert((response.version, id), (call.caller, response.result));
+            self.awaiting_image.insert((response.version, id), (call.caller, response.result));
         }
     }
 
@@ -246,8 +246,8 @@ impl Calls {
     }
 
     /// Ends the calls whose outcome this image includes.
-    pub(super) fn image_moved(&mut self, image: ImageVersion) {
-        while let Some(entry) = self.behind.first_entry() {
+    pub(super) fn image_changed(&mut self, image: ImageVersion) {
+        while let Some(entry) = self.awaiting_image.first_entry() {
             if entry.key().0 > image {
                 break;
             }
@@ -258,7 +258,7 @@ impl Calls {
 
     /// The number of calls whose outcome has not been delivered.
     pub(super) fn len(&self) -> usize {
-        self.open.len() + self.behind.len() + self.ended.len()
+        self.open.len() + self.awaiting_image.len() + self.ended.len()
     }
 
     pub(super) fn take_ended(&mut self) -> Vec<Ended> {
@@ -423,9 +423,9 @@ mod tests {
         calls.poll(NOW, OWN, Some(LEADER), &mut steps);
         let [Step::Forward { to: LEADER, bytes, .. }] = &steps[..] else { panic!("{steps:?}") };
         assert_eq!(decode_forward(bytes), Ok((0, command())));
-        calls.answered(0, response(10), ImageVersion(9));
+        calls.on_response(0, response(10), ImageVersion(9));
         assert!(calls.take_ended().is_empty());
-        calls.image_moved(ImageVersion(10));
+        calls.image_changed(ImageVersion(10));
         assert_eq!(calls.take_ended().len(), 1);
         assert_eq!(calls.next_deadline(), None);
     }
@@ -462,13 +462,13 @@ mod tests {
         calls.poll(NOW, OWN, Some(LEADER), &mut steps);
         let first = |calls: Calls| calls.next;
         let earlier = first(Calls::new(directory(1), BootNumber(2)));
-        assert!(!calls.is_at(earlier, LEADER), "a call of an earlier process had this number");
+        assert!(!calls.awaits_node(earlier, LEADER), "a call of an earlier process had this number");
         let replaced = first(Calls::new(directory(2), BootNumber(3)));
-        assert!(!calls.is_at(replaced, LEADER), "a call of the replaced directory had this number");
+        assert!(!calls.awaits_node(replaced, LEADER), "a call of the replaced directory had this number");
         let call = first(Calls::new(directory(1), BootNumber(3)));
-        assert!(calls.is_at(call, LEADER) && !calls.is_at(call, NodeId(3)));
+        assert!(calls.awaits_node(call, LEADER) && !calls.awaits_node(call, NodeId(3)));
         let other = MetadataOutcome::ProducerIds { first: ProducerId(5), count: 1 };
-        calls.answered(call, MetadataResponse { version: ImageVersion(1), result: Ok(other) }, ImageVersion(1));
+        calls.on_response(call, MetadataResponse { version: ImageVersion(1), result: Ok(other) }, ImageVersion(1));
         assert_eq!(calls.take_ended()[0].outcome.as_ref().unwrap_err().code, ErrorCode::UnknownServerError);
     }
 

@@ -138,7 +138,7 @@ impl Joining {
     }
 
     pub(crate) fn admission(&self, config: &NodeConfig) -> Admission {
-        match (self.formation.came_later(), config.join.is_empty()) {
+        match (self.formation.is_late_joiner(), config.join.is_empty()) {
             (false, _) => Admission::Formation,
             (true, true) => Admission::Replacement,
             (true, false) => Admission::Join,

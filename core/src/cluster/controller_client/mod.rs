@@ -231,15 +231,15 @@ impl ControllerClient {
             let command = AllocateProducerIds { node: self.registration.node, count: producer_ids::BLOCK };
             self.calls.start(now, MetadataCommand::AllocateProducerIds(command), Caller::ProducerIds);
         }
-        self.calls.are_open() || self.reads.is_open()
+        self.calls.has_work() || self.reads.is_open()
     }
 
     /// Returns the due actions. `controller` is set if reachable; `image` is the version that this node serves.
     pub(crate) fn poll(&mut self, now: Monotonic, controller: Option<NodeId>, image: ImageVersion) -> Vec<Action> {
         let (mut steps, mut actions) = (Vec::new(), Vec::new());
         actions.extend(self.later_boot.take().map(Action::SkipBoots));
-        self.calls.image_moved(image);
-        if self.calls.are_open() {
+        self.calls.image_changed(image);
+        if self.calls.has_work() {
             self.calls.poll(now, self.registration.node, controller, &mut steps);
         }
         actions.extend(steps.into_iter().map(|step| match step {
@@ -302,7 +302,7 @@ impl ControllerClient {
 
     /// Whether the call still awaits a result from node `from`.
     pub(crate) fn awaits(&self, call: u64, from: NodeId) -> bool {
-        self.calls.is_at(call, from)
+        self.calls.awaits_node(call, from)
     }
 
     /// Handles a command's result. By the next poll, this node's image must have reached version `image`.
@@ -312,7 +312,7 @@ impl ControllerClient {
                 if let Err(Refusal::StaleBoot { registered, .. }) = response.result {
                     self.later_boot = Some(registered);
                 }
-                self.calls.answered(call, response, image);
+                self.calls.on_response(call, response, image);
             }
             Forwarded::NotProposed => self.calls.not_proposed(call),
             Forwarded::Lost => self.calls.lost(call),

@@ -22,7 +22,7 @@ const RETRY: Duration = Duration::from_millis(200);
 pub(super) struct ProducerIds {
     /// The unused ids of each block, as a half-open range.
     blocks: VecDeque<(i64, i64)>,
-    asked: bool,
+    is_requested: bool,
     /// When to retry after a failed allocation.
     pub(super) retry_at: Option<Monotonic>,
     waiting: BTreeSet<RequestId>,
@@ -55,16 +55,16 @@ impl ProducerIds {
     pub(super) fn should_request(&mut self, now: Monotonic) -> bool {
         let left: i64 = self.blocks.iter().map(|(next, end)| end - next).sum();
         self.retry_at.take_if(|at| *at <= now);
-        let ask = !self.asked && left < REFILL_BELOW && self.retry_at.is_none();
-        self.asked |= ask;
-        ask
+        let needs_block = !self.is_requested && left < REFILL_BELOW && self.retry_at.is_none();
+        self.is_requested |= needs_block;
+        needs_block
     }
 
     /// Adds a block and returns the requests to resume. An empty or invalid block counts as a failure.
     pub(super) fn arrived(&mut self, now: Monotonic, first: ProducerId, count: u32) -> BTreeSet<RequestId> {
         match first.0.checked_add(i64::from(count)) {
             Some(end) if first.0 >= 0 && end > first.0 => {
-                self.asked = false;
+                self.is_requested = false;
                 self.blocks.push_back((first.0, end));
                 std::mem::take(&mut self.waiting)
             }
@@ -77,7 +77,7 @@ impl ProducerIds {
 
     /// Schedules a retry of the allocation.
     pub(super) fn failed(&mut self, now: Monotonic) {
-        self.asked = false;
+        self.is_requested = false;
         self.retry_at = Some(now + RETRY);
     }
 }

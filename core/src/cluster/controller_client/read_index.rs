@@ -51,10 +51,10 @@ pub(crate) struct PendingRead {
 pub(super) struct MetadataReadIndex {
     /// Client requests that wait for the next read.
     waiting: BTreeSet<RequestId>,
-    asked: Option<PendingRead>,
+    in_flight: Option<PendingRead>,
     last_number: u64,
     /// Confirmed requests, by the image version that they wait for.
-    behind: BTreeMap<ImageVersion, BTreeSet<RequestId>>,
+    awaiting_image: BTreeMap<ImageVersion, BTreeSet<RequestId>>,
     /// The metadata group's status as of the last successful read.
     quorum: Option<Quorum>,
     /// When the last confirmed read was sent, and its result.
@@ -69,7 +69,7 @@ impl MetadataReadIndex {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
-        self.asked.as_ref().map(|asked| asked.until)
+        self.in_flight.as_ref().map(|in_flight| in_flight.until)
     }
 
     pub(super) fn wait(&mut self, request: RequestId) {
@@ -83,7 +83,7 @@ impl MetadataReadIndex {
     }
 
     pub(super) fn is_open(&self) -> bool {
-        self.asked.is_some() || !self.waiting.is_empty() || self.is_wanted
+        self.in_flight.is_some() || !self.waiting.is_empty() || self.is_wanted
     }
 
     pub(super) fn quorum(&self) -> Option<&Quorum> {
@@ -92,14 +92,14 @@ impl MetadataReadIndex {
 
     /// The controller and the number of the read to send to it, if one is due.
     pub(super) fn poll(&mut self, now: Monotonic, controller: Option<NodeId>) -> Option<(NodeId, u64)> {
-        if let Some(asked) = self.asked.take_if(|asked| now >= asked.until) {
-            self.waiting.extend(asked.requests);
+        if let Some(in_flight) = self.in_flight.take_if(|in_flight| now >= in_flight.until) {
+            self.waiting.extend(in_flight.requests);
         }
-        let leader = controller.filter(|_| self.asked.is_none() && self.is_open())?;
+        let leader = controller.filter(|_| self.in_flight.is_none() && self.is_open())?;
         self.is_wanted = false;
         self.last_number += 1;
         let requests = std::mem::take(&mut self.waiting);
-        self.asked = Some(PendingRead {
+        self.in_flight = Some(PendingRead {
             leader,
             number: Some(self.last_number),
             sent: now,
@@ -116,48 +116,48 @@ impl MetadataReadIndex {
         number: u64,
         confirmed: Option<(ImageVersion, Quorum)>,
     ) {
-        let is_answered = |asked: &&mut PendingRead| (asked.leader, asked.number) == (leader, Some(number));
-        let Some(asked) = self.asked.as_mut().filter(is_answered) else { return };
+        let is_match = |in_flight: &&mut PendingRead| (in_flight.leader, in_flight.number) == (leader, Some(number));
+        let Some(in_flight) = self.in_flight.as_mut().filter(is_match) else { return };
         if let Some((version, quorum)) = confirmed {
-            self.behind.entry(version).or_default().append(&mut asked.requests);
-            self.confirmed = Some((asked.sent, version));
-            self.asked = None;
+            self.awaiting_image.entry(version).or_default().append(&mut in_flight.requests);
+            self.confirmed = Some((in_flight.sent, version));
+            self.in_flight = None;
             self.quorum = Some(quorum);
         } else {
-            asked.number = None;
-            asked.until = now + RETRY;
+            in_flight.number = None;
+            in_flight.until = now + RETRY;
         }
     }
 
     pub(super) fn forget(&mut self, request: RequestId) {
         self.waiting.remove(&request);
-        if let Some(asked) = &mut self.asked {
-            asked.requests.remove(&request);
+        if let Some(in_flight) = &mut self.in_flight {
+            in_flight.requests.remove(&request);
         }
-        self.behind.retain(|_, requests| {
+        self.awaiting_image.retain(|_, requests| {
             requests.remove(&request);
             !requests.is_empty()
         });
     }
 
     pub(super) fn len(&self) -> usize {
-        let asked = self.asked.as_ref().map_or(0, |asked| asked.requests.len());
-        let behind: usize = self.behind.values().map(BTreeSet::len).sum();
-        self.waiting.len() + asked + behind
+        let in_flight = self.in_flight.as_ref().map_or(0, |in_flight| in_flight.requests.len());
+        let awaiting_image: usize = self.awaiting_image.values().map(BTreeSet::len).sum();
+        self.waiting.len() + in_flight + awaiting_image
     }
 
     /// Retries at once if the pending read was sent to the disconnected `node`.
     pub(super) fn peer_lost(&mut self, node: NodeId) {
-        if let Some(asked) = self.asked.as_mut().filter(|asked| asked.leader == node) {
-            asked.number = None;
-            asked.until = Monotonic::default();
+        if let Some(in_flight) = self.in_flight.as_mut().filter(|in_flight| in_flight.leader == node) {
+            in_flight.number = None;
+            in_flight.until = Monotonic::default();
         }
     }
 
     /// Removes and returns the confirmed requests whose version this image has reached.
     pub(super) fn caught_up(&mut self, image: ImageVersion) -> impl Iterator<Item = RequestId> + use<> {
-        let newer = self.behind.split_off(&ImageVersion(image.0 + 1));
-        std::mem::replace(&mut self.behind, newer).into_values().flatten()
+        let newer = self.awaiting_image.split_off(&ImageVersion(image.0 + 1));
+        std::mem::replace(&mut self.awaiting_image, newer).into_values().flatten()
     }
 }
 

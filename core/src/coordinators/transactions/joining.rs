@@ -194,10 +194,10 @@ impl Coordinators {
             let tag = TransactionTag { number: newest, ..tag };
             self.resolve(now, group, OpenTransaction { producer: known, tag, since: now.wall, written: () }, None);
         }
-        for (place, write) in writes.into_iter().enumerate() {
+        for (position, write) in writes.into_iter().enumerate() {
             match number {
                 Some(number) => self.propose_write(host, writer, TransactionTag { number, ..tag }, write),
-                None if place == 0 => self.fail_write(host.waits, write, ErrorCode::InvalidTxnState),
+                None if position == 0 => self.fail_write(host.waits, write, ErrorCode::InvalidTxnState),
                 // This write arrived after the call began and may belong to the next transaction, so retry it.
                 None => self.write_in_transaction(host, now, (&key.1, tag.version), writer, write),
             }

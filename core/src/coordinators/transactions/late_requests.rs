@@ -149,7 +149,7 @@ impl Coordinators {
     ) -> bool {
         let replica = &replicas[&group];
         let has_seen = match (&replica.machine, replicas.participant(group)) {
-            (Machine::Partition(partition), _) if partition.state.knows(producer) => true,
+            (Machine::Partition(partition), _) if partition.state.has_producer(producer) => true,
             (_, Some(state)) => {
                 state.open_of(producer.id).is_some_and(|open| open.producer == producer)
                     // From transaction version 2 on, a marker has the epoch of the next transaction.

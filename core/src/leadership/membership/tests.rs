@@ -47,7 +47,7 @@ impl Case {
             removed,
             has_caught_up: &keeps_up,
             is_in_sync: &keeps_up,
-            is_heard: &keeps_up,
+            is_responsive: &keeps_up,
             is_lost,
         })
     }
@@ -88,7 +88,7 @@ fn a_cancelled_move_is_recorded_in_the_group_before_it_is_reported() {
     assert_eq!(case(&[1, 2, 3], &[1, 2, 3], &[9]).at(10).steps(), [Remove(ReplicaId(9))]);
     assert_eq!(case(&[1, 2, 3], &[1, 2, 3], &[]).steps(), [Confirm]);
     let swapped = case(&[1, 2, 3], &[1, 2, 9], &[]).removed(&[3]).at(10);
-    assert_eq!(swapped.next(), Some(Next::Report(MoveReport::Spent(ReplicaId(3)))));
+    assert_eq!(swapped.next(), Some(Next::Report(MoveReport::Retired(ReplicaId(3)))));
 }
 
 #[test]

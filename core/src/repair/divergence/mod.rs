@@ -32,7 +32,7 @@ use crate::{
     partition::PartitionCommand,
     process::Process,
     replicas::{Replica, is_electable},
-    replication::group::Stored,
+    replication::group::PayloadSource,
     time::{Monotonic, Now},
 };
 
@@ -107,7 +107,7 @@ pub(crate) fn partition_of<'a>(image: &'a MetadataImage, given_up: &GivenUp) -> 
 fn unapplied_batches(replica: &Replica) -> impl Iterator<Item = BatchView> {
     let group = &replica.group;
     let entries = (group.applied().0 + 1..=group.log().last_log_index().0).filter_map(move |index| {
-        let Stored::InMemory(payload) = group.stored(LogIndex(index), 0) else { return None };
+        let PayloadSource::InMemory(payload) = group.stored(LogIndex(index), 0) else { return None };
         let header = CommandHeader::decode(&payload.context).ok()?;
         Some(PartitionCommand::batches(header.kind, &payload.data))
     });
@@ -149,7 +149,7 @@ impl Repair {
                 let partition = host.cluster.image().partition_of_group(*group);
                 partition.is_some_and(|partition| partition.replicas.iter().any(|replica| replica.id == *own))
             });
-            let reports = assigned.take(REASSIGNMENTS_MAX).map(|(group, own)| (*group, MoveReport::Spent(*own)));
+            let reports = assigned.take(REASSIGNMENTS_MAX).map(|(group, own)| (*group, MoveReport::Retired(*own)));
             let reports = ReportMoves(reports.collect());
             host.cluster.controller_client_mut().report_moves(now.monotonic, reports);
         }
@@ -162,13 +162,13 @@ impl Repair {
             && replica.node_of(leader) == Some(from)
         {
             let fork = verdict::fork(&verdict::landmarks(replica), &landmarks);
-            self.give_up(host, group, fork, "a majority of the replicas has another history");
+            self.discard(host, group, fork, "a majority of the replicas has another history");
         }
         Ok(())
     }
 
     /// Discards the replicas among `groups` whose creation was undone by a metadata rollback.
-    pub(crate) fn give_up_orphans(&mut self, host: &mut Host<'_>, groups: Vec<GroupId>) {
+    pub(crate) fn discard_orphans(&mut self, host: &mut Host<'_>, groups: Vec<GroupId>) {
         for id in groups {
             let Some(own) = host.replicas.get(&id).and_then(|replica| replica.creation.topic) else { continue };
             let is_orphan = match host.cluster.image().topic_of_group(id) {
@@ -183,13 +183,13 @@ impl Repair {
                 None => host.cluster.controller_client().is_registered() && !host.cluster.image().is_deleted(id),
             };
             if is_orphan {
-                self.give_up(host, id, 0, "the metadata no longer has the creation of its partition");
+                self.discard(host, id, 0, "the metadata no longer has the creation of its partition");
             }
         }
     }
 
     /// Stops a diverged replica. `fork` is the first differing offset, or the first index in a group without records.
-    fn give_up(&mut self, host: &mut Host<'_>, id: GroupId, fork: u64, why: &str) {
+    fn discard(&mut self, host: &mut Host<'_>, id: GroupId, fork: u64, why: &str) {
         if !host.replicas.mark_diverged(id) {
             return;
         }

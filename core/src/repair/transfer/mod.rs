@@ -45,9 +45,9 @@ pub(super) struct Transfers {
 impl Transfers {
     /// The next deadline of any receiver. A group that is switching has none, because it waits for the WAL.
     pub(super) fn next_deadline(&self, moves: &MoveBudgets) -> Option<Monotonic> {
-        let tended = self.receivers.iter().filter(|(group, _)| !self.switching.contains_key(group));
+        let active = self.receivers.iter().filter(|(group, _)| !self.switching.contains_key(group));
         let budget = self.is_throttled.then(|| moves.fetching.ready_at());
-        tended.map(|(_, receiver)| receiver.next_deadline()).fold(budget, earliest)
+        active.map(|(_, receiver)| receiver.next_deadline()).fold(budget, earliest)
     }
 
     pub(super) fn forget(&mut self, group: GroupId) {

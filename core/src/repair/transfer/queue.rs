@@ -28,7 +28,7 @@ pub(super) enum Purpose {
 pub(super) struct TransferQueue {
     /// By purpose and number of arrival: the group, and the index of the announced snapshot.
     waiting: BTreeMap<(Purpose, u64), (GroupId, LogIndex)>,
-    places: BTreeMap<GroupId, (Purpose, u64)>,
+    priorities: BTreeMap<GroupId, (Purpose, u64)>,
     arrivals: u64,
 }
 
@@ -38,20 +38,20 @@ impl TransferQueue {
         self.arrivals += 1;
         // The metadata group goes first, because everything else on this node depends on it.
         let new = if group == GroupId::METADATA { 0 } else { self.arrivals };
-        let place = (purpose, self.places.get(&group).map_or(new, |(_, arrival)| *arrival));
+        let priority = (purpose, self.priorities.get(&group).map_or(new, |(_, arrival)| *arrival));
         self.remove(group);
-        self.places.insert(group, place);
-        self.waiting.insert(place, (group, target));
+        self.priorities.insert(group, priority);
+        self.waiting.insert(priority, (group, target));
     }
 
     pub(super) fn remove(&mut self, group: GroupId) {
-        if let Some(place) = self.places.remove(&group) {
-            self.waiting.remove(&place);
+        if let Some(priority) = self.priorities.remove(&group) {
+            self.waiting.remove(&priority);
         }
     }
 
     pub(super) fn contains(&self, group: GroupId, purpose: Purpose) -> bool {
-        self.places.get(&group).is_some_and(|place| place.0 == purpose)
+        self.priorities.get(&group).is_some_and(|priority| priority.0 == purpose)
     }
 
     /// The next transfer, if it may start beside the `running` ones.

@@ -17,7 +17,7 @@ use crate::{
         group::SnapshotOffer,
         transfer::{
             message::{Announcement, LogEnd, PeerRequest, PeerResponse},
-            receiver::{Local, Move, Receiver, Taken, TransferStatus},
+            receiver::{LocalReplica, Move, Receiver, ReceiverAction, TransferStatus},
         },
     },
     time::{Monotonic, Now},
@@ -114,7 +114,7 @@ impl Repair {
             let is_disk_full = host.replicas.wal().is_full() && !host.replicas.wal().takes_appends(0);
             let must_wait = is_throttled || is_disk_full || host.storage.is_memory_full();
             let local =
-                Local { moving, ..local(replica, self.source(host.network, now.monotonic, replica), must_wait) };
+                LocalReplica { moving, ..local(replica, self.source(host.network, now.monotonic, replica), must_wait) };
             if self.transfers.switching.contains_key(&id) {
                 continue;
             }
@@ -126,7 +126,7 @@ impl Repair {
                     self.transfers.receivers.remove(&id);
                     continue;
                 }
-                status @ (TransferStatus::Needless | TransferStatus::Stuck) => {
+                status @ (TransferStatus::Unneeded | TransferStatus::Stuck) => {
                     sometimes!(TransferAbandoned);
                     info!(host.logger, "a snapshot transfer was abandoned"; "group" => id.0, "why" => ?status,
                         "at" => receiver.describe(), "log" => ?local.log, "room" => local.room,
@@ -174,7 +174,7 @@ impl Repair {
         let (leader, partition) = (host.cluster.leaders().leader(id)?, host.cluster.image().partition_of_group(id)?);
         let rack = |node| host.cluster.image().node(node).and_then(|node| node.rack());
         let is_far = |node| rack(node) != rack(host.config.node);
-        let candidates = replica.places.ranked().filter(|(_, node)| {
+        let candidates = replica.assignment.ranked().filter(|(_, node)| {
             *node != host.config.node
                 && leader.in_sync.contains(node)
                 && host.network.is_up(*node)
@@ -199,27 +199,27 @@ impl Repair {
         from: NodeId,
         bytes: &Bytes,
     ) -> Decoded {
-        let answer = PeerResponse::decode(bytes)?;
-        let id = answer.group;
+        let response = PeerResponse::decode(bytes)?;
+        let id = response.group;
         let (Some(replica), Some(receiver)) = (host.replicas.get(&id), self.transfers.receivers.get_mut(&id)) else {
             return Ok(());
         };
-        if replica.node_of(answer.from) != Some(from) || answer.to != replica.group.replica() {
+        if replica.node_of(response.from) != Some(from) || response.to != replica.group.replica() {
             return Ok(());
         }
-        let is_from_follower = replica.group.leader().is_some_and(|leader| leader != answer.from);
+        let is_from_follower = replica.group.leader().is_some_and(|leader| leader != response.from);
         let local = local(replica, None, host.storage.is_memory_full());
-        let taken = receiver.answer(now.monotonic, &local, answer);
-        if let Some(Taken::Append { origin, .. } | Taken::Begin(_, origin)) = taken {
+        let action = receiver.on_response(now.monotonic, &local, response);
+        if let Some(ReceiverAction::Append { origin, .. } | ReceiverAction::Begin(_, origin)) = action {
             host.replicas.record_fetched(id, origin);
         }
-        let batches = match taken {
-            Some(Taken::Append { batches, .. }) => batches,
-            Some(Taken::Begin(at, _)) => {
+        let batches = match action {
+            Some(ReceiverAction::Append { batches, .. }) => batches,
+            Some(ReceiverAction::Begin(at, _)) => {
                 self.begin_log(host, now, id, at);
                 return Ok(());
             }
-            Some(Taken::Nothing) | None => return Ok(()),
+            Some(ReceiverAction::Nothing) | None => return Ok(()),
         };
         if is_moving_here(host.cluster.image(), &host.replicas[&id]) {
             if is_from_follower {
@@ -262,13 +262,13 @@ fn reached(replica: &Replica) -> LogIndex {
     replica.group.first_faulty().map_or(commit, |first| commit.min(LogIndex(first.0 - 1)))
 }
 
-fn local(replica: &Replica, source: Option<ReplicaId>, must_wait: bool) -> Local {
+fn local(replica: &Replica, source: Option<ReplicaId>, must_wait: bool) -> LocalReplica {
     let log = replica.partition().map(|partition| &partition.log);
-    Local {
+    LocalReplica {
         source,
         commit: reached(replica),
         log: log.map(|log| LogEnd { next_offset: log.next_offset(), bytes: log.bytes() }),
-        is_whole: replica.partition().is_none_or(|partition| partition.log.missing_before().is_none()),
+        has_compacted: replica.partition().is_none_or(|partition| partition.log.missing_before().is_none()),
         room: !must_wait && log.is_none_or(|log| log.unwritten_bytes() < SEGMENT_WRITE_BYTES_MAX as u64),
         moving: None,
     }

@@ -92,36 +92,36 @@ impl Repair {
 
     /// Builds the response, or returns `None` if it waits for a disk read.
     fn reply(&mut self, host: &mut Host<'_>, now: Monotonic, node: NodeId, request: &PeerRequest) -> Option<Reply> {
-        let (id, asking) = (request.group, request.from);
+        let (id, requester) = (request.group, request.from);
         let sender = self.transfers.senders.entry(id).or_default();
         match request.ask {
             RequestKind::Batches { from, upper, bytes_max } => {
-                sender.asked(now, asking);
+                sender.on_request(now, requester);
                 self.batches_for(host, now, node, request, from..upper, bytes_max)
             }
             RequestKind::Snapshot => {
-                sender.asked(now, asking);
-                Some(self.snapshot_for(host, now, id, asking))
+                sender.on_request(now, requester);
+                Some(self.snapshot_for(host, now, id, requester))
             }
             RequestKind::Image { snapshot, offset, bytes_max } => {
-                sender.asked(now, asking);
+                sender.on_request(now, requester);
                 let bytes_max = TRANSFER_RESPONSE_BYTES_MAX.min(bytes_max as usize);
-                Some(match sender.image(asking, snapshot, offset, bytes_max) {
+                Some(match sender.image(requester, snapshot, offset, bytes_max) {
                     Some(bytes) => Reply::Image { snapshot, offset, bytes },
                     None => Reply::Refused(Refusal::Gone),
                 })
             }
             RequestKind::Installed { position } => {
-                info!(host.logger, "a replica caught up from a snapshot"; "group" => id.0, "replica" => asking.0,
+                info!(host.logger, "a replica caught up from a snapshot"; "group" => id.0, "replica" => requester.0,
                     "index" => position.index.0);
-                Some(self.transfer_ended(host.replicas, id, asking, Ended::Installed(position)))
+                Some(self.transfer_ended(host.replicas, id, requester, Ended::Installed(position)))
             }
-            RequestKind::GaveUp => Some(self.transfer_ended(host.replicas, id, asking, Ended::Failed)),
+            RequestKind::GaveUp => Some(self.transfer_ended(host.replicas, id, requester, Ended::Failed)),
         }
     }
 
-    fn is_for_move(&self, host: &Host<'_>, id: GroupId, asking: ReplicaId) -> bool {
-        host.replicas.get(&id).is_some_and(|replica| is_moving(host.cluster.image(), replica, asking))
+    fn is_for_move(&self, host: &Host<'_>, id: GroupId, requester: ReplicaId) -> bool {
+        host.replicas.get(&id).is_some_and(|replica| is_moving(host.cluster.image(), replica, requester))
     }
 
     fn transfer_ended(&mut self, replicas: &mut Replicas, id: GroupId, replica: ReplicaId, ended: Ended) -> Reply {
@@ -133,7 +133,7 @@ impl Repair {
         if let Some(ended) = ended {
             replicas.report_snapshot(id, replica, ended);
         }
-        Reply::Noted
+        Reply::Ack
     }
 
     fn batches_for(
@@ -169,7 +169,7 @@ impl Repair {
             return Some(Reply::Refused(Refusal::Unreadable));
         }
         if from < begins && begins <= end.next_offset {
-            return Some(Reply::Begins(LogEnd { next_offset: begins, bytes: position }, origin));
+            return Some(Reply::LogStart(LogEnd { next_offset: begins, bytes: position }, origin));
         }
         match partition.log.read_kept(Read { from, upper, max_bytes, at_least_one: true }) {
             ReadResult::Ready(batches) => Some(Reply::Batches { from, end, origin, batches: batches.slices }),
@@ -212,7 +212,7 @@ impl Repair {
     }
 
     /// Takes a snapshot of the current state, for a replica that has fetched nearly all batches.
-    fn snapshot_for(&mut self, host: &mut Host<'_>, now: Monotonic, id: GroupId, asking: ReplicaId) -> Reply {
+    fn snapshot_for(&mut self, host: &mut Host<'_>, now: Monotonic, id: GroupId, requester: ReplicaId) -> Reply {
         let kept: usize = self.transfers.senders.values().map(|sender| sender.image_bytes()).sum();
         let replica = host.replicas.get(&id).expect("a snapshot's source is hosted here");
         let image = replica.machine.image();
@@ -238,19 +238,19 @@ impl Repair {
             history: replica.group.log().history(index),
         };
         let sender = self.transfers.senders.get_mut(&id).expect("a snapshot request has created its sender");
-        sender.keep(now, asking, &head, Bytes::from(image));
+        sender.keep(now, requester, &head, Bytes::from(image));
         Reply::Snapshot(Box::new(head))
     }
 
     pub(in crate::repair) fn send_snapshot_responses(&mut self, host: &mut Host<'_>, now: Now) {
-        for (node, answer) in std::mem::take(&mut self.transfers.responses) {
-            if let Reply::Batches { batches, .. } = &answer.reply
-                && self.is_for_move(host, answer.group, answer.to)
+        for (node, response) in std::mem::take(&mut self.transfers.responses) {
+            if let Reply::Batches { batches, .. } = &response.reply
+                && self.is_for_move(host, response.group, response.to)
             {
                 host.storage.moves_mut().serving.spend(now.monotonic, batches.iter().map(Bytes::len).sum());
             }
-            let refused = PeerResponse { reply: Reply::Refused(Refusal::Busy), ..answer };
-            let parts = PeerResponse { reply: answer.reply, ..refused.clone() }.encode();
+            let refused = PeerResponse { reply: Reply::Refused(Refusal::Busy), ..response };
+            let parts = PeerResponse { reply: response.reply, ..refused.clone() }.encode();
             if !host.network.try_send_parts(now, node, PeerMessage::SnapshotResponse, parts) {
                 // The response was not sent, so try a small refusal. If that fails too, the requester times out.
                 host.network.try_send_parts(now, node, PeerMessage::SnapshotResponse, refused.encode());

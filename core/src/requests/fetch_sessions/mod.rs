@@ -61,7 +61,7 @@ impl Failure {
 /// One partition to fetch from.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
-    pub(crate) place: PartitionKey,
+    pub(crate) key: PartitionKey,
     pub(crate) offset: i64,
     pub(crate) leader_epoch: i32,
     pub(crate) bytes_max: i32,
@@ -71,7 +71,7 @@ pub(crate) struct Target {
 
 impl Target {
     pub(crate) fn group(&self, image: &MetadataImage) -> Result<GroupId, ErrorCode> {
-        let partition = self.place.0.find(image)?.partition(PartitionIndex(self.place.1));
+        let partition = self.key.0.find(image)?.partition(PartitionIndex(self.key.1));
         partition.map(|partition| partition.group).ok_or(ErrorCode::UnknownTopicOrPartition)
     }
 }
@@ -111,7 +111,7 @@ struct Size {
 
 impl Size {
     fn of(targets: &[Target]) -> Self {
-        let name_bytes = targets.iter().map(|target| target.place.0.bytes()).sum();
+        let name_bytes = targets.iter().map(|target| target.key.0.bytes()).sum();
         Self { partitions: targets.len(), name_bytes }
     }
 
@@ -258,10 +258,10 @@ impl FetchSessions {
             return Err(ErrorCode::FetchSessionIdNotFound);
         }
         let state = &self.sessions[&id];
-        let targets = state.order.values().map(|place| {
-            let known = &state.targets[place];
+        let targets = state.order.values().map(|key| {
+            let known = &state.targets[key];
             Target {
-                place: place.clone(),
+                key: key.clone(),
                 offset: known.offset,
                 leader_epoch: known.leader_epoch,
                 bytes_max: known.bytes_max,
@@ -275,7 +275,7 @@ impl FetchSessions {
     pub(crate) fn record_result(
         &mut self,
         session: Session,
-        place: &PartitionKey,
+        key: &PartitionKey,
         failure: Option<Failure>,
         has_records: bool,
         ends: PartitionOffsets,
@@ -287,7 +287,7 @@ impl FetchSessions {
         };
         // The session may have been evicted, or the partition forgotten by a later request, while this one waited.
         let Some(state) = self.sessions.get_mut(&id) else { return true };
-        let Some(known) = state.targets.get_mut(place) else { return true };
+        let Some(known) = state.targets.get_mut(key) else { return true };
         let changed = known.last_sent != Some(ends);
         known.last_sent = Some(ends);
         let has_failed = failure.is_some();
@@ -295,7 +295,7 @@ impl FetchSessions {
         if has_records {
             state.order.remove(&known.order);
             known.order = state.next_order;
-            state.order.insert(state.next_order, place.clone());
+            state.order.insert(state.next_order, key.clone());
             state.next_order += 1;
         }
         !incremental || has_failed || has_records || changed
@@ -359,10 +359,10 @@ impl FetchSessions {
 impl State {
     fn put(&mut self, target: Target) {
         let order = self.next_order;
-        let known = self.targets.entry(target.place.clone()).or_insert_with(|| {
+        let known = self.targets.entry(target.key.clone()).or_insert_with(|| {
             self.next_order += 1;
-            self.size.add(Size { partitions: 1, name_bytes: target.place.0.bytes() });
-            self.order.insert(order, target.place);
+            self.size.add(Size { partitions: 1, name_bytes: target.key.0.bytes() });
+            self.order.insert(order, target.key);
             CachedPartition { order, offset: 0, leader_epoch: -1, bytes_max: 0, last_sent: None, failure: None }
         });
         if (known.offset, known.leader_epoch) != (target.offset, target.leader_epoch) {
@@ -374,17 +374,17 @@ impl State {
         known.bytes_max = target.bytes_max;
     }
 
-    fn forget(&mut self, place: &PartitionKey) {
-        if let Some(known) = self.targets.remove(place) {
+    fn forget(&mut self, key: &PartitionKey) {
+        if let Some(known) = self.targets.remove(key) {
             self.order.remove(&known.order);
-            self.size.subtract(Size { partitions: 1, name_bytes: place.0.bytes() });
+            self.size.subtract(Size { partitions: 1, name_bytes: key.0.bytes() });
         }
     }
 }
 
 fn target(topic: TopicKey, partition: &FetchPartition) -> Target {
     Target {
-        place: (topic, partition.partition),
+        key: (topic, partition.partition),
         offset: partition.fetch_offset,
         leader_epoch: partition.current_leader_epoch,
         bytes_max: partition.partition_max_bytes,
@@ -429,7 +429,7 @@ mod tests {
     }
 
     fn offsets(targets: &[Target]) -> Vec<(i32, i64)> {
-        targets.iter().map(|target| (target.place.1, target.offset)).collect()
+        targets.iter().map(|target| (target.key.1, target.offset)).collect()
     }
 
     #[test]
@@ -438,19 +438,19 @@ mod tests {
         let (session, targets) = sessions.open(NOW, NAMES, &mut request(0, 0, &[(0, 5), (1, 6)])).unwrap();
         let Session::Created(id) = session else { panic!("expected a new session: {session:?}") };
         assert_eq!(offsets(&targets), [(0, 5), (1, 6)]);
-        let place = |index| (TopicKey::Name(Str::from("t")), index);
-        assert!(sessions.record_result(session, &place(0), None, false, (5, 5, 0)), "the first response is full");
-        assert!(sessions.record_result(session, &place(1), None, false, (6, 6, 0)));
+        let key = |index| (TopicKey::Name(Str::from("t")), index);
+        assert!(sessions.record_result(session, &key(0), None, false, (5, 5, 0)), "the first response is full");
+        assert!(sessions.record_result(session, &key(1), None, false, (6, 6, 0)));
 
         let (session, targets) = sessions.open(NOW, NAMES, &mut request(id, 1, &[(0, 7)])).unwrap();
         assert_eq!(session, Session::Incremental(id));
         assert_eq!(offsets(&targets), [(0, 7), (1, 6)]);
-        assert!(sessions.record_result(session, &place(0), None, true, (7, 7, 0)), "new records are reported");
-        assert!(!sessions.record_result(session, &place(1), None, false, (6, 6, 0)), "nothing changed");
+        assert!(sessions.record_result(session, &key(0), None, true, (7, 7, 0)), "new records are reported");
+        assert!(!sessions.record_result(session, &key(1), None, false, (6, 6, 0)), "nothing changed");
 
         let (session, targets) = sessions.open(NOW, NAMES, &mut request(id, 2, &[])).unwrap();
         assert_eq!(offsets(&targets), [(1, 6), (0, 7)], "a partition with records moves to the end");
-        assert!(sessions.record_result(session, &place(1), None, false, (9, 9, 0)), "a new high watermark is sent");
+        assert!(sessions.record_result(session, &key(1), None, false, (9, 9, 0)), "a new high watermark is sent");
     }
 
     #[test]
@@ -488,7 +488,7 @@ mod tests {
         let Ok((Session::Created(id), targets)) = sessions.open(NOW, IDS, &mut request(0, 0, &[(0, 5)])) else {
             panic!()
         };
-        assert_eq!(targets[0].place, (TopicKey::Id(TopicId(Uuid([7; 16]))), 0));
+        assert_eq!(targets[0].key, (TopicKey::Id(TopicId(Uuid([7; 16]))), 0));
         let error = sessions.open(NOW, NAMES, &mut request(id, 1, &[])).unwrap_err();
         assert_eq!(error, ErrorCode::FetchSessionTopicIdError);
     }

@@ -96,7 +96,7 @@ struct Account {
     scope: Option<Scope>,
     /// The driver's credit, including the bytes already read of the next frame.
     credit: usize,
-    unanswered: usize,
+    in_flight: usize,
     window: usize,
     /// Whether the credit window is unexpired. After expiry, credit freed by responses shrinks the window instead.
     has_lease: bool,
@@ -161,15 +161,15 @@ impl Admission {
             let complete = account.borrowed.total() + length.saturating_sub(account.credit);
             account.borrowed = Borrowed { incomplete: 0, complete };
             account.credit = account.credit.saturating_sub(length);
-            account.unanswered += length;
+            account.in_flight += length;
             (account.frame, account.last_frame_bytes, account.progressed) = (None, length, now);
         });
     }
 
     /// Releases `bytes` of request frames whose responses were sent.
-    pub(super) fn answered(&mut self, now: Monotonic, id: ConnectionId, bytes: usize) {
+    pub(super) fn on_response(&mut self, now: Monotonic, id: ConnectionId, bytes: usize) {
         self.give(now, id, |account| {
-            account.unanswered -= bytes;
+            account.in_flight -= bytes;
             let left = repay(&mut account.borrowed.complete, bytes);
             if account.has_lease { left } else { repay(&mut account.window, left) }
         });
@@ -224,12 +224,12 @@ impl Admission {
             self.queue.extend(std::mem::take(&mut self.deferred));
         }
         let mut next = self.queue.first().copied();
-        while let Some(place @ (_, id)) = next {
-            next = self.queue.range(place..).nth(1).copied();
+        while let Some(key @ (_, id)) = next {
+            next = self.queue.range(key..).nth(1).copied();
             let account = &self.accounts[&id];
             let frame = account.frame.expect("a queued connection has a pending frame");
             let gate = match account.borrowed.incomplete {
-                0 if account.unanswered >= WINDOW_BYTES_MAX => Gate::Closed,
+                0 if account.in_flight >= WINDOW_BYTES_MAX => Gate::Closed,
                 0 => gate(id, frame.api),
                 // A frame that already holds memory must be allowed to complete.
                 _ => Gate::Open,
@@ -247,8 +247,8 @@ impl Admission {
             } else if account.scope.is_some_and(|scope| self.shortage(scope, account, frame, 0) > 0)
                 || self.shortage(Scope::Node, account, frame, self.reserved(now, frame)) > 0
             {
-                self.queue.remove(&place);
-                self.deferred.insert(place);
+                self.queue.remove(&key);
+                self.deferred.insert(key);
             } else if self.free(Scope::Node) == 0 {
                 break;
             } else {
@@ -265,15 +265,15 @@ impl Admission {
     /// The bytes to add to the credit window; `None` if too few to complete the frame. Earlier requests set the amount.
     fn window_growth(&self, account: &Account, frame: Frame) -> Option<usize> {
         let free = self.budget / 4 - self.window_bytes;
-        let earned = (8 * account.last_frame_bytes).max(account.unanswered);
-        let bytes = earned.min(free / 4).min(WINDOW_BYTES_MAX - account.window);
+        let grant = (8 * account.last_frame_bytes).max(account.in_flight);
+        let bytes = grant.min(free / 4).min(WINDOW_BYTES_MAX - account.window);
         (account.scope != Some(Scope::Unauthenticated) && account.credit + bytes >= frame.length).then_some(bytes)
     }
 
     /// The next piece of credit for a frame. Zero if complete requests hold all the memory.
     fn piece(&self, account: &Account, frame: Frame) -> usize {
-        let earned = account.credit.max(account.last_frame_bytes).clamp(CLIENT_ALLOWANCE_BYTES, PIECE_BYTES_MAX);
-        account.scopes().map(|scope| self.free(scope)).fold(earned.min(frame.length - account.credit), usize::min)
+        let grant = account.credit.max(account.last_frame_bytes).clamp(CLIENT_ALLOWANCE_BYTES, PIECE_BYTES_MAX);
+        account.scopes().map(|scope| self.free(scope)).fold(grant.min(frame.length - account.credit), usize::min)
     }
 
     /// How far the frame's remaining bytes, the scope's incomplete frames and `kept` exceed the scope's limit.
@@ -285,7 +285,7 @@ impl Admission {
 
     /// Gives precedence to the oldest frame that does not fit, until it is complete or its client pauses.
     fn choose_priority(&mut self, now: Monotonic) {
-        let goes_on = |(since, id): &(Monotonic, ConnectionId)| {
+        let is_progressing = |(since, id): &(Monotonic, ConnectionId)| {
             self.accounts.get(id).is_some_and(|account| {
                 account.frame.is_some_and(|frame| {
                     frame.began < *since
@@ -295,7 +295,7 @@ impl Admission {
             })
         };
         let oldest = self.deferred.first().filter(|(began, _)| *began + STARVED_AFTER <= now);
-        self.priority = self.priority.filter(goes_on).or(oldest.map(|(_, id)| (now, *id)));
+        self.priority = self.priority.filter(is_progressing).or(oldest.map(|(_, id)| (now, *id)));
     }
 
     /// The bytes that this frame must leave for the frame with precedence, which smaller frames could otherwise starve.
@@ -343,8 +343,8 @@ impl Admission {
         // Count only frames that already hold borrowed memory; the others may turn out to be blocked anyway.
         let begun =
             self.queue.iter().map(|(_, id)| &self.accounts[id]).filter(|account| account.borrowed.incomplete > 0);
-        let rests: usize = begun.filter_map(|account| Some(account.frame?.length - account.credit)).sum();
-        covering(holders.map(|id| (self.accounts[&id].borrowed.complete, id)), rests + self.budget / 32).collect()
+        let remaining: usize = begun.filter_map(|account| Some(account.frame?.length - account.credit)).sum();
+        covering(holders.map(|id| (self.accounts[&id].borrowed.complete, id)), remaining + self.budget / 32).collect()
     }
 
     /// The overdue connections to close because a frame needs their memory. `is_parked`: whether a connection's client
@@ -411,10 +411,10 @@ impl Admission {
     /// Changes the account of an open connection, and keeps the sums and queues in step with it.
     fn update(&mut self, id: ConnectionId, change: impl FnOnce(&mut Account)) {
         let Some(account) = self.accounts.get_mut(&id) else { return };
-        let place = |account: &Account| {
+        let key = |account: &Account| {
             account.waiting_frame().filter(|frame| frame.gate == Gate::Open).map(|frame| (frame.began, id))
         };
-        let (scopes, borrowed, window, queued) = (account.scopes(), account.borrowed, account.window, place(account));
+        let (scopes, borrowed, window, queued) = (account.scopes(), account.borrowed, account.window, key(account));
         let timer = |account: &Account| match account.waiting_frame()?.gate {
             Gate::Until(at) => Some((at, id)),
             Gate::Open | Gate::Closed => None,
@@ -425,12 +425,12 @@ impl Admission {
         change(account);
         self.gated.extend(timer(account));
         self.window_bytes = self.window_bytes - window + account.window;
-        if queued != place(account) {
+        if queued != key(account) {
             if let Some(queued) = queued {
                 self.queue.remove(&queued);
                 self.deferred.remove(&queued);
             }
-            self.queue.extend(place(account));
+            self.queue.extend(key(account));
         }
         if borrowed.total() > 0 {
             self.borrowers.remove(&id);

@@ -18,7 +18,7 @@ struct Sender {
     is_parked: bool,
     credit: usize,
     received: usize,
-    unanswered: usize,
+    in_flight: usize,
     is_closed: bool,
 }
 
@@ -56,7 +56,7 @@ impl Node {
         let (admission, now, mut effects) = (&mut self.admission, self.now, Effects::default());
         for (id, it) in (0..).map(ConnectionId).zip(&mut self.senders).filter(|(_, it)| !it.is_closed) {
             if !it.is_parked {
-                admission.answered(now, id, std::mem::take(&mut it.unanswered));
+                admission.on_response(now, id, std::mem::take(&mut it.in_flight));
             }
             if it.frames == 0 {
                 continue;
@@ -64,7 +64,7 @@ impl Node {
             it.received = (it.received + it.bytes_per_step).min(it.credit).min(it.stops_at);
             if it.received == it.length {
                 admission.received(now, id, it.length);
-                (it.credit, it.unanswered, it.received, it.frames) =
+                (it.credit, it.in_flight, it.received, it.frames) =
                     (it.credit - it.length, it.length, 0, it.frames - 1);
             } else if it.received == it.credit {
                 admission.report(
@@ -90,7 +90,7 @@ impl Node {
                 self.senders[id.0 as usize].is_closed = true;
             }
         }
-        let held: usize = self.senders.iter().filter(|it| !it.is_closed).map(|it| it.credit + it.unanswered).sum();
+        let held: usize = self.senders.iter().filter(|it| !it.is_closed).map(|it| it.credit + it.in_flight).sum();
         assert!(held <= BUDGET / 4 * 5 + self.senders.len() * CLIENT_ALLOWANCE_BYTES);
     }
 

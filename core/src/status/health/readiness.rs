@@ -95,7 +95,7 @@ impl Readiness {
 fn check_node(broker: &Broker) -> Result<(), NotReady> {
     if broker.process.is_stopping() {
         Err(NotReady::Stopping)
-    } else if !broker.takes_requests() {
+    } else if !broker.accepts_requests() {
         Err(NotReady::Starting)
     } else if !broker.cluster.controller_client().is_registered()
         || !broker.cluster.is_served(&broker.network, &broker.replicas, GroupId::METADATA)

@@ -42,7 +42,7 @@ pub(crate) fn describe_replicas(
             replicas.extend(report(broker, now, (topic.name.as_str(), index), &Assignment::of_partition(partition)));
         }
     }
-    let given_up = broker.repair.divergences().given_up().map(|given_up| given_up_report(broker, given_up));
+    let given_up = broker.repair.divergences().given_up().map(|given_up| discarded_report(broker, given_up));
     let given_up =
         given_up.filter(|it| only.is_none() || [only, Some(METADATA_TOPIC)].contains(&it.topic.as_deref())).collect();
     let (space, count) =
@@ -63,7 +63,7 @@ fn signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-fn given_up_report(broker: &Broker, given_up: &GivenUp) -> GivenUpReport {
+fn discarded_report(broker: &Broker, given_up: &GivenUp) -> GivenUpReport {
     let (topic, partition_index, has_records) = match partition_of(broker.cluster.image(), given_up) {
         Some((topic, index)) => (Some(topic.name.as_str()), index.0, topic.machine == MachineKind::PARTITION),
         None if given_up.group == GroupId::METADATA => (Some(METADATA_TOPIC), 0, false),

@@ -60,7 +60,7 @@ pub(super) struct Session<'a> {
     /// The member's pending request. It has failed already if an earlier leader took it.
     pub(super) waiter: Option<Waiter>,
     /// The member's epoch, if it must revoke partitions or rejoin within its rebalance timeout.
-    pub(super) must_act: Option<i32>,
+    pub(super) rebalancing_epoch: Option<i32>,
 }
 
 impl Default for Kind {
@@ -249,7 +249,7 @@ impl Group {
             active: member.active,
             silent_ms: member.silent_ms,
             waiter: member.waiter(),
-            must_act: None,
+            rebalancing_epoch: None,
         });
         classic.chain(self.managed().into_iter().flat_map(ManagedGroup::sessions)).collect()
     }
@@ -286,7 +286,7 @@ impl Group {
     }
 
     /// The bytes that the group is charged for, without its offsets.
-    pub fn bytes_beside_offsets(&self) -> usize {
+    pub fn bytes_without_offsets(&self) -> usize {
         let members = match &self.kind {
             Kind::Classic(group) => group.bytes(),
             Kind::Consumer(group) => group.bytes(),

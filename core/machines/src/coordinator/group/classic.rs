@@ -103,8 +103,8 @@ impl ClassicGroup {
 
     /// The current member with this instance id.
     pub fn static_member(&self, instance: &InstanceId) -> Option<&MemberId> {
-        let goes_by = |(_, member): &(&MemberId, &Member)| member.profile.instance.as_ref() == Some(instance);
-        self.members.iter().find(goes_by).map(|(id, _)| id)
+        let has_instance_id = |(_, member): &(&MemberId, &Member)| member.profile.instance.as_ref() == Some(instance);
+        self.members.iter().find(has_instance_id).map(|(id, _)| id)
     }
 
     /// Checks that the sender is a member and, if static, is not fenced.
@@ -181,8 +181,8 @@ impl ClassicGroup {
         let candidates = self.members.values().next()?.profile.protocols.iter().filter(|known| by_all(&known.name));
         let mut votes: Vec<(&str, usize)> = candidates.map(|known| (&*known.name, 0)).collect();
         for member in self.members.values() {
-            let mut liked = member.profile.protocols.iter();
-            let vote = liked.find_map(|liked| votes.iter().position(|(name, _)| *name == &*liked.name));
+            let mut preferred = member.profile.protocols.iter();
+            let vote = preferred.find_map(|preferred| votes.iter().position(|(name, _)| *name == &*preferred.name));
             votes[vote.expect("every member supports one of the group's common protocols")].1 += 1;
         }
         let most = votes.iter().map(|(_, count)| *count).max()?;
@@ -193,14 +193,14 @@ impl ClassicGroup {
     pub(super) fn prepare_rebalance(&mut self, out: &mut Replies) {
         self.phase = Phase::PreparingRebalance;
         for member in self.members.values_mut() {
-            match member.place {
+            match member.step {
                 RebalanceStep::Joined(_) => {}
                 RebalanceStep::Syncing(waiter) => {
-                    waiter.answer(Err(Refusal::RebalanceInProgress), out);
-                    member.place = RebalanceStep::Away;
+                    waiter.respond(Err(Refusal::RebalanceInProgress), out);
+                    member.step = RebalanceStep::Away;
                 }
                 RebalanceStep::Away | RebalanceStep::AwaitingSync | RebalanceStep::Assigned => {
-                    member.place = RebalanceStep::Away;
+                    member.step = RebalanceStep::Away;
                 }
             }
         }
@@ -209,7 +209,7 @@ impl ClassicGroup {
     /// Makes the members that wait for JoinGroup or SyncGroup join again, because the group changes its type.
     pub(super) fn fail_pending_requests(&self, out: &mut Replies) {
         for waiter in self.members.values().filter_map(Member::waiter) {
-            waiter.answer(Err(Refusal::RebalanceInProgress), out);
+            waiter.respond(Err(Refusal::RebalanceInProgress), out);
         }
     }
 
@@ -221,7 +221,7 @@ impl ClassicGroup {
     pub(super) fn remove(&mut self, id: &MemberId, out: &mut Replies) {
         let member = self.members.remove(id).expect("the member to remove is in the group");
         if let Some(waiter) = member.waiter() {
-            waiter.answer(Err(Refusal::UnknownMember), out);
+            waiter.respond(Err(Refusal::UnknownMember), out);
         }
         if self.leader.as_ref() == Some(id) {
             self.leader = None;
@@ -265,9 +265,9 @@ impl ClassicGroup {
         for id in ids {
             let member = self.members.get_mut(&id).expect("the id comes from the group's members");
             member.assignment = Default::default();
-            if let RebalanceStep::Joined(waiter) = member.place {
-                member.place = RebalanceStep::AwaitingSync;
-                waiter.answer(Ok(GroupReply::Joined(self.joined(&id))), out);
+            if let RebalanceStep::Joined(waiter) = member.step {
+                member.step = RebalanceStep::AwaitingSync;
+                waiter.respond(Ok(GroupReply::Joined(self.joined(&id))), out);
             }
         }
     }
@@ -305,8 +305,8 @@ impl ClassicGroup {
     /// Responds to a SyncGroup request in a stable group.
     pub(super) fn respond_to_sync(&mut self, id: &MemberId, waiter: Waiter, out: &mut Replies) {
         let assigned = self.assigned(&self.members[id]);
-        waiter.answer(Ok(GroupReply::Assigned(assigned)), out);
-        self.members.get_mut(id).expect("the id comes from the group's members").place = RebalanceStep::Assigned;
+        waiter.respond(Ok(GroupReply::Assigned(assigned)), out);
+        self.members.get_mut(id).expect("the id comes from the group's members").step = RebalanceStep::Assigned;
     }
 
     /// Checks that phase, leader, protocol and members are consistent.
@@ -328,7 +328,7 @@ impl ClassicGroup {
             return Err("a generation that is formed has a leader");
         }
         for member in self.members.values() {
-            let right = match member.place {
+            let right = match member.step {
                 RebalanceStep::Away => true,
                 RebalanceStep::Joined(_) => !formed,
                 RebalanceStep::AwaitingSync => formed,

@@ -9,7 +9,7 @@ record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Member {
         pub profile: Profile,
-        pub place: RebalanceStep,
+        pub step: RebalanceStep,
         /// Empty until the group leader has sent the assignments.
         pub assignment: Bytes,
         /// The index of the member's last command. An expiry based on an older index is ignored.
@@ -67,16 +67,12 @@ impl Member {
 
     /// Whether the member has joined the generation that is forming.
     pub(super) fn has_joined(&self) -> bool {
-        matches!(self.place, RebalanceStep::Joined(_))
+        matches!(self.step, RebalanceStep::Joined(_))
     }
 
     /// The member's pending JoinGroup or SyncGroup request.
     pub(super) fn waiter(&self) -> Option<Waiter> {
-        if let RebalanceStep::Joined(waiter) | RebalanceStep::Syncing(waiter) = self.place {
-            Some(waiter)
-        } else {
-            None
-        }
+        if let RebalanceStep::Joined(waiter) | RebalanceStep::Syncing(waiter) = self.step { Some(waiter) } else { None }
     }
 }
 

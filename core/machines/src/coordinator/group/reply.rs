@@ -145,7 +145,7 @@ record! {
 pub(super) type Replies = ApplyOutput<GroupResponse, WatchGroup>;
 
 impl Waiter {
-    pub(super) fn answer(self, response: GroupResponse, out: &mut Replies) {
+    pub(super) fn respond(self, response: GroupResponse, out: &mut Replies) {
         if self.token != WaiterToken::NONE {
             out.responses.push(Response { origin: self.origin, term: self.term, token: self.token, response });
         }

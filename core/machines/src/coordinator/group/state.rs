@@ -55,7 +55,7 @@ pub(super) struct Size {
 pub struct WatchGroup(pub GroupName);
 
 /// The most offsets that one command expires, to bound the size of an entry.
-const EXPIRED_AT_ONCE: usize = 1000;
+const EXPIRY_BATCH_MAX: usize = 1000;
 /// Existing members and offsets may grow until their owner uses this multiple of the remaining free space. One user can
 /// thus fill at most three quarters of the capacity.
 pub(super) const GROWTH_FACTOR: usize = 3;
@@ -94,7 +94,7 @@ impl GroupsState {
     ) -> bool {
         bytes == 0
             || self.may_grow(name, user, bytes)
-                && self.get(name).map_or(0, Group::bytes_beside_offsets) + bytes <= group_max
+                && self.get(name).map_or(0, Group::bytes_without_offsets) + bytes <= group_max
     }
 
     /// The number of members whose heartbeat interval the coordinator chooses.
@@ -122,7 +122,7 @@ impl GroupsState {
     /// The size of a group. With `only_offsets`, its bytes are those of its offsets.
     pub(super) fn size_of(&self, name: &GroupName, only_offsets: bool) -> Size {
         let Some(group) = self.groups.get(name) else { return Size::default() };
-        let beside = if only_offsets { 0 } else { 2 + name.as_str().len() + group.bytes_beside_offsets() };
+        let beside = if only_offsets { 0 } else { 2 + name.as_str().len() + group.bytes_without_offsets() };
         let managed_members = group.managed().map_or(0, |group| group.members().len());
         let bytes = beside + group.offsets.bytes();
         Size { owner: group.owner, bytes, memory: memory::estimate(group, bytes), managed_members }
@@ -164,11 +164,11 @@ impl GroupsState {
             if group.is_unused() {
                 expire(&[], None);
             }
-            deleted.chunks(EXPIRED_AT_ONCE).for_each(|some| expire(some, None));
+            deleted.chunks(EXPIRY_BATCH_MAX).for_each(|some| expire(some, None));
             let idle = now
                 .map(|now| group.idle_offsets(now, retention_ms).map(seen).collect::<Vec<ExpiredOffset>>())
                 .unwrap_or_default();
-            idle.chunks(EXPIRED_AT_ONCE).for_each(|some| expire(some, Some(group.expected_state())));
+            idle.chunks(EXPIRY_BATCH_MAX).for_each(|some| expire(some, Some(group.expected_state())));
         }
         commands
     }

@@ -20,14 +20,14 @@ use kauri_base::{
 use super::{
     any_group::{Group, Session},
     classic::{ClassicGroup, Phase},
-    commands::{Action, AnswerJoins, CompleteJoin, ExpireMember, ExpireSync, GroupCommand, RecordSilence},
+    commands::{Action, CompleteJoin, ExpireMember, ExpireSync, GroupCommand, RecordSilence, RespondToJoins},
     member::{Member, RebalanceStep},
     names::{GroupName, MemberId},
     state::GroupsState,
 };
 
 /// The retry interval for a proposed command that was not applied.
-pub(super) const REPEAT: Duration = Duration::from_secs(1);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A member's time without a heartbeat is replicated in steps of this length. Clients send one every 3 s by default.
 const SILENCE_STEP: Duration = Duration::from_secs(5);
 /// A pending member id keeps its group's name in memory, so this many bytes of name count as one id towards the limit.
@@ -35,7 +35,7 @@ const NAME_BYTES_PER_ID: usize = 256;
 /// The timer of a group takes the memory of this many pending ids.
 const IDS_PER_TIMER: usize = 8;
 /// How long a join waits for a target that includes its member.
-const JOIN_HOLD: Duration = Duration::from_millis(500);
+const JOIN_DEFERRAL: Duration = Duration::from_millis(500);
 /// The heartbeat interval of a member that is new or waits for a partition, and for how long it gets that.
 const SHORT_INTERVAL: Duration = Duration::from_millis(100);
 const SHORT_INTERVALS_FOR: Duration = Duration::from_secs(3);
@@ -70,44 +70,50 @@ struct Timer {
     since: Monotonic,
     members: usize,
     /// When the number of members last grew.
-    grew: Monotonic,
-    members_seen: BTreeMap<MemberId, MemberTimer>,
+    last_growth: Monotonic,
+    member_timers: BTreeMap<MemberId, MemberTimer>,
     /// When the next [`RecordSilence`] is due.
     record_at: Monotonic,
     /// Pending member ids, issued but not yet joined, with their deadlines (KIP-394). A rebalance waits for them.
-    given: BTreeMap<MemberId, Monotonic>,
+    pending_ids: BTreeMap<MemberId, Monotonic>,
     /// The user who got the latest pending id.
-    given_to: Option<UserId>,
+    pending_id_user: Option<UserId>,
 }
 
 /// What only the leader knows about a member.
 #[derive(Debug)]
 pub struct MemberTimer {
-    heard: LastHeartbeat,
+    last_heartbeat: LastHeartbeat,
     /// Since when the member has a pending request.
     waits_since: Option<Monotonic>,
     /// The epoch in which the member must revoke or rejoin, and since when.
-    must_act_since: Option<(i32, Monotonic)>,
+    rebalancing_since: Option<(i32, Monotonic)>,
     /// The end of its short heartbeat intervals; `None` if the member is settled and has the usual one.
-    hurries_until: Option<Monotonic>,
+    short_interval_until: Option<Monotonic>,
     /// The connection of its last heartbeat command, and the newest connection of any heartbeat.
     connections: Option<(ConnectionId, ConnectionId)>,
 }
 
 impl MemberTimer {
-    fn new(heard: LastHeartbeat) -> Self {
-        Self { heard, waits_since: None, must_act_since: None, hurries_until: None, connections: None }
+    fn new(last_heartbeat: LastHeartbeat) -> Self {
+        Self {
+            last_heartbeat,
+            waits_since: None,
+            rebalancing_since: None,
+            short_interval_until: None,
+            connections: None,
+        }
     }
 
     /// The time until the member's next heartbeat.
     pub fn interval(&mut self, now: Monotonic, has_joined: bool, is_settled: bool, usual: Duration) -> Duration {
-        if has_joined || !is_settled && self.hurries_until.is_none() {
-            self.hurries_until = Some(now + SHORT_INTERVALS_FOR);
+        if has_joined || !is_settled && self.short_interval_until.is_none() {
+            self.short_interval_until = Some(now + SHORT_INTERVALS_FOR);
         }
-        if self.hurries_until.is_some_and(|until| now < until) {
+        if self.short_interval_until.is_some_and(|until| now < until) {
             return usual.min(SHORT_INTERVAL);
         }
-        self.hurries_until = self.hurries_until.filter(|_| !is_settled);
+        self.short_interval_until = self.short_interval_until.filter(|_| !is_settled);
         usual
     }
 
@@ -158,15 +164,15 @@ impl Timers {
     }
 
     /// Restarts a member's session timer.
-    pub fn heard(&mut self, now: Monotonic, group: &GroupName, member: &MemberId) {
-        if let Some(timer) = self.groups.get_mut(group).and_then(|timer| timer.members_seen.get_mut(member)) {
-            timer.heard = LastHeartbeat::at(now);
+    pub fn renew_session(&mut self, now: Monotonic, group: &GroupName, member: &MemberId) {
+        if let Some(timer) = self.groups.get_mut(group).and_then(|timer| timer.member_timers.get_mut(member)) {
+            timer.last_heartbeat = LastHeartbeat::at(now);
         }
     }
 
     /// The timers of a member of the applied state.
     pub fn member(&mut self, now: Monotonic, group: &GroupName, member: &MemberId) -> Option<&mut MemberTimer> {
-        let members = &mut self.groups.get_mut(group)?.members_seen;
+        let members = &mut self.groups.get_mut(group)?.member_timers;
         Some(members.entry(member.clone()).or_insert_with(|| MemberTimer::new(LastHeartbeat::at(now))))
     }
 
@@ -179,25 +185,29 @@ impl Timers {
         member: MemberId,
         time: Duration,
     ) -> bool {
-        while self.given().map(|(.., weight)| weight).sum::<usize>() >= GROUP_IDS_GIVEN_MAX {
-            let Some(loser) = self.eviction_candidate(user, group) else { return false };
+        while self.pending_ids().map(|(.., weight)| weight).sum::<usize>() >= GROUP_IDS_GIVEN_MAX {
+            let Some(evicted) = self.eviction_candidate(user, group) else { return false };
             // The client of the evicted id requests a new one.
-            let mut timer = self.take(&loser).expect("a group with pending member ids has a timer");
-            timer.given.pop_first();
-            self.set(&loser, now, timer);
+            let mut timer = self.take(&evicted).expect("a group with pending member ids has a timer");
+            timer.pending_ids.pop_first();
+            self.set(&evicted, now, timer);
         }
         let mut timer = self.take(group).unwrap_or_default();
-        timer.given.insert(member, now + time);
-        timer.given_to = user;
+        timer.pending_ids.insert(member, now + time);
+        timer.pending_id_user = user;
         self.set(group, now, timer);
         true
     }
 
     /// Each group with pending ids, their user, and their weight against the limit.
-    fn given(&self) -> impl Iterator<Item = (&GroupName, Option<UserId>, usize)> {
-        let holding = self.groups.iter().filter(|(_, timer)| !timer.given.is_empty());
+    fn pending_ids(&self) -> impl Iterator<Item = (&GroupName, Option<UserId>, usize)> {
+        let holding = self.groups.iter().filter(|(_, timer)| !timer.pending_ids.is_empty());
         holding.map(|(name, timer)| {
-            (name, timer.given_to, IDS_PER_TIMER.max(timer.given.len() * (1 + name.as_str().len() / NAME_BYTES_PER_ID)))
+            (
+                name,
+                timer.pending_id_user,
+                IDS_PER_TIMER.max(timer.pending_ids.len() * (1 + name.as_str().len() / NAME_BYTES_PER_ID)),
+            )
         })
     }
 
@@ -205,24 +215,24 @@ impl Timers {
     /// most ids. `None` if that is `group`. This way no user or group starves the others.
     fn eviction_candidate(&self, user: Option<UserId>, group: &GroupName) -> Option<GroupName> {
         let mut by_user = BTreeMap::new();
-        self.given().for_each(|(_, user, weight)| *by_user.entry(user).or_insert(0) += weight);
+        self.pending_ids().for_each(|(_, user, weight)| *by_user.entry(user).or_insert(0) += weight);
         let (most, _) = by_user.into_iter().max_by_key(|(other, weight)| (*weight, *other == user))?;
-        let of_user = self.given().filter(|(_, user, _)| *user == most);
+        let of_user = self.pending_ids().filter(|(_, user, _)| *user == most);
         let (name, ..) = of_user.max_by_key(|(name, _, weight)| (*weight, *name == group))?;
         (name != group).then(|| name.clone())
     }
 
     /// Whether the member id is pending.
-    pub fn is_given(&self, group: &GroupName, member: &MemberId) -> bool {
-        self.groups.get(group).is_some_and(|timer| timer.given.contains_key(member))
+    pub fn is_pending_id(&self, group: &GroupName, member: &MemberId) -> bool {
+        self.groups.get(group).is_some_and(|timer| timer.pending_ids.contains_key(member))
     }
 
     /// Drops a pending member id. Returns whether it existed.
-    pub fn take_back(&mut self, now: Monotonic, group: &GroupName, member: &MemberId) -> bool {
+    pub fn remove_pending_id(&mut self, now: Monotonic, group: &GroupName, member: &MemberId) -> bool {
         let Some(mut timer) = self.take(group) else { return false };
-        let was_given = timer.given.remove(member).is_some();
+        let was_pending = timer.pending_ids.remove(member).is_some();
         self.set(group, now, timer);
-        was_given
+        was_pending
     }
 
     /// Schedules a check of the group after a command was applied to it.
@@ -236,13 +246,13 @@ impl Timers {
         while self.due.first().is_some_and(|(due, _)| *due <= now) {
             let (_, name) = self.due.pop_first().expect("the deadline queue is not empty");
             let mut timer = self.groups.remove(&name).expect("a group with a deadline has a timer");
-            timer.given.retain(|_, until| *until > now);
+            timer.pending_ids.retain(|_, until| *until > now);
             let due = match state.get(&name) {
-                Some(group) => timer.look(now, self.term, self.initial_delay, group, |action| {
+                Some(group) => timer.emit_due(now, self.term, self.initial_delay, group, |action| {
                     out.push(GroupCommand { group: name.clone(), user: None, action });
                 }),
                 // The group does not exist, so only pending ids can expire.
-                None => timer.given.values().min().copied(),
+                None => timer.pending_ids.values().min().copied(),
             };
             if let Some(due) = due {
                 self.set(&name, due, timer);
@@ -267,7 +277,7 @@ impl Timers {
 
 impl Timer {
     /// Emits the commands that are due, and returns the time of the next check.
-    fn look(
+    fn emit_due(
         &mut self,
         now: Monotonic,
         term: Term,
@@ -276,19 +286,19 @@ impl Timer {
         mut command: impl FnMut(Action),
     ) -> Option<Monotonic> {
         let sessions = group.sessions();
-        self.follow(now, term, group, &sessions);
+        self.sync_with(now, term, group, &sessions);
         let step = match group.classic() {
             Some(group) => self.rebalance_step(now, initial_delay, group),
             None => {
-                let held_since = self.members_seen.values().filter_map(|member| member.waits_since).min();
-                held_since.map(|since| (since + JOIN_HOLD, Action::AnswerJoins(AnswerJoins)))
+                let held_since = self.member_timers.values().filter_map(|member| member.waits_since).min();
+                held_since.map(|since| (since + JOIN_DEFERRAL, Action::RespondToJoins(RespondToJoins)))
             }
         };
         // Both are ordered by member id.
-        let members = || sessions.iter().zip(self.members_seen.values());
+        let members = || sessions.iter().zip(self.member_timers.values());
         if self.record_at <= now {
             let changed = members().filter_map(|(session, timer)| {
-                let silent_ms = timer.heard.silent_ms(now);
+                let silent_ms = timer.last_heartbeat.silent_ms(now);
                 (silent_ms != session.silent_ms).then(|| (session.id.clone(), silent_ms))
             });
             let members: Vec<_> = changed.collect();
@@ -301,7 +311,7 @@ impl Timer {
         let mut at = |due: Monotonic, action: Action| {
             if due <= now {
                 command(action);
-                next = earliest(next, Some(now + REPEAT));
+                next = earliest(next, Some(now + RETRY_INTERVAL));
             } else {
                 next = earliest(next, Some(due));
             }
@@ -310,12 +320,12 @@ impl Timer {
             at(due, action);
         }
         for (Session { id, profile, active, .. }, timer) in members().filter(|(_, timer)| timer.waits_since.is_none()) {
-            let expires = timer.heard.expires(Duration::from_millis(profile.session_timeout.into()));
+            let expires = timer.last_heartbeat.expires(Duration::from_millis(profile.session_timeout.into()));
             let rebalance_timeout = Duration::from_millis(profile.rebalance_timeout.into());
-            let due = timer.must_act_since.map_or(expires, |(_, since)| expires.min(since + rebalance_timeout));
+            let due = timer.rebalancing_since.map_or(expires, |(_, since)| expires.min(since + rebalance_timeout));
             at(due, Action::ExpireMember(ExpireMember { member: (*id).clone(), active: *active }));
         }
-        self.given.values().fold(next, |next, until| earliest(next, Some(*until)))
+        self.pending_ids.values().fold(next, |next, until| earliest(next, Some(*until)))
     }
 
     /// The command that ends the current phase of a classic group, and when it is due.
@@ -333,24 +343,24 @@ impl Timer {
             // The command would change nothing, and be due again as soon as it is applied.
             Phase::PreparingRebalance if group.members().values().all(is_absent_static) => None,
             Phase::PreparingRebalance => {
-                let is_awaited = !group.has_all_joined() || !self.given.is_empty();
+                let is_awaited = !group.has_all_joined() || !self.pending_ids.is_empty();
                 let ready = match (group.is_first_generation(), is_awaited) {
-                    (true, _) => formation.min(self.grew + initial_delay),
+                    (true, _) => formation.min(self.last_growth + initial_delay),
                     (false, true) => formation,
                     (false, false) => now,
                 };
                 Some((ready, Action::CompleteJoin(CompleteJoin { generation })))
             }
             Phase::CompletingRebalance | Phase::Stable => {
-                let is_silent = |member: &Member| member.place == RebalanceStep::AwaitingSync;
-                let is_missed = group.members().values().any(is_silent);
-                is_missed.then_some((formation, Action::ExpireSync(ExpireSync { generation })))
+                let is_silent = |member: &Member| member.step == RebalanceStep::AwaitingSync;
+                let is_unreachable = group.members().values().any(is_silent);
+                is_unreachable.then_some((formation, Action::ExpireSync(ExpireSync { generation })))
             }
         }
     }
 
-    /// Updates the timers from the group's current state. Afterwards `members_seen` has exactly the group's members.
-    fn follow(&mut self, now: Monotonic, term: Term, group: &Group, sessions: &[Session<'_>]) {
+    /// Updates the timers from the group's current state. Afterwards `member_timers` has exactly the group's members.
+    fn sync_with(&mut self, now: Monotonic, term: Term, group: &Group, sessions: &[Session<'_>]) {
         let phase = group.classic().map(|group| (group.phase(), group.generation()));
         if self.phase != phase {
             // The deadline for SyncGroup does not restart when the group becomes stable.
@@ -361,23 +371,25 @@ impl Timer {
             self.phase = phase;
         }
         if sessions.len() > self.members {
-            self.grew = now;
+            self.last_growth = now;
         }
         self.members = sessions.len();
-        self.given.retain(|id, _| group.profile(id).is_none());
-        self.members_seen.retain(|id, _| group.profile(id).is_some());
+        self.pending_ids.retain(|id, _| group.profile(id).is_none());
+        self.member_timers.retain(|id, _| group.profile(id).is_some());
         for session in sessions {
-            let heard = LastHeartbeat { at: now, silent_before: Duration::from_millis(session.silent_ms.into()) };
-            let timer = self.members_seen.entry(session.id.clone()).or_insert_with(|| MemberTimer::new(heard));
+            let last_heartbeat =
+                LastHeartbeat { at: now, silent_before: Duration::from_millis(session.silent_ms.into()) };
+            let timer =
+                self.member_timers.entry(session.id.clone()).or_insert_with(|| MemberTimer::new(last_heartbeat));
             // A member with a pending request sends no heartbeats, so its session restarts at the response. A request
             // to an earlier leader has failed: if its member is alive, it sends another one.
             let is_waiting = session.waiter.is_some_and(|waiter| waiter.term == term);
             if is_waiting || timer.waits_since.is_some() {
-                timer.heard = LastHeartbeat::at(now);
+                timer.last_heartbeat = LastHeartbeat::at(now);
             }
             timer.waits_since = is_waiting.then(|| timer.waits_since.unwrap_or(now));
-            let known = |epoch| timer.must_act_since.filter(|(known, _)| *known == epoch).unwrap_or((epoch, now));
-            timer.must_act_since = session.must_act.map(known);
+            let known = |epoch| timer.rebalancing_since.filter(|(known, _)| *known == epoch).unwrap_or((epoch, now));
+            timer.rebalancing_since = session.rebalancing_epoch.map(known);
         }
     }
 }

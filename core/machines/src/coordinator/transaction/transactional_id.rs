@@ -139,7 +139,7 @@ impl Transaction {
             self.previous = expected;
         }
         (self.phase, self.timeout_ms) = (Phase::Empty, timeout_ms);
-        Ok(self.hand_out(spare))
+        Ok(self.issue_producer(spare))
     }
 
     /// The number of the open transaction, if it is this producer's and has all these participants.
@@ -185,7 +185,7 @@ impl Transaction {
     ) -> Result<Reply, Refusal> {
         if self.previous == Some(producer) {
             return match (self.phase.decision(), spare) {
-                (Some(decision), Some(spare)) if decision == is_commit => Ok(self.hand_out(spare)),
+                (Some(decision), Some(spare)) if decision == is_commit => Ok(self.issue_producer(spare)),
                 // Flink repeats a commit from a new process, which may speak an older version.
                 (Some(true), None) if is_commit => Ok(Reply::Done),
                 (Some(true), Some(_)) => Err(Refusal::InvalidState),
@@ -211,7 +211,7 @@ impl Transaction {
                 self.phase = Phase::Complete { is_commit };
             }
         }
-        Ok(self.hand_out(spare))
+        Ok(self.issue_producer(spare))
     }
 
     pub(super) fn expire(&mut self, number: u64, term: i32) {
@@ -246,10 +246,12 @@ impl Transaction {
         if number == self.number && self.phase.is_running() {
             return Reply::Done;
         }
-        let has_it = |&(last, commits): &(u64, u64)| {
+        let covers_number = |&(last, commits): &(u64, u64)| {
             last.checked_sub(number).is_some_and(|age| age < u64::BITS.into() && commits >> age & 1 == 1)
         };
-        Reply::Ended { is_commit: has_it(&(self.number, self.commits)) || self.earlier_commits.iter().any(has_it) }
+        Reply::Ended {
+            is_commit: covers_number(&(self.number, self.commits)) || self.earlier_commits.iter().any(covers_number),
+        }
     }
 
     /// Fences the producer, and makes sure that its producer id is not used again.
@@ -296,7 +298,7 @@ impl Transaction {
         self.producer.epoch.0 = self.producer.epoch.0.saturating_add(1);
     }
 
-    fn hand_out(&mut self, spare: ProducerId) -> Reply {
+    fn issue_producer(&mut self, spare: ProducerId) -> Reply {
         if self.producer.epoch > LAST_EPOCH {
             self.producer = ProducerIdentity { id: spare, epoch: ProducerEpoch(0) };
         }

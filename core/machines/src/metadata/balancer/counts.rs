@@ -27,13 +27,14 @@ struct Pass<'a> {
     /// Allows only moves from above the mean to below it, so that no later move has to undo one.
     crosses_mean: bool,
     limits: &'a Limits,
-    disk_ends: u64,
+    disk_stop_at: u64,
 }
 
-/// Plans moves that balance `count` across nodes. `movable` must be sorted. For `disk_ends`, see [`may_take_replica`].
-pub(super) fn even_out(draft: &mut Draft<'_>, movable: &[usize], count: Count, limits: &Limits, disk_ends: u64) {
+/// Plans moves that balance `count` across nodes. `movable` must be sorted. For `disk_stop_at`, see
+/// [`may_take_replica`].
+pub(super) fn even_out(draft: &mut Draft<'_>, movable: &[usize], count: Count, limits: &Limits, disk_stop_at: u64) {
     for scope in [Scope::Topic, Scope::Cluster] {
-        let pass = Pass { count, scope, crosses_mean: true, limits, disk_ends };
+        let pass = Pass { count, scope, crosses_mean: true, limits, disk_stop_at };
         let mut uneven = pass.uneven(draft, movable);
         if count == Count::Replicas && !uneven.is_empty() {
             pass.spread_bytes(draft, &uneven);
@@ -89,8 +90,8 @@ impl Pass<'_> {
     }
 
     fn counted<'a>(self, draft: &'a Draft<'_>, number: usize) -> &'a [u32] {
-        let (of_topic, of_all) = draft.counts(number, self.count);
-        if self.scope == Scope::Topic { of_topic } else { of_all }
+        let (topic_counts, total_counts) = draft.counts(number, self.count);
+        if self.scope == Scope::Topic { topic_counts } else { total_counts }
     }
 
     fn open_counts(self, draft: &Draft<'_>, number: usize) -> impl Iterator<Item = u32> {
@@ -117,7 +118,7 @@ impl Pass<'_> {
         number: usize,
         rank: impl Fn(Slot, Slot) -> Option<R>,
     ) -> Option<(Slot, Slot)> {
-        let (counted, (of_topic, _)) = (self.counted(draft, number), draft.counts(number, self.count));
+        let (counted, (topic_counts, _)) = (self.counted(draft, number), draft.counts(number, self.count));
         let least = self.open_counts(draft, number).min()?;
         let slots = &draft.partitions[number].slots;
         let is_replica = self.count == Count::Replicas;
@@ -129,13 +130,13 @@ impl Pass<'_> {
                 // The plan runs on the controller's event loop, so the expensive conditions come last.
                 if node.is_open
                     && counted[from] > counted[to] + 1
-                    && of_topic[from] > of_topic[to]
+                    && topic_counts[from] > topic_counts[to]
                     && (!self.crosses_mean || is_crossing(from, to))
                     && slots.contains(&to) != is_replica
                     && let Some(rank) = rank(from, to)
                     && best.as_ref().is_none_or(|(best, _)| rank < *best)
                     && self.limits.allow(draft, number, from, to, counted[from] - counted[to])
-                    && (!is_replica || may_take_replica(draft, number, from, to, self.disk_ends))
+                    && (!is_replica || may_take_replica(draft, number, from, to, self.disk_stop_at))
                 {
                     best = Some((rank, (from, to)));
                 }

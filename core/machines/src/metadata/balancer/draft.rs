@@ -19,8 +19,8 @@ pub(super) struct Draft<'a> {
     pub(super) nodes: Vec<DraftNode<'a>>,
     pub(super) partitions: Vec<DraftPartition<'a>>,
     /// For each topic: its replicas and its preferred leaders on each node.
-    of_topics: Vec<[Vec<u32>; 2]>,
-    of_all: [Vec<u32>; 2],
+    topic_counts: Vec<[Vec<u32>; 2]>,
+    total_counts: [Vec<u32>; 2],
     /// Partitions in the order of their first change.
     changed: Vec<usize>,
     blocked: Vec<(usize, Slot, Obstacle)>,
@@ -94,8 +94,8 @@ impl<'a> Draft<'a> {
             facts,
             nodes,
             partitions: Vec::with_capacity(image.partition_count()),
-            of_topics: vec![zeros.clone(); image.topics().len()],
-            of_all: zeros,
+            topic_counts: vec![zeros.clone(); image.topics().len()],
+            total_counts: zeros,
             changed: Vec::new(),
             blocked: Vec::new(),
         };
@@ -133,7 +133,7 @@ impl<'a> Draft<'a> {
     fn tally(&mut self, number: usize, tally: Tally) {
         let change = |count: &mut u32| *count = if tally == Tally::Add { *count + 1 } else { *count - 1 };
         let DraftPartition { topic_number, ref slots, .. } = self.partitions[number];
-        for [replicas, leaders] in [&mut self.of_topics[topic_number], &mut self.of_all] {
+        for [replicas, leaders] in [&mut self.topic_counts[topic_number], &mut self.total_counts] {
             slots.iter().for_each(|slot| change(&mut replicas[*slot]));
             change(&mut leaders[slots[0]]);
         }
@@ -178,7 +178,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Whether a move with this cause is taking a replica off the node.
-    pub(super) fn is_left_for(&self, slot: Slot, cause: MoveCause) -> bool {
+    pub(super) fn has_outgoing_move(&self, slot: Slot, cause: MoveCause) -> bool {
         let mut moves = self.image.partitions().filter_map(|partition| partition.moving.as_ref());
         moves.any(|moving| {
             moving.cause == cause && moving.leaving.iter().any(|old| old.node == self.nodes[slot].node.id)
@@ -195,7 +195,7 @@ impl<'a> Draft<'a> {
 
     /// The counts of each node: in the partition's topic, and in all topics.
     pub(super) fn counts(&self, number: usize, count: Count) -> (&[u32], &[u32]) {
-        (&self.of_topics[self.partitions[number].topic_number][count as usize], &self.of_all[count as usize])
+        (&self.topic_counts[self.partitions[number].topic_number][count as usize], &self.total_counts[count as usize])
     }
 
     /// The replicas of a partition in the rack of `slot`, not counting the one at `without`.

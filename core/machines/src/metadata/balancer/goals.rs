@@ -19,14 +19,14 @@ const FULL_MAX: Duration = Duration::from_secs(60);
 /// The minimum time between two moves of a partition for disk usage, and likewise for traffic.
 pub(super) const MOVE_PAUSE_MS: i64 = 6 * 60 * 60 * 1000;
 /// Replicas move off a disk whose usage exceeds the first value, or the mean plus the second. In thousandths.
-const DISK_BEGINS: (u64, u64) = (800, 100);
-const DISK_ENDS: (u64, u64) = (750, 50);
+const DISK_START_THRESHOLD: (u64, u64) = (800, 100);
+const DISK_STOP_THRESHOLD: (u64, u64) = (750, 50);
 /// Above this disk usage, in thousandths, replicas move off a disk without waiting for replica count balancing.
 const DISK_CRITICAL: u64 = 900;
 /// Disk usage within this many thousandths counts as equal, for example on nodes that share a disk.
 const DISK_TOLERANCE: u64 = 10;
 
-pub(super) fn pursue(draft: &mut Draft<'_>) {
+pub(super) fn apply_goals(draft: &mut Draft<'_>) {
     cancel_stuck_moves(draft);
     let is_on = draft.facts.mode != BalanceMode::Off;
     // If a third of the nodes is down, a network partition is more likely than dead nodes.
@@ -49,8 +49,8 @@ pub(super) fn pursue(draft: &mut Draft<'_>) {
     }
     relieve_disks(draft, &movable);
     let mut limits = Limits::of(draft);
-    traffic::relieve_nodes(draft, &movable, &mut limits, disk_limit(draft, DISK_ENDS));
-    even_out(draft, &movable, Count::Replicas, &limits, disk_limit(draft, DISK_ENDS));
+    traffic::relieve_nodes(draft, &movable, &mut limits, disk_limit(draft, DISK_STOP_THRESHOLD));
+    even_out(draft, &movable, Count::Replicas, &limits, disk_limit(draft, DISK_STOP_THRESHOLD));
     // Balance leaders only once replicas stop moving: moves change leaders again, and each change costs clients a
     // retry.
     let is_own_move = |cause| !matches!(cause, MoveCause::Operator | MoveCause::Cancellation);
@@ -60,7 +60,7 @@ pub(super) fn pursue(draft: &mut Draft<'_>) {
         .filter_map(|partition| partition.moving.as_ref())
         .any(|moving| is_own_move(moving.cause));
     if !draft.has_changes() && !is_moving {
-        even_out(draft, &movable, Count::Leaders, &limits, disk_limit(draft, DISK_ENDS));
+        even_out(draft, &movable, Count::Leaders, &limits, disk_limit(draft, DISK_STOP_THRESHOLD));
     }
 }
 
@@ -80,8 +80,8 @@ fn cancel_stuck_moves(draft: &mut Draft<'_>) {
     }
 }
 
-fn evacuate(draft: &mut Draft<'_>, cause: MoveCause, must_go: impl Fn(&Node) -> bool) {
-    let goes: Vec<bool> = draft.nodes.iter().map(|known| must_go(known.node)).collect();
+fn evacuate(draft: &mut Draft<'_>, cause: MoveCause, must_evacuate: impl Fn(&Node) -> bool) {
+    let evacuated: Vec<bool> = draft.nodes.iter().map(|known| must_evacuate(known.node)).collect();
     let staying = draft.image.staying_nodes().count();
     for number in 0..draft.partitions.len() {
         let partition = &draft.partitions[number];
@@ -89,7 +89,7 @@ fn evacuate(draft: &mut Draft<'_>, cause: MoveCause, must_go: impl Fn(&Node) -> 
             continue;
         }
         let group = partition.partition.group;
-        for from in partition.slots.iter().copied().filter(|slot| goes[*slot]).collect::<Vec<_>>() {
+        for from in partition.slots.iter().copied().filter(|slot| evacuated[*slot]).collect::<Vec<_>>() {
             let slots = &draft.partitions[number].slots;
             let staying_here =
                 slots.iter().filter(|slot| draft.nodes[**slot].node.intent != NodeIntent::Leaving).count();
@@ -146,11 +146,12 @@ fn is_movable(draft: &Draft<'_>, number: usize) -> bool {
 
 /// The best node with room for a new replica of the partition. If `from` is set, the replica there is replaced.
 fn best_slot(draft: &Draft<'_>, number: usize, from: Option<Slot>, is_allowed: impl Fn(Slot) -> bool) -> Option<Slot> {
-    let (of_topic, of_all) = draft.counts(number, Count::Replicas);
+    let (topic_counts, total_counts) = draft.counts(number, Count::Replicas);
     let slots = draft.open_slots(number).filter(|slot| is_allowed(*slot) && draft.has_room(number, *slot));
     slots.min_by_key(|slot| {
-        let is_crowded = draft.fill(*slot, draft.partitions[number].bytes).is_some_and(|fill| fill > DISK_BEGINS.0);
-        (draft.in_rack(number, *slot, from), is_crowded, of_topic[*slot], of_all[*slot])
+        let is_crowded =
+            draft.fill(*slot, draft.partitions[number].bytes).is_some_and(|fill| fill > DISK_START_THRESHOLD.0);
+        (draft.in_rack(number, *slot, from), is_crowded, topic_counts[*slot], total_counts[*slot])
     })
 }
 
@@ -170,8 +171,10 @@ fn spread_racks(draft: &mut Draft<'_>, number: usize) {
     loop {
         let in_rack = |slot| draft.in_rack(number, slot, None);
         let shared = draft.partitions[number].slots.iter().copied().filter(|slot| in_rack(*slot) > 1);
-        let (of_topic, of_all) = draft.counts(number, Count::Replicas);
-        let Some(from) = shared.max_by_key(|slot| (in_rack(*slot), of_topic[*slot], of_all[*slot])) else { return };
+        let (topic_counts, total_counts) = draft.counts(number, Count::Replicas);
+        let Some(from) = shared.max_by_key(|slot| (in_rack(*slot), topic_counts[*slot], total_counts[*slot])) else {
+            return;
+        };
         let Some(to) = best_slot(draft, number, Some(from), |slot| in_rack(slot) + 1 < in_rack(from)) else { return };
         draft.shift(number, from, to, MoveCause::Racks);
     }
@@ -181,9 +184,9 @@ fn keeps_racks(draft: &Draft<'_>, number: usize, from: Slot, to: Slot) -> bool {
     draft.in_rack(number, to, Some(from)) <= draft.in_rack(number, from, Some(from))
 }
 
-/// Whether moving a replica keeps the rack and disk goals. `disk_ends`: the usage at which moves off a disk stop.
-pub(super) fn may_take_replica(draft: &Draft<'_>, number: usize, from: Slot, to: Slot, disk_ends: u64) -> bool {
-    let limit = disk_ends.max(draft.fill(from, 0).unwrap_or(0).saturating_add(DISK_TOLERANCE));
+/// Whether moving a replica keeps the rack and disk goals. `disk_stop_at`: the usage at which moves off a disk stop.
+pub(super) fn may_take_replica(draft: &Draft<'_>, number: usize, from: Slot, to: Slot, disk_stop_at: u64) -> bool {
+    let limit = disk_stop_at.max(draft.fill(from, 0).unwrap_or(0).saturating_add(DISK_TOLERANCE));
     keeps_racks(draft, number, from, to)
         && draft.has_room(number, to)
         && draft.fill(to, draft.partitions[number].bytes).is_none_or(|fill| fill <= limit)
@@ -202,27 +205,28 @@ fn is_above(draft: &Draft<'_>, slot: Slot, limit: u64) -> bool {
 }
 
 /// The nodes whose disks are too full.
-fn crowded(draft: &Draft<'_>) -> Vec<Slot> {
-    let (begins, ends) = (disk_limit(draft, DISK_BEGINS), disk_limit(draft, DISK_ENDS));
+fn overfull(draft: &Draft<'_>) -> Vec<Slot> {
+    let (start_at, stop_at) = (disk_limit(draft, DISK_START_THRESHOLD), disk_limit(draft, DISK_STOP_THRESHOLD));
     let needs_relief = |slot: &Slot| {
-        is_above(draft, *slot, begins) || is_above(draft, *slot, ends) && draft.is_left_for(*slot, MoveCause::Disk)
+        is_above(draft, *slot, start_at)
+            || is_above(draft, *slot, stop_at) && draft.has_outgoing_move(*slot, MoveCause::Disk)
     };
     (0..draft.nodes.len()).filter(needs_relief).collect()
 }
 
 fn relieve_disks(draft: &mut Draft<'_>, movable: &[usize]) {
-    let (crowded_now, ends) = (crowded(draft), disk_limit(draft, DISK_ENDS));
-    if crowded_now.is_empty() {
+    let (overfull_now, stop_at) = (overfull(draft), disk_limit(draft, DISK_STOP_THRESHOLD));
+    if overfull_now.is_empty() {
         return;
     }
     // After a node joins, balancing replica counts relieves most disks, so try that first. Moves for disk usage take
     // the largest partitions, and would fill the new node before it has its share of the replicas.
     let mut trial = draft.clone();
-    even_out(&mut trial, movable, Count::Replicas, &Limits::of(draft), ends);
-    let crowded_afterwards = crowded(&trial);
-    for from in crowded_now {
+    even_out(&mut trial, movable, Count::Replicas, &Limits::of(draft), stop_at);
+    let overfull_afterwards = overfull(&trial);
+    for from in overfull_now {
         let id = draft.nodes[from].node.id;
-        let goal = if crowded_afterwards.contains(&from) { ends } else { DISK_CRITICAL };
+        let goal = if overfull_afterwards.contains(&from) { stop_at } else { DISK_CRITICAL };
         if !is_above(draft, from, goal) {
             continue;
         }
@@ -230,17 +234,17 @@ fn relieve_disks(draft: &mut Draft<'_>, movable: &[usize]) {
         let least = draft.facts.node(id).disk.map_or(0, |disk| disk.total_bytes / 1000).max(1);
         let is_candidate = |number: &usize| {
             let partition = &draft.partitions[*number];
-            let has_rested = |at: kauri_base::time::Wall| draft.facts.now.0.saturating_sub(at.0) >= MOVE_PAUSE_MS;
+            let has_cooled_down = |at: kauri_base::time::Wall| draft.facts.now.0.saturating_sub(at.0) >= MOVE_PAUSE_MS;
             partition.slots.contains(&from)
                 && partition.bytes >= least
-                && partition.partition.moved_for_disk.is_none_or(has_rested)
+                && partition.partition.moved_for_disk.is_none_or(has_cooled_down)
         };
         let mut candidates: Vec<usize> = movable.iter().copied().filter(is_candidate).collect();
         candidates.sort_by_key(|number| std::cmp::Reverse(draft.partitions[*number].bytes));
         for number in candidates {
             let fits = |to| {
                 keeps_racks(draft, number, from, to)
-                    && draft.fill(to, draft.partitions[number].bytes).is_some_and(|fill| fill <= ends)
+                    && draft.fill(to, draft.partitions[number].bytes).is_some_and(|fill| fill <= stop_at)
             };
             if is_above(draft, from, goal)
                 && let Some(to) = best_slot(draft, number, Some(from), fits)

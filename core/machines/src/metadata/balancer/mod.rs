@@ -51,12 +51,12 @@ pub struct Facts<'a> {
     pub traffic: &'a Traffic,
     /// See [`NodeConfig::traffic_floor`](kauri_base::config::NodeConfig::traffic_floor).
     pub traffic_floor: u64,
-    pub nodes: BTreeMap<NodeId, NodeFacts<'a>>,
+    pub nodes: BTreeMap<NodeId, NodeInputs<'a>>,
     pub has_leader: &'a dyn Fn(GroupId) -> bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub struct NodeFacts<'a> {
+pub struct NodeInputs<'a> {
     /// Zero while the node is up.
     pub down_for: Duration,
     /// Zero while its disk has room.
@@ -99,7 +99,7 @@ pub enum Obstacle {
 }
 
 impl Facts<'_> {
-    pub fn node(&self, node: NodeId) -> NodeFacts<'_> {
+    pub fn node(&self, node: NodeId) -> NodeInputs<'_> {
         self.nodes.get(&node).copied().unwrap_or_default()
     }
 
@@ -127,7 +127,7 @@ impl Facts<'_> {
     }
 }
 
-impl NodeFacts<'_> {
+impl NodeInputs<'_> {
     fn bytes_of(&self, group: GroupId) -> u64 {
         self.replicas.binary_search_by_key(&group, |(group, _)| *group).map_or(0, |found| self.replicas[found].1)
     }
@@ -136,7 +136,7 @@ impl NodeFacts<'_> {
 /// Plans all moves. Takes O(replicas) time, plus O(nodes) for each partition of an unbalanced topic.
 pub fn plan(image: &MetadataImage, facts: &Facts<'_>) -> Plan {
     let mut draft = Draft::new(image, facts);
-    goals::pursue(&mut draft);
+    goals::apply_goals(&mut draft);
     draft.finish()
 }
 

@@ -15,8 +15,8 @@ use super::{
 use crate::metadata::MoveCause;
 
 /// Partitions start moving off a node when its traffic per capacity exceeds this percentage of the mean.
-const BEGINS: u64 = 125;
-const ENDS: u64 = 110;
+const START_PERCENT: u64 = 125;
+const STOP_PERCENT: u64 = 110;
 /// A replica moves only if its traffic over this period (the default retention) is at least the bytes to copy.
 const PAYBACK_SECONDS: u64 = 7 * 24 * 60 * 60;
 /// A node's quietest partitions, up to this percentage of its traffic in total, are not worth moving.
@@ -47,8 +47,8 @@ pub struct Rates {
 /// The pressure thresholds of one plan.
 pub(super) struct Limits {
     mean: u64,
-    begins: u64,
-    ends: u64,
+    start_at: u64,
+    stop_at: u64,
     /// Indexed by slot.
     reliefs: Vec<Relief>,
 }
@@ -70,12 +70,12 @@ impl Relief {
 impl Limits {
     pub(super) fn of(draft: &Draft<'_>) -> Self {
         let mean = draft.mean_pressure();
-        let begins = (mean.saturating_mul(BEGINS) / 100).max(draft.facts.traffic_floor);
+        let start_at = (mean.saturating_mul(START_PERCENT) / 100).max(draft.facts.traffic_floor);
         let mut reliefs = vec![Relief::default(); draft.nodes.len()];
         for (at, node) in draft.image.partitions().filter_map(|partition| partition.moved_for_traffic) {
             draft.slots(&[node]).into_iter().for_each(|slot| reliefs[slot].add(age_ms(draft, at)));
         }
-        Self { mean, begins, ends: begins.saturating_mul(ENDS) / BEGINS, reliefs }
+        Self { mean, start_at, stop_at: start_at.saturating_mul(STOP_PERCENT) / START_PERCENT, reliefs }
     }
 
     /// Whether traffic allows a count-balancing move from `from` to `to`, which has `gap` fewer replicas or leaders.
@@ -88,8 +88,11 @@ impl Limits {
         if undoes_relief && (returns || !knows_rates) || partition.cause == Some(MoveCause::Traffic) {
             return false;
         }
-        let limit =
-            if undoes_relief { self.mean.saturating_mul(ENDS) / 100 } else { self.ends.max(draft.pressure(from)) };
+        let limit = if undoes_relief {
+            self.mean.saturating_mul(STOP_PERCENT) / 100
+        } else {
+            self.stop_at.max(draft.pressure(from))
+        };
         partition.rates.is_none()
             || draft.pressure_with(to, number, &draft.shifted(number, from, to)) <= limit.max(draft.pressure(to))
     }
@@ -99,8 +102,8 @@ fn age_ms(draft: &Draft<'_>, at: Wall) -> i64 {
     draft.facts.now.0.saturating_sub(at.0)
 }
 
-/// `disk_ends`: see [`may_take_replica`].
-pub(super) fn relieve_nodes(draft: &mut Draft<'_>, movable: &[usize], limits: &mut Limits, disk_ends: u64) {
+/// `disk_stop_at`: see [`may_take_replica`].
+pub(super) fn relieve_nodes(draft: &mut Draft<'_>, movable: &[usize], limits: &mut Limits, disk_stop_at: u64) {
     // While a node is down or in maintenance, others lead its partitions, so traffic by preferred leader is wrong.
     let is_away = |slot: Slot| {
         let node = draft.nodes[slot].node;
@@ -111,7 +114,7 @@ pub(super) fn relieve_nodes(draft: &mut Draft<'_>, movable: &[usize], limits: &m
     }
     let is_overloaded = |slot: &Slot| {
         let pressure = draft.pressure(*slot);
-        pressure > limits.begins || pressure > limits.ends && draft.is_left_for(*slot, MoveCause::Traffic)
+        pressure > limits.start_at || pressure > limits.stop_at && draft.has_outgoing_move(*slot, MoveCause::Traffic)
     };
     let mut overloaded: Vec<Slot> = (0..draft.nodes.len()).filter(is_overloaded).collect();
     overloaded.sort_by_key(|slot| Reverse(draft.pressure(*slot)));
@@ -119,13 +122,13 @@ pub(super) fn relieve_nodes(draft: &mut Draft<'_>, movable: &[usize], limits: &m
     for copies in [false, true] {
         for from in overloaded.iter().copied() {
             for number in candidates(draft, movable, from) {
-                if draft.pressure(from) <= limits.ends {
+                if draft.pressure(from) <= limits.stop_at {
                     break;
                 }
                 let slots = &draft.partitions[number].slots;
                 let is_possible = |to: &Slot| match slots.contains(to) {
                     true => slots[0] == from,
-                    false => copies && may_take_replica(draft, number, from, *to, disk_ends),
+                    false => copies && may_take_replica(draft, number, from, *to, disk_stop_at),
                 };
                 let options = (0..draft.nodes.len()).filter(|to| *to != from && draft.nodes[*to].is_open);
                 let options = options.filter(is_possible).map(|to| draft.shifted(number, from, to));
@@ -142,12 +145,12 @@ pub(super) fn relieve_nodes(draft: &mut Draft<'_>, movable: &[usize], limits: &m
 /// The partitions that may relieve a node, the busiest first.
 fn candidates(draft: &Draft<'_>, movable: &[usize], from: Slot) -> Vec<usize> {
     let traffic = |number: usize| draft.traffic_on(from, number, &draft.partitions[number].slots);
-    let has_rested = |(at, _)| age_ms(draft, at) >= MOVE_PAUSE_MS;
+    let has_cooled_down = |(at, _)| age_ms(draft, at) >= MOVE_PAUSE_MS;
     let is_candidate = |number: &usize| {
         let partition = &draft.partitions[*number];
         partition.cause.is_none()
             && traffic(*number) > 0
-            && partition.partition.moved_for_traffic.is_none_or(has_rested)
+            && partition.partition.moved_for_traffic.is_none_or(has_cooled_down)
     };
     let mut candidates: Vec<usize> = movable.iter().copied().filter(is_candidate).collect();
     candidates.sort_by_cached_key(|number| Reverse(traffic(*number)));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use kauri_base::ids::{ImageVersion, MachineKind, NodeId, Term, TopicId};
 
-use super::{AddPartitions, Chosen, CreateTopic, MetadataOutcome};
+use super::{AddPartitions, CreateTopic, MetadataOutcome, Specified};
 use crate::metadata::{
     image::Footprint,
     refusal::Refusal,
@@ -106,7 +106,7 @@ impl AlterMirror {
             topic: self.topic,
             machine: MachineKind::PARTITION,
             partitions: self.partitions.clone(),
-            chosen: Chosen::Nothing,
+            chosen: Specified::Nothing,
             configs: configs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
             owner: None,
         }

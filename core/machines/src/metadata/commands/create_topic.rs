@@ -26,7 +26,7 @@ record! {
         pub machine: MachineKind,
         /// The nodes of each partition's replicas, the preferred leader first.
         pub partitions: Vec<Vec<NodeId>>,
-        pub chosen: Chosen,
+        pub chosen: Specified,
         pub configs: Vec<(String, String)>,
         /// The user whose share of the metadata is charged.
         pub owner: Option<UserId>,
@@ -34,7 +34,7 @@ record! {
 
     /// The part of the replica assignment that the client specified.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub enum Chosen {
+    pub enum Specified {
         Nothing = 0,
         Factor = 1,
         Nodes = 2,
@@ -64,7 +64,7 @@ impl CreateTopic {
         if image.topics.partition_count + self.partitions.len() > CLUSTER_PARTITIONS_MAX {
             return Err(Refusal::TooManyPartitions);
         }
-        state.check_nodes(&self.partitions, self.partitions[0].len(), self.chosen == Chosen::Nodes)?;
+        state.check_nodes(&self.partitions, self.partitions[0].len(), self.chosen == Specified::Nodes)?;
         let configs = self.configs.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let configs = TopicConfigs::new(configs)?;
         let footprint = Footprint::new(&name, &configs, self.partitions.len());
@@ -78,8 +78,8 @@ impl CreateTopic {
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
         let (name, mut configs) = self.check(state)?;
         configs.inherit(&state.image.dynamic_configs.topic_defaults());
-        let partitions = state.new_partitions(&self.partitions, self.chosen == Chosen::Nodes);
-        let has_default_factor = self.chosen == Chosen::Nothing;
+        let partitions = state.new_partitions(&self.partitions, self.chosen == Specified::Nodes);
+        let has_default_factor = self.chosen == Specified::Nothing;
         let topic = Topic {
             id: self.topic,
             name,

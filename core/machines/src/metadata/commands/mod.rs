@@ -33,7 +33,7 @@ pub use alter_mirror::AlterMirror;
 pub use alter_security::AlterSecurity;
 pub use alter_topic_configs::AlterTopicConfigs;
 use bytes::Bytes;
-pub use create_topic::{Chosen, CreateTopic};
+pub use create_topic::{CreateTopic, Specified};
 pub use delete_topic::DeleteTopic;
 pub use finalize_level::FinalizeLevel;
 pub use form_cluster::FormCluster;

@@ -43,7 +43,7 @@ impl Reassign {
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> MetadataOutcome {
         let results = self.partitions.iter().map(|partition| partition.apply(state, self.at, version));
         MetadataOutcome::Reassigned(
-            (0..).zip(results).filter_map(|(place, result)| Some((place, result.err()?))).collect(),
+            (0..).zip(results).filter_map(|(position, result)| Some((position, result.err()?))).collect(),
         )
     }
 }
@@ -105,7 +105,7 @@ impl Reassignment {
             let new = || Box::new(Move { cause, from: before, was_pinned, leaving: Vec::new(), since: at });
             partition.moving.get_or_insert_with(new).cause = cause;
         }
-        // Reuse a leaving replica's data. If the group has already removed the replica, the leader reports `Spent`.
+        // Reuse a leaving replica's data. If the group has already removed the replica, the leader reports `Retired`.
         let replica = |node: NodeId| {
             let known = partition.all_replicas().find(|replica| replica.node == node);
             known.copied().unwrap_or_else(|| state.new_replica(node))

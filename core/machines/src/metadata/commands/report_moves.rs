@@ -16,14 +16,14 @@ record! {
         /// The group has committed the assignment with this number, so no leader follows an older one again.
         Reached(AssignmentNumber) = 1,
         /// The group has removed this target replica, or its node has abandoned it. The node needs a new replica id.
-        Spent(ReplicaId) = 0,
+        Retired(ReplicaId) = 0,
     }
 }
 
 impl ReportMoves {
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> MetadataOutcome {
         for (group, report) in self.0 {
-            if let (GroupId::METADATA, MoveReport::Spent(id)) = (group, report) {
+            if let (GroupId::METADATA, MoveReport::Retired(id)) = (group, report) {
                 replace_metadata_replica(state, id, version);
             }
             let Some(partition) = state.image.partition_of_group(group) else { continue };
@@ -34,7 +34,7 @@ impl ReportMoves {
                     });
                 }
                 MoveReport::Reached(_) => {}
-                MoveReport::Spent(id) => {
+                MoveReport::Retired(id) => {
                     let Some(spent) = partition.replicas.iter().find(|replica| replica.id == id) else { continue };
                     let (new, number) = (state.new_replica(spent.node), state.take_assignment_number());
                     state.change_topic(group, version, |topic, index| {

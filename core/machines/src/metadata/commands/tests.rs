@@ -72,7 +72,7 @@ fn golden_bytes() {
             name: "t".to_owned(),
             topic: TopicId(Uuid([5; 16])),
             partitions: vec![vec![NodeId(2), NodeId(1)]],
-            chosen: Chosen::Nodes,
+            chosen: Specified::Nodes,
             configs: vec![("retention.ms".to_owned(), "-1".to_owned())],
             owner: None,
         }),
@@ -170,7 +170,7 @@ fn golden_bytes_of_nodes_and_moves() {
         16,
         &[group, &[0, 0, 0, 3], group, &[1], group, &[0], one_node, &[6], group, &[0, 1], group, &[0, 2]],
     );
-    let reports = [MoveReport::Reached(AssignmentNumber(7)), MoveReport::Spent(ReplicaId(7))];
+    let reports = [MoveReport::Reached(AssignmentNumber(7)), MoveReport::Retired(ReplicaId(7))];
     check(
         MetadataCommand::ReportMoves(ReportMoves(reports.map(|report| (GroupId(7), report)).into())),
         17,

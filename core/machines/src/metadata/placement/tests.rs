@@ -77,16 +77,16 @@ fn racks_of(image: &MetadataImage, nodes: &[NodeId]) -> usize {
 }
 
 #[test]
-fn impossible_demands_are_refused() {
+fn impossible_placements_are_refused() {
     let image = cluster(&["", "", ""]);
     for partitions in [0, -1, TOPIC_PARTITIONS_MAX + 1] {
         assert_eq!(numbers(&image, partitions, 1), Err(Refusal::InvalidPartitions));
     }
     for factor in [0, -1, 4] {
-        let refusal = Refusal::InvalidReplicationFactor { asked: i32::from(factor), live: 3 };
+        let refusal = Refusal::InvalidReplicationFactor { requested: i32::from(factor), live: 3 };
         assert_eq!(numbers(&image, 1, factor), Err(refusal));
     }
-    let refusal = Refusal::InvalidReplicationFactor { asked: 6, live: 9 };
+    let refusal = Refusal::InvalidReplicationFactor { requested: 6, live: 9 };
     assert_eq!(numbers(&cluster(&[""; 9]), 1, 6), Err(refusal), "more replicas than any group may have");
 }
 
@@ -114,7 +114,7 @@ fn nodes_that_are_down_count_as_long_as_a_majority_of_each_partition_is_up() {
         assert_eq!(partition.iter().filter(|node| image.is_live(**node)).count(), 3, "live nodes are preferred");
     }
     take_down(&mut image, 1);
-    let refusal = Refusal::InvalidReplicationFactor { asked: 4, live: 2 };
+    let refusal = Refusal::InvalidReplicationFactor { requested: 4, live: 2 };
     assert_eq!(numbers(&image, 1, 4), Err(refusal), "no majority of the replicas would be live");
     for partition in numbers(&image, 20, 3).unwrap() {
         assert_eq!(partition.iter().filter(|node| image.is_live(**node)).count(), 2);
@@ -126,7 +126,7 @@ fn a_node_that_never_registered_does_not_count() {
     let mut image = cluster(&["", "", ""]);
     let nodes = Arc::make_mut(&mut image.nodes);
     Arc::make_mut(nodes.get_mut(&NodeId(2)).unwrap()).registration = None;
-    assert_eq!(numbers(&image, 1, 3), Err(Refusal::InvalidReplicationFactor { asked: 3, live: 2 }));
+    assert_eq!(numbers(&image, 1, 3), Err(Refusal::InvalidReplicationFactor { requested: 3, live: 2 }));
 }
 
 #[test]
@@ -134,8 +134,8 @@ fn a_cordon_that_prevents_a_topic_is_named() {
     let mut image = cluster(&["", "", ""]);
     let nodes = Arc::make_mut(&mut image.nodes);
     Arc::make_mut(nodes.get_mut(&NodeId(2)).unwrap()).intent = NodeIntent::Cordoned;
-    assert_eq!(numbers(&image, 1, 3), Err(Refusal::TooFewActiveNodes { asked: 3, node: NodeId(2) }));
-    assert_eq!(numbers(&image, 1, 4), Err(Refusal::InvalidReplicationFactor { asked: 4, live: 3 }));
+    assert_eq!(numbers(&image, 1, 3), Err(Refusal::TooFewActiveNodes { requested: 3, node: NodeId(2) }));
+    assert_eq!(numbers(&image, 1, 4), Err(Refusal::InvalidReplicationFactor { requested: 4, live: 3 }));
 }
 
 #[test]
@@ -240,7 +240,7 @@ fn small_topics_reach_the_nodes_that_lead_least() {
 
 /// Regression: shared partitions and racks prevented every direct move from the fullest node to the emptiest.
 #[test]
-fn evening_uses_intermediate_nodes_without_a_direct_move() {
+fn balancing_uses_intermediate_nodes_without_a_direct_move() {
     let topics = vec![
         (6, 4, 3_890_559_912_208_106_391),
         (15, 1, 15_952_000_307_159_726_338),

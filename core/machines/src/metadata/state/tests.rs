@@ -12,8 +12,8 @@ use super::{super::image::MetadataDelta, *};
 use crate::metadata::{
     GroupCreation, MoveCause,
     commands::{
-        AddPartitions, AllocateProducerIds, Change, Chosen, CreateTopic, DeleteTopic, FormCluster, MetadataOutcome,
-        MoveReport, Reassign, Reassignment, RegisterNode, ReplaceNode, ReportMoves, SetNodeLiveness,
+        AddPartitions, AllocateProducerIds, Change, CreateTopic, DeleteTopic, FormCluster, MetadataOutcome, MoveReport,
+        Reassign, Reassignment, RegisterNode, ReplaceNode, ReportMoves, SetNodeLiveness, Specified,
     },
     creation::GroupMember,
     node::Registration,
@@ -61,7 +61,7 @@ fn create(name: &str, id: u8, partitions: &[&[i32]]) -> MetadataCommand {
         name: name.to_owned(),
         topic: topic_id(id),
         partitions: partitions.iter().map(|nodes| nodes.iter().map(|node| NodeId(*node)).collect()).collect(),
-        chosen: Chosen::Factor,
+        chosen: Specified::Factor,
         configs: Vec::new(),
         owner: None,
     })
@@ -340,15 +340,15 @@ fn invalid_topics_get_specific_refusals() {
 #[test]
 fn producer_ids_are_handed_out_once() {
     let mut replica = Replica::formed(1);
-    let ask = |count| MetadataCommand::AllocateProducerIds(AllocateProducerIds { node: NodeId(1), count });
+    let allocate = |count| MetadataCommand::AllocateProducerIds(AllocateProducerIds { node: NodeId(1), count });
     let block = |first, count| Ok(MetadataOutcome::ProducerIds { first: ProducerId(first), count });
-    assert_eq!(replica.apply(ask(1000)), block(0, 1000));
-    assert_eq!(replica.apply(ask(1)), block(1000, 1));
-    assert_eq!(replica.apply(ask(1000)), block(1001, 1000));
-    assert_eq!(replica.apply(ask(0)), Err(Refusal::InvalidProducerIdBlock));
-    assert_eq!(replica.apply(ask(u32::MAX)), Err(Refusal::InvalidProducerIdBlock));
+    assert_eq!(replica.apply(allocate(1000)), block(0, 1000));
+    assert_eq!(replica.apply(allocate(1)), block(1000, 1));
+    assert_eq!(replica.apply(allocate(1000)), block(1001, 1000));
+    assert_eq!(replica.apply(allocate(0)), Err(Refusal::InvalidProducerIdBlock));
+    assert_eq!(replica.apply(allocate(u32::MAX)), Err(Refusal::InvalidProducerIdBlock));
     replica.state.next_producer_id = i64::MAX - 5;
-    assert_eq!(replica.apply(ask(6)), Err(Refusal::ProducerIdsExhausted));
+    assert_eq!(replica.apply(allocate(6)), Err(Refusal::ProducerIdsExhausted));
 }
 
 #[test]
@@ -396,12 +396,20 @@ fn a_topic_gets_more_partitions_and_keeps_those_it_has() {
         topic.partitions.iter().map(|partition| partition.group.0).collect::<Vec<_>>()
     };
     assert_eq!((groups(&before), groups(&image)), (vec![1, 2], vec![1, 2, 4, 5]));
-    let places: Vec<_> = (0..7)
+    let partitions: Vec<_> = (0..7)
         .map(|group| image.topic_of_group(GroupId(group)).map(|(topic, index)| (topic.name.to_string(), index.0)))
         .collect();
-    let place = |name: &str, index| Some((name.to_owned(), index));
-    let expected = [None, place("a", 0), place("a", 1), place("b", 0), place("a", 2), place("a", 3), None];
-    assert_eq!(places, expected);
+    let named_partition = |name: &str, index| Some((name.to_owned(), index));
+    let expected = [
+        None,
+        named_partition("a", 0),
+        named_partition("a", 1),
+        named_partition("b", 0),
+        named_partition("a", 2),
+        named_partition("a", 3),
+        None,
+    ];
+    assert_eq!(partitions, expected);
     let delta = image.changes_since(&before);
     let hosted: Vec<u64> = delta.creations(NodeId(3), directory(3)).map(|(creation, _)| creation.group.0).collect();
     assert_eq!(hosted, [2, 4], "the caller skips what it hosts already");
@@ -452,7 +460,7 @@ fn topics_of_one_user(nodes: u8, topics: u8) {
         command.apply(&mut replica.state, ImageVersion(number.into())).map(drop)
     };
     (1..=topics).for_each(|number| assert_eq!(create_as(1, number), Ok(())));
-    assert_eq!((create_as(1, 10), create_as(2, 10)), (Err(Refusal::ShareFull), Ok(())));
+    assert_eq!((create_as(1, 10), create_as(2, 10)), (Err(Refusal::UserLimitReached), Ok(())));
 
     create("small", 11, &[&[1]]).apply(&mut replica.state, ImageVersion(11)).unwrap();
     let mut grow_as = |user| {
@@ -467,7 +475,11 @@ fn topics_of_one_user(nodes: u8, topics: u8) {
         assert_eq!(MetadataCommand::decode(command.kind(), &command.encode()).as_ref(), Ok(&command));
         command.apply(&mut replica.state, ImageVersion(12)).map(drop)
     };
-    assert_eq!((grow_as(1), grow_as(3)), (Err(Refusal::ShareFull), Ok(())), "growth is charged to the requester");
+    assert_eq!(
+        (grow_as(1), grow_as(3)),
+        (Err(Refusal::UserLimitReached), Ok(())),
+        "growth is charged to the requester"
+    );
 }
 
 /// The image is in checkpoints: after a release, a change needs a new feature level.
@@ -534,7 +546,7 @@ fn any_command() -> impl Strategy<Value = MetadataCommand> {
             }
         ),
         (1u64..6, 1u64..40).prop_map(|(group, number)| {
-            let reports = [MoveReport::Spent(ReplicaId(number)), MoveReport::Reached(AssignmentNumber(number))];
+            let reports = [MoveReport::Retired(ReplicaId(number)), MoveReport::Reached(AssignmentNumber(number))];
             MetadataCommand::ReportMoves(ReportMoves(reports.map(|report| (GroupId(group), report)).into()))
         }),
         (0u8..8, 0u32..6, proptest::collection::vec(proptest::collection::vec(1..5, 1..4), 0..3)).prop_map(
@@ -551,17 +563,17 @@ fn any_command() -> impl Strategy<Value = MetadataCommand> {
 
 #[test]
 fn ids_allocated_by_a_lost_log_are_not_reused() {
-    let ask = || MetadataCommand::AllocateProducerIds(AllocateProducerIds { node: NodeId(1), count: 1000 });
+    let allocate = || MetadataCommand::AllocateProducerIds(AllocateProducerIds { node: NodeId(1), count: 1000 });
     let first = |outcome| match outcome {
         Ok(MetadataOutcome::ProducerIds { first, .. }) => first,
         other => panic!("{other:?}"),
     };
     let mut lost = Replica::formed(3);
     let mut left = Replica { state: lost.state.clone(), ..Replica::formed(3) };
-    let given_out: Vec<_> = (0..5).map(|_| first(lost.apply(ask()))).collect();
+    let pending_count: Vec<_> = (0..5).map(|_| first(lost.apply(allocate()))).collect();
     lost.apply(create("a", 1, &[&[1, 2], &[2, 3]])).unwrap();
     left.state.skip_ids();
-    assert!(first(left.apply(ask())) > given_out[4]);
+    assert!(first(left.apply(allocate())) > pending_count[4]);
     left.apply(create("b", 2, &[&[1, 2]])).unwrap();
     let replicas = |state: &MetadataState, topic: &str| {
         let topic = state.image.topic_by_name(topic).unwrap().clone();

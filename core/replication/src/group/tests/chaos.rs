@@ -134,7 +134,7 @@ impl World {
                     let group = member.group();
                     group.tick();
                     if group.has_unacknowledged(|_| true) {
-                        group.beat();
+                        group.send_heartbeats();
                     }
                     self.pump(id);
                 }
@@ -157,7 +157,7 @@ impl World {
             }
             Event::Fetched { id, boot } => {
                 if let Some(member) = self.running_in(id, boot) {
-                    member.answer_fetches();
+                    member.complete_fetches();
                     self.tally.fetches += 1;
                     self.pump(id);
                 }
@@ -247,7 +247,7 @@ impl World {
             steps.push(MembershipStep::AddLearner(ReplicaId(id)));
             // In a broker, the metadata image introduces new replicas.
             for member in self.members.values_mut().filter(|member| member.is_running()) {
-                member.group().introduce(ReplicaId(id));
+                member.group().allow_sender(ReplicaId(id));
             }
         }
         let proposed =

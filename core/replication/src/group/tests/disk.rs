@@ -67,7 +67,7 @@ impl Disk {
         let records = records
             .into_iter()
             .map(|record| {
-                let location = self.place(&record);
+                let location = self.allocate(&record);
                 if let (WalRecord::Entry(entry) | WalRecord::Fill(entry), Some(location)) = (&record, location) {
                     placed.push((entry.index, entry.term, location));
                 }
@@ -78,7 +78,7 @@ impl Disk {
         (WriteNumber(self.items.len() as u64), placed)
     }
 
-    fn place(&mut self, record: &WalRecord) -> Option<EntryLocation> {
+    fn allocate(&mut self, record: &WalRecord) -> Option<EntryLocation> {
         let (WalRecord::Entry(entry) | WalRecord::Fill(entry)) = record else { return None };
         let payload = Payload { context: entry.context.clone(), data: entry.data.clone() };
         let location = EntryLocation {
@@ -158,8 +158,10 @@ impl Disk {
         if hard_state.term < image.truncated_term {
             hard_state = HardState { term: image.truncated_term, vote: None, commit: image.truncated };
         }
-        let log =
-            self.recover_log().behind(image.truncated, image.truncated_term).expect("the applied index is in the log");
+        let log = self
+            .recover_log()
+            .suffix_after(image.truncated, image.truncated_term)
+            .expect("the applied index is in the log");
         let start = GroupStart {
             group,
             replica: self.replica,
@@ -183,7 +185,7 @@ impl Disk {
                 Item::Switch(image) => {
                     let (index, term) = (image.truncated, image.truncated_term);
                     log = log
-                        .and_then(|log| log.behind(index, term))
+                        .and_then(|log| log.suffix_after(index, term))
                         .or_else(|| Some(LogView::new(index, term, image.history.clone())));
                 }
                 Item::Records(records) => {

@@ -178,7 +178,7 @@ fn a_newcomer_cannot_campaign() {
 }
 
 #[test]
-fn all_first_members_start_alike() {
+fn initial_members_start_with_the_same_state() {
     let membership = Membership::new([1, 2].map(ReplicaId), [ReplicaId(3)]);
     let starts: Vec<_> = (1..=3)
         .map(|id| GroupStart::created(super::member::GROUP, ReplicaId(id), membership.clone()))
@@ -194,7 +194,7 @@ fn messages_are_ordered_by_receiver() {
     let mut cluster = Cluster::with(Membership::new([31, 2, 17, 5, 23].map(ReplicaId), []));
     cluster.elect(2);
     let mut out = super::super::GroupOutput::default();
-    cluster.group(2).beat();
+    cluster.group(2).send_heartbeats();
     cluster.group(2).poll(&mut out);
     let receivers: Vec<_> = out.messages.iter().map(|message| message.to).collect();
     assert_eq!(receivers, [5, 17, 23, 31]);

@@ -249,7 +249,7 @@ fn a_leader_with_a_damaged_unapplied_entry_steps_down() {
     cluster.elect(1);
     cluster.member(1).disk.damage(FIRST);
     cluster.member(1).holds_fetches = false;
-    cluster.member(1).answer_fetches();
+    cluster.member(1).complete_fetches();
     cluster.settle();
     assert_eq!(cluster.group(1).role(), Role::Follower);
     cluster.tick_elections();
@@ -316,5 +316,5 @@ fn a_single_voter_with_a_faulty_entry_does_not_lead() {
     cluster.restart(1, &[FIRST]);
     cluster.tick_elections();
     assert_eq!(cluster.group(1).role(), Role::Follower);
-    assert!(cluster.group(1).is_lost_alone());
+    assert!(cluster.group(1).is_faulty_sole_voter());
 }

@@ -7,7 +7,7 @@ use super::cluster::Cluster;
 
 /// Replica 1 leads and has committed `new`. Replica 3 is taken from another cluster, where it got a different entry
 /// with the same index and term, and never learned that the entry was committed.
-fn with_namesake(new: &[&'static str]) -> Cluster {
+fn with_conflicting_entry(new: &[&'static str]) -> Cluster {
     let mut before = Cluster::new(3);
     before.elect(1);
     before.propose(1, "old");
@@ -29,7 +29,7 @@ fn with_namesake(new: &[&'static str]) -> Cluster {
 
 #[test]
 fn an_uncommitted_entry_with_equal_index_and_term_is_detected() {
-    let mut cluster = with_namesake(&["new", "next"]);
+    let mut cluster = with_conflicting_entry(&["new", "next"]);
     cluster.tick(3 * HEARTBEAT_TICKS);
     assert_eq!(cluster.applied(3), [""; 0]);
     assert!(!cluster.group(3).is_history_confirmed());
@@ -39,7 +39,7 @@ fn an_uncommitted_entry_with_equal_index_and_term_is_detected() {
 
 #[test]
 fn a_difference_that_arises_after_the_first_contact_is_found_and_commits_nothing() {
-    let mut cluster = with_namesake(&[]);
+    let mut cluster = with_conflicting_entry(&[]);
     cluster.tick(3 * HEARTBEAT_TICKS);
     assert!(cluster.group(3).is_history_confirmed());
     cluster.isolate(2);

@@ -44,7 +44,7 @@ fn one_read_serves_all_that_wait_for_it_and_a_failed_one_is_repeated() {
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
     assert_eq!(cluster.member(1).fetches.len(), 1);
     cluster.member(1).holds_fetches = false;
-    cluster.member(1).answer_fetches();
+    cluster.member(1).complete_fetches();
     cluster.settle();
     assert_eq!(cluster.applied(3), ["a", "b", "c", "d"]);
 }
@@ -95,7 +95,7 @@ fn a_read_that_comes_back_too_late_is_ignored() {
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
     assert!(cluster.group(1).last_index() > first);
     cluster.member(1).holds_fetches = false;
-    cluster.member(1).answer_fetches();
+    cluster.member(1).complete_fetches();
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
     assert_eq!(cluster.applied(1), ["kept 1", "kept 2", "kept 3"]);
     assert_eq!(cluster.applied(3), ["kept 1", "kept 2", "kept 3"]);

@@ -211,7 +211,7 @@ impl Member {
             self.offers.extend(out.snapshot_offer.take());
             self.roles.extend(out.role.take());
             if !self.holds_fetches {
-                self.answer_fetches();
+                self.complete_fetches();
             }
             let applied = !self.holds_apply && self.apply();
             if idle && !applied {
@@ -220,7 +220,7 @@ impl Member {
         }
     }
 
-    pub(super) fn answer_fetches(&mut self) {
+    pub(super) fn complete_fetches(&mut self) {
         while let Some(fetch) = self.fetches.pop_front() {
             let mut payloads = Vec::new();
             for ((index, term), location) in (fetch.first.0..).map(LogIndex).zip(fetch.terms).zip(fetch.locations) {

@@ -151,7 +151,7 @@ fn ids_of_removed_replicas_do_not_come_back_after_a_restart() {
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
     let refused = cluster.group(1).propose_membership(&[AddLearner(ReplicaId(3))], AssignmentNumber(0));
     assert_eq!(refused, Err(MembershipError::Reused(ReplicaId(3))));
-    cluster.group(1).introduce(ReplicaId(3));
+    cluster.group(1).allow_sender(ReplicaId(3));
     assert!(!cluster.group(1).known.contains(&ReplicaId(3)), "the removed replica's messages are refused");
 }
 
@@ -165,7 +165,7 @@ fn the_next_leader_leaves_a_joint_configuration() {
     cluster.member(1).holds_apply = true;
     cluster.group(1).propose_membership(&[Promote(ReplicaId(4)), Remove(ReplicaId(3))], AssignmentNumber(0)).unwrap();
     cluster.settle();
-    cluster.group(1).beat();
+    cluster.group(1).send_heartbeats();
     cluster.settle();
     assert!(cluster.membership(2).is_joint());
     assert!(!cluster.membership(1).is_joint());

@@ -119,14 +119,14 @@ fn messages_of_unknown_replicas_are_refused() {
     ] {
         for from in [0, 2, 66] {
             let stranger = Message { from, ..message(message_type, 99) };
-            refuse(&mut cluster, stranger, Invalid::Stranger(ReplicaId(from)));
+            refuse(&mut cluster, stranger, Invalid::UnknownSender(ReplicaId(from)));
         }
     }
     let misdirected = Message { to: 3, ..message(MessageType::MsgHeartbeat, 99) };
     refuse(&mut cluster, misdirected, Invalid::Receiver(ReplicaId(3)));
 
     // A replica that is being added may lead before this replica applies the change.
-    cluster.group(2).introduce(ReplicaId(66));
+    cluster.group(2).allow_sender(ReplicaId(66));
     let introduced = Message { from: 66, ..message(MessageType::MsgHeartbeat, 99) };
     cluster.group(2).step(introduced).unwrap();
     assert_eq!((cluster.group(2).term(), cluster.group(2).leader()), (Term(99), Some(ReplicaId(66))));
@@ -135,7 +135,7 @@ fn messages_of_unknown_replicas_are_refused() {
 #[test]
 fn responses_of_non_members_are_refused() {
     let mut cluster = follower();
-    cluster.group(1).introduce(ReplicaId(66));
+    cluster.group(1).allow_sender(ReplicaId(66));
     let term = cluster.group(1).term().0;
     let response = Message { from: 66, to: 1, ..message(MessageType::MsgAppendResponse, term) };
     assert_eq!(cluster.group(1).step(response), Err(Refused::NotMember));
@@ -151,8 +151,8 @@ fn numbers_that_would_overflow_are_refused() {
     refuse(&mut cluster, matches_anywhere, Invalid::Term(0));
     let hint = Message { reject: true, reject_hint: u64::MAX, ..message(MessageType::MsgAppendResponse, term) };
     refuse(&mut cluster, hint, Invalid::Index(u64::MAX));
-    let place = Message { index: u64::MAX, log_term: 1, ..message(MessageType::MsgAppend, term) };
-    refuse(&mut cluster, place, Invalid::Index(u64::MAX));
+    let huge_index = Message { index: u64::MAX, log_term: 1, ..message(MessageType::MsgAppend, term) };
+    refuse(&mut cluster, huge_index, Invalid::Index(u64::MAX));
 }
 
 #[test]
@@ -169,13 +169,13 @@ fn unexpected_fields_are_refused() {
     let mut cluster = follower();
     let term = cluster.group(2).term().0;
     let with_entries = Message { entries: vec![Entry::default()], ..message(MessageType::MsgHeartbeat, term) };
-    refuse(&mut cluster, with_entries, Invalid::Excess);
-    let asks_for_snapshot = Message { request_snapshot: 3, ..message(MessageType::MsgAppendResponse, term) };
-    refuse(&mut cluster, asks_for_snapshot, Invalid::Excess);
+    refuse(&mut cluster, with_entries, Invalid::UnexpectedField);
+    let snapshot_request = Message { request_snapshot: 3, ..message(MessageType::MsgAppendResponse, term) };
+    refuse(&mut cluster, snapshot_request, Invalid::UnexpectedField);
     let high_priority = Message { priority: 5, ..message(MessageType::MsgRequestVote, term + 1) };
-    refuse(&mut cluster, high_priority, Invalid::Excess);
+    refuse(&mut cluster, high_priority, Invalid::UnexpectedField);
     let long_context = Message { context: vec![0; 65].into(), ..message(MessageType::MsgHeartbeat, term) };
-    refuse(&mut cluster, long_context, Invalid::Excess);
+    refuse(&mut cluster, long_context, Invalid::UnexpectedField);
 }
 
 #[test]

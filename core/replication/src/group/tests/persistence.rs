@@ -39,7 +39,7 @@ fn nothing_is_sent_before_the_term_is_durable() {
     assert_eq!(cluster.delivered.len(), 0, "nothing is sent before the term is durable");
     // Later proposals and heartbeats are in the same unsynced term.
     cluster.propose(1, "lost");
-    cluster.group(1).beat();
+    cluster.group(1).send_heartbeats();
     cluster.settle();
     assert_eq!(cluster.delivered.len(), 0, "nothing is sent before the term is durable");
 
@@ -176,7 +176,7 @@ fn a_commit_index_beyond_the_log_is_refused() {
     cluster.propose(1, "a");
     cluster.settle();
     *cluster.member(3) = Member::created(3, &Membership::new([1, 2, 3].map(ReplicaId), []), 1);
-    cluster.group(1).beat();
+    cluster.group(1).send_heartbeats();
     cluster.settle();
     assert!(
         cluster

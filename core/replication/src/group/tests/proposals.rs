@@ -88,9 +88,9 @@ fn commands_of_one_proposal_keep_their_order() {
     let (term, first) = cluster.group(1).propose(commands).unwrap();
     cluster.tick(limits::HEARTBEAT_TICKS);
     let applied = &cluster.member(2).applied;
-    let places: Vec<_> = applied.iter().map(|entry| (entry.index, entry.term, entry.data.clone())).collect();
-    let place = |offset, data: &'static str| (LogIndex(first.0 + offset), term, Bytes::from(data));
-    assert_eq!(places, [place(0, "a"), place(1, "b"), place(2, "c")]);
+    let entries: Vec<_> = applied.iter().map(|entry| (entry.index, entry.term, entry.data.clone())).collect();
+    let entry_at = |offset, data: &'static str| (LogIndex(first.0 + offset), term, Bytes::from(data));
+    assert_eq!(entries, [entry_at(0, "a"), entry_at(1, "b"), entry_at(2, "c")]);
 }
 
 #[test]
@@ -211,9 +211,9 @@ fn lag_is_counted_in_entries_and_bytes() {
         cluster.settle();
     }
     let group = cluster.group(1);
-    assert!(group.lacks_at_most(before, 8, 9 << 20));
-    assert!(!group.lacks_at_most(before, 7, 9 << 20), "too many entries");
-    assert!(!group.lacks_at_most(before, 1000, 7 << 20), "few entries may be many bytes");
-    assert!(group.lacks_at_most(LogIndex(before.0 + 4), 1000, 5 << 20));
-    assert!(group.lacks_at_most(group.last_index(), 0, 0));
+    assert!(group.lags_at_most(before, 8, 9 << 20));
+    assert!(!group.lags_at_most(before, 7, 9 << 20), "too many entries");
+    assert!(!group.lags_at_most(before, 1000, 7 << 20), "few entries may be many bytes");
+    assert!(group.lags_at_most(LogIndex(before.0 + 4), 1000, 5 << 20));
+    assert!(group.lags_at_most(group.last_index(), 0, 0));
 }

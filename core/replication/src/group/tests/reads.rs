@@ -81,7 +81,7 @@ fn a_round_whose_messages_were_lost_is_repeated_by_the_next_heartbeat() {
     cluster.settle();
     assert!(cluster.member(1).reads_ready.is_empty());
     cluster.heal();
-    cluster.group(1).beat();
+    cluster.group(1).send_heartbeats();
     cluster.settle();
     assert_eq!(cluster.member(1).reads_ready.len(), 1);
 }

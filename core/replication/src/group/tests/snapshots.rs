@@ -23,7 +23,7 @@ fn behind() -> Cluster {
         cluster.settle();
     }
     for id in [1, 2] {
-        cluster.group(id).beat();
+        cluster.group(id).send_heartbeats();
         cluster.settle();
         cluster.member(id).checkpoint(0);
         cluster.member(id).sync_all();
@@ -159,7 +159,7 @@ fn replication_continues_after_a_newer_snapshot_than_announced() {
     cluster.group(1).installed(ReplicaId(3), position);
     cluster.propose(1, "g");
     cluster.settle();
-    cluster.group(1).beat();
+    cluster.group(1).send_heartbeats();
     cluster.settle();
     assert_eq!(cluster.state(3), cluster.state(1), "a report that comes twice changes nothing");
 }

@@ -14,7 +14,7 @@ struct Node {
     asleep_until: Monotonic,
     /// Frames that wait until the node runs.
     inbox: Vec<(NodeId, ReceivedPing)>,
-    verdicts: Vec<(Monotonic, Verdict)>,
+    changes: Vec<(Monotonic, LivenessChange)>,
 }
 
 struct World {
@@ -60,7 +60,7 @@ impl World {
                 next_ping: self.now + Duration::from_millis(phase_ms),
                 asleep_until: self.now,
                 inbox: Vec::new(),
-                verdicts: Vec::new(),
+                changes: Vec::new(),
             },
         );
     }
@@ -92,7 +92,7 @@ impl World {
             for (from, heard) in node.inbox.drain(..) {
                 node.detector.handle_frame(now, from, &heard);
             }
-            node.verdicts.extend(node.detector.poll(now).map(|verdict| (now, verdict)));
+            node.changes.extend(node.detector.poll(now).map(|liveness| (now, liveness)));
             if node.next_ping <= now {
                 node.next_ping = now + limits::PING_INTERVAL;
                 for &to in all.iter().filter(|&&to| to != id) {
@@ -125,18 +125,18 @@ impl World {
         self.nodes[&from].detector.is_up(to)
     }
 
-    /// Verdicts of a node since the last call.
-    fn verdicts(&mut self, node: NodeId) -> Vec<(Monotonic, Verdict)> {
-        std::mem::take(&mut self.node(node).verdicts)
+    /// Liveness changes of a node since the last call.
+    fn changes(&mut self, node: NodeId) -> Vec<(Monotonic, LivenessChange)> {
+        std::mem::take(&mut self.node(node).changes)
     }
 
     /// How long after `since` the node found the other one down.
     fn down_after(&mut self, node: NodeId, other: NodeId, since: Monotonic) -> Duration {
-        let verdicts = self.verdicts(node);
-        let (when, _) = verdicts
+        let changes = self.changes(node);
+        let (when, _) = changes
             .iter()
-            .find(|(_, verdict)| *verdict == Verdict::Down(other))
-            .unwrap_or_else(|| panic!("{node} did not mark its peer down: {verdicts:?}"));
+            .find(|(_, liveness)| *liveness == LivenessChange::Down(other))
+            .unwrap_or_else(|| panic!("{node} did not mark its peer down: {changes:?}"));
         when.since(since)
     }
 }
@@ -151,8 +151,8 @@ fn two_healthy_nodes_are_up_at_once_and_stay_so() {
     world.run_for(300);
     assert!(world.is_up(A, B) && world.is_up(B, A));
     world.run_for(120_000);
-    assert_eq!(world.verdicts(A).len(), 1, "the peer stays up for two minutes");
-    assert_eq!(world.verdicts(B).len(), 1);
+    assert_eq!(world.changes(A).len(), 1, "the peer stays up for two minutes");
+    assert_eq!(world.changes(B).len(), 1);
 }
 
 #[test]
@@ -191,7 +191,7 @@ fn a_partial_partition_affects_only_the_cut_pair() {
     world.run_for(5000);
     assert!(!world.is_up(A, C) && !world.is_up(C, A), "B's view of either does not count");
     assert!(world.is_up(A, B) && world.is_up(B, A) && world.is_up(B, C) && world.is_up(C, B));
-    assert_eq!(world.verdicts(B).len(), 2, "B sees both peers come up and stay up");
+    assert_eq!(world.changes(B).len(), 2, "B sees both peers come up and stay up");
 }
 
 #[test]
@@ -201,8 +201,8 @@ fn a_pause_of_300_milliseconds_is_no_alarm() {
         world.run_for(1000 + phase * 5);
         world.pause(B, 300);
         world.run_for(3000);
-        assert_eq!(world.verdicts(A).len(), 1, "phase {phase}");
-        assert_eq!(world.verdicts(B).len(), 1, "phase {phase}");
+        assert_eq!(world.changes(A).len(), 1, "phase {phase}");
+        assert_eq!(world.changes(B).len(), 1, "phase {phase}");
     }
 }
 
@@ -210,15 +210,15 @@ fn a_pause_of_300_milliseconds_is_no_alarm() {
 fn a_paused_node_is_declared_down_and_declares_no_peer_down() {
     let mut world = World::new(&[A, B]);
     world.run_for(1000);
-    world.verdicts(A);
-    world.verdicts(B);
+    world.changes(A);
+    world.changes(B);
     let since = world.now;
     world.pause(B, 3000);
     world.run_for(5000);
     let noticed = world.down_after(A, B, since);
     assert!(milliseconds(noticed) <= 600, "{noticed:?}");
     assert!(world.is_up(A, B));
-    assert_eq!(world.verdicts(B), [], "a paused node marks no peer down");
+    assert_eq!(world.changes(B), [], "a paused node marks no peer down");
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn a_failed_redial_marks_the_peer_down_at_once() {
     detector.handle_link(now, B, LinkChange::Lost);
     assert_eq!(detector.poll(now).collect::<Vec<_>>(), [], "one lost connection does not mark the peer down");
     detector.handle_link(now, B, LinkChange::DialFailed);
-    assert_eq!(detector.poll(now).collect::<Vec<_>>(), [Verdict::Down(B)]);
+    assert_eq!(detector.poll(now).collect::<Vec<_>>(), [LivenessChange::Down(B)]);
 }
 
 #[test]
@@ -256,7 +256,7 @@ fn a_lost_connection_marks_the_peer_down_after_a_short_wait() {
     world.kill(B);
     let since = world.now;
     world.node(A).detector.handle_link(since, B, LinkChange::Lost);
-    assert_eq!(world.nodes[&A].detector.next_deadline(), Some(since + limits::PEER_RELINK_AFTER));
+    assert_eq!(world.nodes[&A].detector.next_deadline(), Some(since + limits::PEER_RECONNECT_AFTER));
     world.run_for(1000);
     let noticed = world.down_after(A, B, since);
     assert!(milliseconds(noticed) <= 300, "{noticed:?}");
@@ -280,8 +280,8 @@ fn a_connection_that_comes_back_at_once_is_no_alarm() {
         }
         world.run_for(400);
     }
-    assert_eq!(world.verdicts(A).len(), 1);
-    assert_eq!(world.verdicts(B).len(), 1);
+    assert_eq!(world.changes(A).len(), 1);
+    assert_eq!(world.changes(B).len(), 1);
 }
 
 #[test]
@@ -301,25 +301,33 @@ fn an_echo_from_before_a_lost_connection_does_not_keep_the_peer_up() {
     // Late bytes of the lost connection.
     detector.handle_frame(at(25), B, &echo(second));
     detector.handle_link(at(26), B, LinkChange::DialFailed);
-    assert_eq!(detector.poll(at(26)).collect::<Vec<_>>(), [Verdict::Up(B), Verdict::Down(B)]);
+    assert_eq!(detector.poll(at(26)).collect::<Vec<_>>(), [LivenessChange::Up(B), LivenessChange::Down(B)]);
     detector.handle_frame(at(27), B, &echo(third));
     assert_eq!(detector.poll(at(27)).collect::<Vec<_>>(), [], "an old echo does not mark the peer up");
     let fourth = detector.stamp(at(28), B).ping;
     detector.handle_frame(at(30), B, &echo(fourth));
-    assert_eq!(detector.poll(at(30)).collect::<Vec<_>>(), [Verdict::Up(B)], "the echo of a new ping marks the peer up");
+    assert_eq!(
+        detector.poll(at(30)).collect::<Vec<_>>(),
+        [LivenessChange::Up(B)],
+        "the echo of a new ping marks the peer up"
+    );
 }
 
 #[test]
 fn a_new_boot_number_is_a_down_and_then_an_up() {
     let mut world = World::new(&[A, B]);
     world.run_for(1000);
-    world.verdicts(A);
+    world.changes(A);
     world.kill(B);
     world.run_for(50);
     world.start(B, BootNumber(2), &[A, B], 0);
     world.run_for(1000);
-    let verdicts: Vec<Verdict> = world.verdicts(A).into_iter().map(|(_, verdict)| verdict).collect();
-    assert_eq!(verdicts, [Verdict::Down(B), Verdict::Up(B)], "a restart faster than any timeout is still noticed");
+    let changes: Vec<LivenessChange> = world.changes(A).into_iter().map(|(_, liveness)| liveness).collect();
+    assert_eq!(
+        changes,
+        [LivenessChange::Down(B), LivenessChange::Up(B)],
+        "a restart faster than any timeout is still noticed"
+    );
     assert_eq!(world.nodes[&A].detector.boot_of(B), Some(BootNumber(2)));
 }
 
@@ -354,7 +362,7 @@ fn false_alarms_double_the_limit_up_to_the_election_timeout_and_it_decays() {
     world.run_for(1000);
     let mut waits = Vec::new();
     for _ in 0..7 {
-        world.verdicts(A);
+        world.changes(A);
         let since = world.now;
         world.cut_both(A, B);
         let mut waited = 0;
@@ -374,8 +382,8 @@ fn false_alarms_double_the_limit_up_to_the_election_timeout_and_it_decays() {
         assert!(wait.abs_diff(expected) <= 110, "{waits:?}");
     }
     // After four decay periods the timeout is back at its base value.
-    world.run_for(4 * PEER_ALARM_DECAY.as_millis() as u64 + 1000);
-    world.verdicts(A);
+    world.run_for(4 * PEER_TIMEOUT_DECAY.as_millis() as u64 + 1000);
+    world.changes(A);
     world.kill(B);
     let since = world.now;
     world.run_for(6000);
@@ -390,7 +398,7 @@ fn a_cut_longer_than_the_election_timeout_is_no_false_alarm() {
     world.run_for(10_000);
     world.cut.clear();
     world.run_for(1000);
-    world.verdicts(A);
+    world.changes(A);
     world.kill(B);
     let since = world.now;
     world.run_for(6000);
@@ -441,11 +449,11 @@ fn a_long_hold_time_does_not_extend_liveness() {
     }
     // The peer's frames were lost too. The first one that arrives shows that it got none of our later pings.
     detector.handle_frame(at(600), B, &heard(60, pings[21], Duration::from_millis(390)));
-    let mut verdicts = Vec::new();
+    let mut changes = Vec::new();
     for turn in 60..100 {
-        verdicts.extend(detector.poll(at(turn * 10)).map(|verdict| (turn * 10, verdict)));
+        changes.extend(detector.poll(at(turn * 10)).map(|liveness| (turn * 10, liveness)));
     }
-    assert_eq!(verdicts, [(810, Verdict::Down(B))], "500 ms after the ping that arrived, and one interval");
+    assert_eq!(changes, [(810, LivenessChange::Down(B))], "500 ms after the ping that arrived, and one interval");
 }
 
 #[test]
@@ -453,11 +461,11 @@ fn a_peer_that_never_responds_is_reported_once() {
     let mut detector = Detector::new(BootNumber(1));
     detector.set_peers(at(0), [B]);
     assert_eq!(detector.next_deadline(), Some(at(500)));
-    let mut verdicts = Vec::new();
+    let mut changes = Vec::new();
     for turn in 0..200 {
-        verdicts.extend(detector.poll(at(turn * 10)));
+        changes.extend(detector.poll(at(turn * 10)));
     }
-    assert_eq!(verdicts, [Verdict::Down(B)]);
+    assert_eq!(changes, [LivenessChange::Down(B)]);
     detector.set_peers(at(2000), [C]);
     assert_eq!(detector.next_deadline(), Some(at(2500)), "a removed peer has no deadline");
 }
@@ -473,6 +481,6 @@ fn every_third_frame_lost_is_no_alarm() {
         world.cut.clear();
         world.run_for(200);
     }
-    assert_eq!(world.verdicts(A).len(), 1);
-    assert_eq!(world.verdicts(B).len(), 1);
+    assert_eq!(world.changes(A).len(), 1);
+    assert_eq!(world.changes(B).len(), 1);
 }

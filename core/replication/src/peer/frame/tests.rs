@@ -8,7 +8,7 @@ use raft::prelude::{Entry, EntryType, Message, MessageType, Snapshot};
 use super::*;
 use crate::peer::{
     section,
-    section::{ControlKind, Envelope, Hello, RaftSection, Seen},
+    section::{ControlKind, Envelope, Hello, RaftSection, WalPosition},
 };
 
 fn header() -> Header {
@@ -38,7 +38,7 @@ fn hello() -> Hello {
         advertised: 0xadad,
         rack: Some("r1".to_owned()),
         empty: false,
-        seen: Some(Seen { directory: DirectoryId(Uuid([0xd2; 16])), durable: WriteNumber(41) }),
+        seen: Some(WalPosition { directory: DirectoryId(Uuid([0xd2; 16])), durable: WriteNumber(41) }),
     }
 }
 
@@ -264,10 +264,10 @@ fn forged_raft(lengths: &[u32], announced: u32, message: &Message, payload: &[u8
 #[test]
 fn each_kind_of_malformed_section_has_its_error() {
     assert_eq!(forged_section(9, &[]), Err(FrameError::Kind(9)));
-    assert_eq!(sections(&forged(&[3, 0, 0, 1, 0, 1])), Err(FrameError::Cut));
-    assert_eq!(sections(&forged(&[3, 0xff])), Err(FrameError::Cut));
+    assert_eq!(sections(&forged(&[3, 0, 0, 1, 0, 1])), Err(FrameError::Truncated));
+    assert_eq!(sections(&forged(&[3, 0xff])), Err(FrameError::Truncated));
     let control = |error| Err(FrameError::Section { kind: SectionKind::Control, error });
-    assert_eq!(forged_section(3, &[1]), control(SectionError::Cut));
+    assert_eq!(forged_section(3, &[1]), control(SectionError::Truncated));
 
     let one = append(&[Bytes::new()]);
     let two = append(&[Bytes::new(), Bytes::new()]);
@@ -277,10 +277,10 @@ fn each_kind_of_malformed_section_has_its_error() {
     assert_eq!(forged_raft(&[0], 1, &two, b""), SectionError::EntryCount { announced: 1, present: 2 });
     assert_eq!(forged_raft(&[0], 1, &with_payload, b""), SectionError::PayloadInMessage);
     assert_eq!(forged_raft(&[0], 1, &for_others, b""), SectionError::Envelope);
-    assert_eq!(forged_raft(&[4], 1, &one, b"abc"), SectionError::Cut);
+    assert_eq!(forged_raft(&[4], 1, &one, b"abc"), SectionError::Truncated);
     assert_eq!(forged_raft(&[2], 1, &one, b"abc"), SectionError::Trailing(1));
     assert_eq!(forged_raft(&[], u32::MAX, &one, b""), SectionError::Entries(u32::MAX));
-    assert_eq!(forged_raft(&[], 1 << 10, &one, b""), SectionError::Cut);
+    assert_eq!(forged_raft(&[], 1 << 10, &one, b""), SectionError::Truncated);
 }
 
 #[test]
@@ -357,7 +357,7 @@ fn any_section() -> impl Strategy<Value = Section> {
             advertised,
             rack,
             empty,
-            seen: seen.map(|(directory, durable)| Seen {
+            seen: seen.map(|(directory, durable)| WalPosition {
                 directory: DirectoryId(Uuid(directory)),
                 durable: WriteNumber(durable),
             }),

@@ -14,8 +14,8 @@ use crate::peer::PeerEvent;
 
 /// Milliseconds from `since` until `node` reported `other` down.
 fn down_after(world: &mut World, node: NodeId, other: NodeId, since: Monotonic) -> u128 {
-    let verdicts = world.verdicts(node, other);
-    let down = verdicts.iter().find(|(_, up)| !up);
+    let changes = world.changes(node, other);
+    let down = changes.iter().find(|(_, up)| !up);
     down.unwrap_or_else(|| panic!("{node} did not mark its peer down")).0.since(since).as_millis()
 }
 
@@ -44,7 +44,7 @@ fn nodes_find_each_other_at_once_and_nothing_happens_afterwards() {
 fn a_killed_process_is_down_within_milliseconds() {
     let mut world = World::connected(&[A, B, C]);
     let since = world.now;
-    world.kill(B, Death::Refused);
+    world.kill(B, KillMode::Refused);
     world.run_for(1000);
     for node in [A, C] {
         let noticed = down_after(&mut world, node, B, since);
@@ -57,7 +57,7 @@ fn a_killed_process_is_down_within_milliseconds() {
 fn a_process_whose_connections_were_reset_is_down_within_300_milliseconds() {
     let mut world = World::connected(&[A, B]);
     let since = world.now;
-    world.kill(B, Death::Reset);
+    world.kill(B, KillMode::Reset);
     world.run_for(1000);
     let noticed = down_after(&mut world, A, B, since);
     assert!((150..=300).contains(&noticed), "{noticed} ms");
@@ -67,7 +67,7 @@ fn a_process_whose_connections_were_reset_is_down_within_300_milliseconds() {
 fn a_host_that_fell_silent_is_down_within_600_milliseconds() {
     let mut world = World::connected(&[A, B]);
     let since = world.now;
-    world.kill(B, Death::Silent);
+    world.kill(B, KillMode::Silent);
     world.run_for(1000);
     let noticed = down_after(&mut world, A, B, since);
     assert!((400..=600).contains(&noticed), "{noticed} ms");
@@ -81,7 +81,7 @@ fn a_pause_of_300_milliseconds_is_no_alarm_and_loses_nothing() {
         world.pause(B, 300);
         world.send(A, B, 1, heartbeat(5)).unwrap();
         world.run_for(2000);
-        assert!(world.verdicts(A, B).is_empty());
+        assert!(world.changes(A, B).is_empty());
         assert_eq!(world.messages(B), [5]);
     }
 }
@@ -137,7 +137,7 @@ fn a_reset_in_the_middle_of_a_frame_loses_that_frame_and_nothing_else() {
     world.turn(A);
     world.run_for(1000);
     assert_eq!(world.messages(B), [3, 4]);
-    assert!(world.verdicts(A, B).is_empty());
+    assert!(world.changes(A, B).is_empty());
 }
 
 #[test]
@@ -148,8 +148,8 @@ fn repeated_resets_are_no_alarm_if_the_peer_reconnects_at_once() {
         world.reset_between(A, B);
     }
     world.run_for(1000);
-    assert!(world.verdicts(A, B).is_empty());
-    assert!(world.verdicts(B, A).is_empty());
+    assert!(world.changes(A, B).is_empty());
+    assert!(world.changes(B, A).is_empty());
 }
 
 #[test]
@@ -160,8 +160,8 @@ fn a_slow_network_has_time_to_connect_again() {
         world.run_for(1000 + phase * 13);
         world.reset_dialled(B, A);
         world.run_for(1000);
-        assert!(world.verdicts(A, B).is_empty(), "phase {phase}");
-        assert!(world.verdicts(B, A).is_empty(), "phase {phase}");
+        assert!(world.changes(A, B).is_empty(), "phase {phase}");
+        assert!(world.changes(B, A).is_empty(), "phase {phase}");
     }
 }
 
@@ -180,12 +180,12 @@ fn a_link_that_never_delivers_is_redialled() {
 #[test]
 fn a_restart_is_a_down_and_an_up_however_fast_it_is() {
     let mut world = World::connected(&[A, B]);
-    world.kill(B, Death::Silent);
+    world.kill(B, KillMode::Silent);
     world.run_for(5);
     world.restart(B, &[A, B]);
     world.run_for(1000);
-    let verdicts: Vec<bool> = world.verdicts(A, B).into_iter().map(|(_, up)| up).collect();
-    assert_eq!(verdicts, [false, true]);
+    let changes: Vec<bool> = world.changes(A, B).into_iter().map(|(_, up)| up).collect();
+    assert_eq!(changes, [false, true]);
     assert_eq!(world.nodes[&A].peers.boot_of(B), Some(BootNumber(2)));
     assert!(world.is_up(B, A));
 }
@@ -196,7 +196,7 @@ fn a_partial_partition_affects_only_the_cut_pair() {
     world.cut_both(A, C);
     world.run_for(3000);
     assert!(!world.is_up(A, C) && !world.is_up(C, A));
-    assert!(world.verdicts(B, A).is_empty() && world.is_up(B, A) && world.is_up(B, C));
+    assert!(world.changes(B, A).is_empty() && world.is_up(B, A) && world.is_up(B, C));
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn a_removed_peer_is_not_dialled_until_it_is_added_again() {
     world.turn(A);
     let dials = world.node(A).dials;
     world.run_for(5000);
-    assert_eq!(world.verdicts(A, B).len(), 1, "a removed peer is reported as down");
+    assert_eq!(world.changes(A, B).len(), 1, "a removed peer is reported as down");
     assert_eq!(world.node(A).dials, dials);
     assert!(!world.is_up(A, B) && world.is_up(A, C));
     assert!(!world.is_up(B, A), "B marks A down");
@@ -233,8 +233,8 @@ fn after_any_chaos_everything_works_again() {
                 1 => drop(world.cut.insert((B, C))),
                 2 => world.reset_between(A, C),
                 3 => world.pause(B, 700),
-                4 if world.nodes.contains_key(&C) => world.kill(C, Death::Silent),
-                5 if world.nodes.contains_key(&C) => world.kill(C, Death::Refused),
+                4 if world.nodes.contains_key(&C) => world.kill(C, KillMode::Silent),
+                5 if world.nodes.contains_key(&C) => world.kill(C, KillMode::Refused),
                 6 | 7 if !world.nodes.contains_key(&C) => world.restart(C, &[A, B, C]),
                 _ => world.cut.clear(),
             }

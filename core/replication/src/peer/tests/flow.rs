@@ -48,8 +48,11 @@ fn an_append_never_overtakes_an_earlier_one_of_its_group() {
     let arrived = world.messages(B);
     let of_group: Vec<u64> = arrived.iter().copied().filter(|index| *index < 50).collect();
     assert_eq!(of_group, [1, 2, 3, 4, 5, 6]);
-    let place = |index| arrived.iter().position(|&arrived| arrived == index).unwrap();
-    assert!(place(99) < place(1) && place(50) < place(1), "heartbeats and other groups do not wait for bulk");
+    let position = |index| arrived.iter().position(|&arrived| arrived == index).unwrap();
+    assert!(
+        position(99) < position(1) && position(50) < position(1),
+        "heartbeats and other groups do not wait for bulk"
+    );
 }
 
 #[test]
@@ -75,7 +78,7 @@ fn a_receiver_that_takes_nothing_is_sent_a_bounded_amount() {
     assert!(refused > 0);
     world.run_for(1000);
     world.send(A, B, 1, append(500, MIB)).expect("acknowledgements free the send window");
-    assert!(world.verdicts(A, B).is_empty());
+    assert!(world.changes(A, B).is_empty());
 }
 
 #[test]
@@ -180,7 +183,7 @@ fn a_bulk_link_without_progress_is_dialled_anew_and_the_pair_stays_up() {
     assert_eq!(world.node(A).dials, dials);
     world.run_for(1000);
     assert_eq!(world.node(A).dials, dials + 1);
-    assert!(world.verdicts(A, B).is_empty());
+    assert!(world.changes(A, B).is_empty());
     world.send(A, B, 1, append(2, MIB)).unwrap();
     world.turn(A);
     world.run_for(50);
@@ -197,10 +200,10 @@ fn the_median_of_the_clocks_needs_a_majority() {
     world.run_for(300);
     assert!((offset(&world, A).unwrap() + year).abs() <= 2, "A detects its own clock offset");
     assert!(offset(&world, B).unwrap().abs() <= 2, "A's clock does not affect B's offset");
-    world.kill(C, Death::Refused);
+    world.kill(C, KillMode::Refused);
     world.run_for(300);
     assert_eq!(offset(&world, B), None, "two clocks that differ are no majority");
-    world.kill(A, Death::Refused);
+    world.kill(A, KillMode::Refused);
     world.run_for(300);
     assert_eq!(offset(&world, B), None);
 }
@@ -213,14 +216,14 @@ fn without_a_majority_time_is_extrapolated_or_taken_from_the_latest_clock() {
         world.nodes[&node].peers.likely_wall(now).0 - now.wall.0
     };
     let mut world = World::connected(&[A, B, C]);
-    world.kill(C, Death::Refused);
+    world.kill(C, KillMode::Refused);
     world.set_wall(A, -year);
     world.run_for(300);
     assert!((ahead(&world, A) - year).abs() <= 2, "A extrapolates the last agreed time");
     assert!(ahead(&world, B).abs() <= 2);
 
     let mut world = World::new(&[A, B, C]);
-    world.kill(C, Death::Refused);
+    world.kill(C, KillMode::Refused);
     world.set_wall(A, -year);
     world.run_for(2_000);
     assert!((ahead(&world, A) - year).abs() <= 2, "the clock of B is later");

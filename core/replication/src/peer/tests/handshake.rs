@@ -13,7 +13,7 @@ use kauri_base::{
 
 use super::world::*;
 use crate::peer::{
-    ControlKind, Hello, Identity, PeerEvent, Peers, Rejection, Seen,
+    ControlKind, Hello, Identity, PeerEvent, Peers, Rejection, WalPosition,
     detector::{Echo, Ping},
     frame::{FrameBuilder, FrameError, Header, Lane, PREFIX_BYTES, Received},
     section,
@@ -39,9 +39,9 @@ impl Listener {
         let now = Now { monotonic: at(1000), wall: Wall(0) };
         let mut peers = Peers::new(identity, WriteNumber(10), Stream::new(1, A, "dial", 0));
         peers.set_peers(now, &addresses(&[A, B, C]));
-        let mut door = Self { peers, now, events: Vec::new(), closes: Vec::new() };
-        door.input(Input::LinkAccepted { link: LINK });
-        door
+        let mut listener = Self { peers, now, events: Vec::new(), closes: Vec::new() };
+        listener.input(Input::LinkAccepted { link: LINK });
+        listener
     }
 
     fn input(&mut self, input: Input) {
@@ -105,7 +105,7 @@ fn hello(link: u64) -> Hello {
     }
 }
 
-fn greeting(hello: &Hello) -> FrameBuilder {
+fn hello_frame(hello: &Hello) -> FrameBuilder {
     let mut frame = FrameBuilder::new();
     hello.encode(&mut frame);
     frame
@@ -118,22 +118,22 @@ fn with_raft(mut frame: FrameBuilder) -> FrameBuilder {
 
 #[test]
 fn a_valid_hello_opens_the_link() {
-    let mut door = Listener::new();
-    door.frame(LINK, with_raft(greeting(&hello(1))), &header(1));
-    door.frame(LINK, with_raft(FrameBuilder::new()), &header(2));
-    assert_eq!(door.raft_messages(), 2);
-    let said = door.events.iter().find_map(|event| match event {
+    let mut listener = Listener::new();
+    listener.frame(LINK, with_raft(hello_frame(&hello(1))), &header(1));
+    listener.frame(LINK, with_raft(FrameBuilder::new()), &header(2));
+    assert_eq!(listener.raft_messages(), 2);
+    let reported = listener.events.iter().find_map(|event| match event {
         PeerEvent::Hello { from, boot, cluster, hello } => Some((*from, *boot, *cluster, hello.clone())),
         _ => None,
     });
-    assert_eq!(said, Some((B, BootNumber(5), Some(CLUSTER), hello(1))));
-    let seen = door.peers.position_of(B).unwrap();
-    assert_eq!(seen, Seen { directory: hello(1).directory, durable: WriteNumber(3) });
+    assert_eq!(reported, Some((B, BootNumber(5), Some(CLUSTER), hello(1))));
+    let seen = listener.peers.position_of(B).unwrap();
+    assert_eq!(seen, WalPosition { directory: hello(1).directory, durable: WriteNumber(3) });
 }
 
 #[test]
 fn a_wrong_receiver_sender_or_cluster_is_refused() {
-    let greet = || greeting(&hello(1));
+    let greet = || hello_frame(&hello(1));
     let one = |header| Listener::new().refused(vec![(greet(), header)]);
     assert_eq!(one(Header { to: C, ..header(1) }), Rejection::WrongReceiver(C));
     assert_eq!(one(Header { from: NodeId(9), ..header(1) }), Rejection::UnknownNode(NodeId(9)));
@@ -147,14 +147,15 @@ fn a_link_starts_with_exactly_one_hello() {
     let without = vec![(with_raft(FrameBuilder::new()), header(1))];
     assert_eq!(Listener::new().refused(without), Rejection::NoHello);
     assert_eq!(Listener::new().refused(vec![(FrameBuilder::new(), header(1))]), Rejection::NoHello);
-    let twice = vec![(greeting(&hello(1)), header(1)), (greeting(&hello(1)), header(2))];
+    let twice = vec![(hello_frame(&hello(1)), header(1)), (hello_frame(&hello(1)), header(2))];
     assert_eq!(Listener::new().refused(twice), Rejection::SecondHello);
 }
 
 #[test]
 fn a_link_cannot_change_its_sender_boot_or_lane() {
-    let then =
-        |header| Listener::new().refused(vec![(greeting(&hello(1)), self::header(1)), (FrameBuilder::new(), header)]);
+    let then = |header| {
+        Listener::new().refused(vec![(hello_frame(&hello(1)), self::header(1)), (FrameBuilder::new(), header)])
+    };
     assert_eq!(then(Header { from: C, ..header(2) }), Rejection::Changed);
     assert_eq!(then(Header { boot: BootNumber(6), ..header(2) }), Rejection::Changed);
     assert_eq!(then(Header { lane: Lane::Bulk, ..header(2) }), Rejection::Changed);
@@ -164,94 +165,96 @@ fn a_link_cannot_change_its_sender_boot_or_lane() {
 
 #[test]
 fn late_bytes_of_an_earlier_process_or_link_are_not_used() {
-    let mut door = Listener::new();
+    let mut listener = Listener::new();
     let (second, third, fourth) = (LinkId(2), LinkId(3), LinkId(4));
     for link in [second, third, fourth] {
-        door.input(Input::LinkAccepted { link });
+        listener.input(Input::LinkAccepted { link });
     }
-    door.frame(LINK, greeting(&hello(7)), &header(1));
+    listener.frame(LINK, hello_frame(&hello(7)), &header(1));
     // The same process dials a new link, while frames may still arrive on its old link.
-    door.frame(second, greeting(&hello(8)), &header(1));
-    assert_eq!(door.closes, [LINK]);
-    door.frame(LINK, with_raft(FrameBuilder::new()), &header(2));
-    assert_eq!(door.raft_messages(), 0);
+    listener.frame(second, hello_frame(&hello(8)), &header(1));
+    assert_eq!(listener.closes, [LINK]);
+    listener.frame(LINK, with_raft(FrameBuilder::new()), &header(2));
+    assert_eq!(listener.raft_messages(), 0);
     // A link that was dialled before the current link, but arrives after it, is closed.
-    door.frame(third, with_raft(greeting(&hello(6))), &header(1));
-    assert_eq!(door.closes, [LINK, third]);
+    listener.frame(third, with_raft(hello_frame(&hello(6))), &header(1));
+    assert_eq!(listener.closes, [LINK, third]);
     // A new process of the peer starts its link numbers again.
     let boot = BootNumber(6);
-    door.frame(fourth, with_raft(greeting(&hello(1))), &Header { boot, ..header(1) });
-    assert_eq!(door.closes, [LINK, third, second]);
-    door.frame(second, with_raft(FrameBuilder::new()), &header(2));
-    assert_eq!(door.raft_messages(), 1);
-    assert_eq!(door.peers.boot_of(B), Some(boot));
+    listener.frame(fourth, with_raft(hello_frame(&hello(1))), &Header { boot, ..header(1) });
+    assert_eq!(listener.closes, [LINK, third, second]);
+    listener.frame(second, with_raft(FrameBuilder::new()), &header(2));
+    assert_eq!(listener.raft_messages(), 1);
+    assert_eq!(listener.peers.boot_of(B), Some(boot));
 }
 
 #[test]
 fn a_process_that_echoes_no_ping_has_no_effect() {
-    let mut door = Listener::new();
-    let mut frame = with_raft(greeting(&Hello { process: 2, ..hello(9) }));
+    let mut listener = Listener::new();
+    let mut frame = with_raft(hello_frame(&Hello { process: 2, ..hello(9) }));
     section::encode_control(ControlKind(3), [Bytes::from_static(b"members")], &mut frame);
-    door.frame(LINK, frame, &Header { echo: None, boot: BootNumber(9), durable: WriteNumber(900), ..header(1) });
-    assert!(matches!(door.events[..], [PeerEvent::Hello { .. }]), "{:?}", door.events);
+    listener.frame(LINK, frame, &Header { echo: None, boot: BootNumber(9), durable: WriteNumber(900), ..header(1) });
+    assert!(matches!(listener.events[..], [PeerEvent::Hello { .. }]), "{:?}", listener.events);
 
-    door.input(Input::LinkAccepted { link: LinkId(2) });
-    door.frame(LinkId(2), with_raft(greeting(&hello(1))), &header(1));
-    assert_eq!((door.raft_messages(), door.peers.boot_of(B)), (1, Some(BootNumber(5))));
-    assert_eq!(door.peers.position_of(B).unwrap().durable, WriteNumber(3));
+    listener.input(Input::LinkAccepted { link: LinkId(2) });
+    listener.frame(LinkId(2), with_raft(hello_frame(&hello(1))), &header(1));
+    assert_eq!((listener.raft_messages(), listener.peers.boot_of(B)), (1, Some(BootNumber(5))));
+    assert_eq!(listener.peers.position_of(B).unwrap().durable, WriteNumber(3));
 }
 
 #[test]
 fn garbage_closes_the_link_and_says_why() {
-    let mut door = Listener::new();
-    door.input(Input::LinkFrame { link: LINK, frame: Bytes::from_static(b"GET / HTTP/1.1\r\n") });
-    assert_eq!(door.closes, [LINK]);
-    let Some(PeerEvent::Rejected { from: None, reason, .. }) = door.events.pop() else { panic!("no link rejected") };
+    let mut listener = Listener::new();
+    listener.input(Input::LinkFrame { link: LINK, frame: Bytes::from_static(b"GET / HTTP/1.1\r\n") });
+    assert_eq!(listener.closes, [LINK]);
+    let Some(PeerEvent::Rejected { from: None, reason, .. }) = listener.events.pop() else {
+        panic!("no link rejected")
+    };
     assert_eq!(reason, Rejection::Frame(FrameError::Magic(0x4745_5420)));
     assert_eq!(reason.to_string(), "it does not start like a frame of a Kauri node but with 0x47455420");
-    door.input(Input::LinkDown { link: LINK });
+    listener.input(Input::LinkDown { link: LINK });
 }
 
 #[test]
 fn a_link_without_a_hello_times_out() {
-    let mut door = Listener::new();
-    let deadline = door.now.monotonic + limits::PEER_HELLO_TIMEOUT;
-    while door.closes.is_empty() {
-        let next = door.peers.next_deadline().expect("a link without a hello has a deadline");
-        assert!(next > door.now.monotonic && next <= deadline);
-        door.now.monotonic = next;
+    let mut listener = Listener::new();
+    let deadline = listener.now.monotonic + limits::PEER_HELLO_TIMEOUT;
+    while listener.closes.is_empty() {
+        let next = listener.peers.next_deadline().expect("a link without a hello has a deadline");
+        assert!(next > listener.now.monotonic && next <= deadline);
+        listener.now.monotonic = next;
         let mut effects = Effects::default();
-        door.peers.poll(door.now, 0, &mut effects, &mut door.events);
+        listener.peers.poll(listener.now, 0, &mut effects, &mut listener.events);
         // Ignore the node's own dials, which time out every second.
-        door.closes.extend(effects.peer_closes.into_iter().filter(|&link| link == LINK));
+        listener.closes.extend(effects.peer_closes.into_iter().filter(|&link| link == LINK));
     }
-    assert_eq!(door.now.monotonic, deadline);
+    assert_eq!(listener.now.monotonic, deadline);
 }
 
 #[test]
 fn accepted_links_are_bounded() {
-    let mut door = Listener::new();
+    let mut listener = Listener::new();
     for link in 2..=1000 {
-        door.input(Input::LinkAccepted { link: LinkId(link) });
+        listener.input(Input::LinkAccepted { link: LinkId(link) });
     }
-    assert_eq!(door.closes.len(), 1000 - limits::PEER_ACCEPTED_LINKS_MAX);
-    door.frame(LINK, with_raft(greeting(&hello(1))), &header(1));
-    assert_eq!(door.raft_messages(), 1, "the established link still works");
+    assert_eq!(listener.closes.len(), 1000 - limits::PEER_ACCEPTED_LINKS_MAX);
+    listener.frame(LINK, with_raft(hello_frame(&hello(1))), &header(1));
+    assert_eq!(listener.raft_messages(), 1, "the established link still works");
 }
 
 #[test]
 fn a_rolled_back_disk_is_detected_before_any_message() {
-    let seen = Some(Seen { directory: identity(A, 1).directory, durable: WriteNumber(11) });
-    let frames = vec![(with_raft(greeting(&Hello { seen, ..hello(1) })), header(1))];
+    let seen = Some(WalPosition { directory: identity(A, 1).directory, durable: WriteNumber(11) });
+    let frames = vec![(with_raft(hello_frame(&Hello { seen, ..hello(1) })), header(1))];
     let reason = Listener::new().refused(frames);
     let expected = Rejection::PositionLost { witness: B, seen: WriteNumber(11), durable: WriteNumber(10) };
     assert_eq!(reason, expected);
 
     for (directory, durable) in [(identity(A, 1).directory, 10), (DirectoryId(Uuid([9; 16])), 11)] {
-        let seen = Some(Seen { directory, durable: WriteNumber(durable) });
-        let mut door = Listener::new();
-        door.frame(LINK, with_raft(greeting(&Hello { seen, ..hello(1) })), &header(1));
-        assert_eq!(door.raft_messages(), 1, "an equal position or another directory shows no rollback");
+        let seen = Some(WalPosition { directory, durable: WriteNumber(durable) });
+        let mut listener = Listener::new();
+        listener.frame(LINK, with_raft(hello_frame(&Hello { seen, ..hello(1) })), &header(1));
+        assert_eq!(listener.raft_messages(), 1, "an equal position or another directory shows no rollback");
     }
 }
 
@@ -260,7 +263,7 @@ fn a_restarted_node_learns_its_last_reported_wal_position() {
     let mut world = World::connected(&[A, B]);
     world.node(B).peers.set_durable(WriteNumber(500));
     world.run_for(300);
-    world.kill(B, Death::Refused);
+    world.kill(B, KillMode::Refused);
     world.run_for(1000);
     // Restart B with a disk that has lost a write that B had reported as durable.
     world.start_with(identity(B, 2), &[A, B], WriteNumber(499));
@@ -288,12 +291,12 @@ fn a_node_with_a_new_disk_is_let_in_although_its_boot_numbers_begin_again() {
     world.node(B).peers.set_durable(WriteNumber(500));
     world.run_for(300);
     assert!(world.is_up(A, B));
-    world.kill(B, Death::Refused);
+    world.kill(B, KillMode::Refused);
     world.start_with(wiped(B, 1), &[A, B], WriteNumber(2));
     world.run_for(3000);
     assert!(world.is_up(A, B) && world.is_up(B, A));
     let directory = wiped(B, 1).directory;
-    let seen = Some(Seen { directory, durable: WriteNumber(2) });
+    let seen = Some(WalPosition { directory, durable: WriteNumber(2) });
     assert_eq!(world.node(A).peers.position_of(B), seen, "WAL positions are tracked per directory");
     assert!(world.node(A).peers.is_up_with(B, directory));
     assert!(!world.node(A).peers.is_up_with(B, identity(B, 7).directory));
@@ -307,12 +310,12 @@ fn a_replaced_directory_is_refused() {
     world.node(A).peers.set_directories(now, [(B, wiped(B, 1).directory, BTreeSet::from([old]))]);
     world.run_for(3000);
     assert!(!world.is_up(A, B), "a connected process of a replaced directory is down");
-    let told = world.take_events(A).into_iter().any(|(_, event)| match event {
+    let is_reported = world.take_events(A).into_iter().any(|(_, event)| match event {
         PeerEvent::Rejected { from: Some(B), reason, .. } => reason == Rejection::ReplacedDirectory(old),
         _ => false,
     });
-    assert!(told);
-    world.kill(B, Death::Refused);
+    assert!(is_reported);
+    world.kill(B, KillMode::Refused);
     world.start(wiped(B, 1), &[A, B]);
     world.run_for(3000);
     assert!(world.is_up(A, B));
@@ -330,7 +333,7 @@ fn a_second_directory_for_a_running_node_is_refused_until_registered() {
         peers.set_directories(now, [(B, registered, BTreeSet::new())]);
         peers.handle(now, &Input::LinkAccepted { link });
         let header = Header { boot: BootNumber(1), ..header(1) };
-        let frame: Bytes = greeting(&Hello { directory: theirs, ..hello(1) }).finish(&header).concat().into();
+        let frame: Bytes = hello_frame(&Hello { directory: theirs, ..hello(1) }).finish(&header).concat().into();
         peers.handle(now, &Input::LinkFrame { link, frame: frame.slice(PREFIX_BYTES..) });
         let (mut effects, mut events) = (Effects::default(), Vec::new());
         peers.poll(now, 0, &mut effects, &mut events);
@@ -346,16 +349,16 @@ fn a_second_directory_for_a_running_node_is_refused_until_registered() {
 #[test]
 fn before_a_cluster_is_formed_only_control_messages_pass() {
     for cluster in [None, Some(CLUSTER)] {
-        let mut door = Listener::of(Identity { cluster, ..identity(A, 1) });
+        let mut listener = Listener::of(Identity { cluster, ..identity(A, 1) });
         let theirs = if cluster.is_none() { Some(CLUSTER) } else { None };
-        let mut frame = with_raft(greeting(&hello(1)));
+        let mut frame = with_raft(hello_frame(&hello(1)));
         section::encode_control(ControlKind(3), [Bytes::from_static(b"empty?")], &mut frame);
-        door.frame(LINK, frame, &Header { cluster: theirs, ..header(1) });
-        assert_eq!(door.raft_messages(), 0);
-        assert!(door.events.iter().any(|event| matches!(event, PeerEvent::Control { kind: ControlKind(3), .. })));
-        door.peers.set_cluster(CLUSTER);
-        door.frame(LINK, with_raft(FrameBuilder::new()), &header(2));
-        assert_eq!(door.raft_messages(), 1, "Raft messages pass once both know the cluster");
+        listener.frame(LINK, frame, &Header { cluster: theirs, ..header(1) });
+        assert_eq!(listener.raft_messages(), 0);
+        assert!(listener.events.iter().any(|event| matches!(event, PeerEvent::Control { kind: ControlKind(3), .. })));
+        listener.peers.set_cluster(CLUSTER);
+        listener.frame(LINK, with_raft(FrameBuilder::new()), &header(2));
+        assert_eq!(listener.raft_messages(), 1, "Raft messages pass once both know the cluster");
     }
 }
 
@@ -371,18 +374,18 @@ fn nodes_of_different_clusters_back_off() {
 
 #[test]
 fn the_first_frame_holds_only_the_hello() {
-    let mut door = Listener::new();
+    let mut listener = Listener::new();
     let mut effects = Effects::default();
     let mut peers = Peers::new(identity(A, 1), WriteNumber(1), Stream::new(1, A, "dial", 0));
-    peers.set_peers(door.now, &addresses(&[A, B]));
-    peers.poll(door.now, 0, &mut effects, &mut door.events);
+    peers.set_peers(listener.now, &addresses(&[A, B]));
+    peers.poll(listener.now, 0, &mut effects, &mut listener.events);
     let links: Vec<LinkId> = effects.peer_dials.drain(..).map(|dial| dial.link).collect();
-    links.iter().for_each(|&link| assert!(peers.handle(door.now, &Input::LinkUp { link }).is_some()));
+    links.iter().for_each(|&link| assert!(peers.handle(listener.now, &Input::LinkUp { link }).is_some()));
     // One message for each lane, in the same turn.
     for bytes in [limits::RAFT_LANE_PAYLOAD_BYTES_MAX, 1 << 20] {
-        peers.send_control(door.now, B, ControlKind(1), Bytes::from(vec![1; bytes])).unwrap();
+        peers.send_control(listener.now, B, ControlKind(1), Bytes::from(vec![1; bytes])).unwrap();
     }
-    peers.poll(door.now, 0, &mut effects, &mut door.events);
+    peers.poll(listener.now, 0, &mut effects, &mut listener.events);
     for link in links {
         let sends = effects.peer_sends.iter().filter(|send| send.link == link);
         let bytes = sends.flat_map(|send| &send.slices).fold(Vec::new(), |sent, slice| [&sent, &slice[..]].concat());
@@ -394,40 +397,40 @@ fn the_first_frame_holds_only_the_hello() {
 
 #[test]
 fn frames_on_a_link_that_we_dialled_close_it() {
-    let mut door = Listener::new();
+    let mut listener = Listener::new();
     let mut effects = Effects::default();
     let mut peers = Peers::new(identity(A, 1), WriteNumber(1), Stream::new(1, A, "dial", 0));
-    peers.set_peers(door.now, &addresses(&[A, B]));
-    peers.poll(door.now, 0, &mut effects, &mut door.events);
+    peers.set_peers(listener.now, &addresses(&[A, B]));
+    peers.poll(listener.now, 0, &mut effects, &mut listener.events);
     let link = effects.peer_dials[0].link;
-    peers.handle(door.now, &Input::LinkUp { link });
-    peers.handle(door.now, &Input::LinkFrame { link, frame: Bytes::from_static(b"hello") });
-    peers.poll(door.now, 0, &mut effects, &mut door.events);
+    peers.handle(listener.now, &Input::LinkUp { link });
+    peers.handle(listener.now, &Input::LinkFrame { link, frame: Bytes::from_static(b"hello") });
+    peers.poll(listener.now, 0, &mut effects, &mut listener.events);
     assert_eq!(effects.peer_closes, [link]);
-    let refused = door
+    let refused = listener
         .events
         .iter()
-        .any(|event| matches!(event, PeerEvent::Rejected { from: Some(B), reason: Rejection::WrongWay, .. }));
+        .any(|event| matches!(event, PeerEvent::Rejected { from: Some(B), reason: Rejection::WrongDirection, .. }));
     assert!(refused);
 }
 
 #[test]
 fn inputs_for_links_that_are_gone_change_nothing() {
-    let mut door = Listener::new();
-    door.input(Input::LinkDown { link: LINK });
+    let mut listener = Listener::new();
+    listener.input(Input::LinkDown { link: LINK });
     for link in [LINK, LinkId(77), LinkId(1 << 63 | 999)] {
-        door.input(Input::LinkUp { link });
-        door.input(Input::LinkWritten { link, bytes: 10 });
-        door.input(Input::LinkFrame { link, frame: Bytes::from_static(b"late") });
-        door.input(Input::LinkDown { link });
+        listener.input(Input::LinkUp { link });
+        listener.input(Input::LinkWritten { link, bytes: 10 });
+        listener.input(Input::LinkFrame { link, frame: Bytes::from_static(b"late") });
+        listener.input(Input::LinkDown { link });
     }
-    assert!(door.events.is_empty() && door.closes.is_empty());
-    assert_eq!(door.peers.handle(door.now, &Input::Shutdown), None);
+    assert!(listener.events.is_empty() && listener.closes.is_empty());
+    assert_eq!(listener.peers.handle(listener.now, &Input::Shutdown), None);
 }
 
 #[test]
 fn extreme_header_values_do_not_panic() {
-    let mut door = Listener::new();
+    let mut listener = Listener::new();
     let echo = Some(Echo { boot: BootNumber(1), ping: Ping(u64::MAX), hold: Duration::MAX });
     let absurd = Header {
         boot: BootNumber(u64::MAX),
@@ -439,38 +442,38 @@ fn extreme_header_values_do_not_panic() {
         received: [Received { link: LinkId(u64::MAX), frame: u64::MAX }; 2],
         ..header(1)
     };
-    door.frame(LINK, greeting(&hello(u64::MAX)), &absurd);
-    door.now.monotonic = Monotonic(u64::MAX);
-    door.frame(LINK, FrameBuilder::new(), &absurd);
-    assert!(!door.peers.is_up(B), "the echo of an unsent ping is ignored");
-    assert_eq!(door.peers.median_clock_offset(door.now), None);
+    listener.frame(LINK, hello_frame(&hello(u64::MAX)), &absurd);
+    listener.now.monotonic = Monotonic(u64::MAX);
+    listener.frame(LINK, FrameBuilder::new(), &absurd);
+    assert!(!listener.peers.is_up(B), "the echo of an unsent ping is ignored");
+    assert_eq!(listener.peers.median_clock_offset(listener.now), None);
 }
 
 #[test]
 fn guests_are_dialled_at_their_hello_address_and_are_bounded_and_expire() {
-    let mut door = Listener::new();
-    door.peers.admit_guests(addresses(&[A, B, C]));
+    let mut listener = Listener::new();
+    listener.peers.admit_guests(addresses(&[A, B, C]));
     let guests = 100..100 + limits::PEER_GUESTS_MAX as i32;
     let mut dialled = BTreeSet::new();
-    let mut introduce = |door: &mut Listener, node: i32| {
+    let mut introduce = |listener: &mut Listener, node: i32| {
         let link = LinkId(node as u64);
-        door.input(Input::LinkAccepted { link });
+        listener.input(Input::LinkAccepted { link });
         let header = Header { from: NodeId(node), to: NodeId(-1), cluster: None, ..header(1) };
         let frame: Bytes =
-            greeting(&Hello { address: format!("guest{node}:1"), ..hello(1) }).finish(&header).concat().into();
-        door.peers.handle(door.now, &Input::LinkFrame { link, frame: frame.slice(PREFIX_BYTES..) });
+            hello_frame(&Hello { address: format!("guest{node}:1"), ..hello(1) }).finish(&header).concat().into();
+        listener.peers.handle(listener.now, &Input::LinkFrame { link, frame: frame.slice(PREFIX_BYTES..) });
         let mut effects = Effects::default();
-        door.peers.poll(door.now, 0, &mut effects, &mut door.events);
+        listener.peers.poll(listener.now, 0, &mut effects, &mut listener.events);
         assert!(effects.peer_closes.contains(&link));
         dialled.extend(
             effects.peer_dials.into_iter().map(|dial| dial.address).filter(|address| address.starts_with("guest")),
         );
         dialled.contains(&format!("guest{node}:1"))
     };
-    assert!(guests.clone().all(|node| introduce(&mut door, node)));
-    assert!(!introduce(&mut door, guests.end));
-    assert_eq!(door.peers.others().collect::<Vec<_>>(), [B, C]);
-    door.now.monotonic = door.now.monotonic + Duration::from_secs(11);
-    door.peers.tick(door.now);
-    assert!(introduce(&mut door, guests.end + 1));
+    assert!(guests.clone().all(|node| introduce(&mut listener, node)));
+    assert!(!introduce(&mut listener, guests.end));
+    assert_eq!(listener.peers.others().collect::<Vec<_>>(), [B, C]);
+    listener.now.monotonic = listener.now.monotonic + Duration::from_secs(11);
+    listener.peers.tick(listener.now);
+    assert!(introduce(&mut listener, guests.end + 1));
 }

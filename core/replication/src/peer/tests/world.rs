@@ -25,7 +25,7 @@ pub(super) const CLUSTER: ClusterId = ClusterId(Uuid([7; 16]));
 
 /// How connections to a dead process behave.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Death {
+pub(super) enum KillMode {
     /// The host is up: it resets existing connections and refuses new ones.
     Refused,
     /// Existing connections are reset, and new ones time out.
@@ -79,10 +79,10 @@ enum NetworkEvent {
 pub(super) struct World {
     pub(super) now: Monotonic,
     pub(super) nodes: BTreeMap<NodeId, Node>,
-    dead: BTreeMap<NodeId, (Node, Death)>,
+    dead: BTreeMap<NodeId, (Node, KillMode)>,
     connections: BTreeMap<u64, Connection>,
     heap: BinaryHeap<Reverse<(Monotonic, u64)>>,
-    happenings: BTreeMap<u64, (u64, NetworkEvent)>,
+    scheduled: BTreeMap<u64, (u64, NetworkEvent)>,
     counter: u64,
     /// Blocked directions. Frames in flight are delivered after healing.
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
@@ -91,7 +91,7 @@ pub(super) struct World {
     pub(super) lost: u64,
     pub(super) repeated: u64,
     pub(super) reset: u64,
-    dice: Stream,
+    rng: Stream,
 }
 
 pub(super) fn at(milliseconds: u64) -> Monotonic {
@@ -142,14 +142,14 @@ impl World {
             dead: BTreeMap::new(),
             connections: BTreeMap::new(),
             heap: BinaryHeap::new(),
-            happenings: BTreeMap::new(),
+            scheduled: BTreeMap::new(),
             counter: 0,
             cut: BTreeSet::new(),
             latency: Duration::from_micros(300),
             lost: 0,
             repeated: 0,
             reset: 0,
-            dice: Stream::new(seed, NodeId(0), "world", 0),
+            rng: Stream::new(seed, NodeId(0), "world", 0),
         }
     }
 
@@ -185,14 +185,14 @@ impl World {
         self.start_with(Identity { boot, ..dead.identity }, peers, dead.durable);
     }
 
-    pub(super) fn kill(&mut self, node: NodeId, death: Death) {
+    pub(super) fn kill(&mut self, node: NodeId, mode: KillMode) {
         let killed = self.nodes.remove(&node).expect("the node runs");
-        self.dead.insert(node, (killed, death));
+        self.dead.insert(node, (killed, mode));
         let of_node = |connection: &Connection| connection.open && (connection.from == node || connection.to == node);
         let mut links: Vec<u64> =
             self.connections.iter().filter(|(_, connection)| of_node(connection)).map(|(&id, _)| id).collect();
         for id in links.drain(..) {
-            if death != Death::Silent {
+            if mode != KillMode::Silent {
                 self.reset_connection(id);
             }
         }
@@ -201,7 +201,7 @@ impl World {
     /// Resets one connection in both directions: frames in flight are lost.
     fn reset_connection(&mut self, id: u64) {
         self.connections.get_mut(&id).expect("the connection exists").open = false;
-        self.happenings.retain(|_, (of, happening)| *of != id || matches!(happening, NetworkEvent::Gone { .. }));
+        self.scheduled.retain(|_, (of, network_event)| *of != id || matches!(network_event, NetworkEvent::Gone { .. }));
         self.schedule(id, NetworkEvent::Gone { at_dialler: true });
         self.schedule(id, NetworkEvent::Gone { at_dialler: false });
     }
@@ -256,8 +256,8 @@ impl World {
     }
 
     /// Ups (true) and downs (false) that `node` reported about `other`, and when.
-    pub(super) fn verdicts(&mut self, node: NodeId, other: NodeId) -> Vec<(Monotonic, bool)> {
-        let verdict = |(when, event): (Monotonic, PeerEvent)| match event {
+    pub(super) fn changes(&mut self, node: NodeId, other: NodeId) -> Vec<(Monotonic, bool)> {
+        let liveness = |(when, event): (Monotonic, PeerEvent)| match event {
             PeerEvent::Up(up) if up == other => Some((when, true)),
             PeerEvent::Down(down) if down == other => Some((when, false)),
             PeerEvent::Up(_)
@@ -270,7 +270,7 @@ impl World {
             | PeerEvent::IdInUse { .. }
             | PeerEvent::Rejected { .. } => None,
         };
-        self.take_events(node).into_iter().filter_map(verdict).collect()
+        self.take_events(node).into_iter().filter_map(liveness).collect()
     }
 
     /// Indexes of the Raft messages that arrived at a node.
@@ -309,10 +309,10 @@ impl World {
         node.peers.poll(now, node.backlog, &mut effects, &mut events);
         assert!(node.peers.next_deadline().is_none_or(|next| next > self.now), "a poll leaves nothing that is due");
         node.events.extend(events.into_iter().map(|event| (self.now, event)));
-        self.carry_out(id, effects);
+        self.run_effects(id, effects);
     }
 
-    fn carry_out(&mut self, id: NodeId, effects: Effects) {
+    fn run_effects(&mut self, id: NodeId, effects: Effects) {
         let boot = self.nodes[&id].identity.boot;
         for dial in effects.peer_dials {
             let to = dial.node.expect("no node of this world has seeds");
@@ -347,7 +347,7 @@ impl World {
         if !self.connections[&connection].open {
             return;
         }
-        let fate = self.dice.below(100);
+        let fate = self.rng.below(100);
         if fate < self.lost {
             return;
         }
@@ -370,9 +370,9 @@ impl World {
         self.connections.iter().rev().find(|(_, connection)| named(connection)).map(|(&id, _)| id)
     }
 
-    fn schedule(&mut self, connection: u64, happening: NetworkEvent) {
+    fn schedule(&mut self, connection: u64, network_event: NetworkEvent) {
         self.counter += 1;
-        self.happenings.insert(self.counter, (connection, happening));
+        self.scheduled.insert(self.counter, (connection, network_event));
         self.heap.push(Reverse((self.now + self.latency, self.counter)));
     }
 
@@ -390,8 +390,8 @@ impl World {
                 (_, Some(when)) if when <= end => {
                     self.now = self.now.max(when);
                     let Reverse((_, number)) = self.heap.pop().expect("the event queue is not empty");
-                    if let Some((connection, happening)) = self.happenings.remove(&number) {
-                        self.happen(connection, happening);
+                    if let Some((connection, network_event)) = self.scheduled.remove(&number) {
+                        self.dispatch(connection, network_event);
                     }
                 }
                 _ => break,
@@ -401,61 +401,61 @@ impl World {
     }
 
     /// Gives an input to a process, now or when it wakes.
-    fn give(&mut self, node: NodeId, input: Input) {
+    fn deliver(&mut self, node: NodeId, input: Input) {
         self.node(node).inbox.push(input);
         self.turn(node);
     }
 
-    fn happen(&mut self, id: u64, happening: NetworkEvent) {
+    fn dispatch(&mut self, id: u64, network_event: NetworkEvent) {
         let connection = self.connections[&id];
         let Connection { from, to, link, accepted, open, .. } = connection;
         let dialler_lives = self.nodes.get(&from).is_some_and(|node| node.identity.boot == connection.from_boot);
         let towards_dialler = matches!(
-            happening,
+            network_event,
             NetworkEvent::Accepted | NetworkEvent::Written(_) | NetworkEvent::Gone { at_dialler: true }
         );
         let path = if towards_dialler { (to, from) } else { (from, to) };
         let held =
-            self.cut.contains(&path) || (matches!(happening, NetworkEvent::Dial) && self.cut.contains(&(to, from)));
-        if held && !matches!(happening, NetworkEvent::Written(_)) {
+            self.cut.contains(&path) || (matches!(network_event, NetworkEvent::Dial) && self.cut.contains(&(to, from)));
+        if held && !matches!(network_event, NetworkEvent::Written(_)) {
             // The transport retransmits until the path heals.
             self.counter += 1;
-            self.happenings.insert(self.counter, (id, happening));
+            self.scheduled.insert(self.counter, (id, network_event));
             self.heap.push(Reverse((self.now + Duration::from_millis(50), self.counter)));
             return;
         }
-        match happening {
+        match network_event {
             NetworkEvent::Dial if !open => {}
             NetworkEvent::Dial if self.nodes.contains_key(&to) => {
                 self.counter += 1;
                 let accepted = LinkId(self.counter);
                 self.connections.get_mut(&id).expect("the connection exists").accepted = Some(accepted);
-                self.give(to, Input::LinkAccepted { link: accepted });
+                self.deliver(to, Input::LinkAccepted { link: accepted });
                 self.schedule(id, NetworkEvent::Accepted);
             }
-            NetworkEvent::Accepted if open && dialler_lives => self.give(from, Input::LinkUp { link }),
+            NetworkEvent::Accepted if open && dialler_lives => self.deliver(from, Input::LinkUp { link }),
             NetworkEvent::Accepted => {}
             NetworkEvent::Dial => {
-                let refused = self.dead.get(&to).is_none_or(|(_, death)| *death == Death::Refused);
+                let refused = self.dead.get(&to).is_none_or(|(_, mode)| *mode == KillMode::Refused);
                 if refused && dialler_lives {
                     self.connections.get_mut(&id).expect("the connection exists").open = false;
-                    self.give(from, Input::LinkDown { link });
+                    self.deliver(from, Input::LinkDown { link });
                 }
             }
             NetworkEvent::Frame(frame) => {
                 if let Some(link) = accepted.filter(|_| self.nodes.contains_key(&to)) {
-                    self.give(to, Input::LinkFrame { link, frame });
+                    self.deliver(to, Input::LinkFrame { link, frame });
                 }
             }
             NetworkEvent::Written(bytes) if open && dialler_lives => {
-                self.give(from, Input::LinkWritten { link, bytes });
+                self.deliver(from, Input::LinkWritten { link, bytes });
             }
             NetworkEvent::Written(_) => {}
-            NetworkEvent::Gone { at_dialler: true } if dialler_lives => self.give(from, Input::LinkDown { link }),
+            NetworkEvent::Gone { at_dialler: true } if dialler_lives => self.deliver(from, Input::LinkDown { link }),
             NetworkEvent::Gone { at_dialler: true } => {}
             NetworkEvent::Gone { at_dialler: false } => {
                 if let Some(link) = accepted.filter(|_| self.nodes.contains_key(&to)) {
-                    self.give(to, Input::LinkDown { link });
+                    self.deliver(to, Input::LinkDown { link });
                 }
             }
         }

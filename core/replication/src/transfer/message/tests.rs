@@ -5,16 +5,16 @@ use proptest::prelude::*;
 
 use super::{Refusal::*, *};
 
-const PLACE: SnapshotPosition = SnapshotPosition { index: LogIndex(0x0102), term: Term(3) };
+const HEADER: SnapshotPosition = SnapshotPosition { index: LogIndex(0x0102), term: Term(3) };
 const ORIGIN: BatchOrigin =
     BatchOrigin { index: LogIndex(1), term: Term(2), hash: 3, milestone: 4, sender_term: Term(5) };
 const END: LogEnd = LogEnd { next_offset: Offset(0x0304), bytes: 0x0506 };
 
-fn question(ask: RequestKind) -> PeerRequest {
+fn request_of(ask: RequestKind) -> PeerRequest {
     PeerRequest { group: GroupId(0xa1), from: ReplicaId(0xb2), to: ReplicaId(0xc3), number: 0xd4, ask }
 }
 
-fn answer(reply: Reply) -> PeerResponse {
+fn response_of(reply: Reply) -> PeerResponse {
     PeerResponse { group: GroupId(0xa1), from: ReplicaId(0xb2), to: ReplicaId(0xc3), number: 0xd4, reply }
 }
 
@@ -22,7 +22,7 @@ fn head() -> SnapshotHead {
     SnapshotHead {
         history: History::default(),
         snapshot: SnapshotNumber(7),
-        position: PLACE,
+        position: HEADER,
         membership: Membership::new([ReplicaId(2), ReplicaId(3)], [ReplicaId(9)]),
         removed: [ReplicaId(1)].into(),
         log_start: Offset(5),
@@ -32,28 +32,28 @@ fn head() -> SnapshotHead {
     }
 }
 
-fn questions() -> Vec<PeerRequest> {
-    let asks = [
+fn requests() -> Vec<PeerRequest> {
+    let bodies = [
         RequestKind::Batches { from: Offset(0x0304), upper: Offset(0x0708), bytes_max: 0x0010_0000 },
         RequestKind::Snapshot,
         RequestKind::Image { snapshot: SnapshotNumber(7), offset: 0x0506, bytes_max: 9 },
-        RequestKind::Installed { position: PLACE },
+        RequestKind::Installed { position: HEADER },
         RequestKind::GaveUp,
     ];
-    asks.into_iter().map(question).collect()
+    bodies.into_iter().map(request_of).collect()
 }
 
-fn answers() -> Vec<PeerResponse> {
+fn responses() -> Vec<PeerResponse> {
     let replies = [
         Reply::Batches { from: Offset(2), end: END, origin: ORIGIN, batches: vec![Bytes::from_static(b"batches")] },
         Reply::Snapshot(Box::new(head())),
         Reply::Image { snapshot: SnapshotNumber(7), offset: 0x0506, bytes: Bytes::from_static(b"image") },
-        Reply::Noted,
+        Reply::Ack,
     ];
     replies
         .into_iter()
         .chain([NotLeader, Busy, Gone, NotMember, NoBatches, Unreadable, TooLarge].map(Reply::Refused))
-        .map(answer)
+        .map(response_of)
         .collect()
 }
 
@@ -76,7 +76,7 @@ fn golden_bytes() {
         "0400000000000001020000000000000003",
         "05",
     ];
-    let encoded: Vec<String> = questions().iter().map(|request| hex(&request.encode())).collect();
+    let encoded: Vec<String> = requests().iter().map(|request| hex(&request.encode())).collect();
     assert_eq!(encoded, bodies.map(|body| format!("{head_of_all}{body}")));
 
     let snapshot = "02\
@@ -101,7 +101,7 @@ fn golden_bytes() {
         "0506",
         "0507",
     ];
-    let encoded: Vec<String> = answers().into_iter().map(|response| hex(&bytes_of(response))).collect();
+    let encoded: Vec<String> = responses().into_iter().map(|response| hex(&bytes_of(response))).collect();
     assert_eq!(encoded, bodies.map(|body| format!("{head_of_all}{body}")));
 
     let announcement = Announcement { log_start: Offset(5), end: END };
@@ -110,10 +110,10 @@ fn golden_bytes() {
 
 #[test]
 fn messages_round_trip() {
-    for request in questions() {
+    for request in requests() {
         assert_eq!(PeerRequest::decode(&request.encode()), Ok(request));
     }
-    for response in answers() {
+    for response in responses() {
         assert_eq!(PeerResponse::decode(&bytes_of(response.clone())), Ok(response));
     }
     let announcement = Announcement { log_start: Offset(5), end: END };
@@ -124,7 +124,8 @@ fn messages_round_trip() {
 fn the_payload_of_a_response_is_not_copied() {
     let payload = Bytes::from(vec![7; 100]);
     let parts =
-        answer(Reply::Batches { from: Offset(2), end: END, origin: ORIGIN, batches: vec![payload.clone()] }).encode();
+        response_of(Reply::Batches { from: Offset(2), end: END, origin: ORIGIN, batches: vec![payload.clone()] })
+            .encode();
     assert_eq!(parts.last().map(|part| part.as_ptr()), Some(payload.as_ptr()));
     let whole = Bytes::from(parts.concat());
     let Ok(PeerResponse { reply: Reply::Batches { batches, .. }, .. }) = PeerResponse::decode(&whole) else {
@@ -138,7 +139,7 @@ fn values_out_of_range_are_rejected() {
     let with = |change: fn(&mut SnapshotHead)| {
         let mut head = head();
         change(&mut head);
-        PeerResponse::decode(&bytes_of(answer(Reply::Snapshot(Box::new(head)))))
+        PeerResponse::decode(&bytes_of(response_of(Reply::Snapshot(Box::new(head)))))
     };
     assert!(with(|_| ()).is_ok());
     assert!(with(|head| head.position.index = LogIndex(0)).is_err());
@@ -147,10 +148,10 @@ fn values_out_of_range_are_rejected() {
     assert!(with(|head| head.log_start = Offset(0x0305)).is_err(), "a log starts before it ends");
     assert!(with(|head| head.image_bytes = u64::MAX).is_err(), "an oversized image is rejected");
     let installed = RequestKind::Installed { position: SnapshotPosition { index: LogIndex(1 << 60), term: Term(1) } };
-    assert!(PeerRequest::decode(&question(installed).encode()).is_err());
+    assert!(PeerRequest::decode(&request_of(installed).encode()).is_err());
     let before_all = RequestKind::Batches { from: Offset(-1), upper: Offset(1), bytes_max: 1 };
-    assert!(PeerRequest::decode(&question(before_all).encode()).is_err());
-    let mut later = question(RequestKind::Snapshot).encode().to_vec();
+    assert!(PeerRequest::decode(&request_of(before_all).encode()).is_err());
+    let mut later = request_of(RequestKind::Snapshot).encode().to_vec();
     later[0] = 2;
     assert!(PeerRequest::decode(&later).is_err(), "an unknown version is rejected");
 }
@@ -176,13 +177,13 @@ proptest! {
 
     #[test]
     fn a_truncated_message_is_an_error(which in 0..15usize, keep in 0.0..1.0f64) {
-        let answers: Vec<Bytes> = answers().into_iter().map(bytes_of).collect();
-        if let Some(request) = questions().get(which) {
+        let responses: Vec<Bytes> = responses().into_iter().map(bytes_of).collect();
+        if let Some(request) = requests().get(which) {
             let bytes = request.encode();
             let cut = (bytes.len() as f64 * keep) as usize;
             prop_assert!(PeerRequest::decode(&bytes[..cut]).is_err());
         }
-        if let Some(bytes) = answers.get(which).filter(|bytes| bytes[33] != 1 && bytes[33] != 3) {
+        if let Some(bytes) = responses.get(which).filter(|bytes| bytes[33] != 1 && bytes[33] != 3) {
             let cut = (bytes.len() as f64 * keep) as usize;
             prop_assert!(PeerResponse::decode(&bytes.slice(..cut)).is_err());
         }

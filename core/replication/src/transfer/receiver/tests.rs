@@ -26,7 +26,7 @@ const MIB: u64 = 1 << 20;
 struct Pair {
     now: Monotonic,
     receiver: Receiver,
-    local: Local,
+    local: LocalReplica,
     numbers: u64,
     /// Where the leaders' logs end, in batches.
     end: u64,
@@ -34,7 +34,7 @@ struct Pair {
     sender: Sender,
     snapshots: u64,
     /// All requests sent, in order.
-    asked: Vec<PeerRequest>,
+    sent: Vec<PeerRequest>,
 }
 
 impl Pair {
@@ -44,11 +44,11 @@ impl Pair {
         Self {
             now,
             receiver: Receiver::new(now, GROUP, OWN, TARGET),
-            local: Local {
+            local: LocalReplica {
                 source: Some(ReplicaId(1)),
                 commit: LogIndex(1),
                 log,
-                is_whole: true,
+                has_compacted: true,
                 room: true,
                 moving: None,
             },
@@ -57,7 +57,7 @@ impl Pair {
             image: Bytes::from_static(image),
             sender: Sender::default(),
             snapshots: 0,
-            asked: Vec::new(),
+            sent: Vec::new(),
         }
     }
 
@@ -67,9 +67,9 @@ impl Pair {
         pair
     }
 
-    fn ask(&mut self) -> Option<PeerRequest> {
+    fn next_request(&mut self) -> Option<PeerRequest> {
         let request = self.receiver.poll(self.now, &self.local, &mut self.numbers)?;
-        self.asked.push(request);
+        self.sent.push(request);
         Some(request)
     }
 
@@ -77,8 +77,8 @@ impl Pair {
         let end = LogEnd { next_offset: Offset(self.end as i64), bytes: self.end * MIB };
         match ask {
             RequestKind::Batches { from, upper, .. } => {
-                let is_there = from < end.next_offset.min(upper);
-                let batches = is_there.then(|| Bytes::from(vec![0; MIB as usize])).into_iter().collect();
+                let is_available = from < end.next_offset.min(upper);
+                let batches = is_available.then(|| Bytes::from(vec![0; MIB as usize])).into_iter().collect();
                 Reply::Batches { from, end, origin: BatchOrigin::default(), batches }
             }
             RequestKind::Snapshot => {
@@ -93,9 +93,9 @@ impl Pair {
             },
             RequestKind::Installed { position } => {
                 self.sender.ended(OWN, Ended::Installed(position));
-                Reply::Noted
+                Reply::Ack
             }
-            RequestKind::GaveUp => Reply::Noted,
+            RequestKind::GaveUp => Reply::Ack,
         }
     }
 
@@ -113,11 +113,11 @@ impl Pair {
         }
     }
 
-    fn deliver(&mut self, request: &PeerRequest, reply: Reply) -> Option<Taken> {
+    fn deliver(&mut self, request: &PeerRequest, reply: Reply) -> Option<ReceiverAction> {
         let PeerRequest { group, from, to, number, .. } = *request;
-        let answer = PeerResponse { group, from: to, to: from, number, reply };
-        let taken = self.receiver.answer(self.now, &self.local, answer)?;
-        if let Taken::Append { from, batches, .. } = &taken {
+        let response = PeerResponse { group, from: to, to: from, number, reply };
+        let taken = self.receiver.on_response(self.now, &self.local, response)?;
+        if let ReceiverAction::Append { from, batches, .. } = &taken {
             let log = self.local.log.as_mut().unwrap();
             assert_eq!(*from, log.next_offset);
             log.next_offset = log.next_offset.plus(1);
@@ -128,7 +128,7 @@ impl Pair {
 
     /// Runs one request and its response, or advances time until one is due.
     fn step(&mut self) {
-        match self.ask() {
+        match self.next_request() {
             Some(request) => {
                 let reply = self.reply(request.ask);
                 assert!(self.deliver(&request, reply).is_some(), "the response matches the request");
@@ -158,7 +158,7 @@ impl Pair {
     /// The kinds of the sent requests, without consecutive repetitions.
     fn order(&self) -> Vec<&'static str> {
         let mut names: Vec<_> = self
-            .asked
+            .sent
             .iter()
             .map(|request| match request.ask {
                 RequestKind::Batches { .. } => "batches",
@@ -184,7 +184,7 @@ fn a_transfer_fetches_batches_then_the_snapshot_then_the_rest() {
     assert_eq!(pair.order(), ["batches", "snapshot", "image", "batches"]);
     assert_eq!(pair.local.log.unwrap().next_offset, Offset(20));
     assert_eq!(
-        pair.asked.iter().filter(|asked| matches!(asked.ask, RequestKind::Batches { .. })).count(),
+        pair.sent.iter().filter(|sent| matches!(sent.ask, RequestKind::Batches { .. })).count(),
         20,
         "no batch is requested twice"
     );
@@ -214,10 +214,10 @@ fn a_group_without_segments_fetches_an_image() {
 #[test]
 fn a_lost_response_is_retried_and_a_late_one_ignored() {
     let mut pair = Pair::new(20, b"");
-    let lost = pair.ask().unwrap();
-    assert_eq!(pair.ask(), None, "one request is in flight at a time");
+    let lost = pair.next_request().unwrap();
+    assert_eq!(pair.next_request(), None, "one request is in flight at a time");
     pair.now = pair.now + TRANSFER_RESPONSE_TIMEOUT;
-    let again = pair.ask().unwrap();
+    let again = pair.next_request().unwrap();
     let (RequestKind::Batches { from, .. }, RequestKind::Batches { from: first, .. }) = (&again.ask, &lost.ask) else {
         panic!("{again:?} after {lost:?}")
     };
@@ -231,17 +231,17 @@ fn a_lost_response_is_retried_and_a_late_one_ignored() {
 #[test]
 fn a_batch_that_is_too_large_to_arrive_in_time_is_taken_once() {
     let mut pair = Pair::new(200, b"");
-    let slow = pair.ask().unwrap();
+    let slow = pair.next_request().unwrap();
     let Reply::Batches { from, end, .. } = pair.reply(slow.ask) else { panic!("{slow:?}") };
     let reply =
         Reply::Batches { from, end, origin: BatchOrigin::default(), batches: vec![Bytes::from(vec![0; 50 << 20])] };
     for _ in 0..3 {
         pair.now = pair.now + TRANSFER_RESPONSE_TIMEOUT;
-        pair.ask().unwrap();
+        pair.next_request().unwrap();
     }
-    assert!(matches!(pair.deliver(&slow, reply.clone()), Some(Taken::Append { .. })));
+    assert!(matches!(pair.deliver(&slow, reply.clone()), Some(ReceiverAction::Append { .. })));
     pair.now = pair.now + 3 * TRANSFER_RESPONSE_TIMEOUT;
-    pair.ask().unwrap();
+    pair.next_request().unwrap();
     assert_eq!(pair.deliver(&slow, reply), None);
 }
 
@@ -257,7 +257,7 @@ fn timeouts_shrink_the_response_size() {
     };
     let mut sizes = Vec::new();
     for _ in 0..8 {
-        sizes.push(size(&pair.ask().unwrap()));
+        sizes.push(size(&pair.next_request().unwrap()));
         pair.now = pair.now + TRANSFER_RESPONSE_TIMEOUT;
     }
     assert_eq!(sizes[..3], [1 << 20, 1 << 19, 1 << 18]);
@@ -265,7 +265,7 @@ fn timeouts_shrink_the_response_size() {
     for _ in 0..500 {
         pair.step();
     }
-    assert_eq!(size(pair.asked.last().unwrap()), TRANSFER_RESPONSE_BYTES_MAX, "timely responses restore the size");
+    assert_eq!(size(pair.sent.last().unwrap()), TRANSFER_RESPONSE_BYTES_MAX, "timely responses restore the size");
 }
 
 #[test]
@@ -276,16 +276,20 @@ fn a_transfer_resumes_with_a_new_leader() {
     }
     let reached = pair.local.log.unwrap().next_offset;
     let open = loop {
-        match pair.ask() {
+        match pair.next_request() {
             Some(open) => break open,
             None => pair.now = pair.receiver.next_deadline().unwrap(),
         }
     };
     pair.local.source = None;
     pair.now = pair.now + TRANSFER_RESPONSE_TIMEOUT;
-    assert_eq!((pair.ask(), pair.receiver.next_deadline()), (None, None), "nothing is requested without a leader");
+    assert_eq!(
+        (pair.next_request(), pair.receiver.next_deadline()),
+        (None, None),
+        "nothing is requested without a leader"
+    );
     pair.local.source = Some(ReplicaId(2));
-    let next = pair.ask().unwrap();
+    let next = pair.next_request().unwrap();
     let onwards = RequestKind::Batches { from: reached, upper: Offset(i64::MAX), bytes_max: MIB as u32 };
     assert_eq!((next.to, next.ask), (ReplicaId(2), onwards));
     let reply = pair.reply(open.ask);
@@ -306,9 +310,9 @@ fn a_transfer_resumes_with_a_new_leader() {
 fn refusals_cause_a_pause_and_a_lost_snapshot_is_requested_again() {
     let mut pair = Pair::new(1, b"0123456789");
     for refusal in [Refusal::NotLeader, Refusal::Busy, Refusal::NotMember, Refusal::Unreadable] {
-        let request = pair.ask().unwrap();
+        let request = pair.next_request().unwrap();
         pair.deliver(&request, Reply::Refused(refusal));
-        assert_eq!(pair.ask(), None);
+        assert_eq!(pair.next_request(), None);
         assert_eq!(pair.receiver.next_deadline(), Some(pair.now + TRANSFER_PAUSE));
         pair.now = pair.now + TRANSFER_PAUSE;
     }
@@ -327,7 +331,7 @@ fn a_corrupt_image_is_fetched_again() {
         pair.step();
     }
     let request = loop {
-        match pair.ask() {
+        match pair.next_request() {
             Some(request) => break request,
             None => pair.now = pair.receiver.next_deadline().unwrap(),
         }
@@ -343,7 +347,11 @@ fn a_corrupt_image_is_fetched_again() {
 fn nothing_is_fetched_while_there_is_no_room_or_faster_than_allowed() {
     let mut pair = Pair::new(100, b"");
     pair.local.room = false;
-    assert_eq!((pair.ask(), pair.receiver.next_deadline()), (None, None), "a receiver without room has no deadline");
+    assert_eq!(
+        (pair.next_request(), pair.receiver.next_deadline()),
+        (None, None),
+        "a receiver without room has no deadline"
+    );
     pair.local.room = true;
     let start = pair.now;
     for _ in 0..40 {
@@ -379,7 +387,7 @@ fn a_stale_snapshot_or_one_without_this_member_is_ignored() {
     let mut stranger = Pair::new(1, b"");
     while stranger.order().last() != Some(&"snapshot") {
         stranger.step();
-        if let Some(request) = stranger.ask()
+        if let Some(request) = stranger.next_request()
             && request.ask == RequestKind::Snapshot
         {
             let mut head = stranger.head(LogIndex(200));
@@ -409,7 +417,7 @@ fn a_transfer_ends_when_replication_catches_up() {
     pair.local.commit = LogIndex(99);
     assert_eq!(pair.status(), TransferStatus::UnderWay);
     pair.local.commit = TARGET;
-    assert_eq!(pair.status(), TransferStatus::Needless);
+    assert_eq!(pair.status(), TransferStatus::Unneeded);
     pair.receiver.announced(LogIndex(120));
     assert_eq!(pair.status(), TransferStatus::UnderWay);
 }
@@ -419,8 +427,8 @@ fn stalled_transfers_and_unacknowledged_reports_time_out() {
     let mut pair = Pair::new(20, b"");
     pair.step();
     pair.local.source = None;
-    pair.ask();
-    pair.now = pair.now + TRANSFER_STUCK;
+    pair.next_request();
+    pair.now = pair.now + TRANSFER_STALL_TIMEOUT;
     assert_eq!(pair.status(), TransferStatus::Stuck);
     assert_eq!(pair.receiver.give_up(ReplicaId(1), &mut pair.numbers).ask, RequestKind::GaveUp);
 
@@ -430,7 +438,7 @@ fn stalled_transfers_and_unacknowledged_reports_time_out() {
     pair.receiver.installed(pair.now, position);
     let start = pair.now;
     while pair.status() == TransferStatus::UnderWay {
-        if pair.ask().is_none() {
+        if pair.next_request().is_none() {
             pair.now = pair.receiver.next_deadline().unwrap();
         }
     }
@@ -478,7 +486,7 @@ proptest! {
     fn faults_delay_a_transfer_and_nothing_else(events in proptest::collection::vec(event(), 0..120)) {
         let mut pair = Pair::new(15, b"0123456789");
         for event in events {
-            let Some(request) = pair.ask() else {
+            let Some(request) = pair.next_request() else {
                 pair.now = pair.receiver.next_deadline().unwrap_or(pair.now + Duration::from_millis(100));
                 continue;
             };

@@ -53,7 +53,7 @@ impl CommitOffsets {
     }
 
     /// Whether the commit adds a partition to the group's offsets, or makes a stored offset larger in bytes.
-    pub(super) fn enlarges(&self, group: Option<&Group>) -> bool {
+    pub(super) fn needs_more_memory(&self, group: Option<&Group>) -> bool {
         self.topics.iter().any(|(topic, partitions)| {
             partitions.iter().any(|(partition, position)| {
                 let known = group.and_then(|group| group.offsets.get(topic, *partition));

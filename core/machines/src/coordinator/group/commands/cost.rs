@@ -41,11 +41,11 @@ impl Action {
     }
 
     /// Whether the command may need more memory for the group.
-    pub fn enlarges(&self, group: Option<&Group>) -> bool {
+    pub fn needs_more_memory(&self, group: Option<&Group>) -> bool {
         match self {
             Self::Join(join) => join.growth(group) > 0,
-            Self::Heartbeat(beat) => beat.enlarges(group),
-            Self::CommitOffsets(commit) => commit.enlarges(group),
+            Self::Heartbeat(beat) => beat.needs_more_memory(group),
+            Self::CommitOffsets(commit) => commit.needs_more_memory(group),
             Self::Sync(sync) => !sync.assignments.is_empty(),
             Self::Share(ShareChange::Alter(_)) => true,
             _ => false,
@@ -56,6 +56,6 @@ impl Action {
 impl Group {
     /// The estimated processor time of reading the subscriptions and assignments of a classic group.
     pub fn claims_nanos(&self) -> usize {
-        self.bytes_beside_offsets() * CLAIM_BYTE_NANOS
+        self.bytes_without_offsets() * CLAIM_BYTE_NANOS
     }
 }

@@ -19,7 +19,7 @@ impl ExpireSync {
     pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Replies) -> Verdict {
         let is_formed = matches!(group.phase, Phase::CompletingRebalance | Phase::Stable);
         if is_formed && group.generation == self.generation {
-            let silent = group.members.iter().filter(|(_, member)| member.place == RebalanceStep::AwaitingSync);
+            let silent = group.members.iter().filter(|(_, member)| member.step == RebalanceStep::AwaitingSync);
             let silent: Vec<MemberId> = silent.map(|(id, _)| id.clone()).collect();
             for member in silent {
                 group.remove(&member, out);

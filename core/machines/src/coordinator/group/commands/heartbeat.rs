@@ -85,7 +85,7 @@ impl Heartbeat {
     }
 
     /// Whether the heartbeat may lead to a partition of the member being given to another one.
-    pub fn gives_up_partitions(&self, member: &Member) -> bool {
+    pub fn releases_partitions(&self, member: &Member) -> bool {
         let leaving = member.assigned.keys().filter(|it| !member.target.contains(it)).chain(member.revoking.keys());
         self.owned.as_ref().is_some_and(|owned| leaving.into_iter().any(|partition| !owned.contains(partition)))
     }
@@ -112,7 +112,7 @@ impl Heartbeat {
     }
 
     /// Whether the heartbeat adds a member, or makes one larger.
-    pub(super) fn enlarges(&self, group: Option<&Group>) -> bool {
+    pub(super) fn needs_more_memory(&self, group: Option<&Group>) -> bool {
         let id = self.instance.as_ref().and_then(|it| group?.static_member(it)).unwrap_or(&self.member);
         match group.and_then(|group| group.managed()?.members().get(id)) {
             _ if self.epoch < JOIN_EPOCH => false,
@@ -185,7 +185,7 @@ impl Heartbeat {
         let before = replaces.as_ref().map(|id| (id, &group.members()[id]));
         let (settings, epoch_before) = (self.settings(before.map(|(_, it)| it)), before.map(|(_, it)| it.epoch));
         let conversion = converted.as_ref().map_or(0, ManagedGroup::bytes);
-        let growth = conversion.saturating_sub(known.map_or(0, Group::bytes_beside_offsets))
+        let growth = conversion.saturating_sub(known.map_or(0, Group::bytes_without_offsets))
             + settings.bytes(&self.member).saturating_sub(before.map_or(0, |(id, it)| it.settings.bytes(id)));
         if !group.admits(&settings.subscription, replaces.as_ref())
             || !state.members_may_grow(name, at.user, growth, GROUP_MEMBERS_BYTES_MAX)
@@ -210,7 +210,7 @@ impl Heartbeat {
             group.confirm_epoch(&self.member);
         }
         if self.is_join() {
-            group.answer_or_hold(&self.member, at.waiter, out);
+            group.respond_or_defer(&self.member, at.waiter, out);
             return Ok(None);
         }
         let has_changed = group.reconcile(&self.member, self.owned.as_ref());

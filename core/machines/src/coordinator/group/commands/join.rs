@@ -64,7 +64,7 @@ impl Join {
         out: &mut Replies,
     ) -> Result<Option<ClassicGroup>, Refusal> {
         let (id, instance) = (&self.member, self.profile.instance.as_ref());
-        let said = subscription::parse(&self.profile)
+        let parsed = subscription::parse(&self.profile)
             .filter(|_| &*self.protocol_type == CONSUMER && group.accepts(&self.profile))
             .ok_or(Refusal::InconsistentProtocol)?;
         let replaces = if self.is_new && !group.members().contains_key(id) {
@@ -74,7 +74,7 @@ impl Join {
         } else {
             return Err(Refusal::UnknownMember);
         };
-        let settings = migration::settings(&self.profile, &said);
+        let settings = migration::settings(&self.profile, &parsed);
         if replaces.is_none() && group.members().len() >= self.members_max as usize
             || !group.admits(&settings.subscription, replaces.as_ref())
         {
@@ -88,19 +88,19 @@ impl Join {
             let mut classic = migration::downgrade(group, is_stable.then_some(id), out);
             if is_stable {
                 let joined = Joined { replaced: replaces, ..classic.joined(id) };
-                at.waiter.answer(Ok(GroupReply::Joined(joined)), out);
+                at.waiter.respond(Ok(GroupReply::Joined(joined)), out);
             } else {
-                classic.members.get_mut(id).expect("an admitted member is in the group").place =
+                classic.members.get_mut(id).expect("an admitted member is in the group").step =
                     RebalanceStep::Joined(at.waiter);
             }
             return Ok(Some(classic));
         }
-        let owned = group.owned_by(id, &said.owned);
+        let owned = group.owned_by(id, &parsed.owned);
         if owned.is_empty() {
-            group.answer_or_hold(id, at.waiter, out);
+            group.respond_or_defer(id, at.waiter, out);
         } else {
             group.reconcile(id, Some(&owned));
-            at.waiter.answer(Ok(GroupReply::Joined(migration::joined(id, &group.members()[id]))), out);
+            at.waiter.respond(Ok(GroupReply::Joined(migration::joined(id, &group.members()[id]))), out);
         }
         Ok(None)
     }
@@ -120,25 +120,25 @@ impl Join {
             return match before {
                 Some(before) => self.replace(&before, group, at, out),
                 None => {
-                    self.enter(group, at, out);
+                    self.add_member(group, at, out);
                     Ok(None)
                 }
             };
         }
         group.check_member(&self.member, self.profile.instance.as_ref())?;
-        self.join_again(group, at, out)
+        self.rejoin(group, at, out)
     }
 
-    fn enter(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) {
+    fn add_member(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) {
         if group.phase == Phase::Empty {
             group.protocol_type = self.protocol_type;
         }
         if group.phase != Phase::PreparingRebalance {
             group.prepare_rebalance(out);
         }
-        let place = RebalanceStep::Joined(at.waiter);
+        let step = RebalanceStep::Joined(at.waiter);
         let member =
-            Member { profile: self.profile, place, assignment: Default::default(), active: at.index, silent_ms: 0 };
+            Member { profile: self.profile, step, assignment: Default::default(), active: at.index, silent_ms: 0 };
         group.members.insert(self.member, member);
     }
 
@@ -146,16 +146,15 @@ impl Join {
     fn replace(self, before: &MemberId, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
         let old = group.members.remove(before).expect("the replaced static member is in the group");
         if let Some(waiter) = old.waiter() {
-            waiter.answer(Err(Refusal::FencedInstance), out);
+            waiter.respond(Err(Refusal::FencedInstance), out);
         }
         let id = self.member;
         if group.leader.as_ref() == Some(before) {
             group.leader = Some(id.clone());
         }
-        let place =
+        let step =
             if group.phase == Phase::Stable { RebalanceStep::Assigned } else { RebalanceStep::Joined(at.waiter) };
-        let member =
-            Member { profile: self.profile, place, assignment: old.assignment, active: at.index, silent_ms: 0 };
+        let member = Member { profile: self.profile, step, assignment: old.assignment, active: at.index, silent_ms: 0 };
         group.members.insert(id.clone(), member);
         if group.phase == Phase::Stable && group.choose_protocol() == group.protocol {
             let mut joined = group.joined(&id);
@@ -165,42 +164,42 @@ impl Join {
         if group.phase != Phase::PreparingRebalance {
             // The group leader may be assigning partitions to the old member id right now, so restart the rebalance.
             group.prepare_rebalance(out);
-            group.members.get_mut(&id).expect("the new member was just inserted").place =
+            group.members.get_mut(&id).expect("the new member was just inserted").step =
                 RebalanceStep::Joined(at.waiter);
         }
         Ok(None)
     }
 
-    fn join_again(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
+    fn rejoin(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
         let leads = group.leader.as_ref() == Some(&self.member);
         let member = group.members.get_mut(&self.member).expect("a rejoining member is in the group");
         member.active = at.index;
         let is_same = member.profile.protocols == self.profile.protocols;
         // An unchanged member gets the current generation again: it may have lost the response. The leader of a stable
         // group rejoins in order to trigger a rebalance.
-        let is_told = match group.phase {
+        let responds_now = match group.phase {
             Phase::Empty | Phase::PreparingRebalance => false,
             Phase::CompletingRebalance => is_same,
             Phase::Stable => is_same && !leads,
         };
-        if is_told {
-            if let RebalanceStep::Syncing(waiter) = member.place {
-                waiter.answer(Err(Refusal::RebalanceInProgress), out);
+        if responds_now {
+            if let RebalanceStep::Syncing(waiter) = member.step {
+                waiter.respond(Err(Refusal::RebalanceInProgress), out);
             }
             // A stable group does not wait for this member's SyncGroup request.
-            member.place =
+            member.step =
                 if group.phase == Phase::Stable { RebalanceStep::Assigned } else { RebalanceStep::AwaitingSync };
             return Ok(Some(GroupReply::Joined(group.joined(&self.member))));
         }
-        if let RebalanceStep::Joined(waiter) = member.place {
+        if let RebalanceStep::Joined(waiter) = member.step {
             // The new request supersedes the pending one.
-            waiter.answer(Err(Refusal::RebalanceInProgress), out);
+            waiter.respond(Err(Refusal::RebalanceInProgress), out);
         }
         member.profile = self.profile;
         if group.phase != Phase::PreparingRebalance {
             group.prepare_rebalance(out);
         }
-        group.members.get_mut(&self.member).expect("a rejoining member is in the group").place =
+        group.members.get_mut(&self.member).expect("a rejoining member is in the group").step =
             RebalanceStep::Joined(at.waiter);
         Ok(None)
     }

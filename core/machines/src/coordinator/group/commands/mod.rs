@@ -37,7 +37,7 @@ use kauri_base::{
 };
 pub use leave::{Leave, Leaving};
 pub use record_silence::RecordSilence;
-pub use set_target::{AnswerJoins, SetTarget};
+pub use set_target::{RespondToJoins, SetTarget};
 pub use share::ShareChange;
 pub use sync::Sync;
 pub use transaction::CommitInTransaction;
@@ -71,7 +71,7 @@ record! {
         RecordSilence(RecordSilence) = 14,
         Heartbeat(Heartbeat) = 15,
         SetTarget(SetTarget) = 16,
-        AnswerJoins(AnswerJoins) = 17,
+        RespondToJoins(RespondToJoins) = 17,
         Share(ShareChange) = 24,
         CommitOffsets(CommitOffsets) = 7,
         DeleteOffsets(DeleteOffsets) = 8,
@@ -139,7 +139,7 @@ impl GroupCommand {
                 Err(Refusal::OtherType)
             }
             Action::CommitOffsets(ref commit) | Action::CommitInTransaction(CommitInTransaction { ref commit, .. })
-                if !state.may_grow(&group, at.user, 1) && commit.enlarges(state.get(&group)) =>
+                if !state.may_grow(&group, at.user, 1) && commit.needs_more_memory(state.get(&group)) =>
             {
                 Err(Refusal::OffsetsFull)
             }
@@ -147,14 +147,14 @@ impl GroupCommand {
             Action::Join(action) => action.apply(state.group_or_new(&group, at.user), at, out),
             Action::Heartbeat(action) => action.apply(state, &group, at, out),
             Action::SetTarget(action) => on_group(state, &group, |group| action.apply(group, at, out)),
-            Action::AnswerJoins(action) => on_group(state, &group, |group| action.apply(group, out)),
+            Action::RespondToJoins(action) => on_group(state, &group, |group| action.apply(group, out)),
             Action::CommitOffsets(action) => {
                 action.without_rewinds(state, &group).apply(state.group_or_new(&group, at.user), at)
             }
             Action::CommitInTransaction(action) => action.apply(state, &group, at),
             Action::EndTransaction(marker) => {
                 transaction::end(state, marker, at.now);
-                return at.waiter.answer(Ok(GroupReply::Done), out);
+                return at.waiter.respond(Ok(GroupReply::Done), out);
             }
             Action::DeleteGroup(DeleteGroup) => delete_group::apply(state, &group, at, out),
             Action::Share(action) => action.apply(state, &group, at, out),
@@ -183,7 +183,7 @@ impl GroupCommand {
         }
         state.resized(bytes, state.size_of(&group, only_offsets));
         if let Some(response) = verdict.transpose() {
-            at.waiter.answer(response, out);
+            at.waiter.respond(response, out);
         }
     }
 }

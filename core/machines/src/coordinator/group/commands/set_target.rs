@@ -30,7 +30,7 @@ record! {
 
     /// Responds to held joins whose target takes too long. Those members get their partitions with a later heartbeat.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub struct AnswerJoins;
+    pub struct RespondToJoins;
 }
 
 impl SetTarget {
@@ -46,9 +46,9 @@ impl SetTarget {
     }
 }
 
-impl AnswerJoins {
+impl RespondToJoins {
     pub(super) fn apply(self, group: &mut Group, out: &mut Replies) -> Verdict {
-        group.managed_mut().ok_or(Refusal::OtherType)?.answer_joins(i32::MAX, out);
+        group.managed_mut().ok_or(Refusal::OtherType)?.respond_to_joins(i32::MAX, out);
         Ok(Some(GroupReply::Done))
     }
 }

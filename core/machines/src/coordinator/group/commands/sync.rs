@@ -42,7 +42,9 @@ impl Sync {
 
     fn sync_classic(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
         group.check_generation(self.generation, &self.member, self.instance.as_ref())?;
-        let differs = |said: &Option<Box<str>>, is: Option<&str>| said.as_deref().is_some_and(|said| Some(said) != is);
+        let differs = |claimed: &Option<Box<str>>, actual: Option<&str>| {
+            claimed.as_deref().is_some_and(|claimed| Some(claimed) != actual)
+        };
         // After a downgrade, members know different protocols until they have rejoined.
         let has_other_protocol =
             group.phase != Phase::PreparingRebalance && differs(&self.protocol, group.protocol.as_deref());
@@ -56,11 +58,11 @@ impl Sync {
             Phase::Empty | Phase::PreparingRebalance => return Err(Refusal::RebalanceInProgress),
             Phase::Stable => group.respond_to_sync(&self.member, at.waiter, out),
             Phase::CompletingRebalance => {
-                if let RebalanceStep::Syncing(waiter) = member.place {
+                if let RebalanceStep::Syncing(waiter) = member.step {
                     // The new request supersedes the pending one.
-                    waiter.answer(Err(Refusal::RebalanceInProgress), out);
+                    waiter.respond(Err(Refusal::RebalanceInProgress), out);
                 }
-                member.place = RebalanceStep::Syncing(at.waiter);
+                member.step = RebalanceStep::Syncing(at.waiter);
                 if leads {
                     self.assign(group, out);
                 }
@@ -76,13 +78,13 @@ impl Sync {
             }
         }
         group.phase = Phase::Stable;
-        let asked = |(id, member): (&MemberId, &crate::coordinator::group::member::Member)| match member.place {
+        let syncing = |(id, member): (&MemberId, &crate::coordinator::group::member::Member)| match member.step {
             RebalanceStep::Syncing(waiter) => Some((id.clone(), waiter)),
             RebalanceStep::Away | RebalanceStep::Joined(_) | RebalanceStep::AwaitingSync | RebalanceStep::Assigned => {
                 None
             }
         };
-        let waiting: Vec<_> = group.members.iter().filter_map(asked).collect();
+        let waiting: Vec<_> = group.members.iter().filter_map(syncing).collect();
         for (id, waiter) in waiting {
             group.respond_to_sync(&id, waiter, out);
         }

@@ -74,8 +74,8 @@ fn range(input: &Input<'_>) -> Vec<Partitions> {
         });
         for &(topic, count) in &pool.topics {
             let (mut indexes, count) = ((0..).map(PartitionIndex), count as usize);
-            for (place, member) in members.iter().enumerate().take(count) {
-                let share = count / members.len() + usize::from(place < count % members.len());
+            for (rank, member) in members.iter().enumerate().take(count) {
+                let share = count / members.len() + usize::from(rank < count % members.len());
                 targets[*member].extend(indexes.by_ref().take(share).map(|index| (topic, index)));
             }
         }
@@ -97,10 +97,10 @@ fn uniform(input: &Input<'_>) -> Vec<Partitions> {
         for partition in &member.target {
             if let Some(&(pool, count)) = topics.get(&partition.0)
                 && partition.1.0.cast_unsigned() < count
-                && let Ok(place) = input.pools[pool].members.binary_search(&index)
+                && let Ok(rank) = input.pools[pool].members.binary_search(&index)
                 && kept.insert(*partition)
             {
-                shares[pool][place].push(*partition);
+                shares[pool][rank].push(*partition);
                 loads[index] += 1;
             }
         }
@@ -109,12 +109,12 @@ fn uniform(input: &Input<'_>) -> Vec<Partitions> {
     let mut pools: Vec<_> = input.pools.iter().zip(&mut shares).collect();
     pools.sort_by_key(|(pool, _)| pool.members.len());
     for (pool, shares) in &mut pools {
-        let mut takers = by_load(pool, &loads);
+        let mut recipients = by_load(pool, &loads);
         for partition in pool.partitions().filter(|partition| !kept.contains(partition)) {
-            let (load, place) = takers.pop_first().expect("a pool of topics has a subscriber");
-            shares[place].push(partition);
-            loads[pool.members[place]] += 1;
-            takers.insert((load + 1, place));
+            let (load, rank) = recipients.pop_first().expect("a pool of topics has a subscriber");
+            shares[rank].push(partition);
+            loads[pool.members[rank]] += 1;
+            recipients.insert((load + 1, rank));
         }
         // A member gives its highest partitions first, so that it gives some of each topic.
         shares.iter_mut().for_each(|share| share.sort_by_key(|(topic, index)| (*index, *topic)));
@@ -133,30 +133,30 @@ fn uniform(input: &Input<'_>) -> Vec<Partitions> {
 
 /// The load and the place of each member of a pool.
 fn by_load(pool: &Pool, loads: &[usize]) -> BTreeSet<(usize, usize)> {
-    pool.members.iter().enumerate().map(|(place, member)| (loads[*member], place)).collect()
+    pool.members.iter().enumerate().map(|(rank, member)| (loads[*member], rank)).collect()
 }
 
 /// Moves partitions of one pool from the fullest members to the emptiest. Returns the number of moves.
 fn balance(pool: &Pool, shares: &mut [Vec<Partition>], loads: &mut [usize]) -> usize {
     let least = pool.members.iter().map(|member| loads[*member]).min().unwrap_or(0);
-    let givers = pool.members.iter().enumerate().map(|(place, member)| (loads[*member], place));
-    let mut givers: BTreeSet<_> =
-        givers.filter(|(load, place)| *load > least + 1 && !shares[*place].is_empty()).collect();
-    if givers.is_empty() {
+    let donors = pool.members.iter().enumerate().map(|(rank, member)| (loads[*member], rank));
+    let mut donors: BTreeSet<_> =
+        donors.filter(|(load, rank)| *load > least + 1 && !shares[*rank].is_empty()).collect();
+    if donors.is_empty() {
         return 0;
     }
-    let (mut takers, mut moves) = (by_load(pool, loads), 0);
-    while let Some((most, giver)) = givers.pop_last()
-        && let Some(&(least, taker)) = takers.first().filter(|(least, _)| most > least + 1)
+    let (mut recipients, mut moves) = (by_load(pool, loads), 0);
+    while let Some((most, donor)) = donors.pop_last()
+        && let Some(&(least, recipient)) = recipients.first().filter(|(least, _)| most > least + 1)
     {
-        let partition = shares[giver].pop().expect("the most loaded member has a partition");
-        shares[taker].push(partition);
-        givers.remove(&(least, taker));
-        givers.extend((!shares[giver].is_empty()).then_some((most - 1, giver)));
-        for (place, before, after) in [(giver, most, most - 1), (taker, least, least + 1)] {
-            takers.remove(&(before, place));
-            takers.insert((after, place));
-            loads[pool.members[place]] = after;
+        let partition = shares[donor].pop().expect("the most loaded member has a partition");
+        shares[recipient].push(partition);
+        donors.remove(&(least, recipient));
+        donors.extend((!shares[donor].is_empty()).then_some((most - 1, donor)));
+        for (rank, before, after) in [(donor, most, most - 1), (recipient, least, least + 1)] {
+            recipients.remove(&(before, rank));
+            recipients.insert((after, rank));
+            loads[pool.members[rank]] = after;
         }
         moves += 1;
     }

@@ -39,7 +39,7 @@ record! {
         pub assigned: BTreeMap<Partition, i32>,
         /// The partitions that it was told to give up and may still own, with the same epochs.
         pub revoking: BTreeMap<Partition, i32>,
-        pub held_join: Option<HeldJoin>,
+        pub deferred_join: Option<DeferredJoin>,
         /// The index of the member's last command. An expiry based on an older index is ignored.
         pub active: LogIndex,
         /// How long the member had gone without a heartbeat, as last replicated by the coordinator.
@@ -64,7 +64,7 @@ record! {
 
     /// A join whose response waits for a target that includes the member. The member owns nothing meanwhile.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub struct HeldJoin {
+    pub struct DeferredJoin {
         pub waiter: Waiter,
         /// The group epoch after the join.
         pub epoch: i32,
@@ -84,7 +84,7 @@ impl Settings {
     }
 
     /// Whether the assignor gets the same input from both.
-    pub(in crate::coordinator::group) fn assigns_like(&self, other: &Self) -> bool {
+    pub(in crate::coordinator::group) fn has_same_assignor_input(&self, other: &Self) -> bool {
         // A static member may come back at another address without a rebalance. The leader checks its target again.
         let [own, others] = [self, other].map(|it| it.profile.viewer.as_ref().map(|viewer| &viewer.user));
         self.subscription == other.subscription && own == others && self.assignor == other.assignor
@@ -101,7 +101,7 @@ impl Member {
             target: Partitions::new(),
             assigned: BTreeMap::new(),
             revoking: BTreeMap::new(),
-            held_join: None,
+            deferred_join: None,
             active,
             silent_ms: 0,
         }
@@ -167,10 +167,10 @@ impl Member {
     }
 
     /// The bytes of its partitions and its held join. They include room to reach its target, so that is never refused.
-    pub(super) fn bytes_beside_settings(&self) -> usize {
+    pub(super) fn bytes_without_settings(&self) -> usize {
         let held = self.assigned.len() + self.revoking.len() + self.missing().count();
         self.target.len() * Partition::BYTES_MIN
             + held * HELD_PARTITION_BYTES
-            + self.held_join.map_or(0, |_| HeldJoin::BYTES_MIN)
+            + self.deferred_join.map_or(0, |_| DeferredJoin::BYTES_MIN)
     }
 }

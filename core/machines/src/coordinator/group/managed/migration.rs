@@ -74,11 +74,11 @@ impl ManagedGroup {
 }
 
 /// The settings of a classic member.
-pub(in crate::coordinator::group) fn settings(profile: &Profile, said: &ClassicSubscription<'_>) -> Settings {
-    let subscription = Subscription { names: said.topics.iter().map(|name| (*name).into()).collect(), regex: None };
+pub(in crate::coordinator::group) fn settings(profile: &Profile, parsed: &ClassicSubscription<'_>) -> Settings {
+    let subscription = Subscription { names: parsed.topics.iter().map(|name| (*name).into()).collect(), regex: None };
     Settings {
         profile: profile.clone(),
-        rack: said.rack.map(Into::into),
+        rack: parsed.rack.map(Into::into),
         subscription: Arc::new(subscription),
         assignor: None,
     }
@@ -106,8 +106,8 @@ fn claims<'a>(
     group: &ClassicGroup,
     member: &'a classic::Member,
 ) -> Result<(ClassicSubscription<'a>, NamedPartitions<'a>), Refusal> {
-    let said = subscription::parse(&member.profile).filter(|_| &*group.protocol_type == CONSUMER);
-    said.zip(subscription::parse_assignment(&member.assignment)).ok_or(Refusal::CannotUpgrade)
+    let parsed = subscription::parse(&member.profile).filter(|_| &*group.protocol_type == CONSUMER);
+    parsed.zip(subscription::parse_assignment(&member.assignment)).ok_or(Refusal::CannotUpgrade)
 }
 
 impl ClassicGroup {
@@ -115,9 +115,9 @@ impl ClassicGroup {
     pub fn topics_owned(&self, config: &NodeConfig, image: &MetadataImage) -> Result<TopicIds, Refusal> {
         let (mut ids, mut count) = (TopicIds::new(), 0);
         for member in self.members.values() {
-            let (Ok((said, assigned)), viewer) = (claims(self, member), &member.profile.viewer) else { continue };
+            let (Ok((parsed, assigned)), viewer) = (claims(self, member), &member.profile.viewer) else { continue };
             let of_viewer = ids.entry(viewer.clone()).or_default();
-            for (name, _) in said.owned.into_iter().chain(assigned) {
+            for (name, _) in parsed.owned.into_iter().chain(assigned) {
                 if of_viewer.contains_key(name) {
                     continue;
                 }
@@ -154,10 +154,10 @@ pub(in crate::coordinator::group) fn upgrade(
         Ok::<_, Refusal>(partitions)
     };
     for (id, known) in &classic.members {
-        let (said, assigned) = claims(classic, known)?;
-        let (owned, assigned) = (resolve(&said.owned, &known.profile)?, resolve(&assigned, &known.profile)?);
+        let (parsed, assigned) = claims(classic, known)?;
+        let (owned, assigned) = (resolve(&parsed.owned, &known.profile)?, resolve(&assigned, &known.profile)?);
         let epoch = classic.generation_of(id);
-        let mut member = Member::new(settings(&known.profile, &said), known.active);
+        let mut member = Member::new(settings(&known.profile, &parsed), known.active);
         (member.epoch, member.previous_epoch, member.silent_ms) = (epoch, epoch, known.silent_ms);
         // A member that has rejoined owns what it said. Another one may still be revoking what it was not assigned.
         let has_rejoined = known.has_joined() || classic.phase == Phase::CompletingRebalance;
@@ -180,7 +180,7 @@ pub(in crate::coordinator::group) fn downgrade(
     stable_leader: Option<&MemberId>,
     out: &mut Replies,
 ) -> ClassicGroup {
-    let (phase, place) = match stable_leader {
+    let (phase, step) = match stable_leader {
         Some(_) => (Phase::Stable, RebalanceStep::Assigned),
         None => (Phase::PreparingRebalance, RebalanceStep::Away),
     };
@@ -192,8 +192,8 @@ pub(in crate::coordinator::group) fn downgrade(
         ..ClassicGroup::default()
     };
     for (id, member) in &group.members {
-        if let Some(held) = member.held_join {
-            held.waiter.answer(Err(Refusal::RebalanceInProgress), out);
+        if let Some(held) = member.deferred_join {
+            held.waiter.respond(Err(Refusal::RebalanceInProgress), out);
         }
         if member.epoch != classic.generation {
             classic.epochs.insert(id.clone(), member.epoch);
@@ -203,7 +203,7 @@ pub(in crate::coordinator::group) fn downgrade(
         let assignment = subscription::encode_assignment(&held.collect());
         let Member { active, silent_ms, .. } = *member;
         let profile = member.settings.profile.clone();
-        classic.members.insert(id.clone(), classic::Member { profile, place, assignment, active, silent_ms });
+        classic.members.insert(id.clone(), classic::Member { profile, step, assignment, active, silent_ms });
     }
     classic.protocol = classic.choose_protocol();
     classic

@@ -25,7 +25,7 @@ use kauri_base::{
 
 use self::{
     assignors::Assignor,
-    member::{HELD_PARTITION_BYTES, HeldJoin, Member, Partition, Partitions, Settings, Subscription},
+    member::{DeferredJoin, HELD_PARTITION_BYTES, Member, Partition, Partitions, Settings, Subscription},
 };
 use super::{
     any_group::Session,
@@ -245,14 +245,15 @@ impl ManagedGroup {
 
     pub(super) fn sessions(&self) -> impl Iterator<Item = Session<'_>> {
         self.members.iter().map(|(id, member)| {
-            let must_act = if member.is_classic() { self.must_rejoin(member) } else { !member.revoking.is_empty() };
+            let rebalancing_epoch =
+                if member.is_classic() { self.must_rejoin(member) } else { !member.revoking.is_empty() };
             Session {
                 id,
                 profile: &member.settings.profile,
                 active: member.active,
                 silent_ms: member.silent_ms,
-                waiter: member.held_join.map(|held| held.waiter),
-                must_act: must_act.then_some(member.epoch),
+                waiter: member.deferred_join.map(|held| held.waiter),
+                rebalancing_epoch: rebalancing_epoch.then_some(member.epoch),
             }
         })
     }
@@ -270,7 +271,7 @@ impl ManagedGroup {
             for member in self.members.values_mut() {
                 (member.epoch, member.previous_epoch) = (0, 0);
                 member.assigned.values_mut().chain(member.revoking.values_mut()).for_each(|since| *since = 1);
-                member.held_join.iter_mut().for_each(|held| held.epoch = 1);
+                member.deferred_join.iter_mut().for_each(|held| held.epoch = 1);
             }
         }
         self.header.epoch += 1;
@@ -286,15 +287,15 @@ impl ManagedGroup {
         index: LogIndex,
         out: &mut Replies,
     ) {
-        let is_changed = replaces.is_none_or(|known| !self.members[known].settings.assigns_like(&settings));
+        let is_changed = replaces.is_none_or(|known| !self.members[known].settings.has_same_assignor_input(&settings));
         if is_changed {
             self.raise_epoch();
         }
         let Some(known) = replaces else { return self.insert(id.clone(), Member::new(settings, index)) };
         let has_moved = self.members[known].settings.profile.viewer != settings.profile.viewer;
         let mut member = Member { settings, is_away: false, active: index, silent_ms: 0, ..self.delete(known) };
-        if let Some(held) = member.held_join.take() {
-            held.waiter.answer(Err(if known == id { Refusal::Retry } else { Refusal::FencedInstance }), out);
+        if let Some(held) = member.deferred_join.take() {
+            held.waiter.respond(Err(if known == id { Refusal::Retry } else { Refusal::FencedInstance }), out);
         }
         if known != id || has_moved {
             self.header.base = index;
@@ -324,27 +325,28 @@ impl ManagedGroup {
     }
 
     /// Responds to the join of a member that owns nothing, as soon as the target includes the member.
-    pub(super) fn answer_or_hold(&mut self, id: &MemberId, waiter: Waiter, out: &mut Replies) {
+    pub(super) fn respond_or_defer(&mut self, id: &MemberId, waiter: Waiter, out: &mut Replies) {
         if self.is_target_stale() {
-            let member = Member { held_join: Some(HeldJoin { waiter, epoch: self.header.epoch }), ..self.take(id) };
+            let member =
+                Member { deferred_join: Some(DeferredJoin { waiter, epoch: self.header.epoch }), ..self.take(id) };
             self.put(id.clone(), member);
         } else {
-            self.answer_join(id, waiter, out);
+            self.respond_to_join(id, waiter, out);
         }
     }
 
     /// Responds to the held joins that raised the group epoch to at most `epoch`.
-    pub(super) fn answer_joins(&mut self, epoch: i32, out: &mut Replies) {
-        let held = self.members.iter().filter_map(|(id, member)| Some((id, member.held_join?)));
+    pub(super) fn respond_to_joins(&mut self, epoch: i32, out: &mut Replies) {
+        let held = self.members.iter().filter_map(|(id, member)| Some((id, member.deferred_join?)));
         let due: Vec<_> = held.filter(|(_, held)| held.epoch <= epoch).map(|(id, held)| (id.clone(), held)).collect();
         for (id, held) in due {
-            let member = Member { held_join: None, ..self.take(&id) };
+            let member = Member { deferred_join: None, ..self.take(&id) };
             self.put(id.clone(), member);
-            self.answer_join(&id, held.waiter, out);
+            self.respond_to_join(&id, held.waiter, out);
         }
     }
 
-    fn answer_join(&mut self, id: &MemberId, waiter: Waiter, out: &mut Replies) {
+    fn respond_to_join(&mut self, id: &MemberId, waiter: Waiter, out: &mut Replies) {
         self.reconcile(id, Some(&Partitions::new()));
         let member = &self.members[id];
         let reply = if member.is_classic() {
@@ -352,14 +354,14 @@ impl ManagedGroup {
         } else {
             GroupReply::Member(Membership { epoch: member.epoch, assignment: Some(member.assignment()) })
         };
-        waiter.answer(Ok(reply), out);
+        waiter.respond(Ok(reply), out);
     }
 
     /// A static member leaves. Its successor gets its partitions, unless its session ends first.
     pub(super) fn suspend(&mut self, id: &MemberId, index: LogIndex, out: &mut Replies) {
         let mut member = Member { is_away: true, active: index, ..self.take(id) };
-        if let Some(held) = member.held_join.take() {
-            held.waiter.answer(Err(Refusal::UnknownMember), out);
+        if let Some(held) = member.deferred_join.take() {
+            held.waiter.respond(Err(Refusal::UnknownMember), out);
         }
         self.put(id.clone(), member);
         self.reconcile(id, Some(&Partitions::new()));
@@ -367,8 +369,8 @@ impl ManagedGroup {
 
     /// Removes a member, which frees its partitions.
     pub(super) fn remove(&mut self, id: &MemberId, out: &mut Replies) {
-        if let Some(held) = self.delete(id).held_join {
-            held.waiter.answer(Err(Refusal::UnknownMember), out);
+        if let Some(held) = self.delete(id).deferred_join {
+            held.waiter.respond(Err(Refusal::UnknownMember), out);
         }
         self.raise_epoch();
         if self.members.is_empty() {
@@ -380,10 +382,10 @@ impl ManagedGroup {
     /// Removes the members whose joins are held and who subscribe to a topic that has no room for the group.
     pub(super) fn refuse_joins(&mut self, topic: &str, out: &mut Replies) {
         let held = self.members.iter().filter(|(_, member)| member.settings.subscription.names.contains(topic));
-        let held: Vec<_> = held.filter_map(|(id, member)| Some((id.clone(), member.held_join?))).collect();
+        let held: Vec<_> = held.filter_map(|(id, member)| Some((id.clone(), member.deferred_join?))).collect();
         for (id, held) in held {
-            held.waiter.answer(Err(Refusal::GroupFull), out);
-            let member = Member { held_join: None, ..self.take(&id) };
+            held.waiter.respond(Err(Refusal::GroupFull), out);
+            let member = Member { deferred_join: None, ..self.take(&id) };
             self.put(id.clone(), member);
             self.remove(&id, out);
         }
@@ -437,7 +439,7 @@ impl ManagedGroup {
         if let Some(topics) = topics.or_else(kept) {
             self.set_topics(topics);
         }
-        self.answer_joins(target_epoch, out);
+        self.respond_to_joins(target_epoch, out);
     }
 
     fn target_topics(&self) -> Topics {
@@ -477,7 +479,7 @@ impl ManagedGroup {
 
     fn delete(&mut self, id: &MemberId) -> Member {
         let member = self.take(id);
-        if count_down(&mut self.subscriptions, Arc::clone(&member.settings.subscription)) == 0 {
+        if decrement(&mut self.subscriptions, Arc::clone(&member.settings.subscription)) == 0 {
             self.names -= member.settings.subscription.names.len();
         }
         if let Some(instance) = &member.settings.profile.instance {
@@ -491,14 +493,14 @@ impl ManagedGroup {
     /// Takes a member out for a change that leaves its settings as they are.
     fn take(&mut self, id: &MemberId) -> Member {
         let member = self.members.remove(id).expect("the member to remove is in the group");
-        member.held().for_each(|(partition, _)| _ = count_down(&mut self.holders, *partition));
-        self.bytes -= member.bytes_beside_settings();
+        member.held().for_each(|(partition, _)| _ = decrement(&mut self.holders, *partition));
+        self.bytes -= member.bytes_without_settings();
         member
     }
 
     fn put(&mut self, id: MemberId, member: Member) {
         member.held().for_each(|(partition, _)| *self.holders.entry(*partition).or_default() += 1);
-        self.bytes += member.bytes_beside_settings();
+        self.bytes += member.bytes_without_settings();
         assert!(self.members.insert(id, member).is_none(), "a member is removed before it is reinserted");
     }
 
@@ -544,7 +546,7 @@ fn topic_bytes(topic: &AssignedTopic) -> usize {
 }
 
 /// Returns the new count.
-fn count_down<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) -> usize {
+fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) -> usize {
     let Entry::Occupied(mut count) = counts.entry(key) else { unreachable!("a key that is decremented has a count") };
     *count.get_mut() -= 1;
     if *count.get() == 0 { count.remove() } else { *count.get() }

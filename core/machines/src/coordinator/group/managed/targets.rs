@@ -33,7 +33,7 @@ use crate::{
             names::GroupName,
             share,
             state::GroupsState,
-            timers::REPEAT,
+            timers::RETRY_INTERVAL,
         },
         pace::TURN_NANOS,
     },
@@ -51,7 +51,7 @@ const INITIALIZATION_WAIT: Duration = Duration::from_millis(400);
 
 #[derive(Debug, Default)]
 pub(in crate::coordinator::group) struct Targets {
-    groups: BTreeMap<GroupName, Watched>,
+    groups: BTreeMap<GroupName, TrackedGroup>,
     /// When to look at each group. A group may be listed more than once.
     due: BTreeSet<(Monotonic, GroupName)>,
     /// Owners take turns, so that the costly expressions of one delay no other.
@@ -68,7 +68,7 @@ struct Queue {
 }
 
 #[derive(Debug, Default)]
-struct Watched {
+struct TrackedGroup {
     /// The base at which the target was found to be current, or is being checked, since the last change of topics.
     checked: Option<LogIndex>,
     is_queued: bool,
@@ -87,8 +87,8 @@ impl Targets {
     }
 
     pub(in crate::coordinator::group) fn topics_changed(&mut self, now: Monotonic) {
-        for (name, watched) in self.groups.iter_mut().filter(|(_, watched)| watched.checked.is_some()) {
-            watched.checked = None;
+        for (name, tracked) in self.groups.iter_mut().filter(|(_, tracked)| tracked.checked.is_some()) {
+            tracked.checked = None;
             self.due.insert((now, name.clone()));
         }
     }
@@ -143,31 +143,31 @@ impl Targets {
         name: &GroupName,
     ) -> Option<&'a Group> {
         let now = context.now.monotonic;
-        if self.groups.get(name).is_some_and(|watched| watched.is_queued) {
+        if self.groups.get(name).is_some_and(|tracked| tracked.is_queued) {
             return None;
         }
         let Some(group) = active(state, name) else {
             self.groups.remove(name);
             return None;
         };
-        let (watched, header) = (self.groups.entry(name.clone()).or_default(), members(group).header);
-        if watched.checked == Some(header.base) && !members(group).is_target_stale() {
+        let (tracked, header) = (self.groups.entry(name.clone()).or_default(), members(group).header);
+        if tracked.checked == Some(header.base) && !members(group).is_target_stale() {
             return None;
         }
         let lags = context.image.version() < header.metadata_version;
-        watched.lags_since = lags.then(|| watched.lags_since.unwrap_or(now));
-        if watched.not_before <= now {
-            if watched.lags_since.is_some_and(|since| now < since + METADATA_WAIT) {
-                watched.not_before = now + METADATA_RETRY;
+        tracked.lags_since = lags.then(|| tracked.lags_since.unwrap_or(now));
+        if tracked.not_before <= now {
+            if tracked.lags_since.is_some_and(|since| now < since + METADATA_WAIT) {
+                tracked.not_before = now + METADATA_RETRY;
             } else if context.has_full_disk {
-                watched.not_before = now + REPEAT;
+                tracked.not_before = now + RETRY_INTERVAL;
             }
         }
-        let in_flight = watched.proposed.filter(|(base, _)| *base == header.base).map(|(_, at)| at + REPEAT);
+        let in_flight = tracked.proposed.filter(|(base, _)| *base == header.base).map(|(_, at)| at + RETRY_INTERVAL);
         let is_unready = group.share().is_some_and(|share| !share.unready_topics(context.image).is_empty());
-        watched.unready_since = is_unready.then(|| watched.unready_since.unwrap_or(now));
-        let initialized = watched.unready_since.map(|since| since + INITIALIZATION_WAIT);
-        let due = watched.not_before.max(in_flight.max(initialized).unwrap_or_default());
+        tracked.unready_since = is_unready.then(|| tracked.unready_since.unwrap_or(now));
+        let initialized = tracked.unready_since.map(|since| since + INITIALIZATION_WAIT);
+        let due = tracked.not_before.max(in_flight.max(initialized).unwrap_or_default());
         if now < due {
             self.due.insert((due, name.clone()));
             return None;
@@ -184,11 +184,11 @@ impl Targets {
         nanos: &mut usize,
     ) -> Option<GroupCommand> {
         let name = queue.groups.front()?.clone();
-        let watched = self.groups.get_mut(&name).expect("a queued group is tracked");
+        let tracked = self.groups.get_mut(&name).expect("a queued group is tracked");
         let mut target = None;
         if let Some(group) = active(state, &name) {
             let resolver = queue.resolver.get_or_insert_with(|| {
-                watched.checked = Some(members(group).header.base);
+                tracked.checked = Some(members(group).header.base);
                 Resolver::new(context.image, members(group))
             });
             if !resolver.advance(members(group), context.config, nanos) {
@@ -201,7 +201,7 @@ impl Targets {
                 target = compute(group, context.config, &resolver.image, Some(resolver), nanos);
             }
         }
-        (watched.is_queued, queue.resolver) = (false, None);
+        (tracked.is_queued, queue.resolver) = (false, None);
         queue.groups.pop_front();
         self.due.insert((context.now.monotonic, name.clone()));
         self.propose(context, state, name, target?)
@@ -216,11 +216,11 @@ impl Targets {
         target: SetTarget,
     ) -> Option<GroupCommand> {
         let (now, group) = (context.now.monotonic, state.get(&name)?);
-        let watched = self.groups.entry(name.clone()).or_default();
+        let tracked = self.groups.entry(name.clone()).or_default();
         // Check again afterwards, because apply may ignore the command.
-        (watched.checked, watched.proposed) = (None, Some((target.base, now)));
-        watched.not_before = now + assignment_interval(context.image, &name, group);
-        self.due.insert((now + REPEAT, name.clone()));
+        (tracked.checked, tracked.proposed) = (None, Some((target.base, now)));
+        tracked.not_before = now + assignment_interval(context.image, &name, group);
+        self.due.insert((now + RETRY_INTERVAL, name.clone()));
         let has_room = target.has_room(state, &name) && context.has_memory(group.owner, members(group).growth(&target));
         has_room.then(|| GroupCommand { group: name, user: None, action: Action::SetTarget(target) })
     }

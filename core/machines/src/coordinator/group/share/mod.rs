@@ -236,7 +236,7 @@ impl ShareGroup {
     /// Responds to a request as soon as no change is pending.
     pub(super) fn hold(&mut self, waiter: Waiter, out: &mut Replies) {
         if self.waiters.len() == WAITERS_MAX {
-            self.waiters.remove(0).answer(Err(Refusal::Retry), out);
+            self.waiters.remove(0).respond(Err(Refusal::Retry), out);
         }
         self.waiters.push(waiter);
         self.finish_changes(out);
@@ -246,7 +246,7 @@ impl ShareGroup {
     pub(super) fn finish_changes(&mut self, out: &mut Replies) {
         if self.pending.is_empty() {
             self.topics.retain(|_, topic| topic.partitions.iter().any(|(_, confirmed)| confirmed.is_some()));
-            self.waiters.drain(..).for_each(|waiter| waiter.answer(Ok(GroupReply::Done), out));
+            self.waiters.drain(..).for_each(|waiter| waiter.respond(Ok(GroupReply::Done), out));
         }
     }
 

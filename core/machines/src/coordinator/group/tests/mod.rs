@@ -31,7 +31,7 @@ struct Coordinator {
     state: GroupsState,
     index: u64,
     /// Responses by token. The token is the index of the request's entry.
-    answers: BTreeMap<u64, GroupResponse>,
+    responses: BTreeMap<u64, GroupResponse>,
     /// The user who sends the commands.
     user: Option<UserId>,
 }
@@ -43,7 +43,7 @@ impl Coordinator {
     }
 
     /// Applies a command, and returns the token of its response.
-    fn ask(&mut self, action: Action) -> u64 {
+    fn submit(&mut self, action: Action) -> u64 {
         self.index += 1;
         let mut batch = Batch::default();
         batch.push(WaiterToken(self.index), &GroupCommand { group: Self::name(), user: self.user, action });
@@ -58,7 +58,7 @@ impl Coordinator {
         let mut out = Default::default();
         self.state.apply(&entry, &mut out);
         for response in out.responses {
-            let before = self.answers.insert(response.token.0, response.response);
+            let before = self.responses.insert(response.token.0, response.response);
             assert_eq!(before, None, "a request gets only one response");
         }
         for (_, group) in self.state.iter() {
@@ -74,20 +74,20 @@ impl Coordinator {
         self.index
     }
 
-    fn answer(&mut self, action: Action) -> GroupResponse {
-        let token = self.ask(action);
-        self.answers.remove(&token).expect("the command gets an immediate response")
+    fn execute(&mut self, action: Action) -> GroupResponse {
+        let token = self.submit(action);
+        self.responses.remove(&token).expect("the command gets an immediate response")
     }
 
     fn joined(&mut self, token: u64) -> Joined {
-        match self.answers.remove(&token) {
+        match self.responses.remove(&token) {
             Some(Ok(GroupReply::Joined(joined))) => joined,
             other => panic!("expected Joined, got {other:?}"),
         }
     }
 
     fn assigned(&mut self, token: u64) -> Bytes {
-        match self.answers.remove(&token) {
+        match self.responses.remove(&token) {
             Some(Ok(GroupReply::Assigned(Assigned { assignment, .. }))) => assignment,
             other => panic!("expected Assigned, got {other:?}"),
         }
@@ -105,7 +105,7 @@ impl Coordinator {
     fn stable(members: &[&str]) -> Self {
         let mut this = Self::default();
         for member in members {
-            this.ask(join(member, true));
+            this.submit(join(member, true));
         }
         this.complete();
         this.settle(members);
@@ -114,17 +114,17 @@ impl Coordinator {
 
     fn complete(&mut self) {
         let generation = self.group().generation();
-        self.answer(Action::CompleteJoin(CompleteJoin { generation })).unwrap();
+        self.execute(Action::CompleteJoin(CompleteJoin { generation })).unwrap();
     }
 
     /// Sends SyncGroup for all members, the leader last.
     fn settle(&mut self, members: &[&str]) {
         let generation = self.group().generation();
         for member in members.iter().rev() {
-            self.ask(Action::Sync(sync(member, generation, members)));
+            self.submit(Action::Sync(sync(member, generation, members)));
         }
         assert_eq!(self.group().phase(), Phase::Stable);
-        self.answers.clear();
+        self.responses.clear();
     }
 }
 
@@ -198,9 +198,9 @@ fn leave(member: &str) -> Action {
 #[test]
 fn members_join_and_receive_the_leaders_assignments() {
     let mut group = Coordinator::default();
-    let a = group.ask(join("a", true));
-    let b = group.ask(join("b", true));
-    assert!(group.answers.is_empty(), "the first rebalance waits for more members");
+    let a = group.submit(join("a", true));
+    let b = group.submit(join("b", true));
+    assert!(group.responses.is_empty(), "the first rebalance waits for more members");
     assert!(group.group().is_first_generation() && group.group().has_all_joined());
     group.complete();
     let (a, b) = (group.joined(a), group.joined(b));
@@ -208,11 +208,11 @@ fn members_join_and_receive_the_leaders_assignments() {
     assert_eq!(a.members.iter().map(|member| &member.id).collect::<Vec<_>>(), [&id("a"), &id("b")]);
     assert_eq!((b.generation, b.leader, b.members.len()), (1, id("a"), 0));
 
-    let b = group.ask(Action::Sync(sync("b", 1, &["a", "b"])));
-    assert!(group.answers.is_empty(), "nothing is assigned yet");
-    let a = group.ask(Action::Sync(sync("a", 1, &["a", "b"])));
+    let b = group.submit(Action::Sync(sync("b", 1, &["a", "b"])));
+    assert!(group.responses.is_empty(), "nothing is assigned yet");
+    let a = group.submit(Action::Sync(sync("a", 1, &["a", "b"])));
     assert_eq!((group.assigned(a), group.assigned(b)), (Bytes::from("a"), Bytes::from("b")));
-    let again = group.ask(Action::Sync(sync("b", 1, &["a", "b"])));
+    let again = group.submit(Action::Sync(sync("b", 1, &["a", "b"])));
     assert_eq!(group.assigned(again), "b", "a retried sync gets the same assignment");
 }
 
@@ -220,10 +220,10 @@ fn members_join_and_receive_the_leaders_assignments() {
 fn a_new_member_triggers_a_rebalance() {
     let mut group = Coordinator::stable(&["a", "b"]);
     assert_eq!(group.group().heartbeat(1, &id("b"), None), Ok(()));
-    let c = group.ask(join("c", true));
+    let c = group.submit(join("c", true));
     assert_eq!(group.group().heartbeat(1, &id("b"), None), Err(Refusal::RebalanceInProgress));
     assert!(!group.group().is_first_generation(), "the initial rebalance delay is over");
-    group.ask(join("a", false));
+    group.submit(join("a", false));
     group.complete();
     assert_eq!(group.joined(c).generation, 2);
     assert_eq!(group.group().heartbeat(1, &id("b"), None), Err(Refusal::UnknownMember), "the late member is removed");
@@ -233,29 +233,29 @@ fn a_new_member_triggers_a_rebalance() {
 #[test]
 fn a_retried_join_gets_the_same_generation() {
     let mut group = Coordinator::default();
-    group.ask(join("a", true));
-    group.ask(join("b", true));
+    group.submit(join("a", true));
+    group.submit(join("b", true));
     group.complete();
     for member in ["a", "b"] {
-        let again = group.ask(join(member, false));
+        let again = group.submit(join(member, false));
         assert_eq!(group.joined(again).generation, 1);
     }
-    group.answers.clear();
+    group.responses.clear();
     group.settle(&["a", "b"]);
-    let follower = group.ask(join("b", false));
+    let follower = group.submit(join("b", false));
     assert_eq!(group.joined(follower).generation, 1, "an unchanged rejoin keeps the generation");
-    group.answer(Action::ExpireSync(ExpireSync { generation: 1 })).unwrap();
+    group.execute(Action::ExpireSync(ExpireSync { generation: 1 })).unwrap();
     assert_eq!(group.group().members().len(), 2, "the retry adds no member");
-    group.ask(join("a", false));
+    group.submit(join("a", false));
     assert_eq!(group.group().phase(), Phase::PreparingRebalance, "the leader's rejoin starts a rebalance");
 }
 
 #[test]
 fn a_changed_subscription_triggers_a_rebalance() {
     let mut group = Coordinator::stable(&["a", "b"]);
-    group.ask(Action::Join(join_as("b", false, None, &[("range", "returns")])));
+    group.submit(Action::Join(join_as("b", false, None, &[("range", "returns")])));
     assert_eq!(group.group().phase(), Phase::PreparingRebalance);
-    let foreign = group.answer(Action::Join(join_as("c", true, None, &[("sticky", "orders")])));
+    let foreign = group.execute(Action::Join(join_as("c", true, None, &[("sticky", "orders")])));
     assert_eq!(foreign, Err(Refusal::InconsistentProtocol));
 }
 
@@ -267,7 +267,7 @@ fn the_most_preferred_common_protocol_is_chosen() {
         ("b", [("sticky", ""), ("range", ""), ("b's own", "")]),
         ("c", [("c's own", ""), ("sticky", ""), ("range", "")]),
     ] {
-        group.ask(Action::Join(join_as(member, true, None, &protocols)));
+        group.submit(Action::Join(join_as(member, true, None, &protocols)));
     }
     group.complete();
     assert_eq!(group.group().protocol(), Some("sticky"));
@@ -276,33 +276,33 @@ fn the_most_preferred_common_protocol_is_chosen() {
 #[test]
 fn a_static_member_rejoins_without_a_rebalance() {
     let mut group = Coordinator::default();
-    group.ask(Action::Join(join_as("s-1", true, Some("s"), &[("range", "orders")])));
-    group.ask(join("t", true));
+    group.submit(Action::Join(join_as("s-1", true, Some("s"), &[("range", "orders")])));
+    group.submit(join("t", true));
     group.complete();
     group.settle(&["s-1", "t"]);
-    let back = group.ask(Action::Join(join_as("s-2", true, Some("s"), &[("range", "orders")])));
+    let back = group.submit(Action::Join(join_as("s-2", true, Some("s"), &[("range", "orders")])));
     let joined = group.joined(back);
     assert_eq!((joined.generation, &joined.leader, joined.replaced), (1, &id("s-2"), Some(id("s-1"))));
     let instance = InstanceId::new("s");
     assert_eq!(group.group().heartbeat(1, &id("s-1"), Some(&instance)), Err(Refusal::FencedInstance));
     assert_eq!(group.group().heartbeat(1, &id("s-2"), Some(&instance)), Ok(()));
     assert_eq!(group.group().heartbeat(1, &id("t"), None), Ok(()));
-    let sync = group.ask(Action::Sync(Sync { instance: Some(instance), ..sync("s-2", 1, &["x"]) }));
+    let sync = group.submit(Action::Sync(Sync { instance: Some(instance), ..sync("s-2", 1, &["x"]) }));
     assert_eq!(group.assigned(sync), "s-1", "the static member keeps its assignment");
 }
 
 #[test]
-fn a_static_member_that_is_away_keeps_its_place_in_the_next_generation() {
+fn an_absent_static_member_stays_in_the_next_generation() {
     let mut group = Coordinator::default();
-    group.ask(Action::Join(join_as("s-1", true, Some("s"), &[("range", "orders")])));
-    group.ask(join("t", true));
+    group.submit(Action::Join(join_as("s-1", true, Some("s"), &[("range", "orders")])));
+    group.submit(join("t", true));
     group.complete();
     group.settle(&["s-1", "t"]);
-    let t = group.ask(Action::Join(join_as("t", false, None, &[("range", "returns")])));
+    let t = group.submit(Action::Join(join_as("t", false, None, &[("range", "returns")])));
     group.complete();
     let t = group.joined(t);
     assert_eq!((t.leader, t.members.len()), (id("t"), 2));
-    group.answer(Action::ExpireSync(ExpireSync { generation: 2 })).unwrap();
+    group.execute(Action::ExpireSync(ExpireSync { generation: 2 })).unwrap();
     assert!(group.group().members().contains_key(&id("s-1")), "an absent static member need not sync");
     assert!(!group.group().members().contains_key(&id("t")), "a member that joined but did not sync expires");
 }
@@ -310,43 +310,47 @@ fn a_static_member_that_is_away_keeps_its_place_in_the_next_generation() {
 #[test]
 fn only_members_of_the_present_generation_commit() {
     let mut group = Coordinator::stable(&["a", "b"]);
-    assert_eq!(group.answer(commit(Some("a"), 1, 10)), Ok(GroupReply::Done));
-    assert_eq!(group.answer(commit(Some("a"), 0, 11)), Err(Refusal::IllegalGeneration));
-    assert_eq!(group.answer(commit(Some("x"), 1, 12)), Err(Refusal::UnknownMember));
-    assert_eq!(group.answer(commit(None, -1, 13)), Err(Refusal::UnknownMember), "only members may commit offsets");
+    assert_eq!(group.execute(commit(Some("a"), 1, 10)), Ok(GroupReply::Done));
+    assert_eq!(group.execute(commit(Some("a"), 0, 11)), Err(Refusal::IllegalGeneration));
+    assert_eq!(group.execute(commit(Some("x"), 1, 12)), Err(Refusal::UnknownMember));
+    assert_eq!(group.execute(commit(None, -1, 13)), Err(Refusal::UnknownMember), "only members may commit offsets");
     assert_eq!(committed(&group), Some(10));
 
-    group.ask(join("a", false));
-    assert_eq!(group.answer(commit(Some("b"), 1, 14)), Ok(GroupReply::Done), "commits work before the join phase ends");
-    group.ask(join("b", false));
+    group.submit(join("a", false));
+    assert_eq!(
+        group.execute(commit(Some("b"), 1, 14)),
+        Ok(GroupReply::Done),
+        "commits work before the join phase ends"
+    );
+    group.submit(join("b", false));
     group.complete();
-    assert_eq!(group.answer(commit(Some("b"), 1, 15)), Err(Refusal::IllegalGeneration));
-    assert_eq!(group.answer(commit(Some("b"), 2, 16)), Err(Refusal::RebalanceInProgress));
+    assert_eq!(group.execute(commit(Some("b"), 1, 15)), Err(Refusal::IllegalGeneration));
+    assert_eq!(group.execute(commit(Some("b"), 2, 16)), Err(Refusal::RebalanceInProgress));
     assert_eq!(committed(&group), Some(14));
 }
 
 #[test]
 fn clients_without_membership_can_commit_offsets() {
     let mut group = Coordinator::default();
-    assert_eq!(group.answer(commit(Some("a"), 3, 1)), Err(Refusal::UnknownMember));
+    assert_eq!(group.execute(commit(Some("a"), 3, 1)), Err(Refusal::UnknownMember));
     assert!(group.state.get(&Coordinator::name()).is_none(), "a refused request leaves nothing behind");
-    assert_eq!(group.answer(commit(None, -1, 5)), Ok(GroupReply::Done));
+    assert_eq!(group.execute(commit(None, -1, 5)), Ok(GroupReply::Done));
     assert_eq!(committed(&group), Some(5));
-    assert_eq!(group.answer(Action::DeleteGroup(DeleteGroup)), Ok(GroupReply::Done));
+    assert_eq!(group.execute(Action::DeleteGroup(DeleteGroup)), Ok(GroupReply::Done));
     assert_eq!(committed(&group), None);
-    assert_eq!(group.answer(Action::DeleteGroup(DeleteGroup)), Err(Refusal::GroupNotFound));
+    assert_eq!(group.execute(Action::DeleteGroup(DeleteGroup)), Err(Refusal::GroupNotFound));
 }
 
 #[test]
 fn a_group_is_empty_as_soon_as_its_last_member_leaves() {
     let mut group = Coordinator::stable(&["a", "b"]);
-    group.answer(commit(Some("a"), 1, 10)).unwrap();
-    assert_eq!(group.answer(Action::DeleteGroup(DeleteGroup)), Err(Refusal::NotEmpty));
-    assert_eq!(group.answer(leave("x")), Ok(GroupReply::Each(vec![Err(Refusal::UnknownMember)])));
-    assert_eq!(group.answer(leave("a")), Ok(GroupReply::Each(vec![Ok(())])));
-    assert_eq!(group.answer(leave("b")), Ok(GroupReply::Each(vec![Ok(())])));
+    group.execute(commit(Some("a"), 1, 10)).unwrap();
+    assert_eq!(group.execute(Action::DeleteGroup(DeleteGroup)), Err(Refusal::NotEmpty));
+    assert_eq!(group.execute(leave("x")), Ok(GroupReply::Each(vec![Err(Refusal::UnknownMember)])));
+    assert_eq!(group.execute(leave("a")), Ok(GroupReply::Each(vec![Ok(())])));
+    assert_eq!(group.execute(leave("b")), Ok(GroupReply::Each(vec![Ok(())])));
     assert_eq!((group.group().phase(), group.group().generation()), (Phase::Empty, 2));
-    assert_eq!(group.answer(commit(None, -1, 3)), Ok(GroupReply::Done), "an empty group's offsets can be reset");
+    assert_eq!(group.execute(commit(None, -1, 3)), Ok(GroupReply::Done), "an empty group's offsets can be reset");
     assert_eq!(committed(&group), Some(3));
 }
 
@@ -354,16 +358,16 @@ fn a_group_is_empty_as_soon_as_its_last_member_leaves() {
 #[test]
 fn the_smallest_group_is_restored() {
     let mut group = Coordinator::default();
-    group.ask(Action::Join(Join { protocol_type: "x".into(), ..join_as("a", true, None, &[("y", "")]) }));
-    group.answer(leave("a")).unwrap();
+    group.submit(Action::Join(Join { protocol_type: "x".into(), ..join_as("a", true, None, &[("y", "")]) }));
+    group.execute(leave("a")).unwrap();
     assert_eq!(group.group().phase(), Phase::Empty);
 }
 
 #[test]
 fn a_rebalance_that_nobody_joins_ends_the_group() {
     let mut group = Coordinator::stable(&["a", "b"]);
-    group.ask(Action::Join(join_as("s", true, Some("s"), &[("range", "orders")])));
-    group.answer(leave("s")).unwrap();
+    group.submit(Action::Join(join_as("s", true, Some("s"), &[("range", "orders")])));
+    group.execute(leave("s")).unwrap();
     group.complete();
     assert_eq!((group.group().phase(), group.group().generation()), (Phase::Empty, 2));
 }
@@ -372,12 +376,12 @@ fn a_rebalance_that_nobody_joins_ends_the_group() {
 fn a_later_command_cancels_a_members_expiry() {
     let mut group = Coordinator::stable(&["a", "b"]);
     let seen = group.group().members()[&id("b")].active;
-    group.answer(commit(Some("b"), 1, 10)).unwrap();
+    group.execute(commit(Some("b"), 1, 10)).unwrap();
     let expire = |active| Action::ExpireMember(ExpireMember { member: id("b"), active });
-    group.answer(expire(seen)).unwrap();
+    group.execute(expire(seen)).unwrap();
     assert_eq!(group.group().phase(), Phase::Stable);
     let seen = group.group().members()[&id("b")].active;
-    group.answer(expire(seen)).unwrap();
+    group.execute(expire(seen)).unwrap();
     assert!(!group.group().members().contains_key(&id("b")));
     assert_eq!(group.group().phase(), Phase::PreparingRebalance, "removing a member starts a rebalance");
 }
@@ -385,53 +389,53 @@ fn a_later_command_cancels_a_members_expiry() {
 #[test]
 fn a_full_group_refuses_new_members() {
     let mut group = Coordinator::stable(&["a", "b", "c"]);
-    assert_eq!(group.answer(join("d", true)), Err(Refusal::GroupFull));
+    assert_eq!(group.execute(join("d", true)), Err(Refusal::GroupFull));
     assert_eq!(group.group().phase(), Phase::Stable);
     let lowered =
         |member| Action::Join(Join { members_max: 2, ..join_as(member, false, None, &[("range", "orders")]) });
-    group.ask(lowered("a"));
-    group.ask(lowered("b"));
-    assert_eq!(group.answer(lowered("c")), Err(Refusal::GroupFull), "a lowered member limit applies");
+    group.submit(lowered("a"));
+    group.submit(lowered("b"));
+    assert_eq!(group.execute(lowered("c")), Err(Refusal::GroupFull), "a lowered member limit applies");
     assert!(group.group().has_all_joined());
 }
 
 #[test]
 fn offsets_of_a_subscribed_topic_are_not_deleted() {
     let mut group = Coordinator::stable(&["a"]);
-    group.answer(commit(Some("a"), 1, 10)).unwrap();
+    group.execute(commit(Some("a"), 1, 10)).unwrap();
     let delete =
         |topic: &str| Action::DeleteOffsets(DeleteOffsets { topics: vec![(topic.into(), vec![PartitionIndex(0)])] });
-    assert_eq!(group.answer(delete("orders")), Ok(GroupReply::Each(vec![Err(Refusal::Subscribed)])));
-    assert_eq!(group.answer(delete("returns")), Ok(GroupReply::Each(vec![Ok(())])));
-    group.answer(leave("a")).unwrap();
-    assert_eq!(group.answer(delete("orders")), Ok(GroupReply::Each(vec![Ok(())])));
+    assert_eq!(group.execute(delete("orders")), Ok(GroupReply::Each(vec![Err(Refusal::Subscribed)])));
+    assert_eq!(group.execute(delete("returns")), Ok(GroupReply::Each(vec![Ok(())])));
+    group.execute(leave("a")).unwrap();
+    assert_eq!(group.execute(delete("orders")), Ok(GroupReply::Each(vec![Ok(())])));
     assert_eq!(committed(&group), None);
 }
 
 #[test]
 fn a_newer_commit_survives_an_expiry() {
     let mut group = Coordinator::default();
-    group.answer(commit(None, -1, 5)).unwrap();
+    group.execute(commit(None, -1, 5)).unwrap();
     let seen = group.any_group().offsets().get("orders", PartitionIndex(0)).unwrap().committed;
-    group.answer(commit(None, -1, 6)).unwrap();
+    group.execute(commit(None, -1, 6)).unwrap();
     let expire = |committed| {
         let seen = vec![ExpiredOffset { topic: "orders".into(), partition: PartitionIndex(0), committed }];
         Action::ExpireOffsets(ExpireOffsets { seen, unless_changed: None })
     };
-    group.answer(expire(seen)).unwrap();
+    group.execute(expire(seen)).unwrap();
     assert_eq!(committed(&group), Some(6));
     let seen = group.any_group().offsets().get("orders", PartitionIndex(0)).unwrap().committed;
-    group.answer(expire(seen)).unwrap();
+    group.execute(expire(seen)).unwrap();
     assert!(group.state.get(&Coordinator::name()).is_none(), "the unused group is removed");
 }
 
 #[test]
 fn idle_offsets_expire_unless_a_member_joins() {
     let mut group = Coordinator::stable(&["a"]);
-    group.answer(commit(Some("a"), 1, 10)).unwrap();
+    group.execute(commit(Some("a"), 1, 10)).unwrap();
     let idle = |group: &Coordinator| group.state.expiry_commands(|_| false, Some(Wall(i64::MAX)), 0);
     assert!(idle(&group).is_empty(), "a member reads the topic");
-    group.answer(leave("a")).unwrap();
+    group.execute(leave("a")).unwrap();
     assert!(
         group.state.expiry_commands(|_| false, Some(group.any_group().empty_since), 0).is_empty(),
         "the group has only just become empty"
@@ -439,27 +443,27 @@ fn idle_offsets_expire_unless_a_member_joins() {
     let commands = idle(&group);
     assert_eq!(commands.len(), 1);
     // A member joins before the expiry is applied, and will need the offsets.
-    group.ask(join("b", true));
-    commands.into_iter().for_each(|command| drop(group.answer(command.action)));
+    group.submit(join("b", true));
+    commands.into_iter().for_each(|command| drop(group.execute(command.action)));
     assert_eq!(committed(&group), Some(10));
-    group.answer(leave("b")).unwrap();
-    idle(&group).into_iter().for_each(|command| drop(group.answer(command.action)));
+    group.execute(leave("b")).unwrap();
+    idle(&group).into_iter().for_each(|command| drop(group.execute(command.action)));
     assert!(group.state.get(&Coordinator::name()).is_none());
 }
 
 #[test]
 fn offsets_of_deleted_partitions_and_unused_groups_expire() {
     let mut group = Coordinator::stable(&["a"]);
-    group.answer(commit(Some("a"), 1, 10)).unwrap();
+    group.execute(commit(Some("a"), 1, 10)).unwrap();
     assert!(group.state.expiry_commands(|_| false, None, 0).is_empty());
     let tidy = |group: &mut Coordinator| {
         for GroupCommand { action, .. } in group.state.expiry_commands(|log| log == GroupId(7), None, 0) {
-            group.answer(action).unwrap();
+            group.execute(action).unwrap();
         }
     };
     tidy(&mut group);
     assert_eq!((committed(&group), group.group().phase()), (None, Phase::Stable), "the stale offset expires");
-    group.answer(leave("a")).unwrap();
+    group.execute(leave("a")).unwrap();
     tidy(&mut group);
     assert!(group.state.get(&Coordinator::name()).is_none());
 }
@@ -496,7 +500,7 @@ proptest! {
     #[test]
     fn every_request_has_a_response_or_is_pending(steps in proptest::collection::vec(any_action(), 1..60)) {
         let mut group = Coordinator::default();
-        let mut asked = BTreeSet::new();
+        let mut submitted = BTreeSet::new();
         for (kind, member, flag, late, other) in steps {
             let known = group.state.get(&Coordinator::name()).and_then(Group::classic);
             let generation = known.map_or(0, ClassicGroup::generation) - i32::from(late && other == 0);
@@ -519,14 +523,14 @@ proptest! {
                 8 => Action::ExpireMember(ExpireMember { member: id(&name), active: LogIndex(u64::MAX) }),
                 _ => commit(Some(&name), generation, 1),
             };
-            asked.insert(group.ask(action));
+            submitted.insert(group.submit(action));
             let waiting = group.state.iter().filter_map(|(_, group)| group.classic()).flat_map(|group| group.members().values());
-            let waiting = waiting.filter_map(|member| match member.place {
+            let waiting = waiting.filter_map(|member| match member.step {
                 RebalanceStep::Joined(waiter) | RebalanceStep::Syncing(waiter) => Some(waiter.token.0),
                 RebalanceStep::Away | RebalanceStep::AwaitingSync | RebalanceStep::Assigned => None,
             });
-            let accounted: BTreeSet<u64> = waiting.chain(group.answers.keys().copied()).collect();
-            prop_assert_eq!(&accounted, &asked);
+            let accounted: BTreeSet<u64> = waiting.chain(group.responses.keys().copied()).collect();
+            prop_assert_eq!(&accounted, &submitted);
         }
     }
 }

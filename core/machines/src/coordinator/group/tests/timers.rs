@@ -27,8 +27,8 @@ impl Timed {
         Self { timers: new_leader(now, &coordinator.state), coordinator, now }
     }
 
-    fn ask(&mut self, action: Action) -> u64 {
-        let token = self.coordinator.ask(action);
+    fn submit(&mut self, action: Action) -> u64 {
+        let token = self.coordinator.submit(action);
         self.timers.changed(self.now, &Coordinator::name());
         self.apply_due();
         token
@@ -42,7 +42,7 @@ impl Timed {
                 return;
             }
             for GroupCommand { group, action, .. } in due {
-                self.coordinator.answer(action).unwrap();
+                self.coordinator.execute(action).unwrap();
                 self.timers.changed(self.now, &group);
             }
         }
@@ -69,7 +69,7 @@ impl Timed {
 fn a_first_generation_waits_for_members_as_long_as_more_come() {
     let mut group = Timed::new(Coordinator::default());
     for (member, seconds) in [("a", 2), ("b", 2), ("c", 2)] {
-        group.ask(join(member, true));
+        group.submit(join(member, true));
         group.pass(seconds);
         assert_eq!(group.phase(), Phase::PreparingRebalance);
     }
@@ -80,10 +80,10 @@ fn a_first_generation_waits_for_members_as_long_as_more_come() {
 #[test]
 fn the_next_generation_forms_as_soon_as_everybody_has_joined() {
     let mut group = Timed::new(Coordinator::stable(&["a", "b"]));
-    group.ask(join("c", true));
-    group.ask(join("a", false));
+    group.submit(join("c", true));
+    group.submit(join("a", false));
     assert_eq!(group.phase(), Phase::PreparingRebalance);
-    group.ask(join("b", false));
+    group.submit(join("b", false));
     assert_eq!((group.phase(), group.coordinator.group().generation()), (Phase::CompletingRebalance, 2));
 }
 
@@ -92,17 +92,17 @@ fn a_rebalance_waits_for_a_pending_member_id() {
     let mut group = Timed::new(Coordinator::stable(&["a"]));
     let name = Coordinator::name();
     assert!(group.timers.add_pending_id(group.now, None, &name, id("b"), Duration::from_secs(10)));
-    group.ask(join("a", false));
+    group.submit(join("a", false));
     assert_eq!(group.phase(), Phase::PreparingRebalance);
-    assert!(group.timers.is_given(&name, &id("b")));
-    group.ask(join("b", true));
+    assert!(group.timers.is_pending_id(&name, &id("b")));
+    group.submit(join("b", true));
     assert_eq!((group.phase(), group.coordinator.group().members().len()), (Phase::CompletingRebalance, 2));
-    assert!(!group.timers.is_given(&name, &id("b")), "a joined member's id is no longer pending");
+    assert!(!group.timers.is_pending_id(&name, &id("b")), "a joined member's id is no longer pending");
 
     group.timers.add_pending_id(group.now, None, &name, id("c"), Duration::from_secs(10));
     group.coordinator.settle(&["a", "b"]);
-    group.ask(join("a", false));
-    group.ask(join("b", false));
+    group.submit(join("a", false));
+    group.submit(join("b", false));
     group.pass(9);
     assert_eq!(group.phase(), Phase::PreparingRebalance);
     group.pass(1);
@@ -114,11 +114,11 @@ fn a_pending_member_id_of_an_empty_group_expires() {
     let mut group = Timed::new(Coordinator::default());
     let name = Coordinator::name();
     group.timers.add_pending_id(group.now, None, &name, id("a"), Duration::from_secs(10));
-    assert!(group.timers.take_back(group.now, &name, &id("a")));
-    assert!(!group.timers.take_back(group.now, &name, &id("a")));
+    assert!(group.timers.remove_pending_id(group.now, &name, &id("a")));
+    assert!(!group.timers.remove_pending_id(group.now, &name, &id("a")));
     group.timers.add_pending_id(group.now, None, &name, id("a"), Duration::from_secs(10));
     group.pass(10);
-    assert!(!group.timers.is_given(&name, &id("a")));
+    assert!(!group.timers.is_pending_id(&name, &id("a")));
     assert_eq!(group.timers.next_deadline(), None);
 }
 
@@ -128,7 +128,7 @@ fn only_members_without_heartbeats_expire() {
     group.apply_due();
     for _ in 0..5 {
         group.pass(20);
-        group.timers.heard(group.now, &Coordinator::name(), &id("a"));
+        group.timers.renew_session(group.now, &Coordinator::name(), &id("a"));
     }
     let members = group.coordinator.group().members();
     assert!(members.contains_key(&id("a")) && !members.contains_key(&id("b")));
@@ -138,16 +138,16 @@ fn only_members_without_heartbeats_expire() {
 #[test]
 fn members_that_miss_the_join_or_sync_deadline_are_removed() {
     let mut group = Timed::new(Coordinator::stable(&["a", "b"]));
-    group.ask(join("a", false));
+    group.submit(join("a", false));
     for _ in 0..29 {
         group.pass(10);
-        group.timers.heard(group.now, &Coordinator::name(), &id("b"));
+        group.timers.renew_session(group.now, &Coordinator::name(), &id("b"));
     }
     assert_eq!(group.phase(), Phase::PreparingRebalance);
     group.pass(10);
     assert_eq!((group.phase(), group.coordinator.group().members().len()), (Phase::CompletingRebalance, 1));
     for _ in 0..30 {
-        group.timers.heard(group.now, &Coordinator::name(), &id("a"));
+        group.timers.renew_session(group.now, &Coordinator::name(), &id("a"));
         group.pass(10);
     }
     assert!(group.coordinator.state.get(&Coordinator::name()).is_none_or(|group| group.member_count() == 0));
@@ -157,15 +157,15 @@ fn members_that_miss_the_join_or_sync_deadline_are_removed() {
 #[test]
 fn a_static_member_that_comes_back_late_stays() {
     let mut coordinator = Coordinator::default();
-    coordinator.ask(Action::Join(join_as("s-1", true, Some("s"), &[("range", "orders")])));
+    coordinator.submit(Action::Join(join_as("s-1", true, Some("s"), &[("range", "orders")])));
     coordinator.complete();
     coordinator.settle(&["s-1"]);
     let mut group = Timed::new(coordinator);
     for _ in 0..100 {
         group.pass(10);
-        group.timers.heard(group.now, &Coordinator::name(), &id("s-1"));
+        group.timers.renew_session(group.now, &Coordinator::name(), &id("s-1"));
     }
-    group.ask(Action::Join(join_as("s-2", true, Some("s"), &[("range", "orders")])));
+    group.submit(Action::Join(join_as("s-2", true, Some("s"), &[("range", "orders")])));
     group.pass(40);
     assert_eq!((group.phase(), group.coordinator.group().members().len()), (Phase::Stable, 1));
 }
@@ -174,16 +174,16 @@ fn a_static_member_that_comes_back_late_stays() {
 #[test]
 fn the_session_restarts_when_a_pending_sync_fails() {
     let mut coordinator = Coordinator::default();
-    coordinator.ask(join("a", true));
-    coordinator.ask(join("b", true));
+    coordinator.submit(join("a", true));
+    coordinator.submit(join("b", true));
     coordinator.complete();
     let mut group = Timed::new(coordinator);
-    group.ask(Action::Sync(sync("b", 1, &["a", "b"])));
+    group.submit(Action::Sync(sync("b", 1, &["a", "b"])));
     for _ in 0..6 {
         group.pass(10);
-        group.timers.heard(group.now, &Coordinator::name(), &id("a"));
+        group.timers.renew_session(group.now, &Coordinator::name(), &id("a"));
     }
-    group.ask(join("c", true));
+    group.submit(join("c", true));
     group.pass(40);
     assert!(group.coordinator.group().members().contains_key(&id("b")));
 }
@@ -199,8 +199,8 @@ fn a_new_coordinator_restarts_all_sessions() {
     group.pass(40);
     assert_eq!(group.phase(), Phase::Stable);
     assert_eq!(group.coordinator.group().heartbeat(1, &id("b"), None), Ok(()));
-    group.coordinator.answer(commit(Some("b"), 1, 3)).unwrap();
-    group.ask(leave("a"));
+    group.coordinator.execute(commit(Some("b"), 1, 3)).unwrap();
+    group.submit(leave("a"));
     assert_eq!(group.coordinator.group().heartbeat(1, &id("b"), None), Err(Refusal::RebalanceInProgress));
 }
 
@@ -211,7 +211,7 @@ fn a_dead_member_expires_although_no_coordinator_lasts_for_a_session() {
         group.timers = new_leader(group.now, &group.coordinator.state);
         group.pass(7);
         if round % 3 == 0 {
-            group.timers.heard(group.now, &Coordinator::name(), &id("a"));
+            group.timers.renew_session(group.now, &Coordinator::name(), &id("a"));
         }
         group.pass(3);
         let stay = ["a", "b"].map(|member| group.coordinator.group().members().contains_key(&id(member)));
@@ -223,19 +223,19 @@ fn a_dead_member_expires_although_no_coordinator_lasts_for_a_session() {
 #[test]
 fn a_rebalance_goes_on_at_the_next_coordinator() {
     let mut group = Timed::new(Coordinator::stable(&["a", "b"]));
-    group.ask(join("a", false));
+    group.submit(join("a", false));
     group.timers = new_leader(group.now, &group.coordinator.state);
     group.apply_due();
-    group.ask(join("b", false));
-    let lost = group.ask(Action::Sync(sync("b", 2, &["a", "b"])));
+    group.submit(join("b", false));
+    let lost = group.submit(Action::Sync(sync("b", 2, &["a", "b"])));
     group.timers = new_leader(group.now, &group.coordinator.state);
-    group.coordinator.answers.clear();
-    let a = group.ask(join("a", false));
+    group.coordinator.responses.clear();
+    let a = group.submit(join("a", false));
     assert_eq!(group.coordinator.joined(a).generation, 2, "the join survives the coordinator change");
-    let again = group.ask(Action::Sync(sync("b", 2, &["a", "b"])));
-    group.ask(Action::Sync(sync("a", 2, &["a", "b"])));
+    let again = group.submit(Action::Sync(sync("b", 2, &["a", "b"])));
+    group.submit(Action::Sync(sync("a", 2, &["a", "b"])));
     assert_eq!(group.coordinator.assigned(again), "b");
-    assert!(group.coordinator.answers.contains_key(&lost));
+    assert!(group.coordinator.responses.contains_key(&lost));
     assert_eq!(group.coordinator.group().generation(), 2);
 }
 
@@ -243,12 +243,12 @@ fn a_rebalance_goes_on_at_the_next_coordinator() {
 #[test]
 fn a_request_to_an_earlier_coordinator_keeps_no_member_alive() {
     let mut group = Timed::new(Coordinator::stable(&["a", "b"]));
-    group.ask(join("a", false));
+    group.submit(join("a", false));
     group.timers = Timers::new(Term(2), DELAY);
     group.timers.changed(group.now, &Coordinator::name());
     group.pass(40);
-    group.timers.heard(group.now, &Coordinator::name(), &id("b"));
-    group.ask(join("b", false));
+    group.timers.renew_session(group.now, &Coordinator::name(), &id("b"));
+    group.submit(join("b", false));
     assert_eq!(group.phase(), Phase::CompletingRebalance);
     group.pass(5);
     assert_eq!(group.coordinator.group().members().keys().collect::<Vec<_>>(), [&id("b")]);

@@ -11,8 +11,8 @@ use super::*;
 use crate::metadata::{
     GroupMember, MetadataCommand, MetadataOutcome, MetadataState, NodeIntent, Refusal, Registration,
     commands::{
-        AddPartitions, Chosen, CreateTopic, FormCluster, JoinNode, MoveReport, Reassign, RegisterNode, RemoveNode,
-        ReportMoves, SetNodeIntent, SetNodeLiveness, SetVoters,
+        AddPartitions, CreateTopic, FormCluster, JoinNode, MoveReport, Reassign, RegisterNode, RemoveNode, ReportMoves,
+        SetNodeIntent, SetNodeLiveness, SetVoters, Specified,
     },
     placement::{Demand, place},
     voters::choose_voters,
@@ -125,7 +125,7 @@ impl Cluster {
             let used: u64 = replicas.iter().map(|(_, bytes)| bytes).sum();
             let disk = self.disks.get(node).map(|total| DiskSpace { total_bytes: *total, free_bytes: total - used });
             let down_for = if self.image().is_live(*node) { Duration::ZERO } else { self.down_for };
-            (*node, NodeFacts { down_for, disk, replicas, ..NodeFacts::default() })
+            (*node, NodeInputs { down_for, disk, replicas, ..NodeInputs::default() })
         });
         let (nodes, has_leader) = (nodes.collect(), &|_| true);
         work(&Facts {
@@ -304,7 +304,7 @@ fn only_topics_without_a_factor_grow_and_pinned_ones_stay() {
         cluster.image().topics().map(|topic| topic.partitions[0].is_pinned).collect::<Vec<_>>(),
         [false, false, true]
     );
-    assert_eq!(Demand::default_factor(3, 1).chosen(), Chosen::Nothing);
+    assert_eq!(Demand::default_factor(3, 1).chosen(), Specified::Nothing);
     cluster.join("");
     assert_eq!(choose_voters(cluster.image(), |_| false), ids(&[1]));
     cluster.join("");
@@ -387,7 +387,7 @@ fn a_small_disk_is_relieved_and_counts_do_not_fill_it_again() {
 
 proptest! {
     #[test]
-    fn any_growth_ends_even_and_spread_over_racks(
+    fn adding_nodes_ends_balanced_and_spread_over_racks(
         racks in 0usize..4,
         (before, after) in (1usize..6, 1usize..6),
         topics in proptest::collection::vec((1i32..12, 1i16..4), 1..8),

@@ -60,7 +60,7 @@ fn replicas_move_where_leaders_cannot() {
 }
 
 #[test]
-fn many_small_partitions_move_and_a_trickle_beside_one_busy_partition_stays() {
+fn small_partitions_move_unless_their_traffic_is_negligible() {
     let mut cluster = Cluster::new(&[""; 3]);
     cluster.create(&Demand::numbers(3000, 3));
     let is_on_first = |partition: &Partition| partition.replicas[0].node == NodeId(1);

@@ -1,6 +1,6 @@
 //! Transfers for moves, which a follower serves.
 
-use kauri_base::limits::TRANSFER_SILENCE;
+use kauri_base::limits::TRANSFER_IDLE_TIMEOUT;
 
 use super::*;
 
@@ -13,10 +13,10 @@ const ROUND_TRIP: Duration = Duration::from_millis(10);
 fn complete_move(follower: impl Fn(Reply) -> Option<Reply>) -> (Duration, usize) {
     let mut pair = Pair::new(BATCHES, b"image");
     pair.local.moving = Some(Move { follower: Some(FOLLOWER), response_bytes_max: MIB as usize });
-    let (start, mut leader_asked) = (pair.now, pair.now);
+    let (start, mut last_leader_request) = (pair.now, pair.now);
     while pair.status() == TransferStatus::UnderWay {
-        assert!(pair.now.since(leader_asked) < TRANSFER_SILENCE, "the leader would end the transfer");
-        let request = pair.ask();
+        assert!(pair.now.since(last_leader_request) < TRANSFER_IDLE_TIMEOUT, "the leader would end the transfer");
+        let request = pair.next_request();
         pair.now = pair.now + ROUND_TRIP;
         let Some(request) = request else { continue };
         let mut reply = Some(pair.reply(request.ask));
@@ -24,7 +24,7 @@ fn complete_move(follower: impl Fn(Reply) -> Option<Reply>) -> (Duration, usize)
             assert!(matches!(request.ask, RequestKind::Batches { .. }));
             reply = reply.and_then(&follower);
         } else {
-            leader_asked = pair.now;
+            last_leader_request = pair.now;
             let missing = BATCHES * MIB - pair.local.log.unwrap().bytes;
             assert!(
                 request.ask != RequestKind::Snapshot || missing <= TRANSFER_DELTA_BYTES_MAX,
@@ -32,10 +32,10 @@ fn complete_move(follower: impl Fn(Reply) -> Option<Reply>) -> (Duration, usize)
             );
         }
         let taken = reply.and_then(|reply| pair.deliver(&request, reply));
-        assert!(!matches!(taken, Some(Taken::Begin(..))), "the leader has all batches");
+        assert!(!matches!(taken, Some(ReceiverAction::Begin(..))), "the leader has all batches");
     }
     assert_eq!((pair.status(), pair.local.log.unwrap().bytes), (TransferStatus::Complete, BATCHES * MIB));
-    (pair.now.since(start), pair.asked.iter().filter(|request| request.to != FOLLOWER).count())
+    (pair.now.since(start), pair.sent.iter().filter(|request| request.to != FOLLOWER).count())
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn the_leader_takes_over_from_a_failing_follower() {
         |_| Some(Reply::Refused(Refusal::Busy)),
         |_| Some(Reply::Refused(Refusal::Unreadable)),
         |_| {
-            Some(Reply::Begins(
+            Some(Reply::LogStart(
                 LogEnd { next_offset: Offset(BATCHES as i64), bytes: BATCHES * MIB },
                 BatchOrigin::default(),
             ))
@@ -75,21 +75,21 @@ fn a_follower_is_not_asked_for_batches_that_the_leader_has_deleted() {
     let mut pair = Pair::new(BATCHES, b"image");
     pair.local.moving = Some(Move { follower: Some(FOLLOWER), response_bytes_max: MIB as usize });
     let begins = LogEnd { next_offset: Offset(BATCHES as i64), bytes: BATCHES * MIB };
-    let mut told = 0;
-    while told < 10 {
+    let mut follower_requests = 0;
+    while follower_requests < 10 {
         pair.now = pair.now + ROUND_TRIP;
-        let Some(request) = pair.ask() else { continue };
+        let Some(request) = pair.next_request() else { continue };
         if request.to == FOLLOWER {
-            assert_eq!(told, 0, "the follower gets no request for deleted batches");
+            assert_eq!(follower_requests, 0, "the follower gets no request for deleted batches");
             let reply = pair.reply(request.ask);
             pair.deliver(&request, reply);
         } else {
             assert_eq!(
-                pair.deliver(&request, Reply::Begins(begins, BatchOrigin::default())),
-                Some(Taken::Begin(begins, BatchOrigin::default()))
+                pair.deliver(&request, Reply::LogStart(begins, BatchOrigin::default())),
+                Some(ReceiverAction::Begin(begins, BatchOrigin::default()))
             );
             pair.receiver.pause(pair.now);
-            told += 1;
+            follower_requests += 1;
         }
     }
 }
