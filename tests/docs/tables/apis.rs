@@ -129,13 +129,14 @@ pub(super) fn page() -> String {
         let ours =
             API_TABLE.iter().find(|api| i16::from(api.key) == *key).map(|api| kauri_core::api::table::row(api.key));
         let ours = ours.map_or_else(|| "-".to_owned(), |row| range(row.versions.min, row.versions.max));
-        writeln!(page, "| {key} | {name} | {} | {ours} | {note} |", range(*first, *last)).expect("it is a string");
+        writeln!(page, "| {key} | {name} | {} | {ours} | {note} |", range(*first, *last))
+            .expect("a String is writable");
     }
     page.push_str("\n## Kauri's own\n\n`kauri node`, `kauri balance`, `kauri upgrade`, mirrors and backups use these. Other clients skip keys that they do not know.\n\n");
     page.push_str("| key | API | versions |\n|---|---|---|\n");
     for api in API_TABLE.iter().filter(|api| api.is_own()) {
         let (key, versions) = (i16::from(api.key), range(api.supported.min, api.supported.max));
-        writeln!(page, "| {key} | {} | {versions} |", api.name).expect("it is a string");
+        writeln!(page, "| {key} | {} | {versions} |", api.name).expect("a String is writable");
     }
     page
 }

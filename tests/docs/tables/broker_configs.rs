@@ -32,7 +32,7 @@ This page is made from [`core/base/src/config`](../../core/base/src/config) by `
 ";
 
 pub(super) fn page() -> String {
-    let advertised = "one.example.com:9092".parse().expect("it is an endpoint");
+    let advertised = "one.example.com:9092".parse().expect("the endpoint is valid");
     let node = |id| PeerConfig { node: NodeId(id), address: format!("n{id}:9192"), voter: true };
     let mut config = NodeConfig::new(NodeId(1), vec![node(1), node(2), node(3)], advertised, 0);
     config.directory = "/var/lib/kauri".to_owned();
@@ -43,7 +43,7 @@ pub(super) fn page() -> String {
             .map_or("", |key| if key.of_cluster().is_some() { "cluster" } else { "cluster, node" });
         let value = if value.is_empty() { "empty".to_owned() } else { format!("`{value}`") };
         let key = set_by.map_or_else(String::new, |key| format!("`{}`", key.name()));
-        writeln!(page, "| `{name}` | {value} | {key} | {scope} | {documentation} |").expect("it is a string");
+        writeln!(page, "| `{name}` | {value} | {key} | {scope} | {documentation} |").expect("a String is writable");
     }
     page
 }

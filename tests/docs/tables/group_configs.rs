@@ -36,7 +36,8 @@ pub(super) fn page() -> String {
             None => (values(*kind), String::new()),
         };
         let default = if default.is_empty() { "empty".to_owned() } else { format!("`{default}`") };
-        writeln!(page, "| `{name}` | {default} | {values} | {of_cluster} | {documentation} |").expect("it is a string");
+        writeln!(page, "| `{name}` | {default} | {values} | {of_cluster} | {documentation} |")
+            .expect("a String is writable");
     }
     page
 }

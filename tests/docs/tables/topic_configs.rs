@@ -28,7 +28,7 @@ pub(super) fn page() -> String {
         };
         let default = if default.is_empty() { "empty".to_owned() } else { format!("`{default}`") };
         writeln!(page, "| `{name}` | {default} | {} | {effect} | {documentation} |", values(*kind))
-            .expect("it is a string");
+            .expect("a String is writable");
     }
     page
 }

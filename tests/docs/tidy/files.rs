@@ -65,7 +65,7 @@ pub(super) fn repository() -> Vec<File> {
                 directories.push(entry.path());
             } else if kind.is_file() {
                 let bytes = fs::read(entry.path()).expect("a file of the repository can be read");
-                let path = entry.path().strip_prefix(&root).expect("it lies below the root").to_owned();
+                let path = entry.path().strip_prefix(&root).expect("the file is below the root").to_owned();
                 files.push(File { path, bytes: bytes.len(), text: String::from_utf8(bytes).unwrap_or_default() });
             }
         }

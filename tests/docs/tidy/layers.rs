@@ -56,8 +56,8 @@ fn layer(module: &str) -> Option<usize> {
 /// The names that follow `crate::`, alone or in braces.
 fn used_modules(code: &str) -> Vec<String> {
     let mut used = Vec::new();
-    for (place, matched) in code.match_indices("crate::") {
-        let rest = &code[place + matched.len()..];
+    for (index, matched) in code.match_indices("crate::") {
+        let rest = &code[index + matched.len()..];
         match rest.strip_prefix('{') {
             Some(list) => used.extend(list_heads(list)),
             None => used.extend(name(rest)),

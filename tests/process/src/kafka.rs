@@ -53,7 +53,7 @@ impl Connection {
         self.stream.write_all(&frame.concat())?;
         let mut reader = Reader::new(self.read_frame()?);
         let header = ResponseHeader::decode(&mut reader, M::API.key, version).map_err(io::Error::other)?;
-        assert_eq!(header.correlation_id, self.correlation, "answers come in the order of requests");
+        assert_eq!(header.correlation_id, self.correlation, "responses come in request order");
         let response = M::Response::decode(&mut reader, version).map_err(io::Error::other)?;
         reader.finish().map_err(io::Error::other)?;
         Ok(response)
@@ -206,10 +206,10 @@ impl Client {
 
     /// The offset that the next record will get.
     pub fn end_offset(&mut self, topic: &str, partition: i32) -> i64 {
-        let asked =
+        let requested =
             ListOffsetsPartition { partition_index: partition, timestamp: LATEST_TIMESTAMP, ..Default::default() };
         let request = ListOffsetsRequest {
-            topics: vec![ListOffsetsTopic { name: topic.into(), partitions: vec![asked] }],
+            topics: vec![ListOffsetsTopic { name: topic.into(), partitions: vec![requested] }],
             ..ListOffsetsRequest::default()
         };
         until(&format!("the end of {topic}-{partition}"), self.wait_max, || {
@@ -218,7 +218,7 @@ impl Client {
             if response.error_code != ErrorCode::None {
                 assert!(
                     response.error_code.is_retriable(),
-                    "no end of {topic}-{partition}: {}",
+                    "ListOffsets of {topic}-{partition} failed: {}",
                     response.error_code.name()
                 );
                 self.leaders.remove(&(topic.to_owned(), partition));

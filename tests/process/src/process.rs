@@ -54,7 +54,7 @@ impl Process {
         // Skip the program name, which may contain any character and ends at the last parenthesis; see proc(5).
         let (_, fields) = text.rsplit_once(") ").expect("the kernel puts the name in parentheses");
         let ticks = |number: usize| -> u64 {
-            let field = fields.split(' ').nth(number - 3).expect("the kernel tells it of every process");
+            let field = fields.split(' ').nth(number - 3).expect("/proc reports this field");
             field.parse().expect("a counter is a number")
         };
         Duration::from_secs(ticks(14) + ticks(15)) / rustix::param::clock_ticks_per_second() as u32
@@ -64,7 +64,7 @@ impl Process {
     pub fn memory_bytes(&self, name: &str) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.id())).expect("a running process has a status");
         let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.strip_suffix("kB"));
-        line.expect("the kernel tells it of every process").trim().parse::<u64>().expect("it is a number") << 10
+        line.expect("/proc reports this field").trim().parse::<u64>().expect("the field is a number") << 10
     }
 
     /// Sends SIGKILL and waits for the exit. Does nothing if the process has exited.

@@ -54,13 +54,13 @@ impl ApacheKafka {
                  share.coordinator.state.topic.min.isr={majority}\n{properties}\n",
                 cluster.file(id, "data").display()
             );
-            fs::write(cluster.file(id, "properties"), text).expect("a temporary directory takes files");
+            fs::write(cluster.file(id, "properties"), text).expect("the temporary directory is writable");
             let mut format = cluster.java("kafka.tools.StorageTool");
             format.args(["format", "--cluster-id", CLUSTER_ID, "--config"]).arg(cluster.file(id, "properties"));
             cluster.processes.push(Some(Process::spawn_logged(&mut format, &cluster.file(id, "log"))));
         }
         for id in 1..=cluster.processes.len() as i32 {
-            let status = cluster.process(id).take().expect("it was started").wait();
+            let status = cluster.process(id).take().expect("the process was started").wait();
             assert!(status.success(), "the storage of broker {id} cannot be formatted");
             cluster.restart(id);
         }
@@ -88,7 +88,7 @@ impl ApacheKafka {
 
     /// kill -9.
     pub fn kill(&mut self, id: i32) {
-        self.process(id).take().expect("a broker that is killed runs").kill();
+        self.process(id).take().expect("the broker to kill is running").kill();
     }
 
     /// Starts a broker that does not run, and does not wait for it.

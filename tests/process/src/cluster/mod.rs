@@ -118,7 +118,7 @@ impl Cluster {
                 return cluster;
             }
         }
-        panic!("ports that are free are taken by others again and again");
+        panic!("other processes took the chosen ports in every attempt");
     }
 
     fn configure(nodes: usize, setup: &Setup, ports: &[u16]) -> Self {
@@ -169,11 +169,11 @@ impl Cluster {
     }
 
     pub fn directory(&self) -> &Path {
-        self.directory.as_ref().expect("it is only taken at the end").path()
+        self.directory.as_ref().expect("the directory exists until drop").path()
     }
 
     pub fn node(&mut self, id: i32) -> &mut Node {
-        self.nodes.iter_mut().find(|node| node.id == id).unwrap_or_else(|| panic!("there is a node {id}"))
+        self.nodes.iter_mut().find(|node| node.id == id).unwrap_or_else(|| panic!("the cluster has no node {id}"))
     }
 
     /// The peak resident memory of each node.
@@ -205,7 +205,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         self.nodes.clear();
-        let directory = self.directory.take().expect("it is only taken here");
+        let directory = self.directory.take().expect("the directory exists until drop");
         if std::thread::panicking() {
             let kept = directory.keep();
             eprintln!("data and logs of the cluster are kept in {}", kept.display());
@@ -276,11 +276,11 @@ mod tests {
     fn a_cluster_whose_ports_are_taken_starts_on_others() {
         for position in 0..2 {
             let taken: Vec<u16> = free_ports(2);
-            let held = TcpListener::bind(("127.0.0.1", taken[position])).expect("it was free a moment ago");
+            let held = TcpListener::bind(("127.0.0.1", taken[position])).expect("the port is still free");
             let mut proposals = [taken].into_iter();
             let mut cluster =
                 Cluster::start_on(1, &Setup::default(), || proposals.next().unwrap_or_else(|| free_ports(2)));
-            assert_ne!(cluster.nodes[0].address, held.local_addr().expect("it is bound").to_string());
+            assert_ne!(cluster.nodes[0].address, held.local_addr().expect("the socket is bound").to_string());
             assert!(proposals.next().is_none(), "the ports that were taken were tried");
             cluster.assert_all_running();
         }

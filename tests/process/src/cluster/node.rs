@@ -58,7 +58,7 @@ impl Node {
             text += &format!("[[nodes]]\nid = {peer}\naddress = \"127.0.0.1:{port}\"\n");
         }
         let config = directory.join(format!("node-{id}.toml"));
-        fs::write(&config, text).expect("a temporary directory takes files");
+        fs::write(&config, text).expect("the temporary directory is writable");
         let own = peers.iter().find(|(peer, _)| *peer == id);
         Self {
             id,
@@ -107,7 +107,7 @@ impl Node {
 
     /// kill -9.
     pub fn kill(&mut self) {
-        self.process.take().expect("a node that is killed runs").kill();
+        self.process.take().expect("the node to kill is running").kill();
     }
 
     /// The disk of the data directory. Panics without [`Setup::has_power_disks`].
@@ -118,7 +118,7 @@ impl Node {
     /// Sends SIGTERM and waits for the exit.
     pub fn terminate(&mut self) -> ExitStatus {
         self.process().signal(Signal::TERM);
-        let mut process = self.process.take().expect("it was signalled");
+        let mut process = self.process.take().expect("the signalled process exists");
         let what = format!("the end of node {} after SIGTERM", self.id);
         until(&what, STOP_TIMEOUT, || process.ended())
     }
@@ -149,7 +149,7 @@ impl Node {
     }
 
     pub fn connect(&self) -> Connection {
-        Connection::open(&self.address).unwrap_or_else(|error| panic!("node {} takes no connection: {error}", self.id))
+        Connection::open(&self.address).unwrap_or_else(|error| panic!("cannot connect to node {}: {error}", self.id))
     }
 
     pub fn pid(&self) -> u32 {
@@ -164,7 +164,7 @@ impl Node {
     pub fn run_offline(&self, arguments: &[&str]) -> Output {
         let mut command = Command::new(&self.binary);
         command.args(arguments).arg("--data-dir").arg(&self.data_directory).env_clear();
-        command.output().expect("the binary was run before")
+        command.output().expect("kauri can be run")
     }
 
     /// Asserts that `kauri log verify` finds no damage. The node must be down.
@@ -184,7 +184,7 @@ struct Tmpfs(PathBuf);
 
 impl Tmpfs {
     fn mount(path: &Path, bytes: u64) -> Self {
-        fs::create_dir(path).expect("a temporary directory takes directories");
+        fs::create_dir(path).expect("the temporary directory is writable");
         let options = ["-t", "tmpfs", "-o", &format!("size={bytes},mode=700"), "kauri-test"];
         assert!(Process::spawn(Command::new("mount").args(options).arg(path)).wait().success(), "mounting needs root");
         Self(path.to_owned())

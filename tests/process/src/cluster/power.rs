@@ -51,8 +51,8 @@ impl PowerDisk {
     pub fn mount(mountpoint: &Path) -> Self {
         let backing = mountpoint.with_extension("durable");
         let socket = mountpoint.with_extension("power");
-        fs::create_dir(&backing).expect("a temporary directory takes directories");
-        fs::create_dir(mountpoint).expect("a temporary directory takes directories");
+        fs::create_dir(&backing).expect("the temporary directory is writable");
+        fs::create_dir(mountpoint).expect("the temporary directory is writable");
         let mut process = Command::new(binary())
             .arg("mount")
             .arg(&backing)
@@ -75,30 +75,30 @@ impl PowerDisk {
     /// Cuts the power of several disks at once, each with its seed. All later I/O fails. Returns a report for each disk
     /// of how many changes were unsynced, and how many of them survived.
     pub fn switch_off(disks: &[(&Self, u64)], keep: Keep) -> Vec<String> {
-        let asked: Vec<(&Self, UnixStream)> =
-            disks.iter().map(|(disk, seed)| (*disk, disk.ask(&format!("off {} {seed}", keep.name())))).collect();
-        asked.into_iter().map(|(disk, stream)| disk.answer(stream)).collect()
+        let pending: Vec<(&Self, UnixStream)> =
+            disks.iter().map(|(disk, seed)| (*disk, disk.send(&format!("off {} {seed}", keep.name())))).collect();
+        pending.into_iter().map(|(disk, stream)| disk.receive(stream)).collect()
     }
 
     pub fn switch_on(&self) {
-        self.answer(self.ask("on"));
+        self.receive(self.send("on"));
     }
 
-    fn ask(&self, command: &str) -> UnixStream {
-        let ask = || {
+    fn send(&self, command: &str) -> UnixStream {
+        let send = || {
             let mut stream = UnixStream::connect(&self.socket)?;
             writeln!(stream, "{command}")?;
             io::Result::Ok(stream)
         };
-        ask().unwrap_or_else(|error| panic!("{} takes no command: {error}", self.socket.display()))
+        send().unwrap_or_else(|error| panic!("cannot send a command to {}: {error}", self.socket.display()))
     }
 
     /// Reads a response, and returns the text after `ok`.
-    fn answer(&self, stream: UnixStream) -> String {
-        let mut answer = String::new();
-        let read = BufReader::new(stream).read_line(&mut answer);
-        read.unwrap_or_else(|error| panic!("{} does not answer: {error}", self.socket.display()));
-        answer.trim_end().strip_prefix("ok").unwrap_or_else(|| panic!("{answer}")).trim_start().to_owned()
+    fn receive(&self, stream: UnixStream) -> String {
+        let mut response = String::new();
+        let read = BufReader::new(stream).read_line(&mut response);
+        read.unwrap_or_else(|error| panic!("{} does not respond: {error}", self.socket.display()));
+        response.trim_end().strip_prefix("ok").unwrap_or_else(|| panic!("{response}")).trim_start().to_owned()
     }
 }
 

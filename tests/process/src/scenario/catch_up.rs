@@ -82,13 +82,13 @@ pub(super) fn run(extent: Extent) {
     let log = cluster.node(AWAY).read_log();
     let switched = log.matches("installed a snapshot").count();
     println!("{switched} replicas of node {AWAY} took the state over");
-    assert!(switched > 0, "the node caught up without a state transfer");
+    assert!(switched > 0, "the node caught up without a snapshot");
 
     cluster.stop_and_verify();
     let compared = compare_segments(&directories);
     println!("{} MiB of segments are equal on all nodes", compared >> 20);
     // Records that are still in the WAL may not be in segments yet.
-    assert!(compared > 0 && compared >= bytes.saturating_sub(BUDGET_BYTES), "what no log holds is in segments");
+    assert!(compared > 0 && compared >= bytes.saturating_sub(BUDGET_BYTES), "segments hold what left the WAL");
 }
 
 struct SetOnDrop<'a>(&'a AtomicBool);
@@ -198,7 +198,7 @@ fn compare_segments(directories: &[PathBuf]) -> u64 {
             if file.extension().is_none_or(|extension| extension != "log") {
                 continue;
             }
-            let name = file.file_name().expect("it was found by its name");
+            let name = file.file_name().expect("a listed file has a name");
             let paths: Vec<PathBuf> =
                 directories.iter().map(|directory| directory.join("groups").join(&group).join(name)).collect();
             compared += equal_bytes(&paths);

@@ -42,15 +42,15 @@ pub(super) fn run(extent: Extent) {
     let writing = Rate::start();
     thread::scope(|scope| {
         let reader = scope.spawn(|| {
-            let mut looks = 0;
+            let mut reads = 0;
             while !is_over.load(Ordering::Relaxed) {
-                let before = table.lock().expect("nobody panicked").clone();
+                let before = table.lock().expect("no thread panics").clone();
                 let seen = read(&bootstrap, keys);
                 let lost = before.iter().zip(&seen).position(|(before, seen)| seen < before);
                 assert_eq!(lost, None, "the newest value of this key is gone");
-                looks += 1;
+                reads += 1;
             }
-            looks
+            reads
         });
         let writer = scope.spawn(|| write(&bootstrap, records, &table));
         // These sleeps set the length of the two phases. They wait for no condition.
@@ -58,14 +58,14 @@ pub(super) fn run(extent: Extent) {
         cluster.nodes[0].kill();
         thread::sleep(Duration::from_secs(2));
         cluster.nodes[0].start();
-        let mut times = writer.join().expect("the writer holds its promises");
+        let mut times = writer.join().expect("the writer does not panic");
         is_over.store(true, Ordering::Relaxed);
-        let looks = reader.join().expect("the reader finds what was written");
+        let reads = reader.join().expect("the reader does not panic");
         times.sort_unstable();
         let of = |share: usize| times[times.len() * share / 1_000].as_secs_f64() * 1_000.0;
         println!("{records} values of {keys} keys written: {}", writing.stop(records * VALUE_BYTES as u64));
         println!("a batch took {:.1} ms, one in a hundred {:.1} ms", of(500), of(990));
-        println!("the table was read {looks} times meanwhile, and was whole");
+        println!("the table was read {reads} times meanwhile, and was whole");
     });
 
     let began = Instant::now();
@@ -78,14 +78,14 @@ pub(super) fn run(extent: Extent) {
     let left: Vec<String> = left.iter().map(|bytes| format!("{:.1}", *bytes as f64 / 1e6)).collect();
     let written = records as f64 * VALUE_BYTES as f64 / 1e6;
     println!("{:.1} s later the nodes hold {} MB of {written:.0} MB", began.elapsed().as_secs_f64(), left.join(", "));
-    assert_eq!(read(&bootstrap, keys), *table.lock().expect("nobody panicked"), "the table is what was written");
+    assert_eq!(read(&bootstrap, keys), *table.lock().expect("no thread panics"), "the table is what was written");
     cluster.assert_all_running();
 }
 
 /// Updates random keys, and returns the latency of each batch.
 fn write(bootstrap: &str, records: u64, table: &Mutex<Vec<u64>>) -> Vec<Duration> {
     let mut client = Client::new(bootstrap, TIMEOUT);
-    let keys = table.lock().expect("nobody panicked").len() as u64;
+    let keys = table.lock().expect("no thread panics").len() as u64;
     let (mut random, mut number) = (1u64, 0u64);
     let batches = (0..records / BATCH_RECORDS).map(|_| {
         let mut builder = BatchBuilder::new(Compression::None);
@@ -103,7 +103,7 @@ fn write(bootstrap: &str, records: u64, table: &Mutex<Vec<u64>>) -> Vec<Duration
         let began = Instant::now();
         client.produce(TOPIC, 0, &batch);
         let took = began.elapsed();
-        let mut table = table.lock().expect("nobody panicked");
+        let mut table = table.lock().expect("no thread panics");
         written.into_iter().for_each(|(key, number)| table[key as usize] = number);
         took
     });
@@ -118,10 +118,10 @@ fn read(bootstrap: &str, keys: usize) -> Vec<u64> {
     while next < end {
         for batch in Batches::new(client.fetch(TOPIC, 0, next, 4 << 20)) {
             let batch = batch.expect("whole batches");
-            batch.validate_crc().expect("a sound batch");
+            batch.validate_crc().expect("the batch's checksum is valid");
             next = batch.header().next_offset();
-            for record in batch.records(1 << 20).expect("sound records") {
-                let record = record.expect("a sound record");
+            for record in batch.records(1 << 20).expect("the batch's records are readable") {
+                let record = record.expect("the record is well-formed");
                 let number = |bytes: Option<&[u8]>| {
                     u64::from_le_bytes(*bytes.and_then(|bytes| bytes.first_chunk()).expect("eight bytes"))
                 };

@@ -101,7 +101,7 @@ impl Worker {
              offset.flush.interval.ms=1000\nsession.timeout.ms=10000\nscheduled.rebalance.max.delay.ms=5000\n",
             cluster.bootstrap()
         );
-        fs::write(&config, text).expect("a temporary directory takes files");
+        fs::write(&config, text).expect("the temporary directory is writable");
         let log = config.with_extension("log");
         let mut command = Command::new("java");
         command
@@ -147,13 +147,13 @@ struct Writer {
 
 impl Writer {
     fn start(path: &Path) -> Self {
-        let mut file = File::create(path).expect("a temporary directory takes files");
+        let mut file = File::create(path).expect("the temporary directory is writable");
         let stops = Arc::new(AtomicBool::new(false));
-        let told = Arc::clone(&stops);
+        let stop_flag = Arc::clone(&stops);
         let thread = thread::spawn(move || {
             let mut written = 0;
-            while !told.load(Ordering::Acquire) {
-                writeln!(file, "{written}").expect("a temporary directory takes files");
+            while !stop_flag.load(Ordering::Acquire) {
+                writeln!(file, "{written}").expect("the temporary directory is writable");
                 written += 1;
                 thread::sleep(PAUSE);
             }

@@ -133,7 +133,7 @@ pub(super) fn run(Options { copies, rounds, has_proxy, migrates, command }: Opti
         kauri(&bootstrap, &["transaction", "list", "--open"])?.is_empty().then_some(())
     });
     let output = until("the output", TIMEOUT, || values(&bootstrap, OUTPUT, true));
-    judge(written, &output);
+    check(written, &output);
     let aborted = until("the output", TIMEOUT, || values(&bootstrap, OUTPUT, false)).len() - output.len();
     println!(
         "{written} records in, {} out, each once; {aborted} aborted records are hidden; {} copiers exited by themselves",
@@ -145,7 +145,7 @@ pub(super) fn run(Options { copies, rounds, has_proxy, migrates, command }: Opti
 }
 
 /// Asserts that each input number was copied exactly once, and each counter took the values 1, 2, ... exactly once.
-fn judge(written: u64, output: &[Vec<u64>]) {
+fn check(written: u64, output: &[Vec<u64>]) {
     let mut numbers: Vec<u64> = output.iter().map(|value| value[0]).collect();
     numbers.sort_unstable();
     let wrong = (0..).zip(&numbers).find(|(expected, number)| expected != *number);

@@ -126,7 +126,7 @@ pub(super) fn rest(extent: Extent) {
     let placement = |cluster: &Cluster| -> Vec<Vec<i32>> {
         let runtime = runtime();
         let topics = runtime.block_on(sdk_client(&runtime, cluster).admin().describe_all_topics());
-        let topics = topics.expect("the cluster answers").into_values().filter_map(Result::ok);
+        let topics = topics.expect("the cluster responds").into_values().filter_map(Result::ok);
         topics.flat_map(|topic| topic.partitions.into_values()).map(|partition| partition.replicas).collect()
     };
     let (before, started) = (placement(&cluster), Instant::now());
@@ -360,7 +360,7 @@ fn join_with_automatic_ids() {
     cluster.nodes.retain(|node| node.id != 6);
     cluster.wait_until_ready();
     assert!(kauri(&cluster, "doctor", 0).contains(&format!("node 7 has its peer address {taken}")));
-    let old = balance(&cluster).nodes.into_iter().find(|(_, node)| node.down_for.is_some()).expect("it is down").0;
+    let old = balance(&cluster).nodes.into_iter().find(|(_, node)| node.down_for.is_some()).expect("a node is down").0;
     kauri(&cluster, &format!("node replace {old} --with 7"), 0);
     verify(&mut cluster, writer);
 }

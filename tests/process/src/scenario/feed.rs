@@ -35,21 +35,21 @@ impl Feed {
     pub(super) fn in_bursts(cluster: &Cluster, topic: &'static str, partitions: i32, burst: usize) -> Self {
         let (runtime, stops) = (runtime(), Arc::new(AtomicBool::new(false)));
         let kauri = sdk_client(&runtime, cluster);
-        let told = Arc::clone(&stops);
+        let stop_flag = Arc::clone(&stops);
         let task = runtime.spawn(async move {
             let mut deliveries = Vec::new();
             for partition in (0..partitions).cycle() {
-                if told.load(Ordering::Acquire) {
+                if stop_flag.load(Ordering::Acquire) {
                     break;
                 }
                 let record = kauri.send(topic, "work").partition(partition);
-                deliveries.push(record.enqueue().await.expect("there is room"));
+                deliveries.push(record.enqueue().await.expect("the producer's buffer has room"));
                 if deliveries.len().is_multiple_of(burst) {
                     tokio::time::sleep(PAUSE).await;
                 }
             }
             for delivery in &mut deliveries {
-                delivery.await.expect("a cluster that loses one node at a time takes everything");
+                delivery.await.expect("every record is delivered while at most one node is down");
             }
             deliveries.len()
         });

@@ -72,16 +72,16 @@ pub(super) fn run(extent: Extent) {
             );
             flipped.push(hit.len());
         }
-        let said = [2, 3].map(|id| count_log_lines(cluster.node(id), IS_WHOLE));
+        let logged = [2, 3].map(|id| count_log_lines(cluster.node(id), IS_WHOLE));
         cluster.nodes.iter_mut().for_each(Node::start);
         cluster.wait_until_ready();
         check_records(&cluster, TOPIC, &written);
-        for (id, said) in [2, 3].into_iter().zip(said) {
+        for (id, logged) in [2, 3].into_iter().zip(logged) {
             let node = cluster.node(id);
             let damaged = count_log_lines(node, IS_DAMAGED);
             until("repaired logs", TIMEOUT, || (count_log_lines(node, IS_WHOLE) == damaged).then_some(()));
-            assert!(count_log_lines(node, IS_WHOLE) > said, "node {id} lost something and repaired nothing");
-            assert_eq!(count_log_lines(node, SWITCHED), 0, "node {id} needed a state");
+            assert!(count_log_lines(node, IS_WHOLE) > logged, "node {id} lost something and repaired nothing");
+            assert_eq!(count_log_lines(node, SWITCHED), 0, "node {id} needed a snapshot");
         }
         let [first, second] = flipped[..] else { panic!("two nodes were damaged") };
         println!("round {round}: {first} and {second} payloads flipped on two nodes, {} records read", written.len());
@@ -109,12 +109,12 @@ fn flip_segments(cluster: &mut Cluster, round: u64, written: &[String]) {
     cluster.nodes.iter_mut().for_each(Node::start);
     cluster.wait_until_ready();
     check_records(cluster, TOPIC, written);
-    for (place, (id, _)) in nodes.into_iter().enumerate() {
+    for (position, (id, _)) in nodes.into_iter().enumerate() {
         let node = cluster.node(id);
         until("repaired segments", SCRUB_TIMEOUT, || {
-            (chunks_repaired(node) >= repaired[place] + flipped[place]).then_some(())
+            (chunks_repaired(node) >= repaired[position] + flipped[position]).then_some(())
         });
-        assert_eq!(count_log_lines(node, SWITCHED), 0, "node {id} needed a state");
+        assert_eq!(count_log_lines(node, SWITCHED), 0, "node {id} needed a snapshot");
     }
     let [first, second] = flipped;
     println!(
@@ -147,12 +147,13 @@ fn count_log_lines(node: &Node, what: &str) -> usize {
 /// The number of segment chunks that the node has logged as repaired.
 fn chunks_repaired(node: &Node) -> u64 {
     let log = node.read_log();
-    let said = log.lines().filter(|line| line.contains("damage of a segment is repaired"));
-    said.map(|line| {
-        let chunks = line.split(' ').find_map(|field| field.strip_prefix("chunks="));
-        chunks.and_then(|number| number.parse::<u64>().ok()).unwrap_or_else(|| panic!("{line}: there is no number"))
-    })
-    .sum()
+    let logged = log.lines().filter(|line| line.contains("damage of a segment is repaired"));
+    logged
+        .map(|line| {
+            let chunks = line.split(' ').find_map(|field| field.strip_prefix("chunks="));
+            chunks.and_then(|number| number.parse::<u64>().ok()).unwrap_or_else(|| panic!("{line}: there is no number"))
+        })
+        .sum()
 }
 
 fn damaged_chunks(verified: &Output) -> u64 {
@@ -164,12 +165,12 @@ fn damaged_chunks(verified: &Output) -> u64 {
 fn flip_chunks(node: &Node, chunk: u64) {
     let entries = |directory: &Path| {
         let entries = fs::read_dir(directory).expect("a stopped node has its directories");
-        entries.map(|entry| entry.expect("it was listed").path()).collect::<Vec<_>>()
+        entries.map(|entry| entry.expect("the listed file exists").path()).collect::<Vec<_>>()
     };
     let groups = entries(&node.data_directory.join("groups"));
     let files = groups.iter().flat_map(|group| entries(group));
     let logs = files.filter(|file| file.extension().is_some_and(|extension| extension == "log"));
-    let long = logs.filter(|log| fs::metadata(log).expect("it was listed").len() > (chunk + 2) * CHUNK_BYTES);
+    let long = logs.filter(|log| fs::metadata(log).expect("the listed file exists").len() > (chunk + 2) * CHUNK_BYTES);
     let offset = chunk * CHUNK_BYTES + 7 * SECTOR_BYTES;
     long.for_each(|file| flip(&Payload { file, offset, bytes: SECTOR_BYTES }));
 }
@@ -182,8 +183,8 @@ pub(super) fn kauri(cluster: &Cluster, topic: &str, arguments: &[&str], input: V
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
-        .expect("the binary was run before");
-    let mut stdin = process.stdin.take().expect("it is piped");
+        .expect("kauri can be run");
+    let mut stdin = process.stdin.take().expect("stdin is piped");
     stdin.write_all(&input).expect("the command reads its input");
     drop(stdin);
     let output = process.wait_with_output().expect("a child can be waited for");
@@ -200,13 +201,13 @@ fn payloads(node: &Node, after: u64) -> (BTreeMap<(u64, u64), Payload>, u64) {
     let mut last = 0;
     for line in String::from_utf8(dump.stdout).expect("the dump is text").lines() {
         let fields: Vec<&str> = line.split("  ").collect();
-        let [file, place, write, "entry", group, index, _, bytes] = fields[..] else { continue };
+        let [file, position, write, "entry", group, index, _, bytes] = fields[..] else { continue };
         let number = |field: &str, name: &str| {
             let text = field.strip_prefix(name).unwrap_or_else(|| panic!("{line}: there is no {name}"));
             text.trim().parse::<u64>().unwrap_or_else(|_| panic!("{line}: {name} is no number"))
         };
         let bytes = number(bytes.strip_suffix("bytes").unwrap_or_else(|| panic!("{line}: there is no size")), "");
-        let payload = Payload { file: file.into(), offset: number(place, "byte "), bytes };
+        let payload = Payload { file: file.into(), offset: number(position, "byte "), bytes };
         // Skip the metadata group, whose applied index the test does not know.
         if bytes > 0 && number(group, "group ") > 0 {
             let write = number(write, "write ");
@@ -225,10 +226,10 @@ fn flip(payload: &Payload) {
     let (from, to) = if sector + SECTOR_BYTES <= end { (sector, sector + SECTOR_BYTES) } else { (payload.offset, end) };
     let file = OpenOptions::new().read(true).write(true).open(&payload.file);
     let mut file = file.expect("a file of a stopped node can be opened");
-    let mut bytes = vec![0; usize::try_from(to - from).expect("at most a payload")];
-    file.seek(SeekFrom::Start(from)).expect("a file can be sought in");
-    file.read_exact(&mut bytes).expect("the dump names places in the file");
+    let mut bytes = vec![0; usize::try_from(to - from).expect("a payload's length fits a usize")];
+    file.seek(SeekFrom::Start(from)).expect("the file is seekable");
+    file.read_exact(&mut bytes).expect("the dumped range is within the file");
     bytes.iter_mut().for_each(|byte| *byte = !*byte);
-    file.seek(SeekFrom::Start(from)).expect("a file can be sought in");
+    file.seek(SeekFrom::Start(from)).expect("the file is seekable");
     file.write_all(&bytes).expect("a file of a stopped node can be written");
 }

@@ -45,9 +45,9 @@ fn lose_a_follower(commands: &[String], is_killed: bool) {
     client.create_topic(TOPIC, PARTITIONS, 3);
     let mut builder = BatchBuilder::new(Compression::None);
     for _ in 0..RECORDS {
-        builder.append(-1, None, Some(&Bytes::from_static(b"value")), &[]).expect("it is small");
+        builder.append(-1, None, Some(&Bytes::from_static(b"value")), &[]).expect("the record fits");
     }
-    let batch = builder.build(Producer::default()).expect("it has records");
+    let batch = builder.build(Producer::default()).expect("the batch has records");
     let works: [ProcessedRecords; NODES] = Default::default();
     let mut written = 0;
     let mut write = |client: &mut Client| {

@@ -63,7 +63,7 @@ pub(super) fn run(extent: Extent) {
     summary("time without commits", &gaps);
 
     let killed = Instant::now();
-    members.pop().expect("there are some").kill();
+    members.pop().expect("there are members").kill();
     until("a group of those that are left", TIMEOUT, || {
         let all: usize = members.iter().map(|member| member.state().partitions).sum();
         (all == PARTITIONS as usize).then_some(())
@@ -112,7 +112,7 @@ impl Member {
     }
 
     fn state(&self) -> State {
-        *self.state.lock().expect("nobody panics with it")
+        *self.state.lock().expect("no thread panics")
     }
 
     /// Drops the connections without leaving the group.
@@ -139,7 +139,7 @@ async fn work_on(
         let (generation, partitions) =
             (consumer.membership().map(|(_, generation)| generation), consumer.assignment().len());
         {
-            let mut state = state.lock().expect("nobody panics with it");
+            let mut state = state.lock().expect("no thread panics");
             state.partitions = partitions;
             state.generation = generation.unwrap_or(state.generation);
         }
@@ -149,7 +149,7 @@ async fn work_on(
         if record.offset % COMMIT_EVERY == 0 {
             let begun = Instant::now();
             if consumer.commit_record(&record).await.is_ok() {
-                state.lock().expect("nobody panics with it").committed = Some((begun, Instant::now()));
+                state.lock().expect("no thread panics").committed = Some((begun, Instant::now()));
             }
         }
     }

@@ -60,13 +60,13 @@ pub(super) fn run(extent: Extent) {
         ("decompression bombs", bombs),
         ("connections that trickle", slow_loris),
         ("large frames that never end", unfinished),
-        ("clients that never read", deaf),
+        ("clients that never read", never_read),
         ("a flood of connections from one address", flood),
     ];
     let over = AtomicBool::new(false);
     let slowest = AtomicU64::new(0);
     thread::scope(|scope| {
-        let client = scope.spawn(|| behave(&bootstrap, &over, &slowest));
+        let client = scope.spawn(|| run_normal_client(&bootstrap, &over, &slowest));
         // Attack from a separate thread, so that this thread can stop the well-behaved client even if an attack panics.
         let attacks = scope.spawn(|| {
             for (name, attack) in attacks {
@@ -96,7 +96,7 @@ pub(super) fn run(extent: Extent) {
             served.batches,
             served.slowest.as_millis()
         );
-        assert!(served.slowest <= LATENCY_MAX, "it had to wait too long");
+        assert!(served.slowest <= LATENCY_MAX, "the well-behaved client waited too long");
     });
     cluster.assert_all_running();
     assert_memory(&cluster);
@@ -125,7 +125,7 @@ impl Target {
         let mut stream = self.open();
         // The node may close the connection before it has read all bytes.
         drop(stream.write_all(bytes));
-        assert!(drain(&mut stream), "a connection with nonsense on it stays open");
+        assert!(drain(&mut stream), "a connection with malformed input stays open");
     }
 }
 
@@ -135,7 +135,7 @@ struct Served {
 }
 
 /// Writes and reads a batch, over and over.
-fn behave(bootstrap: &str, over: &AtomicBool, slowest_ms: &AtomicU64) -> Served {
+fn run_normal_client(bootstrap: &str, over: &AtomicBool, slowest_ms: &AtomicU64) -> Served {
     let mut client = Client::new(bootstrap, TIMEOUT);
     let mut served = Served { batches: 0, slowest: Duration::ZERO };
     while !over.load(Ordering::Relaxed) {
@@ -245,8 +245,9 @@ fn truncated(target: &Target, scale: usize) {
     let mut builder = BatchBuilder::new(Compression::None);
     builder.append(0, Some(b"key"), Some(&[7; 100]), &[(b"header", Some(b"value"))]).expect("a small record fits");
     let produce = produce_frame(builder.build(NO_PRODUCER).expect("a small batch fits"));
-    let metadata =
-        request_frame(&MetadataRequest::default(), 12, 1, Some("truncated".into())).expect("it fits").concat();
+    let metadata = request_frame(&MetadataRequest::default(), 12, 1, Some("truncated".into()))
+        .expect("the request encodes")
+        .concat();
     for _ in 0..scale {
         for whole in [&produce[..], &metadata] {
             for length in 0..whole.len() {
@@ -312,7 +313,7 @@ fn damaged_batches(target: &Target, scale: usize) {
             bytes[position] ^= 1 + rng.below(255) as u8;
             let mut connection = target.connect();
             connection.stream.write_all(&produce_frame(Bytes::from(bytes))).expect("a node reads a frame");
-            connection.read_frame().expect("a damaged batch is answered");
+            connection.read_frame().expect("a damaged batch gets a response");
         }
     }
 }
@@ -335,8 +336,8 @@ fn bombs(target: &Target, scale: usize) {
             builder.append(time * 10, None, Some(&zeros), &[]).expect("less than 2 GiB");
             builder.append(time * 10 + 5, None, Some(b"behind it"), &[]).expect("less than 2 GiB");
             drop(zeros);
-            let batch = builder.build(NO_PRODUCER).expect("it is compressed");
-            assert!(batch.len() < 1 << 20, "{compression:?} makes {} bytes of it", batch.len());
+            let batch = builder.build(NO_PRODUCER).expect("the compressed batch fits");
+            assert!(batch.len() < 1 << 20, "the {compression:?} batch has {} bytes", batch.len());
             batch
         };
         if let Some(mebibytes) = too_large {
@@ -350,13 +351,13 @@ fn bombs(target: &Target, scale: usize) {
         thread::scope(|scope| {
             for _ in 0..4 * scale.min(4) {
                 scope.spawn(|| {
-                    let asked = ListOffsetsPartition { timestamp: time * 10 + 3, ..Default::default() };
+                    let requested = ListOffsetsPartition { timestamp: time * 10 + 3, ..Default::default() };
                     let request = ListOffsetsRequest {
-                        topics: vec![ListOffsetsTopic { name: TOPIC.into(), partitions: vec![asked] }],
+                        topics: vec![ListOffsetsTopic { name: TOPIC.into(), partitions: vec![requested] }],
                         ..ListOffsetsRequest::default()
                     };
                     // Any response is fine, including an error.
-                    target.connect().call(&request, 6).expect("a search is answered");
+                    target.connect().call(&request, 6).expect("ListOffsets gets a response");
                 });
             }
         });
@@ -394,7 +395,7 @@ fn unfinished(target: &Target, scale: usize) {
         let length = (90u32 << 20).to_be_bytes();
         stream.write_all(&[&length, &header(0, 9)[..]].concat()).expect("a node reads the beginning of a frame");
         // The node stops reading when its memory budget is used up.
-        stream.set_write_timeout(Some(Duration::from_millis(50))).expect("a time is accepted");
+        stream.set_write_timeout(Some(Duration::from_millis(50))).expect("the timeout is not zero");
         drop(stream.write_all(&part));
         stream
     });
@@ -410,7 +411,7 @@ fn flood(target: &Target, scale: usize) {
             for _ in 0..CONNECTIONS_PER_ADDRESS + 50 {
                 let socket = TcpSocket::new_v4().expect("a socket can be made");
                 socket
-                    .bind("127.0.0.2:0".parse().expect("it is an address"))
+                    .bind("127.0.0.2:0".parse().expect("the address is valid"))
                     .expect("all of 127.0.0.0/8 is this machine");
                 let address = target.address.parse().expect("a node has an address");
                 match socket.connect(address).await {
@@ -425,7 +426,7 @@ fn flood(target: &Target, scale: usize) {
             let mut reads: JoinSet<_> = reads.collect();
             while reads.len() > CONNECTIONS_PER_ADDRESS {
                 let end = tokio::time::timeout(TIMEOUT, reads.join_next()).await;
-                assert!(matches!(end, Ok(Some(Ok(Ok(0) | Err(_))))), "a connection too many stays open");
+                assert!(matches!(end, Ok(Some(Ok(Ok(0) | Err(_))))), "a connection over the limit stays open");
             }
             reads.shutdown().await;
         });
@@ -433,7 +434,7 @@ fn flood(target: &Target, scale: usize) {
 }
 
 /// Connections that send large fetches and never read the responses.
-fn deaf(target: &Target, scale: usize) {
+fn never_read(target: &Target, scale: usize) {
     const TOPIC: &str = "deaf";
     let mut client = Client::new(&target.bootstrap, TIMEOUT);
     client.create_topic(TOPIC, 1, 3);
@@ -444,7 +445,7 @@ fn deaf(target: &Target, scale: usize) {
     }
     let connections = (0..200usize).map(|number| {
         let mut stream = target.open();
-        stream.set_write_timeout(Some(Duration::from_millis(50))).expect("a time is accepted");
+        stream.set_write_timeout(Some(Duration::from_millis(50))).expect("the timeout is not zero");
         for turn in 0..16 {
             let request = FetchRequest {
                 topics: vec![FetchTopic {

@@ -30,13 +30,13 @@ pub(super) fn leader(extent: Extent) {
     let mut without_leader = Vec::new();
     let mut without_acknowledgement = Vec::new();
     for round in 0..rounds(extent) {
-        let partition = i32::try_from(round).expect("few rounds") % PARTITIONS;
+        let partition = i32::try_from(round).expect("the round fits an i32") % PARTITIONS;
         settle(&cluster, &mut writer, TOPIC, PARTITIONS);
         let mut client = Client::new(&cluster.bootstrap(), TIMEOUT);
         let leader = client.leader_id(TOPIC, partition);
         let led: Vec<i32> = (0..PARTITIONS).filter(|led| client.leader_id(TOPIC, *led) == leader).collect();
         let survivor = cluster.nodes.iter().find(|node| node.id != leader).expect("there are three nodes");
-        let mut survivor = Connection::open(&survivor.address).expect("a node that runs takes connections");
+        let mut survivor = Connection::open(&survivor.address).expect("a running node accepts connections");
         writer.report();
 
         let killed = Instant::now();
@@ -47,7 +47,7 @@ pub(super) fn leader(extent: Extent) {
         let gap = killed.elapsed();
         let gaps = writer.wait_for(RECORDS, TIMEOUT);
         let longest = led.iter().map(|partition| gaps[*partition as usize]).max();
-        let longest = longest.expect("it led one partition at least");
+        let longest = longest.expect("the killed node led a partition");
         println!(
             "round {round}: node {leader} killed, which led {} partitions; all led again after {} ms; longest time without acknowledgement {} ms",
             led.len(),
@@ -116,7 +116,7 @@ pub(super) fn settle(cluster: &Cluster, writer: &mut Writer, topic: &str, partit
 
 /// Whether a node names a leader other than the one that was killed.
 fn other_leader(connection: &mut Connection, partition: i32, killed: i32) -> Option<()> {
-    let response = metadata(connection, &[TOPIC]).expect("a node that runs answers");
+    let response = metadata(connection, &[TOPIC]).expect("a running node responds");
     let found = response.topics.first()?.partitions.iter().find(|found| found.partition_index == partition)?;
     (found.leader_id >= 0 && found.leader_id != killed).then_some(())
 }

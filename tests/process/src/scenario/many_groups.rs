@@ -85,7 +85,7 @@ pub(super) fn run(extent: Extent) {
             "{CROWD} members joined at once: stable after {:.1} s, in generation {generation}",
             began.elapsed().as_secs_f64()
         );
-        assert!(generation <= 2 * crowd as i32, "members that come together do not each have the group rebalance");
+        assert!(generation <= 2 * crowd as i32, "members that join together share rebalances");
     }
     runtime.shutdown_background();
     cluster.assert_all_running();
@@ -97,25 +97,27 @@ struct Groups(Arc<Mutex<BTreeMap<String, Vec<i32>>>>);
 
 impl Groups {
     fn join(&self, runtime: &Runtime, cluster: &Cluster, group: &str, members: usize) {
-        let mut groups = self.0.lock().expect("nobody panics with it");
+        let mut groups = self.0.lock().expect("no thread panics");
         let known = groups.entry(group.to_owned()).or_default();
         for _ in 0..members {
             let number = known.len();
             known.push(-1);
             let (groups, group, bootstrap) = (self.clone(), group.to_owned(), cluster.nodes[0].address.clone());
             runtime.spawn(async move {
-                let told = |generation| {
-                    groups.0.lock().expect("nobody panics with it").get_mut(&group).expect("it is there")[number] =
+                let on_generation = |generation| {
+                    groups.0.lock().expect("no thread panics").get_mut(&group).expect("the group is tracked")[number] =
                         generation;
                 };
-                live(&bootstrap, &group, told).await.unwrap_or_else(|error| panic!("a member of {group}: {error}"));
+                run_member(&bootstrap, &group, on_generation)
+                    .await
+                    .unwrap_or_else(|error| panic!("a member of {group}: {error}"));
             });
         }
     }
 
     /// The groups in which exactly `members` members share a generation, with that generation.
     fn stable(&self, members: usize) -> BTreeMap<String, i32> {
-        let groups = self.0.lock().expect("nobody panics with it");
+        let groups = self.0.lock().expect("no thread panics");
         let is_stable = |generations: &Vec<i32>| {
             generations.len() == members && generations[0] > 0 && generations.iter().all(|it| *it == generations[0])
         };
@@ -164,7 +166,7 @@ async fn coordinator(bootstrap: &str, group: &Str) -> io::Result<Connection> {
 }
 
 /// Runs a member: joins, sends heartbeats, and rejoins at each rebalance.
-async fn live(bootstrap: &str, group: &str, told: impl Fn(i32)) -> io::Result<()> {
+async fn run_member(bootstrap: &str, group: &str, on_generation: impl Fn(i32)) -> io::Result<()> {
     let name = Str::from(group);
     let mut connection = coordinator(bootstrap, &name).await?;
     let mut member_id = Str::default();
@@ -203,7 +205,7 @@ async fn live(bootstrap: &str, group: &str, told: impl Fn(i32)) -> io::Result<()
             ..Default::default()
         };
         match connection.call(&request, 5).await?.error_code {
-            ErrorCode::None => told(joined.generation_id),
+            ErrorCode::None => on_generation(joined.generation_id),
             ErrorCode::RebalanceInProgress => continue,
             ErrorCode::NotCoordinator => {
                 connection = coordinator(bootstrap, &name).await?;

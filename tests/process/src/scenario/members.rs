@@ -95,7 +95,7 @@ impl Observer {
     }
 
     fn committed(&self) -> GroupOffsets {
-        self.runtime.block_on(self.admin.group_offsets(GROUP)).expect("a group tells what it has committed")
+        self.runtime.block_on(self.admin.group_offsets(GROUP)).expect("the group's offsets can be fetched")
     }
 
     /// Ends the feed and then the members, which must have processed and committed every record.
@@ -156,7 +156,7 @@ pub(super) struct ProcessedRecords {
 impl ProcessedRecords {
     /// How often each record was processed, by partition and offset.
     pub(super) fn records(&self) -> MutexGuard<'_, BTreeMap<(i32, i64), u32>> {
-        self.times.lock().expect("nobody panics with it")
+        self.times.lock().expect("no thread panics")
     }
 
     /// How often a member has lost partitions without a revocation.

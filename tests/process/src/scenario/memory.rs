@@ -93,9 +93,9 @@ fn read(bootstrap: &str, partition: i32, records: usize) {
             && length <= bytes.len()
         {
             let batch = BatchView::new(bytes.split_to(length)).expect("a broker sends whole batches");
-            batch.validate_crc().expect("what was sent arrives");
-            for record in batch.records(usize::MAX).expect("they are not compressed") {
-                let record = record.expect("records are written well");
+            batch.validate_crc().expect("the batch's checksum is valid");
+            for record in batch.records(usize::MAX).expect("the batch's records are readable") {
+                let record = record.expect("the record is well-formed");
                 assert_eq!(record.offset, next as i64, "offsets are dense");
                 assert_eq!(record.value, Some(value(partition, next)), "{TOPIC}-{partition} at {next}");
                 next += 1;

@@ -27,12 +27,12 @@ pub(super) fn run() {
     let mut client = Client::new(&cluster.bootstrap(), TIMEOUT);
     client.create_topic(TOPIC, 2, 3);
     let now = std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH).expect("after 1970");
-    let now = i64::try_from(now.as_millis()).expect("a date");
+    let now = i64::try_from(now.as_millis()).expect("the time fits an i64");
     let mut batch = BatchBuilder::new(Compression::None);
     for _ in 0..RECORDS {
-        batch.append(now, None, Some(&Bytes::from_static(b"value")), &[]).expect("it is small");
+        batch.append(now, None, Some(&Bytes::from_static(b"value")), &[]).expect("the record fits");
     }
-    client.produce(TOPIC, 1, &batch.build(Producer::default()).expect("it has records"));
+    client.produce(TOPIC, 1, &batch.build(Producer::default()).expect("the batch has records"));
     let runtime = runtime();
     let admin = sdk_client(&runtime, &cluster).admin().timeout(TIMEOUT);
     runtime.block_on(admin.set_group_offsets(GROUP, [(TOPIC, 1, 3)])).expect("a group without members takes offsets");
@@ -84,7 +84,7 @@ fn check(text: &str) {
         .stdin(Stdio::piped())
         .spawn()
         .expect("promtool can be run: it is in Debian's package prometheus");
-    promtool.stdin.take().expect("it is piped").write_all(text.as_bytes()).expect("promtool reads");
+    promtool.stdin.take().expect("stdin is piped").write_all(text.as_bytes()).expect("promtool reads");
     assert!(promtool.wait().expect("a child can be waited for").success(), "promtool complains about\n{text}");
 }
 
@@ -98,20 +98,21 @@ pub(super) fn read(node: &Node, name: &str, labels: &[(&str, &str)]) -> f64 {
     let samples = text.lines().filter_map(|line| {
         let (series, value) = line.rsplit_once(' ')?;
         let (found, has) = series.split_once('{').unwrap_or((series, ""));
-        let is_meant = found == name && labels.iter().all(|(name, value)| has.contains(&format!("{name}=\"{value}\"")));
-        is_meant.then(|| value.parse::<f64>().expect("a sample has a number"))
+        let is_match = found == name && labels.iter().all(|(name, value)| has.contains(&format!("{name}=\"{value}\"")));
+        is_match.then(|| value.parse::<f64>().expect("a sample has a number"))
     });
     samples.sum()
 }
 
 /// Sends an HTTP GET, and returns status and body.
 fn get(node: &Node, path: &str) -> (u16, String) {
-    let mut stream = TcpStream::connect(&node.metrics).expect("a node that runs tells how it is");
+    let mut stream = TcpStream::connect(&node.metrics).expect("a running node serves metrics");
     stream.set_read_timeout(Some(TIMEOUT)).expect("a socket has a timeout");
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", node.metrics).expect("it reads");
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", node.metrics)
+        .expect("the request can be sent");
     let mut response = String::new();
-    stream.read_to_string(&mut response).expect("the answer is text");
-    let (head, body) = response.split_once("\r\n\r\n").expect("an answer has a head");
-    let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("an answer has a status");
+    stream.read_to_string(&mut response).expect("the response is UTF-8");
+    let (head, body) = response.split_once("\r\n\r\n").expect("the response has a header");
+    let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("the response has a status");
     (status, body.to_owned())
 }

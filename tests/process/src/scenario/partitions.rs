@@ -60,9 +60,9 @@ fn measure(partitions: i32, idle: Duration) {
 
     thread::sleep(SETTLE);
     let used = |cluster: &Cluster| cluster.nodes.iter().map(Node::processor_time).sum::<Duration>();
-    let (before, looked) = (used(&cluster), Instant::now());
+    let (before, sampled_at) = (used(&cluster), Instant::now());
     thread::sleep(idle);
-    let percent = (used(&cluster) - before).as_secs_f64() / looked.elapsed().as_secs_f64() * 100.0;
+    let percent = (used(&cluster) - before).as_secs_f64() / sampled_at.elapsed().as_secs_f64() * 100.0;
     let memory: Vec<String> = cluster.nodes.iter().map(|node| (node.memory_bytes() >> 20).to_string()).collect();
     println!("idle: {percent:.1} % of a processor for all nodes; memory: {} MiB", memory.join(", "));
     let most = IDLE_PERCENT_MAX[usize::from(partitions > TOPIC_PARTITIONS)];
@@ -73,21 +73,21 @@ fn measure(partitions: i32, idle: Duration) {
     serve(&cluster, &topics);
     let failover = killed.elapsed();
     println!("kill -9 of a node: all partitions are led by others after {:.2} s", failover.as_secs_f64());
-    assert!(failover <= FAILOVER_MAX, "that takes more than {FAILOVER_MAX:?}");
+    assert!(failover <= FAILOVER_MAX, "the failover takes more than {FAILOVER_MAX:?}");
 
     cluster.nodes[0].start();
     let started = Instant::now();
     until("all replicas in sync", TIMEOUT, || {
         let names: Vec<&str> = topics.iter().map(|(topic, _)| topic.as_str()).collect();
-        let told = look(&cluster, &names)?;
-        let mut partitions = told.topics.iter().flat_map(|topic| &topic.partitions);
+        let result = fetch_metadata(&cluster, &names)?;
+        let mut partitions = result.topics.iter().flat_map(|topic| &topic.partitions);
         partitions.all(|partition| partition.isr_nodes.len() == 3).then_some(())
     });
     println!("its replicas are in sync {:.2} s after its start", started.elapsed().as_secs_f64());
 }
 
 /// Metadata from the last node, which is never killed.
-fn look(cluster: &Cluster, topics: &[&str]) -> Option<MetadataResponse> {
+fn fetch_metadata(cluster: &Cluster, topics: &[&str]) -> Option<MetadataResponse> {
     let node = cluster.nodes.last().expect("a cluster has nodes");
     metadata(&mut Connection::open(&node.address).ok()?, topics).ok()
 }
@@ -98,9 +98,9 @@ fn serve(cluster: &Cluster, topics: &[(String, i32)]) {
     let mut missing: BTreeSet<(String, i32)> = all.collect();
     until("the ends of all partitions", TIMEOUT, || {
         let names: BTreeSet<&str> = missing.iter().map(|(topic, _)| topic.as_str()).collect();
-        let told = look(cluster, &names.into_iter().collect::<Vec<_>>())?;
+        let result = fetch_metadata(cluster, &names.into_iter().collect::<Vec<_>>())?;
         let mut by_leader: BTreeMap<i32, BTreeMap<String, Vec<i32>>> = BTreeMap::new();
-        for topic in &told.topics {
+        for topic in &result.topics {
             let name = topic.name.as_ref()?.to_string();
             for partition in &topic.partitions {
                 if missing.contains(&(name.clone(), partition.partition_index)) {
@@ -121,17 +121,17 @@ fn serve(cluster: &Cluster, topics: &[(String, i32)]) {
 
 /// The partitions whose end offset the node serves, or `None` if it does not respond.
 fn ends(node: &Node, topics: BTreeMap<String, Vec<i32>>) -> Option<Vec<(String, i32)>> {
-    let asked =
+    let requested =
         |partition_index| ListOffsetsPartition { partition_index, timestamp: LATEST_TIMESTAMP, ..Default::default() };
     let topics = topics.into_iter().map(|(topic, indexes)| ListOffsetsTopic {
         name: topic.as_str().into(),
-        partitions: indexes.into_iter().map(asked).collect(),
+        partitions: indexes.into_iter().map(requested).collect(),
     });
     let request = ListOffsetsRequest { topics: topics.collect(), ..Default::default() };
     let response = Connection::open(&node.address).ok()?.call(&request, 6).ok()?;
-    let told = response.topics.iter().flat_map(|topic| {
+    let result = response.topics.iter().flat_map(|topic| {
         let led = topic.partitions.iter().filter(|partition| partition.error_code == ErrorCode::None);
         led.map(|partition| (topic.name.to_string(), partition.partition_index))
     });
-    Some(told.collect())
+    Some(result.collect())
 }

@@ -88,11 +88,11 @@ pub(super) fn run(extent: Extent) {
 /// The control: cuts the power of all nodes, with and without a planted bug. The bug must lose acknowledged records, or
 /// else the power cuts prove nothing.
 pub(super) fn planted(extent: Extent) {
-    let (sound, broken) = match extent {
+    let (intact, broken) = match extent {
         Extent::Quick => (2, 20),
         Extent::Full => (20, 20),
     };
-    let without = count_losses(None, sound, |_| false);
+    let without = count_losses(None, intact, |_| false);
     println!("without the bug: {} acknowledged records, {} lost", without.acknowledged, without.lost);
     assert_eq!(without.lost, 0, "acknowledged records are lost without a bug");
     // Without `--full`, stop as soon as a record is lost.

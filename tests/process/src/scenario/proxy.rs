@@ -41,7 +41,7 @@ impl Proxy {
     }
 
     pub(super) fn addresses(&self) -> Vec<String> {
-        self.listeners.iter().map(|listener| listener.local_addr().expect("it is bound").to_string()).collect()
+        self.listeners.iter().map(|listener| listener.local_addr().expect("the socket is bound").to_string()).collect()
     }
 
     /// Begins to forward each port to the address of its node.

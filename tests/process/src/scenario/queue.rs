@@ -38,7 +38,7 @@ pub struct Options {
     workers: Vec<String>,
 }
 
-type Place = (i32, i64);
+type RecordId = (i32, i64);
 
 /// What the workers have printed about one record.
 #[derive(Clone, Copy, Debug, Default)]
@@ -49,7 +49,7 @@ struct Seen {
 
 #[derive(Default)]
 struct Ledger {
-    records: BTreeMap<Place, Seen>,
+    records: BTreeMap<RecordId, Seen>,
     /// Confirmed accepts, by worker.
     work: BTreeMap<usize, usize>,
 }
@@ -89,19 +89,19 @@ pub(super) fn run(extent: Extent, Options { records, kills, workers }: Options) 
     let more = if extent == Extent::Full { restart_in_order(&mut cluster, &mut observer) } else { 0 };
     let all = observer.until_finished(written + more);
     observer.workers.drain(..).for_each(Member::end);
-    let failing = |is_wrong: &dyn Fn(&Place, &Seen) -> bool| {
-        all.iter().filter(|(place, seen)| is_wrong(place, seen)).take(10).collect::<Vec<_>>()
+    let failing = |is_wrong: &dyn Fn(&RecordId, &Seen) -> bool| {
+        all.iter().filter(|(id, seen)| is_wrong(id, seen)).take(10).collect::<Vec<_>>()
     };
     let twice = failing(&|_, seen| seen.confirmed_accepts > 1);
     assert!(twice.is_empty(), "delivered after a confirmed accept: {twice:?}");
-    let repeated = failing(&|place, seen| seen.deliveries > 1 && !under_kills.contains_key(place));
+    let repeated = failing(&|id, seen| seen.deliveries > 1 && !under_kills.contains_key(id));
     assert!(repeated.is_empty(), "delivered again by an orderly restart: {repeated:?}");
     if more > 0 {
         println!("a rolling restart: {more} records, none delivered again");
     }
 
     let letters = observer.dead_letters(&cluster);
-    let wrong = failing(&|place, _| letters.contains(place) != (place.1 % REJECTED_EVERY == 0));
+    let wrong = failing(&|id, _| letters.contains(id) != (id.1 % REJECTED_EVERY == 0));
     assert!(wrong.is_empty(), "exactly the rejected records are dead letters: {wrong:?}");
     println!("{} dead letters; accepted by each worker: {:?}", letters.len(), observer.ledger().work.values());
     cluster.assert_all_running();
@@ -135,14 +135,14 @@ impl Observer {
         let workers = commands.iter().enumerate().map(|(worker, command)| {
             let ledger = Arc::clone(&ledger);
             Member::start_with(command, &cluster.bootstrap(), TOPIC, GROUP, move |line| {
-                let (Some(place), mut ledger) = (numbers(line), ledger.lock().expect("nobody panics with it")) else {
+                let (Some(id), mut ledger) = (numbers(line), ledger.lock().expect("no thread panics")) else {
                     return;
                 };
                 if line.starts_with("accepted") {
-                    ledger.records.entry(place).or_default().confirmed_accepts += 1;
+                    ledger.records.entry(id).or_default().confirmed_accepts += 1;
                     *ledger.work.entry(worker).or_default() += 1;
                 } else {
-                    ledger.records.entry(place).or_default().deliveries += 1;
+                    ledger.records.entry(id).or_default().deliveries += 1;
                 }
             })
         });
@@ -155,7 +155,7 @@ impl Observer {
     }
 
     fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        self.ledger.lock().expect("nobody panics with it")
+        self.ledger.lock().expect("no thread panics")
     }
 
     /// Waits until `count` more records were delivered, and every worker has accepted more.
@@ -173,7 +173,7 @@ impl Observer {
     }
 
     /// Waits until all records were delivered and the group has no lag.
-    fn until_finished(&self, written: usize) -> BTreeMap<Place, Seen> {
+    fn until_finished(&self, written: usize) -> BTreeMap<RecordId, Seen> {
         until("the delivery of all records", TIMEOUT, || (self.ledger().records.len() >= written).then_some(()));
         until("the end of the lag", TIMEOUT, || {
             let offsets = self.runtime.block_on(self.admin.share_group_offsets(GROUP)).ok()?;
@@ -183,18 +183,18 @@ impl Observer {
         self.ledger().records.clone()
     }
 
-    fn dead_letters(&self, cluster: &Cluster) -> BTreeSet<Place> {
+    fn dead_letters(&self, cluster: &Cluster) -> BTreeSet<RecordId> {
         let ends = [(DEAD_LETTERS, 0, Client::new(&cluster.bootstrap(), TIMEOUT).end_offset(DEAD_LETTERS, 0))];
         let kauri = sdk_client(&self.runtime, cluster);
         self.runtime.block_on(async {
             let mut letters = kauri.subscribe(DEAD_LETTERS).await.expect("the topic exists");
-            let mut places = BTreeSet::new();
+            let mut ids = BTreeSet::new();
             while let Some(letter) = letters.next_until(&ends).await.expect("the topic can be read") {
                 let header = |name| letter.header(&format!("__dlq.errors.{name}")).expect("a letter names its record");
                 let text = ["partition", "offset"].map(|name| String::from_utf8_lossy(&header(name)).into_owned());
-                places.extend(numbers(&text.join(" ")));
+                ids.extend(numbers(&text.join(" ")));
             }
-            places
+            ids
         })
     }
 }

@@ -43,7 +43,7 @@ pub(super) fn run(extent: Extent) {
         until_in_sync(&mut cluster);
         let directory = cluster.node(survivor).data_directory.clone();
         let running = cluster.node(survivor).run_offline(&["recover", "--dry-run"]);
-        assert_eq!(running.status.code(), Some(3), "a node runs there");
+        assert_eq!(running.status.code(), Some(3), "recover refuses the directory of a running node");
         assert!(String::from_utf8_lossy(&running.stderr).contains("a node runs on"));
 
         cluster.nodes.iter_mut().for_each(Node::kill);
@@ -64,10 +64,10 @@ pub(super) fn run(extent: Extent) {
         assert!(content(&directory) == before, "a plan changed a file");
 
         let done = cluster.node(survivor).run_offline(&["recover", "--yes"]);
-        let said = String::from_utf8_lossy(&done.stdout);
-        assert_eq!(done.status.code(), Some(0), "{}{said}", String::from_utf8_lossy(&done.stderr));
+        let printed = String::from_utf8_lossy(&done.stdout);
+        assert_eq!(done.status.code(), Some(0), "{}{printed}", String::from_utf8_lossy(&done.stderr));
         if round == 0 {
-            print!("{said}");
+            print!("{printed}");
         }
         let again = cluster.node(survivor).run_offline(&["recover", "--yes"]);
         assert_eq!(again.status.code(), Some(0));

@@ -88,7 +88,7 @@ pub(super) fn run(extent: Extent) {
     thread::sleep(idle);
     let seconds = before.elapsed().as_secs_f64();
     ends(node, partitions, 2);
-    assert!(node.terminate().success(), "a node that is asked to stop does");
+    assert!(node.terminate().success(), "the node exits cleanly on SIGTERM");
     let used = disk_use(&node.log);
     println!(
         "since the last start, {seconds:.0} s: {} writes and {} syncs of the write-ahead log, {} other syncs",
@@ -100,12 +100,12 @@ pub(super) fn run(extent: Extent) {
 /// Waits until the node has finished flushing segments and writing a checkpoint.
 fn settle(node: &Node) {
     let mut before = node.processor_time();
-    let mut looked = Instant::now();
+    let mut sampled_at = Instant::now();
     until("a node with nothing to do", TIMEOUT, || {
         thread::sleep(SETTLE_WINDOW);
         let used = node.processor_time().saturating_sub(before);
-        let share = used.as_secs_f64() / looked.elapsed().as_secs_f64() * 100.0;
-        (before, looked) = (node.processor_time(), Instant::now());
+        let share = used.as_secs_f64() / sampled_at.elapsed().as_secs_f64() * 100.0;
+        (before, sampled_at) = (node.processor_time(), Instant::now());
         (share <= IDLE_PERCENT_MAX / 2.0).then_some(())
     });
 }
@@ -144,12 +144,12 @@ fn restarts(what: &str, node: &mut Node, partitions: i32, end: i64) {
             let response = metadata(&mut Connection::open(&node.address).ok()?, &[]).ok()?;
             (response.controller_id >= 0).then_some(())
         });
-        let answered = started.elapsed();
+        let responded = started.elapsed();
         ends(node, partitions, end);
         let all = started.elapsed();
         println!(
             "start after kill -9, {what}: answers after {:.2} s, all partitions serve after {:.2} s",
-            answered.as_secs_f64(),
+            responded.as_secs_f64(),
             all.as_secs_f64()
         );
         assert!(all <= START_MAX, "a start takes more than {START_MAX:?}");
@@ -179,7 +179,7 @@ fn write(node: &Node, partitions: i32) {
                 }],
                 ..ProduceRequest::default()
             };
-            let response = connection.call(&request, 9).expect("a node that runs answers");
+            let response = connection.call(&request, 9).expect("a running node responds");
             missing.clear();
             for partition in &response.responses.first()?.partition_responses {
                 match partition.error_code {
@@ -198,22 +198,22 @@ fn ends(node: &Node, partitions: i32, end: i64) {
     let mut connection = node.connect();
     let mut missing: Vec<i32> = (0..partitions).collect();
     until("the ends of all partitions", TIMEOUT, || {
-        let asked = missing.iter().map(|index| ListOffsetsPartition {
+        let requested = missing.iter().map(|index| ListOffsetsPartition {
             partition_index: *index,
             timestamp: LATEST_TIMESTAMP,
             ..Default::default()
         });
         let request = ListOffsetsRequest {
-            topics: vec![ListOffsetsTopic { name: TOPIC.into(), partitions: asked.collect() }],
+            topics: vec![ListOffsetsTopic { name: TOPIC.into(), partitions: requested.collect() }],
             ..ListOffsetsRequest::default()
         };
-        let response = connection.call(&request, 6).expect("a node that runs answers");
+        let response = connection.call(&request, 6).expect("a running node responds");
         missing.clear();
         for partition in &response.topics.first()?.partitions {
             match partition.error_code {
                 ErrorCode::None => assert_eq!(partition.offset, end, "{TOPIC}-{}", partition.partition_index),
                 code if code.is_retriable() => missing.push(partition.partition_index),
-                code => panic!("no end of {TOPIC}-{}: {}", partition.partition_index, code.name()),
+                code => panic!("ListOffsets of {TOPIC}-{} failed: {}", partition.partition_index, code.name()),
             }
         }
         missing.is_empty().then_some(())
@@ -229,7 +229,8 @@ struct DiskUse {
 
 fn disk_use(log: &Path) -> DiskUse {
     let text = fs::read_to_string(log).expect("a node that ran has a log");
-    let line = text.lines().rev().find(|line| line.contains("the disk was used")).expect("a clean end tells it");
+    let line =
+        text.lines().rev().find(|line| line.contains("the disk was used")).expect("a clean exit logs its disk use");
     let number = |name: &str| {
         let word = line.split_whitespace().find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
         word.and_then(|word| word.parse().ok()).unwrap_or_else(|| panic!("no {name} in: {line}"))

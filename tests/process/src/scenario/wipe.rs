@@ -83,18 +83,18 @@ pub(super) fn run(extent: Extent) {
 
 /// Like `leaders`, but `None` until all preferred replicas lead. After that no leadership transfer is due.
 fn preferred_leaders(address: &str) -> Option<BTreeMap<i32, (i32, i32)>> {
-    let mut connection = Connection::open(address).expect("a node that runs takes connections");
-    let response = metadata(&mut connection, &[TOPIC]).expect("a node that runs answers");
-    let partitions = &response.topics.first().expect("it was asked for").partitions;
+    let mut connection = Connection::open(address).expect("a running node accepts connections");
+    let response = metadata(&mut connection, &[TOPIC]).expect("a running node responds");
+    let partitions = &response.topics.first().expect("the response has the topic").partitions;
     let is_preferred = partitions.iter().all(|found| found.replica_nodes.first() == Some(&found.leader_id));
     is_preferred.then(|| leaders(address))
 }
 
 /// The leader and leader epoch of each partition, from one node's metadata.
 fn leaders(address: &str) -> BTreeMap<i32, (i32, i32)> {
-    let mut connection = Connection::open(address).expect("a node that runs takes connections");
-    let response = metadata(&mut connection, &[TOPIC]).expect("a node that runs answers");
-    let partitions = &response.topics.first().expect("it was asked for").partitions;
+    let mut connection = Connection::open(address).expect("a running node accepts connections");
+    let response = metadata(&mut connection, &[TOPIC]).expect("a running node responds");
+    let partitions = &response.topics.first().expect("the response has the topic").partitions;
     partitions.iter().map(|found| (found.partition_index, (found.leader_id, found.leader_epoch))).collect()
 }
 
@@ -105,7 +105,7 @@ pub(super) fn in_sync(bootstrap: &str, topic: &str, node: i32) -> usize {
         .env_clear()
         .output()
         .expect("the binary can be run");
-    let text = String::from_utf8(output.stdout).expect("it writes text");
+    let text = String::from_utf8(output.stdout).expect("the output is UTF-8");
     assert!(output.status.success(), "kauri topic describe: {}", String::from_utf8_lossy(&output.stderr));
     let nodes = text.lines().filter_map(|line| Some(line.split_once("in sync ")?.1));
     nodes.filter(|nodes| nodes.split(',').any(|word| word.parse() == Ok(node))).count()

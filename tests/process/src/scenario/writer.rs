@@ -94,7 +94,7 @@ impl Writer {
                 let found = usize::try_from(*offset).ok().and_then(|offset| log.get(offset));
                 assert_eq!(found, Some(number), "{topic}-{partition}: number {number} was acknowledged at {offset}");
             }
-            assert_eq!(log.len(), acknowledged.len(), "{topic}-{partition}: what the log holds was acknowledged");
+            assert_eq!(log.len(), acknowledged.len(), "{topic}-{partition}: every stored record was acknowledged");
             verified.records += log.len() as u64;
             verified.acknowledged += acknowledged.len() as u64;
         }
@@ -109,7 +109,7 @@ impl Writer {
     }
 
     fn acknowledged(&self) -> Acknowledged {
-        let text = fs::read_to_string(&self.acknowledgements).expect("the writer wrote it");
+        let text = fs::read_to_string(&self.acknowledgements).expect("the acknowledgements file exists");
         let mut records: BTreeMap<i32, Vec<(u64, i64)>> = BTreeMap::new();
         for line in text.lines() {
             let words: Vec<i64> = line.split(' ').map(|word| word.parse().expect("a number")).collect();
@@ -135,7 +135,7 @@ impl Writer {
 
     fn read_report(&mut self) -> Vec<Progress> {
         let mut line = String::new();
-        self.reports.read_line(&mut line).expect("the writer answers");
+        self.reports.read_line(&mut line).expect("the writer sends a report");
         let report = line.trim_end().strip_prefix("report ").unwrap_or_else(|| panic!("the writer ended: {line}"));
         let number = |text: &str| text.parse().expect("reports are numbers");
         let partition = |text: &str| {
@@ -184,9 +184,9 @@ pub(super) fn values(client: &mut Client, topic: &str, partition: i32) -> Vec<St
             && length <= bytes.len()
         {
             let batch = BatchView::new(bytes.split_to(length)).expect("a broker sends whole batches");
-            batch.validate_crc().expect("what was sent arrives");
-            for record in batch.records(64 << 20).expect("a producer compresses well") {
-                let record = record.expect("a producer writes records well");
+            batch.validate_crc().expect("the batch's checksum is valid");
+            for record in batch.records(64 << 20).expect("the batch's records are readable") {
+                let record = record.expect("the record is well-formed");
                 assert_eq!(record.offset, next, "offsets are dense");
                 let value = record.value.expect("every record has a value");
                 values.push(String::from_utf8(value.to_vec()).expect("values are text"));

@@ -24,7 +24,7 @@ pub(super) struct View {
 }
 
 /// Opens every page and its JSON. `port` listens where the node advertises itself.
-pub(super) fn look(node: &Rc<RefCell<Node>>, port: &net::TcpListener) -> Vec<View> {
+pub(super) fn load_views(node: &Rc<RefCell<Node>>, port: &net::TcpListener) -> Vec<View> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let views = async {
         port.set_nonblocking(true)?;

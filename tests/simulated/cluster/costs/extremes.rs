@@ -22,7 +22,7 @@ const FLOOD: i64 = 300;
 /// The elements of a small request that repeats itself.
 const REPEATS: i64 = 50;
 /// What the compressed batches expand to.
-pub(super) const UNPACKED_BYTES: usize = 1 << 20;
+pub(super) const DECOMPRESSED_BYTES: usize = 1 << 20;
 
 /// The limits of a topic's name, of most other names, and of any string.
 const LENGTHS: [usize; 3] = [249, 1024, 32_767];
@@ -52,9 +52,9 @@ static BATCHES: Payloads = LazyLock::new(|| {
     };
     vec![
         ("a large record", batch(Compression::None, 1, &vec![0; 900_000], 0)),
-        ("a compressed value", batch(Compression::Zstd, 1, &vec![0; UNPACKED_BYTES], 0)),
-        ("compressed headers", batch(Compression::Zstd, 1, b"", UNPACKED_BYTES / 2)),
-        ("compressed records", batch(Compression::Zstd, 2048, &[0; UNPACKED_BYTES / 2048], 0)),
+        ("a compressed value", batch(Compression::Zstd, 1, &vec![0; DECOMPRESSED_BYTES], 0)),
+        ("compressed headers", batch(Compression::Zstd, 1, b"", DECOMPRESSED_BYTES / 2)),
+        ("compressed records", batch(Compression::Zstd, 2048, &[0; DECOMPRESSED_BYTES / 2048], 0)),
         ("batches far apart", spaced(1 << 42, 0)),
         ("many gaps", spaced(1 << 32, 0)),
         ("sparse batches", spaced(1 << 31, i32::MAX - 1)),

@@ -44,7 +44,7 @@ fn the_ordinary_request_of_every_api_succeeds() {
     let (mut run, mut refused) = (Run::before(ordinary::BUILDERS[0]), Vec::new());
     for api in script() {
         if api == REMOVERS[0] {
-            let views = console::look(&run.node, &run.port);
+            let views = console::load_views(&run.node, &run.port);
             let failed: Vec<_> = views.iter().filter(|it| it.status != 200).map(|it| (&it.path, it.status)).collect();
             assert!(views.len() > 30 && failed.is_empty(), "{failed:?}");
         }
@@ -136,7 +136,7 @@ impl Run {
     fn case(&mut self, extreme: &Request) -> bool {
         let (held_bytes, written) = (self.node.borrow().charges().0, self.node.borrow().wal_operations());
         (self.before, self.held_bytes) = ((Account::Node.read().live, held_bytes), held_bytes);
-        let unpacked = if extreme.label.contains("compressed") { extremes::UNPACKED_BYTES } else { 0 };
+        let unpacked = if extreme.label.contains("compressed") { extremes::DECOMPRESSED_BYTES } else { 0 };
         let sent = self.send(extreme);
         self.extreme_bytes = sent.charged_bytes + unpacked;
         self.read_charges();
@@ -156,7 +156,7 @@ impl Run {
         self.check_memory("work in the background", 0);
         // The console would wait in real time for a topic that is gone.
         let has_topic = self.node.borrow().image().topic_by_name(ordinary::TOPIC).is_some();
-        for view in has_topic.then(|| console::look(&self.node, &self.port)).into_iter().flatten() {
+        for view in has_topic.then(|| console::load_views(&self.node, &self.port)).into_iter().flatten() {
             let allowed = FACTOR * self.charged_bytes() + FREE_CONSOLE_BYTES;
             self.check(&format!("the console's {} holds", view.path), view.bytes, allowed);
         }

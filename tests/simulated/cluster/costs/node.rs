@@ -27,7 +27,7 @@ pub(super) const RESOURCES: Resources =
 /// The wall clock at the start, in Unix milliseconds.
 pub(super) const TIME: i64 = 1_700_000_000_000;
 /// How long a client waits for a response. Sessions of groups outlast it.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// No wait takes this many turns, unless a command causes itself again.
 const TURNS_MAX: usize = 50_000;
 
@@ -66,7 +66,7 @@ impl Node {
         self.shard = Shard::new(self.config.clone(), Logger::root(Discard, o!()));
         self.received.clear();
         self.inbox.clear();
-        self.run_until(PATIENCE, |node| node.shard.readiness().is_ok());
+        self.run_until(TIMEOUT, |node| node.shard.readiness().is_ok());
         assert!(self.shard.readiness().is_ok(), "the node does not start");
     }
 
@@ -114,7 +114,7 @@ impl Node {
         for (connection, frame) in requests {
             self.inbox.push(Input::ClientFrame { connection: *connection, frame: owned(frame) });
         }
-        self.run_until(PATIENCE, |node| {
+        self.run_until(TIMEOUT, |node| {
             requests.iter().all(|(id, _)| !node.received.get(id).is_some_and(Vec::is_empty))
         });
         let response = |(connection, _): &(ConnectionId, Bytes)| {
@@ -143,7 +143,7 @@ impl Node {
                 self.now = next.min(end);
             }
         }
-        panic!("the node keeps itself busy");
+        panic!("the node never becomes idle");
     }
 
     fn turn(&mut self) {

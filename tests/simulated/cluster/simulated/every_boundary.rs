@@ -63,12 +63,12 @@ fn run(plan: &Plan) -> FaultEffects {
     let healed = world.have_clients_healed();
     check::history(world.history(), healed).unwrap_or_else(|failure| fail(&failure));
     check::progress_after_heal::check(&world.clients_wait_for()).unwrap_or_else(|failure| fail(&failure));
-    assert!(world.history().acknowledged().count() > 0, "something was written:\n{plan}");
+    assert!(world.history().acknowledged().count() > 0, "the run acknowledged a record:\n{plan}");
     world.fault_effects().clone()
 }
 
 /// Crashes at each disk operation in turn, in separate runs. Returns the number of operations.
-fn aim_at_each(
+fn crash_at_each(
     moment: &str,
     (from, within): (&str, &str),
     (mode, kind): (char, &str),
@@ -86,15 +86,15 @@ fn aim_at_each(
             return count - 1;
         }
     }
-    unreachable!("a run ends")
+    unreachable!("the loop returns when the run ends")
 }
 
 #[test]
 fn crash_after_each_operation_of_the_first_run_loses_nothing() {
     let mut fault_effects = FaultEffects::default();
     let mut boundaries = BTreeMap::new();
-    for way in CRASH_MODES {
-        boundaries.insert(way, aim_at_each("any-done", ("0s", "2200ms"), way, "", &mut fault_effects));
+    for mode in CRASH_MODES {
+        boundaries.insert(mode, crash_at_each("any-done", ("0s", "2200ms"), mode, "", &mut fault_effects));
     }
     assert!(boundaries.values().all(|count| *count > 40), "{boundaries:?}");
     let idle: Vec<&str> = [
@@ -113,8 +113,8 @@ fn crash_after_each_operation_of_the_first_run_loses_nothing() {
 #[test]
 fn crash_during_each_operation_of_the_first_run_loses_nothing() {
     let mut fault_effects = FaultEffects::default();
-    for way in CRASH_MODES {
-        aim_at_each("any-begun", ("0s", "2200ms"), way, "", &mut fault_effects);
+    for mode in CRASH_MODES {
+        crash_at_each("any-begun", ("0s", "2200ms"), mode, "", &mut fault_effects);
     }
     assert!(
         fault_effects.of(FaultEffect::OperationCut) > 0
@@ -126,12 +126,12 @@ fn crash_during_each_operation_of_the_first_run_loses_nothing() {
 #[test]
 fn a_crash_at_every_operation_of_a_recovery_loses_nothing() {
     let mut fault_effects = FaultEffects::default();
-    for way in CRASH_MODES {
+    for mode in CRASH_MODES {
         // Crash while records are written, then again during recovery.
-        let before = format!("at 1600ms crash nodes=0 kind={} down=5ms\n", way.1);
+        let before = format!("at 1600ms crash nodes=0 kind={} down=5ms\n", mode.1);
         for moment in ["any-done", "any-begun"] {
-            let boundaries = aim_at_each(moment, ("1601ms", "600ms"), way, &before, &mut fault_effects);
-            assert!(boundaries > 10, "{way:?}: {boundaries}");
+            let boundaries = crash_at_each(moment, ("1601ms", "600ms"), mode, &before, &mut fault_effects);
+            assert!(boundaries > 10, "{mode:?}: {boundaries}");
         }
     }
 }

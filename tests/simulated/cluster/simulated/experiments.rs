@@ -32,7 +32,7 @@ fn measure(settings: &str, faults: &str) -> Measured {
 
 #[track_caller]
 fn assert_between(measured: &Measured, name: &str, least: f64, most: f64) {
-    let value = measured.value(name).expect("it was measured");
+    let value = measured.value(name).expect("the metric exists");
     assert!((least..=most).contains(&value), "{name} is {value}");
 }
 
@@ -94,7 +94,7 @@ fn a_role_is_resolved_when_its_fault_begins() {
     assert_eq!(notes, ["skipped: no node is leader:orders/1"]);
     assert!(hit.len() == 3 && hit.iter().all(|(leader, sites)| sites.last() == Some(leader)), "{hit:?}");
     assert!(hit[0].0 != hit[1].0 && hit[1] != hit[2], "{hit:?}");
-    assert_eq!(plan.with_one_partition(0).expect("it has three").faults, plan.faults[1..]);
+    assert_eq!(plan.with_one_partition(0).expect("the plan has three partitions").faults, plan.faults[1..]);
 }
 
 #[test]
@@ -164,14 +164,14 @@ fn a_run_that_ends_without_nodes_does_not_report_that_it_always_had_leaders() {
 
 #[test]
 fn a_fault_that_could_not_do_what_it_says_is_refused() {
-    for (line, said) in [
+    for (line, expected) in [
         ("at 9s cut ways=any>any for=1s", "names a node twice"),
         ("at 9s reset a=any b=any", "names a node twice"),
         ("at 9s crash nodes=any,any kind=power down=1s", "names a node twice"),
         ("at 9s message type=MsgAppend action=delay within=1s", "needs a time"),
     ] {
         let error = text("", line).parse::<Plan>().expect_err(line).to_string();
-        assert!(error.contains(said), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
 }
 
@@ -179,11 +179,11 @@ fn a_fault_that_could_not_do_what_it_says_is_refused() {
 fn heartbeats_follow_the_election_timeout() {
     let heartbeats = |settings| {
         let plan = Plan { heal: Span::ZERO, ..plan(settings, "") };
-        let is_meant = |event: &Event| matches!(event, Event::Message { spoken, .. } if spoken.is_heartbeat() && spoken.envelope.group.0 == 0);
+        let is_match = |event: &Event| matches!(event, Event::Message { spoken, .. } if spoken.is_heartbeat() && spoken.envelope.group.0 == 0);
         cluster::record(&plan, &[Kind::Message])
             .1
             .iter()
-            .filter(|(at, event)| at.0 > 5_000_000_000 && is_meant(event))
+            .filter(|(at, event)| at.0 > 5_000_000_000 && is_match(event))
             .count()
     };
     let (usual, fast) = (heartbeats(""), heartbeats("election_timeout=1s"));

@@ -50,7 +50,7 @@ impl RebuiltHistory {
             }
             Event::Refused { what } => self.refusals.push(what),
             Event::Group(event) => self.on_group_event(at, event),
-            event => assert!(matches!(event, Event::ClientNote { .. }), "{event:?} is not told here"),
+            event => assert!(matches!(event, Event::ClientNote { .. }), "unexpected trace event {event:?}"),
         }
     }
 
@@ -60,10 +60,14 @@ impl RebuiltHistory {
                 self.commits.push(Commit { partition, position, invoked: at, acknowledged: None });
             }
             GroupEvent::Committed { partition, position, asked } => {
-                let is_meant = |commit: &&mut Commit| {
+                let is_match = |commit: &&mut Commit| {
                     (commit.partition, commit.position, commit.invoked) == (partition, position, asked)
                 };
-                self.commits.iter_mut().find(is_meant).expect("it was sent before").acknowledged = Some(at);
+                self.commits
+                    .iter_mut()
+                    .find(is_match)
+                    .expect("a result follows its request in the trace")
+                    .acknowledged = Some(at);
             }
             GroupEvent::CommitFetched { partition, position, asked } => {
                 self.fetched.push(Fetched { partition, position, invoked: asked, at });
@@ -78,7 +82,7 @@ impl RebuiltHistory {
 
     fn conclude(&mut self, value: Value, outcome: Outcome) {
         let mut sends = self.sends.iter_mut().rev();
-        sends.find(|send| send.value == value).expect("it was sent before").outcome = outcome;
+        sends.find(|send| send.value == value).expect("a result follows its request in the trace").outcome = outcome;
     }
 }
 
@@ -141,7 +145,7 @@ fn history_can_be_rebuilt_from_trace_events() {
 fn tracing_does_not_change_a_run() {
     let plan = Plan::draw(3).ending_at(Span::seconds(6), Span::ZERO);
     let (outcome, events) = cluster::record(&plan, &Kind::ALL);
-    let unheard = cluster::run(&plan, Logger::root(slog::Discard, o!()), Trace::default());
+    let untraced = cluster::run(&plan, Logger::root(slog::Discard, o!()), Trace::default());
     assert!(!events.is_empty());
-    assert_eq!(outcome.digest, unheard.digest);
+    assert_eq!(outcome.digest, untraced.digest);
 }

@@ -38,7 +38,7 @@ fn custom_fault_can_be_injected() {
         let busiest = (0..plan.nodes.len()).max_by_key(|node| leads(&world, *node)).expect("there are nodes");
         world.inject(Fault::Crash { nodes: vec![busiest], kind: CrashKind::Process, down: Span::seconds(3) });
         world.run_until(Instant::default() + Span::seconds(second + 2)).unwrap_or_else(|failure| panic!("{failure}"));
-        assert!(world.view(busiest).is_none(), "it is down");
+        assert!(world.view(busiest).is_none(), "the node is down");
     }
     while world.now() < Instant::default() + plan.chaos + plan.heal && !world.have_clients_healed() {
         let next = world.now() + Span::seconds(1);
@@ -53,20 +53,20 @@ fn record_is_traced_from_producer_to_consumers() {
     let mut plan = Plan::draw(3).ending_at(Span::seconds(12), Span::ZERO);
     plan.faults.clear();
     let (_, events) = cluster::record(&plan, why::KINDS);
-    let partition = workload::partition(&plan, "topic-0", 0).expect("every plan has it");
+    let partition = workload::partition(&plan, "topic-0", 0).expect("every plan has this partition");
     let values = why::values_at(&events, partition, Offset(5));
-    assert_eq!(values.len(), 1, "one record stands there");
+    assert_eq!(values.len(), 1, "the offset holds one record");
     let story = why::story(&events, values[0]);
     assert!(story.is_sorted_by_key(|step| step.at));
-    let place = |words: &str| {
+    let position = |words: &str| {
         let found = story.iter().position(|step| step.text.contains(words));
         found.unwrap_or_else(|| panic!("\"{words}\" is missing in {story:#?}"))
     };
     let steps = ["its producer sends", "has it on disk", "is committed", "its producer hears that it is at offset 5"];
-    assert!(steps.map(place).is_sorted(), "{story:#?}");
-    assert!(place("reads it at offset 5") > place("is committed"));
+    assert!(steps.map(position).is_sorted(), "{story:#?}");
+    assert!(position("reads it at offset 5") > position("is committed"));
     let disks = story.iter().filter(|step| step.text.contains("has it on disk")).count();
-    assert!(disks >= 2, "a majority of three has it: {story:#?}");
+    assert!(disks >= 2, "a majority of disks has the record: {story:#?}");
 
     assert_eq!(why::values_at(&events, partition, Offset(1 << 40)), []);
 }

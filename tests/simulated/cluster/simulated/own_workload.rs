@@ -41,7 +41,7 @@ impl Counter {
         Self {
             sockets: Sockets::default(),
             producer: Producer::new(ClusterConfig::new(bootstrap, "counter"), ProducerConfig::default()),
-            partition: workload::partition(plan, "topic-0", 0).expect("every plan has it"),
+            partition: workload::partition(plan, "topic-0", 0).expect("every plan has this partition"),
             next: 0,
             waiting: None,
             healed: false,
@@ -74,7 +74,7 @@ impl Client for Counter {
         let producer = &mut self.producer;
         self.sockets.poll(effects, |effects| producer.poll(now(at), effects));
         while let Some((_, result)) = self.producer.next_result() {
-            let send = self.waiting.take().expect("one record is on its way");
+            let send = self.waiting.take().expect("one record is in flight");
             if let Ok(delivered) = result
                 && let Some(offset) = delivered.offset
             {
@@ -108,7 +108,7 @@ fn the_counter_is_stored_in_order_under_faults() {
     let plan = Plan::draw(std::env::var("SEED").map_or(11, |seed| seed.parse().expect("SEED is a number")));
     // The counter replaces one client of the plan.
     let mut clients = workload::clients(&plan);
-    *clients.last_mut().expect("there are several") = Box::new(Counter::new(&plan));
+    *clients.last_mut().expect("the plan has clients") = Box::new(Counter::new(&plan));
     let mut world = World::<Shard>::new(plan.clone(), clients, Logger::root(slog::Discard, o!()), Trace::default());
 
     let end = Instant::default() + plan.chaos + plan.heal;

@@ -16,14 +16,16 @@ use slog::{Logger, o};
 #[test]
 fn regression_plans_pass() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../sim/regressions");
-    let mut files: Vec<_> =
-        fs::read_dir(directory).expect("it is there").map(|file| file.expect("it can be listed").path()).collect();
+    let mut files: Vec<_> = fs::read_dir(directory)
+        .expect("the directory exists")
+        .map(|file| file.expect("the entry is readable").path())
+        .collect();
     files.sort();
     assert!(!files.is_empty());
     let mut fault_effects = FaultEffects::default();
     for file in files {
         let name = file.file_stem().expect("a file has a name").to_string_lossy().into_owned();
-        let text = fs::read_to_string(&file).expect("it can be read");
+        let text = fs::read_to_string(&file).expect("the plan file is readable");
         let plan: Plan = text.parse().unwrap_or_else(|error| panic!("{name}: {error}"));
         let outcome = cluster::run(&plan, Logger::root(slog::Discard, o!()), Trace::default());
         assert!(
@@ -47,5 +49,5 @@ fn regression_plans_pass() {
     ];
     let idle: Vec<&str> =
         common.iter().filter(|effect| fault_effects.of(**effect) == 0).map(|effect| effect.name()).collect();
-    assert!(idle.is_empty(), "these never changed an outcome: {idle:?}");
+    assert!(idle.is_empty(), "these faults never had an effect: {idle:?}");
 }

@@ -109,7 +109,7 @@ impl Client for Crowd {
             }
             ClientInput::Down { socket } => {
                 let name = self.senders[socket.0 as usize].name;
-                assert_eq!(name, "stalled", "seed {}: it is closed at {now}", self.seed);
+                assert_eq!(name, "stalled", "seed {}: the connection is closed at {now}", self.seed);
             }
             ClientInput::Connected { .. } | ClientInput::Heal => {}
         }

@@ -14,7 +14,7 @@ use kauri_sim::{
 
 fn scenario(name: &str) -> (Outcome, Events) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../sim/scenarios").join(name);
-    let text = std::fs::read_to_string(file).expect("it can be read");
+    let text = std::fs::read_to_string(file).expect("the plan file is readable");
     let plan: Plan = text.parse().unwrap_or_else(|error| panic!("{name}: {error}"));
     let (outcome, events) = cluster::record(&plan, &[Kind::Replica, Kind::Client]);
     assert!(outcome.failure.is_none() && outcome.healed, "{name}: {:?}", outcome.failure);
@@ -62,7 +62,7 @@ fn nodes_that_lose_their_power_while_they_vote_elect_one_leader() {
 #[test]
 fn users_log_in_while_the_metadata_group_has_no_leader() {
     let (_, events) = scenario("logins-without-a-controller.plan");
-    let alone = Instant::default() + Span::seconds(30)..Instant::default() + Span::seconds(60);
+    let leaderless = Instant::default() + Span::seconds(30)..Instant::default() + Span::seconds(60);
     let is_login = |event: &Event| matches!(event, Event::ClientNote { text } if text.starts_with("auditor: user-"));
-    assert!(events.iter().any(|(at, event)| alone.contains(at) && is_login(event)));
+    assert!(events.iter().any(|(at, event)| leaderless.contains(at) && is_login(event)));
 }

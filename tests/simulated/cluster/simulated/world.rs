@@ -94,7 +94,7 @@ impl<const SYNCS: bool> Toy<SYNCS> {
         DiskOperation { id: OperationId { number: self.next_operation, issuer: Issuer::Wal }, action }
     }
 
-    fn answer(&mut self, connection: ConnectionId, number: u64) {
+    fn respond(&mut self, connection: ConnectionId, number: u64) {
         ACKNOWLEDGED.with_borrow_mut(|all| {
             let largest = all.entry(self.config.node).or_default();
             *largest = number.max(*largest);
@@ -108,11 +108,11 @@ impl<const SYNCS: bool> Toy<SYNCS> {
             self.syncs.insert(sync.id, (connection, number));
             self.out.wal.push(sync);
             if !SYNCS {
-                self.answer(connection, number);
+                self.respond(connection, number);
             }
         } else if let Some((connection, number)) = self.syncs.remove(&operation) {
             if SYNCS {
-                self.answer(connection, number);
+                self.respond(connection, number);
             }
         } else if self.recovering.contains(&operation) {
             match output {
@@ -332,7 +332,7 @@ fn run_with<const SYNCS: bool>(
     seed: u64,
     media: &str,
 ) -> Result<(u64, FaultEffects, History, World<Toy<SYNCS>>), Failure> {
-    let plan = Plan::draw_with(seed, &media.parse().expect("a name of a swarm"));
+    let plan = Plan::draw_with(seed, &media.parse().expect("the swarm name is valid"));
     let nodes = plan.nodes.len();
     let counters = (0..plan.clients()).map(|client| {
         let counter = Counter {
@@ -357,14 +357,14 @@ fn run_with<const SYNCS: bool>(
 fn losses<const SYNCS: bool>(seed: u64) -> usize {
     ACKNOWLEDGED.take();
     let (_, _, history, world) = run::<SYNCS>(seed).expect("the toy does not fail");
-    let mut answered: BTreeMap<u32, u32> = BTreeMap::new();
+    let mut acked: BTreeMap<u32, u32> = BTreeMap::new();
     for (send, _) in history.acknowledged() {
-        let largest = answered.entry(send.partition.0).or_default();
+        let largest = acked.entry(send.partition.0).or_default();
         *largest = send.value.number.max(*largest);
     }
-    let lost = answered.iter().filter(|(node, answered)| {
-        let content = world.disk(**node as usize).content(FILE).expect("it was created");
-        largest(&content).0 < u64::from(**answered)
+    let lost = acked.iter().filter(|(node, acked)| {
+        let content = world.disk(**node as usize).content(FILE).expect("the file exists");
+        largest(&content).0 < u64::from(**acked)
     });
     lost.count() + LOSSES.take()
 }
@@ -458,5 +458,5 @@ fn every_fault_kind_has_an_effect_in_some_seed() {
         .filter(|effect| !unreachable.contains(effect) && fault_effects.of(**effect) == 0)
         .map(|effect| effect.name())
         .collect();
-    assert!(idle.is_empty(), "these never changed an outcome: {idle:?}");
+    assert!(idle.is_empty(), "these faults never had an effect: {idle:?}");
 }

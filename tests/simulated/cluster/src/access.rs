@@ -89,7 +89,7 @@ impl World {
         let family = families.into_iter().find(|family| family.name == "kauri_audit_events_total").unwrap();
         match family.samples.into_iter().find(|sample| sample.labels[0].1 == outcome).unwrap().value {
             Value::Number(number) => number,
-            Value::Times(_) => unreachable!("it is a counter"),
+            Value::Times(_) => unreachable!("the metric is a counter"),
         }
     }
 }
@@ -128,7 +128,7 @@ fn a_user_without_rights_learns_nothing_and_changes_nothing_with_any_api() {
             let connection = world.connect_as(NODE, "nobody");
             world.send_frame(connection, frame.clone());
             world.run_for(Duration::from_millis(5));
-            assert_eq!(world.inspect(NODE).outstanding.requests, 0, "{api} waits for something");
+            assert_eq!(world.inspect(NODE).outstanding.requests, 0, "{api} left a pending request");
             let client = &world.clients[&connection];
             let seen = (client.received.clone(), client.closed);
             world.close(connection);
@@ -262,7 +262,7 @@ fn byte_quota_throttles_only_its_user_across_connections() {
     assert!(!world.has_response(first));
     world.set_quota("bob", "producer_byte_rate", None);
     assert_eq!(world.wait::<ProduceRequest>(first).throttle_time_ms, 0);
-    assert!(world.now.since(start) < Duration::from_secs(7), "the debt goes with its quota");
+    assert!(world.now.since(start) < Duration::from_secs(7), "removing a quota ends throttling");
 
     world.set_quota("eve", "consumer_byte_rate", Some(10_000.0));
     let fetched = world.call(other, &fetch_request(0, 0, 0), 12);

@@ -69,8 +69,8 @@ fn authorized_operations_are_returned_on_request() {
         assert_eq!(response.cluster_authorized_operations, of_cluster);
     }
     let response = world.call(connection, &MetadataRequest::default(), 8);
-    let told = (response.topics[0].topic_authorized_operations, response.cluster_authorized_operations);
-    assert_eq!(told, (OMITTED, OMITTED));
+    let actual = (response.topics[0].topic_authorized_operations, response.cluster_authorized_operations);
+    assert_eq!(actual, (OMITTED, OMITTED));
     // DescribeTopicPartitions always includes the authorized operations.
     let response = world.call(
         connection,
@@ -83,8 +83,8 @@ fn authorized_operations_are_returned_on_request() {
     while world.call(connection, &find, 3).error_code != ErrorCode::None {
         world.run_for(Duration::from_millis(100));
     }
-    let asked = [(true, CLUSTER_OPERATIONS, GROUP_OPERATIONS), (false, OMITTED, OMITTED)];
-    for (include_cluster_authorized_operations, of_cluster, of_group) in asked {
+    let cases = [(true, CLUSTER_OPERATIONS, GROUP_OPERATIONS), (false, OMITTED, OMITTED)];
+    for (include_cluster_authorized_operations, of_cluster, of_group) in cases {
         let request = DescribeClusterRequest { include_cluster_authorized_operations, ..Default::default() };
         assert_eq!(world.call(connection, &request, 1).cluster_authorized_operations, of_cluster);
         let include_authorized_operations = include_cluster_authorized_operations;
@@ -155,8 +155,8 @@ fn delete_records_succeeds_without_a_positive_timeout() {
     assert_eq!(world.produce(connection, batch(&["a", "b", "c"])).error_code, ErrorCode::None);
     for (timeout_ms, offset) in [(0, 1), (-1, 2)] {
         let request = DeleteRecordsRequest { timeout_ms, ..delete_records_request(offset) };
-        let told = world.call(connection, &request, 2).topics.remove(0).partitions.remove(0);
-        assert_eq!((told.error_code, told.low_watermark), (ErrorCode::None, offset));
+        let actual = world.call(connection, &request, 2).topics.remove(0).partitions.remove(0);
+        assert_eq!((actual.error_code, actual.low_watermark), (ErrorCode::None, offset));
         assert_eq!(world.list_offset(leader, -2).offset, offset);
     }
     world.assert_nothing_waits();

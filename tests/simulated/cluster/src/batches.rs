@@ -13,7 +13,7 @@ use super::{client::*, world::World};
 const TIME: i64 = 1_700_000_000_000;
 
 /// Builds a batch of three records, one second apart, whose header claims `largest` as the max timestamp.
-fn claiming(compression: Compression, largest: i64) -> bytes::Bytes {
+fn with_max_timestamp(compression: Compression, largest: i64) -> bytes::Bytes {
     let mut builder = BatchBuilder::new(compression);
     for second in 0..3 {
         builder.append(TIME + 1000 * second, None, Some(b"some value"), &[]).unwrap();
@@ -32,7 +32,7 @@ fn timestamp_lookup_works_without_a_max_timestamp_in_the_header() {
     let leader = world.create_topic(3);
     let connection = world.connect(leader);
     for (compression, largest) in [(Compression::None, -1), (Compression::Gzip, 0), (Compression::Lz4, TIME)] {
-        assert_eq!(world.produce(connection, claiming(compression, largest)).error_code, ErrorCode::None);
+        assert_eq!(world.produce(connection, with_max_timestamp(compression, largest)).error_code, ErrorCode::None);
     }
     let find = |world: &mut World, node| {
         let found = world.list_offset(node, TIME + 1500);

@@ -31,11 +31,11 @@ fn every_turn(config: &mut NodeConfig) {
 struct States(BTreeMap<(GroupId, LogIndex), (Option<u64>, Option<Content>)>);
 
 impl States {
-    fn note(&mut self, inspection: &Inspection) {
+    fn record(&mut self, inspection: &Inspection) {
         for group in &inspection.groups {
             let state = (group.state_hash, group.content);
             let known = self.0.insert((group.group, group.applied), state);
-            assert!(known.is_none_or(|known| known == state), "states are functions of the log");
+            assert!(known.is_none_or(|known| known == state), "equal logs give equal states");
         }
     }
 
@@ -78,17 +78,18 @@ fn checkpoints_recover_the_same_state_after_any_turn() {
             produce(&mut world, leader, round);
             for step in 0..40 {
                 world.step(victim);
-                states.note(&world.inspect(victim));
+                states.record(&world.inspect(victim));
                 if step % 3 > 0 {
                     continue;
                 }
                 let disk = &world.nodes[&victim].disk;
-                generations[0] += states.check(&world.recovered(victim, disk.clone()).expect("it starts"));
+                generations[0] += states.check(&world.recovered(victim, disk.clone()).expect("recovery succeeds"));
                 let kept = checkpoints(disk);
                 if let [_, .., newest] = kept.as_slice() {
                     let mut damaged = disk.clone();
                     damaged.flip(FileName::Checkpoint(*newest), 100);
-                    generations[1] += states.check(&world.recovered(victim, damaged).expect("the older one is there"));
+                    generations[1] +=
+                        states.check(&world.recovered(victim, damaged).expect("the older checkpoint is intact"));
                 }
             }
         }
@@ -122,7 +123,7 @@ fn wal_files_are_recycled() {
     };
     for node in 1..=3 {
         let node = NodeId(node);
-        assert!(oldest(&world, node) > Some(10), "files were used several times");
+        assert!(oldest(&world, node) > Some(10), "WAL files were recycled");
         world.kill(node);
         world.start(node);
     }
@@ -130,7 +131,7 @@ fn wal_files_are_recycled() {
     let connection = world.connect(leader);
     let producer = Producer { id: 5, epoch: 0, base_sequence: 149 };
     let again = world.produce(connection, batch_of(&[&written[149]], 1_700_000_000_000, producer));
-    assert_eq!(again.base_offset, 149, "known to be a repeat");
+    assert_eq!(again.base_offset, 149, "the retry is deduplicated");
     world.run_until_equal(GROUP);
     world.run_until_equal(GroupId::METADATA);
     assert_eq!(world.read_all(), written);
@@ -167,7 +168,7 @@ fn a_group_that_was_removed_stays_removed_after_checkpoints() {
         world.step(node);
         let disk = world.nodes[&node].disk.clone();
         let running = world.groups(node).contains_key(&GROUP);
-        let recovered = world.recovered(node, disk).expect("it starts");
+        let recovered = world.recovered(node, disk).expect("recovery succeeds");
         assert!(running || !recovered.groups.iter().any(|group| group.group == GROUP) || world.pending(node) > 0);
     }
     world.kill(node);
@@ -204,7 +205,7 @@ fn files_of_a_deleted_topic_are_removed_after_a_crash_at_any_point() {
     while segments(&world) > 0 {
         (0..9).for_each(|_| world.step(node));
         disks.push(world.nodes[&node].disk.clone());
-        assert!(disks.len() < 1_000, "they go");
+        assert!(disks.len() < 1_000, "the deleted topic's files are removed");
     }
     for disk in disks {
         world.kill(node);
@@ -225,10 +226,10 @@ fn a_shutdown_leaves_nothing_to_replay() {
     world.input(node, Input::Shutdown);
     world.run_until("it stops", |world| world.nodes[&node].exit.is_some());
     assert_eq!(world.nodes[&node].exit, Some(Exit::Stopped));
-    let after = world.recovered(node, world.nodes[&node].disk.clone()).expect("it starts");
+    let after = world.recovered(node, world.nodes[&node].disk.clone()).expect("recovery succeeds");
     assert!(after.checkpoint > before.checkpoint, "{:?} follows {:?}", after.checkpoint, before.checkpoint);
     let applied = |inspection: &Inspection| inspection.groups.iter().map(|group| group.applied).collect::<Vec<_>>();
-    assert!(applied(&after) >= applied(&before), "what was applied is applied");
+    assert!(applied(&after) >= applied(&before), "recovery keeps the applied index");
 }
 
 /// If both checkpoints are damaged, the node exits rather than silently losing state.
@@ -242,7 +243,7 @@ fn node_exits_without_an_intact_checkpoint() {
         world.produce(connection, batch_of(&[&"x".repeat(40_000)], 1_700_000_000_000, producer));
     }
     let mut disk = world.nodes[&node].disk.clone();
-    assert!(!disk.files().any(|file| file == FileName::Wal(kauri_core::ids::FileSequence(1))), "it was used again");
+    assert!(!disk.files().any(|file| file == FileName::Wal(kauri_core::ids::FileSequence(1))), "file 1 is recycled");
     for number in checkpoints(&disk) {
         disk.flip(FileName::Checkpoint(number), 100);
     }

@@ -45,7 +45,7 @@ impl World {
         client.next_correlation += 1;
         let correlation = client.next_correlation;
         let frame = request_frame(request, version, correlation, Some(Str::from("story"))).unwrap().concat();
-        client.asked.push_back((correlation, version));
+        client.in_flight.push_back((correlation, version));
         self.send_frame(connection, Bytes::from(frame).slice(4..));
     }
 
@@ -74,10 +74,10 @@ impl World {
         let length = u32::from_be_bytes(client.received[..4].try_into().unwrap()) as usize;
         let rest = client.received.split_off(4 + length);
         let frame = std::mem::replace(&mut client.received, rest);
-        let (correlation, version) = client.asked.pop_front().expect("an answer to a request");
+        let (correlation, version) = client.in_flight.pop_front().expect("a response has a pending request");
         let mut reader = Reader::new(Bytes::from(frame).slice(4..));
         let header = ResponseHeader::decode(&mut reader, R::API.key, version).unwrap();
-        assert_eq!(header.correlation_id, correlation, "answers come in the order of requests");
+        assert_eq!(header.correlation_id, correlation, "responses come in request order");
         let response = R::Response::decode(&mut reader, version).unwrap();
         reader.finish().unwrap();
         Some(response)
@@ -85,7 +85,7 @@ impl World {
 
     /// Runs until the next response arrives.
     pub(super) fn wait<R: RequestMessage>(&mut self, connection: ConnectionId) -> R::Response {
-        self.run_until("there is an answer", |world| {
+        self.run_until("a response arrives", |world| {
             let client = &world.clients[&connection];
             assert!(!client.closed, "the connection is open");
             !client.received.is_empty()
@@ -127,8 +127,8 @@ impl World {
     /// Requests metadata for `topics` from a node, or for all topics if empty.
     pub(super) fn metadata(&mut self, node: NodeId, topics: &[&str]) -> MetadataResponse {
         let connection = self.connect(node);
-        let asked = |name: &&str| MetadataRequestTopic { name: Some(Str::from(*name)), ..Default::default() };
-        let topics = (!topics.is_empty()).then(|| topics.iter().map(asked).collect());
+        let requested = |name: &&str| MetadataRequestTopic { name: Some(Str::from(*name)), ..Default::default() };
+        let topics = (!topics.is_empty()).then(|| topics.iter().map(requested).collect());
         let request = MetadataRequest { topics, ..Default::default() };
         let response = self.call(connection, &request, 12);
         self.close(connection);
@@ -181,13 +181,14 @@ impl World {
     /// Deletes the records before `offset` and returns the new log start offset.
     pub(super) fn delete_records(&mut self, connection: ConnectionId, offset: i64) -> Result<i64, ErrorCode> {
         let response = self.call(connection, &delete_records_request(offset), 2);
-        let told = &response.topics[0].partitions[0];
-        if told.error_code == ErrorCode::None { Ok(told.low_watermark) } else { Err(told.error_code) }
+        let result = &response.topics[0].partitions[0];
+        if result.error_code == ErrorCode::None { Ok(result.low_watermark) } else { Err(result.error_code) }
     }
 
-    /// Sends OffsetForLeaderEpoch for epoch `asked`, with `current` as the client's current leader epoch.
-    pub(super) fn epoch_end(&mut self, node: NodeId, current: i32, asked: i32) -> EpochEndOffset {
-        let partition = OffsetForLeaderPartition { partition: 0, current_leader_epoch: current, leader_epoch: asked };
+    /// Sends OffsetForLeaderEpoch for epoch `requested`, with `current` as the client's current leader epoch.
+    pub(super) fn epoch_end(&mut self, node: NodeId, current: i32, requested: i32) -> EpochEndOffset {
+        let partition =
+            OffsetForLeaderPartition { partition: 0, current_leader_epoch: current, leader_epoch: requested };
         let topic = OffsetForLeaderTopic { topic: Str::from(TOPIC), partitions: vec![partition] };
         let connection = self.connect(node);
         let response = self.call(connection, &OffsetForLeaderEpochRequest { replica_id: -1, topics: vec![topic] }, 4);

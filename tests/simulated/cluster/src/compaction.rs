@@ -23,7 +23,7 @@ const CONFIGS: [(&str, &str); 4] = [
     ("delete.retention.ms", "3000"),
 ];
 
-fn often(config: &mut NodeConfig) {
+fn frequent_compaction(config: &mut NodeConfig) {
     config.compaction_check = Duration::from_secs(1);
     config.checkpoint_interval = Duration::from_secs(1);
 }
@@ -78,7 +78,7 @@ impl World {
 
 #[test]
 fn compaction_keeps_latest_values_and_expires_tombstones() {
-    let mut world = World::formed_with(3, often);
+    let mut world = World::formed_with(3, frequent_compaction);
     let leader = world.create_topic_with(&CONFIGS);
     for time in 0..50 {
         let value = format!("value {time}");
@@ -122,7 +122,7 @@ fn compaction_keeps_latest_values_and_expires_tombstones() {
 /// The peers have truncated their Raft logs, so the returning node receives their compacted segments.
 #[test]
 fn returning_node_receives_compacted_segments() {
-    let mut world = World::formed_with(3, often);
+    let mut world = World::formed_with(3, frequent_compaction);
     let away = world.create_topic_with(&CONFIGS);
     world.put(away, 0, Some("old"), Some("stays"));
     world.run_for(Duration::from_secs(1));

@@ -44,8 +44,8 @@ fn newest_versions_work_without_api_versions_request() {
         (EARLIEST_PENDING_UPLOAD_TIMESTAMP, 10, (ErrorCode::UnsupportedVersion, -1)),
         (EARLIEST_PENDING_UPLOAD_TIMESTAMP, 11, (ErrorCode::None, -1)),
     ] {
-        let told = &world.call(connection, &list_offsets_request(timestamp), version).topics[0].partitions[0];
-        assert_eq!((told.error_code, told.offset), expected);
+        let result = &world.call(connection, &list_offsets_request(timestamp), version).topics[0].partitions[0];
+        assert_eq!((result.error_code, result.offset), expected);
     }
 
     let down = NodeId(leader.0 % 3 + 1);

@@ -41,7 +41,7 @@ fn produce_and_fetch(bytes: usize, beside: &[Bytes]) -> BatchBuffers {
     let body = addresses(&frame[at + HEADER_BYTES..at + batch.len()]);
     let (writer, reader) = (world.connect(leader), world.connect(leader));
     world.seen = Some((leader, CapturedOutput::default()));
-    world.clients.get_mut(&writer).unwrap().asked.push_back((1, 9));
+    world.clients.get_mut(&writer).unwrap().in_flight.push_back((1, 9));
     world.send_frame(writer, frame.clone());
     assert_eq!(only_part(world.wait::<ProduceRequest>(writer)).base_offset, 0);
     for _ in 0..2 {
@@ -61,17 +61,17 @@ fn a_batch_of_32_kib_is_never_copied() {
             !contains(&addresses(slice), &body)
                 && slice.windows(1024).any(|window| window.iter().all(|byte| *byte == 0x5a))
         });
-        assert!(!copied, "{what}: and from nowhere else");
+        assert!(!copied, "{what}: the body is not copied");
     }
 }
 
 /// Returns the address of each distinct copy of a small batch's body in `slices`.
-fn places<'a>(slices: impl IntoIterator<Item = &'a Bytes>) -> BTreeSet<usize> {
-    let place = |slice: &Bytes| {
+fn copies<'a>(slices: impl IntoIterator<Item = &'a Bytes>) -> BTreeSet<usize> {
+    let address = |slice: &Bytes| {
         let at = slice.windows(1000).position(|window| window.iter().all(|byte| *byte == 0x5a))?;
         Some(slice.as_ptr() as usize + at)
     };
-    slices.into_iter().filter_map(place).collect()
+    slices.into_iter().filter_map(address).collect()
 }
 
 /// A batch that fills most of its request frame reaches the WAL without a copy. It is copied once per follower, and
@@ -79,19 +79,19 @@ fn places<'a>(slices: impl IntoIterator<Item = &'a Bytes>) -> BTreeSet<usize> {
 #[test]
 fn a_small_batch_is_copied_once_for_all_readers() {
     let BatchBuffers { frame, seen, .. } = produce_and_fetch(1000, &[]);
-    assert_eq!(places(&seen.wal), places([&frame]));
-    assert_eq!(places(&seen.peers).len(), 2, "one for each follower");
-    let read = places(&seen.clients);
-    assert_eq!(read.len(), 1, "two answers share one copy");
-    assert!(read.is_disjoint(&places(&seen.wal)));
+    assert_eq!(copies(&seen.wal), copies([&frame]));
+    assert_eq!(copies(&seen.peers).len(), 2, "one copy for each follower");
+    let read = copies(&seen.clients);
+    assert_eq!(read.len(), 1, "two responses share one copy");
+    assert!(read.is_disjoint(&copies(&seen.wal)));
 }
 
 /// The batch is first copied out of a much larger frame, so that it does not keep the frame alive.
 #[test]
 fn a_small_batch_in_a_larger_frame_is_copied_twice_at_most() {
     let BatchBuffers { frame, seen, .. } = produce_and_fetch(1000, &[batch_of_bytes(5000, 1)]);
-    let (came, written, read) = (places([&frame]), places(&seen.wal), places(&seen.clients));
-    assert_eq!((came.len(), written.len(), read.len()), (1, 1, 1), "two answers share one copy");
-    assert!(came.is_disjoint(&written) && written.is_disjoint(&read) && came.is_disjoint(&read));
-    assert_eq!(places(&seen.peers).len(), 2, "one for each follower");
+    let (received, written, read) = (copies([&frame]), copies(&seen.wal), copies(&seen.clients));
+    assert_eq!((received.len(), written.len(), read.len()), (1, 1, 1), "two responses share one copy");
+    assert!(received.is_disjoint(&written) && written.is_disjoint(&read) && received.is_disjoint(&read));
+    assert_eq!(copies(&seen.peers).len(), 2, "one copy for each follower");
 }

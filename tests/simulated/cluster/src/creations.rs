@@ -49,7 +49,7 @@ fn a_turn_creates_a_few_hundred_replicas() {
     let before = Cell::new(0);
     world.step_until("all replicas are there", |world| {
         let (now, _) = world.hosted(NODE);
-        assert!(now <= before.get() + CREATIONS_MAX, "{} and then {now}", before.get());
+        assert!(now <= before.get() + CREATIONS_MAX, "one turn went from {} to {now} replicas", before.get());
         before.set(now);
         now == PARTITIONS
     });
@@ -75,6 +75,6 @@ fn deleting_a_partly_created_topic_leaves_no_replicas() {
     world.send(connection, &delete_request(), 6);
     world.run_until("no replica is left", |world| world.nodes.keys().all(|node| world.hosted(*node).0 == 0));
     world.run_for(Duration::from_secs(5));
-    assert!(world.nodes.keys().all(|node| world.hosted(*node).0 == 0), "and none comes later");
+    assert!(world.nodes.keys().all(|node| world.hosted(*node).0 == 0), "no replica is created later");
     world.assert_nothing_waits();
 }

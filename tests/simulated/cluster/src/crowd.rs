@@ -17,12 +17,12 @@ const NODE: NodeId = NodeId(1);
 const MANY: IpAddr = IpAddr::V4(core::net::Ipv4Addr::new(10, 0, 0, 1));
 
 fn closed(world: &World, connections: &[ConnectionId]) -> Vec<usize> {
-    connections.iter().enumerate().filter(|(_, id)| world.clients[id].closed).map(|(place, _)| place).collect()
+    connections.iter().enumerate().filter(|(_, id)| world.clients[id].closed).map(|(index, _)| index).collect()
 }
 
 fn measured(world: &World, name: &str) -> f64 {
     let families = world.nodes[&NODE].shard.as_ref().unwrap().measure(world.clocks());
-    let family = families.iter().find(|family| family.name == name).expect("it is measured");
+    let family = families.iter().find(|family| family.name == name).expect("the metric exists");
     match family.samples[0].value {
         kauri_core::metrics::Value::Number(number) => number,
         kauri_core::metrics::Value::Times(_) => panic!("{name} is a number"),
@@ -42,19 +42,19 @@ fn one_address_cannot_lock_out_other_clients() {
     // No connection from this address has been idle long enough to be evicted.
     let further: Vec<ConnectionId> = (0..1000).map(|_| world.connect_from(NODE, MANY)).collect();
     world.run_for(Duration::from_millis(1));
-    assert_eq!(closed(&world, &further).len(), further.len(), "they know at once");
+    assert_eq!(closed(&world, &further).len(), further.len(), "excess connections are closed at once");
     assert!(!world.clients[&first].closed && closed(&world, &taken).is_empty());
 
     // A client from another address evicts an existing connection.
     let other = world.connect(NODE);
     world.call(other, &MetadataRequest::default(), 12);
-    assert!(world.clients[&first].closed, "the one that was idle for longest");
+    assert!(world.clients[&first].closed, "the longest idle connection is evicted");
     assert!(closed(&world, &taken).is_empty());
 
     // The first address can connect again once its older connections are idle.
-    let asks = taken[0];
+    let active = taken[0];
     world.run_for(CLIENT_IDLE_CROWDED_MAX);
-    world.call(asks, &MetadataRequest::default(), 12);
+    world.call(active, &MetadataRequest::default(), 12);
     let late = world.connect_from(NODE, MANY);
     world.call(late, &MetadataRequest::default(), 12);
     assert_eq!(closed(&world, &taken), [1]);

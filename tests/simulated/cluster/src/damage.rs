@@ -90,14 +90,14 @@ impl World {
 #[test]
 fn different_payloads_lost_on_two_nodes_are_repaired_from_peers() {
     let (mut world, values) = World::stopped_with(12);
-    for (number, (index, place)) in world.payloads(NodeId(2), GROUP).into_iter().enumerate() {
-        let (node, place) =
-            if number % 2 == 0 { (NodeId(2), place) } else { (NodeId(3), world.payloads(NodeId(3), GROUP)[&index]) };
-        world.damage_payload(node, place);
+    for (number, (index, position)) in world.payloads(NodeId(2), GROUP).into_iter().enumerate() {
+        let (node, position) =
+            if number % 2 == 0 { (NodeId(2), position) } else { (NodeId(3), world.payloads(NodeId(3), GROUP)[&index]) };
+        world.damage_payload(node, position);
     }
     let metadata = world.payloads(NodeId(3), GroupId::METADATA);
-    let (_, place) = metadata.into_iter().nth(1).unwrap();
-    world.damage_payload(NodeId(3), place);
+    let (_, position) = metadata.into_iter().nth(1).unwrap();
+    world.damage_payload(NodeId(3), position);
     assert!(!world.verified(NodeId(2)).is_empty() && !world.verified(NodeId(3)).is_empty());
 
     world.start_all();
@@ -107,7 +107,7 @@ fn different_payloads_lost_on_two_nodes_are_repaired_from_peers() {
     assert_eq!(world.read_all(), values);
     for node in NODES {
         let inspection = world.inspect(node);
-        assert_eq!((inspection.received, inspection.lost.len()), (0, 0), "nobody needed a state, and nothing is lost");
+        assert_eq!((inspection.received, inspection.lost.len()), (0, 0), "repair needs no snapshot and loses nothing");
         assert_eq!(inspection.repaired > 5, node != NodeId(1), "{}", inspection.repaired);
     }
     world.assert_nothing_waits();
@@ -120,15 +120,15 @@ fn different_payloads_lost_on_two_nodes_are_repaired_from_peers() {
     world.run_until_led(GROUP);
     world.run_until_equal(GROUP);
     assert_eq!(world.read_all(), values);
-    assert!(NODES.into_iter().all(|node| world.inspect(node).repaired == 0), "what was repaired stays so");
+    assert!(NODES.into_iter().all(|node| world.inspect(node).repaired == 0), "repairs are durable");
 }
 
 #[test]
 fn checkpoint_remembers_an_entry_awaiting_repair() {
     let (mut world, values) = World::stopped_with(6);
-    let places: Vec<_> = world.payloads(NodeId(3), GROUP).into_iter().collect();
-    let (lost, place) = places[3];
-    world.damage_payload(NodeId(3), place);
+    let positions: Vec<_> = world.payloads(NodeId(3), GROUP).into_iter().collect();
+    let (lost, position) = positions[3];
+    world.damage_payload(NodeId(3), position);
     // Without peers the node cannot repair the entry, so its checkpoint must record the loss.
     world.start(NodeId(3));
     world.run_for(Duration::from_secs(5));
@@ -152,8 +152,8 @@ fn checkpoint_remembers_an_entry_awaiting_repair() {
 /// Node 3 is down and has lost an entry that the other nodes have compacted out of their Raft logs.
 fn world_with_lost_entry_compacted() -> (World, Vec<String>) {
     let (mut world, values) = World::stopped_with(6);
-    let (_, place) = world.payloads(NodeId(3), GROUP).into_iter().nth(2).unwrap();
-    world.damage_payload(NodeId(3), place);
+    let (_, position) = world.payloads(NodeId(3), GROUP).into_iter().nth(2).unwrap();
+    world.damage_payload(NodeId(3), position);
     world.start(NodeId(1));
     world.start(NodeId(2));
     world.run_until_led(GROUP);
@@ -217,14 +217,14 @@ fn only_electable_replica_is_repaired_by_a_follower_snapshot() {
     world.run_for(Duration::from_millis(100));
     world.kill(leader);
     world.cuts.clear();
-    let (lost, place) = world.payloads(leader, GROUP).into_iter().nth(1).unwrap();
-    world.damage_payload(leader, place);
+    let (lost, position) = world.payloads(leader, GROUP).into_iter().nth(1).unwrap();
+    world.damage_payload(leader, position);
     world.compact_on(other, GROUP);
 
     world.start(leader);
     world.run_until("it is known what is lost", |world| world.groups(leader).contains_key(&GROUP));
     assert_eq!(world.faulty(leader), Some(lost));
-    assert!(world.groups(leader)[&GROUP].last > before, "nobody else has the last one");
+    assert!(world.groups(leader)[&GROUP].last > before, "only the leader has the last entry");
     assert_eq!(world.run_until_led(GROUP), leader);
     assert_eq!(world.inspect(leader).received, 1);
     world.start(away);
@@ -243,8 +243,8 @@ fn damage_to_a_sole_replica_is_reported_and_stops_only_that_partition() {
     }
     world.run_for(Duration::from_secs(1));
     world.stop_all();
-    let (lost, place) = world.payloads(leader, GROUP).into_iter().nth(2).unwrap();
-    world.damage_payload(leader, place);
+    let (lost, position) = world.payloads(leader, GROUP).into_iter().nth(2).unwrap();
+    world.damage_payload(leader, position);
     world.start_all();
     world.run_until("the node says what is lost", |world| {
         world.nodes[&leader].shard.as_ref().and_then(|shard| shard.broker()).is_some()
@@ -255,5 +255,5 @@ fn damage_to_a_sole_replica_is_reported_and_stops_only_that_partition() {
     world.run_for(Duration::from_secs(10));
     assert!(world.leader(GROUP).is_none() && world.nodes[&leader].exit.is_none());
     let created = world.create_topics(leader, &["others"], 1, 3);
-    assert_eq!(created.topics[0].error_code, ErrorCode::None, "everything else goes on");
+    assert_eq!(created.topics[0].error_code, ErrorCode::None, "other requests still succeed");
 }

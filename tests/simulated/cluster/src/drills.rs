@@ -33,7 +33,7 @@ fn live_cluster() -> World {
 }
 
 /// Configures a node to advertise `machine`, with the given machines in `[[nodes]]` and `join`.
-fn place(machine: i32, nodes: &[i32], join: &[i32]) -> Option<AddressOverride> {
+fn addresses(machine: i32, nodes: &[i32], join: &[i32]) -> Option<AddressOverride> {
     let address = |machine: &i32| format!("n{machine}:1");
     let peer = |at: &i32| PeerConfig { node: NodeId(at % 10), address: address(at), voter: join.is_empty() };
     Some(AddressOverride {
@@ -49,14 +49,14 @@ fn copy(world: &mut World, node: i32) {
     world.add_machine(NodeId(10 + node)).disk = disk;
 }
 
-fn restart(world: &mut World, machine: i32, place: Option<AddressOverride>) {
+fn restart(world: &mut World, machine: i32, addresses: Option<AddressOverride>) {
     world.kill(NodeId(machine));
-    world.nodes.get_mut(&NodeId(machine)).unwrap().place = place;
+    world.nodes.get_mut(&NodeId(machine)).unwrap().addresses = addresses;
     world.start(NodeId(machine));
 }
 
 fn start_copied_founders(world: &mut World) {
-    (11..=13).for_each(|machine| restart(world, machine, place(machine, &[11, 12, 13], &[])));
+    (11..=13).for_each(|machine| restart(world, machine, addresses(machine, &[11, 12, 13], &[])));
 }
 
 /// Returns the machines listed in a Metadata response from `machine`.
@@ -125,7 +125,7 @@ fn an_empty_node_that_joins_the_copies_does_not_use_the_live_addresses() {
     start_copied_founders(&mut world);
     world.add_machine(NodeId(15));
     for _ in 0..2 {
-        restart(&mut world, 15, place(15, &[15], &[11]));
+        restart(&mut world, 15, addresses(15, &[15], &[11]));
         world.run_for(A_WHILE);
         assert_eq!(brokers(&mut world, 15), [11, 12, 13, 15]);
     }
@@ -136,8 +136,8 @@ fn an_empty_node_that_joins_the_copies_does_not_use_the_live_addresses() {
 fn copies_without_a_controller_advertise_no_live_broker() {
     let mut world = live_cluster();
     (1..=4).for_each(|node| copy(&mut world, node));
-    restart(&mut world, 11, place(11, &[11, 12, 13], &[]));
-    restart(&mut world, 14, place(14, &[14], &[11]));
+    restart(&mut world, 11, addresses(11, &[11, 12, 13], &[]));
+    restart(&mut world, 14, addresses(14, &[14], &[11]));
     for machine in [11, 14] {
         world.run_for(A_WHILE);
         assert!(brokers(&mut world, machine).iter().all(|named| *named > 10));
@@ -148,12 +148,13 @@ fn copies_without_a_controller_advertise_no_live_broker() {
 #[test]
 fn one_copy_whose_configuration_names_the_live_cluster_does_not_displace_its_original() {
     // Run each copied node once with new addresses, and once with the original's, as a cloned machine would.
-    let founder = [(1, place(11, &[11, 2, 3], &[])), (1, place(1, &[1, 2, 3], &[]))];
-    for (node, place) in founder.into_iter().chain([(4, place(14, &[14], &[2])), (4, place(4, &[4], &[2]))]) {
+    let founder = [(1, addresses(11, &[11, 2, 3], &[])), (1, addresses(1, &[1, 2, 3], &[]))];
+    for (node, addresses) in founder.into_iter().chain([(4, addresses(14, &[14], &[2])), (4, addresses(4, &[4], &[2]))])
+    {
         let mut world = live_cluster();
         copy(&mut world, node);
         write(&mut world, 1, "b");
-        restart(&mut world, 10 + node, place);
+        restart(&mut world, 10 + node, addresses);
         // Restart node 2, so that it forgets the original node's process. Then restart the original, so that its boot
         // number equals its copy's.
         for restarted in [2, node] {
@@ -173,8 +174,8 @@ fn majority_of_copies_cannot_write_to_a_live_peer() {
     let mut world = live_cluster();
     [1, 2, 4].into_iter().for_each(|node| copy(&mut world, node));
     [1, 2].into_iter().for_each(|node| world.kill(NodeId(node)));
-    [11, 12].into_iter().for_each(|machine| restart(&mut world, machine, place(machine, &[11, 12, 3], &[])));
-    restart(&mut world, 14, place(14, &[14], &[11]));
+    [11, 12].into_iter().for_each(|machine| restart(&mut world, machine, addresses(machine, &[11, 12, 3], &[])));
+    restart(&mut world, 14, addresses(14, &[14], &[11]));
     world.run_for(A_WHILE);
     write(&mut world, 11, "drill");
     [1, 2].into_iter().for_each(|node| world.start(NodeId(node)));
@@ -190,7 +191,7 @@ fn a_copy_with_a_new_id_is_a_cluster_of_its_own() {
     let id = ClusterId(Uuid([7; 16]));
     let mixed = [identity(&world, 11), identity(&World::formed(1), 1)];
     assert_eq!(
-        set_cluster_id(&mixed, id, &mut |_, _| panic!("nothing changes")),
+        set_cluster_id(&mixed, id, &mut |_, _| panic!("no disk is touched")),
         Err(SetClusterIdError::OtherCluster(1))
     );
     // Simulate an interrupted first attempt, which sets a new cluster id in only two data directories.
@@ -202,7 +203,7 @@ fn a_copy_with_a_new_id_is_a_cluster_of_its_own() {
     // Without a new cluster id, the live cluster would mistake the copy of node 4 for node 4 at a new address.
     world.kill(NodeId(4));
     start_copied_founders(&mut world);
-    restart(&mut world, 14, place(14, &[14], &[1, 11]));
+    restart(&mut world, 14, addresses(14, &[14], &[1, 11]));
     world.run_for(A_WHILE);
     assert_eq!(world.metadata(NodeId(14), &[]).cluster_id.unwrap().as_str(), id.to_string());
     assert!(!world.dialled.contains(&(NodeId(1), NodeId(14))));
@@ -214,13 +215,13 @@ fn nodes_move_one_after_the_other() {
     let mut world = live_cluster();
     world.kill(NodeId(4));
     copy(&mut world, 4);
-    restart(&mut world, 14, place(14, &[14], &[2]));
+    restart(&mut world, 14, addresses(14, &[14], &[2]));
     assert_cluster(&mut world, &[1, 2, 3, 14], &["a"]);
 
     world.kill(NodeId(1));
     copy(&mut world, 1);
     for machine in [11, 2, 3] {
-        restart(&mut world, machine, place(machine, &[11, 2, 3], &[]));
+        restart(&mut world, machine, addresses(machine, &[11, 2, 3], &[]));
         world.run_for(Duration::from_secs(2));
     }
     assert_cluster(&mut world, &[11, 2, 3, 14], &["a", "z"]);
@@ -235,7 +236,7 @@ fn a_whole_cluster_moves_and_then_needs_no_join_address() {
     }
     for (join, before) in [(13, &["a"][..]), (1, &["a", "z"])] {
         start_copied_founders(&mut world);
-        restart(&mut world, 14, place(14, &[14], &[join]));
+        restart(&mut world, 14, addresses(14, &[14], &[join]));
         assert_cluster(&mut world, &[11, 12, 13, 14], before);
     }
 }

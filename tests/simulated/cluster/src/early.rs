@@ -20,22 +20,22 @@ use kauri_core::{
 
 const LATER: &str = "later";
 
-fn about(names: &[&str]) -> MetadataRequest {
-    let asked = |name: &&str| MetadataRequestTopic { name: Some(Str::from(*name)), ..Default::default() };
-    let topics = Some(names.iter().map(asked).collect());
+fn metadata_request(names: &[&str]) -> MetadataRequest {
+    let requested = |name: &&str| MetadataRequestTopic { name: Some(Str::from(*name)), ..Default::default() };
+    let topics = Some(names.iter().map(requested).collect());
     MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() }
 }
 
 impl World {
-    fn ask(&mut self, node: NodeId, names: &[&str]) -> ConnectionId {
+    fn send_metadata(&mut self, node: NodeId, names: &[&str]) -> ConnectionId {
         let connection = self.connect(node);
-        self.send(connection, &about(names), 12);
+        self.send(connection, &metadata_request(names), 12);
         connection
     }
 
     /// Returns each topic's error code in the node's Metadata response.
     fn errors(&mut self, node: NodeId, names: &[&str]) -> Vec<ErrorCode> {
-        let connection = self.ask(node, names);
+        let connection = self.send_metadata(node, names);
         let response = self.wait::<MetadataRequest>(connection);
         response.topics.iter().map(|topic| topic.error_code).collect()
     }
@@ -47,17 +47,17 @@ fn wiped_node_serves_no_metadata_before_catching_up() {
     let victim = world.create_topic(3);
     world.isolate(victim);
     world.wipe(victim);
-    let connection = world.ask(victim, &[TOPIC]);
+    let connection = world.send_metadata(victim, &[TOPIC]);
     world.run_for(START_WAIT_MAX / 2);
-    assert!(!world.has_response(connection) && !world.clients[&connection].closed, "it may know in a moment");
+    assert!(!world.has_response(connection) && !world.clients[&connection].closed, "the request waits");
     world.run_for(START_WAIT_MAX);
-    assert!(!world.has_response(connection) && world.clients[&connection].closed, "others know more");
+    assert!(!world.has_response(connection) && world.clients[&connection].closed, "the client is disconnected");
 
     let connection = world.connect(victim);
     assert_eq!(world.call(connection, &ApiVersionsRequest::default(), 2).error_code, ErrorCode::None);
-    world.send(connection, &about(&[TOPIC]), 12);
+    world.send(connection, &metadata_request(&[TOPIC]), 12);
     world.run_for(METADATA_TIMEOUT * 2);
-    assert!(!world.has_response(connection) && world.clients[&connection].closed, "its disk held nothing to go by");
+    assert!(!world.has_response(connection) && world.clients[&connection].closed, "no metadata is stored");
 
     world.cuts.clear();
     world.run_until_formed();
@@ -98,7 +98,7 @@ fn deposed_controller_never_reports_unknown_topics() {
     let connection = world.connect(others[0]);
     let created = world.call(connection, &create_request(&[LATER], 1, 3), 7);
     assert_eq!(created.topics[0].error_code, ErrorCode::None);
-    assert_eq!(world.groups(replaced)[&GroupId::METADATA].role, Role::Leader, "it has not noticed");
+    assert_eq!(world.groups(replaced)[&GroupId::METADATA].role, Role::Leader, "the deposed leader is unaware");
     assert_eq!(world.errors(replaced, &[LATER]), [ErrorCode::LeaderNotAvailable]);
     assert_eq!(world.errors(others[1], &[LATER, "never"]), [ErrorCode::None, ErrorCode::UnknownTopicOrPartition]);
 

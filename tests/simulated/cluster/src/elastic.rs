@@ -107,8 +107,8 @@ impl World {
         });
     }
 
-    fn check_stop(&mut self, asked: i32, nodes: &[i32]) -> CheckStopResponse {
-        let connection = self.connect(NodeId(asked));
+    fn check_stop(&mut self, via: i32, nodes: &[i32]) -> CheckStopResponse {
+        let connection = self.connect(NodeId(via));
         self.call(connection, &CheckStopRequest { node_ids: nodes.to_vec() }, 0)
     }
 
@@ -423,7 +423,7 @@ fn a_stop_is_safe_only_while_the_other_voters_run_and_stay() {
         assert_eq!((&*response.topics[0].name, &response.topics[0].partition_indexes[..]), (TOPIC, &[0][..]));
         (response.missing_node_ids, response.has_too_few_replicas)
     };
-    (1..=3).for_each(|asked| assert_eq!(world.check_stop(asked, &[2]), safe));
+    (1..=3).for_each(|via| assert_eq!(world.check_stop(via, &[2]), safe));
     assert_eq!(lost(world.check_stop(1, &[2, 3])), (vec![], true));
     assert_eq!(world.check_stop(1, &[9]).error_code, ErrorCode::BrokerIdNotRegistered);
 
@@ -437,7 +437,7 @@ fn a_stop_is_safe_only_while_the_other_voters_run_and_stay() {
     assert_eq!(lost(world.check_stop(1, &[2])), (vec![3], false));
     assert!(world.image().is_live(NodeId(3)), "the metadata does not know of the crash yet");
     world.run_for(Duration::from_secs(10));
-    assert_eq!(world.check_stop(1, &[3]), safe, "it is down already");
+    assert_eq!(world.check_stop(1, &[3]), safe, "node 3 is down already");
     world.start(NodeId(3));
     world.run_for(Duration::from_secs(10));
     assert_eq!(world.check_stop(1, &[2]), safe);

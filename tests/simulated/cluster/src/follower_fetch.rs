@@ -160,7 +160,7 @@ fn commits_reach_a_follower_at_once_while_it_has_consumers() {
     let mut fixture = Fixture::new();
     let applied = |fixture: &Fixture| fixture.world.groups(fixture.follower)[&GROUP].next_offset;
     fixture.produce(batch(&["b"]));
-    assert_eq!(applied(&fixture), Offset(1), "it waits for a heartbeat");
+    assert_eq!(applied(&fixture), Offset(1), "the follower waits for a heartbeat");
     let connection = fixture.send(fixture.follower, &fixture.request(1, 5_000));
     let (data, took) = fixture.wait(connection);
     assert_eq!((values_of(&data), took), (vec!["b".to_owned()], Duration::ZERO));
@@ -168,7 +168,7 @@ fn commits_reach_a_follower_at_once_while_it_has_consumers() {
     // The group hibernates during the poll, so the leader sends the follower no messages.
     let connection = fixture.poll(2);
     fixture.world.run_for(45 * SECOND);
-    assert_eq!(fixture.world.inspect(fixture.follower).active_groups, 1, "only the metadata group");
+    assert_eq!(fixture.world.inspect(fixture.follower).active_groups, 1, "only metadata is awake");
     fixture.produce(batch(&["c"]));
     let (data, took) = fixture.wait(connection);
     assert_eq!((values_of(&data), took), (vec!["c".to_owned()], Duration::ZERO));
@@ -260,7 +260,7 @@ fn removed_replica_with_stale_metadata_redirects_consumers() {
     let (data, took) = fixture.wait(connection);
     assert_eq!(data.error_code, ErrorCode::NotLeaderOrFollower);
     assert!(took <= 5 * SECOND, "{took:?}");
-    assert!(fixture.world.groups(fixture.follower).contains_key(&GROUP), "it does not know that it was removed");
+    assert!(fixture.world.groups(fixture.follower).contains_key(&GROUP), "the removed replica still runs");
 }
 
 #[test]
@@ -287,7 +287,7 @@ fn a_quarantined_follower_sends_consumers_back() {
     fixture.produce(batch(&["poison"]));
     let follower = fixture.follower;
     fixture.world.run_until("it is quarantined", |world| world.groups(follower)[&GROUP].held.is_some());
-    assert!(fixture.is_redirected(), "its log is complete, so the leader takes it for in sync");
+    assert!(fixture.is_redirected(), "the follower's log is complete, so it counts as in sync");
     let data = fixture.fetch(follower, 0);
     fixture.assert_sent_back(&data);
 }
@@ -307,7 +307,10 @@ fn a_follower_that_finds_damage_sends_consumers_back() {
     let data = fixture.fetch(fixture.follower, 0);
     fixture.assert_sent_back(&data);
     fixture.world.run_for(31 * SECOND);
-    assert!(fixture.is_redirected() && !values_of(&fixture.fetch(fixture.follower, 0)).is_empty(), "it is repaired");
+    assert!(
+        fixture.is_redirected() && !values_of(&fixture.fetch(fixture.follower, 0)).is_empty(),
+        "the damage is repaired"
+    );
 }
 
 #[test]

@@ -92,36 +92,36 @@ fn join(world: &mut World, connection: ConnectionId, member: &Str) -> JoinGroupR
     world.call(connection, &request, 9)
 }
 
-fn sync(world: &mut World, alone: &SoleMember) -> SyncGroupResponse {
+fn sync(world: &mut World, sole: &SoleMember) -> SyncGroupResponse {
     let assignment =
-        SyncGroupRequestAssignment { member_id: alone.member.clone(), assignment: Bytes::from_static(b"all of it") };
+        SyncGroupRequestAssignment { member_id: sole.member.clone(), assignment: Bytes::from_static(b"all of it") };
     let request = SyncGroupRequest {
         group_id: NAME,
-        generation_id: alone.generation,
-        member_id: alone.member.clone(),
+        generation_id: sole.generation,
+        member_id: sole.member.clone(),
         assignments: vec![assignment],
         ..Default::default()
     };
-    world.call(alone.connection, &request, 5)
+    world.call(sole.connection, &request, 5)
 }
 
-fn heartbeat(world: &mut World, alone: &SoleMember) -> ErrorCode {
-    let (generation_id, member_id) = (alone.generation, alone.member.clone());
+fn heartbeat(world: &mut World, sole: &SoleMember) -> ErrorCode {
+    let (generation_id, member_id) = (sole.generation, sole.member.clone());
     let request = HeartbeatRequest { group_id: NAME, generation_id, member_id, ..Default::default() };
-    world.call(alone.connection, &request, 4).error_code
+    world.call(sole.connection, &request, 4).error_code
 }
 
-fn commit(world: &mut World, alone: &SoleMember, offset: i64) -> ErrorCode {
+fn commit(world: &mut World, sole: &SoleMember, offset: i64) -> ErrorCode {
     let partition = OffsetCommitRequestPartition { committed_offset: offset, ..Default::default() };
     let topic = OffsetCommitRequestTopic { name: Str::from(TOPIC), partitions: vec![partition], ..Default::default() };
     let request = OffsetCommitRequest {
         group_id: NAME,
-        generation_id_or_member_epoch: alone.generation,
-        member_id: alone.member.clone(),
+        generation_id_or_member_epoch: sole.generation,
+        member_id: sole.member.clone(),
         topics: vec![topic],
         ..Default::default()
     };
-    world.call(alone.connection, &request, 9).topics[0].partitions[0].error_code
+    world.call(sole.connection, &request, 9).topics[0].partitions[0].error_code
 }
 
 pub(super) fn committed(world: &mut World, connection: ConnectionId) -> i64 {
@@ -133,7 +133,7 @@ pub(super) fn committed(world: &mut World, connection: ConnectionId) -> i64 {
 }
 
 /// Joins the consumer group and completes SyncGroup.
-pub(super) fn enter(world: &mut World) -> SoleMember {
+pub(super) fn join_group(world: &mut World) -> SoleMember {
     let node = coordinator(world);
     let connection = world.connect(node);
     let first = join(world, connection, &Str::default());
@@ -141,25 +141,25 @@ pub(super) fn enter(world: &mut World) -> SoleMember {
     let joined = join(world, connection, &first.member_id);
     assert_eq!((joined.error_code, &joined.leader), (ErrorCode::None, &joined.member_id));
     assert_eq!(joined.members.len(), 1);
-    let alone = SoleMember { connection, member: joined.member_id, generation: joined.generation_id };
-    assert_eq!(sync(world, &alone).assignment, "all of it");
-    alone
+    let sole = SoleMember { connection, member: joined.member_id, generation: joined.generation_id };
+    assert_eq!(sync(world, &sole).assignment, "all of it");
+    sole
 }
 
 #[test]
 fn coordinator_failover_causes_no_rebalance() {
     let mut world = world(3);
-    let mut alone = enter(&mut world);
-    assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
-    let before = world.clients[&alone.connection].node;
+    let mut sole = join_group(&mut world);
+    assert_eq!(commit(&mut world, &sole, 7), ErrorCode::None);
+    let before = world.clients[&sole.connection].node;
     world.kill(before);
     let node = coordinator(&mut world);
     assert_ne!(node, before);
-    alone.connection = world.connect(node);
-    assert_eq!(heartbeat(&mut world, &alone), ErrorCode::None, "it is known there");
-    assert_eq!(committed(&mut world, alone.connection), 7);
-    assert_eq!(commit(&mut world, &alone, 8), ErrorCode::None);
-    assert_eq!(sync(&mut world, &alone).assignment, "all of it");
+    sole.connection = world.connect(node);
+    assert_eq!(heartbeat(&mut world, &sole), ErrorCode::None, "the new coordinator knows the member");
+    assert_eq!(committed(&mut world, sole.connection), 7);
+    assert_eq!(commit(&mut world, &sole, 8), ErrorCode::None);
+    assert_eq!(sync(&mut world, &sole).assignment, "all of it");
     world.start(before);
     world.run_until_equal(COORDINATOR);
     world.assert_nothing_waits();
@@ -168,36 +168,36 @@ fn coordinator_failover_causes_no_rebalance() {
 #[test]
 fn a_group_outlives_a_restart_of_all_nodes() {
     let mut world = world(3);
-    let mut alone = enter(&mut world);
-    assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
+    let mut sole = join_group(&mut world);
+    assert_eq!(commit(&mut world, &sole, 7), ErrorCode::None);
     let nodes: Vec<NodeId> = world.nodes.keys().copied().collect();
     nodes.iter().for_each(|node| world.kill(*node));
     nodes.iter().for_each(|node| world.start(*node));
     world.run_until_led(COORDINATOR);
     let node = coordinator(&mut world);
-    alone.connection = world.connect(node);
-    assert_eq!(heartbeat(&mut world, &alone), ErrorCode::None);
-    assert_eq!(committed(&mut world, alone.connection), 7);
+    sole.connection = world.connect(node);
+    assert_eq!(heartbeat(&mut world, &sole), ErrorCode::None);
+    assert_eq!(committed(&mut world, sole.connection), 7);
     // Let the member's session expire.
     world.run_for(Duration::from_secs(15));
     // The preferred replica may have taken over.
     let node = coordinator(&mut world);
-    alone.connection = world.connect(node);
-    assert_eq!(heartbeat(&mut world, &alone), ErrorCode::UnknownMemberId);
-    assert_eq!(commit(&mut world, &alone, 9), ErrorCode::UnknownMemberId);
-    assert_eq!(committed(&mut world, alone.connection), 7, "what it has committed stays");
+    sole.connection = world.connect(node);
+    assert_eq!(heartbeat(&mut world, &sole), ErrorCode::UnknownMemberId);
+    assert_eq!(commit(&mut world, &sole, 9), ErrorCode::UnknownMemberId);
+    assert_eq!(committed(&mut world, sole.connection), 7, "committed offsets survive");
 }
 
 #[test]
 fn other_nodes_return_not_coordinator() {
     let mut world = world(3);
-    let mut alone = enter(&mut world);
-    let node = world.clients[&alone.connection].node;
+    let mut sole = join_group(&mut world);
+    let node = world.clients[&sole.connection].node;
     let other = *world.nodes.keys().find(|other| **other != node).unwrap();
-    alone.connection = world.connect(other);
-    assert_eq!(heartbeat(&mut world, &alone), ErrorCode::NotCoordinator);
-    assert_eq!(commit(&mut world, &alone, 1), ErrorCode::NotCoordinator);
-    let (connection, member) = (alone.connection, alone.member.clone());
+    sole.connection = world.connect(other);
+    assert_eq!(heartbeat(&mut world, &sole), ErrorCode::NotCoordinator);
+    assert_eq!(commit(&mut world, &sole, 1), ErrorCode::NotCoordinator);
+    let (connection, member) = (sole.connection, sole.member.clone());
     assert_eq!(join(&mut world, connection, &member).error_code, ErrorCode::NotCoordinator);
     assert_offset_fetch_redirected(&mut world, connection);
 }
@@ -246,8 +246,8 @@ fn offset_fetch_returns_not_coordinator_before_coordinators_exist() {
 #[test]
 fn pending_join_gets_not_coordinator_when_leadership_is_lost() {
     let mut world = world(3);
-    let alone = enter(&mut world);
-    let node = world.clients[&alone.connection].node;
+    let sole = join_group(&mut world);
+    let node = world.clients[&sole.connection].node;
     let second = world.connect(node);
     let id = join(&mut world, second, &Str::default()).member_id;
     let request = JoinGroupRequest {
@@ -262,7 +262,7 @@ fn pending_join_gets_not_coordinator_when_leadership_is_lost() {
     world.send(second, &request, 9);
     world.run_for(Duration::from_secs(1));
     assert!(!world.has_response(second), "the first member has yet to join again");
-    assert_eq!(heartbeat(&mut world, &alone), ErrorCode::RebalanceInProgress);
+    assert_eq!(heartbeat(&mut world, &sole), ErrorCode::RebalanceInProgress);
     world.isolate(node);
     assert_eq!(world.wait::<JoinGroupRequest>(second).error_code, ErrorCode::NotCoordinator);
 }
@@ -270,67 +270,67 @@ fn pending_join_gets_not_coordinator_when_leadership_is_lost() {
 #[test]
 fn leave_group_removes_members_and_pending_ids() {
     let mut world = world(1);
-    let alone = enter(&mut world);
-    let unused = join(&mut world, alone.connection, &Str::default()).member_id;
+    let sole = join_group(&mut world);
+    let unused = join(&mut world, sole.connection, &Str::default()).member_id;
     let identity = |member_id: &Str| MemberIdentity { member_id: member_id.clone(), ..Default::default() };
-    let members = vec![identity(&unused), identity(&Str::from_static("stranger")), identity(&alone.member)];
+    let members = vec![identity(&unused), identity(&Str::from_static("stranger")), identity(&sole.member)];
     let request = LeaveGroupRequest { group_id: NAME, members, ..Default::default() };
-    let left = world.call(alone.connection, &request, 5);
+    let left = world.call(sole.connection, &request, 5);
     let errors: Vec<ErrorCode> = left.members.iter().map(|member| member.error_code).collect();
     assert_eq!(errors, [ErrorCode::None, ErrorCode::UnknownMemberId, ErrorCode::None]);
-    assert_eq!(heartbeat(&mut world, &alone), ErrorCode::UnknownMemberId);
+    assert_eq!(heartbeat(&mut world, &sole), ErrorCode::UnknownMemberId);
 }
 
 /// Clients that shut down do not wait for the LeaveGroup response.
 #[test]
 fn a_member_that_leaves_and_hangs_up_at_once_has_left() {
     let mut world = world(1);
-    let mut alone = enter(&mut world);
-    let members = vec![MemberIdentity { member_id: alone.member.clone(), ..Default::default() }];
-    world.send(alone.connection, &LeaveGroupRequest { group_id: NAME, members, ..Default::default() }, 5);
-    world.close(alone.connection);
+    let mut sole = join_group(&mut world);
+    let members = vec![MemberIdentity { member_id: sole.member.clone(), ..Default::default() }];
+    world.send(sole.connection, &LeaveGroupRequest { group_id: NAME, members, ..Default::default() }, 5);
+    world.close(sole.connection);
     // Heartbeats read applied state, so let the LeaveGroup apply. 100 ms is too short for the session to expire.
     world.run_for(Duration::from_millis(100));
-    alone.connection = world.connect(NodeId(1));
-    assert_eq!(heartbeat(&mut world, &alone), ErrorCode::UnknownMemberId);
+    sole.connection = world.connect(NodeId(1));
+    assert_eq!(heartbeat(&mut world, &sole), ErrorCode::UnknownMemberId);
 }
 
 /// The session of the only member ends after ten seconds.
 #[test]
 fn offsets_expire_after_the_last_member_leaves() {
     let mut world = world_that_forgets_after_a_minute();
-    let alone = enter(&mut world);
-    assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
+    let sole = join_group(&mut world);
+    assert_eq!(commit(&mut world, &sole, 7), ErrorCode::None);
     for _ in 0..100 {
         world.run_for(Duration::from_secs(1));
-        assert_eq!(heartbeat(&mut world, &alone), ErrorCode::None);
+        assert_eq!(heartbeat(&mut world, &sole), ErrorCode::None);
     }
-    assert_eq!(committed(&mut world, alone.connection), 7, "as long as there is a member");
+    assert_eq!(committed(&mut world, sole.connection), 7, "offsets stay while the group has a member");
     world.run_for(Duration::from_secs(60));
-    assert_eq!(committed(&mut world, alone.connection), 7, "it left less than a minute ago");
+    assert_eq!(committed(&mut world, sole.connection), 7, "the member left less than a minute ago");
     world.run_for(Duration::from_secs(15));
-    assert_eq!(committed(&mut world, alone.connection), -1);
+    assert_eq!(committed(&mut world, sole.connection), -1);
 }
 
 #[test]
 fn a_clock_that_is_wrong_drops_no_offsets() {
     let mut world = world_that_forgets_after_a_minute();
-    let alone = enter(&mut world);
-    let node = world.clients[&alone.connection].node;
+    let sole = join_group(&mut world);
+    let node = world.clients[&sole.connection].node;
     const YEAR: i64 = 365 * 24 * 3_600_000;
     // An offset committed while the coordinator's clock is a year behind must not expire early.
     world.ahead.insert(node, -YEAR);
-    assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
+    assert_eq!(commit(&mut world, &sole, 7), ErrorCode::None);
     world.run_for(Duration::from_secs(15));
-    assert_eq!(heartbeat(&mut world, &alone), ErrorCode::UnknownMemberId);
+    assert_eq!(heartbeat(&mut world, &sole), ErrorCode::UnknownMemberId);
     world.ahead.insert(node, YEAR);
     world.run_for(Duration::from_secs(15));
-    assert_eq!(committed(&mut world, alone.connection), 7);
+    assert_eq!(committed(&mut world, sole.connection), 7);
     world.ahead.clear();
     world.run_for(Duration::from_secs(15));
-    assert_eq!(committed(&mut world, alone.connection), 7);
+    assert_eq!(committed(&mut world, sole.connection), 7);
     world.run_for(Duration::from_secs(40));
-    assert_eq!(committed(&mut world, alone.connection), -1, "now they are old");
+    assert_eq!(committed(&mut world, sole.connection), -1, "the offsets have expired");
 }
 
 #[test]
@@ -338,19 +338,19 @@ fn with_a_node_away_a_clock_that_is_wrong_drops_no_offsets_either() {
     const YEAR: i64 = 365 * 24 * 3_600_000;
     for ahead in [-YEAR, YEAR] {
         let mut world = world_that_forgets_after_a_minute();
-        let alone = enter(&mut world);
-        let node = world.clients[&alone.connection].node;
+        let sole = join_group(&mut world);
+        let node = world.clients[&sole.connection].node;
         let away = *world.nodes.keys().find(|other| **other != node).unwrap();
         world.kill(away);
         world.ahead.insert(node, ahead);
         world.run_for(Duration::from_secs(2));
-        assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
+        assert_eq!(commit(&mut world, &sole, 7), ErrorCode::None);
         world.run_for(Duration::from_secs(15));
-        assert_eq!(committed(&mut world, alone.connection), 7);
+        assert_eq!(committed(&mut world, sole.connection), 7);
         world.start(away);
         world.ahead.clear();
         world.run_for(Duration::from_secs(15));
-        assert_eq!(committed(&mut world, alone.connection), 7);
+        assert_eq!(committed(&mut world, sole.connection), 7);
     }
 }
 
@@ -380,18 +380,18 @@ fn member_rejected_by_a_full_group_does_not_delay_rebalances() {
     world.create_topic(1);
     let node = coordinator(&mut world);
     let surplus = world.connect(node);
-    let told = join(&mut world, surplus, &Str::default());
-    assert_eq!(told.error_code, ErrorCode::MemberIdRequired);
-    let alone = enter(&mut world);
-    assert_eq!(join(&mut world, surplus, &told.member_id).error_code, ErrorCode::GroupMaxSizeReached);
+    let response = join(&mut world, surplus, &Str::default());
+    assert_eq!(response.error_code, ErrorCode::MemberIdRequired);
+    let sole = join_group(&mut world);
+    assert_eq!(join(&mut world, surplus, &response.member_id).error_code, ErrorCode::GroupMaxSizeReached);
     assert_eq!(join(&mut world, surplus, &Str::default()).error_code, ErrorCode::GroupMaxSizeReached);
     let before = world.clocks().monotonic;
-    assert_eq!(join(&mut world, alone.connection, &alone.member).generation_id, alone.generation + 1);
+    assert_eq!(join(&mut world, sole.connection, &sole.member).generation_id, sole.generation + 1);
     assert!(world.clocks().monotonic.since(before) < Duration::from_secs(1));
 }
 
 /// Joins `group_id` with `bytes` bytes of metadata and a long session timeout.
-fn enter_with(world: &mut World, node: NodeId, group_id: Str, bytes: usize) -> JoinGroupResponse {
+fn join_with(world: &mut World, node: NodeId, group_id: Str, bytes: usize) -> JoinGroupResponse {
     let metadata = Bytes::from(vec![7; bytes]);
     let request = JoinGroupRequest {
         group_id,
@@ -409,16 +409,16 @@ fn enter_with(world: &mut World, node: NodeId, group_id: Str, bytes: usize) -> J
 #[test]
 fn consumer_group_state_is_limited_to_fit_a_snapshot() {
     let mut world = world(1);
-    let alone = enter(&mut world);
-    assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
-    let node = world.clients[&alone.connection].node;
+    let sole = join_group(&mut world);
+    assert_eq!(commit(&mut world, &sole, 7), ErrorCode::None);
+    let node = world.clients[&sole.connection].node;
     let mut errors = (0..20).map(|number| {
         let (name, bytes) = (Str::from(format!("large-{number}")), 1_000_000);
-        enter_with(&mut world, node, name, bytes).error_code
+        join_with(&mut world, node, name, bytes).error_code
     });
     assert_eq!(errors.by_ref().take_while(|error| *error == ErrorCode::None).count(), 13);
     assert!(errors.all(|error| error == ErrorCode::GroupMaxSizeReached));
-    assert_eq!(commit(&mut world, &alone, 8), ErrorCode::None, "that takes no room");
+    assert_eq!(commit(&mut world, &sole, 8), ErrorCode::None, "the state does not grow");
     let other = OffsetCommitRequestPartition { committed_offset: 1, ..Default::default() };
     let request = OffsetCommitRequest {
         group_id: Str::from_static("another"),
@@ -430,7 +430,7 @@ fn consumer_group_state_is_limited_to_fit_a_snapshot() {
         }],
         ..Default::default()
     };
-    let refused = world.call(alone.connection, &request, 9);
+    let refused = world.call(sole.connection, &request, 9);
     assert_eq!(refused.topics[0].partitions[0].error_code, ErrorCode::InvalidCommitOffsetSize);
 }
 
@@ -447,7 +447,7 @@ fn damaged_images_of_large_groups_are_replaced_before_they_are_needed() {
     let node = coordinator(&mut world);
     let names = ["left", "right"].map(Str::from_static);
     let members = names.clone().map(|group| {
-        let joined = enter_with(&mut world, node, group, 700_000);
+        let joined = join_with(&mut world, node, group, 700_000);
         assert_eq!(joined.error_code, ErrorCode::None);
         joined.member_id
     });
@@ -460,7 +460,7 @@ fn damaged_images_of_large_groups_are_replaced_before_they_are_needed() {
     world.run_until("it is noticed", |world| noticed(world) > 0);
     world.run_for(Duration::from_secs(60));
     let all = noticed(&world);
-    assert!(all <= images.len() as u64, "none is named again: {all}");
+    assert!(all <= images.len() as u64, "no damaged image is reused: {all}");
     world.run_for(Duration::from_secs(30));
     assert_eq!(noticed(&world), all);
     world.kill(node);
@@ -504,9 +504,9 @@ fn one_group_cannot_fill_its_coordinator_with_members_or_with_unused_ids() {
         ..Default::default()
     };
     let connection = world.connect(node);
-    let mut ask = || world.call(connection, &request(Str::default(), 0), 9);
-    let ids: Vec<Str> = (0..kauri_core::limits::GROUP_IDS_GIVEN_MAX).map(|_| ask().member_id).collect();
-    assert_eq!(ask().error_code, ErrorCode::GroupMaxSizeReached);
+    let mut request_id = || world.call(connection, &request(Str::default(), 0), 9);
+    let ids: Vec<Str> = (0..kauri_core::limits::GROUP_IDS_GIVEN_MAX).map(|_| request_id().member_id).collect();
+    assert_eq!(request_id().error_code, ErrorCode::GroupMaxSizeReached);
     let other = world.connect(node);
     assert_eq!(join(&mut world, other, &Str::default()).error_code, ErrorCode::MemberIdRequired);
     let mut refused = 0;
@@ -552,7 +552,7 @@ fn metadata_of_existing_offsets_cannot_outgrow_a_snapshot() {
     let taken = groups.iter().filter(|group| commit_wide(&mut world, connection, group, 100, &long) == ErrorCode::None);
     assert_eq!(taken.count(), GROUPS_BYTES_HARD_MAX / (100 * OFFSET_METADATA_BYTES_MAX));
     assert_eq!(commit_wide(&mut world, connection, "69", 100, &long), ErrorCode::InvalidCommitOffsetSize);
-    assert_eq!(commit_wide(&mut world, connection, "69", 100, ""), ErrorCode::None, "that takes no room");
+    assert_eq!(commit_wide(&mut world, connection, "69", 100, ""), ErrorCode::None, "the state does not grow");
 }
 
 #[test]

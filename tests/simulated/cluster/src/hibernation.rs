@@ -12,7 +12,7 @@ fn an_idle_partition_fails_over_and_returns_to_its_preferred_leader() {
         let mut world = World::formed(3);
         let old = world.create_topic(3);
         world.run_for(Duration::from_secs(10));
-        assert!(world.nodes.keys().all(|node| world.inspect(*node).active_groups == 1), "only the metadata group");
+        assert!(world.nodes.keys().all(|node| world.inspect(*node).active_groups == 1), "only metadata is awake");
 
         fail(&mut world, old);
         let took = world.run_until("another node leads", |world| world.leader(GROUP).is_some_and(|new| new != old));

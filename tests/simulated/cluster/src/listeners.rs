@@ -52,21 +52,21 @@ fn every_response_names_the_addresses_of_the_clients_listener() {
         let mut fetch = fetch_request(0, 0, 0);
         (fetch.topics[0].topic, fetch.topics[0].topic_id) = (Default::default(), metadata.topics[0].topic_id);
 
-        let mut told: Vec<_> = metadata.brokers.into_iter().map(|it| (it.node_id, it.host, it.port)).collect();
+        let mut listed: Vec<_> = metadata.brokers.into_iter().map(|it| (it.node_id, it.host, it.port)).collect();
         let cluster = world.call(connection, &DescribeClusterRequest::default(), 2);
-        told.extend(cluster.brokers.into_iter().map(|it| (it.broker_id, it.host, it.port)));
+        listed.extend(cluster.brokers.into_iter().map(|it| (it.broker_id, it.host, it.port)));
         let found = world.call(connection, &find_coordinators(), 4);
-        told.extend(found.coordinators.into_iter().map(|it| (it.node_id, it.host, it.port)));
+        listed.extend(found.coordinators.into_iter().map(|it| (it.node_id, it.host, it.port)));
         for node in world.call(connection, &quorum_request("__cluster_metadata"), 2).nodes {
-            told.extend(node.listeners.into_iter().map(|it| (node.node_id, it.host, it.port.into())));
+            listed.extend(node.listeners.into_iter().map(|it| (node.node_id, it.host, it.port.into())));
         }
         let mut hints = world.call(connection, &produce_request(-1, batch(&["a"])), 10).node_endpoints;
         hints.extend(world.call(connection, &fetch, 16).node_endpoints);
-        told.extend(hints.into_iter().map(|it| (it.node_id, it.host, it.port)));
+        listed.extend(hints.into_iter().map(|it| (it.node_id, it.host, it.port)));
 
-        assert_eq!(told.len(), 4 * 3 + 2);
-        for (node, told_host, told_port) in told {
-            assert_eq!((told_host.to_string(), told_port), (format!("{host}{node}"), port));
+        assert_eq!(listed.len(), 4 * 3 + 2);
+        for (node, listed_host, listed_port) in listed {
+            assert_eq!((listed_host.to_string(), listed_port), (format!("{host}{node}"), port));
         }
     }
 }

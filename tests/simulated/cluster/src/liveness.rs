@@ -39,7 +39,7 @@ fn node_returning_during_a_failed_handover_is_marked_live() {
     world.run_until("leadership is handed over", |world| world.groups(preferred)[&GroupId::METADATA].term > term);
     world.cuts.clear();
     world.run_until("it is called up", |world| is_live(world, leader, other));
-    assert_eq!(world.groups(leader)[&GroupId::METADATA].term, term, "the handover came to nothing");
+    assert_eq!(world.groups(leader)[&GroupId::METADATA].term, term, "the leader transfer failed");
     world.nodes.get_mut(&preferred).unwrap().disk_stalled = false;
     world.run_for(Duration::from_secs(5));
     world.run_until_equal(GroupId::METADATA);
@@ -68,7 +68,7 @@ fn dead_node_is_marked_down_despite_frequent_controller_changes() {
         world.cuts.clear();
         world.isolate(leader);
     }
-    panic!("nobody says that node {gone} is down");
+    panic!("node {gone} is never marked down");
 }
 
 /// Overloaded nodes respond late and are suspected dead, which adds load. If all leaderless groups campaigned at once
@@ -85,7 +85,7 @@ fn thousands_of_new_partitions_are_led_however_slow_the_nodes_are() {
         let inspect = |node: &Node| node.shard.as_ref()?.inspect(Depth::Shallow);
         let groups = world.nodes.values().filter_map(inspect).flat_map(|inspection| inspection.groups);
         let led = groups.filter(|group| group.serving).count();
-        assert!(world.now.since(start) < Duration::from_secs(40), "only {led} are led");
+        assert!(world.now.since(start) < Duration::from_secs(40), "only {led} partitions have a leader");
         led > PARTITIONS
     });
 }

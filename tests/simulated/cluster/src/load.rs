@@ -43,7 +43,7 @@ fn an_idle_node_is_polled_a_few_times_a_second() {
     let before: Vec<u64> = world.nodes.values().map(|node| node.polls).collect();
     world.run_for(Duration::from_secs(60));
     let polls: Vec<u64> = world.nodes.values().zip(before).map(|(node, before)| (node.polls - before) / 60).collect();
-    assert!(polls.iter().all(|polls| (10..=25).contains(polls)), "{polls:?} each second");
+    assert!(polls.iter().all(|polls| (10..=25).contains(polls)), "{polls:?} polls per second");
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn a_hundred_partitions_that_are_all_written_cost_a_few_syncs_per_second() {
     // Small segment writes are deferred for 30 s, then flushed at a limited rate.
     assert_eq!(syncs[..28].iter().sum::<u32>(), 0);
     let (begun, seconds) = (syncs[30..].iter().sum::<u32>(), syncs.len() as u32 - 30);
-    assert!(begun > 0, "the oldest are written");
+    assert!(begun > 0, "the oldest batches are flushed");
     assert!(begun <= (SEGMENT_SYNCS_PER_SECOND + 1) * seconds, "{begun} syncs in {seconds} seconds");
     world.assert_nothing_waits();
 }
@@ -178,7 +178,7 @@ fn segment_writes_to_a_full_disk_are_retried_periodically() {
     let is_written = |(file, bytes): (FileName, u64)| {
         matches!(file, FileName::Segment { group: GROUP, kind: SegmentFile::Log, .. }) && bytes > 0
     };
-    assert!(files.any(is_written), "as soon as there is room");
+    assert!(files.any(is_written), "segments are written once the disk has room");
     drop(files);
     assert_eq!(disk(&mut world), 0);
 }
@@ -190,7 +190,7 @@ fn fetch_from_disk_fills_the_requested_byte_limits() {
     let node = world.create_topic(1);
     fill(&mut world, node, 30);
     world.run_for(Duration::from_secs(40));
-    assert!(world.inspect(node).tail_bytes < BATCH, "the rest is on the disk alone");
+    assert!(world.inspect(node).tail_bytes < BATCH, "older batches have left memory");
     let connection = world.connect(node);
     for (partition_max, max) in [(1 << 20, 50 << 20), (10 << 20, 50 << 20), (50 << 20, 5 << 20), (50 << 20, 50 << 20)] {
         let mut request = fetch_request(0, 0, 0);
@@ -220,14 +220,14 @@ fn stalled_readers_hold_bounded_memory_and_are_disconnected() {
     }
     world.run_for(Duration::from_secs(1));
     let held: Vec<usize> = stuck.iter().map(|connection| world.clients[connection].received.len()).collect();
-    assert!(held.iter().filter(|held| **held > BATCH).count() > 15, "a few do not take it all: {held:?}");
+    assert!(held.iter().filter(|held| **held > BATCH).count() > 15, "many readers get memory: {held:?}");
     assert!(held.iter().all(|held| *held < FETCH_BYTES_MAX + BATCH));
     let sum: usize = held.iter().sum();
     assert!(sum < Resources::REFERENCE.response_bytes + RESPONSE_RESERVE_BYTES + BATCH, "{sum} bytes");
-    assert!(sum > Resources::REFERENCE.response_bytes * 3 / 4, "{sum} bytes, so nothing else was in the way");
+    assert!(sum > Resources::REFERENCE.response_bytes * 3 / 4, "responses hold only {sum} bytes");
 
     let connection = world.connect(node);
-    assert_eq!(values_of(&world.fetch(connection, 1)), ["small"], "small answers have a reserve");
+    assert_eq!(values_of(&world.fetch(connection, 1)), ["small"], "small responses have a reserve");
     world.send(connection, &fetch_request(0, 30_000, 1), 12);
     let waited = world.run_until("who reads is served", |world| world.has_response(connection));
     assert!(waited <= CLIENT_STALL_CROWDED_MAX, "{waited:?}");
@@ -259,10 +259,10 @@ fn producers_wait_while_too_many_bytes_are_uncommitted() {
     world.settle();
     let proposed = world.inspect(node).proposed_bytes;
     assert!((SHARD_PROPOSED_BYTES_MAX..SHARD_PROPOSED_BYTES_MAX + 1_100_000).contains(&proposed), "{proposed} bytes");
-    let asker = world.connect(node);
-    world.send(asker, &MetadataRequest::default(), 12);
+    let requester = world.connect(node);
+    world.send(requester, &MetadataRequest::default(), 12);
     world.settle();
-    assert!(world.has_response(asker), "whoever brings no records is served");
+    assert!(world.has_response(requester), "requests without records are served");
 
     world.cuts.clear();
     for writer in writers {

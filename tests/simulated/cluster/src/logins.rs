@@ -190,7 +190,7 @@ fn only_the_right_password_logs_in_with_each_mechanism_on_each_node() {
     world.add_user("a,b=c", "secret");
     for (node, mechanism) in (1..=3).map(NodeId).zip(WITH_PASSWORD) {
         assert!(world.can_log_in(node, mechanism, "a,b=c", "secret"));
-        assert!(!world.can_log_in(node, mechanism, "a,b=c", "wrong"), "also behind a success that is remembered");
+        assert!(!world.can_log_in(node, mechanism, "a,b=c", "wrong"), "a cached login admits no wrong password");
         for key in ["new key", "old key", "other key"] {
             let password = admin_password(&Secret::new(key));
             assert_eq!(world.can_log_in(node, mechanism, ADMIN, password.expose()), key != "other key");
@@ -204,10 +204,10 @@ fn only_the_right_password_logs_in_with_each_mechanism_on_each_node() {
 #[test]
 fn unauthenticated_client_gets_only_api_versions_for_ten_seconds() {
     let mut world = World::secured(1, secure);
-    let (asking, silent, early) =
+    let (probing, silent, early) =
         (world.connect_unauthenticated(NODE), world.connect_unauthenticated(NODE), world.connect_unauthenticated(NODE));
-    assert_eq!(world.call(asking, &ApiVersionsRequest::default(), 0).error_code, ErrorCode::None);
-    assert!(!world.is_served(asking));
+    assert_eq!(world.call(probing, &ApiVersionsRequest::default(), 0).error_code, ErrorCode::None);
+    assert!(!world.is_served(probing));
     assert_eq!(world.authenticate(early, "no handshake").error_code, ErrorCode::IllegalSaslState);
     assert!(world.clients[&early].closed);
 
@@ -217,12 +217,12 @@ fn unauthenticated_client_gets_only_api_versions_for_ten_seconds() {
     assert!(world.clients[&greedy].closed && world.clients[&greedy].received.len() < 2000);
 
     // A request pipelined after a failing login must not be served.
-    let hasty = world.connect_unauthenticated(NODE);
-    world.handshake(hasty, "PLAIN");
-    world.send(hasty, &SaslAuthenticateRequest { auth_bytes: Bytes::from_static(b"\0a\0b") }, 2);
-    world.send(hasty, &MetadataRequest::default(), 12);
-    world.run_until("it is closed", |world| world.clients[&hasty].closed);
-    assert!(world.answer::<SaslAuthenticateRequest>(hasty).is_some() && !world.has_response(hasty));
+    let impatient = world.connect_unauthenticated(NODE);
+    world.handshake(impatient, "PLAIN");
+    world.send(impatient, &SaslAuthenticateRequest { auth_bytes: Bytes::from_static(b"\0a\0b") }, 2);
+    world.send(impatient, &MetadataRequest::default(), 12);
+    world.run_until("it is closed", |world| world.clients[&impatient].closed);
+    assert!(world.answer::<SaslAuthenticateRequest>(impatient).is_some() && !world.has_response(impatient));
 
     assert!(world.run_until("it is closed", |world| world.clients[&silent].closed) <= LOGIN_TIMEOUT);
     world.assert_nothing_waits();
@@ -264,7 +264,7 @@ fn failed_login_does_not_reveal_whether_the_user_exists() {
         let challenge = world.authenticate(connection, scram::Client::start(Hash::Sha256, user, "nonce").1).auth_bytes;
         str::from_utf8(&challenge).unwrap().split_once(",s=").unwrap().1.to_owned()
     };
-    assert_eq!(salt(1, "eve"), salt(2, "eve"), "as stable as a real one");
+    assert_eq!(salt(1, "eve"), salt(2, "eve"), "an unknown user's salt is the same on all nodes");
     assert_ne!(salt(1, "eve"), salt(1, "mallory"));
     assert_eq!(salt(1, "eve").len(), salt(1, "bob").len());
 }
@@ -454,11 +454,11 @@ fn failed_login_is_audited_once_even_if_the_client_disconnects() {
     assert!(!world.can_log_in(NODE, Mechanism::Plain, "bob", "wrong"));
     assert_eq!(world.audited("login_failed"), 1.0);
 
-    let hasty = world.connect_unauthenticated(NODE);
-    world.handshake(hasty, "PLAIN");
-    world.send(hasty, &SaslAuthenticateRequest { auth_bytes: Bytes::from_static(b"\0bob\0guess") }, 2);
+    let impatient = world.connect_unauthenticated(NODE);
+    world.handshake(impatient, "PLAIN");
+    world.send(impatient, &SaslAuthenticateRequest { auth_bytes: Bytes::from_static(b"\0bob\0guess") }, 2);
     world.step(NODE);
-    world.close(hasty);
+    world.close(impatient);
     world.settle();
     assert_eq!(world.audited("login_failed"), 2.0);
 }

@@ -63,7 +63,7 @@ fn unrecoverable_wal_is_set_aside_and_the_node_refilled_from_peers() {
     let after = world.identity(victim);
     assert_ne!(after.directory, before.directory);
     assert_eq!(after.cluster, before.cluster);
-    assert!(world.has_set_aside(victim, FIRST_FILE), "until others have it, nothing is removed");
+    assert!(world.has_set_aside(victim, FIRST_FILE), "old files stay until the node is refilled");
     world.run_until_filled(victim);
 
     world.kill(victim);
@@ -99,7 +99,7 @@ fn transient_misread_does_not_reset_the_directory() {
         world.nodes.get_mut(&victim).unwrap().disk.misread = Some((file, 20));
         world.start(victim);
         world.run_until_equal(GROUP);
-        assert!(world.nodes[&victim].disk.misread.is_none(), "it was read");
+        assert!(world.nodes[&victim].disk.misread.is_none(), "the injected misread happened");
         assert_eq!(world.identity(victim).directory, before.directory);
     }
 }
@@ -138,7 +138,7 @@ fn nodes_that_all_lost_their_logs_form_no_other_cluster() {
     }
     NODES.into_iter().for_each(|node| world.start(node));
     world.run_for(Duration::from_secs(60));
-    assert_eq!(world.leader(GroupId::METADATA), None, "that takes a decision");
+    assert_eq!(world.leader(GroupId::METADATA), None, "the nodes wait for the operator");
     for node in NODES {
         assert_eq!(world.identity(node).cluster, before.cluster);
         assert!(world.has_set_aside(node, FIRST_FILE), "node {node} keeps what it has");
@@ -241,11 +241,11 @@ fn damage_that_is_found_late_takes_three_starts() {
     let before = world.identity(victim);
     world.kill(victim);
     for trust in [DirectoryState::Suspect, DirectoryState::Unexplained] {
-        let sound = world.nodes[&victim].disk.clone();
+        let intact = world.nodes[&victim].disk.clone();
         // Recovery reads the WAL three times: to find its end, to scan it and, after some writes, to apply it.
         let is_found_late = |reads: usize| {
             let node = world.nodes.get_mut(&victim).unwrap();
-            node.disk = sound.clone();
+            node.disk = intact.clone();
             (node.disk.misread, node.disk.sound_reads) = (Some((FIRST_FILE, 20)), reads);
             world.start(victim);
             world.run_for(Duration::from_secs(1));
@@ -279,8 +279,8 @@ fn rolled_back_disk_is_detected_by_peers_and_reset() {
     world.nodes.get_mut(&victim).unwrap().disk = old;
     world.start(victim);
     world.run_until("it ends", |world| world.nodes[&victim].exit.is_some());
-    let Some(Exit::Refused(sentence)) = &world.nodes[&victim].exit else { panic!("it is refused") };
-    assert!(sentence.contains("the next start goes on as with an empty disk"), "{sentence}");
+    let Some(Exit::Refused(message)) = &world.nodes[&victim].exit else { panic!("the node must refuse to run") };
+    assert!(message.contains("the next start goes on as with an empty disk"), "{message}");
     world.start(victim);
     world.run_until_filled(victim);
     assert_ne!(world.identity(victim).directory, directory);

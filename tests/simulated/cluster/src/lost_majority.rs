@@ -35,15 +35,15 @@ fn a_leader_that_is_cut_off_sends_its_clients_to_the_new_one() {
         world.send(producer, &produce_request(-1, batch(&["during"])), 9);
         let refused = only_part(world.wait::<ProduceRequest>(producer));
         assert_eq!(refused.error_code, ErrorCode::NotLeaderOrFollower, "{how}");
-        let answered = world.now.since(begun);
-        assert!(answered < Duration::from_secs(2), "{how}: after {answered:?}");
+        let responded = world.now.since(begun);
+        assert!(responded < Duration::from_secs(2), "{how}: after {responded:?}");
 
         world.run_until("another one leads", |world| world.leader(GROUP).is_some_and(|leader| leader != old));
         let led = world.now.since(begun);
         assert!(led < Duration::from_secs(2), "{how}: after {led:?}");
         assert_ne!(world.groups(old)[&GROUP].role, Role::Leader, "{how}");
         let named = world.metadata(old, &[TOPIC]).topics[0].partitions[0].leader_id;
-        assert_ne!(named, old.0, "{how}: it names itself no more");
+        assert_ne!(named, old.0, "{how}: the old leader no longer advertises itself");
 
         world.run_for(Duration::from_secs(10));
         world.cuts.clear();
@@ -122,7 +122,7 @@ fn dead_nodes_stop_being_advertised_without_a_majority() {
 
     world.isolate(left);
     world.run_for(Duration::from_secs(60));
-    assert_eq!(named(&mut world, left).len(), 3, "who is cut off names the others");
+    assert_eq!(named(&mut world, left).len(), 3, "an isolated node still lists the others");
     assert_eq!(offline(&mut world, left), gone);
     world.cuts.clear();
     world.run_for(Duration::from_secs(10));
@@ -130,7 +130,7 @@ fn dead_nodes_stop_being_advertised_without_a_majority() {
 
     others(&world, left).into_iter().for_each(|node| world.kill(node));
     world.run_for(Duration::from_secs(10));
-    assert_eq!(named(&mut world, left).len(), 3, "they may come back in a moment");
+    assert_eq!(named(&mut world, left).len(), 3, "nodes stay listed for a grace period");
     assert_eq!(offline(&mut world, left), gone);
     world.run_for(Duration::from_secs(40));
     assert_eq!(named(&mut world, left), BTreeSet::from([left.0]));

@@ -212,7 +212,7 @@ impl Classic {
     }
 
     fn rebalance(&mut self, world: &mut World) -> Vec<i32> {
-        assert_eq!(self.join(world).leader, "", "no member assigns");
+        assert_eq!(self.join(world).leader, "", "a managed group has no leader");
         self.sync(world, &[])
     }
 
@@ -238,7 +238,7 @@ fn a_partition_moves_only_after_its_revocation_also_across_a_failover() {
     (first.connection, second.connection) = (connect(&mut world), connect(&mut world));
     assert_eq!(describe(&mut world), before, "a failover changes no epoch");
     assert!(second.settle(&mut world).is_empty());
-    assert_eq!(first.commit(&mut world, epoch, 3), ErrorCode::None, "it finishes its work");
+    assert_eq!(first.commit(&mut world, epoch, 3), ErrorCode::None, "a revoking member may commit");
     assert_eq!((first.settle(&mut world), second.settle(&mut world)), (vec![0, 1], vec![2, 3]));
     assert_eq!(listed(&mut world), "consumer Stable");
     world.start(node);
@@ -299,16 +299,16 @@ fn idle_heartbeats_write_nothing_and_their_interval_adapts() {
     let mut first = Member::joined(&mut world, "a");
     let applied = |world: &World| world.groups(NODE)[&COORDINATOR].applied;
     let before = applied(&world);
-    assert_eq!(first.report(&mut world).heartbeat_interval_ms, 100, "it is new");
+    assert_eq!(first.report(&mut world).heartbeat_interval_ms, 100, "a new member has a short interval");
     world.run_for(Duration::from_secs(3));
     let response = first.beat(&mut world);
     assert_eq!((response.heartbeat_interval_ms, response.assignment), (500, None));
     assert_eq!(applied(&world), before);
 
     let mut second = Member::joined(&mut world, "b");
-    assert_eq!(first.beat(&mut world).heartbeat_interval_ms, 100, "it must revoke");
+    assert_eq!(first.beat(&mut world).heartbeat_interval_ms, 100, "a revoking member has a short interval");
     world.run_for(Duration::from_secs(3));
-    assert_eq!(second.beat(&mut world).heartbeat_interval_ms, 500, "it has waited too long");
+    assert_eq!(second.beat(&mut world).heartbeat_interval_ms, 500, "the short interval has expired");
     configure(&mut world, "consumer.heartbeat.interval.ms", "5000");
     assert_eq!(first.report(&mut world).heartbeat_interval_ms, 5000);
 }

@@ -266,15 +266,15 @@ fn batches_keep_offsets_and_bytes_in_memory_and_on_disk() {
         assert_eq!(mirror.position(), (0, 0, -1));
         assert_eq!(mirror.import(0, &batches[..3]), 12);
         assert_eq!(mirror.import(12, &batches[3..]), 5_000_001_001);
-        for (place, seconds) in [("memory", 0), ("the replayed log", 60), ("segments", 0)] {
+        for (position, seconds) in [("memory", 0), ("the replayed log", 60), ("segments", 0)] {
             for bytes_max in [1, 200, 1 << 20] {
-                assert_eq!(mirror.read(0, bytes_max), batches, "from {place}, {bytes_max} bytes at a time");
-                assert_eq!(mirror.read(3_000_000_000, bytes_max), batches[7..], "from a gap in {place}");
+                assert_eq!(mirror.read(0, bytes_max), batches, "from {position}, {bytes_max} bytes at a time");
+                assert_eq!(mirror.read(3_000_000_000, bytes_max), batches[7..], "from a gap in {position}");
             }
             assert_eq!(mirror.position(), (0, 5_000_001_001, SOURCE_EPOCH));
             let leader = mirror.world.run_until_led(GROUP);
             for (timestamp, offset) in [(TIME, 1), (TIME + 2, 6), (TIME + 7, 40), (MAX_TIMESTAMP, 5_000_001_000)] {
-                assert_eq!(mirror.world.list_offset(leader, timestamp).offset, offset, "{timestamp} in {place}");
+                assert_eq!(mirror.world.list_offset(leader, timestamp).offset, offset, "{timestamp} in {position}");
             }
             mirror.world.run_until_equal(GROUP);
             mirror.world.run_for(Duration::from_secs(seconds));
@@ -394,9 +394,9 @@ fn no_position_of_a_consumer_looks_truncated() {
     assert_eq!(mirror.produce(batch(&["new"])), Ok(42));
     let new = BatchHeader::parse(&mirror.read(42, 1)[0]).unwrap();
     assert!(new.partition_leader_epoch >= SOURCE_EPOCH + 100_000);
-    for (asked, epoch, end) in [(2, 2, 10), (3, 3, 20), (5, 3, 20), (7, 7, 42), (SOURCE_EPOCH, 7, 42)] {
-        let found = mirror.world.epoch_end(NODE, -1, asked);
-        assert_eq!((found.leader_epoch, found.end_offset), (epoch, end), "epoch {asked}");
+    for (requested, epoch, end) in [(2, 2, 10), (3, 3, 20), (5, 3, 20), (7, 7, 42), (SOURCE_EPOCH, 7, 42)] {
+        let found = mirror.world.epoch_end(NODE, -1, requested);
+        assert_eq!((found.leader_epoch, found.end_offset), (epoch, end), "epoch {requested}");
     }
 }
 
@@ -461,7 +461,7 @@ fn a_colliding_producer_id_loses_neither_imported_nor_new_records() {
     mirror.set_state(PROMOTING);
     assert_eq!(only_part(mirror.world.call(connection, &request, 12)).error_code, ErrorCode::NotEnoughReplicas);
     mirror.set_state(PROMOTED);
-    assert_eq!(only_part(mirror.world.call(connection, &request, 12)).base_offset, 9, "it is no duplicate");
+    assert_eq!(only_part(mirror.world.call(connection, &request, 12)).base_offset, 9, "the batch is not a duplicate");
     let ended = mirror.world.call(connection, &transactions::end((producer.id, producer.epoch), false), 5);
     assert_eq!(ended.error_code, ErrorCode::None);
     mirror.world.run_for(Duration::from_millis(100));
@@ -496,7 +496,7 @@ fn producers_wait_during_promotion_and_imports_end_with_it() {
 
     mirror.set_state(PROMOTED);
     assert_eq!(mirror.send(part(7, &[at(7, 1)])).error_code, ErrorCode::PolicyViolation);
-    assert!(mirror.produce(sent(1)).unwrap_err().is_retriable(), "it must not overtake the refused batch");
+    assert!(mirror.produce(sent(1)).unwrap_err().is_retriable(), "no batch overtakes the refused one");
     assert_eq!((mirror.produce(sent(0)), mirror.produce(sent(1))), (Ok(7), Ok(8)));
     assert_eq!(mirror.position(), (0, 7, 1));
     mirror.set_state(PROMOTED);
@@ -571,9 +571,9 @@ fn alter_mirror_changes_only_what_differs() {
 #[test]
 fn a_malformed_import_names_its_offset_and_changes_nothing() {
     let mut mirror = Mirror::new(1, &[]);
-    let with_byte = |batch: Bytes, place: usize, byte: u8| {
+    let with_byte = |batch: Bytes, position: usize, byte: u8| {
         let mut bytes = batch.to_vec();
-        bytes[place] = byte;
+        bytes[position] = byte;
         Bytes::from(bytes)
     };
     let filler = AppliedBatch::filler(Offset(12)..Offset(20), LeaderEpoch(1), TIME).header;
@@ -636,7 +636,7 @@ fn copied_offsets_only_move_a_group_forward() {
     mirror.world.call(connection, &transactions::end(producer, false), 5);
     mirror.world.run_for(Duration::from_millis(100));
 
-    groups::enter(&mut mirror.world);
+    groups::join_group(&mut mirror.world);
     assert_eq!(copy(&mut mirror, copy_request(TOPIC, 20, "")), (ErrorCode::UnknownMemberId, 11));
     mirror.world.run_for(A_WHILE);
     assert_eq!(copy(&mut mirror, copy_request(TOPIC, 20, "")), (ErrorCode::None, 20));

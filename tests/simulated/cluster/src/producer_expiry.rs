@@ -17,7 +17,7 @@ use kauri_core::{
 const DAY: i64 = 86_400_000;
 
 /// Expires producer ids after a minute instead of a day.
-fn soon(config: &mut NodeConfig) {
+fn short_expiry(config: &mut NodeConfig) {
     config.producer_id_expiration = Duration::from_secs(60);
     config.producer_id_expiration_check = Duration::from_secs(5);
 }
@@ -47,7 +47,7 @@ impl World {
 
 #[test]
 fn idle_producer_expires_and_resumes_its_sequence() {
-    let mut world = World::formed_with(3, soon);
+    let mut world = World::formed_with(3, short_expiry);
     let leader = world.create_topic(3);
     let connection = world.connect(leader);
     assert_eq!(world.send_as(connection, 7, 0).base_offset, 0);
@@ -55,7 +55,7 @@ fn idle_producer_expires_and_resumes_its_sequence() {
         world.run_for(Duration::from_secs(10));
         assert_eq!(world.send_as(connection, 8, second).base_offset, 1 + i64::from(second));
     }
-    assert_eq!(world.send_as(connection, 7, 0).base_offset, 0, "it is repeated in time, and there once");
+    assert_eq!(world.send_as(connection, 7, 0).base_offset, 0, "a retry before the expiry is deduplicated");
     assert_eq!(world.list_offset(leader, -1).offset, 6);
     let before = world.groups(leader)[&GROUP].last;
     assert_eq!(world.producers(leader, 1), [[7, 8]]);
@@ -66,13 +66,17 @@ fn idle_producer_expires_and_resumes_its_sequence() {
     for sequence in [1, 2] {
         assert_eq!(world.send_as(connection, 7, sequence).base_offset, 5 + i64::from(sequence));
     }
-    assert_eq!(world.send_as(connection, 7, 4).error_code, ErrorCode::OutOfOrderSequenceNumber, "it is known again");
+    assert_eq!(
+        world.send_as(connection, 7, 4).error_code,
+        ErrorCode::OutOfOrderSequenceNumber,
+        "the producer is tracked again"
+    );
 }
 
 /// First one node's clock is a day ahead; later all clocks disagree.
 #[test]
 fn no_producer_is_forgotten_because_a_clock_is_wrong() {
-    let mut world = World::formed_with(3, soon);
+    let mut world = World::formed_with(3, short_expiry);
     let leader = world.create_topic(3);
     let connection = world.connect(leader);
     assert_eq!(world.send_as(connection, 7, 0).base_offset, 0);
@@ -93,7 +97,7 @@ fn no_producer_is_forgotten_because_a_clock_is_wrong() {
 #[test]
 fn producer_expiry_processes_partitions_in_batches() {
     const PARTITIONS: i32 = 450;
-    let mut world = World::formed_with(1, soon);
+    let mut world = World::formed_with(1, short_expiry);
     let leader = NodeId(1);
     assert_eq!(world.create_topics(leader, &[TOPIC], PARTITIONS, 1).topics[0].error_code, ErrorCode::None);
     world.run_for(Duration::from_secs(5));

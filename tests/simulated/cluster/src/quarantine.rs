@@ -20,21 +20,21 @@ const WAL_FILE: u64 = 256 << 10;
 const WAL_BUDGET: u64 = 8 * WAL_FILE;
 
 /// A build that applies everything.
-fn sound(config: &mut NodeConfig) {
+fn good(config: &mut NodeConfig) {
     config.wal_file_bytes = WAL_FILE;
     config.wal_budget_bytes = WAL_BUDGET;
     config.build = "sound".to_owned();
 }
 
 fn bad(config: &mut NodeConfig) {
-    sound(config);
+    good(config);
     config.build = "bad".to_owned();
     config.poison = Some(Bytes::from_static(POISON.as_bytes()));
 }
 
 /// Only this node has the bad build.
 fn bad_on<const NODE: i32>(config: &mut NodeConfig) {
-    if config.node == NodeId(NODE) { bad(config) } else { sound(config) }
+    if config.node == NodeId(NODE) { bad(config) } else { good(config) }
 }
 
 const BAD_ON: [fn(&mut NodeConfig); 3] = [bad_on::<1>, bad_on::<2>, bad_on::<3>];
@@ -102,8 +102,8 @@ impl World {
         assert_eq!(group.role, Role::Follower);
         assert_eq!(group.held, Some(group.applied.next()));
         assert_eq!((group.next_offset, group.content.unwrap().next_offset), (before, before));
-        assert!(group.state_hash.is_some(), "its state was made again");
-        let started = self.recovered(node, self.nodes[&node].disk.clone()).expect("it starts");
+        assert!(group.state_hash.is_some(), "the state was rebuilt");
+        let started = self.recovered(node, self.nodes[&node].disk.clone()).expect("recovery succeeds");
         let again = started.groups.iter().find(|group| group.group == GROUP).unwrap();
         assert_eq!((again.held, again.applied), (group.held, group.applied));
         assert_eq!((again.state_hash, again.content), (group.state_hash, group.content));
@@ -113,8 +113,8 @@ impl World {
 /// The other two replicas continue. With a fixed build, the quarantined one catches up from the log.
 #[test]
 fn replica_stays_quarantined_until_another_build_starts() {
-    for (place, config) in BAD_ON.into_iter().enumerate() {
-        let victim = NodeId(place as i32 + 1);
+    for (index, config) in BAD_ON.into_iter().enumerate() {
+        let victim = NodeId(index as i32 + 1);
         let mut world = World::formed_with(3, config);
         let leader = world.create_topic(3);
         assert_eq!(world.produce_to_leader(batch(&["a"])), ErrorCode::None);
@@ -147,7 +147,7 @@ fn replica_stays_quarantined_until_another_build_starts() {
             assert!(world.now.since(before) < Duration::from_millis(200), "nothing waits for a handover");
         }
 
-        world.change_config = sound;
+        world.change_config = good;
         world.restart(victim);
         world.run_until_equal(GROUP);
         assert_eq!(world.held(victim), None);
@@ -172,7 +172,7 @@ fn fully_quarantined_partition_does_not_affect_others() {
     for node in 1..=3 {
         let connection = world.connect(NodeId(node));
         let response = world.produce(connection, batch(&["b"]));
-        assert_eq!(response.error_code, ErrorCode::NotLeaderOrFollower, "clients ask again");
+        assert_eq!(response.error_code, ErrorCode::NotLeaderOrFollower, "the error is retriable");
         let metadata = world.call(connection, &MetadataRequest::default(), 12);
         let story =
             metadata.topics.iter().find(|topic| topic.name.as_ref().is_some_and(|name| *name == TOPIC)).unwrap();
@@ -188,7 +188,7 @@ fn fully_quarantined_partition_does_not_affect_others() {
         let kept = world.nodes[&NodeId(node)].disk.files().filter(|file| matches!(file, FileName::Checkpoint(_)));
         assert!(kept.count() <= 3);
     }
-    world.restart_all(sound);
+    world.restart_all(good);
     assert_eq!(world.nodes_held(), 0);
     assert_eq!(world.read_all(), ["a", POISON]);
     assert_eq!(world.produce_to_leader(batch(&["b"])), ErrorCode::None);
@@ -207,17 +207,17 @@ fn long_quarantined_replica_catches_up_by_snapshot() {
     world.run_until("it is held", |world| world.held(victim).is_some());
     world.fill_the_wal(GROUP, 3 * WAL_BUDGET);
     world.check_held(victim, Offset(1));
-    world.change_config = sound;
+    world.change_config = good;
     world.restart(victim);
     world.run_until_equal(GROUP);
-    assert!(world.inspect(victim).received > 0, "the log does not reach so far back");
+    assert!(world.inspect(victim).received > 0, "the replica needed a snapshot");
     assert_eq!(world.held(victim), None);
 }
 
 /// Quarantine also works during WAL replay, and on a replica that was restored from a snapshot.
 #[test]
 fn apply_failure_during_recovery_quarantines_the_replica() {
-    let mut world = World::formed_with(3, sound);
+    let mut world = World::formed_with(3, good);
     let leader = world.create_topic(3);
     let victim = NodeId(leader.0 % 3 + 1);
     assert_eq!(world.produce_to_leader(batch(&["a"])), ErrorCode::None);
@@ -231,7 +231,7 @@ fn apply_failure_during_recovery_quarantines_the_replica() {
     world.run_until("it is held", |world| world.held(victim).is_some());
     world.run_for(A_WHILE);
     world.check_held(victim, Offset(2));
-    world.change_config = sound;
+    world.change_config = good;
     world.restart(victim);
     world.run_until_equal(GROUP);
 
@@ -240,7 +240,7 @@ fn apply_failure_during_recovery_quarantines_the_replica() {
     world.change_config = bad;
     world.start(victim);
     world.run_until_equal(GROUP);
-    assert!(world.inspect(victim).received > 0, "the log does not reach so far back");
+    assert!(world.inspect(victim).received > 0, "the replica needed a snapshot");
     let before = world.groups(victim)[&GROUP].next_offset;
     assert_eq!(world.produce_to_leader(batch(&["d"])), ErrorCode::None);
     assert_eq!(world.produce_to_leader(batch(&[POISON])), ErrorCode::None);
@@ -269,7 +269,7 @@ fn state_rebuild_handles_membership_changes() {
     assert_eq!(world.nodes[&victim].exit, None);
     let group = &world.groups(victim)[&GROUP];
     assert_eq!((group.next_offset, group.held), (Offset(2), Some(group.applied.next())));
-    assert!(group.state_hash.is_some(), "its state was made again");
+    assert!(group.state_hash.is_some(), "the state was rebuilt");
 }
 
 /// The state is rebuilt from the current log, not from the log as of the checkpoint.
@@ -288,7 +288,7 @@ fn an_entry_that_was_overwritten_since_the_checkpoint_is_not_applied_again() {
     world.run_for(Duration::from_millis(200));
     assert!(world.inspect(victim).checkpoint > before);
     let group = &world.groups(victim)[&GROUP];
-    assert!(group.applied < group.last, "it is in the checkpoint and not applied");
+    assert!(group.applied < group.last, "the checkpoint holds an unapplied entry");
     world.run_until("another one leads", |world| world.leader(GROUP).is_some_and(|leader| leader != victim));
     assert_eq!(world.produce_to_leader(batch(&["b"])), ErrorCode::None);
     world.cuts.clear();
@@ -301,14 +301,14 @@ fn an_entry_that_was_overwritten_since_the_checkpoint_is_not_applied_again() {
 
 #[test]
 fn command_of_a_newer_feature_level_quarantines_replicas() {
-    let mut world = World::formed_with(3, sound);
+    let mut world = World::formed_with(3, good);
     let leader = world.create_topic(3);
     world.create_topics(leader, &["other"], 1, 3);
     assert_eq!(world.produce_to_leader(batch(&["a"])), ErrorCode::None);
     let leader = world.run_until_led(GROUP);
     world.broker(leader).replicas.propose_newer(GROUP);
     world.run_until("all are held", |world| world.nodes_held() == 3);
-    for config in [sound, bad, sound] {
+    for config in [good, bad, good] {
         world.fill_the_wal(OTHER, WAL_BUDGET);
         assert_eq!(world.leader(GROUP), None);
         for node in (1..=3).map(NodeId) {
@@ -338,12 +338,12 @@ fn crash_at_any_step_of_quarantining_is_safe() {
         assert_eq!(world.nodes[&victim].exit, None);
         let disk = world.nodes[&victim].disk.clone();
         world.change_config = bad_on::<2>;
-        let same = world.recovered(victim, disk.clone()).expect("it starts");
+        let same = world.recovered(victim, disk.clone()).expect("recovery succeeds");
         let group = same.groups.iter().find(|group| group.group == GROUP).unwrap();
         assert!(group.next_offset <= Offset(1) && group.held.is_none_or(|at| at == group.applied.next()));
         held += usize::from(group.held.is_some());
-        world.change_config = sound;
-        let next = world.recovered(victim, disk).expect("it starts");
+        world.change_config = good;
+        let next = world.recovered(victim, disk).expect("recovery succeeds");
         assert!(next.groups.iter().all(|group| group.held.is_none()));
     }
     assert!(held > 10, "{held}");
@@ -395,7 +395,7 @@ fn node_with_quarantined_metadata_keeps_serving() {
     assert!(held(&world).is_some() && world.nodes[&victim].exit.is_none());
     assert_eq!(world.produce_to_leader(batch(&["b"])), ErrorCode::None);
     world.run_until_equal(GROUP);
-    world.change_config = sound;
+    world.change_config = good;
     world.restart(victim);
     world.run_until_equal(GroupId::METADATA);
     world.run_until_led(OTHER);

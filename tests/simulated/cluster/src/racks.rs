@@ -11,7 +11,7 @@ use kauri_protocol::error::ErrorCode;
 use super::{groups, world::World};
 
 /// `racks` has one letter for each node.
-fn place(config: &mut NodeConfig, racks: &str) {
+fn set_rack(config: &mut NodeConfig, racks: &str) {
     config.rack = racks.chars().nth(config.node.0 as usize - 1).map(String::from);
     config.coordinator_partitions = 2;
 }
@@ -44,7 +44,7 @@ fn lose_each_rack(world: &mut World) {
 
 #[test]
 fn racks_join_one_after_the_other() {
-    let mut world = World::formed_with(1, |config| place(config, "aabbcc"));
+    let mut world = World::formed_with(1, |config| set_rack(config, "aabbcc"));
     world.create_topic(-1);
     groups::coordinator(&mut world);
     join_in_turn(&mut world, 2..=6);
@@ -53,7 +53,7 @@ fn racks_join_one_after_the_other() {
 
 #[test]
 fn five_replicas_and_five_voters_keep_no_majority_in_the_first_rack() {
-    let mut world = World::formed_with(5, |config| place(config, "aaaabcb"));
+    let mut world = World::formed_with(5, |config| set_rack(config, "aaaabcb"));
     world.create_topic(5);
     join_in_turn(&mut world, 6..=7);
     lose_each_rack(&mut world);
@@ -61,18 +61,18 @@ fn five_replicas_and_five_voters_keep_no_majority_in_the_first_rack() {
 
 #[test]
 fn three_nodes_vote_if_one_rack_would_have_three_of_five() {
-    let mut world = World::formed_with(5, |config| place(config, "aaabc"));
+    let mut world = World::formed_with(5, |config| set_rack(config, "aaabc"));
     world.create_topic(3);
     lose_each_rack(&mut world);
 }
 
 #[test]
 fn nodes_restart_in_other_racks() {
-    let mut world = World::formed_with(3, |config| place(config, "abcabc"));
+    let mut world = World::formed_with(3, |config| set_rack(config, "abcabc"));
     world.create_topic(3);
     groups::coordinator(&mut world);
     join_in_turn(&mut world, 4..=6);
-    world.change_config = |config| place(config, "aabbcc");
+    world.change_config = |config| set_rack(config, "aabbcc");
     for node in (2..=5).map(NodeId) {
         world.kill(node);
         world.start(node);

@@ -29,7 +29,7 @@ pub(super) fn plan(world: &mut World, nodes: &[NodeId]) -> (Vec<Directory>, Plan
         let identity = Identity::decode(&bytes).unwrap();
         let mut disks = |number: usize, action: DiskAction| {
             let is_reading = matches!(action, DiskAction::Read { .. } | DiskAction::List { .. });
-            assert!(is_reading, "a plan changes nothing, and wants {action:?}");
+            assert!(is_reading, "planning must only read, but issued {action:?}");
             run(world, nodes[number], action)
         };
         directories.push(Directory::read(identity, number, &mut disks, &logger));
@@ -128,7 +128,7 @@ fn sole_surviving_disk_recovers_and_refills_the_others() {
         assert!(after.groups.iter().all(|group| group.verdict == Verdict::Sound), "{:?}", after.groups);
 
         NODES.into_iter().for_each(|node| world.start(node));
-        assert_eq!(world.run_until_led(GROUP), survivor, "nobody else has anything");
+        assert_eq!(world.run_until_led(GROUP), survivor, "only the survivor has data");
         world.run_until_three_vote(GroupId::METADATA);
         world.run_until_three_vote(GROUP);
         assert_eq!(world.read_all(), ["a", "b", "c"]);
@@ -162,9 +162,9 @@ fn recovery_combines_two_damaged_disks() {
     let left = [NodeId(4), NodeId(5)];
     nodes.iter().filter(|node| !left.contains(node)).for_each(|node| drop(world.lose_disk(*node)));
     for (number, node) in left.into_iter().enumerate() {
-        let places: Vec<_> = world.payloads(node, GROUP).into_values().collect();
-        for place in places.into_iter().skip(2 + number).step_by(2).take(3) {
-            world.damage_payload(node, place);
+        let positions: Vec<_> = world.payloads(node, GROUP).into_values().collect();
+        for position in positions.into_iter().skip(2 + number).step_by(2).take(3) {
+            world.damage_payload(node, position);
         }
     }
     let (_, before) = plan(&mut world, &left);
@@ -196,16 +196,16 @@ fn an_entry_that_all_disks_lost_ends_the_log() {
     let mut world = World::stopped_with_records(&["a", "b", "c", "d"]);
     let lost = *world.payloads(NodeId(1), GROUP).keys().nth(3).unwrap();
     for node in NODES {
-        let place = world.payloads(node, GROUP)[&lost];
-        world.damage_payload(node, place);
+        let position = world.payloads(node, GROUP)[&lost];
+        world.damage_payload(node, position);
     }
     let (_, before) = plan(&mut world, &NODES);
     let found = alone(&before);
-    assert_eq!(found.keys().copied().collect::<Vec<_>>(), [GROUP], "the metadata are whole");
+    assert_eq!(found.keys().copied().collect::<Vec<_>>(), [GROUP], "the metadata is intact");
     let alone = &found[&GROUP];
     assert_eq!((alone.end.0.next(), alone.dropped.unwrap().0, alone.all_here), (lost, lost, true));
     assert_eq!(before.groups[1].group, GROUP);
-    assert!(before.groups[1].commit > lost, "what follows was committed");
+    assert!(before.groups[1].commit > lost, "later entries were committed");
     let offsets = before.offsets(GROUP).unwrap();
     assert_eq!((offsets.end, offsets.given_up), (Offset(2), 1), "d is given up because c is lost");
     recover(&mut world, &NODES, usize::MAX).unwrap();
@@ -215,7 +215,7 @@ fn an_entry_that_all_disks_lost_ends_the_log() {
     let host = NODES[alone.directory];
     assert_eq!(world.run_until_led(GROUP), host);
     let expected = ["a", "b"];
-    assert_eq!(world.read_all(), expected, "everything before it");
+    assert_eq!(world.read_all(), expected, "records before the lost entry survive");
     // Recovery dropped two replicas. Replace their disks one at a time, so that those nodes get new replicas.
     for node in NODES.into_iter().filter(|node| *node != host) {
         world.kill(node);
@@ -278,7 +278,7 @@ fn recovery_can_be_rerun_after_a_crash_at_any_operation() {
     }
     NODES.into_iter().for_each(|node| world.start(node));
     world.run_until_led(GROUP);
-    assert_eq!(world.read_all(), ["a", "b"], "the last of these crashes was as late as any can be");
+    assert_eq!(world.read_all(), ["a", "b"], "the records survive the latest possible crash");
 }
 
 impl World {
@@ -287,10 +287,10 @@ impl World {
     fn damage_log_at_record(&mut self, node: NodeId, record: usize) {
         const BLOCK: usize = 4096;
         // Skip the first payload, which is not a record.
-        let (file, place) = *self.payloads(node, GROUP).values().nth(1 + record).unwrap();
+        let (file, position) = *self.payloads(node, GROUP).values().nth(1 + record).unwrap();
         let disk = &mut self.nodes.get_mut(&node).unwrap().disk;
         let is_header = |at: &usize| disk.content(file)[*at..].starts_with(b"KauriWAL");
-        let first = (0..=place / BLOCK).rev().map(|block| block * BLOCK).find(is_header).unwrap();
+        let first = (0..=position / BLOCK).rev().map(|block| block * BLOCK).find(is_header).unwrap();
         let second = (first / BLOCK + 1..).map(|block| block * BLOCK).find(is_header).unwrap();
         disk.flip(file, first + 20);
         disk.flip(file, second + 20);
@@ -362,7 +362,7 @@ fn recover_makes_quarantined_replicas_retry_without_skipping() {
     NODES.into_iter().for_each(|node| world.start(node));
     world.run_until_formed();
     world.run_for(Duration::from_secs(2));
-    assert!(NODES.into_iter().all(|node| is_held(&world, node)), "a start of the same build does not try");
+    assert!(NODES.into_iter().all(|node| is_held(&world, node)), "the same build stays quarantined");
 
     NODES.into_iter().for_each(|node| world.kill(node));
     let (_, before) = plan(&mut world, &NODES);

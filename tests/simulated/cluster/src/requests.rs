@@ -42,12 +42,12 @@ fn a_fetch_that_waits_is_answered_as_soon_as_there_are_records() {
     world.run_for(Duration::from_secs(2));
     assert!(!world.has_response(reader));
     assert_eq!(world.produce(writer, batch(&["news"])).error_code, ErrorCode::None);
-    assert!(world.has_response(reader), "in the very moment");
+    assert!(world.has_response(reader), "the fetch completes at once");
     assert_eq!(values_of(&only_data(world.answer::<FetchRequest>(reader).unwrap())), ["news"]);
 
     world.send(reader, &fetch_request(1, 500, 1), 12);
     let waited = world.run_until("it is answered", |world| world.has_response(reader));
-    assert_eq!(waited, Duration::from_millis(500), "its own time and no more");
+    assert_eq!(waited, Duration::from_millis(500), "the fetch waits exactly max_wait_ms");
     assert!(values_of(&only_data(world.answer::<FetchRequest>(reader).unwrap())).is_empty());
     world.assert_nothing_waits();
 }
@@ -61,20 +61,20 @@ fn describe_producers_returns_producer_state() {
         let producer = Producer { id: 7, epoch: 3, base_sequence };
         assert_eq!(world.produce(connection, batch_of(&["a", "b"], 1, producer)).error_code, ErrorCode::None);
     }
-    let ask = |world: &mut World, node, indexes: &[i32]| {
+    let call = |world: &mut World, node, indexes: &[i32]| {
         let connection = world.connect(node);
         let mut response = world.call(connection, &describe_producers_request(indexes), 0);
         response.topics.remove(0).partitions
     };
-    let partitions = ask(&mut world, leader, &[0, 1, 0]);
-    assert_eq!(partitions.len(), 2, "each is answered once");
+    let partitions = call(&mut world, leader, &[0, 1, 0]);
+    assert_eq!(partitions.len(), 2, "each partition is listed once");
     let [producer] = &partitions[0].active_producers[..] else { panic!("{partitions:?}") };
     assert_eq!((producer.producer_id, producer.producer_epoch, producer.last_sequence), (7, 3, 3));
     assert_eq!((producer.current_txn_start_offset, producer.last_timestamp > 0), (-1, true));
     assert_eq!(partitions[1].error_code, ErrorCode::UnknownTopicOrPartition);
     let follower = *world.nodes.keys().find(|node| **node != leader).unwrap();
     world.run_for(Duration::from_secs(1));
-    assert_eq!(ask(&mut world, follower, &[0])[0], partitions[0], "kafka-transactions asks followers too");
+    assert_eq!(call(&mut world, follower, &[0])[0], partitions[0], "followers respond too");
 }
 
 /// A stale leader may lack records that a consumer has read. OFFSET_OUT_OF_RANGE would reset the consumer's position.
@@ -88,10 +88,10 @@ fn deposed_leader_never_returns_offset_out_of_range() {
     world.run_until("another leads", |world| world.leader(GROUP).is_some_and(|leader| leader != old));
     let writer = world.connect(world.leader(GROUP).unwrap());
     assert_eq!(world.produce(writer, batch(&["b", "c"])).base_offset, 1);
-    assert_eq!(world.groups(old)[&GROUP].role, Role::Leader, "it has not heard of it");
+    assert_eq!(world.groups(old)[&GROUP].role, Role::Leader, "the deposed leader is unaware");
     world.send(connection, &fetch_request(3, 0, 0), 12);
     world.run_for(Duration::from_millis(1));
-    assert!(!world.has_response(connection), "only a majority makes an offset wrong");
+    assert!(!world.has_response(connection), "OffsetOutOfRange needs a confirmed leader");
     world.cuts.clear();
     let data = only_data(world.wait::<FetchRequest>(connection));
     assert_eq!(data.error_code, ErrorCode::NotLeaderOrFollower);
@@ -117,8 +117,8 @@ fn fetch_by_topic_id_never_reads_a_recreated_topic() {
     let refused = &response.responses[0].partitions[0];
     assert_eq!(refused.error_code, ErrorCode::NotLeaderOrFollower);
     assert_eq!(refused.current_leader.leader_id, leader.0);
-    let told: Vec<i32> = response.node_endpoints.iter().map(|endpoint| endpoint.node_id).collect();
-    assert_eq!(told, [leader.0], "where the leader is, saves a request for metadata");
+    let result: Vec<i32> = response.node_endpoints.iter().map(|endpoint| endpoint.node_id).collect();
+    assert_eq!(result, [leader.0], "the response has the leader's endpoint");
 
     assert_eq!(world.call(connection, &delete_request(), 6).responses[0].error_code, ErrorCode::None);
     let created = world.create_topics(leader, &[TOPIC], 1, 3);
@@ -193,8 +193,8 @@ fn list_offsets_waits_until_a_new_leader_serves() {
     let new = *nodes.iter().find(|node| is_new(&world, **node)).unwrap();
     let connection = world.connect(new);
     let response = world.call(connection, &list_offsets_request(LATEST_TIMESTAMP), 3);
-    let told = &response.topics[0].partitions[0];
-    assert_eq!((told.error_code, told.offset), (ErrorCode::None, 1));
+    let result = &response.topics[0].partitions[0];
+    assert_eq!((result.error_code, result.offset), (ErrorCode::None, 1));
     world.assert_nothing_waits();
 }
 
@@ -204,7 +204,7 @@ fn acks_0_produce_closes_the_connection_only_on_error() {
     let leader = world.create_topic(1);
     let connection = world.connect(leader);
     world.send(connection, &produce_request(0, batch(&["a"])), 9);
-    world.clients.get_mut(&connection).unwrap().asked.clear();
+    world.clients.get_mut(&connection).unwrap().in_flight.clear();
     world.run_for(Duration::from_secs(1));
     assert!(!world.clients[&connection].closed && !world.has_response(connection));
     assert_eq!(world.read_all(), ["a"]);
@@ -225,13 +225,13 @@ fn acks_0_requests_do_not_block_later_requests() {
     for value in &values {
         world.send(connection, &produce_request(0, batch(&[value])), 9);
     }
-    world.clients.get_mut(&connection).unwrap().asked.clear();
+    world.clients.get_mut(&connection).unwrap().in_flight.clear();
     world.settle();
     assert_eq!(world.read_all(), values);
     assert_eq!(
         world.clients[&connection].credit,
         kauri_core::limits::CLIENT_ALLOWANCE_BYTES,
-        "everything was paid back"
+        "all read credit is returned"
     );
     world.assert_nothing_waits();
 }
@@ -278,17 +278,17 @@ fn wrong_node_or_cluster_id_returns_rebootstrap_required() {
     let mut world = World::formed(1);
     let own = world.metadata(NodeId(1), &[]).cluster_id;
     let connection = world.connect(NodeId(1));
-    let mut ask = |cluster_id: Option<Str>, node_id| {
+    let mut call = |cluster_id: Option<Str>, node_id| {
         let (client_software_name, client_software_version) = (Str::from("story"), Str::from("1"));
         let request = ApiVersionsRequest { client_software_name, client_software_version, cluster_id, node_id };
         world.call(connection, &request, 5).error_code
     };
-    assert_eq!(ask(None, -1), ErrorCode::None);
-    assert_eq!(ask(own.clone(), 1), ErrorCode::None);
-    assert_eq!(ask(own.clone(), 2), ErrorCode::RebootstrapRequired);
-    assert_eq!(ask(Some("another".into()), 1), ErrorCode::RebootstrapRequired);
-    assert_eq!(ask(own, -1), ErrorCode::InvalidRequest);
-    assert_eq!(ask(None, 1), ErrorCode::InvalidRequest);
+    assert_eq!(call(None, -1), ErrorCode::None);
+    assert_eq!(call(own.clone(), 1), ErrorCode::None);
+    assert_eq!(call(own.clone(), 2), ErrorCode::RebootstrapRequired);
+    assert_eq!(call(Some("another".into()), 1), ErrorCode::RebootstrapRequired);
+    assert_eq!(call(own, -1), ErrorCode::InvalidRequest);
+    assert_eq!(call(None, 1), ErrorCode::InvalidRequest);
 }
 
 #[test]
@@ -325,14 +325,14 @@ fn topic_deletion_completes_waiting_requests() {
     let admin = world.connect(leader);
     assert_eq!(world.call(admin, &delete_request(), 6).responses[0].error_code, ErrorCode::None);
     world.settle();
-    assert!(world.has_response(reader), "who waits hears of it at once");
+    assert!(world.has_response(reader), "the waiting fetch completes at once");
     let data = only_data(world.answer::<FetchRequest>(reader).unwrap());
     assert_eq!(data.error_code, ErrorCode::UnknownTopicOrPartition);
 
     // Recreating the name yields a new, empty topic.
     let response = world.create_topics(leader, &[TOPIC], 1, 3);
     assert_eq!(response.topics[0].error_code, ErrorCode::None);
-    let leader = world.leader(GroupId(2)).expect("whoever was told of the topic finds its leader");
+    let leader = world.leader(GroupId(2)).expect("a created topic has a leader");
     let connection = world.connect(leader);
     assert_eq!(world.produce(connection, batch(&["new"])).base_offset, 0);
     world.run_for(A_WHILE);
@@ -346,24 +346,24 @@ fn topic_deletion_completes_waiting_requests() {
 fn pending_requests_fail_when_leadership_moves() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
-    let (writer, reader, asker) = (world.connect(leader), world.connect(leader), world.connect(leader));
+    let (writer, reader, requester) = (world.connect(leader), world.connect(leader), world.connect(leader));
     world.isolate(leader);
     world.send(writer, &produce_request(-1, batch(&["lost"])), 9);
     world.send(reader, &fetch_request(0, 60_000, 1), 12);
-    world.send(asker, &list_offsets_request(LATEST_TIMESTAMP), 8);
+    world.send(requester, &list_offsets_request(LATEST_TIMESTAMP), 8);
     world.settle();
-    assert!(!world.has_response(writer) && !world.has_response(reader) && !world.has_response(asker));
+    assert!(!world.has_response(writer) && !world.has_response(reader) && !world.has_response(requester));
     let took = world.run_until("others elect a leader", |world| world.leader(GROUP).is_some_and(|now| now != leader));
     assert!(took < Duration::from_secs(1), "{took:?}");
     let other = world.leader(GROUP).unwrap();
     let connection = world.connect(other);
     assert_eq!(world.produce(connection, batch(&["kept"])).base_offset, 0);
     world.run_for(A_WHILE);
-    let produced = only_part(world.answer::<ProduceRequest>(writer).expect("it is told"));
+    let produced = only_part(world.answer::<ProduceRequest>(writer).expect("a response arrived"));
     assert!(matches!(produced.error_code, ErrorCode::NotLeaderOrFollower | ErrorCode::RequestTimedOut));
-    let fetched = only_data(world.answer::<FetchRequest>(reader).expect("it is told"));
+    let fetched = only_data(world.answer::<FetchRequest>(reader).expect("a response arrived"));
     assert_eq!(fetched.error_code, ErrorCode::NotLeaderOrFollower);
-    let listed = world.answer::<ListOffsetsRequest>(asker).expect("it is told");
+    let listed = world.answer::<ListOffsetsRequest>(requester).expect("a response arrived");
     assert_ne!(listed.topics[0].partitions[0].error_code, ErrorCode::None);
     world.cuts.clear();
     world.run_for(A_WHILE);
@@ -393,10 +393,10 @@ fn epoch_end_offset_covers_all_records_read_in_that_epoch() {
     assert!(second > first);
     assert_eq!(end(world.epoch_end(new, second, first)), (ErrorCode::None, first, 2));
     assert_eq!(end(world.epoch_end(new, second, second)), (ErrorCode::None, second, 3));
-    assert_eq!(end(world.epoch_end(new, -1, second + 1)), (ErrorCode::None, -1, -1), "there was none");
+    assert_eq!(end(world.epoch_end(new, -1, second + 1)), (ErrorCode::None, -1, -1), "the epoch is unknown");
     assert_eq!(world.epoch_end(new, first, first).error_code, ErrorCode::FencedLeaderEpoch);
     assert_eq!(world.epoch_end(new, second + 1, first).error_code, ErrorCode::UnknownLeaderEpoch);
-    assert_ne!(world.epoch_end(old, -1, second).error_code, ErrorCode::None, "who was deposed says nothing");
+    assert_ne!(world.epoch_end(old, -1, second).error_code, ErrorCode::None, "a deposed leader returns an error");
     world.assert_nothing_waits();
 }
 
@@ -444,11 +444,11 @@ fn fetch_with(other: &str, session: i32, epoch: i32, wait_ms: i32) -> FetchReque
 
 /// Sends a fetch. Returns its latency in milliseconds, the session id, and each topic's error code.
 fn timed(world: &mut World, connection: ConnectionId, request: &FetchRequest) -> (u128, i32, Vec<(String, ErrorCode)>) {
-    let asked = world.now;
+    let sent_at = world.now;
     let response = world.call(connection, request, 12);
     let topics = response.responses.iter();
-    let told = topics.map(|topic| (topic.topic.to_string(), topic.partitions[0].error_code)).collect();
-    (world.now.since(asked).as_millis(), response.session_id, told)
+    let result = topics.map(|topic| (topic.topic.to_string(), topic.partitions[0].error_code)).collect();
+    (world.now.since(sent_at).as_millis(), response.session_id, result)
 }
 
 /// The Java consumer refetches a deleted topic without backoff: over 1,000 times a second if responses are immediate.
@@ -467,11 +467,11 @@ fn deleted_topic_completes_only_the_first_fetch_early() {
     let mut delete = delete_request();
     delete.topics[0].name = Some(Str::from("gone"));
     assert_eq!(world.call(admin, &delete, 6).responses[0].error_code, ErrorCode::None);
-    assert!(world.has_response(reader), "it is news");
+    assert!(world.has_response(reader), "a new error completes the fetch");
     world.answer::<FetchRequest>(reader).unwrap();
     for epoch in 2..5 {
-        let told = timed(&mut world, reader, &fetch_with("gone", session, epoch, 500));
-        assert_eq!(told, (500, session, vec![gone.clone()]));
+        let result = timed(&mut world, reader, &fetch_with("gone", session, epoch, 500));
+        assert_eq!(result, (500, session, vec![gone.clone()]));
     }
 
     // New records end the wait, including records of a recreated topic with the same name.
@@ -493,7 +493,7 @@ fn deleted_topic_completes_only_the_first_fetch_early() {
     produce.topic_data[0].name = Str::from("gone");
     world.call(writer, &produce, 9);
     world.settle();
-    let answer = world.answer::<FetchRequest>(reader).expect("who waits gets the records of a topic that is new");
+    let answer = world.answer::<FetchRequest>(reader).expect("the waiting fetch gets the new topic's records");
     assert_eq!((answer.responses[0].topic.as_str(), answer.responses.len()), ("gone", 1));
     assert!(answer.responses[0].partitions[0].records.as_ref().is_some_and(|records| !records.is_empty()));
     world.assert_nothing_waits();
@@ -506,12 +506,12 @@ fn sessionless_fetch_of_an_unknown_topic_waits_only_with_other_topics() {
     let node = world.create_topic(1);
     let reader = world.connect(node);
     let none = ("none".to_owned(), ErrorCode::UnknownTopicOrPartition);
-    let (took, _, told) = timed(&mut world, reader, &fetch_with("none", 0, -1, 500));
-    assert_eq!((took, told), (500, vec![(TOPIC.to_owned(), ErrorCode::None), none.clone()]));
-    let mut alone = fetch_with("none", 0, -1, 500);
-    alone.topics.remove(0);
-    let (took, _, told) = timed(&mut world, reader, &alone);
-    assert_eq!((took, told), (0, vec![none]));
+    let (took, _, result) = timed(&mut world, reader, &fetch_with("none", 0, -1, 500));
+    assert_eq!((took, result), (500, vec![(TOPIC.to_owned(), ErrorCode::None), none.clone()]));
+    let mut only_unknown = fetch_with("none", 0, -1, 500);
+    only_unknown.topics.remove(0);
+    let (took, _, result) = timed(&mut world, reader, &only_unknown);
+    assert_eq!((took, result), (0, vec![none]));
     world.assert_nothing_waits();
 }
 
@@ -524,8 +524,8 @@ fn not_leader_error_is_immediate_then_repeated_every_100_ms() {
     let elsewhere = vec![(TOPIC.to_owned(), ErrorCode::NotLeaderOrFollower)];
     let mut request = fetch_request(0, 10_000, 1);
     (request.session_id, request.session_epoch) = (0, 0);
-    let (took, session, told) = timed(&mut world, reader, &request);
-    assert_eq!((took, &told), (0, &elsewhere));
+    let (took, session, result) = timed(&mut world, reader, &request);
+    assert_eq!((took, &result), (0, &elsewhere));
     request.session_id = session;
     request.topics.clear();
     for epoch in 1..4 {
@@ -537,8 +537,10 @@ fn not_leader_error_is_immediate_then_repeated_every_100_ms() {
     world.kill(leader);
     world.run_until("another leads", |world| world.leader(GROUP).is_some());
     request.session_epoch = 4;
-    let asked = world.now;
+    let sent_at = world.now;
     let response = world.call(reader, &request, 12);
     let leads = world.leader(GROUP) == Some(others[0]);
-    assert!(leads || world.now == asked && response.responses[0].partitions[0].current_leader.leader_id == others[1].0);
+    assert!(
+        leads || world.now == sent_at && response.responses[0].partitions[0].current_leader.leader_id == others[1].0
+    );
 }

@@ -30,7 +30,7 @@ fn killed_leader_is_replaced_within_a_second_and_catches_up() {
     assert_eq!(world.produce(connection, batch(&["b"])).base_offset, 1);
     world.start(leader);
     world.run_until_equal(GROUP);
-    assert_eq!(world.preferred(), leader, "the first one to lead was the preferred one");
+    assert_eq!(world.preferred(), leader, "the preferred replica led first");
     world.run_until("the preferred leader leads again", |world| world.leader(GROUP) == Some(leader));
     assert_eq!(world.read_all(), ["a", "b"]);
     world.assert_nothing_waits();
@@ -55,7 +55,11 @@ fn acknowledged_records_survive_killing_all_nodes() {
         let leader = world.run_until_led(GROUP);
         let connection = world.connect(leader);
         let again = world.produce(connection, batch);
-        assert_eq!((again.error_code, again.base_offset), (ErrorCode::None, i64::from(round)), "known to be a repeat");
+        assert_eq!(
+            (again.error_code, again.base_offset),
+            (ErrorCode::None, i64::from(round)),
+            "the retry is deduplicated"
+        );
     }
     assert_eq!(world.read_all(), ["0", "1", "2"]);
     world.run_until_equal(GROUP);
@@ -88,7 +92,7 @@ fn a_shutdown_hands_leadership_over_first() {
     let took = world.run_until("it stops", |world| world.nodes[&leader].exit.is_some());
     assert_eq!(world.nodes[&leader].exit, Some(Exit::Stopped));
     assert!(took < Duration::from_millis(500), "{took:?}");
-    assert!(world.leader(GROUP).is_some(), "somebody leads already");
+    assert!(world.leader(GROUP).is_some(), "a successor leads already");
     assert_eq!(world.read_all(), ["a"]);
 }
 
@@ -104,16 +108,16 @@ fn incoming_writes_do_not_delay_a_shutdown() {
     world.input(stopped, Input::Shutdown);
     let mut turns = 0;
     while world.nodes[&stopped].exit.is_none() {
-        if world.clients[&writer].asked.len() < 50 {
+        if world.clients[&writer].in_flight.len() < 50 {
             world.send(writer, &produce_request(-1, batch(&["more"])), 9);
         }
         while world.answer::<ProduceRequest>(writer).is_some() {}
         world.step(stopped);
         turns += 1;
-        assert!(turns < 2_000, "it goes on for ever");
+        assert!(turns < 2_000, "the shutdown does not complete");
     }
     assert_eq!(world.nodes[&stopped].exit, Some(Exit::Stopped));
-    let after = world.recovered(stopped, world.nodes[&stopped].disk.clone()).expect("it starts");
+    let after = world.recovered(stopped, world.nodes[&stopped].disk.clone()).expect("recovery succeeds");
     assert!(after.checkpoint > before, "{:?} follows {before:?}", after.checkpoint);
 }
 
@@ -148,12 +152,12 @@ fn a_replica_that_was_removed_does_not_come_back_empty() {
     world.settle();
     for node in 1..=3 {
         let node = NodeId(node);
-        assert!(!world.groups(node).contains_key(&GROUP), "it is gone at once");
+        assert!(!world.groups(node).contains_key(&GROUP), "the replica is removed at once");
         world.isolate(node);
         world.kill(node);
         world.start(node);
         world.run_for(Duration::from_secs(1));
-        assert!(!world.groups(node).contains_key(&GROUP), "and stays away");
+        assert!(!world.groups(node).contains_key(&GROUP), "the replica stays removed");
     }
     world.cuts.clear();
     world.run_for(A_WHILE);
@@ -187,8 +191,9 @@ fn first_metadata_response_after_a_full_restart_includes_topics() {
     // The node's log has the topic's entry, but without peers it cannot know that the entry is committed.
     world.start(first);
     let connection = world.connect(first);
-    let asked = MetadataRequestTopic { name: Some(Str::from("fresh")), ..Default::default() };
-    let request = MetadataRequest { topics: Some(vec![asked]), allow_auto_topic_creation: false, ..Default::default() };
+    let requested = MetadataRequestTopic { name: Some(Str::from("fresh")), ..Default::default() };
+    let request =
+        MetadataRequest { topics: Some(vec![requested]), allow_auto_topic_creation: false, ..Default::default() };
     world.send(connection, &request, 12);
     world.run_for(START_WAIT_MAX / 2);
     world.start(second);

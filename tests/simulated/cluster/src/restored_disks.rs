@@ -100,7 +100,7 @@ fn entries_with_equal_indexes_and_terms_are_told_apart_even_after_compaction() {
             lost = position(world);
         });
         write(&mut world, &["kept-1"]);
-        assert_eq!(position(&world), lost, "Raft takes the two logs for equal");
+        assert_eq!(position(&world), lost, "both logs end at the same index and term");
         write(&mut world, &["b"]);
         for node in NODES[..2].iter().filter(|_| is_compacted) {
             world

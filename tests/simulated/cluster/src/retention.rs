@@ -68,13 +68,13 @@ fn deleted_records_are_gone_for_readers_and_then_from_the_disks() {
     assert!(before.len() > 3 && before[0] == 0, "{before:?}");
     let connection = world.connect(leader);
     assert_eq!(world.delete_records(connection, 10), Ok(10));
-    assert_eq!(world.delete_records(connection, 4), Ok(10), "it never goes back");
+    assert_eq!(world.delete_records(connection, 4), Ok(10), "the log start never decreases");
     assert_eq!(world.delete_records(connection, 21), Err(ErrorCode::OffsetOutOfRange));
     assert_eq!(world.delete_records(connection, -7), Err(ErrorCode::OffsetOutOfRange));
     assert_eq!(world.list_offset(leader, EARLIEST_TIMESTAMP).offset, 10);
     let stored = world.call(connection, &DescribeLogDirsRequest::default(), 4);
     let size = stored.results[0].topics[0].partitions[0].partition_size;
-    assert!(size < 14 * BATCH as i64, "what can go is gone at once: {size}");
+    assert!(size < 14 * BATCH as i64, "deleted segments are removed at once: {size}");
     assert_eq!(world.fetch(connection, 9).error_code, ErrorCode::OffsetOutOfRange);
     let data = world.fetch(connection, 10);
     assert_eq!((data.error_code, data.log_start_offset), (ErrorCode::None, 10));
@@ -93,7 +93,7 @@ fn deleted_records_are_gone_for_readers_and_then_from_the_disks() {
     let connection = world.connect(leader);
     let stored = world.call(connection, &DescribeLogDirsRequest::default(), 4);
     let size = stored.results[0].topics[0].partitions[0].partition_size;
-    assert!(size < 7 * BATCH as i64, "five are left: {size}");
+    assert!(size < 7 * BATCH as i64, "five batches are left: {size}");
     // The log start offset survives a restart.
     world.kill(leader);
     world.start(leader);
@@ -118,7 +118,7 @@ fn log_start_offset_survives_a_crash_during_deletion() {
         world.isolate(leader);
         world.start(leader);
         world.run_for(Duration::from_millis(500));
-        assert_eq!(world.groups(leader)[&GROUP].log_start.0, round, "as far as node {leader} knows by itself");
+        assert_eq!(world.groups(leader)[&GROUP].log_start.0, round, "the log start on node {leader}");
         world.cuts.clear();
         world.run_until_equal(GROUP);
     }
@@ -186,7 +186,7 @@ fn leader_rejects_batches_when_a_majority_of_disks_is_full() {
     };
     assert_eq!(refused.error_code, ErrorCode::KafkaStorageError);
     world.run_for(Duration::from_secs(20));
-    assert_eq!(world.leader(GROUP), Some(leader), "nobody else has room");
+    assert_eq!(world.leader(GROUP), Some(leader), "no other node has disk space");
     assert_eq!(world.delete_records(connection, written), Ok(written));
     world.set_full(&others, false);
     world.run_for(Duration::from_secs(5));
@@ -227,7 +227,7 @@ fn batches_stuck_on_full_followers_do_not_block_delete_records() {
     world.run_for(Duration::from_millis(100));
     others.iter().for_each(|node| world.nodes.get_mut(node).unwrap().disk_stalled = false);
     world.run_for(Duration::from_secs(10));
-    assert!(terms(&world) > before, "somebody else led for a moment, without those batches");
+    assert!(terms(&world) > before, "a node without those batches led briefly");
     for index in led {
         let group = GroupId(index as u64 + 1);
         let leader = world.run_until_led(group);
@@ -288,7 +288,7 @@ fn retention_deletes_by_size_and_by_time() {
     world.run_for(Duration::from_secs(6));
     assert_eq!(world.list_offset(leader, EARLIEST_TIMESTAMP).offset, 3, "the second segment has a young record");
     world.run_for(Duration::from_secs(30));
-    assert_eq!(world.list_offset(leader, EARLIEST_TIMESTAMP).offset, 8, "all are old");
+    assert_eq!(world.list_offset(leader, EARLIEST_TIMESTAMP).offset, 8, "all records have expired");
 }
 
 /// The leader's clock is a year ahead, which must not expire any record.

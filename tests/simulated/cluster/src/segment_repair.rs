@@ -51,7 +51,9 @@ fn logs(world: &World, node: NodeId) -> Vec<(FileName, u64)> {
 
 impl World {
     fn flip_side_file(&mut self, node: NodeId, segment: usize, byte: usize) {
-        let FileName::Segment { group, base, .. } = logs(self, node)[segment].0 else { unreachable!("a segment") };
+        let FileName::Segment { group, base, .. } = logs(self, node)[segment].0 else {
+            unreachable!("the file is a segment")
+        };
         let file = FileName::Segment { group, base, kind: SegmentFile::Checksums };
         self.nodes.get_mut(&node).unwrap().disk.flip(file, byte);
     }
@@ -65,7 +67,7 @@ impl World {
     fn read_with_retries(&mut self) -> usize {
         let leader = self.run_until_led(GROUP);
         let connection = self.connect(leader);
-        let (mut offset, mut told) = (0, 0);
+        let (mut offset, mut errors) = (0, 0);
         while offset < BATCHES {
             let data = self.fetch(connection, offset as i64);
             match data.error_code {
@@ -77,14 +79,14 @@ impl World {
                 }
                 error => {
                     assert_eq!(error, ErrorCode::KafkaStorageError);
-                    told += 1;
-                    assert!(told < 100, "it is repaired");
+                    errors += 1;
+                    assert!(errors < 100, "the damage is eventually repaired");
                     self.run_for(Duration::from_millis(50));
                 }
             }
         }
         self.close(connection);
-        told
+        errors
     }
 
     fn replicas(&self) -> Vec<ReplicaId> {
@@ -106,7 +108,7 @@ impl World {
 fn verify(world: &World, node: NodeId) {
     let disk = &world.nodes[&node].disk;
     for (file, length) in logs(world, node) {
-        let FileName::Segment { group, base, .. } = file else { unreachable!("a segment") };
+        let FileName::Segment { group, base, .. } = file else { unreachable!("the file is a segment") };
         let side = disk.content(FileName::Segment { group, base, kind: SegmentFile::Checksums });
         let mut check = SegmentCheck::new(group, base, Some(side), Some(length), None);
         while let Some((at, bytes)) = check.wanted() {
@@ -155,7 +157,7 @@ fn fetch_of_damaged_data_succeeds_after_repair() {
     let repairs = world.inspect(leader).repairs;
     assert!(repairs.repaired >= 3 && repairs.found >= 2, "{repairs:?}");
     world.assert_equal_files();
-    assert_eq!((world.replicas(), world.leader(GROUP)), (replicas, Some(leader)), "nobody left");
+    assert_eq!((world.replicas(), world.leader(GROUP)), (replicas, Some(leader)), "the replicas are unchanged");
     assert_eq!(world.read_with_retries(), 0);
     world.assert_nothing_waits();
 }
@@ -287,8 +289,8 @@ fn damage_on_two_of_three_nodes_is_found_and_repaired() {
     }
     assert_eq!(world.inspect(NodeId(2)).repairs.repaired, 3);
     world.assert_equal_files();
-    assert_eq!(world.replicas(), replicas, "nobody left");
-    assert_eq!(world.read_with_retries(), 0, "nothing was left for readers to find");
+    assert_eq!(world.replicas(), replicas, "the replicas are unchanged");
+    assert_eq!(world.read_with_retries(), 0, "no read hits damage");
     world.assert_nothing_waits();
 }
 
@@ -345,7 +347,7 @@ fn sole_replica_reports_damage_and_serves_intact_batches() {
     world.flip(node, 0, 70_000);
     world.flip_side_file(node, 1, 32 + 1);
     world.run_for(Duration::from_secs(30));
-    assert_eq!(world.inspect(node).damaged, 1, "it is known and not repaired");
+    assert_eq!(world.inspect(node).damaged, 1, "the damage is reported and not repaired");
     assert_eq!(world.inspect(node).repairs.repaired, 0);
     assert_eq!(world.fetch(connection, 1).error_code, ErrorCode::KafkaStorageError);
     assert_eq!(values_of(&world.fetch(connection, 5))[0].as_bytes()[0], 5);
@@ -356,7 +358,7 @@ fn sole_replica_reports_damage_and_serves_intact_batches() {
 fn a_damaged_checkpoint_is_replaced_before_it_is_needed() {
     let mut world = written(small);
     let node = NodeId(1);
-    let newest = |world: &World| world.inspect(node).checkpoint.expect("there is one");
+    let newest = |world: &World| world.inspect(node).checkpoint.expect("a checkpoint exists");
     let damaged = newest(&world);
     world.nodes.get_mut(&node).unwrap().disk.flip(FileName::Checkpoint(damaged), 90);
     world.run_until("it is noticed", |world| world.inspect(node).scrub.damaged_checkpoints == 1);
@@ -370,7 +372,7 @@ fn replicas_that_differ_are_reported_and_left_as_they_are() {
     let victim = NodeId(3);
     world.kill(victim);
     let file = logs(&world, victim)[0].0;
-    let FileName::Segment { group, base, .. } = file else { unreachable!("a segment") };
+    let FileName::Segment { group, base, .. } = file else { unreachable!("the file is a segment") };
     world.flip(victim, 0, 100);
     let disk = &mut world.nodes.get_mut(&victim).unwrap().disk;
     let chunk = disk.content(file)[..65_536].to_vec();
@@ -386,7 +388,7 @@ fn replicas_that_differ_are_reported_and_left_as_they_are() {
     world.start(victim);
     world.run_until("it is noticed", |world| world.inspect(victim).scrub.differences > 0);
     world.run_for(Duration::from_secs(10));
-    assert!(world.inspect(NodeId(1)).scrub.differences > 0, "by the others, too");
-    assert!(world.inspect(NodeId(1)).scrub.confirmed > 0, "and that other segments are equal");
+    assert!(world.inspect(NodeId(1)).scrub.differences > 0, "other replicas report the difference too");
+    assert!(world.inspect(NodeId(1)).scrub.confirmed > 0, "equal segments are confirmed");
     assert_eq!(world.nodes[&victim].disk.content(file), before);
 }

@@ -248,10 +248,10 @@ fn requests_per_user_and_turn_are_limited_without_starving_connections() {
     let last = fixture.world.connect_as(NODE, "bob");
     fixture.world.send(last, &MetadataRequest::default(), 12);
     fixture.world.settle();
-    let answered = |world: &World| connections.iter().filter(|connection| world.has_response(**connection)).count();
-    assert!(fixture.world.has_response(last) && answered(&fixture.world) < 30, "{}", answered(&fixture.world));
+    let responded = |world: &World| connections.iter().filter(|connection| world.has_response(**connection)).count();
+    assert!(fixture.world.has_response(last) && responded(&fixture.world) < 30, "{}", responded(&fixture.world));
     fixture.world.run_for(Duration::from_millis(30));
-    assert_eq!(answered(&fixture.world), connections.len());
+    assert_eq!(responded(&fixture.world), connections.len());
     for connection in connections.iter().flat_map(|connection| [*connection; 10]) {
         fixture.world.wait::<MetadataRequest>(connection);
     }

@@ -39,7 +39,7 @@ fn a_burst_larger_than_the_wal_is_slowed_down_and_written() {
     let mut offsets: Vec<i64> = connections
         .iter()
         .map(|connection| {
-            let response = world.answer::<ProduceRequest>(*connection).expect("it is there");
+            let response = world.answer::<ProduceRequest>(*connection).expect("a response arrived");
             let partition = only_part(response);
             assert_eq!(partition.error_code, ErrorCode::None);
             partition.base_offset
@@ -47,7 +47,7 @@ fn a_burst_larger_than_the_wal_is_slowed_down_and_written() {
         .collect();
     offsets.sort_unstable();
     assert!(offsets.into_iter().eq(0..120));
-    assert_eq!(world.run_until_led(GROUP), leader, "nobody took it for dead");
+    assert_eq!(world.run_until_led(GROUP), leader, "the slow leader keeps leading");
     world.run_until_equal(GROUP);
 }
 
@@ -68,7 +68,7 @@ fn node_with_a_full_disk_stops_leading_and_appending() {
             ErrorCode::None => written += 1,
             error => break error,
         }
-        assert!(written < 100, "the log has an end");
+        assert!(written < 100, "the WAL eventually fills up");
     };
     assert_eq!(refused, ErrorCode::KafkaStorageError);
     world.run_until("another node leads", |world| world.leader(GROUP).is_some_and(|leader| leader != full));

@@ -54,7 +54,7 @@ fn deleted_topic_can_be_recreated_through_a_stale_node() {
     let connection = world.connect(behind);
     world.send(connection, &create_request(&[TOPIC], 1, 3), 7);
     world.run_for(Duration::from_millis(100));
-    assert!(!world.has_response(connection), "it cannot know whether the name is taken");
+    assert!(!world.has_response(connection), "a node with stale metadata waits");
     world.cuts.clear();
     let created = world.wait::<CreateTopicsRequest>(connection);
     assert_eq!(created.topics[0].error_code, ErrorCode::None);
@@ -197,10 +197,10 @@ fn topic_creation_waits_for_founders_to_register() {
     let mut request = create_request(&[TOPIC], 1, 3);
     request.timeout_ms = 500;
     let refused = world.call(connection, &request, 7);
-    assert_eq!(refused.topics[0].error_code, ErrorCode::InvalidReplicationFactor, "it has waited for long enough");
+    assert_eq!(refused.topics[0].error_code, ErrorCode::InvalidReplicationFactor, "the wait has timed out");
     world.send(connection, &create_request(&[TOPIC], 1, 3), 7);
-    let hopeless = world.create_topics(NodeId(1), &["other"], 1, 4);
-    assert_eq!(hopeless.topics[0].error_code, ErrorCode::InvalidReplicationFactor, "there will never be four");
+    let impossible = world.create_topics(NodeId(1), &["other"], 1, 4);
+    assert_eq!(impossible.topics[0].error_code, ErrorCode::InvalidReplicationFactor, "there will never be four");
     world.run_for(Duration::from_secs(1));
     assert!(!world.has_response(connection));
     world.start(NodeId(3));
@@ -281,10 +281,10 @@ fn a_topic_named_twice_is_not_deleted() {
     let topic_names = vec![Str::from(TOPIC), Str::from("other"), Str::from(TOPIC)];
     let request = DeleteTopicsRequest { topic_names, timeout_ms: 30_000, ..Default::default() };
     let response = world.call(connection, &request, 3);
-    let told: Vec<_> = response.responses.iter().map(|one| (one.name.as_deref(), one.error_code)).collect();
+    let result: Vec<_> = response.responses.iter().map(|one| (one.name.as_deref(), one.error_code)).collect();
     let expected = [(Some(TOPIC), ErrorCode::InvalidRequest), (Some("other"), ErrorCode::UnknownTopicOrPartition)];
-    assert_eq!(told, expected);
-    assert_eq!(world.metadata(leader, &[TOPIC]).topics[0].error_code, ErrorCode::None, "it is there");
+    assert_eq!(result, expected);
+    assert_eq!(world.metadata(leader, &[TOPIC]).topics[0].error_code, ErrorCode::None, "the topic exists");
 }
 
 #[test]
@@ -303,7 +303,7 @@ fn a_topic_can_be_created_while_one_of_its_nodes_is_down() {
     assert_eq!(world.produce(connection, batch(&["a"])).error_code, ErrorCode::None);
     world.start(NodeId(3));
     world.run_until_equal(GROUP);
-    assert!(world.groups(NodeId(3)).contains_key(&GROUP), "it took its replica up");
+    assert!(world.groups(NodeId(3)).contains_key(&GROUP), "the returning node created its replica");
 }
 
 #[test]
@@ -316,7 +316,7 @@ fn find_coordinator_limits_error_messages_per_response() {
     assert_eq!(response.coordinators.len(), 1000);
     assert!(response.coordinators.iter().all(|one| one.error_code == ErrorCode::InvalidRequest));
     let explained = response.coordinators.iter().filter(|one| one.error_message.is_some()).count();
-    assert_eq!(explained, 100, "a small request does not make a large answer");
+    assert_eq!(explained, 100, "error messages per response are limited");
 }
 
 #[test]
@@ -358,21 +358,21 @@ fn elect_leaders_elects_the_preferred_leader() {
     world.kill(preferred);
     world.run_until("another node leads", |world| world.leader(GROUP).is_some());
     let other = *world.nodes.keys().find(|node| **node != preferred).unwrap();
-    let ask = |world: &mut World, partitions: Option<&[i32]>| {
+    let call = |world: &mut World, partitions: Option<&[i32]>| {
         let connection = world.connect(other);
         let response = world.call(connection, &elect_request(partitions), 2);
         let results = response.replica_election_results.into_iter().flat_map(|topic| topic.partition_result);
         results.map(|result| (result.partition_id, result.error_code)).collect::<Vec<_>>()
     };
     world.run_for(A_WHILE);
-    assert_eq!(ask(&mut world, Some(&[0])), [(0, ErrorCode::PreferredLeaderNotAvailable)]);
+    assert_eq!(call(&mut world, Some(&[0])), [(0, ErrorCode::PreferredLeaderNotAvailable)]);
     world.start(preferred);
     world.run_until_equal(GROUP);
     world.run_for(Duration::from_secs(3));
-    assert_eq!(ask(&mut world, None), [(0, ErrorCode::None)]);
+    assert_eq!(call(&mut world, None), [(0, ErrorCode::None)]);
     assert_eq!(world.leader(GROUP), Some(preferred));
-    assert_eq!(ask(&mut world, None), [], "nothing is left to do");
-    let again = ask(&mut world, Some(&[7, 0]));
+    assert_eq!(call(&mut world, None), [], "no election is needed");
+    let again = call(&mut world, Some(&[7, 0]));
     assert_eq!(again, [(0, ErrorCode::ElectionNotNeeded), (7, ErrorCode::UnknownTopicOrPartition)]);
     world.assert_nothing_waits();
 }
@@ -527,7 +527,7 @@ fn config_values_cannot_make_the_metadata_too_large_for_a_snapshot() {
     }
     assert_eq!(created, CONFIG_TEXT_BYTES_MAX / (TEXTS.len() * VALUE_BYTES));
     assert_eq!(change(&mut world, node, &[(TEXTS[0], 0, Some("*"))]), ErrorCode::PolicyViolation);
-    assert_eq!(change(&mut world, node, &[(LARGEST, 0, Some("10"))]), ErrorCode::None, "that is no text");
+    assert_eq!(change(&mut world, node, &[(LARGEST, 0, Some("10"))]), ErrorCode::None, "numbers are not limited");
     let deletion =
         DeleteTopicsRequest { topic_names: vec![Str::from("0-0")], timeout_ms: 30_000, ..Default::default() };
     assert_eq!(world.call(connection, &deletion, 5).responses[0].error_code, ErrorCode::None);

@@ -145,9 +145,9 @@ impl Fixture {
             partition_indexes: vec![0],
             ..Default::default()
         }]);
-        let told = self
+        let result = self
             .call(&OffsetFetchRequest { group_id: "g".into(), topics, require_stable: true, ..Default::default() }, 7);
-        (told.topics[0].partitions[0].error_code, told.topics[0].partitions[0].committed_offset)
+        (result.topics[0].partitions[0].error_code, result.topics[0].partitions[0].committed_offset)
     }
 
     fn fetch(&mut self, offset: i64) -> fetch::FetchPartitionData {
@@ -157,11 +157,11 @@ impl Fixture {
     /// Returns the values visible under read_committed, and whether the last stable offset is the high watermark.
     fn committed(&mut self) -> (Vec<String>, bool) {
         self.world.run_for(Duration::from_millis(100));
-        let told = self.fetch(0);
+        let result = self.fetch(0);
         let (mut values, mut is_aborted) = (Vec::new(), false);
-        for batch in Batches::new(told.records.unwrap().to_bytes()).map(Result::unwrap) {
+        for batch in Batches::new(result.records.unwrap().to_bytes()).map(Result::unwrap) {
             let header = batch.header();
-            is_aborted |= told.aborted_transactions.iter().flatten().any(|it| it.first_offset == header.base_offset);
+            is_aborted |= result.aborted_transactions.iter().flatten().any(|it| it.first_offset == header.base_offset);
             let value = batch.records(usize::MAX).unwrap().next().unwrap().unwrap().value.unwrap();
             if header.attributes.is_control() {
                 is_aborted = false;
@@ -169,7 +169,7 @@ impl Fixture {
                 values.push(String::from_utf8(value.to_vec()).unwrap());
             }
         }
-        (values, told.last_stable_offset == told.high_watermark)
+        (values, result.last_stable_offset == result.high_watermark)
     }
 }
 
@@ -246,7 +246,7 @@ fn delayed_batch_does_not_displace_one_of_the_next_transaction() {
     fixture.end(4, false);
     fixture.call(&add_partition(fixture.producer), 3);
     fixture.send_delayed(&produce(fixture.producer, 1, "of the aborted one"), 11);
-    assert_eq!(fixture.write(11, 0, "same sequence"), ErrorCode::OutOfOrderSequenceNumber, "not acknowledged and lost");
+    assert_eq!(fixture.write(11, 0, "same sequence"), ErrorCode::OutOfOrderSequenceNumber, "the batch is refused");
     assert_eq!((fixture.write(11, 1, "b"), fixture.end(4, true)), (ErrorCode::None, ErrorCode::None));
     assert_eq!(fixture.committed(), stable(&["b"]));
 }
@@ -259,13 +259,13 @@ fn late_offsets_are_not_committed() {
     fixture.send_offset(4, 7);
     fixture.send_delayed(&offsets(fixture.producer, 100), 4);
     fixture.end(4, true);
-    assert_eq!(fixture.stable_offset(), (ErrorCode::None, 7), "those of an aborted transaction");
+    assert_eq!(fixture.stable_offset(), (ErrorCode::None, 7), "an aborted transaction's late offsets are ignored");
     let mut fixture = Fixture::new();
     fixture.send_offset(5, 5);
     fixture.send_offset(5, 9);
     fixture.send_delayed(&offsets(fixture.producer, 5), 5);
     fixture.end(5, true);
-    assert_eq!(fixture.stable_offset(), (ErrorCode::None, 9), "earlier ones of the same transaction");
+    assert_eq!(fixture.stable_offset(), (ErrorCode::None, 9), "late offsets do not replace newer ones");
 }
 
 #[test]
@@ -396,8 +396,8 @@ fn a_fetch_that_repeats_a_partition_lists_a_bounded_number_of_aborted_transactio
     fixture.write(12, 0, "open");
     let mut request = FetchRequest { isolation_level: 1, ..fetch_request(0, 0, 0) };
     request.topics[0].partitions = vec![request.topics[0].partitions[0].clone(); 3_000];
-    let told = fixture.call(&request, 12);
-    let parts = || told.responses.iter().flat_map(|topic| &topic.partitions);
+    let result = fixture.call(&request, 12);
+    let parts = || result.responses.iter().flat_map(|topic| &topic.partitions);
     let listed = |part: &fetch::FetchPartitionData| part.aborted_transactions.as_ref().map_or(0, Vec::len);
     assert!((40..ABORTED_LISTED_MAX + 40).contains(&parts().map(listed).sum()));
     assert!(parts().all(|part| listed(part) > 0 || part.records.as_ref().is_none_or(|records| records.is_empty())));
@@ -410,9 +410,9 @@ fn txn_offset_commit_without_the_current_generation_is_rejected() {
     let (group_id, protocol_type, session_timeout_ms) = ("g".into(), "any".into(), 10_000);
     let request = JoinGroupRequest { group_id, protocol_type, session_timeout_ms, protocols, ..Default::default() };
     let member_id = fixture.call(&request, 0).member_id;
-    let told =
+    let result =
         fixture.call(&TxnOffsetCommitRequest { member_id, generation_id: -1, ..offsets(fixture.producer, 1) }, 5);
-    assert_eq!(told.topics[0].partitions[0].error_code, ErrorCode::IllegalGeneration);
+    assert_eq!(result.topics[0].partitions[0].error_code, ErrorCode::IllegalGeneration);
 }
 
 #[test]
@@ -422,9 +422,9 @@ fn offsets_name_their_topics_by_id_from_version_6_on() {
     let topic_id = fixture.world.metadata(NodeId(1), &[TOPIC]).topics[0].topic_id;
     request.topics.push(TxnOffsetCommitRequestTopic { topic_id, ..request.topics[0].clone() });
     request.topics[0].topic_id = Uuid([9; 16]);
-    let told = fixture.call(&request, 6).topics;
-    let told: Vec<_> = told.iter().map(|topic| (topic.topic_id, topic.partitions[0].error_code)).collect();
-    assert_eq!(told, [(request.topics[0].topic_id, ErrorCode::UnknownTopicId), (topic_id, ErrorCode::None)]);
+    let result = fixture.call(&request, 6).topics;
+    let result: Vec<_> = result.iter().map(|topic| (topic.topic_id, topic.partitions[0].error_code)).collect();
+    assert_eq!(result, [(request.topics[0].topic_id, ErrorCode::UnknownTopicId), (topic_id, ErrorCode::None)]);
 }
 
 #[test]
@@ -445,9 +445,9 @@ fn list_transactions_pattern_must_match_the_whole_id() {
     fixture.call(&InitProducerIdRequest { transactional_id: Some("tt".into()), ..init(30_000) }, 4);
     let mut list = |pattern: &'static str| {
         let request = ListTransactionsRequest { transactional_id_pattern: Some(pattern.into()), ..Default::default() };
-        let told = fixture.call(&request, 2);
-        let ids: Vec<&str> = told.transaction_states.iter().map(|listed| listed.transactional_id.as_str()).collect();
-        (told.error_code, ids.join(" "))
+        let result = fixture.call(&request, 2);
+        let ids: Vec<&str> = result.transaction_states.iter().map(|listed| listed.transactional_id.as_str()).collect();
+        (result.error_code, ids.join(" "))
     };
     for (pattern, ids) in [("t", "t"), ("t+", "t tt"), ("", "t tt"), ("u.*", "")] {
         assert_eq!(list(pattern), (ErrorCode::None, ids.to_owned()), "{pattern}");
@@ -465,8 +465,8 @@ fn a_batch_for_an_unknown_topic_id_is_refused() {
     for (topic_id, value, error) in [(Uuid::ZERO, "a", ErrorCode::UnknownTopicId), (known, "b", ErrorCode::None)] {
         let mut request = produce(fixture.producer, 0, value);
         request.topic_data[0].topic_id = topic_id;
-        let told = fixture.call(&request, 13);
-        assert_eq!((told.responses[0].topic_id, only_part(told).error_code), (topic_id, error));
+        let result = fixture.call(&request, 13);
+        assert_eq!((result.responses[0].topic_id, only_part(result).error_code), (topic_id, error));
     }
     assert_eq!((fixture.end(5, true), fixture.committed()), (ErrorCode::None, stable(&["b"])));
 }
@@ -510,7 +510,7 @@ fn an_offset_does_not_expire_while_a_transaction_has_another_one_pending() {
     fixture.world.run_for(Duration::from_millis(100));
     assert_eq!(fixture.stable_offset(), (ErrorCode::None, 1), "the input is read again from here");
     fixture.world.run_for(Duration::from_secs(10));
-    assert_eq!(fixture.stable_offset(), (ErrorCode::None, -1), "it was old enough");
+    assert_eq!(fixture.stable_offset(), (ErrorCode::None, -1), "the offset has expired");
 }
 
 #[test]
@@ -526,8 +526,8 @@ fn marker_is_written_despite_a_full_disk() {
     assert_eq!((0..300).map(|_| fill()).find(|code| code.is_error()), Some(ErrorCode::KafkaStorageError));
     assert_eq!(fixture.fetch(0).last_stable_offset, 0);
     fixture.world.run_for(Duration::from_secs(31));
-    let told = fixture.fetch(0);
-    assert_eq!(told.last_stable_offset, told.high_watermark, "the transaction has timed out");
+    let result = fixture.fetch(0);
+    assert_eq!(result.last_stable_offset, result.high_watermark, "the transaction has timed out");
     assert_eq!(fixture.world.produce(connection, batch(&["b"])).error_code, ErrorCode::KafkaStorageError);
 }
 

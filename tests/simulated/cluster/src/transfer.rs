@@ -88,7 +88,7 @@ fn returning_node_catches_up_by_snapshot() {
     world.run_until_equal(GROUP);
     assert_eq!(world.stored(laggard), Offset(22));
     assert_eq!(world.groups(laggard)[&GROUP].role, Role::Follower);
-    assert_eq!((world.leader(GROUP), world.term(leader)), (Some(leader), term), "nobody had to be elected");
+    assert_eq!((world.leader(GROUP), world.term(leader)), (Some(leader), term), "no election happened");
 
     // The follower replicates normally again.
     let connection = world.connect(leader);
@@ -136,7 +136,7 @@ fn node_catches_up_after_missing_three_wal_budgets() {
     world.run_until_equal(GROUP);
     assert_eq!(world.stored(laggard), Offset(next.0 + 20));
     assert!(world.inspect(laggard).received >= 1);
-    assert_eq!((world.leader(GROUP), world.term(leader)), (Some(leader), term), "nobody had to be elected");
+    assert_eq!((world.leader(GROUP), world.term(leader)), (Some(leader), term), "no election happened");
 
     // The follower's own checkpoints include the snapshot, so it survives a full restart.
     for node in 1..=3 {

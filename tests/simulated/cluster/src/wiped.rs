@@ -59,12 +59,12 @@ fn wiped_follower_is_refilled_under_a_new_replica_id_without_an_election() {
     let before = (world.terms(GROUP), world.terms(GroupId::METADATA));
     let ids = [GROUP, GroupId::METADATA].map(|group| world.replica(victim, group).unwrap());
     world.wipe(victim);
-    assert_eq!(world.produce(connection, batch(&["b"])).error_code, ErrorCode::None, "two of three go on");
+    assert_eq!(world.produce(connection, batch(&["b"])).error_code, ErrorCode::None, "a majority accepts writes");
     world.run_until_refilled(GroupId::METADATA, 3);
     world.run_until_refilled(GROUP, 3);
     let after = [GROUP, GroupId::METADATA].map(|group| world.replica(victim, group).unwrap());
     assert!(after[0] > ids[0] && after[1] > ids[1], "{after:?} after {ids:?}");
-    assert_eq!((world.terms(GROUP), world.terms(GroupId::METADATA)), before, "nobody had to be elected");
+    assert_eq!((world.terms(GROUP), world.terms(GroupId::METADATA)), before, "no election happened");
     assert_eq!(world.produce(connection, batch(&["c"])).error_code, ErrorCode::None);
     world.run_until_equal(GROUP);
 
@@ -98,7 +98,7 @@ fn each_node_in_turn_loses_its_disk() {
     }
     world.run_until_led(GROUP);
     world.run_until_refilled(GROUP, 3);
-    assert_eq!(world.read_all(), ["0", "1", "2", "3", "4", "5"], "no disk of the beginning is left");
+    assert_eq!(world.read_all(), ["0", "1", "2", "3", "4", "5"], "records survive replacing every disk");
     world.assert_nothing_waits();
 }
 
@@ -115,8 +115,8 @@ fn a_directory_that_was_replaced_never_comes_back() {
     let new = std::mem::replace(&mut world.nodes.get_mut(&victim).unwrap().disk, old);
     world.start(victim);
     world.run_until("it ends", |world| world.nodes[&victim].exit.is_some());
-    let Some(Exit::Refused(sentence)) = &world.nodes[&victim].exit else { panic!("it is refused") };
-    assert!(sentence.contains("was replaced by another one"), "{sentence}");
+    let Some(Exit::Refused(message)) = &world.nodes[&victim].exit else { panic!("the node must refuse to run") };
+    assert!(message.contains("was replaced by another one"), "{message}");
     world.nodes.get_mut(&victim).unwrap().disk = new;
     world.start(victim);
     world.run_until_refilled(GROUP, 3);

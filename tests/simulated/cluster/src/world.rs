@@ -73,7 +73,7 @@ pub(super) struct Node {
     pub(super) exit: Option<Exit>,
     /// Starts the node as a build that supports only the first feature level.
     pub(super) has_old_build: bool,
-    pub(super) place: Option<AddressOverride>,
+    pub(super) addresses: Option<AddressOverride>,
     starts: u64,
     pub(super) polls: u64,
 }
@@ -97,7 +97,7 @@ pub(super) struct Client {
     pub(super) closed: bool,
     pub(super) next_correlation: i32,
     /// Correlation id and API version of each in-flight request, in order.
-    pub(super) asked: VecDeque<(i32, i16)>,
+    pub(super) in_flight: VecDeque<(i32, i16)>,
     pub(super) credit: usize,
 }
 
@@ -192,7 +192,7 @@ impl World {
         let seed = 7 + self.nodes[&node].starts;
         let mut config = NodeConfig::new(node, peers.collect(), advertised, seed);
         config.join = listed().filter(|_| joins).map(address).collect();
-        if let Some(AddressOverride { node, advertised, peers, join }) = self.nodes[&node].place.clone() {
+        if let Some(AddressOverride { node, advertised, peers, join }) = self.nodes[&node].addresses.clone() {
             config = NodeConfig::new(node, peers, advertised, seed);
             config.join = join;
         }
@@ -208,7 +208,7 @@ impl World {
     pub(super) fn start(&mut self, id: NodeId) {
         let config = self.config(id);
         let node = self.nodes.get_mut(&id).unwrap();
-        assert!(node.shard.is_none(), "it is not running");
+        assert!(node.shard.is_none(), "only a stopped node is started");
         node.starts += 1;
         node.exit = None;
         node.shard = Some(Shard::new(config, Logger::root(Discard, o!())));
@@ -227,7 +227,7 @@ impl World {
             if let Some(inspection) = shard.inspect(Depth::Deep) {
                 return Ok(inspection);
             }
-            assert!(!effects.is_empty(), "a start waits for its disk only");
+            assert!(!effects.is_empty(), "start-up waits only for its disk");
             for operation in effects.wal.into_iter().chain(effects.disk) {
                 let result = disk.run(operation.action);
                 shard.handle(self.clocks(), Input::Disk { operation: operation.id, result });
@@ -333,7 +333,7 @@ impl World {
                 return;
             }
         }
-        panic!("nodes keep each other busy");
+        panic!("the nodes never become idle");
     }
 
     fn turn(&mut self, id: NodeId) -> bool {
@@ -363,7 +363,7 @@ impl World {
             node.polls += 1;
         }
         let acted = had_input || due || !effects.is_empty();
-        self.carry_out(id, effects);
+        self.run_effects(id, effects);
         acted
     }
 
@@ -375,7 +375,7 @@ impl World {
         shard.poll(now, &mut effects);
         shard.assert_invariants();
         if self.fakes_full_windows {
-            return self.carry_out(id, effects);
+            return self.run_effects(id, effects);
         }
         let left = [
             ("WAL", effects.wal.len()),
@@ -386,7 +386,7 @@ impl World {
         assert!(effects.is_empty(), "node {id} left work behind: {left:?} {:?}", effects.disk);
     }
 
-    fn carry_out(&mut self, id: NodeId, effects: Effects) {
+    fn run_effects(&mut self, id: NodeId, effects: Effects) {
         if let Some(exit) = effects.exit {
             self.kill(id);
             if let Exit::Restart(_) = exit {
@@ -502,7 +502,7 @@ impl World {
         while !condition(self) {
             let exits =
                 || self.nodes.iter().filter_map(|(id, node)| Some((id, node.exit.as_ref()?))).collect::<Vec<_>>();
-            assert!(self.now < end, "within a minute {what}; ended: {:?}", exits());
+            assert!(self.now < end, "timed out after a minute: {what}; exits: {:?}", exits());
             self.advance(end);
         }
         self.now.since(start)
@@ -525,7 +525,7 @@ impl World {
             }
             self.pass_time(end);
         }
-        panic!("within a minute {what}");
+        panic!("timed out after a minute: {what}");
     }
 
     pub(super) fn inspect(&self, node: NodeId) -> Inspection {

@@ -163,7 +163,7 @@ impl Changes {
     fn create_again(&mut self) -> Result<(), Unanswered> {
         let topic = *self.rng.pick(&CREATED_AGAIN);
         let Some(partitions) = self.partitions.remove(topic) else { return Ok(()) };
-        let found = self.ask(|connection| {
+        let found = self.retry(|connection| {
             let response = metadata(connection, &[topic]).ok()?;
             response.topics.into_iter().next().filter(|found| found.error_code.is_ok())
         })?;
@@ -180,7 +180,7 @@ impl Changes {
     fn elect_leaders(&mut self) -> Result<(), Unanswered> {
         let request = ElectLeadersRequest { election_type: 0, topic_partitions: None, timeout_ms: 1_000 };
         // Ignore the errors of partitions whose preferred leader is down.
-        self.ask(|connection| connection.call(&request, 2).ok())?;
+        self.retry(|connection| connection.call(&request, 2).ok())?;
         self.done.elections += 1;
         Ok(())
     }
@@ -208,7 +208,7 @@ impl Changes {
     ) -> Result<(), Unanswered> {
         let done =
             [ErrorCode::None, ErrorCode::TopicAlreadyExists, ErrorCode::UnknownTopicId, ErrorCode::InvalidPartitions];
-        self.ask(|connection| {
+        self.retry(|connection| {
             let code = code(connection.call(request, version).ok()?)?;
             assert!(done.contains(&code) || code.is_retriable(), "{:?} is refused: {}", M::API.key, code.name());
             done.contains(&code).then_some(())
@@ -216,13 +216,13 @@ impl Changes {
     }
 
     /// Tries the nodes round-robin until one responds.
-    fn ask<T>(&mut self, mut ask: impl FnMut(&mut Connection) -> Option<T>) -> Result<T, Unanswered> {
+    fn retry<T>(&mut self, mut attempt: impl FnMut(&mut Connection) -> Option<T>) -> Result<T, Unanswered> {
         let began = Instant::now();
         while began.elapsed() < TIMEOUT {
             self.next = (self.next + 1) % self.nodes.len();
             let response = Connection::open(&self.nodes[self.next].to_string()).ok().and_then(|mut connection| {
                 connection.stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).ok()?;
-                ask(&mut connection)
+                attempt(&mut connection)
             });
             match response {
                 Some(response) => return Ok(response),

@@ -42,7 +42,7 @@ use tempfile::TempDir;
 
 use self::{
     changes::{ChangeCounts, Changes, SHARED, Topics},
-    verdict::{SenderReports, Stored, Verdict, judge},
+    verdict::{SenderReports, Stored, Verdict, evaluate},
 };
 use super::{
     members::{Member, ProcessedRecords},
@@ -110,7 +110,7 @@ pub(super) fn run(options: &Options) {
         // The directory is kept if the test panics or is killed.
         let directory = TempDir::with_prefix("kauri-delivery-").expect("a temporary directory can be made").keep();
         eprintln!("seed {seed}: data and logs of its nodes are in {}", directory.display());
-        let played = play(options, seed, &directory);
+        let played = run_round(options, seed, &directory);
         let is_broken = played.is_err();
         let found = match played {
             Ok(round) => {
@@ -182,7 +182,7 @@ impl Round {
 }
 
 /// Runs one round. Fails if a node exits unexpectedly, or fails to stop.
-fn play(options: &Options, seed: u64, directory: &Path) -> Result<Round, Failure> {
+fn run_round(options: &Options, seed: u64, directory: &Path) -> Result<Round, Failure> {
     let mut plan = Plan::draw_for_others(seed, NODES);
     add_faults(&mut plan);
     let cluster = FaultyCluster::start(&plan, binary(), directory, with_parent);
@@ -195,21 +195,22 @@ fn play(options: &Options, seed: u64, directory: &Path) -> Result<Round, Failure
     let groups: Vec<Group> = options.members.iter().map(|program| Group::start(program, &bootstrap)).collect();
 
     let stops = Arc::new(AtomicBool::new(false));
-    let told = Arc::clone(&stops);
-    let changing = thread::spawn(move || changes.run(&told));
+    let stop_flag = Arc::clone(&stops);
+    let changing = thread::spawn(move || changes.run(&stop_flag));
     let chaos = Duration::from_nanos(plan.chaos.0);
     watch.until(chaos + TIMEOUT, |cluster| cluster.elapsed() >= chaos)?;
     stops.store(true, Ordering::Release);
     let is_over = watch.until(TIMEOUT, |cluster| cluster.is_healed() && changing.is_finished())?;
     assert!(is_over, "the faults of seed {seed} do not end");
-    let topics = changing.join().expect("changes are made or not answered");
+    let topics = changing.join().expect("the admin thread does not panic");
     orders.finish();
     watch.until(REPORT_TIMEOUT, |_| senders.iter_mut().all(senders::Sender::has_ended))?;
     let accounts: Vec<SenderReports> = senders.into_iter().map(senders::Sender::account).collect();
 
     let stored = read(&bootstrap, options, &topics, directory);
-    let judged = accounts.iter().enumerate().map(|(place, account)| judge(place, account, &stored, &watch.majorities));
-    let verdicts = judged.collect();
+    let checked =
+        accounts.iter().enumerate().map(|(index, account)| evaluate(index, account, &stored, &watch.majorities));
+    let verdicts = checked.collect();
     let shared = stored.logs.iter().filter(|((topic, _), _)| topic == SHARED).map(|(_, log)| log.len()).sum();
     watch.until(TIMEOUT, |_| groups.iter().all(|group| group.unread(shared) == 0))?;
     let unread = groups.iter().map(|group| (group.name.clone(), group.unread(shared))).collect();
@@ -253,9 +254,13 @@ struct Watch {
 
 impl Watch {
     /// Injects faults until the condition holds. Returns false after the timeout.
-    fn until(&mut self, wait_max: Duration, mut is_so: impl FnMut(&FaultyCluster) -> bool) -> Result<bool, Failure> {
+    fn until(
+        &mut self,
+        wait_max: Duration,
+        mut condition: impl FnMut(&FaultyCluster) -> bool,
+    ) -> Result<bool, Failure> {
         let began = Instant::now();
-        while !is_so(&self.cluster) {
+        while !condition(&self.cluster) {
             if began.elapsed() > wait_max {
                 return Ok(false);
             }
@@ -299,7 +304,7 @@ impl Group {
 
 /// Reads all partitions, and saves their records in `directory` for debugging.
 fn read(bootstrap: &str, options: &Options, topics: &Topics, directory: &Path) -> Stored {
-    let copy = File::create(directory.join("stored")).expect("a temporary directory takes files");
+    let copy = File::create(directory.join("stored")).expect("the temporary directory is writable");
     let mut copy = BufWriter::new(copy);
     let mut client = Client::new(bootstrap, TIMEOUT);
     let mut stored = Stored { created_again: topics.created_again.clone(), ..Stored::default() };
@@ -312,7 +317,7 @@ fn read(bootstrap: &str, options: &Options, topics: &Topics, directory: &Path) -
         };
         let values = values(&mut client, topic, partition);
         for (offset, value) in values.iter().enumerate() {
-            writeln!(copy, "{topic} {partition} {offset} {value}").expect("a temporary directory takes files");
+            writeln!(copy, "{topic} {partition} {offset} {value}").expect("the temporary directory is writable");
         }
         let log = values.into_iter().map(|value| own(value).expect("only senders write")).collect();
         stored.logs.insert((topic.clone(), partition), log);

@@ -40,13 +40,15 @@ pub(super) fn start(programs: &[Program], bootstrap: &str, directory: &Path) -> 
         inputs.push(process.take_stdin());
         let lines = BufReader::new(process.take_stdout()).lines();
         let name = name.clone();
-        let copy = File::create(directory.join(format!("{name}.sent"))).expect("a temporary directory takes files");
+        let copy = File::create(directory.join(format!("{name}.sent"))).expect("the temporary directory is writable");
         let mut copy = BufWriter::new(copy);
         let reader = thread::spawn(move || {
             let mut account = SenderReports::default();
             for line in lines.map_while(Result::ok) {
-                writeln!(copy, "{line}").expect("a temporary directory takes files");
-                account.take(&line, Instant::now()).unwrap_or_else(|| panic!("{name} said what is no report: {line}"));
+                writeln!(copy, "{line}").expect("the temporary directory is writable");
+                account
+                    .take(&line, Instant::now())
+                    .unwrap_or_else(|| panic!("{name} printed a malformed report: {line}"));
             }
             account
         });
@@ -82,7 +84,7 @@ impl Sender {
     /// Kills the sender if it still runs, and returns its reports.
     pub(super) fn account(mut self) -> SenderReports {
         self.process.kill();
-        self.reader.join().expect("a sender says nothing but reports")
+        self.reader.join().expect("a sender prints only reports")
     }
 }
 
@@ -92,7 +94,7 @@ impl SenderReports {
         let mut words = line.split(' ');
         let kind = words.next()?;
         if kind == "told" {
-            self.told.entry(words.next()?.to_owned()).or_default().push((self.records.len(), now));
+            self.announced.entry(words.next()?.to_owned()).or_default().push((self.records.len(), now));
             return Some(());
         }
         let number: usize = words.next()?.parse().ok()?;
@@ -126,7 +128,7 @@ mod tests {
         for line in ["sent 5 orders 2", "delivered 9 1", "delivered 2 7", "delivered 0 1", "hello", ""] {
             assert_eq!(take(line), None, "{line}");
         }
-        assert_eq!(account.told["orders"][0].0, 0);
+        assert_eq!(account.announced["orders"][0].0, 0);
         let reports: Vec<_> = account.records.iter().map(|sent| sent.report.map(|(_, report)| report)).collect();
         assert_eq!(reports[..2], [Some(Report::Failed), Some(Report::Delivered)]);
     }

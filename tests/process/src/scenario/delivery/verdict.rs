@@ -15,7 +15,7 @@ pub(super) struct SenderReports {
     /// Record number N is at index N - 1.
     pub(super) records: Vec<Sent>,
     /// Per topic, one entry for each time the sender was told to write to it: (records sent so far, time).
-    pub(super) told: BTreeMap<String, Vec<(usize, Instant)>>,
+    pub(super) announced: BTreeMap<String, Vec<(usize, Instant)>>,
 }
 
 #[derive(Clone, Debug)]
@@ -88,21 +88,21 @@ impl Verdict {
 }
 
 /// Checks the sender at index `position`. `majorities` are the intervals in which a majority was up.
-pub(super) fn judge(
+pub(super) fn evaluate(
     position: usize,
     account: &SenderReports,
     stored: &Stored,
     majorities: &[(Instant, Instant)],
 ) -> Verdict {
     let mut verdict = Verdict { sent: account.records.len(), ..Verdict::default() };
-    let mut places: BTreeMap<usize, Vec<(&Partition, usize)>> = BTreeMap::new();
+    let mut positions: BTreeMap<usize, Vec<(&Partition, usize)>> = BTreeMap::new();
     for (partition, log) in &stored.logs {
         let mut last = 0;
         for (offset, (_, number)) in log.iter().enumerate().filter(|(_, (sender, _))| *sender == position) {
-            let copies = places.entry(*number).or_default();
+            let copies = positions.entry(*number).or_default();
             copies.push((partition, offset));
             // A duplicate is already reported, so skip its order check.
-            if copies.len() == 1 && *number < last && account.is_promised(*number, stored) {
+            if copies.len() == 1 && *number < last && account.must_be_stored(*number, stored) {
                 verdict.out_of_order += 1;
                 verdict.example(format!("{}-{}: number {number} is stored behind {last}", partition.0, partition.1));
             }
@@ -112,7 +112,7 @@ pub(super) fn judge(
     let mut partitions: BTreeMap<&Partition, Vec<&Sent>> = BTreeMap::new();
     for (number, sent) in (1..).zip(&account.records) {
         let Sent { partition: (topic, partition), report, .. } = sent;
-        let copies = places.get(&number).map_or(&[][..], Vec::as_slice);
+        let copies = positions.get(&number).map_or(&[][..], Vec::as_slice);
         match report {
             Some((_, Report::Delivered)) => verdict.delivered += 1,
             Some((_, Report::Failed)) => verdict.failed += 1,
@@ -123,13 +123,13 @@ pub(super) fn judge(
             continue;
         }
         let is_delivered = matches!(report, Some((_, Report::Delivered)));
-        let is_promised = account.is_promised(number, stored);
-        if copies.is_empty() && is_delivered && is_promised {
+        let must_be_stored = account.must_be_stored(number, stored);
+        if copies.is_empty() && is_delivered && must_be_stored {
             verdict.missing += 1;
             verdict
                 .example(format!("{topic}-{partition}: number {number} was reported as delivered and is not stored"));
         }
-        if copies.len() > 1 && is_promised {
+        if copies.len() > 1 && must_be_stored {
             verdict.twice += 1;
             let offsets: Vec<usize> = copies.iter().map(|(_, offset)| *offset).collect();
             verdict.example(format!("{topic}-{partition}: number {number} is stored at the offsets {offsets:?}"));
@@ -137,8 +137,8 @@ pub(super) fn judge(
         partitions.entry(&sent.partition).or_default().push(sent);
     }
     for (partition, records) in partitions {
-        let told = account.told.get(&partition.0).filter(|_| stored.created_again.contains(&partition.0));
-        let created: Vec<Instant> = told.into_iter().flatten().map(|(_, at)| *at).collect();
+        let announced = account.announced.get(&partition.0).filter(|_| stored.created_again.contains(&partition.0));
+        let created: Vec<Instant> = announced.into_iter().flatten().map(|(_, at)| *at).collect();
         let silence = longest_silence(&records, &created, majorities);
         verdict.has_silence(silence, format!("{}-{}", partition.0, partition.1));
     }
@@ -147,9 +147,9 @@ pub(super) fn judge(
 
 impl SenderReports {
     /// Whether a record was sent to the current incarnation of its topic.
-    fn is_promised(&self, number: usize, stored: &Stored) -> bool {
+    fn must_be_stored(&self, number: usize, stored: &Stored) -> bool {
         let Some(sent) = self.records.get(number - 1) else { return false };
-        let last = self.told.get(&sent.partition.0).and_then(|told| told.last());
+        let last = self.announced.get(&sent.partition.0).and_then(|announced| announced.last());
         !stored.created_again.contains(&sent.partition.0) || last.is_some_and(|(before, _)| number > *before)
     }
 }
@@ -218,15 +218,17 @@ mod tests {
             at: at(2 * index),
             report: report.map(|report| (at(2 * index + 1), report)),
         });
-        let account =
-            SenderReports { records: records.collect(), told: BTreeMap::from([(TOPIC.to_owned(), vec![(0, start)])]) };
+        let account = SenderReports {
+            records: records.collect(),
+            announced: BTreeMap::from([(TOPIC.to_owned(), vec![(0, start)])]),
+        };
         let log = log.iter().map(|number| (0, *number)).collect();
         Fixture { start, account, stored: Stored { logs: BTreeMap::from([(partition, log)]), ..Stored::default() } }
     }
 
     impl Fixture {
-        fn judge(&self) -> Verdict {
-            judge(0, &self.account, &self.stored, &[(self.start, self.start + Duration::from_secs(3600))])
+        fn evaluate(&self) -> Verdict {
+            evaluate(0, &self.account, &self.stored, &[(self.start, self.start + Duration::from_secs(3600))])
         }
     }
 
@@ -235,7 +237,7 @@ mod tests {
 
     #[track_caller]
     fn assert_found(fixture: &Fixture, missing: usize, twice: usize, out_of_order: usize) {
-        let verdict = fixture.judge();
+        let verdict = fixture.evaluate();
         assert_eq!(
             (verdict.missing, verdict.twice, verdict.out_of_order),
             (missing, twice, out_of_order),
@@ -256,7 +258,7 @@ mod tests {
         assert_found(&fixture(&[FAILED, DELIVERED], &[2]), 0, 0, 0);
         assert_found(&fixture(&[FAILED, DELIVERED], &[1, 2]), 0, 0, 0);
         assert_found(&fixture(&[FAILED, DELIVERED], &[1, 2, 1]), 0, 1, 0);
-        let verdict = fixture(&[None, DELIVERED], &[2]).judge();
+        let verdict = fixture(&[None, DELIVERED], &[2]).evaluate();
         assert_eq!((verdict.unreported, verdict.missing), (1, 0));
     }
 
@@ -265,7 +267,7 @@ mod tests {
         let mut fixture = fixture(&[DELIVERED; 4], &[4]);
         assert_found(&fixture, 3, 0, 0);
         fixture.stored.created_again.insert(TOPIC.to_owned());
-        fixture.account.told.get_mut(TOPIC).unwrap().push((2, fixture.start));
+        fixture.account.announced.get_mut(TOPIC).unwrap().push((2, fixture.start));
         assert_found(&fixture, 1, 0, 0);
         // Records in flight during the deletion have no guarantee, but later records do.
         let log = [2, 1, 2, 4, 3, 4].map(|number| (0, number));
@@ -276,12 +278,12 @@ mod tests {
     #[test]
     fn silence_is_counted_while_records_wait_and_a_majority_is_up() {
         let mut fixture = fixture(&[DELIVERED; 10], &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
-        assert_eq!(fixture.judge().silence, Duration::from_millis(500));
+        assert_eq!(fixture.evaluate().silence, Duration::from_millis(500));
         let after = |seconds| fixture.start + Duration::from_secs(seconds);
         let (late, majorities) = (after(9), [(after(0), after(4)), (after(6), after(9))]);
         // Everything from the third record on waits until the end.
         fixture.account.records[2..].iter_mut().for_each(|record| record.report = Some((late, Report::Delivered)));
-        assert_eq!(fixture.judge().silence, Duration::from_secs(7));
-        assert_eq!(judge(0, &fixture.account, &fixture.stored, &majorities).silence, Duration::from_secs(3));
+        assert_eq!(fixture.evaluate().silence, Duration::from_secs(7));
+        assert_eq!(evaluate(0, &fixture.account, &fixture.stored, &majorities).silence, Duration::from_secs(3));
     }
 }

@@ -2,7 +2,7 @@
 
 use kauri_client::{ErrorCode, ErrorKind, NewTopic, Result};
 
-use super::{next, shows, with_topic};
+use super::{await_value, next, with_topic};
 
 const TOPIC: &str = "administered";
 
@@ -20,28 +20,28 @@ pub(super) async fn topics(bootstrap: &str) -> Result<()> {
     }
 
     let is_listed = async || Ok(admin.list_topics().await?.iter().any(|name| name == TOPIC));
-    shows(true, is_listed).await;
+    await_value(true, is_listed).await;
     let replicas = async || {
         let partitions = admin.describe_topic(TOPIC).await?.partitions;
         Ok(partitions.values().map(|partition| partition.replicas.len()).collect::<Vec<_>>())
     };
-    shows(vec![3, 3], replicas).await;
+    await_value(vec![3, 3], replicas).await;
     client.send(TOPIC, "first").partition(1).await?;
     admin.grow_topic(TOPIC, 3).await?;
     client.send(TOPIC, "second").partition(2).await?;
-    shows(vec![0..0, 0..1, 0..1], async || Ok(admin.offsets(TOPIC).await?.into_values().collect())).await;
+    await_value(vec![0..0, 0..1, 0..1], async || Ok(admin.offsets(TOPIC).await?.into_values().collect())).await;
 
     let retention = async || {
-        let entry = admin.topic_config(TOPIC).await?.remove("retention.ms").expect("every topic has it");
+        let entry = admin.topic_config(TOPIC).await?.remove("retention.ms").expect("every topic has this key");
         Ok((entry.value.map(|value| value.to_string()), entry.is_default))
     };
     admin.set_topic_config(TOPIC, "retention.ms", Some("3600000")).await?;
-    shows((Some("3600000".to_owned()), false), retention).await;
+    await_value((Some("3600000".to_owned()), false), retention).await;
     admin.set_topic_config(TOPIC, "retention.ms", None).await?;
-    shows(true, async || Ok(retention().await?.1)).await;
+    await_value(true, async || Ok(retention().await?.1)).await;
 
     admin.delete_topic(TOPIC).await?;
-    shows(false, is_listed).await;
+    await_value(false, is_listed).await;
     assert_eq!(admin.delete_topic("never-created").await.expect_err("it is missing").kind(), ErrorKind::NotFound);
     // The producer still holds the deleted topic's id and sequence numbers.
     admin.create_topic(NewTopic::new(TOPIC).partitions(2)).await?;

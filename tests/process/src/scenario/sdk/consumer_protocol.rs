@@ -9,9 +9,9 @@ use kauri_client::{
 use tokio::time::timeout;
 
 use super::{
-    STEP_TIMEOUT,
+    STEP_TIMEOUT, await_value,
     groups::{PARTITIONS, share},
-    next, shows, texts, with_topic,
+    next, texts, with_topic,
 };
 
 fn subscribe(client: &Client, name: &str) -> Subscribe {
@@ -35,7 +35,7 @@ pub(super) async fn migration(bootstrap: &str) -> Result<()> {
     share(&client, NAME, &mut members, "classic").await?;
     members.push(subscribe(&client, NAME).server_assignor("range").await?);
     share(&client, NAME, &mut members, "mixed").await?;
-    shows((GroupType::Consumer, 1), kinds).await;
+    await_value((GroupType::Consumer, 1), kinds).await;
 
     members.remove(0).close().await?;
     members.push(subscribe(&client, NAME).server_assignor("range").await?);
@@ -43,7 +43,7 @@ pub(super) async fn migration(bootstrap: &str) -> Result<()> {
     let group = admin.describe_group(NAME).await?;
     assert_eq!((group.assignor.as_str(), group.members.len()), ("range", 2));
     for member in &members {
-        let described = group.members.iter().find(|it| it.id == member.membership().expect("it has partitions").0);
+        let described = group.members.iter().find(|it| it.id == member.membership().expect("the member has joined").0);
         let described = described.expect("the group has the member");
         assert_eq!(described.assignment, BTreeSet::from_iter(member.assignment()));
         assert_eq!(described.target_assignment.as_ref(), Some(&described.assignment));
@@ -56,7 +56,7 @@ pub(super) async fn migration(bootstrap: &str) -> Result<()> {
     share(&client, NAME, &mut members, "mixed again").await?;
     members.remove(0).close().await?;
     share(&client, NAME, &mut members, "classic again").await?;
-    shows((GroupType::Classic, 1), kinds).await;
+    await_value((GroupType::Classic, 1), kinds).await;
     client.close().await
 }
 
@@ -109,7 +109,7 @@ pub(super) async fn transactions(bootstrap: &str) -> Result<()> {
     let mut transactions = client.transactions(NAME).await?;
     let other = client.subscribe("reread-other").group(NAME).protocol(GroupProtocol::Consumer);
     let _first = other.clone().await?;
-    shows(1, async || Ok(client.admin().describe_group(NAME).await?.members.len())).await;
+    await_value(1, async || Ok(client.admin().describe_group(NAME).await?.members.len())).await;
     let eager = client.subscribe(NAME).group(NAME).transactional().group_config(|config| {
         (config.assignors, config.heartbeat_interval) = (vec![Assignor::Range], Duration::from_millis(100));
     });

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use kauri_client::{Client, ErrorCode, ErrorKind, Result, Subscription, group::Assignor};
 use tokio::time::timeout;
 
-use super::{STEP_TIMEOUT, next, shows, texts, with_topic};
+use super::{STEP_TIMEOUT, await_value, next, texts, with_topic};
 
 pub(super) const PARTITIONS: i32 = 4;
 
@@ -40,7 +40,7 @@ pub(super) async fn commits(bootstrap: &str) -> Result<()> {
     assert_eq!(committed().await?, Some(8));
 
     admin.delete_group(NAME).await?;
-    shows(None, committed).await;
+    await_value(None, committed).await;
     assert_eq!(admin.describe_group(NAME).await.expect_err("it is deleted").kind(), ErrorKind::NotFound);
     client.close().await
 }

@@ -123,7 +123,7 @@ async fn texts(records: &mut Subscription, count: usize) -> Result<Vec<String>> 
 }
 
 /// Polls `describe` until it returns `expected`.
-async fn shows<T: Debug + PartialEq>(expected: T, describe: impl AsyncFn() -> Result<T>) {
+async fn await_value<T: Debug + PartialEq>(expected: T, describe: impl AsyncFn() -> Result<T>) {
     let began = Instant::now();
     loop {
         let found = describe().await;

@@ -11,7 +11,7 @@ use kauri_client::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::{STEP_TIMEOUT, shows, with_topic};
+use super::{STEP_TIMEOUT, await_value, with_topic};
 
 /// Creates a topic, and a group of the same name that starts at its first record.
 async fn with_queue(bootstrap: &str, name: &str, partitions: i32, lock_ms: &str) -> Result<Client> {
@@ -20,7 +20,7 @@ async fn with_queue(bootstrap: &str, name: &str, partitions: i32, lock_ms: &str)
     let (start, lock) = ("share.auto.offset.reset", "share.record.lock.duration.ms");
     client.admin().alter_configs(group.clone(), [(start, Some("earliest")), (lock, Some(lock_ms))]).await?;
     let value = async || Ok(client.admin().describe_configs(group.clone()).await?[lock].value.clone());
-    shows(Some(lock_ms.into()), value).await;
+    await_value(Some(lock_ms.into()), value).await;
     Ok(client)
 }
 
@@ -75,16 +75,16 @@ pub(super) async fn acknowledgements(bootstrap: &str) -> Result<()> {
     client.send(NAME, "d").await?;
     expect(&mut jobs, "d", 1).await?.accept();
     jobs.close().await?;
-    shows(Some(0), async || lag(&client, NAME).await).await;
+    await_value(Some(0), async || lag(&client, NAME).await).await;
 
     admin.set_share_group_offsets(NAME, [(NAME, 0, 1)]).await?;
     let start = async || Ok(admin.share_group_offsets(NAME).await?.values().map(|it| it.start).collect());
-    shows(vec![Some(1)], start).await;
+    await_value(vec![Some(1)], start).await;
     let mut jobs = client.queue(NAME, NAME).await?;
     expect(&mut jobs, "b", 1).await?.accept().await?;
     jobs.close().await?;
     admin.delete_share_group_offsets(NAME, [NAME]).await?;
-    shows(None::<ShareOffset>, async || Ok(admin.share_group_offsets(NAME).await?.into_values().next())).await;
+    await_value(None::<ShareOffset>, async || Ok(admin.share_group_offsets(NAME).await?.into_values().next())).await;
     admin.delete_group(NAME).await?;
     assert_eq!(admin.describe_group(NAME).await.expect_err("it is deleted").kind(), ErrorKind::NotFound);
     client.close().await
@@ -155,13 +155,13 @@ pub(super) async fn workers(bootstrap: &str) -> Result<()> {
     client.send_all(NAME, (0..JOBS).map(job)).await?;
     let mut seen = BTreeSet::new();
     while seen.len() < JOBS {
-        let value = timeout(STEP_TIMEOUT, results.recv()).await.expect("a job comes").expect("it has a sender");
+        let value = timeout(STEP_TIMEOUT, results.recv()).await.expect("a job comes").expect("the channel is open");
         assert!(seen.insert(value.clone()), "job {value} came twice");
     }
-    shows(Some(0), async || lag(&client, NAME).await).await;
+    await_value(Some(0), async || lag(&client, NAME).await).await;
     client.close().await?;
     for worker in workers {
-        worker.await.expect("it does not panic")?;
+        worker.await.expect("a worker does not panic")?;
     }
     assert_eq!(client.metrics().acknowledgements_confirmed, JOBS as u64);
     Ok(())

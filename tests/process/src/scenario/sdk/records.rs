@@ -13,7 +13,7 @@ const AT_ONCE: Duration = Duration::from_secs(10);
 
 /// A recent timestamp, because brokers delete old records and reject future ones.
 fn a_minute_ago() -> i64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).expect("it is after 1970").as_millis() as i64 - 60_000
+    SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is after 1970").as_millis() as i64 - 60_000
 }
 
 pub(super) async fn fields(bootstrap: &str) -> Result<()> {

@@ -15,7 +15,7 @@ use std::{
 use kauri_client::{Client, NewTopic, Result};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{Brokers, next, shows, with_topic};
+use super::{Brokers, await_value, next, with_topic};
 
 const TOPIC: &str = "numbers";
 const PARTITIONS: u64 = 3;
@@ -45,12 +45,12 @@ pub(super) async fn run(brokers: &mut impl Brokers) -> Result<()> {
     };
 
     make_progress().await;
-    let victim = client.admin().describe_topic(TOPIC).await?.partitions[&0].leader.expect("it takes records");
+    let victim = client.admin().describe_topic(TOPIC).await?.partitions[&0].leader.expect("the partition has a leader");
     brokers.kill(victim);
     make_progress().await;
     brokers.restart(victim);
     let in_sync = async || Ok(client.admin().describe_topic(TOPIC).await?.partitions[&0].in_sync.contains(&victim));
-    shows(true, in_sync).await;
+    await_value(true, in_sync).await;
     make_progress().await;
     stops.store(true, Relaxed);
     tasks.join_all().await.into_iter().collect::<Result<()>>()?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use kauri_client::{ErrorKind, Result, Start};
 use tokio::time::timeout;
 
-use super::{next, shows, texts, with_topic};
+use super::{await_value, next, texts, with_topic};
 
 pub(super) async fn isolation(bootstrap: &str) -> Result<()> {
     const NAME: &str = "isolation";
@@ -75,7 +75,7 @@ pub(super) async fn offsets(bootstrap: &str) -> Result<()> {
         if commits { transaction.commit().await? } else { transaction.abort().await? }
     }
     assert_eq!(texts(&mut client.subscribe("copies").await?, 2).await?, ["a", "b"]);
-    shows(vec![2], async || Ok(client.admin().group_offsets(NAME).await?.into_values().collect())).await;
+    await_value(vec![2], async || Ok(client.admin().group_offsets(NAME).await?.into_values().collect())).await;
     client.close().await
 }
 
@@ -85,7 +85,7 @@ pub(super) async fn aborts(bootstrap: &str) -> Result<()> {
     client.admin().create_topic("aborts-out").await?;
     let mut transactions = client.transactions(NAME).await?;
     let mut records = client.subscribe(NAME).group(NAME).start(Start::Latest).transactional().await?;
-    shows(Some(0), async || Ok(records.position(NAME, 0))).await;
+    await_value(Some(0), async || Ok(records.position(NAME, 0))).await;
     client.send(NAME, "a").await?;
     let record = next(&mut records).await?;
     transactions.begin_with(&records).await?.abort().await?;
@@ -93,7 +93,7 @@ pub(super) async fn aborts(bootstrap: &str) -> Result<()> {
     let mut repeated = transactions.begin_with(&records).await?;
     repeated.send("aborts-out", record.bytes()).await?;
     assert_eq!(repeated.commit().await.map_err(|error| error.kind()), Err(ErrorKind::Config));
-    assert_eq!(next(&mut records).await?, record, "it comes again although nothing is committed");
+    assert_eq!(next(&mut records).await?, record, "the record is redelivered without a committed offset");
 
     let mut transaction = transactions.begin_with(&records).await?;
     transaction.send("no such name", "a").await?;
