@@ -19,7 +19,7 @@ use super::{RealError, clock::Clock, names::Names};
 use crate::{
     history::{History, SearchTarget},
     plan::Plan,
-    workload::{Workload, trimmer::Dated},
+    workload::{Workload, retention::Dated},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -115,7 +115,7 @@ fn resolve(address: &str) -> io::Result<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::keeper::KeeperPlan;
+    use crate::workload::topic_lifecycle::KeeperPlan;
 
     #[test]
     fn adapting_a_plan_removes_clients_that_need_kauri() {

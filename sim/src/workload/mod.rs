@@ -4,15 +4,15 @@
 //! Some run the same SDK state machines as applications; others speak the protocol directly. All record their
 //! operations in the history. Invariant: no client inspects a node's internal state.
 
+pub mod access_control;
 mod admin;
-pub mod auditor;
-pub mod committer;
-pub mod configurer;
+pub mod compaction;
+pub mod config_changes;
 pub mod consumer;
 pub mod hostile;
-pub mod keeper;
 pub mod member;
 pub mod mirror;
+pub mod offset_commits;
 mod operator;
 mod partitions;
 pub mod pipelined;
@@ -22,11 +22,11 @@ pub mod producer;
 pub mod queue;
 mod racks;
 mod registry;
+pub mod retention;
 pub mod sdk;
 pub mod subscriber;
-pub mod transactor;
-pub mod trimmer;
-pub mod updater;
+pub mod topic_lifecycle;
+pub mod transactions;
 
 pub use self::registry::Workload;
 pub(crate) use self::registry::{ClientPlan, Tuning, WorkloadKind};

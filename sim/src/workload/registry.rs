@@ -150,29 +150,29 @@ workloads! {
     /// Clients that send ListOffsets requests for the latest offset and by timestamp.
     probes: probe::ProbePlan,
     /// Clients that create, use and delete topics of their own.
-    keepers: keeper::KeeperPlan,
+    keepers: topic_lifecycle::KeeperPlan,
     /// Clients that delete the oldest records of their own topics.
-    trimmers: trimmer::TrimmerPlan,
+    trimmers: retention::TrimmerPlan,
     /// Clients that update keys in their own compacted topics.
-    updaters: updater::UpdaterPlan,
+    updaters: compaction::UpdaterPlan,
     /// Consumer group members that commit offsets. Each kind of client forms its own group.
     members: member::MemberPlan,
     /// Clients that commit offsets to their own consumer groups without joining them.
-    committers: committer::CommitterPlan,
+    committers: offset_commits::CommitterPlan,
     /// Producers that interpret responses like real client libraries, and whose topics change while they write.
     pipelined: pipelined::PipelinedPlan,
     /// Clients that write to topics of their own in transactions, and read them as read_committed consumers.
-    transactors: transactor::TransactorPlan,
+    transactors: transactions::TransactorPlan,
     /// Clients that break the protocol.
     hostiles: hostile::HostilePlan,
     /// The client that changes users, ACLs and quotas, and checks that nodes enforce them.
-    auditors: auditor::AuditorPlan,
+    auditors: access_control::AuditorPlan,
     /// Members of one consumer group, which change between the classic protocol and that of KIP-848.
     subscribers: subscriber::SubscriberPlan,
     /// Share groups, each with a topic, a producer and several members.
     queues: queue::QueuePlan,
     /// The client that changes configurations, and sends administrative requests that must be refused.
-    configurers: configurer::ConfigurerPlan,
+    configurers: config_changes::ConfigurerPlan,
     /// Topics with their producers, which are mirrored or backed up within the cluster.
     mirrors: mirror::MirrorPlan,
 }
