@@ -1,6 +1,6 @@
 //! Nodes enforce exactly the users, ACLs, sessions and quotas that are in force.
 //!
-//! The auditor client checks each response against its model of these rules. This check reports the first mismatch.
+//! The `access_control` workload checks each response against its model. This check reports the first mismatch.
 
 use super::Log;
 use crate::{failure::Failure, history::History};

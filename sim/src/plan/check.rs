@@ -235,10 +235,14 @@ mod tests {
     fn clients_and_sectors_that_do_not_fit_are_refused() {
         let text = include_str!("../../scenarios/bridge.plan");
         for (setting, lines, error) in [
-            ("", "keeper pause=1s\nat 9s disaster left=0", "keeper 0: its checks do not hold"),
-            ("offsets_expire=8s", "transactor client=sdk pause=1s", "transactor 0: it relies on"),
-            ("", "auditor pause=1s", "auditor 0: a plan may have one"),
-            ("security=true", "auditor pause=1s\nauditor pause=1s", "auditor 0: a plan may have one"),
+            ("", "topic_lifecycle pause=1s\nat 9s disaster left=0", "topic_lifecycle 0: its checks do not hold"),
+            ("offsets_expire=8s", "transactions client=sdk pause=1s", "transactions 0: it relies on"),
+            ("", "access_control pause=1s", "access_control 0: a plan may have one"),
+            (
+                "security=true",
+                "access_control pause=1s\naccess_control pause=1s",
+                "access_control 0: a plan may have one",
+            ),
         ] {
             let text = text.replace("\nconfiguration ", &format!("\n{lines}\nconfiguration {setting} "));
             let said = text.parse::<Plan>().expect_err(lines).to_string();
@@ -249,7 +253,7 @@ mod tests {
 
     #[test]
     fn reserved_and_colliding_topic_names_are_refused() {
-        for taken in ["__consumer_offsets", "keeper-0-1", "trimmer-0", "topic_0", "topic.0"] {
+        for taken in ["__consumer_offsets", "topic_lifecycle-0-1", "retention-0", "topic_0", "topic.0"] {
             let mut plan = Plan::draw(1);
             plan.workload.topics[0].name = "topic_0".to_owned();
             plan.workload.topics[1].name = taken.to_owned();

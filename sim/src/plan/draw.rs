@@ -109,9 +109,9 @@ impl Plan {
         let shared = &mut Rng::new(seed, "plan late workload", 0, 0);
         plan.workload.draw(seed, shared, |kind| !kind.drawn_before_faults);
         // Real nodes run without security.
-        plan.workload.auditors.clear();
+        plan.workload.access_control.clear();
         // The cluster may be shared, so leave its configuration alone.
-        plan.workload.configurers.clear();
+        plan.workload.config_changes.clear();
         // Their checks rely on the simulator's settings for compaction.
         plan.workload.mirrors.clear();
         // Real runs are few, so give each a consumer group, borrowed from another seed if necessary. Search in steps of
@@ -548,7 +548,7 @@ mod tests {
         let leaping = (0..200).map(Plan::draw).filter(|plan| plan.agreed_time().may_leap(OFFSETS_RETENTION));
         let leaping: Vec<Workload> = leaping.map(|plan| plan.workload).collect();
         assert!(leaping.len() > 10);
-        assert!(leaping.iter().all(|workload| workload.members.is_empty() && workload.committers.is_empty()));
+        assert!(leaping.iter().all(|workload| workload.members.is_empty() && workload.offset_commits.is_empty()));
         let with_groups = (0..200).map(Plan::draw).filter(|plan| !plan.workload.members.is_empty());
         assert!(with_groups.count() > 60, "many seeds have a group");
     }
@@ -575,9 +575,9 @@ mod tests {
         assert_eq!(share(|clients| clients.members.len() > 1), plans.len());
         assert!(share(|clients| clients.members.iter().any(|member| member.client == ClientKind::Sdk)) > 10);
         assert!(share(|clients| clients.members.iter().any(|member| member.client == ClientKind::Plain)) > 10);
-        assert!(share(|clients| !clients.committers.is_empty()) > 30);
-        assert!(share(|clients| !clients.updaters.is_empty()) > 30);
-        assert!(share(|clients| !clients.trimmers.is_empty()) > 30);
+        assert!(share(|clients| !clients.offset_commits.is_empty()) > 30);
+        assert!(share(|clients| !clients.compaction.is_empty()) > 30);
+        assert!(share(|clients| !clients.retention.is_empty()) > 30);
         assert!(share(|clients| !clients.hostiles.is_empty()) > 30);
     }
 

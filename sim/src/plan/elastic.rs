@@ -312,8 +312,17 @@ impl Plan {
             return;
         }
         let mean = Span::seconds(*rng.pick(&[2, 4, 10]));
-        let topics =
-            ["", "", "topic-", "topic-", GROUPS_TOPIC, TRANSACTIONS_TOPIC, "trimmer-", "updater-", "transactor-"];
+        let topics = [
+            "",
+            "",
+            "topic-",
+            "topic-",
+            GROUPS_TOPIC,
+            TRANSACTIONS_TOPIC,
+            "retention-",
+            "compaction-",
+            "transactions-",
+        ];
         let mut at = QUIET_START + rng.exponential(mean);
         while at < CHAOS - LAST_OPERATION {
             let of = PartitionChoice { topic: (*rng.pick(&topics)).to_owned(), number: rng.index(32) };

@@ -53,21 +53,21 @@ impl ExternalCluster {
         for topic in &mut plan.workload.topics {
             topic.name += suffix;
         }
-        let Workload { keepers, trimmers, hostiles, configurers, mirrors, .. } = &mut plan.workload;
+        let Workload { topic_lifecycle, retention, hostiles, config_changes, mirrors, .. } = &mut plan.workload;
         // Kafka checks retention only every five minutes, which is longer than a run.
-        trimmers.iter_mut().for_each(|trimmer| trimmer.dated = Dated::Never);
+        retention.iter_mut().for_each(|line| line.dated = Dated::Never);
         let mut left_out = Vec::new();
         // These clients require every broker to know a topic once CreateTopics returns. Kafka does not guarantee that.
-        if !std::mem::take(keepers).is_empty() {
-            left_out.push("keeper");
+        if !std::mem::take(topic_lifecycle).is_empty() {
+            left_out.push("topic_lifecycle");
         }
         // Never send hostile traffic to an external cluster.
         if !std::mem::take(hostiles).is_empty() {
             left_out.push("hostile");
         }
         // Nor change its configuration.
-        if !std::mem::take(configurers).is_empty() {
-            left_out.push("configurer");
+        if !std::mem::take(config_changes).is_empty() {
+            left_out.push("config_changes");
         }
         // Only Kauri has mirror topics.
         if !std::mem::take(mirrors).is_empty() {
@@ -115,18 +115,18 @@ fn resolve(address: &str) -> io::Result<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::topic_lifecycle::KeeperPlan;
+    use crate::workload::topic_lifecycle::TopicLifecyclePlan;
 
     #[test]
     fn adapting_a_plan_removes_clients_that_need_kauri() {
         let address = (("localhost".to_owned(), 9092), ([127, 0, 0, 1], 9092).into());
         let cluster = ExternalCluster { names: Names::new(vec![address; 3]) };
         let mut plan = Plan::draw_real(0, Some(3));
-        plan.workload.keepers = vec![KeeperPlan { pause: plan.workload.producers[0].pause }];
+        plan.workload.topic_lifecycle = vec![TopicLifecyclePlan { pause: plan.workload.producers[0].pause }];
         plan.workload.hostiles.clear();
         let topics = plan.workload.topics.clone();
-        assert_eq!(cluster.adapt(&mut plan, "-7").unwrap(), ["keeper"]);
-        assert!(plan.workload.keepers.is_empty());
+        assert_eq!(cluster.adapt(&mut plan, "-7").unwrap(), ["topic_lifecycle"]);
+        assert!(plan.workload.topic_lifecycle.is_empty());
         assert_eq!(plan.workload.topics[0].name, format!("{}-7", topics[0].name));
         assert_eq!(cluster.adapt(&mut plan, "-8").unwrap(), Vec::<&str>::new());
     }

@@ -116,9 +116,9 @@ pub fn run(plan: &Plan, target: &Target, tell: ProgressCallback<'_>) -> Result<R
             (cluster.names, Nemesis::new(&plan, clock, Arc::clone(&network), None))
         }
     };
-    // Remove the auditors: they need to log in, and real runs have security off.
-    if !std::mem::take(&mut plan.workload.auditors).is_empty() {
-        left_out.push("auditor");
+    // This workload needs to log in, and real runs have security off.
+    if !std::mem::take(&mut plan.workload.access_control).is_empty() {
+        left_out.push("access_control");
     }
     trust_clocks(&mut plan);
     let clients = workload::clients_with_names(&plan, &suffix);

@@ -49,7 +49,7 @@ const DELETED_RETENTION: Duration = Duration::from_secs(86_400);
 type Value = Option<u64>;
 
 plan_line! {
-    pub struct UpdaterPlan {
+    pub struct CompactionPlan {
         /// The mean pause between requests.
         pub pause: Span [PAUSES],
         pub keys: u64 [1..=255],
@@ -59,25 +59,25 @@ plan_line! {
     }
 }
 
-impl ClientPlan for UpdaterPlan {
+impl ClientPlan for CompactionPlan {
     fn kind() -> WorkloadKind {
-        WorkloadKind { owns_topics: true, ..WorkloadKind::named("updater") }
+        WorkloadKind { owns_topics: true, ..WorkloadKind::named("compaction") }
     }
 
     /// Half of all seeds have a compacted topic.
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
         let mut rng = Rng::new(seed, "plan updaters", 0, 0);
-        let updaters = (0..rng.below(2)).map(|_| Self {
+        let lines = (0..rng.below(2)).map(|_| Self {
             pause: *rng.pick(&[Span::milliseconds(10), Span::milliseconds(50)]),
             keys: *rng.pick(&[2, 10, 60]),
             value_bytes: *rng.pick(&[8, 500, 8_000]),
             remembers_deleted: rng.coin(),
         });
-        updaters.collect()
+        lines.collect()
     }
 
     fn tune(plan: &mut Plan, tuning: Tuning) {
-        tuning.slow_down(plan.workload.updaters.iter_mut().map(|line| &mut line.pause));
+        tuning.slow_down(plan.workload.compaction.iter_mut().map(|line| &mut line.pause));
     }
 
     fn load(&self) -> Option<(Span, u64)> {
@@ -85,7 +85,7 @@ impl ClientPlan for UpdaterPlan {
     }
 
     fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
-        Box::new(SequentialDriver::new(Updater::new(plan, number, self, suffix), self.pause))
+        Box::new(SequentialDriver::new(CompactionClient::new(plan, number, self, suffix), self.pause))
     }
 }
 
@@ -108,7 +108,7 @@ struct Scan {
     seen: BTreeMap<u8, (i64, Value)>,
 }
 
-struct Updater {
+struct CompactionClient {
     kafka: Kafka<Step>,
     racks: Racks,
     keys: u64,
@@ -141,17 +141,17 @@ struct Updater {
     last_error: Option<ErrorCode>,
 }
 
-impl Updater {
-    fn new(plan: &Plan, number: usize, updater: &UpdaterPlan, suffix: &str) -> Self {
-        let mut rng = Rng::new(plan.seed, "updater", number, 0);
+impl CompactionClient {
+    fn new(plan: &Plan, number: usize, updater: &CompactionPlan, suffix: &str) -> Self {
+        let mut rng = Rng::new(plan.seed, "compaction", number, 0);
         let create_version = version(&mut rng, CreateTopicsRequest::API);
         // Before version 4, a Metadata request cannot disable automatic topic creation.
         let metadata_version = version(&mut rng, MetadataRequest::API).max(4);
         let produce_version = version(&mut rng, ProduceRequest::API).min(PRODUCE_BY_NAME);
         let fetch_version = version(&mut rng, FetchRequest::API);
         Self {
-            kafka: Kafka::new(format!("updater-{number}{suffix}"), plan, rng),
-            racks: Racks::new(plan, "updater", number),
+            kafka: Kafka::new(format!("compaction-{number}{suffix}"), plan, rng),
+            racks: Racks::new(plan, "compaction", number),
             keys: updater.keys,
             value_bytes: usize::try_from(updater.value_bytes).expect("small"),
             // With fewer replicas, one lost disk could lose the topic.
@@ -330,7 +330,7 @@ fn decode(record: &Record, value_bytes: usize) -> Option<(u8, Value)> {
     (*value == encode(number, record.timestamp, value_bytes)).then_some((key, Some(number)))
 }
 
-impl SequentialClient for Updater {
+impl SequentialClient for CompactionClient {
     type Step = Step;
     const RETRY: Span = Span::milliseconds(200);
 
@@ -343,7 +343,7 @@ impl SequentialClient for Updater {
     }
 
     fn ask(&mut self, now: Instant) -> Step {
-        fn ask<M: RequestMessage>(updater: &mut Updater, now: Instant, request: &M, version: i16, step: Step) {
+        fn ask<M: RequestMessage>(updater: &mut CompactionClient, now: Instant, request: &M, version: i16, step: Step) {
             let node = updater.leader.unwrap_or_else(|| updater.kafka.any_node());
             updater.kafka.request(now, node, request, version, step);
         }

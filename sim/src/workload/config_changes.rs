@@ -47,18 +47,18 @@ use crate::{
 };
 
 plan_line! {
-    pub struct ConfigurerPlan {
+    pub struct ConfigChangesPlan {
         /// The mean pause between requests.
         pub pause: Span [PAUSES],
     }
 }
 
-impl ClientPlan for ConfigurerPlan {
+impl ClientPlan for ConfigChangesPlan {
     fn kind() -> WorkloadKind {
-        WorkloadKind::named("configurer")
+        WorkloadKind::named("config_changes")
     }
 
-    /// Half of all seeds have a configurer.
+    /// Half of all seeds have this client.
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
         let mut rng = Rng::new(seed, "plan configurers", 0, 0);
         (0..rng.below(2)).map(|_| Self { pause: Span::milliseconds(*rng.pick(&[300, 1_000])) }).collect()
@@ -69,18 +69,20 @@ impl ClientPlan for ConfigurerPlan {
     }
 
     fn check(&self, plan: &Plan) -> Result<(), String> {
-        if plan.workload.configurers.len() > 1 {
-            Err("two configurers undo each other's work".to_owned())
+        if plan.workload.config_changes.len() > 1 {
+            Err("two such clients undo each other's work".to_owned())
         } else {
             Ok(())
         }
     }
 
     fn client(&self, plan: &Plan, number: usize, _: &str) -> Box<dyn Client> {
-        let mut kafka = Kafka::new(format!("configurer-{number}"), plan, Rng::new(plan.seed, "configurer", number, 0));
+        let mut kafka =
+            Kafka::new(format!("config_changes-{number}"), plan, Rng::new(plan.seed, "config_changes", number, 0));
         let (node, story) = (kafka.any_node(), kafka.rng.index(STORIES.len()));
         let topic = Str::from(plan.workload.topics[0].name.clone());
-        let client = Configurer { kafka, topic, node, story, step: 0, is_last: false, is_done: false, error: OK };
+        let client =
+            ConfigChangesClient { kafka, topic, node, story, step: 0, is_last: false, is_done: false, error: OK };
         Box::new(SequentialDriver::new(client, self.pause))
     }
 }
@@ -165,7 +167,7 @@ const STORIES: &[&[Step]] = &[
     &[Reassign(0, &[], InvalidReplicaAssignment), Reassign(9_999, &[1], UnknownTopicOrPartition)],
 ];
 
-struct Configurer {
+struct ConfigChangesClient {
     kafka: Kafka<Step>,
     topic: Str,
     node: usize,
@@ -177,7 +179,7 @@ struct Configurer {
     error: ErrorCode,
 }
 
-impl Configurer {
+impl ConfigChangesClient {
     fn resource(&self, resource: Resource) -> (i8, Str) {
         match resource {
             Topic => (2, self.topic.clone()),
@@ -196,7 +198,7 @@ impl Configurer {
     }
 }
 
-impl SequentialClient for Configurer {
+impl SequentialClient for ConfigChangesClient {
     type Step = Step;
     const RETRY: Span = Span::milliseconds(100);
 

@@ -41,18 +41,18 @@ use crate::{
 const NONE: i64 = -1;
 
 plan_line! {
-    pub struct CommitterPlan {
+    pub struct OffsetCommitsPlan {
         /// The mean pause between requests.
         pub pause: Span [PAUSES],
     }
 }
 
-impl ClientPlan for CommitterPlan {
+impl ClientPlan for OffsetCommitsPlan {
     fn kind() -> WorkloadKind {
-        WorkloadKind::named("committer")
+        WorkloadKind::named("offset_commits")
     }
 
-    /// Half of all seeds have a committer.
+    /// Half of all seeds have this client.
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
         let mut rng = Rng::new(seed, "plan committers", 0, 0);
         let pauses = [Span::milliseconds(50), Span::milliseconds(200)];
@@ -62,9 +62,9 @@ impl ClientPlan for CommitterPlan {
     fn tune(plan: &mut Plan, tuning: Tuning) {
         // Drop these clients if a clock jump may legitimately expire their offsets.
         if plan.agreed_time().may_leap(OFFSETS_RETENTION) {
-            plan.workload.committers.clear();
+            plan.workload.offset_commits.clear();
         }
-        tuning.slow_down(plan.workload.committers.iter_mut().map(|line| &mut line.pause));
+        tuning.slow_down(plan.workload.offset_commits.iter_mut().map(|line| &mut line.pause));
     }
 
     fn load(&self) -> Option<(Span, u64)> {
@@ -76,7 +76,7 @@ impl ClientPlan for CommitterPlan {
     }
 
     fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
-        Box::new(SequentialDriver::new(Committer::new(plan, number, suffix), self.pause))
+        Box::new(SequentialDriver::new(OffsetCommitsClient::new(plan, number, suffix), self.pause))
     }
 }
 
@@ -87,7 +87,7 @@ enum Step {
     Ask { node: usize },
 }
 
-struct Committer {
+struct OffsetCommitsClient {
     kafka: Kafka<Step>,
     find_version: i16,
     commit_version: i16,
@@ -106,14 +106,14 @@ struct Committer {
     last_error: Option<ErrorCode>,
 }
 
-impl Committer {
+impl OffsetCommitsClient {
     fn new(plan: &Plan, number: usize, suffix: &str) -> Self {
-        let mut rng = Rng::new(plan.seed, "committer", number, 0);
+        let mut rng = Rng::new(plan.seed, "offset_commits", number, 0);
         let find_version = version(&mut rng, FindCoordinatorRequest::API);
         let commit_version = version(&mut rng, OffsetCommitRequest::API);
         let fetch_version = version(&mut rng, OffsetFetchRequest::API);
         Self {
-            kafka: Kafka::new(format!("committer-{number}{suffix}"), plan, rng),
+            kafka: Kafka::new(format!("offset_commits-{number}{suffix}"), plan, rng),
             find_version,
             commit_version,
             fetch_version,
@@ -174,7 +174,7 @@ impl Committer {
     }
 }
 
-impl SequentialClient for Committer {
+impl SequentialClient for OffsetCommitsClient {
     type Step = Step;
     const RETRY: Span = Span::milliseconds(100);
 

@@ -150,29 +150,29 @@ workloads! {
     /// Clients that send ListOffsets requests for the latest offset and by timestamp.
     probes: probe::ProbePlan,
     /// Clients that create, use and delete topics of their own.
-    keepers: topic_lifecycle::KeeperPlan,
+    topic_lifecycle: topic_lifecycle::TopicLifecyclePlan,
     /// Clients that delete the oldest records of their own topics.
-    trimmers: retention::TrimmerPlan,
+    retention: retention::RetentionPlan,
     /// Clients that update keys in their own compacted topics.
-    updaters: compaction::UpdaterPlan,
+    compaction: compaction::CompactionPlan,
     /// Consumer group members that commit offsets. Each kind of client forms its own group.
     members: member::MemberPlan,
     /// Clients that commit offsets to their own consumer groups without joining them.
-    committers: offset_commits::CommitterPlan,
+    offset_commits: offset_commits::OffsetCommitsPlan,
     /// Producers that interpret responses like real client libraries, and whose topics change while they write.
     pipelined: pipelined::PipelinedPlan,
     /// Clients that write to topics of their own in transactions, and read them as read_committed consumers.
-    transactors: transactions::TransactorPlan,
+    transactions: transactions::TransactionsPlan,
     /// Clients that break the protocol.
     hostiles: hostile::HostilePlan,
     /// The client that changes users, ACLs and quotas, and checks that nodes enforce them.
-    auditors: access_control::AuditorPlan,
+    access_control: access_control::AccessControlPlan,
     /// Members of one consumer group, which change between the classic protocol and that of KIP-848.
     subscribers: subscriber::SubscriberPlan,
     /// Share groups, each with a topic, a producer and several members.
     queues: queue::QueuePlan,
     /// The client that changes configurations, and sends administrative requests that must be refused.
-    configurers: config_changes::ConfigurerPlan,
+    config_changes: config_changes::ConfigChangesPlan,
     /// Topics with their producers, which are mirrored or backed up within the cluster.
     mirrors: mirror::MirrorPlan,
 }

@@ -39,15 +39,15 @@ use crate::{
 const RETRY: Span = Span::milliseconds(200);
 
 plan_line! {
-    pub struct KeeperPlan {
+    pub struct TopicLifecyclePlan {
         /// The mean pause between topics.
         pub pause: Span [PAUSES],
     }
 }
 
-impl ClientPlan for KeeperPlan {
+impl ClientPlan for TopicLifecyclePlan {
     fn kind() -> WorkloadKind {
-        WorkloadKind { drawn_before_faults: true, owns_topics: true, ..WorkloadKind::named("keeper") }
+        WorkloadKind { drawn_before_faults: true, owns_topics: true, ..WorkloadKind::named("topic_lifecycle") }
     }
 
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
@@ -61,7 +61,7 @@ impl ClientPlan for KeeperPlan {
     }
 
     fn client(&self, plan: &Plan, number: usize, _: &str) -> Box<dyn Client> {
-        Box::new(Keeper::new(plan, number, self))
+        Box::new(TopicLifecycleClient::new(plan, number, self))
     }
 }
 
@@ -79,7 +79,7 @@ enum Step {
     Delete,
 }
 
-struct Keeper {
+struct TopicLifecycleClient {
     kafka: Kafka<Step>,
     pause: Span,
     replicas: i16,
@@ -106,9 +106,9 @@ struct Keeper {
     last_error: Option<ErrorCode>,
 }
 
-impl Keeper {
-    fn new(plan: &Plan, number: usize, keeper: &KeeperPlan) -> Self {
-        let mut rng = Rng::new(plan.seed, "keeper", number, 0);
+impl TopicLifecycleClient {
+    fn new(plan: &Plan, number: usize, line: &TopicLifecyclePlan) -> Self {
+        let mut rng = Rng::new(plan.seed, "topic_lifecycle", number, 0);
         let create_version = version(&mut rng, CreateTopicsRequest::API);
         let delete_version = version(&mut rng, DeleteTopicsRequest::API);
         // Metadata requests before version 4 would auto-create the topic.
@@ -116,8 +116,8 @@ impl Keeper {
         let produce_version = version(&mut rng, ProduceRequest::API).min(PRODUCE_BY_NAME);
         let alter_version = version(&mut rng, IncrementalAlterConfigsRequest::API);
         Self {
-            kafka: Kafka::new(format!("keeper-{number}"), plan, rng),
-            pause: keeper.pause,
+            kafka: Kafka::new(format!("topic_lifecycle-{number}"), plan, rng),
+            pause: line.pause,
             // With fewer replicas, one lost disk could lose the topic.
             replicas: plan.replication_factor(),
             create_version,
@@ -318,7 +318,7 @@ impl Keeper {
     }
 }
 
-impl Client for Keeper {
+impl Client for TopicLifecycleClient {
     fn handle(&mut self, now: Instant, input: ClientInput, history: &mut History) {
         if matches!(input, ClientInput::Heal) {
             self.healing = true;

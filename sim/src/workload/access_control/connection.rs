@@ -1,4 +1,4 @@
-//! One connection of the auditor: its login, its session, and the checks of its responses.
+//! One connection of the client: its login, its session, and the checks of its responses.
 //!
 //! Invariant: it has at most one request in flight and never reconnects, because a session ends with its socket.
 
@@ -51,7 +51,7 @@ pub(super) enum Step {
     Change(Change),
 }
 
-/// What a response means to the auditor.
+/// What a response means to the client.
 pub(super) enum Outcome {
     Continues,
     LoggedIn,
@@ -117,7 +117,7 @@ impl Connection {
         let mut connection = Self {
             node,
             login,
-            wire: Wire::new("auditor", TIMEOUT).with_sockets_from(socket),
+            wire: Wire::new("access_control", TIMEOUT).with_sockets_from(socket),
             probe_at: None,
             step: None,
             sent_at: now,

@@ -1,4 +1,4 @@
-//! The auditor: an administrator who changes users, ACLs and quotas, and users who log in and probe their permissions.
+//! An administrator who changes users, ACLs and quotas, and users who log in and probe their permissions.
 //!
 //! Invariant: one change is in flight at a time, and every response is checked against the [`model`]. A connection that
 //! ends proves nothing, because faults end connections too; after the chaos a change and a user's request must succeed.
@@ -42,29 +42,29 @@ const MECHANISMS: [Mechanism; 3] = [Mechanism::Scram(Hash::Sha256), Mechanism::S
 const HEAL_PAUSE: Span = Span::milliseconds(500);
 
 plan_line! {
-    pub struct AuditorPlan {
+    pub struct AccessControlPlan {
         /// The mean pause between changes, and between requests on one connection.
         pub pause: Span [PAUSES],
     }
 }
 
-impl ClientPlan for AuditorPlan {
+impl ClientPlan for AccessControlPlan {
     fn kind() -> WorkloadKind {
-        WorkloadKind::named("auditor")
+        WorkloadKind::named("access_control")
     }
 
-    /// About a quarter of all seeds have security on, and an auditor.
+    /// About a quarter of all seeds have security on, and this client.
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
         let mut rng = Rng::new(seed, "plan security", 0, 0);
         (rng.below(7) < 2).then(|| Self { pause: Span::milliseconds(*rng.pick(&[300, 1_000])) }).into_iter().collect()
     }
 
     fn tune(plan: &mut Plan, _: Tuning) {
-        // Over the damage budget, users and ACLs may be lost with the metadata, so drop the auditors.
+        // Over the damage budget, users and ACLs may be lost with the metadata, so drop this client.
         if plan.budget.over {
-            plan.workload.auditors.clear();
+            plan.workload.access_control.clear();
         }
-        plan.configuration.security = !plan.workload.auditors.is_empty();
+        plan.configuration.security = !plan.workload.access_control.is_empty();
     }
 
     fn load(&self) -> Option<(Span, u64)> {
@@ -72,18 +72,18 @@ impl ClientPlan for AuditorPlan {
     }
 
     fn check(&self, plan: &Plan) -> Result<(), String> {
-        if plan.workload.auditors.len() > 1 || !plan.configuration.security {
-            return Err("a plan may have one auditor, which needs security=true in the configuration".to_owned());
+        if plan.workload.access_control.len() > 1 || !plan.configuration.security {
+            return Err("a plan may have one such line, which needs security=true in the configuration".to_owned());
         }
         Ok(())
     }
 
     fn client(&self, plan: &Plan, _: usize, _: &str) -> Box<dyn Client> {
-        Box::new(Auditor::new(plan, self))
+        Box::new(AccessControlClient::new(plan, self))
     }
 }
 
-struct Auditor {
+struct AccessControlClient {
     seed: u64,
     /// The rate error of each node's monotonic clock.
     rates_ppm: Vec<i64>,
@@ -107,14 +107,14 @@ struct Auditor {
     served_since_heal: bool,
 }
 
-impl Auditor {
-    fn new(plan: &Plan, auditor: &AuditorPlan) -> Self {
+impl AccessControlClient {
+    fn new(plan: &Plan, line: &AccessControlPlan) -> Self {
         Self {
             seed: plan.seed,
             rates_ppm: plan.nodes.iter().map(|node| node.monotonic_rate_ppm).collect(),
             leaves_at: (0..plan.nodes.len()).map(|node| first_removal(plan, node)).collect(),
-            rng: Rng::new(plan.seed, "auditor", 0, 0),
-            pause: auditor.pause,
+            rng: Rng::new(plan.seed, "access_control", 0, 0),
+            pause: line.pause,
             model: Model::new(plan.nodes.len()),
             connections: BTreeMap::new(),
             next_socket: 0,
@@ -132,7 +132,7 @@ impl Auditor {
     fn open(&mut self, now: Instant, login: Login) -> ClientSocket {
         let (socket, node) = (ClientSocket(self.next_socket), self.rng.index(self.rates_ppm.len()));
         self.next_socket += 1;
-        let rng = Rng::new(self.seed, "auditor connection", 0, socket.0 as usize);
+        let rng = Rng::new(self.seed, "access_control connection", 0, socket.0 as usize);
         self.connections.insert(socket, Connection::open(now, socket, node, self.rates_ppm[node], login, rng));
         socket
     }
@@ -180,12 +180,13 @@ impl Auditor {
                     self.model.begin(&change);
                     change
                 });
-                history.note(|| format!("auditor: asks node {} for {change:?}", connection.node));
+                history.note(|| format!("access_control: asks node {} for {change:?}", connection.node));
                 connection.change(now, change);
             }
             Outcome::LoggedIn => {
-                history
-                    .note(|| format!("auditor: {} has logged in at node {}", connection.login.user, connection.node));
+                history.note(|| {
+                    format!("access_control: {} has logged in at node {}", connection.login.user, connection.node)
+                });
                 connection.probe_at = Some(now);
             }
             Outcome::Served => {
@@ -196,7 +197,7 @@ impl Auditor {
                 }
             }
             Outcome::Changed(code, message) => {
-                history.note(|| format!("auditor: the change got {code} {message:?}"));
+                history.note(|| format!("access_control: the change got {code} {message:?}"));
                 self.changed(now, code, message.as_deref(), history);
                 self.close(now, socket);
             }
@@ -211,7 +212,7 @@ impl Auditor {
             ErrorCode::ResourceNotFound if change.adds.is_none() => {}
             _ => {
                 if matches!(code, ErrorCode::ClusterAuthorizationFailed | ErrorCode::InvalidRequest) {
-                    history.breach(format!("auditor: {change:?} is refused with {code}"));
+                    history.breach(format!("access_control: {change:?} is refused with {code}"));
                 }
                 self.model.doubt();
                 self.change = Some(change);
@@ -252,7 +253,7 @@ fn first_removal(plan: &Plan, node: usize) -> Option<Instant> {
     removals.map(|timed| Instant::default() + timed.at).min()
 }
 
-impl Client for Auditor {
+impl Client for AccessControlClient {
     fn handle(&mut self, now: Instant, input: ClientInput, history: &mut History) {
         let socket = match input {
             ClientInput::Connected { socket } | ClientInput::Frame { socket, .. } => socket,
@@ -276,7 +277,7 @@ impl Client for Auditor {
             Err(error) => {
                 let (Login { user, mechanism, .. }, node) = (&connection.login, connection.node);
                 let (mechanism, at) = (mechanism.name(), now.since(Instant::default()));
-                history.breach(format!("auditor: {user} with {mechanism} at node {node}, after {at}: {error}"));
+                history.breach(format!("access_control: {user} with {mechanism} at node {node}, after {at}: {error}"));
                 self.close(now, socket);
             }
         }
@@ -323,9 +324,9 @@ impl Client for Auditor {
 
     fn waits_for(&self, _history: &History) -> String {
         if self.changed_since_heal {
-            "auditor: no user was served".to_owned()
+            "access_control: no user was served".to_owned()
         } else {
-            format!("auditor: no change reached all nodes; under way: {:?}", self.change)
+            format!("access_control: no change reached all nodes; under way: {:?}", self.change)
         }
     }
 

@@ -11,7 +11,7 @@ use kauri_protocol::{
 
 use crate::time::Instant;
 
-/// The host patterns of ACLs, and whether each matches the auditor's address.
+/// The host patterns of ACLs, and whether each matches the client's address.
 pub(super) const HOSTS: [(&str, bool); 5] =
     [("*", true), ("10.1.2.3", true), ("10.1.0.0/16", true), ("10.1.2.4", false), ("10.2.0.0/15", false)];
 

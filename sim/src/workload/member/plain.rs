@@ -104,7 +104,7 @@ impl Member {
             find: version(&mut rng, FindCoordinatorRequest::API),
             join: version(&mut rng, JoinGroupRequest::API),
             sync: version(&mut rng, SyncGroupRequest::API),
-            // Version 10 needs topic ids; the committer workload covers it.
+            // Version 10 needs topic ids; `offset_commits` covers it.
             fetch: version(&mut rng, OffsetFetchRequest::API).min(9),
             commit: version(&mut rng, OffsetCommitRequest::API).min(9),
             beat: version(&mut rng, HeartbeatRequest::API),

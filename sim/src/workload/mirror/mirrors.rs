@@ -26,7 +26,7 @@ impl Program {
         let options = mirror::Options {
             topics: self.pattern(""),
             groups: self.pattern(""),
-            // Both sides are one cluster, so it would restore what the auditor removes.
+            // Both sides are one cluster, so it would restore what `access_control` removes.
             skips_security: true,
             prefix: MIRROR.to_owned(),
             source: SourceOptions { allows_stale: self.state().allows_stale, ..SourceOptions::default() },

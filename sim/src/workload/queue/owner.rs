@@ -176,7 +176,7 @@ impl Owner {
         Ok(())
     }
 
-    /// Continues with the producer of a response, or starts over after any error: the transactor checks those.
+    /// Continues with the producer of a response, or starts over after any error: `transactions` checks those.
     fn continue_as(&mut self, error: ErrorCode, id: i64, epoch: i16) -> bool {
         self.producer = (error == ErrorCode::None).then_some(Producer { id, epoch, base_sequence: 0 });
         self.transaction_coordinator = self.transaction_coordinator.filter(|_| self.producer.is_some());

@@ -53,7 +53,7 @@ const SEGMENT_MS: Str = Str::from_static("segment.ms");
 const SEGMENT_MILLISECONDS: [i64; 2] = [1, 7 * 86_400_000];
 
 plan_line! {
-    pub struct TrimmerPlan {
+    pub struct RetentionPlan {
         /// The mean pause between requests.
         pub pause: Span [PAUSES],
         pub value_bytes: u64 [8..=BATCH_BYTES_MAX / 10],
@@ -75,28 +75,28 @@ named_enum! {
     }
 }
 
-impl ClientPlan for TrimmerPlan {
+impl ClientPlan for RetentionPlan {
     fn kind() -> WorkloadKind {
-        WorkloadKind { drawn_before_faults: true, owns_topics: true, ..WorkloadKind::named("trimmer") }
+        WorkloadKind { drawn_before_faults: true, owns_topics: true, ..WorkloadKind::named("retention") }
     }
 
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
         let mut rng = Rng::new(seed, "plan trimmers", 0, 0);
-        let trimmers = (0..rng.below(2)).map(|_| Self {
+        let lines = (0..rng.below(2)).map(|_| Self {
             pause: Span::milliseconds(*rng.pick(&[50, 200])),
             value_bytes: *rng.pick(&[1_000, 10_000]),
             keeps_little: rng.coin(),
             dated: Dated::Never,
         });
-        trimmers.collect()
+        lines.collect()
     }
 
     fn tune(plan: &mut Plan, tuning: Tuning) {
         let mut rng = Rng::new(plan.seed, "plan ages", 0, 0);
-        for trimmer in &mut plan.workload.trimmers {
-            trimmer.dated = *rng.pick(&[Dated::Never, Dated::Now, Dated::Now, Dated::Formerly]);
+        for line in &mut plan.workload.retention {
+            line.dated = *rng.pick(&[Dated::Never, Dated::Now, Dated::Now, Dated::Formerly]);
         }
-        tuning.slow_down(plan.workload.trimmers.iter_mut().map(|line| &mut line.pause));
+        tuning.slow_down(plan.workload.retention.iter_mut().map(|line| &mut line.pause));
     }
 
     fn load(&self) -> Option<(Span, u64)> {
@@ -104,7 +104,7 @@ impl ClientPlan for TrimmerPlan {
     }
 
     fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
-        Box::new(SequentialDriver::new(Trimmer::new(plan, number, self, suffix), self.pause))
+        Box::new(SequentialDriver::new(RetentionClient::new(plan, number, self, suffix), self.pause))
     }
 }
 
@@ -138,7 +138,7 @@ struct Scan {
     until: i64,
 }
 
-struct Trimmer {
+struct RetentionClient {
     kafka: Kafka<Step>,
     value_bytes: usize,
     replicas: i16,
@@ -173,10 +173,10 @@ struct Trimmer {
     last_error: Option<ErrorCode>,
 }
 
-impl Trimmer {
-    fn new(plan: &Plan, number: usize, trimmer: &TrimmerPlan, suffix: &str) -> Self {
-        let mut rng = Rng::new(plan.seed, "trimmer", number, 0);
-        let TrimmerPlan { pause: _, value_bytes, keeps_little, dated } = *trimmer;
+impl RetentionClient {
+    fn new(plan: &Plan, number: usize, line: &RetentionPlan, suffix: &str) -> Self {
+        let mut rng = Rng::new(plan.seed, "retention", number, 0);
+        let RetentionPlan { pause: _, value_bytes, keeps_little, dated } = *line;
         let create_version = version(&mut rng, CreateTopicsRequest::API);
         // Before version 4, a Metadata request cannot disable automatic topic creation.
         let metadata_version = version(&mut rng, MetadataRequest::API).max(4);
@@ -186,7 +186,7 @@ impl Trimmer {
         let fetch_version = version(&mut rng, FetchRequest::API);
         let alter_version = version(&mut rng, IncrementalAlterConfigsRequest::API);
         Self {
-            kafka: Kafka::new(format!("trimmer-{number}{suffix}"), plan, rng),
+            kafka: Kafka::new(format!("retention-{number}{suffix}"), plan, rng),
             value_bytes: usize::try_from(value_bytes).expect("small"),
             // With fewer replicas, one lost disk could lose the topic.
             replicas: plan.replication_factor(),
@@ -349,7 +349,7 @@ impl Trimmer {
     }
 }
 
-impl SequentialClient for Trimmer {
+impl SequentialClient for RetentionClient {
     type Step = Step;
     const RETRY: Span = Span::milliseconds(200);
 

@@ -26,7 +26,7 @@ const FULL_FOR: Span = Span::seconds(30);
 const WAL_FILE_BYTES_MAX: u64 = 256 << 10;
 
 plan_line! {
-    pub struct TransactorPlan {
+    pub struct TransactionsPlan {
         /// A plain client injects crashes, timeouts and late requests. An SDK client copies a topic exactly once.
         pub client: ClientKind,
         /// The mean pause between requests or input records.
@@ -34,20 +34,20 @@ plan_line! {
     }
 }
 
-impl ClientPlan for TransactorPlan {
+impl ClientPlan for TransactionsPlan {
     fn kind() -> WorkloadKind {
-        WorkloadKind { owns_topics: true, ..WorkloadKind::named("transactor") }
+        WorkloadKind { owns_topics: true, ..WorkloadKind::named("transactions") }
     }
 
     /// Half of all seeds have transactions.
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
         let mut rng = Rng::new(seed, "plan transactors", 0, 0);
-        let transactor = match rng.below(8) {
+        let line = match rng.below(8) {
             0..=2 => Self { client: ClientKind::Plain, pause: Span::milliseconds(*rng.pick(&[30, 100, 300])) },
             3 => Self { client: ClientKind::Sdk, pause: Span::milliseconds(*rng.pick(&[200, 1_000])) },
             _ => return Vec::new(),
         };
-        vec![transactor]
+        vec![line]
     }
 
     fn tune(plan: &mut Plan, tuning: Tuning) {
@@ -73,15 +73,15 @@ impl ClientPlan for TransactorPlan {
         match self.client {
             ClientKind::Sdk => Box::new(sdk::Services::new(plan, number, self.pause, suffix)),
             ClientKind::Plain => {
-                Box::new(SequentialDriver::new(plain::Transactor::new(plan, number, suffix), self.pause))
+                Box::new(SequentialDriver::new(plain::TransactionsClient::new(plan, number, suffix), self.pause))
             }
         }
     }
 }
 
-/// Enables offset expiry in a third of the seeds in which only a plain transactor commits offsets.
+/// Enables offset expiry in a third of the seeds in which only a plain client of this workload commits offsets.
 fn draw_offset_expiry(plan: &mut Plan) {
-    let is_possible = !plan.workload.transactors.is_empty() && !plan.workload.relies_on_offsets();
+    let is_possible = !plan.workload.transactions.is_empty() && !plan.workload.relies_on_offsets();
     if is_possible && Rng::new(plan.seed, "plan offset expiry", 0, 0).below(3) == 0 {
         plan.configuration.offsets_expire = Some(OFFSETS_EXPIRE);
     }
@@ -90,7 +90,7 @@ fn draw_offset_expiry(plan: &mut Plan) {
 /// In some plans, fills one disk or all disks for longer than most transaction timeouts.
 fn draw_long_full_disks(plan: &mut Plan) {
     let mut rng = Rng::new(plan.seed, "plan long full disks", 0, 0);
-    let is_possible = !plan.workload.transactors.is_empty() && plan.configuration.wal_file_bytes <= WAL_FILE_BYTES_MAX;
+    let is_possible = !plan.workload.transactions.is_empty() && plan.configuration.wal_file_bytes <= WAL_FILE_BYTES_MAX;
     if !is_possible || rng.below(5) > 0 {
         return;
     }

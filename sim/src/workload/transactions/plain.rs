@@ -154,7 +154,7 @@ impl Instance {
     }
 }
 
-pub(crate) struct Transactor {
+pub(crate) struct TransactionsClient {
     kafka: Kafka<Step>,
     racks: Racks,
     partitions: i32,
@@ -182,9 +182,9 @@ pub(crate) struct Transactor {
     has_failed: bool,
 }
 
-impl Transactor {
+impl TransactionsClient {
     pub(crate) fn new(plan: &Plan, number: usize, suffix: &str) -> Self {
-        let mut rng = Rng::new(plan.seed, "transactor", number, 0);
+        let mut rng = Rng::new(plan.seed, "transactions", number, 0);
         let instances = [(); PRODUCERS].map(|()| Instance {
             is_version_2: rng.coin(),
             todo: [Operation::Init { resumes: false }].into(),
@@ -203,8 +203,8 @@ impl Transactor {
             idle,
             may_expire: plan.agreed_time().may_leap(OFFSETS_RETENTION.min(TRANSACTIONAL_ID_EXPIRATION)),
             offsets_expire,
-            kafka: Kafka::new(format!("transactor-{number}{suffix}"), plan, rng),
-            racks: Racks::new(plan, "transactor", number),
+            kafka: Kafka::new(format!("transactions-{number}{suffix}"), plan, rng),
+            racks: Racks::new(plan, "transactions", number),
             exists: false,
             nodes: BTreeMap::new(),
             instances,
@@ -620,7 +620,7 @@ impl Transactor {
     }
 }
 
-impl SequentialClient for Transactor {
+impl SequentialClient for TransactionsClient {
     type Step = Step;
     const RETRY: Span = Span::milliseconds(50);
 

@@ -78,7 +78,7 @@ struct Program {
 
 impl Services {
     pub(crate) fn new(plan: &Plan, number: usize, pause: Span, suffix: &str) -> Self {
-        let (name, mut rng) = (format!("transactor-{number}{suffix}"), Rng::new(plan.seed, "copiers", number, 0));
+        let (name, mut rng) = (format!("transactions-{number}{suffix}"), Rng::new(plan.seed, "copiers", number, 0));
         let mut cluster = ClusterConfigs::of(plan).draw(&mut rng, &name);
         let default_timeouts = plan.configuration.default_timeouts;
         if !default_timeouts {

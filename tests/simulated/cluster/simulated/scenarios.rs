@@ -63,6 +63,7 @@ fn nodes_that_lose_their_power_while_they_vote_elect_one_leader() {
 fn users_log_in_while_the_metadata_group_has_no_leader() {
     let (_, events) = scenario("logins-without-a-controller.plan");
     let leaderless = Instant::default() + Span::seconds(30)..Instant::default() + Span::seconds(60);
-    let is_login = |event: &Event| matches!(event, Event::ClientNote { text } if text.starts_with("auditor: user-"));
+    let is_login =
+        |event: &Event| matches!(event, Event::ClientNote { text } if text.starts_with("access_control: user-"));
     assert!(events.iter().any(|(at, event)| leaderless.contains(at) && is_login(event)));
 }
