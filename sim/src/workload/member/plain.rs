@@ -114,7 +114,7 @@ impl Member {
         let mut kafka = Kafka::new(format!("member-{number}"), plan, rng);
         if versions.join < NEEDS_ID_SINCE {
             // Wait out the rebalance: retrying an old-version JoinGroup would create a second, orphaned member.
-            kafka = kafka.with_timeout(REBALANCE + Span::seconds(5));
+            kafka.raise_timeout(REBALANCE + Span::seconds(5));
         }
         Self {
             kafka,

@@ -12,7 +12,7 @@ use super::{
     wire::{self, RequestResult, Wire},
 };
 use crate::{
-    client::{ClientEffects, ClientInput},
+    client::{ClientEffects, ClientInput, ClientSocket},
     history::{History, Partition},
     plan::Plan,
     rng::Rng,
@@ -36,6 +36,7 @@ pub(crate) struct Kafka<T> {
     pub(crate) rng: Rng,
     nodes: usize,
     routes: Routes,
+    tracks_leaders: bool,
     wire: Wire<RequestKind<T>>,
     metadata_version: i16,
     heard: Vec<RequestResult<RequestKind<T>>>,
@@ -50,6 +51,7 @@ impl<T> Kafka<T> {
         Self {
             nodes: plan.nodes.len(),
             routes: Routes::new(&partitions),
+            tracks_leaders: true,
             wire: Wire::new(&name, plan.behaviour.request_timeout.unwrap_or(timeout)),
             metadata_version,
             name,
@@ -60,9 +62,15 @@ impl<T> Kafka<T> {
     }
 
     /// Raises the request timeout to at least `least`.
-    pub(crate) fn with_timeout(mut self, least: Span) -> Self {
+    pub(crate) fn raise_timeout(&mut self, least: Span) {
         self.wire.timeout = self.wire.timeout.max(least);
-        self
+    }
+
+    /// Makes this one of several processes of a client, before its first request. Its sockets are numbered from
+    /// `first_socket`, and it does not track the leaders of the plan's topics.
+    pub(crate) fn share_site(&mut self, first_socket: ClientSocket, timeout: Span) {
+        self.wire = Wire::new(&self.name, timeout).with_sockets_from(first_socket);
+        self.tracks_leaders = false;
     }
 
     pub(crate) fn leader(&self, partition: Partition) -> Option<Leader> {
@@ -145,7 +153,7 @@ impl<T> Kafka<T> {
 
     /// Refreshes metadata if due and emits the effects. Call last in a poll.
     pub(crate) fn poll(&mut self, now: Instant, effects: &mut ClientEffects) {
-        if self.routes.ask(now) {
+        if self.tracks_leaders && self.routes.ask(now) {
             let node = self.any_node();
             let request = Routes::request(&self.partitions);
             self.wire.request(now, node, &request, self.metadata_version, RequestKind::Metadata);
@@ -154,7 +162,7 @@ impl<T> Kafka<T> {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.wire.next_deadline().into_iter().chain(self.routes.next_deadline()).min()
+        self.wire.next_deadline().into_iter().chain(self.routes.next_deadline().filter(|_| self.tracks_leaders)).min()
     }
 }
 

@@ -4,13 +4,26 @@ use bytes::Bytes;
 use kauri_protocol::{
     Str, Uuid,
     messages::{
-        CreateTopicsRequest, FetchRequest, FindCoordinatorRequest, MetadataRequest, ProduceRequest,
+        CreateTopicsRequest, DeleteRecordsRequest, FetchRequest, FindCoordinatorRequest,
+        IncrementalAlterConfigsRequest, ListOffsetsRequest, MetadataRequest, OffsetFetchRequest, ProduceRequest,
         create_topics::{CreatableTopic, CreatableTopicConfig},
+        delete_records::{DeleteRecordsPartition, DeleteRecordsTopic},
         fetch::{FetchPartition, FetchTopic},
+        incremental_alter_configs::{ChangedConfig, ChangedResource},
+        list_offsets::{ListOffsetsPartition, ListOffsetsTopic},
         metadata::MetadataRequestTopic,
+        offset_fetch::{OffsetFetchRequestGroup, OffsetFetchRequestTopic},
         produce::{PartitionProduceData, TopicProduceData},
     },
 };
+
+/// The key types of FindCoordinator.
+pub(crate) const GROUP_KEY: i8 = 0;
+pub(crate) const TRANSACTION_KEY: i8 = 1;
+/// The types of resources that have configurations.
+pub(crate) const TOPIC_RESOURCE: i8 = 2;
+pub(crate) const BROKER_RESOURCE: i8 = 4;
+pub(crate) const GROUP_RESOURCE: i8 = 32;
 
 const TIMEOUT_MS: i32 = 5_000;
 const FETCH_BYTES: i32 = 100_000;
@@ -46,6 +59,34 @@ pub(crate) fn fetch(topic: Str, topic_id: Uuid, fetch_offset: i64) -> FetchReque
     let partitions = vec![FetchPartition { fetch_offset, partition_max_bytes: FETCH_BYTES, ..Default::default() }];
     let topics = vec![FetchTopic { topic, topic_id, partitions }];
     FetchRequest { max_wait_ms: 500, min_bytes: 1, max_bytes: FETCH_BYTES, topics, ..Default::default() }
+}
+
+pub(crate) fn set_configs(
+    resource_type: i8,
+    resource_name: Str,
+    configs: impl IntoIterator<Item = CreatableTopicConfig>,
+) -> IncrementalAlterConfigsRequest {
+    let set = |CreatableTopicConfig { name, value }| ChangedConfig { name, config_operation: 0, value };
+    let resource = ChangedResource { resource_type, resource_name, configs: configs.into_iter().map(set).collect() };
+    IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false }
+}
+
+pub(crate) fn list_offsets(name: Str, partition_index: i32, timestamp: i64) -> ListOffsetsRequest {
+    let partitions = vec![ListOffsetsPartition { partition_index, timestamp, ..Default::default() }];
+    ListOffsetsRequest { topics: vec![ListOffsetsTopic { name, partitions }], ..Default::default() }
+}
+
+pub(crate) fn delete_records(name: Str, partition_index: i32, offset: i64) -> DeleteRecordsRequest {
+    let partitions = vec![DeleteRecordsPartition { partition_index, offset }];
+    DeleteRecordsRequest { topics: vec![DeleteRecordsTopic { name, partitions }], timeout_ms: TIMEOUT_MS }
+}
+
+pub(crate) fn offset_fetch(group_id: Str, topics: Vec<OffsetFetchRequestTopic>, version: i16) -> OffsetFetchRequest {
+    if version < 8 {
+        return OffsetFetchRequest { group_id, topics: Some(topics), ..Default::default() };
+    }
+    let group = OffsetFetchRequestGroup { group_id, topics: Some(topics), ..Default::default() };
+    OffsetFetchRequest { groups: vec![group], ..Default::default() }
 }
 
 pub(crate) fn find_group_coordinator(group: Str, version: i16) -> FindCoordinatorRequest {
