@@ -3,37 +3,29 @@
 //! No other client uses its topic names, and it abandons a name once a request's outcome is unknown. So it always knows
 //! whether its topic exists, and reports any response that disagrees.
 
-use bytes::Bytes;
 use kauri_protocol::{
-    ErrorCode, Message, Reader, Str,
-    messages::{
-        CreateTopicsRequest, CreateTopicsResponse, DeleteTopicsRequest, DeleteTopicsResponse,
-        IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse, MetadataRequest, MetadataResponse,
-        ProduceRequest, ProduceResponse,
-        delete_topics::DeleteTopicState,
-        incremental_alter_configs::{ChangedConfig, ChangedResource},
-    },
+    ErrorCode, Str,
+    messages::{DeleteTopicsRequest, ProduceRequest, delete_topics::DeleteTopicState},
     records::{BatchBuilder, Compression, Producer},
 };
 
 use super::{
     ClientPlan, WorkloadKind,
     plain::{
-        kafka::{Kafka, PRODUCE_BY_NAME, version},
-        requests,
-        wire::{self, RequestResult},
+        operations::{first, leader_of},
+        program::{AsyncKafka, CallError, Pacing, check},
+        requests::{self, TOPIC_RESOURCE},
     },
 };
 use crate::{
-    client::{Client, ClientEffects, ClientInput, node_of},
-    history::History,
+    client::Client,
     plan::{
         Plan,
         limits::{PAUSES, REQUEST_BYTES},
         line::plan_line,
     },
     rng::Rng,
-    time::{Instant, Span},
+    time::Span,
 };
 
 const RETRY: Span = Span::milliseconds(200);
@@ -61,316 +53,139 @@ impl ClientPlan for TopicLifecyclePlan {
     }
 
     fn client(&self, plan: &Plan, number: usize, _: &str) -> Box<dyn Client> {
-        Box::new(TopicLifecycleClient::new(plan, number, self))
+        let (kafka, rng) = AsyncKafka::new(format!("topic_lifecycle-{number}"), plan, Pacing::new(Span::ZERO, RETRY));
+        kafka.clone().spawn(run(kafka, rng, self.pause, plan.replication_factor()))
     }
 }
 
-/// The next request, or the one in flight.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
-    Create,
-    /// Looks up the leader of the topic's first partition.
-    Find,
-    Write {
-        leader: usize,
-    },
-    /// Sets `max.message.bytes` so low that every record is refused.
-    Limit,
-    Delete,
+async fn run(kafka: AsyncKafka, mut rng: Rng, pause: Span, replicas: i16) -> Result<(), String> {
+    for number in 0..u64::MAX {
+        let name = Str::from(format!("{}-{number}", kafka.name()));
+        kafka.set_status(format!("with {name}"));
+        let mut topic = Lifecycle { kafka: &kafka, name, is_unwritten: true, is_limited: false, is_final: false };
+        // After a failure, the topic may be left behind.
+        while kafka.tolerate(topic.run(&mut rng, replicas).await)?.is_some() {
+            if topic.is_final {
+                return Ok(());
+            }
+            kafka.set_pause(rng.exponential(pause));
+            // Never reuse a size-limited topic's name: a lagging node would still apply the old limit.
+            if topic.is_limited || rng.coin() {
+                break;
+            }
+        }
+    }
+    unreachable!("a run uses fewer than 2^64 topic names")
 }
 
-struct TopicLifecycleClient {
-    kafka: Kafka<Step>,
-    pause: Span,
-    replicas: i16,
-    create_version: i16,
-    delete_version: i16,
-    metadata_version: i16,
-    produce_version: i16,
-    alter_version: i16,
-    /// The number in the current topic's name.
-    number: u32,
+/// The topics that have one name, one after the other.
+struct Lifecycle<'a> {
+    kafka: &'a AsyncKafka,
+    name: Str,
     /// Nothing can have been written to a topic of this name.
-    is_fresh: bool,
+    is_unwritten: bool,
     /// Whether the size limit may be set. The leader refuses records once it has applied the change.
     is_limited: bool,
-    step: Step,
-    asked: bool,
-    act_at: Instant,
-    healing: bool,
-    /// Delete the current topic next, because the chaos may have damaged it beyond repair.
-    gives_up: bool,
     /// Whether the topic was created after the chaos, so that every step must succeed.
-    counts: bool,
-    healed: bool,
-    last_error: Option<ErrorCode>,
+    is_final: bool,
 }
 
-impl TopicLifecycleClient {
-    fn new(plan: &Plan, number: usize, line: &TopicLifecyclePlan) -> Self {
-        let mut rng = Rng::new(plan.seed, "topic_lifecycle", number, 0);
-        let create_version = version(&mut rng, CreateTopicsRequest::API);
-        let delete_version = version(&mut rng, DeleteTopicsRequest::API);
-        // Metadata requests before version 4 would auto-create the topic.
-        let metadata_version = version(&mut rng, MetadataRequest::API).max(4);
-        let produce_version = version(&mut rng, ProduceRequest::API).min(PRODUCE_BY_NAME);
-        let alter_version = version(&mut rng, IncrementalAlterConfigsRequest::API);
-        Self {
-            kafka: Kafka::new(format!("topic_lifecycle-{number}"), plan, rng),
-            pause: line.pause,
-            // With fewer replicas, one lost disk could lose the topic.
-            replicas: plan.replication_factor(),
-            create_version,
-            delete_version,
-            metadata_version,
-            produce_version,
-            alter_version,
-            number: 0,
-            is_fresh: true,
-            is_limited: false,
-            step: Step::Create,
-            asked: false,
-            act_at: Instant::default() + Span::seconds(3),
-            healing: false,
-            gives_up: false,
-            counts: false,
-            healed: false,
-            last_error: None,
+impl Lifecycle<'_> {
+    async fn run(&mut self, rng: &mut Rng, replicas: i16) -> Result<(), CallError> {
+        self.create(rng.range(1, 3) as i32, replicas).await?;
+        self.kafka.set_pause(RETRY);
+        if self.write().await? && rng.coin() && self.limit_size().await? {
+            // The leader may not have applied the limit yet. After the chaos it must.
+            while self.write().await? && self.is_final {
+                self.kafka.set_pause(RETRY);
+            }
         }
+        self.delete().await
     }
 
-    fn topic(&self) -> Str {
-        Str::from(format!("{}-{}", self.kafka.name, self.number))
-    }
-
-    /// Switches to an unused topic name. The old topic may be left behind if a request's outcome is unknown.
-    fn take_new_name(&mut self) {
-        self.number += 1;
-        self.is_fresh = true;
-        self.is_limited = false;
-        self.step = Step::Create;
-    }
-
-    fn ask(&mut self, now: Instant) {
-        self.asked = true;
-        let (name, step) = (self.topic(), self.step);
-        match step {
-            Step::Create => {
-                let partitions = i32::try_from(self.kafka.rng.range(1, 3)).expect("few");
-                let request = requests::create_topic(name, partitions, self.replicas, Vec::new());
-                self.request(now, &request, self.create_version);
-            }
-            Step::Find => {
-                let request = requests::metadata(name);
-                self.request(now, &request, self.metadata_version);
-            }
-            Step::Write { leader } => {
-                let mut builder = BatchBuilder::new(Compression::None);
-                // Use a timestamp that no broker's clock, however wrong, sees as in the future.
-                builder.append(0, None, Some(&Bytes::from_static(b"first")), &[]).expect("a small record fits");
-                let records = Some(builder.build(Producer::default()).expect("a small batch can be built"));
-                let request = requests::produce(name, 0, records);
-                self.kafka.request(now, leader, &request, self.produce_version, step);
-            }
-            Step::Limit => {
-                let config = ChangedConfig {
-                    name: Str::from_static("max.message.bytes"),
-                    config_operation: 0,
-                    value: Some(Str::from_static("1")),
-                };
-                let resource = ChangedResource { resource_type: 2, resource_name: name, configs: vec![config] };
-                let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false };
-                self.request(now, &request, self.alter_version);
-            }
-            Step::Delete => {
-                let topic = DeleteTopicState { name: Some(name.clone()), ..Default::default() };
-                let (topics, topic_names) =
-                    if self.delete_version < 6 { (Vec::new(), vec![name]) } else { (vec![topic], Vec::new()) };
-                let request = DeleteTopicsRequest { topics, topic_names, timeout_ms: 5_000 };
-                self.request(now, &request, self.delete_version);
+    async fn create(&mut self, partitions: i32, replicas: i16) -> Result<(), CallError> {
+        let request = requests::create_topic(self.name.clone(), partitions, replicas, Vec::new());
+        loop {
+            self.kafka.pause().await;
+            self.is_final = self.kafka.is_healed();
+            match first(self.kafka.call(self.kafka.any_node(), &request).await?.topics)?.error_code {
+                ErrorCode::TopicAlreadyExists => {
+                    return Err(format!("{} is said to exist, and does not", self.name).into());
+                }
+                error if had_no_effect(error) => self.kafka.back_off(Some(error)),
+                error => return check(error),
             }
         }
     }
 
-    fn request<M: kauri_protocol::RequestMessage>(&mut self, now: Instant, request: &M, version: i16) {
-        let node = self.kafka.any_node();
-        self.kafka.request(now, node, request, version, self.step);
+    /// Retries until a record is acknowledged. Returns false if the size limit refuses it, or the topic is abandoned.
+    async fn write(&mut self) -> Result<bool, CallError> {
+        let (kafka, mut builder) = (self.kafka, BatchBuilder::new(Compression::None));
+        // Use a timestamp that no broker's clock, however wrong, sees as in the future.
+        builder.append(0, None, Some(b"first"), &[]).expect("a small record fits");
+        let batch = builder.build(Producer::default()).expect("a small batch can be built");
+        let request = requests::produce(self.name.clone(), 0, Some(batch));
+        while !self.is_abandoned() {
+            let metadata = kafka.call(kafka.any_node(), &requests::metadata(self.name.clone())).await;
+            let leader = self.require_topic(metadata.and_then(|response| leader_of(&response, 0)));
+            let Some(leader) = kafka.tolerate(leader)?.filter(|_| !self.is_abandoned()) else { continue };
+            let is_first = std::mem::take(&mut self.is_unwritten);
+            match kafka.produce(leader, &request, kafka.version::<ProduceRequest>()).await {
+                Ok(offset) if is_first && offset != 0 => {
+                    return Err(format!("the first record of {} has offset {offset}", self.name).into());
+                }
+                Ok(_) => return Ok(true),
+                Err(CallError::Code(ErrorCode::MessageTooLarge)) if self.is_limited => break,
+                failure => kafka.tolerate(failure)?,
+            };
+        }
+        Ok(false)
     }
 
-    fn on_response(&mut self, now: Instant, version: i16, body: &mut Reader) -> Result<(), String> {
-        let name = self.topic();
-        match self.step {
-            Step::Create => {
-                let response: CreateTopicsResponse = wire::read(body, version)?;
-                let error = response.topics.first().ok_or("it names no topic")?.error_code;
-                match error {
-                    ErrorCode::None => {
-                        self.step = Step::Find;
-                        self.counts = self.healing;
-                    }
-                    ErrorCode::TopicAlreadyExists => return Err(format!("{name} is said to exist, and does not")),
-                    _ => self.changed_nothing_or_unknown(error)?,
-                }
-            }
-            Step::Find => {
-                let response: MetadataResponse = wire::read(body, version)?;
-                let topic = response.topics.first().ok_or("it names no topic")?;
-                if topic.error_code == ErrorCode::UnknownTopicOrPartition {
-                    return Err(format!("{name} is said not to exist, and does"));
-                }
-                let first = topic.partitions.iter().find(|partition| partition.partition_index == 0);
-                let leader =
-                    response.brokers.iter().find(|broker| Some(broker.node_id) == first.map(|first| first.leader_id));
-                if let Some(leader) = leader.and_then(|leader| node_of(&leader.host)) {
-                    self.step = Step::Write { leader };
-                    return Ok(());
-                }
-                self.last_error = Some(topic.error_code);
-            }
-            Step::Write { .. } => {
-                let response: ProduceResponse = wire::read(body, version)?;
-                let partition = response.responses.first().and_then(|topic| topic.partition_responses.first());
-                let partition = partition.ok_or("it names no partition")?;
-                let is_fresh = std::mem::replace(&mut self.is_fresh, false);
-                if self.is_limited && partition.error_code == ErrorCode::MessageTooLarge {
-                    self.step = Step::Delete;
-                    return Ok(());
-                }
-                if partition.error_code != ErrorCode::None {
-                    self.last_error = Some(partition.error_code);
-                    self.step = Step::Find;
-                    self.act_at = now + RETRY;
-                    return if partition.error_code.is_retriable() {
-                        Ok(())
-                    } else {
-                        Err(format!("a record for {name} got {}", partition.error_code))
-                    };
-                }
-                if is_fresh && partition.base_offset != 0 {
-                    return Err(format!("the first record of {name} has offset {}", partition.base_offset));
-                }
-                self.step = match self.is_limited {
-                    // The leader has not applied the limit yet. After the chaos it must, so retry.
-                    true if self.counts => Step::Find,
-                    false if self.kafka.rng.coin() => Step::Limit,
-                    true | false => Step::Delete,
-                };
-                if self.step != Step::Find {
-                    return Ok(());
-                }
-            }
-            Step::Limit => {
-                let response: IncrementalAlterConfigsResponse = wire::read(body, version)?;
-                let error = response.responses.first().ok_or("it names no topic")?.error_code;
-                match error {
-                    ErrorCode::None => {
-                        self.is_limited = true;
-                        self.step = Step::Find;
-                        return Ok(());
-                    }
-                    _ if error.is_retriable() && error != ErrorCode::UnknownTopicOrPartition => {
-                        self.last_error = Some(error);
-                        // The size limit may have been set despite the error. The topic can be deleted either way.
-                        self.is_limited = true;
-                        self.step = if self.counts { Step::Limit } else { Step::Delete };
-                    }
-                    _ => return Err(format!("the configuration of {name} got {error}")),
-                }
-            }
-            Step::Delete => {
-                let response: DeleteTopicsResponse = wire::read(body, version)?;
-                let error = response.responses.first().ok_or("it names no topic")?.error_code;
-                match error {
-                    ErrorCode::None => {
-                        self.healed |= self.counts;
-                        self.step = Step::Create;
-                        // Never reuse a size-limited topic's name: a lagging node would still apply the old limit.
-                        let was_limited = std::mem::take(&mut self.is_limited);
-                        if self.kafka.rng.coin() || was_limited {
-                            self.take_new_name();
-                        }
-                        self.act_at = now + self.kafka.rng.exponential(self.pause);
-                        return Ok(());
-                    }
-                    ErrorCode::UnknownTopicOrPartition => {
-                        return Err(format!("{name} is said not to exist, and does"));
-                    }
-                    _ => self.changed_nothing_or_unknown(error)?,
-                }
+    /// Sets `max.message.bytes` so low that every record is refused. Returns whether that was acknowledged.
+    async fn limit_size(&mut self) -> Result<bool, CallError> {
+        let limit = requests::config("max.message.bytes", 1);
+        let request = requests::set_configs(TOPIC_RESOURCE, self.name.clone(), [limit]);
+        self.is_limited = true;
+        while !self.is_abandoned() {
+            let result = self.require_topic(self.kafka.alter_configs(&request).await);
+            let retries = self.is_final || matches!(result, Err(CallError::Lost));
+            let is_set = self.kafka.tolerate(result)?.is_some();
+            if is_set || !retries {
+                return Ok(is_set);
             }
         }
-        self.act_at = now + RETRY;
-        Ok(())
+        Ok(false)
     }
 
-    /// Handles an error from CreateTopics or DeleteTopics.
-    fn changed_nothing_or_unknown(&mut self, error: ErrorCode) -> Result<(), String> {
-        self.last_error = Some(error);
-        match error {
-            // Too few nodes or no controller: the request had no effect.
-            ErrorCode::InvalidReplicationFactor | ErrorCode::NotController => Ok(()),
-            _ if error.is_retriable() => {
-                self.take_new_name();
-                Ok(())
-            }
-            _ => Err(format!("{} got {error}", self.topic())),
+    async fn delete(&self) -> Result<(), CallError> {
+        let mut request = DeleteTopicsRequest { timeout_ms: 5_000, ..Default::default() };
+        if self.kafka.version::<DeleteTopicsRequest>() < 6 {
+            request.topic_names.push(self.name.clone());
+        } else {
+            request.topics.push(DeleteTopicState { name: Some(self.name.clone()), ..Default::default() });
         }
+        loop {
+            match first(self.kafka.call(self.kafka.any_node(), &request).await?.responses)?.error_code {
+                error if had_no_effect(error) => self.kafka.back_off(Some(error)),
+                error => return self.require_topic(check(error)),
+            }
+        }
+    }
+
+    /// A topic that outlives the chaos is only deleted, because it may be damaged beyond repair.
+    fn is_abandoned(&self) -> bool {
+        self.kafka.is_healed() && !self.is_final
+    }
+
+    /// Makes UNKNOWN_TOPIC_OR_PARTITION a violation.
+    fn require_topic<T>(&self, result: Result<T, CallError>) -> Result<T, CallError> {
+        let is_unknown = matches!(result, Err(CallError::Code(ErrorCode::UnknownTopicOrPartition)));
+        if is_unknown { Err(format!("{} is said not to exist, and does", self.name).into()) } else { result }
     }
 }
 
-impl Client for TopicLifecycleClient {
-    fn handle(&mut self, now: Instant, input: ClientInput, history: &mut History) {
-        if matches!(input, ClientInput::Heal) {
-            self.healing = true;
-            self.act_at = self.act_at.min(now);
-            self.gives_up = true;
-        }
-        self.kafka.handle(input, history);
-    }
-
-    fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
-        while let Some(told) = self.kafka.next(now, history) {
-            self.asked = false;
-            match told {
-                RequestResult::Response { version, mut body, .. } => {
-                    if let Err(error) = self.on_response(now, version, &mut body) {
-                        history.refuse(format!("{}: {error}", self.kafka.name));
-                        self.take_new_name();
-                    }
-                }
-                RequestResult::Lost { what: Step::Create | Step::Delete } => self.take_new_name(),
-                RequestResult::Lost { what: Step::Find } => {}
-                RequestResult::Lost { what: Step::Limit } => self.is_limited = true,
-                RequestResult::Lost { what: Step::Write { .. } } => {
-                    self.is_fresh = false;
-                    self.step = Step::Find;
-                }
-            }
-        }
-        if !self.asked
-            && std::mem::take(&mut self.gives_up)
-            && matches!(self.step, Step::Find | Step::Write { .. } | Step::Limit)
-        {
-            self.step = Step::Delete;
-            self.counts = false;
-        }
-        if !self.asked && !self.healed && now >= self.act_at {
-            self.ask(now);
-        }
-        self.kafka.poll(now, effects);
-    }
-
-    fn next_deadline(&self) -> Option<Instant> {
-        let act = (!self.asked && !self.healed).then_some(self.act_at);
-        [act, self.kafka.next_deadline()].into_iter().flatten().min()
-    }
-
-    fn has_healed(&self, _history: &History) -> bool {
-        self.healed
-    }
-
-    fn waits_for(&self, _history: &History) -> String {
-        let (name, step, error) = (self.topic(), self.step, self.last_error);
-        format!("{} could not do this with {name}: {step:?}; the last error was {error:?}", self.kafka.name)
-    }
+/// Whether a request was refused for lack of nodes or of a controller.
+fn had_no_effect(error: ErrorCode) -> bool {
+    matches!(error, ErrorCode::InvalidReplicationFactor | ErrorCode::NotController)
 }
