@@ -1,18 +1,17 @@
 //! An administrator who changes configurations that affect no other client, and sends requests that must be refused.
 //!
-//! It repeats a list of stories. After any other response than the expected one it begins the story again, because a
-//! node may be behind or a lost request may take effect late. So a wrong response shows as a story that never ends.
+//! It repeats a list of scripts. After any other response than the expected one it begins the script again, because a
+//! node may be behind or a lost request may take effect late. So a wrong response shows as a script that never ends.
 
 use kauri_protocol::{
     ErrorCode::{
         self, InvalidConfig, InvalidPartitions, InvalidReplicaAssignment, InvalidReplicationFactor, InvalidRequest,
         InvalidTopicException, TopicAlreadyExists, UnknownTopicOrPartition,
     },
-    Reader, RequestMessage, Str,
+    RequestMessage, Str,
     messages::{
-        AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, CreatePartitionsRequest,
-        CreatePartitionsResponse, CreateTopicsResponse, DescribeConfigsRequest, DescribeConfigsResponse,
-        IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
+        AlterPartitionReassignmentsRequest, CreatePartitionsRequest, DescribeConfigsRequest,
+        IncrementalAlterConfigsRequest,
         alter_partition_reassignments::{ReassignablePartition, ReassignableTopic},
         create_partitions::CreatePartitionsTopic,
         create_topics::CreatableReplicaAssignment,
@@ -23,15 +22,14 @@ use kauri_protocol::{
 
 use self::{
     Resource::{Cluster, Group, Node, Topic},
-    Step::{Alter, Create, CreateOn, Grow, Reassign, Shows},
+    Step::{Alter, Create, CreateOn, Describe, Grow, Reassign},
 };
 use super::{
     ClientPlan, WorkloadKind,
     plain::{
-        kafka::Kafka,
-        requests,
-        sequential::{SequentialClient, SequentialDriver},
-        wire,
+        operations::first,
+        program::{AsyncKafka, CallError, Pacing},
+        requests::{self, BROKER_RESOURCE, GROUP_RESOURCE, TOPIC_RESOURCE},
     },
 };
 use crate::{
@@ -42,7 +40,7 @@ use crate::{
         line::plan_line,
     },
     rng::Rng,
-    time::{Instant, Span},
+    time::Span,
     world::node::node_id,
 };
 
@@ -77,13 +75,11 @@ impl ClientPlan for ConfigChangesPlan {
     }
 
     fn client(&self, plan: &Plan, number: usize, _: &str) -> Box<dyn Client> {
-        let mut kafka =
-            Kafka::new(format!("config_changes-{number}"), plan, Rng::new(plan.seed, "config_changes", number, 0));
-        let (node, story) = (kafka.any_node(), kafka.rng.index(STORIES.len()));
-        let topic = Str::from(plan.workload.topics[0].name.clone());
-        let client =
-            ConfigChangesClient { kafka, topic, node, story, step: 0, is_last: false, is_done: false, error: OK };
-        Box::new(SequentialDriver::new(client, self.pause))
+        let pacing = Pacing::new(self.pause, self.pause);
+        let (kafka, mut rng) = AsyncKafka::new(format!("config_changes-{number}"), plan, pacing);
+        let topic = Str::from(&plan.workload.topics[0].name);
+        let client = ConfigChangesClient { kafka: kafka.clone(), topic, node: kafka.any_node() };
+        kafka.spawn(client.run(rng.index(SCRIPTS.len())))
     }
 }
 
@@ -103,7 +99,7 @@ enum Step {
     /// IncrementalAlterConfigs with a key, an operation and a value.
     Alter(Resource, &'static str, i8, &'static str, ErrorCode),
     /// DescribeConfigs shows this value for the key.
-    Shows(Resource, &'static str, &'static str),
+    Describe(Resource, &'static str, &'static str),
     /// CreateTopics with a number of partitions and a replication factor.
     Create(&'static str, i32, i16, ErrorCode),
     /// CreateTopics with the node ids of one partition.
@@ -121,45 +117,45 @@ const LIST: &str = "leader.replication.throttled.replicas";
 const MEMBERS: &str = "group.share.max.size";
 const LOCK: &str = "share.record.lock.duration.ms";
 
-const STORIES: &[&[Step]] = &[
+const SCRIPTS: &[&[Step]] = &[
     &[
         Alter(Topic, "flush.ms", SET, "7", OK),
         Alter(Cluster, "log.flush.interval.ms", SET, "9", OK),
-        Shows(Topic, "flush.ms", "7"),
+        Describe(Topic, "flush.ms", "7"),
         Alter(Topic, "flush.ms", DELETE, "", OK),
-        Shows(Topic, "flush.ms", "9"),
+        Describe(Topic, "flush.ms", "9"),
     ],
     &[
         Alter(Cluster, "log.flush.interval.ms", DELETE, "", OK),
         Alter(Topic, "flush.ms", DELETE, "", OK),
-        Shows(Topic, "flush.ms", "9223372036854775807"),
+        Describe(Topic, "flush.ms", "9223372036854775807"),
     ],
     &[
         Alter(Topic, LIST, SET, "0:1,0:2", OK),
         Alter(Topic, LIST, APPEND, "0:2,0:3", OK),
         Alter(Topic, LIST, SUBTRACT, "0:1", OK),
-        Shows(Topic, LIST, "0:2,0:3"),
+        Describe(Topic, LIST, "0:2,0:3"),
     ],
     &[
         Alter(Node, MEMBERS, SET, "300", OK),
         Alter(Cluster, MEMBERS, SET, "400", OK),
-        Shows(Node, MEMBERS, "300"),
+        Describe(Node, MEMBERS, "300"),
         Alter(Node, MEMBERS, DELETE, "", OK),
-        Shows(Node, MEMBERS, "400"),
+        Describe(Node, MEMBERS, "400"),
     ],
     &[
         Alter(Group, LOCK, SET, "60000", OK),
         Alter(Group, LOCK, SET, "60001", InvalidConfig),
-        Shows(Group, LOCK, "60000"),
+        Describe(Group, LOCK, "60000"),
     ],
-    &[Alter(Group, LOCK, DELETE, "", OK), Shows(Group, LOCK, "30000")],
+    &[Alter(Group, LOCK, DELETE, "", OK), Describe(Group, LOCK, "30000")],
     &[Alter(Group, "share.auto.offset.reset", SET, "by_duration:P1DT2H", OK)],
     &[Alter(Group, "share.auto.offset.reset", SET, "by_duration:2H", InvalidConfig)],
     &[Alter(Group, "unknown", SET, "1", InvalidConfig), Alter(Topic, "unknown", SET, "1", InvalidConfig)],
     &[Alter(Topic, "flush.ms", SET, "-1", InvalidConfig), Alter(Topic, "flush.ms", APPEND, "1", InvalidConfig)],
     &[Alter(Cluster, "node.id", SET, "1", InvalidRequest), Alter(Node, "log.retention.ms", SET, "1", InvalidRequest)],
     &[Create("no spaces", 1, 1, InvalidTopicException), Create("..", 1, 1, InvalidTopicException)],
-    &[Shows(Topic, "retention.ms", "-1"), Create("", 1, 1, TopicAlreadyExists)],
+    &[Describe(Topic, "retention.ms", "-1"), Create("", 1, 1, TopicAlreadyExists)],
     &[Create("refused", 0, 1, InvalidPartitions), Create("refused", 1, 99, InvalidReplicationFactor)],
     &[CreateOn(&[1, 1], InvalidReplicaAssignment), CreateOn(&[99], InvalidReplicaAssignment)],
     &[Grow("", 1, InvalidPartitions), Grow("refused", 2, UnknownTopicOrPartition)],
@@ -168,140 +164,101 @@ const STORIES: &[&[Step]] = &[
 ];
 
 struct ConfigChangesClient {
-    kafka: Kafka<Step>,
+    kafka: AsyncKafka,
     topic: Str,
     node: usize,
-    story: usize,
-    step: usize,
-    /// The chaos is over, so the client stops after this story.
-    is_last: bool,
-    is_done: bool,
-    error: ErrorCode,
 }
 
 impl ConfigChangesClient {
+    async fn run(mut self, first_script: usize) -> Result<(), String> {
+        for script in SCRIPTS.iter().cycle().skip(first_script) {
+            while let Err(error) = self.run_script(script).await {
+                if let CallError::Violation(violation) = error {
+                    return Err(violation);
+                }
+                self.node = self.kafka.any_node();
+            }
+            if self.kafka.is_healed() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn run_script(&self, script: &[Step]) -> Result<(), CallError> {
+        for step in script {
+            self.execute(*step).await.inspect_err(|error| self.kafka.set_status(format!("{step:?}: {error:?}")))?;
+        }
+        Ok(())
+    }
+
+    /// Fails unless the response is the expected one.
+    async fn execute(&self, step: Step) -> Result<(), CallError> {
+        let timeout_ms = 5_000;
+        let (error, expected) = match step {
+            Alter(resource, key, config_operation, value, expected) => {
+                let (resource_type, resource_name) = self.resource(resource);
+                let configs = vec![ChangedConfig { name: key.into(), config_operation, value: Some(value.into()) }];
+                let resources = vec![ChangedResource { resource_type, resource_name, configs }];
+                let response = self.call(&IncrementalAlterConfigsRequest { resources, validate_only: false }).await?;
+                (first(response.responses)?.error_code, expected)
+            }
+            Describe(resource, key, value) => {
+                let (resource_type, resource_name) = self.resource(resource);
+                let configuration_keys = Some(vec![key.into()]);
+                let resources = vec![DescribeConfigsResource { resource_type, resource_name, configuration_keys }];
+                let response = self.call(&DescribeConfigsRequest { resources, ..Default::default() }).await?;
+                let result = first(response.results)?;
+                if result.configs.iter().all(|config| config.value.as_deref() != Some(value)) {
+                    return Err(CallError::Code(result.error_code));
+                }
+                (result.error_code, OK)
+            }
+            Create(name, partitions, factor, expected) => {
+                let request = requests::create_topic(self.topic(name), partitions, factor, Vec::new());
+                (first(self.call(&request).await?.topics)?.error_code, expected)
+            }
+            CreateOn(nodes, expected) => {
+                let mut request = requests::create_topic("refused".into(), -1, -1, Vec::new());
+                let assignment = CreatableReplicaAssignment { partition_index: 0, broker_ids: nodes.to_vec() };
+                request.topics[0].assignments = vec![assignment];
+                (first(self.call(&request).await?.topics)?.error_code, expected)
+            }
+            Grow(name, count, expected) => {
+                let topics = vec![CreatePartitionsTopic { name: self.topic(name), count, assignments: None }];
+                let response = self.call(&CreatePartitionsRequest { topics, timeout_ms, validate_only: false }).await?;
+                (first(response.results)?.error_code, expected)
+            }
+            Reassign(partition_index, nodes, expected) => {
+                let partitions = vec![ReassignablePartition { partition_index, replicas: Some(nodes.to_vec()) }];
+                let topics = vec![ReassignableTopic { name: self.topic.clone(), partitions }];
+                let request = AlterPartitionReassignmentsRequest { timeout_ms, topics, ..Default::default() };
+                let response = self.call(&request).await?;
+                let partition = response.responses.iter().flat_map(|topic| &topic.partitions).next();
+                (partition.map_or(response.error_code, |partition| partition.error_code), expected)
+            }
+        };
+        match error {
+            _ if error == expected => Ok(()),
+            OK => Err(format!("{step:?} is not refused").into()),
+            _ => Err(CallError::Code(error)),
+        }
+    }
+
+    async fn call<M: RequestMessage>(&self, request: &M) -> Result<M::Response, CallError> {
+        self.kafka.call_version(self.node, request, M::API.supported.max).await
+    }
+
     fn resource(&self, resource: Resource) -> (i8, Str) {
         match resource {
-            Topic => (2, self.topic.clone()),
-            Group => (32, Str::from(self.kafka.name.clone())),
-            Cluster => (4, Str::default()),
-            Node => (4, Str::from(node_id(self.node).to_string())),
+            Topic => (TOPIC_RESOURCE, self.topic.clone()),
+            Group => (GROUP_RESOURCE, self.kafka.name()),
+            Cluster => (BROKER_RESOURCE, Str::default()),
+            Node => (BROKER_RESOURCE, Str::from(node_id(self.node).to_string())),
         }
     }
 
     fn topic(&self, name: &'static str) -> Str {
         if name.is_empty() { self.topic.clone() } else { Str::from_static(name) }
-    }
-
-    fn send<M: RequestMessage>(&mut self, now: Instant, request: &M, step: Step) {
-        self.kafka.request(now, self.node, request, M::API.supported.max, step);
-    }
-}
-
-impl SequentialClient for ConfigChangesClient {
-    type Step = Step;
-    const RETRY: Span = Span::milliseconds(100);
-
-    fn kafka(&self) -> &Kafka<Step> {
-        &self.kafka
-    }
-
-    fn kafka_mut(&mut self) -> &mut Kafka<Step> {
-        &mut self.kafka
-    }
-
-    fn ask(&mut self, now: Instant) -> Step {
-        let (step, timeout_ms) = (STORIES[self.story][self.step], 5_000);
-        match step {
-            Alter(resource, key, config_operation, value, _) => {
-                let (resource_type, resource_name) = self.resource(resource);
-                let configs = vec![ChangedConfig { name: key.into(), config_operation, value: Some(value.into()) }];
-                let resources = vec![ChangedResource { resource_type, resource_name, configs }];
-                self.send(now, &IncrementalAlterConfigsRequest { resources, validate_only: false }, step);
-            }
-            Shows(resource, key, _) => {
-                let (resource_type, resource_name) = self.resource(resource);
-                let configuration_keys = Some(vec![key.into()]);
-                let resources = vec![DescribeConfigsResource { resource_type, resource_name, configuration_keys }];
-                self.send(now, &DescribeConfigsRequest { resources, ..Default::default() }, step);
-            }
-            Create(name, partitions, factor, _) => {
-                self.send(now, &requests::create_topic(self.topic(name), partitions, factor, Vec::new()), step);
-            }
-            CreateOn(nodes, _) => {
-                let mut request = requests::create_topic("refused".into(), -1, -1, Vec::new());
-                let assignment = CreatableReplicaAssignment { partition_index: 0, broker_ids: nodes.to_vec() };
-                request.topics[0].assignments = vec![assignment];
-                self.send(now, &request, step);
-            }
-            Grow(name, count, _) => {
-                let topics = vec![CreatePartitionsTopic { name: self.topic(name), count, assignments: None }];
-                self.send(now, &CreatePartitionsRequest { topics, timeout_ms, validate_only: false }, step);
-            }
-            Reassign(partition_index, nodes, _) => {
-                let partitions = vec![ReassignablePartition { partition_index, replicas: Some(nodes.to_vec()) }];
-                let topics = vec![ReassignableTopic { name: self.topic.clone(), partitions }];
-                self.send(now, &AlterPartitionReassignmentsRequest { timeout_ms, topics, ..Default::default() }, step);
-            }
-        }
-        step
-    }
-
-    fn on_response(&mut self, _: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
-        let mut is_shown = true;
-        let (error, expected) = match step {
-            Alter(.., expected) => {
-                let told: IncrementalAlterConfigsResponse = wire::read(body, version)?;
-                (told.responses.first().map(|it| it.error_code), expected)
-            }
-            Shows(.., value) => {
-                let told: DescribeConfigsResponse = wire::read(body, version)?;
-                is_shown = told.results.iter().flat_map(|it| &it.configs).any(|it| it.value.as_deref() == Some(value));
-                (told.results.first().map(|it| it.error_code), OK)
-            }
-            Create(.., expected) | CreateOn(_, expected) => {
-                (wire::read::<CreateTopicsResponse>(body, version)?.topics.first().map(|it| it.error_code), expected)
-            }
-            Grow(.., expected) => {
-                let told: CreatePartitionsResponse = wire::read(body, version)?;
-                (told.results.first().map(|it| it.error_code), expected)
-            }
-            Reassign(.., expected) => {
-                let told: AlterPartitionReassignmentsResponse = wire::read(body, version)?;
-                let partition = told.responses.iter().flat_map(|it| &it.partitions).next();
-                (Some(partition.map_or(told.error_code, |it| it.error_code)), expected)
-            }
-        };
-        self.error = error.ok_or_else(|| format!("the response to {step:?} is empty"))?;
-        if self.error == OK && expected != OK {
-            return Err(format!("{step:?} is not refused"));
-        }
-        self.step += 1;
-        if self.error != expected || !is_shown {
-            self.lost(step);
-        } else if self.step == STORIES[self.story].len() {
-            (self.story, self.step, self.is_done) = ((self.story + 1) % STORIES.len(), 0, self.is_last);
-        }
-        Ok(())
-    }
-
-    fn lost(&mut self, _: Step) {
-        (self.node, self.step) = (self.kafka.any_node(), 0);
-    }
-
-    fn knows_target(&self) -> bool {
-        true
-    }
-
-    fn heal(&mut self) {
-        self.is_last = true;
-    }
-
-    fn has_done_everything(&self) -> bool {
-        self.is_done
-    }
-
-    fn last_error(&self) -> Option<ErrorCode> {
-        Some(self.error)
     }
 }
