@@ -5,10 +5,9 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use kauri_protocol::{
-    messages::fetch::FetchPartitionData,
-    records::{Batches, Record},
-};
+use kauri_protocol::{messages::fetch::FetchPartitionData, records::Record};
+
+use crate::workload::plain::operations::decode_batches;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
@@ -164,12 +163,7 @@ struct Fetched {
 fn committed_records(from: i64, told: &FetchPartitionData) -> Result<Fetched, String> {
     let mut listed = told.aborted_transactions.clone().ok_or("the list of aborted transactions is null")?;
     let (mut aborted, mut records, mut markers, mut next) = (Vec::new(), BTreeMap::new(), Vec::new(), from);
-    for batch in Batches::new(told.records.as_ref().map(kauri_protocol::wire::Records::to_bytes).unwrap_or_default()) {
-        let read = batch.and_then(|batch| {
-            batch.validate_crc()?;
-            Ok((*batch.header(), batch.records(usize::MAX)?.collect::<Result<Vec<_>, _>>()?))
-        });
-        let (header, all) = read.map_err(|error| format!("a batch is malformed: {error}"))?;
+    for (header, all) in decode_batches(told.records.as_ref())? {
         next = next.max(header.next_offset());
         aborted.extend(listed.extract_if(.., |it| it.first_offset <= header.last_offset()).map(|it| it.producer_id));
         if header.attributes.is_control() {

@@ -5,7 +5,7 @@ mod plain;
 mod sdk;
 mod sdk_ledger;
 
-use super::{ClientPlan, Tuning, WorkloadKind, plain::sequential::SequentialDriver};
+use super::{ClientPlan, Tuning, WorkloadKind};
 use crate::{
     client::Client,
     plan::{
@@ -72,9 +72,7 @@ impl ClientPlan for TransactionsPlan {
     fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
         match self.client {
             ClientKind::Sdk => Box::new(sdk::Services::new(plan, number, self.pause, suffix)),
-            ClientKind::Plain => {
-                Box::new(SequentialDriver::new(plain::TransactionsClient::new(plan, number, suffix), self.pause))
-            }
+            ClientKind::Plain => plain::TransactionsClient::spawn(plan, number, self.pause, suffix),
         }
     }
 }

@@ -12,11 +12,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use kauri_core::limits::{OFFSETS_RETENTION, TRANSACTIONAL_ID_EXPIRATION};
 use kauri_protocol::{
-    ErrorCode, Reader, Str,
+    ErrorCode, Str,
     messages::{
         add_partitions_to_txn::AddPartitionsToTxnTopic,
         fetch::{FetchPartition, FetchTopic},
-        metadata::MetadataRequestTopic,
         offset_fetch::OffsetFetchRequestTopic,
         txn_offset_commit::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
         *,
@@ -26,12 +25,16 @@ use kauri_protocol::{
 
 use super::ledger::{Ledger, Written};
 use crate::{
-    client::node_of,
+    client::Client,
     plan::Plan,
     rng::Rng,
     time::{Instant, Span},
     workload::{
-        plain::{kafka::Kafka, requests, sequential::SequentialClient, wire},
+        plain::{
+            operations::{first, leader_of},
+            program::{AsyncKafka, CallError, Pacing},
+            requests::{self, GROUP_KEY, TRANSACTION_KEY},
+        },
         racks::{RACK_VERSION, Racks},
     },
 };
@@ -48,14 +51,14 @@ const NO_TIMESTAMP: i64 = -1;
 
 /// The destination of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Target {
+enum Target {
     Leader(i32),
     Coordinator(usize),
     Group(usize),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operation {
+enum Operation {
     /// InitProducerId. With `resumes`, the same instance continues after an error (KIP-360).
     Init {
         resumes: bool,
@@ -87,14 +90,10 @@ impl Operation {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
-    Create,
-    Find(Target),
-    Producer(usize, Operation),
-    Read { partition: i32, from: i64 },
-    Late,
-}
+/// A producer's request with its destination and version.
+type Addressed = (Target, Request, i16);
+/// A response's error code, and either an offset, or a producer id and epoch.
+type Outcome = (ErrorCode, i64, i16);
 
 #[derive(Debug, Default)]
 struct Instance {
@@ -120,9 +119,13 @@ struct Instance {
 }
 
 impl Instance {
+    fn races_marker(&self) -> bool {
+        matches!(self.todo.front(), Some(Operation::ProduceAfterAbort { .. }))
+    }
+
     /// Handles a failed or unknown outcome of the first operation in `todo`.
     fn miss(&mut self) {
-        if matches!(self.todo.front(), Some(Operation::ProduceAfterAbort { .. })) {
+        if self.races_marker() {
             self.todo.pop_front();
         } else {
             self.is_repeated = true;
@@ -154,8 +157,9 @@ impl Instance {
     }
 }
 
-pub(crate) struct TransactionsClient {
-    kafka: Kafka<Step>,
+pub(super) struct TransactionsClient {
+    kafka: AsyncKafka,
+    rng: Rng,
     racks: Racks,
     partitions: i32,
     replicas: i16,
@@ -167,24 +171,21 @@ pub(crate) struct TransactionsClient {
     may_expire: bool,
     /// The offset retention time, if the plan shortens it. Some transactions keep an offset pending beyond this time.
     offsets_expire: Option<Span>,
-    exists: bool,
     nodes: BTreeMap<Target, usize>,
     instances: [Instance; PRODUCERS],
     ledger: Ledger,
     /// The consumer's next offset in each partition.
     positions: BTreeMap<i32, i64>,
-    asking: Option<(Target, Request, i16)>,
     /// The requests to replay, with their original correlation ids.
-    sent: VecDeque<((Target, Request, i16), i32)>,
-    /// After the chaos, the partitions not yet read to their end.
-    unread: Option<Vec<i32>>,
-    last_error: Option<ErrorCode>,
-    has_failed: bool,
+    sent: VecDeque<(Addressed, i32)>,
+    /// Whether the client has begun its work after the chaos.
+    is_final: bool,
 }
 
 impl TransactionsClient {
-    pub(crate) fn new(plan: &Plan, number: usize, suffix: &str) -> Self {
-        let mut rng = Rng::new(plan.seed, "transactions", number, 0);
+    pub(super) fn spawn(plan: &Plan, number: usize, pause: Span, suffix: &str) -> Box<dyn Client> {
+        let pacing = Pacing::new(pause, Span::milliseconds(50));
+        let (kafka, mut rng) = AsyncKafka::new(format!("transactions-{number}{suffix}"), plan, pacing);
         let instances = [(); PRODUCERS].map(|()| Instance {
             is_version_2: rng.coin(),
             todo: [Operation::Init { resumes: false }].into(),
@@ -194,7 +195,7 @@ impl TransactionsClient {
         let idle = idle.filter(|idle| *idle < LONGEST_TIMEOUT && rng.coin());
         let timeouts = [Span::seconds(3), Span::seconds(10), LONGEST_TIMEOUT];
         let offsets_expire = plan.configuration.offsets_expire;
-        Self {
+        let client = Self {
             partitions: *rng.pick(&[1, 2, 4]),
             // With fewer replicas, one lost disk could lose the topic.
             replicas: plan.replication_factor(),
@@ -203,63 +204,59 @@ impl TransactionsClient {
             idle,
             may_expire: plan.agreed_time().may_leap(OFFSETS_RETENTION.min(TRANSACTIONAL_ID_EXPIRATION)),
             offsets_expire,
-            kafka: Kafka::new(format!("transactions-{number}{suffix}"), plan, rng),
+            kafka: kafka.clone(),
+            rng,
             racks: Racks::new(plan, "transactions", number),
-            exists: false,
             nodes: BTreeMap::new(),
             instances,
             ledger: Ledger::default(),
             positions: BTreeMap::new(),
-            asking: None,
             sent: VecDeque::new(),
-            unread: None,
-            last_error: None,
-            has_failed: false,
-        }
+            is_final: false,
+        };
+        kafka.spawn(client.run())
     }
 
-    fn topic(&self) -> Str {
-        Str::from(self.kafka.name.clone())
+    async fn run(mut self) -> Result<(), String> {
+        self.kafka.create_topic(&self.create_request()).await?;
+        while let (now, false) = (self.kafka.pause().await, self.kafka.is_healed()) {
+            self.act_randomly(now).await?;
+        }
+        // Each producer starts again and commits once. Then the consumer reads everything, up to the high watermarks.
+        self.is_final = true;
+        for producer in 0..PRODUCERS {
+            self.restart(producer, false);
+            while !self.instances[producer].todo.is_empty() {
+                self.advance(producer).await?;
+            }
+        }
+        self.positions.clear();
+        for partition in 0..self.partitions {
+            while !self.read(partition, self.position(partition)).await? {}
+        }
+        Ok(())
     }
 
-    /// The transactional id of a producer, and the name of its group.
-    fn name(&self, producer: usize) -> Str {
-        Str::from(format!("{}-{producer}", self.kafka.name))
-    }
-
-    fn choose(&mut self, now: Instant) -> Step {
-        if !self.exists {
-            return Step::Create;
-        }
-        if let Some(unread) = &self.unread {
-            let busy = (0..PRODUCERS).find_map(|producer| Some((producer, *self.instances[producer].todo.front()?)));
-            let read =
-                || Step::Read { partition: unread[0], from: self.positions.get(&unread[0]).copied().unwrap_or(0) };
-            return busy.map_or_else(read, |(producer, operation)| Step::Producer(producer, operation));
-        }
-        if let Some(producer) = self.racing_producer() {
-            return Step::Producer(producer, self.instances[producer].todo[0]);
-        }
-        let producer = self.kafka.rng.index(PRODUCERS);
+    /// Sends one request. The producers and the consumer take turns, so the ledger has each response before a read.
+    async fn act_randomly(&mut self, now: Instant) -> Result<(), String> {
+        let producer = self.rng.index(PRODUCERS);
         if let Some(pause) = self.instances[producer].next_pause.take() {
             self.instances[producer].paused_until = now + pause;
         }
-        let draw = self.kafka.rng.below(100);
+        let draw = self.rng.below(100);
         if draw < 6 && !self.sent.is_empty() {
-            return Step::Late;
+            return self.replay().await;
         }
         if draw < 20 || now < self.instances[producer].paused_until {
-            let partition = self.kafka.rng.below(self.partitions as u64) as i32;
-            let position = self.positions.get(&partition).copied().unwrap_or(0);
-            let from =
-                if self.kafka.rng.below(4) == 0 { self.kafka.rng.range(0, position as u64) as i64 } else { position };
-            return Step::Read { partition, from };
+            let partition = self.rng.below(self.partitions as u64) as i32;
+            let position = self.position(partition);
+            let from = if self.rng.below(4) == 0 { self.rng.range(0, position as u64) as i64 } else { position };
+            return self.read(partition, from).await.map(drop);
         }
         let instance = &mut self.instances[producer];
-        match self.kafka.rng.below(150) {
+        match self.rng.below(150) {
             0 => {
-                instance.paused_until =
-                    now + *self.kafka.rng.pick(&[Span::seconds(4), Span::seconds(12), Span::seconds(45)]);
+                instance.paused_until = now + *self.rng.pick(&[Span::seconds(4), Span::seconds(12), Span::seconds(45)]);
             }
             1 | 2 => {
                 // Simulate a zombie: the old instance's next request arrives after those of its successor.
@@ -275,20 +272,111 @@ impl TransactionsClient {
             _ => {}
         }
         if self.instances[producer].todo.is_empty() {
-            let is_commit = self.kafka.rng.below(3) > 0;
+            let is_commit = self.rng.below(3) > 0;
             self.plan(producer, is_commit);
         }
-        Step::Producer(producer, self.instances[producer].todo[0])
+        self.advance(producer).await?;
+        // Without a pause, the batch races the marker of the abort that has just been acknowledged.
+        if self.instances[producer].races_marker() {
+            self.kafka.set_pause(Span::ZERO);
+        }
+        while self.instances[producer].races_marker() && !self.kafka.is_healed() {
+            self.advance(producer).await?;
+        }
+        Ok(())
     }
 
-    /// A producer whose abort has just been acknowledged, and whose next batch races the marker.
-    fn racing_producer(&self) -> Option<usize> {
-        self.instances.iter().position(|it| matches!(it.todo.front(), Some(Operation::ProduceAfterAbort { .. })))
+    /// Tries a producer's next operation once.
+    async fn advance(&mut self, producer: usize) -> Result<(), String> {
+        let operation = self.instances[producer].todo[0];
+        let target = Self::target(producer, operation);
+        let Some(node) = self.find(target).await? else { return Ok(()) };
+        let now = self.kafka.pause().await;
+        if operation.is_in_transaction() {
+            self.instances[producer].began.get_or_insert(now);
+        }
+        if matches!(operation, Operation::End { .. }) {
+            self.sometimes_reconnect();
+        }
+        let request = self.request(producer, operation);
+        if let Some(outcome) = self.tolerate(target, self.send(node, &request).await)? {
+            return self.on_response(producer, operation, request, outcome);
+        }
+        self.instances[producer].has_lost_init |= matches!(operation, Operation::Init { .. });
+        self.instances[producer].miss();
+        Ok(())
+    }
+
+    /// Sends an earlier request again, on a connection of its own.
+    async fn replay(&mut self) -> Result<(), String> {
+        self.sometimes_reconnect();
+        let (request, correlation) =
+            self.sent.remove(self.rng.index(self.sent.len())).expect("the index is below the length");
+        let node = self.nodes.get(&request.0).copied().unwrap_or_else(|| self.kafka.any_node());
+        self.kafka.connections().use_lone_connection(correlation);
+        self.tolerate(request.0, self.send(node, &request).await).map(drop)
+    }
+
+    /// The coordinator must not mistake a request on a new connection for a late replay.
+    fn sometimes_reconnect(&mut self) {
+        if !self.is_final && self.rng.below(4) == 0 {
+            self.kafka.connections().crash();
+        }
+    }
+
+    /// Fetches once. Returns whether the consumer has reached the high watermark.
+    async fn read(&mut self, partition: i32, from: i64) -> Result<bool, String> {
+        let Some(mut node) = self.find(Target::Leader(partition)).await? else { return Ok(false) };
+        let (mut request, mut version) = (self.fetch_request(partition, from), self.rng.range(4, 12) as i16);
+        // Fetch from followers only during the chaos, because the final read needs the leader's high watermark.
+        if !self.is_final && self.racks.of_node(node).is_some() && self.rng.coin() {
+            version = version.max(RACK_VERSION);
+            node = self.racks.divert(&mut request, version, node);
+        }
+        let result = self.kafka.fetch(node, &request, version).await;
+        let Some(data) = self.tolerate(Target::Leader(partition), result)? else { return Ok(false) };
+        let next = self.ledger.read(from, &data, self.is_compacted)?;
+        self.positions.insert(partition, next);
+        Ok(next >= data.high_watermark)
+    }
+
+    /// The node of a target. If it is unknown, it is looked up once, and the next request follows without a pause.
+    async fn find(&mut self, target: Target) -> Result<Option<usize>, String> {
+        let result = match target {
+            _ if self.nodes.contains_key(&target) => return Ok(Some(self.nodes[&target])),
+            Target::Group(producer) => self.kafka.find_coordinator(GROUP_KEY, self.name(producer)).await,
+            Target::Coordinator(producer) => self.kafka.find_coordinator(TRANSACTION_KEY, self.name(producer)).await,
+            Target::Leader(partition) => {
+                let result = self.kafka.call(self.kafka.any_node(), &requests::metadata(self.kafka.name())).await;
+                result.and_then(|response| leader_of(&response, partition))
+            }
+        };
+        let Some(node) = self.tolerate(target, result)? else { return Ok(None) };
+        self.nodes.insert(target, node);
+        self.kafka.set_pause(Span::ZERO);
+        Ok(Some(node))
+    }
+
+    /// Like [`AsyncKafka::tolerate`]. Forgets the target's node after an error, and all nodes after a lost request.
+    fn tolerate<T>(&mut self, target: Target, result: Result<T, CallError>) -> Result<Option<T>, String> {
+        if let Err(error) = &result {
+            self.nodes.retain(|known, _| *known != target && !matches!(error, CallError::Lost));
+        }
+        self.kafka.tolerate(result)
+    }
+
+    fn position(&self, partition: i32) -> i64 {
+        self.positions.get(&partition).copied().unwrap_or(0)
+    }
+
+    /// The transactional id of a producer, and the name of its group.
+    fn name(&self, producer: usize) -> Str {
+        Str::from(format!("{}-{producer}", self.kafka.name()))
     }
 
     /// Appends the operations of one transaction.
     fn plan(&mut self, producer: usize, is_commit: bool) {
-        let (instance, rng) = (&mut self.instances[producer], &mut self.kafka.rng);
+        let (instance, rng) = (&mut self.instances[producer], &mut self.rng);
         (instance.transaction, instance.began, instance.watched) = (self.ledger.begin(), None, Vec::new());
         let mut partition = 0;
         for _ in 0..rng.range(1, 4) {
@@ -304,7 +392,7 @@ impl TransactionsClient {
             instance.todo.push_back(Operation::CommitOffset(instance.last_offset));
         }
         let has_offset = matches!(instance.todo.back(), Some(Operation::CommitOffset(_)));
-        if has_offset && self.offsets_expire.is_some() && self.unread.is_none() && rng.below(3) == 0 {
+        if has_offset && self.offsets_expire.is_some() && !self.is_final && rng.below(3) == 0 {
             instance.todo.extend([Operation::WatchOffset; 2]);
         }
         instance.todo.push_back(Operation::End { is_commit });
@@ -312,7 +400,7 @@ impl TransactionsClient {
             let key = rng.below(6) as u8;
             instance.todo.extend([Operation::ProduceAfterAbort { partition, key }, Operation::Init { resumes: true }]);
         }
-        instance.todo.extend((rng.coin() || self.unread.is_some()).then_some(Operation::FetchOffset));
+        instance.todo.extend((rng.coin() || self.is_final).then_some(Operation::FetchOffset));
     }
 
     fn restart(&mut self, producer: usize, resumes: bool) {
@@ -321,11 +409,11 @@ impl TransactionsClient {
         (instance.todo, instance.is_repeated) = ([Operation::Init { resumes }, Operation::FetchOffset].into(), false);
     }
 
-    fn remember(&mut self, request: (Target, Request, i16)) {
+    fn remember(&mut self, request: Addressed) {
         if self.sent.len() == SENT_MAX {
             self.sent.pop_front();
         }
-        self.sent.push_back((request, self.kafka.last_correlation()));
+        self.sent.push_back((request, self.kafka.connections().last_correlation()));
     }
 
     fn target(producer: usize, operation: Operation) -> Target {
@@ -338,11 +426,11 @@ impl TransactionsClient {
         }
     }
 
-    fn request(&mut self, producer: usize, operation: Operation) -> (Target, Request, i16) {
-        let (name, transactional_id, group_id) = (self.topic(), self.name(producer), self.name(producer));
+    fn request(&mut self, producer: usize, operation: Operation) -> Addressed {
+        let (name, transactional_id, group_id) = (self.kafka.name(), self.name(producer), self.name(producer));
         let Instance { is_version_2, id: producer_id, epoch: producer_epoch, transaction, .. } =
             self.instances[producer];
-        let rng = &mut self.kafka.rng;
+        let rng = &mut self.rng;
         let mut version = |oldest, newest, of_2| if is_version_2 { of_2 } else { rng.range(oldest, newest) as i16 };
         let (request, version) = match operation {
             Operation::Init { resumes } => {
@@ -406,7 +494,7 @@ impl TransactionsClient {
         (Self::target(producer, operation), request, version)
     }
 
-    fn create(&self) -> CreateTopicsRequest {
+    fn create_request(&self) -> CreateTopicsRequest {
         let policy = if self.is_compacted { "compact" } else { "delete" };
         let configs = [
             ("cleanup.policy", policy),
@@ -415,97 +503,62 @@ impl TransactionsClient {
             ("min.cleanable.dirty.ratio", "0.1"),
         ];
         let configs = configs.map(|(name, value)| requests::config(name, value));
-        requests::create_topic(self.topic(), self.partitions, self.replicas, configs.into())
+        requests::create_topic(self.kafka.name(), self.partitions, self.replicas, configs.into())
     }
 
-    fn fetch(&mut self, partition: i32, fetch_offset: i64) -> FetchRequest {
-        let sizes: &[i32] = if self.unread.is_some() { &[3_000, 100_000] } else { &[1, 300, 3_000, 100_000] };
-        let max_bytes = *self.kafka.rng.pick(sizes);
+    fn fetch_request(&mut self, partition: i32, fetch_offset: i64) -> FetchRequest {
+        let sizes: &[i32] = if self.is_final { &[3_000, 100_000] } else { &[1, 300, 3_000, 100_000] };
+        let max_bytes = *self.rng.pick(sizes);
         let partitions =
             vec![FetchPartition { partition, fetch_offset, partition_max_bytes: max_bytes, ..Default::default() }];
-        let topics = vec![FetchTopic { topic: self.topic(), partitions, ..Default::default() }];
+        let topics = vec![FetchTopic { topic: self.kafka.name(), partitions, ..Default::default() }];
         FetchRequest { max_wait_ms: 50, min_bytes: 1, max_bytes, isolation_level: 1, topics, ..Default::default() }
     }
 
-    fn send(&mut self, now: Instant, node: usize, request: &Request, version: i16, step: Step) {
-        macro_rules! send {
-            ($($api:ident)*) => {
-                match request {
-                    $(Request::$api(request) => self.kafka.request(now, node, request, version, step),)*
-                    other => unreachable!("a producer does not send {other:?}"),
+    async fn send(&self, node: usize, &(_, ref request, version): &Addressed) -> Result<Outcome, CallError> {
+        let kafka = &self.kafka;
+        Ok(match request {
+            Request::InitProducerId(request) => {
+                let response = kafka.call_version(node, request, version).await?;
+                (response.error_code, response.producer_id, response.producer_epoch)
+            }
+            Request::AddPartitionsToTxn(request) => {
+                let topic = first(kafka.call_version(node, request, version).await?.results_by_topic_v3_and_below)?;
+                (first(topic.results_by_partition)?.partition_error_code, 0, 0)
+            }
+            Request::Produce(request) => match kafka.produce(node, request, version).await {
+                Err(CallError::Code(error)) => (error, 0, 0),
+                offset => (ErrorCode::None, offset?, 0),
+            },
+            Request::AddOffsetsToTxn(request) => (kafka.call_version(node, request, version).await?.error_code, 0, 0),
+            Request::TxnOffsetCommit(request) => {
+                (first(first(kafka.call_version(node, request, version).await?.topics)?.partitions)?.error_code, 0, 0)
+            }
+            Request::EndTxn(request) => {
+                let response = kafka.call_version(node, request, version).await?;
+                (response.error_code, response.producer_id, response.producer_epoch)
+            }
+            Request::OffsetFetch(request) => {
+                let response = kafka.call_version(node, request, version).await?;
+                if response.error_code.is_error() {
+                    return Ok((response.error_code, 0, 0));
                 }
-            };
-        }
-        send!(InitProducerId AddPartitionsToTxn Produce AddOffsetsToTxn TxnOffsetCommit EndTxn OffsetFetch);
+                let partition = first(first(response.topics)?.partitions)?;
+                (partition.error_code, partition.committed_offset, 0)
+            }
+            other => unreachable!("a producer does not send {other:?}"),
+        })
     }
 
-    fn find(&mut self, now: Instant, target: Target) -> Step {
-        let (node, step) = (self.kafka.any_node(), Step::Find(target));
-        let (key, key_type) = match target {
-            Target::Group(producer) => (self.name(producer), 0),
-            Target::Coordinator(producer) => (self.name(producer), 1),
-            Target::Leader(_) => {
-                let topics = Some(vec![MetadataRequestTopic { name: Some(self.topic()), ..Default::default() }]);
-                let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
-                self.kafka.request(now, node, &request, 9, step);
-                return step;
-            }
-        };
-        self.kafka.request(now, node, &FindCoordinatorRequest { key, key_type, ..Default::default() }, 3, step);
-        step
-    }
-
-    /// Decodes a response into its error code and either an offset, or a producer id and epoch.
-    fn outcome(operation: Operation, version: i16, body: &mut Reader) -> Result<(ErrorCode, i64, i16), String> {
-        let outcome = match operation {
-            Operation::Init { .. } => {
-                let told: InitProducerIdResponse = wire::read(body, version)?;
-                Some((told.error_code, told.producer_id, told.producer_epoch))
-            }
-            Operation::AddPartition(_) => {
-                let told: AddPartitionsToTxnResponse = wire::read(body, version)?;
-                let told =
-                    told.results_by_topic_v3_and_below.iter().flat_map(|topic| &topic.results_by_partition).next();
-                told.map(|told| (told.partition_error_code, 0, 0))
-            }
-            Operation::Produce { .. } | Operation::ProduceAfterAbort { .. } => {
-                let told: ProduceResponse = wire::read(body, version)?;
-                let told = told.responses.iter().flat_map(|topic| &topic.partition_responses).next();
-                told.map(|told| (told.error_code, told.base_offset, 0))
-            }
-            Operation::AddOffsets => Some((wire::read::<AddOffsetsToTxnResponse>(body, version)?.error_code, 0, 0)),
-            Operation::CommitOffset(_) => {
-                let told: TxnOffsetCommitResponse = wire::read(body, version)?;
-                told.topics.iter().flat_map(|topic| &topic.partitions).next().map(|told| (told.error_code, 0, 0))
-            }
-            Operation::End { .. } => {
-                let told: EndTxnResponse = wire::read(body, version)?;
-                Some((told.error_code, told.producer_id, told.producer_epoch))
-            }
-            Operation::FetchOffset | Operation::WatchOffset => {
-                let told: OffsetFetchResponse = wire::read(body, version)?;
-                let partition = told.topics.iter().flat_map(|topic| &topic.partitions).next();
-                let partition = partition.map(|it| (it.error_code, it.committed_offset, 0));
-                if told.error_code.is_error() { Some((told.error_code, 0, 0)) } else { partition }
-            }
-        };
-        outcome.ok_or_else(|| format!("the response to {operation:?} names no partition"))
-    }
-
-    fn take(
+    fn on_response(
         &mut self,
-        now: Instant,
         producer: usize,
         operation: Operation,
-        (error, number, epoch): (ErrorCode, i64, i16),
+        request: Addressed,
+        (error, number, epoch): Outcome,
     ) -> Result<(), String> {
-        let request = self.asking.take().expect("it was asked for");
-        let instance = &mut self.instances[producer];
+        let (now, instance) = (self.kafka.now(), &mut self.instances[producer]);
         let transaction = instance.transaction;
-        // The producer was restarted at the end of the chaos, so this response is stale.
-        if instance.todo.front() != Some(&operation) {
-            return Ok(());
-        }
         let is_sent_once = matches!(operation, Operation::ProduceAfterAbort { .. });
         match error {
             ErrorCode::None if self.idle.is_some() && matches!(operation, Operation::Produce { .. }) => {
@@ -527,7 +580,7 @@ impl TransactionsClient {
                 }
                 let verdict =
                     if operation.is_in_transaction() { instance.judge_abort(now, self.timeout) } else { Ok(()) };
-                let resumes = !matches!(operation, Operation::Init { .. }) && self.kafka.rng.coin();
+                let resumes = !matches!(operation, Operation::Init { .. }) && self.rng.coin();
                 self.restart(producer, resumes);
                 return verdict;
             }
@@ -541,8 +594,9 @@ impl TransactionsClient {
             }
             error => {
                 instance.miss();
-                return self
-                    .failed(Some(request.0), error)
+                let result = self.tolerate::<()>(request.0, Err(CallError::Code(error)));
+                return result
+                    .map(drop)
                     .map_err(|error| format!("{operation:?} of transaction {transaction}: {error}"));
             }
         }
@@ -551,7 +605,7 @@ impl TransactionsClient {
         match operation {
             Operation::Init { .. } => {
                 (instance.id, instance.epoch, instance.sequences) = (number, epoch, BTreeMap::new());
-                if self.unread.is_some() {
+                if self.is_final {
                     self.plan(producer, true);
                 }
                 // Do not replay this request: a late InitProducerId fences the producer, in Kafka too.
@@ -590,159 +644,5 @@ impl TransactionsClient {
         }
         self.remember(request);
         Ok(())
-    }
-
-    fn read(&mut self, partition: i32, from: i64, response: &FetchResponse) -> Result<(), String> {
-        let told =
-            response.responses.iter().flat_map(|topic| &topic.partitions).next().ok_or("it names no partition")?;
-        if told.error_code != ErrorCode::None {
-            return self.failed(Some(Target::Leader(partition)), told.error_code);
-        }
-        let next = self.ledger.read(from, told, self.is_compacted)?;
-        let position = self.positions.entry(partition).or_default();
-        // A fetch that began before the end of the chaos does not count for the final re-read.
-        if from <= *position {
-            *position = next;
-        }
-        let is_idle = self.instances.iter().all(|instance| instance.todo.is_empty());
-        if let Some(unread) = self.unread.as_mut().filter(|_| is_idle && *position >= told.high_watermark) {
-            unread.retain(|other| *other != partition);
-        }
-        Ok(())
-    }
-
-    fn failed(&mut self, target: Option<Target>, error: ErrorCode) -> Result<(), String> {
-        (self.last_error, self.has_failed) = (Some(error), true);
-        self.nodes.retain(|known, _| Some(*known) != target);
-        // Too few nodes or no controller: the request had no effect.
-        let passes = matches!(error, ErrorCode::InvalidReplicationFactor | ErrorCode::NotController | ErrorCode::None);
-        if passes || error.is_retriable() { Ok(()) } else { Err(format!("it got {error}")) }
-    }
-}
-
-impl SequentialClient for TransactionsClient {
-    type Step = Step;
-    const RETRY: Span = Span::milliseconds(50);
-
-    fn kafka(&self) -> &Kafka<Step> {
-        &self.kafka
-    }
-
-    fn kafka_mut(&mut self) -> &mut Kafka<Step> {
-        &mut self.kafka
-    }
-
-    fn ask(&mut self, now: Instant) -> Step {
-        self.has_failed = false;
-        let step = self.choose(now);
-        // Reconnect sometimes: the coordinator must not mistake a request on a new connection for a late replay.
-        let may_reconnect =
-            self.unread.is_none() && matches!(step, Step::Late | Step::Producer(_, Operation::End { .. }));
-        if may_reconnect && self.kafka.rng.below(4) == 0 {
-            self.kafka.crash();
-        }
-        let target = match step {
-            Step::Create => {
-                let node = self.kafka.any_node();
-                self.kafka.request(now, node, &self.create(), 5, step);
-                return step;
-            }
-            Step::Late => {
-                let ((target, request, version), correlation) =
-                    self.sent.remove(self.kafka.rng.index(self.sent.len())).expect("it is there");
-                let node = self.nodes.get(&target).copied().unwrap_or_else(|| self.kafka.any_node());
-                self.kafka.use_lone_connection(correlation);
-                self.send(now, node, &request, version, step);
-                return step;
-            }
-            Step::Producer(producer, operation) => Self::target(producer, operation),
-            Step::Read { partition, .. } => Target::Leader(partition),
-            Step::Find(target) => target,
-        };
-        match (step, self.nodes.get(&target).copied()) {
-            (Step::Producer(producer, operation), Some(node)) => {
-                if operation.is_in_transaction() {
-                    self.instances[producer].began.get_or_insert(now);
-                }
-                let (target, request, version) = self.request(producer, operation);
-                self.send(now, node, &request, version, step);
-                self.asking = Some((target, request, version));
-            }
-            (Step::Read { partition, from }, Some(mut node)) => {
-                let (mut request, mut version) = (self.fetch(partition, from), self.kafka.rng.range(4, 12) as i16);
-                // Fetch from followers only during the chaos, because the final read needs the leader's high watermark.
-                if self.unread.is_none() && self.racks.of_node(node).is_some() && self.kafka.rng.coin() {
-                    version = version.max(RACK_VERSION);
-                    node = self.racks.divert(&mut request, version, node);
-                }
-                self.kafka.request(now, node, &request, version, step);
-            }
-            _ => return self.find(now, target),
-        }
-        step
-    }
-
-    fn on_response(&mut self, now: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
-        match step {
-            Step::Create => {
-                let told: CreateTopicsResponse = wire::read(body, version)?;
-                let error = told.topics.first().ok_or("it names no topic")?.error_code;
-                // An earlier attempt may have created the topic.
-                self.exists = matches!(error, ErrorCode::None | ErrorCode::TopicAlreadyExists);
-                if self.exists { Ok(()) } else { self.failed(None, error) }
-            }
-            Step::Find(target @ Target::Leader(_)) => {
-                let told: MetadataResponse = wire::read(body, version)?;
-                let topic = told.topics.first().ok_or("it names no topic")?;
-                for partition in &topic.partitions {
-                    let leader = told.brokers.iter().find(|broker| broker.node_id == partition.leader_id);
-                    let node = leader.and_then(|leader| node_of(&leader.host));
-                    self.nodes.extend(node.map(|node| (Target::Leader(partition.partition_index), node)));
-                }
-                if self.nodes.contains_key(&target) { Ok(()) } else { self.failed(None, topic.error_code) }
-            }
-            Step::Find(target) => {
-                let told: FindCoordinatorResponse = wire::read(body, version)?;
-                self.nodes.extend(node_of(&told.host).map(|node| (target, node)));
-                if told.error_code == ErrorCode::None { Ok(()) } else { self.failed(Some(target), told.error_code) }
-            }
-            Step::Producer(producer, operation) => {
-                self.take(now, producer, operation, Self::outcome(operation, version, body)?)
-            }
-            Step::Read { partition, from } => self.read(partition, from, &wire::read(body, version)?),
-            Step::Late => Ok(()),
-        }
-    }
-
-    fn lost(&mut self, step: Step) {
-        self.has_failed = true;
-        self.nodes.clear();
-        if let Step::Producer(producer, operation) = step {
-            self.instances[producer].has_lost_init |= matches!(operation, Operation::Init { .. });
-            self.instances[producer].miss();
-        }
-    }
-
-    fn knows_target(&self) -> bool {
-        !self.has_failed
-    }
-
-    fn is_urgent(&self) -> bool {
-        self.racing_producer().is_some()
-    }
-
-    /// Each producer starts again and commits once. Then the consumer reads everything, up to the high watermarks.
-    fn heal(&mut self) {
-        (0..PRODUCERS).for_each(|producer| self.restart(producer, false));
-        self.positions.clear();
-        self.unread = Some((0..self.partitions).collect());
-    }
-
-    fn has_done_everything(&self) -> bool {
-        self.unread.as_ref().is_some_and(Vec::is_empty)
-    }
-
-    fn last_error(&self) -> Option<ErrorCode> {
-        self.last_error
     }
 }
