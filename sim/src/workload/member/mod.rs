@@ -62,7 +62,7 @@ impl ClientPlan for MemberPlan {
     fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
         match self.client {
             ClientKind::Sdk => Box::new(sdk::Processor::new(plan, number, self, suffix)),
-            ClientKind::Plain => Box::new(plain::Member::new(plan, number, self, suffix)),
+            ClientKind::Plain => plain::Member::spawn(plan, number, self, suffix),
         }
     }
 }
