@@ -64,6 +64,6 @@ impl ClientPlan for SubscriberPlan {
     }
 
     fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
-        Box::new(member::Subscriber::new(plan, number, self, suffix))
+        member::Subscriber::spawn(plan, number, self, suffix)
     }
 }
