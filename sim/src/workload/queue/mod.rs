@@ -7,16 +7,20 @@ mod ledger;
 mod owner;
 mod worker;
 
-use std::collections::BTreeMap;
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    rc::Rc,
+};
 
-use kauri_protocol::{ErrorCode, Reader, RequestMessage, Str, Uuid};
+use kauri_protocol::{ErrorCode, Str, Uuid};
 
 use self::{ledger::Ledger, owner::Owner, worker::Worker};
 use super::{
     ClientPlan, Tuning, WorkloadKind,
     plain::{
+        program::{AsyncKafka, CallError, Pacing},
         routes::Leader,
-        wire::{RequestResult, Wire},
     },
 };
 use crate::{
@@ -31,9 +35,9 @@ use crate::{
     time::{Instant, Span},
 };
 
-/// The pause after an error, and the longest mean pause after the chaos.
+/// The pause after a lost request, and while a worker has nothing to do.
 const RETRY: Span = Span::milliseconds(100);
-/// The sockets of each actor start at a multiple of 2 to this power.
+/// The sockets of each program start at a multiple of 2 to this power.
 const SOCKET_BITS: u32 = 32;
 
 plan_line! {
@@ -83,29 +87,28 @@ impl ClientPlan for QueuePlan {
     }
 
     fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
-        let (name, mut rng) = (format!("queue-{number}{suffix}"), Rng::new(plan.seed, "queue", number, 0));
-        let workers = (0..self.workers).map(|worker| Box::new(Worker::new(worker)) as Box<dyn Actor>);
-        let actors = [Box::new(Owner::new(plan.replication_factor())) as Box<dyn Actor>].into_iter().chain(workers);
-        let processes = actors.zip(0..).map(|(actor, place)| {
-            let timeout = *rng.pick(&[Span::seconds(2), Span::seconds(5)]);
-            let wire = Wire::new(&name, timeout).with_sockets_from(ClientSocket(place << SOCKET_BITS));
-            Process { actor, wire, heard: Vec::new(), act_at: Some(Instant::default() + Span::seconds(3)) }
-        });
-        let processes = processes.collect();
-        let shared = Shared {
-            name: name.into(),
+        let shared = Rc::new(Shared {
+            name: format!("queue-{number}{suffix}").into(),
             plan: self.clone(),
-            nodes: plan.nodes.len(),
-            rng,
-            topic_id: None,
-            leaders: BTreeMap::new(),
-            is_stale: true,
-            ledger: Ledger::new(self.deliveries),
-            is_healing: false,
-            is_done: false,
-            last_error: None,
-        };
-        Box::new(Queue { shared, processes })
+            topic_id: Cell::new(None),
+            leaders: RefCell::default(),
+            is_stale: Cell::new(true),
+            ledger: RefCell::new(Ledger::new(self.deliveries)),
+            is_done: Cell::new(false),
+            last_error: Cell::new(None),
+        });
+        let pacing = Pacing { pause: self.pause, healed_pause_max: Span::milliseconds(30), backoff: RETRY };
+        let programs = (0..=self.workers).map(|index| {
+            let role = if index == 0 { "owner".to_owned() } else { format!("worker-{index}") };
+            let (kafka, mut rng) = AsyncKafka::new(format!("{}-{role}", shared.name), plan, pacing);
+            let timeout = *rng.pick(&[Span::seconds(2), Span::seconds(5)]);
+            kafka.connections().share_site(ClientSocket(index << SOCKET_BITS), timeout);
+            match index {
+                0 => kafka.clone().spawn(Owner::new(kafka, rng, Rc::clone(&shared), plan.replication_factor()).run()),
+                _ => kafka.clone().spawn(Worker::new(kafka, rng, Rc::clone(&shared)).run()),
+            }
+        });
+        Box::new(Queue { programs: programs.collect(), shared })
     }
 }
 
@@ -114,22 +117,19 @@ struct Shared {
     /// Of the group and of its topic.
     name: Str,
     plan: QueuePlan,
-    nodes: usize,
-    rng: Rng,
-    topic_id: Option<Uuid>,
+    topic_id: Cell<Option<Uuid>>,
     /// By partition. The node has led in that epoch, so whatever it serves later is of that epoch or a later one.
-    leaders: BTreeMap<i32, Leader>,
+    leaders: RefCell<BTreeMap<i32, Leader>>,
     /// A request has failed since the leaders were looked up.
-    is_stale: bool,
-    ledger: Ledger,
-    is_healing: bool,
-    is_done: bool,
-    last_error: Option<ErrorCode>,
+    is_stale: Cell<bool>,
+    ledger: RefCell<Ledger>,
+    is_done: Cell<bool>,
+    last_error: Cell<Option<ErrorCode>>,
 }
 
 impl Shared {
-    fn any_node(&mut self) -> usize {
-        self.rng.index(self.nodes)
+    fn leader(&self, partition: i32) -> Option<usize> {
+        self.leaders.borrow().get(&partition).map(|leader| leader.node)
     }
 
     /// A topic that the group subscribes to, and that is deleted and created again.
@@ -138,57 +138,26 @@ impl Shared {
     }
 
     /// Whether a response has no error. Fails for one that a correct cluster does not send here.
-    fn is_ok(&mut self, error: ErrorCode, expected: &[ErrorCode]) -> Result<bool, String> {
-        if error != ErrorCode::None {
-            (self.last_error, self.is_stale) = (Some(error), true);
+    fn is_ok(&self, error: ErrorCode, expected: &[ErrorCode]) -> Result<bool, String> {
+        if error.is_error() {
+            self.last_error.set(Some(error));
+            self.is_stale.set(true);
         }
-        let is_expected = error == ErrorCode::None || error.is_retriable() || expected.contains(&error);
-        if is_expected { Ok(error == ErrorCode::None) } else { Err(format!("it got {error}")) }
+        let is_expected = error.is_ok() || error.is_retriable() || expected.contains(&error);
+        if is_expected { Ok(error.is_ok()) } else { Err(format!("a response has the unexpected error {error}")) }
     }
-}
 
-/// The connections of one actor.
-struct Line<'a> {
-    wire: &'a mut Wire<()>,
-    now: Instant,
-}
-
-impl Line<'_> {
-    fn send<M: RequestMessage>(&mut self, node: usize, request: &M, version: i16) -> bool {
-        self.wire.request(self.now, node, request, version, ());
-        true
+    /// Like [`AsyncKafka::tolerate`]. After a failure, the owner looks up the leaders again.
+    fn tolerate<T>(&self, kafka: &AsyncKafka, result: Result<T, CallError>) -> Result<Option<T>, String> {
+        self.is_stale.set(self.is_stale.get() || result.is_err());
+        kafka.tolerate(result)
     }
-}
-
-trait Actor {
-    /// Sends the next request, if there is one.
-    fn ask(&mut self, shared: &mut Shared, line: &mut Line<'_>) -> bool;
-
-    fn on_response(&mut self, shared: &mut Shared, now: Instant, version: i16, body: &mut Reader)
-    -> Result<(), String>;
-
-    /// The last request may or may not have been executed.
-    fn lost(&mut self, shared: &mut Shared);
-
-    /// What the actor does, for the message of a run that does not heal.
-    fn doing(&self) -> String;
-
-    fn holds_records(&self) -> bool {
-        false
-    }
-}
-
-struct Process {
-    actor: Box<dyn Actor>,
-    wire: Wire<()>,
-    heard: Vec<RequestResult<()>>,
-    /// `None` while a request is in flight.
-    act_at: Option<Instant>,
 }
 
 struct Queue {
-    shared: Shared,
-    processes: Vec<Process>,
+    shared: Rc<Shared>,
+    /// The owner, and then the workers.
+    programs: Vec<Box<dyn Client>>,
 }
 
 impl Client for Queue {
@@ -196,60 +165,25 @@ impl Client for Queue {
         let (ClientInput::Connected { socket } | ClientInput::Frame { socket, .. } | ClientInput::Down { socket }) =
             input
         else {
-            self.shared.is_healing = true;
-            self.shared.plan.pause = self.shared.plan.pause.min(Span::milliseconds(30));
-            self.processes.iter_mut().for_each(|process| process.act_at = process.act_at.map(|at| at.min(now)));
-            return;
+            return self.programs.iter_mut().for_each(|program| program.handle(now, ClientInput::Heal, history));
         };
-        let process = &mut self.processes[(socket.0 >> SOCKET_BITS) as usize];
-        if let Err(error) = process.wire.handle(input, &mut process.heard) {
-            history.refuse(format!("{}: {error}", self.shared.name));
-        }
+        self.programs[(socket.0 >> SOCKET_BITS) as usize].handle(now, input, history);
     }
 
     fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
-        let shared = &mut self.shared;
-        for Process { actor, wire, heard, act_at } in &mut self.processes {
-            wire.give_up(now, heard);
-            for result in heard.drain(..) {
-                let pause = shared.rng.exponential(shared.plan.pause);
-                *act_at = Some(now + pause);
-                if let RequestResult::Response { version, mut body, .. } = result {
-                    if let Err(error) = actor.on_response(shared, now, version, &mut body) {
-                        history.refuse(format!("{}: {}: {error}", shared.name, actor.doing()));
-                    }
-                    // The chaos may leave thousands of last attempts, and each takes a fetch.
-                    if shared.is_healing && actor.holds_records() {
-                        *act_at = Some(now);
-                    }
-                } else {
-                    (shared.is_stale, *act_at) = (true, Some(now + RETRY));
-                    actor.lost(shared);
-                }
-            }
-            if !shared.is_done && act_at.is_some_and(|at| at <= now) {
-                *act_at = (!actor.ask(shared, &mut Line { wire, now })).then_some(now + RETRY);
-            }
-            wire.poll(effects);
-        }
+        self.programs.iter_mut().for_each(|program| program.poll(now, effects, history));
     }
 
     fn next_deadline(&self) -> Option<Instant> {
-        let acts = self.processes.iter().filter_map(|process| process.act_at).filter(|_| !self.shared.is_done);
-        acts.chain(self.processes.iter().filter_map(|process| process.wire.next_deadline())).min()
+        self.programs.iter().filter_map(|program| program.next_deadline()).min()
     }
 
     fn has_healed(&self, _: &History) -> bool {
-        self.shared.is_done
+        self.shared.is_done.get()
     }
 
-    fn waits_for(&self, _: &History) -> String {
-        let doing: Vec<String> = self.processes.iter().map(|process| process.actor.doing()).collect();
-        format!(
-            "{} is not finished: {}; the last error was {:?}",
-            self.shared.name,
-            doing.join("; "),
-            self.shared.last_error
-        )
+    fn waits_for(&self, history: &History) -> String {
+        let programs: Vec<String> = self.programs.iter().map(|program| program.waits_for(history)).collect();
+        format!("{}; the share group's last error was {:?}", programs.join("; "), self.shared.last_error.get())
     }
 }

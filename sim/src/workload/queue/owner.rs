@@ -3,458 +3,331 @@
 //!
 //! The dead letter topic refuses every letter at first, so that letters stay pending across faults.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{collections::BTreeMap, rc::Rc};
 
+use bytes::Bytes;
 use kauri_protocol::{
-    ErrorCode, Reader, Str, Uuid,
+    ErrorCode, Str, Uuid,
     messages::{
-        CreatePartitionsRequest, CreatePartitionsResponse, CreateTopicsResponse, DeleteRecordsRequest,
-        DeleteTopicsRequest, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, EndTxnRequest,
-        EndTxnResponse, FetchResponse, FindCoordinatorRequest, FindCoordinatorResponse, IncrementalAlterConfigsRequest,
-        IncrementalAlterConfigsResponse, InitProducerIdRequest, InitProducerIdResponse, ListOffsetsRequest,
-        ListOffsetsResponse, MetadataResponse, ProduceRequest, ProduceResponse,
+        CreatePartitionsRequest, DeleteRecordsRequest, DeleteTopicsRequest, DescribeShareGroupOffsetsRequest,
+        EndTxnRequest, InitProducerIdRequest, ProduceRequest,
         create_partitions::CreatePartitionsTopic,
-        delete_records::{DeleteRecordsPartition, DeleteRecordsTopic},
         describe_share_group_offsets::DescribeShareGroupOffsetsRequestGroup,
-        incremental_alter_configs::{ChangedConfig, ChangedResource},
-        list_offsets::{LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsTopic},
+        list_offsets::{LATEST_TIMESTAMP, ListOffsetsPartitionResponse},
     },
-    records::{BatchBuilder, BatchKind, Batches, Compression, Producer, Record},
+    records::{BatchBuilder, BatchKind, Compression, Producer, Record},
     wire::Records,
 };
 
-use super::{Actor, Line, Shared, ledger::Position};
+use super::{Shared, ledger::Position};
 use crate::{
-    client::node_of,
-    time::Instant,
-    workload::plain::{kafka::PRODUCE_BY_NAME, requests, routes::Leader, wire},
+    rng::Rng,
+    workload::plain::{
+        kafka::PRODUCE_BY_NAME,
+        operations::{broker_node, decode_batches, first},
+        program::{AsyncKafka, CallError, check},
+        requests::{self, GROUP_KEY, GROUP_RESOURCE, TOPIC_RESOURCE, TRANSACTION_KEY, config},
+        routes::Leader,
+    },
 };
 
 const PARTITIONS: i32 = 3;
 /// The key of the records that compaction may remove. Every other record has a key of its own.
 const REPLACED_KEY: u64 = 0;
-const TOPIC_RESOURCE: i8 = 2;
-const GROUP_RESOURCE: i8 = 32;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
-    /// It comes first: a node that knows the topic then knows the group's dead letter topic too.
-    Configure,
-    CreateLetters,
-    Create,
-    Route,
-    Write(i32),
-    FindTransactions,
-    /// InitProducerId, which also aborts an open transaction.
-    Init,
-    /// Writes the only batch of a transaction.
-    Begin(i32),
-    End,
-    /// ListOffsets.
-    Look(i32),
-    Trim(i32),
-    Grow,
-    /// Creates or deletes the passing topic.
-    Pass,
-    /// Lets the dead letter topic take letters.
-    Open,
-    Find,
-    Lag,
-    /// ListOffsets for the dead letters.
-    CountLetters,
-    ReadLetters,
-}
+/// The broker-side timeout of administrative requests, below the client's own.
+const TIMEOUT_MS: i32 = 1_500;
+const NO_LEADER: CallError = CallError::Code(ErrorCode::LeaderNotAvailable);
 
 pub(super) struct Owner {
+    kafka: AsyncKafka,
+    rng: Rng,
+    shared: Rc<Shared>,
     replicas: i16,
-    /// The steps that must succeed, in this order, before any other.
-    duties: VecDeque<Step>,
-    has_final_duties: bool,
-    step: Step,
-    asked: Instant,
     coordinator: Option<usize>,
-    letters_leader: Option<usize>,
-    /// The dead letters that are left to read.
-    letters: std::ops::Range<i64>,
-    /// The last value that was written, and the keys of the last batch.
-    number: u64,
-    keys: Vec<u64>,
+    dead_letter_leader: Option<usize>,
+    last_value: u64,
     /// The offset after the last acknowledged record of each partition.
     ends: BTreeMap<i32, i64>,
-    lags: Vec<(i64, i64)>,
-    transaction_coordinator: Option<usize>,
-    /// `None` after any doubt about the last transaction.
-    producer: Option<Producer>,
-    commits: bool,
-    /// Where the batch of the open transaction is.
-    open: Option<Position>,
+    /// The transaction coordinator and the producer. `None` unless the last transaction is known to have ended.
+    producer: Option<(usize, Producer)>,
 }
 
 impl Owner {
-    pub(super) fn new(replicas: i16) -> Self {
-        Self {
-            replicas,
-            duties: [Step::Configure, Step::CreateLetters, Step::Create].into(),
-            has_final_duties: false,
-            step: Step::Configure,
-            asked: Instant::default(),
-            coordinator: None,
-            letters_leader: None,
-            letters: 0..0,
-            number: 0,
-            keys: Vec::new(),
-            ends: BTreeMap::new(),
-            lags: Vec::new(),
-            transaction_coordinator: None,
-            producer: None,
-            commits: false,
-            open: None,
+    pub(super) fn new(kafka: AsyncKafka, rng: Rng, shared: Rc<Shared>, replicas: i16) -> Self {
+        let (coordinator, dead_letter_leader, last_value, ends, producer) = Default::default();
+        Self { kafka, rng, shared, replicas, coordinator, dead_letter_leader, last_value, ends, producer }
+    }
+
+    pub(super) async fn run(mut self) -> Result<(), String> {
+        self.set_up().await?;
+        while !self.kafka.is_healed() {
+            self.attempt(Self::act_randomly).await?;
+        }
+        self.retry(async |owner| owner.allow_dead_letters().await).await?;
+        self.retry(async |owner| owner.add_partitions().await).await?;
+        for partition in 0..PARTITIONS {
+            self.retry(async |owner| owner.write(partition).await).await?;
+        }
+        while !self.retry(Self::is_consumed).await? {}
+        for partition in 0..PARTITIONS {
+            self.retry(async |owner| owner.query_leader_epoch(partition).await).await?;
+        }
+        let end = self.retry(async |owner| owner.latest(owner.dead_letter_leader, owner.dead_letter_topic(), 0).await);
+        let (mut next, end) = (0, end.await?.offset);
+        while next < end {
+            next = self.retry(async |owner| owner.read_dead_letters(next).await).await?;
+        }
+        self.shared.is_done.set(true);
+        self.shared.ledger.borrow().finish()
+    }
+
+    async fn set_up(&self) -> Result<(), String> {
+        let (kafka, Shared { name, plan, .. }) = (&self.kafka, &*self.shared);
+        // The group comes first: a node that knows the topic then knows the group's dead letter topic too.
+        let configs = [
+            config("share.auto.offset.reset", "earliest"),
+            config("share.isolation.level", if plan.transacts { "read_committed" } else { "read_uncommitted" }),
+            config("share.session.timeout.ms", 6_000),
+            config("share.partition.max.record.locks", 100),
+            config("share.record.lock.duration.ms", plan.lock_ms),
+            config("share.delivery.count.limit", plan.deliveries),
+            config("kauri.share.backoff.ms", plan.backoff_ms),
+            config("errors.deadletterqueue.topic.name", self.dead_letter_topic()),
+            config("errors.deadletterqueue.copy.record.enable", true),
+        ];
+        let request = requests::set_configs(GROUP_RESOURCE, name.clone(), configs);
+        while kafka.tolerate(kafka.alter_configs(&request).await)?.is_none() {}
+
+        let configs = vec![
+            config("errors.deadletterqueue.group.enable", true),
+            config("max.message.bytes", 1),
+            config("retention.ms", -1),
+        ];
+        kafka.create_topic(&requests::create_topic(self.dead_letter_topic(), 1, self.replicas, configs)).await?;
+
+        let policy = if plan.compacts { "compact,delete" } else { "delete" };
+        let mut configs = vec![config("cleanup.policy", policy), config("retention.ms", -1)];
+        if plan.compacts {
+            configs.extend([config("segment.ms", 1), config("min.cleanable.dirty.ratio", "0.2")]);
+        }
+        kafka.create_topic(&requests::create_topic(name.clone(), 1, self.replicas, configs)).await
+    }
+
+    async fn act_randomly(&mut self) -> Result<(), CallError> {
+        let partition = self.rng.index(self.shared.leaders.borrow().len().max(1)) as i32;
+        match self.rng.below(200) {
+            0 => self.delete_records(partition).await,
+            1 => self.allow_dead_letters().await,
+            2 | 3 => self.add_partitions().await,
+            4 | 5 => self.create_or_delete_topic().await,
+            6..10 => self.is_consumed().await.map(drop),
+            10..60 => self.query_leader_epoch(partition).await,
+            60..110 if self.shared.plan.transacts => match self.write_in_transaction(partition).await {
+                // Start over after any error: the `transactions` workload checks those.
+                Err(CallError::Code(_)) => Err(CallError::Lost),
+                result => result,
+            },
+            _ => self.write(partition).await,
         }
     }
 
-    fn choose(&mut self, shared: &mut Shared) -> Step {
-        if shared.is_healing && !std::mem::replace(&mut self.has_final_duties, true) {
-            self.duties.extend([Step::Open, Step::Grow].into_iter().chain((0..PARTITIONS).map(Step::Write)));
-            self.duties.extend([Step::Lag].into_iter().chain((0..PARTITIONS).map(Step::Look)));
-            self.duties.extend([Step::CountLetters, Step::ReadLetters]);
+    /// Tries an operation once, after a lookup of the leaders if they are stale.
+    async fn attempt<T>(
+        &mut self,
+        operation: impl AsyncFn(&mut Self) -> Result<T, CallError>,
+    ) -> Result<Option<T>, String> {
+        self.kafka.pause().await;
+        if self.shared.is_stale.get() {
+            let result = self.find_leaders().await;
+            self.kafka.tolerate(result)?;
         }
-        if self.open.is_some() {
-            return Step::End;
-        }
-        let partition = shared.rng.index(shared.leaders.len().max(1)) as i32;
-        let step = self.duties.front().copied().unwrap_or_else(|| match shared.rng.below(200) {
-            0 => Step::Trim(partition),
-            1 => Step::Open,
-            2 | 3 => Step::Grow,
-            4 | 5 => Step::Pass,
-            6..10 => Step::Lag,
-            10..60 => Step::Look(partition),
-            60..110 if shared.plan.transacts => Step::Begin(partition),
-            _ => Step::Write(partition),
-        });
-        match step {
-            Step::Configure | Step::CreateLetters | Step::Create => step,
-            _ if shared.is_stale && self.step != Step::Route => Step::Route,
-            Step::Write(at) | Step::Begin(at) | Step::Look(at) | Step::Trim(at)
-                if !shared.leaders.contains_key(&at) =>
-            {
-                Step::Route
+        let result = operation(self).await;
+        self.coordinator.take_if(|_| matches!(result, Err(CallError::Lost)));
+        self.shared.tolerate(&self.kafka, result)
+    }
+
+    async fn retry<T>(&mut self, operation: impl AsyncFn(&mut Self) -> Result<T, CallError>) -> Result<T, String> {
+        loop {
+            if let Some(value) = self.attempt(&operation).await? {
+                return Ok(value);
             }
-            Step::CountLetters | Step::ReadLetters if self.letters_leader.is_none() => Step::Route,
-            Step::Begin(_) if self.transaction_coordinator.is_none() => Step::FindTransactions,
-            Step::Begin(_) if self.producer.is_none() => Step::Init,
-            Step::Lag if self.coordinator.is_none() => Step::Find,
-            _ => step,
         }
     }
 
-    fn batch(&mut self, shared: &mut Shared, producer: Option<Producer>) -> bytes::Bytes {
+    async fn find_leaders(&mut self) -> Result<(), CallError> {
+        let [mut request, other] = [self.shared.name.clone(), self.dead_letter_topic()].map(requests::metadata);
+        request.topics.get_or_insert_default().extend(other.topics.unwrap_or_default());
+        let response = self.kafka.call_version(self.kafka.any_node(), &request, 12).await?;
+        self.shared.is_stale.set(false);
+        for topic in response.topics.iter().filter(|topic| topic.error_code.is_ok()) {
+            for partition in &topic.partitions {
+                let Some(node) = broker_node(&response, partition.leader_id) else { continue };
+                if topic.name.as_ref() == Some(&self.shared.name) {
+                    let leader = Leader { node, epoch: partition.leader_epoch };
+                    self.shared.topic_id.set(Some(topic.topic_id));
+                    self.shared.leaders.borrow_mut().insert(partition.partition_index, leader);
+                } else {
+                    self.dead_letter_leader = Some(node);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn write(&mut self, partition: i32) -> Result<(), CallError> {
+        let leader = self.shared.leader(partition).ok_or(NO_LEADER)?;
+        let (batch, records) = self.draw_batch(None);
+        let request = requests::produce(self.shared.name.clone(), partition, Some(batch));
+        let offset = self.kafka.produce(leader, &request, PRODUCE_BY_NAME).await?;
+        self.on_written((partition, offset), records)
+    }
+
+    /// Writes one batch, and commits or aborts it.
+    async fn write_in_transaction(&mut self, partition: i32) -> Result<(), CallError> {
+        let (leader, name) = (self.shared.leader(partition).ok_or(NO_LEADER)?, self.shared.name.clone());
+        let Some((coordinator, producer)) = self.producer.take() else { return self.init_producer().await };
+        let ((batch, records), committed) = (self.draw_batch(Some(producer)), self.rng.coin());
+        if !committed {
+            records.iter().for_each(|(_, value)| self.shared.ledger.borrow_mut().will_abort(*value));
+        }
+        let request = requests::produce(name.clone(), partition, Some(batch));
+        let request = ProduceRequest { transactional_id: Some(name.clone()), ..request };
+        let offset = self.kafka.produce(leader, &request, PRODUCE_BY_NAME).await?;
+        let Producer { id: producer_id, epoch: producer_epoch, .. } = producer;
+        let request = EndTxnRequest { transactional_id: name, producer_id, producer_epoch, committed };
+        let response = self.kafka.call_version(coordinator, &request, 5).await?;
+        check(response.error_code)?;
+        let producer = Producer { id: response.producer_id, epoch: response.producer_epoch, base_sequence: 0 };
+        self.producer = Some((coordinator, producer));
+        if committed { self.on_written((partition, offset), records) } else { Ok(()) }
+    }
+
+    /// Also aborts an open transaction.
+    async fn init_producer(&mut self) -> Result<(), CallError> {
+        let coordinator = self.kafka.find_coordinator(TRANSACTION_KEY, self.shared.name.clone()).await?;
+        let transactional_id = Some(self.shared.name.clone());
+        let request = InitProducerIdRequest { transactional_id, transaction_timeout_ms: 5_000, ..Default::default() };
+        let response = self.kafka.call_version(coordinator, &request, 4).await?;
+        check(response.error_code)?;
+        let producer = Producer { id: response.producer_id, epoch: response.producer_epoch, base_sequence: 0 };
+        self.producer = Some((coordinator, producer));
+        Ok(())
+    }
+
+    /// Returns a batch, and the key and value of each of its records.
+    fn draw_batch(&mut self, producer: Option<Producer>) -> (Bytes, Vec<(u64, u64)>) {
         let kind = producer.map_or(BatchKind::Plain, |_| BatchKind::Transactional);
-        let mut builder = BatchBuilder::with_kind(*shared.rng.pick(&[Compression::None, Compression::Lz4]), kind);
-        self.keys.clear();
+        let mut builder = BatchBuilder::with_kind(*self.rng.pick(&[Compression::None, Compression::Lz4]), kind);
         // Small timestamps that grow roll the segments, and are in the past for every clock.
-        let time = (self.number / 20 * 10).cast_signed();
-        for _ in 0..shared.rng.range(1, 5) {
-            self.number += 1;
-            let key = if shared.plan.compacts && shared.rng.coin() { REPLACED_KEY } else { self.number };
-            builder.append(time, Some(&key.to_be_bytes()), Some(&self.number.to_be_bytes()), &[]).expect("it is small");
-            self.keys.push(key);
-            if producer.is_some() && !self.commits {
-                shared.ledger.will_abort(self.number);
-            }
+        let (time, mut records) = ((self.last_value / 20 * 10).cast_signed(), Vec::new());
+        for _ in 0..self.rng.range(1, 5) {
+            self.last_value += 1;
+            let value = self.last_value;
+            let key = if self.shared.plan.compacts && self.rng.coin() { REPLACED_KEY } else { value };
+            builder.append(time, Some(&key.to_be_bytes()), Some(&value.to_be_bytes()), &[]).expect("a few records fit");
+            records.push((key, value));
         }
-        builder.build(producer.unwrap_or_default()).expect("a batch can be built")
+        (builder.build(producer.unwrap_or_default()).expect("a batch can be built"), records)
     }
 
-    /// Records that the last batch is there for consumers.
-    fn written(&mut self, shared: &mut Shared, (partition, base): Position) -> Result<(), String> {
-        let values = self.number + 1 - self.keys.len() as u64..;
-        for ((offset, value), key) in (base..).zip(values).zip(&self.keys) {
-            shared.ledger.written((partition, offset), value, *key != REPLACED_KEY)?;
+    /// Records that a batch is visible to consumers.
+    fn on_written(&mut self, (partition, base): Position, records: Vec<(u64, u64)>) -> Result<(), CallError> {
+        for (offset, (key, value)) in (base..).zip(records) {
+            self.shared.ledger.borrow_mut().written((partition, offset), value, key != REPLACED_KEY)?;
             self.ends.insert(partition, offset + 1);
         }
         Ok(())
     }
 
-    /// Continues with the producer of a response, or starts over after any error: `transactions` checks those.
-    fn continue_as(&mut self, error: ErrorCode, id: i64, epoch: i16) -> bool {
-        self.producer = (error == ErrorCode::None).then_some(Producer { id, epoch, base_sequence: 0 });
-        self.transaction_coordinator = self.transaction_coordinator.filter(|_| self.producer.is_some());
-        self.producer.is_some()
+    async fn query_leader_epoch(&self, partition: i32) -> Result<(), CallError> {
+        let sent_at = self.kafka.pause().await;
+        let latest = self.latest(self.shared.leader(partition), self.shared.name.clone(), partition).await?;
+        Ok(self.shared.ledger.borrow_mut().epoch_seen(partition, sent_at, latest.leader_epoch)?)
     }
 
-    /// Returns whether the step has succeeded.
-    fn read(&mut self, shared: &mut Shared, version: i16, body: &mut Reader) -> Result<bool, String> {
-        let undone = [ErrorCode::InvalidReplicationFactor, ErrorCode::NotController];
-        match self.step {
-            Step::Configure | Step::Open => {
-                let response: IncrementalAlterConfigsResponse = wire::read(body, version)?;
-                shared.is_ok(response.responses.first().ok_or("it names no resource")?.error_code, &undone)
-            }
-            Step::CreateLetters | Step::Create => {
-                let error = wire::read::<CreateTopicsResponse>(body, version)?
-                    .topics
-                    .first()
-                    .ok_or("it names no topic")?
-                    .error_code;
-                Ok(error == ErrorCode::TopicAlreadyExists || shared.is_ok(error, &undone)?)
-            }
-            Step::Grow => {
-                let response: CreatePartitionsResponse = wire::read(body, version)?;
-                let error = response.results.first().ok_or("it names no topic")?.error_code;
-                Ok(error == ErrorCode::InvalidPartitions || shared.is_ok(error, &undone)?)
-            }
-            Step::Trim(_) | Step::Pass => Ok(true),
-            Step::Route => {
-                self.route(shared, &wire::read(body, version)?);
-                Ok(true)
-            }
-            Step::Find => {
-                self.coordinator = coordinator_of(&wire::read(body, version)?);
-                Ok(true)
-            }
-            Step::FindTransactions => {
-                self.transaction_coordinator = coordinator_of(&wire::read(body, version)?);
-                Ok(true)
-            }
-            Step::Init => {
-                let response: InitProducerIdResponse = wire::read(body, version)?;
-                Ok(self.continue_as(response.error_code, response.producer_id, response.producer_epoch))
-            }
-            Step::End => {
-                let (response, open): (EndTxnResponse, _) = (wire::read(body, version)?, self.open.take());
-                let is_ok = self.continue_as(response.error_code, response.producer_id, response.producer_epoch);
-                open.filter(|_| is_ok && self.commits).map_or(Ok(()), |at| self.written(shared, at)).map(|()| is_ok)
-            }
-            Step::Write(partition) | Step::Begin(partition) => {
-                let response: ProduceResponse = wire::read(body, version)?;
-                let told = response.responses.first().and_then(|topic| topic.partition_responses.first());
-                let told = told.ok_or("it names no partition")?;
-                let (at, is_plain) = ((partition, told.base_offset), self.step == Step::Write(partition));
-                let is_ok =
-                    shared.is_ok(told.error_code, &[]).or_else(|why| if is_plain { Err(why) } else { Ok(false) })?;
-                match (is_plain, is_ok) {
-                    (true, true) => self.written(shared, at)?,
-                    (true, false) => {}
-                    (false, true) => self.open = Some(at),
-                    (false, false) => self.producer = None,
-                }
-                Ok(is_ok)
-            }
-            Step::Look(_) | Step::CountLetters => {
-                let response: ListOffsetsResponse = wire::read(body, version)?;
-                let told =
-                    response.topics.first().and_then(|it| it.partitions.first()).ok_or("it names no partition")?;
-                let is_ok = shared.is_ok(told.error_code, &[])?;
-                match self.step {
-                    Step::Look(partition) if is_ok => {
-                        shared.ledger.epoch_seen(partition, self.asked, told.leader_epoch)?;
-                    }
-                    _ => self.letters = 0..told.offset,
-                }
-                Ok(is_ok)
-            }
-            Step::Lag => {
-                let response: DescribeShareGroupOffsetsResponse = wire::read(body, version)?;
-                let group = response.groups.first().ok_or("it names no group")?;
-                self.coordinator = self.coordinator.filter(|_| group.error_code == ErrorCode::None);
-                shared.is_ok(group.error_code, &[])?;
-                let own =
-                    group.topics.iter().filter(|topic| topic.topic_name == shared.name).flat_map(|it| &it.partitions);
-                self.lags = own.map(|partition| (partition.start_offset, partition.lag)).collect();
-                let mut lags = (0..).zip(&self.lags);
-                let is_done =
-                    lags.all(|(partition, (start, lag))| *lag == 0 && Some(start) >= self.ends.get(&partition));
-                Ok(is_done && self.lags.len() == PARTITIONS as usize)
-            }
-            Step::ReadLetters => {
-                let response: FetchResponse = wire::read(body, version)?;
-                let told =
-                    response.responses.first().and_then(|it| it.partitions.first()).ok_or("it names no partition")?;
-                shared.is_ok(told.error_code, &[])?;
-                for record in records_of(told.records.as_ref())? {
-                    read_letter(shared, &record)?;
-                    self.letters.start = record.offset + 1;
-                }
-                shared.is_done = self.letters.is_empty();
-                if shared.is_done { shared.ledger.finish().map(|()| true) } else { Ok(false) }
-            }
+    async fn latest(
+        &self,
+        leader: Option<usize>,
+        topic: Str,
+        partition: i32,
+    ) -> Result<ListOffsetsPartitionResponse, CallError> {
+        let request = requests::list_offsets(topic, partition, LATEST_TIMESTAMP);
+        let response = self.kafka.call_version(leader.ok_or(NO_LEADER)?, &request, 7).await?;
+        let partition = first(first(response.topics)?.partitions)?;
+        check(partition.error_code).map(|()| partition)
+    }
+
+    /// Deletes only a few records, because the ledger cannot tell what became of them.
+    async fn delete_records(&self, partition: i32) -> Result<(), CallError> {
+        let leader = self.shared.leader(partition).ok_or(NO_LEADER)?;
+        let offset = self.ends.get(&partition).map_or(0, |end| (*end).min(40));
+        self.shared.ledger.borrow_mut().may_delete((partition, offset));
+        let request = requests::delete_records(self.shared.name.clone(), partition, offset);
+        self.kafka.call(leader, &DeleteRecordsRequest { timeout_ms: TIMEOUT_MS, ..request }).await.map(drop)
+    }
+
+    async fn add_partitions(&self) -> Result<(), CallError> {
+        let topic = CreatePartitionsTopic { name: self.shared.name.clone(), count: PARTITIONS, assignments: None };
+        let request = CreatePartitionsRequest { topics: vec![topic], timeout_ms: TIMEOUT_MS, validate_only: false };
+        let response = self.kafka.call(self.kafka.any_node(), &request).await?;
+        self.shared.is_stale.set(true);
+        match first(response.results)?.error_code {
+            // An earlier request has added them.
+            ErrorCode::InvalidPartitions => Ok(()),
+            // Too few nodes are up.
+            ErrorCode::InvalidReplicationFactor => Err(NO_LEADER),
+            error => check(error),
         }
     }
 
-    fn route(&mut self, shared: &mut Shared, response: &MetadataResponse) {
-        shared.is_stale = false;
-        for topic in response.topics.iter().filter(|topic| topic.error_code == ErrorCode::None) {
-            for partition in &topic.partitions {
-                let leader = response.brokers.iter().find(|broker| broker.node_id == partition.leader_id);
-                let Some(node) = leader.and_then(|leader| node_of(&leader.host)) else { continue };
-                if topic.name.as_ref() == Some(&shared.name) {
-                    shared.topic_id = Some(topic.topic_id);
-                    shared.leaders.insert(partition.partition_index, Leader { node, epoch: partition.leader_epoch });
-                } else {
-                    self.letters_leader = Some(node);
-                }
-            }
+    async fn create_or_delete_topic(&mut self) -> Result<(), CallError> {
+        let (node, name) = (self.kafka.any_node(), self.shared.passing_topic());
+        if self.rng.coin() {
+            return self.kafka.call(node, &requests::create_topic(name, 1, self.replicas, Vec::new())).await.map(drop);
         }
+        let request = DeleteTopicsRequest { topic_names: vec![name], timeout_ms: TIMEOUT_MS, ..Default::default() };
+        self.kafka.call_version(node, &request, 5).await.map(drop)
     }
-}
 
-impl Actor for Owner {
-    fn ask(&mut self, shared: &mut Shared, line: &mut Line<'_>) -> bool {
-        (self.step, self.asked) = (self.choose(shared), line.now);
-        let (name, letters) = (shared.name.clone(), Str::from(format!("dlq.{}", shared.name)));
-        let node = match self.step {
-            Step::Write(at) | Step::Begin(at) | Step::Look(at) | Step::Trim(at) => Some(shared.leaders[&at].node),
-            Step::Init | Step::End => self.transaction_coordinator,
-            Step::Lag => self.coordinator,
-            Step::CountLetters | Step::ReadLetters => self.letters_leader,
-            _ => None,
+    /// Whether the group has a lag of 0 on all partitions.
+    async fn is_consumed(&mut self) -> Result<bool, CallError> {
+        let name = &self.shared.name;
+        let node = match self.coordinator.take() {
+            Some(node) => node,
+            None => self.kafka.find_coordinator(GROUP_KEY, name.clone()).await?,
         };
-        let node = node.unwrap_or_else(|| shared.any_node());
-        let (plan, config) = (shared.plan.clone(), |key, value: &str| requests::config(key, value));
-        match self.step {
-            Step::Configure => {
-                let configs = [
-                    ("share.auto.offset.reset", "earliest".to_owned()),
-                    (
-                        "share.isolation.level",
-                        if plan.transacts { "read_committed" } else { "read_uncommitted" }.into(),
-                    ),
-                    ("share.session.timeout.ms", "6000".to_owned()),
-                    ("share.partition.max.record.locks", "100".to_owned()),
-                    ("share.record.lock.duration.ms", plan.lock_ms.to_string()),
-                    ("share.delivery.count.limit", plan.deliveries.to_string()),
-                    ("kauri.share.backoff.ms", plan.backoff_ms.to_string()),
-                    ("errors.deadletterqueue.topic.name", letters.to_string()),
-                    ("errors.deadletterqueue.copy.record.enable", "true".to_owned()),
-                ];
-                line.send(node, &alter(GROUP_RESOURCE, name, configs), 1)
-            }
-            Step::Open => {
-                line.send(node, &alter(TOPIC_RESOURCE, letters, [("max.message.bytes", "100000".to_owned())]), 1)
-            }
-            Step::CreateLetters => {
-                let configs = [
-                    ("errors.deadletterqueue.group.enable", "true"),
-                    ("max.message.bytes", "1"),
-                    ("retention.ms", "-1"),
-                ];
-                let configs = configs.map(|(key, value)| config(key, value)).into();
-                line.send(node, &requests::create_topic(letters, 1, self.replicas, configs), 7)
-            }
-            Step::Create => {
-                let policy = if plan.compacts { "compact,delete" } else { "delete" };
-                let mut configs = vec![config("cleanup.policy", policy), config("retention.ms", "-1")];
-                configs.extend(
-                    plan.compacts
-                        .then(|| [config("segment.ms", "1"), config("min.cleanable.dirty.ratio", "0.2")])
-                        .into_iter()
-                        .flatten(),
-                );
-                line.send(node, &requests::create_topic(name, 1, self.replicas, configs), 7)
-            }
-            Step::Grow => {
-                let topics = vec![CreatePartitionsTopic { name, count: PARTITIONS, assignments: None }];
-                line.send(node, &CreatePartitionsRequest { topics, timeout_ms: 1_500, validate_only: false }, 3)
-            }
-            Step::Pass if shared.rng.coin() => {
-                line.send(node, &requests::create_topic(shared.passing_topic(), 1, self.replicas, Vec::new()), 7)
-            }
-            Step::Pass => {
-                let topic_names = vec![shared.passing_topic()];
-                line.send(node, &DeleteTopicsRequest { topic_names, timeout_ms: 1_500, ..Default::default() }, 5)
-            }
-            Step::Route => {
-                let mut request = requests::metadata(name);
-                request.topics.get_or_insert_default().extend(requests::metadata(letters).topics.unwrap_or_default());
-                line.send(node, &request, 12)
-            }
-            Step::Find => line.send(node, &requests::find_group_coordinator(name, 4), 4),
-            Step::Write(partition) => {
-                line.send(node, &requests::produce(name, partition, Some(self.batch(shared, None))), PRODUCE_BY_NAME)
-            }
-            Step::FindTransactions => {
-                let request = FindCoordinatorRequest { key_type: 1, ..requests::find_group_coordinator(name, 4) };
-                line.send(node, &request, 4)
-            }
-            Step::Init => {
-                let (transactional_id, transaction_timeout_ms) = (Some(name), 5_000);
-                line.send(
-                    node,
-                    &InitProducerIdRequest { transactional_id, transaction_timeout_ms, ..Default::default() },
-                    4,
-                )
-            }
-            Step::Begin(partition) => {
-                self.commits = shared.rng.coin();
-                let request = requests::produce(name.clone(), partition, Some(self.batch(shared, self.producer)));
-                line.send(node, &ProduceRequest { transactional_id: Some(name), ..request }, PRODUCE_BY_NAME)
-            }
-            Step::End => {
-                let Producer { id: producer_id, epoch: producer_epoch, .. } = self.producer.expect("it has written");
-                line.send(
-                    node,
-                    &EndTxnRequest { transactional_id: name, producer_id, producer_epoch, committed: self.commits },
-                    5,
-                )
-            }
-            Step::Look(partition) => line.send(node, &latest(name, partition), 7),
-            Step::CountLetters => line.send(node, &latest(letters, 0), 7),
-            Step::Trim(partition_index) => {
-                // Delete only a few records, because the ledger cannot tell what became of them.
-                let offset = self.ends.get(&partition_index).map_or(0, |end| (*end).min(40));
-                shared.ledger.may_delete((partition_index, offset));
-                let topics = vec![DeleteRecordsTopic {
-                    name,
-                    partitions: vec![DeleteRecordsPartition { partition_index, offset }],
-                }];
-                line.send(node, &DeleteRecordsRequest { topics, timeout_ms: 1_500 }, 2)
-            }
-            Step::Lag => {
-                let groups = vec![DescribeShareGroupOffsetsRequestGroup { group_id: name, topics: None }];
-                line.send(node, &DescribeShareGroupOffsetsRequest { groups }, 1)
-            }
-            Step::ReadLetters => line.send(node, &requests::fetch(letters, Uuid::ZERO, self.letters.start), 12),
-        }
+        let groups = vec![DescribeShareGroupOffsetsRequestGroup { group_id: name.clone(), topics: None }];
+        let response = self.kafka.call_version(node, &DescribeShareGroupOffsetsRequest { groups }, 1).await?;
+        let group = first(response.groups)?;
+        check(group.error_code)?;
+        self.coordinator = Some(node);
+        let own = group.topics.iter().filter(|topic| topic.topic_name == *name).flat_map(|topic| &topic.partitions);
+        let lags: Vec<_> = own.map(|partition| (partition.start_offset, partition.lag)).collect();
+        self.kafka.set_status(format!("with the start offsets and lags {lags:?}"));
+        let is_at_end = |(partition, (start, lag))| lag == 0 && Some(&start) >= self.ends.get(&partition);
+        Ok(lags.len() == PARTITIONS as usize && (0..).zip(lags).all(is_at_end))
     }
 
-    fn on_response(&mut self, shared: &mut Shared, _: Instant, version: i16, body: &mut Reader) -> Result<(), String> {
-        if self.read(shared, version, body)? && self.duties.front() == Some(&self.step) {
-            self.duties.pop_front();
-        }
-        shared.is_stale |= self.step == Step::Grow;
-        Ok(())
+    async fn allow_dead_letters(&self) -> Result<(), CallError> {
+        let limit = config("max.message.bytes", 100_000);
+        self.kafka.alter_configs(&requests::set_configs(TOPIC_RESOURCE, self.dead_letter_topic(), [limit])).await
     }
 
-    fn lost(&mut self, _: &mut Shared) {
-        (self.coordinator, self.transaction_coordinator, self.producer, self.open) = (None, None, None, None);
+    /// Fetches once, and returns the next offset.
+    async fn read_dead_letters(&self, offset: i64) -> Result<i64, CallError> {
+        let request = requests::fetch(self.dead_letter_topic(), Uuid::ZERO, offset);
+        let data = self.kafka.fetch(self.dead_letter_leader.ok_or(NO_LEADER)?, &request, 12).await?;
+        let records = records_of(data.records.as_ref())?;
+        records.iter().try_for_each(|record| read_letter(&self.shared, record))?;
+        Ok(records.last().map_or(offset, |last| last.offset + 1))
     }
 
-    fn doing(&self) -> String {
-        format!("the owner is at {:?}, with the starts and lags {:?}", self.step, self.lags)
+    fn dead_letter_topic(&self) -> Str {
+        format!("dlq.{}", self.shared.name).into()
     }
 }
 
-fn alter<const N: usize>(
-    resource_type: i8,
-    name: Str,
-    configs: [(&'static str, String); N],
-) -> IncrementalAlterConfigsRequest {
-    let config = |(key, value): (_, String)| ChangedConfig {
-        name: Str::from_static(key),
-        config_operation: 0,
-        value: Some(value.into()),
-    };
-    let resource = ChangedResource { resource_type, resource_name: name, configs: configs.map(config).into() };
-    IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false }
-}
-
-fn latest(name: Str, partition_index: i32) -> ListOffsetsRequest {
-    let partitions = vec![ListOffsetsPartition { partition_index, timestamp: LATEST_TIMESTAMP, ..Default::default() }];
-    ListOffsetsRequest { topics: vec![ListOffsetsTopic { name, partitions }], ..Default::default() }
-}
-
-fn read_letter(shared: &mut Shared, record: &Record) -> Result<(), String> {
+fn read_letter(shared: &Shared, record: &Record) -> Result<(), String> {
     let text = |name: &str| {
         let header = record.headers.iter().find(|header| header.key == format!("__dlq.errors.{name}"))?;
         String::from_utf8(header.value?.to_vec()).ok()
@@ -464,11 +337,7 @@ fn read_letter(shared: &mut Shared, record: &Record) -> Result<(), String> {
         Some((at, text("delivery.count")?.parse().ok()?, text("message")?.contains("rejected")))
     };
     let (at, count, is_rejected) = read().ok_or_else(|| format!("a dead letter lacks a header: {record:?}"))?;
-    shared.ledger.letter(at, number_of(record), count, is_rejected)
-}
-
-pub(super) fn coordinator_of(response: &FindCoordinatorResponse) -> Option<usize> {
-    response.coordinators.first().filter(|it| it.error_code == ErrorCode::None).and_then(|it| node_of(&it.host))
+    shared.ledger.borrow_mut().letter(at, number_of(record), count, is_rejected)
 }
 
 pub(super) fn number_of(record: &Record) -> Option<u64> {
@@ -477,11 +346,7 @@ pub(super) fn number_of(record: &Record) -> Option<u64> {
 
 /// The records of a response, whose batches must be intact and ascending.
 pub(super) fn records_of(records: Option<&Records>) -> Result<Vec<Record>, String> {
-    let mut all = Vec::new();
-    for batch in Batches::new(records.map(Records::to_bytes).unwrap_or_default()) {
-        let read = batch.and_then(|batch| batch.validate_crc().and_then(|()| batch.records(usize::MAX)?.collect()));
-        all.append(&mut read.map_err(|error| format!("a batch is malformed: {error}"))?);
-    }
+    let all: Vec<_> = decode_batches(records)?.into_iter().flat_map(|(_, records)| records).collect();
     if all.is_sorted_by(|one: &Record, next| one.offset < next.offset) {
         Ok(all)
     } else {
