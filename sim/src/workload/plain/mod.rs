@@ -5,5 +5,4 @@ pub(super) mod operations;
 pub(super) mod program;
 pub(super) mod requests;
 pub(super) mod routes;
-pub(super) mod sequential;
 pub(super) mod wire;

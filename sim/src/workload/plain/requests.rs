@@ -4,8 +4,8 @@ use bytes::Bytes;
 use kauri_protocol::{
     Str, Uuid,
     messages::{
-        CreateTopicsRequest, DeleteRecordsRequest, FetchRequest, FindCoordinatorRequest,
-        IncrementalAlterConfigsRequest, ListOffsetsRequest, MetadataRequest, OffsetFetchRequest, ProduceRequest,
+        CreateTopicsRequest, DeleteRecordsRequest, FetchRequest, IncrementalAlterConfigsRequest, ListOffsetsRequest,
+        MetadataRequest, OffsetFetchRequest, ProduceRequest,
         create_topics::{CreatableTopic, CreatableTopicConfig},
         delete_records::{DeleteRecordsPartition, DeleteRecordsTopic},
         fetch::{FetchPartition, FetchTopic},
@@ -87,9 +87,4 @@ pub(crate) fn offset_fetch(group_id: Str, topics: Vec<OffsetFetchRequestTopic>, 
     }
     let group = OffsetFetchRequestGroup { group_id, topics: Some(topics), ..Default::default() };
     OffsetFetchRequest { groups: vec![group], ..Default::default() }
-}
-
-pub(crate) fn find_group_coordinator(group: Str, version: i16) -> FindCoordinatorRequest {
-    let (key, coordinator_keys) = if version >= 4 { (Str::default(), vec![group]) } else { (group, Vec::new()) };
-    FindCoordinatorRequest { key, key_type: 0, coordinator_keys }
 }
