@@ -24,7 +24,7 @@ use crate::{
 const RETRY: Span = Span::milliseconds(250);
 
 /// Disables time-based retention, for records with artificial timestamps.
-pub(super) fn keep_forever() -> CreatableTopicConfig {
+pub(super) fn unlimited_retention() -> CreatableTopicConfig {
     CreatableTopicConfig { name: Str::from_static("retention.ms"), value: Some(Str::from_static("-1")) }
 }
 
@@ -41,8 +41,8 @@ pub(super) struct Admin {
     /// Topics that lack partitions.
     growing: Vec<TopicPlan>,
     version: i16,
-    asked: bool,
-    ask_at: Instant,
+    is_in_flight: bool,
+    send_at: Instant,
     last_error: Option<ErrorCode>,
 }
 
@@ -55,8 +55,8 @@ impl Admin {
             missing: plan.workload.topics.clone(),
             growing: Vec::new(),
             version,
-            asked: false,
-            ask_at: Instant::default() + RETRY,
+            is_in_flight: false,
+            send_at: Instant::default() + RETRY,
             last_error: None,
         }
     }
@@ -77,7 +77,7 @@ impl Admin {
         }
     }
 
-    fn grew(&mut self, response: &CreatePartitionsResponse) {
+    fn on_partitions_created(&mut self, response: &CreatePartitionsResponse) {
         for topic in &response.results {
             match topic.error_code {
                 // An earlier request whose response was lost may have added the partitions.
@@ -94,7 +94,7 @@ impl Admin {
             name: topic.name.clone().into(),
             num_partitions: i32::try_from(topic.first).expect("few partitions"),
             replication_factor: i16::try_from(topic.replicas).expect("few replicas"),
-            configs: vec![keep_forever()],
+            configs: vec![unlimited_retention()],
             ..Default::default()
         });
         let request = CreateTopicsRequest { topics: topics.collect(), timeout_ms: 5_000, validate_only: false };
@@ -102,7 +102,7 @@ impl Admin {
         self.kafka.request(now, node, &request, self.version, RequestKind::Topics);
     }
 
-    fn grow(&mut self, now: Instant) {
+    fn create_partitions(&mut self, now: Instant) {
         let topics = self.growing.iter().map(|topic| CreatePartitionsTopic {
             name: topic.name.clone().into(),
             count: i32::try_from(topic.partitions).expect("few partitions"),
@@ -120,22 +120,24 @@ impl Client for Admin {
     }
 
     fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
-        while let Some(told) = self.kafka.next(now, history) {
-            self.asked = false;
-            self.ask_at = now + RETRY;
-            let RequestResult::Response { what, version, mut body } = told else { continue };
-            let read = match what {
+        while let Some(result) = self.kafka.next(now, history) {
+            self.is_in_flight = false;
+            self.send_at = now + RETRY;
+            let RequestResult::Response { context, version, mut body } = result else { continue };
+            let read = match context {
                 RequestKind::Topics => wire::read(&mut body, version).map(|response| self.on_response(&response)),
-                RequestKind::Partitions => wire::read(&mut body, version).map(|response| self.grew(&response)),
+                RequestKind::Partitions => {
+                    wire::read(&mut body, version).map(|response| self.on_partitions_created(&response))
+                }
             };
             if let Err(error) = read {
                 history.refuse(format!("admin: {error}"));
             }
         }
-        if !self.asked && now >= self.ask_at && self.is_busy() {
-            self.asked = true;
+        if !self.is_in_flight && now >= self.send_at && self.is_busy() {
+            self.is_in_flight = true;
             if self.missing.is_empty() {
-                self.grow(now);
+                self.create_partitions(now);
             } else {
                 self.create(now);
             }
@@ -144,8 +146,8 @@ impl Client for Admin {
     }
 
     fn next_deadline(&self) -> Option<Instant> {
-        let ask = (!self.asked && self.is_busy()).then_some(self.ask_at);
-        [ask, self.kafka.next_deadline()].into_iter().flatten().min()
+        let send_at = (!self.is_in_flight && self.is_busy()).then_some(self.send_at);
+        [send_at, self.kafka.next_deadline()].into_iter().flatten().min()
     }
 
     fn has_healed(&self, _history: &History) -> bool {

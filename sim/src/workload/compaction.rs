@@ -49,7 +49,7 @@ plan_line! {
         pub keys: u64 [1..=255],
         pub value_bytes: u64 [0..=BATCH_BYTES_MAX / 10],
         /// Whether tombstones are retained for the whole run.
-        pub remembers_deleted: bool,
+        pub keeps_tombstones: bool,
     }
 }
 
@@ -65,7 +65,7 @@ impl ClientPlan for CompactionPlan {
             pause: *rng.pick(&[Span::milliseconds(10), Span::milliseconds(50)]),
             keys: *rng.pick(&[2, 10, 60]),
             value_bytes: *rng.pick(&[8, 500, 8_000]),
-            remembers_deleted: rng.coin(),
+            keeps_tombstones: rng.coin(),
         });
         lines.collect()
     }
@@ -81,7 +81,7 @@ impl ClientPlan for CompactionPlan {
     fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
         let pacing = Pacing::new(self.pause, Span::milliseconds(200));
         let (kafka, rng) = AsyncKafka::new(format!("compaction-{number}{suffix}"), plan, pacing);
-        let may_lose_tombstones = !self.remembers_deleted || plan.agreed_time().may_leap(TOMBSTONE_RETENTION);
+        let may_lose_tombstones = !self.keeps_tombstones || plan.agreed_time().may_leap(TOMBSTONE_RETENTION);
         let client = CompactionClient {
             kafka: kafka.clone(),
             rng,
@@ -110,7 +110,7 @@ struct CompactionClient {
 
 impl CompactionClient {
     async fn run(mut self, replicas: i16) -> Result<(), String> {
-        let tombstone_retention = if self.plan.remembers_deleted { TOMBSTONE_RETENTION } else { Duration::ZERO };
+        let tombstone_retention = if self.plan.keeps_tombstones { TOMBSTONE_RETENTION } else { Duration::ZERO };
         let configs = vec![
             requests::config("cleanup.policy", "compact"),
             requests::config("segment.ms", "1"),

@@ -38,9 +38,9 @@ use crate::{
 /// How many connections the client leaves open.
 const SOCKETS_MAX: usize = 8;
 /// The position in a batch where the checksummed range starts.
-const COVERED_FROM: usize = 21;
+const CHECKSUMMED_FROM: usize = 21;
 /// The first producer number of hostile clients, outside the range of real producers.
-const FIRST_ID: u32 = 900_000_000;
+const FIRST_PRODUCER: u32 = 900_000_000;
 
 plan_line! {
     pub struct HostilePlan {
@@ -95,7 +95,7 @@ impl Hostile {
     fn new(plan: &Plan, number: usize, hostile: &HostilePlan) -> Self {
         Self {
             name: format!("hostile-{number}"),
-            id: FIRST_ID + u32::try_from(number).expect("few clients"),
+            id: FIRST_PRODUCER + u32::try_from(number).expect("few clients"),
             next_number: 0,
             nodes: plan.nodes.len(),
             partitions: Partitions::of(&plan.workload),
@@ -149,8 +149,8 @@ impl Hostile {
     fn damaged_request(&mut self) -> Bytes {
         let mut frame = self.request().to_vec();
         for _ in 0..self.rng.range(1, 4) {
-            let place = 8 + self.rng.index(frame.len() - 8);
-            frame[place] = *self.rng.pick(&[0, 1, 0x7f, 0x80, 0xff]);
+            let position = 8 + self.rng.index(frame.len() - 8);
+            frame[position] = *self.rng.pick(&[0, 1, 0x7f, 0x80, 0xff]);
         }
         Bytes::from(frame)
     }
@@ -165,8 +165,8 @@ impl Hostile {
         let mut builder = BatchBuilder::new(*self.rng.pick(&[Compression::None, Compression::Lz4]));
         builder.append(0, None, Some(&value.encode()), &[]).expect("a small record fits");
         let mut batch = builder.build(Producer::default()).expect("a small batch can be built").to_vec();
-        let place = COVERED_FROM + self.rng.index(batch.len() - COVERED_FROM);
-        batch[place] ^= 1 << self.rng.below(8);
+        let position = CHECKSUMMED_FROM + self.rng.index(batch.len() - CHECKSUMMED_FROM);
+        batch[position] ^= 1 << self.rng.below(8);
         let (topic, index) = self.partitions.name(partition);
         let request = requests::produce(topic.clone(), index, Some(Bytes::from(batch)));
         let acks = *self.rng.pick(&[-1, 0, 1]);
@@ -226,8 +226,8 @@ impl Client for Hostile {
     fn handle(&mut self, _now: Instant, input: ClientInput, _history: &mut History) {
         match input {
             ClientInput::Connected { socket } => {
-                if let Some(place) = self.dialled.iter().position(|(dialled, _)| *dialled == socket) {
-                    self.sends.push(self.dialled.swap_remove(place));
+                if let Some(position) = self.dialled.iter().position(|(dialled, _)| *dialled == socket) {
+                    self.sends.push(self.dialled.swap_remove(position));
                 }
             }
             ClientInput::Down { socket } => {

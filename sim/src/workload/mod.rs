@@ -55,12 +55,12 @@ pub(crate) fn clients_with_names(plan: &Plan, suffix: &str) -> Vec<Box<dyn Clien
 /// they saw may be lost, as are producers that cannot handle the loss of their last batches. `None` keeps the existing
 /// client: the SDK's producer just retries.
 pub(crate) fn clients_after_disaster(plan: &Plan) -> Vec<Option<Box<dyn Client>>> {
-    let goes_on = |site: usize| {
+    let is_kept = |site: usize| {
         let producer = site.checked_sub(1).and_then(|producer| plan.workload.producers.get(producer));
         producer.is_some_and(|producer| producer.client == ClientKind::Sdk)
     };
     let clients = numbered_from(plan, plan.clients(), "").into_iter().enumerate();
-    clients.map(|(site, client)| (!goes_on(site)).then_some(client)).collect()
+    clients.map(|(site, client)| (!is_kept(site)).then_some(client)).collect()
 }
 
 /// The minimum fetch size per partition in the final re-read, so that it finishes within the healing phase.
@@ -72,7 +72,7 @@ fn is_first(plan: &Plan, number: usize) -> bool {
 }
 
 /// Whether this producer writes extra records after the chaos to reach the run's minimum.
-fn makes_up(plan: &Plan, number: usize) -> bool {
+fn writes_missing_records(plan: &Plan, number: usize) -> bool {
     is_first(plan, number) && plan.is_full()
 }
 

@@ -38,7 +38,7 @@ const POLL_INTERVAL: Span = Span::seconds(2);
 
 #[derive(Clone, Copy, Debug)]
 enum RequestKind {
-    Look,
+    Metadata,
     Intent,
     Reassign,
     Unpin,
@@ -65,7 +65,7 @@ pub(super) struct Operator {
     active: BTreeSet<usize>,
     /// The earliest time of the next intent. `None` while one is in flight.
     intent_at: Option<Instant>,
-    look_at: Option<Instant>,
+    metadata_at: Option<Instant>,
     /// From the last Metadata response.
     brokers: Vec<usize>,
     partitions: Vec<(Str, i32)>,
@@ -111,7 +111,7 @@ impl Operator {
             intents: intents.into(),
             moves,
             intent_at: Some(Instant::default()),
-            look_at: Some(Instant::default() + POLL_INTERVAL),
+            metadata_at: Some(Instant::default() + POLL_INTERVAL),
             brokers: Vec::new(),
             partitions: Vec::new(),
             has_topics: false,
@@ -132,8 +132,8 @@ impl Operator {
         Some(self.intent_at?.max(self.intents.front()?.at)).filter(|_| self.has_topics)
     }
 
-    fn next_look_at(&self) -> Option<Instant> {
-        self.look_at.filter(|_| !self.is_healing || !self.intents.is_empty())
+    fn next_metadata_at(&self) -> Option<Instant> {
+        self.metadata_at.filter(|_| !self.is_healing || !self.intents.is_empty())
     }
 
     fn send_intent(&mut self, now: Instant, history: &mut History) {
@@ -189,11 +189,11 @@ impl Operator {
     }
 
     fn choose(&self, PartitionChoice { topic, number }: &PartitionChoice) -> Option<(Str, i32)> {
-        let fitting: Vec<_> = self.partitions.iter().filter(|(name, _)| name.starts_with(topic.as_str())).collect();
-        Some(fitting[number.checked_rem(fitting.len())?].clone())
+        let matching: Vec<_> = self.partitions.iter().filter(|(name, _)| name.starts_with(topic.as_str())).collect();
+        Some(matching[number.checked_rem(matching.len())?].clone())
     }
 
-    fn look(&mut self, response: &MetadataResponse) {
+    fn on_metadata(&mut self, response: &MetadataResponse) {
         self.brokers = response.brokers.iter().filter_map(|broker| node_of(&broker.host)).collect();
         let topics = response.topics.iter().filter_map(|topic| Some((topic.name.as_ref()?, &topic.partitions)));
         let partitions = topics.flat_map(|(name, all)| all.iter().map(|it| (name.clone(), it.partition_index)));
@@ -204,9 +204,9 @@ impl Operator {
         self.has_topics |= known.count() == planned.all().count();
     }
 
-    fn on_response(&mut self, what: RequestKind, version: i16, body: &mut Reader) -> Result<(), String> {
-        let (error, refusals): (_, &[ErrorCode]) = match what {
-            RequestKind::Look => return wire::read(body, version).map(|response| self.look(&response)),
+    fn on_response(&mut self, context: RequestKind, version: i16, body: &mut Reader) -> Result<(), String> {
+        let (error, refusals): (_, &[ErrorCode]) = match context {
+            RequestKind::Metadata => return wire::read(body, version).map(|response| self.on_metadata(&response)),
             RequestKind::Intent => {
                 let error = wire::read::<AlterNodesResponse>(body, version)?.error_code;
                 if !error.is_retriable() {
@@ -239,7 +239,7 @@ impl Operator {
         self.last_error = Some(error);
         match error == ErrorCode::None || error.is_retriable() || refusals.contains(&error) {
             true => Ok(()),
-            false => Err(format!("{what:?} got {error}")),
+            false => Err(format!("{context:?} got {error}")),
         }
     }
 }
@@ -272,18 +272,20 @@ impl Client for Operator {
     }
 
     fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
-        while let Some(told) = self.kafka.next(now, history) {
-            let (RequestResult::Response { what, .. } | RequestResult::Lost { what }) = told;
-            if let RequestResult::Response { version, mut body, .. } = told {
-                if let Err(error) = self.on_response(what, version, &mut body) {
+        while let Some(result) = self.kafka.next(now, history) {
+            let (RequestResult::Response { context, .. } | RequestResult::Lost { context }) = result;
+            if let RequestResult::Response { version, mut body, .. } = result {
+                if let Err(error) = self.on_response(context, version, &mut body) {
                     history.refuse(format!("operator: {error}"));
                 }
-                if matches!(what, RequestKind::Intent | RequestKind::Reassign | RequestKind::Finalize) {
-                    history.note(|| format!("operator: {what:?} got {:?}", self.last_error));
+                if matches!(context, RequestKind::Intent | RequestKind::Reassign | RequestKind::Finalize) {
+                    history.note(|| format!("operator: {context:?} got {:?}", self.last_error));
                 }
             }
-            match what {
-                RequestKind::Look => self.look_at = Some(now + if self.has_topics { POLL_INTERVAL } else { RETRY }),
+            match context {
+                RequestKind::Metadata => {
+                    self.metadata_at = Some(now + if self.has_topics { POLL_INTERVAL } else { RETRY })
+                }
                 RequestKind::Intent => self.intent_at = Some(now + RETRY),
                 RequestKind::Reassign
                 | RequestKind::Unpin
@@ -292,11 +294,11 @@ impl Client for Operator {
                 | RequestKind::CheckStop => {}
             }
         }
-        if self.next_look_at().is_some_and(|at| at <= now) {
+        if self.next_metadata_at().is_some_and(|at| at <= now) {
             let request = MetadataRequest { topics: None, allow_auto_topic_creation: false, ..Default::default() };
             let node = self.node();
-            self.look_at = None;
-            self.kafka.request(now, node, &request, MetadataRequest::API.supported.max, RequestKind::Look);
+            self.metadata_at = None;
+            self.kafka.request(now, node, &request, MetadataRequest::API.supported.max, RequestKind::Metadata);
         }
         if self.next_intent_at().is_some_and(|at| at <= now) {
             self.send_intent(now, history);
@@ -310,7 +312,7 @@ impl Client for Operator {
 
     fn next_deadline(&self) -> Option<Instant> {
         let moves = self.moves.front().map(|(at, _)| *at);
-        [self.next_look_at(), self.next_intent_at(), moves, self.kafka.next_deadline()].into_iter().flatten().min()
+        [self.next_metadata_at(), self.next_intent_at(), moves, self.kafka.next_deadline()].into_iter().flatten().min()
     }
 
     fn has_healed(&self, _history: &History) -> bool {

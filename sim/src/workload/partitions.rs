@@ -40,8 +40,8 @@ impl Partitions {
 
     /// Whether the topic ever has `count` partitions. Always true for topics outside the plan.
     pub(super) fn may_have(&self, topic: &str, count: usize) -> bool {
-        let place = self.topics().position(|name| name.as_str() == topic);
-        place.is_none_or(|place| self.sizes[place].iter().any(|size| *size as usize == count))
+        let position = self.topics().position(|name| name.as_str() == topic);
+        position.is_none_or(|position| self.sizes[position].iter().any(|size| *size as usize == count))
     }
 
     /// Topic and index of a partition.
@@ -52,9 +52,9 @@ impl Partitions {
     }
 
     pub(super) fn find(&self, topic: &str, index: i32) -> Option<Partition> {
-        let place = self.topics.iter().position(|(name, _)| name.as_str() == topic)?;
-        let first = self.topics[place].1;
-        let end = self.topics.get(place + 1).map_or(self.count, |(_, first)| *first);
+        let position = self.topics.iter().position(|(name, _)| name.as_str() == topic)?;
+        let first = self.topics[position].1;
+        let end = self.topics.get(position + 1).map_or(self.count, |(_, first)| *first);
         let partition = first.checked_add(u32::try_from(index).ok()?)?;
         (partition < end).then_some(Partition(partition))
     }

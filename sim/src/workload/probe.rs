@@ -89,10 +89,10 @@ struct Prober {
     version: i16,
     epoch_version: i16,
     positions: BTreeMap<Partition, Position>,
-    ask_at: Instant,
-    asked: bool,
+    send_at: Instant,
+    is_in_flight: bool,
     healing: bool,
-    answered_since_heal: bool,
+    succeeded_since_heal: bool,
     last_error: Option<ErrorCode>,
 }
 
@@ -109,27 +109,27 @@ impl Prober {
             version: list_version,
             epoch_version,
             positions: BTreeMap::new(),
-            ask_at: Instant::default(),
-            asked: false,
+            send_at: Instant::default(),
+            is_in_flight: false,
             healing: false,
-            answered_since_heal: false,
+            succeeded_since_heal: false,
             last_error: None,
         }
     }
 
-    fn ask(&mut self, now: Instant, history: &mut History) {
-        self.ask_at = now + self.pause;
+    fn send_query(&mut self, now: Instant, history: &mut History) {
+        self.send_at = now + self.pause;
         let partition = Partition(self.kafka.rng.below(u64::from(self.kafka.partitions.count())) as u32);
         let Some(leader) = self.kafka.leader(partition) else { return };
-        self.asked = true;
+        self.is_in_flight = true;
         if let Some(position) = self.positions.get(&partition).copied()
             && self.kafka.rng.below(3) == 0
         {
-            return self.ask_whether_kept(now, partition, leader, position);
+            return self.query_epoch_end(now, partition, leader, position);
         }
         let (topic, index) = self.kafka.partitions.name(partition);
         let topic = topic.clone();
-        let (timestamp, question) = if self.kafka.rng.below(3) > 0 {
+        let (timestamp, query) = if self.kafka.rng.below(3) > 0 {
             (LATEST_TIMESTAMP, Query::End(partition, history.probe(partition, now)))
         } else if self.version >= LATEST_RECORD && self.kafka.rng.below(4) == 0 {
             (MAX_TIMESTAMP, Query::Record(history.search(partition, SearchTarget::Latest, now)))
@@ -139,20 +139,20 @@ impl Prober {
             let timestamp = i64::try_from((now.0 / 1_000_000 + 100).saturating_sub(age)).expect("runs are short");
             (timestamp, Query::Record(history.search(partition, SearchTarget::Since(timestamp), now)))
         };
-        let asked = ListOffsetsPartition { partition_index: index, timestamp, ..Default::default() };
-        let topics = vec![ListOffsetsTopic { name: topic, partitions: vec![asked] }];
+        let requested = ListOffsetsPartition { partition_index: index, timestamp, ..Default::default() };
+        let topics = vec![ListOffsetsTopic { name: topic, partitions: vec![requested] }];
         let request = ListOffsetsRequest { topics, ..Default::default() };
-        self.kafka.request(now, leader.node, &request, self.version, question);
+        self.kafka.request(now, leader.node, &request, self.version, query);
     }
 
-    fn ask_whether_kept(&mut self, now: Instant, partition: Partition, leader: Leader, position: Position) {
+    fn query_epoch_end(&mut self, now: Instant, partition: Partition, leader: Leader, position: Position) {
         let (topic, index) = self.kafka.partitions.name(partition);
-        let asked = OffsetForLeaderPartition {
+        let requested = OffsetForLeaderPartition {
             partition: index,
             current_leader_epoch: leader.epoch,
             leader_epoch: position.epoch,
         };
-        let topics = vec![OffsetForLeaderTopic { topic: topic.clone(), partitions: vec![asked] }];
+        let topics = vec![OffsetForLeaderTopic { topic: topic.clone(), partitions: vec![requested] }];
         let request = OffsetForLeaderEpochRequest { replica_id: -1, topics };
         self.kafka.request(now, leader.node, &request, self.epoch_version, Query::EpochEnd(partition, position));
     }
@@ -160,51 +160,51 @@ impl Prober {
     fn on_response(
         &mut self,
         now: Instant,
-        question: Query,
+        query: Query,
         version: i16,
         body: &mut Reader,
         history: &mut History,
     ) -> Result<(), String> {
-        let error = match question {
+        let error = match query {
             Query::End(partition, probe) => {
-                let told = read_end(body, version)?;
-                if told.error_code == ErrorCode::None {
-                    let offset = Offset(told.offset);
+                let data = read_end(body, version)?;
+                if data.error_code == ErrorCode::None {
+                    let offset = Offset(data.offset);
                     history.answer(probe, offset, now);
-                    if told.leader_epoch >= 0 {
-                        self.positions.insert(partition, Position { offset, epoch: told.leader_epoch });
+                    if data.leader_epoch >= 0 {
+                        self.positions.insert(partition, Position { offset, epoch: data.leader_epoch });
                     }
                 }
-                told.error_code
+                data.error_code
             }
             Query::Record(search) => {
-                let told = read_end(body, version)?;
-                if told.error_code == ErrorCode::None {
-                    let leader_epoch = Some(told.leader_epoch).filter(|epoch| *epoch >= 0);
-                    let found = Found { offset: Offset(told.offset), timestamp: told.timestamp, leader_epoch };
-                    history.found(search, (told.offset >= 0).then_some(found), now);
+                let data = read_end(body, version)?;
+                if data.error_code == ErrorCode::None {
+                    let leader_epoch = Some(data.leader_epoch).filter(|epoch| *epoch >= 0);
+                    let found = Found { offset: Offset(data.offset), timestamp: data.timestamp, leader_epoch };
+                    history.found(search, (data.offset >= 0).then_some(found), now);
                 }
-                told.error_code
+                data.error_code
             }
             Query::EpochEnd(partition, position) => {
-                let answer = wire::read::<OffsetForLeaderEpochResponse>(body, version)?;
-                let told = answer.topics.first().and_then(|topic| topic.partitions.first());
-                let told = told.ok_or("an answer to OffsetForLeaderEpoch names no partition")?;
-                if told.error_code == ErrorCode::None && told.end_offset < position.offset.0 {
+                let response = wire::read::<OffsetForLeaderEpochResponse>(body, version)?;
+                let data = response.topics.first().and_then(|topic| topic.partitions.first());
+                let data = data.ok_or("an answer to OffsetForLeaderEpoch names no partition")?;
+                if data.error_code == ErrorCode::None && data.end_offset < position.offset.0 {
                     return Err(format!(
                         "{partition} ended at {} in epoch {}, and now that epoch is said to end at {}",
-                        position.offset, position.epoch, told.end_offset
+                        position.offset, position.epoch, data.end_offset
                     ));
                 }
-                told.error_code
+                data.error_code
             }
         };
         if error == ErrorCode::None {
-            self.answered_since_heal |= self.healing;
+            self.succeeded_since_heal |= self.healing;
         } else {
-            history.note(|| format!("{}: {question:?} got {error}", self.kafka.name));
+            history.note(|| format!("{}: {query:?} got {error}", self.kafka.name));
             self.last_error = Some(error);
-            self.kafka.doubt(now);
+            self.kafka.mark_stale(now);
         }
         Ok(())
     }
@@ -212,8 +212,8 @@ impl Prober {
 
 fn read_end(body: &mut Reader, version: i16) -> Result<ListOffsetsPartitionResponse, String> {
     let response = wire::read::<ListOffsetsResponse>(body, version)?;
-    let told = response.topics.into_iter().flat_map(|topic| topic.partitions).next();
-    told.ok_or_else(|| "an answer to ListOffsets names no partition".to_owned())
+    let data = response.topics.into_iter().flat_map(|topic| topic.partitions).next();
+    data.ok_or_else(|| "an answer to ListOffsets names no partition".to_owned())
 }
 
 impl Client for Prober {
@@ -222,33 +222,33 @@ impl Client for Prober {
             self.healing = true;
             // In some runs leaders keep moving, so query often, before the metadata is stale.
             self.pause = self.pause.min(HEAL_PAUSE);
-            self.ask_at = now;
+            self.send_at = now;
         }
         self.kafka.handle(input, history);
     }
 
     fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
-        while let Some(told) = self.kafka.next(now, history) {
-            self.asked = false;
-            if let RequestResult::Response { what: request, version, mut body } = told
+        while let Some(result) = self.kafka.next(now, history) {
+            self.is_in_flight = false;
+            if let RequestResult::Response { context: request, version, mut body } = result
                 && let Err(error) = self.on_response(now, request, version, &mut body, history)
             {
                 history.refuse(format!("{}: {error}", self.kafka.name));
             }
         }
-        if !self.asked && now >= self.ask_at {
-            self.ask(now, history);
+        if !self.is_in_flight && now >= self.send_at {
+            self.send_query(now, history);
         }
         self.kafka.poll(now, effects);
     }
 
     fn next_deadline(&self) -> Option<Instant> {
-        let ask = (!self.asked).then_some(self.ask_at);
-        [ask, self.kafka.next_deadline()].into_iter().flatten().min()
+        let send_at = (!self.is_in_flight).then_some(self.send_at);
+        [send_at, self.kafka.next_deadline()].into_iter().flatten().min()
     }
 
     fn has_healed(&self, _history: &History) -> bool {
-        self.answered_since_heal
+        self.succeeded_since_heal
     }
 
     fn waits_for(&self, _history: &History) -> String {

@@ -41,7 +41,7 @@ impl Racks {
     }
 
     /// Sends a fetch to a random node by setting that node's rack. Returns the node, or `leader` if racks are unusable.
-    pub(super) fn divert(&mut self, request: &mut FetchRequest, version: i16, leader: usize) -> usize {
+    pub(super) fn redirect_to_replica(&mut self, request: &mut FetchRequest, version: i16, leader: usize) -> usize {
         let node = self.rng.index(self.nodes);
         let Some(rack) = self.of_node(node).filter(|_| version >= RACK_VERSION) else { return leader };
         request.rack_id = Str::from(rack);

@@ -12,7 +12,7 @@ use kauri_protocol::{
 
 use super::{
     changes::{self, QUOTA_BYTES},
-    model::{Change, Fact, Model, SentRequest, Truth},
+    model::{Certainty, Change, Fact, Model, SentRequest},
     probes::{Decision, PRODUCED, Probe},
 };
 use crate::{
@@ -100,11 +100,11 @@ impl Login {
         }
     }
 
-    fn is_right(&self, model: &Model, asked: SentRequest) -> Truth {
+    fn is_valid(&self, model: &Model, sent: SentRequest) -> Certainty {
         if self.user == ADMIN {
-            return if self.password == 0 { Truth::Yes } else { Truth::No };
+            return if self.password == 0 { Certainty::Yes } else { Certainty::No };
         }
-        model.any(asked, |fact| {
+        model.any(sent, |fact| {
             matches!(fact, Fact::Password { user, hash, password } if *user == self.user
                 && *password == self.password
                 && [Mechanism::Plain, Mechanism::Scram(*hash)].contains(&self.mechanism))
@@ -150,7 +150,7 @@ impl Connection {
     }
 
     /// Handles the response to the request in flight. Fails if it contradicts the model.
-    pub(super) fn judge(
+    pub(super) fn check_response(
         &mut self,
         now: Instant,
         model: &Model,
@@ -158,8 +158,8 @@ impl Connection {
         version: i16,
     ) -> Result<Outcome, String> {
         let step = self.step.take().expect("a response has a request");
-        let asked = SentRequest { node: self.node, at: self.sent_at };
-        self.judge_session(model, asked, &step)?;
+        let sent = SentRequest { node: self.node, at: self.sent_at };
+        self.check_session(model, sent, &step)?;
         match step {
             Step::Handshake => {
                 let code = wire::read::<SaslHandshakeResponse>(body, version)?.error_code;
@@ -185,15 +185,15 @@ impl Connection {
                     proof.ok_or_else(|| format!("SCRAM got no challenge, but {}", response.error_code))?;
                 self.authenticate(now, Step::Proof(expected), message.into());
                 // The node chose the credential at the first message, so check the login as of that time.
-                self.sent_at = asked.at;
+                self.sent_at = sent.at;
                 Ok(Outcome::Continues)
             }
             Step::Proof(expected) => {
                 let response = wire::read::<SaslAuthenticateResponse>(body, version)?;
                 let (code, is_accepted) = (response.error_code, response.error_code == ErrorCode::None);
-                let is_right = self.login.is_right(model, asked);
-                if !is_right.permits(is_accepted) || !(is_accepted || code == ErrorCode::SaslAuthenticationFailed) {
-                    return Err(format!("the login got {code}; is the password right: {is_right:?}"));
+                let is_valid = self.login.is_valid(model, sent);
+                if !is_valid.permits(is_accepted) || !(is_accepted || code == ErrorCode::SaslAuthenticationFailed) {
+                    return Err(format!("the login got {code}; is the password right: {is_valid:?}"));
                 }
                 if !is_accepted {
                     return Ok(Outcome::LoginRefused);
@@ -206,7 +206,7 @@ impl Connection {
             }
             Step::Probe(probe) => {
                 for Decision { operation, resource, name, is_allowed } in probe.read(body, version)? {
-                    if !model.allows(asked, &self.login.user, operation, resource, &name).permits(is_allowed) {
+                    if !model.allows(sent, &self.login.user, operation, resource, &name).permits(is_allowed) {
                         let (did, should) = if is_allowed { ("allows", "deny") } else { ("denies", "allow") };
                         let name = name.as_str();
                         return Err(format!(
@@ -215,7 +215,7 @@ impl Connection {
                     }
                 }
                 if matches!(probe, Probe::Produce(_)) {
-                    self.judge_quota(now, model)?;
+                    self.check_quota(now, model)?;
                 }
                 Ok(Outcome::Served)
             }
@@ -224,13 +224,13 @@ impl Connection {
     }
 
     /// Checks that the session was still valid: its user exists and it has not expired.
-    fn judge_session(&self, model: &Model, asked: SentRequest, step: &Step) -> Result<(), String> {
+    fn check_session(&self, model: &Model, sent: SentRequest, step: &Step) -> Result<(), String> {
         let Some(logged_in_at) = self.logged_in_at else { return Ok(()) };
-        let exists = model.any(asked, |fact| matches!(fact, Fact::Password { user, .. } if *user == self.login.user));
-        if self.login.user != ADMIN && exists == Truth::No {
+        let exists = model.any(sent, |fact| matches!(fact, Fact::Password { user, .. } if *user == self.login.user));
+        if self.login.user != ADMIN && exists == Certainty::No {
             return Err(format!("{step:?} is served after the user was removed"));
         }
-        let age = self.on_node_clock(asked.at.since(logged_in_at));
+        let age = self.on_node_clock(sent.at.since(logged_in_at));
         if matches!(step, Step::Probe(_) | Step::Change(_)) && age > SESSION_LIFETIME {
             return Err(format!("{step:?} is served {age} after the login, and sessions last {SESSION_LIFETIME}"));
         }
@@ -238,11 +238,11 @@ impl Connection {
     }
 
     /// Checks that the node throttled this Produce request until the bytes of all earlier ones fit the user's quota.
-    fn judge_quota(&mut self, now: Instant, model: &Model) -> Result<(), String> {
+    fn check_quota(&mut self, now: Instant, model: &Model) -> Result<(), String> {
         let (since, bytes) = self.produced.take().unwrap_or((self.sent_at, 0));
-        let asked = SentRequest { node: self.node, at: since };
-        let has_quota = model.any(asked, |fact| matches!(fact, Fact::Quota { user } if *user == self.login.user));
-        if has_quota != Truth::Yes || !model.has_steady_quotas(asked) {
+        let sent = SentRequest { node: self.node, at: since };
+        let has_quota = model.any(sent, |fact| matches!(fact, Fact::Quota { user } if *user == self.login.user));
+        if has_quota != Certainty::Yes || !model.has_steady_quotas(sent) {
             return Ok(());
         }
         let time = self.on_node_clock(now.since(since));

@@ -141,7 +141,7 @@ impl AccessControlClient {
         let Some(connection) = self.connections.remove(&socket) else { return };
         self.closes.push(socket);
         if matches!(connection.step, Some(Step::Change(_))) {
-            self.model.doubt();
+            self.model.mark_unknown();
         }
         if self.administrator == Some(socket) {
             self.administrator = None;
@@ -169,7 +169,7 @@ impl AccessControlClient {
         }
     }
 
-    fn take(&mut self, now: Instant, socket: ClientSocket, outcome: Outcome, history: &mut History) {
+    fn on_outcome(&mut self, now: Instant, socket: ClientSocket, outcome: Outcome, history: &mut History) {
         let connection = self.connections.get_mut(&socket).expect("it has just had a response");
         match outcome {
             Outcome::Continues => {}
@@ -214,7 +214,7 @@ impl AccessControlClient {
                 if matches!(code, ErrorCode::ClusterAuthorizationFailed | ErrorCode::InvalidRequest) {
                     history.breach(format!("access_control: {change:?} is refused with {code}"));
                 }
-                self.model.doubt();
+                self.model.mark_unknown();
                 self.change = Some(change);
                 return;
             }
@@ -265,15 +265,15 @@ impl Client for AccessControlClient {
             }
         };
         let Some(connection) = self.connections.get_mut(&socket) else { return };
-        let mut heard = Vec::new();
-        let judged = connection.wire.handle(input, &mut heard).and_then(|()| match heard.pop() {
+        let mut results = Vec::new();
+        let verdict = connection.wire.handle(input, &mut results).and_then(|()| match results.pop() {
             Some(RequestResult::Response { version, mut body, .. }) => {
-                connection.judge(now, &self.model, &mut body, version)
+                connection.check_response(now, &self.model, &mut body, version)
             }
             Some(RequestResult::Lost { .. }) | None => Ok(Outcome::Continues),
         });
-        match judged {
-            Ok(outcome) => self.take(now, socket, outcome, history),
+        match verdict {
+            Ok(outcome) => self.on_outcome(now, socket, outcome, history),
             Err(error) => {
                 let (Login { user, mechanism, .. }, node) = (&connection.login, connection.node);
                 let (mechanism, at) = (mechanism.name(), now.since(Instant::default()));

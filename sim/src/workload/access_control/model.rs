@@ -51,7 +51,7 @@ pub(super) struct Change {
 
 /// Three-valued logic, ordered so that `min` is "and", and `max` is "or".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Truth {
+pub(super) enum Certainty {
     No,
     Maybe,
     Yes,
@@ -80,7 +80,7 @@ pub(super) struct Model {
     enforced: Vec<Vec<Instant>>,
 }
 
-impl Truth {
+impl Certainty {
     fn not(self) -> Self {
         match self {
             Self::No => Self::Yes,
@@ -132,7 +132,7 @@ impl Model {
     }
 
     /// Records that a request for the last change has an unknown outcome.
-    pub(super) fn doubt(&mut self) {
+    pub(super) fn mark_unknown(&mut self) {
         if let Some(entry) = self.entries.last_mut().filter(|entry| entry.added + 1 == self.changes) {
             entry.is_permanent = true;
         }
@@ -154,17 +154,17 @@ impl Model {
 
     pub(super) fn allows(
         &self,
-        asked: SentRequest,
+        sent: SentRequest,
         user: &str,
         operation: Operation,
         resource: Resource,
         name: &str,
-    ) -> Truth {
+    ) -> Certainty {
         if user == ADMIN {
-            return Truth::Yes;
+            return Certainty::Yes;
         }
         let has = |permission| {
-            self.any(asked, |fact| {
+            self.any(sent, |fact| {
                 matches!(fact, Fact::Acl(rule) if rule.permission == permission && rule.applies(user, operation, resource, name))
             })
         };
@@ -172,23 +172,23 @@ impl Model {
     }
 
     /// Whether one of the wanted facts is in force.
-    pub(super) fn any(&self, asked: SentRequest, is_wanted: impl Fn(&Fact) -> bool) -> Truth {
+    pub(super) fn any(&self, sent: SentRequest, is_wanted: impl Fn(&Fact) -> bool) -> Certainty {
         let wanted = self.entries.iter().filter(|entry| is_wanted(&entry.fact));
-        wanted.map(|entry| self.truth(asked, entry)).max().unwrap_or(Truth::No)
+        wanted.map(|entry| self.certainty(sent, entry)).max().unwrap_or(Certainty::No)
     }
 
-    /// Whether quotas are certainly unchanged since `asked`. Any quota change refills all of a node's token buckets.
-    pub(super) fn has_steady_quotas(&self, asked: SentRequest) -> bool {
+    /// Whether quotas are certainly unchanged since `sent`. Any quota change refills all of a node's token buckets.
+    pub(super) fn has_steady_quotas(&self, sent: SentRequest) -> bool {
         let mut quotas = self.entries.iter().filter(|entry| matches!(entry.fact, Fact::Quota { .. }));
-        quotas.all(|entry| self.truth(asked, entry) != Truth::Maybe)
+        quotas.all(|entry| self.certainty(sent, entry) != Certainty::Maybe)
     }
 
-    fn truth(&self, asked: SentRequest, entry: &Entry) -> Truth {
-        let is_enforced = |change: usize| self.enforced[asked.node].get(change).is_some_and(|since| *since <= asked.at);
+    fn certainty(&self, sent: SentRequest, entry: &Entry) -> Certainty {
+        let is_enforced = |change: usize| self.enforced[sent.node].get(change).is_some_and(|since| *since <= sent.at);
         match entry.removed {
-            Some(change) if is_enforced(change) => Truth::No,
-            None if is_enforced(entry.added) => Truth::Yes,
-            _ => Truth::Maybe,
+            Some(change) if is_enforced(change) => Certainty::No,
+            None if is_enforced(entry.added) => Certainty::Yes,
+            _ => Certainty::Maybe,
         }
     }
 }
@@ -208,15 +208,15 @@ mod tests {
             model.allows(SentRequest { node, at: Instant(at) }, "bob", operation, Resource::Topic, "orders")
         };
         let mut model = Model::new(2);
-        assert_eq!(may(&model, 0, 0, Operation::Read), Truth::No);
+        assert_eq!(may(&model, 0, 0, Operation::Read), Certainty::No);
         model.begin(&Change { adds: rule(Permission::Allow, Operation::Read, "order"), removes: None });
         model.acknowledge(0, Instant(5));
-        assert_eq!(may(&model, 0, 4, Operation::Read), Truth::Maybe);
-        assert_eq!(may(&model, 1, 6, Operation::Read), Truth::Maybe);
-        assert_eq!(may(&model, 0, 6, Operation::Read), Truth::Yes);
+        assert_eq!(may(&model, 0, 4, Operation::Read), Certainty::Maybe);
+        assert_eq!(may(&model, 1, 6, Operation::Read), Certainty::Maybe);
+        assert_eq!(may(&model, 0, 6, Operation::Read), Certainty::Yes);
         model.begin(&Change { adds: rule(Permission::Deny, Operation::Read, "o"), removes: None });
         model.acknowledge(0, Instant(7));
-        assert_eq!(may(&model, 0, 8, Operation::Read), Truth::No);
-        assert_eq!(may(&model, 0, 8, Operation::Describe), Truth::Yes, "a rule that denies implies nothing");
+        assert_eq!(may(&model, 0, 8, Operation::Read), Certainty::No);
+        assert_eq!(may(&model, 0, 8, Operation::Describe), Certainty::Yes, "a rule that denies implies nothing");
     }
 }

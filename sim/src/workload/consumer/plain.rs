@@ -38,7 +38,7 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The minimum fetch size per partition, unless the plan sets a smaller one.
 const BYTES_MIN: u32 = 16 << 10;
 /// The last Fetch version that identifies topics by name.
-pub(crate) const BY_NAME_MAX: i16 = 12;
+pub(crate) const FETCH_BY_NAME_MAX: i16 = 12;
 
 /// The context of a Fetch request in flight.
 #[derive(Debug)]
@@ -124,21 +124,21 @@ impl Reader {
             if current_leader_epoch >= 0 {
                 epochs.entry(node).or_default().insert(partition, current_leader_epoch);
             }
-            let asked = FetchPartition {
+            let requested = FetchPartition {
                 partition: index,
                 current_leader_epoch,
                 fetch_offset: self.next[partition.0 as usize].0,
                 partition_max_bytes: i32::try_from(self.bytes_of(node)).expect("small"),
                 ..Default::default()
             };
-            by_node.entry(node).or_default().entry(topic.clone()).or_default().push(asked);
+            by_node.entry(node).or_default().entry(topic.clone()).or_default().push(requested);
         }
         // Drop expired backoffs, so that a node without partitions sets no deadline.
         self.nodes.retain(|_, next| next.is_none_or(|at| now < at));
         for (node, topics) in by_node {
             // Without topic ids from Metadata, use a Fetch version with topic names.
             let ids: Option<Vec<Uuid>> = topics.keys().map(|topic| self.kafka.id(topic)).collect();
-            let version = if ids.is_some() { self.version } else { self.version.min(BY_NAME_MAX) };
+            let version = if ids.is_some() { self.version } else { self.version.min(FETCH_BY_NAME_MAX) };
             let ids = ids.unwrap_or_default().into_iter().chain(std::iter::repeat(Uuid::ZERO));
             let topics = topics.into_iter().zip(ids).map(|((topic, partitions), topic_id)| FetchTopic {
                 topic,
@@ -156,28 +156,28 @@ impl Reader {
             self.nodes.insert(node, None);
             let epochs = epochs.remove(&node).unwrap_or_default();
             let followed = self.followers.iter().filter(|(_, at)| **at == node).map(|(partition, _)| *partition);
-            let asked = SentRequest { node, epochs, rack: self.rack.clone(), followed: followed.collect() };
-            self.kafka.request(now, node, &request, version, asked);
+            let sent = SentRequest { node, epochs, rack: self.rack.clone(), followed: followed.collect() };
+            self.kafka.request(now, node, &request, version, sent);
         }
     }
 
-    fn on_response(&mut self, now: Instant, asked: &SentRequest, response: &FetchResponse, history: &mut History) {
+    fn on_response(&mut self, now: Instant, sent: &SentRequest, response: &FetchResponse, history: &mut History) {
         if response.error_code != ErrorCode::None {
             history
                 .refuse(format!("{}: a fetch without session was refused: {}", self.kafka.name, response.error_code));
         }
         for topic in &response.responses {
-            for told in &topic.partitions {
+            for data in &topic.partitions {
                 let name = self.kafka.topic(&topic.topic, topic.topic_id);
-                match name.and_then(|name| self.kafka.partitions.find(name, told.partition_index)) {
+                match name.and_then(|name| self.kafka.partitions.find(name, data.partition_index)) {
                     Some(partition) => {
-                        let source = match asked.epochs.get(&partition) {
-                            Some(epoch) if !asked.followed.contains(&partition) => Source::Leader { epoch: *epoch },
-                            None if asked.rack.is_none() => Source::Node(asked.node),
-                            Some(_) | None => Source::Replica(asked.node),
+                        let source = match sent.epochs.get(&partition) {
+                            Some(epoch) if !sent.followed.contains(&partition) => Source::Leader { epoch: *epoch },
+                            None if sent.rack.is_none() => Source::Node(sent.node),
+                            Some(_) | None => Source::Replica(sent.node),
                         };
-                        self.follow(asked, partition, told, history);
-                        self.partition(now, source, partition, told, history);
+                        self.follow(sent, partition, data, history);
+                        self.partition(now, source, partition, data, history);
                     }
                     None => {
                         history.refuse(format!("{}: an answer names a partition nobody asked for", self.kafka.name));
@@ -192,18 +192,18 @@ impl Reader {
     }
 
     /// Switches to a preferred read replica, or back to the leader after an error.
-    fn follow(&mut self, asked: &SentRequest, partition: Partition, told: &FetchPartitionData, history: &mut History) {
-        if told.error_code == ErrorCode::None && asked.followed.contains(&partition) {
-            history.follower_responded(asked.node, partition);
+    fn follow(&mut self, sent: &SentRequest, partition: Partition, data: &FetchPartitionData, history: &mut History) {
+        if data.error_code == ErrorCode::None && sent.followed.contains(&partition) {
+            history.follower_responded(sent.node, partition);
         }
-        if told.error_code != ErrorCode::None {
+        if data.error_code != ErrorCode::None {
             self.followers.remove(&partition);
-        } else if let Some(node) = (0..self.node_count).find(|node| node_id(*node).0 == told.preferred_read_replica) {
-            let has_records = told.records.as_ref().is_some_and(|records| !records.is_empty());
-            if has_records || node == asked.node || asked.rack.is_none() || self.racks.of_node(node) != asked.rack {
-                let (name, rack) = (&self.kafka.name, &asked.rack);
-                history.refuse(format!("{name}: a fetch of {partition} in {rack:?} was redirected by {told:?}"));
-            } else if asked.rack == self.rack {
+        } else if let Some(node) = (0..self.node_count).find(|node| node_id(*node).0 == data.preferred_read_replica) {
+            let has_records = data.records.as_ref().is_some_and(|records| !records.is_empty());
+            if has_records || node == sent.node || sent.rack.is_none() || self.racks.of_node(node) != sent.rack {
+                let (name, rack) = (&self.kafka.name, &sent.rack);
+                history.refuse(format!("{name}: a fetch of {partition} in {rack:?} was redirected by {data:?}"));
+            } else if sent.rack == self.rack {
                 self.followers.insert(partition, node);
             }
         }
@@ -214,24 +214,24 @@ impl Reader {
         now: Instant,
         source: Source,
         partition: Partition,
-        told: &FetchPartitionData,
+        data: &FetchPartitionData,
         history: &mut History,
     ) {
-        if told.error_code != ErrorCode::None {
-            self.last_error = Some((partition, told.error_code));
+        if data.error_code != ErrorCode::None {
+            self.last_error = Some((partition, data.error_code));
             history.note(|| {
                 let (name, next) = (&self.kafka.name, self.next[partition.0 as usize]);
-                format!("{name}: {partition} from {next} got {}", told.error_code)
+                format!("{name}: {partition} from {next} got {}", data.error_code)
             });
-            self.kafka.doubt(now);
-            if !told.error_code.is_retriable() {
+            self.kafka.mark_stale(now);
+            if !data.error_code.is_retriable() {
                 let (name, next) = (&self.kafka.name, self.next[partition.0 as usize]);
-                history.refuse(format!("{name}: a fetch of {partition} from {next} got {}", told.error_code));
+                history.refuse(format!("{name}: a fetch of {partition} from {next} got {}", data.error_code));
             }
             return;
         }
         let next = &mut self.next[partition.0 as usize];
-        let bytes = told.records.as_ref().map(kauri_protocol::wire::Records::to_bytes).unwrap_or_default();
+        let bytes = data.records.as_ref().map(kauri_protocol::wire::Records::to_bytes).unwrap_or_default();
         let mut records = Vec::new();
         let mut batches = Batches::new(bytes);
         for batch in batches.by_ref() {
@@ -259,8 +259,8 @@ impl Reader {
                 *next = Offset(record.offset + 1);
             }
         }
-        let high_watermark = Offset(told.high_watermark);
-        if self.number == FINAL_READER && *next >= high_watermark && told.preferred_read_replica < 0 {
+        let high_watermark = Offset(data.high_watermark);
+        if self.number == FINAL_READER && *next >= high_watermark && data.preferred_read_replica < 0 {
             history.reach_end(partition, *next, now);
         }
         let before = self.high_watermarks[partition.0 as usize].replace((source, high_watermark));
@@ -292,25 +292,25 @@ impl Client for Reader {
     }
 
     fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
-        while let Some(told) = self.kafka.next(now, history) {
-            match told {
-                RequestResult::Response { what: asked, version, mut body } => {
-                    let node = asked.node;
+        while let Some(result) = self.kafka.next(now, history) {
+            match result {
+                RequestResult::Response { context: sent, version, mut body } => {
+                    let node = sent.node;
                     // Pause briefly, so that early empty responses do not cause a busy loop.
                     self.nodes.insert(node, Some(now + Span::milliseconds(1)));
                     self.bytes.insert(node, self.bytes_of(node).saturating_mul(2).min(self.bytes_max));
                     match wire::read::<FetchResponse>(&mut body, version) {
                         Ok(response) => {
                             let errors = response.responses.iter().flat_map(|topic| &topic.partitions);
-                            if errors.into_iter().any(|told| told.error_code != ErrorCode::None) {
+                            if errors.into_iter().any(|data| data.error_code != ErrorCode::None) {
                                 self.nodes.insert(node, Some(now + RETRY));
                             }
-                            self.on_response(now, &asked, &response, history);
+                            self.on_response(now, &sent, &response, history);
                         }
                         Err(error) => history.refuse(format!("{}: {error}", self.kafka.name)),
                     }
                 }
-                RequestResult::Lost { what: SentRequest { node, .. } } => {
+                RequestResult::Lost { context: SentRequest { node, .. } } => {
                     self.followers.retain(|_, follower| *follower != node);
                     // The path may be too slow to deliver this size within the timeout.
                     self.bytes.insert(node, (self.bytes_of(node) / 2).max(BYTES_MIN.min(self.bytes_max)));

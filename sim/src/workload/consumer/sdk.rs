@@ -30,21 +30,21 @@ pub(crate) struct Reader {
     sockets: Sockets,
     consumer: Consumer,
     /// The consumer that takes over after the chaos and re-reads all partitions.
-    again: Option<Consumer>,
-    heals: bool,
+    final_reader: Option<Consumer>,
+    is_healing: bool,
     /// Whether fetching is paused. Pauses test node restarts while no request is in flight.
-    rests: bool,
-    may_rest: bool,
+    is_paused: bool,
+    may_pause: bool,
     /// When the consumer next pauses or resumes.
-    turns_at: Instant,
+    toggle_at: Instant,
     rng: Rng,
     next: Vec<Offset>,
     last_error: Option<String>,
 }
 
 /// The mean time between pauses.
-const BETWEEN_RESTS: Span = Span::seconds(10);
-const REST: Span = Span::seconds(2);
+const BETWEEN_PAUSES: Span = Span::seconds(10);
+const PAUSE: Span = Span::seconds(2);
 
 fn reads_all(cluster: &ClusterConfig, config: &ConsumerConfig, partitions: &Partitions, start: Start) -> Consumer {
     let mut consumer = Consumer::new(cluster.clone(), within_timeout(config.clone(), cluster));
@@ -73,15 +73,15 @@ impl Reader {
         let start = if rng.coin() { Start::Earliest } else { Start::Offset(0) };
         let larger = bytes.max(FINAL_READ_BYTES_MIN as usize);
         let faster = ConsumerConfig { fetch_bytes: larger * 4, partition_bytes: larger, ..config.clone() };
-        let again = is_first(plan, number).then(|| reads_all(&cluster, &faster, &partitions, start));
+        let final_reader = is_first(plan, number).then(|| reads_all(&cluster, &faster, &partitions, start));
         let consumer = reads_all(&cluster, &config, &partitions, start);
         Self {
             name,
-            again,
-            heals: false,
-            rests: false,
-            may_rest: plan.behaviour.consumers_pause.unwrap_or(true),
-            turns_at: Instant::default() + rng.exponential(BETWEEN_RESTS),
+            final_reader,
+            is_healing: false,
+            is_paused: false,
+            may_pause: plan.behaviour.consumers_pause.unwrap_or(true),
+            toggle_at: Instant::default() + rng.exponential(BETWEEN_PAUSES),
             rng,
             number: u32::try_from(number).expect("few consumers"),
             next: vec![Offset(0); partitions.count() as usize],
@@ -93,17 +93,17 @@ impl Reader {
     }
 
     fn toggle_pause(&mut self, at: Instant) {
-        self.rests = self.may_rest && !self.rests && !self.heals;
-        self.turns_at = at + self.rng.exponential(if self.rests { REST } else { BETWEEN_RESTS });
+        self.is_paused = self.may_pause && !self.is_paused && !self.is_healing;
+        self.toggle_at = at + self.rng.exponential(if self.is_paused { PAUSE } else { BETWEEN_PAUSES });
         for partition in self.partitions.all() {
             let (topic, index) = self.partitions.name(partition);
             let is_assigned =
-                if self.rests { self.consumer.pause(topic, index) } else { self.consumer.resume(topic, index) };
+                if self.is_paused { self.consumer.pause(topic, index) } else { self.consumer.resume(topic, index) };
             assert!(is_assigned, "it reads all partitions");
         }
     }
 
-    fn take(&mut self, at: Instant, history: &mut History) {
+    fn consume(&mut self, at: Instant, history: &mut History) {
         let mut taken: BTreeMap<Partition, Vec<(Offset, Value)>> = BTreeMap::new();
         while let Some(record) = self.consumer.next_record() {
             let partition = self.partitions.find(&record.topic, record.partition).expect("it was assigned");
@@ -157,26 +157,26 @@ impl Reader {
 
 impl Client for Reader {
     fn handle(&mut self, at: Instant, input: ClientInput, _history: &mut History) {
-        self.heals |= matches!(input, ClientInput::Heal);
+        self.is_healing |= matches!(input, ClientInput::Heal);
         if let Some(input) = self.sockets.input(input) {
             self.consumer.handle(now(at), input);
         }
     }
 
     fn poll(&mut self, at: Instant, effects: &mut ClientEffects, history: &mut History) {
-        if let Some(again) = self.again.take_if(|_| self.heals) {
+        if let Some(final_reader) = self.final_reader.take_if(|_| self.is_healing) {
             self.sockets.restart(effects);
-            self.consumer = again;
+            self.consumer = final_reader;
             self.next.fill(Offset(0));
             self.number = FINAL_READER;
-            self.rests = false;
+            self.is_paused = false;
         }
-        if self.rests && self.heals || at >= self.turns_at && !self.heals {
+        if self.is_paused && self.is_healing || at >= self.toggle_at && !self.is_healing {
             self.toggle_pause(at);
         }
         let consumer = &mut self.consumer;
         self.sockets.poll(effects, |effects| consumer.poll(now(at), effects));
-        self.take(at, history);
+        self.consume(at, history);
         if self.number == FINAL_READER {
             self.note_early_ends(at, history);
         }
@@ -188,7 +188,7 @@ impl Client for Reader {
     }
 
     fn next_deadline(&self) -> Option<Instant> {
-        let turn = (!self.heals).then_some(self.turns_at);
+        let turn = (!self.is_healing).then_some(self.toggle_at);
         self.consumer.next_deadline().map(instant).into_iter().chain(turn).min()
     }
 

@@ -47,9 +47,9 @@ pub(crate) struct Processor {
     /// The record being processed, until `busy_until`.
     work: Option<(Partition, Offset, Value)>,
     busy_until: Instant,
-    heals: bool,
+    is_healing: bool,
     /// The generation and partition count last recorded in the history.
-    told: (i32, usize),
+    last_reported: (i32, usize),
     last_error: Option<String>,
     /// The last group error written to the trace.
     last_failure: Option<String>,
@@ -104,8 +104,8 @@ impl Processor {
             crash: *rng.pick(&[Chance::NEVER, Chance(2_000)]),
             work: None,
             busy_until: Instant::default(),
-            heals: false,
-            told: (-1, 0),
+            is_healing: false,
+            last_reported: (-1, 0),
             last_error: None,
             last_failure: None,
             rng,
@@ -116,7 +116,7 @@ impl Processor {
     fn work(&mut self, at: Instant, effects: &mut ClientEffects, history: &mut History) {
         while at >= self.busy_until {
             if let Some((partition, offset, value)) = self.work.take() {
-                if !self.heals && self.rng.chance(self.crash) {
+                if !self.is_healing && self.rng.chance(self.crash) {
                     self.restart(effects, history);
                     self.busy_until = at + Span::milliseconds(100);
                     return;
@@ -129,7 +129,7 @@ impl Processor {
             while let Some(rebalance) = self.consumer.next_rebalance() {
                 history.note(|| format!("{}: {rebalance:?}", self.name));
                 match rebalance {
-                    Rebalance::Assigned(places) => self.begin(at, &places, history),
+                    Rebalance::Assigned(assigned) => self.begin(at, &assigned, history),
                     Rebalance::Revoking(_) if self.config.commits == CommitMode::Manual => {
                         self.consumer.commit(now(at), COMMIT_MAX);
                     }
@@ -144,7 +144,7 @@ impl Processor {
                 None => history.refuse(format!("{}: a record of {partition} holds no value", self.name)),
             }
             // Most records are processed instantly; a few take time.
-            if !self.heals && self.rng.below(20) == 0 {
+            if !self.is_healing && self.rng.below(20) == 0 {
                 self.busy_until = at + self.rng.exponential(self.pause);
             }
         }
@@ -163,15 +163,16 @@ impl Processor {
     }
 
     /// Checks a new assignment: no committed offset was lost, and all records before it were processed.
-    fn begin(&mut self, at: Instant, places: &BTreeSet<(Str, i32)>, history: &mut History) {
+    fn begin(&mut self, at: Instant, assigned: &BTreeSet<(Str, i32)>, history: &mut History) {
         // The earliest time at which the OffsetFetch request can have been sent.
-        let asked = Instant(at.0.saturating_sub(RESPONSE_MAX.0));
+        let earliest_request = Instant(at.0.saturating_sub(RESPONSE_MAX.0));
         let generation = self.consumer.membership().map(|(_, generation)| generation);
         // A busy application may see an assignment that is already revoked. There is then no position to check.
         let is_read = |(topic, index): &&(Str, i32)| self.consumer.assignment().any(|read| read == (topic, *index));
-        for (topic, index) in places.iter().filter(is_read) {
+        for (topic, index) in assigned.iter().filter(is_read) {
             let partition = self.partitions.find(topic, *index).expect("the group reads these topics");
-            let known = generation.and_then(|generation| history.known_committed_before(partition, generation, asked));
+            let known = generation
+                .and_then(|generation| history.known_committed_before(partition, generation, earliest_request));
             let committed = self.consumer.committed(topic, *index);
             if committed < known {
                 let name = &self.name;
@@ -195,18 +196,18 @@ impl Processor {
         let cluster = self.clusters.draw(&mut self.rng, &self.name);
         self.config.protocol = *self.protocols.next().expect("the list is not empty");
         self.consumer = consumer(cluster, self.config.clone());
-        self.told = (-1, 0);
+        self.last_reported = (-1, 0);
         history.note(|| format!("{}: another process begins", self.name));
     }
 
-    fn tell(&mut self, at: Instant, history: &mut History) {
+    fn report_state(&mut self, at: Instant, history: &mut History) {
         let Self { consumer, partitions, .. } = self;
         if let Some((member, generation)) = consumer.membership() {
             let now = (generation, consumer.assignment().count());
-            if now != self.told {
+            if now != self.last_reported {
                 let owned = consumer.assignment().filter_map(|(topic, index)| partitions.find(topic, index));
                 history.own(&self.config.group, generation, member, owned, at);
-                self.told = now;
+                self.last_reported = now;
             }
         }
         if self.consumer.last_failure() != self.last_failure.as_deref() {
@@ -249,7 +250,7 @@ fn consumer(cluster: ClusterConfig, config: GroupConfig) -> GroupConsumer {
 impl Client for Processor {
     fn handle(&mut self, at: Instant, input: ClientInput, _history: &mut History) {
         if matches!(input, ClientInput::Heal) {
-            self.heals = true;
+            self.is_healing = true;
             self.busy_until = self.busy_until.min(at);
         }
         if let Some(input) = self.sockets.input(input) {
@@ -261,7 +262,7 @@ impl Client for Processor {
         loop {
             let consumer = &mut self.consumer;
             self.sockets.poll(effects, |effects| consumer.poll(now(at), effects));
-            self.tell(at, history);
+            self.report_state(at, history);
             self.work(at, effects, history);
             // Poll again if taking records freed buffer space or revoked partitions were released.
             if !self.consumer.wants_poll() {

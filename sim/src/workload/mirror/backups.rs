@@ -20,11 +20,11 @@ use super::{
 use crate::time::Span;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
-const KEEP: Duration = Duration::from_secs(20);
+const BACKUP_RETENTION: Duration = Duration::from_secs(20);
 
 /// What a run must hold.
 #[derive(Clone)]
-pub(super) struct Promise {
+pub(super) struct ExpectedBackup {
     /// The process that began it.
     owner: Role,
     ends: Offsets,
@@ -35,17 +35,17 @@ pub(super) struct Promise {
 impl Program {
     /// Makes backups during the chaos. The first process makes a last one afterwards.
     pub(super) async fn back_up(&self, link: &Link) -> Attempt {
-        let store = Connection { program: self, admin: &link.admin, frozen: None };
+        let store = Connection { program: self, admin: &link.admin, snapshot: None };
         let repository = Repository::new(&store, &link.admin, TIMEOUT);
         let source = Source::new(&link.client, SourceOptions::default());
         loop {
             // Afterwards no write of this process's earlier runs can take effect, so it may unlock them.
-            self.nap(LATE_MAX + self.about(Span::seconds(5))).await;
-            if self.heals() {
+            self.sleep_during_chaos(LATE_MAX + self.random_span(Span::seconds(5))).await;
+            if self.is_healing() {
                 break;
             }
             for run in repository.announced().await? {
-                if self.promise(run).owner == self.role {
+                if self.expectation(run).owner == self.role {
                     repository.unlock(run).await?;
                 }
             }
@@ -62,27 +62,27 @@ impl Program {
         let options = CreateOptions {
             topics: self.pattern(""),
             skips_security: true,
-            is_full: self.happens(10),
-            keep: Some(KEEP),
-            object_bytes: if self.happens(2) { 4_000 } else { 40_000 },
+            is_full: self.one_in(10),
+            keep: Some(BACKUP_RETENTION),
+            object_bytes: if self.one_in(2) { 4_000 } else { 40_000 },
             page_objects: 3,
             checkpoint_interval: Duration::from_millis(300),
             ..CreateOptions::default()
         };
         let id = self.state().runs.len() as u64;
         let offsets = self.state().committed.clone();
-        let promise = Promise { owner: self.role, ends: self.committed_ends(), offsets };
-        self.state().runs.push(promise);
+        let expectation = ExpectedBackup { owner: self.role, ends: self.committed_ends(), offsets };
+        self.state().runs.push(expectation);
         let interrupt = async {
-            if self.happens(10) { self.runtime.sleep(self.about(Span::seconds(1))).await } else { pending().await }
+            if self.one_in(10) { self.runtime.sleep(self.random_span(Span::seconds(1))).await } else { pending().await }
         };
-        repository.create(source, id, &options, interrupt, &|event| self.tell(event)).await?;
+        repository.create(source, id, &options, interrupt, &|event| self.report_event(event)).await?;
         Ok(())
     }
 
     /// Checks all backups in a frozen store.
-    pub(super) async fn audit(&self, store: &Connection<'_>) {
-        let audit = async {
+    pub(super) async fn check_backups(&self, store: &Connection<'_>) {
+        let check_backups = async {
             let repository = Repository::new(store, store.admin, TIMEOUT);
             let backups = repository.backups().await?;
             if let Some(damage) = repository.verify(backups.clone(), &|_| {}).await?.damage.first() {
@@ -90,22 +90,22 @@ impl Program {
             }
             for backup in backups {
                 let (ends, offsets) = self.contents(repository, backup).await?;
-                let promise = self.promise(backup);
+                let expectation = self.expectation(backup);
                 let is_past_end = |(log, offset): (_, &i64)| {
                     *offset > self.ledger().trimmed(log).max(ends.get(log).copied().unwrap_or(0))
                 };
-                if promise.ends.iter().any(is_past_end) {
-                    return Err(format!("backup {backup} ends at {ends:?}, and began at {:?}", promise.ends).into());
+                if expectation.ends.iter().any(is_past_end) {
+                    return Err(format!("backup {backup} ends at {ends:?}, and began at {:?}", expectation.ends).into());
                 }
                 let lacks_offset =
-                    self.common.keeps_offsets && promise.offsets.keys().any(|it| !offsets.contains_key(it));
+                    self.common.keeps_offsets && expectation.offsets.keys().any(|it| !offsets.contains_key(it));
                 if lacks_offset || offsets.iter().any(is_past_end) {
                     return Err(format!("backup {backup} ends at {ends:?}, and has its group at {offsets:?}").into());
                 }
             }
             Attempt::Ok(())
         };
-        audit.await.unwrap_or_else(|error| self.refuse(error.to_string()));
+        check_backups.await.unwrap_or_else(|error| self.refuse(error.to_string()));
     }
 
     /// The ends and the group's offsets in a catalog.
@@ -119,15 +119,15 @@ impl Program {
     }
 
     /// Restores some backups during the chaos, and the newest one afterwards.
-    pub(super) async fn rehearse(&self, link: &mut Link) -> Attempt {
+    pub(super) async fn test_restores(&self, link: &mut Link) -> Attempt {
         let admin = link.admin.clone();
-        let store = Connection { program: self, admin: &admin, frozen: None };
+        let store = Connection { program: self, admin: &admin, snapshot: None };
         let repository = Repository::new(&store, &admin, TIMEOUT);
         loop {
             if self.state().restoring.is_none() {
-                self.nap(self.about(Span::seconds(20))).await;
+                self.sleep_during_chaos(self.random_span(Span::seconds(20))).await;
             }
-            let is_last = self.heals();
+            let is_last = self.is_healing();
             if is_last {
                 self.await_others(|role| matches!(role, Role::Backup(_))).await;
             }
@@ -156,7 +156,7 @@ impl Program {
         // It is another one if this one has just expired.
         let plan = repository.plan(&destination, &options).await?;
         let (ends, offsets) = self.contents(repository, plan.backup).await?;
-        match repository.restore(&destination, &plan, &|event| self.tell(event)).await {
+        match repository.restore(&destination, &plan, &|event| self.report_event(event)).await {
             Err(error @ Error::NotRestored(_)) if error.to_string().contains("has stopped") => {
                 self.fail(error.to_string())
             }
@@ -175,11 +175,11 @@ impl Program {
         Ok(())
     }
 
-    fn promise(&self, run: Run) -> Promise {
+    fn expectation(&self, run: Run) -> ExpectedBackup {
         self.state().runs[run.id as usize].clone()
     }
 
-    fn tell(&self, event: Event<'_>) {
+    fn report_event(&self, event: Event<'_>) {
         if let Event::Warning(warning) = event {
             self.note(warning);
         }

@@ -31,7 +31,7 @@ pub(super) type Offsets = BTreeMap<Log, i64>;
 
 /// What is known about a transaction, or about a batch outside of transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum Outcome {
     /// Nobody has asked for its commit.
     Uncommitted,
     Unknown,
@@ -40,13 +40,13 @@ pub(super) enum Fate {
 
 /// The number of a transaction, or of a batch outside of transactions.
 #[derive(Clone, Copy)]
-pub(super) struct Unit(usize);
+pub(super) struct WriteId(usize);
 
 struct Sent {
     log: Log,
     key: u64,
     is_tombstone: bool,
-    unit: Unit,
+    write_id: WriteId,
     /// The checksum and the record count of its batch.
     batch: (u32, i32),
     /// Known from the acknowledgement or from the first scan that has it.
@@ -67,9 +67,9 @@ pub(super) struct Scan {
 
 #[derive(Default)]
 pub(super) struct Ledger {
-    may_forget_tombstones: bool,
+    may_drop_tombstones: bool,
     records: Vec<Sent>,
-    fates: Vec<Fate>,
+    outcomes: Vec<Outcome>,
     /// The leader epoch and the producer of each batch of a source, by base offset.
     headers: BTreeMap<(Log, i64), (i32, Producer)>,
     /// The highest log start that was asked for.
@@ -77,22 +77,29 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    pub(super) fn new(may_forget_tombstones: bool) -> Self {
-        Self { may_forget_tombstones, ..Self::default() }
+    pub(super) fn new(may_drop_tombstones: bool) -> Self {
+        Self { may_drop_tombstones, ..Self::default() }
     }
 
-    pub(super) fn begin(&mut self, fate: Fate) -> Unit {
-        self.fates.push(fate);
-        Unit(self.fates.len() - 1)
+    pub(super) fn begin(&mut self, outcome: Outcome) -> WriteId {
+        self.outcomes.push(outcome);
+        WriteId(self.outcomes.len() - 1)
     }
 
-    pub(super) fn decide(&mut self, unit: Unit, fate: Fate) {
-        self.fates[unit.0] = fate;
+    pub(super) fn decide(&mut self, write_id: WriteId, outcome: Outcome) {
+        self.outcomes[write_id.0] = outcome;
     }
 
     /// A new batch, and the numbers of its records.
-    pub(super) fn batch(&mut self, rng: &mut Rng, log: &Log, unit: Unit, producer: Producer) -> (Bytes, Range<usize>) {
-        let kind = if self.fates[unit.0] == Fate::Uncommitted { BatchKind::Transactional } else { BatchKind::Plain };
+    pub(super) fn batch(
+        &mut self,
+        rng: &mut Rng,
+        log: &Log,
+        write_id: WriteId,
+        producer: Producer,
+    ) -> (Bytes, Range<usize>) {
+        let kind =
+            if self.outcomes[write_id.0] == Outcome::Uncommitted { BatchKind::Transactional } else { BatchKind::Plain };
         let mut builder = BatchBuilder::with_kind(*rng.pick(&Compression::ALL), kind);
         let numbers = self.records.len()..self.records.len() + 1 + rng.index(4);
         for number in numbers.clone() {
@@ -100,7 +107,7 @@ impl Ledger {
             let (is_tombstone, value) = (rng.below(5) == 0, value(number));
             let value = (!is_tombstone).then_some(&value[..]);
             builder.append(number as i64 * TIMESTAMP_STEP, Some(&key.to_be_bytes()), value, &[]).expect("it is small");
-            self.records.push(Sent { log: log.clone(), key, is_tombstone, unit, batch: (0, 0), offset: None });
+            self.records.push(Sent { log: log.clone(), key, is_tombstone, write_id, batch: (0, 0), offset: None });
         }
         let bytes = builder.build(producer).expect("a batch can be built");
         let header = BatchHeader::parse(&bytes).expect("it was just built");
@@ -109,7 +116,7 @@ impl Ledger {
     }
 
     pub(super) fn acknowledge(&mut self, numbers: Range<usize>, base_offset: i64) -> Result<(), String> {
-        numbers.zip(base_offset..).try_for_each(|(number, offset)| self.place(number, offset))
+        numbers.zip(base_offset..).try_for_each(|(number, offset)| self.record_offset(number, offset))
     }
 
     pub(super) fn trim(&mut self, log: &Log, before: i64) {
@@ -127,23 +134,23 @@ impl Ledger {
 
     /// Fails if the scan breaks an invariant. Returns the offset of a value that has outlived its key's tombstone, if
     /// there is one: compaction during the scan can cause that.
-    pub(super) fn judge(&mut self, scan: &Scan) -> Result<Option<i64>, String> {
-        let seen = self.judge_batches(scan)?;
+    pub(super) fn check_scan(&mut self, scan: &Scan) -> Result<Option<i64>, String> {
+        let seen = self.check_batches(scan)?;
         let (origin, imported_end) = scan.source.clone().unwrap_or((scan.log.clone(), 0));
         if scan.offsets.start > self.trimmed(&origin) {
             return Err(format!("it starts at offset {}, and nobody deleted so much", scan.offsets.start));
         }
-        let newest_here = self.newest(&scan.log, i64::MAX);
-        let newest_there = self.newest(&origin, if scan.is_whole { imported_end } else { i64::MAX });
+        let newest_in_log = self.newest(&scan.log, i64::MAX);
+        let newest_in_source = self.newest(&origin, if scan.is_whole { imported_end } else { i64::MAX });
         let imported = self.committed(&origin).filter(|(offset, _)| *offset < imported_end);
-        let mut outlived = None;
+        let mut stale_value = None;
         for (offset, sent) in imported.chain(self.committed(&scan.log)) {
             if !scan.offsets.contains(&offset) || seen.contains(&(sent.log.clone(), sent.key, offset)) {
                 continue;
             }
             let has_newer = |newest: &BTreeMap<u64, i64>| newest.get(&sent.key).is_some_and(|it| *it > offset);
-            let is_replaced = has_newer(&newest_here) || sent.log != scan.log && has_newer(&newest_there);
-            if !(is_compacted(&scan.log) && (is_replaced || sent.is_tombstone && self.may_forget_tombstones)) {
+            let is_replaced = has_newer(&newest_in_log) || sent.log != scan.log && has_newer(&newest_in_source);
+            if !(is_compacted(&scan.log) && (is_replaced || sent.is_tombstone && self.may_drop_tombstones)) {
                 return Err(format!("it lacks the record at offset {offset} that was committed to {}", sent.log.0));
             }
             if !is_replaced {
@@ -152,19 +159,19 @@ impl Ledger {
                 let is_value = |(log, _, at): &&(Log, u64, i64)| {
                     self.committed(log).any(|(offset, sent)| offset == *at && !sent.is_tombstone)
                 };
-                outlived = outlived.or(older.max_by_key(|(.., at)| *at).filter(is_value).map(|(.., at)| *at));
+                stale_value = stale_value.or(older.max_by_key(|(.., at)| *at).filter(is_value).map(|(.., at)| *at));
             }
         }
-        Ok(outlived)
+        Ok(stale_value)
     }
 
     /// Checks what the scan has. Returns each record's partition, key and offset.
-    fn judge_batches(&mut self, scan: &Scan) -> Result<BTreeSet<(Log, u64, i64)>, String> {
+    fn check_batches(&mut self, scan: &Scan) -> Result<BTreeSet<(Log, u64, i64)>, String> {
         let (origin, imported_end) = scan.source.clone().unwrap_or((scan.log.clone(), i64::MAX));
         let (mut seen, mut next, mut has_own) = (BTreeSet::new(), 0, false);
         for batch in &scan.batches {
             let (header, base) = (batch.header(), batch.header().base_offset);
-            let wrong = |what: &str| format!("the batch at offset {base} {what}");
+            let wrong = |problem: &str| format!("the batch at offset {base} {problem}");
             if base < std::mem::replace(&mut next, header.next_offset()) || header.record_count == 0 {
                 return Err(wrong("is empty, or overlaps the one before"));
             }
@@ -185,20 +192,20 @@ impl Ledger {
                 });
                 let sent = sent.ok_or_else(|| wrong("was not sent like this"))?;
                 let is_own = sent.log == scan.log;
-                if !is_own && self.fates[sent.unit.0] == Fate::Uncommitted {
+                if !is_own && self.outcomes[sent.write_id.0] == Outcome::Uncommitted {
                     return Err(wrong("is imported, and its transaction was not committed"));
                 } else if scan.source.is_some() && if is_own { base < imported_end } else { has_own } {
                     return Err(wrong("shows an import after a produced record"));
                 }
                 has_own |= is_own;
                 seen.insert((sent.log.clone(), sent.key, record.offset));
-                self.place(number, record.offset)?;
+                self.record_offset(number, record.offset)?;
             }
         }
         Ok(seen)
     }
 
-    fn place(&mut self, number: usize, offset: i64) -> Result<(), String> {
+    fn record_offset(&mut self, number: usize, offset: i64) -> Result<(), String> {
         match *self.records[number].offset.get_or_insert(offset) {
             known if known == offset => Ok(()),
             known => Err(format!("record {number} has offset {known}, and also {offset}")),
@@ -206,14 +213,17 @@ impl Ledger {
     }
 
     fn committed(&self, log: &Log) -> impl Iterator<Item = (i64, &Sent)> {
-        let records = self.records.iter().filter(move |it| self.fates[it.unit.0] == Fate::Committed && it.log == *log);
+        let records =
+            self.records.iter().filter(move |it| self.outcomes[it.write_id.0] == Outcome::Committed && it.log == *log);
         records.filter_map(|sent| Some((sent.offset?, sent)))
     }
 
     /// For each key, the highest offset before `end` at which it may have a committed record.
     fn newest(&self, log: &Log, end: i64) -> BTreeMap<u64, i64> {
         let mut newest = BTreeMap::new();
-        for sent in self.records.iter().filter(|it| self.fates[it.unit.0] != Fate::Uncommitted && it.log == *log) {
+        for sent in
+            self.records.iter().filter(|it| self.outcomes[it.write_id.0] != Outcome::Uncommitted && it.log == *log)
+        {
             let offset = Some(sent.offset.unwrap_or(end - 1)).filter(|offset| *offset < end).unwrap_or(-1);
             newest.entry(sent.key).and_modify(|newest| *newest = offset.max(*newest)).or_insert(offset);
         }

@@ -35,7 +35,7 @@ impl Program {
     }
 
     /// Fails unless the stop has a cause. After a stale partition, all mirrors are started again to allow that.
-    fn judge_stop(&self, stop: Option<&Stop>) {
+    fn check_stop(&self, stop: Option<&Stop>) {
         match stop {
             None => {}
             Some(Stop::Promoted) if self.common.line.cut_over.is_some() => {}
@@ -49,15 +49,15 @@ impl Program {
         let (mirror, allows_stale) = (self.mirror(link), self.state().allows_stale);
         let mut run = pin!(mirror.run(|event| match event {
             Event::Warning(warning) => self.note(warning),
-            Event::Progress { partitions, .. } => partitions.values().for_each(|it| self.judge_stop(it.stop.as_ref())),
+            Event::Progress { partitions, .. } => partitions.values().for_each(|it| self.check_stop(it.stop.as_ref())),
         }));
         while self.state().running.contains_key(&Role::Inspector) {
             if let Some(result) = self.runtime.within(Span::seconds(1), &mut run).await {
                 return Ok(result?);
-            } else if self.happens(15) || allows_stale != self.state().allows_stale {
+            } else if self.one_in(15) || allows_stale != self.state().allows_stale {
                 return self.runtime.crash().await;
-            } else if self.happens(30) {
-                self.runtime.pause(self.within_chaos(self.about(Span::seconds(5)))).await;
+            } else if self.one_in(30) {
+                self.runtime.pause(self.within_chaos(self.random_span(Span::seconds(5)))).await;
             }
         }
         Ok(())
@@ -66,24 +66,24 @@ impl Program {
     pub(super) async fn promote(&self, link: &Link) -> Attempt {
         let Some(at) = self.common.line.cut_over else { return Ok(()) };
         let wait = (Instant::default() + at).since(self.state().now);
-        self.nap(wait).await;
+        self.sleep_during_chaos(wait).await;
         if self.common.line.forced {
             self.state().is_moving = true;
-            self.nap(self.about(Span::seconds(1))).await;
+            self.sleep_during_chaos(self.random_span(Span::seconds(1))).await;
             let promoted = mirror::force_promotion(&Destination::new(&link.client), &self.pattern(MIRROR)).await?;
             if promoted.len() < self.common.topics.len() {
                 return Err("a topic has no mirror yet".into());
             }
         } else {
             let ends = self.committed_ends();
-            if self.state().promised.is_none() {
+            if self.state().required.is_none() {
                 let offsets = link.group_offsets("", &self.common.group).await?;
-                self.state().promised = Some((ends.clone(), offsets));
+                self.state().required = Some((ends.clone(), offsets));
             }
             let mirror = self.mirror(link);
             let promotion = mirror.promote(PROMOTION, |step| self.state().is_moving |= step == Step::Promoting);
             match self.or_crash(Span::seconds(10), promotion).await {
-                Ok(_) => self.state().promised.iter_mut().for_each(|(promised, _)| promised.clone_from(&ends)),
+                Ok(_) => self.state().required.iter_mut().for_each(|(required, _)| required.clone_from(&ends)),
                 // A batch that a producer has given up may be stored at any time.
                 Err(error @ Error::LeftBehind(_)) => self.note(error),
                 Err(error) => return Err(error.into()),
@@ -95,17 +95,17 @@ impl Program {
 
     /// Inspects the copy from time to time, and ends when it is complete after the chaos.
     pub(super) async fn inspect(&self, link: &mut Link) -> Attempt {
-        while !self.heals() {
-            self.nap(self.about(Span::seconds(10))).await;
+        while !self.is_healing() {
+            self.sleep_during_chaos(self.random_span(Span::seconds(10))).await;
             self.inspect_copy(link, false).await?;
-            if self.happens(3) {
-                self.ask_mirror(link).await?;
+            if self.one_in(3) {
+                self.check_status_and_verify(link).await?;
             }
         }
         self.await_others(|role| matches!(role, Role::Writer(_) | Role::Operator | Role::Promoter)).await;
         self.check_caught_up(link).await?;
         self.inspect_copy(link, true).await?;
-        self.ask_mirror(link).await
+        self.check_status_and_verify(link).await
     }
 
     /// Fails, and may be repeated, while the copy lacks anything that it must have in the end.
@@ -126,9 +126,9 @@ impl Program {
         let (mut there, here) = (link.group_offsets("", group).await?, link.group_offsets(MIRROR, group).await?);
         if is_promoted {
             // A late commit may have moved the source's group in either direction.
-            let promised = self.state().promised.clone().unwrap_or_default().1;
+            let required = self.state().required.clone().unwrap_or_default().1;
             there =
-                promised.into_iter().filter_map(|(log, it)| Some((log.clone(), it.min(*there.get(&log)?)))).collect();
+                required.into_iter().filter_map(|(log, it)| Some((log.clone(), it.min(*there.get(&log)?)))).collect();
         }
         if self.common.keeps_offsets && there.iter().any(|(log, offset)| here.get(log) < Some(offset)) {
             return Err(format!("the group needs the offsets {there:?}, and its copy has {here:?}").into());
@@ -144,18 +144,18 @@ impl Program {
         self.check_forward(&common.group, &offsets);
         self.check_forward(&common.moving_group, &moved);
         let logs = self.state().logs.clone();
-        let promised = self.state().promised.clone().filter(|_| is_last);
+        let required = self.state().required.clone().filter(|_| is_last);
         for log in &logs {
-            if is_last || self.happens(5) {
+            if is_last || self.one_in(5) {
                 self.check_log(link, "", log, 0, false).await?;
             }
-            let promised = promised.as_ref().and_then(|(ends, _)| ends.get(log)).copied().unwrap_or(0);
-            let end = self.check_log(link, MIRROR, log, promised, is_last && !common.line.forced).await?;
+            let required = required.as_ref().and_then(|(ends, _)| ends.get(log)).copied().unwrap_or(0);
+            let end = self.check_log(link, MIRROR, log, required, is_last && !common.line.forced).await?;
             if let Some(offset) = offsets.get(log).filter(|offset| end > 0 && **offset > end) {
                 return self
                     .fail(format!("the group's copy is at offset {offset} of {log:?}, whose mirror ends at {end}"));
             }
-            if *log == logs[0] && end > 0 && self.happens(2) {
+            if *log == logs[0] && end > 0 && self.one_in(2) {
                 self.move_group(link, log, end).await?;
             }
         }
@@ -180,17 +180,17 @@ impl Program {
     }
 
     /// Runs `status` and `verify`.
-    async fn ask_mirror(&self, link: &Link) -> Attempt {
+    async fn check_status_and_verify(&self, link: &Link) -> Attempt {
         let mirror = self.mirror(link);
         for topic in mirror.status().await?.topics {
             if topic.state == TopicState::Diverged {
                 return self.fail(format!("status calls {} diverged", topic.name));
             }
-            topic.partitions.iter().for_each(|partition| self.judge_stop(partition.stop.as_ref()));
+            topic.partitions.iter().for_each(|partition| self.check_stop(partition.stop.as_ref()));
         }
         let verified = mirror.verify(|verified, _| {
             // Once a produced tombstone has expired, nothing explains why the copy lacks an imported value.
-            let is_explained = self.state().is_moving && self.common.may_forget_tombstones;
+            let is_explained = self.state().is_moving && self.common.may_drop_tombstones;
             if verified.difference.is_some() && !is_explained {
                 self.refuse(format!("verify raises an alarm: {verified:?}"));
             }

@@ -26,7 +26,7 @@ use kauri_mirror::{Pattern, backup::Run};
 use kauri_protocol::Str;
 
 use self::{
-    backups::Promise,
+    backups::ExpectedBackup,
     ledger::{COMPACTED, Ledger, Log, Offsets},
     link::Link,
     store::Bucket,
@@ -119,8 +119,8 @@ impl ClientPlan for MirrorPlan {
             cluster.request_timeout = cluster.request_timeout.min(Duration::from_secs(5));
         }
         let (time, may_be_stale) = (plan.agreed_time(), self.tombstones.is_some());
-        let may_forget_tombstones = may_be_stale || time.may_leap(duration(DAY));
-        let common = Rc::new(Common {
+        let may_drop_tombstones = may_be_stale || time.may_leap(duration(DAY));
+        let common = Rc::new(Shared {
             line: self.clone(),
             topics: ["events", COMPACTED].map(|topic| format!("{name}-{topic}").into()),
             group: format!("{name}-group"),
@@ -132,10 +132,10 @@ impl ClientPlan for MirrorPlan {
             chaos_end: Instant::default() + plan.chaos,
             keeps_offsets: plan.configuration.offsets_expire.is_none() && !time.may_leap(OFFSETS_RETENTION),
             may_be_stale,
-            may_forget_tombstones,
-            may_forget_early: may_forget_tombstones && !time.is_exact(),
+            may_drop_tombstones,
+            may_drop_tombstones_early: may_drop_tombstones && !time.is_exact(),
             rng: rng.into(),
-            ledger: Ledger::new(may_forget_tombstones).into(),
+            ledger: Ledger::new(may_drop_tombstones).into(),
             state: RefCell::default(),
         });
         let writers = [Writer::Plain, Writer::Idempotent, Writer::Transactional(0), Writer::Transactional(1)];
@@ -150,16 +150,16 @@ impl ClientPlan for MirrorPlan {
             let common = Rc::clone(&common);
             Process::new(process, random, move |runtime| Program { common: Rc::clone(&common), runtime, role }.main())
         };
-        Box::new(Copies { processes: (0..).zip(roles).map(process).collect(), common })
+        Box::new(MirrorClient { processes: (0..).zip(roles).map(process).collect(), common })
     }
 }
 
-struct Copies {
-    common: Rc<Common>,
+struct MirrorClient {
+    common: Rc<Shared>,
     processes: Vec<Process>,
 }
 
-struct Common {
+struct Shared {
     line: MirrorPlan,
     name: String,
     /// An ordinary topic, which gets a second partition, and a compacted one. Both are trimmed.
@@ -176,9 +176,9 @@ struct Common {
     keeps_offsets: bool,
     /// A copy may be behind for longer than `delete.retention.ms`.
     may_be_stale: bool,
-    may_forget_tombstones: bool,
+    may_drop_tombstones: bool,
     /// Wrong clocks may remove a tombstone before its time, so a copy cannot know that it missed one.
-    may_forget_early: bool,
+    may_drop_tombstones_early: bool,
     rng: RefCell<Rng>,
     ledger: RefCell<Ledger>,
     state: RefCell<State>,
@@ -205,11 +205,11 @@ struct State {
     is_moving: bool,
     is_promoted: bool,
     /// The ends and the group's offsets that a promotion without force must reach.
-    promised: Option<(Offsets, Offsets)>,
+    required: Option<(Offsets, Offsets)>,
     written_mirrors: BTreeSet<Log>,
     bucket: Bucket,
     /// The runs of backups, by their id.
-    runs: Vec<Promise>,
+    runs: Vec<ExpectedBackup>,
     /// The backup that is being restored, and how many were before.
     restoring: Option<Run>,
     restores: u32,
@@ -228,7 +228,7 @@ enum Role {
 
 /// The program of one process.
 struct Program {
-    common: Rc<Common>,
+    common: Rc<Shared>,
     runtime: Runtime,
     role: Role,
 }
@@ -236,8 +236,8 @@ struct Program {
 impl Program {
     async fn main(self) {
         // Mirrors are often down, so that compaction and trimming overtake both.
-        let down = if matches!(self.role, Role::Mirror(_)) { Span::seconds(12) } else { RETRY };
-        self.nap(self.about(down)).await;
+        let downtime = if matches!(self.role, Role::Mirror(_)) { Span::seconds(12) } else { RETRY };
+        self.sleep_during_chaos(self.random_span(downtime)).await;
         while self.role != Role::Operator && self.state().logs.is_empty() {
             self.runtime.sleep(RETRY).await;
         }
@@ -262,29 +262,32 @@ impl Program {
             Role::Mirror(_) => self.run_mirror(link).await,
             Role::Promoter => self.promote(link).await,
             Role::Backup(_) => self.back_up(link).await,
-            Role::Inspector if self.common.line.backups => self.rehearse(link).await,
+            Role::Inspector if self.common.line.backups => self.test_restores(link).await,
             Role::Inspector => self.inspect(link).await,
         }
     }
 
     /// Scans a source partition, or with a prefix its copy, and judges that. Returns the end of a copy's imports.
     ///
-    /// The imports must reach `promised`. With `is_whole` they must also hold the newest value of every key.
-    async fn check_log(&self, link: &mut Link, prefix: &str, log: &Log, promised: i64, is_whole: bool) -> Attempt<i64> {
-        let is_due = promised > self.ledger().trimmed(log);
+    /// The imports must reach `required`. With `is_whole` they must also hold the newest value of every key.
+    async fn check_log(&self, link: &mut Link, prefix: &str, log: &Log, required: i64, is_whole: bool) -> Attempt<i64> {
+        let is_due = required > self.ledger().trimmed(log);
         let Some(mut scan) = link.scan(prefix, log).await? else {
             return if is_due { Err(format!("{prefix}{} lacks partition {}", log.0, log.1).into()) } else { Ok(0) };
         };
         scan.is_whole = is_whole;
-        let place = format!("partition {} of {prefix}{}", log.1, log.0);
-        let judged = self.ledger().judge(&scan);
-        let outlived = judged.or_else(|what| self.fail(format!("{place}: {what}")))?;
+        let description = format!("partition {} of {prefix}{}", log.1, log.0);
+        let verdict = self.ledger().check_scan(&scan);
+        let stale_value = verdict.or_else(|problem| self.fail(format!("{description}: {problem}")))?;
         let end = scan.source.map_or(0, |(_, end)| end);
-        if is_due && end < promised {
-            return self.fail(format!("{place} ends at offset {end}, and its source had reached {promised} before"));
+        if is_due && end < required {
+            return self
+                .fail(format!("{description} ends at offset {end}, and its source had reached {required} before"));
         }
-        match outlived.filter(|_| is_whole && !self.common.may_forget_early && !self.state().allows_stale) {
-            Some(offset) => Err(format!("{place}: the value at offset {offset} has outlived its tombstone").into()),
+        match stale_value.filter(|_| is_whole && !self.common.may_drop_tombstones_early && !self.state().allows_stale) {
+            Some(offset) => {
+                Err(format!("{description}: the value at offset {offset} has outlived its tombstone").into())
+            }
             None => Ok(end),
         }
     }
@@ -299,8 +302,8 @@ impl Program {
     }
 
     /// Waits until these processes have finished.
-    async fn await_others(&self, is_meant: fn(&Role) -> bool) {
-        while self.state().running.keys().any(is_meant) {
+    async fn await_others(&self, is_wanted: fn(&Role) -> bool) {
+        while self.state().running.keys().any(is_wanted) {
             self.runtime.sleep(RETRY).await;
         }
     }
@@ -308,15 +311,15 @@ impl Program {
     /// During the chaos, crashes the process after about `mean` unless the future is ready before.
     async fn or_crash<T>(&self, mean: Span, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
-        match self.runtime.within(self.about(mean), &mut future).await {
+        match self.runtime.within(self.random_span(mean), &mut future).await {
             Some(output) => output,
-            None if self.heals() => future.await,
+            None if self.is_healing() => future.await,
             None => self.runtime.crash().await,
         }
     }
 
     /// Sleeps, but not beyond the chaos.
-    async fn nap(&self, span: Span) {
+    async fn sleep_during_chaos(&self, span: Span) {
         self.runtime.sleep(self.within_chaos(span)).await;
     }
 
@@ -324,36 +327,36 @@ impl Program {
         span.min(self.common.chaos_end.since(self.state().now))
     }
 
-    fn heals(&self) -> bool {
+    fn is_healing(&self) -> bool {
         self.state().now >= self.common.chaos_end
     }
 
     /// True with a chance of one in `times` during the chaos, and never afterwards.
-    fn happens(&self, times: u64) -> bool {
-        !self.heals() && self.below(times) == 0
+    fn one_in(&self, times: u64) -> bool {
+        !self.is_healing() && self.below(times) == 0
     }
 
     fn below(&self, end: u64) -> u64 {
         self.common.rng.borrow_mut().below(end)
     }
 
-    fn about(&self, mean: Span) -> Span {
+    fn random_span(&self, mean: Span) -> Span {
         self.common.rng.borrow_mut().exponential(mean)
     }
 
-    fn note(&self, what: impl std::fmt::Display) {
-        self.state().reports.push((false, format!("{:?}: {what}", self.role)));
+    fn note(&self, problem: impl std::fmt::Display) {
+        self.state().reports.push((false, format!("{:?}: {problem}", self.role)));
     }
 
     /// Fails the run.
-    fn refuse(&self, what: String) {
-        self.state().reports.push((true, what));
+    fn refuse(&self, problem: String) {
+        self.state().reports.push((true, problem));
     }
 
     /// Fails the run, and ends the attempt.
-    fn fail<T>(&self, what: String) -> Attempt<T> {
-        self.refuse(what.clone());
-        Err(what.into())
+    fn fail<T>(&self, problem: String) -> Attempt<T> {
+        self.refuse(problem.clone());
+        Err(problem.into())
     }
 
     fn ledger(&self) -> RefMut<'_, Ledger> {
@@ -365,7 +368,7 @@ impl Program {
     }
 }
 
-impl Client for Copies {
+impl Client for MirrorClient {
     fn handle(&mut self, _: Instant, input: ClientInput, _: &mut History) {
         if let Some(process) = self.processes.iter_mut().find(|process| process.has(&input)) {
             process.handle(input);
@@ -373,11 +376,15 @@ impl Client for Copies {
     }
 
     fn poll(&mut self, at: Instant, effects: &mut ClientEffects, history: &mut History) {
-        let Common { name, state, .. } = &*self.common;
+        let Shared { name, state, .. } = &*self.common;
         state.borrow_mut().now = at;
         self.processes.iter_mut().for_each(|process| process.poll(at, effects));
-        for (fails, what) in state.borrow_mut().reports.drain(..) {
-            if fails { history.refuse(format!("{name}: {what}")) } else { history.note(|| format!("{name}: {what}")) }
+        for (fails, problem) in state.borrow_mut().reports.drain(..) {
+            if fails {
+                history.refuse(format!("{name}: {problem}"))
+            } else {
+                history.note(|| format!("{name}: {problem}"))
+            }
         }
     }
 

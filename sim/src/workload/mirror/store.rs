@@ -34,12 +34,12 @@ pub(super) struct Connection<'a> {
     /// Its sleep has a waker, which concurrent requests need.
     pub(super) admin: &'a Admin,
     /// With a copy of the bucket, requests read that at once and never fail.
-    pub(super) frozen: Option<Bucket>,
+    pub(super) snapshot: Option<Bucket>,
 }
 
 impl Bucket {
     /// Carries out the writes that are due. Returns whether one could have made a backup incomplete.
-    fn settle(&mut self, now: Instant) -> bool {
+    fn apply_due_writes(&mut self, now: Instant) -> bool {
         self.pending.sort_by_key(|(at, ..)| *at);
         let mut is_risky = false;
         for (_, name, bytes) in self.pending.extract_if(.., |(at, ..)| *at <= now) {
@@ -62,25 +62,26 @@ impl Connection<'_> {
         write: Option<(&str, Option<Bytes>)>,
         read: impl FnOnce(&BTreeMap<String, Bytes>) -> T,
     ) -> Result<T, StoreError> {
-        if let Some(bucket) = &self.frozen {
+        if let Some(bucket) = &self.snapshot {
             return Ok(read(&bucket.objects));
         }
         let (program, now) = (self.program, self.program.state().now);
-        if program.happens(500) {
-            program.state().bucket.down_until = now + program.within_chaos(program.about(Span::seconds(4)));
+        if program.one_in(500) {
+            program.state().bucket.down_until = now + program.within_chaos(program.random_span(Span::seconds(4)));
         }
         let is_down = now < program.state().bucket.down_until;
-        let fails = is_down || program.happens(30);
-        let latency = program.about(Span::milliseconds(if program.happens(20) { 1_000 } else { 20 })).min(LATE_MAX);
+        let fails = is_down || program.one_in(30);
+        let latency =
+            program.random_span(Span::milliseconds(if program.one_in(20) { 1_000 } else { 20 })).min(LATE_MAX);
         if let Some((name, bytes)) = write.filter(|_| !fails || !is_down && program.below(3) > 0) {
             let delay = if fails { Span(program.below(LATE_MAX.0)) } else { latency };
             program.state().bucket.pending.push((now + delay, name.to_owned(), bytes));
         }
         self.admin.sleep(duration(latency)).await;
         let now = program.state().now;
-        if program.state().bucket.settle(now) {
-            let frozen = Some(program.state().bucket.clone());
-            program.audit(&Self { frozen, ..*self }).await;
+        if program.state().bucket.apply_due_writes(now) {
+            let snapshot = Some(program.state().bucket.clone());
+            program.check_backups(&Self { snapshot, ..*self }).await;
         }
         let result = read(&program.state().bucket.objects);
         // The response travels, too, so a list may be outdated when it arrives.

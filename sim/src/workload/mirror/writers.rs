@@ -18,7 +18,7 @@ use kauri_protocol::{
 
 use super::{
     Attempt, DAY, MIRROR, Program, RETRY,
-    ledger::{Fate, Log, Unit},
+    ledger::{Log, Outcome, WriteId},
     link::{Link, succeeded},
 };
 use crate::{time::Span, workload::plain::requests};
@@ -50,13 +50,13 @@ impl Program {
         // This also aborts the transaction that an earlier session has left open.
         let mut session = self.start_session(link, writer).await?;
         let mut has_moved = self.common.line.cut_over.is_none();
-        while !(self.heals() && has_moved) {
-            self.nap(self.about(self.common.line.pause)).await;
+        while !(self.is_healing() && has_moved) {
+            self.sleep_during_chaos(self.random_span(self.common.line.pause)).await;
             let is_moving = self.state().is_moving;
             // The source goes on after a forced promotion, and a plain producer sometimes moves too early.
-            let stays = self.common.line.forced && self.happens(2);
-            let moves = is_moving && !stays || !self.common.line.backups && writer == Writer::Plain && self.happens(30);
-            if self.heals() && !moves {
+            let stays = self.common.line.forced && self.one_in(2);
+            let moves = is_moving && !stays || !self.common.line.backups && writer == Writer::Plain && self.one_in(30);
+            if self.is_healing() && !moves {
                 self.runtime.sleep(RETRY).await;
                 continue;
             }
@@ -64,9 +64,9 @@ impl Program {
             if session.transactional.is_some() {
                 self.transact(link, &mut session, prefix).await?;
             } else {
-                let unit = self.ledger().begin(Fate::Unknown);
-                self.produce(link, &mut session, prefix, unit).await?;
-                self.ledger().decide(unit, Fate::Committed);
+                let write_id = self.ledger().begin(Outcome::Unknown);
+                self.produce(link, &mut session, prefix, write_id).await?;
+                self.ledger().decide(write_id, Outcome::Committed);
             }
             has_moved |= moves;
         }
@@ -98,35 +98,35 @@ impl Program {
     }
 
     async fn transact(&self, link: &mut Link, session: &mut Session, prefix: &str) -> Attempt {
-        let unit = self.ledger().begin(Fate::Uncommitted);
+        let write_id = self.ledger().begin(Outcome::Uncommitted);
         for _ in 0..=self.below(3) {
-            self.produce(link, session, prefix, unit).await?;
-            let mean = if self.happens(30) { Span::seconds(5) } else { Span::milliseconds(100) };
-            self.nap(self.about(mean)).await;
+            self.produce(link, session, prefix, write_id).await?;
+            let mean = if self.one_in(30) { Span::seconds(5) } else { Span::milliseconds(100) };
+            self.sleep_during_chaos(self.random_span(mean)).await;
         }
         let committed = self.below(3) > 0;
-        let decide = |fate| self.ledger().decide(unit, if committed { fate } else { Fate::Uncommitted });
-        decide(Fate::Unknown);
+        let decide = |outcome| self.ledger().decide(write_id, if committed { outcome } else { Outcome::Uncommitted });
+        decide(Outcome::Unknown);
         let (transactional_id, node) = session.transactional.clone().expect("the session is transactional");
         let Producer { id: producer_id, epoch: producer_epoch, .. } = session.producer;
         let request = EndTxnRequest { transactional_id, producer_id, producer_epoch, committed };
         let response = link.admin.request_once(node, request).await?;
         succeeded(response.error_code)?;
-        decide(Fate::Committed);
+        decide(Outcome::Committed);
         (session.producer.id, session.producer.epoch) = (response.producer_id, response.producer_epoch);
         session.sequences.clear();
         Ok(())
     }
 
     /// Sends one batch until it is acknowledged. A plain producer makes one attempt.
-    async fn produce(&self, link: &mut Link, session: &mut Session, prefix: &str, unit: Unit) -> Attempt {
+    async fn produce(&self, link: &mut Link, session: &mut Session, prefix: &str, write_id: WriteId) -> Attempt {
         // A forced promotion may leave the mirror without the added partition.
         let (topic, partition) = self.any_log();
         let log: Log = (format!("{prefix}{topic}").into(), if prefix.is_empty() { partition } else { 0 });
         let sequence = session.sequences.entry(log.clone()).or_default();
         let base_sequence = if session.writer == Writer::Plain { -1 } else { *sequence };
         let producer = Producer { base_sequence, ..session.producer };
-        let (batch, numbers) = self.ledger().batch(&mut self.common.rng.borrow_mut(), &log, unit, producer);
+        let (batch, numbers) = self.ledger().batch(&mut self.common.rng.borrow_mut(), &log, write_id, producer);
         *sequence += numbers.len() as i32;
         let transactional_id = session.transactional.as_ref().map(|(id, _)| id.clone());
         let request = ProduceRequest { transactional_id, ..requests::produce(log.0.clone(), log.1, Some(batch)) };
@@ -139,8 +139,8 @@ impl Program {
                 }
                 let topics =
                     link.admin.request_once(node, request.clone()).await.into_iter().flat_map(|it| it.responses);
-                let told = topics.flat_map(|it| it.partition_responses).next();
-                match told.map_or((ErrorCode::RequestTimedOut, -1), |it| (it.error_code, it.base_offset)) {
+                let data = topics.flat_map(|it| it.partition_responses).next();
+                match data.map_or((ErrorCode::RequestTimedOut, -1), |it| (it.error_code, it.base_offset)) {
                     (ErrorCode::None, base_offset) => break base_offset,
                     (error, _) if session.writer == Writer::Plain => succeeded(error)?,
                     (ErrorCode::PolicyViolation | ErrorCode::NotEnoughReplicas, _) if !prefix.is_empty() => {}
@@ -156,7 +156,7 @@ impl Program {
             self.runtime.sleep(RETRY).await;
         };
         let acknowledged = self.ledger().acknowledge(numbers, base_offset);
-        acknowledged.or_else(|what| self.fail(what))?;
+        acknowledged.or_else(|problem| self.fail(problem))?;
         if !prefix.is_empty() && self.state().written_mirrors.insert(log.clone()) {
             self.check_promoted(link, &log).await;
         }
@@ -192,7 +192,7 @@ impl Program {
             admin.set_group_offsets(&common.moving_group, [(events.as_str(), 0, 0)]).await?;
             self.state().logs = vec![(events.clone(), 0), (table.clone(), 0)];
         }
-        while !self.heals() && (common.line.forced || !self.state().is_moving) {
+        while !self.is_healing() && (common.line.forced || !self.state().is_moving) {
             let log = self.any_log();
             match self.below(30) {
                 0 => {
@@ -206,10 +206,10 @@ impl Program {
                     }
                     self.state().logs.push((events.clone(), 1));
                 }
-                2 | 3 if log.0 == *events || self.happens(3) => {
+                2 | 3 if log.0 == *events || self.one_in(3) => {
                     let held = admin.offsets(&log.0).await?.remove(&log.1).ok_or("a node lacks the partition")?;
                     let most = (held.end - held.start).max(0).unsigned_abs();
-                    let before = held.end - if self.happens(3) { 0 } else { self.below(most + 1) as i64 };
+                    let before = held.end - if self.one_in(3) { 0 } else { self.below(most + 1) as i64 };
                     self.ledger().trim(&log, before);
                     admin.delete_records(&log.0, log.1, before).await?;
                 }
@@ -219,7 +219,7 @@ impl Program {
                     self.state().committed.insert(log, end);
                 }
             }
-            self.nap(self.about(common.line.pause)).await;
+            self.sleep_during_chaos(self.random_span(common.line.pause)).await;
         }
         Ok(())
     }

@@ -26,7 +26,7 @@ use crate::{
     rng::Rng,
     time::{Instant, Span},
     workload::{
-        admin::keep_forever,
+        admin::unlimited_retention,
         plain::{
             kafka::version,
             wire::{self, RequestResult, Wire},
@@ -43,7 +43,7 @@ const TOPICS: u32 = 2;
 /// The maximum partitions per topic.
 const PARTITIONS_MAX: usize = 3;
 /// How long Metadata is polled rapidly after a change.
-const EAGER: Span = Span::seconds(1);
+const FAST_POLL_DURATION: Span = Span::seconds(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -56,7 +56,7 @@ enum Kind {
 }
 
 /// The changes made after the chaos. Each waits until all earlier records are delivered.
-const LAST: [Kind; 4] = [Kind::Replace, Kind::Grow, Kind::Recreate, Kind::Alter];
+const FINAL_CHANGES: [Kind; 4] = [Kind::Replace, Kind::Grow, Kind::Recreate, Kind::Alter];
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -76,7 +76,7 @@ enum Step {
         is_replaced: bool,
     },
     /// Requests a new topic's metadata from the node that created it.
-    Look {
+    Metadata {
         name: Str,
     },
 }
@@ -105,14 +105,14 @@ struct Expected {
     count: usize,
     /// The topic's id before it was recreated.
     former: Option<Uuid>,
-    eager_until: Instant,
+    fast_poll_until: Instant,
 }
 
 #[derive(Debug)]
 pub(super) struct Changes {
     name: String,
     wire: Wire<(Step, usize)>,
-    heard: Vec<RequestResult<(Step, usize)>>,
+    results: Vec<RequestResult<(Step, usize)>>,
     rng: Rng,
     nodes: usize,
     /// Whether nodes may be removed, so that retries must go to other nodes.
@@ -126,12 +126,12 @@ pub(super) struct Changes {
     number: u32,
     alterations: u32,
     steps: VecDeque<(usize, Step)>,
-    asked: bool,
+    is_in_flight: bool,
     /// Whether the last request was sent after the chaos.
     sent_after_chaos: bool,
-    act_at: Instant,
+    next_request_at: Instant,
     expected: Option<Expected>,
-    /// After the chaos, how many of [`LAST`] have started.
+    /// After the chaos, how many of [`FINAL_CHANGES`] have started.
     last: Option<usize>,
     last_error: Option<ErrorCode>,
 }
@@ -143,7 +143,7 @@ impl Changes {
         Self {
             wire: Wire::new(name, TIMEOUT).with_sockets_from(sockets),
             name: name.to_owned(),
-            heard: Vec::new(),
+            results: Vec::new(),
             nodes: plan.nodes.len(),
             may_lose_nodes: plan.elastic.is_some(),
             replicas: plan.replication_factor(),
@@ -155,9 +155,9 @@ impl Changes {
             number: TOPICS,
             alterations: 0,
             steps: VecDeque::new(),
-            asked: false,
+            is_in_flight: false,
             sent_after_chaos: false,
-            act_at: Instant::default() + Span::seconds(2),
+            next_request_at: Instant::default() + Span::seconds(2),
             expected: None,
             last: None,
             last_error: None,
@@ -172,17 +172,17 @@ impl Changes {
     /// Ends the random changes and switches to the final sequence.
     pub(super) fn heal(&mut self, now: Instant) {
         self.last = Some(0);
-        self.act_at = self.act_at.min(now);
+        self.next_request_at = self.next_request_at.min(now);
     }
 
     pub(super) fn has_healed(&self) -> bool {
-        self.last.is_some_and(|last| last >= LAST.len())
+        self.last.is_some_and(|last| last >= FINAL_CHANGES.len())
     }
 
     /// Whether all started changes are complete and visible in Metadata.
     pub(super) fn is_settled(&self, topics: &Topics) -> bool {
-        let is_there = |owned: &Owned| owned.exists && topics.count(&owned.name) > 0;
-        self.steps.is_empty() && self.topics.iter().all(is_there) && self.shows(topics)
+        let is_present = |owned: &Owned| owned.exists && topics.count(&owned.name) > 0;
+        self.steps.is_empty() && self.topics.iter().all(is_present) && self.shows(topics)
     }
 
     fn shows(&self, topics: &Topics) -> bool {
@@ -195,36 +195,36 @@ impl Changes {
 
     /// Whether a recent change is not visible in Metadata yet.
     pub(super) fn is_awaited(&self, now: Instant, topics: &Topics) -> bool {
-        self.expected.as_ref().is_some_and(|expected| now < expected.eager_until) && !self.shows(topics)
+        self.expected.as_ref().is_some_and(|expected| now < expected.fast_poll_until) && !self.shows(topics)
     }
 
     pub(super) fn handle(&mut self, input: ClientInput) -> Result<(), String> {
-        self.wire.handle(input, &mut self.heard)
+        self.wire.handle(input, &mut self.results)
     }
 
     /// Handles responses and sends the next request. `is_quiet`: the producer has no undelivered records.
     pub(super) fn poll(&mut self, now: Instant, topics: &Topics, is_quiet: bool) -> Result<Vec<Change>, String> {
         let mut changes = Vec::new();
-        self.wire.give_up(now, &mut self.heard);
-        for heard in std::mem::take(&mut self.heard) {
-            self.asked = false;
-            self.act_at = now + RETRY;
-            if let RequestResult::Response { what: (step, node), version, body } = heard {
+        self.wire.expire_requests(now, &mut self.results);
+        for result in std::mem::take(&mut self.results) {
+            self.is_in_flight = false;
+            self.next_request_at = now + RETRY;
+            if let RequestResult::Response { context: (step, node), version, body } = result {
                 self.on_response(now, (step, node), version, body, &mut changes)?;
             } else if self.may_lose_nodes {
                 self.steps[0].0 = self.rng.index(self.nodes);
             }
         }
-        if self.asked {
+        if self.is_in_flight {
             return Ok(changes);
         }
         if self.steps.is_empty() {
             self.begin(now, topics, is_quiet);
         }
-        if now >= self.act_at
+        if now >= self.next_request_at
             && let Some((node, step)) = self.steps.front().cloned()
         {
-            self.ask(now, node, step, &mut changes);
+            self.send_step(now, node, step, &mut changes);
         }
         Ok(changes)
     }
@@ -236,21 +236,21 @@ impl Changes {
             return self.push(step);
         }
         let kind = match self.last {
-            None if now >= self.act_at => match self.rng.below(10) {
+            None if now >= self.next_request_at => match self.rng.below(10) {
                 0..=4 => Kind::Alter,
                 5 | 6 => Kind::Grow,
                 7 | 8 => Kind::Recreate,
                 _ => Kind::Replace,
             },
-            Some(last) if last < LAST.len() && is_quiet && self.is_settled(topics) => {
+            Some(last) if last < FINAL_CHANGES.len() && is_quiet && self.is_settled(topics) => {
                 self.last = Some(last + 1);
-                LAST[last]
+                FINAL_CHANGES[last]
             }
             None | Some(_) => return,
         };
         // The final changes all target the newest topic.
-        let place = if self.last.is_some() { self.topics.len() - 1 } else { self.rng.index(self.topics.len()) };
-        let name = self.topics[place].name.clone();
+        let position = if self.last.is_some() { self.topics.len() - 1 } else { self.rng.index(self.topics.len()) };
+        let name = self.topics[position].name.clone();
         let count = topics.count(&name);
         match kind {
             Kind::Grow if count < PARTITIONS_MAX => self.push(Step::Grow { name, count: count + 1 }),
@@ -258,7 +258,7 @@ impl Changes {
             Kind::Recreate | Kind::Replace => {
                 // Metadata may not have shown the topic's id yet.
                 let Some(id) = topics.id(&name) else {
-                    self.act_at = now + RETRY;
+                    self.next_request_at = now + RETRY;
                     return;
                 };
                 self.push(Step::Delete { name, id, is_replaced: kind == Kind::Replace });
@@ -271,8 +271,8 @@ impl Changes {
         self.steps.push_back((node, step));
     }
 
-    fn ask(&mut self, now: Instant, node: usize, step: Step, changes: &mut Vec<Change>) {
-        let what = (step.clone(), node);
+    fn send_step(&mut self, now: Instant, node: usize, step: Step, changes: &mut Vec<Change>) {
+        let context = (step.clone(), node);
         match step {
             Step::Create { name } => {
                 if self.expected.as_ref().is_none_or(|expected| expected.name != name) {
@@ -283,11 +283,11 @@ impl Changes {
                     num_partitions: i32::try_from(self.rng.range(1, 2)).expect("few"),
                     // With fewer replicas, one lost disk could lose the topic.
                     replication_factor: self.replicas,
-                    configs: vec![keep_forever()],
+                    configs: vec![unlimited_retention()],
                     ..Default::default()
                 };
                 let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: TIMEOUT_MS, validate_only: false };
-                self.wire.request(now, node, &request, self.create_version, what);
+                self.wire.request(now, node, &request, self.create_version, context);
             }
             Step::Alter { name } => {
                 changes.push(Change::Altering { name: name.clone() });
@@ -301,14 +301,14 @@ impl Changes {
                 let configs = vec![ChangedConfig { name: Str::from_static(key), config_operation: 0, value }];
                 let resource = ChangedResource { resource_type, resource_name, configs };
                 let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false };
-                self.wire.request(now, node, &request, self.alter_version, what);
+                self.wire.request(now, node, &request, self.alter_version, context);
             }
             Step::Grow { name, count } => {
                 self.expect(now, &name, count, None);
                 let count = i32::try_from(count).expect("few");
                 let topics = vec![CreatePartitionsTopic { name, count, assignments: None }];
                 let request = CreatePartitionsRequest { topics, timeout_ms: TIMEOUT_MS, validate_only: false };
-                self.wire.request(now, node, &request, CreatePartitionsRequest::API.supported.max, what);
+                self.wire.request(now, node, &request, CreatePartitionsRequest::API.supported.max, context);
             }
             Step::Delete { id: topic_id, .. } => {
                 let request = DeleteTopicsRequest {
@@ -316,18 +316,18 @@ impl Changes {
                     topic_names: Vec::new(),
                     timeout_ms: TIMEOUT_MS,
                 };
-                self.wire.request(now, node, &request, DeleteTopicsRequest::API.supported.max, what);
+                self.wire.request(now, node, &request, DeleteTopicsRequest::API.supported.max, context);
             }
-            Step::Look { name } => {
+            Step::Metadata { name } => {
                 let request = Topics::request(std::iter::once(name));
-                self.wire.request(now, node, &request, MetadataRequest::API.supported.max, what);
+                self.wire.request(now, node, &request, MetadataRequest::API.supported.max, context);
             }
         }
-        (self.asked, self.sent_after_chaos) = (true, self.last.is_some());
+        (self.is_in_flight, self.sent_after_chaos) = (true, self.last.is_some());
     }
 
     fn expect(&mut self, now: Instant, name: &Str, count: usize, former: Option<Uuid>) {
-        self.expected = Some(Expected { name: name.clone(), count, former, eager_until: now + EAGER });
+        self.expected = Some(Expected { name: name.clone(), count, former, fast_poll_until: now + FAST_POLL_DURATION });
     }
 
     fn on_response(
@@ -355,7 +355,7 @@ impl Changes {
                 let response: DeleteTopicsResponse = wire::read(&mut body, version)?;
                 (name, response.responses.first().ok_or("an answer names no topic")?.error_code)
             }
-            Step::Look { name } => {
+            Step::Metadata { name } => {
                 let metadata = wire::read(&mut body, version)?;
                 changes.push(Change::Created { name: name.clone(), metadata });
                 (name, ErrorCode::None)
@@ -379,18 +379,18 @@ impl Changes {
             return Ok(());
         }
         self.steps.pop_front();
-        self.act_at = now;
-        let place = self.topics.iter().position(|topic| topic.name == *name).expect("it has this topic");
+        self.next_request_at = now;
+        let position = self.topics.iter().position(|topic| topic.name == *name).expect("it has this topic");
         match &step {
             Step::Create { name } => {
-                self.topics[place].exists = true;
+                self.topics[position].exists = true;
                 if self.sent_after_chaos && error == ErrorCode::None {
-                    self.steps.push_front((node, Step::Look { name: name.clone() }));
+                    self.steps.push_front((node, Step::Metadata { name: name.clone() }));
                     return Ok(());
                 }
             }
             Step::Delete { name, id, is_replaced } => {
-                let mut topic = self.topics.remove(place);
+                let mut topic = self.topics.remove(position);
                 topic.exists = false;
                 self.expect(now, name, 1, Some(*id));
                 if *is_replaced {
@@ -402,10 +402,10 @@ impl Changes {
                 self.topics.push(topic);
                 return Ok(());
             }
-            Step::Alter { .. } | Step::Grow { .. } | Step::Look { .. } => {}
+            Step::Alter { .. } | Step::Grow { .. } | Step::Metadata { .. } => {}
         }
         if self.last.is_none() {
-            self.act_at = now + self.rng.exponential(self.pause);
+            self.next_request_at = now + self.rng.exponential(self.pause);
         }
         Ok(())
     }
@@ -415,7 +415,7 @@ impl Changes {
     }
 
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
-        let act = (!self.asked && self.act_at > now).then_some(self.act_at);
+        let act = (!self.is_in_flight && self.next_request_at > now).then_some(self.next_request_at);
         [act, self.wire.next_deadline()].into_iter().flatten().min()
     }
 

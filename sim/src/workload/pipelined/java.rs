@@ -31,7 +31,7 @@ pub(super) struct Java {
 struct Queue {
     /// Batches in flight or awaiting a retry, in sequence order.
     sent: Vec<Batch>,
-    fresh: VecDeque<Batch>,
+    unsent: VecDeque<Batch>,
     epoch: i16,
     next_sequence: i32,
     /// The first sequence number that is not known to be stored.
@@ -59,8 +59,8 @@ impl Queue {
             self.has_expired = true;
             reports.push(Report::Expired { batch });
         }
-        while self.fresh.front().is_some_and(is_over) {
-            reports.extend(self.fresh.pop_front().map(|batch| Report::Expired { batch }));
+        while self.unsent.front().is_some_and(is_over) {
+            reports.extend(self.unsent.pop_front().map(|batch| Report::Expired { batch }));
         }
     }
 
@@ -89,14 +89,14 @@ impl Queue {
 
 impl Library for Java {
     fn add(&mut self, batch: Batch) {
-        self.queues.entry(batch.partition).or_default().fresh.push_back(batch);
+        self.queues.entry(batch.partition).or_default().unsent.push_back(batch);
     }
 
     fn next(&mut self, now: Instant, partition: Partition, leader: usize) -> Option<&Batch> {
         let queue = self.queues.get_mut(&partition)?;
-        if let Some(place) = queue.sent.iter().position(|batch| !batch.is_in_flight()) {
+        if let Some(position) = queue.sent.iter().position(|batch| !batch.is_in_flight()) {
             // Retry only the oldest batch.
-            let batch = queue.sent.get_mut(place).filter(|batch| place == 0 && batch.is_due(now))?;
+            let batch = queue.sent.get_mut(position).filter(|batch| position == 0 && batch.is_due(now))?;
             batch.send(now, leader);
             return Some(batch);
         }
@@ -104,7 +104,7 @@ impl Library for Java {
         if is_stale || queue.unresolved.is_some() {
             return None;
         }
-        let mut batch = queue.fresh.pop_front()?;
+        let mut batch = queue.unsent.pop_front()?;
         if queue.epoch != self.epoch {
             (queue.epoch, queue.next_sequence, queue.next_stored) = (self.epoch, 0, 0);
         }
@@ -118,10 +118,10 @@ impl Library for Java {
         queue.sent.last()
     }
 
-    fn take(&mut self, now: Instant, attempt: &Attempt, response: Response) -> Vec<Report> {
+    fn on_response(&mut self, now: Instant, attempt: &Attempt, response: Response) -> Vec<Report> {
         let Some(queue) = self.queues.get_mut(&attempt.partition) else { return Vec::new() };
         let is_stored = matches!(response, Response::Stored(_) | Response::Refused(ErrorCode::DuplicateSequenceNumber));
-        let Some(place) = queue.sent.iter().position(|batch| batch.number == attempt.batch) else {
+        let Some(position) = queue.sent.iter().position(|batch| batch.number == attempt.batch) else {
             // The batch has expired in the meantime.
             if is_stored && attempt.epoch == queue.epoch {
                 queue.next_stored = queue.next_stored.max(attempt.sequences.1);
@@ -129,12 +129,12 @@ impl Library for Java {
             return Vec::new();
         };
         if is_stored {
-            let batch = queue.sent.remove(place);
+            let batch = queue.sent.remove(position);
             queue.next_stored = queue.next_stored.max(batch.next_sequence());
             let offset = if let Response::Stored(offset) = response { Some(offset) } else { None };
             return vec![Report::Delivered { batch, offset }];
         }
-        let batch = &mut queue.sent[place];
+        let batch = &mut queue.sent[position];
         batch.retry(now, self.backoff);
         let Response::Refused(error) = response else { return Vec::new() };
         match error {
@@ -173,7 +173,7 @@ impl Library for Java {
     }
 
     fn next_deadline(&self, now: Instant) -> Option<Instant> {
-        let batches = || self.queues.values().flat_map(|queue| queue.sent.iter().chain(&queue.fresh));
+        let batches = || self.queues.values().flat_map(|queue| queue.sent.iter().chain(&queue.unsent));
         let retry = batches().filter_map(Batch::waits_until).filter(|until| *until > now).min();
         let expiry = batches().map(|batch| batch.created + DELIVERY).min();
         [retry, expiry].into_iter().flatten().min()
@@ -185,13 +185,13 @@ impl Library for Java {
 
     fn oldest(&self) -> Option<(Partition, Instant)> {
         let first = |(partition, queue): (&Partition, &Queue)| {
-            Some((*partition, queue.sent.iter().chain(&queue.fresh).next()?.created))
+            Some((*partition, queue.sent.iter().chain(&queue.unsent).next()?.created))
         };
         self.queues.iter().filter_map(first).min_by_key(|(_, created)| *created)
     }
 
     fn count(&self, partition: Partition) -> usize {
-        self.queues.get(&partition).map_or(0, |queue| queue.sent.len() + queue.fresh.len())
+        self.queues.get(&partition).map_or(0, |queue| queue.sent.len() + queue.unsent.len())
     }
 }
 
@@ -210,13 +210,13 @@ mod tests {
         let mut producer = Producer::new(Java::new(BACKOFF));
         producer.write::<2>(0);
         let sent = producer.send(0, 1);
-        assert!(producer.take(&sent[0], NOT_LEADER).is_empty());
-        assert_eq!(producer.take(&sent[1], Response::Stored(0)), ["2 at 0"]);
+        assert!(producer.on_response(&sent[0], NOT_LEADER).is_empty());
+        assert_eq!(producer.on_response(&sent[1], Response::Stored(0)), ["2 at 0"]);
         for _ in 0..29 {
             assert!(producer.wait(Span::seconds(1)).is_empty());
             let again = producer.send(0, 1);
             assert_eq!(sequences(&again), [(0, 0)]);
-            assert!(producer.take(&again[0], OUT_OF_ORDER).is_empty());
+            assert!(producer.on_response(&again[0], OUT_OF_ORDER).is_empty());
         }
         assert_eq!(producer.wait(Span::seconds(1)), ["1 expired"]);
         producer.write::<1>(0);
@@ -228,7 +228,7 @@ mod tests {
         let mut producer = Producer::new(Java::new(BACKOFF));
         producer.write::<1>(0);
         let first = producer.send(0, 1);
-        producer.take(&first[0], Response::Lost);
+        producer.on_response(&first[0], Response::Lost);
         producer.wait(Span::seconds(1));
         producer.write::<2>(0);
         assert_eq!(producer.wait(DELIVERY - Span::seconds(1)), ["1 expired"]);
@@ -242,11 +242,11 @@ mod tests {
         producer.wait(Span::seconds(1));
         producer.write::<1>(0);
         let sent = producer.send(0, 1);
-        sent.iter().for_each(|attempt| drop(producer.take(attempt, Response::Lost)));
+        sent.iter().for_each(|attempt| drop(producer.on_response(attempt, Response::Lost)));
         assert_eq!(producer.wait(DELIVERY - Span::seconds(1)), ["1 expired"]);
         let again = producer.send(0, 1);
         assert_eq!(sequences(&again), [(0, 1)]);
-        producer.take(&again[0], OUT_OF_ORDER);
+        producer.on_response(&again[0], OUT_OF_ORDER);
         assert_eq!(producer.wait(BACKOFF), ["1 may repeat"]);
         assert_eq!(sequences(&producer.send(0, 1)), [(1, 0)]);
     }
@@ -258,6 +258,6 @@ mod tests {
         let sent = producer.send(0, 1);
         producer.write::<1>(0);
         assert_eq!(sequences(&producer.send(0, 2)), [(0, 1)]);
-        assert_eq!(producer.take(&sent[0], Response::Stored(0)), ["1 at 0"]);
+        assert_eq!(producer.on_response(&sent[0], Response::Stored(0)), ["1 at 0"]);
     }
 }

@@ -76,7 +76,7 @@ pub(super) trait Library: fmt::Debug {
     /// Returns a partition's next batch if it can be sent now, and marks it as in flight.
     fn next(&mut self, now: Instant, partition: Partition, leader: usize) -> Option<&Batch>;
 
-    fn take(&mut self, now: Instant, attempt: &Attempt, response: Response) -> Vec<Report>;
+    fn on_response(&mut self, now: Instant, attempt: &Attempt, response: Response) -> Vec<Report>;
 
     /// Handles timeouts. Call before [`Library::next`] and at the deadline.
     fn tick(&mut self, now: Instant) -> Vec<Report>;
@@ -108,7 +108,7 @@ impl Batch {
     }
 
     /// Whether the batch is in flight to a node other than `leader`.
-    pub(super) fn is_elsewhere(&self, leader: usize) -> bool {
+    pub(super) fn is_in_flight_elsewhere(&self, leader: usize) -> bool {
         matches!(self.state, State::InFlight { node } if node != leader)
     }
 
@@ -199,11 +199,11 @@ pub(super) mod tests {
         /// Advances the time and returns the resulting reports.
         pub(in super::super) fn wait(&mut self, span: Span) -> Vec<String> {
             self.now = self.now + span;
-            self.library.tick(self.now).iter().map(told).collect()
+            self.library.tick(self.now).iter().map(describe).collect()
         }
 
-        pub(in super::super) fn take(&mut self, attempt: &Attempt, response: Response) -> Vec<String> {
-            self.library.take(self.now, attempt, response).iter().map(told).collect()
+        pub(in super::super) fn on_response(&mut self, attempt: &Attempt, response: Response) -> Vec<String> {
+            self.library.on_response(self.now, attempt, response).iter().map(describe).collect()
         }
     }
 
@@ -212,7 +212,7 @@ pub(super) mod tests {
         attempts.iter().map(|attempt| (attempt.epoch, attempt.sequences.0)).collect()
     }
 
-    fn told(report: &Report) -> String {
+    fn describe(report: &Report) -> String {
         match report {
             Report::Delivered { batch, offset: Some(offset) } => format!("{} at {offset}", batch.number),
             Report::Delivered { batch, offset: None } => format!("{} somewhere", batch.number),

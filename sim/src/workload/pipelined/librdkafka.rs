@@ -80,7 +80,7 @@ impl Library for Librdkafka {
 
     fn next(&mut self, now: Instant, partition: Partition, leader: usize) -> Option<&Batch> {
         let queue = self.queues.get_mut(&partition).filter(|_| !self.is_draining)?;
-        if queue.batches.iter().any(|batch| batch.is_elsewhere(leader)) {
+        if queue.batches.iter().any(|batch| batch.is_in_flight_elsewhere(leader)) {
             queue.is_draining = true;
         }
         queue.is_draining &= queue.batches.iter().any(Batch::is_in_flight);
@@ -92,19 +92,19 @@ impl Library for Librdkafka {
         Some(batch)
     }
 
-    fn take(&mut self, now: Instant, attempt: &Attempt, response: Response) -> Vec<Report> {
+    fn on_response(&mut self, now: Instant, attempt: &Attempt, response: Response) -> Vec<Report> {
         let Some(queue) = self.queues.get_mut(&attempt.partition) else { return Vec::new() };
-        let Some(place) = queue.batches.iter().position(|batch| batch.number == attempt.batch) else {
+        let Some(position) = queue.batches.iter().position(|batch| batch.number == attempt.batch) else {
             return Vec::new();
         };
-        let batch = &mut queue.batches[place];
+        let batch = &mut queue.batches[position];
         let mut reports = Vec::new();
         match response {
             Response::Stored(_) | Response::Refused(ErrorCode::DuplicateSequenceNumber) => {
                 queue.next_stored = batch.next_sequence();
                 let offset = if let Response::Stored(offset) = response { Some(offset) } else { None };
-                let stored = queue.batches.drain(..=place).enumerate();
-                let report = |(at, batch)| Report::Delivered { batch, offset: offset.filter(|_| at == place) };
+                let stored = queue.batches.drain(..=position).enumerate();
+                let report = |(at, batch)| Report::Delivered { batch, offset: offset.filter(|_| at == position) };
                 reports.extend(stored.map(report));
             }
             Response::Refused(ErrorCode::OutOfOrderSequenceNumber) if batch.sequence > queue.next_stored => {
@@ -171,9 +171,9 @@ mod tests {
         let mut producer = Producer::new(Librdkafka::new(BACKOFF));
         producer.write::<3>(0);
         let sent = producer.send(0, 1);
-        assert_eq!(producer.take(&sent[0], NOT_LEADER), [""; 0]);
-        assert_eq!(producer.take(&sent[1], Response::Stored(7)), ["1 somewhere", "2 at 7"]);
-        assert_eq!(producer.take(&sent[2], Response::Stored(8)), ["3 at 8"]);
+        assert_eq!(producer.on_response(&sent[0], NOT_LEADER), [""; 0]);
+        assert_eq!(producer.on_response(&sent[1], Response::Stored(7)), ["1 somewhere", "2 at 7"]);
+        assert_eq!(producer.on_response(&sent[2], Response::Stored(8)), ["3 at 8"]);
     }
 
     #[test]
@@ -182,11 +182,11 @@ mod tests {
         producer.write::<2>(0);
         producer.write::<2>(1);
         let (changed, other) = (producer.send(0, 1), producer.send(1, 2));
-        assert!(producer.take(&changed[0], NOT_LEADER).is_empty());
-        assert!(producer.take(&changed[1], OUT_OF_ORDER).is_empty());
+        assert!(producer.on_response(&changed[0], NOT_LEADER).is_empty());
+        assert!(producer.on_response(&changed[1], OUT_OF_ORDER).is_empty());
         assert!(producer.send(0, 1).is_empty(), "batches of another partition are in flight");
-        assert_eq!(producer.take(&other[0], Response::Stored(0)), ["3 at 0"]);
-        producer.take(&other[1], Response::Lost);
+        assert_eq!(producer.on_response(&other[0], Response::Stored(0)), ["3 at 0"]);
+        producer.on_response(&other[1], Response::Lost);
         producer.wait(BACKOFF);
         assert_eq!(sequences(&producer.send(0, 1)), [(1, 0), (1, 1)]);
         assert_eq!(sequences(&producer.send(1, 2)), [(1, 0)], "what was not answered is sent again");
@@ -199,7 +199,7 @@ mod tests {
         let sent = producer.send(0, 1);
         producer.write::<1>(0);
         assert!(producer.send(0, 2).is_empty());
-        producer.take(&sent[0], NOT_LEADER);
+        producer.on_response(&sent[0], NOT_LEADER);
         producer.wait(BACKOFF);
         assert_eq!(sequences(&producer.send(0, 2)), [(0, 0), (0, 1)]);
     }
@@ -209,7 +209,7 @@ mod tests {
         let mut producer = Producer::new(Librdkafka::new(BACKOFF));
         producer.write::<1>(0);
         let sent = producer.send(0, 1);
-        let told = producer.take(&sent[0], OUT_OF_ORDER);
-        assert!(told[0].starts_with("librdkafka gives up sequence 0 of partition 0"), "{told:?}");
+        let reports = producer.on_response(&sent[0], OUT_OF_ORDER);
+        assert!(reports[0].starts_with("librdkafka gives up sequence 0 of partition 0"), "{reports:?}");
     }
 }

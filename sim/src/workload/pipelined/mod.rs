@@ -36,9 +36,9 @@ use self::{
 };
 use super::{
     ClientPlan, Tuning, WorkloadKind,
-    consumer::plain::BY_NAME_MAX,
+    consumer::plain::FETCH_BY_NAME_MAX,
     plain::{
-        kafka::{PRODUCE_BY_NAME, version},
+        kafka::{PRODUCE_BY_NAME_MAX, version},
         requests,
         wire::{self, RequestResult, Wire},
     },
@@ -64,16 +64,16 @@ const QUEUED_MAX: usize = 20;
 /// The first socket number of [`Changes`].
 const CHANGES: ClientSocket = ClientSocket(1 << 32);
 /// The first producer and partition numbers in the history, outside the ranges of other clients.
-const FIRST_ID: u32 = 800_000_000;
+const FIRST_PRODUCER: u32 = 800_000_000;
 const FIRST_PARTITION: u32 = 1_000_000;
 /// How many producer numbers (one per restart) and partition numbers are reserved for each pipelined producer.
-const NUMBERS: u32 = 10_000;
+const NUMBERS_PER_CLIENT: u32 = 10_000;
 /// The Metadata polling interval while a change is expected.
-const EAGER: Span = Span::milliseconds(5);
+const FAST_POLL_INTERVAL: Span = Span::milliseconds(5);
 const REFRESH: Span = Span::seconds(20);
 const FETCH_BYTES: i32 = 1 << 20;
 /// The time limit for delivering a record in a healthy cluster.
-const BOUND: Span = Span::seconds(15);
+const DELIVERY_TIME_MAX: Span = Span::seconds(15);
 /// The time within which Metadata must stop naming a deposed leader.
 const METADATA_LAG: Span = Span::seconds(1);
 
@@ -128,7 +128,7 @@ impl ClientPlan for PipelinedPlan {
 }
 
 enum RequestKind {
-    Identity,
+    InitProducerId,
     Metadata,
     Batch(Attempt),
     Read(Partition),
@@ -161,17 +161,17 @@ struct PipelinedProducer {
     leaders_move: bool,
     produce_version: i16,
     metadata_version: i16,
-    identity_version: i16,
+    producer_id_version: i16,
     fetch_version: i16,
     wire: Wire<RequestKind>,
-    heard: Vec<RequestResult<RequestKind>>,
+    results: Vec<RequestResult<RequestKind>>,
     changes: Changes,
     topics: Topics,
     library: Box<dyn Library>,
     identity: Option<Identity>,
-    identity_asked: bool,
-    identity_at: Instant,
-    metadata_asked: bool,
+    producer_id_in_flight: bool,
+    producer_id_at: Instant,
+    metadata_in_flight: bool,
     metadata_at: Instant,
     next_value: u32,
     next_batch: u64,
@@ -189,7 +189,7 @@ struct PipelinedProducer {
     refused: BTreeMap<Partition, (Instant, Leader, ErrorCode)>,
     to_read: Vec<Partition>,
     read_next: Offset,
-    read_asked: bool,
+    fetch_in_flight: bool,
     read_at: Instant,
     blocked: Option<String>,
     last_error: Option<(Partition, ErrorCode)>,
@@ -201,7 +201,7 @@ fn has_leader(topics: &Topics, partition: Partition) -> bool {
 }
 
 /// Whether the error means that the node does not lead or know the partition.
-fn is_denial(error: ErrorCode) -> bool {
+fn is_leadership_error(error: ErrorCode) -> bool {
     matches!(error, ErrorCode::NotLeaderOrFollower | ErrorCode::LeaderNotAvailable | ErrorCode::UnknownTopicOrPartition)
 }
 
@@ -234,20 +234,20 @@ impl PipelinedProducer {
             leaders_move: plan.rare.contains(Rare::LeadershipMoves)
                 || plan.network.may_silence_nodes(plan.configuration.peer_down_after),
             // Sequence numbers need Produce version 3, and topic ids need Metadata version 10.
-            produce_version: version(&mut rng, ProduceRequest::API).clamp(3, PRODUCE_BY_NAME),
+            produce_version: version(&mut rng, ProduceRequest::API).clamp(3, PRODUCE_BY_NAME_MAX),
             metadata_version: version(&mut rng, MetadataRequest::API).max(10),
-            identity_version: version(&mut rng, InitProducerIdRequest::API),
-            fetch_version: version(&mut rng, FetchRequest::API).min(BY_NAME_MAX),
+            producer_id_version: version(&mut rng, InitProducerIdRequest::API),
+            fetch_version: version(&mut rng, FetchRequest::API).min(FETCH_BY_NAME_MAX),
             rng,
             wire: Wire::new(&name, timeout),
-            heard: Vec::new(),
+            results: Vec::new(),
             changes: Changes::new(&name, plan, changes, changing, CHANGES),
-            topics: Topics::new(kind == ClientLibrary::Librdkafka, FIRST_PARTITION + number * NUMBERS),
+            topics: Topics::new(kind == ClientLibrary::Librdkafka, FIRST_PARTITION + number * NUMBERS_PER_CLIENT),
             library: library(kind, backoff),
             identity: None,
-            identity_asked: false,
-            identity_at: Instant::default(),
-            metadata_asked: false,
+            producer_id_in_flight: false,
+            producer_id_at: Instant::default(),
+            metadata_in_flight: false,
             metadata_at: Instant::default() + Span::seconds(1),
             next_value: 0,
             next_batch: 0,
@@ -260,7 +260,7 @@ impl PipelinedProducer {
             announced: BTreeSet::new(),
             to_read: Vec::new(),
             read_next: Offset(0),
-            read_asked: false,
+            fetch_in_flight: false,
             read_at: Instant::default(),
             blocked: None,
             last_error: None,
@@ -271,7 +271,7 @@ impl PipelinedProducer {
 
     /// This process's producer number in the history.
     fn id(&self) -> u32 {
-        FIRST_ID + self.number * NUMBERS + self.process
+        FIRST_PRODUCER + self.number * NUMBERS_PER_CLIENT + self.process
     }
 
     /// Writes some batches to a partition, one shortly after the other.
@@ -325,49 +325,51 @@ impl PipelinedProducer {
         }
     }
 
-    fn hear(&mut self, now: Instant, heard: RequestResult<RequestKind>, history: &mut History) {
-        let result = match heard {
-            RequestResult::Lost { what: RequestKind::Identity } => {
-                self.identity_asked = false;
+    fn on_result(&mut self, now: Instant, result: RequestResult<RequestKind>, history: &mut History) {
+        let result = match result {
+            RequestResult::Lost { context: RequestKind::InitProducerId } => {
+                self.producer_id_in_flight = false;
                 Ok(())
             }
-            RequestResult::Lost { what: RequestKind::Metadata } => {
-                self.metadata_asked = false;
+            RequestResult::Lost { context: RequestKind::Metadata } => {
+                self.metadata_in_flight = false;
                 self.metadata_at = now + self.backoff;
                 Ok(())
             }
-            RequestResult::Lost { what: RequestKind::Read(_) } => {
-                self.read_asked = false;
+            RequestResult::Lost { context: RequestKind::Read(_) } => {
+                self.fetch_in_flight = false;
                 self.read_at = now + self.backoff;
-                self.doubt(now);
+                self.mark_stale(now);
                 Ok(())
             }
-            RequestResult::Lost { what: RequestKind::Batch(attempt) } => {
-                self.conclude(now, &attempt, Response::Lost, history);
+            RequestResult::Lost { context: RequestKind::Batch(attempt) } => {
+                self.finish_attempt(now, &attempt, Response::Lost, history);
                 Ok(())
             }
-            RequestResult::Response { what, version, mut body } => self.take(now, &what, version, &mut body, history),
+            RequestResult::Response { context, version, mut body } => {
+                self.on_response(now, &context, version, &mut body, history)
+            }
         };
         if let Err(error) = result {
             history.refuse(format!("{}: {error}", self.name));
         }
     }
 
-    fn take(
+    fn on_response(
         &mut self,
         now: Instant,
-        what: &RequestKind,
+        context: &RequestKind,
         version: i16,
         body: &mut Reader,
         history: &mut History,
     ) -> Result<(), String> {
-        match what {
-            RequestKind::Identity => {
-                self.identity_asked = false;
-                let answer: InitProducerIdResponse = wire::read(body, version)?;
-                match answer.error_code {
+        match context {
+            RequestKind::InitProducerId => {
+                self.producer_id_in_flight = false;
+                let response: InitProducerIdResponse = wire::read(body, version)?;
+                match response.error_code {
                     ErrorCode::None => {
-                        let (id, epoch) = (answer.producer_id, answer.producer_epoch);
+                        let (id, epoch) = (response.producer_id, response.producer_epoch);
                         self.identity = Some(Identity { id, epoch, base_sequence: 0 });
                     }
                     error if error.is_retriable() => {}
@@ -375,38 +377,38 @@ impl PipelinedProducer {
                 }
             }
             RequestKind::Metadata => {
-                self.metadata_asked = false;
-                let answer: MetadataResponse = wire::read(body, version)?;
-                self.learn(now, &answer, history);
+                self.metadata_in_flight = false;
+                let response: MetadataResponse = wire::read(body, version)?;
+                self.apply_metadata(now, &response, history);
             }
             RequestKind::Read(partition) => {
-                self.read_asked = false;
-                let answer: FetchResponse = wire::read(body, version)?;
-                self.read(now, *partition, &answer, history)?;
+                self.fetch_in_flight = false;
+                let response: FetchResponse = wire::read(body, version)?;
+                self.read(now, *partition, &response, history)?;
             }
             RequestKind::Batch(attempt) => {
-                let answer: ProduceResponse = wire::read(body, version)?;
-                let told = answer.responses.first().and_then(|topic| topic.partition_responses.first());
-                let told = told.ok_or("an answer to Produce names no partition")?;
-                let response = match told.error_code {
-                    ErrorCode::None => Response::Stored(told.base_offset),
+                let response: ProduceResponse = wire::read(body, version)?;
+                let data = response.responses.first().and_then(|topic| topic.partition_responses.first());
+                let data = data.ok_or("an answer to Produce names no partition")?;
+                let response = match data.error_code {
+                    ErrorCode::None => Response::Stored(data.base_offset),
                     error => Response::Refused(error),
                 };
-                self.conclude(now, attempt, response, history);
+                self.finish_attempt(now, attempt, response, history);
             }
         }
         Ok(())
     }
 
     /// Marks the leader metadata as stale and schedules a refresh.
-    fn doubt(&mut self, now: Instant) {
+    fn mark_stale(&mut self, now: Instant) {
         self.metadata_at = self.metadata_at.min(now + self.backoff);
     }
 
-    fn learn(&mut self, now: Instant, response: &MetadataResponse, history: &mut History) {
+    fn apply_metadata(&mut self, now: Instant, response: &MetadataResponse, history: &mut History) {
         self.metadata_at = now + REFRESH;
-        for news in self.topics.learn(now, response) {
-            match news {
+        for updates in self.topics.apply_metadata(now, response) {
+            match updates {
                 TopicUpdate::Recreated(partitions) => {
                     for partition in partitions {
                         history.delete(partition);
@@ -425,7 +427,7 @@ impl PipelinedProducer {
             }
         }
         if !self.topics.partitions().into_iter().all(|partition| has_leader(&self.topics, partition)) {
-            self.doubt(now);
+            self.mark_stale(now);
         }
         let is_over = |(since, ..): &(Instant, Leader, ErrorCode)| now >= *since + METADATA_LAG;
         let (over, refused) = std::mem::take(&mut self.refused).into_iter().partition(|(_, refused)| is_over(refused));
@@ -450,7 +452,7 @@ impl PipelinedProducer {
         self.announced.remove(&partition);
     }
 
-    fn conclude(&mut self, now: Instant, attempt: &Attempt, response: Response, history: &mut History) {
+    fn finish_attempt(&mut self, now: Instant, attempt: &Attempt, response: Response, history: &mut History) {
         let partition = attempt.partition;
         history.note(|| {
             let (name, (first, _)) = (&self.name, attempt.sequences);
@@ -464,15 +466,15 @@ impl PipelinedProducer {
             let leader = self.topics.leader(partition).filter(|leader| leader.node == Some(attempt.node));
             // Only the batch at sequence 0 must be accepted. A recreated topic may refuse later ones until it arrives.
             let is_first = attempt.sequences.0 == 0 && self.announced.contains(&partition);
-            if let Some(leader) = leader.filter(|_| is_first && is_denial(error)) {
+            if let Some(leader) = leader.filter(|_| is_first && is_leadership_error(error)) {
                 self.refused.insert(partition, (now, leader, error));
             }
         }
         self.announced.remove(&partition);
         if !matches!(response, Response::Stored(_)) {
-            self.doubt(now);
+            self.mark_stale(now);
         }
-        let reports = self.library.take(now, attempt, response);
+        let reports = self.library.on_response(now, attempt, response);
         self.report(now, reports, history);
     }
 
@@ -518,11 +520,12 @@ impl PipelinedProducer {
 
     /// Simulates a restart of the producer. Undelivered records keep an unknown outcome.
     fn restart(&mut self) {
-        self.wire.close_all(&mut self.heard);
-        self.heard.clear();
+        self.wire.close_all(&mut self.results);
+        self.results.clear();
         self.library = library(self.kind, self.backoff);
         self.process += 1;
-        (self.identity, self.identity_asked, self.metadata_asked, self.read_asked) = (None, false, false, false);
+        (self.identity, self.producer_id_in_flight, self.metadata_in_flight, self.fetch_in_flight) =
+            (None, false, false, false);
         self.in_flight.clear();
         self.due.clear();
         self.ended.clear();
@@ -568,10 +571,10 @@ impl PipelinedProducer {
     /// Checks that, after the chaos, the node that created a topic reports its leaders in the very next Metadata
     /// response. Clients that do not retry rely on this.
     fn announced(&mut self, now: Instant, name: &Str, metadata: &MetadataResponse, history: &mut History) {
-        let told = metadata.topics.first();
+        let data = metadata.topics.first();
         // Tolerate missing leaders just after a node joins (elections may collide) or is removed (it sees no leader).
         let nodes_change = history.nodes_changed().is_some_and(|at| now.since(at) < NODES_SETTLE);
-        let has_leaders = told.is_some_and(|topic| {
+        let has_leaders = data.is_some_and(|topic| {
             let is_led = |leader| metadata.brokers.iter().any(|broker| broker.node_id == leader);
             topic.error_code == ErrorCode::None
                 && topic.partitions.iter().all(|partition| {
@@ -580,9 +583,9 @@ impl PipelinedProducer {
                 })
         });
         if !has_leaders {
-            history.refuse(format!("{}: {name} was created, and has no leaders: {told:?}", self.name));
+            history.refuse(format!("{}: {name} was created, and has no leaders: {data:?}", self.name));
         }
-        self.learn(now, metadata, history);
+        self.apply_metadata(now, metadata, history);
     }
 
     /// Advances through the phases after the chaos.
@@ -608,12 +611,13 @@ impl PipelinedProducer {
     }
 
     fn fetch(&mut self, now: Instant) {
-        let Some(partition) = self.to_read.last().copied().filter(|_| !self.read_asked && now >= self.read_at) else {
+        let Some(partition) = self.to_read.last().copied().filter(|_| !self.fetch_in_flight && now >= self.read_at)
+        else {
             return;
         };
         let Some(node) = self.topics.leader(partition).and_then(|leader| leader.node) else { return };
         let (topic, index) = self.topics.name(partition).clone();
-        let asked = FetchPartition {
+        let requested = FetchPartition {
             partition: index,
             fetch_offset: self.read_next.0,
             partition_max_bytes: FETCH_BYTES,
@@ -621,30 +625,30 @@ impl PipelinedProducer {
         };
         let request = FetchRequest {
             max_bytes: FETCH_BYTES,
-            topics: vec![FetchTopic { topic, partitions: vec![asked], ..Default::default() }],
+            topics: vec![FetchTopic { topic, partitions: vec![requested], ..Default::default() }],
             ..Default::default()
         };
         self.wire.request(now, node, &request, self.fetch_version, RequestKind::Read(partition));
-        self.read_asked = true;
+        self.fetch_in_flight = true;
     }
 
     fn read(
         &mut self,
         now: Instant,
         partition: Partition,
-        answer: &FetchResponse,
+        response: &FetchResponse,
         history: &mut History,
     ) -> Result<(), String> {
-        let told = answer.responses.first().and_then(|topic| topic.partitions.first());
-        let told = told.ok_or("an answer to Fetch names no partition")?;
-        if told.error_code != ErrorCode::None {
-            self.last_error = Some((partition, told.error_code));
+        let data = response.responses.first().and_then(|topic| topic.partitions.first());
+        let data = data.ok_or("an answer to Fetch names no partition")?;
+        if data.error_code != ErrorCode::None {
+            self.last_error = Some((partition, data.error_code));
             self.read_at = now + self.backoff;
-            self.doubt(now);
-            let error = told.error_code;
+            self.mark_stale(now);
+            let error = data.error_code;
             return if error.is_retriable() { Ok(()) } else { Err(format!("a fetch of {partition} got {error}")) };
         }
-        let bytes = told.records.as_ref().map(kauri_protocol::wire::Records::to_bytes).unwrap_or_default();
+        let bytes = data.records.as_ref().map(kauri_protocol::wire::Records::to_bytes).unwrap_or_default();
         let mut records = Vec::new();
         for batch in Batches::new(bytes) {
             let batch = batch.and_then(|batch| {
@@ -662,10 +666,10 @@ impl PipelinedProducer {
         }
         let (consumer, source) = (FINAL_READER + 1 + self.number, Source::Followed);
         history.read(Read { consumer, partition, at: now, records, high_watermark: None, source });
-        if self.read_next.0 >= told.high_watermark {
+        if self.read_next.0 >= data.high_watermark {
             history.reach_end(partition, self.read_next, now);
         }
-        if self.read_next >= history.acknowledged_end(partition) && self.read_next.0 >= told.high_watermark {
+        if self.read_next >= history.acknowledged_end(partition) && self.read_next.0 >= data.high_watermark {
             self.to_read.pop();
             self.read_next = Offset(0);
         }
@@ -673,49 +677,49 @@ impl PipelinedProducer {
     }
 
     /// Requests metadata and a producer id when they are needed.
-    fn ask(&mut self, now: Instant) {
+    fn send_due_requests(&mut self, now: Instant) {
         if self.changes.is_awaited(now, &self.topics) {
-            self.metadata_at = self.metadata_at.min(now + EAGER);
+            self.metadata_at = self.metadata_at.min(now + FAST_POLL_INTERVAL);
         } else if self.phase != Phase::Chaos && !self.changes.is_settled(&self.topics) {
             // Refresh sooner: a few normal intervals would use up the healing phase.
             self.metadata_at = self.metadata_at.min(now + METADATA_LAG);
         }
-        if !self.metadata_asked && now >= self.metadata_at {
-            self.metadata_asked = true;
+        if !self.metadata_in_flight && now >= self.metadata_at {
+            self.metadata_in_flight = true;
             let request = Topics::request(self.changes.topics());
             self.request(now, &request, self.metadata_version, RequestKind::Metadata);
         }
-        if self.identity.is_none() && !self.identity_asked && now >= self.identity_at {
-            self.identity_asked = true;
-            self.identity_at = now + Span::milliseconds(200);
-            self.request(now, &InitProducerIdRequest::default(), self.identity_version, RequestKind::Identity);
+        if self.identity.is_none() && !self.producer_id_in_flight && now >= self.producer_id_at {
+            self.producer_id_in_flight = true;
+            self.producer_id_at = now + Span::milliseconds(200);
+            self.request(now, &InitProducerIdRequest::default(), self.producer_id_version, RequestKind::InitProducerId);
         }
     }
 
-    fn request<M: RequestMessage>(&mut self, now: Instant, request: &M, version: i16, what: RequestKind) {
+    fn request<M: RequestMessage>(&mut self, now: Instant, request: &M, version: i16, context: RequestKind) {
         let node = self.rng.index(self.nodes);
-        self.wire.request(now, node, request, version, what);
+        self.wire.request(now, node, request, version, context);
     }
 
     /// The next time at which the client must be polled without input.
     fn deadline_after(&self, now: Instant) -> Option<Instant> {
         let write = (self.phase == Phase::Chaos).then_some(self.write_at);
         let due = self.due.first().map(|(at, ..)| *at);
-        let metadata = (!self.metadata_asked).then_some(self.metadata_at);
-        let identity = (self.identity.is_none() && !self.identity_asked).then_some(self.identity_at);
-        let read = (!self.to_read.is_empty() && !self.read_asked && self.read_at > now).then_some(self.read_at);
+        let metadata = (!self.metadata_in_flight).then_some(self.metadata_at);
+        let identity = (self.identity.is_none() && !self.producer_id_in_flight).then_some(self.producer_id_at);
+        let read = (!self.to_read.is_empty() && !self.fetch_in_flight && self.read_at > now).then_some(self.read_at);
         let oldest = self.library.oldest().filter(|_| self.phase == Phase::Changing && self.blocked.is_none());
-        let bound = oldest.map(|(_, created)| created + BOUND);
+        let bound = oldest.map(|(_, created)| created + DELIVERY_TIME_MAX);
         let (library, changes) = (self.library.next_deadline(now), self.changes.next_deadline(now));
         [write, due, metadata, identity, read, bound, library, changes].into_iter().flatten().min()
     }
 
     /// Checks that records written after the chaos are delivered in time.
-    fn judge_progress(&mut self, now: Instant) {
+    fn check_progress(&mut self, now: Instant) {
         let oldest = self.library.oldest().filter(|_| self.phase == Phase::Changing && self.blocked.is_none());
-        if let Some((partition, _)) = oldest.filter(|(_, created)| now >= *created + BOUND) {
+        if let Some((partition, _)) = oldest.filter(|(_, created)| now >= *created + DELIVERY_TIME_MAX) {
             let (topic, index) = self.topics.name(partition);
-            let (bound, error) = (BOUND, self.last_error);
+            let (bound, error) = (DELIVERY_TIME_MAX, self.last_error);
             self.blocked =
                 Some(format!("{topic}/{index} ({partition}) took nothing for {bound}; the last error was {error:?}"));
         }
@@ -723,8 +727,13 @@ impl PipelinedProducer {
 }
 
 /// Builds a batch's Produce request. Also returns the partition's name for traces.
-fn request(place: &(Str, i32), batch: &Batch, identity: Identity, value_bytes: usize) -> (String, ProduceRequest) {
-    let (topic, index) = place;
+fn request(
+    topic_partition: &(Str, i32),
+    batch: &Batch,
+    identity: Identity,
+    value_bytes: usize,
+) -> (String, ProduceRequest) {
+    let (topic, index) = topic_partition;
     let mut builder = BatchBuilder::new(Compression::None);
     let mut bytes = vec![0; value_bytes];
     // Use a timestamp that no broker's clock, however wrong, sees as in the future.
@@ -753,21 +762,21 @@ impl Client for PipelinedProducer {
             }
         };
         let handled =
-            if socket < CHANGES { self.wire.handle(input, &mut self.heard) } else { self.changes.handle(input) };
+            if socket < CHANGES { self.wire.handle(input, &mut self.results) } else { self.changes.handle(input) };
         if let Err(error) = handled {
             history.refuse(format!("{}: {error}", self.name));
         }
     }
 
     fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
-        self.wire.give_up(now, &mut self.heard);
-        while !self.heard.is_empty() {
-            let heard = self.heard.remove(0);
-            self.hear(now, heard, history);
+        self.wire.expire_requests(now, &mut self.results);
+        while !self.results.is_empty() {
+            let result = self.results.remove(0);
+            self.on_result(now, result, history);
         }
         if self.phase == Phase::Chaos && now >= self.write_at {
             self.write_at = now + self.rng.exponential(self.pause);
-            if self.rng.chance(self.restarts) && self.process + 1 < NUMBERS {
+            if self.rng.chance(self.restarts) && self.process + 1 < NUMBERS_PER_CLIENT {
                 self.restart();
             }
             let partitions = self.topics.partitions();
@@ -789,9 +798,9 @@ impl Client for PipelinedProducer {
         }
         let reports = self.library.tick(now);
         self.report(now, reports, history);
-        self.judge_progress(now);
+        self.check_progress(now);
         self.fetch(now);
-        self.ask(now);
+        self.send_due_requests(now);
         self.send(now, history);
         self.wire.poll(effects);
         self.changes.send(effects);

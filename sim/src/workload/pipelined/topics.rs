@@ -42,7 +42,7 @@ struct Topic {
     leaders: BTreeMap<i32, Leader>,
     /// For each partition that still used the deleted topic's leader, whose epoch was higher: when it stopped doing so.
     /// That leader may be cut off from the controller, and still serve the deleted topic.
-    misled: BTreeMap<i32, Instant>,
+    stale_leaders: BTreeMap<i32, Instant>,
 }
 
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub(super) struct Topics {
     ignores_ids: bool,
     known: BTreeMap<Str, Topic>,
     /// Permanently deleted topics, which lagging nodes may still report.
-    gone: BTreeSet<Str>,
+    deleted: BTreeSet<Str>,
     first: u32,
     /// The topic name and partition index for each partition number, starting at number `first`.
     numbered: Vec<(Str, i32)>,
@@ -60,7 +60,7 @@ pub(super) struct Topics {
 impl Topics {
     /// The run's history identifies partitions by number. This producer's partitions are numbered from `first`.
     pub(super) fn new(ignores_ids: bool, first: u32) -> Self {
-        Self { ignores_ids, known: BTreeMap::new(), gone: BTreeSet::new(), first, numbered: Vec::new() }
+        Self { ignores_ids, known: BTreeMap::new(), deleted: BTreeSet::new(), first, numbered: Vec::new() }
     }
 
     pub(super) fn name(&self, partition: Partition) -> &(Str, i32) {
@@ -68,12 +68,12 @@ impl Topics {
     }
 
     fn number(&mut self, name: &Str, index: i32) -> Partition {
-        let place = self.numbered.iter().position(|(topic, of)| (topic, *of) == (name, index));
-        let place = place.unwrap_or_else(|| {
+        let position = self.numbered.iter().position(|(topic, of)| (topic, *of) == (name, index));
+        let position = position.unwrap_or_else(|| {
             self.numbered.push((name.clone(), index));
             self.numbered.len() - 1
         });
-        Partition(self.first + u32::try_from(place).expect("few partitions"))
+        Partition(self.first + u32::try_from(position).expect("few partitions"))
     }
 
     /// The last seen id of a topic.
@@ -91,7 +91,7 @@ impl Topics {
         let numbers = (self.first..).map(Partition).zip(&self.numbered);
         let is_known =
             |(name, index): &(Str, i32)| self.known.get(name).is_some_and(|topic| topic.leaders.contains_key(index));
-        numbers.filter(|(_, place)| is_known(place)).map(|(partition, _)| partition).collect()
+        numbers.filter(|(_, position)| is_known(position)).map(|(partition, _)| partition).collect()
     }
 
     pub(super) fn leader(&self, partition: Partition) -> Option<Leader> {
@@ -102,7 +102,7 @@ impl Topics {
     /// The time since which a partition's batches go to the topic with the current id.
     pub(super) fn since(&self, partition: Partition) -> Instant {
         let (name, index) = self.name(partition);
-        let since = |topic: &Topic| topic.misled.get(index).map_or(topic.since, |until| topic.since.max(*until));
+        let since = |topic: &Topic| topic.stale_leaders.get(index).map_or(topic.since, |until| topic.since.max(*until));
         self.known.get(name).map(since).unwrap_or_default()
     }
 
@@ -113,7 +113,7 @@ impl Topics {
 
     pub(super) fn forget(&mut self, name: &Str) {
         self.known.remove(name);
-        self.gone.insert(name.clone());
+        self.deleted.insert(name.clone());
     }
 
     pub(super) fn request(names: impl Iterator<Item = Str>) -> MetadataRequest {
@@ -121,71 +121,71 @@ impl Topics {
         MetadataRequest { topics: Some(topics.collect()), allow_auto_topic_creation: false, ..Default::default() }
     }
 
-    pub(super) fn learn(&mut self, now: Instant, response: &MetadataResponse) -> Vec<TopicUpdate> {
-        let mut news = Vec::new();
-        for told in &response.topics {
-            let is_there = |name: &&Str| told.error_code == ErrorCode::None && !self.gone.contains(*name);
-            if let Some(name) = told.name.as_ref().filter(is_there) {
-                self.learn_topic(now, name, told, response, &mut news);
+    pub(super) fn apply_metadata(&mut self, now: Instant, response: &MetadataResponse) -> Vec<TopicUpdate> {
+        let mut updates = Vec::new();
+        for metadata in &response.topics {
+            let is_present = |name: &&Str| metadata.error_code == ErrorCode::None && !self.deleted.contains(*name);
+            if let Some(name) = metadata.name.as_ref().filter(is_present) {
+                self.apply_topic_metadata(now, name, metadata, response, &mut updates);
             }
         }
-        news
+        updates
     }
 
-    fn learn_topic(
+    fn apply_topic_metadata(
         &mut self,
         now: Instant,
         name: &Str,
-        told: &MetadataResponseTopic,
-        answer: &MetadataResponse,
-        news: &mut Vec<TopicUpdate>,
+        metadata: &MetadataResponseTopic,
+        response: &MetadataResponse,
+        updates: &mut Vec<TopicUpdate>,
     ) {
         let topic = self.known.entry(name.clone()).or_insert_with(|| Topic {
-            id: told.topic_id,
+            id: metadata.topic_id,
             former: BTreeSet::new(),
             since: now,
             leaders: BTreeMap::new(),
-            misled: BTreeMap::new(),
+            stale_leaders: BTreeMap::new(),
         });
-        if topic.former.contains(&told.topic_id) {
+        if topic.former.contains(&metadata.topic_id) {
             // The node has not applied the topic's deletion yet.
             return;
         }
-        let is_recreated = topic.id != told.topic_id;
+        let is_recreated = topic.id != metadata.topic_id;
         let mut before = BTreeMap::new();
         if is_recreated {
             topic.former.insert(topic.id);
-            (topic.id, topic.since) = (told.topic_id, now);
+            (topic.id, topic.since) = (metadata.topic_id, now);
             before = std::mem::take(&mut topic.leaders);
-            topic.misled.clear();
+            topic.stale_leaders.clear();
         }
         let mut seen = Vec::new();
-        for partition in &told.partitions {
+        for partition in &metadata.partitions {
             let index = partition.partition_index;
             let former = before.remove(&index).filter(|_| self.ignores_ids);
             let known = topic.leaders.get(&index).copied();
             if known.is_none() {
                 seen.push(index);
             }
-            let broker = answer.brokers.iter().find(|broker| broker.node_id == partition.leader_id);
+            let broker = response.brokers.iter().find(|broker| broker.node_id == partition.leader_id);
             let leader =
                 Leader { node: broker.and_then(|broker| node_of(&broker.host)), epoch: partition.leader_epoch };
             let newest = known.or(former).filter(|known| known.epoch > leader.epoch).unwrap_or(leader);
             if former.is_some() && newest.node != leader.node {
-                topic.misled.insert(index, OPEN_ENDED);
-            } else if newest.node == leader.node && topic.misled.get(&index) == Some(&OPEN_ENDED) {
-                topic.misled.insert(index, now);
+                topic.stale_leaders.insert(index, OPEN_ENDED);
+            } else if newest.node == leader.node && topic.stale_leaders.get(&index) == Some(&OPEN_ENDED) {
+                topic.stale_leaders.insert(index, now);
             }
             topic.leaders.insert(index, newest);
         }
         if is_recreated {
             let partitions = (self.first..).map(Partition).zip(&self.numbered);
             let of_topic = partitions.filter(|(_, (topic, _))| topic == name).map(|(partition, _)| partition);
-            news.push(TopicUpdate::Recreated(of_topic.collect()));
+            updates.push(TopicUpdate::Recreated(of_topic.collect()));
         }
         for index in seen {
             let partition = self.number(name, index);
-            news.push(TopicUpdate::Partition(partition));
+            updates.push(TopicUpdate::Partition(partition));
         }
     }
 }
@@ -199,7 +199,7 @@ mod tests {
     const T: Str = Str::from_static("t");
 
     /// A Metadata response whose partitions have these leaders and epochs.
-    fn answer(id: u8, leaders: &[(i32, i32)]) -> MetadataResponse {
+    fn response(id: u8, leaders: &[(i32, i32)]) -> MetadataResponse {
         let partition = |(index, (leader, epoch)): (i32, &(i32, i32))| MetadataResponsePartition {
             partition_index: index,
             leader_id: *leader,
@@ -230,37 +230,37 @@ mod tests {
     #[test]
     fn partitions_are_seen_once_and_follow_the_newest_leader() {
         let mut topics = Topics::new(false, 70);
-        assert_eq!(topics.learn(Instant(1), &answer(1, &[(1, 5)])), [TopicUpdate::Partition(P)]);
-        assert_eq!(topics.learn(Instant(2), &answer(1, &[(2, 4), (0, 1)])), [TopicUpdate::Partition(Q)]);
+        assert_eq!(topics.apply_metadata(Instant(1), &response(1, &[(1, 5)])), [TopicUpdate::Partition(P)]);
+        assert_eq!(topics.apply_metadata(Instant(2), &response(1, &[(2, 4), (0, 1)])), [TopicUpdate::Partition(Q)]);
         assert_eq!((leader(&topics, P), leader(&topics, Q)), (Some((1, 5)), Some((0, 1))));
     }
 
     #[test]
     fn a_topic_that_is_created_again_keeps_the_numbers_of_its_partitions() {
         let mut topics = Topics::new(false, 70);
-        topics.learn(Instant(1), &answer(1, &[(1, 5), (1, 5)]));
-        let news = topics.learn(Instant(2), &answer(2, &[(2, 1)]));
-        assert_eq!(news, [TopicUpdate::Recreated(vec![P, Q]), TopicUpdate::Partition(P)]);
+        topics.apply_metadata(Instant(1), &response(1, &[(1, 5), (1, 5)]));
+        let updates = topics.apply_metadata(Instant(2), &response(2, &[(2, 1)]));
+        assert_eq!(updates, [TopicUpdate::Recreated(vec![P, Q]), TopicUpdate::Partition(P)]);
         assert_eq!((leader(&topics, P), topics.partitions(), topics.since(P)), (Some((2, 1)), vec![P], Instant(2)));
-        assert_eq!(topics.learn(Instant(3), &answer(1, &[(1, 9)])), [], "a node that is behind");
+        assert_eq!(topics.apply_metadata(Instant(3), &response(1, &[(1, 9)])), [], "a node that is behind");
     }
 
     #[test]
     fn a_late_response_does_not_bring_back_a_deleted_topic() {
         let mut topics = Topics::new(false, 70);
-        topics.learn(Instant(1), &answer(1, &[(1, 5)]));
+        topics.apply_metadata(Instant(1), &response(1, &[(1, 5)]));
         topics.forget(&T);
-        assert_eq!(topics.learn(Instant(2), &answer(1, &[(1, 5)])), []);
+        assert_eq!(topics.apply_metadata(Instant(2), &response(1, &[(1, 5)])), []);
         assert_eq!(topics.partitions(), []);
     }
 
     #[test]
     fn librdkafka_keeps_a_leader_with_a_higher_epoch_when_the_topic_is_recreated() {
         let mut topics = Topics::new(true, 70);
-        topics.learn(Instant(1), &answer(1, &[(1, 5)]));
-        topics.learn(Instant(2), &answer(2, &[(2, 1)]));
+        topics.apply_metadata(Instant(1), &response(1, &[(1, 5)]));
+        topics.apply_metadata(Instant(2), &response(2, &[(2, 1)]));
         assert_eq!(leader(&topics, P), Some((1, 5)));
-        topics.learn(Instant(3), &answer(2, &[(2, 6)]));
+        topics.apply_metadata(Instant(3), &response(2, &[(2, 6)]));
         assert_eq!(leader(&topics, P), Some((2, 6)));
     }
 }

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The last Produce version that identifies topics by name.
-pub(crate) const PRODUCE_BY_NAME: i16 = 12;
+pub(crate) const PRODUCE_BY_NAME_MAX: i16 = 12;
 
 /// The purpose of a request in flight.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub(crate) struct Kafka<T> {
     tracks_leaders: bool,
     wire: Wire<RequestKind<T>>,
     metadata_version: i16,
-    heard: Vec<RequestResult<RequestKind<T>>>,
+    results: Vec<RequestResult<RequestKind<T>>>,
 }
 
 impl<T> Kafka<T> {
@@ -57,7 +57,7 @@ impl<T> Kafka<T> {
             name,
             partitions,
             rng,
-            heard: Vec::new(),
+            results: Vec::new(),
         }
     }
 
@@ -88,21 +88,28 @@ impl<T> Kafka<T> {
     }
 
     /// Marks the leader metadata as stale and schedules a refresh.
-    pub(crate) fn doubt(&mut self, now: Instant) {
-        self.routes.doubt(now);
+    pub(crate) fn mark_stale(&mut self, now: Instant) {
+        self.routes.mark_stale(now);
     }
 
     pub(crate) fn any_node(&mut self) -> usize {
         self.rng.index(self.nodes)
     }
 
-    pub(crate) fn request<M: RequestMessage>(&mut self, now: Instant, node: usize, request: &M, version: i16, what: T) {
-        self.wire.request(now, node, request, version, RequestKind::Own(what));
+    pub(crate) fn request<M: RequestMessage>(
+        &mut self,
+        now: Instant,
+        node: usize,
+        request: &M,
+        version: i16,
+        context: T,
+    ) {
+        self.wire.request(now, node, request, version, RequestKind::Own(context));
     }
 
-    /// See [`Wire::use_lone_connection`].
-    pub(crate) fn use_lone_connection(&mut self, correlation: i32) {
-        self.wire.use_lone_connection(correlation);
+    /// See [`Wire::use_dedicated_connection`].
+    pub(crate) fn use_dedicated_connection(&mut self, correlation: i32) {
+        self.wire.use_dedicated_connection(correlation);
     }
 
     pub(crate) fn last_correlation(&self) -> i32 {
@@ -110,33 +117,33 @@ impl<T> Kafka<T> {
     }
 
     pub(crate) fn handle(&mut self, input: ClientInput, history: &mut History) {
-        if let Err(error) = self.wire.handle(input, &mut self.heard) {
+        if let Err(error) = self.wire.handle(input, &mut self.results) {
             history.refuse(format!("{}: {error}", self.name));
         }
     }
 
     /// Closes all connections, as a process that ends does.
     pub(crate) fn crash(&mut self) {
-        self.wire.close_all(&mut self.heard);
+        self.wire.close_all(&mut self.results);
     }
 
     /// The next response or lost request, if any.
     pub(crate) fn next(&mut self, now: Instant, history: &mut History) -> Option<RequestResult<T>> {
-        self.wire.give_up(now, &mut self.heard);
-        while !self.heard.is_empty() {
-            match self.heard.remove(0) {
-                RequestResult::Response { what: RequestKind::Own(what), version, body } => {
-                    return Some(RequestResult::Response { what, version, body });
+        self.wire.expire_requests(now, &mut self.results);
+        while !self.results.is_empty() {
+            match self.results.remove(0) {
+                RequestResult::Response { context: RequestKind::Own(context), version, body } => {
+                    return Some(RequestResult::Response { context, version, body });
                 }
-                RequestResult::Lost { what: RequestKind::Own(what) } => {
-                    self.routes.doubt(now);
-                    return Some(RequestResult::Lost { what });
+                RequestResult::Lost { context: RequestKind::Own(context) } => {
+                    self.routes.mark_stale(now);
+                    return Some(RequestResult::Lost { context });
                 }
-                RequestResult::Lost { what: RequestKind::Metadata } => self.routes.lost(now),
-                RequestResult::Response { what: RequestKind::Metadata, version, mut body } => {
+                RequestResult::Lost { context: RequestKind::Metadata } => self.routes.lost(now),
+                RequestResult::Response { context: RequestKind::Metadata, version, mut body } => {
                     match wire::read::<MetadataResponse>(&mut body, version) {
                         Ok(response) => {
-                            if let Err(error) = self.routes.learn(now, &self.partitions, &response) {
+                            if let Err(error) = self.routes.apply_metadata(now, &self.partitions, &response) {
                                 history.refuse(format!("{}: {error}", self.name));
                             }
                         }
@@ -153,7 +160,7 @@ impl<T> Kafka<T> {
 
     /// Refreshes metadata if due and emits the effects. Call last in a poll.
     pub(crate) fn poll(&mut self, now: Instant, effects: &mut ClientEffects) {
-        if self.tracks_leaders && self.routes.ask(now) {
+        if self.tracks_leaders && self.routes.start_refresh(now) {
             let node = self.any_node();
             let request = Routes::request(&self.partitions);
             self.wire.request(now, node, &request, self.metadata_version, RequestKind::Metadata);

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     client::node_of,
-    workload::{consumer::plain::BY_NAME_MAX, racks::Racks},
+    workload::{consumer::plain::FETCH_BY_NAME_MAX, racks::Racks},
 };
 
 impl AsyncKafka {
@@ -138,9 +138,9 @@ impl Topic {
     ) -> Result<Vec<DecodedBatch>, CallError> {
         let leader = self.leader().await?;
         let mut request = requests::fetch(self.kafka.name(), self.id, offset);
-        let newest = if self.id == Uuid::ZERO { BY_NAME_MAX } else { i16::MAX };
+        let newest = if self.id == Uuid::ZERO { FETCH_BY_NAME_MAX } else { i16::MAX };
         let version = self.kafka.version::<FetchRequest>().min(newest);
-        let node = racks.map_or(leader, |racks| racks.divert(&mut request, version, leader));
+        let node = racks.map_or(leader, |racks| racks.redirect_to_replica(&mut request, version, leader));
         Ok(decode_batches(self.kafka.fetch(node, &request, version).await?.records.as_ref())?)
     }
 }

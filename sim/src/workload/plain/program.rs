@@ -16,7 +16,7 @@ use std::{
 use kauri_protocol::{ErrorCode, RequestMessage, Str, api::ApiKey};
 
 use super::{
-    kafka::{Kafka, PRODUCE_BY_NAME, version},
+    kafka::{Kafka, PRODUCE_BY_NAME_MAX, version},
     wire::{self, RequestResult},
 };
 use crate::{
@@ -144,7 +144,7 @@ impl AsyncKafka {
             ApiKey::Metadata => drawn.max(4),
             // Version 0 returns a list of offsets.
             ApiKey::ListOffsets => drawn.max(1),
-            ApiKey::Produce => drawn.min(PRODUCE_BY_NAME),
+            ApiKey::Produce => drawn.min(PRODUCE_BY_NAME_MAX),
             _ => drawn,
         }
     }

@@ -36,7 +36,7 @@ pub(crate) struct Routes {
     /// The newest leader epoch seen for each partition, even without a leader.
     epochs: Vec<i32>,
     refresh_at: Instant,
-    asked: Option<Instant>,
+    sent_at: Option<Instant>,
     /// Since when each topic is known to exist.
     existing: BTreeMap<Str, Instant>,
     /// The topic ids that Metadata returned.
@@ -50,7 +50,7 @@ impl Routes {
             leaders: vec![None; count],
             epochs: vec![-1; count],
             refresh_at: Instant::default(),
-            asked: None,
+            sent_at: None,
             existing: BTreeMap::new(),
             ids: BTreeMap::new(),
         }
@@ -71,25 +71,25 @@ impl Routes {
     }
 
     /// Marks the metadata as stale and schedules a refresh.
-    pub(crate) fn doubt(&mut self, now: Instant) {
+    pub(crate) fn mark_stale(&mut self, now: Instant) {
         self.refresh_at = self.refresh_at.min(now + BACKOFF);
     }
 
     /// Whether to send a Metadata request now. If so, the caller must report its response or loss.
-    pub(crate) fn ask(&mut self, now: Instant) -> bool {
-        let due = self.asked.is_none() && now >= self.refresh_at;
+    pub(crate) fn start_refresh(&mut self, now: Instant) -> bool {
+        let due = self.sent_at.is_none() && now >= self.refresh_at;
         if due {
-            self.asked = Some(now);
+            self.sent_at = Some(now);
         }
         due
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.asked.is_none().then_some(self.refresh_at)
+        self.sent_at.is_none().then_some(self.refresh_at)
     }
 
     pub(crate) fn lost(&mut self, now: Instant) {
-        self.asked = None;
+        self.sent_at = None;
         self.refresh_at = now + BACKOFF;
     }
 
@@ -100,49 +100,49 @@ impl Routes {
     }
 
     /// Applies a Metadata response. Fails if an existing topic is reported as unknown: real clients would drop records.
-    pub(crate) fn learn(
+    pub(crate) fn apply_metadata(
         &mut self,
         now: Instant,
         partitions: &Partitions,
-        answer: &MetadataResponse,
+        response: &MetadataResponse,
     ) -> Result<(), String> {
-        let asked = self.asked.take().expect("it was asked for");
-        let mut denied = Ok(());
-        for MetadataResponseTopic { error_code, name, topic_id, partitions: told, .. } in &answer.topics {
+        let sent_at = self.sent_at.take().expect("it was asked for");
+        let mut verdict = Ok(());
+        for MetadataResponseTopic { error_code, name, topic_id, partitions: listed, .. } in &response.topics {
             if let Some(name) = name {
                 if *error_code == ErrorCode::None {
                     self.existing.entry(name.clone()).or_insert(now);
                 } else if *error_code == ErrorCode::UnknownTopicOrPartition
-                    && let Some(since) = self.existing.get(name).filter(|since| asked > **since)
+                    && let Some(since) = self.existing.get(name).filter(|since| sent_at > **since)
                 {
-                    denied = Err(format!("topic {name}, which is known since {since}, is said not to exist"));
+                    verdict = Err(format!("topic {name}, which is known since {since}, is said not to exist"));
                 }
             }
             let Some(name) = name.as_ref().filter(|_| *error_code == ErrorCode::None) else { continue };
-            if !partitions.may_have(name, told.len()) {
-                denied = Err(format!("topic {name} is shown with {} partitions, which it never had", told.len()));
+            if !partitions.may_have(name, listed.len()) {
+                verdict = Err(format!("topic {name} is shown with {} partitions, which it never had", listed.len()));
             }
             if *topic_id != Uuid::ZERO {
                 self.ids.insert(name.clone(), *topic_id);
             }
-            for told in told {
-                let Some(partition) = partitions.find(name, told.partition_index) else { continue };
-                let place = partition.0 as usize;
+            for metadata in listed {
+                let Some(partition) = partitions.find(name, metadata.partition_index) else { continue };
+                let position = partition.0 as usize;
                 // Metadata responses before version 7 have no leader epoch, so their leaders are always accepted.
-                if told.leader_epoch >= 0 && told.leader_epoch < self.epochs[place] {
+                if metadata.leader_epoch >= 0 && metadata.leader_epoch < self.epochs[position] {
                     continue;
                 }
-                self.epochs[place] = self.epochs[place].max(told.leader_epoch);
-                let node = answer
+                self.epochs[position] = self.epochs[position].max(metadata.leader_epoch);
+                let node = response
                     .brokers
                     .iter()
-                    .find(|broker| broker.node_id == told.leader_id)
+                    .find(|broker| broker.node_id == metadata.leader_id)
                     .and_then(|broker| node_of(&broker.host));
-                self.leaders[place] = node.map(|node| Leader { node, epoch: told.leader_epoch });
+                self.leaders[position] = node.map(|node| Leader { node, epoch: metadata.leader_epoch });
             }
         }
         let complete = self.leaders.iter().all(Option::is_some);
         self.refresh_at = now + if complete { REFRESH } else { BACKOFF };
-        denied
+        verdict
     }
 }

@@ -12,15 +12,15 @@ use crate::{
     time::{Instant, Span},
 };
 
-const LONE: usize = 1 << 20;
+const DEDICATED: usize = 1 << 20;
 
-/// The result of a request. `what` is the context that the client attached to it.
+/// The result of a request. `context` is the context that the client attached to it.
 #[derive(Debug)]
 pub(crate) enum RequestResult<T> {
     /// The response body.
-    Response { what: T, version: i16, body: Reader },
+    Response { context: T, version: i16, body: Reader },
     /// The connection closed before the response arrived.
-    Lost { what: T },
+    Lost { context: T },
 }
 
 #[derive(Debug)]
@@ -29,10 +29,10 @@ pub(crate) struct Wire<T> {
     pub(crate) timeout: Span,
     next_socket: u64,
     next_correlation: i32,
-    /// The connections, keyed by node index. Single-request connections use keys from `LONE` up.
+    /// The connections, keyed by node index. Single-request connections use keys from `DEDICATED` up.
     connections: BTreeMap<usize, Connection<T>>,
     /// If set, the next request gets its own connection and this correlation id.
-    next_lone: Option<i32>,
+    next_dedicated: Option<i32>,
     dials: Vec<(ClientSocket, String)>,
     sends: Vec<(ClientSocket, Vec<Bytes>)>,
     closes: Vec<ClientSocket>,
@@ -52,7 +52,7 @@ struct Pending<T> {
     api: ApiKey,
     version: i16,
     deadline: Instant,
-    what: T,
+    context: T,
 }
 
 impl<T> Wire<T> {
@@ -63,7 +63,7 @@ impl<T> Wire<T> {
             next_socket: 0,
             next_correlation: 0,
             connections: BTreeMap::new(),
-            next_lone: None,
+            next_dedicated: None,
             dials: Vec::new(),
             sends: Vec::new(),
             closes: Vec::new(),
@@ -77,8 +77,8 @@ impl<T> Wire<T> {
     }
 
     /// The next request gets a connection of its own, which is closed after the response.
-    pub(crate) fn use_lone_connection(&mut self, correlation: i32) {
-        self.next_lone = Some(correlation);
+    pub(crate) fn use_dedicated_connection(&mut self, correlation: i32) {
+        self.next_dedicated = Some(correlation);
     }
 
     pub(crate) fn last_correlation(&self) -> i32 {
@@ -86,15 +86,22 @@ impl<T> Wire<T> {
     }
 
     /// Sends a request to a node, over a new connection if there is none.
-    pub(crate) fn request<M: RequestMessage>(&mut self, now: Instant, node: usize, request: &M, version: i16, what: T) {
-        let key = if self.next_lone.is_some() { LONE + self.next_socket as usize } else { node };
+    pub(crate) fn request<M: RequestMessage>(
+        &mut self,
+        now: Instant,
+        node: usize,
+        request: &M,
+        version: i16,
+        context: T,
+    ) {
+        let key = if self.next_dedicated.is_some() { DEDICATED + self.next_socket as usize } else { node };
         let connection = self.connections.entry(key).or_insert_with(|| {
             let socket = ClientSocket(self.next_socket);
             self.next_socket += 1;
             self.dials.push((socket, host(node)));
             Connection { socket, is_up: false, unsent: Vec::new(), pending: VecDeque::new() }
         });
-        let correlation = self.next_lone.take().unwrap_or(self.next_correlation);
+        let correlation = self.next_dedicated.take().unwrap_or(self.next_correlation);
         self.next_correlation += 1;
         let frame = request_frame(request, version, correlation, Some(self.name.clone()))
             .expect("clients send what the version has");
@@ -104,11 +111,11 @@ impl<T> Wire<T> {
             connection.unsent.extend(frame);
         }
         let deadline = now + self.timeout;
-        connection.pending.push_back(Pending { correlation, api: M::API.key, version, deadline, what });
+        connection.pending.push_back(Pending { correlation, api: M::API.key, version, deadline, context });
     }
 
     /// Handles an input and collects the requests that it completes. Fails on a protocol violation.
-    pub(crate) fn handle(&mut self, input: ClientInput, heard: &mut Vec<RequestResult<T>>) -> Result<(), String> {
+    pub(crate) fn handle(&mut self, input: ClientInput, results: &mut Vec<RequestResult<T>>) -> Result<(), String> {
         match input {
             ClientInput::Connected { socket } => {
                 if let Some((_, connection)) = self.find(socket) {
@@ -127,16 +134,16 @@ impl<T> Wire<T> {
                 if header.correlation_id != pending.correlation {
                     return Err(format!("request {} was answered as {}", pending.correlation, header.correlation_id));
                 }
-                heard.push(RequestResult::Response { what: pending.what, version: pending.version, body });
-                if key >= LONE {
+                results.push(RequestResult::Response { context: pending.context, version: pending.version, body });
+                if key >= DEDICATED {
                     self.closes.push(socket);
-                    self.lose(key, heard);
+                    self.drop_connection(key, results);
                 }
                 Ok(())
             }
             ClientInput::Down { socket } => {
                 if let Some((node, _)) = self.find(socket) {
-                    self.lose(node, heard);
+                    self.drop_connection(node, results);
                 }
                 Ok(())
             }
@@ -145,7 +152,7 @@ impl<T> Wire<T> {
     }
 
     /// Closes connections whose oldest request has timed out.
-    pub(crate) fn give_up(&mut self, now: Instant, heard: &mut Vec<RequestResult<T>>) {
+    pub(crate) fn expire_requests(&mut self, now: Instant, results: &mut Vec<RequestResult<T>>) {
         let overdue: Vec<usize> = self
             .connections
             .iter()
@@ -154,16 +161,16 @@ impl<T> Wire<T> {
             .collect();
         for node in overdue {
             self.closes.push(self.connections[&node].socket);
-            self.lose(node, heard);
+            self.drop_connection(node, results);
         }
     }
 
     /// Closes every connection, as a process that ends does.
-    pub(crate) fn close_all(&mut self, heard: &mut Vec<RequestResult<T>>) {
+    pub(crate) fn close_all(&mut self, results: &mut Vec<RequestResult<T>>) {
         let nodes: Vec<usize> = self.connections.keys().copied().collect();
         for node in nodes {
             self.closes.push(self.connections[&node].socket);
-            self.lose(node, heard);
+            self.drop_connection(node, results);
         }
     }
 
@@ -177,9 +184,9 @@ impl<T> Wire<T> {
         effects.closes.append(&mut self.closes);
     }
 
-    fn lose(&mut self, node: usize, heard: &mut Vec<RequestResult<T>>) {
+    fn drop_connection(&mut self, node: usize, results: &mut Vec<RequestResult<T>>) {
         let connection = self.connections.remove(&node).expect("found");
-        heard.extend(connection.pending.into_iter().map(|pending| RequestResult::Lost { what: pending.what }));
+        results.extend(connection.pending.into_iter().map(|pending| RequestResult::Lost { context: pending.context }));
     }
 
     fn find(&mut self, socket: ClientSocket) -> Option<(usize, &mut Connection<T>)> {

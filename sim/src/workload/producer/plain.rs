@@ -27,12 +27,12 @@ use crate::{
     rng::{Chance, Rng},
     time::{Instant, Span},
     workload::{
-        makes_up,
         partitions::Partitions,
         plain::{
-            kafka::{Kafka, PRODUCE_BY_NAME, version},
+            kafka::{Kafka, PRODUCE_BY_NAME_MAX, version},
             wire::{self, RequestResult},
         },
+        writes_missing_records,
     },
 };
 
@@ -46,7 +46,7 @@ const FIRST_SEQUENCES: [i32; 3] = [0, 0, i32::MAX - 40];
 
 /// The purpose of a request in flight.
 enum RequestKind {
-    Identity,
+    InitProducerId,
     /// A deliberately delayed batch of the previous epoch.
     Stale,
     Batch {
@@ -88,7 +88,7 @@ pub(crate) struct Writer {
     next_number: u32,
     pause: Span,
     records: u64,
-    makes_up: bool,
+    writes_missing_records: bool,
     /// The remaining rounds of writes to every partition after the chaos.
     rounds: u64,
     value_bytes: usize,
@@ -99,12 +99,12 @@ pub(crate) struct Writer {
     /// Partitions may forget this producer in this run.
     may_be_unknown: bool,
     produce_version: i16,
-    identity_version: i16,
+    producer_id_version: i16,
     first_sequence: i32,
     compression: Compression,
     identity: Option<Identity>,
-    identity_asked: bool,
-    identity_at: Instant,
+    producer_id_in_flight: bool,
+    producer_id_at: Instant,
     queues: BTreeMap<Partition, Queue>,
     next_record_at: Instant,
     healing: bool,
@@ -139,20 +139,20 @@ impl Writer {
             next_number: 0,
             pause,
             records,
-            makes_up: makes_up(plan, number),
+            writes_missing_records: writes_missing_records(plan, number),
             rounds: 0,
             value_bytes: value_bytes.max(Value::BYTES),
             crash: behaviour.restarts.unwrap_or(*rng.pick(&[Chance::NEVER, Chance::NEVER, Chance(2_000)])),
             gives_up: behaviour.gives_up.unwrap_or(*rng.pick(&[Chance::NEVER, Chance::percent(30)])),
             produce_version: version(&mut rng, ProduceRequest::API).max(oldest),
-            identity_version: version(&mut rng, InitProducerIdRequest::API),
+            producer_id_version: version(&mut rng, InitProducerIdRequest::API),
             overtakes: if may_be_unknown { Chance::NEVER } else { overtakes },
             may_be_unknown,
             first_sequence,
             compression,
             identity: None,
-            identity_asked: false,
-            identity_at: Instant::default(),
+            producer_id_in_flight: false,
+            producer_id_at: Instant::default(),
             queues: partitions.all().map(|partition| (partition, Queue::new(first_sequence))).collect(),
             next_record_at: Instant::default() + Span::seconds(1),
             healing: false,
@@ -218,12 +218,13 @@ impl Writer {
         self.produce(now, leader.node, partition, bytes, RequestKind::Batch { partition, base_sequence });
     }
 
-    fn produce(&mut self, now: Instant, node: usize, partition: Partition, batch: Bytes, what: RequestKind) {
+    fn produce(&mut self, now: Instant, node: usize, partition: Partition, batch: Bytes, context: RequestKind) {
         let (topic, index) = self.kafka.partitions.name(partition);
         let data = PartitionProduceData { index, records: Some(batch) };
         // Old Metadata versions return no topic ids.
         let topic_id = self.kafka.id(topic);
-        let version = if topic_id.is_some() { self.produce_version } else { self.produce_version.min(PRODUCE_BY_NAME) };
+        let version =
+            if topic_id.is_some() { self.produce_version } else { self.produce_version.min(PRODUCE_BY_NAME_MAX) };
         let request = ProduceRequest {
             transactional_id: None,
             acks: -1,
@@ -234,26 +235,26 @@ impl Writer {
                 partition_data: vec![data],
             }],
         };
-        self.kafka.request(now, node, &request, version, what);
+        self.kafka.request(now, node, &request, version, context);
     }
 
     fn on_batch_response(
         &mut self,
         now: Instant,
         (partition, base_sequence): (Partition, i32),
-        answer: Option<(ErrorCode, i64)>,
+        outcome: Option<(ErrorCode, i64)>,
         history: &mut History,
     ) {
         history.note(|| {
             let name = &self.kafka.name;
-            format!("{name}: sequence {base_sequence} of {partition} got {answer:?}")
+            format!("{name}: sequence {base_sequence} of {partition} got {outcome:?}")
         });
         let queue = self.queues.get_mut(&partition).expect("every partition has one");
-        let place = queue.batches.iter().position(|batch| batch.base_sequence == base_sequence);
-        let place = place.expect("a batch stays until it is answered");
-        match answer {
+        let position = queue.batches.iter().position(|batch| batch.base_sequence == base_sequence);
+        let position = position.expect("a batch stays until it is answered");
+        match outcome {
             Some((ErrorCode::None, base_offset)) => {
-                let batch = queue.batches.remove(place).expect("found");
+                let batch = queue.batches.remove(position).expect("found");
                 for (send, offset) in batch.sends.into_iter().zip(base_offset..) {
                     history.acknowledge(send, Offset(offset), now);
                 }
@@ -263,7 +264,7 @@ impl Writer {
             }
             // An earlier attempt stored the batch, but the broker no longer knows its offset.
             Some((ErrorCode::DuplicateSequenceNumber, _)) => {
-                queue.batches.remove(place).expect("found");
+                queue.batches.remove(position).expect("found");
                 return;
             }
             Some((error, _)) => {
@@ -275,26 +276,26 @@ impl Writer {
             }
             None => {}
         }
-        let batch = &mut queue.batches[place];
+        let batch = &mut queue.batches[position];
         batch.in_flight = false;
         batch.send_at = now + self.kafka.rng.span(Span::milliseconds(20), Span::milliseconds(200));
-        self.kafka.doubt(now);
+        self.kafka.mark_stale(now);
     }
 
-    fn told(&mut self, now: Instant, told: RequestResult<RequestKind>, history: &mut History) {
-        match told {
+    fn on_result(&mut self, now: Instant, result: RequestResult<RequestKind>, history: &mut History) {
+        match result {
             // If the stale batch was stored, the `order` check reports it.
-            RequestResult::Lost { what: RequestKind::Stale }
-            | RequestResult::Response { what: RequestKind::Stale, .. } => {}
-            RequestResult::Lost { what: RequestKind::Identity } => self.identity_asked = false,
-            RequestResult::Lost { what: RequestKind::Batch { .. } } if self.kafka.rng.chance(self.gives_up) => {
-                self.give_up(now, history);
+            RequestResult::Lost { context: RequestKind::Stale }
+            | RequestResult::Response { context: RequestKind::Stale, .. } => {}
+            RequestResult::Lost { context: RequestKind::InitProducerId } => self.producer_id_in_flight = false,
+            RequestResult::Lost { context: RequestKind::Batch { .. } } if self.kafka.rng.chance(self.gives_up) => {
+                self.expire_requests(now, history);
             }
-            RequestResult::Lost { what: RequestKind::Batch { partition, base_sequence } } => {
+            RequestResult::Lost { context: RequestKind::Batch { partition, base_sequence } } => {
                 self.on_batch_response(now, (partition, base_sequence), None, history);
             }
-            RequestResult::Response { what: RequestKind::Identity, version, mut body } => {
-                self.identity_asked = false;
+            RequestResult::Response { context: RequestKind::InitProducerId, version, mut body } => {
+                self.producer_id_in_flight = false;
                 match wire::read::<InitProducerIdResponse>(&mut body, version) {
                     Ok(response) if response.error_code == ErrorCode::None => {
                         let (id, epoch) = (response.producer_id, response.producer_epoch);
@@ -308,16 +309,15 @@ impl Writer {
                     Err(error) => history.refuse(format!("{}: {error}", self.kafka.name)),
                 }
             }
-            RequestResult::Response { what: RequestKind::Batch { partition, base_sequence }, version, mut body } => {
+            RequestResult::Response { context: RequestKind::Batch { partition, base_sequence }, version, mut body } => {
                 let response = wire::read::<ProduceResponse>(&mut body, version).and_then(|response| {
-                    let (asked, _) = self.kafka.partitions.name(partition);
+                    let (expected, _) = self.kafka.partitions.name(partition);
                     // Accept an unknown topic id: if the topic was recreated, the client has forgotten the old id.
-                    let topic = response
-                        .responses
-                        .first()
-                        .filter(|topic| self.kafka.topic(&topic.name, topic.topic_id).is_none_or(|name| name == asked));
-                    let told = topic.and_then(|topic| topic.partition_responses.first());
-                    told.map(|told| (told.error_code, told.base_offset))
+                    let topic = response.responses.first().filter(|topic| {
+                        self.kafka.topic(&topic.name, topic.topic_id).is_none_or(|name| name == expected)
+                    });
+                    let data = topic.and_then(|topic| topic.partition_responses.first());
+                    data.map(|data| (data.error_code, data.base_offset))
                         .ok_or_else(|| "an answer to Produce names no partition".to_owned())
                 });
                 if let Err(error) = &response {
@@ -329,14 +329,14 @@ impl Writer {
     }
 
     /// Drops all pending batches and bumps the epoch. A broker may still store them, but not after newer batches.
-    fn give_up(&mut self, now: Instant, history: &mut History) {
+    fn expire_requests(&mut self, now: Instant, history: &mut History) {
         self.kafka.crash();
         while self.kafka.next(now, history).is_some() {}
         for queue in self.queues.values_mut() {
             let stale = queue.batches.pop_front().filter(|_| !self.may_be_unknown).map(|batch| batch.bytes);
             *queue = Queue { stale, healed: queue.healed, ..Queue::new(0) };
         }
-        self.identity_asked = false;
+        self.producer_id_in_flight = false;
         if let Some(identity) = &mut self.identity {
             identity.epoch += 1;
         }
@@ -352,7 +352,7 @@ impl Writer {
         self.process += 1;
         self.next_number = 0;
         self.identity = None;
-        self.identity_asked = false;
+        self.producer_id_in_flight = false;
     }
 
     fn waiting(&self) -> Option<Partition> {
@@ -364,7 +364,7 @@ impl Writer {
 impl Client for Writer {
     fn handle(&mut self, now: Instant, input: ClientInput, history: &mut History) {
         if matches!(input, ClientInput::Heal) {
-            if self.makes_up {
+            if self.writes_missing_records {
                 let (acknowledged, partitions) = (history.written(), self.kafka.partitions.count());
                 self.rounds = floor::rounds(acknowledged, partitions, self.records).saturating_sub(1);
             }
@@ -376,21 +376,21 @@ impl Client for Writer {
     }
 
     fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
-        while let Some(told) = self.kafka.next(now, history) {
-            self.told(now, told, history);
+        while let Some(result) = self.kafka.next(now, history) {
+            self.on_result(now, result, history);
         }
         if self.rounds > 0 && self.waiting().is_none() {
             self.rounds -= 1;
             self.queues.values_mut().for_each(|queue| queue.healed = false);
             self.next_record_at = now;
         }
-        if self.identity.is_none() && !self.identity_asked && now >= self.identity_at {
-            self.identity_asked = true;
-            self.identity_at = now + Span::milliseconds(200);
+        if self.identity.is_none() && !self.producer_id_in_flight && now >= self.producer_id_at {
+            self.producer_id_in_flight = true;
+            self.producer_id_at = now + Span::milliseconds(200);
             let node = self.kafka.any_node();
             let request =
                 InitProducerIdRequest { transactional_id: None, transaction_timeout_ms: 0, ..Default::default() };
-            self.kafka.request(now, node, &request, self.identity_version, RequestKind::Identity);
+            self.kafka.request(now, node, &request, self.producer_id_version, RequestKind::InitProducerId);
         }
         if self.identity.is_some() && now >= self.next_record_at {
             if self.healing {
@@ -420,7 +420,7 @@ impl Client for Writer {
     }
 
     fn next_deadline(&self) -> Option<Instant> {
-        let identity = (self.identity.is_none() && !self.identity_asked).then_some(self.identity_at);
+        let identity = (self.identity.is_none() && !self.producer_id_in_flight).then_some(self.producer_id_at);
         let record =
             (self.identity.is_some() && !(self.healing && self.waiting().is_none())).then_some(self.next_record_at);
         let repeat = self

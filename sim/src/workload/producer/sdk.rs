@@ -20,9 +20,9 @@ use crate::{
     rng::{Chance, Rng},
     time::{Instant, Span},
     workload::{
-        makes_up,
         partitions::Partitions,
         sdk::{ClusterConfigs, Sockets, duration, instant, now},
+        writes_missing_records,
     },
 };
 
@@ -46,7 +46,7 @@ pub(crate) struct Writer {
     next_number: u32,
     pause: Span,
     records: u64,
-    makes_up: bool,
+    writes_missing_records: bool,
     /// The remaining rounds of writes to every partition after the chaos.
     rounds: u64,
     value: Vec<u8>,
@@ -104,7 +104,7 @@ impl Writer {
             next_number: 0,
             pause: producer.pause,
             records: producer.records,
-            makes_up: makes_up(plan, number),
+            writes_missing_records: writes_missing_records(plan, number),
             rounds: 0,
             value: vec![0; producer.value_bytes.max(Value::BYTES)],
             crash: behaviour.restarts.unwrap_or(*rng.pick(&[Chance::NEVER, Chance::NEVER, Chance(2_000)])),
@@ -226,7 +226,7 @@ impl Writer {
 impl Client for Writer {
     fn handle(&mut self, at: Instant, input: ClientInput, history: &mut History) {
         if matches!(input, ClientInput::Heal) {
-            if self.makes_up {
+            if self.writes_missing_records {
                 let rounds = floor::rounds(history.written(), self.partitions.count(), self.records);
                 self.rounds = rounds.saturating_sub(1);
             } else {

@@ -12,18 +12,18 @@ use crate::time::Instant;
 pub(super) type Position = (i32, i64);
 
 #[derive(Debug, Default)]
-struct Fate {
+struct RecordState {
     /// The number in its value.
     value: Option<u64>,
     /// Its Produce request was acknowledged, and no later record has its key.
     is_kept: bool,
     /// An accept was sent, and was not refused.
-    open_accepts: u32,
+    unrefused_accepts: u32,
     was_rejected: bool,
     /// When the first accept was confirmed.
     accepted: Option<Instant>,
     deliveries: Vec<Delivery>,
-    has_letter: bool,
+    has_dead_letter: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -31,14 +31,14 @@ pub(super) struct Delivery {
     pub(super) count: i16,
     /// The node served it in this epoch or a later one.
     pub(super) epoch_min: i32,
-    pub(super) asked: Instant,
+    pub(super) sent_at: Instant,
     pub(super) received: Instant,
 }
 
 #[derive(Debug)]
 pub(super) struct Ledger {
     deliveries_max: u64,
-    fates: BTreeMap<Position, Fate>,
+    records: BTreeMap<Position, RecordState>,
     /// For each partition: when a ListOffsets request was sent, and the epoch in its response. Ascending.
     epochs: BTreeMap<i32, Vec<(Instant, i32)>>,
     /// For each partition: the records before this offset may be deleted.
@@ -46,17 +46,17 @@ pub(super) struct Ledger {
     /// The values of transactions that are never committed.
     aborted: BTreeSet<u64>,
     /// The records whose deliveries are not judged yet, because a bound of their epochs is missing.
-    unjudged: BTreeSet<Position>,
+    unchecked: BTreeSet<Position>,
 }
 
 impl Ledger {
     pub(super) fn new(deliveries_max: u64) -> Self {
-        let (fates, epochs, deleted, aborted, unjudged) = Default::default();
-        Self { deliveries_max, fates, epochs, deleted, aborted, unjudged }
+        let (records, epochs, deleted, aborted, unchecked) = Default::default();
+        Self { deliveries_max, records, epochs, deleted, aborted, unchecked }
     }
 
     pub(super) fn written(&mut self, at: Position, value: u64, is_kept: bool) -> Result<(), String> {
-        self.fates.entry(at).or_default().is_kept = is_kept;
+        self.records.entry(at).or_default().is_kept = is_kept;
         self.has_value(at, value)
     }
 
@@ -76,41 +76,42 @@ impl Ledger {
         if self.aborted.contains(&value) {
             return Err(format!("record {at:?} was delivered, although its transaction is not committed"));
         }
-        self.fates.entry(at).or_default().deliveries.push(delivery);
-        self.unjudged.insert(at);
+        self.records.entry(at).or_default().deliveries.push(delivery);
+        self.unchecked.insert(at);
         self.has_value(at, value)
     }
 
     pub(super) fn accepting(&mut self, at: Position) {
-        self.fates.entry(at).or_default().open_accepts += 1;
+        self.records.entry(at).or_default().unrefused_accepts += 1;
     }
 
     pub(super) fn rejecting(&mut self, at: Position) {
-        self.fates.entry(at).or_default().was_rejected = true;
+        self.records.entry(at).or_default().was_rejected = true;
     }
 
     /// The broker said that the record was not locked by this member.
     pub(super) fn accept_refused(&mut self, at: Position) {
-        self.fates.entry(at).or_default().open_accepts -= 1;
+        self.records.entry(at).or_default().unrefused_accepts -= 1;
     }
 
     pub(super) fn accepted(&mut self, at: Position, now: Instant) {
-        self.fates.entry(at).or_default().accepted.get_or_insert(now);
+        self.records.entry(at).or_default().accepted.get_or_insert(now);
     }
 
     /// Takes the leader epoch of a ListOffsets response, and judges the partition's deliveries before its request.
-    pub(super) fn epoch_seen(&mut self, partition: i32, asked: Instant, epoch: i32) -> Result<(), String> {
+    pub(super) fn epoch_seen(&mut self, partition: i32, sent_at: Instant, epoch: i32) -> Result<(), String> {
         let epochs = self.epochs.entry(partition).or_default();
-        epochs.push((asked, epoch));
-        let epoch_max = |time: Instant| epochs.get(epochs.partition_point(|(asked, _)| *asked <= time)).map(|it| it.1);
-        for at in self.unjudged.range((partition, 0)..(partition + 1, 0)).copied().collect::<Vec<_>>() {
-            let Fate { accepted, deliveries, .. } = &self.fates[&at];
-            if deliveries.iter().all(|delivery| delivery.received < asked) {
-                self.unjudged.remove(&at);
+        epochs.push((sent_at, epoch));
+        let epoch_max =
+            |time: Instant| epochs.get(epochs.partition_point(|(sent_at, _)| *sent_at <= time)).map(|it| it.1);
+        for at in self.unchecked.range((partition, 0)..(partition + 1, 0)).copied().collect::<Vec<_>>() {
+            let RecordState { accepted, deliveries, .. } = &self.records[&at];
+            if deliveries.iter().all(|delivery| delivery.received < sent_at) {
+                self.unchecked.remove(&at);
             }
             let mut seen = BTreeSet::new();
             for delivery in deliveries {
-                if let Some(accepted) = accepted.filter(|accepted| *accepted < delivery.asked)
+                if let Some(accepted) = accepted.filter(|accepted| *accepted < delivery.sent_at)
                     && epoch_max(accepted).is_some_and(|epoch| epoch <= delivery.epoch_min)
                 {
                     return Err(format!("record {at:?} was accepted at {accepted}, and delivered again: {delivery:?}"));
@@ -127,7 +128,7 @@ impl Ledger {
     }
 
     /// Checks a dead letter. `value` is `None` if it has no copy of its record.
-    pub(super) fn letter(
+    pub(super) fn dead_letter(
         &mut self,
         at: Position,
         value: Option<u64>,
@@ -135,25 +136,25 @@ impl Ledger {
         is_rejected: bool,
     ) -> Result<(), String> {
         let is_deleted = self.is_deleted(at);
-        let fate = self.fates.entry(at).or_default();
-        fate.has_letter = true;
-        if if is_rejected { !fate.was_rejected } else { count != self.deliveries_max } {
+        let state = self.records.entry(at).or_default();
+        state.has_dead_letter = true;
+        if if is_rejected { !state.was_rejected } else { count != self.deliveries_max } {
             return Err(format!(
-                "record {at:?} has a dead letter after {count} deliveries, without a reason: {fate:?}"
+                "record {at:?} has a dead letter after {count} deliveries, without a reason: {state:?}"
             ));
         }
         match value {
             Some(value) => self.has_value(at, value),
-            None if fate.is_kept && !is_deleted => Err(format!("the dead letter of {at:?} lacks its record")),
+            None if state.is_kept && !is_deleted => Err(format!("the dead letter of {at:?} lacks its record")),
             None => Ok(()),
         }
     }
 
     /// Checks that no record was passed over. Call it when the lag is 0 and all dead letters are read.
     pub(super) fn finish(&self) -> Result<(), String> {
-        let mut fates = self.fates.iter().filter(|(at, fate)| fate.is_kept && !self.is_deleted(**at));
-        match fates.find(|(_, fate)| fate.open_accepts == 0 && !fate.has_letter) {
-            Some((at, fate)) => Err(format!("record {at:?} is done, with no accept and no dead letter: {fate:?}")),
+        let mut records = self.records.iter().filter(|(at, state)| state.is_kept && !self.is_deleted(**at));
+        match records.find(|(_, state)| state.unrefused_accepts == 0 && !state.has_dead_letter) {
+            Some((at, state)) => Err(format!("record {at:?} is done, with no accept and no dead letter: {state:?}")),
             None => Ok(()),
         }
     }
@@ -163,7 +164,7 @@ impl Ledger {
     }
 
     fn has_value(&mut self, at: Position, value: u64) -> Result<(), String> {
-        let known = *self.fates.entry(at).or_default().value.get_or_insert(value);
+        let known = *self.records.entry(at).or_default().value.get_or_insert(value);
         if known == value { Ok(()) } else { Err(format!("record {at:?} has the value {known}, and also {value}")) }
     }
 }

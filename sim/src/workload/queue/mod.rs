@@ -133,7 +133,7 @@ impl Shared {
     }
 
     /// A topic that the group subscribes to, and that is deleted and created again.
-    fn passing_topic(&self) -> Str {
+    fn transient_topic(&self) -> Str {
         format!("{}-passing", self.name).into()
     }
 

@@ -23,7 +23,7 @@ use super::{Shared, ledger::Position};
 use crate::{
     rng::Rng,
     workload::plain::{
-        kafka::PRODUCE_BY_NAME,
+        kafka::PRODUCE_BY_NAME_MAX,
         operations::{broker_node, decode_batches, first},
         program::{AsyncKafka, CallError, check},
         requests::{self, GROUP_KEY, GROUP_RESOURCE, TOPIC_RESOURCE, TRANSACTION_KEY, config},
@@ -178,7 +178,7 @@ impl Owner {
         let leader = self.shared.leader(partition).ok_or(NO_LEADER)?;
         let (batch, records) = self.draw_batch(None);
         let request = requests::produce(self.shared.name.clone(), partition, Some(batch));
-        let offset = self.kafka.produce(leader, &request, PRODUCE_BY_NAME).await?;
+        let offset = self.kafka.produce(leader, &request, PRODUCE_BY_NAME_MAX).await?;
         self.on_written((partition, offset), records)
     }
 
@@ -192,7 +192,7 @@ impl Owner {
         }
         let request = requests::produce(name.clone(), partition, Some(batch));
         let request = ProduceRequest { transactional_id: Some(name.clone()), ..request };
-        let offset = self.kafka.produce(leader, &request, PRODUCE_BY_NAME).await?;
+        let offset = self.kafka.produce(leader, &request, PRODUCE_BY_NAME_MAX).await?;
         let Producer { id: producer_id, epoch: producer_epoch, .. } = producer;
         let request = EndTxnRequest { transactional_id: name, producer_id, producer_epoch, committed };
         let response = self.kafka.call_version(coordinator, &request, 5).await?;
@@ -281,7 +281,7 @@ impl Owner {
     }
 
     async fn create_or_delete_topic(&mut self) -> Result<(), CallError> {
-        let (node, name) = (self.kafka.any_node(), self.shared.passing_topic());
+        let (node, name) = (self.kafka.any_node(), self.shared.transient_topic());
         if self.rng.coin() {
             return self.kafka.call(node, &requests::create_topic(name, 1, self.replicas, Vec::new())).await.map(drop);
         }
@@ -318,7 +318,7 @@ impl Owner {
         let request = requests::fetch(self.dead_letter_topic(), Uuid::ZERO, offset);
         let data = self.kafka.fetch(self.dead_letter_leader.ok_or(NO_LEADER)?, &request, 12).await?;
         let records = records_of(data.records.as_ref())?;
-        records.iter().try_for_each(|record| read_letter(&self.shared, record))?;
+        records.iter().try_for_each(|record| check_dead_letter(&self.shared, record))?;
         Ok(records.last().map_or(offset, |last| last.offset + 1))
     }
 
@@ -327,7 +327,7 @@ impl Owner {
     }
 }
 
-fn read_letter(shared: &Shared, record: &Record) -> Result<(), String> {
+fn check_dead_letter(shared: &Shared, record: &Record) -> Result<(), String> {
     let text = |name: &str| {
         let header = record.headers.iter().find(|header| header.key == format!("__dlq.errors.{name}"))?;
         String::from_utf8(header.value?.to_vec()).ok()
@@ -337,7 +337,7 @@ fn read_letter(shared: &Shared, record: &Record) -> Result<(), String> {
         Some((at, text("delivery.count")?.parse().ok()?, text("message")?.contains("rejected")))
     };
     let (at, count, is_rejected) = read().ok_or_else(|| format!("a dead letter lacks a header: {record:?}"))?;
-    shared.ledger.borrow_mut().letter(at, number_of(record), count, is_rejected)
+    shared.ledger.borrow_mut().dead_letter(at, number_of(record), count, is_rejected)
 }
 
 pub(super) fn number_of(record: &Record) -> Option<u64> {

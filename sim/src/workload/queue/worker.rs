@@ -104,7 +104,7 @@ impl Worker {
             self.joins += 1;
             (self.assigned, self.sessions, self.held) = Default::default();
         }
-        let topics = vec![self.shared.name.clone(), self.shared.passing_topic()];
+        let topics = vec![self.shared.name.clone(), self.shared.transient_topic()];
         let request = ShareGroupHeartbeatRequest {
             group_id: self.shared.name.clone(),
             member_id: self.id(),
@@ -277,7 +277,7 @@ impl Worker {
     fn receive(
         &mut self,
         node: usize,
-        asked: Instant,
+        sent_at: Instant,
         epoch_min: i32,
         data: &ShareFetchPartitionData,
     ) -> Result<usize, String> {
@@ -289,10 +289,10 @@ impl Worker {
         for range in &data.acquired_records {
             for offset in range.first_offset..=range.last_offset {
                 let found = records.binary_search_by_key(&offset, |record| record.offset).ok();
-                let value = found.and_then(|place| number_of(&records[place]));
+                let value = found.and_then(|position| number_of(&records[position]));
                 let value =
                     value.ok_or_else(|| format!("offset {offset} is acquired, and the response has no such record"))?;
-                let delivery = Delivery { count: range.delivery_count, epoch_min, asked, received: self.kafka.now() };
+                let delivery = Delivery { count: range.delivery_count, epoch_min, sent_at, received: self.kafka.now() };
                 self.shared.ledger.borrow_mut().delivered((partition, offset), value, delivery)?;
                 self.held.entry(node).or_default().insert((partition, offset));
                 count += 1;

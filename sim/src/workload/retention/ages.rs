@@ -7,7 +7,7 @@ use std::time::Duration;
 use kauri_protocol::{Str, messages::create_topics::CreatableTopicConfig};
 
 use super::Dated;
-use crate::{plan::Plan, time::Instant, workload::admin::keep_forever, world::clock::true_wall};
+use crate::{plan::Plan, time::Instant, workload::admin::unlimited_retention, world::clock::true_wall};
 
 const YEAR: i64 = 365 * 86_400_000;
 const HALF_A_YEAR: Duration = Duration::from_millis(YEAR as u64 / 2);
@@ -17,11 +17,11 @@ const HALF_A_YEAR: Duration = Duration::from_millis(YEAR as u64 / 2);
 pub(super) struct Ages {
     dated: Dated,
     /// Whether a majority of the clocks is correct throughout the run.
-    is_known: bool,
+    is_time_correct: bool,
     /// Whether a majority of the clocks may be half a year ahead at the same time.
-    may_be_late: bool,
+    may_be_ahead: bool,
     /// Whether a majority of the clocks is correct after the chaos, and no node may be lost.
-    is_agreed: bool,
+    ends_correct: bool,
 }
 
 impl Ages {
@@ -29,9 +29,9 @@ impl Ages {
         let time = plan.agreed_time();
         Self {
             dated,
-            is_known: time.is_right(),
-            may_be_late: time.may_be_ahead(HALF_A_YEAR),
-            is_agreed: !plan.budget.over && time.ends_right(),
+            is_time_correct: time.is_right(),
+            may_be_ahead: time.may_be_ahead(HALF_A_YEAR),
+            ends_correct: !plan.budget.over && time.ends_right(),
         }
     }
 
@@ -42,8 +42,8 @@ impl Ages {
             value: Some(Str::from(value.to_string())),
         };
         match self.dated {
-            Dated::Never => vec![keep_forever()],
-            Dated::Now | Dated::Formerly if self.is_known => vec![config("retention.ms", YEAR)],
+            Dated::Never => vec![unlimited_retention()],
+            Dated::Now | Dated::Formerly if self.is_time_correct => vec![config("retention.ms", YEAR)],
             Dated::Now | Dated::Formerly => {
                 vec![config("retention.ms", YEAR), config("message.timestamp.after.max.ms", i64::MAX)]
             }
@@ -64,14 +64,14 @@ impl Ages {
     pub(super) fn may_expire_records(&self) -> bool {
         match self.dated {
             Dated::Never => false,
-            Dated::Now => self.may_be_late,
+            Dated::Now => self.may_be_ahead,
             Dated::Formerly => true,
         }
     }
 
     /// Whether all records must expire after the chaos.
     pub(super) fn must_expire_records(&self) -> bool {
-        self.dated == Dated::Formerly && self.is_agreed
+        self.dated == Dated::Formerly && self.ends_correct
     }
 }
 

@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// The `retention.bytes` of topics with size-based retention.
-const KEPT_BYTES: u64 = 300_000;
+const RETENTION_BYTES: u64 = 300_000;
 
 plan_line! {
     pub struct RetentionPlan {
@@ -44,7 +44,7 @@ plan_line! {
         pub pause: Span [PAUSES],
         pub value_bytes: u64 [8..=BATCH_BYTES_MAX / 10],
         /// Whether the topic has size-based retention.
-        pub keeps_little: bool,
+        pub size_retention: bool,
         pub dated: Dated = Default(Dated::Never),
     }
 }
@@ -71,7 +71,7 @@ impl ClientPlan for RetentionPlan {
         let lines = (0..rng.below(2)).map(|_| Self {
             pause: Span::milliseconds(*rng.pick(&[50, 200])),
             value_bytes: *rng.pick(&[1_000, 10_000]),
-            keeps_little: rng.coin(),
+            size_retention: rng.coin(),
             dated: Dated::Never,
         });
         lines.collect()
@@ -130,7 +130,7 @@ impl RetentionClient {
     async fn run(mut self, replicas: i16) -> Result<(), String> {
         let mut configs = self.ages.configs();
         configs.push(self.draw_segment_ms());
-        configs.extend(self.plan.keeps_little.then(|| requests::config("retention.bytes", KEPT_BYTES)));
+        configs.extend(self.plan.size_retention.then(|| requests::config("retention.bytes", RETENTION_BYTES)));
         self.kafka.create_topic(&requests::create_topic(self.kafka.name(), 1, replicas, configs)).await?;
         while !self.kafka.is_healed() {
             match self.rng.below(20) {
@@ -210,7 +210,7 @@ impl RetentionClient {
         loop {
             let result = self.topic.fetch(next, None).await;
             let may_be_deleted =
-                self.plan.keeps_little || self.ages.may_expire_records() || next < self.requested_start;
+                self.plan.size_retention || self.ages.may_expire_records() || next < self.requested_start;
             if may_be_deleted && matches!(result, Err(CallError::Code(ErrorCode::OffsetOutOfRange))) {
                 while !self.query_start().await? {}
                 return Ok(false);
@@ -251,7 +251,7 @@ impl RetentionClient {
         }
         // Unacknowledged records may count towards `retention.bytes` too.
         let remaining = self.acknowledged.range(start..).count() as u64 + self.unknown_records;
-        let is_over_size = self.plan.keeps_little && remaining * (self.plan.value_bytes + 100) >= KEPT_BYTES;
+        let is_over_size = self.plan.size_retention && remaining * (self.plan.value_bytes + 100) >= RETENTION_BYTES;
         let requested = self.requested_start;
         if start > requested && !is_over_size && !self.ages.may_expire_records() {
             return Err(format!("the log starts at {start}, and only records before {requested} were to be deleted"));

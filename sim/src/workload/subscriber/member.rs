@@ -27,7 +27,7 @@ use kauri_protocol::{
 
 use super::{
     SubscriberPlan, classic,
-    requests::{self, Named, by_topic},
+    requests::{self, NamedPartitions, by_topic},
 };
 use crate::{
     client::Client,
@@ -77,11 +77,11 @@ struct Membership {
     names: Vec<Str>,
     regex: Str,
     epoch: i32,
-    assigned: Named,
-    owned: Named,
+    assigned: NamedPartitions,
+    owned: NamedPartitions,
     positions: BTreeMap<Partition, Position>,
     /// The epoch in which each partition was given up.
-    given_up: BTreeMap<Partition, i32>,
+    revoked_in: BTreeMap<Partition, i32>,
     /// The next heartbeat needs the owned partitions, or all fields.
     must_report: bool,
     must_send_all: bool,
@@ -101,7 +101,7 @@ pub(super) struct Subscriber {
     /// The ids of topics. The extra topic gets a new one each time, and is known by that alone.
     ids: BTreeMap<Str, Uuid>,
     /// The partitions of the plan that exist.
-    existing: Named,
+    existing: NamedPartitions,
     coordinator: Option<usize>,
     starts: u32,
     member: Membership,
@@ -132,7 +132,7 @@ impl Subscriber {
             group: Str::from(format!("subscribers{suffix}")),
             extra_topic: Str::from(format!("subscriber-extra{suffix}")),
             ids: BTreeMap::new(),
-            existing: Named::new(),
+            existing: NamedPartitions::new(),
             coordinator: None,
             starts: 0,
             member: Membership::default(),
@@ -195,7 +195,7 @@ impl Subscriber {
         }
         self.misbehave()?;
         self.kafka.pause().await;
-        let has_revoked = self.member.given_up.values().any(|epoch| *epoch < self.member.epoch);
+        let has_revoked = self.member.revoked_in.values().any(|epoch| *epoch < self.member.epoch);
         match (self.kafka.is_healed(), self.rng.below(60)) {
             _ if self.member.epoch == JOIN_EPOCH => return Ok(()),
             (false, 0..2) => self.leave().await?,
@@ -335,10 +335,10 @@ impl Subscriber {
             return check(self.call(&request, 4).await?.error_code);
         }
         if self.member.owned.len() > self.member.assigned.len() && self.rng.below(3) == 0 {
-            let revoked: Named = self.member.owned.difference(&self.member.assigned).cloned().collect();
+            let revoked: NamedPartitions = self.member.owned.difference(&self.member.assigned).cloned().collect();
             for partition in self.of_plan(&revoked).collect::<Vec<_>>() {
                 self.member.positions.remove(&partition);
-                self.member.given_up.insert(partition, self.member.epoch);
+                self.member.revoked_in.insert(partition, self.member.epoch);
             }
             (self.member.owned, self.member.must_report) = (self.member.assigned.clone(), true);
         }
@@ -364,7 +364,7 @@ impl Subscriber {
         check(response.error_code)?;
         self.member.epoch = response.member_epoch;
         if let Some(assignment) = response.assignment {
-            let mut assigned = Named::new();
+            let mut assigned = NamedPartitions::new();
             for TopicPartitions { topic_id, partitions } in assignment.topic_partitions {
                 let known = self.ids.iter().find(|(_, id)| **id == topic_id).map(|(name, _)| name.clone());
                 let name = known.unwrap_or_else(|| topic_id.to_string().into());
@@ -377,7 +377,7 @@ impl Subscriber {
     }
 
     /// Starts to use the partitions of an assignment. Those that it lacks are revoked later.
-    fn apply_assignment(&mut self, sent_at: Instant, assigned: Named) {
+    fn apply_assignment(&mut self, sent_at: Instant, assigned: NamedPartitions) {
         let (now, mut history) = (self.kafka.now(), self.kafka.history());
         // A group without offsets may be deleted, and then counts its epochs again.
         if history.has_offsets_since(&self.group).is_some_and(|since| since < sent_at) {
@@ -401,11 +401,11 @@ impl Subscriber {
         let group = first(self.call(&OffsetFetchRequest { groups, ..Default::default() }, 9).await?.groups)?;
         let (now, mut history) = (self.kafka.now(), self.kafka.history());
         for topic in &group.topics {
-            for told in topic.partitions.iter().filter(|told| told.error_code == ErrorCode::None) {
+            for data in topic.partitions.iter().filter(|data| data.error_code == ErrorCode::None) {
                 let partition =
-                    self.partitions.find(&topic.name, told.partition_index).ok_or("it names another topic")?;
-                history.fetched(partition, told.committed_offset, sent_at, now);
-                let position = Position { offset: told.committed_offset, first_unseen: history.commits().len() };
+                    self.partitions.find(&topic.name, data.partition_index).ok_or("it names another topic")?;
+                history.fetched(partition, data.committed_offset, sent_at, now);
+                let position = Position { offset: data.committed_offset, first_unseen: history.commits().len() };
                 self.member.positions.insert(partition, position);
             }
         }
@@ -447,7 +447,7 @@ impl Subscriber {
 
     /// Commits a partition with an epoch from before it was revoked, like a delayed request.
     async fn commit_late(&mut self) -> Result<(), CallError> {
-        let revoked: Vec<_> = self.member.given_up.iter().filter(|(_, epoch)| **epoch < self.member.epoch).collect();
+        let revoked: Vec<_> = self.member.revoked_in.iter().filter(|(_, epoch)| **epoch < self.member.epoch).collect();
         let (&partition, &epoch) = *self.rng.pick(&revoked);
         match first(errors(&self.send_commit(epoch, &[(partition, 0)]).await?))? {
             (.., ErrorCode::None) => {
@@ -527,7 +527,7 @@ impl Subscriber {
         self.member.protocol != Protocol::Consumer
     }
 
-    fn of_plan<'a>(&'a self, named: &'a Named) -> impl Iterator<Item = Partition> {
+    fn of_plan<'a>(&'a self, named: &'a NamedPartitions) -> impl Iterator<Item = Partition> {
         named.iter().filter_map(|(topic, index)| self.partitions.find(topic, *index))
     }
 

@@ -8,7 +8,7 @@ use kauri_protocol::{
 };
 
 /// Partitions by the names of their topics.
-pub(super) type Named = BTreeSet<(Str, i32)>;
+pub(super) type NamedPartitions = BTreeSet<(Str, i32)>;
 
 pub(super) fn by_topic<T>(items: impl Iterator<Item = (Str, T)>) -> BTreeMap<Str, Vec<T>> {
     let mut topics: BTreeMap<Str, Vec<T>> = BTreeMap::new();

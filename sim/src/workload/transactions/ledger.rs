@@ -63,7 +63,7 @@ impl Ledger {
     }
 
     /// Records a transaction's result, and fails on a contradiction. `by` describes the evidence.
-    pub(super) fn settle(
+    pub(super) fn record_outcome(
         &mut self,
         transaction: usize,
         is_committed: bool,
@@ -79,31 +79,35 @@ impl Ledger {
     }
 
     /// Checks a fetch from offset `from`. Returns the next fetch offset.
-    pub(super) fn read(&mut self, from: i64, told: &FetchPartitionData, is_compacted: bool) -> Result<i64, String> {
-        let partition = told.partition_index;
-        let Fetched { records, markers, next } = committed_records(from, told)?;
-        if told.last_stable_offset > told.high_watermark || next > from.max(told.last_stable_offset) {
-            let (stable, end) = (told.last_stable_offset, told.high_watermark);
+    pub(super) fn read(&mut self, from: i64, data: &FetchPartitionData, is_compacted: bool) -> Result<i64, String> {
+        let partition = data.partition_index;
+        let Fetched { records, markers, next } = committed_records(from, data)?;
+        if data.last_stable_offset > data.high_watermark || next > from.max(data.last_stable_offset) {
+            let (stable, end) = (data.last_stable_offset, data.high_watermark);
             return Err(format!("a fetch ends at {next}, with last stable offset {stable} and high watermark {end}"));
         }
         for (offset, producer_id) in markers {
-            self.judge_marker(partition, offset, producer_id)?;
+            self.check_marker(partition, offset, producer_id)?;
         }
         for (offset, record) in &records {
             // Clients commit only after all records are acknowledged, so every visible record must be in the ledger.
-            let is_it = |it: &&Written| {
+            let is_match = |it: &&Written| {
                 record.value.as_deref() == Some(&value(it.transaction)) && record.key.as_deref() == Some(&[it.key])
             };
-            let written = self.records.get(&(partition, *offset)).filter(is_it);
+            let written = self.records.get(&(partition, *offset)).filter(is_match);
             let written = written
                 .ok_or_else(|| format!("partition {partition} shows {record:?}, which was not acknowledged there"))?;
-            self.settle(written.transaction, true, || format!("partition {partition} shows its record at {offset}"))?;
+            self.record_outcome(written.transaction, true, || {
+                format!("partition {partition} shows its record at {offset}")
+            })?;
         }
         let missing = self.of(partition, from..next).filter(|(offset, _)| !records.contains_key(offset));
         let missing =
             missing.filter(|(offset, it)| !(is_compacted && self.may_be_replaced(partition, *offset, it.key)));
         for (offset, written) in missing.collect::<Vec<_>>() {
-            self.settle(written.transaction, false, || format!("partition {partition} hides its record at {offset}"))?;
+            self.record_outcome(written.transaction, false, || {
+                format!("partition {partition} hides its record at {offset}")
+            })?;
         }
         Ok(next)
     }
@@ -113,7 +117,9 @@ impl Ledger {
         let sent: Vec<(usize, i64)> =
             self.offsets.range((group, 0)..(group + 1, 0)).map(|(key, it)| (key.1, *it)).collect();
         for (transaction, sent) in sent.into_iter().rev() {
-            self.settle(transaction, sent == offset, || format!("it sent offset {sent}, and the group has {offset}"))?;
+            self.record_outcome(transaction, sent == offset, || {
+                format!("it sent offset {sent}, and the group has {offset}")
+            })?;
             if sent == offset {
                 return Ok(());
             }
@@ -126,9 +132,12 @@ impl Ledger {
     }
 
     /// Checks that no transaction has records on both sides of its producer's marker.
-    fn judge_marker(&self, partition: i32, marker: i64, producer_id: i64) -> Result<(), String> {
-        let is_its = |(_, written): &(i64, Written)| written.producer_id == producer_id;
-        match (self.of(partition, 0..marker).rfind(is_its), self.of(partition, marker..i64::MAX).find(is_its)) {
+    fn check_marker(&self, partition: i32, marker: i64, producer_id: i64) -> Result<(), String> {
+        let is_same_producer = |(_, written): &(i64, Written)| written.producer_id == producer_id;
+        match (
+            self.of(partition, 0..marker).rfind(is_same_producer),
+            self.of(partition, marker..i64::MAX).find(is_same_producer),
+        ) {
             (Some((_, before)), Some((offset, behind))) if before.transaction == behind.transaction => Err(format!(
                 "transaction {} has a record at {offset} of partition {partition}, behind its marker at {marker}",
                 behind.transaction
@@ -160,10 +169,10 @@ struct Fetched {
     next: i64,
 }
 
-fn committed_records(from: i64, told: &FetchPartitionData) -> Result<Fetched, String> {
-    let mut listed = told.aborted_transactions.clone().ok_or("the list of aborted transactions is null")?;
+fn committed_records(from: i64, data: &FetchPartitionData) -> Result<Fetched, String> {
+    let mut listed = data.aborted_transactions.clone().ok_or("the list of aborted transactions is null")?;
     let (mut aborted, mut records, mut markers, mut next) = (Vec::new(), BTreeMap::new(), Vec::new(), from);
-    for (header, all) in decode_batches(told.records.as_ref())? {
+    for (header, all) in decode_batches(data.records.as_ref())? {
         next = next.max(header.next_offset());
         aborted.extend(listed.extract_if(.., |it| it.first_offset <= header.last_offset()).map(|it| it.producer_id));
         if header.attributes.is_control() {

@@ -124,7 +124,7 @@ impl Instance {
     }
 
     /// Handles a failed or unknown outcome of the first operation in `todo`.
-    fn miss(&mut self) {
+    fn on_failure(&mut self) {
         if self.races_marker() {
             self.todo.pop_front();
         } else {
@@ -133,7 +133,7 @@ impl Instance {
     }
 
     /// Checks that a transaction that got a fencing error was not aborted before its timeout.
-    fn judge_abort(&self, now: Instant, timeout: Span) -> Result<(), String> {
+    fn check_abort(&self, now: Instant, timeout: Span) -> Result<(), String> {
         // No plan has a clock that is more than a tenth too fast.
         let earliest = Span(timeout.0 / 10 * 9);
         match self.began.map(|began| now.since(began)) {
@@ -146,7 +146,7 @@ impl Instance {
     }
 
     /// Checks that the committed offset stayed unchanged while this transaction's offset was pending.
-    fn judge_watched(&self) -> Result<(), String> {
+    fn check_watched_offset(&self) -> Result<(), String> {
         match self.watched[..] {
             [before, after] if before != after => Err(format!(
                 "the committed offset went from {before} to {after} while transaction {} had another one pending",
@@ -303,7 +303,7 @@ impl TransactionsClient {
             return self.on_response(producer, operation, request, outcome);
         }
         self.instances[producer].has_lost_init |= matches!(operation, Operation::Init { .. });
-        self.instances[producer].miss();
+        self.instances[producer].on_failure();
         Ok(())
     }
 
@@ -313,7 +313,7 @@ impl TransactionsClient {
         let (request, correlation) =
             self.sent.remove(self.rng.index(self.sent.len())).expect("the index is below the length");
         let node = self.nodes.get(&request.0).copied().unwrap_or_else(|| self.kafka.any_node());
-        self.kafka.connections().use_lone_connection(correlation);
+        self.kafka.connections().use_dedicated_connection(correlation);
         self.tolerate(request.0, self.send(node, &request).await).map(drop)
     }
 
@@ -331,7 +331,7 @@ impl TransactionsClient {
         // Fetch from followers only during the chaos, because the final read needs the leader's high watermark.
         if !self.is_final && self.racks.of_node(node).is_some() && self.rng.coin() {
             version = version.max(RACK_VERSION);
-            node = self.racks.divert(&mut request, version, node);
+            node = self.racks.redirect_to_replica(&mut request, version, node);
         }
         let result = self.kafka.fetch(node, &request, version).await;
         let Some(data) = self.tolerate(Target::Leader(partition), result)? else { return Ok(false) };
@@ -563,7 +563,7 @@ impl TransactionsClient {
         match error {
             ErrorCode::None if self.idle.is_some() && matches!(operation, Operation::Produce { .. }) => {
                 (instance.next_pause, instance.missed_offset) = (self.idle.take(), Some(number));
-                instance.miss();
+                instance.on_failure();
                 return Ok(());
             }
             ErrorCode::None => {}
@@ -576,10 +576,10 @@ impl TransactionsClient {
             // The transaction has timed out, or a late InitProducerId has fenced the producer.
             ErrorCode::ProducerFenced | ErrorCode::InvalidProducerEpoch => {
                 if operation == (Operation::End { is_commit: true }) && !instance.is_repeated {
-                    self.ledger.settle(transaction, false, || "its commit was refused".to_owned())?;
+                    self.ledger.record_outcome(transaction, false, || "its commit was refused".to_owned())?;
                 }
                 let verdict =
-                    if operation.is_in_transaction() { instance.judge_abort(now, self.timeout) } else { Ok(()) };
+                    if operation.is_in_transaction() { instance.check_abort(now, self.timeout) } else { Ok(()) };
                 let resumes = !matches!(operation, Operation::Init { .. }) && self.rng.coin();
                 self.restart(producer, resumes);
                 return verdict;
@@ -593,7 +593,7 @@ impl TransactionsClient {
                 return Ok(());
             }
             error => {
-                instance.miss();
+                instance.on_failure();
                 let result = self.tolerate::<()>(request.0, Err(CallError::Code(error)));
                 return result
                     .map(drop)
@@ -624,10 +624,11 @@ impl TransactionsClient {
                 if instance.is_version_2 {
                     (instance.id, instance.epoch, instance.sequences) = (number, epoch, BTreeMap::new());
                 }
-                self.ledger.settle(transaction, is_commit, || format!("EndTxn({is_commit}) was acknowledged"))?;
+                self.ledger
+                    .record_outcome(transaction, is_commit, || format!("EndTxn({is_commit}) was acknowledged"))?;
                 // Skip aborts in transaction version 2: they succeed even if the transaction had already timed out.
                 if is_commit || !instance.is_version_2 {
-                    instance.judge_watched()?;
+                    instance.check_watched_offset()?;
                 }
             }
             Operation::WatchOffset => {

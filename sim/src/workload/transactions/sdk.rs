@@ -31,16 +31,16 @@ use crate::{
 };
 
 /// How long a transaction waits for more records.
-const GATHERING: Span = Span::milliseconds(150);
+const LINGER: Span = Span::milliseconds(150);
 /// The delay before a program reconnects.
 const RESTART: Span = Span::milliseconds(200);
 
 pub(crate) struct Services {
-    common: Rc<Common>,
+    common: Rc<Shared>,
     processes: Vec<Process>,
 }
 
-struct Common {
+struct Shared {
     /// The name of the client and of its input topic.
     name: String,
     output: String,
@@ -65,13 +65,13 @@ enum Role {
     Worker,
     Copier(u8),
     Reader,
-    Taker,
+    ShareConsumer,
     DeadLetterReader,
 }
 
 /// The program of one process.
 struct Program {
-    common: Rc<Common>,
+    common: Rc<Shared>,
     runtime: Runtime,
     role: Role,
 }
@@ -87,7 +87,7 @@ impl Services {
         }
         let mut groups = Rng::new(plan.seed, "groups of copiers", number, 0);
         let has_queue = groups.coin();
-        let common = Rc::new(Common {
+        let common = Rc::new(Shared {
             dead_letters: format!("dlq.{name}"),
             protocols: draw_protocols(&mut groups),
             has_queue,
@@ -109,7 +109,8 @@ impl Services {
             Process::new(process, random, move |runtime| Program { common: Rc::clone(&common), runtime, role }.main())
         };
         let roles = [Role::Writer, Role::Worker, Role::Copier(0), Role::Copier(1), Role::Reader];
-        let of_queue = [Role::Taker, Role::Taker, Role::DeadLetterReader].into_iter().filter(|_| has_queue);
+        let of_queue =
+            [Role::ShareConsumer, Role::ShareConsumer, Role::DeadLetterReader].into_iter().filter(|_| has_queue);
         Self { processes: (0..).zip(roles.into_iter().chain(of_queue)).map(process).collect(), common }
     }
 }
@@ -124,26 +125,26 @@ impl Program {
                 Role::Worker => self.work().await,
                 Role::Copier(number) => self.copy(number).await,
                 Role::Reader => self.read(&self.common.output, Ledger::read_copy).await,
-                Role::Taker => self.take_jobs().await,
+                Role::ShareConsumer => self.take_jobs().await,
                 Role::DeadLetterReader => self.read(&self.common.dead_letters, Ledger::read_dead_letter).await,
             };
             match result {
                 Ok(()) if matches!(self.role, Role::Writer) && self.ledger().is_written => return,
                 Ok(()) => {}
-                Err(error) => self.judge(&error),
+                Err(error) => self.check_error(&error),
             }
         }
     }
 
     /// Records an SDK error. It fails the run unless injected faults can explain it.
-    fn judge(&self, error: &Error) {
+    fn check_error(&self, error: &Error) {
         let mut ledger = self.ledger();
         let is_explained = match error.kind() {
             ErrorKind::Unavailable | ErrorKind::Aborted => true,
             // A late InitProducerId of an earlier process can fence a copier.
             ErrorKind::Fenced => matches!(self.role, Role::Copier(_)),
             // The group rebalanced while a commit was pending, or a lock has ended.
-            ErrorKind::NotAssigned => matches!(self.role, Role::Worker | Role::Taker),
+            ErrorKind::NotAssigned => matches!(self.role, Role::Worker | Role::ShareConsumer),
             _ => ledger.may_expire && error.code() == Some(ErrorCode::InvalidProducerIdMapping),
         };
         ledger.report(is_explained, format!("{:?}: {error:?}", self.role));
@@ -160,31 +161,31 @@ impl Program {
             self.ledger().has_topics = true;
         }
         let mut enqueued = Vec::new();
-        while !self.ledger().heals && !self.happens(100) {
-            self.runtime.sleep(self.about(self.common.pause)).await;
+        while !self.ledger().is_healing && !self.one_in(100) {
+            self.runtime.sleep(self.random_span(self.common.pause)).await;
             let (number, partition) = (self.ledger().next_number(), self.below(INPUTS as u64) as i32);
             let sending = kauri.send(&self.common.name, number.to_be_bytes().to_vec()).partition(partition);
-            if self.happens(2) {
+            if self.one_in(2) {
                 sending.enqueue().await?;
                 enqueued.push(number);
             } else if let Some(result) = self.runtime.within(self.cancel_after(), sending).await {
                 self.ledger().sent(number, &result);
-                result.err().inspect(|error| self.judge(error));
+                result.err().inspect(|error| self.check_error(error));
             }
-            if self.happens(20)
+            if self.one_in(20)
                 && let Some(flushed) = self.runtime.within(self.cancel_after(), kauri.flush()).await
             {
                 flushed?;
                 self.ledger().flushed(enqueued.drain(..));
             }
         }
-        if self.happens(2) {
+        if self.one_in(2) {
             self.runtime.within(self.cancel_after(), kauri.close()).await.transpose()?;
         }
         kauri.close().await?;
         let mut ledger = self.ledger();
         ledger.flushed(enqueued);
-        ledger.is_written = ledger.heals;
+        ledger.is_written = ledger.is_healing;
         Ok(())
     }
 
@@ -227,12 +228,12 @@ impl Program {
     async fn take_jobs(&self) -> Result<()> {
         let kauri = self.connect()?;
         let mut jobs = kauri.queue(&self.common.name, &self.group("takers")).await?;
-        while !self.happens(100) {
+        while !self.one_in(100) {
             let Some(batch) = self.runtime.within(self.cancel_after(), jobs.next_batch(10)).await else { continue };
             for job in batch.ok_or(Error::Closed)?? {
-                self.do_job(job).await.err().inspect(|error| self.judge(error));
+                self.do_job(job).await.err().inspect(|error| self.check_error(error));
             }
-            if self.happens(20) {
+            if self.one_in(20) {
                 self.runtime.within(self.cancel_after(), jobs.flush()).await.transpose()?;
             }
         }
@@ -244,24 +245,24 @@ impl Program {
     }
 
     async fn do_job(&self, job: Job) -> Result<()> {
-        let (place, attempt) = ((job.partition, job.offset), job.delivery_count());
-        self.ledger().take_job(place, attempt);
-        if self.happens(10) {
-            self.runtime.sleep(self.about(self.common.pause)).await;
-            if self.happens(2) {
+        let (position, attempt) = ((job.partition, job.offset), job.delivery_count());
+        self.ledger().take_job(position, attempt);
+        if self.one_in(10) {
+            self.runtime.sleep(self.random_span(self.common.pause)).await;
+            if self.one_in(2) {
                 self.runtime.within(self.cancel_after(), job.renew()).await.transpose()?;
             }
-        } else if self.happens(200) {
+        } else if self.one_in(200) {
             self.runtime.pause(Span::seconds(7)).await;
         }
-        if self.happens(10) {
-            return if self.happens(2) { job.release().await } else { Ok(()) };
+        if self.one_in(10) {
+            return if self.one_in(2) { job.release().await } else { Ok(()) };
         }
-        let accepts = self.ledger().finish_job(place);
+        let accepts = self.ledger().finish_job(position);
         let acknowledgement = if accepts { job.accept() } else { job.reject() };
         if let Some(result) = self.runtime.within(self.cancel_after(), acknowledgement).await {
             result?;
-            self.ledger().confirm_job(place, attempt);
+            self.ledger().confirm_job(position, attempt);
         }
         Ok(())
     }
@@ -272,11 +273,11 @@ impl Program {
         let mut records = self.subscribe(&kauri, "workers").commit_interval(interval).await?;
         loop {
             for record in self.next_batch(&mut records).await? {
-                if self.happens(10) {
-                    self.runtime.sleep(self.about(self.common.pause)).await;
+                if self.one_in(10) {
+                    self.runtime.sleep(self.random_span(self.common.pause)).await;
                 }
                 // Simulate an application failure that leaves the rest of the batch unprocessed.
-                if self.happens(100) {
+                if self.one_in(100) {
                     match self.below(4) {
                         0 => self.runtime.crash().await,
                         1 => records.abandon().await,
@@ -287,9 +288,9 @@ impl Program {
                 }
                 self.ledger().process(&record);
             }
-            if self.happens(20) {
+            if self.one_in(20) {
                 self.runtime.within(self.cancel_after(), records.commit()).await.transpose()?;
-            } else if self.happens(200) {
+            } else if self.one_in(200) {
                 return self.runtime.within(self.cancel_after(), records.close()).await.unwrap_or(Ok(()));
             }
         }
@@ -303,14 +304,14 @@ impl Program {
             false => kauri.transactions(&id).timeout(Duration::from_secs(8)).await?,
         };
         let mut records = self.subscribe(&kauri, "copiers").transactional().await?;
-        while !self.happens(200) {
+        while !self.one_in(200) {
             match self.copy_some(&mut transactions, &mut records).await {
-                Err(error) if error.is_retriable() => self.judge(&error),
+                Err(error) if error.is_retriable() => self.check_error(&error),
                 result => result?,
             }
         }
         // Close or just drop the client, possibly while its last commit or abort is still in progress.
-        if self.happens(2) { kauri.close().await } else { Ok(()) }
+        if self.one_in(2) { kauri.close().await } else { Ok(()) }
     }
 
     /// One transaction, which commits, aborts or is dropped.
@@ -322,28 +323,28 @@ impl Program {
             }
         };
         self.add(&mut transaction, batch).await?;
-        while !self.ledger().heals
+        while !self.ledger().is_healing
             && self.below(4) != 0
-            && let Some(batch) = self.runtime.within(GATHERING, records.next_batch(100)).await
+            && let Some(batch) = self.runtime.within(LINGER, records.next_batch(100)).await
         {
             self.add(&mut transaction, batch.ok_or(Error::Closed)??).await?;
         }
-        if self.happens(10) {
+        if self.one_in(10) {
             return Ok(());
-        } else if self.happens(10) {
+        } else if self.one_in(10) {
             return self.runtime.within(self.cancel_after(), transaction.abort()).await.unwrap_or(Ok(()));
         }
         let commit = transaction.commit();
-        if self.happens(40) {
+        if self.one_in(40) {
             self.runtime.pause(Span::seconds(if self.below(2) == 0 { 7 } else { 12 })).await;
         }
         let result = self.runtime.within(self.cancel_after(), commit).await;
-        if self.happens(40) {
+        if self.one_in(40) {
             return self.runtime.crash().await;
         }
         match result {
             Some(result) => result,
-            None if self.happens(2) => transactions.last_result().await,
+            None if self.one_in(2) => transactions.last_result().await,
             None => Ok(()),
         }
     }
@@ -425,22 +426,22 @@ impl Program {
     fn cancel_after(&self) -> Span {
         match self.below(8) {
             0 => Span::ZERO,
-            1 | 2 => self.about(Span::milliseconds(10)),
-            3 => self.about(Span::milliseconds(300)),
+            1 | 2 => self.random_span(Span::milliseconds(10)),
+            3 => self.random_span(Span::milliseconds(300)),
             _ => Span::seconds(600),
         }
     }
 
     /// True with a chance of one in `times` during the chaos, and never afterwards.
-    fn happens(&self, times: u64) -> bool {
-        !self.ledger().heals && self.below(times) == 0
+    fn one_in(&self, times: u64) -> bool {
+        !self.ledger().is_healing && self.below(times) == 0
     }
 
     fn below(&self, end: u64) -> u64 {
         self.common.rng.borrow_mut().below(end)
     }
 
-    fn about(&self, mean: Span) -> Span {
+    fn random_span(&self, mean: Span) -> Span {
         self.common.rng.borrow_mut().exponential(mean)
     }
 
@@ -451,7 +452,7 @@ impl Program {
 
 impl Client for Services {
     fn handle(&mut self, _: Instant, input: ClientInput, _: &mut History) {
-        self.common.ledger.borrow_mut().heals |= matches!(input, ClientInput::Heal);
+        self.common.ledger.borrow_mut().is_healing |= matches!(input, ClientInput::Heal);
         if let Some(process) = self.processes.iter_mut().find(|process| process.has(&input)) {
             process.handle(input);
         }
@@ -459,7 +460,7 @@ impl Client for Services {
 
     fn poll(&mut self, at: Instant, effects: &mut ClientEffects, history: &mut History) {
         self.processes.iter_mut().for_each(|process| process.poll(at, effects));
-        self.common.ledger.borrow_mut().tell(&self.common.name, history);
+        self.common.ledger.borrow_mut().flush_reports(&self.common.name, history);
     }
 
     fn next_deadline(&self) -> Option<Instant> {

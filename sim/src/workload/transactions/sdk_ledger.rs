@@ -24,19 +24,19 @@ pub(super) const INPUTS: usize = 3;
 pub(super) const ATTEMPTS_MAX: u16 = 4;
 
 /// A partition of the input, and an offset.
-type Place = (i32, i64);
+type Position = (i32, i64);
 
 #[derive(Default)]
 pub(super) struct Ledger {
     /// Whether a majority of the clocks may jump far enough to expire offsets, which permits duplicate copies.
     pub(super) may_expire: bool,
     pub(super) has_topics: bool,
-    pub(super) heals: bool,
+    pub(super) is_healing: bool,
     /// The writer has ended.
     pub(super) is_written: bool,
     next_number: u64,
     /// The partition and offset of a record by its number; `None` if it was not written.
-    places: BTreeMap<u64, Option<(i32, i64)>>,
+    positions: BTreeMap<u64, Option<(i32, i64)>>,
     processed_numbers: BTreeSet<u64>,
     /// Records that must be in the input, and are not processed yet.
     missing: BTreeSet<u64>,
@@ -45,9 +45,9 @@ pub(super) struct Ledger {
     copied: [i64; INPUTS],
     has_queue: bool,
     /// The jobs that were done or have a dead letter.
-    finished_jobs: BTreeSet<Place>,
+    finished_jobs: BTreeSet<Position>,
     /// The attempt whose accept or reject was confirmed.
-    confirmed_jobs: BTreeMap<Place, u16>,
+    confirmed_jobs: BTreeMap<Position, u16>,
     /// Pending messages for the history, each with whether faults explain it.
     reports: Vec<(bool, String)>,
     last_report: String,
@@ -67,10 +67,13 @@ impl Ledger {
         match result {
             Ok(delivered) => {
                 self.flushed([number]);
-                delivered.offset.into_iter().for_each(|offset| self.place(number, Some((delivered.partition, offset))));
+                delivered
+                    .offset
+                    .into_iter()
+                    .for_each(|offset| self.record_position(number, Some((delivered.partition, offset))));
             }
             Err(error) if error.may_have_succeeded() => {}
-            Err(_) => self.place(number, None),
+            Err(_) => self.record_position(number, None),
         }
     }
 
@@ -82,7 +85,7 @@ impl Ledger {
         let Ok(number) = record.bytes().try_into().map(u64::from_be_bytes) else {
             return self.report(false, format!("the input has {record:?}"));
         };
-        self.place(number, Some((record.partition, record.offset)));
+        self.record_position(number, Some((record.partition, record.offset)));
         self.missing.remove(&number);
         self.processed_numbers.insert(number);
         let next = self.processed[record.partition as usize];
@@ -113,23 +116,23 @@ impl Ledger {
     }
 
     /// An earlier attempt may reach its taker late, so only a later one is wrong.
-    pub(super) fn take_job(&mut self, place: Place, attempt: u16) {
-        let last = self.confirmed_jobs.get(&place).copied().unwrap_or(ATTEMPTS_MAX);
+    pub(super) fn take_job(&mut self, position: Position, attempt: u16) {
+        let last = self.confirmed_jobs.get(&position).copied().unwrap_or(ATTEMPTS_MAX);
         if !(1..=last).contains(&attempt) {
-            self.report(false, format!("job {place:?} has attempt {attempt}, and {last} was its last one"));
+            self.report(false, format!("job {position:?} has attempt {attempt}, and {last} was its last one"));
         }
     }
 
     /// Returns whether the job is done, and not rejected.
-    pub(super) fn finish_job(&mut self, place: Place) -> bool {
-        if !is_rejected(place) {
-            self.finished_jobs.insert(place);
+    pub(super) fn finish_job(&mut self, position: Position) -> bool {
+        if !is_rejected(position) {
+            self.finished_jobs.insert(position);
         }
-        !is_rejected(place)
+        !is_rejected(position)
     }
 
-    pub(super) fn confirm_job(&mut self, place: Place, attempt: u16) {
-        self.confirmed_jobs.insert(place, attempt);
+    pub(super) fn confirm_job(&mut self, position: Position, attempt: u16) {
+        self.confirmed_jobs.insert(position, attempt);
     }
 
     pub(super) fn read_dead_letter(&mut self, letter: &Record) {
@@ -139,31 +142,33 @@ impl Ledger {
         else {
             return self.report(false, format!("a dead letter lacks headers: {letter:?}"));
         };
-        let place = (partition, offset.into());
-        self.finished_jobs.insert(place);
-        if !is_rejected(place) && (attempts != i32::from(ATTEMPTS_MAX) || self.confirmed_jobs.contains_key(&place)) {
-            let accepted = self.confirmed_jobs.get(&place).copied();
-            self.report(false, format!("job {place:?} is dead after {attempts} attempts; accepted: {accepted:?}"));
+        let position = (partition, offset.into());
+        self.finished_jobs.insert(position);
+        if !is_rejected(position)
+            && (attempts != i32::from(ATTEMPTS_MAX) || self.confirmed_jobs.contains_key(&position))
+        {
+            let accepted = self.confirmed_jobs.get(&position).copied();
+            self.report(false, format!("job {position:?} is dead after {attempts} attempts; accepted: {accepted:?}"));
         }
     }
 
     /// The first record that the worker has seen and the queue has not finished.
-    fn unfinished_job(&self) -> Option<Place> {
-        let places = (0..).zip(self.processed).flat_map(|(input, end)| (0..end).map(move |offset| (input, offset)));
-        places.take_while(|_| self.has_queue).find(|place| !self.finished_jobs.contains(place))
+    fn unfinished_job(&self) -> Option<Position> {
+        let positions = (0..).zip(self.processed).flat_map(|(input, end)| (0..end).map(move |offset| (input, offset)));
+        positions.take_while(|_| self.has_queue).find(|position| !self.finished_jobs.contains(position))
     }
 
-    pub(super) fn report(&mut self, is_explained: bool, what: String) {
-        self.reports.push((is_explained, what));
+    pub(super) fn report(&mut self, is_explained: bool, context: String) {
+        self.reports.push((is_explained, context));
     }
 
-    pub(super) fn tell(&mut self, name: &str, history: &mut History) {
-        for (is_explained, what) in self.reports.drain(..) {
+    pub(super) fn flush_reports(&mut self, name: &str, history: &mut History) {
+        for (is_explained, context) in self.reports.drain(..) {
             match is_explained {
-                true => history.note(|| format!("{name}: {what}")),
-                false => history.refuse(format!("{name}: {what}")),
+                true => history.note(|| format!("{name}: {context}")),
+                false => history.refuse(format!("{name}: {context}")),
             }
-            self.last_report = what;
+            self.last_report = context;
         }
     }
 
@@ -173,15 +178,18 @@ impl Ledger {
         self.is_written && self.missing.is_empty() && is_copied && self.unfinished_job().is_none()
     }
 
-    fn place(&mut self, number: u64, place: Option<(i32, i64)>) {
-        if let Some(known) = self.places.insert(number, place).filter(|known| *known != place) {
-            self.report(false, format!("record {number} has the partition and offset {known:?}, and also {place:?}"));
+    fn record_position(&mut self, number: u64, position: Option<(i32, i64)>) {
+        if let Some(known) = self.positions.insert(number, position).filter(|known| *known != position) {
+            self.report(
+                false,
+                format!("record {number} has the partition and offset {known:?}, and also {position:?}"),
+            );
         }
     }
 }
 
 /// Whether takers reject this job.
-fn is_rejected((_, offset): Place) -> bool {
+fn is_rejected((_, offset): Position) -> bool {
     offset % 16 == 5
 }
 
@@ -190,7 +198,7 @@ impl fmt::Display for Ledger {
         let Self { is_written, missing, processed, copied, last_report, .. } = self;
         let (writer, missing) = (if *is_written { "has ended" } else { "goes on" }, missing.len());
         write!(f, "the writer {writer}; {missing} written records are not processed; ")?;
-        self.unfinished_job().map_or(Ok(()), |place| write!(f, "job {place:?} is not finished; "))?;
+        self.unfinished_job().map_or(Ok(()), |position| write!(f, "job {position:?} is not finished; "))?;
         write!(f, "{processed:?} are processed and {copied:?} copied; the last error was {last_report:?}")
     }
 }
