@@ -92,8 +92,8 @@ impl Admin {
     fn create(&mut self, now: Instant) {
         let topics = self.missing.iter().map(|topic| CreatableTopic {
             name: topic.name.clone().into(),
-            num_partitions: i32::try_from(topic.first).expect("few partitions"),
-            replication_factor: i16::try_from(topic.replicas).expect("few replicas"),
+            num_partitions: i32::try_from(topic.first).expect("a plan's partition count fits in 31 bits"),
+            replication_factor: i16::try_from(topic.replicas).expect("a replication factor fits in an i16"),
             configs: vec![unlimited_retention()],
             ..Default::default()
         });
@@ -105,7 +105,7 @@ impl Admin {
     fn create_partitions(&mut self, now: Instant) {
         let topics = self.growing.iter().map(|topic| CreatePartitionsTopic {
             name: topic.name.clone().into(),
-            count: i32::try_from(topic.partitions).expect("few partitions"),
+            count: i32::try_from(topic.partitions).expect("a plan's partition count fits in 31 bits"),
             assignments: None,
         });
         let request = CreatePartitionsRequest { topics: topics.collect(), timeout_ms: 5_000, validate_only: false };

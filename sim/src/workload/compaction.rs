@@ -145,10 +145,11 @@ impl CompactionClient {
             self.last_value += 1;
             let value = (self.rng.below(5) > 0).then_some(self.last_value);
             let bytes = value.map(|number| encode(number, self.timestamp, self.plan.value_bytes as usize));
-            builder.append(self.timestamp, Some(&[key]), bytes.as_deref(), &[]).expect("a few records fit");
+            builder.append(self.timestamp, Some(&[key]), bytes.as_deref(), &[]).expect("a few records fit in a batch");
             records.push((key, value));
         }
-        let offset = self.topic.produce(builder.build(Producer::default()).expect("a batch can be built")).await?;
+        let offset =
+            self.topic.produce(builder.build(Producer::default()).expect("a batch with records can be built")).await?;
         match offset {
             Some(offset) => self.model.acknowledge(records, offset)?,
             None => self.model.unknown.extend(records),

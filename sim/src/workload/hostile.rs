@@ -95,7 +95,7 @@ impl Hostile {
     fn new(plan: &Plan, number: usize, hostile: &HostilePlan) -> Self {
         Self {
             name: format!("hostile-{number}"),
-            id: FIRST_PRODUCER + u32::try_from(number).expect("few clients"),
+            id: FIRST_PRODUCER + u32::try_from(number).expect("a client's number fits in a u32"),
             next_number: 0,
             nodes: plan.nodes.len(),
             partitions: Partitions::of(&plan.workload),
@@ -129,7 +129,7 @@ impl Hostile {
 
     fn random_frame(&mut self) -> Bytes {
         let length = self.rng.range(0, 3_000);
-        let mut frame = u32::try_from(length).expect("short").to_be_bytes().to_vec();
+        let mut frame = u32::try_from(length).expect("a frame's length fits in a u32").to_be_bytes().to_vec();
         frame.extend((0..length).map(|_| self.byte()));
         // Use an invalid API key, so that the random bytes are never executed.
         if let Some(key) = frame.get_mut(4..6) {
@@ -163,7 +163,7 @@ impl Hostile {
         let send = history.send(partition, value, now);
         history.fail(send, now);
         let mut builder = BatchBuilder::new(*self.rng.pick(&[Compression::None, Compression::Lz4]));
-        builder.append(0, None, Some(&value.encode()), &[]).expect("a small record fits");
+        builder.append(0, None, Some(&value.encode()), &[]).expect("a small record fits in a batch");
         let mut batch = builder.build(Producer::default()).expect("a small batch can be built").to_vec();
         let position = CHECKSUMMED_FROM + self.rng.index(batch.len() - CHECKSUMMED_FROM);
         batch[position] ^= 1 << self.rng.below(8);
@@ -214,11 +214,14 @@ impl Hostile {
     }
 
     fn partition(&mut self) -> Partition {
-        Partition(u32::try_from(self.rng.below(u64::from(self.partitions.count()))).expect("few partitions"))
+        Partition(
+            u32::try_from(self.rng.below(u64::from(self.partitions.count())))
+                .expect("a plan's partition count fits in 31 bits"),
+        )
     }
 
     fn byte(&mut self) -> u8 {
-        u8::try_from(self.rng.below(256)).expect("a byte")
+        u8::try_from(self.rng.below(256)).expect("a number below 256 fits in a u8")
     }
 }
 

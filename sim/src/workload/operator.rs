@@ -304,7 +304,7 @@ impl Client for Operator {
             self.send_intent(now, history);
         }
         while self.moves.front().is_some_and(|(at, _)| *at <= now) {
-            let (_, operation) = self.moves.pop_front().expect("it is due");
+            let (_, operation) = self.moves.pop_front().expect("the queue has the operation that is due");
             self.send_move(now, &operation, history);
         }
         self.kafka.poll(now, effects);

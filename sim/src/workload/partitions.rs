@@ -48,7 +48,7 @@ impl Partitions {
     pub(super) fn name(&self, partition: Partition) -> (&Str, i32) {
         let topic = self.topics.partition_point(|(_, first)| *first <= partition.0) - 1;
         let (name, first) = &self.topics[topic];
-        (name, i32::try_from(partition.0 - first).expect("few partitions"))
+        (name, i32::try_from(partition.0 - first).expect("a plan's partition count fits in 31 bits"))
     }
 
     pub(super) fn find(&self, topic: &str, index: i32) -> Option<Partition> {

@@ -136,7 +136,8 @@ impl Prober {
         } else {
             // Up to 100 ms in the future, so that some searches find no record.
             let age = self.kafka.rng.exponential(Span::seconds(10)).0 / 1_000_000;
-            let timestamp = i64::try_from((now.0 / 1_000_000 + 100).saturating_sub(age)).expect("runs are short");
+            let timestamp = i64::try_from((now.0 / 1_000_000 + 100).saturating_sub(age))
+                .expect("the time in milliseconds fits in an i64");
             (timestamp, Query::Record(history.search(partition, SearchTarget::Since(timestamp), now)))
         };
         let requested = ListOffsetsPartition { partition_index: index, timestamp, ..Default::default() };
@@ -189,7 +190,7 @@ impl Prober {
             Query::EpochEnd(partition, position) => {
                 let response = wire::read::<OffsetForLeaderEpochResponse>(body, version)?;
                 let data = response.topics.first().and_then(|topic| topic.partitions.first());
-                let data = data.ok_or("an answer to OffsetForLeaderEpoch names no partition")?;
+                let data = data.ok_or("a response to OffsetForLeaderEpoch names no partition")?;
                 if data.error_code == ErrorCode::None && data.end_offset < position.offset.0 {
                     return Err(format!(
                         "{partition} ended at {} in epoch {}, and now that epoch is said to end at {}",
@@ -213,7 +214,7 @@ impl Prober {
 fn read_end(body: &mut Reader, version: i16) -> Result<ListOffsetsPartitionResponse, String> {
     let response = wire::read::<ListOffsetsResponse>(body, version)?;
     let data = response.topics.into_iter().flat_map(|topic| topic.partitions).next();
-    data.ok_or_else(|| "an answer to ListOffsets names no partition".to_owned())
+    data.ok_or_else(|| "a response to ListOffsets names no partition".to_owned())
 }
 
 impl Client for Prober {
@@ -252,6 +253,6 @@ impl Client for Prober {
     }
 
     fn waits_for(&self, _history: &History) -> String {
-        format!("{} got no answer about offsets; the last error was {:?}", self.kafka.name, self.last_error)
+        format!("{} got no response about offsets; the last error was {:?}", self.kafka.name, self.last_error)
     }
 }

@@ -110,7 +110,7 @@ impl Lifecycle<'_> {
             self.is_final = self.kafka.is_healed();
             match first(self.kafka.call(self.kafka.any_node(), &request).await?.topics)?.error_code {
                 ErrorCode::TopicAlreadyExists => {
-                    return Err(format!("{} is said to exist, and does not", self.name).into());
+                    return Err(format!("CreateTopics reports the absent topic {} as existing", self.name).into());
                 }
                 error if had_no_effect(error) => self.kafka.back_off(Some(error)),
                 error => return check(error),
@@ -122,7 +122,7 @@ impl Lifecycle<'_> {
     async fn write(&mut self) -> Result<bool, CallError> {
         let (kafka, mut builder) = (self.kafka, BatchBuilder::new(Compression::None));
         // Use a timestamp that no broker's clock, however wrong, sees as in the future.
-        builder.append(0, None, Some(b"first"), &[]).expect("a small record fits");
+        builder.append(0, None, Some(b"first"), &[]).expect("a small record fits in a batch");
         let batch = builder.build(Producer::default()).expect("a small batch can be built");
         let request = requests::produce(self.name.clone(), 0, Some(batch));
         while !self.is_abandoned() {
@@ -181,7 +181,7 @@ impl Lifecycle<'_> {
     /// Makes UNKNOWN_TOPIC_OR_PARTITION a violation.
     fn require_topic<T>(&self, result: Result<T, CallError>) -> Result<T, CallError> {
         let is_unknown = matches!(result, Err(CallError::Code(ErrorCode::UnknownTopicOrPartition)));
-        if is_unknown { Err(format!("{} is said not to exist, and does", self.name).into()) } else { result }
+        if is_unknown { Err(format!("the existing topic {} is reported as unknown", self.name).into()) } else { result }
     }
 }
 

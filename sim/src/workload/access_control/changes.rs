@@ -129,7 +129,7 @@ fn draw_rule(model: &Model, rng: &mut Rng) -> Rule {
 impl Change {
     /// The password, ACL or quota in this change's request, and whether the request adds it.
     fn subject(&self) -> (&Fact, bool) {
-        (self.adds.as_ref().or(self.removes.as_ref()).expect("a change does something"), self.adds.is_some())
+        (self.adds.as_ref().or(self.removes.as_ref()).expect("a change adds or removes a fact"), self.adds.is_some())
     }
 
     pub(super) fn send(&self, sender: Sender<'_>) {

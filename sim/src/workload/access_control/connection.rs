@@ -176,7 +176,9 @@ impl Connection {
                 Ok(Outcome::Continues)
             }
             Step::First(client) => {
-                let Mechanism::Scram(hash) = self.login.mechanism else { unreachable!("PLAIN has one message") };
+                let Mechanism::Scram(hash) = self.login.mechanism else {
+                    unreachable!("only SCRAM has a second SASL message")
+                };
                 let response = wire::read::<SaslAuthenticateResponse>(body, version)?;
                 let salted = |salt: &[u8], iterations| salt_password(hash, &self.login.secret(), salt, iterations);
                 // Unknown users get a challenge too.
@@ -264,7 +266,7 @@ impl Connection {
     }
 
     fn begin(&mut self, now: Instant, step: Step) -> Sender<'_> {
-        assert!(self.step.replace(step).is_none(), "one request at a time");
+        assert!(self.step.replace(step).is_none(), "a connection has at most one request in flight");
         self.sent_at = now;
         Sender(self)
     }

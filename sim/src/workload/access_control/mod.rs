@@ -170,7 +170,7 @@ impl AccessControlClient {
     }
 
     fn on_outcome(&mut self, now: Instant, socket: ClientSocket, outcome: Outcome, history: &mut History) {
-        let connection = self.connections.get_mut(&socket).expect("it has just had a response");
+        let connection = self.connections.get_mut(&socket).expect("a connection that got a response is open");
         match outcome {
             Outcome::Continues => {}
             Outcome::LoginRefused => self.close(now, socket),
@@ -205,7 +205,7 @@ impl AccessControlClient {
     }
 
     fn changed(&mut self, now: Instant, code: ErrorCode, message: Option<&str>, history: &mut History) {
-        let change = self.change.take().expect("it was sent");
+        let change = self.change.take().expect("a change is pending until its response");
         match code {
             ErrorCode::None => {}
             // An earlier request has removed the user.

@@ -201,6 +201,8 @@ impl Probe {
 
 fn foreign_batch() -> Bytes {
     let mut builder = BatchBuilder::new(Compression::None);
-    builder.append(0, None, None, &[]).expect("the record is small");
-    builder.build(Producer { id: FOREIGN_PRODUCER, epoch: 0, base_sequence: 0 }).expect("it has a record")
+    builder.append(0, None, None, &[]).expect("a small record fits in a batch");
+    builder
+        .build(Producer { id: FOREIGN_PRODUCER, epoch: 0, base_sequence: 0 })
+        .expect("a batch with records can be built")
 }

@@ -88,7 +88,7 @@ impl Reader {
             next: vec![Offset(0); partitions.count() as usize],
             high_watermarks: vec![None; partitions.count() as usize],
             kafka: Kafka::new(format!("consumer-{number}"), plan, rng),
-            number: u32::try_from(number).expect("few consumers"),
+            number: u32::try_from(number).expect("a consumer's number fits in a u32"),
             reads_again: is_first(plan, number),
             bytes_max: consumer.fetch_bytes_max,
             bytes: BTreeMap::new(),
@@ -128,7 +128,7 @@ impl Reader {
                 partition: index,
                 current_leader_epoch,
                 fetch_offset: self.next[partition.0 as usize].0,
-                partition_max_bytes: i32::try_from(self.bytes_of(node)).expect("small"),
+                partition_max_bytes: i32::try_from(self.bytes_of(node)).expect("a plan's sizes fit in 31 bits"),
                 ..Default::default()
             };
             by_node.entry(node).or_default().entry(topic.clone()).or_default().push(requested);
@@ -148,7 +148,7 @@ impl Reader {
             let request = FetchRequest {
                 max_wait_ms: 500,
                 min_bytes: 1,
-                max_bytes: i32::try_from(self.bytes_of(node).saturating_mul(4)).expect("small"),
+                max_bytes: i32::try_from(self.bytes_of(node).saturating_mul(4)).expect("a plan's sizes fit in 31 bits"),
                 topics: topics.collect(),
                 rack_id: self.rack.as_ref().map(Str::from).unwrap_or_default(),
                 ..Default::default()
@@ -180,7 +180,8 @@ impl Reader {
                         self.partition(now, source, partition, data, history);
                     }
                     None => {
-                        history.refuse(format!("{}: an answer names a partition nobody asked for", self.kafka.name));
+                        history
+                            .refuse(format!("{}: a response has a partition that was not requested", self.kafka.name));
                     }
                 }
             }
@@ -242,7 +243,7 @@ impl Reader {
             let decoded = match decoded {
                 Ok(decoded) => decoded,
                 Err(error) => {
-                    history.refuse(format!("{}: a batch of {partition} cannot be read: {error}", self.kafka.name));
+                    history.refuse(format!("{}: a batch of {partition} is malformed: {error}", self.kafka.name));
                     return;
                 }
             };

@@ -59,7 +59,7 @@ impl Reader {
     pub(crate) fn new(plan: &Plan, number: usize, consumer: &ConsumerPlan) -> Self {
         let mut rng = Rng::new(plan.seed, "sdk consumer", number, 0);
         let name = format!("consumer-{number}");
-        let bytes = usize::try_from(consumer.fetch_bytes_max).expect("small");
+        let bytes = usize::try_from(consumer.fetch_bytes_max).expect("a plan's sizes fit in 31 bits");
         let config = ConsumerConfig {
             // With shorter waits, empty responses would dominate a run: 10 ms doubled its cost.
             wait_max: duration(*rng.pick(&[Span::milliseconds(500), Span::milliseconds(1_500)])),
@@ -83,7 +83,7 @@ impl Reader {
             may_pause: plan.behaviour.consumers_pause.unwrap_or(true),
             toggle_at: Instant::default() + rng.exponential(BETWEEN_PAUSES),
             rng,
-            number: u32::try_from(number).expect("few consumers"),
+            number: u32::try_from(number).expect("a consumer's number fits in a u32"),
             next: vec![Offset(0); partitions.count() as usize],
             partitions,
             sockets: Sockets::default(),
@@ -99,14 +99,17 @@ impl Reader {
             let (topic, index) = self.partitions.name(partition);
             let is_assigned =
                 if self.is_paused { self.consumer.pause(topic, index) } else { self.consumer.resume(topic, index) };
-            assert!(is_assigned, "it reads all partitions");
+            assert!(is_assigned, "the consumer is assigned all partitions");
         }
     }
 
     fn consume(&mut self, at: Instant, history: &mut History) {
         let mut taken: BTreeMap<Partition, Vec<(Offset, Value)>> = BTreeMap::new();
         while let Some(record) = self.consumer.next_record() {
-            let partition = self.partitions.find(&record.topic, record.partition).expect("it was assigned");
+            let partition = self
+                .partitions
+                .find(&record.topic, record.partition)
+                .expect("the consumer gets only records of the plan's partitions");
             match record.value.as_deref().and_then(Value::decode) {
                 Some(value) => taken.entry(partition).or_default().push((Offset(record.offset), value)),
                 None => history.refuse(format!("{}: a record of {partition} holds no value", self.name)),

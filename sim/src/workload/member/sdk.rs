@@ -137,8 +137,10 @@ impl Processor {
                 }
             }
             let Some(record) = self.consumer.next_record() else { break };
-            let partition =
-                self.partitions.find(&record.topic, record.partition).expect("the group reads these topics");
+            let partition = self
+                .partitions
+                .find(&record.topic, record.partition)
+                .expect("the group subscribes only to the plan's topics");
             match record.value.as_deref().and_then(Value::decode) {
                 Some(value) => self.work = Some((partition, Offset(record.offset), value)),
                 None => history.refuse(format!("{}: a record of {partition} holds no value", self.name)),
@@ -155,7 +157,8 @@ impl Processor {
         let Some((_, generation)) = self.consumer.membership() else { return };
         for (topic, index) in self.consumer.assignment() {
             if let Some(position) = self.consumer.committed(topic, index) {
-                let partition = self.partitions.find(topic, index).expect("the group reads these topics");
+                let partition =
+                    self.partitions.find(topic, index).expect("the group subscribes only to the plan's topics");
                 history.record_committed(partition, generation, position, at);
                 history.record_has_offsets(GROUP, at);
             }
@@ -170,14 +173,15 @@ impl Processor {
         // A busy application may see an assignment that is already revoked. There is then no position to check.
         let is_read = |(topic, index): &&(Str, i32)| self.consumer.assignment().any(|read| read == (topic, *index));
         for (topic, index) in assigned.iter().filter(is_read) {
-            let partition = self.partitions.find(topic, *index).expect("the group reads these topics");
+            let partition =
+                self.partitions.find(topic, *index).expect("the group subscribes only to the plan's topics");
             let known = generation
                 .and_then(|generation| history.known_committed_before(partition, generation, earliest_request));
             let committed = self.consumer.committed(topic, *index);
             if committed < known {
                 let name = &self.name;
                 history.refuse(format!(
-                    "{name} is told that {committed:?} is committed of {partition}, and {known:?} was"
+                    "{name} fetched the committed offset {committed:?} of {partition}, but {known:?} was committed"
                 ));
             }
             let committed = Offset(committed.unwrap_or_default());
@@ -194,7 +198,7 @@ impl Processor {
     fn restart(&mut self, effects: &mut ClientEffects, history: &mut History) {
         self.sockets.restart(effects);
         let cluster = self.clusters.draw(&mut self.rng, &self.name);
-        self.config.protocol = *self.protocols.next().expect("the list is not empty");
+        self.config.protocol = *self.protocols.next().expect("the cycle of group protocols is not empty");
         self.consumer = consumer(cluster, self.config.clone());
         self.last_reported = (-1, 0);
         history.note(|| format!("{}: another process begins", self.name));
@@ -212,7 +216,9 @@ impl Processor {
         }
         if self.consumer.last_failure() != self.last_failure.as_deref() {
             self.last_failure = self.consumer.last_failure().map(str::to_owned);
-            history.note(|| format!("{}: {}", self.name, self.last_failure.as_deref().unwrap_or("the group answers")));
+            history.note(|| {
+                format!("{}: {}", self.name, self.last_failure.as_deref().unwrap_or("the coordinator responds"))
+            });
         }
         while let Some(error) = self.consumer.next_error() {
             let is_final = error.error.is_final();
@@ -287,7 +293,7 @@ impl Client for Processor {
     fn waits_for(&self, history: &History) -> String {
         match self.behind(history).next() {
             Some(partition) => format!(
-                "{}: its group has processed {partition} up to {}, which is acknowledged up to {}; it is {:?} and was told {:?}; \
+                "{}: its group has processed {partition} up to {}, which is acknowledged up to {}; it is {:?} and last failed with {:?}; \
                  the last error was {:?}",
                 self.name,
                 history.processed_end(partition),

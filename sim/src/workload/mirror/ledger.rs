@@ -106,11 +106,13 @@ impl Ledger {
             let key = if rng.below(4) == 0 { COMMON_KEYS + number as u64 } else { rng.below(COMMON_KEYS) };
             let (is_tombstone, value) = (rng.below(5) == 0, value(number));
             let value = (!is_tombstone).then_some(&value[..]);
-            builder.append(number as i64 * TIMESTAMP_STEP, Some(&key.to_be_bytes()), value, &[]).expect("it is small");
+            builder
+                .append(number as i64 * TIMESTAMP_STEP, Some(&key.to_be_bytes()), value, &[])
+                .expect("a small record fits in a batch");
             self.records.push(Sent { log: log.clone(), key, is_tombstone, write_id, batch: (0, 0), offset: None });
         }
-        let bytes = builder.build(producer).expect("a batch can be built");
-        let header = BatchHeader::parse(&bytes).expect("it was just built");
+        let bytes = builder.build(producer).expect("a batch with records can be built");
+        let header = BatchHeader::parse(&bytes).expect("a newly built batch has a valid header");
         self.records[numbers.clone()].iter_mut().for_each(|it| it.batch = (header.checksum, header.record_count));
         (bytes, numbers)
     }
@@ -180,7 +182,7 @@ impl Ledger {
                 return Err(wrong("has another leader epoch or producer in the copy than at the source"));
             }
             let records = batch.validate_crc().and_then(|()| batch.records(usize::MAX)?.collect::<Result<Vec<_>, _>>());
-            let records = records.map_err(|error| wrong(&format!("cannot be read: {error}")))?;
+            let records = records.map_err(|error| wrong(&format!("is malformed: {error}")))?;
             for record in records.iter().filter(|_| !header.attributes.is_control()) {
                 let number = usize::try_from(record.timestamp / TIMESTAMP_STEP).unwrap_or(usize::MAX);
                 let sent = self.records.get(number).filter(|sent| {

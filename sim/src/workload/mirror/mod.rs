@@ -397,6 +397,6 @@ impl Client for MirrorClient {
     }
 
     fn waits_for(&self, _: &History) -> String {
-        format!("{}: the last setbacks are {:?}", self.common.name, self.common.state.borrow().running)
+        format!("{}: the last failures are {:?}", self.common.name, self.common.state.borrow().running)
     }
 }

@@ -47,7 +47,10 @@ impl Bucket {
             match bytes {
                 Some(bytes) => {
                     let before = self.objects.insert(name, bytes.clone());
-                    assert!(before.is_none_or(|before| before == bytes), "a name in the store got other content");
+                    assert!(
+                        before.is_none_or(|before| before == bytes),
+                        "an object in the store is never overwritten with other content"
+                    );
                 }
                 None => drop(self.objects.remove(&name)),
             }

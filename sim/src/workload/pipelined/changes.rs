@@ -280,7 +280,8 @@ impl Changes {
                 }
                 let topic = CreatableTopic {
                     name,
-                    num_partitions: i32::try_from(self.rng.range(1, 2)).expect("few"),
+                    num_partitions: i32::try_from(self.rng.range(1, 2))
+                        .expect("a count of at most five fits in any integer"),
                     // With fewer replicas, one lost disk could lose the topic.
                     replication_factor: self.replicas,
                     configs: vec![unlimited_retention()],
@@ -305,7 +306,7 @@ impl Changes {
             }
             Step::Grow { name, count } => {
                 self.expect(now, &name, count, None);
-                let count = i32::try_from(count).expect("few");
+                let count = i32::try_from(count).expect("a count of at most five fits in any integer");
                 let topics = vec![CreatePartitionsTopic { name, count, assignments: None }];
                 let request = CreatePartitionsRequest { topics, timeout_ms: TIMEOUT_MS, validate_only: false };
                 self.wire.request(now, node, &request, CreatePartitionsRequest::API.supported.max, context);
@@ -341,19 +342,19 @@ impl Changes {
         let (name, error) = match &step {
             Step::Create { name } => {
                 let response: CreateTopicsResponse = wire::read(&mut body, version)?;
-                (name, response.topics.first().ok_or("an answer names no topic")?.error_code)
+                (name, response.topics.first().ok_or("a response names no topic")?.error_code)
             }
             Step::Alter { name } => {
                 let response: IncrementalAlterConfigsResponse = wire::read(&mut body, version)?;
-                (name, response.responses.first().ok_or("an answer names no topic")?.error_code)
+                (name, response.responses.first().ok_or("a response names no topic")?.error_code)
             }
             Step::Grow { name, .. } => {
                 let response: CreatePartitionsResponse = wire::read(&mut body, version)?;
-                (name, response.results.first().ok_or("an answer names no topic")?.error_code)
+                (name, response.results.first().ok_or("a response names no topic")?.error_code)
             }
             Step::Delete { name, .. } => {
                 let response: DeleteTopicsResponse = wire::read(&mut body, version)?;
-                (name, response.responses.first().ok_or("an answer names no topic")?.error_code)
+                (name, response.responses.first().ok_or("a response names no topic")?.error_code)
             }
             Step::Metadata { name } => {
                 let metadata = wire::read(&mut body, version)?;
@@ -380,7 +381,8 @@ impl Changes {
         }
         self.steps.pop_front();
         self.next_request_at = now;
-        let position = self.topics.iter().position(|topic| topic.name == *name).expect("it has this topic");
+        let position =
+            self.topics.iter().position(|topic| topic.name == *name).expect("only the client's own topics are changed");
         match &step {
             Step::Create { name } => {
                 self.topics[position].exists = true;

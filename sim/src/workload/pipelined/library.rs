@@ -100,7 +100,7 @@ impl Batch {
     }
 
     pub(super) fn len(&self) -> i32 {
-        i32::try_from(self.records.len()).expect("a batch has few records")
+        i32::try_from(self.records.len()).expect("a batch's record count fits in an i32")
     }
 
     pub(super) fn is_in_flight(&self) -> bool {

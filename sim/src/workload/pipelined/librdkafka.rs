@@ -189,7 +189,7 @@ mod tests {
         producer.on_response(&other[1], Response::Lost);
         producer.wait(BACKOFF);
         assert_eq!(sequences(&producer.send(0, 1)), [(1, 0), (1, 1)]);
-        assert_eq!(sequences(&producer.send(1, 2)), [(1, 0)], "what was not answered is sent again");
+        assert_eq!(sequences(&producer.send(1, 2)), [(1, 0)], "a batch without a response is sent again");
     }
 
     #[test]

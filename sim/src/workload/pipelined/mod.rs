@@ -218,7 +218,7 @@ impl PipelinedProducer {
         let name = format!("pipelined-{number}{suffix}");
         let PipelinedPlan { library: kind, pause, changes, value_bytes } = *producer;
         let nodes = plan.nodes.len();
-        let number = u32::try_from(number).expect("few producers");
+        let number = u32::try_from(number).expect("a producer's number fits in a u32");
         let timeout = *rng.pick(&[Span::seconds(2), Span::seconds(5)]);
         let backoff = *rng.pick(&[Span::milliseconds(10), Span::milliseconds(100)]);
         let changing = Rng::new(plan.seed, "pipelined changes", number as usize, 0);
@@ -228,7 +228,7 @@ impl PipelinedProducer {
             nodes,
             kind,
             pause,
-            value_bytes: usize::try_from(value_bytes).expect("small").max(Value::BYTES),
+            value_bytes: usize::try_from(value_bytes).expect("a plan's sizes fit in 31 bits").max(Value::BYTES),
             backoff,
             restarts: *rng.pick(&[Chance::NEVER, Chance::percent(2), Chance::percent(10)]),
             leaders_move: plan.rare.contains(Rare::LeadershipMoves)
@@ -389,7 +389,7 @@ impl PipelinedProducer {
             RequestKind::Batch(attempt) => {
                 let response: ProduceResponse = wire::read(body, version)?;
                 let data = response.responses.first().and_then(|topic| topic.partition_responses.first());
-                let data = data.ok_or("an answer to Produce names no partition")?;
+                let data = data.ok_or("a response to Produce names no partition")?;
                 let response = match data.error_code {
                     ErrorCode::None => Response::Stored(data.base_offset),
                     error => Response::Refused(error),
@@ -640,7 +640,7 @@ impl PipelinedProducer {
         history: &mut History,
     ) -> Result<(), String> {
         let data = response.responses.first().and_then(|topic| topic.partitions.first());
-        let data = data.ok_or("an answer to Fetch names no partition")?;
+        let data = data.ok_or("a response to Fetch names no partition")?;
         if data.error_code != ErrorCode::None {
             self.last_error = Some((partition, data.error_code));
             self.read_at = now + self.backoff;
@@ -655,7 +655,7 @@ impl PipelinedProducer {
                 batch.validate_crc()?;
                 batch.records(usize::MAX)?.collect::<Result<Vec<_>, _>>()
             });
-            for record in batch.map_err(|error| format!("a batch of {partition} cannot be read: {error}"))? {
+            for record in batch.map_err(|error| format!("a batch of {partition} is malformed: {error}"))? {
                 // A fetch returns whole batches, so skip records before the requested offset.
                 if record.offset >= self.read_next.0 {
                     let value = record.value.as_deref().and_then(Value::decode);
@@ -737,10 +737,10 @@ fn request(
     let mut builder = BatchBuilder::new(Compression::None);
     let mut bytes = vec![0; value_bytes];
     // Use a timestamp that no broker's clock, however wrong, sees as in the future.
-    let timestamp = i64::try_from(batch.created.0 / 1_000_000).expect("runs are short");
+    let timestamp = i64::try_from(batch.created.0 / 1_000_000).expect("the time in milliseconds fits in an i64");
     for (value, _) in &batch.records {
         bytes[..Value::BYTES].copy_from_slice(&value.encode());
-        builder.append(timestamp, None, Some(&bytes), &[]).expect("small records fit");
+        builder.append(timestamp, None, Some(&bytes), &[]).expect("small records fit in a batch");
     }
     let identity = Identity { id: identity.id, epoch: identity.epoch + batch.epoch, base_sequence: batch.sequence };
     let records = Some(builder.build(identity).expect("a small batch can be built"));

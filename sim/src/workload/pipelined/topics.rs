@@ -73,7 +73,7 @@ impl Topics {
             self.numbered.push((name.clone(), index));
             self.numbered.len() - 1
         });
-        Partition(self.first + u32::try_from(position).expect("few partitions"))
+        Partition(self.first + u32::try_from(position).expect("a plan's partition count fits in 31 bits"))
     }
 
     /// The last seen id of a topic.
@@ -242,7 +242,11 @@ mod tests {
         let updates = topics.apply_metadata(Instant(2), &response(2, &[(2, 1)]));
         assert_eq!(updates, [TopicUpdate::Recreated(vec![P, Q]), TopicUpdate::Partition(P)]);
         assert_eq!((leader(&topics, P), topics.partitions(), topics.since(P)), (Some((2, 1)), vec![P], Instant(2)));
-        assert_eq!(topics.apply_metadata(Instant(3), &response(1, &[(1, 9)])), [], "a node that is behind");
+        assert_eq!(
+            topics.apply_metadata(Instant(3), &response(1, &[(1, 9)])),
+            [],
+            "the metadata of a lagging node is ignored"
+        );
     }
 
     #[test]

@@ -177,5 +177,5 @@ impl<T> Kafka<T> {
 pub(crate) fn version(rng: &mut Rng, api: &Api) -> i16 {
     let (low, high) = (api.supported.min.max(0), api.supported.max);
     let drawn = rng.range(u64::from(low.unsigned_abs()), u64::from(high.unsigned_abs()));
-    i16::try_from(drawn).expect("between two versions")
+    i16::try_from(drawn).expect("a supported version fits in an i16")
 }

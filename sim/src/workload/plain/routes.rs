@@ -106,7 +106,7 @@ impl Routes {
         partitions: &Partitions,
         response: &MetadataResponse,
     ) -> Result<(), String> {
-        let sent_at = self.sent_at.take().expect("it was asked for");
+        let sent_at = self.sent_at.take().expect("a Metadata response follows a Metadata request");
         let mut verdict = Ok(());
         for MetadataResponseTopic { error_code, name, topic_id, partitions: listed, .. } in &response.topics {
             if let Some(name) = name {

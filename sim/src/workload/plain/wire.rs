@@ -104,7 +104,7 @@ impl<T> Wire<T> {
         let correlation = self.next_dedicated.take().unwrap_or(self.next_correlation);
         self.next_correlation += 1;
         let frame = request_frame(request, version, correlation, Some(self.name.clone()))
-            .expect("clients send what the version has");
+            .expect("a request uses only fields that its version has");
         if connection.is_up {
             self.sends.push((connection.socket, frame));
         } else {
@@ -127,12 +127,15 @@ impl<T> Wire<T> {
             }
             ClientInput::Frame { socket, frame } => {
                 let Some((key, connection)) = self.find(socket) else { return Ok(()) };
-                let pending = connection.pending.pop_front().ok_or("an answer came that nobody asked for")?;
+                let pending = connection.pending.pop_front().ok_or("a response arrived without a request")?;
                 let mut body = Reader::new(frame);
                 let header = ResponseHeader::decode(&mut body, pending.api, pending.version)
-                    .map_err(|error| format!("the header of an answer to {} is malformed: {error}", pending.api))?;
+                    .map_err(|error| format!("the header of a response to {} is malformed: {error}", pending.api))?;
                 if header.correlation_id != pending.correlation {
-                    return Err(format!("request {} was answered as {}", pending.correlation, header.correlation_id));
+                    return Err(format!(
+                        "request {} got the response with correlation id {}",
+                        pending.correlation, header.correlation_id
+                    ));
                 }
                 results.push(RequestResult::Response { context: pending.context, version: pending.version, body });
                 if key >= DEDICATED {
@@ -185,7 +188,7 @@ impl<T> Wire<T> {
     }
 
     fn drop_connection(&mut self, node: usize, results: &mut Vec<RequestResult<T>>) {
-        let connection = self.connections.remove(&node).expect("found");
+        let connection = self.connections.remove(&node).expect("only an open connection is dropped");
         results.extend(connection.pending.into_iter().map(|pending| RequestResult::Lost { context: pending.context }));
     }
 
@@ -200,7 +203,7 @@ impl<T> Wire<T> {
 /// Decodes a whole response body.
 pub(crate) fn read<M: Message>(body: &mut Reader, version: i16) -> Result<M, String> {
     let response =
-        M::decode(body, version).map_err(|error| format!("an answer to {} is malformed: {error}", M::API.name))?;
-    body.finish().map_err(|error| format!("an answer to {} is malformed: {error}", M::API.name))?;
+        M::decode(body, version).map_err(|error| format!("a response to {} is malformed: {error}", M::API.name))?;
+    body.finish().map_err(|error| format!("a response to {} is malformed: {error}", M::API.name))?;
     Ok(response)
 }

@@ -134,7 +134,7 @@ impl Writer {
         let behaviour = plan.behaviour;
         let overtakes = behaviour.overtakes.unwrap_or(*rng.pick(&[Chance::NEVER, Chance::percent(20)]));
         Self {
-            number: u32::try_from(number).expect("few producers"),
+            number: u32::try_from(number).expect("a producer's number fits in a u32"),
             process: 0,
             next_number: 0,
             pause,
@@ -169,7 +169,7 @@ impl Writer {
     /// Queues a new batch for a partition, unless its queue is full.
     fn write(&mut self, now: Instant, partition: Partition, history: &mut History) {
         let Some(identity) = self.identity else { return };
-        let queue = self.queues.get_mut(&partition).expect("every partition has one");
+        let queue = self.queues.get_mut(&partition).expect("every partition has a queue");
         if queue.batches.len() >= QUEUED_MAX {
             return;
         }
@@ -184,19 +184,21 @@ impl Writer {
             self.next_number += 1;
             bytes[..Value::BYTES].copy_from_slice(&value.encode());
             // Brokers refuse future timestamps, and their clocks may be decades behind, so use an even earlier time.
-            let timestamp = i64::try_from(now.0 / 1_000_000).expect("runs are short");
-            builder.append(timestamp, None, Some(&bytes), &[]).expect("small records fit");
+            let timestamp = i64::try_from(now.0 / 1_000_000).expect("the time in milliseconds fits in an i64");
+            builder.append(timestamp, None, Some(&bytes), &[]).expect("small records fit in a batch");
             sends.push(history.send(partition, value, now));
         }
         let base_sequence = queue.next_sequence;
-        queue.next_sequence = queue.next_sequence.wrapping_add(i32::try_from(records).expect("few records")) & i32::MAX;
+        queue.next_sequence =
+            queue.next_sequence.wrapping_add(i32::try_from(records).expect("a batch's record count fits in an i32"))
+                & i32::MAX;
         let bytes = builder.build(Identity { base_sequence, ..identity }).expect("a small batch can be built");
         queue.batches.push_back(Batch { base_sequence, sends, bytes, in_flight: false, send_at: now });
     }
 
     /// Sends the next batch of a partition, if it is time.
     fn send(&mut self, now: Instant, partition: Partition, history: &mut History) {
-        let queue = self.queues.get_mut(&partition).expect("every partition has one");
+        let queue = self.queues.get_mut(&partition).expect("every partition has a queue");
         let Some(leader) = self.kafka.leader(partition) else { return };
         if let Some(stale) = queue.stale.take_if(|_| queue.is_known) {
             self.produce(now, leader.node, partition, stale, RequestKind::Stale);
@@ -249,12 +251,12 @@ impl Writer {
             let name = &self.kafka.name;
             format!("{name}: sequence {base_sequence} of {partition} got {outcome:?}")
         });
-        let queue = self.queues.get_mut(&partition).expect("every partition has one");
+        let queue = self.queues.get_mut(&partition).expect("every partition has a queue");
         let position = queue.batches.iter().position(|batch| batch.base_sequence == base_sequence);
-        let position = position.expect("a batch stays until it is answered");
+        let position = position.expect("a batch stays queued until its request ends");
         match outcome {
             Some((ErrorCode::None, base_offset)) => {
-                let batch = queue.batches.remove(position).expect("found");
+                let batch = queue.batches.remove(position).expect("the position is that of a queued batch");
                 for (send, offset) in batch.sends.into_iter().zip(base_offset..) {
                     history.acknowledge(send, Offset(offset), now);
                 }
@@ -264,7 +266,7 @@ impl Writer {
             }
             // An earlier attempt stored the batch, but the broker no longer knows its offset.
             Some((ErrorCode::DuplicateSequenceNumber, _)) => {
-                queue.batches.remove(position).expect("found");
+                queue.batches.remove(position).expect("the position is that of a queued batch");
                 return;
             }
             Some((error, _)) => {
@@ -318,7 +320,7 @@ impl Writer {
                     });
                     let data = topic.and_then(|topic| topic.partition_responses.first());
                     data.map(|data| (data.error_code, data.base_offset))
-                        .ok_or_else(|| "an answer to Produce names no partition".to_owned())
+                        .ok_or_else(|| "a response to Produce names no partition".to_owned())
                 });
                 if let Err(error) = &response {
                     history.refuse(format!("{}: {error}", self.kafka.name));

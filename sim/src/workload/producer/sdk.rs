@@ -74,7 +74,7 @@ impl Writer {
             compression: *rng.pick(&compressions),
             linger: duration(*rng.pick(&[Span::ZERO, Span::milliseconds(5), Span::milliseconds(100)])),
             batch_bytes: *rng.pick(&[500, 4 << 10, 128 << 10]),
-            in_flight_max: usize::try_from(rng.range(1, 5)).expect("few"),
+            in_flight_max: usize::try_from(rng.range(1, 5)).expect("a count of at most five fits in any integer"),
             delivery_timeout: match plan.configuration.default_timeouts {
                 true => ProducerConfig::default().delivery_timeout,
                 false => duration(*rng.pick(&[Span::seconds(5), Span::seconds(30), Span::seconds(120)])),
@@ -100,7 +100,7 @@ impl Writer {
             partitions: Partitions::of(&plan.workload),
             sockets: Sockets::default(),
             config,
-            number: u32::try_from(number).expect("few producers"),
+            number: u32::try_from(number).expect("a producer's number fits in a u32"),
             next_number: 0,
             pause: producer.pause,
             records: producer.records,
@@ -202,7 +202,10 @@ impl Writer {
                     partitions.iter().filter(|(_, sent)| sent.is_none()).map(|(partition, _)| *partition).collect();
                 for partition in missing {
                     let sent = (0..self.records).filter_map(|_| self.write(at, partition, history)).last();
-                    self.healing.as_mut().expect("healing").insert(partition, sent);
+                    self.healing
+                        .as_mut()
+                        .expect("the final records are sent only after the chaos")
+                        .insert(partition, sent);
                 }
                 self.next_record_at = at + HEAL_RETRY;
             }
@@ -212,7 +215,7 @@ impl Writer {
             }
             None => {
                 let partition = self.rng.below(u64::from(self.partitions.count()));
-                let partition = Partition(u32::try_from(partition).expect("few partitions"));
+                let partition = Partition(u32::try_from(partition).expect("a plan's partition count fits in 31 bits"));
                 let records = if self.rng.chance(BURST) { self.rng.range(2, BURST_MAX) } else { self.records };
                 for _ in 0..records {
                     self.write(at, partition, history);

@@ -224,10 +224,12 @@ impl Owner {
             self.last_value += 1;
             let value = self.last_value;
             let key = if self.shared.plan.compacts && self.rng.coin() { REPLACED_KEY } else { value };
-            builder.append(time, Some(&key.to_be_bytes()), Some(&value.to_be_bytes()), &[]).expect("a few records fit");
+            builder
+                .append(time, Some(&key.to_be_bytes()), Some(&value.to_be_bytes()), &[])
+                .expect("a few records fit in a batch");
             records.push((key, value));
         }
-        (builder.build(producer.unwrap_or_default()).expect("a batch can be built"), records)
+        (builder.build(producer.unwrap_or_default()).expect("a batch with records can be built"), records)
     }
 
     /// Records that a batch is visible to consumers.

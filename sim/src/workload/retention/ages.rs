@@ -100,7 +100,7 @@ mod tests {
         assert!(ages(most, &[], Dated::Now).may_expire_records());
         assert!(
             ages([0; 3], &[(1, YEAR), (2, YEAR), (1, -YEAR)], Dated::Now).may_expire_records(),
-            "for a while two were ahead"
+            "two of three clocks were ahead for a while"
         );
         assert!(!ages(most, &[], Dated::Never).may_expire_records());
     }

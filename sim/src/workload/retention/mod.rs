@@ -164,9 +164,10 @@ impl RetentionClient {
         for value in values.clone() {
             let mut bytes = vec![0; self.plan.value_bytes as usize];
             bytes[..8].copy_from_slice(&value.to_le_bytes());
-            builder.append(timestamp, None, Some(&bytes), &[]).expect("a few records fit");
+            builder.append(timestamp, None, Some(&bytes), &[]).expect("a few records fit in a batch");
         }
-        let offset = self.topic.produce(builder.build(Producer::default()).expect("a batch can be built")).await?;
+        let offset =
+            self.topic.produce(builder.build(Producer::default()).expect("a batch with records can be built")).await?;
         match offset {
             Some(offset) if offset < self.end() => {
                 return Err(format!("a record got offset {offset}, but the log already ended at {}", self.end()));

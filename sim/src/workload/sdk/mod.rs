@@ -51,7 +51,10 @@ pub fn instant(at: Monotonic) -> Instant {
 
 /// Converts simulated time for the SDK. Wall time starts in 1970, so no broker sees a timestamp as in the future.
 pub fn now(at: Instant) -> Now {
-    Now { monotonic: Monotonic(at.0), wall_ms: i64::try_from(at.0 / 1_000_000).expect("runs are short") }
+    Now {
+        monotonic: Monotonic(at.0),
+        wall_ms: i64::try_from(at.0 / 1_000_000).expect("the time in milliseconds fits in an i64"),
+    }
 }
 
 /// The protocols that the members of one consumer group use. With both, the group migrates back and forth.
@@ -124,7 +127,7 @@ impl Sockets {
     }
 
     fn socket(&self, name: ConnectionId) -> ClientSocket {
-        assert!(name.0 <= u64::from(u32::MAX), "a process opens fewer connections");
+        assert!(name.0 <= u64::from(u32::MAX), "a process opens at most 2^32 connections");
         ClientSocket(u64::from(self.process) << 32 | name.0)
     }
 

@@ -82,7 +82,7 @@ impl Runtime {
     }
 
     fn requests(&self) -> MutexGuard<'_, Requests> {
-        self.0.lock().expect("a panic ends the run")
+        self.0.lock().expect("the mutex is not poisoned, because a panic ends the run")
     }
 }
 

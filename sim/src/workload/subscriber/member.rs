@@ -402,8 +402,10 @@ impl Subscriber {
         let (now, mut history) = (self.kafka.now(), self.kafka.history());
         for topic in &group.topics {
             for data in topic.partitions.iter().filter(|data| data.error_code == ErrorCode::None) {
-                let partition =
-                    self.partitions.find(&topic.name, data.partition_index).ok_or("it names another topic")?;
+                let partition = self
+                    .partitions
+                    .find(&topic.name, data.partition_index)
+                    .ok_or("a response has a topic that was not requested")?;
                 history.fetched(partition, data.committed_offset, sent_at, now);
                 let position = Position { offset: data.committed_offset, first_unseen: history.commits().len() };
                 self.member.positions.insert(partition, position);
@@ -425,8 +427,10 @@ impl Subscriber {
         let (now, mut history) = (self.kafka.now(), self.kafka.history());
         let mut last_error = ErrorCode::None;
         for (topic, index, error) in errors(&response) {
-            let partition = self.partitions.find(topic, index).ok_or("it names another topic")?;
-            let position = self.member.positions.get_mut(&partition).ok_or("it names another partition")?;
+            let partition =
+                self.partitions.find(topic, index).ok_or("a response has a topic that was not requested")?;
+            let position =
+                self.member.positions.get_mut(&partition).ok_or("a response has a partition that was not requested")?;
             if error != ErrorCode::None {
                 last_error = error;
                 continue;

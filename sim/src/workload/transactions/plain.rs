@@ -455,7 +455,7 @@ impl TransactionsClient {
                 let mut builder = BatchBuilder::with_kind(Compression::None, BatchKind::Transactional);
                 builder
                     .append(NO_TIMESTAMP, Some(&[key]), Some(&super::ledger::value(transaction)), &[])
-                    .expect("it is small");
+                    .expect("a small record fits in a batch");
                 let records = builder.build(Producer { id: producer_id, epoch: producer_epoch, base_sequence }).ok();
                 let request = requests::produce(name, partition, records);
                 let request = ProduceRequest { transactional_id: Some(transactional_id), ..request };
