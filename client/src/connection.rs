@@ -35,13 +35,21 @@ pub enum ConnectionError {
 /// Why a request cannot be sent on this connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
+    /// The broker and the client have no version of this API in common.
     #[error("the broker does not support {0} in a version this client speaks")]
     Unsupported(ApiKey),
+    /// The request needs a field that the negotiated version lacks.
     #[error("the broker's version of the request cannot express it: {0}")]
     Inexpressible(String),
     /// Unlike the other errors, this one follows the request. Produce never gets it.
     #[error("the response to {api} is longer than this client's limit of {bytes_max} bytes")]
-    ResponseTooLong { api: ApiKey, bytes_max: usize },
+    ResponseTooLong {
+        /// The API of the request.
+        api: ApiKey,
+        /// See [`ClusterConfig::response_bytes_max`](crate::ClusterConfig::response_bytes_max).
+        bytes_max: usize,
+    },
+    /// TLS or the login failed.
     #[error(transparent)]
     Access(#[from] AccessError),
 }

@@ -52,6 +52,7 @@ impl Driver {
         self.tls.as_ref()
     }
 
+    /// Takes one event from the host. Call `poll` after the last event of a turn.
     pub fn handle(&mut self, input: Input) {
         match &input {
             Input::Connected(id) => {

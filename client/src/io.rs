@@ -9,6 +9,7 @@ use crate::security::{AccessError, Secret};
 /// Both clocks, read by the driver once per turn.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
+    /// The clock of all deadlines. It never goes back.
     pub monotonic: Monotonic,
     /// Milliseconds since 1970; the default timestamp of records.
     pub wall_ms: i64,
@@ -19,6 +20,7 @@ pub struct Now {
 pub struct Monotonic(pub u64);
 
 impl Monotonic {
+    /// The time that has passed; zero if `earlier` is later.
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -39,6 +41,7 @@ pub struct ConnectionId(pub u64);
 /// An event from the host.
 #[derive(Debug)]
 pub enum Input {
+    /// A [`Dial`] has succeeded, including its TLS handshake.
     Connected(ConnectionId),
     /// One complete frame, without its length prefix.
     Frame(ConnectionId, Bytes),
@@ -57,16 +60,22 @@ pub enum Input {
 /// The I/O that the client requests. The host drains it and reuses it for every turn.
 #[derive(Debug, Default)]
 pub struct Effects {
+    /// Connections to open.
     pub dials: Vec<Dial>,
+    /// Frames to write, in this order.
     pub sends: Vec<Send>,
     /// Connections to close at once; no [`Input::Closed`] follows.
     pub closes: Vec<ConnectionId>,
 }
 
+/// A request to open a TCP connection. The host reports the result as an [`Input`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dial {
+    /// The id that all inputs of this connection must carry.
     pub connection: ConnectionId,
+    /// A DNS name or an IP address.
     pub host: String,
+    /// The broker's port for Kafka's protocol.
     pub port: u16,
     /// The longest frame that the host should read.
     pub frame_bytes_max: usize,
@@ -75,7 +84,9 @@ pub struct Dial {
 /// A whole frame, length prefix included, as slices to be written in order.
 #[derive(Debug)]
 pub struct Send {
+    /// A connection for which the host has reported [`Input::Connected`].
     pub connection: ConnectionId,
+    /// They share memory with record batches, and suit a vectored write.
     pub slices: Vec<Bytes>,
 }
 

@@ -14,26 +14,37 @@ use kauri_protocol::{
 /// A broker and its address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
+    /// Kafka's `node.id`, by which partitions name their leaders and replicas.
     pub id: i32,
+    /// The DNS name or IP address that the broker advertises to this client.
     pub host: String,
+    /// The advertised TCP port for Kafka's protocol.
     pub port: u16,
+    /// The node's failure domain (Kafka's `broker.rack`), if it has one.
     pub rack: Option<Str>,
 }
 
+/// The cached state of a topic that the client uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topic {
     /// The topic's error code in the last metadata response.
     pub error: ErrorCode,
+    /// Zero if the broker does not report topic ids.
     pub id: Uuid,
+    /// By index, counted from 0.
     pub partitions: BTreeMap<i32, Partition>,
 }
 
+/// The cached node ids of a partition's replicas, by role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Partition {
+    /// `None` while no leader is known.
     pub leader: Option<i32>,
     /// -1 if the broker does not report leader epochs.
     pub leader_epoch: i32,
+    /// All replicas, the preferred leader first.
     pub replicas: Vec<i32>,
+    /// The replicas that keep up with the leader (Kafka's ISR).
     pub in_sync: Vec<i32>,
 }
 
@@ -50,13 +61,18 @@ pub(crate) struct PartitionLeader {
 /// The cached metadata of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Metadata {
+    /// `None` until a broker has reported it.
     pub cluster_id: Option<Str>,
+    /// A node id; `None` if the last response named no controller.
     pub controller: Option<i32>,
+    /// The known brokers, by node id.
     pub nodes: BTreeMap<i32, Node>,
+    /// The requested topics by name, also those that have an error.
     pub topics: BTreeMap<Str, Topic>,
 }
 
 impl Metadata {
+    /// The node id of the partition's leader, if both it and its address are known.
     pub fn leader(&self, topic: &str, partition: i32) -> Option<i32> {
         let partition = self.topics.get(topic)?.partitions.get(&partition)?;
         partition.leader.filter(|leader| self.nodes.contains_key(leader))

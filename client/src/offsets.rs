@@ -53,20 +53,30 @@ impl OffsetAt {
     }
 }
 
+/// What a partition's leader returned for an [`OffsetAt`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FoundOffset {
+    /// A position to read from. No record need have it, as at the end of the log.
     pub offset: i64,
     /// The record's timestamp, for a search by time.
     pub timestamp: Option<i64>,
+    /// The leader epoch at that offset, if the broker reports one.
     pub leader_epoch: Option<i32>,
 }
 
+/// Why the lookup of an offset in one partition failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OffsetError {
+    /// The broker returned an error code that is not retried.
     #[error(transparent)]
     Refused(ErrorCode),
+    /// No leader returned the offset before the timeout.
     #[error("the offset was not found in time: {last}")]
-    TimedOut { last: String },
+    TimedOut {
+        /// The most recent failure, as text for people.
+        last: String,
+    },
+    /// The request cannot succeed with this broker and these settings, so it is not retried.
     #[error(transparent)]
     Unsendable(#[from] SendError),
 }

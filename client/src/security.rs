@@ -12,6 +12,7 @@ pub use kauri_protocol::sasl::{Mechanism, Secret, scram::Hash};
 pub struct Tls {
     /// The certificate authorities to trust, in PEM, instead of those of the system.
     pub ca_pem: Option<Vec<u8>>,
+    /// Only for brokers that ask for mutual TLS.
     pub certificate: Option<ClientCertificate>,
     /// The name that certificates of brokers must have, instead of the host that was dialled.
     pub server_name: Option<String>,
@@ -22,6 +23,7 @@ pub struct Tls {
 pub struct ClientCertificate {
     /// The certificate chain, starting with the client's own certificate.
     pub chain_pem: Vec<u8>,
+    /// The unencrypted private key of the first certificate.
     pub key_pem: Secret,
 }
 
@@ -29,9 +31,21 @@ pub struct ClientCertificate {
 #[derive(Clone, Debug)]
 pub enum Login {
     /// SCRAM-SHA-256 or SCRAM-SHA-512. A driver must supply [`Input::Random`](crate::io::Input::Random).
-    Scram { hash: Hash, user: String, password: Secret },
+    Scram {
+        /// The user must have a credential for this hash.
+        hash: Hash,
+        /// The name without `User:`.
+        user: String,
+        /// It never leaves the client.
+        password: Secret,
+    },
     /// Needs TLS, unless the [configuration](crate::cluster::ClusterConfig::allows_plain_without_tls) waives that.
-    Plain { user: String, password: Secret },
+    Plain {
+        /// The name without `User:`.
+        user: String,
+        /// It is sent to the broker as it is.
+        password: Secret,
+    },
     /// Needs TLS.
     OAuthBearer(TokenSource),
 }
@@ -42,6 +56,7 @@ impl Login {
         Self::Scram { hash: Hash::Sha256, user: user.to_owned(), password }
     }
 
+    /// The mechanism that the SASL handshake requests, and that the broker must offer.
     pub fn mechanism(&self) -> Mechanism {
         match self {
             Self::Scram { hash, .. } => Mechanism::Scram(*hash),
@@ -75,35 +90,52 @@ impl fmt::Debug for TokenSource {
 /// A TLS or login failure that retries cannot fix. Calls to that broker fail at once.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccessError {
+    /// The credentials were not accepted. Holds the broker's explanation.
     #[error("the broker refused the login ({0}); check the user name and the password or token")]
     LoginRefused(String),
+    /// The broker's listener does not offer this kind of [`Login`].
     #[error("the broker does not offer the SASL mechanism {wanted}; {}", if .offered.is_empty() { "it takes no login".to_owned() } else { format!("use one of {}", .offered.join(", ")) })]
-    MechanismRefused { wanted: &'static str, offered: Vec<String> },
+    MechanismRefused {
+        /// The name of the client's mechanism, such as `SCRAM-SHA-256`.
+        wanted: &'static str,
+        /// The names of the listener's mechanisms; empty if it takes no login.
+        offered: Vec<String>,
+    },
+    /// The broker's side of the SCRAM exchange is invalid.
     #[error("the broker did not prove that it knows the password; check its address, it may be an impostor")]
     BrokerNotProven,
+    /// The client did not send a secret, because TLS is off. Holds the kind of secret.
     #[error("{0} is never sent without TLS; configure TLS")]
     NeedsTls(&'static str),
+    /// The [`TokenSource`] failed with this message.
     #[error("there is no token to log in with: {0}")]
     NoToken(String),
+    /// The [`Host`](crate::driver::Host) supplied no seed for SCRAM's nonces.
     #[error("SCRAM needs random bytes, and the driver supplied none")]
     NoRandomBytes,
+    /// A certificate, key or name in [`Tls`] is unusable, or the feature `tls` is off.
     #[error("the TLS configuration cannot be used: {0}")]
     TlsConfig(String),
+    /// The broker's certificate failed verification, for this reason.
     #[error("the broker's certificate is not trusted ({0}); check the certificate authority and the host name")]
     BrokerNotTrusted(String),
+    /// The handshake failed for another reason, usually a missing or untrusted client certificate.
     #[error("the TLS handshake failed ({0}); check the client certificate")]
     TlsRefused(String),
+    /// A [guess](Self::is_guess): the client has no TLS, and the listener needs it.
     #[error("the broker closed the connection without a response; it may expect TLS")]
     MayExpectTls,
+    /// A [guess](Self::is_guess): the client has no login, and the listener needs one.
     #[error("the broker closed the connection at the first request; it may expect a login")]
     MayExpectLogin,
+    /// A [guess](Self::is_guess): the client uses TLS, and the listener does not.
     #[error("the broker did not complete the TLS handshake; it may expect plain text")]
     MayExpectPlaintext,
 }
 
 impl AccessError {
     /// Whether the error is inferred from a closed connection, which a broker restart also causes. See
-    /// [`ClusterConfig::hang_up_timeout`](crate::cluster::ClusterConfig::hang_up_patience).
+    /// [`ClusterConfig::hang_up_timeout`](crate::cluster::ClusterConfig::hang_up_timeout).
     pub fn is_guess(&self) -> bool {
         matches!(self, Self::MayExpectTls | Self::MayExpectLogin | Self::MayExpectPlaintext)
     }

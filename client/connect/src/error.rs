@@ -10,9 +10,19 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub enum Error {
     /// May pass by itself: a timeout, a lost connection, HTTP's 429 and 5xx, and also 401 and 403, because credentials
     /// rotate. The task stays `RUNNING`. The worker drops the connector, pauses at least `after`, and opens it again.
-    Retriable { message: String, after: Duration },
+    Retriable {
+        /// For people: it appears in the log and in the task's status.
+        message: String,
+        /// The least pause before the next attempt, as from `Retry-After`; may be zero.
+        after: Duration,
+    },
     /// Needs an operator. The task is `FAILED` until a restart succeeds; the worker tries at least once a minute.
-    Fatal { message: String, setting: Option<String> },
+    Fatal {
+        /// For people: it appears in the log and in the task's status.
+        message: String,
+        /// The name of the setting to correct, if one is at fault.
+        setting: Option<String>,
+    },
 }
 
 impl Error {

@@ -26,7 +26,9 @@ use crate::{Error, Result};
 /// [`Self::Active`] ends a cordon or a removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeIntent {
+    /// The normal state: the balancer moves replicas to and from the node.
     Active,
+    /// The node serves its replicas, but gets no new ones.
     Cordoned,
     /// The node hands its leaderships over, and is not replaced while it is down. Its next start ends the maintenance.
     Maintenance,
@@ -37,10 +39,13 @@ pub enum NodeIntent {
 /// See [`Admin::alter_nodes`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeChange {
+    /// The ids of the nodes to change.
     pub nodes: Vec<i32>,
+    /// The state that all of them get.
     pub intent: NodeIntent,
     /// Lets nodes leave even if fewer nodes remain than a partition has replicas. Such partitions lose replicas.
     pub lower_replicas: bool,
+    /// Only checks whether the controller would accept the change.
     pub validate_only: bool,
     /// The node that gets the replicas of the single leaving node. If it has not joined yet, the removal waits for it.
     pub successor: Option<i32>,
@@ -49,6 +54,7 @@ pub struct NodeChange {
 /// The controller's view of nodes and moves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Balance {
+    /// The id of the node whose view this is.
     pub controller: i32,
     /// `auto`, `suggest` or `off`.
     pub mode: String,
@@ -58,11 +64,13 @@ pub struct Balance {
     pub feature_level: i16,
     /// How long all nodes have supported a higher feature level; `None` if some node does not.
     pub upgraded_for: Option<Duration>,
+    /// By node id, including nodes that are down.
     pub nodes: BTreeMap<i32, NodeStatus>,
     /// Running moves, then planned moves in starting order, then moves that cannot be planned.
     pub moves: Vec<Move>,
 }
 
+/// The state and load of one node in a [`Balance`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
     /// `None` if this client does not know the intent.
@@ -75,6 +83,7 @@ pub struct NodeStatus {
     pub down_for: Option<Duration>,
     /// Whether the node is a voter in the metadata group.
     pub is_voter: bool,
+    /// The node's failure domain (Kafka's `broker.rack`), if it has one.
     pub rack: Option<String>,
     /// Empty if the node has never started.
     pub peer_address: String,
@@ -82,22 +91,29 @@ pub struct NodeStatus {
     pub newest_level: i16,
     /// Includes replicas that are being added or removed.
     pub replicas: u64,
+    /// The number of partitions that the node leads.
     pub leaders: u64,
     /// Partitions that have no other replica.
     pub sole_replicas: u64,
+    /// The size of the node's replicas on disk.
     pub bytes: u64,
     /// The size of the node's file system.
     pub total_bytes: Option<u64>,
+    /// The free space in that file system; `None` if it is not known.
     pub usable_bytes: Option<u64>,
     /// Bytes of records per second that the node receives and sends with the preferred leaders in place. `None`: the
     /// controller has not measured it yet.
     pub traffic: Option<u64>,
 }
 
+/// A running, planned or blocked change of one partition's replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
+    /// The name of the partition's topic.
     pub topic: String,
+    /// The partition's index, counted from 0.
     pub partition: i32,
+    /// The ids of the nodes that have the replicas before the move.
     pub from: Vec<i32>,
     /// The target nodes or, if no move can be planned, the nodes that can stay.
     pub to: Vec<i32>,
@@ -108,6 +124,7 @@ pub struct Move {
     pub running_for: Option<Duration>,
     /// The bytes to copy, summed over all new replicas.
     pub bytes: u64,
+    /// The part of `bytes` that is not copied yet.
     pub bytes_left: u64,
     /// Why the move is blocked, and how to unblock it.
     pub obstacle: Option<String>,
@@ -131,7 +148,9 @@ pub struct Outage {
 pub struct Reassignment {
     /// The target replicas, followed by the replicas being removed.
     pub replicas: Vec<i32>,
+    /// The ids of the nodes that get a new replica.
     pub adding: Vec<i32>,
+    /// The ids of the nodes that lose their replica when the move ends.
     pub removing: Vec<i32>,
 }
 
@@ -141,6 +160,7 @@ pub type Reassignments = BTreeMap<(Str, i32), Reassignment>;
 pub type Reassigned = BTreeMap<(Str, i32), Result<()>>;
 
 impl NodeIntent {
+    /// The variant's name in lower case, as the protocol spells it.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Active => "active",
@@ -161,6 +181,10 @@ impl Outage {
 impl Admin {
     /// Moves each partition to these nodes, the preferred leader first; `None` cancels its move. Returns when the moves
     /// have begun. Kauri's balancer leaves such a partition alone until it is unpinned.
+    ///
+    /// # Errors
+    /// `AccessDenied` without `Alter` on the cluster. Missing partitions and invalid targets are reported per
+    /// partition.
     pub async fn reassign_partitions<'a>(
         &self,
         targets: impl IntoIterator<Item = (&'a str, i32, Option<Vec<i32>>)>,
@@ -186,6 +210,9 @@ impl Admin {
     }
 
     /// All moves in progress.
+    ///
+    /// # Errors
+    /// `AccessDenied` without `Describe` on the cluster.
     pub async fn list_reassignments(&self) -> Result<Reassignments> {
         self.call(Route::Any, ListPartitionReassignmentsRequest::default(), |response| {
             check(response.error_code, response.error_message.as_ref())?;
@@ -202,6 +229,9 @@ impl Admin {
     }
 
     /// Lets the balancer move the partitions of these topics again, or of all for `None`. Returns how many were pinned.
+    ///
+    /// # Errors
+    /// `AccessDenied` without `Alter` on the cluster.
     pub async fn unpin_partitions(&self, topics: Option<&[&str]>) -> Result<u64> {
         let topics = topics.map(|topics| topics.iter().copied().map(Str::from).collect());
         self.call(Route::Any, UnpinPartitionsRequest { topics }, |response| {
@@ -211,6 +241,9 @@ impl Admin {
     }
 
     /// Sets the intent of nodes. [`Admin::describe_balance`] shows the moves that follow.
+    ///
+    /// # Errors
+    /// `Refused` if a node is unknown, or if too few nodes would remain. `AccessDenied` without `Alter` on the cluster.
     pub async fn alter_nodes(&self, change: NodeChange) -> Result<()> {
         let NodeChange { nodes: node_ids, intent, lower_replicas, validate_only, successor } = change;
         let successor_id = successor.unwrap_or(-1);
@@ -228,7 +261,8 @@ impl Admin {
     /// A partition counts as unavailable during an election, so repeat a check that finds an outage, up to a deadline.
     /// That does not help with [`Outage::has_too_few_replicas`].
     ///
-    /// An unknown node is refused with BROKER_ID_NOT_REGISTERED.
+    /// # Errors
+    /// BROKER_ID_NOT_REGISTERED if a node is unknown. `AccessDenied` without `Describe` on the cluster.
     pub async fn check_stop(&self, nodes: &[i32]) -> Result<Outage> {
         self.call(Route::Any, CheckStopRequest { node_ids: nodes.to_vec() }, |response| {
             check(response.error_code, response.error_message.as_ref())?;
@@ -247,6 +281,9 @@ impl Admin {
     }
 
     /// The controller's view of nodes and moves. It plans as if the nodes of `assume_leaving` were leaving.
+    ///
+    /// # Errors
+    /// `Unavailable` while there is no controller. `AccessDenied` without `Describe` on the cluster.
     pub async fn describe_balance(&self, assume_leaving: &[i32]) -> Result<Balance> {
         let request = DescribeBalanceRequest { assume_leaving: assume_leaving.to_vec() };
         self.call_with(Route::Any, request, |response, _, call| {
@@ -269,6 +306,10 @@ impl Admin {
     }
 
     /// Raises the cluster's level of a feature (KIP-584). This cannot be undone.
+    ///
+    /// # Errors
+    /// `Refused` if the level is below the current one, or a node does not support it. `AccessDenied` without `Alter`
+    /// on the cluster.
     pub async fn finalize_feature(&self, feature: &str, level: i16) -> Result<()> {
         let update = FeatureUpdateKey { feature: feature.into(), max_version_level: level, ..Default::default() };
         let request = UpdateFeaturesRequest { feature_updates: vec![update], ..Default::default() };

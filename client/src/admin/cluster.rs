@@ -10,16 +10,21 @@ use kauri_protocol::{
 use super::{Admin, call::check, dispatcher::Route};
 use crate::{Result, metadata::Node};
 
+/// One broker's view of the cluster, from [`Admin::describe_cluster`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterDescription {
+    /// Stays the same for the life of the cluster, so it tells two clusters apart.
     pub cluster_id: Str,
+    /// The node that takes administrative changes; `None` if the broker knows none.
     pub controller: Option<i32>,
+    /// The brokers that clients may connect to, by node id.
     pub nodes: BTreeMap<i32, Node>,
 }
 
 /// A directory that a broker keeps partitions in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogDirectory {
+    /// In the broker's file system.
     pub path: Str,
     /// Bytes on disk, by topic and partition.
     pub partitions: BTreeMap<(Str, i32), u64>,
@@ -29,6 +34,9 @@ pub struct LogDirectory {
 
 impl Admin {
     /// The cluster's id, its brokers and its controller.
+    ///
+    /// # Errors
+    /// Only the [common errors](Admin#errors). It needs no permission.
     pub async fn describe_cluster(&self) -> Result<ClusterDescription> {
         self.call(Route::Any, DescribeClusterRequest::default(), |response| {
             check(response.error_code, response.error_message.as_ref())?;
@@ -44,6 +52,9 @@ impl Admin {
     }
 
     /// The log directories of one broker.
+    ///
+    /// # Errors
+    /// `Unavailable` if the node is down. `AccessDenied` without `Describe` on the cluster.
     pub async fn describe_log_dirs(&self, node: i32) -> Result<Vec<LogDirectory>> {
         self.call(Route::Node(node), DescribeLogDirsRequest { topics: None }, |response| {
             check(response.error_code, None)?;

@@ -28,7 +28,9 @@ const SOURCE_DEFAULT: i8 = 5;
 /// The topic, broker or group that a configuration belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ConfigResource {
+    /// One topic, by name.
     Topic(String),
+    /// One broker, by node id. That broker must be up.
     Broker(i32),
     /// The cluster-wide defaults for all brokers.
     AllBrokers,
@@ -54,33 +56,49 @@ impl ConfigResource {
     }
 }
 
+/// The effective value of one configuration key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigEntry {
     /// `None` if the key is unset or sensitive.
     pub value: Option<Str>,
+    /// Whether this is the built-in default, which neither the resource nor a broker's setting overrides.
     pub is_default: bool,
+    /// Whether [`Admin::alter_configs`] cannot change it.
     pub is_read_only: bool,
+    /// Whether it is a secret, whose value the broker withholds.
     pub is_sensitive: bool,
 }
 
 impl Admin {
     /// A topic's configuration, defaults included.
+    ///
+    /// # Errors
+    /// `NotFound` if the topic does not exist. `AccessDenied` without `DescribeConfigs` on the topic.
     pub async fn topic_config(&self, topic: &str) -> Result<BTreeMap<Str, ConfigEntry>> {
         self.describe_configs(ConfigResource::Topic(topic.into())).await.map_err(|error| topic_error(topic, error))
     }
 
     /// Sets one key of a topic's configuration. `None` restores the default.
+    ///
+    /// # Errors
+    /// As [`Admin::alter_configs`].
     pub async fn set_topic_config(&self, topic: &str, key: &str, value: Option<&str>) -> Result<()> {
         let altered = self.alter_configs(ConfigResource::Topic(topic.into()), [(key, value)]).await;
         altered.map_err(|error| topic_error(topic, error))
     }
 
     /// Sets one key of a group's configuration, such as `share.auto.offset.reset`. `None` restores the default.
+    ///
+    /// # Errors
+    /// As [`Admin::alter_configs`].
     pub async fn set_group_config(&self, group: &str, key: &str, value: Option<&str>) -> Result<()> {
         self.alter_configs(ConfigResource::Group(group.into()), [(key, value)]).await
     }
 
     /// The configuration of a topic, broker or group, by key.
+    ///
+    /// # Errors
+    /// `NotFound` if the topic does not exist. `AccessDenied` without `DescribeConfigs` on the topic, group or cluster.
     pub async fn describe_configs(&self, resource: ConfigResource) -> Result<BTreeMap<Str, ConfigEntry>> {
         let route = if let ConfigResource::Broker(node) = resource { Route::Node(node) } else { Route::Any };
         let (resource_type, resource_name) = (resource.code(), resource.name());
@@ -103,6 +121,10 @@ impl Admin {
     }
 
     /// Sets these keys, or restores their defaults for `None`. Other keys keep their values.
+    ///
+    /// # Errors
+    /// `NotFound` if the topic does not exist. `Refused` if a key or a value is invalid. `AccessDenied` without
+    /// `AlterConfigs` on the topic, group or cluster.
     pub async fn alter_configs<'a>(
         &self,
         resource: ConfigResource,

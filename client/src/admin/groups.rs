@@ -70,7 +70,9 @@ impl fmt::Display for GroupType {
 /// A group, as listed by its coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GroupListing {
+    /// Kafka's `group.id`.
     pub group: Str,
+    /// Classic if the broker does not report types.
     pub group_type: GroupType,
     /// `consumer` for consumer groups; empty if the group only stores offsets.
     pub protocol_type: Str,
@@ -78,13 +80,17 @@ pub struct GroupListing {
     pub state: Str,
 }
 
+/// A group and its members, from [`Admin::describe_group`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupDescription {
+    /// Kafka's `group.id`.
     pub group: Str,
+    /// Decides which of the optional fields are set, here and in the members.
     pub group_type: GroupType,
     /// `Stable` or `Empty`. During a rebalance `PreparingRebalance` or `CompletingRebalance` in a classic group, and
     /// `Assigning` or `Reconciling` in others.
     pub state: Str,
+    /// See [`GroupListing::protocol_type`].
     pub protocol_type: Str,
     /// The name of the partition assignor, if the group is stable.
     pub assignor: Str,
@@ -92,15 +98,20 @@ pub struct GroupDescription {
     pub epoch: Option<i32>,
     /// The epoch for which the target assignment was computed. `None` for a classic group.
     pub assignment_epoch: Option<i32>,
+    /// Includes members that have crashed, until their sessions time out.
     pub members: Vec<GroupMember>,
 }
 
+/// One member in a [`GroupDescription`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupMember {
+    /// Unique in the group. A process that restarts gets another one.
     pub id: Str,
     /// Set for a static member.
     pub instance_id: Option<Str>,
+    /// The member's [`Builder::client_id`](crate::Builder::client_id), which need not be unique.
     pub client_id: Str,
+    /// The member's IP address as its coordinator sees it, possibly after a `/`.
     pub host: Str,
     /// The assigned partitions; empty unless the member is a consumer.
     pub assignment: BTreeSet<(Str, i32)>,
@@ -121,6 +132,9 @@ pub type GroupOffsets = BTreeMap<(Str, i32), i64>;
 
 impl Admin {
     /// All groups, sorted. Every broker must respond.
+    ///
+    /// # Errors
+    /// As [`Admin::list_groups_on`], for the first broker that fails.
     pub async fn list_groups(&self) -> Result<Vec<GroupListing>> {
         let mut groups = Vec::new();
         for node in self.describe_cluster().await?.nodes.into_keys() {
@@ -132,6 +146,9 @@ impl Admin {
     }
 
     /// The groups that one broker coordinates.
+    ///
+    /// # Errors
+    /// `Unavailable` if the node is down. Groups that this client may not describe are left out.
     pub async fn list_groups_on(&self, node: i32) -> Result<Vec<GroupListing>> {
         self.call(Route::Node(node), ListGroupsRequest::default(), |response| {
             check(response.error_code, None)?;
@@ -147,12 +164,18 @@ impl Admin {
     }
 
     /// The state and members of a classic, consumer or share group.
+    ///
+    /// # Errors
+    /// `NotFound` if the group does not exist. `AccessDenied` without `Describe` on the group.
     pub async fn describe_group(&self, group: &str) -> Result<GroupDescription> {
         self.describe_any_group(group, Detail { has_subscriptions: true, partitions_left: usize::MAX }).await
     }
 
     /// As [`Admin::describe_group`], for monitors that must bound their memory whatever members claim. Members have no
     /// `topics`, `regex` or `target_assignment`, and their assignments end after `partitions_max` partitions in all.
+    ///
+    /// # Errors
+    /// As [`Admin::describe_group`].
     pub async fn describe_group_briefly(&self, group: &str, partitions_max: usize) -> Result<GroupDescription> {
         self.describe_any_group(group, Detail { has_subscriptions: false, partitions_left: partitions_max }).await
     }
@@ -207,6 +230,10 @@ impl Admin {
     }
 
     /// Deletes a group that has no members, with its offsets.
+    ///
+    /// # Errors
+    /// `NotFound` if the group does not exist. NON_EMPTY_GROUP if it has members. `AccessDenied` without `Delete` on
+    /// the group.
     pub async fn delete_group(&self, group: &str) -> Result<()> {
         let request = DeleteGroupsRequest { groups_names: vec![group.into()] };
         self.call_with(Route::group(group), request, |response, _, call| {
@@ -218,11 +245,17 @@ impl Admin {
     }
 
     /// A consumer group's committed offsets, by topic and partition.
+    ///
+    /// # Errors
+    /// `AccessDenied` without `Describe` on the group. A missing group is no error: it has no offsets.
     pub async fn group_offsets(&self, group: &str) -> Result<GroupOffsets> {
         self.fetch_offsets(group, false).await
     }
 
     /// As [`Admin::group_offsets`], but waits for transactions that have offsets pending (KIP-447).
+    ///
+    /// # Errors
+    /// As [`Admin::group_offsets`], and `Unavailable` if such a transaction outlasts the timeout.
     pub async fn stable_group_offsets(&self, group: &str) -> Result<GroupOffsets> {
         self.fetch_offsets(group, true).await
     }
@@ -238,6 +271,10 @@ impl Admin {
     }
 
     /// Sets offsets of a consumer group that has no members: topic, partition, and the offset of the next record.
+    ///
+    /// # Errors
+    /// UNKNOWN_MEMBER_ID if the group has members. `NotFound` if a partition does not exist; the others may have been
+    /// set. `AccessDenied` without `Read` on the group and the topics.
     pub async fn set_group_offsets<'a>(
         &self,
         group: &str,

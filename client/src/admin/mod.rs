@@ -52,6 +52,15 @@ use crate::{
 /// response to a change is lost, the retry may fail with "exists already" or "does not exist". A description comes from
 /// one broker, which may lag behind a change for a moment.
 ///
+/// # Errors
+/// Operations name their errors by [`ErrorKind`](crate::ErrorKind), as `NotFound`, or by Kafka's
+/// [error code](crate::Error::code), as NON_EMPTY_GROUP. These are common to all:
+///
+/// - `Unavailable`: no attempt succeeded before the timeout. A change may have taken effect.
+/// - `AccessDenied`: the login or a certificate was refused.
+/// - `Unsupported`: the broker lacks the API, as Apache Kafka lacks those for Kauri's nodes and balancer.
+/// - `Closed`: the client was closed.
+///
 /// # Cancel safety
 /// An operation begins when its future is first polled. Dropping the future ends the retries, but a request that was
 /// sent may still take effect.
@@ -98,11 +107,22 @@ impl fmt::Debug for Admin {
 pub enum AdminError {
     /// The broker returned an error code. Its message, if any, replaces the generic description of the code.
     #[error("{}", match .message { Some(message) => format!("{} ({}): {message}", error.name(), error.code()), None => error.to_string() })]
-    Refused { error: ErrorCode, message: Option<Str> },
+    Refused {
+        /// The error code of Kafka's protocol.
+        error: ErrorCode,
+        /// The explanation for people, if there is one.
+        message: Option<Str>,
+    },
+    /// No attempt succeeded before the timeout. A change may have taken effect.
     #[error("not done in time: {last}")]
-    TimedOut { last: String },
+    TimedOut {
+        /// The most recent failure, as text for people.
+        last: String,
+    },
+    /// The request cannot succeed with this broker and these settings, so it is not retried.
     #[error(transparent)]
     Unsendable(#[from] SendError),
+    /// The client was closed before the operation ended. A change may have taken effect.
     #[error("the client is closed")]
     Closed,
 }

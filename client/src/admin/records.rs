@@ -22,6 +22,9 @@ use crate::{
 
 impl Admin {
     /// For each partition of a topic: from its first offset to its high watermark.
+    ///
+    /// # Errors
+    /// As [`Admin::describe_topic`], and [`Error::Offset`] if the lookup fails in any partition.
     pub async fn offsets(&self, topic: &str) -> Result<BTreeMap<i32, Range<i64>>> {
         let partitions: Vec<i32> = self.describe_topic(topic).await?.partitions.into_keys().collect();
         let mut ranges = BTreeMap::new();
@@ -36,6 +39,9 @@ impl Admin {
     }
 
     /// Looks up one offset in each partition, with one request per leader. A timeout is reported per partition.
+    ///
+    /// # Errors
+    /// `Closed` if the client is closed. All other errors are reported per partition.
     pub async fn list_offsets<'a>(
         &self,
         partitions: impl IntoIterator<Item = (&'a str, i32, OffsetAt)>,
@@ -56,6 +62,10 @@ impl Admin {
     }
 
     /// Deletes a partition's records before an offset. Returns the first offset that is left.
+    ///
+    /// # Errors
+    /// `Config` if `before` is negative, and `OutOfRange` if it is above the high watermark. `AccessDenied` without
+    /// `Delete` on the topic.
     pub async fn delete_records(&self, topic: &str, partition: i32, before: i64) -> Result<i64> {
         // Brokers read -1 as the current high watermark, so a retry could delete more records. Refuse it.
         if before < 0 {

@@ -39,10 +39,15 @@ const CLIENT_ID: &str = "client-id";
 pub struct Acl {
     /// `User:bob`, or `User:*` for all.
     pub principal: Str,
+    /// The type of resource that `name` refers to.
     pub resource: Resource,
+    /// The resource's name or a prefix of it. The literal `*` matches all resources of the type.
     pub name: Str,
+    /// Whether `name` is a whole name or a prefix.
     pub pattern: Pattern,
+    /// What the principal may or may not do.
     pub operation: Operation,
+    /// A rule that denies overrides all that allow.
     pub permission: Permission,
     /// An address, a network in CIDR notation, or `*`.
     pub host: Str,
@@ -85,13 +90,19 @@ impl Acl {
 /// Selects rules; `None` matches every value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AclFilter {
+    /// Compared as text: `User:bob` does not select the rules for `User:*`.
     pub principal: Option<Str>,
+    /// Only rules for this type of resource.
     pub resource: Option<Resource>,
     /// Without a `pattern` it selects all rules that apply to this name, those with a prefix or `*` too.
     pub name: Option<Str>,
+    /// Only literal or only prefixed rules. `name` must then be equal to the rule's.
     pub pattern: Option<Pattern>,
+    /// Only rules that name this operation, not those that imply it.
     pub operation: Option<Operation>,
+    /// Only rules that allow, or only those that deny.
     pub permission: Option<Permission>,
+    /// Compared as text: an address does not select the rules for its network or for `*`.
     pub host: Option<Str>,
 }
 
@@ -158,13 +169,16 @@ pub type Users = BTreeMap<Str, BTreeMap<Hash, i32>>;
 pub enum QuotaName {
     /// Every user or client id without a quota of its own.
     Default,
+    /// One client id, or one user name without `User:`.
     Named(Str),
 }
 
 /// The entity that a quota limits: a user, a client id, or a client id of a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QuotaTarget {
+    /// `None` for a quota that applies to the client id, whoever uses it.
     pub user: Option<QuotaName>,
+    /// `None` for a quota that all client ids of the user share.
     pub client: Option<QuotaName>,
 }
 
@@ -200,6 +214,9 @@ impl QuotaTarget {
 
 impl Admin {
     /// Creates ACLs. After an error some of them may exist.
+    ///
+    /// # Errors
+    /// `Refused` if a rule is malformed. `AccessDenied` without `Alter` on the cluster.
     pub async fn create_acls(&self, rules: impl IntoIterator<Item = Acl>) -> Result<Changed> {
         let creation = |rule: Acl| AclCreation {
             resource_type: rule.resource as i8,
@@ -218,6 +235,10 @@ impl Admin {
     }
 
     /// The ACLs that match the filter, sorted.
+    ///
+    /// # Errors
+    /// `Unsupported` if a matching rule is of a kind that this client does not know. `AccessDenied` without `Describe`
+    /// on the cluster.
     pub async fn describe_acls(&self, filter: AclFilter) -> Result<Vec<Acl>> {
         let filter = filter.encode();
         let request = DescribeAclsRequest {
@@ -242,6 +263,10 @@ impl Admin {
     }
 
     /// Deletes and returns the matching ACLs. The result omits any deleted by an attempt whose response was lost.
+    ///
+    /// # Errors
+    /// `Unsupported` if a deleted rule is of a kind that this client does not know. `AccessDenied` without `Alter` on
+    /// the cluster.
     pub async fn delete_acls(&self, filters: impl IntoIterator<Item = AclFilter>) -> Result<(Vec<Acl>, Changed)> {
         let request = DeleteAclsRequest { filters: filters.into_iter().map(AclFilter::encode).collect() };
         self.call(Route::Any, request, |response| {
@@ -258,6 +283,10 @@ impl Admin {
     }
 
     /// Creates a user or replaces these credentials. Needs TLS. Apache Kafka takes one credential at a time.
+    ///
+    /// # Errors
+    /// `Config` without TLS. `Refused` if the iterations are out of range. `AccessDenied` without `Alter` on the
+    /// cluster.
     pub async fn set_user(&self, name: &str, credentials: &[ScramCredential]) -> Result<Changed> {
         if !self.has_tls {
             return Err(AdminError::from(SendError::from(AccessError::NeedsTls("a new password"))).into());
@@ -276,8 +305,11 @@ impl Admin {
         .await
     }
 
-    /// Deletes these credentials of a user, whose ACLs stay. A missing credential is RESOURCE_NOT_FOUND, also if it was
-    /// deleted by an attempt whose response was lost.
+    /// Deletes these credentials of a user, whose ACLs stay.
+    ///
+    /// # Errors
+    /// RESOURCE_NOT_FOUND if a credential is missing, also if an attempt whose response was lost has deleted it.
+    /// `AccessDenied` without `Alter` on the cluster.
     pub async fn delete_user(&self, name: &str, hashes: &[Hash]) -> Result<Changed> {
         let deletions = hashes.iter().map(|hash| ScramCredentialDeletion { name: name.into(), mechanism: *hash as i8 });
         let request = AlterUserScramCredentialsRequest { deletions: deletions.collect(), upsertions: Vec::new() };
@@ -288,6 +320,9 @@ impl Admin {
     }
 
     /// All users that have a password.
+    ///
+    /// # Errors
+    /// `AccessDenied` without `Describe` on the cluster.
     pub async fn describe_users(&self) -> Result<Users> {
         self.call(Route::Any, DescribeUserScramCredentialsRequest { users: None }, |response| {
             check(response.error_code, response.error_message.as_ref())?;
@@ -302,7 +337,10 @@ impl Admin {
         .await
     }
 
-    /// Sets the limits of these keys, or removes them for `None`.
+    /// Sets the limits of these keys, or removes them for `None`. Byte rates are per second and broker.
+    ///
+    /// # Errors
+    /// `Refused` if a key or a value is invalid. `AccessDenied` without `AlterConfigs` on the cluster.
     pub async fn alter_quotas<'a>(
         &self,
         target: QuotaTarget,
@@ -323,6 +361,9 @@ impl Admin {
     }
 
     /// The quotas of all users and client ids.
+    ///
+    /// # Errors
+    /// `AccessDenied` without `DescribeConfigs` on the cluster.
     pub async fn describe_quotas(&self) -> Result<Quotas> {
         self.call(Route::Any, DescribeClientQuotasRequest { components: Vec::new(), strict: false }, |response| {
             check(response.error_code, response.error_message.as_ref())?;

@@ -31,6 +31,9 @@ pub struct ShareOffset {
 
 impl Admin {
     /// A share group's progress, by topic and partition.
+    ///
+    /// # Errors
+    /// `AccessDenied` without `Describe` on the group. An error of one partition fails the whole call.
     pub async fn share_group_offsets(&self, group: &str) -> Result<BTreeMap<(Str, i32), ShareOffset>> {
         let groups = vec![DescribeShareGroupOffsetsRequestGroup { group_id: group.into(), topics: None }];
         self.call(Route::group(group), DescribeShareGroupOffsetsRequest { groups }, |response| {
@@ -53,6 +56,10 @@ impl Admin {
 
     /// Sets start offsets of a share group that has no members: topic, partition, and the offset of the next record.
     /// All records from there on are delivered as if they were new. A missing group is created.
+    ///
+    /// # Errors
+    /// NON_EMPTY_GROUP if the group has members. `NotFound` if a partition does not exist; the others may have been
+    /// set. `AccessDenied` without `Read` on the group and the topics.
     pub async fn set_share_group_offsets<'a>(
         &self,
         group: &str,
@@ -80,6 +87,10 @@ impl Admin {
 
     /// Deletes the progress of a share group that has no members in these topics. If the group reads them again, it
     /// starts where its `share.auto.offset.reset` says.
+    ///
+    /// # Errors
+    /// NON_EMPTY_GROUP if the group has members. `NotFound` if it or a topic does not exist. `AccessDenied` without
+    /// `Delete` on the group and `Read` on the topics.
     pub async fn delete_share_group_offsets<'a>(
         &self,
         group: &str,

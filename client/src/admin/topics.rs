@@ -32,6 +32,7 @@ pub type TopicResults<T> = BTreeMap<Str, Result<T>>;
 /// A topic to be created.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NewTopic {
+    /// Up to 249 ASCII letters, digits, `.`, `_` and `-`.
     pub name: String,
     /// The broker's default if not given.
     pub partitions: Option<i32>,
@@ -39,19 +40,23 @@ pub struct NewTopic {
     pub replication_factor: Option<i16>,
     /// The replicas of each partition, instead of `partitions` and `replication_factor`. If empty, the broker chooses.
     pub assignments: BTreeMap<i32, Vec<i32>>,
+    /// The keys that differ from the broker's defaults, such as `retention.ms`.
     pub configs: BTreeMap<String, String>,
 }
 
 impl NewTopic {
+    /// A topic with the broker's defaults for partitions, replicas and configuration.
     pub fn new(name: &str) -> Self {
         Self { name: name.to_owned(), ..Self::default() }
     }
 
+    /// Sets the number of partitions, which can [grow](Admin::grow_topic) later but never shrink.
     #[must_use]
     pub fn partitions(self, count: i32) -> Self {
         Self { partitions: Some(count), ..self }
     }
 
+    /// Sets the number of replicas of each partition, the leader included.
     #[must_use]
     pub fn replication_factor(self, replicas: i16) -> Self {
         Self { replication_factor: Some(replicas), ..self }
@@ -71,37 +76,53 @@ impl From<&str> for NewTopic {
     }
 }
 
+/// What the broker made of a [`NewTopic`], with its defaults filled in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreatedTopic {
+    /// As in [`NewTopic::name`].
     pub name: Str,
     /// Zero if the broker does not report topic ids.
     pub id: Uuid,
+    /// Their number; `None` if the broker does not report it.
     pub partitions: Option<i32>,
+    /// Replicas per partition; `None` if the broker does not report it.
     pub replication_factor: Option<i16>,
 }
 
+/// One broker's view of a topic, from [`Admin::describe_topic`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicDescription {
+    /// A later topic may have the same name, but has another `id`.
     pub name: Str,
     /// Zero if the broker does not report topic ids.
     pub id: Uuid,
+    /// Whether brokers keep their own state in it, as in `__consumer_offsets`.
     pub is_internal: bool,
+    /// By index, counted from 0.
     pub partitions: BTreeMap<i32, PartitionDescription>,
 }
 
+/// The node ids of a partition's replicas, by role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionDescription {
+    /// `None` while the broker knows no leader, as during an election.
     pub leader: Option<i32>,
     /// -1 if the broker does not report leader epochs.
     pub leader_epoch: i32,
+    /// All replicas, the preferred leader first.
     pub replicas: Vec<i32>,
+    /// The replicas that keep up with the leader, and the leader itself (Kafka's ISR).
     pub in_sync: Vec<i32>,
+    /// The replicas whose node or disk is down.
     pub offline: Vec<i32>,
 }
 
 impl Admin {
-    /// Creates a topic from a name or a [`NewTopic`]. Fails with
-    /// [`ErrorKind::AlreadyExists`](crate::ErrorKind::AlreadyExists) if there is one.
+    /// Creates a topic from a name or a [`NewTopic`].
+    ///
+    /// # Errors
+    /// `AlreadyExists` if the name is taken. `Refused` if the name or a setting is invalid. `AccessDenied` without
+    /// `Create` on the topic or the cluster.
     pub async fn create_topic(&self, topic: impl Into<NewTopic>) -> Result<()> {
         let topic = topic.into();
         let name = topic.name.clone();
@@ -109,6 +130,9 @@ impl Admin {
     }
 
     /// Creates a topic unless it exists. An existing topic keeps its settings.
+    ///
+    /// # Errors
+    /// As [`Admin::create_topic`], except `AlreadyExists`.
     pub async fn ensure_topic(&self, topic: impl Into<NewTopic>) -> Result<()> {
         match self.create_topic(topic).await {
             Err(error) if error.code() == Some(ErrorCode::TopicAlreadyExists) => Ok(()),
@@ -117,22 +141,35 @@ impl Admin {
     }
 
     /// Deletes a topic with all its records.
+    ///
+    /// # Errors
+    /// `NotFound` if the topic does not exist. `AccessDenied` without `Delete` on the topic.
     pub async fn delete_topic(&self, topic: &str) -> Result<()> {
         take_topic(topic, &mut self.delete_topics([topic]).await?)
     }
 
     /// The names of all topics that this client may see, sorted; internal ones are left out.
+    ///
+    /// # Errors
+    /// Only the [common errors](Admin#errors).
     pub async fn list_topics(&self) -> Result<Vec<Str>> {
         let topics = self.describe_all_topics().await?.into_iter();
         Ok(topics.filter(|(_, topic)| !topic.as_ref().is_ok_and(|it| it.is_internal)).map(|(name, _)| name).collect())
     }
 
     /// A topic's partitions, with their leaders and replicas.
+    ///
+    /// # Errors
+    /// `NotFound` if the topic does not exist. `AccessDenied` without `Describe` on the topic.
     pub async fn describe_topic(&self, topic: &str) -> Result<TopicDescription> {
         take_topic(topic, &mut self.describe_topics([topic]).await?)
     }
 
     /// Adds partitions until the topic has `count`. Keys then map to other partitions than before.
+    ///
+    /// # Errors
+    /// `NotFound` if the topic does not exist. INVALID_PARTITIONS if it has `count` partitions or more. `AccessDenied`
+    /// without `Alter` on the topic.
     pub async fn grow_topic(&self, topic: &str, count: i32) -> Result<()> {
         let topics = vec![CreatePartitionsTopic { name: topic.into(), count, assignments: None }];
         let request = CreatePartitionsRequest { topics, ..Default::default() };
@@ -144,7 +181,11 @@ impl Admin {
         grown.await.map_err(|error| topic_error(topic, error))
     }
 
-    /// Creates topics in one request, or only checks them with `validate_only`. Timeouts are reported per topic.
+    /// Creates topics in one request, or only checks them with `validate_only`.
+    ///
+    /// # Errors
+    /// Fails as a whole if the request cannot be sent. Timeouts and the errors of [`Admin::create_topic`] are reported
+    /// per topic.
     pub async fn create_topics(
         &self,
         topics: impl IntoIterator<Item = NewTopic>,
@@ -164,7 +205,11 @@ impl Admin {
         progress.finish(outcome)
     }
 
-    /// Deletes several topics in one request. A timeout is reported per topic.
+    /// Deletes several topics in one request.
+    ///
+    /// # Errors
+    /// Fails as a whole if the request cannot be sent. Timeouts and the errors of [`Admin::delete_topic`] are reported
+    /// per topic.
     pub async fn delete_topics<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> Result<TopicResults<()>> {
         let mut progress = Progress { open: names.into_iter().map(Str::from).collect(), done: BTreeMap::new() };
         let topic = |name: &Str| DeleteTopicState { name: Some(name.clone()), ..Default::default() };
@@ -182,17 +227,26 @@ impl Admin {
     }
 
     /// Describes all topics that this client may see, internal ones included.
+    ///
+    /// # Errors
+    /// Only the [common errors](Admin#errors).
     pub async fn describe_all_topics(&self) -> Result<TopicResults<TopicDescription>> {
         self.describe_all_topics_on(None).await
     }
 
     /// As [`Admin::describe_all_topics`], from this broker or from any.
+    ///
+    /// # Errors
+    /// `Unavailable` if that broker is down.
     pub async fn describe_all_topics_on(&self, node: Option<i32>) -> Result<TopicResults<TopicDescription>> {
         let request = MetadataRequest { topics: None, allow_auto_topic_creation: false, ..Default::default() };
         self.call(node.map_or(Route::Any, Route::Node), request, |response| Ok(descriptions(response))).await
     }
 
     /// Describes several topics in one request.
+    ///
+    /// # Errors
+    /// Only the [common errors](Admin#errors). Those of [`Admin::describe_topic`] are reported per topic.
     pub async fn describe_topics<'a>(
         &self,
         names: impl IntoIterator<Item = &'a str>,
@@ -203,6 +257,9 @@ impl Admin {
 
     /// As [`Admin::describe_topics`], but retries missing topics for about a second, because a broker may lag behind
     /// their creation. With `creates`, the broker creates them if it is configured to.
+    ///
+    /// # Errors
+    /// As [`Admin::describe_topics`].
     pub async fn wait_for_topics(
         &self,
         names: &BTreeSet<Str>,

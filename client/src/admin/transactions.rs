@@ -17,7 +17,9 @@ use crate::Result;
 /// A transactional id, as listed by its coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TransactionListing {
+    /// Kafka's `transactional.id`.
     pub id: Str,
+    /// Assigned by the coordinator. The producer's record batches carry it.
     pub producer_id: i64,
     /// `Empty`, `Ongoing`, `PrepareCommit`, `PrepareAbort`, `CompleteCommit` or `CompleteAbort`.
     pub state: Str,
@@ -26,11 +28,15 @@ pub struct TransactionListing {
 /// The current or last transaction of a transactional id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransactionDescription {
+    /// Kafka's `transactional.id`.
     pub id: Str,
     /// See [`TransactionListing::state`].
     pub state: Str,
+    /// See [`TransactionListing::producer_id`].
     pub producer_id: i64,
+    /// Producers with a lower epoch are fenced.
     pub producer_epoch: i16,
+    /// The coordinator aborts a transaction that is still open this long after its start.
     pub timeout: Duration,
     /// The start time in milliseconds since 1970.
     pub started: Option<i64>,
@@ -40,6 +46,9 @@ pub struct TransactionDescription {
 
 impl Admin {
     /// The transactional ids that one broker coordinates. If `states` is not empty, only ids in these states.
+    ///
+    /// # Errors
+    /// `Unavailable` if the node is down. Ids that this client may not describe are left out.
     pub async fn list_transactions_on(&self, node: i32, states: &[&str]) -> Result<Vec<TransactionListing>> {
         let state_filters = states.iter().copied().map(Str::from).collect();
         self.call(Route::Node(node), ListTransactionsRequest { state_filters, ..Default::default() }, |response| {
@@ -55,6 +64,9 @@ impl Admin {
     }
 
     /// The current or last transaction of a transactional id.
+    ///
+    /// # Errors
+    /// TRANSACTIONAL_ID_NOT_FOUND if the id is unused or has expired. `AccessDenied` without `Describe` on the id.
     pub async fn describe_transaction(&self, id: &str) -> Result<TransactionDescription> {
         let request = DescribeTransactionsRequest { transactional_ids: vec![id.into()] };
         self.call(Route::transaction(id), request, |response| {
@@ -78,6 +90,9 @@ impl Admin {
     }
 
     /// Fences the producer with this transactional id, and aborts its transaction unless the commit was decided.
+    ///
+    /// # Errors
+    /// `AccessDenied` without `Write` on the id. An unused id is no error.
     pub async fn fence_producer(&self, id: &str) -> Result<()> {
         // Nothing is written in the new producer epoch, so the transaction timeout does not matter.
         let request = InitProducerIdRequest {

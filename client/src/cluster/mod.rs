@@ -47,6 +47,7 @@ pub struct CallId(pub u64);
 pub enum Target {
     /// Any reachable broker.
     Any,
+    /// The broker with this node id.
     Node(i32),
     /// A broker, over a separate connection, so that coordinator requests do not queue behind long-polling fetches.
     Coordinator(i32),
@@ -69,10 +70,12 @@ pub enum CallError {
     Send(#[from] SendError),
 }
 
+/// The settings of connections. Change them with [`Builder::cluster_config`](crate::Builder::cluster_config).
 #[derive(Clone, Debug)]
 pub struct ClusterConfig {
     /// The bootstrap addresses, as host and port.
     pub bootstrap: Vec<(String, u16)>,
+    /// The name of the application in the brokers' logs and quotas.
     pub client_id: Str,
     /// How long a call may take, including finding a connection.
     pub request_timeout: Duration,
@@ -80,6 +83,7 @@ pub struct ClusterConfig {
     pub connect_timeout: Duration,
     /// Pause after a failed attempt to connect; doubles up to `reconnect_pause_max`.
     pub reconnect_pause: Duration,
+    /// The longest pause between attempts to connect to one broker. Default: 1 s.
     pub reconnect_pause_max: Duration,
     /// Age at which metadata is refreshed even without an error.
     pub metadata_age_max: Duration,
@@ -89,6 +93,7 @@ pub struct ClusterConfig {
     pub response_bytes_max: usize,
     /// The driver must apply these TLS settings: the client relies on that when it sends passwords and tokens.
     pub tls: Option<Tls>,
+    /// The SASL credentials of all connections; `None` skips SASL.
     pub login: Option<Login>,
     /// Lets [`Login::Plain`] send its password without TLS, where anybody on the network can read it.
     pub allows_plain_without_tls: bool,
@@ -99,6 +104,7 @@ pub struct ClusterConfig {
 }
 
 impl ClusterConfig {
+    /// No TLS and no login; 30 s for a request, and 5 s for an attempt to connect.
     pub fn new(bootstrap: Vec<(String, u16)>, client_id: &str) -> Self {
         Self {
             bootstrap,
@@ -261,6 +267,7 @@ struct Refresh {
 }
 
 impl Cluster {
+    /// Starts without connections or metadata. Nothing is sent before the first `poll`.
     pub fn new(config: ClusterConfig) -> Self {
         Self {
             authenticator: config.login.clone().map(Authenticator::new),
@@ -297,10 +304,12 @@ impl Cluster {
         self.creates_topics = true;
     }
 
+    /// The settings that are in effect.
     pub fn config(&self) -> &ClusterConfig {
         &self.config
     }
 
+    /// What brokers have reported so far. It may be stale.
     pub fn metadata(&self) -> &Metadata {
         &self.metadata
     }
@@ -446,6 +455,7 @@ impl Cluster {
         self.call_within(now, target, request, self.config.request_timeout)
     }
 
+    /// As [`Cluster::call`], with this timeout instead of [`ClusterConfig::request_timeout`].
     pub fn call_within(&mut self, now: Now, target: Target, request: impl Into<Request>, timeout: Duration) -> CallId {
         self.enqueue(now, target.into(), request.into(), timeout)
     }
@@ -467,6 +477,7 @@ impl Cluster {
         self.answers.pop_front()
     }
 
+    /// Takes one event from the host. Call `poll` after the last event of a turn.
     pub fn handle(&mut self, now: Now, input: Input) {
         match input {
             Input::Connected(id) => {
@@ -513,6 +524,7 @@ impl Cluster {
         effects.closes.append(&mut self.closes);
     }
 
+    /// When to call `poll` again if no input arrives; `None` if no timer is set.
     pub fn next_deadline(&self) -> Option<Monotonic> {
         let calls = self.deadlines.first().map(|&(at, _)| at);
         let links = self

@@ -19,6 +19,7 @@ pub struct AbortedFilter {
 }
 
 impl AbortedFilter {
+    /// Takes the aborted transactions of one partition in a fetch response, in any order.
     pub fn new(mut aborted: Vec<AbortedTransaction>) -> Self {
         aborted.sort_by_key(|aborted| aborted.first_offset);
         Self { ahead: aborted.into(), producers: BTreeSet::new() }

@@ -7,9 +7,11 @@ use crate::offsets::OffsetAt;
 /// Where reading starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
+    /// The oldest record that retention has kept.
     Earliest,
     /// Only records written from now on.
     Latest,
+    /// The first record at or after this offset. If it is outside of the log, [`OffsetReset`] applies.
     Offset(i64),
     /// The first record at or after this time, in milliseconds since 1970; the end if there is none.
     Timestamp(i64),
@@ -33,10 +35,13 @@ pub enum OffsetReset {
     /// Report an error and stop the partition.
     #[default]
     Fail,
+    /// Continue with the oldest record that is kept.
     Earliest,
+    /// Continue at the end, and skip all records that the log has now.
     Latest,
 }
 
+/// The settings of fetching. Change them with [`Subscribe::consumer_config`](crate::Subscribe::consumer_config).
 #[derive(Clone, Debug)]
 pub struct ConsumerConfig {
     /// How long a broker may hold a fetch while there are no records.
@@ -52,14 +57,17 @@ pub struct ConsumerConfig {
     pub prefetch_bytes: usize,
     /// The size limit of a decompressed batch. A larger batch is an error.
     pub batch_bytes_max: usize,
+    /// Whether each batch's checksum is verified. A mismatch stops the partition. Default: `true`.
     pub check_crc: bool,
     /// Whether records of open and aborted transactions are left out.
     pub read_committed: bool,
     /// The consumer's rack. Leaders redirect it to replicas in that rack (KIP-392).
     pub rack: Option<String>,
+    /// What happens if a position is outside of the log. By default the partition stops with an error.
     pub reset: OffsetReset,
     /// The backoff after a retriable error; doubles up to `retry_pause_max`.
     pub retry_pause: Duration,
+    /// The longest pause between retries. Default: 1 s.
     pub retry_pause_max: Duration,
 }
 

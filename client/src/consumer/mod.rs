@@ -111,6 +111,7 @@ pub struct Consumer {
 }
 
 impl Consumer {
+    /// Starts without connections or metadata. Nothing is sent before the first `poll`.
     pub fn new(cluster: ClusterConfig, config: ConsumerConfig) -> Self {
         assert!(config.wait_max < cluster.request_timeout, "a fetch that finds nothing is no timeout");
         Self {
@@ -135,10 +136,12 @@ impl Consumer {
         }
     }
 
+    /// The settings that are in effect.
     pub fn config(&self) -> &ConsumerConfig {
         &self.config
     }
 
+    /// Its connections and cached metadata.
     pub fn cluster(&self) -> &Cluster {
         &self.cluster
     }
@@ -398,6 +401,7 @@ impl Consumer {
         self.searched.pop_front()
     }
 
+    /// Takes one event from the host. Call `poll` after the last event of a turn.
     pub fn handle(&mut self, now: Now, input: Input) {
         self.cluster.handle(now, input);
     }
@@ -421,6 +425,7 @@ impl Consumer {
         self.changed
     }
 
+    /// When to call `poll` again if no input arrives; `None` if no timer is set.
     pub fn next_deadline(&self) -> Option<Monotonic> {
         let pauses = self.partitions.values().map(|partition| partition.not_before);
         let pauses = pauses.chain(self.brokers.values().map(|broker| broker.not_before));

@@ -31,6 +31,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 pub struct Position {
     /// Zero for whichever topic has the name.
     pub topic_id: Uuid,
+    /// The offset of the next record to be processed.
     pub offset: i64,
 }
 
@@ -38,6 +39,7 @@ pub struct Position {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommitId(pub u64);
 
+/// Why the coordinator did not confirm a commit of offsets.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommitError {
     /// Other members own the partitions now, and resume from the previous commit.
@@ -45,10 +47,21 @@ pub enum CommitError {
     Lost,
     /// One partition was refused. Other partitions of the same commit may have succeeded.
     #[error("partition {partition} of topic {topic}: {error}")]
-    Refused { topic: Str, partition: i32, error: ErrorCode },
+    Refused {
+        /// The name of the partition's topic.
+        topic: Str,
+        /// The partition's index, counted from 0.
+        partition: i32,
+        /// The error code of Kafka's protocol.
+        error: ErrorCode,
+    },
     /// The commit may have taken effect nevertheless.
     #[error("not committed in time: {last}")]
-    TimedOut { last: String },
+    TimedOut {
+        /// The most recent failure, as text for people.
+        last: String,
+    },
+    /// The request cannot succeed with this broker and these settings, so it is not retried.
     #[error(transparent)]
     Unsendable(#[from] SendError),
 }

@@ -12,9 +12,12 @@ use crate::consumer::Start;
 pub enum CommitMode {
     /// The consumer commits at this interval and before it revokes partitions. A record counts as processed when the
     /// application requests the next one.
-    Automatic { interval: Duration },
-    /// The application commits, with [`GroupConsumer::commit`](super::GroupConsumer::commit) and
-    /// [`GroupConsumer::commit_offsets`](super::GroupConsumer::commit_offsets).
+    Automatic {
+        /// Must not be zero.
+        interval: Duration,
+    },
+    /// The application commits, with [`Subscription::commit`](crate::Subscription::commit) and
+    /// [`Subscription::commit_offsets`](crate::Subscription::commit_offsets).
     Manual,
 }
 
@@ -30,6 +33,7 @@ pub enum GroupProtocol {
     Consumer,
 }
 
+/// The settings of a group's member. Change them with [`Subscribe::group_config`](crate::Subscribe::group_config).
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
     /// The group's name.
@@ -38,6 +42,7 @@ pub struct GroupConfig {
     pub topics: BTreeSet<Str>,
     /// Also subscribes to all topics whose whole name matches, in RE2's syntax. Needs [`GroupProtocol::Consumer`].
     pub regex: Option<Str>,
+    /// Whether a member or the coordinator assigns partitions. Default: [`GroupProtocol::Classic`].
     pub protocol: GroupProtocol,
     /// `uniform` or `range`; `None` leaves the choice to the others. Needs [`GroupProtocol::Consumer`].
     pub server_assignor: Option<Str>,
@@ -49,12 +54,15 @@ pub struct GroupConfig {
     pub assignors: Vec<Assignor>,
     /// If set, it replaces `assignors`. Needs [`GroupProtocol::Classic`].
     pub custom_assignor: Option<Arc<dyn CustomAssignor>>,
+    /// Who commits offsets. Default: the consumer, every 5 s.
     pub commits: CommitMode,
     /// The start of partitions without a committed offset. The default is the earliest offset, unlike in Kafka's
     /// consumer, so that a new group misses no record written before its first rebalance.
     pub start: Start,
     /// The coordinator removes a member that sends no heartbeat for this long. The cluster limits the value.
     pub session_timeout: Duration,
+    /// Also the time that a member may need to notice a rebalance. Keep it within a third of `session_timeout`.
+    /// Default: 3 s.
     pub heartbeat_interval: Duration,
     /// How long the application may process records before it requests more (Kafka's `max.poll.interval.ms`). A slower
     /// member loses its partitions. This is also the rebalance timeout.
@@ -62,6 +70,7 @@ pub struct GroupConfig {
 }
 
 impl GroupConfig {
+    /// A dynamic member with the classic protocol, cooperative rebalances and automatic commits.
     pub fn new<'a>(group: &str, topics: impl IntoIterator<Item = &'a str>) -> Self {
         Self {
             group: Str::from(group),

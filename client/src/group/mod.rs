@@ -62,15 +62,24 @@ pub(crate) const INVALID_GENERATION: i32 = i32::MAX;
 /// A fatal error of a group consumer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GroupError {
+    /// Another process has the same [instance id](crate::Subscribe::instance_id).
     #[error("another process runs as the same static member")]
     Fenced,
+    /// The broker returned an error code that is not retried.
     #[error("the group rejected this member: {0}")]
     Refused(ErrorCode),
     /// As `Refused`, with the broker's explanation.
     #[error("the group rejected this member: {} ({}): {message}", .error.name(), .error.code())]
-    Explained { error: ErrorCode, message: Str },
+    Explained {
+        /// The error code of Kafka's protocol.
+        error: ErrorCode,
+        /// The broker's explanation, for people.
+        message: Str,
+    },
+    /// The request cannot succeed with this broker and these settings, so it is not retried.
     #[error(transparent)]
     Unsendable(#[from] SendError),
+    /// This member cannot use the group's assignor, or the data of another member.
     #[error("the group's members use incompatible protocols: {0}")]
     Confused(String),
 }
@@ -97,8 +106,11 @@ pub enum Rebalance {
 /// Identifies a group member in a transactional offset commit, which fails if it has missed a rebalance (KIP-447).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupMetadata {
+    /// Kafka's `group.id`.
     pub group: Str,
+    /// The id under which the coordinator knows the member.
     pub member_id: Str,
+    /// Set for a static member.
     pub instance_id: Option<Str>,
     /// The group's generation, or the member's epoch with [`GroupProtocol::Consumer`].
     pub generation: i32,
@@ -202,6 +214,7 @@ pub struct GroupConsumer {
 }
 
 impl GroupConsumer {
+    /// Starts without connections or metadata. Nothing is sent before the first `poll`.
     pub fn new(cluster: ClusterConfig, consumer: ConsumerConfig, config: GroupConfig) -> Self {
         assert!(!config.assignors.is_empty(), "the group must know how to share partitions out");
         assert!(config.protocol_conflict().is_none(), "the protocol must support the settings");
@@ -235,6 +248,7 @@ impl GroupConsumer {
         }
     }
 
+    /// The settings that are in effect.
     pub fn config(&self) -> &GroupConfig {
         &self.config
     }
@@ -529,6 +543,7 @@ impl GroupConsumer {
         self.lifecycle == Lifecycle::Closed && !self.has_abandoned && !self.commits.has_last_failed()
     }
 
+    /// Takes one event from the host. Call `poll` after the last event of a turn.
     pub fn handle(&mut self, now: Now, input: Input) {
         self.consumer.handle(now, input);
     }
@@ -555,6 +570,7 @@ impl GroupConsumer {
         self.changed || self.consumer.wants_poll()
     }
 
+    /// When to call `poll` again if no input arrives; `None` if no timer is set.
     pub fn next_deadline(&self) -> Option<Monotonic> {
         let polled = self.polled.monotonic;
         let automatic = matches!(self.config.commits, CommitMode::Automatic { .. }) && !self.reading.is_empty();

@@ -137,6 +137,10 @@ impl Builder {
     }
 
     /// As `connect`, on another runtime or in a simulator.
+    ///
+    /// # Errors
+    /// As [`Builder::connect_lazy_on`]. [`Error::Connect`] or [`Error::Advertised`] if no broker responds, and
+    /// [`Error::Access`] if a login or certificate is refused.
     pub async fn connect_on(self, host: impl Host) -> Result<Client> {
         let (cluster, retry_for) = (self.settings.cluster.clone(), self.retry_for);
         let client = self.connect_lazy_on(host)?;
@@ -161,6 +165,9 @@ impl Builder {
     }
 
     /// As `connect_lazy`, on another runtime or in a simulator.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if the bootstrap addresses are missing or malformed, or a setting is out of range.
     pub fn connect_lazy_on(self, host: impl Host) -> Result<Client> {
         let Self { settings, malformed, .. } = self;
         malformed.map_or(Ok(()), Err)?;

@@ -31,34 +31,47 @@ pub enum Error {
     Config(String),
     /// No bootstrap address responds.
     Connect {
+        /// The addresses that were tried, as `host:port,...`.
         bootstrap: String,
+        /// The most recent failure, as text for people.
         last: String,
     },
     /// A bootstrap address responds, but no broker does at the address that it advertises.
     Advertised {
+        /// The most recent failure, as text for people.
         last: String,
     },
     /// A login or a certificate is refused or cannot be used.
     Access(AccessError),
     /// The topic does not exist.
     NoTopic(Str),
+    /// The topic exists, but lacks a partition that a subscription names.
     NoPartition {
+        /// The name of the partition's topic.
         topic: Str,
+        /// The index that was requested.
         partition: i32,
+        /// How many partitions the topic has.
         partitions: usize,
     },
     /// The subscription does not read this partition at present.
     NotAssigned {
+        /// The name of the partition's topic.
         topic: Str,
+        /// The partition's index, counted from 0.
         partition: i32,
     },
     /// A key, value or header cannot be serialized.
     Encode(String),
     /// A record's value cannot be decoded as the requested type.
     Decode {
+        /// The topic that the record was read from.
         topic: Str,
+        /// The partition's index, counted from 0.
         partition: i32,
+        /// The record's offset in that partition.
         offset: i64,
+        /// The decoder's error message.
         reason: String,
     },
     /// A record did not enter the send buffer.
@@ -67,21 +80,28 @@ pub enum Error {
     Produce(ProduceFailure),
     /// `failed` records or acknowledgements have failed since the last flush.
     Flush {
+        /// At least 1.
         failed: u64,
+        /// The most recent of these failures.
         last: Box<Self>,
     },
     /// One partition of a subscription has stopped. The others go on.
     Partition(PartitionError),
     /// A fatal error has ended the group membership of a subscription or queue.
     Group(GroupError),
+    /// A consumer group did not confirm a commit, so its records may come again.
     Commit(CommitError),
     /// The acknowledgement of a job was not confirmed, so the job may come again.
     Acknowledge(AcknowledgeError),
+    /// The lookup of a partition's start, end or offset for a time failed.
     Offset(OffsetError),
+    /// A transaction did not begin or commit. See [`TransactionError::is_fatal`].
     Transaction(TransactionError),
+    /// An operation of [`Admin`](crate::Admin) failed, or the lookup of topics when a subscription starts.
     Admin(AdminError),
     /// A subscription, a queue or a transactional producer did not start in time.
     Start {
+        /// The most recent failure, as text for people.
         last: String,
     },
     /// The client was closed, or its runtime has shut down.
@@ -123,6 +143,7 @@ pub enum ErrorKind {
 }
 
 impl Error {
+    /// How a program should react. Match on this rather than on the variants, several of which share each kind.
     pub fn kind(&self) -> ErrorKind {
         use ErrorKind as Kind;
         if let Some(code) = self.code() {

@@ -85,6 +85,10 @@ impl<'a> Sending<'a> {
     /// [`Client::flush`](crate::Client::flush) and [`Client::close`](crate::Client::close) report a failure in any
     /// case.
     ///
+    /// # Errors
+    /// [`Error::Encode`] or [`Error::Send`] if the record is invalid or too large, and [`Error::Closed`] if the client
+    /// is closed. [`Delivery`] reports later failures.
+    ///
     /// # Cancel safety
     /// A dropped future writes the record once or not at all. [`Sending::try_enqueue`] reports if it was buffered.
     pub async fn enqueue(self) -> Result<Delivery> {
@@ -93,6 +97,9 @@ impl<'a> Sending<'a> {
 
     /// As [`Sending::enqueue`], but fails with [`ErrorKind::BufferFull`](crate::ErrorKind::BufferFull) instead of
     /// waiting. It can be called outside of async code.
+    ///
+    /// # Errors
+    /// As [`Sending::enqueue`], and `BufferFull`. The record is not sent then.
     ///
     /// # Panics
     /// If this future was polled before.

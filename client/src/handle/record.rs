@@ -116,6 +116,7 @@ impl<'a, T: Into<Payload<'a>>> From<T> for NewRecord<'a> {
 }
 
 impl<'a> NewRecord<'a> {
+    /// A record without a key or headers. The producer chooses its partition and timestamp.
     pub fn new(value: impl Into<Payload<'a>>) -> Self {
         Self { value: value.into(), ..Self::default() }
     }
@@ -213,11 +214,17 @@ impl ConsumedRecord {
     }
 
     /// The value as UTF-8; empty if it is null.
+    ///
+    /// # Errors
+    /// [`Error::Decode`] if the value is not UTF-8.
     pub fn text(&self) -> Result<&str> {
         str::from_utf8(self.bytes()).map_err(|error| self.malformed(&error))
     }
 
     /// The value as JSON. A null value is read as `null`, so `Option<T>` reads tombstones. Needs the feature `serde`.
+    ///
+    /// # Errors
+    /// [`Error::Decode`] if the value is not JSON, or does not fit `T`.
     #[cfg(feature = "serde")]
     pub fn json<'a, T: serde::Deserialize<'a>>(&'a self) -> Result<T> {
         serde_json::from_slice(self.value.as_deref().unwrap_or(b"null")).map_err(|error| self.malformed(&error))

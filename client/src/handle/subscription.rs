@@ -61,7 +61,9 @@ pub struct Subscription {
 /// A record, or a change of the partitions that records come from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
+    /// What [`Subscription::next`] would have returned.
     Record(Record),
+    /// The group has changed this member's assignment.
     Rebalance(Rebalance),
 }
 
@@ -175,15 +177,21 @@ impl Subscription {
         self.wait_for_commit(|member, now| member.commit(now, self.timeout)).await
     }
 
-    /// Commits a partition up to and including this record. Errors and cancel safety: see [`Subscription::commit`].
+    /// Commits a partition up to and including this record. It is as cancel safe as [`Subscription::commit`].
+    ///
+    /// # Errors
+    /// As [`Subscription::commit`].
     pub async fn commit_record(&self, record: &Record) -> Result<()> {
         let position = Position { topic_id: record.topic_id, offset: record.offset.saturating_add(1) };
         let offsets = [((record.topic.clone(), record.partition), position)].into();
         self.wait_for_commit(|member, now| member.commit_positions(now, offsets, self.timeout)).await
     }
 
-    /// Commits positions: topic, partition, and the offset of the next record to be processed. Errors and cancel safety
-    /// are those of [`Subscription::commit`].
+    /// Commits positions: topic, partition, and the offset of the next record to be processed. It is as cancel safe as
+    /// [`Subscription::commit`].
+    ///
+    /// # Errors
+    /// As [`Subscription::commit`].
     pub async fn commit_offsets<'a>(&self, offsets: impl IntoIterator<Item = (&'a str, i32, i64)>) -> Result<()> {
         // The caller's iterator may use this subscription, so it does not run under the lock.
         let offsets: Vec<_> = offsets.into_iter().collect();
@@ -191,7 +199,10 @@ impl Subscription {
     }
 
     /// Sets a partition's position, which automatic commits then store. So seeking back to a failed record keeps it
-    /// uncommitted, even if the partition was revoked during its processing. Otherwise the partition must be assigned.
+    /// uncommitted, even if the partition was revoked during its processing.
+    ///
+    /// # Errors
+    /// [`Error::NotAssigned`] for any other partition that is not assigned.
     pub fn seek(&self, topic: &str, partition: i32, start: Start) -> Result<()> {
         self.change(topic, partition, |source| match source {
             Source::Group(member) => member.seek(topic, partition, start),
@@ -199,7 +210,10 @@ impl Subscription {
         })
     }
 
-    /// Stops returning a partition's records until it is resumed or reassigned. Fails if it is not assigned.
+    /// Stops returning a partition's records until it is resumed or reassigned.
+    ///
+    /// # Errors
+    /// [`Error::NotAssigned`] if the partition is not assigned.
     pub fn pause(&self, topic: &str, partition: i32) -> Result<()> {
         self.change(topic, partition, |source| match source {
             Source::Group(member) => member.pause(topic, partition),
@@ -207,7 +221,10 @@ impl Subscription {
         })
     }
 
-    /// Undoes [`Subscription::pause`]. Fails if the partition is not assigned.
+    /// Undoes [`Subscription::pause`].
+    ///
+    /// # Errors
+    /// [`Error::NotAssigned`] if the partition is not assigned.
     pub fn resume(&self, topic: &str, partition: i32) -> Result<()> {
         self.change(topic, partition, |source| match source {
             Source::Group(member) => member.resume(topic, partition),
@@ -242,8 +259,10 @@ impl Subscription {
         self.task.with(|state| state.machine.member()?.committed(topic, partition))
     }
 
-    /// What the group had committed when the partition was last assigned; `None` if it had nothing. Fails if the
-    /// partition is not assigned.
+    /// What the group had committed when the partition was last assigned; `None` if it had nothing.
+    ///
+    /// # Errors
+    /// [`Error::NotAssigned`] if the partition is not assigned, or the subscription has no group.
     pub fn assigned_at(&self, topic: &str, partition: i32) -> Result<Option<CommittedOffset>> {
         let place = (Str::from(topic), partition);
         let committed = self.task.with(|state| Some(state.machine.member()?.started_at(&place)?.cloned()));
@@ -272,6 +291,9 @@ impl Subscription {
     /// Fetches the offset up to which this subscription could read now: the last stable offset, or the high watermark
     /// if it reads uncommitted records. [`Admin::offsets`](crate::Admin::offsets) always returns the high watermark.
     /// [`Subscription::next_until`] can read up to either offset.
+    ///
+    /// # Errors
+    /// [`Error::Offset`] if the leader refuses or does not respond in time. [`Error::Closed`] if the client is closed.
     ///
     /// # Cancel safety
     /// Cancel safe: it changes nothing.

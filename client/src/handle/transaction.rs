@@ -145,6 +145,9 @@ pub struct TransactionSending<'a> {
 impl Transactions {
     /// Begins a transaction, once the last one has ended. After an error this producer is of no further use.
     ///
+    /// # Errors
+    /// [`Error::Closed`], or a [fatal](TransactionError::is_fatal) [`Error::Transaction`], as when it is fenced.
+    ///
     /// # Cancel safety
     /// Cancel safe: a future that is dropped has begun nothing.
     pub async fn begin(&mut self) -> Result<Transaction<'_>> {
@@ -195,6 +198,9 @@ impl Transactions {
     /// # Ok(()) }
     /// ```
     ///
+    /// # Errors
+    /// As [`Transactions::begin`], and [`Error::Config`] if the subscription is not transactional.
+    ///
     /// # Cancel safety
     /// Cancel safe: a dropped future has begun nothing. Records already returned belong to the next transaction.
     pub async fn begin_with(&mut self, records: &Subscription) -> Result<Transaction<'_>> {
@@ -213,6 +219,9 @@ impl Transactions {
     }
 
     /// How the last transaction ended, for a caller that dropped the future of its commit. `Ok` if there was none.
+    ///
+    /// # Errors
+    /// Why that transaction did not commit; see [`Transaction::commit`].
     ///
     /// # Cancel safety
     /// Cancel safe: it changes nothing.
@@ -269,6 +278,9 @@ impl<'t> Transaction<'t> {
     }
 
     /// Aborts, and waits for the coordinator. After an error this producer is of no further use.
+    ///
+    /// # Errors
+    /// Only [fatal](TransactionError::is_fatal) errors. A transaction that had aborted already is no error.
     ///
     /// # Cancel safety
     /// Cancel safe: the transaction aborts in any case.

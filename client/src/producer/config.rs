@@ -17,6 +17,7 @@ pub enum Acks {
 }
 
 impl Acks {
+    /// The value of Kafka's setting `acks`: 0, 1 or -1.
     pub const fn code(self) -> i16 {
         match self {
             Self::None => 0,
@@ -26,11 +27,14 @@ impl Acks {
     }
 }
 
+/// The settings of sending. Change them with [`Builder::producer_config`](crate::Builder::producer_config).
 #[derive(Clone, Debug)]
 pub struct ProducerConfig {
+    /// When a record counts as written. Default: [`Acks::All`].
     pub acks: Acks,
     /// Numbers batches, so that retries neither duplicate nor reorder records (KIP-98). Requires [`Acks::All`].
     pub idempotent: bool,
+    /// Applies to whole batches, so it gains more with a longer `linger`. Default: none.
     pub compression: Compression,
     /// How long the first record of a batch waits for more. While a broker is busy, batches fill for longer.
     pub linger: Duration,
@@ -47,6 +51,7 @@ pub struct ProducerConfig {
     pub delivery_timeout: Duration,
     /// Pause after a failed attempt; doubles up to `retry_pause_max`.
     pub retry_pause: Duration,
+    /// The longest pause between retries. Default: 1 s.
     pub retry_pause_max: Duration,
     /// Whether writing to a topic that does not exist creates it, if the broker allows that.
     pub create_topics: bool,

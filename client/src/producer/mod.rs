@@ -111,6 +111,7 @@ pub struct Producer {
 }
 
 impl Producer {
+    /// Starts without connections or metadata. Nothing is sent before the first `poll`.
     pub fn new(cluster: ClusterConfig, config: ProducerConfig) -> Self {
         assert!(
             (1..=IN_FLIGHT_LIMIT).contains(&config.in_flight_max),
@@ -145,15 +146,20 @@ impl Producer {
         }
     }
 
+    /// The settings that are in effect.
     pub fn config(&self) -> &ProducerConfig {
         &self.config
     }
 
+    /// Its connections and cached metadata.
     pub fn cluster(&self) -> &Cluster {
         &self.cluster
     }
 
     /// Buffers a record, which `poll` sends. Starts tracking the metadata of a new topic.
+    ///
+    /// # Errors
+    /// Fails if the record is invalid or too large, or the buffer is full. It then gets no id and no result.
     pub fn send(&mut self, now: Now, record: ProducerRecord<'_>) -> Result<SendId, SendError> {
         let bytes = BatchBuilder::record_bytes_max(record.key, record.value, record.headers);
         let bytes_max = self.config.request_bytes;
@@ -254,6 +260,7 @@ impl Producer {
         }
     }
 
+    /// Takes one event from the host. Call `poll` after the last event of a turn.
     pub fn handle(&mut self, now: Now, input: Input) {
         self.cluster.handle(now, input);
     }

@@ -11,11 +11,15 @@ pub type RecordHeader<'a> = (&'a [u8], Option<&'a [u8]>);
 /// A record to be written; its bytes are copied once, into the batch.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ProducerRecord<'a> {
+    /// If it is missing, [`ProducerConfig::create_topics`](crate::ProducerConfig::create_topics) applies.
     pub topic: &'a str,
     /// If `None`, the key's hash chooses the partition; records without a key use the sticky partitioner.
     pub partition: Option<i32>,
+    /// `None` is null, which differs from an empty key.
     pub key: Option<&'a [u8]>,
+    /// `None` is a tombstone, which deletes its key from a compacted topic.
     pub value: Option<&'a [u8]>,
+    /// Names and values in the producer's order. A name may be repeated.
     pub headers: &'a [RecordHeader<'a>],
     /// Milliseconds since 1970; the time of `send` if not given.
     pub timestamp: Option<i64>,
@@ -31,13 +35,21 @@ pub enum SendError {
     /// Try again after reading a record's result, which frees buffer space.
     #[error("the producer's buffer is full")]
     QueueFull,
+    /// The record does not fit into a request.
     #[error("a record of {bytes} bytes is over the limit of {bytes_max}")]
-    RecordTooLarge { bytes: usize, bytes_max: usize },
+    RecordTooLarge {
+        /// An upper bound of its encoded size, before compression.
+        bytes: usize,
+        /// See [`ProducerConfig::request_bytes`](crate::ProducerConfig::request_bytes).
+        bytes_max: usize,
+    },
+    /// The record names a negative partition.
     #[error("{0} is not a valid partition")]
     InvalidPartition(i32),
     /// No transaction is open. If it has failed, the commit reports the reason.
     #[error("no transaction is open, or it has failed")]
     NoTransaction,
+    /// Kafka's batch format cannot hold the record.
     #[error(transparent)]
     Record(#[from] BatchError),
 }
@@ -45,7 +57,9 @@ pub enum SendError {
 /// The position of a written record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivered {
+    /// The name of the topic that it was sent to.
     pub topic: Str,
+    /// The index that the record named, or that the producer chose for it.
     pub partition: i32,
     /// `None` with `acks=0`, or if the broker reports a duplicate without its offset.
     pub offset: Option<i64>,
@@ -62,32 +76,58 @@ pub enum Outcome {
     Unknown,
 }
 
+/// The failure of a record that had entered the send buffer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}{}", match .outcome { Outcome::NotWritten => "", Outcome::Unknown => " (the record may have been written)" })]
 pub struct ProduceFailure {
+    /// Tells whether sending the record again risks a duplicate.
     pub outcome: Outcome,
+    /// Why the producer stopped trying.
     pub reason: FailureReason,
 }
 
+/// The cause of a [`ProduceFailure`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FailureReason {
+    /// The broker returned an error code that is not retried.
     #[error("{}", match .message { Some(message) => format!("{} ({}): {message}", error.name(), error.code()), None => error.to_string() })]
-    Refused { error: ErrorCode, message: Option<Str> },
+    Refused {
+        /// The error code of Kafka's protocol.
+        error: ErrorCode,
+        /// The explanation for people, if there is one.
+        message: Option<Str>,
+    },
+    /// The topic was still missing after a short wait.
     #[error(
         "topic {0} does not exist, and writing to it does not create it: create it first, for example with `kauri topic create {0}`"
     )]
     NoTopic(Str),
+    /// The record names a partition that was still missing after a short wait.
     #[error("topic {topic} has no partition {partition}: it has {partitions}, counted from 0")]
-    NoPartition { topic: Str, partition: i32, partitions: i32 },
+    NoPartition {
+        /// The name of the partition's topic.
+        topic: Str,
+        /// The index that the record names.
+        partition: i32,
+        /// How many partitions the topic has.
+        partitions: i32,
+    },
+    /// The [delivery timeout](crate::Builder::delivery_timeout) has passed.
     #[error("not written in time: {last}")]
-    TimedOut { last: String },
+    TimedOut {
+        /// The most recent failure, as text for people.
+        last: String,
+    },
     /// The broker has lost this producer's state, so a retry could duplicate the record.
     #[error("the broker cannot tell any more whether the record was written: {0}")]
     SequenceLost(ErrorCode),
+    /// The request cannot succeed with this broker and these settings, so it is not retried.
     #[error(transparent)]
     Unsendable(#[from] CallSendError),
+    /// The record's batch cannot be encoded or compressed.
     #[error(transparent)]
     Batch(#[from] BatchError),
+    /// The producer stopped before the record had a result.
     #[error("the producer was closed")]
     Closed,
 }

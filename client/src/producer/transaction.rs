@@ -36,6 +36,7 @@ const END_TXN_VERSION_MIN: i16 = 5;
 /// The timeout of coordinator requests. They take a few Raft commits, so a silent coordinator was likely replaced.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The settings of a [`TransactionalProducer`].
 #[derive(Clone, Debug)]
 pub struct TransactionConfig {
     /// Kafka's `transactional.id`. A new producer aborts the id's open transaction and fences its predecessor.
@@ -47,6 +48,7 @@ pub struct TransactionConfig {
 }
 
 impl TransactionConfig {
+    /// A timeout of one minute, and the producer's defaults.
     pub fn new(id: &str) -> Self {
         Self { id: id.into(), timeout: Duration::from_secs(60), producer: ProducerConfig::default() }
     }
@@ -55,20 +57,28 @@ impl TransactionConfig {
 /// Why a transaction did not commit, or cannot begin.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransactionError {
+    /// The client aborted it, for example because the application dropped it.
     #[error("the transaction was aborted")]
     Aborted,
+    /// One of its records failed, so it was aborted.
     #[error("the transaction was aborted, because a record failed: {0}")]
     Record(ProduceFailure),
+    /// The group refused its offsets, as after a rebalance, so it was aborted.
     #[error("the transaction was aborted, because the consumer group refused its offsets: {0}")]
     Offsets(ErrorCode),
+    /// It outlasted its [timeout](crate::StartTransactions::timeout), so it was aborted.
     #[error("the transaction was aborted, because it took longer than its timeout")]
     TimedOut,
+    /// Fatal: a newer producer has the same transactional id.
     #[error("another producer has started with this transactional id: stop this one")]
     Fenced,
+    /// Fatal: the coordinator returned an error code that is not retried.
     #[error("the coordinator refused this producer: {0}")]
     Refused(ErrorCode),
+    /// Fatal: the broker is too old, or TLS or the login failed.
     #[error("{}{}", .0, if matches!(.0, CallSendError::Access(_)) { "" } else { "; transactions need Kauri, or Apache Kafka 4.0 or newer" })]
     Unsendable(#[from] CallSendError),
+    /// Fatal: the client was closed, or its runtime has shut down.
     #[error("the producer's task is gone")]
     Closed,
 }
@@ -133,6 +143,7 @@ pub struct TransactionalProducer {
 }
 
 impl TransactionalProducer {
+    /// A producer without a producer id yet. Polling requests one, which fences the id's previous owner.
     pub fn new(cluster: ClusterConfig, TransactionConfig { id, timeout, producer }: TransactionConfig) -> Self {
         let mut producer = Producer::new(cluster, ProducerConfig { acks: Acks::All, idempotent: true, ..producer });
         producer.transactional_id = Some(id.clone());
@@ -162,6 +173,9 @@ impl TransactionalProducer {
     }
 
     /// Begins a transaction. `Ok(false)`: the producer is still starting, or the last transaction has not ended.
+    ///
+    /// # Errors
+    /// The [fatal](TransactionError::is_fatal) error that has stopped this producer.
     pub fn begin(&mut self) -> Result<bool, TransactionError> {
         match &self.stage {
             Stage::Failed(error) => return Err(error.clone()),
@@ -172,6 +186,9 @@ impl TransactionalProducer {
     }
 
     /// Adds a record to the open transaction. If the record fails, so does the transaction.
+    ///
+    /// # Errors
+    /// As [`Producer::send`], and [`SendError::NoTransaction`] unless a transaction is open.
     pub fn send(&mut self, now: Now, record: ProducerRecord<'_>) -> Result<SendId, SendError> {
         if !matches!(self.stage, Stage::Open) {
             return Err(SendError::NoTransaction);
@@ -240,6 +257,7 @@ impl TransactionalProducer {
         self.producer.wants_poll()
     }
 
+    /// Takes one event from the host. Call `poll` after the last event of a turn.
     pub fn handle(&mut self, now: Now, input: Input) {
         self.producer.handle(now, input);
     }
@@ -265,6 +283,7 @@ impl TransactionalProducer {
         }
     }
 
+    /// When to call `poll` again if no input arrives; `None` if no timer is set.
     pub fn next_deadline(&self) -> Option<Monotonic> {
         let coordinators = self.group_coordinators.values().chain([&self.coordinator]).map(Coordinator::next_deadline);
         let own = coordinators.chain([Some(self.not_before), self.deadline]).flatten();

@@ -45,7 +45,9 @@ const ISOLATION: Duration = Duration::from_secs(2);
 /// The settings of a share group's member. Locks, attempts and the start offset are configurations of the group.
 #[derive(Clone, Debug)]
 pub struct ShareConfig {
+    /// Kafka's `group.id`.
     pub group: Str,
+    /// The subscribed topics, by name.
     pub topics: BTreeSet<Str>,
     /// The most records that one fetch acquires. The consumer asks for fewer if the application is slow.
     pub records_max: usize,
@@ -55,6 +57,7 @@ pub struct ShareConfig {
 }
 
 impl ShareConfig {
+    /// Up to 500 records per fetch, and five minutes of processing time.
     pub fn new<'a>(group: &str, topics: impl IntoIterator<Item = &'a str>) -> Self {
         Self {
             group: group.into(),
@@ -68,9 +71,11 @@ impl ShareConfig {
 /// A record that is locked for this member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SharedRecord {
+    /// The same for every delivery.
     pub record: ConsumedRecord,
     /// 1 for the first attempt.
     pub delivery_count: u16,
+    /// Identifies this delivery in an acknowledgement.
     pub receipt: Receipt,
 }
 
@@ -111,9 +116,14 @@ pub enum AcknowledgeError {
     LockLost,
     /// The broker failed or stopped leading the partition. The acknowledgement may have taken effect.
     #[error("the broker did not confirm it: {last}")]
-    Unconfirmed { last: String },
+    Unconfirmed {
+        /// The most recent failure, as text for people.
+        last: String,
+    },
+    /// The broker returned an error code that is not retried.
     #[error(transparent)]
     Refused(ErrorCode),
+    /// The request cannot succeed with this broker and these settings, so it is not retried.
     #[error(transparent)]
     Unsendable(#[from] SendError),
 }
@@ -196,6 +206,7 @@ impl ShareConsumer {
         }
     }
 
+    /// The settings that are in effect.
     pub fn config(&self) -> &ShareConfig {
         &self.config
     }
@@ -283,6 +294,7 @@ impl ShareConsumer {
         self.lifecycle == Lifecycle::Closed
     }
 
+    /// Takes one event from the host. Call `poll` after the last event of a turn.
     pub fn handle(&mut self, now: Now, input: Input) {
         self.cluster.handle(now, input);
     }
@@ -308,6 +320,7 @@ impl ShareConsumer {
         self.changed
     }
 
+    /// When to call `poll` again if no input arrives; `None` if no timer is set.
     pub fn next_deadline(&self) -> Option<Monotonic> {
         let timers = [
             self.coordinator.next_deadline(),

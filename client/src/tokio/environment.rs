@@ -22,6 +22,9 @@ impl Builder {
     /// | `KAURI_SDK_USER`, with `KAURI_SDK_PASSWORD` or `KAURI_SDK_PASSWORD_FILE` | a login |
     /// | `KAURI_SDK_MECHANISM` | `scram-sha-256` (the default), `scram-sha-512` or `plain` |
     /// | `KAURI_SDK_TOKEN_FILE` | an OAuth token; the file is read again for every login |
+    ///
+    /// # Errors
+    /// [`Error::Config`] if a variable is malformed, does not fit the others, or names a file that cannot be read.
     pub fn from_env() -> Result<Self> {
         from_variables(&|name| match env::var(name) {
             Ok(value) => Ok(Some(value).filter(|value| !value.is_empty())),

@@ -32,7 +32,10 @@ const INPUTS_PER_TURN: usize = 64;
 
 /// Connects to a cluster with the default settings; [`Client::builder`] has the others.
 ///
-/// `bootstrap` is one or more `host:port`, separated by commas. See [`Builder::connect`] for errors and cancel safety.
+/// `bootstrap` is one or more `host:port`, separated by commas. See [`Builder::connect`] for cancel safety.
+///
+/// # Errors
+/// As [`Builder::connect`].
 pub async fn connect(bootstrap: impl AsRef<str>) -> Result<Client> {
     Client::builder(bootstrap).connect().await
 }
@@ -54,7 +57,10 @@ impl Builder {
         self.connect_on(host).await
     }
 
-    /// Returns a client at once, which connects when it is first used. Fails only for a wrong setting.
+    /// Returns a client at once, which connects when it is first used.
+    ///
+    /// # Errors
+    /// As [`Builder::connect_lazy_on`] and [`Tls::check`], and [`Error::Config`] outside of a tokio runtime.
     pub fn connect_lazy(self) -> Result<Client> {
         if let Some(host) = simulated::host() {
             return self.without_credentials().connect_lazy_on(host);
@@ -72,6 +78,9 @@ impl Builder {
 
 impl Tls {
     /// Finds malformed certificates and keys without a connection.
+    ///
+    /// # Errors
+    /// [`AccessError::TlsConfig`] with the first mistake, or if the feature `tls` is off.
     pub fn check(&self) -> Result<(), AccessError> {
         tls::Connector::new(self).map(drop)
     }

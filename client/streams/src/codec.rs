@@ -44,14 +44,22 @@ use crate::BoxError;
 /// ```
 #[diagnostic::on_unimplemented(note = "for a type with serde's derives, name the codec `Json<{Self}>`")]
 pub trait Codec: 'static {
+    /// The decoded form, which the topology's functions take and return.
     type Item: 'static;
 
     /// Makes the item that stands for null. If there is none, null is malformed.
     const NULL: Option<fn() -> Self::Item> = None;
 
     /// Appends the item's bytes.
+    ///
+    /// # Errors
+    /// Fails if the format cannot represent the item. That stops the application.
     fn encode(item: &Self::Item, bytes: &mut Vec<u8>) -> Result<(), BoxError>;
 
+    /// Reads an item from a whole key or value that is not null.
+    ///
+    /// # Errors
+    /// Fails if the bytes are malformed. For an input record, its [`Topic`](crate::Topic) decides what follows.
     fn decode(bytes: &[u8]) -> Result<Self::Item, BoxError>;
 
     /// Whether the item is written as null.

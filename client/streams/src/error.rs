@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+/// The result of running an application, or of using one of its stores.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Any error of a codec, a storage or a function of the application.
@@ -22,7 +23,16 @@ pub enum Error {
     /// An input record is malformed, or its processing has failed. Nothing of it has taken effect, and the next start
     /// reads it again.
     #[error("cannot process offset {offset} in partition {partition} of topic {topic}: {reason}")]
-    Record { topic: String, partition: i32, offset: i64, reason: String },
+    Record {
+        /// An input topic or a repartition topic.
+        topic: String,
+        /// The partition's index, counted from 0.
+        partition: i32,
+        /// The record's offset in that partition.
+        offset: i64,
+        /// The message of the error or panic.
+        reason: String,
+    },
     /// A function or a codec has failed outside of a record's processing, as in a timer or a view.
     #[error("{0}")]
     Function(String),
@@ -31,7 +41,11 @@ pub enum Error {
     Storage(String),
     /// The key belongs to a partition that another instance has, or that this one is still restoring.
     #[error("the key is in partition {partition}, which this instance does not serve now; ask another, or try again")]
-    NotHere { partition: i32 },
+    NotHere {
+        /// The index of the store's partition that was needed.
+        partition: i32,
+    },
+    /// The cluster failed the start, or refused something that workers do not retry, such as access to a topic.
     #[error(transparent)]
     Client(#[from] kauri_client::Error),
 }

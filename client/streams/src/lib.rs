@@ -88,7 +88,11 @@ pub use self::{
     view::View,
 };
 
+/// A unit for windows, joins and timers, as in `30 * SECOND`.
 pub const SECOND: Duration = Duration::from_secs(1);
+/// 60 seconds.
 pub const MINUTE: Duration = Duration::from_secs(60);
+/// 60 minutes.
 pub const HOUR: Duration = Duration::from_secs(60 * 60);
+/// Always 24 hours. Tumbling windows of this size begin at midnight UTC.
 pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);

@@ -15,6 +15,7 @@ pub struct Metrics {
     pub unmatched: u64,
     /// Records written by `or_dead_letter`.
     pub dead_letters: u64,
+    /// Transactions that committed, each with the output, state and offsets of its records.
     pub commits: u64,
     /// Transactions whose work was repeated, as after a rebalance.
     pub aborts: u64,

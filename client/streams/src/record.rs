@@ -10,12 +10,16 @@ pub(crate) const TIME_MAX: i64 = 1 << 58;
 /// Names and values, in their order. A name may be repeated.
 pub type Headers = Vec<(String, Option<Bytes>)>;
 
+/// A decoded record, as it passes between operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record<K, V> {
+    /// Joins and aggregations combine records with equal keys.
     pub key: K,
+    /// An `Option` where the topic's codec allows null.
     pub value: V,
     /// Milliseconds since 1970.
     pub timestamp: i64,
+    /// They stay bytes: no codec applies to them.
     pub headers: Headers,
 }
 

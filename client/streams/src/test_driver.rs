@@ -53,6 +53,7 @@ pub struct TestDriver {
 
 /// A key or value for [`TestDriver::send`]: the item itself, or `&str` for text.
 pub trait IntoItem<T> {
+    /// Converts a test's literal to the codec's item, such as `&str` to `String`.
     fn into_item(self) -> T;
 }
 
@@ -75,6 +76,7 @@ impl IntoItem<Option<String>> for &str {
 }
 
 impl TestDriver {
+    /// Builds the topology with empty stores in memory, and both clocks at 0. Panics if the topology is invalid.
     #[track_caller]
     pub fn new(topology: impl FnOnce(&Topology)) -> Self {
         let graph = Arc::new(or_panic(Topology::build("test", topology)));
@@ -180,6 +182,7 @@ impl TestDriver {
         self.advance_wall_clock(Duration::ZERO)
     }
 
+    /// Reads a store, as [`Running::view`](crate::Running::view) does in production.
     pub fn view<K: Codec, V: Codec>(&self, store: Store<K, V>) -> View<K, V> {
         View::new(&self.local, &self.graph, |_| 1, store)
     }

@@ -38,10 +38,12 @@ pub(crate) enum OnError {
 }
 
 impl<K: Codec, V: Codec> Topic<K, V> {
+    /// Declares a topic whose records keep their timestamps, and whose malformed records stop the application.
     pub const fn new(name: &'static str) -> Self {
         Self { name, on_malformed: OnError::Fail, timestamp_by: None, key: PhantomData }
     }
 
+    /// The name in the cluster. The application's name is not added to it.
     pub const fn name(&self) -> &'static str {
         self.name
     }
@@ -118,11 +120,13 @@ pub struct Store<K, V> {
 }
 
 impl<K: Codec, V: Codec> Store<K, V> {
+    /// Declares a store. The name is part of its changelog topic's name, so a renamed store loses its state.
     pub const fn new(name: &'static str) -> Self {
         const { assert!(K::NULL.is_none(), "a store takes no optional keys; use Stream::skip_null_keys first") };
         Self { name, codecs: PhantomData }
     }
 
+    /// The name as declared, without the prefix and suffix of its changelog topic.
     pub const fn name(&self) -> &'static str {
         self.name
     }

@@ -71,11 +71,17 @@ pub trait Source: Sized + Send + 'static {
     type Position: Serialize + DeserializeOwned + Send + Sync;
 
     /// Looks for mistakes before the connector is created, such as a wrong password. It changes nothing.
+    ///
+    /// # Errors
+    /// The first mistake, which validation shows to the operator.
     fn check(_settings: &Settings) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
     }
 
     /// Starts to read after `position`, or from the beginning.
+    ///
+    /// # Errors
+    /// After either kind of [`Error`](crate::Error), the worker drops the connector and later opens it again.
     fn open(settings: &Settings, position: Option<Self::Position>) -> impl Future<Output = Result<Self>> + Send;
 
     /// Waits for records, and returns about a megabyte at most, with the position after them.
@@ -84,14 +90,23 @@ pub trait Source: Sized + Send + 'static {
     /// and commits one without records before it reads again.
     ///
     /// It must be cancel safe: the worker drops the future when it is time to commit, and calls it again later.
+    ///
+    /// # Errors
+    /// After either kind of [`Error`](crate::Error), the worker drops the connector and later opens it again.
     fn read(&mut self) -> impl Future<Output = Result<(Vec<Record>, Self::Position)>> + Send;
 
     /// Everything up to this position is committed, so the other system may forget it.
+    ///
+    /// # Errors
+    /// After either kind of [`Error`](crate::Error), the worker drops the connector and later opens it again.
     fn confirm(&mut self, _committed: &Self::Position) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
     }
 
     /// Removes what the other system keeps for this stopped connector, after its position was deleted.
+    ///
+    /// # Errors
+    /// An error fails the operator's request to delete the offsets, which may be repeated.
     fn reset(_settings: &Settings) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
     }
@@ -106,11 +121,17 @@ pub trait Sink: Sized + Send + 'static {
     const CLASS: Class;
 
     /// Looks for mistakes before the connector is created, such as a wrong password. It changes nothing.
+    ///
+    /// # Errors
+    /// The first mistake, which validation shows to the operator.
     fn check(_settings: &Settings) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
     }
 
     /// Connects. Each task opens one sink for all its partitions.
+    ///
+    /// # Errors
+    /// After either kind of [`Error`](crate::Error), the worker drops the connector and later opens it again.
     fn open(settings: &Settings) -> impl Future<Output = Result<Self>> + Send;
 
     /// Stores records of one partition durably: all, or the first few.
@@ -119,9 +140,16 @@ pub trait Sink: Sized + Send + 'static {
     ///
     /// A sink that stores its position must report a rejected record before it stores a position behind it: it stores
     /// at most the records before that one, and returns [`Written::rejecting`].
+    ///
+    /// # Errors
+    /// After either kind of [`Error`](crate::Error), the worker drops the connector and later opens it again.
+    /// Uncommitted records then come again. Report a single bad record as [`Rejected`] instead.
     fn write(&mut self, partition: &Partition, records: &[Record]) -> impl Future<Output = Result<Written>> + Send;
 
     /// Removes the positions that the other system keeps for this stopped connector, when its offsets are deleted.
+    ///
+    /// # Errors
+    /// An error fails the operator's request to delete the offsets, which may be repeated.
     fn reset(_settings: &Settings) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
     }
@@ -130,9 +158,11 @@ pub trait Sink: Sized + Send + 'static {
 /// The partition that records were read from. Transforms change [`Record::topic`], but never this.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Partition {
+    /// The topic's name in the cluster.
     pub topic: String,
     /// It changes when the topic is deleted and created again, and offsets then start anew. Old brokers have none.
     pub topic_id: Option<String>,
+    /// Counted from 0 within the topic.
     pub index: i32,
 }
 
@@ -168,6 +198,8 @@ impl Written {
 /// A record that fails the task or becomes a dead letter, as `errors.tolerance` says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejected {
+    /// The [`Record::offset`] of one of the records that [`Sink::write`] was given.
     pub offset: i64,
+    /// For people: it appears in the task's error or with the dead letter.
     pub reason: String,
 }

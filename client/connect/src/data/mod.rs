@@ -24,11 +24,13 @@ pub use self::{
 pub struct Record {
     /// Where a source's record goes. For a sink, the topic after transforms, which names a table or an index.
     pub topic: Arc<str>,
+    /// [`Value::Null`] if there is none. A source's records with equal keys go to the same partition.
     pub key: Data,
     /// [`Value::Null`] is a tombstone.
     pub value: Data,
     /// Milliseconds since 1970. A sink always gets one; for a source, `None` is the time of sending.
     pub timestamp: Option<i64>,
+    /// Names and values in the producer's order. A name may be repeated.
     pub headers: Vec<(String, Option<Bytes>)>,
     /// For a sink, the offset in the partition that it was read from. A source leaves it at -1.
     pub offset: i64,
@@ -45,6 +47,7 @@ impl Record {
 /// A key or a value, with its schema if it has one.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Data {
+    /// It must conform to `schema`, if there is one.
     pub value: Value,
     /// Share one `Arc` among records: converters and transforms remember their work on a schema by its address.
     pub schema: Option<Arc<Schema>>,

@@ -8,6 +8,7 @@ use std::{
 /// The type of a value, and what it means.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schema {
+    /// The physical type. `name` may give it a logical meaning.
     pub kind: Type,
     /// Whether the value may be null.
     pub optional: bool,
@@ -17,26 +18,39 @@ pub struct Schema {
     pub parameters: BTreeMap<String, String>,
 }
 
-/// Kafka Connect's types. Each names the variant of [`Value`](super::Value) that holds it, unless that is obvious.
+/// Kafka Connect's types. Each names the variant of [`Value`](super::Value) that holds it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Type {
+    /// `Value::Boolean`.
     Boolean,
+    /// `Value::Integer` in the range of `i8`.
     Int8,
+    /// `Value::Integer` in the range of `i16`.
     Int16,
+    /// `Value::Integer` in the range of `i32`.
     Int32,
+    /// Any `Value::Integer`.
     Int64,
+    /// `Value::Float32`, which a schema in JSON calls `float`.
     Float32,
+    /// `Value::Float64`, which a schema in JSON calls `double`.
     Float64,
     /// `Value::Decimal` with this many digits after the point: Java's `org.apache.kafka.connect.data.Decimal`.
     Decimal {
+        /// The number is its unscaled integer divided by ten to this power.
         scale: i32,
     },
+    /// `Value::String`.
     String,
+    /// `Value::Bytes`.
     Bytes,
+    /// `Value::Array` whose items all have this schema.
     Array(Arc<Schema>),
     /// `Value::Struct` if the keys are strings, and otherwise an array of pairs.
     Map {
+        /// The schema that all keys share.
         keys: Arc<Schema>,
+        /// The schema that all values share.
         values: Arc<Schema>,
     },
     /// `Value::Struct` with these fields, in this order.
@@ -46,7 +60,9 @@ pub enum Type {
 /// A field of a struct.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Field {
+    /// The field's key in `Value::Struct`.
     pub name: Arc<str>,
+    /// Its type, and whether it may be null.
     pub schema: Arc<Schema>,
 }
 

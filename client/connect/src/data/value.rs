@@ -15,25 +15,34 @@ const DEPTH_MAX: usize = 64;
 /// A key, a value, or a part of one. It serializes as plain JSON, with bytes in Base64.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum Value {
+    /// SQL's and JSON's null. As a record's whole value it is a tombstone.
     #[default]
     Null,
+    /// JSON's `true` or `false`.
     Boolean(bool),
     /// An integer of any width.
     Integer(i64),
     /// JSON has no NaN and no infinities; they are written as the strings that Java writes.
     Float32(f32),
+    /// NaN and infinities are written as for `Float32`.
     Float64(f64),
     /// An exact number, as the text of a JSON number. Without a schema, every number that is no `i64` is read as this.
     Decimal(String),
+    /// Text, or a logical type that is written as text, such as an enum.
     String(String),
+    /// Binary data. After a round trip through JSON without a schema, it is a `String` in Base64.
     Bytes(Bytes),
+    /// Without a schema, the items may differ in type.
     Array(Vec<Self>),
     /// Fields in their order.
     Struct(Vec<(Arc<str>, Self)>),
 }
 
 impl Value {
-    /// Parses JSON that has no schema. Fails if it is malformed, or would take more than 32 MiB.
+    /// Parses JSON that has no schema.
+    ///
+    /// # Errors
+    /// Fails if the JSON is malformed, is nested too deeply, or would take more than 32 MiB.
     pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
         Self::parse(json, &mut Budget::default())
     }

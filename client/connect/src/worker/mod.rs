@@ -127,6 +127,9 @@ impl Worker {
     /// Creates or changes a connector. Call [`Worker::validate`] first, which also asks the other system.
     ///
     /// Without a `target`, a new connector runs and an existing one keeps its target.
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid, or if the topic of configurations cannot be read or written.
     pub async fn put(&self, config: Config, target: Option<Target>) -> Result<()> {
         let checked = self.setup().resolve(&config)?;
         let name = checked.settings.name();
@@ -139,6 +142,9 @@ impl Worker {
     }
 
     /// Deletes a connector. Its offsets stay, so a new connector of this name continues from them.
+    ///
+    /// # Errors
+    /// Fails if the topic of configurations or of statuses cannot be written. A missing connector is no error.
     pub async fn delete(&self, name: &str) -> Result<()> {
         let tombstones = |table: &Table, prefix: String| -> Vec<_> {
             table.rows().keys().filter(|key| key.starts_with(&prefix)).map(|key| (key.to_owned(), None)).collect()
@@ -150,6 +156,9 @@ impl Worker {
     }
 
     /// Resumes, pauses or stops a connector.
+    ///
+    /// # Errors
+    /// Fails if the topic of configurations cannot be read or written. A missing connector is no error.
     pub async fn set_target(&self, name: &str, target: Target) -> Result<()> {
         self.catch_up().await?;
         // Writing the same target again would restart the tasks.
@@ -160,6 +169,9 @@ impl Worker {
     }
 
     /// Restarts some tasks of a connector at once.
+    ///
+    /// # Errors
+    /// Fails if the topic of configurations cannot be written. It does not check that the tasks exist.
     pub async fn restart(&self, name: &str, tasks: impl IntoIterator<Item = u16>) -> Result<()> {
         let record = |index| plan::restart_row(&TaskId { connector: name.to_owned(), index });
         self.0.configs.write(tasks.into_iter().map(record).collect()).await

@@ -19,6 +19,7 @@ use crate::{Config, connector::Direction};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum Target {
+    /// Its tasks move records, and are restarted after failures.
     #[default]
     Running,
     /// Its tasks keep their places, and do nothing.

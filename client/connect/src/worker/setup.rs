@@ -34,11 +34,17 @@ impl Setup {
     }
 
     /// Connects a worker that runs these connectors alone. It keeps the positions of sources in `<group>-offsets`.
+    ///
+    /// # Errors
+    /// As [`Setup::distributed`], and if one of `configs` is invalid.
     pub async fn standalone(self, cluster: Builder, group: &str, name: &str, configs: Vec<Config>) -> Result<Worker> {
         Worker::connect(self, cluster, group, name, Some(configs)).await
     }
 
     /// Connects a worker that shares the connectors of `group` with others. Each needs its own `name`.
+    ///
+    /// # Errors
+    /// Fails if the cluster cannot be reached, or the group's topics cannot be created or read.
     pub async fn distributed(self, cluster: Builder, group: &str, name: &str) -> Result<Worker> {
         Worker::connect(self, cluster, group, name, None).await
     }

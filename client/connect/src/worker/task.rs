@@ -37,6 +37,7 @@ pub enum State {
     Unassigned,
     /// It works, or retries after a failure that may pass.
     Running,
+    /// It is assigned to a worker, and moves no records until its connector is resumed.
     Paused,
     /// It needs an operator, and is restarted meanwhile.
     Failed,
@@ -46,6 +47,7 @@ pub enum State {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Status {
+    /// What the task does, which may lag behind its connector's [`Target`](crate::Target).
     pub state: State,
     /// The worker that the task is placed on.
     pub worker: Option<String>,

@@ -32,6 +32,7 @@ pub enum Assignor {
 }
 
 impl Assignor {
+    /// The protocol name in JoinGroup, which Kafka's Java client uses too.
     pub const fn name(self) -> Str {
         Str::from_static(match self {
             Self::Range => "range",
@@ -73,12 +74,15 @@ pub trait CustomAssignor: fmt::Debug + Send + Sync + 'static {
 /// A member as the leader sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
+    /// The member id that the coordinator has assigned.
     pub id: Str,
     /// Set for a static member.
     pub instance_id: Option<Str>,
+    /// The topics that it subscribes to.
     pub topics: BTreeSet<Str>,
     /// The member's current or previous assignment, from `generation`.
     pub owned: BTreeSet<(Str, i32)>,
+    /// If two members claim a partition in `owned`, the claim with the higher generation is the newer one.
     pub generation: i32,
     /// See [`CustomAssignor::user_data`]. It comes from another process, and may be malformed.
     pub user_data: Bytes,

@@ -113,6 +113,9 @@ impl App {
 
     /// Runs an instance until it fails. See [`App::start`].
     ///
+    /// # Errors
+    /// As [`App::start`], and later the error of [`Running::failed`].
+    ///
     /// # Cancel safety
     /// Dropping the future stops the instance and aborts its open transactions, which loses nothing.
     pub async fn run(self, kauri: &Client) -> Result<()> {
@@ -120,6 +123,9 @@ impl App {
     }
 
     /// As [`App::run`], and [closes](Running::close) the instance when `stop` ends, such as `tokio::signal::ctrl_c()`.
+    ///
+    /// # Errors
+    /// As [`App::run`] and [`Running::close`].
     pub async fn run_until(self, kauri: &Client, stop: impl Future) -> Result<()> {
         let running = self.start(kauri).await?;
         tokio::select! {
@@ -186,6 +192,7 @@ pub struct Running {
 }
 
 impl Running {
+    /// A snapshot of this instance's counters and lag. Other instances are not included.
     pub fn metrics(&self) -> Metrics {
         self.instance.metrics()
     }

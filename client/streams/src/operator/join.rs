@@ -28,6 +28,7 @@ pub struct Within {
 }
 
 impl Within {
+    /// Joins records up to this far apart in either direction, in whole milliseconds, with no grace period.
     pub const fn of(difference: Duration) -> Self {
         Self { difference: milliseconds(difference), grace: 0 }
     }

@@ -147,20 +147,35 @@ impl<KC: Codec, VC: Codec, L: 'static, W: 'static> Process<KC, VC, L, W> {
 }
 
 impl<KC: Codec, VC: Codec, L, W> Context<'_, KC, VC, L, W> {
+    /// The key's value in this task's partition of the store, including uncommitted writes.
+    ///
+    /// # Errors
+    /// [`Error::Function`] if a codec fails, and [`Error::Storage`] if the local state cannot be read.
     pub fn get(&mut self, key: &KC::Item) -> Result<Option<VC::Item>> {
         Ok(self.store.get(self.state, &self.store.encode_key(key)?)?.map(|(value, _)| value))
     }
 
+    /// Inserts or replaces the key's value. The write commits together with the outputs.
+    ///
+    /// # Errors
+    /// [`Error::Function`] if the key or the value cannot be encoded, or the key is too long.
     pub fn put(&mut self, key: &KC::Item, value: &VC::Item) -> Result<()> {
         self.store.put(self.state, self.store.encode_key(key)?, value, self.template.timestamp)
     }
 
+    /// Removes the key, if it is there. The write commits together with the outputs.
+    ///
+    /// # Errors
+    /// [`Error::Function`] if the key cannot be encoded, or is too long.
     pub fn delete(&mut self, key: &KC::Item) -> Result<()> {
         self.store.delete(self.state, self.store.encode_key(key)?);
         Ok(())
     }
 
     /// The entries with these keys, in the order of the keys' bytes. All are loaded at once.
+    ///
+    /// # Errors
+    /// [`Error::Function`] if a codec fails, and [`Error::Storage`] if the local state cannot be read.
     pub fn range(&mut self, keys: impl RangeBounds<KC::Item>) -> Result<Vec<(KC::Item, VC::Item)>> {
         let (store, mut entries) = (self.store, Vec::new());
         let add = |(key, value): Entry| store.decode_entry(&key, &value).map(|entry| entries.push(entry));
@@ -178,7 +193,10 @@ impl<KC: Codec, VC: Codec, L, W> Context<'_, KC, VC, L, W> {
         self.template.timestamp
     }
 
-    /// Sets the timestamp of the records that are sent from now on. Fails if it is negative.
+    /// Sets the timestamp of the records that are sent from now on, in milliseconds since 1970.
+    ///
+    /// # Errors
+    /// [`Error::Function`] if it is negative or above 2^58.
     pub fn set_timestamp(&mut self, timestamp: i64) -> Result<()> {
         self.template.timestamp = check_timestamp(timestamp).map_err(Error::Function)?;
         Ok(())

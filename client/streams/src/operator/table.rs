@@ -78,6 +78,7 @@ impl<K: 'static, V: 'static> Stream<K, V> {
         self.look_up("join", table, move |value, found| Some(joiner(value, found?)))
     }
 
+    /// As [`Stream::join`], but keeps a record whose key the table lacks: `joiner` gets `None` for it.
     pub fn left_join<W: 'static, R: 'static, D>(
         self,
         table: Table<K, W, D>,

@@ -34,7 +34,9 @@ type Sessions = BTreeSet<(i64, i64)>;
 /// is a range of time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Windowed<K> {
+    /// The key that the window's records share.
     pub key: K,
+    /// The first time in the window, inclusive.
     pub start: i64,
     /// The first time after a tumbling or hopping window, or the last timestamp in a session.
     pub end: i64,
@@ -63,6 +65,7 @@ pub(crate) const KEY_START: usize = 16;
 pub enum Tumbling {}
 
 impl Tumbling {
+    /// Windows that begin at the multiples of `size` since 1970, in whole milliseconds, with no grace period.
     pub const fn of(size: Duration) -> TimeWindows {
         Hopping::of(size, size)
     }
@@ -108,6 +111,7 @@ pub struct Session {
 }
 
 impl Session {
+    /// Sessions that end after more than `gap` without a record, in whole milliseconds, with no grace period.
     pub const fn with_gap(gap: Duration) -> Self {
         Self { gap: milliseconds(gap), grace: 0 }
     }
