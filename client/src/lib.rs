@@ -67,6 +67,7 @@ pub mod cluster;
 pub mod connection;
 pub mod consumer;
 pub mod driver;
+mod error;
 pub mod group;
 mod handle;
 pub mod io;
@@ -94,11 +95,11 @@ pub use self::tokio::simulated::simulate_thread;
 pub use self::{
     admin::{Admin, NewTopic},
     consumer::{ConsumedRecord as Record, Head, OffsetReset, Start},
+    error::{Error, ErrorKind, Result},
     group::{GroupProtocol, Rebalance},
     handle::{
         builder::Builder,
         client::Client,
-        error::{Error, ErrorKind, Result},
         metrics::Metrics,
         producer::{Delivery, Sending},
         queue::{Acknowledgement, Job, JoinQueue, Queue},

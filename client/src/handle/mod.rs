@@ -5,7 +5,6 @@
 
 pub(crate) mod builder;
 pub(crate) mod client;
-pub(crate) mod error;
 pub(crate) mod metrics;
 pub(crate) mod producer;
 pub(crate) mod queue;
