@@ -23,7 +23,7 @@ use crate::{cluster::CallId, security::AccessError};
 
 /// Why the connection must be closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ConnectionError {
+pub(crate) enum ConnectionError {
     #[error("the broker answered a request that was not sent, or in another order")]
     OutOfOrder,
     #[error("the broker's response cannot be decoded: {0}")]
@@ -34,7 +34,7 @@ pub enum ConnectionError {
 
 /// Why a request cannot be sent on this connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SendError {
+pub enum RequestError {
     /// The broker and the client have no version of this API in common.
     #[error("the broker does not support {0} in a version this client speaks")]
     Unsupported(ApiKey),
@@ -56,7 +56,7 @@ pub enum SendError {
 
 /// The protocol state of one connection.
 #[derive(Debug)]
-pub struct Connection {
+pub(crate) struct Connection {
     client_id: Str,
     next_correlation: i32,
     waiting: VecDeque<Waiting>,
@@ -75,7 +75,7 @@ struct Waiting {
 
 /// The meaning of a received frame.
 #[derive(Debug)]
-pub enum Received {
+pub(crate) enum Received {
     /// The handshake is over; requests can be sent.
     Ready,
     /// The broker rejected the version of ApiVersions. Send this frame, which uses an older version.
@@ -132,12 +132,12 @@ fn older_form(request: &Request, version: i16) -> Option<Request> {
 }
 
 impl Connection {
-    pub fn new(client_id: Str) -> Self {
+    pub(crate) fn new(client_id: Str) -> Self {
         Self { client_id, next_correlation: 0, waiting: VecDeque::new(), versions: None }
     }
 
     /// The first frame of the connection.
-    pub fn hello(&mut self) -> Vec<Bytes> {
+    pub(crate) fn hello(&mut self) -> Vec<Bytes> {
         // Use ApiVersions version 4. Brokers before Kafka 4.4 reject version 5, which costs a second round trip.
         self.hello_in(4)
     }
@@ -146,17 +146,17 @@ impl Connection {
         self.encode(&api_versions_request(), version, None).expect("every version has these fields or ignores them")
     }
 
-    pub fn is_ready(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         self.versions.is_some()
     }
 
     /// The number of requests that await a response.
-    pub fn in_flight(&self) -> usize {
+    pub(crate) fn in_flight(&self) -> usize {
         self.waiting.len()
     }
 
     /// The oldest call in flight.
-    pub fn oldest(&self) -> Option<CallId> {
+    pub(crate) fn oldest(&self) -> Option<CallId> {
         self.waiting.front().and_then(|waiting| waiting.call)
     }
 
@@ -166,7 +166,7 @@ impl Connection {
     }
 
     /// The highest version of an API that both sides speak.
-    pub fn version(&self, api: ApiKey) -> Option<i16> {
+    pub(crate) fn version(&self, api: ApiKey) -> Option<i16> {
         let theirs = self.versions.as_ref()?.get(&api)?;
         let ours = api.api().supported;
         // Later versions of Produce need topic ids, but producers know their topics only by name.
@@ -181,13 +181,19 @@ impl Connection {
     }
 
     /// Encodes a request. `expects_response` is false for Produce with `acks=0`, which has no response.
-    pub fn send(&mut self, call: CallId, request: &Request, expects_response: bool) -> Result<Vec<Bytes>, SendError> {
+    pub(crate) fn send(
+        &mut self,
+        call: CallId,
+        request: &Request,
+        expects_response: bool,
+    ) -> Result<Vec<Bytes>, RequestError> {
         let api = request.api_key();
-        let version = self.version(api).ok_or(SendError::Unsupported(api))?.min(version_max(request));
+        let version = self.version(api).ok_or(RequestError::Unsupported(api))?.min(version_max(request));
         let older = older_form(request, version);
         let request = older.as_ref().unwrap_or(request);
-        let frame =
-            self.encode(request, version, Some(call)).map_err(|error| SendError::Inexpressible(error.to_string()))?;
+        let frame = self
+            .encode(request, version, Some(call))
+            .map_err(|error| RequestError::Inexpressible(error.to_string()))?;
         if !expects_response {
             self.waiting.pop_back();
         }
@@ -195,10 +201,10 @@ impl Connection {
     }
 
     /// The frame of a SASL request, which belongs to no call.
-    pub fn send_login(&mut self, request: &Request) -> Result<Vec<Bytes>, SendError> {
+    pub(crate) fn send_login(&mut self, request: &Request) -> Result<Vec<Bytes>, RequestError> {
         let api = request.api_key();
-        let version = self.version(api).ok_or(SendError::Unsupported(api))?;
-        self.encode(request, version, None).map_err(|error| SendError::Inexpressible(error.to_string()))
+        let version = self.version(api).ok_or(RequestError::Unsupported(api))?;
+        self.encode(request, version, None).map_err(|error| RequestError::Inexpressible(error.to_string()))
     }
 
     fn encode(&mut self, request: &Request, version: i16, call: Option<CallId>) -> Result<Vec<Bytes>, EncodeError> {
@@ -220,7 +226,7 @@ impl Connection {
     }
 
     /// Decodes one frame from the broker. After an error, [`Connection::abandon`] still returns the affected call.
-    pub fn receive(&mut self, frame: Bytes) -> Result<Received, ConnectionError> {
+    pub(crate) fn receive(&mut self, frame: Bytes) -> Result<Received, ConnectionError> {
         let waiting = self.waiting.pop_front().ok_or(ConnectionError::OutOfOrder)?;
         let received = self.interpret(&waiting, frame);
         if received.is_err() {
@@ -284,7 +290,7 @@ impl Connection {
     }
 
     /// Removes and returns the calls in flight.
-    pub fn abandon(&mut self) -> impl Iterator<Item = CallId> + '_ {
+    pub(crate) fn abandon(&mut self) -> impl Iterator<Item = CallId> + '_ {
         self.waiting.drain(..).filter_map(|waiting| waiting.call)
     }
 }

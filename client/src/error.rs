@@ -1,14 +1,14 @@
-//! The error type of all handles.
+//! The [`Error`] of all handles, and the details that its variants hold. Most programs need only [`Error::kind`].
 //!
 //! Invariant: an error keeps the state machine's typed error, and its message ends with advice where there is any.
 
 use std::fmt;
 
-use kauri_protocol::{error::ErrorCode, records::BatchError, wire::Str};
+pub use kauri_protocol::{api::ApiKey, records::BatchError};
+use kauri_protocol::{error::ErrorCode, wire::Str};
 
-use crate::{
-    admin::AdminError,
-    connection::SendError as CallError,
+pub use crate::{
+    connection::RequestError,
     consumer::{ConsumeError, PartitionError},
     group::{CommitError, GroupError},
     offsets::OffsetError,
@@ -139,6 +139,31 @@ pub enum ErrorKind {
     /// The broker refused for another reason: see [`Error::code`].
     Refused,
     /// The client was closed.
+    Closed,
+}
+
+/// The details of [`Error::Admin`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AdminError {
+    /// The broker returned an error code. Its message, if any, replaces the generic description of the code.
+    #[error("{}", match .message { Some(message) => format!("{} ({}): {message}", error.name(), error.code()), None => error.to_string() })]
+    Refused {
+        /// The error code of Kafka's protocol.
+        error: ErrorCode,
+        /// The explanation for people, if there is one.
+        message: Option<Str>,
+    },
+    /// No attempt succeeded before the timeout. A change may have taken effect.
+    #[error("not done in time: {last}")]
+    TimedOut {
+        /// The most recent failure, as text for people.
+        last: String,
+    },
+    /// The request cannot succeed with this broker and these settings, so it is not retried.
+    #[error(transparent)]
+    Unsendable(#[from] RequestError),
+    /// The client was closed before the operation ended. A change may have taken effect.
+    #[error("the client is closed")]
     Closed,
 }
 
@@ -330,11 +355,11 @@ fn kind_of_failure(failure: &ProduceFailure) -> ErrorKind {
     }
 }
 
-fn kind_of_call(error: &CallError) -> ErrorKind {
+fn kind_of_call(error: &RequestError) -> ErrorKind {
     match error {
-        CallError::ResponseTooLong { .. } => ErrorKind::Config,
-        CallError::Unsupported(_) | CallError::Inexpressible(_) => ErrorKind::Unsupported,
-        CallError::Access(error) => kind_of_access(error),
+        RequestError::ResponseTooLong { .. } => ErrorKind::Config,
+        RequestError::Unsupported(_) | RequestError::Inexpressible(_) => ErrorKind::Unsupported,
+        RequestError::Access(error) => kind_of_access(error),
     }
 }
 

@@ -91,7 +91,7 @@ pub struct Send {
 }
 
 /// The earlier of two deadlines.
-pub fn earliest(a: Option<Monotonic>, b: Option<Monotonic>) -> Option<Monotonic> {
+pub(crate) fn earliest(a: Option<Monotonic>, b: Option<Monotonic>) -> Option<Monotonic> {
     a.into_iter().chain(b).min()
 }
 

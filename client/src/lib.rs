@@ -57,31 +57,36 @@
 //!
 //! # The modules
 //!
-//! Applications need the modules only for detailed settings and result types. The modules hold the state machines,
-//! which take the current time and return [effects](io). [`driver`] runs a [`Client`] on another runtime or in a
-//! simulator.
+//! The root has the handles, their settings and their results. [`admin`] has the arguments and results of [`Admin`],
+//! and [`error`] the details of an [`Error`]. Applications do not need [`sans_io`], which promises no stability.
 #![forbid(unsafe_code)]
+#![deny(missing_docs, clippy::missing_errors_doc)]
 
 pub mod admin;
-pub mod cluster;
-pub mod connection;
-pub mod consumer;
-pub mod driver;
-mod error;
-pub mod group;
+mod cluster;
+mod connection;
+mod consumer;
+mod driver;
+pub mod error;
+mod group;
 mod handle;
-pub mod io;
+mod io;
 mod login;
-pub mod metadata;
-pub mod offsets;
-pub mod producer;
-pub mod security;
-pub mod share;
+mod metadata;
+mod offsets;
+mod producer;
+pub mod sans_io;
+mod security;
+mod share;
 #[cfg(feature = "tokio")]
 mod tokio;
 
 pub use bytes::Bytes;
-pub use kauri_protocol::{error::ErrorCode, records::Compression, wire::Str};
+pub use kauri_protocol::{
+    error::ErrorCode,
+    records::{Compression, Header, Headers},
+    wire::{Str, Uuid},
+};
 
 #[cfg(feature = "serde")]
 pub use self::handle::record::Json;
@@ -94,9 +99,10 @@ pub use self::tokio::simulated::simulate_thread;
 #[doc(inline)]
 pub use self::{
     admin::{Admin, NewTopic},
-    consumer::{ConsumedRecord as Record, Head, OffsetReset, Start},
+    cluster::ClusterConfig,
+    consumer::{ConsumedRecord as Record, ConsumerConfig, Head, OffsetReset, Start},
     error::{Error, ErrorKind, Result},
-    group::{GroupProtocol, Rebalance},
+    group::{Assignor, CommitMode, CommittedOffset, CustomAssignor, GroupConfig, GroupProtocol, Member, Rebalance},
     handle::{
         builder::Builder,
         client::Client,
@@ -108,6 +114,6 @@ pub use self::{
         subscription::{Event, Subscription},
         transaction::{StartTransactions, Transaction, TransactionSending, Transactions},
     },
-    producer::Delivered,
-    security::{Login, Secret, Tls},
+    producer::{Acks, Delivered, ProducerConfig, partition_of_key},
+    security::{ClientCertificate, Hash, Login, Mechanism, Secret, Tls, TokenSource},
 };

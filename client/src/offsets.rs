@@ -22,7 +22,7 @@ use kauri_protocol::{
 
 use crate::{
     cluster::{CallError, CallId, Cluster, Target},
-    connection::SendError,
+    connection::RequestError,
     io::{Monotonic, Now},
 };
 
@@ -78,7 +78,7 @@ pub enum OffsetError {
     },
     /// The request cannot succeed with this broker and these settings, so it is not retried.
     #[error(transparent)]
-    Unsendable(#[from] SendError),
+    Unsendable(#[from] RequestError),
 }
 
 /// A search in progress.
@@ -101,7 +101,7 @@ struct Search {
 
 /// The offset searches in progress.
 #[derive(Debug, Default)]
-pub struct Offsets {
+pub(crate) struct Offsets {
     /// 0 is read uncommitted, 1 is read committed.
     isolation_level: i8,
     searches: BTreeMap<SearchId, Search>,
@@ -112,12 +112,12 @@ pub struct Offsets {
 }
 
 impl Offsets {
-    pub fn new(read_committed: bool) -> Self {
+    pub(crate) fn new(read_committed: bool) -> Self {
         Self { isolation_level: i8::from(read_committed), ..Self::default() }
     }
 
     /// Starts a search. Without a timeout it is retried until it succeeds or gets a non-retriable error.
-    pub fn search(
+    pub(crate) fn search(
         &mut self,
         now: Now,
         topic: &Str,
@@ -142,22 +142,22 @@ impl Offsets {
         id
     }
 
-    pub fn cancel(&mut self, id: SearchId) {
+    pub(crate) fn cancel(&mut self, id: SearchId) {
         self.searches.remove(&id);
         self.done.retain(|(done, _)| *done != id);
     }
 
     /// The last failure of a search in progress, for error messages.
-    pub fn last_failure(&self, id: SearchId) -> Option<&str> {
+    pub(crate) fn last_failure(&self, id: SearchId) -> Option<&str> {
         self.searches.get(&id).map(|search| search.last.as_str())
     }
 
-    pub fn next_result(&mut self) -> Option<(SearchId, SearchResult)> {
+    pub(crate) fn next_result(&mut self) -> Option<(SearchId, SearchResult)> {
         self.done.pop_front()
     }
 
     /// Makes the calls that are due. Poll the cluster afterwards.
-    pub fn poll(&mut self, now: Now, cluster: &mut Cluster) {
+    pub(crate) fn poll(&mut self, now: Now, cluster: &mut Cluster) {
         self.polled = now.monotonic;
         let late = |search: &Search| search.deadline.is_some_and(|at| at <= now.monotonic);
         let ended: Vec<SearchId> = self.searches.iter().filter(|(_, search)| late(search)).map(|(id, _)| *id).collect();
@@ -174,7 +174,7 @@ impl Offsets {
             cluster.want_topic(&search.topic);
             let Some(leader) = cluster.metadata().leader(&search.topic, search.partition) else {
                 if let Some(error) = cluster.rejection() {
-                    refused.push((id, SendError::from(error.clone()).into()));
+                    refused.push((id, RequestError::from(error.clone()).into()));
                 } else if cluster.is_denied(&search.topic) {
                     refused.push((id, OffsetError::Refused(ErrorCode::TopicAuthorizationFailed)));
                 }
@@ -219,7 +219,7 @@ impl Offsets {
         }
     }
 
-    pub fn next_deadline(&self) -> Option<Monotonic> {
+    pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
         let of = |search: &Search| {
             let pause = Some(search.not_before).filter(|at| !search.asked && *at > self.polled);
             [search.deadline, pause].into_iter().flatten().min()
@@ -228,7 +228,7 @@ impl Offsets {
     }
 
     /// Handles a call's outcome if the call belongs to a search, and returns the outcome otherwise.
-    pub fn take_answer(
+    pub(crate) fn take_answer(
         &mut self,
         now: Now,
         cluster: &mut Cluster,

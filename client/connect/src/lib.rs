@@ -35,12 +35,13 @@
 //!
 //! [`Setup`] makes a [`Worker`] without the command line and the REST API, for other programs and for simulations.
 #![forbid(unsafe_code)]
+#![deny(missing_docs, clippy::missing_errors_doc)]
 
 mod access;
 mod command;
 mod config;
-pub mod connector;
-pub mod data;
+mod connector;
+mod data;
 mod error;
 mod reference;
 mod rest;

@@ -6,7 +6,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::{StreamExt, future::join_all, stream};
-use kauri_client::{Admin, Client, ErrorKind, io::Monotonic};
+use kauri_client::{
+    Admin, Client, ErrorKind,
+    sans_io::{Monotonic, RawAdmin},
+};
 use kauri_protocol::{
     error::ErrorCode,
     messages::{
@@ -186,7 +189,7 @@ impl Destination {
         match results.values().find(|result| !is_fine(result.error_code)) {
             None => Ok(()),
             Some(result) => {
-                let error = kauri_client::admin::AdminError::Refused {
+                let error = kauri_client::error::AdminError::Refused {
                     error: result.error_code,
                     message: Some(refusal(result).into()),
                 };

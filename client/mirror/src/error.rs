@@ -1,6 +1,6 @@
 //! Why a copy fails as a whole, and why one partition stops.
 
-use kauri_client::{ErrorKind, admin::AdminError};
+use kauri_client::{ErrorKind, error::AdminError};
 use kauri_protocol::wire::Str;
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -8,7 +8,9 @@ use futures_util::{
 };
 use kauri_client::{
     Admin,
-    admin::{AdminError, GroupListing, GroupType},
+    admin::{GroupListing, GroupType},
+    error::AdminError,
+    sans_io::RawAdmin,
 };
 use kauri_protocol::{
     error::ErrorCode,

@@ -5,7 +5,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kauri_client::{Admin, io::Monotonic, metadata::Metadata};
+use kauri_client::{
+    Admin,
+    sans_io::{Metadata, Monotonic, RawAdmin},
+};
 use kauri_protocol::wire::Str;
 
 use crate::{Error, Result, Stop};

@@ -10,6 +10,7 @@ use std::{
 use kauri_client::{
     Admin, ErrorKind,
     admin::{Acl, AclFilter, QuotaName, QuotaTarget, Quotas},
+    sans_io::RawAdmin,
 };
 use kauri_protocol::{
     error::ErrorCode,

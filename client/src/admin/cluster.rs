@@ -1,9 +1,9 @@
-//! Describes the cluster, and the disk and replicas of one broker.
+//! Describes the cluster, and the disks of one broker.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::collections::BTreeMap;
 
 use kauri_protocol::{
-    messages::{DescribeClusterRequest, DescribeLogDirsRequest, DescribeReplicasRequest, DescribeReplicasResponse},
+    messages::{DescribeClusterRequest, DescribeLogDirsRequest},
     wire::Str,
 };
 
@@ -71,23 +71,5 @@ impl Admin {
             directories.collect()
         })
         .await
-    }
-
-    /// The Raft state of a node's replicas, for one topic or all. Kauri only; needs `Describe` on the cluster.
-    pub async fn describe_replicas(&self, node: i32, topic: Option<&str>) -> Result<DescribeReplicasResponse> {
-        self.describe_replicas_in(node, topic, 0..i32::MAX).await
-    }
-
-    /// As [`Admin::describe_replicas`], for a range of positions among these topics' partitions. They are ordered by
-    /// topic name and index, with internal topics last. An empty range describes only the node and its metadata group.
-    pub async fn describe_replicas_in(
-        &self,
-        node: i32,
-        topic: Option<&str>,
-        positions: Range<i32>,
-    ) -> Result<DescribeReplicasResponse> {
-        let (skip, limit) = (positions.start, positions.end.saturating_sub(positions.start));
-        let request = DescribeReplicasRequest { topic: topic.map(Str::from), skip, limit };
-        self.call(Route::Node(node), request, |response| check(response.error_code, None).map(|()| response)).await
     }
 }

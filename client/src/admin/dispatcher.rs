@@ -18,7 +18,7 @@ use kauri_protocol::{
 use super::AdminError;
 use crate::{
     cluster::{CallError, CallId, Cluster, ClusterConfig, Target},
-    connection::SendError,
+    connection::RequestError,
     driver::Machine,
     group::{Coordinator, GroupError},
     io::{Effects, Input, Monotonic, Now, milliseconds},
@@ -249,7 +249,7 @@ impl Attempt {
                     return Err(AdminError::Refused { error: ErrorCode::TopicAuthorizationFailed, message: None });
                 }
                 if let Some(error) = cluster.rejection() {
-                    return Err(SendError::from(error.clone()).into());
+                    return Err(RequestError::from(error.clone()).into());
                 }
                 self.last_failure = "the partition's leader is not known".to_owned();
                 self.not_before = now.monotonic + RETRY_PAUSE;

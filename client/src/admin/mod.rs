@@ -9,7 +9,7 @@ mod cluster;
 mod configs;
 mod dispatcher;
 mod groups;
-mod raw;
+pub(crate) mod raw;
 mod records;
 mod security;
 mod share_groups;
@@ -18,7 +18,7 @@ mod transactions;
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use kauri_protocol::{error::ErrorCode, wire::Str};
+pub use kauri_protocol::acl::{Operation, Pattern, Permission, Resource};
 
 use self::dispatcher::Dispatcher;
 pub(crate) use self::topics::take_topic;
@@ -34,8 +34,12 @@ pub use self::{
 };
 use crate::{
     cluster::ClusterConfig,
-    connection::SendError,
     driver::{Drivers, Owner},
+    error::AdminError,
+};
+pub use crate::{
+    metadata::Node,
+    offsets::{FoundOffset, OffsetAt, SearchResult},
 };
 
 /// Administers a cluster; made by [`Client::admin`](crate::Client::admin). Clones share their connections.
@@ -100,29 +104,4 @@ impl fmt::Debug for Admin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Admin").field("timeout", &self.timeout).finish_non_exhaustive()
     }
-}
-
-/// The details of [`Error::Admin`](crate::Error::Admin).
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum AdminError {
-    /// The broker returned an error code. Its message, if any, replaces the generic description of the code.
-    #[error("{}", match .message { Some(message) => format!("{} ({}): {message}", error.name(), error.code()), None => error.to_string() })]
-    Refused {
-        /// The error code of Kafka's protocol.
-        error: ErrorCode,
-        /// The explanation for people, if there is one.
-        message: Option<Str>,
-    },
-    /// No attempt succeeded before the timeout. A change may have taken effect.
-    #[error("not done in time: {last}")]
-    TimedOut {
-        /// The most recent failure, as text for people.
-        last: String,
-    },
-    /// The request cannot succeed with this broker and these settings, so it is not retried.
-    #[error(transparent)]
-    Unsendable(#[from] SendError),
-    /// The client was closed before the operation ended. A change may have taken effect.
-    #[error("the client is closed")]
-    Closed,
 }

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     Result,
-    connection::SendError,
+    connection::RequestError,
     security::{AccessError, Hash, Secret},
 };
 
@@ -289,7 +289,7 @@ impl Admin {
     /// cluster.
     pub async fn set_user(&self, name: &str, credentials: &[ScramCredential]) -> Result<Changed> {
         if !self.has_tls {
-            return Err(AdminError::from(SendError::from(AccessError::NeedsTls("a new password"))).into());
+            return Err(AdminError::from(RequestError::from(AccessError::NeedsTls("a new password"))).into());
         }
         let upsertions = credentials.iter().map(|credential| ScramCredentialUpsertion {
             name: name.into(),

@@ -31,7 +31,7 @@ pub(crate) use self::{
     silence::SILENCE_CHECK,
 };
 use crate::{
-    connection::{Connection, Received, SendError},
+    connection::{Connection, Received, RequestError},
     io::{ConnectionId, Dial, Effects, Input, Monotonic, Now, Send},
     login::{Authenticator, Exchange},
     metadata::Metadata,
@@ -65,9 +65,9 @@ pub enum CallError {
     /// Nothing was sent.
     #[error("no broker could be reached: {0}")]
     Unreachable(String),
-    /// Nothing was sent, unless it is [`SendError::ResponseTooLong`].
+    /// Nothing was sent, unless it is [`RequestError::ResponseTooLong`].
     #[error(transparent)]
-    Send(#[from] SendError),
+    Send(#[from] RequestError),
 }
 
 /// The settings of connections. Change them with [`Builder::cluster_config`](crate::Builder::cluster_config).
@@ -581,7 +581,7 @@ impl Cluster {
         let awaited = self.links.get(&id).and_then(|link| link.connection.oldest().zip(link.connection.awaited_api()));
         // A producer would conclude that its batch was not written.
         if let Some((call, api)) = awaited.filter(|(_, api)| *api != ApiKey::Produce) {
-            let error = SendError::ResponseTooLong { api, bytes_max: self.config.response_bytes_max };
+            let error = RequestError::ResponseTooLong { api, bytes_max: self.config.response_bytes_max };
             self.answer(now, call, Err(error.into()));
         }
         self.hang_up(now, id);

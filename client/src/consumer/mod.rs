@@ -36,7 +36,7 @@ use self::{
 };
 use crate::{
     cluster::{CallError, CallId, Cluster, ClusterConfig, Target},
-    connection::SendError,
+    connection::RequestError,
     io::{Effects, Input, Monotonic, Now, milliseconds},
     offsets::{OffsetAt, Offsets, SearchId, SearchResult},
 };
@@ -565,7 +565,7 @@ impl Consumer {
             let leading = self.cluster.metadata().leading(&place.0, place.1);
             let Some(leading) = leading.filter(|leading| partition.deleted_id != Some(leading.topic_id)) else {
                 if let Some(error) = self.cluster.rejection() {
-                    refused.push((place.clone(), SendError::from(error.clone()).into()));
+                    refused.push((place.clone(), RequestError::from(error.clone()).into()));
                 } else if self.cluster.is_denied(&place.0) {
                     refused.push((place.clone(), ConsumeError::Refused(ErrorCode::TopicAuthorizationFailed)));
                 }

@@ -7,7 +7,7 @@ use kauri_protocol::{
     wire::{Str, Uuid},
 };
 
-use crate::{connection::SendError, io::Monotonic, offsets::OffsetError};
+use crate::{connection::RequestError, io::Monotonic, offsets::OffsetError};
 
 /// A record. Key, value and headers keep their whole fetch response in memory, so copy them for long-term use.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,7 +136,7 @@ pub enum ConsumeError {
     Refused(ErrorCode),
     /// The request cannot succeed with this broker and these settings, so it is not retried.
     #[error(transparent)]
-    Unsendable(#[from] SendError),
+    Unsendable(#[from] RequestError),
     /// The lookup of the offset for a [`Start`](crate::Start) or a reset failed.
     #[error("the start position could not be found: {0}")]
     Start(#[from] OffsetError),

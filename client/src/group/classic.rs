@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     cluster::{CallError, CallId, Cluster, SILENCE_CHECK},
-    connection::SendError,
+    connection::RequestError,
     io::{Monotonic, Now, milliseconds},
 };
 
@@ -576,5 +576,5 @@ impl LeaderState {
 }
 
 fn inexpressible(error: EncodeError) -> GroupError {
-    SendError::Inexpressible(error.to_string()).into()
+    RequestError::Inexpressible(error.to_string()).into()
 }

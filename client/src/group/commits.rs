@@ -20,7 +20,7 @@ use kauri_protocol::{
 use super::{coordinator::Coordinator, membership::Identity, protocol::TopicPartition};
 use crate::{
     cluster::{CallError, CallId, Cluster},
-    connection::SendError,
+    connection::RequestError,
     io::{Monotonic, Now},
 };
 
@@ -63,7 +63,7 @@ pub enum CommitError {
     },
     /// The request cannot succeed with this broker and these settings, so it is not retried.
     #[error(transparent)]
-    Unsendable(#[from] SendError),
+    Unsendable(#[from] RequestError),
 }
 
 impl CommitError {

@@ -46,7 +46,7 @@ use self::{
 };
 use crate::{
     cluster::ClusterConfig,
-    connection::SendError,
+    connection::RequestError,
     consumer::{ConsumedBatch, ConsumedRecord, Consumer, ConsumerConfig, Head, PartitionError, Read, Start},
     io::{Effects, Input, Monotonic, Now},
 };
@@ -78,7 +78,7 @@ pub enum GroupError {
     },
     /// The request cannot succeed with this broker and these settings, so it is not retried.
     #[error(transparent)]
-    Unsendable(#[from] SendError),
+    Unsendable(#[from] RequestError),
     /// This member cannot use the group's assignor, or the data of another member.
     #[error("the group's members use incompatible protocols: {0}")]
     Confused(String),

@@ -179,7 +179,7 @@ impl Client {
     }
 
     /// As [`Client::admin`], on new connections. A broker handles the requests of a connection in order, so slow
-    /// [raw requests](Admin::request_once) would delay all others.
+    /// [raw requests](crate::sans_io::RawAdmin::request_once) would delay all others.
     pub fn separate_admin(&self) -> Admin {
         self.inner.start_admin()
     }

@@ -58,7 +58,7 @@ pub struct ProducerConfig {
 }
 
 /// Kafka's brokers remember this many batches of each producer.
-pub const IN_FLIGHT_LIMIT: usize = 5;
+pub(crate) const IN_FLIGHT_LIMIT: usize = 5;
 
 impl Default for ProducerConfig {
     fn default() -> Self {

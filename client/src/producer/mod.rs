@@ -29,9 +29,10 @@ use kauri_protocol::{
     wire::Str,
 };
 
+pub(crate) use self::config::IN_FLIGHT_LIMIT;
 pub use self::{
-    config::{Acks, IN_FLIGHT_LIMIT, ProducerConfig},
-    partitioner::{murmur2, partition_of_key},
+    config::{Acks, ProducerConfig},
+    partitioner::partition_of_key,
     record::{Delivered, FailureReason, Outcome, ProduceFailure, ProducerRecord, RecordHeader, SendError, SendId},
     transaction::{TransactionConfig, TransactionError, TransactionalProducer},
 };

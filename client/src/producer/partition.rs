@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     cluster::{CallId, Cluster},
-    connection::SendError as CallSendError,
+    connection::RequestError,
     io::{Monotonic, Now},
 };
 
@@ -57,7 +57,7 @@ pub(super) enum Attempt {
     NotSent(String),
     /// The request was sent and got no response.
     Unanswered(String),
-    Unsendable(CallSendError),
+    Unsendable(RequestError),
 }
 
 #[derive(Debug)]

@@ -4,7 +4,7 @@
 //! one partition until about a batch is full, then move on (KIP-794), so that batches get large.
 
 /// Kafka's murmur2 (MurmurHash 2, 32 bits, little endian, with Kafka's seed).
-pub fn murmur2(bytes: &[u8]) -> u32 {
+fn murmur2(bytes: &[u8]) -> u32 {
     const SEED: u32 = 0x9747_b28c;
     const MULTIPLIER: u32 = 0x5bd1_e995;
     const SHIFT: u32 = 24;

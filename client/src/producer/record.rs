@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kauri_protocol::{error::ErrorCode, records::BatchError, wire::Str};
 
-use crate::connection::SendError as CallSendError;
+use crate::connection::RequestError;
 
 /// A header of a record: key and value.
 pub type RecordHeader<'a> = (&'a [u8], Option<&'a [u8]>);
@@ -123,7 +123,7 @@ pub enum FailureReason {
     SequenceLost(ErrorCode),
     /// The request cannot succeed with this broker and these settings, so it is not retried.
     #[error(transparent)]
-    Unsendable(#[from] CallSendError),
+    Unsendable(#[from] RequestError),
     /// The record's batch cannot be encoded or compressed.
     #[error(transparent)]
     Batch(#[from] BatchError),

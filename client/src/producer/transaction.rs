@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     cluster::{CallError, CallId, ClusterConfig},
-    connection::SendError as CallSendError,
+    connection::RequestError,
     group::{CommittedOffset, Coordinator, GroupError, GroupMetadata},
     io::{Effects, Input, Monotonic, Now, milliseconds},
 };
@@ -76,8 +76,8 @@ pub enum TransactionError {
     #[error("the coordinator refused this producer: {0}")]
     Refused(ErrorCode),
     /// Fatal: the broker is too old, or TLS or the login failed.
-    #[error("{}{}", .0, if matches!(.0, CallSendError::Access(_)) { "" } else { "; transactions need Kauri, or Apache Kafka 4.0 or newer" })]
-    Unsendable(#[from] CallSendError),
+    #[error("{}{}", .0, if matches!(.0, RequestError::Access(_)) { "" } else { "; transactions need Kauri, or Apache Kafka 4.0 or newer" })]
+    Unsendable(#[from] RequestError),
     /// Fatal: the client was closed, or its runtime has shut down.
     #[error("the producer's task is gone")]
     Closed,
@@ -340,7 +340,7 @@ impl TransactionalProducer {
         let Some(target) = coordinator.reach(now, cluster) else { return Ok(()) };
         // Skip the version check if the broker has rejected this client: the call then reports the rejection.
         if !cluster.is_rejected_by(target) && cluster.version_at(target, ApiKey::EndTxn) < Some(END_TXN_VERSION_MIN) {
-            return Err(CallSendError::Unsupported(ApiKey::EndTxn).into());
+            return Err(RequestError::Unsupported(ApiKey::EndTxn).into());
         }
         let timeout = CALL_TIMEOUT.min(cluster.config().request_timeout);
         self.call = Some((cluster.call_within(now, target, request, timeout), group));

@@ -27,7 +27,7 @@ use self::{
 };
 use crate::{
     cluster::{CallError, Cluster, ClusterConfig},
-    connection::SendError,
+    connection::RequestError,
     consumer::{ConsumeError, ConsumedRecord, ConsumerConfig, PartitionError},
     group::{Coordinator, GroupError, Heartbeats},
     io::{Effects, Input, Monotonic, Now},
@@ -125,7 +125,7 @@ pub enum AcknowledgeError {
     Refused(ErrorCode),
     /// The request cannot succeed with this broker and these settings, so it is not retried.
     #[error(transparent)]
-    Unsendable(#[from] SendError),
+    Unsendable(#[from] RequestError),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -42,6 +42,7 @@
 //! The guide is `docs/guide/streams.md` in Kauri's repository. The crate emits `tracing` events: tasks that start at
 //! `INFO`, and skipped records and rebuilt state at `WARN`.
 #![forbid(unsafe_code)]
+#![deny(missing_docs, clippy::missing_errors_doc)]
 
 // What users declare.
 mod codec;

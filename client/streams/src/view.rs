@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak},
 };
 
-use kauri_client::producer::partition_of_key;
+use kauri_client::partition_of_key;
 
 use crate::{
     Codec, Error, Result, Store,

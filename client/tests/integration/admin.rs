@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, pin::pin, time::Duration};
 
 use kauri_client::{
     Admin, Builder, Error, ErrorCode, ErrorKind, NewTopic, Result,
-    admin::{AdminError, ConfigResource},
-    offsets::{OffsetAt, OffsetError},
+    admin::{ConfigResource, OffsetAt},
+    error::{AdminError, OffsetError},
 };
 
 use crate::support::{

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use kauri_client::{
-    cluster::{CallError, CallId, Cluster, Target},
-    io::{Effects, Input, Now},
-};
+use kauri_client::sans_io::{CallError, CallId, Cluster, Effects, Input, Now, Target};
 use kauri_protocol::messages::{DescribeClusterRequest, Response};
 
 use crate::support::{

@@ -4,8 +4,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use kauri_client::{
-    consumer::{ConsumeError, Consumer, ConsumerConfig, OffsetReset, Start},
-    offsets::{OffsetAt, OffsetError},
+    ConsumerConfig, OffsetReset, Start,
+    admin::OffsetAt,
+    error::{ConsumeError, OffsetError},
+    sans_io::Consumer,
 };
 use kauri_protocol::{
     error::ErrorCode,

@@ -6,8 +6,9 @@ use std::{
 };
 
 use kauri_client::{
-    consumer::ConsumerConfig,
-    group::{Assignor, CommitError, CommitId, CommitMode, GroupConfig, GroupConsumer, Rebalance},
+    Assignor, CommitMode, ConsumerConfig, GroupConfig, Rebalance,
+    error::CommitError,
+    sans_io::{CommitId, GroupConsumer},
 };
 use kauri_protocol::{error::ErrorCode, messages::Request, wire::Str};
 

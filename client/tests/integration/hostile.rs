@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use kauri_client::{
-    consumer::{Consumer, ConsumerConfig, OffsetReset, Start},
-    offsets::OffsetAt,
-    producer::{Producer, ProducerConfig, ProducerRecord},
+    ConsumerConfig, OffsetReset, ProducerConfig, Start,
+    admin::OffsetAt,
+    sans_io::{Consumer, Producer, ProducerRecord},
 };
 use proptest::prelude::*;
 

@@ -2,9 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kauri_client::producer::{
-    Acks, Delivered, FailureReason, Outcome, ProduceFailure, Producer, ProducerConfig, ProducerRecord, SendError,
-    SendId, partition_of_key,
+use kauri_client::{
+    Acks, Delivered, ProducerConfig,
+    error::{FailureReason, Outcome, ProduceFailure, SendError},
+    partition_of_key,
+    sans_io::{Producer, ProducerRecord, SendId},
 };
 use kauri_protocol::{
     error::ErrorCode,

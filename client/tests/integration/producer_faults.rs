@@ -3,7 +3,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kauri_client::producer::{Outcome, Producer, ProducerConfig, ProducerRecord, SendId};
+use kauri_client::{
+    ProducerConfig,
+    error::Outcome,
+    sans_io::{Producer, ProducerRecord, SendId},
+};
 use kauri_protocol::error::ErrorCode;
 use proptest::prelude::*;
 

@@ -3,19 +3,16 @@
 use std::time::Duration;
 
 use kauri_client::{
-    Builder, Error,
-    admin::AdminError,
-    cluster::{Cluster, ClusterConfig, Target},
-    connection::SendError,
-    consumer::{ConsumeError, Consumer, ConsumerConfig, Start},
-    group::{GroupConfig, GroupConsumer, GroupError},
-    io::{Effects, Input, Now},
-    offsets::OffsetError,
-    producer::{
-        FailureReason, Outcome, Producer, ProducerConfig, ProducerRecord, TransactionConfig, TransactionError,
+    Builder, ClusterConfig, ConsumerConfig, Error, GroupConfig, Hash, Login, Mechanism, ProducerConfig, Secret, Start,
+    Tls, TokenSource,
+    error::{
+        AccessError, AdminError, ConsumeError, FailureReason, GroupError, OffsetError, Outcome, RequestError,
+        TransactionError,
+    },
+    sans_io::{
+        Cluster, Consumer, Effects, GroupConsumer, Input, Now, Producer, ProducerRecord, Target, TransactionConfig,
         TransactionalProducer,
     },
-    security::{AccessError, Hash, Login, Mechanism, Secret, Tls, TokenSource},
 };
 use kauri_protocol::{
     error::ErrorCode,
@@ -78,7 +75,7 @@ fn describe(world: &mut World, config: ClusterConfig) -> Result<(), AccessError>
         described = stage.timeout(AT_ONCE, admin.describe_cluster()).await;
     });
     described.expect("it ends at once").map(drop).map_err(|error| match error {
-        Error::Admin(AdminError::Unsendable(SendError::Access(error))) => error,
+        Error::Admin(AdminError::Unsendable(RequestError::Access(error))) => error,
         other => panic!("{other}"),
     })
 }
@@ -120,7 +117,7 @@ fn every_mechanism_logs_in_and_a_wrong_password_fails_at_once() {
 
 #[test]
 fn a_refused_login_fails_every_kind_of_client() {
-    let refused = SendError::Access(AccessError::LoginRefused(ErrorCode::SaslAuthenticationFailed.to_string()));
+    let refused = RequestError::Access(AccessError::LoginRefused(ErrorCode::SaslAuthenticationFailed.to_string()));
     let (world, wrong) = (|| world(|_| {}), || bob("wrong"));
     for partition in [None, Some(0)] {
         let mut producer = seeded(Producer::new(wrong(), ProducerConfig::default()));
@@ -251,6 +248,6 @@ fn repeated_disconnects_are_reported_as_missing_tls() {
         }
         now.monotonic = now.monotonic + Duration::from_millis(10);
     };
-    assert_eq!(result, Err(SendError::Access(AccessError::MayExpectTls).into()));
+    assert_eq!(result, Err(RequestError::Access(AccessError::MayExpectTls).into()));
     assert!((3..5).contains(&(now.monotonic.0 / 1_000_000_000)));
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kauri_client::{Builder, Client, Error, ErrorKind, NewTopic, cluster::ClusterConfig, producer::Acks};
+use kauri_client::{Acks, Builder, Client, ClusterConfig, Error, ErrorKind, NewTopic};
 use kauri_protocol::{
     frame::{FrameLimits, FrameSplitter},
     header::RequestHeader,
@@ -262,7 +262,7 @@ async fn tls_without_its_feature_is_an_error() {
 
 #[cfg(feature = "tls")]
 mod tls {
-    use kauri_client::security::{AccessError, ClientCertificate, Secret, Tls};
+    use kauri_client::{ClientCertificate, Secret, Tls, error::AccessError};
     use rcgen::{CertifiedKey, KeyPair, generate_simple_self_signed};
     use tokio_rustls::{
         TlsAcceptor,

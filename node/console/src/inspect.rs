@@ -11,7 +11,8 @@ use std::{
 use futures_util::{StreamExt, future::join_all, stream};
 use kauri_client::{
     Admin, Error,
-    admin::{AdminError, ClusterDescription, TransactionDescription},
+    admin::{ClusterDescription, TransactionDescription},
+    error::AdminError,
 };
 use tokio::time::sleep;
 

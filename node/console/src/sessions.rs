@@ -18,10 +18,7 @@ use axum::http::{
     header::{AUTHORIZATION, COOKIE},
 };
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
-use kauri_client::{
-    Builder, Client, Error, Login, Secret,
-    security::{AccessError, TokenSource},
-};
+use kauri_client::{Builder, Client, Error, Login, Secret, TokenSource, error::AccessError};
 use tokio::{
     sync::Semaphore,
     time::{Instant, timeout},

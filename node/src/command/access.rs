@@ -12,13 +12,10 @@ use std::{
 
 use clap::{Args, ValueEnum};
 use kauri_client::{
-    Error, ErrorKind,
-    admin::AdminError,
-    connection::SendError,
-    consumer::{ConsumeError, PartitionError},
-    offsets::OffsetError,
-    producer::{FailureReason, ProduceFailure},
-    security::{AccessError, ClientCertificate, Hash, Login, Secret, Tls, TokenSource},
+    ClientCertificate, Error, ErrorKind, Hash, Login, Secret, Tls, TokenSource,
+    error::{
+        AccessError, AdminError, ConsumeError, FailureReason, OffsetError, PartitionError, ProduceFailure, RequestError,
+    },
 };
 use kauri_core::config::Endpoint;
 use serde_json::Value;
@@ -280,10 +277,10 @@ pub(super) fn hint(failure: &Failure) -> &'static str {
     if error.kind() == ErrorKind::AccessDenied && error.code().is_some() {
         return "\nAn administrator sees the user's rules with `kauri acl list USER`, and adds some with `kauri acl allow`.";
     }
-    let (Error::Admin(AdminError::Unsendable(SendError::Access(error)))
-    | Error::Offset(OffsetError::Unsendable(SendError::Access(error)))
-    | Error::Partition(PartitionError { error: ConsumeError::Unsendable(SendError::Access(error)), .. })
-    | Error::Produce(ProduceFailure { reason: FailureReason::Unsendable(SendError::Access(error)), .. })) = error
+    let (Error::Admin(AdminError::Unsendable(RequestError::Access(error)))
+    | Error::Offset(OffsetError::Unsendable(RequestError::Access(error)))
+    | Error::Partition(PartitionError { error: ConsumeError::Unsendable(RequestError::Access(error)), .. })
+    | Error::Produce(ProduceFailure { reason: FailureReason::Unsendable(RequestError::Access(error)), .. })) = error
     else {
         return "";
     };

@@ -9,9 +9,8 @@ use std::{
 
 use clap::Args;
 use kauri_client::{
-    Admin, Error,
+    Admin, ClusterConfig, Error,
     admin::{Changed, TopicDescription},
-    cluster::ClusterConfig,
 };
 use kauri_console::inspect;
 use kauri_core::config::Endpoint;

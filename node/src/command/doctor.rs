@@ -13,7 +13,9 @@ use std::{
 use clap::Args;
 use kauri_client::{
     Admin, Error,
-    admin::{AdminError, Balance, NodeIntent, TransactionDescription},
+    admin::{Balance, NodeIntent, TransactionDescription},
+    error::AdminError,
+    sans_io::RawAdmin,
 };
 use kauri_console::{Diagnosis, inspect};
 use kauri_protocol::messages::describe_replicas::{GivenUpReport, METADATA_TOPIC, ReplicaReport, VoterReport};
@@ -856,7 +858,7 @@ mod tests {
 
     #[test]
     fn a_majority_in_one_of_three_racks_is_reported() {
-        use kauri_client::{admin::ClusterDescription, metadata::Node};
+        use kauri_client::admin::{ClusterDescription, Node};
 
         let cause = |racks: [&str; 4]| {
             let node =

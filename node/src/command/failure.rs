@@ -4,9 +4,7 @@ use std::{collections::BTreeSet, io, path::PathBuf, process::ExitCode, time::Dur
 
 use kauri_client::{
     Error,
-    consumer::PartitionError,
-    offsets::OffsetError,
-    producer::{ProduceFailure, SendError},
+    error::{OffsetError, PartitionError, ProduceFailure, SendError},
 };
 use kauri_core::{config::Endpoint, io::Exit, recover::TakeBackError};
 

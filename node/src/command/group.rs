@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use clap::{ArgGroup, Args, Subcommand};
 use kauri_client::{
     Admin, Error,
-    admin::{ConfigResource, GroupDescription, GroupListing, GroupMember, GroupOffsets, GroupType},
-    offsets::OffsetAt,
+    admin::{ConfigResource, GroupDescription, GroupListing, GroupMember, GroupOffsets, GroupType, OffsetAt},
 };
 use kauri_core::coordinator::group::GROUPS_TOPIC;
 use kauri_protocol::{error::ErrorCode, wire::Str};

@@ -6,7 +6,8 @@
 use clap::Args;
 use kauri_client::{
     Admin, Error,
-    admin::{AdminError, Balance, NodeIntent, Outage},
+    admin::{Balance, NodeIntent, Outage},
+    error::AdminError,
 };
 use kauri_protocol::error::ErrorCode;
 use tokio::time::{Instant, sleep};

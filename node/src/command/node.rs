@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use clap::{Args, Subcommand};
 use kauri_client::{
     Admin, Error,
-    admin::{AdminError, Balance, NodeChange, NodeIntent, NodeStatus},
+    admin::{Balance, NodeChange, NodeIntent, NodeStatus},
+    error::AdminError,
 };
 use kauri_protocol::error::ErrorCode;
 use tokio::time::sleep;

@@ -8,10 +8,7 @@ use std::{
 };
 
 use clap::Args;
-use kauri_client::{
-    Client, Delivery, NewRecord,
-    producer::{Acks, ProducerConfig},
-};
+use kauri_client::{Acks, Client, Delivery, NewRecord, ProducerConfig};
 use kauri_protocol::records::Compression;
 use tokio::sync::mpsc;
 

@@ -13,7 +13,9 @@ use std::{
 use clap::{Args, Subcommand};
 use kauri_client::{
     Admin, Error,
-    admin::{AdminError, ClusterDescription, PartitionDescription, TopicDescription},
+    admin::{ClusterDescription, PartitionDescription, TopicDescription},
+    error::AdminError,
+    sans_io::RawAdmin,
 };
 use kauri_protocol::messages::describe_replicas::{METADATA_TOPIC, ReplicaReport};
 use serde_json::{Value, json};
@@ -161,7 +163,7 @@ struct UnhealthyPartition {
 
 impl Status {
     fn of(cluster: &ClusterDescription, topics: &[TopicDescription], silent: &BTreeSet<i32>) -> Self {
-        let node = |(id, node): (&i32, &kauri_client::metadata::Node)| {
+        let node = |(id, node): (&i32, &kauri_client::admin::Node)| {
             let address = Some(format!("{}:{}", node.host, node.port));
             let rack = node.rack.as_ref().map(ToString::to_string);
             (*id, NodeStatus { address, is_silent: silent.contains(id), rack, ..NodeStatus::default() })
@@ -305,7 +307,7 @@ impl Status {
 
 #[cfg(test)]
 mod tests {
-    use kauri_client::metadata::Node;
+    use kauri_client::admin::Node;
     use kauri_protocol::messages::describe_replicas::VoterReport;
 
     use super::*;

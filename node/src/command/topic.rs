@@ -3,10 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use clap::{ArgGroup, Args, Subcommand};
-use kauri_client::{
-    admin::{ConfigResource, NewTopic, Reassignments, TopicDescription},
-    offsets::{OffsetAt, SearchResult},
-};
+use kauri_client::admin::{ConfigResource, NewTopic, OffsetAt, Reassignments, SearchResult, TopicDescription};
 use kauri_protocol::{messages::alter_mirror::PROMOTED, wire::Str};
 use serde_json::{Value, json};
 

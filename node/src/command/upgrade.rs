@@ -3,10 +3,7 @@
 //! The controller decides whether a level may be raised. This command does not replace any binary.
 
 use clap::{Args, Subcommand};
-use kauri_client::{
-    Error,
-    admin::{AdminError, Balance},
-};
+use kauri_client::{Error, admin::Balance, error::AdminError};
 use kauri_protocol::{error::ErrorCode, messages::update_features::KAURI_VERSION};
 use serde_json::{Value, json};
 

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use kauri::testing::Cluster;
-use kauri_client::{
-    Client, Event, GroupProtocol, NewTopic, Rebalance, Record, Subscription, Transactions, group::Assignor,
-};
+use kauri_client::{Assignor, Client, Event, GroupProtocol, NewTopic, Rebalance, Record, Subscription, Transactions};
 use tokio::time::timeout;
 
 const PATIENCE: Duration = Duration::from_secs(30);

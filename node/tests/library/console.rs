@@ -8,7 +8,7 @@ mod counting;
 use std::net::SocketAddr;
 
 use kauri::testing::Cluster;
-use kauri_client::{Client, Error, ErrorCode, NewTopic, connect};
+use kauri_client::{Client, Error, ErrorCode, NewTopic, connect, sans_io::RawAdmin};
 use kauri_console::{Setup, view_paths};
 use kauri_protocol::messages::{
     JoinGroupRequest, SyncGroupRequest, join_group::JoinGroupRequestProtocol, sync_group::SyncGroupRequestAssignment,

@@ -4,10 +4,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use kauri_client::{
-    driver::{Driver, Host},
-    io::{Monotonic, Now},
-};
+use kauri_client::sans_io::{Driver, Host, Monotonic, Now};
 use kauri_sim::{time::Instant, world::clock::true_wall};
 
 use crate::{outside::Call, watchdog};

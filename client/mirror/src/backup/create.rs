@@ -17,7 +17,7 @@ use futures_util::{
     future::{Either, select},
     stream,
 };
-use kauri_client::io::Monotonic;
+use kauri_client::sans_io::Monotonic;
 use kauri_protocol::{records::BatchView, wire::Str};
 
 use super::{

@@ -6,7 +6,10 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future::LocalBoxFuture};
-use kauri_client::{Admin, io::Now};
+use kauri_client::{
+    Admin,
+    sans_io::{Now, RawAdmin},
+};
 use kauri_protocol::records::BatchView;
 
 use super::{
@@ -53,11 +56,11 @@ pub trait Clock {
 
 impl Clock for Admin {
     fn now(&self) -> Now {
-        Self::now(self)
+        RawAdmin::now(self)
     }
 
     fn sleep(&self, duration: Duration) -> LocalBoxFuture<'_, ()> {
-        Self::sleep(self, duration).boxed_local()
+        RawAdmin::sleep(self, duration).boxed_local()
     }
 }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt, future::LocalBoxFuture};
 use kauri_client::{
     admin::{Acl, QuotaName, QuotaTarget},
-    io::{Monotonic, Now},
+    sans_io::{Monotonic, Now},
 };
 use kauri_protocol::{
     messages::{alter_mirror::SourceConfig, export_users::StoredCredential},

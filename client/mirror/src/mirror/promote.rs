@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use kauri_client::io::Monotonic;
+use kauri_client::sans_io::{Monotonic, RawAdmin};
 use kauri_protocol::{
     messages::{
         alter_mirror::{MIRRORING, PROMOTED, PROMOTING},

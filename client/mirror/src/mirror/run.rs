@@ -14,7 +14,7 @@ use futures_util::{
     future::{LocalBoxFuture, join},
     stream::FuturesUnordered,
 };
-use kauri_client::io::Monotonic;
+use kauri_client::sans_io::{Monotonic, RawAdmin};
 use kauri_protocol::wire::{Str, Uuid};
 
 use super::{

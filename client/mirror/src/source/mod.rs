@@ -14,7 +14,11 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use kauri_client::{Admin, Client, ErrorKind, admin::AdminError, io::Monotonic};
+use kauri_client::{
+    Admin, Client, ErrorKind,
+    error::AdminError,
+    sans_io::{Monotonic, RawAdmin},
+};
 use kauri_protocol::{
     error::ErrorCode,
     messages::{

@@ -5,7 +5,7 @@
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use kauri_client::consumer::AbortedFilter;
+use kauri_client::sans_io::AbortedFilter;
 use kauri_protocol::{
     error::ErrorCode,
     messages::fetch::FetchPartitionData,

@@ -10,10 +10,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use kauri_client::{
-    Bytes, Str,
-    group::{CustomAssignor, Member},
-};
+use kauri_client::{Bytes, CustomAssignor, Member, Str};
 
 use crate::{Storage, store::StorePartition, topology::Graph};
 

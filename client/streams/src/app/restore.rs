@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use kauri_client::{Bytes, Start, Str, group::CommittedOffset, offsets::OffsetAt};
+use kauri_client::{Bytes, CommittedOffset, Start, Str, admin::OffsetAt};
 
 use super::{
     instance::{Instance, Lease, retry, wall_clock},

@@ -12,8 +12,7 @@ use std::{
 
 use kauri_client::{
     ErrorKind, Head, NewRecord, OffsetReset, Rebalance, Start, Str, Subscription, Transaction, Transactions,
-    consumer::{ConsumeError, PartitionError},
-    producer::TransactionError,
+    error::{ConsumeError, PartitionError, TransactionError},
 };
 use tokio::{
     sync::watch,
@@ -265,7 +264,7 @@ impl Worker {
     /// Returns why the transaction has ended, and whether it has committed.
     async fn transact(&mut self, mut transaction: Transaction<'_>) -> (End, Result<()>) {
         let (end, filled) = match self.work(&mut transaction).await {
-            Ok(End::Lost) => (End::Lost, Err(kauri_client::Error::from(kauri_client::group::CommitError::Lost).into())),
+            Ok(End::Lost) => (End::Lost, Err(kauri_client::Error::from(kauri_client::error::CommitError::Lost).into())),
             Ok(_) if self.reads_other_topic() => {
                 (End::Stop(Ok(())), Err(kauri_client::Error::Transaction(TransactionError::Aborted).into()))
             }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kauri_client::io::{ConnectionId, Monotonic};
+use kauri_client::sans_io::{ConnectionId, Monotonic};
 use kauri_protocol::{
     error::ErrorCode,
     messages::{

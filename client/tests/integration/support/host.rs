@@ -17,8 +17,7 @@ use std::{
 
 use kauri_client::{
     Builder, Client, Secret,
-    driver::{Driver, Host},
-    io::{ConnectionId, Effects, Input, Monotonic, Now},
+    sans_io::{ConnectionId, Driver, Effects, Host, Input, Monotonic, Now},
 };
 
 use super::{Machine, cluster_config, world::World};

@@ -8,11 +8,8 @@ pub mod host;
 pub mod world;
 
 use kauri_client::{
-    cluster::ClusterConfig,
-    consumer::Consumer,
-    group::GroupConsumer,
-    io::{Effects, Input, Monotonic, Now},
-    producer::{Producer, TransactionalProducer},
+    ClusterConfig,
+    sans_io::{Consumer, Effects, GroupConsumer, Input, Monotonic, Now, Producer, TransactionalProducer},
 };
 use kauri_protocol::records::{BatchBuilder, BatchView, Compression, NO_PRODUCER};
 
@@ -48,7 +45,7 @@ macro_rules! machines {
         }
     )*};
 }
-machines! { Producer TransactionalProducer Consumer GroupConsumer kauri_client::cluster::Cluster }
+machines! { Producer TransactionalProducer Consumer GroupConsumer kauri_client::sans_io::Cluster }
 
 /// A batch of `count` records. Values count up from `first`, and each timestamp is ten times the value.
 pub fn batch(first: u64, count: u64, compression: Compression) -> BatchView {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kauri_client::io::{ConnectionId, Effects, Input, Monotonic, Now};
+use kauri_client::sans_io::{ConnectionId, Effects, Input, Monotonic, Now};
 use kauri_protocol::{
     frame::{FrameLimits, FrameSplitter},
     header::{RequestHeader, ResponseHeader},

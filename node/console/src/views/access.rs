@@ -1,6 +1,6 @@
 //! Users and ACLs, to read.
 
-use kauri_client::{admin::AclFilter, security::Mechanism};
+use kauri_client::{Mechanism, admin::AclFilter};
 use maud::{Markup, html};
 use serde::Serialize;
 

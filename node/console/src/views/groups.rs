@@ -16,8 +16,7 @@ use axum::extract::Path;
 use futures_util::{StreamExt, stream};
 use kauri_client::{
     Admin, Error, ErrorKind, Str,
-    admin::{GroupDescription, GroupListing, GroupMember, GroupOffsets, GroupType},
-    offsets::OffsetAt,
+    admin::{GroupDescription, GroupListing, GroupMember, GroupOffsets, GroupType, OffsetAt},
 };
 use maud::{Markup, html};
 use serde::Serialize;

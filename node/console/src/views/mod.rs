@@ -28,7 +28,11 @@ use axum::{
     response::IntoResponse,
     routing::{MethodRouter, delete, get, patch, post},
 };
-use kauri_client::{Admin, Error, Str, admin::ClusterDescription, offsets::OffsetAt};
+use kauri_client::{
+    Admin, Error, Str,
+    admin::{ClusterDescription, OffsetAt},
+    sans_io::RawAdmin,
+};
 use kauri_protocol::messages::DescribeReplicasResponse;
 use serde::Deserialize;
 use serde_json::json;
@@ -126,7 +130,7 @@ fn check_confirmed(confirm: Option<&str>, name: &str) -> Result<(), Problem> {
     }
 }
 
-/// The reports of the nodes that respond. See [`Admin::describe_replicas_in`].
+/// The reports of the nodes that respond. See [`RawAdmin::describe_replicas_in`].
 async fn reports(
     admin: &Admin,
     cluster: &ClusterDescription,

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
-use kauri_client::{Client, Error, Head, Start, Str, Subscription, offsets::OffsetAt};
+use kauri_client::{Client, Error, Head, Start, Str, Subscription, admin::OffsetAt};
 use memchr::memmem::Finder;
 use serde::Serialize;
 use tokio::{

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use axum::{Json, extract::Path, http::StatusCode};
 use kauri_client::{
     Admin, ErrorCode, Str,
-    admin::{GroupDescription, GroupType},
-    offsets::OffsetAt,
+    admin::{GroupDescription, GroupType, OffsetAt},
 };
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::extract::Path;
-use kauri_client::offsets::OffsetAt;
+use kauri_client::admin::OffsetAt;
 use maud::{Markup, html};
 use serde::Serialize;
 

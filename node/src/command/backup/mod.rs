@@ -10,7 +10,7 @@ use std::{cell::RefCell, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 use futures_util::{FutureExt, future::LocalBoxFuture};
-use kauri_client::io::{Monotonic, Now};
+use kauri_client::sans_io::{Monotonic, Now};
 use kauri_mirror::backup::{Catalog, Clock, Damage, Error, Event, Flaw, Repository, Run, Store};
 use serde_json::{Value, json};
 use tokio::time::Instant;

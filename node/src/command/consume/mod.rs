@@ -17,10 +17,9 @@ use std::{
 
 use clap::{ArgGroup, Args};
 use kauri_client::{
-    Record, Start,
-    consumer::{ConsumeError, PartitionError},
-    group::Assignor,
-    offsets::OffsetAt,
+    Assignor, Record, Start,
+    admin::OffsetAt,
+    error::{ConsumeError, PartitionError},
 };
 use tokio::{sync::oneshot, time::Instant};
 

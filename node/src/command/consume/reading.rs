@@ -11,8 +11,8 @@ use std::{
 
 use kauri_client::{
     Admin, Error, ErrorCode, Record, Start, Str, Subscription,
-    admin::GroupOffsets,
-    offsets::{OffsetAt, OffsetError},
+    admin::{GroupOffsets, OffsetAt},
+    error::OffsetError,
 };
 use tokio::time::{Instant, sleep};
 

@@ -7,7 +7,7 @@ mod status;
 use std::{num::NonZeroU64, path::PathBuf, time::Duration};
 
 use clap::{ArgGroup, Args, Subcommand};
-use kauri_client::{Builder, Client, Str, cluster::ClusterConfig};
+use kauri_client::{Builder, Client, ClusterConfig, Str};
 use kauri_core::config::{Endpoint, parse_size};
 use kauri_mirror::{
     Destination, Mirror, Pattern, SourceOptions,

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, fs, io, path::Path};
 
-use kauri_client::security::{AccessError, ClientCertificate, Hash, Login, Secret, Tls};
+use kauri_client::{ClientCertificate, Hash, Login, Secret, Tls, error::AccessError};
 use regex_lite::Regex;
 
 use crate::command::{access::Credentials, failure::Failure};

@@ -2,10 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kauri_client::{
-    cluster::ClusterConfig,
-    consumer::{Consumer, ConsumerConfig, Start},
-};
+use kauri_client::{ClusterConfig, ConsumerConfig, Start, sans_io::Consumer};
 use kauri_core::ids::Offset;
 
 use super::ConsumerPlan;

@@ -6,9 +6,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use kauri_client::{
-    cluster::ClusterConfig,
-    consumer::ConsumerConfig,
-    group::{Assignor, CommitMode, GroupConfig, GroupConsumer, GroupProtocol, Rebalance},
+    Assignor, ClusterConfig, CommitMode, ConsumerConfig, GroupConfig, GroupProtocol, Rebalance, sans_io::GroupConsumer,
 };
 use kauri_core::ids::Offset;
 use kauri_protocol::Str;

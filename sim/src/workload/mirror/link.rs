@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use kauri_client::{Admin, Client};
+use kauri_client::{Admin, Client, sans_io::RawAdmin};
 use kauri_protocol::{
     ErrorCode, Uuid,
     messages::{

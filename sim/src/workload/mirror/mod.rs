@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-use kauri_client::{Builder, cluster::ClusterConfig};
+use kauri_client::{Builder, ClusterConfig};
 use kauri_core::limits::OFFSETS_RETENTION;
 use kauri_mirror::{Pattern, backup::Run};
 use kauri_protocol::Str;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future::LocalBoxFuture};
-use kauri_client::Admin;
+use kauri_client::{Admin, sans_io::RawAdmin};
 use kauri_mirror::backup::{Store, StoreError};
 
 use super::Program;

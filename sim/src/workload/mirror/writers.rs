@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use kauri_client::NewTopic;
+use kauri_client::{NewTopic, sans_io::RawAdmin};
 use kauri_protocol::{
     ErrorCode, Str,
     messages::{

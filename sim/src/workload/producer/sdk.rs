@@ -5,8 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use kauri_client::producer::{
-    Delivered, FailureReason, Outcome, ProduceFailure, Producer, ProducerConfig, ProducerRecord, SendError, SendId,
+use kauri_client::{
+    Delivered, ProducerConfig,
+    error::{FailureReason, Outcome, ProduceFailure, SendError},
+    sans_io::{Producer, ProducerRecord, SendId},
 };
 use kauri_core::ids::Offset;
 use kauri_protocol::records::Compression;

@@ -10,7 +10,10 @@ use std::{
     task::{Context, Wake, Waker},
 };
 
-use kauri_client::{Secret, driver::Driver, io::Input};
+use kauri_client::{
+    Secret,
+    sans_io::{Driver, Input},
+};
 
 use super::{Sockets, instant};
 use crate::{
@@ -44,7 +47,7 @@ struct Running {
     woken: Arc<Woken>,
 }
 
-/// Runs the drivers that a [`Host`](kauri_client::driver::Host) was given.
+/// Runs the drivers that a [`Host`](kauri_client::sans_io::Host) was given.
 pub struct Drivers {
     running: Vec<Running>,
     /// Allocates a range of socket ids for each new driver.

@@ -9,10 +9,8 @@ pub(super) mod process;
 use std::time::Duration;
 
 use kauri_client::{
-    GroupProtocol,
-    cluster::ClusterConfig,
-    consumer::ConsumerConfig,
-    io::{ConnectionId, Effects, Input, Monotonic, Now},
+    ClusterConfig, ConsumerConfig, GroupProtocol,
+    sans_io::{ConnectionId, Effects, Input, Monotonic, Now},
 };
 
 use crate::{

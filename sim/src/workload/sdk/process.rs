@@ -10,10 +10,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use kauri_client::{
-    driver::{Driver, Host},
-    io::Now,
-};
+use kauri_client::sans_io::{Driver, Host, Now};
 
 use super::{
     drivers::{Drivers, Woken},

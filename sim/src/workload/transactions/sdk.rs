@@ -8,8 +8,8 @@
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
 use kauri_client::{
-    Builder, Error, ErrorKind, GroupProtocol, Job, NewTopic, Record, Result, Subscribe, Subscription, Transaction,
-    Transactions, admin::ConfigResource, cluster::ClusterConfig, group::Assignor,
+    Assignor, Builder, ClusterConfig, Error, ErrorKind, GroupProtocol, Job, NewTopic, Record, Result, Subscribe,
+    Subscription, Transaction, Transactions, admin::ConfigResource,
 };
 use kauri_core::limits::OFFSETS_RETENTION;
 use kauri_protocol::ErrorCode;

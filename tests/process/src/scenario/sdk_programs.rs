@@ -2,7 +2,7 @@
 
 use std::{env, error::Error};
 
-use kauri_client::{Client, Event, GroupProtocol, Rebalance, group::Assignor};
+use kauri_client::{Assignor, Client, Event, GroupProtocol, Rebalance};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::{feed::runtime, queue::REJECTED_EVERY};

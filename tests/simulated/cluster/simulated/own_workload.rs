@@ -3,8 +3,8 @@
 //! A run is deterministic if the workload reads no clock and takes random numbers only from `Rng`.
 
 use kauri_client::{
-    cluster::ClusterConfig,
-    producer::{Producer, ProducerConfig, ProducerRecord},
+    ClusterConfig, ProducerConfig,
+    sans_io::{Producer, ProducerRecord},
 };
 use kauri_core::{ids::Offset, shard::Shard};
 use kauri_sim::{

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use kauri_client::{
-    Client, ErrorCode, ErrorKind, Event, GroupProtocol, NewTopic, Rebalance, Result, Subscribe, admin::GroupType,
-    group::Assignor,
+    Assignor, Client, ErrorCode, ErrorKind, Event, GroupProtocol, NewTopic, Rebalance, Result, Subscribe,
+    admin::GroupType,
 };
 use tokio::time::timeout;
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use kauri_client::{Client, ErrorCode, ErrorKind, Result, Subscription, group::Assignor};
+use kauri_client::{Assignor, Client, ErrorCode, ErrorKind, Result, Subscription};
 use tokio::time::timeout;
 
 use super::{STEP_TIMEOUT, await_value, next, texts, with_topic};

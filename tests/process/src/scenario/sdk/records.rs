@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kauri_client::{
-    Bytes, Client, Compression, ErrorCode, ErrorKind, NewTopic, OffsetReset, Payload, Result, Start, producer::Acks,
+    Acks, Bytes, Client, Compression, ErrorCode, ErrorKind, NewTopic, OffsetReset, Payload, Result, Start,
 };
 
 use super::{next, texts, with_topic};
