@@ -270,6 +270,21 @@ impl Admin {
         .await
     }
 
+    /// Makes a consumer group or a share group continue at the offsets from [`Admin::plan_offset_reset`]. The group must
+    /// have no members. A missing group is created.
+    ///
+    /// # Errors
+    /// As [`Admin::set_share_group_offsets`] for a share group, and otherwise as [`Admin::set_group_offsets`].
+    pub async fn reset_offsets(&self, group: &str, group_type: GroupType, offsets: &GroupOffsets) -> Result<()> {
+        let offsets: Vec<_> =
+            offsets.iter().map(|((topic, index), offset)| (topic.as_str(), *index, *offset)).collect();
+        if group_type == GroupType::Share {
+            self.set_share_group_offsets(group, offsets).await
+        } else {
+            self.set_group_offsets(group, offsets).await
+        }
+    }
+
     /// Sets offsets of a consumer group that has no members: topic, partition, and the offset of the next record.
     ///
     /// # Errors

@@ -16,8 +16,8 @@ use super::{
     dispatcher::Route,
 };
 use crate::{
-    Error, Result,
-    offsets::{OffsetAt, SearchResult},
+    Error, Result, Start,
+    offsets::{OffsetAt, OffsetError, SearchResult},
 };
 
 impl Admin {
@@ -59,6 +59,46 @@ impl Admin {
             results.insert(partition, search.await.map_err(|_| AdminError::Closed)?);
         }
         Ok(results)
+    }
+
+    /// The offset that `to` stands for in each partition, to show before [`Admin::reset_offsets`]. It changes nothing.
+    /// An offset is clamped to the partition's log, and a time after the last record gives the high watermark.
+    ///
+    /// # Errors
+    /// As [`Admin::list_offsets`].
+    pub async fn plan_offset_reset(
+        &self,
+        partitions: &[(Str, i32)],
+        to: Start,
+    ) -> Result<BTreeMap<(Str, i32), Result<i64, OffsetError>>> {
+        // The ends come first, so that a record that is written between the two lookups is not skipped.
+        let lookups: Vec<_> =
+            partitions.iter().map(|(topic, index)| (topic.as_str(), *index, OffsetAt::Latest)).collect();
+        let ends = self.list_offsets(lookups).await?;
+        let at = match to {
+            Start::Latest => None,
+            Start::Earliest | Start::Offset(_) => Some(OffsetAt::Earliest),
+            Start::Timestamp(time) => Some(OffsetAt::Timestamp(time)),
+        };
+        let lookups: Vec<_> = ends
+            .iter()
+            .filter(|(_, end)| end.is_ok())
+            .filter_map(|((topic, index), _)| Some((topic.as_str(), *index, at?)))
+            .collect();
+        let mut found = self.list_offsets(lookups).await?;
+        let offsets = ends.into_iter().map(|(partition, end)| {
+            let offset = end.and_then(|end| {
+                let end = end.map_or(0, |end| end.offset);
+                let found = found.remove(&partition).transpose()?.flatten().map(|found| found.offset);
+                Ok(match to {
+                    Start::Offset(offset) => offset.min(end).max(found.unwrap_or(0)),
+                    Start::Earliest => found.unwrap_or(0),
+                    Start::Latest | Start::Timestamp(_) => found.unwrap_or(end),
+                })
+            });
+            (partition, offset)
+        });
+        Ok(offsets.collect())
     }
 
     /// Deletes a partition's records before an offset. Returns the first offset that is left.

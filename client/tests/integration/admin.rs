@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 
 use kauri_client::{
-    Admin, Builder, Error, ErrorCode, ErrorKind, NewTopic, Result,
+    Admin, Builder, Error, ErrorCode, ErrorKind, NewTopic, Result, Start,
     admin::{ConfigResource, OffsetAt},
     error::{AdminError, OffsetError},
 };
@@ -11,6 +11,7 @@ use kauri_client::{
 use crate::support::{
     cluster_config,
     coordinator::Group,
+    fill,
     host::{Stage, run},
     world::World,
 };
@@ -128,6 +129,27 @@ fn list_offsets_has_a_result_for_each_partition() {
         }
         assert!(matches!(offsets[&("t".into(), 9)], Err(OffsetError::TimedOut { .. })));
         assert_eq!(admin.list_offsets([]).await, Ok(BTreeMap::new()));
+    });
+}
+
+#[test]
+fn a_planned_reset_stays_within_the_log() {
+    administer(async |stage, admin| {
+        fill(&mut stage.world(), 0, 5, 1);
+        let partitions = [("t".into(), 0), ("t".into(), 9)];
+        for (to, expected) in [
+            (Start::Earliest, 0),
+            (Start::Latest, 5),
+            (Start::Offset(-1), 0),
+            (Start::Offset(3), 3),
+            (Start::Offset(99), 5),
+            (Start::Timestamp(20), 2),
+            (Start::Timestamp(999), 5),
+        ] {
+            let plan = admin.plan_offset_reset(&partitions, to).await.unwrap();
+            assert_eq!(plan[&partitions[0]], Ok(expected), "{to:?}");
+            assert!(matches!(plan[&partitions[1]], Err(OffsetError::TimedOut { .. })), "{to:?}");
+        }
     });
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use clap::{ArgGroup, Args, Subcommand};
 use kauri_client::{
-    Admin, Error,
+    Admin, Error, Start,
     admin::{ConfigResource, GroupDescription, GroupListing, GroupMember, GroupOffsets, GroupType, OffsetAt},
 };
 use kauri_core::coordinator::group::GROUPS_TOPIC;
@@ -378,57 +378,41 @@ impl ResetOffsets {
     async fn run(self) -> Result<(), Failure> {
         let admin = self.cluster.admin()?;
         let failure = |error| group_failure("reset", &self.name, error);
-        let mut places: Vec<(String, i32)> = Vec::new();
+        let mut selected = Vec::new();
         for name in &self.topic {
             let partitions = self.cluster.partitions(name, &self.partition).await?;
-            places.extend(partitions.into_iter().map(|index| (name.clone(), index)));
+            selected.extend(partitions.into_iter().map(|index| (Str::from(name), index)));
         }
-        let (is_share, before) = match admin.describe_group(&self.name).await {
+        let (group_type, before) = match admin.describe_group(&self.name).await {
             // Offsets may be set before the group exists.
-            Err(error) if error.code() == Some(ErrorCode::GroupIdNotFound) => (self.share, Partitions::new()),
+            Err(error) if error.code() == Some(ErrorCode::GroupIdNotFound) => {
+                (if self.share { GroupType::Share } else { GroupType::Classic }, Partitions::new())
+            }
             result => {
-                let is_share = result.map_err(failure)?.group_type == GroupType::Share;
-                (is_share, offsets(&admin, &self.name, is_share).await.map_err(failure)?)
+                let group_type = result.map_err(failure)?.group_type;
+                (group_type, offsets(&admin, &self.name, group_type == GroupType::Share).await.map_err(failure)?)
             }
         };
         let before = before.into_iter().filter_map(|(place, progress)| Some((place, progress.offset?))).collect();
+        let to = match (self.to, self.to_time, self.to_offset) {
+            (Some(Place::Earliest), _, _) => Start::Earliest,
+            (_, Some(time), _) => Start::Timestamp(time),
+            (_, _, Some(offset)) => Start::Offset(offset),
+            (Some(Place::Latest) | None, None, None) => Start::Latest,
+        };
         let mut after = GroupOffsets::new();
-        for (topic, partition) in &places {
-            let offset = self.offset(&admin, topic, *partition).await?;
-            after.insert((topic.into(), *partition), offset);
+        for ((topic, partition), offset) in admin.plan_offset_reset(&selected, to).await.map_err(Failure::Cluster)? {
+            let offset = offset.map_err(|error| Failure::NoEnd { topic: topic.to_string(), partition, error })?;
+            after.insert((topic, partition), offset);
         }
         self.show(&before, &after)?;
         if self.yes {
-            let offsets = after.iter().map(|((topic, partition), offset)| (topic.as_str(), *partition, *offset));
-            if is_share {
-                admin.set_share_group_offsets(&self.name, offsets).await.map_err(failure)
-            } else {
-                admin.set_group_offsets(&self.name, offsets).await.map_err(failure)
-            }
+            admin.reset_offsets(&self.name, group_type, &after).await.map_err(failure)
         } else if self.dry_run {
             Ok(())
         } else {
             Err(Failure::NoConsentToReset)
         }
-    }
-
-    async fn offset(&self, admin: &Admin, topic: &str, partition: i32) -> Result<i64, Failure> {
-        let find = async |at| {
-            let mut found = admin.list_offsets([(topic, partition, at)]).await.map_err(Failure::Cluster)?;
-            let found = found.remove(&(Str::from(topic), partition)).expect("it was asked for");
-            let failure = |error| Failure::NoEnd { topic: topic.to_owned(), partition, error };
-            Ok::<Option<i64>, Failure>(found.map_err(failure)?.map(|found| found.offset))
-        };
-        let end = find(OffsetAt::Latest).await?.unwrap_or_default();
-        Ok(match (self.to, self.to_time, self.to_offset) {
-            (Some(Place::Earliest), _, _) => find(OffsetAt::Earliest).await?.unwrap_or_default(),
-            (_, Some(time), _) => find(OffsetAt::Timestamp(time)).await?.unwrap_or(end),
-            (_, _, Some(offset)) => {
-                let start = find(OffsetAt::Earliest).await?.unwrap_or_default();
-                offset.clamp(start, end.max(start))
-            }
-            (Some(Place::Latest), None, None) | (None, None, None) => end,
-        })
     }
 
     fn show(&self, before: &GroupOffsets, after: &GroupOffsets) -> Result<(), Failure> {

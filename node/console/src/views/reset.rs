@@ -3,10 +3,7 @@
 use std::collections::BTreeSet;
 
 use axum::{Json, extract::Path, http::StatusCode};
-use kauri_client::{
-    Admin, ErrorCode, Str,
-    admin::{GroupDescription, GroupType, OffsetAt},
-};
+use kauri_client::{Admin, ErrorCode, Start, Str, admin::GroupDescription};
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
@@ -80,14 +77,8 @@ pub(super) async fn apply(visit: Visit, Path(group): Path<String>, Json(body): J
     let admin = visit.admin()?;
     check_confirmed(body.confirm.as_deref(), &group)?;
     let (description, changes) = plan(&admin, &group, visit.query()?).await?;
-    let offsets: Vec<_> = changes.iter().map(|it| (it.topic.as_str(), it.partition, it.after)).collect();
-    let admin = admin.timeout(CHANGE_TIMEOUT);
-    let result = if description.group_type == GroupType::Share {
-        admin.set_share_group_offsets(&group, offsets).await
-    } else {
-        admin.set_group_offsets(&group, offsets).await
-    };
-    match result {
+    let offsets = changes.iter().map(|it| ((Str::from(&it.topic), it.partition), it.after)).collect();
+    match admin.timeout(CHANGE_TIMEOUT).reset_offsets(&group, description.group_type, &offsets).await {
         Ok(()) => done(&format!("The offsets of {} were reset.", count(changes.len(), "partition"))),
         // A consumer group with members refuses commits from outside with UNKNOWN_MEMBER_ID.
         Err(error) if matches!(error.code(), Some(ErrorCode::UnknownMemberId | ErrorCode::NonEmptyGroup)) => {
@@ -100,42 +91,27 @@ pub(super) async fn apply(visit: Visit, Path(group): Path<String>, Json(body): J
 /// The group, and its new offsets. Fails unless every partition's leader responds.
 async fn plan(admin: &Admin, group: &str, wanted: Wanted) -> Result<(GroupDescription, Vec<Change>), Problem> {
     let Found { description, committed: before, .. } = describe(admin, group).await?;
-    let mut places: Vec<(Str, i32)> = match &wanted.topic {
+    let mut partitions: Vec<(Str, i32)> = match &wanted.topic {
         Some(name) => {
             admin.describe_topic(name).await?.partitions.into_keys().map(|index| (name.into(), index)).collect()
         }
         None => before.keys().cloned().collect(),
     };
-    places.retain(|(_, index)| wanted.partition.is_none_or(|partition| partition == *index));
-    if places.is_empty() {
+    partitions.retain(|(_, index)| wanted.partition.is_none_or(|partition| partition == *index));
+    if partitions.is_empty() {
         return Err(Problem::bad("no partition is selected; name a topic, and a partition that it has"));
     }
-    let ends = find(admin, &places, OffsetAt::Latest).await?;
-    let at = match (wanted.to, &wanted.time, wanted.offset) {
-        (Target::Latest, ..) => None,
-        (Target::Earliest, ..) | (Target::Offset, _, Some(_)) => Some(OffsetAt::Earliest),
-        (Target::Time, Some(time), _) => Some(OffsetAt::Timestamp(parse_time(time)?)),
+    let to = match (wanted.to, &wanted.time, wanted.offset) {
+        (Target::Latest, ..) => Start::Latest,
+        (Target::Earliest, ..) => Start::Earliest,
+        (Target::Offset, _, Some(offset)) => Start::Offset(offset),
+        (Target::Time, Some(time), _) => Start::Timestamp(parse_time(time)?),
         (Target::Time | Target::Offset, ..) => return Err(Problem::bad("give the time or the offset to reset to")),
     };
-    let found = match at {
-        Some(at) => find(admin, &places, at).await?,
-        None => ends.clone(),
-    };
-    let changes = places.into_iter().zip(found).zip(ends).map(|((place, found), end)| {
-        let end = end.unwrap_or(0);
-        let after = match (wanted.to, wanted.offset) {
-            (Target::Offset, Some(offset)) => offset.min(end).max(found.unwrap_or(0)),
-            _ => found.unwrap_or(end),
-        };
-        Change { before: before.get(&place).copied(), topic: place.0.into(), partition: place.1, after }
+    let changes = admin.plan_offset_reset(&partitions, to).await?.into_iter().map(|(key, after)| {
+        Ok(Change { before: before.get(&key).copied(), topic: key.0.into(), partition: key.1, after: after? })
     });
-    Ok((description, changes.collect()))
-}
-
-/// The offsets of sorted partitions, in their order.
-async fn find(admin: &Admin, places: &[(Str, i32)], at: OffsetAt) -> Result<Vec<Option<i64>>, kauri_client::Error> {
-    let wanted: Vec<_> = places.iter().map(|(topic, partition)| (topic.as_str(), *partition, at)).collect();
-    admin.list_offsets(wanted).await?.into_values().map(|found| Ok(found?.map(|found| found.offset))).collect()
+    Ok((description, changes.collect::<kauri_client::Result<_>>()?))
 }
 
 pub(super) fn form(group: &str, topics: &BTreeSet<String>) -> Markup {
