@@ -31,6 +31,8 @@ use super::{
 };
 
 const CONNECTIONS_MAX: usize = 32;
+/// The limit for the request line and the headers together.
+const HEAD_BYTES_MAX: usize = 64 << 10;
 /// The maximum lifetime of a connection.
 const CONNECTION_MAX: Duration = Duration::from_secs(60);
 /// A core that does not respond within this time counts as stuck.
@@ -110,7 +112,7 @@ async fn accept<F: Future<Output = Response<Full<Bytes>>> + Send>(
         oldest.push_back(connections.spawn(async move {
             let service = service_fn(|request| async { Ok::<_, Infallible>(answer(request).await) });
             let mut http = http1::Builder::new();
-            let http = http.timer(TokioTimer::new()).header_read_timeout(RESPONSE_MAX);
+            let http = http.timer(TokioTimer::new()).header_read_timeout(RESPONSE_MAX).max_buf_size(HEAD_BYTES_MAX);
             if let Ok(Err(error)) = timeout(CONNECTION_MAX, http.serve_connection(TokioIo::new(stream), service)).await
             {
                 debug!(logger, "a connection for metrics failed"; "error" => %error);
