@@ -34,6 +34,7 @@ pub(crate) enum ConnectionError {
 
 /// Why a request cannot be sent on this connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum RequestError {
     /// The broker and the client have no version of this API in common.
     #[error("the broker does not support {0} in a version this client speaks")]

@@ -144,6 +144,7 @@ pub enum ErrorKind {
 
 /// The details of [`Error::Admin`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum AdminError {
     /// The broker returned an error code. Its message, if any, replaces the generic description of the code.
     #[error("{}", match .message { Some(message) => format!("{} ({}): {message}", error.name(), error.code()), None => error.to_string() })]

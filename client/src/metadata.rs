@@ -12,7 +12,8 @@ use kauri_protocol::{
 };
 
 /// A broker and its address.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Node {
     /// Kafka's `node.id`, by which partitions name their leaders and replicas.
     pub id: i32,

@@ -55,6 +55,7 @@ impl OffsetAt {
 
 /// What a partition's leader returned for an [`OffsetAt`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct FoundOffset {
     /// A position to read from. No record need have it, as at the end of the log.
     pub offset: i64,
@@ -66,6 +67,7 @@ pub struct FoundOffset {
 
 /// Why the lookup of an offset in one partition failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum OffsetError {
     /// The broker returned an error code that is not retried.
     #[error(transparent)]

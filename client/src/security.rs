@@ -29,6 +29,7 @@ pub struct ClientCertificate {
 
 /// A login by SASL, which every connection makes before its first request and again before its session ends.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub enum Login {
     /// SCRAM-SHA-256 or SCRAM-SHA-512. A driver must supply [`Input::Random`](crate::io::Input::Random).
     Scram {
@@ -89,6 +90,7 @@ impl fmt::Debug for TokenSource {
 
 /// A TLS or login failure that retries cannot fix. Calls to that broker fail at once.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum AccessError {
     /// The credentials were not accepted. Holds the broker's explanation.
     #[error("the broker refused the login ({0}); check the user name and the password or token")]

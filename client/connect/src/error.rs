@@ -7,6 +7,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// A failure. Its message says what failed, why, and what to do next. The worker removes resolved secrets from it.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Error {
     /// May pass by itself: a timeout, a lost connection, HTTP's 429 and 5xx, and also 401 and 403, because credentials
     /// rotate. The task stays `RUNNING`. The worker drops the connector, pauses at least `after`, and opens it again.

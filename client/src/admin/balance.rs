@@ -52,7 +52,8 @@ pub struct NodeChange {
 }
 
 /// The controller's view of nodes and moves.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Balance {
     /// The id of the node whose view this is.
     pub controller: i32,
@@ -72,6 +73,7 @@ pub struct Balance {
 
 /// The state and load of one node in a [`Balance`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct NodeStatus {
     /// `None` if this client does not know the intent.
     pub intent: Option<NodeIntent>,
@@ -107,7 +109,8 @@ pub struct NodeStatus {
 }
 
 /// A running, planned or blocked change of one partition's replicas.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Move {
     /// The name of the partition's topic.
     pub topic: String,
@@ -132,6 +135,7 @@ pub struct Move {
 
 /// The Raft groups that would have no majority if some nodes stopped. See [`Admin::check_stop`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Outage {
     /// Whether the metadata group would lose its majority.
     pub includes_metadata: bool,
@@ -145,6 +149,7 @@ pub struct Outage {
 
 /// A move in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Reassignment {
     /// The target replicas, followed by the replicas being removed.
     pub replicas: Vec<i32>,

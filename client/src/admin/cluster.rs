@@ -11,7 +11,8 @@ use super::{Admin, call::check, dispatcher::Route};
 use crate::{Result, metadata::Node};
 
 /// One broker's view of the cluster, from [`Admin::describe_cluster`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ClusterDescription {
     /// Stays the same for the life of the cluster, so it tells two clusters apart.
     pub cluster_id: Str,
@@ -23,6 +24,7 @@ pub struct ClusterDescription {
 
 /// A directory that a broker keeps partitions in.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LogDirectory {
     /// In the broker's file system.
     pub path: Str,

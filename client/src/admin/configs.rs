@@ -27,6 +27,7 @@ const SOURCE_DEFAULT: i8 = 5;
 
 /// The topic, broker or group that a configuration belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
 pub enum ConfigResource {
     /// One topic, by name.
     Topic(String),
@@ -58,6 +59,7 @@ impl ConfigResource {
 
 /// The effective value of one configuration key.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ConfigEntry {
     /// `None` if the key is unset or sensitive.
     pub value: Option<Str>,

@@ -31,6 +31,7 @@ use crate::{
 
 /// The protocol by which a group's coordinator manages it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
 pub enum GroupType {
     /// A member assigns. Consumers, Kafka Connect and others use such groups.
     #[default]
@@ -69,6 +70,7 @@ impl fmt::Display for GroupType {
 
 /// A group, as listed by its coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
 pub struct GroupListing {
     /// Kafka's `group.id`.
     pub group: Str,
@@ -82,6 +84,7 @@ pub struct GroupListing {
 
 /// A group and its members, from [`Admin::describe_group`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct GroupDescription {
     /// Kafka's `group.id`.
     pub group: Str,
@@ -104,6 +107,7 @@ pub struct GroupDescription {
 
 /// One member in a [`GroupDescription`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct GroupMember {
     /// Unique in the group. A process that restarts gets another one.
     pub id: Str,

@@ -138,6 +138,7 @@ impl AclFilter {
 
 /// The result of a successful change to ACLs, users or quotas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Changed {
     /// A message from the broker, for example that a node is down and applies the change later.
     pub note: Option<Str>,

@@ -22,6 +22,7 @@ use crate::Result;
 
 /// The progress of a share group in one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ShareOffset {
     /// Every record below this offset is finished. `None` if the group has not begun to read the partition.
     pub start: Option<i64>,

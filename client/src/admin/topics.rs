@@ -31,6 +31,7 @@ pub type TopicResults<T> = BTreeMap<Str, Result<T>>;
 
 /// A topic to be created.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct NewTopic {
     /// Up to 249 ASCII letters, digits, `.`, `_` and `-`.
     pub name: String,
@@ -78,6 +79,7 @@ impl From<&str> for NewTopic {
 
 /// What the broker made of a [`NewTopic`], with its defaults filled in.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct CreatedTopic {
     /// As in [`NewTopic::name`].
     pub name: Str,
@@ -90,7 +92,8 @@ pub struct CreatedTopic {
 }
 
 /// One broker's view of a topic, from [`Admin::describe_topic`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TopicDescription {
     /// A later topic may have the same name, but has another `id`.
     pub name: Str,
@@ -103,7 +106,8 @@ pub struct TopicDescription {
 }
 
 /// The node ids of a partition's replicas, by role.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PartitionDescription {
     /// `None` while the broker knows no leader, as during an election.
     pub leader: Option<i32>,

@@ -16,6 +16,7 @@ use crate::Result;
 
 /// A transactional id, as listed by its coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
 pub struct TransactionListing {
     /// Kafka's `transactional.id`.
     pub id: Str,
@@ -27,6 +28,7 @@ pub struct TransactionListing {
 
 /// The current or last transaction of a transactional id.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TransactionDescription {
     /// Kafka's `transactional.id`.
     pub id: Str,

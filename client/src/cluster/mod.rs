@@ -72,6 +72,7 @@ pub enum CallError {
 
 /// The settings of connections. Change them with [`Builder::cluster_config`](crate::Builder::cluster_config).
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct ClusterConfig {
     /// The bootstrap addresses, as host and port.
     pub bootstrap: Vec<(String, u16)>,

@@ -43,6 +43,7 @@ pub enum OffsetReset {
 
 /// The settings of fetching. Change them with [`Subscribe::consumer_config`](crate::Subscribe::consumer_config).
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct ConsumerConfig {
     /// How long a broker may hold a fetch while there are no records.
     pub wait_max: Duration,

@@ -11,6 +11,7 @@ use crate::{connection::RequestError, io::Monotonic, offsets::OffsetError};
 
 /// A record. Key, value and headers keep their whole fetch response in memory, so copy them for long-term use.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ConsumedRecord {
     /// The name of the topic that it was read from.
     pub topic: Str,
@@ -110,6 +111,7 @@ impl Iterator for ConsumedBatch {
 /// An error of one partition. Other partitions are not affected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}topic {topic}: {error}", if *.partition < 0 { String::new() } else { format!("partition {partition} of ") })]
+#[non_exhaustive]
 pub struct PartitionError {
     /// The name of the partition's topic.
     pub topic: Str,
@@ -121,6 +123,7 @@ pub struct PartitionError {
 
 /// The cause of a [`PartitionError`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ConsumeError {
     /// The topic or partition does not exist. This is reported once, and the consumer keeps retrying.
     #[error("it does not exist; waiting until somebody creates it, for example with `kauri topic`, or writes to it")]

@@ -41,6 +41,7 @@ pub struct CommitId(pub u64);
 
 /// Why the coordinator did not confirm a commit of offsets.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum CommitError {
     /// Other members own the partitions now, and resume from the previous commit.
     #[error("the group has rebalanced without this member")]

@@ -35,6 +35,7 @@ pub enum GroupProtocol {
 
 /// The settings of a group's member. Change them with [`Subscribe::group_config`](crate::Subscribe::group_config).
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct GroupConfig {
     /// The group's name.
     pub group: Str,

@@ -61,6 +61,7 @@ pub(crate) const INVALID_GENERATION: i32 = i32::MAX;
 
 /// A fatal error of a group consumer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum GroupError {
     /// Another process has the same [instance id](crate::Subscribe::instance_id).
     #[error("another process runs as the same static member")]
@@ -79,7 +80,7 @@ pub enum GroupError {
     /// The request cannot succeed with this broker and these settings, so it is not retried.
     #[error(transparent)]
     Unsendable(#[from] RequestError),
-    /// This member cannot use the group's assignor, or the data of another member.
+    /// This member cannot use the group's assignor, or cannot decode its assignment.
     #[error("the group's members use incompatible protocols: {0}")]
     Confused(String),
 }

@@ -24,6 +24,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// An offset that a consumer group has stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct CommittedOffset {
     /// The offset of the next record to be processed.
     pub offset: i64,

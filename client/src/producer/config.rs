@@ -29,6 +29,7 @@ impl Acks {
 
 /// The settings of sending. Change them with [`Builder::producer_config`](crate::Builder::producer_config).
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct ProducerConfig {
     /// When a record counts as written. Default: [`Acks::All`].
     pub acks: Acks,

@@ -31,6 +31,7 @@ pub struct SendId(pub u64);
 
 /// Why a record was not accepted into the buffer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum SendError {
     /// Try again after reading a record's result, which frees buffer space.
     #[error("the producer's buffer is full")]
@@ -56,6 +57,7 @@ pub enum SendError {
 
 /// The position of a written record.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Delivered {
     /// The name of the topic that it was sent to.
     pub topic: Str,
@@ -79,6 +81,7 @@ pub enum Outcome {
 /// The failure of a record that had entered the send buffer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}{}", match .outcome { Outcome::NotWritten => "", Outcome::Unknown => " (the record may have been written)" })]
+#[non_exhaustive]
 pub struct ProduceFailure {
     /// Tells whether sending the record again risks a duplicate.
     pub outcome: Outcome,
@@ -88,6 +91,7 @@ pub struct ProduceFailure {
 
 /// The cause of a [`ProduceFailure`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum FailureReason {
     /// The broker returned an error code that is not retried.
     #[error("{}", match .message { Some(message) => format!("{} ({}): {message}", error.name(), error.code()), None => error.to_string() })]

@@ -56,6 +56,7 @@ impl TransactionConfig {
 
 /// Why a transaction did not commit, or cannot begin.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum TransactionError {
     /// The client aborted it, for example because the application dropped it.
     #[error("the transaction was aborted")]

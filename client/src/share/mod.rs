@@ -109,6 +109,7 @@ pub struct AcknowledgeId(pub u64);
 
 /// Why an acknowledgement was not confirmed. The record may be delivered again.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum AcknowledgeError {
     /// The lock has expired, or ended with the connection. The acknowledgement had no effect. A renewal also fails in
     /// this way if the group does not allow renewals.

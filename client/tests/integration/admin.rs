@@ -61,7 +61,7 @@ fn errors_mention_an_attempt_whose_response_was_lost() {
 fn topic_creation_is_routed_to_the_controller() {
     administer(async |stage, admin| {
         stage.world().brokers.controller = 3;
-        let topics = [NewTopic { partitions: Some(4), ..NewTopic::new("new") }, NewTopic::new("t")];
+        let topics = [NewTopic::new("new").partitions(4), NewTopic::new("t")];
         let created = admin.create_topics(topics, false).await.unwrap();
         assert_eq!(created["new"].as_ref().unwrap().partitions, Some(4));
         assert_eq!(refusal(&created["t"]), Some(ErrorCode::TopicAlreadyExists));

@@ -16,7 +16,7 @@ use kauri_protocol::{
 };
 use proptest::prelude::*;
 
-use crate::support::{batch, cluster_config, fill, world::World};
+use crate::support::{batch, cluster_config, fill, with, world::World};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -66,7 +66,7 @@ fn at_a_follower() -> (World, Consumer, i32, i32) {
     let follower = leader % 3 + 1;
     world.brokers.follower = Some(follower);
     fill(&mut world, 0, 1, 3);
-    let mut consumer = consumer(ConsumerConfig { rack: Some("here".to_owned()), ..ConsumerConfig::default() });
+    let mut consumer = consumer(with(ConsumerConfig::default(), |it| it.rack = Some("here".to_owned())));
     consumer.assign("t", 0, Start::Earliest);
     assert_eq!(read(&mut world, &mut consumer, 3)[&0], [0, 1, 2]);
     assert_eq!(fetched_at(&mut world), [leader, follower]);
@@ -232,12 +232,10 @@ fn fetching_ahead_is_bounded_and_goes_on_as_records_are_taken() {
     world.brokers.fetch_bytes = 20_000;
     fill(&mut world, 0, 200, 100);
     let total = 20_000;
-    let config = ConsumerConfig {
-        fetch_bytes: 20_000,
-        partition_bytes: 20_000,
-        prefetch_bytes: 60_000,
-        ..ConsumerConfig::default()
-    };
+    let mut config = ConsumerConfig::default();
+    config.fetch_bytes = 20_000;
+    config.partition_bytes = 20_000;
+    config.prefetch_bytes = 60_000;
     let mut consumer = consumer(config);
     consumer.assign("t", 0, Start::Earliest);
     world.keep_requests = true;
@@ -267,7 +265,7 @@ fn fetches_shrink_on_a_slow_network() {
     let mut world = world();
     world.bytes_per_second = Some(1_000);
     fill(&mut world, 0, 1_000, 10);
-    let config = ConsumerConfig { fetch_bytes: 100_000, ..ConsumerConfig::default() };
+    let config = with(ConsumerConfig::default(), |it| it.fetch_bytes = 100_000);
     let mut consumer = consumer(config);
     consumer.assign("t", 0, Start::Offset(0));
     let mut taken = 0;
@@ -332,7 +330,7 @@ fn an_offset_outside_of_the_log_is_reported_or_reset() {
     let mut world = self::world();
     fill(&mut world, 0, 10, 1);
     world.brokers.partition("t", 0).start = 4;
-    let mut lenient = consumer(ConsumerConfig { reset: OffsetReset::Earliest, ..ConsumerConfig::default() });
+    let mut lenient = consumer(with(ConsumerConfig::default(), |it| it.reset = OffsetReset::Earliest));
     lenient.assign("t", 0, Start::Offset(2));
     assert_eq!(read(&mut world, &mut lenient, 6)[&0], [4, 5, 6, 7, 8, 9]);
 }
@@ -364,7 +362,7 @@ fn a_batch_over_the_decompression_limit_is_refused() {
     builder.append(5, None, Some(&vec![0; 100_000]), &[]).unwrap();
     let view = BatchView::new(builder.build(NO_PRODUCER).unwrap()).unwrap();
     world.brokers.partition("t", 0).append_unchecked(&view);
-    let mut consumer = consumer(ConsumerConfig { batch_bytes_max: 50_000, ..ConsumerConfig::default() });
+    let mut consumer = consumer(with(ConsumerConfig::default(), |it| it.batch_bytes_max = 50_000));
     consumer.assign("t", 0, Start::Earliest);
     assert!(matches!(expect_error(&mut world, &mut consumer), ConsumeError::Damaged { .. }));
 }
@@ -475,7 +473,7 @@ fn read_committed_skips_aborted_records() {
         partition.append_unchecked(&view);
     }
     world.brokers.aborted = vec![(2, 1)];
-    let mut committed = consumer(ConsumerConfig { read_committed: true, ..ConsumerConfig::default() });
+    let mut committed = consumer(with(ConsumerConfig::default(), |it| it.read_committed = true));
     committed.assign("t", 0, Start::Offset(0));
     assert_eq!(read(&mut world, &mut committed, 3)[&0], [0, 3, 6]);
     assert_eq!(committed.position("t", 0), Some(7));
@@ -568,12 +566,10 @@ proptest! {
         cluster.bootstrap = (1..=3).map(crate::support::world::address).collect();
         cluster.request_timeout = Duration::from_millis(1500);
         cluster.connect_timeout = Duration::from_millis(300);
-        let config = ConsumerConfig {
-            fetch_bytes: 1000,
-            partition_bytes: 500,
-            prefetch_bytes: 3000,
-            ..ConsumerConfig::default()
-        };
+        let mut config = ConsumerConfig::default();
+config.fetch_bytes = 1000;
+config.partition_bytes = 500;
+config.prefetch_bytes = 3000;
         let mut consumer = Consumer::new(cluster, config);
         for partition in 0..3 {
             consumer.assign("t", partition, Start::Earliest);

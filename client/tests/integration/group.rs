@@ -15,7 +15,7 @@ use kauri_protocol::{error::ErrorCode, messages::Request, wire::Str};
 use crate::support::{
     cluster_config,
     coordinator::{Group, places},
-    fill,
+    fill, with,
     world::{Loss, World},
 };
 
@@ -37,7 +37,7 @@ fn group(world: &mut World) -> &mut Group {
 }
 
 fn config() -> GroupConfig {
-    GroupConfig { commits: CommitMode::Automatic { interval: SECOND }, ..GroupConfig::new("g", ["t"]) }
+    with(GroupConfig::new("g", ["t"]), |it| it.commits = CommitMode::Automatic { interval: SECOND })
 }
 
 fn member(config: GroupConfig) -> GroupConsumer {
@@ -91,7 +91,7 @@ fn committed(world: &mut World) -> i64 {
 fn only_processed_records_are_committed() {
     for assignor in [Assignor::Range, Assignor::RoundRobin, Assignor::Sticky, Assignor::CooperativeSticky] {
         let mut world = world();
-        let mut member = member(GroupConfig { assignors: vec![assignor], ..config() });
+        let mut member = member(with(config(), |it| it.assignors = vec![assignor]));
         assert_eq!(rebalance(&mut world, &mut member), Rebalance::Assigned(places("t0 t1 t2")));
         process(&mut world, &mut member, 25);
         world.run(&mut member, 3 * SECOND);
@@ -127,7 +127,7 @@ fn a_coordinator_change_needs_no_rebalance() {
 fn revocation_waits_for_the_application() {
     for assignor in [Assignor::Range, Assignor::CooperativeSticky] {
         let mut world = world();
-        let mut member = member(GroupConfig { assignors: vec![assignor], ..config() });
+        let mut member = member(with(config(), |it| it.assignors = vec![assignor]));
         rebalance(&mut world, &mut member);
         process(&mut world, &mut member, 3);
         group(&mut world).assigns = Some(places("t0 t1"));
@@ -179,7 +179,7 @@ fn a_subscription_change_during_a_join_takes_effect() {
 #[test]
 fn a_closing_member_commits_despite_a_pending_join() {
     let mut world = world();
-    let mut member = member(GroupConfig { commits: CommitMode::Automatic { interval: MINUTE }, ..config() });
+    let mut member = member(with(config(), |it| it.commits = CommitMode::Automatic { interval: MINUTE }));
     process(&mut world, &mut member, 7);
     group(&mut world).holds = true;
     group(&mut world).rebalance();
@@ -195,7 +195,7 @@ fn a_closing_member_commits_despite_a_pending_join() {
 #[test]
 fn closing_during_a_revocation_commits_all_partitions() {
     let mut world = world();
-    let mut member = member(GroupConfig { commits: CommitMode::Automatic { interval: MINUTE }, ..config() });
+    let mut member = member(with(config(), |it| it.commits = CommitMode::Automatic { interval: MINUTE }));
     rebalance(&mut world, &mut member);
     world.run(&mut member, SECOND);
     while member.next_record().is_some() {}
@@ -233,7 +233,7 @@ fn a_deleted_topic_does_not_hold_the_group_up() {
 fn a_stalled_application_loses_its_partitions() {
     for takes_something in [true, false] {
         let mut world = world();
-        let mut member = member(GroupConfig { processing_time_max: 10 * SECOND, ..config() });
+        let mut member = member(with(config(), |it| it.processing_time_max = 10 * SECOND));
         world.run_until(&mut member, MINUTE, |member, _| !takes_something || member.next_record().is_some());
         world.run(&mut member, 20 * SECOND);
         assert!(group(&mut world).left);
@@ -278,7 +278,7 @@ fn a_topic_created_later_is_assigned_soon() {
 fn an_eager_leader_revokes_all_partitions_before_it_rejoins_for_a_new_topic() {
     for assignor in [Assignor::Range, Assignor::RoundRobin, Assignor::Sticky] {
         let mut world = world();
-        let mut member = member(GroupConfig { assignors: vec![assignor], ..GroupConfig::new("g", ["t", "u"]) });
+        let mut member = member(with(GroupConfig::new("g", ["t", "u"]), |it| it.assignors = vec![assignor]));
         assert_eq!(rebalance(&mut world, &mut member), Rebalance::Assigned(places("t0 t1 t2")));
         process(&mut world, &mut member, 3);
         let joins = group(&mut world).joins;
@@ -321,7 +321,7 @@ fn a_successful_heartbeat_clears_the_last_failure() {
 #[test]
 fn a_commit_is_tried_again_and_ends_in_time() {
     let mut world = world();
-    let mut member = member(GroupConfig { commits: CommitMode::Manual, ..config() });
+    let mut member = member(with(config(), |it| it.commits = CommitMode::Manual));
     process(&mut world, &mut member, 4);
     group(&mut world).commit_errors.extend([ErrorCode::CoordinatorLoadInProgress, ErrorCode::RebalanceInProgress]);
     let commit = member.commit(world.now, MINUTE);
@@ -357,7 +357,7 @@ fn an_idle_member_sends_few_requests() {
 #[test]
 fn a_missing_subscribed_topic_is_reported_once_and_read_after_its_creation() {
     let mut world = world();
-    let mut member = member(GroupConfig { topics: ["later".into()].into(), ..config() });
+    let mut member = member(with(config(), |it| it.topics = ["later".into()].into()));
     let mut error = None;
     world.run_until(&mut member, MINUTE, |member, _| {
         error = member.next_error();

@@ -25,11 +25,9 @@ proptest! {
     #[test]
     fn a_producer_survives_corrupted_responses(seed: u64) {
         let mut world = world(seed);
-        let config = ProducerConfig {
-            linger: Duration::ZERO,
-            delivery_timeout: Duration::from_secs(3),
-            ..ProducerConfig::default()
-        };
+        let mut config = ProducerConfig::default();
+config.linger = Duration::ZERO;
+config.delivery_timeout = Duration::from_secs(3);
         let mut cluster = cluster_config();
         cluster.request_timeout = Duration::from_secs(1);
         let mut producer = Producer::new(cluster, config);
@@ -49,12 +47,10 @@ proptest! {
     #[test]
     fn a_consumer_survives_corrupted_responses(seed: u64) {
         let mut world = world(seed);
-        let config = ConsumerConfig {
-            reset: OffsetReset::Earliest,
-            check_crc: seed.is_multiple_of(2),
-            wait_max: Duration::from_millis(100),
-            ..ConsumerConfig::default()
-        };
+        let mut config = ConsumerConfig::default();
+config.reset = OffsetReset::Earliest;
+config.check_crc = seed.is_multiple_of(2);
+config.wait_max = Duration::from_millis(100);
         let mut cluster = cluster_config();
         cluster.request_timeout = Duration::from_secs(1);
         let mut consumer = Consumer::new(cluster, config);

@@ -14,7 +14,7 @@ use kauri_protocol::{
     records::{BatchView, Compression},
 };
 
-use crate::support::{broker::InjectedError, cluster_config, world::World};
+use crate::support::{broker::InjectedError, cluster_config, with, world::World};
 
 type Results = BTreeMap<SendId, Result<Delivered, ProduceFailure>>;
 
@@ -22,7 +22,10 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 /// Every record is a batch of its own, unless a test says otherwise.
 fn config() -> ProducerConfig {
-    ProducerConfig { linger: Duration::ZERO, batch_bytes: 1, ..ProducerConfig::default() }
+    let mut config = ProducerConfig::default();
+    config.linger = Duration::ZERO;
+    config.batch_bytes = 1;
+    config
 }
 
 fn world() -> World {
@@ -81,7 +84,7 @@ fn records_arrive_in_order_with_their_offsets() {
 #[test]
 fn a_linger_gathers_records_into_one_batch() {
     let mut world = world();
-    let config = ProducerConfig { linger: Duration::from_millis(20), ..ProducerConfig::default() };
+    let config = with(ProducerConfig::default(), |it| it.linger = Duration::from_millis(20));
     let mut producer = Producer::new(cluster_config(), config);
     for value in 0..100 {
         send(&world, &mut producer, 0, value);
@@ -100,7 +103,7 @@ fn a_linger_gathers_records_into_one_batch() {
 #[test]
 fn a_flush_reaches_records_whose_topic_is_not_known_yet() {
     let mut world = world();
-    let config = ProducerConfig { linger: MINUTE, ..ProducerConfig::default() };
+    let config = with(ProducerConfig::default(), |it| it.linger = MINUTE);
     let mut producer = Producer::new(cluster_config(), config);
     producer.send(world.now, ProducerRecord { topic: "t", ..ProducerRecord::default() }).unwrap();
     producer.flush(world.now);
@@ -113,7 +116,7 @@ fn a_flush_reaches_records_whose_topic_is_not_known_yet() {
 fn all_compressions_arrive() {
     for compression in Compression::ALL {
         let mut world = world();
-        let config = ProducerConfig { compression, ..ProducerConfig::default() };
+        let config = with(ProducerConfig::default(), |it| it.compression = compression);
         let mut producer = Producer::new(cluster_config(), config);
         for value in 0..10 {
             send(&world, &mut producer, 0, value);
@@ -377,7 +380,7 @@ fn a_lost_sequence_resends_batches_that_were_not_written() {
 #[test]
 fn a_delivery_timeout_reports_whether_the_record_may_be_written() {
     let mut world = world();
-    let config = ProducerConfig { delivery_timeout: Duration::from_secs(3), ..config() };
+    let config = with(config(), |it| it.delivery_timeout = Duration::from_secs(3));
     let mut cluster = cluster_config();
     cluster.request_timeout = Duration::from_secs(1);
     let mut producer = Producer::new(cluster, config);
@@ -459,7 +462,7 @@ fn a_missing_topic_is_created_automatically_only_once() {
     world.run(&mut producer, Duration::from_secs(600));
     assert!(!world.brokers.topics.contains_key("new"));
 
-    let mut producer = Producer::new(cluster_config(), ProducerConfig { create_topics: false, ..config() });
+    let mut producer = Producer::new(cluster_config(), with(config(), |it| it.create_topics = false));
     producer.send(world.now, record).unwrap();
     assert!(finish(&mut world, &mut producer).values().all(Result::is_err));
 }
@@ -469,7 +472,7 @@ fn a_missing_topic_is_created_automatically_only_once() {
 fn the_first_record_is_not_kept_waiting() {
     for before in [Duration::ZERO, Duration::from_millis(1), Duration::from_secs(1)] {
         let mut world = world();
-        let mut producer = Producer::new(cluster_config(), ProducerConfig { linger: Duration::ZERO, ..config() });
+        let mut producer = Producer::new(cluster_config(), with(config(), |it| it.linger = Duration::ZERO));
         world.run(&mut producer, before);
         let start = world.now.monotonic;
         let id = send(&world, &mut producer, 0, 0);
@@ -559,7 +562,7 @@ fn two_outdated_brokers_of_three_do_not_refuse_a_new_partition() {
 #[test]
 fn memory_is_bounded_and_freed_with_the_results() {
     let mut world = world();
-    let config = ProducerConfig { buffer_bytes: 10_000, ..ProducerConfig::default() };
+    let config = with(ProducerConfig::default(), |it| it.buffer_bytes = 10_000);
     let mut producer = Producer::new(cluster_config(), config);
     let value = [7; 1000];
     let record = ProducerRecord { topic: "t", partition: Some(0), value: Some(&value), ..ProducerRecord::default() };
@@ -609,7 +612,7 @@ fn sequences(world: &World) -> Vec<i32> {
 #[test]
 fn with_acks_0_records_complete_when_sent() {
     let mut world = world();
-    let config = ProducerConfig { acks: Acks::None, ..config() };
+    let config = with(config(), |it| it.acks = Acks::None);
     let mut producer = Producer::new(cluster_config(), config);
     for value in 0..20 {
         send(&world, &mut producer, 0, value);
@@ -624,7 +627,9 @@ fn with_acks_0_records_complete_when_sent() {
 #[test]
 fn without_idempotence_retries_may_write_twice_but_lose_nothing() {
     let mut world = world();
-    let config = ProducerConfig { acks: Acks::Leader, idempotent: false, ..config() };
+    let mut config = config();
+    config.acks = Acks::Leader;
+    config.idempotent = false;
     let mut producer = Producer::new(cluster_config(), config);
     world.brokers.inject_error("t", 0, InjectedError::AfterAppend(ErrorCode::RequestTimedOut));
     send(&world, &mut producer, 0, 5);

@@ -93,12 +93,10 @@ fn run(steps: Vec<Step>, seed: u64, delivery_timeout: Duration, batch_bytes: usi
     cluster.bootstrap = (1..=3).map(crate::support::world::address).collect();
     cluster.request_timeout = Duration::from_millis(800);
     cluster.connect_timeout = Duration::from_millis(300);
-    let config = ProducerConfig {
-        delivery_timeout,
-        batch_bytes,
-        linger: Duration::from_millis(seed % 4),
-        ..ProducerConfig::default()
-    };
+    let mut config = ProducerConfig::default();
+    config.delivery_timeout = delivery_timeout;
+    config.batch_bytes = batch_bytes;
+    config.linger = Duration::from_millis(seed % 4);
     let mut producer = Producer::new(cluster, config);
     let mut sent = Sent::default();
     for step in steps {

@@ -25,6 +25,7 @@ use crate::support::{
     fill,
     gate::{Gate, PASSWORD},
     host::run,
+    with,
     world::World,
 };
 
@@ -47,7 +48,10 @@ fn logins(password: &'static str) -> [Login; 4] {
 }
 
 fn config(login: Login) -> ClusterConfig {
-    ClusterConfig { login: Some(login), tls: Some(Tls::default()), ..cluster_config() }
+    let mut config = cluster_config();
+    config.login = Some(login);
+    config.tls = Some(Tls::default());
+    config
 }
 
 fn bob(password: &str) -> ClusterConfig {
@@ -155,7 +159,7 @@ fn a_broker_with_a_forged_signature_gets_no_request() {
 fn passwords_and_tokens_are_not_sent_without_tls() {
     for login in logins(PASSWORD) {
         let (mut world, is_scram) = (world(|_| {}), matches!(login, Login::Scram { .. }));
-        match describe(&mut world, ClusterConfig { tls: None, ..config(login) }) {
+        match describe(&mut world, with(config(login), |it| it.tls = None)) {
             Ok(()) => assert!(is_scram),
             Err(error) => assert!(!is_scram && matches!(error, AccessError::NeedsTls(_)) && world.dials.is_empty()),
         }
@@ -233,7 +237,7 @@ fn a_throttled_producer_waits_before_its_next_request() {
 
 #[test]
 fn repeated_disconnects_are_reported_as_missing_tls() {
-    let mut cluster = Cluster::new(ClusterConfig { hang_up_timeout: Some(Duration::from_secs(3)), ..cluster_config() });
+    let mut cluster = Cluster::new(with(cluster_config(), |it| it.hang_up_timeout = Some(Duration::from_secs(3))));
     let mut now = Now::default();
     cluster.call(now, Target::Any, DescribeClusterRequest::default());
     let result = loop {

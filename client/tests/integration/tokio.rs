@@ -304,7 +304,9 @@ mod tls {
         });
         let ca_pem = Some(broker.cert.pem().into_bytes());
         let tls = Some(Tls { ca_pem, certificate: present(&client), server_name: Some("broker".to_owned()) });
-        ClusterConfig { tls, ..ClusterConfig::new(vec![("127.0.0.1".to_owned(), port)], "test") }
+        let mut config = ClusterConfig::new(vec![("127.0.0.1".to_owned(), port)], "test");
+        config.tls = tls;
+        config
     }
 
     #[tokio::test]

@@ -295,10 +295,6 @@ pub(super) fn hint(failure: &Failure) -> &'static str {
         AccessError::BrokerNotTrusted(_) => " (--ca, --bootstrap), or that the cluster key is this cluster's",
         AccessError::MechanismRefused { .. } => " (--mechanism)",
         AccessError::TlsRefused(_) => " (--certificate)",
-        AccessError::LoginRefused(_)
-        | AccessError::BrokerNotProven
-        | AccessError::NoToken(_)
-        | AccessError::NoRandomBytes
-        | AccessError::TlsConfig(_) => "",
+        _ => "",
     }
 }

@@ -115,7 +115,11 @@ impl Cluster {
 
 pub(super) fn cluster_config(bootstrap: &[Endpoint], Credentials { tls, login, node }: Credentials) -> ClusterConfig {
     let bootstrap = or_local(bootstrap, node).into_iter().map(|endpoint| (endpoint.host, endpoint.port)).collect();
-    ClusterConfig { tls, login, hang_up_timeout: Some(HANG_UP_TIMEOUT), ..ClusterConfig::new(bootstrap, "kauri") }
+    let mut config = ClusterConfig::new(bootstrap, "kauri");
+    config.tls = tls;
+    config.login = login;
+    config.hang_up_timeout = Some(HANG_UP_TIMEOUT);
+    config
 }
 
 /// The flag, variable or profile that has named the cluster, for error messages.

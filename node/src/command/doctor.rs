@@ -788,15 +788,11 @@ mod tests {
     #[test]
     fn an_upgrade_left_unfinalized_for_a_week_is_reported() {
         let findings = |days: u64| {
-            let balance = Balance {
-                controller: 1,
-                mode: "auto".to_owned(),
-                pinned_partitions: 0,
-                feature_level: 1,
-                upgraded_for: Some(Duration::from_secs(days * 24 * 60 * 60)),
-                nodes: BTreeMap::new(),
-                moves: Vec::new(),
-            };
+            let mut balance = Balance::default();
+            balance.controller = 1;
+            balance.mode = "auto".to_owned();
+            balance.feature_level = 1;
+            balance.upgraded_for = Some(Duration::from_secs(days * 24 * 60 * 60));
             ClusterView::default().findings_of(&balance).iter().map(Finding::text).collect::<String>()
         };
         assert_eq!(findings(6), "");
@@ -861,10 +857,12 @@ mod tests {
         use kauri_client::admin::{ClusterDescription, Node};
 
         let cause = |racks: [&str; 4]| {
-            let node =
-                |(id, rack): (i32, &str)| (id, Node { id, host: String::new(), port: 1, rack: Some(rack.into()) });
-            let nodes = (1..).zip(racks).map(node).collect();
-            let racks = Racks::of(&ClusterDescription { cluster_id: "c".into(), controller: None, nodes });
+            let mut cluster = ClusterDescription::default();
+            for (id, rack) in (1..).zip(racks) {
+                let node: &mut Node = cluster.nodes.entry(id).or_default();
+                (node.id, node.rack) = (id, Some(rack.into()));
+            }
+            let racks = Racks::of(&cluster);
             only_cause(&ClusterView { racks, ..seen([UP; 3], Some(1), &[1, 2, 3], |_, _| {}) })
         };
         assert_eq!(cause(["a", "a", "b", "c"]), Some(Cause::OneRack { rack: "a".to_owned() }));

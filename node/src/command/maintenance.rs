@@ -109,7 +109,7 @@ fn leaders_left(balance: &Balance, nodes: &[i32]) -> u64 {
 }
 
 fn explain(outage: &Outage) -> String {
-    let Outage { includes_metadata, partitions, missing_nodes, has_too_few_replicas } = outage;
+    let Outage { includes_metadata, partitions, missing_nodes, has_too_few_replicas, .. } = outage;
     let mut names: Vec<String> =
         partitions.iter().take(NAMED_MAX).map(|(topic, index)| format!("{topic}-{index}")).collect();
     names.extend((partitions.len() > NAMED_MAX).then(|| "...".to_owned()));

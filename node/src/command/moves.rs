@@ -264,17 +264,17 @@ mod tests {
     use super::*;
 
     fn moving(partition: i32, bytes_left: u64, obstacle: Option<&str>) -> Move {
-        Move {
-            topic: "orders".to_owned(),
-            partition,
-            from: vec![1, 2, 4],
-            to: vec![1, 2, 3],
-            cause: "removal".to_owned(),
-            running_for: Some(Duration::ZERO),
-            bytes: 1 << 30,
-            bytes_left,
-            obstacle: obstacle.map(str::to_owned),
-        }
+        let mut moving = Move::default();
+        moving.topic = "orders".to_owned();
+        moving.partition = partition;
+        moving.from = vec![1, 2, 4];
+        moving.to = vec![1, 2, 3];
+        moving.cause = "removal".to_owned();
+        moving.running_for = Some(Duration::ZERO);
+        moving.bytes = 1 << 30;
+        moving.bytes_left = bytes_left;
+        moving.obstacle = obstacle.map(str::to_owned);
+        moving
     }
 
     #[test]

@@ -313,20 +313,32 @@ mod tests {
     use super::*;
 
     fn cluster(nodes: &[i32]) -> ClusterDescription {
-        let node = |id: &i32| (*id, Node { id: *id, host: format!("n{id}"), port: 9092, rack: None });
-        ClusterDescription { cluster_id: "c".into(), controller: Some(1), nodes: nodes.iter().map(node).collect() }
+        let node = |id: &i32| {
+            let mut node = Node::default();
+            (node.id, node.host, node.port) = (*id, format!("n{id}"), 9092);
+            (*id, node)
+        };
+        let mut cluster = ClusterDescription::default();
+        cluster.cluster_id = "c".into();
+        cluster.controller = Some(1);
+        cluster.nodes = nodes.iter().map(node).collect();
+        cluster
     }
 
     fn topic(partitions: &[(Option<i32>, &[i32])]) -> TopicDescription {
-        let partition = |(leader, in_sync): &(Option<i32>, &[i32])| PartitionDescription {
-            leader: *leader,
-            leader_epoch: 1,
-            replicas: vec![1, 2, 3],
-            in_sync: in_sync.to_vec(),
-            offline: Vec::new(),
+        let partition = |(leader, in_sync): &(Option<i32>, &[i32])| {
+            let mut partition = PartitionDescription::default();
+            partition.leader = *leader;
+            partition.leader_epoch = 1;
+            partition.replicas = vec![1, 2, 3];
+            partition.in_sync = in_sync.to_vec();
+            partition
         };
         let partitions = (0..).zip(partitions.iter().map(partition)).collect();
-        TopicDescription { name: "t".into(), id: Default::default(), is_internal: false, partitions }
+        let mut topic = TopicDescription::default();
+        topic.name = "t".into();
+        topic.partitions = partitions;
+        topic
     }
 
     #[test]

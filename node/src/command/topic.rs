@@ -179,13 +179,10 @@ impl Topic {
 impl Create {
     async fn run(self) -> Result<(), Failure> {
         let failure = |error| Failure::Topic { action: "created", topic: self.name.clone(), error };
-        let topic = NewTopic {
-            name: self.name.clone(),
-            partitions: self.partitions,
-            replication_factor: self.replication_factor,
-            assignments: BTreeMap::new(),
-            configs: self.config.into_iter().collect(),
-        };
+        let mut topic = NewTopic::new(&self.name);
+        topic.partitions = self.partitions;
+        topic.replication_factor = self.replication_factor;
+        topic.configs = self.config.into_iter().collect();
         self.cluster.admin()?.create_topic(topic).await.map_err(failure)
     }
 }

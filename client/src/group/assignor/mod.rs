@@ -20,6 +20,7 @@ use super::protocol::{Subscription, TopicPartition, decode_sticky};
 
 /// Kafka's assignment strategies. They interoperate with members that use other clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
 pub enum Assignor {
     /// Consecutive partitions of each topic. A member gets the same partitions of topics with equal partition counts.
     Range,
@@ -73,6 +74,7 @@ pub trait CustomAssignor: fmt::Debug + Send + Sync + 'static {
 
 /// A member as the leader sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Member {
     /// The member id that the coordinator has assigned.
     pub id: Str,

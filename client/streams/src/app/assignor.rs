@@ -120,7 +120,10 @@ mod tests {
 
     fn member(positions: &[(&str, i32, i64)]) -> Member {
         let user_data = serde_json::to_vec(positions).unwrap().into();
-        Member { topics: ["a", "b", "c"].map(Str::from).into(), user_data, ..Member::default() }
+        let mut member = Member::default();
+        member.topics = ["a", "b", "c"].map(Str::from).into();
+        member.user_data = user_data;
+        member
     }
 
     fn counts(joined: i32, counted: i32) -> BTreeMap<Str, i32> {
@@ -148,7 +151,8 @@ mod tests {
                 members[*index].owned.insert(place.clone());
             }
             prop_assert_eq!(&assign(&graph(), &members, &counts(joined, counted)), &before);
-            members.push(Member { user_data: "malformed".into(), ..member(&[]) });
+            members.push(member(&[]));
+            members.last_mut().unwrap().user_data = "malformed".into();
             let after = assign(&graph(), &members, &counts(joined, counted));
             prop_assert_eq!(after.len() as i32, 2 * joined + counted);
             let mut loads = vec![0; members.len()];

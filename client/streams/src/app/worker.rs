@@ -228,6 +228,7 @@ impl Worker {
                 topic,
                 partition,
                 error: ConsumeError::OutOfRange { offset },
+                ..
             })) => self.tolerate_deleted_records(&topic, partition, offset),
             Error::Client(error) if error.is_retriable() || error.kind() == ErrorKind::NotAssigned => Ok(()),
             error => Err(error),

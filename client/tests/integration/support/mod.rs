@@ -65,6 +65,12 @@ pub fn fill(world: &mut World, partition: i32, batches: u64, count: u64) {
     }
 }
 
+/// Changes settings within an expression. Their structs are non-exhaustive, so literals cannot do that.
+pub fn with<T>(mut config: T, change: impl FnOnce(&mut T)) -> T {
+    change(&mut config);
+    config
+}
+
 /// A client that starts at broker 1.
 pub fn cluster_config() -> ClusterConfig {
     ClusterConfig::new(vec![world::address(1)], "test")

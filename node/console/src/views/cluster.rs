@@ -150,7 +150,7 @@ fn traffic(report: &DescribeReplicasResponse, now: i64) -> Vec<Traffic> {
 }
 
 fn partition_move(it: Move) -> PartitionMove {
-    let Move { topic, partition, from, to, cause, running_for, bytes, bytes_left, obstacle } = it;
+    let Move { topic, partition, from, to, cause, running_for, bytes, bytes_left, obstacle, .. } = it;
     let running_seconds = running_for.map(|time| time.as_secs());
     PartitionMove { topic, partition, from, to, cause, running_seconds, bytes, bytes_left, obstacle }
 }

@@ -94,7 +94,10 @@ pub(super) struct Creation {
 
 pub(super) async fn create(visit: Visit, Json(creation): Json<Creation>) -> Reply {
     let Creation { name, partitions, replication_factor, settings: configs } = creation;
-    let topic = NewTopic { partitions, replication_factor, configs, ..NewTopic::new(&name) };
+    let mut topic = NewTopic::new(&name);
+    topic.partitions = partitions;
+    topic.replication_factor = replication_factor;
+    topic.configs = configs;
     visit.admin()?.timeout(CHANGE_TIMEOUT).create_topic(topic).await?;
     Ok((StatusCode::CREATED, done(&format!("The topic {name} was created."))?).into_response())
 }

@@ -1,6 +1,6 @@
 //! `kauri bench produce`: writes records as fast as the cluster accepts them, or at a given rate.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use clap::Args;
 use kauri_client::{Delivery, admin::NewTopic};
@@ -100,13 +100,9 @@ impl Produce {
     /// Creates the topic unless it exists, and returns its number of partitions.
     async fn create_topic(&self) -> Result<usize, Failure> {
         let failure = |error| Failure::Topic { action: "created", topic: self.topic.clone(), error };
-        let topic = NewTopic {
-            name: self.topic.clone(),
-            partitions: Some(self.partitions),
-            replication_factor: self.replication_factor,
-            assignments: BTreeMap::new(),
-            configs: BTreeMap::new(),
-        };
+        let mut topic = NewTopic::new(&self.topic);
+        topic.partitions = Some(self.partitions);
+        topic.replication_factor = self.replication_factor;
         self.cluster.admin()?.ensure_topic(topic).await.map_err(failure)?;
         Ok(self.cluster.topic(&self.topic).await?.partitions.len())
     }

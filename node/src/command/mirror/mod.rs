@@ -7,7 +7,7 @@ mod status;
 use std::{num::NonZeroU64, path::PathBuf, time::Duration};
 
 use clap::{ArgGroup, Args, Subcommand};
-use kauri_client::{Builder, Client, ClusterConfig, Str};
+use kauri_client::{Builder, Client, Str};
 use kauri_core::config::{Endpoint, parse_size};
 use kauri_mirror::{
     Destination, Mirror, Pattern, SourceOptions,
@@ -202,8 +202,8 @@ impl Sides {
             (None, None) => (self.from.clone(), Credentials::default()),
         };
         // A properties file names PLAIN without TLS only because the source demands that.
-        let allows_plain_without_tls = self.from_config.is_some();
-        let config = ClusterConfig { allows_plain_without_tls, ..cluster_config(&bootstrap, credentials) };
+        let mut config = cluster_config(&bootstrap, credentials);
+        config.allows_plain_without_tls = self.from_config.is_some();
         let builder = Builder::from(config).client_id("kauri-mirror");
         Ok(builder.timeout(self.cluster.timeout().min(REQUEST_TIMEOUT)).connect_lazy()?)
     }

@@ -159,7 +159,7 @@ mod tests {
         let (hash, user, password) = match Properties::parse(text).credentials().unwrap().login.unwrap() {
             Login::Scram { hash, user, password } => (Some(hash), user, password),
             Login::Plain { user, password } => (None, user, password),
-            Login::OAuthBearer(_) => unreachable!("no file names a token"),
+            _ => unreachable!("no file names a token"),
         };
         (hash, user, String::from_utf8(password.expose().to_vec()).unwrap())
     }

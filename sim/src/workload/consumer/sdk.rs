@@ -57,19 +57,19 @@ impl Reader {
         let mut rng = Rng::new(plan.seed, "sdk consumer", number, 0);
         let name = format!("consumer-{number}");
         let bytes = usize::try_from(consumer.fetch_bytes_max).expect("a plan's sizes fit in 31 bits");
-        let config = ConsumerConfig {
-            // With shorter waits, empty responses would dominate a run: 10 ms doubled its cost.
-            wait_max: duration(*rng.pick(&[Span::milliseconds(500), Span::milliseconds(1_500)])),
-            fetch_bytes: bytes * 4,
-            partition_bytes: bytes,
-            rack: Racks::new(plan, "consumer", number).draw(),
-            ..ConsumerConfig::default()
-        };
+        let mut config = ConsumerConfig::default();
+        // With shorter waits, empty responses would dominate a run: 10 ms doubled its cost.
+        config.wait_max = duration(*rng.pick(&[Span::milliseconds(500), Span::milliseconds(1_500)]));
+        config.fetch_bytes = bytes * 4;
+        config.partition_bytes = bytes;
+        config.rack = Racks::new(plan, "consumer", number).draw();
         let cluster = ClusterConfigs::of(plan).draw(&mut rng, &name);
         let partitions = Partitions::of(&plan.workload);
         let start = if rng.coin() { Start::Earliest } else { Start::Offset(0) };
         let larger = bytes.max(FINAL_READ_BYTES_MIN as usize);
-        let faster = ConsumerConfig { fetch_bytes: larger * 4, partition_bytes: larger, ..config.clone() };
+        let mut faster = config.clone();
+        faster.fetch_bytes = larger * 4;
+        faster.partition_bytes = larger;
         let final_reader = is_first(plan, number).then(|| reads_all(&cluster, &faster, &partitions, start));
         let consumer = reads_all(&cluster, &config, &partitions, start);
         Self {

@@ -73,15 +73,13 @@ impl Processor {
             if plan.configuration.default_timeouts { draw_protocols(&mut rng) } else { &[GroupProtocol::Classic] };
         let protocol = protocols[number % protocols.len()];
         let mut rng = Rng::new(plan.seed, "sdk member", number, 0);
-        let mut config = GroupConfig {
-            assignors,
-            protocol,
-            commits: match rng.below(3) {
-                0 => CommitMode::Manual,
-                1 => CommitMode::Automatic { interval: Duration::from_millis(200) },
-                _ => CommitMode::Automatic { interval: Duration::from_secs(5) },
-            },
-            ..GroupConfig::new(&format!("{GROUP}{suffix}"), topics.iter().map(Str::as_str))
+        let mut config = GroupConfig::new(&format!("{GROUP}{suffix}"), topics.iter().map(Str::as_str));
+        config.assignors = assignors;
+        config.protocol = protocol;
+        config.commits = match rng.below(3) {
+            0 => CommitMode::Manual,
+            1 => CommitMode::Automatic { interval: Duration::from_millis(200) },
+            _ => CommitMode::Automatic { interval: Duration::from_secs(5) },
         };
         if !plan.configuration.default_timeouts {
             config.session_timeout = duration(*rng.pick(&[Span::seconds(6), Span::seconds(10)]));
@@ -246,7 +244,9 @@ impl Processor {
 }
 
 fn consumer(cluster: ClusterConfig, config: GroupConfig) -> GroupConsumer {
-    let reading = ConsumerConfig { fetch_bytes: 256 << 10, partition_bytes: 64 << 10, ..ConsumerConfig::default() };
+    let mut reading = ConsumerConfig::default();
+    reading.fetch_bytes = 256 << 10;
+    reading.partition_bytes = 64 << 10;
     let reading = within_timeout(reading, &cluster);
     GroupConsumer::new(cluster, reading, config)
 }

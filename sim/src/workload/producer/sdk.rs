@@ -72,26 +72,21 @@ impl Writer {
             Compression::Snappy,
             Compression::Gzip,
         ];
-        let drawn = ProducerConfig {
-            compression: *rng.pick(&compressions),
-            linger: duration(*rng.pick(&[Span::ZERO, Span::milliseconds(5), Span::milliseconds(100)])),
-            batch_bytes: *rng.pick(&[500, 4 << 10, 128 << 10]),
-            in_flight_max: usize::try_from(rng.range(1, 5)).expect("a count of at most five fits in any integer"),
-            delivery_timeout: match plan.configuration.default_timeouts {
-                true => ProducerConfig::default().delivery_timeout,
-                false => duration(*rng.pick(&[Span::seconds(5), Span::seconds(30), Span::seconds(120)])),
-            },
-            // Real brokers would create the topic with their defaults before the plan's admin client does.
-            create_topics: false,
-            ..ProducerConfig::default()
+        let mut config = ProducerConfig::default();
+        config.compression = *rng.pick(&compressions);
+        config.linger = duration(*rng.pick(&[Span::ZERO, Span::milliseconds(5), Span::milliseconds(100)]));
+        config.batch_bytes = *rng.pick(&[500, 4 << 10, 128 << 10]);
+        config.in_flight_max = usize::try_from(rng.range(1, 5)).expect("a count of at most five fits in any integer");
+        config.delivery_timeout = match plan.configuration.default_timeouts {
+            true => ProducerConfig::default().delivery_timeout,
+            false => duration(*rng.pick(&[Span::seconds(5), Span::seconds(30), Span::seconds(120)])),
         };
+        // Real brokers would create the topic with their defaults before the plan's admin client does.
+        config.create_topics = false;
         let behaviour = plan.behaviour;
-        let config = ProducerConfig {
-            linger: behaviour.linger.map_or(drawn.linger, duration),
-            in_flight_max: behaviour.in_flight.unwrap_or(drawn.in_flight_max),
-            delivery_timeout: behaviour.delivery_timeout.map_or(drawn.delivery_timeout, duration),
-            ..drawn
-        };
+        config.linger = behaviour.linger.map_or(config.linger, duration);
+        config.in_flight_max = behaviour.in_flight.unwrap_or(config.in_flight_max);
+        config.delivery_timeout = behaviour.delivery_timeout.map_or(config.delivery_timeout, duration);
         let name = format!("producer-{number}");
         let clusters = ClusterConfigs::of(plan);
         let cluster = clusters.draw(&mut rng, &name);
@@ -165,12 +160,7 @@ impl Writer {
                     // The producer starts before its topics exist. "Not found" is valid if the partition was not known
                     // to exist when the record was sent, even if it exists by now.
                     FailureReason::NoTopic(_) | FailureReason::NoPartition { .. } if !existed => {}
-                    FailureReason::NoTopic(_)
-                    | FailureReason::NoPartition { .. }
-                    | FailureReason::Refused { .. }
-                    | FailureReason::Unsendable(_)
-                    | FailureReason::Batch(_)
-                    | FailureReason::Closed => {
+                    _ => {
                         history.refuse(format!("{}: a record for {partition} failed: {failure}", self.name));
                     }
                 }

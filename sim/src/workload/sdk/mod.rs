@@ -38,8 +38,9 @@ pub(super) fn duration(span: Span) -> Duration {
 }
 
 /// Shortens the wait of a fetch if the plan fixes a short request timeout: the SDK requires the wait to end first.
-pub(super) fn within_timeout(config: ConsumerConfig, cluster: &ClusterConfig) -> ConsumerConfig {
-    ConsumerConfig { wait_max: config.wait_max.min(cluster.request_timeout * 3 / 4), ..config }
+pub(super) fn within_timeout(mut config: ConsumerConfig, cluster: &ClusterConfig) -> ConsumerConfig {
+    config.wait_max = config.wait_max.min(cluster.request_timeout * 3 / 4);
+    config
 }
 
 /// Converts an SDK deadline to simulated time.
@@ -79,28 +80,24 @@ impl ClusterConfigs {
     }
 
     pub(super) fn draw(self, rng: &mut Rng, name: &str) -> ClusterConfig {
-        let drawn = self.draw_all(rng, name);
-        ClusterConfig {
-            request_timeout: self.behaviour.request_timeout.map_or(drawn.request_timeout, duration),
-            connect_timeout: self.behaviour.connect_timeout.map_or(drawn.connect_timeout, duration),
-            metadata_age_max: self.behaviour.metadata_age.map_or(drawn.metadata_age_max, duration),
-            ..drawn
-        }
+        let mut config = self.draw_all(rng, name);
+        config.request_timeout = self.behaviour.request_timeout.map_or(config.request_timeout, duration);
+        config.connect_timeout = self.behaviour.connect_timeout.map_or(config.connect_timeout, duration);
+        config.metadata_age_max = self.behaviour.metadata_age.map_or(config.metadata_age_max, duration);
+        config
     }
 
     fn draw_all(self, rng: &mut Rng, name: &str) -> ClusterConfig {
         let mut nodes: Vec<usize> = (0..self.nodes).collect();
         rng.shuffle(&mut nodes);
-        let defaults = ClusterConfig::new(nodes.into_iter().map(|node| (host(node), PORT)).collect(), name);
+        let mut config = ClusterConfig::new(nodes.into_iter().map(|node| (host(node), PORT)).collect(), name);
         if self.default_timeouts {
-            return defaults;
+            return config;
         }
-        ClusterConfig {
-            request_timeout: duration(*rng.pick(&[Span::seconds(2), Span::seconds(5), Span::seconds(30)])),
-            connect_timeout: duration(*rng.pick(&[Span::seconds(1), Span::seconds(5)])),
-            metadata_age_max: duration(*rng.pick(&[Span::seconds(5), Span::seconds(300)])),
-            ..defaults
-        }
+        config.request_timeout = duration(*rng.pick(&[Span::seconds(2), Span::seconds(5), Span::seconds(30)]));
+        config.connect_timeout = duration(*rng.pick(&[Span::seconds(1), Span::seconds(5)]));
+        config.metadata_age_max = duration(*rng.pick(&[Span::seconds(5), Span::seconds(300)]));
+        config
     }
 }
 
