@@ -80,10 +80,10 @@ pub(crate) enum Received {
     /// The handshake is over; requests can be sent.
     Ready,
     /// The broker rejected the version of ApiVersions. Send this frame, which uses an older version.
-    Again(Vec<Bytes>),
+    RetryVersions(Vec<Bytes>),
     /// The response to a request of [`Connection::send_login`].
     Login(Response),
-    Answer(CallId, Response),
+    Response(CallId, Response),
 }
 
 pub(crate) fn api_versions_request() -> Request {
@@ -138,12 +138,12 @@ impl Connection {
     }
 
     /// The first frame of the connection.
-    pub(crate) fn hello(&mut self) -> Vec<Bytes> {
+    pub(crate) fn versions_frame(&mut self) -> Vec<Bytes> {
         // Use ApiVersions version 4. Brokers before Kafka 4.4 reject version 5, which costs a second round trip.
-        self.hello_in(4)
+        self.versions_frame_in(4)
     }
 
-    fn hello_in(&mut self, version: i16) -> Vec<Bytes> {
+    fn versions_frame_in(&mut self, version: i16) -> Vec<Bytes> {
         self.encode(&api_versions_request(), version, None).expect("every version has these fields or ignores them")
     }
 
@@ -248,7 +248,7 @@ impl Connection {
         }
         let response = Response::decode(waiting.api, &mut reader, waiting.version).map_err(malformed)?;
         Ok(match waiting.call {
-            Some(call) => Received::Answer(call, response),
+            Some(call) => Received::Response(call, response),
             None => Received::Login(response),
         })
     }
@@ -276,7 +276,7 @@ impl Connection {
                 if next >= version || next < ours.min {
                     return Err(ConnectionError::NoCommonVersion);
                 }
-                return Ok(Received::Again(self.hello_in(next)));
+                return Ok(Received::RetryVersions(self.versions_frame_in(next)));
             }
         };
         if response.error_code != ErrorCode::None {

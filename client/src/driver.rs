@@ -184,15 +184,15 @@ impl Drivers {
             has_changed: false,
             driver: None,
             waiters: Vec::new(),
-            alarm: None,
+            wake_at: None,
         };
         let shared = Arc::new(Shared { state: Mutex::new(state), host: Arc::clone(&self.host) });
-        let turns: Arc<dyn AnyShared> = shared.clone();
+        let type_erased: Arc<dyn AnyShared> = shared.clone();
         started.all.retain(|it| it.strong_count() > 0);
-        started.all.push(Arc::downgrade(&turns));
+        started.all.push(Arc::downgrade(&type_erased));
         drop(started);
         self.host.spawn(Driver {
-            shared: turns,
+            shared: type_erased,
             tls: self.tls.clone(),
             counters: Arc::clone(&self.counters),
             addresses: BTreeMap::new(),
@@ -236,7 +236,7 @@ pub(crate) struct State<M> {
     /// Woken after the next poll.
     waiters: Vec<Waker>,
     /// A waiter needs a poll at this time.
-    alarm: Option<Monotonic>,
+    wake_at: Option<Monotonic>,
 }
 
 impl<M> State<M> {
@@ -252,8 +252,8 @@ impl<M> State<M> {
 
     /// Whether `deadline` has passed. If not, sets an alarm that wakes the waiting futures by the deadline.
     pub(crate) fn has_passed(&mut self, now: Now, deadline: Monotonic) -> bool {
-        if now.monotonic < deadline && self.alarm.is_none_or(|alarm| deadline < alarm) {
-            self.alarm = Some(deadline);
+        if now.monotonic < deadline && self.wake_at.is_none_or(|wake_at| deadline < wake_at) {
+            self.wake_at = Some(deadline);
             self.wake_driver();
         }
         deadline <= now.monotonic
@@ -266,23 +266,23 @@ impl<M> Shared<M> {
         self.host.now()
     }
 
-    pub(crate) fn with<R>(&self, act: impl FnOnce(&mut State<M>) -> R) -> R {
+    pub(crate) fn with<R>(&self, action: impl FnOnce(&mut State<M>) -> R) -> R {
         let mut state = lock(&self.state);
-        let result = act(&mut state);
+        let result = action(&mut state);
         let driver = if state.has_changed { state.driver.take() } else { None };
         drop(state);
         driver.into_iter().for_each(Waker::wake);
         result
     }
 
-    /// If `look` returns `None`, waits for the driver's next poll. After the driver ends, `look` must return `Some`.
+    /// If `condition` returns `None`, waits for the driver's next poll. After the driver ends, `condition` must return `Some`.
     pub(crate) fn poll_for<T>(
         &self,
         context: &mut Context<'_>,
-        look: impl FnOnce(&mut State<M>) -> Option<T>,
+        condition: impl FnOnce(&mut State<M>) -> Option<T>,
     ) -> Poll<T> {
         self.with(|state| {
-            let found = look(state);
+            let found = condition(state);
             if found.is_none() && !state.waiters.iter().any(|waiter| waiter.will_wake(context.waker())) {
                 state.waiters.push(context.waker().clone());
             }
@@ -290,8 +290,8 @@ impl<M> Shared<M> {
         })
     }
 
-    pub(crate) async fn wait_for<T>(&self, mut look: impl FnMut(&mut State<M>) -> Option<T>) -> T {
-        poll_fn(|context| self.poll_for(context, &mut look)).await
+    pub(crate) async fn wait_for<T>(&self, mut condition: impl FnMut(&mut State<M>) -> Option<T>) -> T {
+        poll_fn(|context| self.poll_for(context, &mut condition)).await
     }
 
     fn begin_to_close(&self) {
@@ -301,8 +301,8 @@ impl<M> Shared<M> {
         });
     }
 
-    fn with_then_wake<R>(&self, act: impl FnOnce(&mut State<M>) -> R) -> R {
-        let (result, waiters) = self.with(|state| (act(state), std::mem::take(&mut state.waiters)));
+    fn with_then_wake<R>(&self, action: impl FnOnce(&mut State<M>) -> R) -> R {
+        let (result, waiters) = self.with(|state| (action(state), std::mem::take(&mut state.waiters)));
         waiters.into_iter().for_each(Waker::wake);
         result
     }
@@ -317,12 +317,12 @@ impl<M: Machine> AnyShared for Shared<M> {
         let (polled, event) = self.with_then_wake(|state| {
             let now = self.now();
             state.has_changed = false;
-            state.alarm.take_if(|alarm| *alarm <= now.monotonic);
+            state.wake_at.take_if(|wake_at| *wake_at <= now.monotonic);
             if state.is_closing {
                 state.machine.close(now);
             }
             state.machine.poll(now, effects);
-            let deadline = earliest(state.machine.next_deadline(), state.alarm);
+            let deadline = earliest(state.machine.next_deadline(), state.wake_at);
             ((deadline, state.is_closing && state.machine.is_done()), state.machine.take_event())
         });
         event.into_iter().for_each(|emit| emit());

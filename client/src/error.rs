@@ -214,14 +214,14 @@ impl Error {
                 ConsumeError::Refused(_) | ConsumeError::Incomplete { .. } => Kind::Refused,
             },
             Self::Group(GroupError::Fenced) | Self::Transaction(TransactionError::Fenced) => Kind::Fenced,
-            Self::Group(GroupError::Confused(_)) => Kind::Config,
+            Self::Group(GroupError::Incompatible(_)) => Kind::Config,
             Self::Group(GroupError::Unsendable(error))
             | Self::Commit(CommitError::Unsendable(error))
             | Self::Acknowledge(AcknowledgeError::Unsendable(error))
             | Self::Offset(OffsetError::Unsendable(error))
             | Self::Transaction(TransactionError::Unsendable(error))
             | Self::Admin(AdminError::Unsendable(error)) => kind_of_call(error),
-            Self::Group(GroupError::Refused(_) | GroupError::Explained { .. })
+            Self::Group(GroupError::Refused(_) | GroupError::RefusedWithMessage { .. })
             | Self::Acknowledge(AcknowledgeError::Refused(_))
             | Self::Commit(CommitError::Refused { .. })
             | Self::Offset(OffsetError::Refused(_))
@@ -260,7 +260,7 @@ impl Error {
                 error: ConsumeError::Refused(error) | ConsumeError::Start(OffsetError::Refused(error)),
                 ..
             })
-            | Self::Group(GroupError::Refused(error) | GroupError::Explained { error, .. })
+            | Self::Group(GroupError::Refused(error) | GroupError::RefusedWithMessage { error, .. })
             | Self::Acknowledge(AcknowledgeError::Refused(error))
             | Self::Commit(CommitError::Refused { error, .. })
             | Self::Offset(OffsetError::Refused(error))

@@ -22,7 +22,7 @@ pub(crate) enum Exchange {
     /// Holds the expected server signature.
     ScramSignature(Secret),
     /// The result of PLAIN or OAUTHBEARER.
-    Verdict,
+    FinalResponse,
     /// The token was refused, and the error code follows in the next response. Holds the broker's explanation.
     TokenRefusal(String),
 }
@@ -96,10 +96,10 @@ impl Authenticator {
             Exchange::ScramSignature(expected) if expected == Secret::new(&message[..]) => Ok(done),
             Exchange::ScramSignature(_) => Err(AccessError::BrokerNotProven),
             // RFC 7628: the client acknowledges the explanation, and then gets the error.
-            Exchange::Verdict if matches!(self.login, Login::OAuthBearer(_)) && !message.is_empty() => {
+            Exchange::FinalResponse if matches!(self.login, Login::OAuthBearer(_)) && !message.is_empty() => {
                 Ok(send(Exchange::TokenRefusal(String::from_utf8_lossy(&message).into_owned()), vec![1]))
             }
-            Exchange::Verdict => Ok(done),
+            Exchange::FinalResponse => Ok(done),
             Exchange::Handshake => unreachable!("a response is decoded as its request's API"),
         }
     }
@@ -113,8 +113,8 @@ impl Authenticator {
                 let (client, message) = scram::Client::start(*hash, user, &nonce);
                 send(Exchange::ScramChallenge(client), message)
             }
-            Login::Plain { user, password } => send(Exchange::Verdict, plain_message(user, password)),
-            Login::OAuthBearer(tokens) => send(Exchange::Verdict, bearer_message(&tokens.current()?)),
+            Login::Plain { user, password } => send(Exchange::FinalResponse, plain_message(user, password)),
+            Login::OAuthBearer(tokens) => send(Exchange::FinalResponse, bearer_message(&tokens.current()?)),
         })
     }
 

@@ -80,7 +80,7 @@ impl Metadata {
     }
 
     /// The partition's leader. Takes a `Str`, because a lookup by `&str` would validate the map's keys as UTF-8.
-    pub(crate) fn leading(&self, topic: &Str, partition: i32) -> Option<PartitionLeader> {
+    pub(crate) fn partition_leader(&self, topic: &Str, partition: i32) -> Option<PartitionLeader> {
         let topic = self.topics.get(topic)?;
         let partition = topic.partitions.get(&partition)?;
         let node = partition.leader.filter(|leader| self.nodes.contains_key(leader))?;
@@ -153,7 +153,7 @@ mod tests {
 
     use super::*;
 
-    fn answer(id: Uuid, leader_id: i32, leader_epoch: i32) -> MetadataResponse {
+    fn response(id: Uuid, leader_id: i32, leader_epoch: i32) -> MetadataResponse {
         let broker = |node_id| MetadataResponseBroker { node_id, host: Str::from("h"), port: 9, ..Default::default() };
         MetadataResponse {
             brokers: vec![broker(1), broker(2)],
@@ -171,15 +171,15 @@ mod tests {
     fn stale_metadata_does_not_restore_an_old_leader() {
         let id = Uuid([1; 16]);
         let mut metadata = Metadata::default();
-        metadata.update(answer(id, 1, 5));
-        metadata.update(answer(id, 2, 6));
-        metadata.update(answer(id, 1, 5));
+        metadata.update(response(id, 1, 5));
+        metadata.update(response(id, 2, 6));
+        metadata.update(response(id, 1, 5));
         assert_eq!(metadata.leader("t", 0), Some(2));
         assert!(metadata.learn_leader("t", 0, 1, 7));
         assert!(!metadata.learn_leader("t", 0, 2, 7), "not newer");
-        metadata.update(answer(id, 2, 6));
+        metadata.update(response(id, 2, 6));
         assert_eq!(metadata.leader("t", 0), Some(1));
-        metadata.update(answer(Uuid([2; 16]), 2, 0));
+        metadata.update(response(Uuid([2; 16]), 2, 0));
         assert_eq!(metadata.leader("t", 0), Some(2), "a topic created again starts over");
     }
 }

@@ -97,7 +97,7 @@ struct Search {
     at: OffsetAt,
     deadline: Option<Monotonic>,
     not_before: Monotonic,
-    asked: bool,
+    is_in_flight: bool,
     last: String,
 }
 
@@ -137,7 +137,7 @@ impl Offsets {
                 at,
                 deadline: timeout.map(|timeout| now.monotonic + timeout),
                 not_before: Monotonic::default(),
-                asked: false,
+                is_in_flight: false,
                 last: "the partition's leader is not known".to_owned(),
             },
         );
@@ -170,7 +170,7 @@ impl Offsets {
         let mut plans: BTreeMap<i32, Plan> = BTreeMap::new();
         let mut refused = Vec::new();
         for (&id, search) in &mut self.searches {
-            if search.asked || search.not_before > now.monotonic {
+            if search.is_in_flight || search.not_before > now.monotonic {
                 continue;
             }
             cluster.want_topic(&search.topic);
@@ -195,14 +195,14 @@ impl Offsets {
             }
             let plan = plans.entry(leader).or_default();
             // A request may list a partition only once, so a second search of it waits for another request.
-            if plan.places.insert((search.topic.clone(), search.partition)) {
+            if plan.topic_partitions.insert((search.topic.clone(), search.partition)) {
                 plan.topics.entry(search.topic.clone()).or_default().push(ListOffsetsPartition {
                     partition_index: search.partition,
                     timestamp: search.at.code(),
                     ..Default::default()
                 });
                 plan.ids.push(id);
-                search.asked = true;
+                search.is_in_flight = true;
             }
         }
         refused.into_iter().for_each(|(id, error)| self.finish(id, Err(error)));
@@ -223,22 +223,22 @@ impl Offsets {
 
     pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
         let of = |search: &Search| {
-            let pause = Some(search.not_before).filter(|at| !search.asked && *at > self.polled);
+            let pause = Some(search.not_before).filter(|at| !search.is_in_flight && *at > self.polled);
             [search.deadline, pause].into_iter().flatten().min()
         };
         self.searches.values().filter_map(of).min()
     }
 
     /// Handles a call's outcome if the call belongs to a search, and returns the outcome otherwise.
-    pub(crate) fn take_answer(
+    pub(crate) fn handle_response(
         &mut self,
         now: Now,
         cluster: &mut Cluster,
         call: CallId,
-        answer: Result<Response, CallError>,
+        outcome: Result<Response, CallError>,
     ) -> Option<Result<Response, CallError>> {
-        let Some(ids) = self.calls.remove(&call) else { return Some(answer) };
-        match answer {
+        let Some(ids) = self.calls.remove(&call) else { return Some(outcome) };
+        match outcome {
             Ok(Response::ListOffsets(response)) => self.take_response(now, cluster, &ids, response),
             Ok(_) => unreachable!("a response is decoded as its request's API"),
             Err(CallError::Send(error)) => {
@@ -261,17 +261,17 @@ impl Offsets {
         for &id in ids {
             // The search may have been cancelled or timed out.
             let Some(search) = self.searches.get(&id) else { continue };
-            let Some(answer) = responses.get(&(search.topic.clone(), search.partition)) else {
+            let Some(outcome) = responses.get(&(search.topic.clone(), search.partition)) else {
                 self.try_again(now, id, "the broker left the partition out".to_owned());
                 continue;
             };
-            match answer.error_code {
+            match outcome.error_code {
                 ErrorCode::None => {
                     let known = |value: i64| Some(value).filter(|value| *value >= 0);
-                    let found = known(answer.offset).map(|offset| FoundOffset {
+                    let found = known(outcome.offset).map(|offset| FoundOffset {
                         offset,
-                        timestamp: known(answer.timestamp),
-                        leader_epoch: Some(answer.leader_epoch).filter(|epoch| *epoch >= 0),
+                        timestamp: known(outcome.timestamp),
+                        leader_epoch: Some(outcome.leader_epoch).filter(|epoch| *epoch >= 0),
                     });
                     self.finish(id, Ok(found));
                 }
@@ -292,7 +292,7 @@ impl Offsets {
 
     fn try_again(&mut self, now: Now, id: SearchId, last: String) {
         if let Some(search) = self.searches.get_mut(&id) {
-            search.asked = false;
+            search.is_in_flight = false;
             search.not_before = now.monotonic + RETRY_PAUSE;
             search.last = last;
         }
@@ -303,6 +303,6 @@ impl Offsets {
 #[derive(Debug, Default)]
 struct Plan {
     topics: BTreeMap<Str, Vec<ListOffsetsPartition>>,
-    places: BTreeSet<(Str, i32)>,
+    topic_partitions: BTreeSet<(Str, i32)>,
     ids: Vec<SearchId>,
 }

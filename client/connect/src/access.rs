@@ -11,7 +11,7 @@ use std::{
 };
 
 const VARIABLE_PREFIX: &str = "CONNECT_";
-const OPENINGS: [&str; 2] = ["${env:", "${file:"];
+const REFERENCE_PREFIXES: [&str; 2] = ["${env:", "${file:"];
 /// The limit for a file of secrets, and for a setting with its references replaced.
 const BYTES_MAX: usize = 1 << 20;
 
@@ -30,13 +30,13 @@ impl Access {
     }
 
     pub(crate) fn has_reference(text: &str) -> bool {
-        OPENINGS.iter().any(|opening| text.contains(opening))
+        REFERENCE_PREFIXES.iter().any(|opening| text.contains(opening))
     }
 
     /// Replaces the references in `text`, and adds their values to `secrets`.
     pub(crate) fn resolve(&self, mut text: &str, secrets: &mut Vec<String>) -> Result<String, String> {
         let mut resolved = String::new();
-        while let Some(start) = OPENINGS.iter().filter_map(|opening| text.find(opening)).min() {
+        while let Some(start) = REFERENCE_PREFIXES.iter().filter_map(|opening| text.find(opening)).min() {
             let (reference, rest) = text[start + 2..].split_once('}').ok_or("a reference lacks its closing brace")?;
             let value = match reference.split_once(':').expect("both openings have a colon") {
                 ("env", name) => variable(name)?,

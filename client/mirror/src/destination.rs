@@ -26,7 +26,7 @@ use crate::{
     Chunk, Error, GroupOffsets, Groups, Position, Result, Security, Stop, Topic, TopicPartition,
     error::reason,
     groups::GROUPS_AT_ONCE,
-    link::{Link, group_by},
+    link::{LeaderState, group_by},
     source::TOPICS_AT_ONCE,
 };
 
@@ -35,7 +35,7 @@ const BATCH_BYTES_MAX: usize = 90 << 20;
 
 /// What the destination has under the name of a source's topic.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Standing {
+pub enum DestinationState {
     /// Nothing.
     Missing,
     /// A mirror of that topic, in any state.
@@ -48,7 +48,7 @@ pub enum Standing {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Prepared {
-    pub standing: Standing,
+    pub state: DestinationState,
     /// Why the mirror cannot be created or changed at present, such as too few active nodes. It names the topic.
     pub postponed: Option<String>,
     /// The keys of the configuration that Kauri does not take.
@@ -61,7 +61,7 @@ pub struct Writer {
     topic: Str,
     topic_id: Uuid,
     partition: i32,
-    pub(crate) link: Link,
+    pub(crate) link: LeaderState,
     position: Position,
 }
 
@@ -77,7 +77,7 @@ impl Writer {
     /// It has no leader and no position until it is opened.
     pub fn new(mirror: &DescribedMirror, partition: i32) -> Self {
         let (topic, topic_id) = (mirror.name.clone(), mirror.topic_id);
-        Self { topic, topic_id, partition, link: Link::NEW, position: Position::default() }
+        Self { topic, topic_id, partition, link: LeaderState::NEW, position: Position::default() }
     }
 
     pub fn topic(&self) -> &Str {
@@ -95,20 +95,20 @@ impl Writer {
 
     fn take(&mut self, response: Option<ImportPartitionResponse>) {
         let Some(response) = response else {
-            return self.link = Link::Lost("the broker left it out of a response".to_owned());
+            return self.link = LeaderState::Lost("the broker left it out of a response".to_owned());
         };
         let ImportPartitionResponse { log_start_offset: log_start, end_offset: end, last_epoch, synced_ms, .. } =
             response;
         let message = || response.error_message.as_ref().map_or(response.error_code.to_string(), Str::to_string);
         match response.error_code {
             ErrorCode::None => self.position = Position { log_start, end, last_epoch, synced_ms },
-            ErrorCode::PolicyViolation => self.link = Link::Stopped(Stop::Promoted),
+            ErrorCode::PolicyViolation => self.link = LeaderState::Stopped(Stop::Promoted),
             ErrorCode::InvalidRecord
             | ErrorCode::CorruptMessage
             | ErrorCode::MessageTooLarge
             | ErrorCode::UnsupportedForMessageFormat
-            | ErrorCode::UnsupportedCompressionType => self.link = Link::Stopped(Stop::Refused(message())),
-            _ => self.link = Link::Lost(message()),
+            | ErrorCode::UnsupportedCompressionType => self.link = LeaderState::Stopped(Stop::Refused(message())),
+            _ => self.link = LeaderState::Lost(message()),
         }
     }
 }
@@ -150,22 +150,24 @@ impl Destination {
             let result = results.remove(name).unwrap_or_default();
             let is_same =
                 |it: &DescribedMirror| it.source_cluster_id == topic.cluster_id && it.source_topic_id == topic.id;
-            let standing = match (mirrors.remove(name), result.error_code) {
-                (Some(mirror), _) if is_same(&mirror) => Standing::Mirror(mirror),
-                (Some(mirror), _) if mirror.state != PROMOTED => Standing::Diverged,
-                (None, ErrorCode::None | ErrorCode::InvalidReplicationFactor) => Standing::Missing,
+            let state = match (mirrors.remove(name), result.error_code) {
+                (Some(mirror), _) if is_same(&mirror) => DestinationState::Mirror(mirror),
+                (Some(mirror), _) if mirror.state != PROMOTED => DestinationState::Diverged,
+                (None, ErrorCode::None | ErrorCode::InvalidReplicationFactor) => DestinationState::Missing,
                 (Some(_), ErrorCode::None | ErrorCode::PolicyViolation) | (_, ErrorCode::TopicAlreadyExists) => {
-                    Standing::Conflict(format!("topic {name} exists here and is no mirror; delete it or leave it out"))
+                    DestinationState::Conflict(format!(
+                        "topic {name} exists here and is no mirror; delete it or leave it out"
+                    ))
                 }
-                _ => Standing::Conflict(refusal(&result)),
+                _ => DestinationState::Conflict(refusal(&result)),
             };
-            let is_postponed = match &standing {
-                Standing::Missing => result.error_code.is_error(),
-                Standing::Mirror(mirror) => result.error_code.is_error() && mirror.state != PROMOTED,
-                Standing::Diverged | Standing::Conflict(_) => false,
+            let is_postponed = match &state {
+                DestinationState::Missing => result.error_code.is_error(),
+                DestinationState::Mirror(mirror) => result.error_code.is_error() && mirror.state != PROMOTED,
+                DestinationState::Diverged | DestinationState::Conflict(_) => false,
             };
             Prepared {
-                standing,
+                state,
                 postponed: is_postponed.then(|| refusal(&result)),
                 skipped_configs: result.skipped_configs,
             }
@@ -184,9 +186,9 @@ impl Destination {
             ..Default::default()
         };
         let results = self.alter(mirrors.iter().map(change).collect(), false).await?;
-        let is_fine =
+        let is_acceptable =
             |error| matches!(error, ErrorCode::None | ErrorCode::PolicyViolation | ErrorCode::UnknownTopicOrPartition);
-        match results.values().find(|result| !is_fine(result.error_code)) {
+        match results.values().find(|result| !is_acceptable(result.error_code)) {
             None => Ok(()),
             Some(result) => {
                 let error = kauri_client::error::AdminError::Refused {
@@ -258,8 +260,8 @@ impl Destination {
         let metadata = self.imports.refresh_metadata(&writers.iter().map(|it| it.topic.clone()).collect()).await;
         for writer in &mut writers {
             writer.link = match &metadata {
-                Ok(metadata) => Link::find(metadata, &writer.topic, writer.partition),
-                Err(error) => Link::Lost(reason(error)),
+                Ok(metadata) => LeaderState::find(metadata, &writer.topic, writer.partition),
+                Err(error) => LeaderState::Lost(reason(error)),
             };
         }
         self.import(writers.into_iter().map(|writer| (writer, None)).collect()).await;
@@ -272,7 +274,7 @@ impl Destination {
                 let (offset, bytes) = (batch.header().base_offset, batch.bytes().len());
                 let reason =
                     format!("the batch at offset {offset} has {bytes} bytes, and the limit is {BATCH_BYTES_MAX}");
-                writer.link = Link::Stopped(Stop::Refused(reason));
+                writer.link = LeaderState::Stopped(Stop::Refused(reason));
             }
         }
         let leaders = group_by(writes, |(writer, _)| writer.link.node());
@@ -293,7 +295,7 @@ impl Destination {
                 }
                 writes.into_iter().for_each(|(it, _)| it.take(found.remove(&(it.topic_id, it.partition))));
             }
-            Err(error) => writes.into_iter().for_each(|(writer, _)| writer.link = Link::Lost(reason(&error))),
+            Err(error) => writes.into_iter().for_each(|(writer, _)| writer.link = LeaderState::Lost(reason(&error))),
         }
     }
 

@@ -20,7 +20,7 @@ mod source;
 mod topic;
 
 pub use self::{
-    destination::{Destination, Prepared, Standing, Writer, mirrors_of},
+    destination::{Destination, DestinationState, Prepared, Writer, mirrors_of},
     error::{Error, Result, Stop},
     groups::{Committed, GroupOffsets, Groups},
     mirror::Mirror,

@@ -18,7 +18,7 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Whether requests for a partition can be sent, and to which leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Link {
+pub(crate) enum LeaderState {
     /// The leader must be looked up. Holds the last failure, which is empty at the start.
     Lost(String),
     Leader {
@@ -28,7 +28,7 @@ pub(crate) enum Link {
     Stopped(Stop),
 }
 
-impl Link {
+impl LeaderState {
     pub(crate) const NEW: Self = Self::Lost(String::new());
 
     /// The leader that the metadata names.

@@ -40,7 +40,7 @@ pub enum Difference {
         target: QuotaTarget,
         key: Str,
         source: f64,
-        here: Option<f64>,
+        at_destination: Option<f64>,
     },
     MissingUser {
         name: Str,
@@ -66,28 +66,29 @@ impl Security {
         Ok(Self { is_enabled: acls.is_some(), acls: acls.into_iter().flatten().collect(), quotas, users })
     }
 
-    /// Why `here` cannot take this state, if so.
-    pub fn conflict(&self, here: &Self) -> Option<String> {
-        (!self.acls.is_empty() && !here.is_enabled).then(|| {
+    /// Why `at_destination` cannot take this state, if so.
+    pub fn conflict(&self, at_destination: &Self) -> Option<String> {
+        (!self.acls.is_empty() && !at_destination.is_enabled).then(|| {
             "the source has ACLs, and the destination has no security: give its nodes a cluster_key, or give --no-acls"
                 .to_owned()
         })
     }
 
-    pub fn differences(&self, here: &Self) -> Vec<Difference> {
-        let mut found: Vec<_> = self.acls.difference(&here.acls).cloned().map(Difference::MissingAcl).collect();
-        found.extend(here.acls.difference(&self.acls).cloned().map(Difference::ExtraAcl));
+    pub fn differences(&self, at_destination: &Self) -> Vec<Difference> {
+        let mut found: Vec<_> =
+            self.acls.difference(&at_destination.acls).cloned().map(Difference::MissingAcl).collect();
+        found.extend(at_destination.acls.difference(&self.acls).cloned().map(Difference::ExtraAcl));
         for (target, limits) in &self.quotas {
             for (key, &source) in limits {
-                let here = here.quotas.get(target).and_then(|limits| limits.get(key)).copied();
-                if here != Some(source) {
-                    found.push(Difference::Quota { target: target.clone(), key: key.clone(), source, here });
+                let at_destination = at_destination.quotas.get(target).and_then(|limits| limits.get(key)).copied();
+                if at_destination != Some(source) {
+                    found.push(Difference::Quota { target: target.clone(), key: key.clone(), source, at_destination });
                 }
             }
         }
         for (name, credentials) in &self.users {
             let (name, can_be_copied) = (name.clone(), !credentials.is_empty());
-            match here.users.get(&name) {
+            match at_destination.users.get(&name) {
                 None => found.push(Difference::MissingUser { name, can_be_copied }),
                 Some(own) if can_be_copied && !own.is_empty() && own != credentials => {
                     found.push(Difference::OtherPassword(name));
@@ -98,14 +99,14 @@ impl Security {
         found
     }
 
-    /// Adds what `here`, the state of `admin`'s cluster, lacks. Returns the messages of its refusals.
-    pub(crate) async fn add_to(&self, admin: &Admin, here: &Self) -> kauri_client::Result<Vec<String>> {
+    /// Adds what `at_destination`, the state of `admin`'s cluster, lacks. Returns the messages of its refusals.
+    pub(crate) async fn add_to(&self, admin: &Admin, at_destination: &Self) -> kauri_client::Result<Vec<String>> {
         let (mut acls, mut credentials, mut results) = (Vec::new(), Vec::new(), Vec::new());
-        for difference in self.differences(here) {
+        for difference in self.differences(at_destination) {
             match &difference {
                 Difference::MissingAcl(acl) => acls.push(acl.clone()),
                 Difference::MissingUser { name, .. } => credentials.extend_from_slice(&self.users[name]),
-                Difference::Quota { target, key, source, here: None } => {
+                Difference::Quota { target, key, source, at_destination: None } => {
                     let result = admin.alter_quotas(target.clone(), [(key.as_str(), Some(*source))]).await;
                     results.push(("a quota", result.map(drop)));
                 }
@@ -157,9 +158,9 @@ impl fmt::Display for Difference {
         match self {
             Self::MissingAcl(acl) => write!(f, "ACL missing here: {}", acl_text(acl)),
             Self::ExtraAcl(acl) => write!(f, "ACL only here: {}", acl_text(acl)),
-            Self::Quota { target, key, source, here } => {
-                let here = here.map_or_else(|| "missing".to_owned(), |limit| limit.to_string());
-                write!(f, "quota {key} of {} is {source} at the source, and {here} here", target_text(target))
+            Self::Quota { target, key, source, at_destination } => {
+                let at_destination = at_destination.map_or_else(|| "missing".to_owned(), |limit| limit.to_string());
+                write!(f, "quota {key} of {} is {source} at the source, and {at_destination} here", target_text(target))
             }
             Self::MissingUser { name, can_be_copied: true } => write!(f, "user missing here: {name}"),
             Self::MissingUser { name, can_be_copied: false } => {

@@ -77,10 +77,10 @@ impl Admin {
     }
 
     /// Gives the dispatcher work, unless the client is closed.
-    pub(super) fn dispatch<T>(&self, act: impl FnOnce(&mut Dispatcher) -> T) -> Result<T, AdminError> {
+    pub(super) fn dispatch<T>(&self, action: impl FnOnce(&mut Dispatcher) -> T) -> Result<T, AdminError> {
         self.dispatcher.with(|state| {
             state.wake_driver();
-            state.is_open().then(|| act(&mut state.machine)).ok_or(AdminError::Closed)
+            state.is_open().then(|| action(&mut state.machine)).ok_or(AdminError::Closed)
         })
     }
 }

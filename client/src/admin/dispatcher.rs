@@ -138,8 +138,8 @@ impl Dispatcher {
         while let Some((call, outcome)) = self.cluster.next_response() {
             if let Some(reply) = self.sent.remove(&call) {
                 drop(reply.send(Ok((call, outcome))));
-            } else if let Some(outcome) = self.offsets.take_answer(now, &mut self.cluster, call, outcome) {
-                self.take_coordinator(now, call, outcome);
+            } else if let Some(outcome) = self.offsets.handle_response(now, &mut self.cluster, call, outcome) {
+                self.handle_coordinator_response(now, call, outcome);
             }
         }
         while let Some((search, result)) = self.offsets.next_result() {
@@ -148,17 +148,17 @@ impl Dispatcher {
     }
 
     /// Handles the outcome of FindCoordinator, unless its attempt has ended.
-    fn take_coordinator(&mut self, now: Now, call: CallId, outcome: Result<Response, CallError>) {
+    fn handle_coordinator_response(&mut self, now: Now, call: CallId, outcome: Result<Response, CallError>) {
         let found = self.unsent.iter_mut().enumerate().find_map(|(index, attempt)| match &mut attempt.route {
             Route::Coordinator(coordinator) if coordinator.awaits(call) => Some((index, coordinator)),
             _ => None,
         });
         let Some((index, coordinator)) = found else { return };
-        let error = match coordinator.take_answer(now, &mut self.cluster, outcome) {
+        let error = match coordinator.handle_response(now, &mut self.cluster, outcome) {
             Ok(()) => return,
             Err(GroupError::Refused(error)) => AdminError::Refused { error, message: None },
             Err(GroupError::Unsendable(error)) => error.into(),
-            Err(GroupError::Fenced | GroupError::Explained { .. } | GroupError::Confused(_)) => {
+            Err(GroupError::Fenced | GroupError::RefusedWithMessage { .. } | GroupError::Incompatible(_)) => {
                 unreachable!("only members get these errors")
             }
         };
@@ -236,7 +236,7 @@ impl Attempt {
                 // The metadata names no controller. Try any broker, which may know one.
                 None => Some(Target::Any),
             },
-            Route::Coordinator(coordinator) => coordinator.reach(now, cluster),
+            Route::Coordinator(coordinator) => coordinator.ready_target(now, cluster),
             Route::Leader(topic, partition) => {
                 cluster.want_topic(topic);
                 if let Some(leader) = cluster.metadata().leader(topic, *partition) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kauri_protocol::{error::ErrorCode, messages::Response};
 
-use super::{CallState, Cluster, Endpoint, Link, Route, Target};
+use super::{BrokerConnection, CallState, Cluster, Endpoint, Route, Target};
 use crate::{
     io::{ConnectionId, Monotonic, Now},
     login::Step,
@@ -19,13 +19,13 @@ const DENIAL_AGE_MAX: Duration = Duration::from_secs(1);
 /// The longest pause that a broker can impose with one response.
 const THROTTLE_MAX: Duration = Duration::from_secs(300);
 
-impl Link {
-    pub(super) fn takes_calls(&self, now: Monotonic) -> bool {
+impl BrokerConnection {
+    pub(super) fn accepts_calls(&self, now: Monotonic) -> bool {
         self.connect_deadline.is_none() && self.exchange.is_none() && self.login_due.is_none_or(|at| now < at)
     }
 
     /// Starts the login's timeout once all earlier calls have responses. Those calls have their own deadlines.
-    pub(super) fn watch_login(&mut self, deadline: Monotonic) {
+    pub(super) fn start_login_timeout(&mut self, deadline: Monotonic) {
         self.login_deadline = (self.exchange.is_some() && self.connection.oldest().is_none()).then_some(deadline);
     }
 }
@@ -84,7 +84,7 @@ impl Cluster {
     /// Whether the connection can take calls. Starts re-authentication if that is due.
     pub(super) fn is_logged_in(&mut self, now: Now, id: ConnectionId) -> bool {
         let link = &self.links[&id];
-        if link.takes_calls(now.monotonic) {
+        if link.accepts_calls(now.monotonic) {
             return true;
         }
         if link.connect_deadline.is_none() && link.exchange.is_none() {
@@ -96,7 +96,7 @@ impl Cluster {
     /// Begins a login. Without configured credentials the connection is ready at once.
     pub(super) fn log_in(&mut self, now: Now, id: ConnectionId) {
         let step = self.authenticator.as_ref().map_or(Step::Done(None), |authenticator| authenticator.start());
-        self.take_step(now, id, step);
+        self.apply_login_step(now, id, step);
     }
 
     pub(super) fn continue_login(&mut self, now: Now, id: ConnectionId, response: Response) {
@@ -105,7 +105,7 @@ impl Cluster {
             unreachable!("only a login sends SASL requests without a call")
         };
         match authenticator.advance(exchange, response) {
-            Ok(step) => self.take_step(now, id, step),
+            Ok(step) => self.apply_login_step(now, id, step),
             Err(error) => {
                 self.closes.push(id);
                 self.reject(now, id, error);
@@ -113,14 +113,14 @@ impl Cluster {
         }
     }
 
-    fn take_step(&mut self, now: Now, id: ConnectionId, step: Step) {
+    fn apply_login_step(&mut self, now: Now, id: ConnectionId, step: Step) {
         let link = self.links.get_mut(&id).expect("the caller found it");
         link.before_request(now.monotonic);
         match step {
             Step::Send(exchange, request) => match link.connection.send_login(&request) {
                 Ok(frame) => {
                     link.exchange = Some(exchange);
-                    link.watch_login(now.monotonic + self.config.connect_timeout);
+                    link.start_login_timeout(now.monotonic + self.config.connect_timeout);
                     self.control_frames.push((id, frame));
                 }
                 Err(_) => {
@@ -146,8 +146,8 @@ impl Cluster {
     }
 
     /// Handles a connection closed by the broker. That is the only symptom of missing TLS or a missing login.
-    pub(super) fn hang_up(&mut self, now: Now, id: ConnectionId) {
-        let link = self.links.get(&id).filter(|link| !self.was_answered && link.connection.in_flight() > 0);
+    pub(super) fn handle_broker_close(&mut self, now: Now, id: ConnectionId) {
+        let link = self.links.get(&id).filter(|link| !self.has_had_response && link.connection.in_flight() > 0);
         match link.map(|link| link.connection.is_ready()) {
             Some(false) if self.config.tls.is_none() => self.reject(now, id, AccessError::MayExpectTls),
             Some(true) if self.config.login.is_none() => self.reject(now, id, AccessError::MayExpectLogin),
@@ -160,7 +160,7 @@ impl Cluster {
         self.lose(now, id, &error.to_string());
         if error.is_guess() {
             let waited = now.monotonic.since(*self.first_hang_up.get_or_insert(now.monotonic));
-            if self.was_answered || self.config.hang_up_timeout.is_none_or(|wait_max| waited < wait_max) {
+            if self.has_had_response || self.config.hang_up_timeout.is_none_or(|wait_max| waited < wait_max) {
                 return;
             }
         }

@@ -143,7 +143,7 @@ impl Endpoint {
 }
 
 #[derive(Debug)]
-struct Link {
+struct BrokerConnection {
     endpoint: Endpoint,
     host: String,
     port: u16,
@@ -157,15 +157,15 @@ struct Link {
     login_deadline: Option<Monotonic>,
     /// When the connection must re-authenticate before its next call.
     login_due: Option<Monotonic>,
-    last_answered: Option<CallId>,
+    last_completed: Option<CallId>,
     /// See [`Cluster::avoid_broker_of`].
     is_avoided: bool,
     silence: Silence,
 }
 
-impl Link {
+impl BrokerConnection {
     /// Whether calls to [`Target::Any`] may use this connection.
-    fn is_general(&self) -> bool {
+    fn serves_any_target(&self) -> bool {
         !self.retired && !matches!(self.endpoint, Endpoint::Coordinator(_))
     }
 }
@@ -217,22 +217,22 @@ impl From<Target> for Route {
 pub struct Cluster {
     config: ClusterConfig,
     metadata: Metadata,
-    links: BTreeMap<ConnectionId, Link>,
+    links: BTreeMap<ConnectionId, BrokerConnection>,
     by_endpoint: BTreeMap<Endpoint, ConnectionId>,
     retries: BTreeMap<Endpoint, Retry>,
     /// Brokers to connect to in the next poll; see [`Cluster::prepare`].
     wanted: BTreeSet<Endpoint>,
     /// Whether `wanted` had any brokers at the last poll.
-    reaches_out: bool,
+    wants_connections: bool,
     /// The round-robin position for metadata refreshes and for connections to any broker.
-    rotation: usize,
+    round_robin_index: usize,
     next_connection: u64,
     calls: BTreeMap<CallId, Call>,
     /// Calls that wait for a connection, in the order in which they were made.
     queued: VecDeque<CallId>,
     deadlines: BTreeSet<(Monotonic, CallId)>,
     next_call: u64,
-    answers: VecDeque<(CallId, Result<Response, CallError>)>,
+    outcomes: VecDeque<(CallId, Result<Response, CallError>)>,
     /// The tracked topics, and whether each has ever existed.
     topics: BTreeMap<Str, bool>,
     /// Whether metadata requests allow automatic topic creation.
@@ -245,7 +245,7 @@ pub struct Cluster {
     /// See [`Input::Random`].
     seed: Option<Secret>,
     /// Whether any call ever had a response.
-    was_answered: bool,
+    has_had_response: bool,
     first_hang_up: Option<Monotonic>,
     /// When each broker's throttle of Produce and Fetch ends.
     throttles: BTreeMap<i32, Monotonic>,
@@ -273,7 +273,7 @@ impl Cluster {
         Self {
             authenticator: config.login.clone().map(Authenticator::new),
             seed: None,
-            was_answered: false,
+            has_had_response: false,
             first_hang_up: None,
             throttles: BTreeMap::new(),
             config,
@@ -282,14 +282,14 @@ impl Cluster {
             by_endpoint: BTreeMap::new(),
             retries: BTreeMap::new(),
             wanted: BTreeSet::new(),
-            reaches_out: false,
-            rotation: 0,
+            wants_connections: false,
+            round_robin_index: 0,
             next_connection: 1,
             calls: BTreeMap::new(),
             queued: VecDeque::new(),
             deadlines: BTreeSet::new(),
             next_call: 1,
-            answers: VecDeque::new(),
+            outcomes: VecDeque::new(),
             topics: BTreeMap::new(),
             creates_topics: false,
             refresh: Refresh { wanted: true, ..Refresh::default() },
@@ -339,10 +339,11 @@ impl Cluster {
     pub(crate) fn avoid_broker_of(&mut self, call: CallId) {
         // Refreshes go round-robin, so this also opens connections to other brokers.
         self.refresh.wanted = true;
-        let has_answered = |link: &Link| link.last_answered == Some(call);
-        let has_other = self.links.values().any(|link| link.is_general() && !link.is_avoided && !has_answered(link));
+        let has_completed = |link: &BrokerConnection| link.last_completed == Some(call);
+        let has_other =
+            self.links.values().any(|link| link.serves_any_target() && !link.is_avoided && !has_completed(link));
         for link in self.links.values_mut() {
-            link.is_avoided = has_answered(link) || link.is_avoided && has_other;
+            link.is_avoided = has_completed(link) || link.is_avoided && has_other;
         }
     }
 
@@ -376,7 +377,7 @@ impl Cluster {
     }
 
     fn prepare_endpoint(&mut self, endpoint: Endpoint) -> bool {
-        let ready = self.by_endpoint.get(&endpoint).is_some_and(|id| self.links[id].takes_calls(self.polled))
+        let ready = self.by_endpoint.get(&endpoint).is_some_and(|id| self.links[id].accepts_calls(self.polled))
             || self.rejection_at(endpoint).is_some();
         if !ready {
             self.wanted.insert(endpoint);
@@ -408,8 +409,8 @@ impl Cluster {
     }
 
     /// Whether [`Cluster::next_response`] would return an outcome.
-    pub(crate) fn has_answers(&self) -> bool {
-        !self.answers.is_empty()
+    pub(crate) fn has_responses(&self) -> bool {
+        !self.outcomes.is_empty()
     }
 
     /// The address and reason of the last connection failure, for error messages.
@@ -446,7 +447,7 @@ impl Cluster {
     pub(crate) fn unreachable_leader(&self, topic: &str, partition: i32) -> Option<String> {
         let leader = self.metadata.leader(topic, partition)?;
         let link = self.by_endpoint.get(&Endpoint::Node(leader)).map(|id| &self.links[id]);
-        let is_connected = link.is_some_and(|link| link.takes_calls(self.polled));
+        let is_connected = link.is_some_and(|link| link.accepts_calls(self.polled));
         (!is_connected)
             .then(|| format!("its leader, node {leader}, is unreachable: {}", self.failure_of(Target::Node(leader))))
     }
@@ -475,7 +476,7 @@ impl Cluster {
 
     /// The next finished call, in completion order. Omits Produce requests that were sent with `acks=0`.
     pub fn next_response(&mut self) -> Option<(CallId, Result<Response, CallError>)> {
-        self.answers.pop_front()
+        self.outcomes.pop_front()
     }
 
     /// Takes one event from the host. Call `poll` after the last event of a turn.
@@ -483,12 +484,12 @@ impl Cluster {
         match input {
             Input::Connected(id) => {
                 if let Some(link) = self.links.get_mut(&id) {
-                    let hello = link.connection.hello();
-                    self.control_frames.push((id, hello));
+                    let versions_frame = link.connection.versions_frame();
+                    self.control_frames.push((id, versions_frame));
                 }
             }
             Input::Frame(id, frame) => self.receive(now, id, frame),
-            Input::Closed(id) => self.hang_up(now, id),
+            Input::Closed(id) => self.handle_broker_close(now, id),
             Input::Oversized(id) => self.refuse_response(now, id),
             Input::Rejected(id, error) => self.reject(now, id, error),
             Input::Random(seed) => {
@@ -512,10 +513,10 @@ impl Cluster {
         self.send_queued(now, effects);
         let wanted = std::mem::take(&mut self.wanted);
         // Several polls at the same instant may want different brokers, so keep the flag from the earlier polls.
-        self.reaches_out = !wanted.is_empty() || is_again && self.reaches_out;
+        self.wants_connections = !wanted.is_empty() || is_again && self.wants_connections;
         for endpoint in wanted {
             if endpoint.node().is_none_or(|node| self.metadata.nodes.contains_key(&node)) {
-                self.reach(now, endpoint, effects);
+                self.ready_target(now, endpoint, effects);
             } else {
                 self.refresh.wanted = true;
             }
@@ -535,7 +536,7 @@ impl Cluster {
             .flatten()
             .min();
         let throttles = self.throttles.values().copied().filter(|until| *until > self.polled).min();
-        let waiting = !self.queued.is_empty() || self.reaches_out || self.refresh.wanted;
+        let waiting = !self.queued.is_empty() || self.wants_connections || self.refresh.wanted;
         // An expired backoff needs no timer: the broker was dialled again, or no call needs it.
         let retries =
             self.retries.values().map(|retry| retry.not_before).filter(|at| waiting && *at > self.polled).min();
@@ -554,20 +555,20 @@ impl Cluster {
         match link.connection.receive(frame) {
             Ok(Received::Ready) => self.log_in(now, id),
             Ok(Received::Login(response)) => self.continue_login(now, id, response),
-            Ok(Received::Again(hello)) => self.control_frames.push((id, hello)),
-            Ok(Received::Answer(call, response)) => {
-                link.watch_login(now.monotonic + self.config.connect_timeout);
+            Ok(Received::RetryVersions(versions_frame)) => self.control_frames.push((id, versions_frame)),
+            Ok(Received::Response(call, response)) => {
+                link.start_login_timeout(now.monotonic + self.config.connect_timeout);
                 if self.refresh.call != Some(call) && self.calls.contains_key(&call) {
-                    link.last_answered = Some(call);
+                    link.last_completed = Some(call);
                 }
                 let is_finished = link.retired && link.connection.in_flight() == 0;
-                self.was_answered = true;
+                self.has_had_response = true;
                 self.note_throttle(now, id, &response);
                 if is_finished {
                     self.links.remove(&id);
                     self.closes.push(id);
                 }
-                self.answer(now, call, Ok(response));
+                self.complete_call(now, call, Ok(response));
             }
             Err(error) => {
                 let reason = error.to_string();
@@ -583,12 +584,12 @@ impl Cluster {
         // A producer would conclude that its batch was not written.
         if let Some((call, api)) = awaited.filter(|(_, api)| *api != ApiKey::Produce) {
             let error = RequestError::ResponseTooLong { api, bytes_max: self.config.response_bytes_max };
-            self.answer(now, call, Err(error.into()));
+            self.complete_call(now, call, Err(error.into()));
         }
-        self.hang_up(now, id);
+        self.handle_broker_close(now, id);
     }
 
-    fn answer(&mut self, now: Now, id: CallId, outcome: Result<Response, CallError>) {
+    fn complete_call(&mut self, now: Now, id: CallId, outcome: Result<Response, CallError>) {
         // Ignore a late response to a call that has timed out.
         let Some(call) = self.calls.remove(&id) else { return };
         self.deadlines.remove(&(call.deadline, id));
@@ -612,13 +613,13 @@ impl Cluster {
             }
             return;
         }
-        self.answers.push_back((id, outcome));
+        self.outcomes.push_back((id, outcome));
     }
 
     /// Retires the connections to brokers that have moved or left. Their calls in flight can still complete.
     fn forget_moved_nodes(&mut self) {
         let nodes = &self.metadata.nodes;
-        let has_moved = |endpoint: &Endpoint, link: &Link| {
+        let has_moved = |endpoint: &Endpoint, link: &BrokerConnection| {
             let is_elsewhere = |id| nodes.get(&id).is_none_or(|node| node.host != link.host || node.port != link.port);
             endpoint.node().is_some_and(is_elsewhere)
         };
@@ -660,7 +661,7 @@ impl Cluster {
         retry.was_reached |= link.connection.is_ready();
         let calls: Vec<CallId> = link.connection.abandon().collect();
         for call in calls {
-            self.answer(now, call, Err(CallError::Disconnected));
+            self.complete_call(now, call, Err(CallError::Disconnected));
         }
         if let Some(call) = self.refresh.call
             && let CallState::Queued { route: Route::To(endpoint), .. } = self.calls[&call].state
@@ -668,7 +669,7 @@ impl Cluster {
         {
             // Refresh from another broker instead of waiting for this one.
             self.queued.retain(|queued| *queued != call);
-            self.answer(now, call, Err(CallError::Unreachable(self.last_failure.clone())));
+            self.complete_call(now, call, Err(CallError::Unreachable(self.last_failure.clone())));
         }
         // The lost broker's partitions probably have new leaders.
         self.refresh.wanted = true;
@@ -681,14 +682,14 @@ impl Cluster {
             match self.calls[&id].state {
                 CallState::Queued { route, .. } => {
                     self.queued.retain(|queued| *queued != id);
-                    self.answer(now, id, Err(CallError::Unreachable(self.failure_on(route))));
+                    self.complete_call(now, id, Err(CallError::Unreachable(self.failure_on(route))));
                 }
                 CallState::Sent(connection) => {
                     // A metadata refresh may time out behind a slow request. That does not mean that the connection is
                     // stuck.
                     let link = &self.links[&connection];
                     let stuck = self.refresh.call != Some(id) || link.connection.oldest() == Some(id);
-                    self.answer(now, id, Err(CallError::TimedOut));
+                    self.complete_call(now, id, Err(CallError::TimedOut));
                     if stuck {
                         self.closes.push(connection);
                         self.lose(now, connection, "the broker did not answer a request in time");
@@ -758,7 +759,7 @@ impl Cluster {
             let CallState::Queued { route, .. } = call.state else { unreachable!("a sent call is not queued") };
             let Some(connection) = self.connection_for(now, route, effects) else {
                 match self.rejection_of(route).cloned() {
-                    Some(error) => self.answer(now, id, Err(CallError::Send(error.into()))),
+                    Some(error) => self.complete_call(now, id, Err(CallError::Send(error.into()))),
                     None => self.queued.push_back(id),
                 }
                 continue;
@@ -779,7 +780,7 @@ impl Cluster {
                         self.deadlines.remove(&(call.deadline, id));
                     }
                 }
-                Err(error) => self.answer(now, id, Err(error.into())),
+                Err(error) => self.complete_call(now, id, Err(error.into())),
             }
         }
     }
@@ -791,20 +792,22 @@ impl Cluster {
                 self.refresh.wanted = true;
                 None
             }
-            Route::To(endpoint) => self.reach(now, endpoint, effects),
+            Route::To(endpoint) => self.ready_target(now, endpoint, effects),
             Route::Any => {
-                let ready = self.links.iter().filter(|(_, link)| link.connect_deadline.is_none() && link.is_general());
+                let ready =
+                    self.links.iter().filter(|(_, link)| link.connect_deadline.is_none() && link.serves_any_target());
                 // Prefer the least busy connection, then the oldest.
-                let cost = |link: &Link| (link.silence.is_long(), link.is_avoided, link.connection.in_flight());
+                let cost =
+                    |link: &BrokerConnection| (link.silence.is_long(), link.is_avoided, link.connection.in_flight());
                 if let Some((&id, _)) = ready.min_by_key(|(_, link)| cost(link)) {
                     return self.is_logged_in(now, id).then_some(id);
                 }
                 // Dial one broker at a time.
-                if self.links.values().any(Link::is_general) {
+                if self.links.values().any(BrokerConnection::serves_any_target) {
                     return None;
                 }
                 let endpoint = self.next_endpoint(now)?;
-                self.reach(now, endpoint, effects)
+                self.ready_target(now, endpoint, effects)
             }
         }
     }
@@ -824,12 +827,12 @@ impl Cluster {
         }
         let bootstrap = (0..self.config.bootstrap.len()).map(Endpoint::Bootstrap);
         let endpoints = if known.is_empty() { bootstrap.filter(may_be_tried).collect() } else { known };
-        let endpoint = *endpoints.get(self.rotation % endpoints.len().max(1))?;
-        self.rotation = self.rotation.wrapping_add(1);
+        let endpoint = *endpoints.get(self.round_robin_index % endpoints.len().max(1))?;
+        self.round_robin_index = self.round_robin_index.wrapping_add(1);
         Some(endpoint)
     }
 
-    fn reach(&mut self, now: Now, endpoint: Endpoint, effects: &mut Effects) -> Option<ConnectionId> {
+    fn ready_target(&mut self, now: Now, endpoint: Endpoint, effects: &mut Effects) -> Option<ConnectionId> {
         if let Some(&id) = self.by_endpoint.get(&endpoint) {
             return self.is_logged_in(now, id).then_some(id);
         }
@@ -855,7 +858,7 @@ impl Cluster {
         self.next_connection += 1;
         self.links.insert(
             connection,
-            Link {
+            BrokerConnection {
                 endpoint,
                 host: host.clone(),
                 port,
@@ -865,7 +868,7 @@ impl Cluster {
                 exchange: None,
                 login_deadline: None,
                 login_due: None,
-                last_answered: None,
+                last_completed: None,
                 is_avoided: false,
                 silence: Silence::default(),
             },

@@ -8,7 +8,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{CallId, Cluster, Endpoint, Link};
+use super::{BrokerConnection, CallId, Cluster, Endpoint};
 use crate::{
     connection::api_versions_request,
     io::{ConnectionId, Monotonic, Now},
@@ -38,7 +38,7 @@ impl Silence {
     }
 }
 
-impl Link {
+impl BrokerConnection {
     /// Restarts the silence timer of an idle connection.
     pub(super) fn before_request(&mut self, now: Monotonic) {
         if self.connection.in_flight() == 0 {
@@ -92,7 +92,7 @@ impl Cluster {
     }
 
     pub(super) fn check_silent_links(&mut self, now: Now) {
-        let is_due = |link: &Link| link.silence_deadline().is_some_and(|at| at <= now.monotonic);
+        let is_due = |link: &BrokerConnection| link.silence_deadline().is_some_and(|at| at <= now.monotonic);
         let due: Vec<ConnectionId> = self.links.iter().filter(|(_, link)| is_due(link)).map(|(id, _)| *id).collect();
         due.into_iter().for_each(|id| self.check_silent_link(now, id));
     }
@@ -114,7 +114,7 @@ impl Cluster {
             return self.lose(now, id, "the broker has stopped responding");
         }
         self.refresh.wanted |= matches!(link.endpoint, Endpoint::Node(_));
-        if link.takes_calls(now.monotonic) {
+        if link.accepts_calls(now.monotonic) {
             let frame = link.connection.send(CallId(self.next_call), &api_versions_request(), true);
             self.next_call += 1;
             self.control_frames.extend(frame.ok().map(|frame| (id, frame)));

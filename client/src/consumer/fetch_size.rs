@@ -12,7 +12,7 @@ const HALVINGS_MAX: u32 = 16;
 pub(super) struct FetchSizeLimit {
     halvings: u32,
     /// Large responses without a timeout since the size last changed.
-    in_time: u32,
+    timely_responses: u32,
 }
 
 impl FetchSizeLimit {
@@ -22,18 +22,18 @@ impl FetchSizeLimit {
     }
 
     /// Notes a timely fetch response that held `bytes` of records when the size limit was `allowed`.
-    pub(super) fn came_in_time(&mut self, bytes: usize, allowed: usize) {
+    pub(super) fn note_response(&mut self, bytes: usize, allowed: usize) {
         if bytes < allowed / 2 {
             return;
         }
-        self.in_time += 1;
-        if self.in_time >= TRUSTED_AFTER {
-            *self = Self { halvings: self.halvings.saturating_sub(1), in_time: 0 };
+        self.timely_responses += 1;
+        if self.timely_responses >= TRUSTED_AFTER {
+            *self = Self { halvings: self.halvings.saturating_sub(1), timely_responses: 0 };
         }
     }
 
-    pub(super) fn was_late(&mut self) {
-        *self = Self { halvings: (self.halvings + 1).min(HALVINGS_MAX), in_time: 0 };
+    pub(super) fn note_timeout(&mut self) {
+        *self = Self { halvings: (self.halvings + 1).min(HALVINGS_MAX), timely_responses: 0 };
     }
 }
 
@@ -43,18 +43,18 @@ mod tests {
 
     #[test]
     fn timeouts_halve_the_fetch_size_and_it_recovers_slowly() {
-        let mut restraint = FetchSizeLimit::default();
-        assert_eq!(restraint.limit(1 << 20), 1 << 20);
-        restraint.was_late();
-        restraint.was_late();
-        assert_eq!(restraint.limit(1 << 20), 1 << 18);
-        (1..TRUSTED_AFTER).for_each(|_| restraint.came_in_time(1 << 17, 1 << 18));
-        assert_eq!(restraint.limit(1 << 20), 1 << 18);
-        (0..100).for_each(|_| restraint.came_in_time(0, 1 << 18));
-        assert_eq!(restraint.limit(1 << 20), 1 << 18, "nothing is soon there on any path");
-        restraint.came_in_time(1 << 18, 1 << 18);
-        assert_eq!(restraint.limit(1 << 20), 1 << 19);
-        (0..100).for_each(|_| restraint.was_late());
-        assert_eq!(restraint.limit(100), 1, "something is asked for");
+        let mut size_limit = FetchSizeLimit::default();
+        assert_eq!(size_limit.limit(1 << 20), 1 << 20);
+        size_limit.note_timeout();
+        size_limit.note_timeout();
+        assert_eq!(size_limit.limit(1 << 20), 1 << 18);
+        (1..TRUSTED_AFTER).for_each(|_| size_limit.note_response(1 << 17, 1 << 18));
+        assert_eq!(size_limit.limit(1 << 20), 1 << 18);
+        (0..100).for_each(|_| size_limit.note_response(0, 1 << 18));
+        assert_eq!(size_limit.limit(1 << 20), 1 << 18, "nothing is soon there on any path");
+        size_limit.note_response(1 << 18, 1 << 18);
+        assert_eq!(size_limit.limit(1 << 20), 1 << 19);
+        (0..100).for_each(|_| size_limit.note_timeout());
+        assert_eq!(size_limit.limit(100), 1, "something is asked for");
     }
 }

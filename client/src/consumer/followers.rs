@@ -29,7 +29,7 @@ pub(super) struct Followers {
 struct Redirect {
     follower: i32,
     /// The redirect is valid only under this leader.
-    leading: PartitionLeader,
+    current_leader: PartitionLeader,
     until: Monotonic,
 }
 
@@ -40,31 +40,42 @@ impl Followers {
     }
 
     /// The node to fetch a partition from.
-    pub(super) fn replica(&mut self, now: Monotonic, place: &TopicPartition, leading: PartitionLeader) -> i32 {
-        match self.redirects.get(place) {
-            Some(redirect) if redirect.leading == leading && now < redirect.until => redirect.follower,
+    pub(super) fn replica(
+        &mut self,
+        now: Monotonic,
+        partition: &TopicPartition,
+        current_leader: PartitionLeader,
+    ) -> i32 {
+        match self.redirects.get(partition) {
+            Some(redirect) if redirect.current_leader == current_leader && now < redirect.until => redirect.follower,
             Some(_) | None => {
-                self.leave(place);
-                leading.node
+                self.leave(partition);
+                current_leader.node
             }
         }
     }
 
-    pub(super) fn has(&self, place: &TopicPartition) -> bool {
-        self.redirects.contains_key(place)
+    pub(super) fn has(&self, partition: &TopicPartition) -> bool {
+        self.redirects.contains_key(partition)
     }
 
     /// Applies the preferred read replica of a response.
-    pub(super) fn redirect(&mut self, now: Monotonic, place: &TopicPartition, leading: PartitionLeader, follower: i32) {
-        if follower == leading.node || now < self.suspended_until {
-            return self.leave(place);
+    pub(super) fn redirect(
+        &mut self,
+        now: Monotonic,
+        partition: &TopicPartition,
+        current_leader: PartitionLeader,
+        follower: i32,
+    ) {
+        if follower == current_leader.node || now < self.suspended_until {
+            return self.leave(partition);
         }
-        self.redirects.insert(place.clone(), Redirect { follower, leading, until: now + REDIRECT_LIFETIME });
+        self.redirects.insert(partition.clone(), Redirect { follower, current_leader, until: now + REDIRECT_LIFETIME });
     }
 
     /// Fetches the partition from its leader again.
-    pub(super) fn leave(&mut self, place: &TopicPartition) {
-        self.redirects.remove(place);
+    pub(super) fn leave(&mut self, partition: &TopicPartition) {
+        self.redirects.remove(partition);
     }
 
     /// Fetches all partitions from their leaders for the next [`SUSPENSION`].

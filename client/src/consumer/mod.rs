@@ -46,8 +46,8 @@ struct Broker {
     session: FetchSession,
     fetch: Option<Fetch>,
     /// The sequence number of this broker's last fetch. The least recently used broker goes first.
-    asked: u64,
-    restraint: FetchSizeLimit,
+    fetch_sequence: u64,
+    size_limit: FetchSizeLimit,
     not_before: Monotonic,
     pause: Duration,
 }
@@ -64,7 +64,7 @@ impl Broker {
 struct Fetch {
     call: CallId,
     /// Each partition's generation (a seek changes it) and requested offset, to detect stale responses.
-    asked: BTreeMap<TopicPartition, (u64, i64)>,
+    partitions: BTreeMap<TopicPartition, (u64, i64)>,
     /// The partitions fetched from this broker as a follower.
     followed: BTreeSet<TopicPartition>,
     /// Maps the response's topic ids to names.
@@ -169,38 +169,38 @@ impl Consumer {
     /// Sets the consumer group's topics. [`Consumer::next_error`] reports missing ones.
     pub(crate) fn subscribe(&mut self, topics: &BTreeSet<Str>) {
         topics.iter().for_each(|topic| self.cluster.want_topic(topic));
-        let told = |topic: &Str| self.subscribed.get(topic).copied().unwrap_or(false);
-        self.subscribed = topics.iter().map(|topic| (topic.clone(), told(topic))).collect();
+        let is_reported = |topic: &Str| self.subscribed.get(topic).copied().unwrap_or(false);
+        self.subscribed = topics.iter().map(|topic| (topic.clone(), is_reported(topic))).collect();
         self.changed = true;
     }
 
     /// Reads a partition from `start` on. If it is already assigned, its position is reset.
     pub fn assign(&mut self, topic: &str, partition: i32, start: Start) {
-        let place = (Str::from(topic), partition);
-        self.cluster.want_topic(&place.0);
+        let key = (Str::from(topic), partition);
+        self.cluster.want_topic(&key.0);
         let generation = self.new_generation();
-        match self.partitions.get_mut(&place) {
+        match self.partitions.get_mut(&key) {
             None => {
-                self.partitions.insert(place, Partition::new(generation, start));
+                self.partitions.insert(key, Partition::new(generation, start));
             }
             Some(known) => {
                 let search = known.restart(generation, start);
                 self.cancel(search);
-                self.forget(&place);
+                self.forget(&key);
             }
         }
     }
 
     /// As [`Consumer::assign`], for a start in the topic with this id. Another topic is read from its beginning.
-    pub(crate) fn assign_in(&mut self, place: &TopicPartition, topic_id: Uuid, start: Start) {
-        self.assign(&place.0, place.1, start);
-        self.partitions.get_mut(place).expect("it was just assigned").topic_id = topic_id;
+    pub(crate) fn assign_in(&mut self, partition: &TopicPartition, topic_id: Uuid, start: Start) {
+        self.assign(&partition.0, partition.1, start);
+        self.partitions.get_mut(partition).expect("it was just assigned").topic_id = topic_id;
     }
 
     /// The topic that a partition's position belongs to. Zero if it is not known.
-    pub(crate) fn topic_id(&self, place: &TopicPartition) -> Uuid {
-        let fetched = self.partitions.get(place).map(|known| known.topic_id).filter(|id| *id != Uuid::ZERO);
-        fetched.or_else(|| Some(self.cluster.metadata().topics.get(&place.0)?.id)).unwrap_or_default()
+    pub(crate) fn topic_id(&self, partition: &TopicPartition) -> Uuid {
+        let fetched = self.partitions.get(partition).map(|known| known.topic_id).filter(|id| *id != Uuid::ZERO);
+        fetched.or_else(|| Some(self.cluster.metadata().topics.get(&partition.0)?.id)).unwrap_or_default()
     }
 
     /// The partitions that have begun again in a new topic since the last call, with the id of the deleted one.
@@ -210,32 +210,32 @@ impl Consumer {
 
     /// Stops reading a partition. Returns whether it was assigned.
     pub fn unassign(&mut self, topic: &str, partition: i32) -> bool {
-        let place = (Str::from(topic), partition);
-        let Some(known) = self.partitions.remove(&place) else { return false };
+        let key = (Str::from(topic), partition);
+        let Some(known) = self.partitions.remove(&key) else { return false };
         self.cancel(known.search());
-        self.followers.leave(&place);
-        self.forget(&place);
+        self.followers.leave(&key);
+        self.forget(&key);
         true
     }
 
     /// Sets the position of an assigned partition. Returns whether it is assigned.
     pub fn seek(&mut self, topic: &str, partition: i32, start: Start) -> bool {
-        let place = (Str::from(topic), partition);
-        let Some(known) = self.partitions.get(&place) else { return false };
+        let key = (Str::from(topic), partition);
+        let Some(known) = self.partitions.get(&key) else { return false };
         // An offset refers to the topic that was read so far. Other starts are searched by name.
         let topic_id = if matches!(start, Start::Offset(_)) { known.topic_id } else { Uuid::ZERO };
-        self.assign_in(&place, topic_id, start);
+        self.assign_in(&key, topic_id, start);
         true
     }
 
     /// Stops returning the partition's records and drops its prefetched ones. Returns whether it is assigned.
     pub fn pause(&mut self, topic: &str, partition: i32) -> bool {
-        let place = (Str::from(topic), partition);
+        let key = (Str::from(topic), partition);
         let generation = self.new_generation();
-        let Some(known) = self.partitions.get_mut(&place) else { return false };
+        let Some(known) = self.partitions.get_mut(&key) else { return false };
         known.paused = true;
         known.forget_fetched(generation);
-        self.forget(&place);
+        self.forget(&key);
         true
     }
 
@@ -284,43 +284,43 @@ impl Consumer {
     /// The next record of any partition. An error stops the affected partition; see [`Consumer::next_error`].
     pub fn next_record(&mut self) -> Option<ConsumedRecord> {
         loop {
-            let place = self.arrivals.front()?.clone();
-            if let Some(record) = self.read_chunk(&place, Read::Take) {
+            let partition = self.arrivals.front()?.clone();
+            if let Some(record) = self.read_chunk(&partition, Read::Take) {
                 return Some(record);
             }
         }
     }
 
-    /// The next record of one partition, or why there is none. [`Consumer::take_news`] tells when to ask again.
-    pub(crate) fn read(&mut self, place: &TopicPartition, read: Read) -> Head {
-        while let Some(partition) = self.partitions.get_mut(place) {
+    /// The next record of one partition, or why there is none. [`Consumer::take_head_change`] tells when to ask again.
+    pub(crate) fn read(&mut self, key: &TopicPartition, read: Read) -> Head {
+        while let Some(partition) = self.partitions.get_mut(key) {
             let head = partition.head(&self.config);
             if head != Head::Record(()) {
                 self.changed |= partition.awaited.replace(head.clone()).is_none();
                 return if head == Head::End { Head::End } else { Head::Pending };
             }
             partition.awaited = None;
-            if let Some(record) = self.read_chunk(place, read) {
+            if let Some(record) = self.read_chunk(key, read) {
                 return Head::Record(record);
             }
         }
         Head::Pending
     }
 
-    /// Whether [`Consumer::read`] has another answer now for a partition that had no record. Reports each change once.
-    pub(crate) fn take_news(&mut self) -> bool {
-        let mut has_news = false;
+    /// Whether [`Consumer::read`] has another result now for a partition that had no record. Reports each change once.
+    pub(crate) fn take_head_change(&mut self) -> bool {
+        let mut has_changed = false;
         for partition in self.partitions.values_mut() {
             let head = partition.head(&self.config);
-            has_news |= partition.awaited.take_if(|told| *told != head).is_some();
+            has_changed |= partition.awaited.take_if(|is_reported| *is_reported != head).is_some();
         }
-        has_news
+        has_changed
     }
 
     /// The next record of a partition's first chunk. `None` if a batch or the chunk has ended, or is damaged.
-    fn read_chunk(&mut self, place: &TopicPartition, read: Read) -> Option<ConsumedRecord> {
-        let mut batch = self.open_batch(place)?;
-        let partition = self.partitions.get_mut(place).expect("its batch would be dropped with it");
+    fn read_chunk(&mut self, key: &TopicPartition, read: Read) -> Option<ConsumedRecord> {
+        let mut batch = self.open_batch(key)?;
+        let partition = self.partitions.get_mut(key).expect("its batch would be dropped with it");
         let record = match read {
             Read::Take => batch.next(),
             Read::Peek => batch.clone().next(),
@@ -336,7 +336,7 @@ impl Consumer {
             }
             Some(Err(error)) => {
                 let offset = partition.position.expect("records were taken from a position");
-                self.stop(place, ConsumeError::Damaged { offset, error });
+                self.stop(key, ConsumeError::Damaged { offset, error });
             }
         }
         None
@@ -348,8 +348,8 @@ impl Consumer {
         while records.len() < count_max
             && let Some(mut batch) = self.take_current()
         {
-            let place = (batch.topic.clone(), batch.partition);
-            let partition = self.partitions.get_mut(&place).expect("its batch would be dropped with it");
+            let key = (batch.topic.clone(), batch.partition);
+            let partition = self.partitions.get_mut(&key).expect("its batch would be dropped with it");
             loop {
                 if records.len() == count_max {
                     partition.current = Some(batch);
@@ -366,7 +366,7 @@ impl Consumer {
                     }
                     Some(Err(error)) => {
                         let offset = partition.position.expect("records were taken from a position");
-                        self.stop(&place, ConsumeError::Damaged { offset, error });
+                        self.stop(&key, ConsumeError::Damaged { offset, error });
                         break;
                     }
                 }
@@ -379,8 +379,8 @@ impl Consumer {
     /// iterated.
     pub fn next_batch(&mut self) -> Option<ConsumedBatch> {
         let batch = self.take_current()?;
-        let place = (batch.topic.clone(), batch.partition);
-        let partition = self.partitions.get_mut(&place).expect("its batch would be dropped with it");
+        let key = (batch.topic.clone(), batch.partition);
+        let partition = self.partitions.get_mut(&key).expect("its batch would be dropped with it");
         partition.position = Some(batch.next_offset);
         Some(batch)
     }
@@ -448,41 +448,41 @@ impl Consumer {
     }
 
     /// Drops the partition's queued chunks and errors.
-    fn forget(&mut self, place: &TopicPartition) {
-        self.arrivals.retain(|arrived| arrived != place);
-        self.errors.retain(|error| (&error.topic, error.partition) != (&place.0, place.1));
+    fn forget(&mut self, partition: &TopicPartition) {
+        self.arrivals.retain(|arrived| arrived != partition);
+        self.errors.retain(|error| (&error.topic, error.partition) != (&partition.0, partition.1));
     }
 
-    fn stop(&mut self, place: &TopicPartition, error: ConsumeError) {
+    fn stop(&mut self, key: &TopicPartition, error: ConsumeError) {
         let generation = self.new_generation();
-        let partition = self.partitions.get_mut(place).expect("only assigned partitions are stopped");
+        let partition = self.partitions.get_mut(key).expect("only assigned partitions are stopped");
         partition.state = State::Stopped;
         partition.forget_fetched(generation);
-        self.forget(place);
-        self.errors.push_back(PartitionError { topic: place.0.clone(), partition: place.1, error });
+        self.forget(key);
+        self.errors.push_back(PartitionError { topic: key.0.clone(), partition: key.1, error });
     }
 
     /// The batch to take records from.
     fn take_current(&mut self) -> Option<ConsumedBatch> {
         loop {
-            let place = self.arrivals.front()?.clone();
-            if let Some(batch) = self.open_batch(&place) {
+            let partition = self.arrivals.front()?.clone();
+            if let Some(batch) = self.open_batch(&partition) {
                 return Some(batch);
             }
         }
     }
 
     /// The next batch of a partition's first chunk. `None` if the chunk has ended or is damaged.
-    fn open_batch(&mut self, place: &TopicPartition) -> Option<ConsumedBatch> {
-        let partition = self.partitions.get_mut(place).expect("its chunks would be dropped with it");
-        match partition.next(place, &self.config) {
+    fn open_batch(&mut self, key: &TopicPartition) -> Option<ConsumedBatch> {
+        let partition = self.partitions.get_mut(key).expect("its chunks would be dropped with it");
+        match partition.next(key, &self.config) {
             Next::Batch(batch) => return Some(batch),
             Next::ChunkEnd => {
-                let first = self.arrivals.iter().position(|arrived| arrived == place);
+                let first = self.arrivals.iter().position(|arrived| arrived == key);
                 self.arrivals.remove(first.expect("every chunk has arrived"));
                 self.changed = true;
             }
-            Next::Failed(error) => self.stop(place, error),
+            Next::Failed(error) => self.stop(key, error),
         }
         None
     }
@@ -506,26 +506,26 @@ impl Consumer {
                 self.errors.push_back(PartitionError { topic, partition, error: ConsumeError::Missing });
             }
         }
-        for (name, is_told) in &mut self.subscribed {
+        for (name, is_reported) in &mut self.subscribed {
             let error = match topics.get(name).map(|topic| topic.error) {
                 Some(ErrorCode::UnknownTopicOrPartition) => Some(ConsumeError::Missing),
                 Some(error @ ErrorCode::TopicAuthorizationFailed) => Some(ConsumeError::Refused(error)),
                 Some(_) | None => None,
             };
-            let was_told = std::mem::replace(is_told, error.is_some());
-            if let Some(error) = error.filter(|_| !was_told) {
+            let was_reported = std::mem::replace(is_reported, error.is_some());
+            if let Some(error) = error.filter(|_| !was_reported) {
                 self.errors.push_back(PartitionError { topic: name.clone(), partition: -1, error });
             }
         }
     }
 
     fn search_starts(&mut self, now: Now) {
-        for (place, partition) in &mut self.partitions {
+        for (key, partition) in &mut self.partitions {
             if let State::Searching { start, search: search @ None } = &mut partition.state {
                 let at = start.search().expect("an offset that is given is not searched for");
-                let id = self.offsets.search(now, &place.0, place.1, at, None);
+                let id = self.offsets.search(now, &key.0, key.1, at, None);
                 *search = Some(id);
-                self.starts.insert(id, place.clone());
+                self.starts.insert(id, key.clone());
                 // The partition counts as failing until its start offset is found. `failing` gets the reason from the
                 // search.
                 partition.failed(now, String::new());
@@ -533,43 +533,46 @@ impl Consumer {
         }
     }
 
-    fn take_found(&mut self) {
+    fn handle_found_offsets(&mut self) {
         while let Some((id, result)) = self.offsets.next_result() {
-            let Some(place) = self.starts.remove(&id) else {
+            let Some(key) = self.starts.remove(&id) else {
                 self.searched.push_back((id, result));
                 continue;
             };
-            let partition = self.partitions.get_mut(&place).expect("the search would be cancelled with it");
+            let partition = self.partitions.get_mut(&key).expect("the search would be cancelled with it");
             match result {
                 Ok(Some(found)) => partition.read_from(found.offset),
                 // All records are older than the timestamp, so start at the end.
                 Ok(None) => partition.state = State::Searching { start: Start::Latest, search: None },
-                Err(error) => self.stop(&place, error.into()),
+                Err(error) => self.stop(&key, error.into()),
             }
         }
     }
 
     fn fetch(&mut self, now: Now) {
         let buffered: usize = self.partitions.values().map(|partition| partition.buffered_bytes).sum();
-        let coming: usize = self.brokers.values().flat_map(|broker| &broker.fetch).map(|fetch| fetch.bytes).sum();
-        let mut free = self.config.prefetch_bytes.saturating_sub(buffered + coming);
+        let in_flight_bytes: usize =
+            self.brokers.values().flat_map(|broker| &broker.fetch).map(|fetch| fetch.bytes).sum();
+        let mut free = self.config.prefetch_bytes.saturating_sub(buffered + in_flight_bytes);
         // Limit each partition to an equal share of the buffer.
         let share = (self.config.prefetch_bytes / self.partitions.len().max(1)).max(1);
         let mut plans: BTreeMap<i32, BTreeMap<TopicPartition, FetchParameters>> = BTreeMap::new();
         let (mut refused, mut recreated) = (Vec::new(), Vec::new());
         self.followers.check_reachable(now.monotonic, &mut self.cluster);
-        for (place, partition) in &mut self.partitions {
+        for (key, partition) in &mut self.partitions {
             if !partition.is_fetchable(now, share) {
                 continue;
             }
-            let leading = self.cluster.metadata().leading(&place.0, place.1);
-            let Some(leading) = leading.filter(|leading| partition.deleted_id != Some(leading.topic_id)) else {
+            let current_leader = self.cluster.metadata().partition_leader(&key.0, key.1);
+            let Some(current_leader) =
+                current_leader.filter(|current_leader| partition.deleted_id != Some(current_leader.topic_id))
+            else {
                 if let Some(error) = self.cluster.rejection() {
-                    refused.push((place.clone(), RequestError::from(error.clone()).into()));
-                } else if self.cluster.is_denied(&place.0) {
-                    refused.push((place.clone(), ConsumeError::Refused(ErrorCode::TopicAuthorizationFailed)));
+                    refused.push((key.clone(), RequestError::from(error.clone()).into()));
+                } else if self.cluster.is_denied(&key.0) {
+                    refused.push((key.clone(), ConsumeError::Refused(ErrorCode::TopicAuthorizationFailed)));
                 }
-                let error = self.cluster.metadata().topics.get(&place.0).map(|topic| topic.error);
+                let error = self.cluster.metadata().topics.get(&key.0).map(|topic| topic.error);
                 let last = match error.filter(|error| error.is_error()) {
                     Some(error) => error.to_string(),
                     None => "its leader is not known".to_owned(),
@@ -579,31 +582,31 @@ impl Consumer {
                 self.cluster.refresh_metadata();
                 continue;
             };
-            let before = std::mem::replace(&mut partition.topic_id, leading.topic_id);
-            if before != leading.topic_id && before != Uuid::ZERO && leading.topic_id != Uuid::ZERO {
+            let before = std::mem::replace(&mut partition.topic_id, current_leader.topic_id);
+            if before != current_leader.topic_id && before != Uuid::ZERO && current_leader.topic_id != Uuid::ZERO {
                 partition.deleted_id = Some(before);
-                self.recreated.insert(place.clone(), before);
-                recreated.push((place.clone(), leading.topic_id));
+                self.recreated.insert(key.clone(), before);
+                recreated.push((key.clone(), current_leader.topic_id));
                 continue;
             }
-            let node = self.followers.replica(now.monotonic, place, leading);
+            let node = self.followers.replica(now.monotonic, key, current_leader);
             // Each broker has one fetch in flight. This partition joins the next one.
             let is_busy = self.brokers.get(&node).is_some_and(|broker| !broker.is_free(now));
             if is_busy || self.cluster.is_throttled(node) {
                 continue;
             }
-            let want = FetchParameters {
-                topic_id: leading.topic_id,
+            let parameters = FetchParameters {
+                topic_id: current_leader.topic_id,
                 offset: partition.fetch_offset,
-                leader_epoch: leading.epoch,
+                leader_epoch: current_leader.epoch,
                 bytes_max: to_i32(self.config.partition_bytes),
             };
-            plans.entry(node).or_default().insert(place.clone(), want);
+            plans.entry(node).or_default().insert(key.clone(), parameters);
         }
-        refused.into_iter().for_each(|(place, error)| self.stop(&place, error));
+        refused.into_iter().for_each(|(key, error)| self.stop(&key, error));
         // The position in the deleted topic would skip the first records of the new one.
-        for (place, topic_id) in &recreated {
-            self.assign_in(place, *topic_id, Start::Earliest);
+        for (key, topic_id) in &recreated {
+            self.assign_in(key, *topic_id, Start::Earliest);
         }
         if !recreated.is_empty() {
             self.search_starts(now);
@@ -613,14 +616,16 @@ impl Consumer {
         let brokers = self.brokers.len().max(plans.len()).max(1);
         let bytes = self.config.fetch_bytes.min((self.config.prefetch_bytes / brokers).max(1));
         let mut plans: Vec<_> = plans.into_iter().collect();
-        plans.sort_by_key(|(node, _)| self.brokers.get(node).map_or(0, |broker| broker.asked));
-        for (node, mut wants) in plans {
+        plans.sort_by_key(|(node, _)| self.brokers.get(node).map_or(0, |broker| broker.fetch_sequence));
+        for (node, mut requested) in plans {
             if free < bytes {
                 // The buffer has no room, but the application may be unable to empty it before it gets a record of
                 // another partition. Such a partition exceeds the buffer by its share at most.
-                wants.retain(|place, _| self.partitions[place].is_starved());
-                wants.values_mut().for_each(|want| want.bytes_max = want.bytes_max.min(to_i32(share)));
-                if wants.is_empty() {
+                requested.retain(|key, _| self.partitions[key].is_starved());
+                requested
+                    .values_mut()
+                    .for_each(|parameters| parameters.bytes_max = parameters.bytes_max.min(to_i32(share)));
+                if requested.is_empty() {
                     continue;
                 }
             }
@@ -630,18 +635,18 @@ impl Consumer {
             }
             if !self.cluster.prepare(node) {
                 let failure = self.cluster.failure_of(Target::Node(node));
-                for place in wants.keys() {
-                    let role = if self.followers.has(place) { "follower" } else { "leader" };
+                for key in requested.keys() {
+                    let role = if self.followers.has(key) { "follower" } else { "leader" };
                     let last = format!("its {role}, node {node}, is unreachable: {failure}");
-                    let partition = self.partitions.get_mut(place).expect("what is wanted is assigned");
+                    let partition = self.partitions.get_mut(key).expect("what is wanted is assigned");
                     partition.failed(now, last);
                 }
                 continue;
             }
-            let bytes = broker.restraint.limit(bytes);
+            let bytes = broker.size_limit.limit(bytes);
             free = free.saturating_sub(bytes);
             self.fetches += 1;
-            broker.asked = self.fetches;
+            broker.fetch_sequence = self.fetches;
             let mut request = FetchRequest {
                 max_wait_ms: milliseconds(self.config.wait_max),
                 min_bytes: self.config.bytes_min,
@@ -650,39 +655,40 @@ impl Consumer {
                 rack_id: self.followers.rack(now.monotonic, &self.config),
                 ..Default::default()
             };
-            let without_ends = wants.keys().filter(|place| !self.partitions[*place].has_current_ends);
-            without_ends.for_each(|place| broker.session.require_response(place));
-            broker.session.fill(&mut request, &wants);
-            let topics = wants.iter().map(|(place, want)| (want.topic_id, place.0.clone())).collect();
-            let followed = wants.keys().filter(|place| self.followers.has(place)).cloned().collect();
-            let generation = |place: &TopicPartition| self.partitions[place].generation;
-            let asked = wants.into_iter().map(|(place, want)| (place.clone(), (generation(&place), want.offset)));
-            let asked = asked.collect();
+            let without_end_offsets = requested.keys().filter(|key| !self.partitions[*key].has_current_end_offsets);
+            without_end_offsets.for_each(|key| broker.session.require_response(key));
+            broker.session.fill(&mut request, &requested);
+            let topics = requested.iter().map(|(key, parameters)| (parameters.topic_id, key.0.clone())).collect();
+            let followed = requested.keys().filter(|key| self.followers.has(key)).cloned().collect();
+            let generation = |key: &TopicPartition| self.partitions[key].generation;
+            let partitions =
+                requested.into_iter().map(|(key, parameters)| (key.clone(), (generation(&key), parameters.offset)));
+            let partitions = partitions.collect();
             let call = self.cluster.call(now, Target::Node(node), request);
-            broker.fetch = Some(Fetch { call, asked, followed, topics, bytes });
+            broker.fetch = Some(Fetch { call, partitions, followed, topics, bytes });
         }
     }
 
     fn take_responses(&mut self, now: Now) {
-        while let Some((call, answer)) = self.cluster.next_response() {
-            let Some(answer) = self.offsets.take_answer(now, &mut self.cluster, call, answer) else { continue };
+        while let Some((call, outcome)) = self.cluster.next_response() {
+            let Some(outcome) = self.offsets.handle_response(now, &mut self.cluster, call, outcome) else { continue };
             let mut brokers = self.brokers.values_mut();
-            let asked = brokers.find(|broker| broker.fetch.as_ref().is_some_and(|fetch| fetch.call == call));
-            let Some(broker) = asked else {
-                self.others.push_back((call, answer));
+            let fetching = brokers.find(|broker| broker.fetch.as_ref().is_some_and(|fetch| fetch.call == call));
+            let Some(broker) = fetching else {
+                self.others.push_back((call, outcome));
                 continue;
             };
             let fetch = broker.fetch.take().expect("it was just found");
-            let last = match &answer {
+            let last = match &outcome {
                 Ok(Response::Fetch(response)) => response.error_code.to_string(),
                 Ok(_) => unreachable!("a response is decoded as its request's API"),
                 Err(error) => error.to_string(),
             };
-            let error = match answer {
+            let error = match outcome {
                 Ok(Response::Fetch(response)) if response.error_code.is_ok() => {
                     broker.session.advance(response.session_id);
                     broker.pause = Duration::ZERO;
-                    broker.restraint.came_in_time(record_bytes(&response), fetch.bytes);
+                    broker.size_limit.note_response(record_bytes(&response), fetch.bytes);
                     self.take_response(now, fetch, response);
                     continue;
                 }
@@ -690,14 +696,14 @@ impl Consumer {
                 Ok(_) => unreachable!("a response is decoded as its request's API"),
                 Err(CallError::Send(error)) => Some(error.into()),
                 Err(CallError::TimedOut) => {
-                    broker.restraint.was_late();
+                    broker.size_limit.note_timeout();
                     None
                 }
                 Err(CallError::Disconnected | CallError::Unreachable(_)) => None,
             };
             broker.session.end();
-            for (place, (generation, _)) in &fetch.asked {
-                let partition = self.partitions.get_mut(place);
+            for (key, (generation, _)) in &fetch.partitions {
+                let partition = self.partitions.get_mut(key);
                 if let Some(partition) = partition.filter(|partition| partition.generation == *generation) {
                     partition.failed(now, last.clone());
                 }
@@ -720,16 +726,17 @@ impl Consumer {
                     self.cluster.refresh_metadata();
                 }
             }
-            let may_pass = |error: &ConsumeError| matches!(error, ConsumeError::Refused(code) if code.is_retriable());
-            if let Some(error) = error.filter(|error| !may_pass(error)) {
-                for (place, (generation, _)) in fetch.asked {
-                    if self.partitions.get(&place).is_some_and(|partition| partition.generation == generation) {
-                        self.stop(&place, error.clone());
+            let is_retriable =
+                |error: &ConsumeError| matches!(error, ConsumeError::Refused(code) if code.is_retriable());
+            if let Some(error) = error.filter(|error| !is_retriable(error)) {
+                for (key, (generation, _)) in fetch.partitions {
+                    if self.partitions.get(&key).is_some_and(|partition| partition.generation == generation) {
+                        self.stop(&key, error.clone());
                     }
                 }
             }
         }
-        self.take_found();
+        self.handle_found_offsets();
     }
 
     fn take_response(&mut self, now: Now, fetch: Fetch, mut response: FetchResponse) {
@@ -740,53 +747,59 @@ impl Consumer {
             topic.topic = fetch.topics.get(&topic.topic_id).cloned().unwrap_or_default();
         }
         // An incremental response omits partitions without changes or errors.
-        let said: BTreeSet<TopicPartition> = response
+        let in_response: BTreeSet<TopicPartition> = response
             .responses
             .iter()
-            .flat_map(|topic| topic.partitions.iter().map(|answer| (topic.topic.clone(), answer.partition_index)))
+            .flat_map(|topic| topic.partitions.iter().map(|data| (topic.topic.clone(), data.partition_index)))
             .collect();
-        for (place, (generation, _)) in fetch.asked.iter().filter(|(place, _)| !said.contains(*place)) {
-            let partition = self.partitions.get_mut(place);
+        for (key, (generation, _)) in fetch.partitions.iter().filter(|(key, _)| !in_response.contains(*key)) {
+            let partition = self.partitions.get_mut(key);
             if let Some(partition) = partition.filter(|partition| partition.generation == *generation) {
                 partition.failing = None;
             }
         }
         for topic in response.responses {
             let name = topic.topic;
-            for answer in topic.partitions {
+            for data in topic.partitions {
                 // Ignore partitions that were not requested or have been repositioned.
-                let Some((place, &(generation, offset))) =
-                    fetch.asked.get_key_value(&(name.clone(), answer.partition_index))
+                let Some((key, &(generation, offset))) =
+                    fetch.partitions.get_key_value(&(name.clone(), data.partition_index))
                 else {
                     continue;
                 };
-                let Some(partition) = self.partitions.get_mut(place) else { continue };
+                let Some(partition) = self.partitions.get_mut(key) else { continue };
                 if partition.generation == generation && partition.fetch_offset == offset {
-                    self.take_partition(now, place, answer, fetch.followed.contains(place));
+                    self.handle_partition_data(now, key, data, fetch.followed.contains(key));
                 }
             }
         }
     }
 
-    fn take_partition(&mut self, now: Now, place: &TopicPartition, response: FetchPartitionData, is_follower: bool) {
-        let partition = self.partitions.get_mut(place).expect("the caller looked");
+    fn handle_partition_data(
+        &mut self,
+        now: Now,
+        key: &TopicPartition,
+        response: FetchPartitionData,
+        is_follower: bool,
+    ) {
+        let partition = self.partitions.get_mut(key).expect("the caller looked");
         if response.error_code.is_error() {
-            self.followers.leave(place);
+            self.followers.leave(key);
         }
         match response.error_code {
             ErrorCode::None => {
                 partition.succeeded();
-                partition.take_ends(&response, &self.config);
+                partition.update_end_offsets(&response, &self.config);
                 if response.preferred_read_replica >= 0
-                    && let Some(leading) = self.cluster.metadata().leading(&place.0, place.1)
+                    && let Some(current_leader) = self.cluster.metadata().partition_leader(&key.0, key.1)
                 {
-                    self.followers.redirect(now.monotonic, place, leading, response.preferred_read_replica);
+                    self.followers.redirect(now.monotonic, key, current_leader, response.preferred_read_replica);
                 }
                 let records = response.records.unwrap_or_default().to_bytes();
                 match partition.push(records, response.aborted_transactions.unwrap_or_default()) {
-                    Ok(true) => self.arrivals.push_back(place.clone()),
+                    Ok(true) => self.arrivals.push_back(key.clone()),
                     Ok(false) => {}
-                    Err(error) => self.stop(place, error),
+                    Err(error) => self.stop(key, error),
                 }
             }
             // Trust only the leader: a lagging follower of Apache Kafka also returns this error.
@@ -796,11 +809,11 @@ impl Consumer {
                 let start = match self.config.reset {
                     OffsetReset::Earliest => Start::Earliest,
                     OffsetReset::Latest => Start::Latest,
-                    OffsetReset::Fail => return self.stop(place, ConsumeError::OutOfRange { offset }),
+                    OffsetReset::Fail => return self.stop(key, ConsumeError::OutOfRange { offset }),
                 };
                 if partition.position == Some(offset) {
                     // `assign` also drops the current batch, which would otherwise restore the old position.
-                    self.assign(&place.0, place.1, start);
+                    self.assign(&key.0, key.1, start);
                 } else {
                     // Retry after the buffered records are consumed.
                     partition.back_off(now, &self.config);
@@ -809,17 +822,17 @@ impl Consumer {
             error if error.is_retriable() => {
                 partition.failed(now, error.to_string());
                 let hint = &response.current_leader;
-                if !self.cluster.learn_leader(&place.0, place.1, hint, &[]) {
+                if !self.cluster.learn_leader(&key.0, key.1, hint, &[]) {
                     partition.back_off(now, &self.config);
                     self.cluster.refresh_metadata();
                 }
                 if error == ErrorCode::UnknownTopicOrPartition && !partition.missing_reported {
                     partition.missing_reported = true;
-                    let (topic, partition) = place.clone();
+                    let (topic, partition) = key.clone();
                     self.errors.push_back(PartitionError { topic, partition, error: ConsumeError::Missing });
                 }
             }
-            error => self.stop(place, ConsumeError::Refused(error)),
+            error => self.stop(key, ConsumeError::Refused(error)),
         }
     }
 }

@@ -66,12 +66,12 @@ pub(super) struct Partition {
     pub(super) high_watermark: Option<i64>,
     pub(super) last_stable_offset: Option<i64>,
     /// Whether the high watermark and last stable offset were reported after the last seek.
-    pub(super) has_current_ends: bool,
+    pub(super) has_current_end_offsets: bool,
     chunks: VecDeque<Chunk>,
     /// The batch of the first chunk that records are being taken from.
     pub(super) current: Option<ConsumedBatch>,
     pub(super) buffered_bytes: usize,
-    /// The application has asked for this partition and got this answer instead of a record.
+    /// The application has asked for this partition and got this result instead of a record.
     pub(super) awaited: Option<Head<()>>,
 }
 
@@ -99,7 +99,7 @@ impl Partition {
             failing: None,
             high_watermark: None,
             last_stable_offset: None,
-            has_current_ends: false,
+            has_current_end_offsets: false,
             chunks: VecDeque::new(),
             current: None,
             buffered_bytes: 0,
@@ -140,7 +140,7 @@ impl Partition {
         self.position = Some(offset);
         self.fetch_offset = offset;
         self.state = State::Reading;
-        self.has_current_ends = false;
+        self.has_current_end_offsets = false;
         self.failing = None;
     }
 
@@ -158,7 +158,7 @@ impl Partition {
     /// `Record` stands for any buffered batch, even one without visible records.
     pub(super) fn head(&self, config: &ConsumerConfig) -> Head<()> {
         let end = self.last_stable_offset.filter(|_| config.read_committed).or(self.high_watermark);
-        let is_known = matches!(self.state, State::Reading) && self.has_current_ends && self.failing.is_none();
+        let is_known = matches!(self.state, State::Reading) && self.has_current_end_offsets && self.failing.is_none();
         if !self.chunks.is_empty() {
             Head::Record(())
         } else if is_known && self.position >= end {
@@ -199,12 +199,12 @@ impl Partition {
     }
 
     /// Updates the high watermark and last stable offset. A lagging follower's response does not lower them.
-    pub(super) fn take_ends(&mut self, told: &FetchPartitionData, config: &ConsumerConfig) {
-        let keeps_higher = std::mem::replace(&mut self.has_current_ends, true) && config.rack.is_some();
-        let newest = |before: Option<i64>, told: Option<i64>| told.max(before.filter(|_| keeps_higher));
-        self.high_watermark = newest(self.high_watermark, Some(told.high_watermark));
+    pub(super) fn update_end_offsets(&mut self, response: &FetchPartitionData, config: &ConsumerConfig) {
+        let keeps_higher = std::mem::replace(&mut self.has_current_end_offsets, true) && config.rack.is_some();
+        let newest = |before: Option<i64>, response: Option<i64>| response.max(before.filter(|_| keeps_higher));
+        self.high_watermark = newest(self.high_watermark, Some(response.high_watermark));
         self.last_stable_offset =
-            newest(self.last_stable_offset, Some(told.last_stable_offset).filter(|offset| *offset >= 0));
+            newest(self.last_stable_offset, Some(response.last_stable_offset).filter(|offset| *offset >= 0));
     }
 
     /// Buffers fetched bytes. Returns whether that added a chunk.
@@ -244,7 +244,7 @@ impl Partition {
     }
 
     /// The rest of the current batch, or else the next visible batch of the first chunk.
-    pub(super) fn next(&mut self, place: &TopicPartition, config: &ConsumerConfig) -> Next {
+    pub(super) fn next(&mut self, partition: &TopicPartition, config: &ConsumerConfig) -> Next {
         if let Some(batch) = self.current.take() {
             return Next::Batch(batch);
         }
@@ -263,7 +263,7 @@ impl Partition {
             if batch.header().last_offset() < position {
                 continue;
             }
-            match chunk.open(&batch, position, place, self.topic_id, config) {
+            match chunk.open(&batch, position, partition, self.topic_id, config) {
                 Ok(Some(consumed)) => return Next::Batch(consumed),
                 Ok(None) => self.position = Some(batch.header().next_offset()),
                 Err(error) => {
@@ -280,7 +280,7 @@ impl Chunk {
         &mut self,
         batch: &BatchView,
         position: i64,
-        place: &TopicPartition,
+        key: &TopicPartition,
         topic_id: Uuid,
         config: &ConsumerConfig,
     ) -> Result<Option<ConsumedBatch>, BatchError> {
@@ -295,9 +295,9 @@ impl Chunk {
             return Ok(None);
         }
         Ok(Some(ConsumedBatch {
-            topic: place.0.clone(),
+            topic: key.0.clone(),
             topic_id,
-            partition: place.1,
+            partition: key.1,
             leader_epoch: header.partition_leader_epoch,
             next_offset: header.next_offset(),
             records: batch.records(config.batch_bytes_max)?,

@@ -35,39 +35,39 @@ pub(super) struct FetchSession {
 
 impl FetchSession {
     /// Adds the changed and the forgotten partitions to the request.
-    pub(super) fn fill(&mut self, request: &mut FetchRequest, wants: &BTreeMap<TopicPartition, FetchParameters>) {
+    pub(super) fn fill(&mut self, request: &mut FetchRequest, requested: &BTreeMap<TopicPartition, FetchParameters>) {
         request.session_id = self.id;
         request.session_epoch = self.epoch;
         if self.epoch == 0 {
             self.known.clear();
         }
         let mut topics: BTreeMap<(&Str, Uuid), Vec<FetchPartition>> = BTreeMap::new();
-        for (place, want) in wants {
-            match self.known.get_mut(place) {
-                Some(known) if known == want => continue,
-                Some(known) if known.topic_id != want.topic_id => {
+        for (key, parameters) in requested {
+            match self.known.get_mut(key) {
+                Some(known) if known == parameters => continue,
+                Some(known) if known.topic_id != parameters.topic_id => {
                     // The topic was deleted and created again. That is rare enough to start a new session.
                     self.end();
-                    return self.fill(request, wants);
+                    return self.fill(request, requested);
                 }
-                Some(known) => *known = *want,
+                Some(known) => *known = *parameters,
                 None => {
-                    self.known.insert(place.clone(), *want);
+                    self.known.insert(key.clone(), *parameters);
                 }
             }
-            topics.entry((&place.0, want.topic_id)).or_default().push(FetchPartition {
-                partition: place.1,
-                current_leader_epoch: want.leader_epoch,
-                fetch_offset: want.offset,
-                partition_max_bytes: want.bytes_max,
+            topics.entry((&key.0, parameters.topic_id)).or_default().push(FetchPartition {
+                partition: key.1,
+                current_leader_epoch: parameters.leader_epoch,
+                fetch_offset: parameters.offset,
+                partition_max_bytes: parameters.bytes_max,
                 ..Default::default()
             });
         }
         let mut forgotten: BTreeMap<(Str, Uuid), Vec<i32>> = BTreeMap::new();
-        self.known.retain(|place, known| {
-            let is_wanted = wants.contains_key(place);
+        self.known.retain(|key, known| {
+            let is_wanted = requested.contains_key(key);
             if !is_wanted {
-                forgotten.entry((place.0.clone(), known.topic_id)).or_default().push(place.1);
+                forgotten.entry((key.0.clone(), known.topic_id)).or_default().push(key.1);
             }
             is_wanted
         });
@@ -83,8 +83,8 @@ impl FetchSession {
 
     /// Makes sure that the next response names this partition. An incremental one omits it if nothing has changed, so
     /// the next request replaces a session that has it.
-    pub(super) fn require_response(&mut self, place: &TopicPartition) {
-        if self.known.contains_key(place) {
+    pub(super) fn require_response(&mut self, partition: &TopicPartition) {
+        if self.known.contains_key(partition) {
             self.epoch = 0;
         }
     }
@@ -109,14 +109,14 @@ impl FetchSession {
 mod tests {
     use super::*;
 
-    fn wants(offsets: &[(i32, i64)]) -> BTreeMap<TopicPartition, FetchParameters> {
-        let want = |offset| FetchParameters { topic_id: Uuid([1; 16]), offset, leader_epoch: 1, bytes_max: 100 };
-        offsets.iter().map(|&(partition, offset)| ((Str::from("t"), partition), want(offset))).collect()
+    fn requested(offsets: &[(i32, i64)]) -> BTreeMap<TopicPartition, FetchParameters> {
+        let parameters = |offset| FetchParameters { topic_id: Uuid([1; 16]), offset, leader_epoch: 1, bytes_max: 100 };
+        offsets.iter().map(|&(partition, offset)| ((Str::from("t"), partition), parameters(offset))).collect()
     }
 
     fn sent(session: &mut FetchSession, offsets: &[(i32, i64)]) -> (i32, i32, Vec<(i32, i64)>, Vec<i32>) {
         let mut request = FetchRequest::default();
-        session.fill(&mut request, &wants(offsets));
+        session.fill(&mut request, &requested(offsets));
         let partitions = request.topics.iter().flat_map(|topic| &topic.partitions);
         let forgotten = request.forgotten_topics_data.iter().flat_map(|topic| topic.partitions.clone());
         let partitions = partitions.map(|partition| (partition.partition, partition.fetch_offset)).collect();
@@ -142,9 +142,9 @@ mod tests {
         let mut session = FetchSession::default();
         sent(&mut session, &[(0, 5), (1, 5)]);
         session.advance(9);
-        let mut again = wants(&[(0, 5), (1, 5)]);
-        for want in again.values_mut() {
-            want.topic_id = Uuid([2; 16]);
+        let mut again = requested(&[(0, 5), (1, 5)]);
+        for parameters in again.values_mut() {
+            parameters.topic_id = Uuid([2; 16]);
         }
         let mut request = FetchRequest::default();
         session.fill(&mut request, &again);

@@ -45,7 +45,7 @@ const JOIN_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     /// Not a member of the current generation.
-    Outside,
+    Unjoined,
     /// Joined, and waiting for its assignment.
     Joined,
     Member,
@@ -95,20 +95,20 @@ pub(super) struct ClassicMember {
     phase: Phase,
     call: Option<Call>,
     not_before: Monotonic,
-    beat_at: Monotonic,
+    heartbeat_due: Monotonic,
     /// When to look the coordinator up again if the call is still in flight.
     check_at: Monotonic,
     /// A join has timed out, and the next one is not sent yet.
     repeats_join: bool,
     /// The member must rejoin, because a rebalance is running or needed.
     must_rejoin: bool,
-    lead: Option<LeaderState>,
+    as_leader: Option<LeaderState>,
     /// The assignor named in the JoinGroup response.
     protocol: Option<Str>,
     /// The topics subscribed to in the last JoinGroup.
     topics: BTreeSet<Str>,
     /// When the leader next refreshes the metadata of missing topics.
-    look_at: Monotonic,
+    metadata_refresh_due: Monotonic,
     /// The previous assignment and its generation, for the eager sticky assignor.
     last_assignment: (BTreeSet<TopicPartition>, i32),
     last: Option<String>,
@@ -118,17 +118,17 @@ impl ClassicMember {
     pub(super) fn new(config: &GroupConfig) -> Self {
         Self {
             identity: Identity::new(config.group.clone(), config.instance_id.clone()),
-            phase: Phase::Outside,
+            phase: Phase::Unjoined,
             call: None,
             not_before: Monotonic::default(),
-            beat_at: Monotonic::default(),
+            heartbeat_due: Monotonic::default(),
             check_at: Monotonic::default(),
             repeats_join: false,
             must_rejoin: false,
-            lead: None,
+            as_leader: None,
             protocol: None,
             topics: BTreeSet::new(),
-            look_at: Monotonic::default(),
+            metadata_refresh_due: Monotonic::default(),
             last_assignment: (BTreeSet::new(), -1),
             last: None,
         }
@@ -166,11 +166,11 @@ impl ClassicMember {
         let is_known = !self.identity.member_id.is_empty() && self.identity.instance_id.is_none();
         self.phase = if is_known { Phase::Leaving } else { Phase::Left };
         self.abandon();
-        self.lead = None;
+        self.as_leader = None;
     }
 
     /// Undoes `leave`. The member keeps its id unless LeaveGroup has completed.
-    pub(super) fn come_back(&mut self) {
+    pub(super) fn resume_membership(&mut self) {
         if matches!(self.phase, Phase::Leaving | Phase::Left) {
             self.reset();
         }
@@ -197,10 +197,10 @@ impl ClassicMember {
     }
 
     fn reset(&mut self) {
-        self.phase = Phase::Outside;
+        self.phase = Phase::Unjoined;
         self.identity.generation = -1;
         self.must_rejoin = false;
-        self.lead = None;
+        self.as_leader = None;
         self.abandon();
     }
 
@@ -218,7 +218,7 @@ impl ClassicMember {
                 return Ok(());
             }
             if coordinator.node() == call.node {
-                coordinator.ask(now, cluster);
+                coordinator.look_up(now, cluster);
                 self.check_at = now.monotonic + SILENCE_CHECK;
                 return Ok(());
             }
@@ -234,15 +234,18 @@ impl ClassicMember {
         let step = match self.phase {
             Phase::Leaving => Step::Leave,
             Phase::Joined => Step::Sync,
-            Phase::Outside if owned.is_some() => Step::Join,
+            Phase::Unjoined if owned.is_some() => Step::Join,
             Phase::Member if self.must_rejoin && owned.is_some() => Step::Join,
-            Phase::Member if self.beat_at <= now.monotonic => Step::Heartbeat,
-            Phase::Outside | Phase::Member | Phase::Left => return Ok(()),
+            Phase::Member if self.heartbeat_due <= now.monotonic => Step::Heartbeat,
+            Phase::Unjoined | Phase::Member | Phase::Left => return Ok(()),
         };
         // A pending JoinGroup may block the coordinator connection. In that case use the shared connection.
-        let reach =
-            if step == Step::Leave || self.identity.joins { Coordinator::reach_past_join } else { Coordinator::reach };
-        let Some(target) = reach(coordinator, now, cluster) else { return Ok(()) };
+        let ready_target = if step == Step::Leave || self.identity.joins {
+            Coordinator::target_on_shared_connection
+        } else {
+            Coordinator::ready_target
+        };
+        let Some(target) = ready_target(coordinator, now, cluster) else { return Ok(()) };
         let wait_max = cluster.config().request_timeout;
         let (request, timeout) = match step {
             Step::Join => {
@@ -268,27 +271,28 @@ impl ClassicMember {
     /// The earliest deadline after `polled`.
     pub(super) fn next_deadline(&self, polled: Monotonic) -> Option<Monotonic> {
         // A leader that waits for metadata must wake at its deadline.
-        let tired = self.lead.as_ref().filter(|_| self.phase == Phase::Joined).map(|lead| lead.until);
+        let metadata_deadline =
+            self.as_leader.as_ref().filter(|_| self.phase == Phase::Joined).map(|as_leader| as_leader.until);
         let next = match (&self.call, self.phase) {
             (Some(_), _) => Some(self.check_at),
             (None, Phase::Left) => None,
-            (None, Phase::Member) => Some(self.not_before.max(self.beat_at)),
-            (None, Phase::Outside | Phase::Joined | Phase::Leaving) => Some(self.not_before),
+            (None, Phase::Member) => Some(self.not_before.max(self.heartbeat_due)),
+            (None, Phase::Unjoined | Phase::Joined | Phase::Leaving) => Some(self.not_before),
         };
-        [tired, next].into_iter().flatten().filter(|at| *at > polled).min()
+        [metadata_deadline, next].into_iter().flatten().filter(|at| *at > polled).min()
     }
 
     /// As the group's leader, starts a rebalance when a subscribed topic is created, deleted or grown.
     pub(super) fn watch_topics(&mut self, now: Now, cluster: &mut Cluster) {
-        let (Phase::Member, Some(lead)) = (self.phase, &mut self.lead) else { return };
+        let (Phase::Member, Some(as_leader)) = (self.phase, &mut self.as_leader) else { return };
         let generation = cluster.metadata_generation();
-        if lead.compared != generation {
-            lead.compared = generation;
-            self.must_rejoin |= lead.count_partitions(cluster) != lead.partitions;
+        if as_leader.compared != generation {
+            as_leader.compared = generation;
+            self.must_rejoin |= as_leader.count_partitions(cluster) != as_leader.partitions;
         }
-        if self.look_at <= now.monotonic {
-            self.look_at = now.monotonic + MISSING_PAUSE;
-            if lead.topics().any(|topic| !lead.partitions.contains_key(topic)) {
+        if self.metadata_refresh_due <= now.monotonic {
+            self.metadata_refresh_due = now.monotonic + MISSING_PAUSE;
+            if as_leader.topics().any(|topic| !as_leader.partitions.contains_key(topic)) {
                 cluster.refresh_metadata();
             }
         }
@@ -302,8 +306,8 @@ impl ClassicMember {
         };
         let built_in = |assignor: &Assignor| {
             let (last, generation) = &self.last_assignment;
-            let sends_last = *assignor == Assignor::Sticky && *generation >= 0;
-            protocol(assignor.name(), sends_last.then(|| encode_sticky(last, *generation)).transpose()?)
+            let sends_last_assignment = *assignor == Assignor::Sticky && *generation >= 0;
+            protocol(assignor.name(), sends_last_assignment.then(|| encode_sticky(last, *generation)).transpose()?)
         };
         let protocols = match &config.custom_assignor {
             Some(custom) => vec![protocol(custom.name(), Some(custom.user_data()))?],
@@ -324,20 +328,20 @@ impl ClassicMember {
 
     /// Builds the SyncGroup request. `None` if this member leads the group and still waits for metadata.
     fn sync(&mut self, now: Now, cluster: &mut Cluster) -> Result<Option<Request>, GroupError> {
-        let assignments = match &mut self.lead {
+        let assignments = match &mut self.as_leader {
             None => Vec::new(),
             Some(LeaderState { sent: Some(sent), .. }) => sent.clone(),
-            Some(lead) => {
-                let is_known = lead.topics().all(|topic| is_settled(cluster, topic));
-                let is_new = cluster.metadata_generation() > lead.metadata_after;
+            Some(as_leader) => {
+                let is_known = as_leader.topics().all(|topic| is_settled(cluster, topic));
+                let is_new = cluster.metadata_generation() > as_leader.metadata_after;
                 if !is_known {
                     cluster.refresh_metadata();
                 }
-                if !(is_known && is_new) && now.monotonic < lead.until {
+                if !(is_known && is_new) && now.monotonic < as_leader.until {
                     return Ok(None);
                 }
-                let assignments = lead.assign(cluster).map_err(inexpressible)?;
-                lead.sent.insert(assignments).clone()
+                let assignments = as_leader.assign(cluster).map_err(inexpressible)?;
+                as_leader.sent.insert(assignments).clone()
             }
         };
         let request = SyncGroupRequest {
@@ -369,22 +373,22 @@ impl ClassicMember {
     }
 
     pub(super) fn awaits(&self, call: CallId) -> bool {
-        self.call.as_ref().is_some_and(|asked| asked.id == call)
+        self.call.as_ref().is_some_and(|in_flight| in_flight.id == call)
     }
 
     /// Handles the outcome of the call in flight. A returned error is fatal.
-    pub(super) fn take_answer(
+    pub(super) fn handle_response(
         &mut self,
         now: Now,
         cluster: &mut Cluster,
         coordinator: &mut Coordinator,
         config: &GroupConfig,
-        answer: Result<Response, CallError>,
+        outcome: Result<Response, CallError>,
     ) -> Result<Option<Change>, GroupError> {
         let Call { step, .. } = self.call.take().expect("the caller looked");
         self.identity.joins = false;
-        self.beat_at = now.monotonic + config.heartbeat_interval;
-        let error = match answer {
+        self.heartbeat_due = now.monotonic + config.heartbeat_interval;
+        let error = match outcome {
             Ok(Response::JoinGroup(response)) if response.error_code.is_ok() => {
                 self.joined(now, cluster, config, response)?;
                 return Ok(None);
@@ -397,8 +401,9 @@ impl ClassicMember {
                 response.error_code
             }
             Ok(Response::SyncGroup(response)) if response.error_code.is_ok() => {
-                let assignment = decode_assignment(response.assignment)
-                    .map_err(|error| GroupError::Confused(format!("the leader's assignment is malformed: {error}")))?;
+                let assignment = decode_assignment(response.assignment).map_err(|error| {
+                    GroupError::Incompatible(format!("the leader's assignment is malformed: {error}"))
+                })?;
                 self.last_assignment = (assignment.clone(), self.identity.generation);
                 self.phase = Phase::Member;
                 self.last = None;
@@ -414,7 +419,7 @@ impl ClassicMember {
                 self.last = Some(error.to_string());
                 self.not_before = now.monotonic + RETRY_PAUSE;
                 // A new coordinator needs a heartbeat soon.
-                self.beat_at = self.not_before;
+                self.heartbeat_due = self.not_before;
                 match (step, error) {
                     // The rebalance probably waits for another member, so this one may keep committing.
                     (Step::Join, CallError::TimedOut) => self.repeats_join = true,
@@ -444,7 +449,7 @@ impl ClassicMember {
     /// Leaves the generation, because the group may have rebalanced without this member.
     fn join_failed(&mut self) {
         self.abandon();
-        self.phase = Phase::Outside;
+        self.phase = Phase::Unjoined;
     }
 
     fn joined(
@@ -459,7 +464,7 @@ impl ClassicMember {
         self.must_rejoin = self.topics != config.topics;
         self.identity.member_id = response.member_id.detached();
         self.identity.generation = response.generation_id;
-        self.lead = None;
+        self.as_leader = None;
         self.protocol = response.protocol_name.as_ref().map(Str::detached);
         if response.leader != self.identity.member_id {
             return Ok(());
@@ -469,7 +474,8 @@ impl ClassicMember {
             Some(custom) => (custom.name() == name).then_some(Assignor::CooperativeSticky),
             None => config.assignors.iter().copied().find(|assignor| assignor.name() == name),
         };
-        let assignor = assignor.ok_or_else(|| GroupError::Confused(format!("this consumer has no assignor {name}")))?;
+        let assignor =
+            assignor.ok_or_else(|| GroupError::Incompatible(format!("this consumer has no assignor {name}")))?;
         let member = |member: JoinGroupResponseMember| {
             // A member with a malformed subscription gets no partitions.
             let subscription = Subscription::decode(member.metadata).unwrap_or_default();
@@ -479,7 +485,7 @@ impl ClassicMember {
         let members: Vec<Member> = response.members.into_iter().map(member).collect();
         members.iter().flat_map(|member| &member.topics).for_each(|topic| cluster.want_topic(topic));
         cluster.refresh_metadata();
-        self.lead = Some(LeaderState {
+        self.as_leader = Some(LeaderState {
             assignor,
             custom: config.custom_assignor.clone(),
             members,
@@ -504,18 +510,18 @@ impl ClassicMember {
             ErrorCode::RebalanceInProgress if step == Step::Heartbeat => self.must_rejoin = true,
             // Another rebalance has begun already.
             ErrorCode::RebalanceInProgress => {
-                self.phase = Phase::Outside;
+                self.phase = Phase::Unjoined;
                 self.not_before = now.monotonic + if step == Step::Join { RETRY_PAUSE } else { Duration::ZERO };
             }
             ErrorCode::UnknownMemberId | ErrorCode::IllegalGeneration => return Ok(Some(self.lose(error))),
             ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable => {
                 coordinator.forget(error.to_string());
                 self.not_before = now.monotonic + RETRY_PAUSE;
-                self.beat_at = self.not_before;
+                self.heartbeat_due = self.not_before;
             }
             error if error.is_retriable() => {
                 self.not_before = now.monotonic + RETRY_PAUSE;
-                self.beat_at = self.not_before;
+                self.heartbeat_due = self.not_before;
             }
             ErrorCode::FencedInstanceId => return Err(GroupError::Fenced),
             error => return Err(GroupError::Refused(error)),

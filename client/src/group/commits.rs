@@ -129,12 +129,12 @@ impl Commits {
 
     /// Fails a commit of the application without sending it.
     pub(super) fn refuse(&mut self, error: CommitError) -> CommitId {
-        let id = self.mint();
+        let id = self.allocate_id();
         self.done.push_back((id, Err(error)));
         id
     }
 
-    fn mint(&mut self) -> CommitId {
+    fn allocate_id(&mut self) -> CommitId {
         self.next_id += 1;
         CommitId(self.next_id)
     }
@@ -146,7 +146,7 @@ impl Commits {
         offsets: BTreeMap<TopicPartition, Position>,
         timeout: Duration,
     ) -> CommitId {
-        let id = self.mint();
+        let id = self.allocate_id();
         let (deadline, last) = (now.monotonic + timeout, "the coordinator is unreachable".to_owned());
         let commit = Commit { id, is_awaited, offsets, refused: None, deadline, last };
         if commit.offsets.is_empty() {
@@ -194,10 +194,10 @@ impl Commits {
     }
 
     /// Sends pending commits again with only these partitions. A commit that loses one ends with `error`.
-    pub(super) fn keep(&mut self, error: &CommitError, is_ours: impl Fn(&TopicPartition) -> bool) {
+    pub(super) fn keep(&mut self, error: &CommitError, is_owned: impl Fn(&TopicPartition) -> bool) {
         for commit in &mut self.waiting {
             let before = commit.offsets.len();
-            commit.offsets.retain(|place, _| is_ours(place));
+            commit.offsets.retain(|partition, _| is_owned(partition));
             if commit.offsets.len() < before {
                 commit.refused.get_or_insert_with(|| error.clone());
             }
@@ -229,8 +229,9 @@ impl Commits {
         if self.not_before > now.monotonic {
             return;
         }
-        let reach = if identity.joins { Coordinator::reach_past_join } else { Coordinator::reach };
-        let Some(target) = reach(coordinator, now, cluster) else { return };
+        let ready_target =
+            if identity.joins { Coordinator::target_on_shared_connection } else { Coordinator::ready_target };
+        let Some(target) = ready_target(coordinator, now, cluster) else { return };
         let mut topics = commit_topics(&commit.offsets);
         // One topic without an id would turn the whole request into one by name, so such topics follow in the next.
         if topics.iter().any(|topic| topic.topic_id != Uuid::ZERO) {
@@ -257,20 +258,20 @@ impl Commits {
     }
 
     pub(super) fn awaits(&self, call: CallId) -> bool {
-        self.call.is_some_and(|asked| asked.id == call)
+        self.call.is_some_and(|in_flight| in_flight.id == call)
     }
 
     /// Handles the outcome of OffsetCommit. `generation` is the group's current generation, if known.
-    pub(super) fn take_answer(
+    pub(super) fn handle_response(
         &mut self,
         now: Now,
         coordinator: &mut Coordinator,
         generation: Option<i32>,
-        answer: Result<Response, CallError>,
+        outcome: Result<Response, CallError>,
     ) -> MemberStatus {
-        let asked = self.call.take().expect("the caller looked");
+        let in_flight = self.call.take().expect("the caller looked");
         let mut commit = self.waiting.pop_front().expect("its call was answered");
-        let response = match answer {
+        let response = match outcome {
             Ok(Response::OffsetCommit(response)) => response,
             Ok(_) => unreachable!("a response is decoded as its request's API"),
             Err(CallError::Send(error)) => {
@@ -285,11 +286,11 @@ impl Commits {
             }
         };
         let mut again = None;
-        for (place, error) in results(&response, &commit.offsets) {
+        for (key, error) in results(&response, &commit.offsets) {
             match error {
                 ErrorCode::None => {
-                    if let Some(offset) = commit.offsets.remove(&place) {
-                        self.committed.push((place, offset));
+                    if let Some(offset) = commit.offsets.remove(&key) {
+                        self.committed.push((key, offset));
                     }
                 }
                 ErrorCode::UnknownMemberId
@@ -298,7 +299,7 @@ impl Commits {
                 | ErrorCode::GroupIdNotFound
                 | ErrorCode::FencedInstanceId => {
                     // If a new generation began while the commit was in flight, the commit is retried in it.
-                    if generation == Some(asked.generation) || error == ErrorCode::FencedInstanceId {
+                    if generation == Some(in_flight.generation) || error == ErrorCode::FencedInstanceId {
                         self.waiting.push_front(commit);
                         return MemberStatus::Gone(error);
                     }
@@ -310,14 +311,14 @@ impl Commits {
                 }
                 // The topic is probably deleted. If not, the next automatic commit repeats the offset.
                 ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId if !commit.is_awaited => {
-                    commit.offsets.remove(&place);
+                    commit.offsets.remove(&key);
                 }
                 // The next join or heartbeat brings the current generation or epoch.
                 ErrorCode::RebalanceInProgress | ErrorCode::StaleMemberEpoch => again = Some(error),
                 error if error.is_retriable() => again = Some(error),
                 error => {
-                    commit.offsets.remove(&place);
-                    let (topic, partition) = place;
+                    commit.offsets.remove(&key);
+                    let (topic, partition) = key;
                     commit.refused.get_or_insert(CommitError::Refused { topic, partition, error });
                 }
             }
@@ -372,7 +373,7 @@ fn results(
     let results = response.topics.iter().flat_map(|topic| {
         let by_id = names.get(&topic.topic_id).filter(|_| topic.name.is_empty());
         let name = by_id.map_or_else(|| topic.name.detached(), |name| Str::clone(name));
-        topic.partitions.iter().map(move |answer| ((name.clone(), answer.partition_index), answer.error_code))
+        topic.partitions.iter().map(move |outcome| ((name.clone(), outcome.partition_index), outcome.error_code))
     });
     results.collect()
 }

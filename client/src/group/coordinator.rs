@@ -31,7 +31,7 @@ pub(crate) struct Coordinator {
     not_before: Monotonic,
     pause: Duration,
     /// Whether a caller waits for the coordinator.
-    sought: bool,
+    is_wanted: bool,
     /// Why the coordinator is unknown or unreachable, for error messages.
     last: Option<String>,
 }
@@ -45,7 +45,7 @@ impl Coordinator {
             call: None,
             not_before: Monotonic::default(),
             pause: PAUSE,
-            sought: false,
+            is_wanted: false,
             last: None,
         }
     }
@@ -63,37 +63,37 @@ impl Coordinator {
     }
 
     /// The coordinator, if it is known and connected. Otherwise starts a lookup.
-    pub(crate) fn reach(&mut self, now: Now, cluster: &mut Cluster) -> Option<Target> {
-        self.reach_on(now, cluster, Target::Coordinator)
+    pub(crate) fn ready_target(&mut self, now: Now, cluster: &mut Cluster) -> Option<Target> {
+        self.target_via(now, cluster, Target::Coordinator)
     }
 
-    /// As `reach`, but over the shared connection, because a pending JoinGroup blocks the coordinator connection.
-    pub(super) fn reach_past_join(&mut self, now: Now, cluster: &mut Cluster) -> Option<Target> {
-        self.reach_on(now, cluster, Target::Node)
+    /// As `ready_target`, but over the shared connection, because a pending JoinGroup blocks the coordinator connection.
+    pub(super) fn target_on_shared_connection(&mut self, now: Now, cluster: &mut Cluster) -> Option<Target> {
+        self.target_via(now, cluster, Target::Node)
     }
 
-    fn reach_on(&mut self, now: Now, cluster: &mut Cluster, road: fn(i32) -> Target) -> Option<Target> {
-        self.sought = true;
+    fn target_via(&mut self, now: Now, cluster: &mut Cluster, make_target: fn(i32) -> Target) -> Option<Target> {
+        self.is_wanted = true;
         if let Some(node) = self.node {
-            let target = road(node);
+            let target = make_target(node);
             let is_connected = match target {
                 Target::Coordinator(_) => cluster.prepare_coordinator(node),
                 Target::Node(_) | Target::Any => cluster.prepare(node),
             };
             if is_connected {
-                self.sought = false;
+                self.is_wanted = false;
                 self.pause = PAUSE;
                 self.last = None;
                 return Some(target);
             }
             self.last = Some(format!("node {node} is unreachable: {}", cluster.failure_of(target)));
         }
-        self.ask(now, cluster);
+        self.look_up(now, cluster);
         None
     }
 
     /// Sends FindCoordinator, unless one is in flight or the backoff has not expired.
-    pub(crate) fn ask(&mut self, now: Now, cluster: &mut Cluster) {
+    pub(crate) fn look_up(&mut self, now: Now, cluster: &mut Cluster) {
         if self.call.is_some() || self.not_before > now.monotonic {
             return;
         }
@@ -110,7 +110,7 @@ impl Coordinator {
 
     /// When the next lookup is due.
     pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
-        (self.sought && self.call.is_none()).then_some(self.not_before)
+        (self.is_wanted && self.call.is_none()).then_some(self.not_before)
     }
 
     pub(crate) fn awaits(&self, call: CallId) -> bool {
@@ -118,16 +118,16 @@ impl Coordinator {
     }
 
     /// Handles the outcome of FindCoordinator. A returned error is fatal.
-    pub(crate) fn take_answer(
+    pub(crate) fn handle_response(
         &mut self,
         now: Now,
         cluster: &mut Cluster,
-        answer: Result<Response, CallError>,
+        outcome: Result<Response, CallError>,
     ) -> Result<(), GroupError> {
         let call = self.call.take().expect("the caller has asked `is_asked_by`");
         self.not_before = now.monotonic + self.pause;
         self.pause = (self.pause * 2).min(PAUSE_MAX);
-        let response = match answer {
+        let response = match outcome {
             Ok(Response::FindCoordinator(response)) => response,
             Ok(_) => unreachable!("a response is decoded as its request's API"),
             Err(CallError::Send(error)) => return Err(error.into()),

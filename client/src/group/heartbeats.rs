@@ -41,7 +41,7 @@ const PREDECESSOR_MAX: Duration = Duration::from_secs(120);
 
 /// What only members of consumer groups tell their coordinator.
 #[derive(Debug)]
-pub(crate) struct ConsumerTerms {
+pub(crate) struct ConsumerSettings {
     pub(super) instance_id: Option<Str>,
     pub(super) regex: Option<Str>,
     pub(super) assignor: Option<Str>,
@@ -70,13 +70,13 @@ pub(crate) struct Heartbeats {
     topics: BTreeSet<Str>,
     rack: Option<Str>,
     /// `None` in a share group.
-    consumer: Option<ConsumerTerms>,
+    consumer: Option<ConsumerSettings>,
     phase: Phase,
     call: Option<Call>,
     not_before: Monotonic,
-    beat_at: Monotonic,
+    heartbeat_due: Monotonic,
     /// The coordinator may lack the member's topics or partitions, so a heartbeat with all fields is due at once.
-    has_news: bool,
+    needs_full_heartbeat: bool,
     partitions: Partitions,
     /// Since when another member has held this member's instance id.
     blocked_since: Option<Monotonic>,
@@ -97,21 +97,26 @@ struct Partitions {
     /// The topics of `assigned`; `None` while the name is unknown.
     names: BTreeMap<Uuid, Option<Str>>,
     lookup: Option<CallId>,
-    look_at: Monotonic,
+    metadata_refresh_due: Monotonic,
 }
 
 impl Heartbeats {
-    pub(crate) fn new(group: Str, topics: BTreeSet<Str>, rack: Option<&str>, consumer: Option<ConsumerTerms>) -> Self {
+    pub(crate) fn new(
+        group: Str,
+        topics: BTreeSet<Str>,
+        rack: Option<&str>,
+        consumer: Option<ConsumerSettings>,
+    ) -> Self {
         Self {
-            identity: Identity::new(group, consumer.as_ref().and_then(|terms| terms.instance_id.clone())),
+            identity: Identity::new(group, consumer.as_ref().and_then(|settings| settings.instance_id.clone())),
             topics,
             rack: rack.map(Str::from),
             consumer,
             phase: Phase::Joining,
             call: None,
             not_before: Monotonic::default(),
-            beat_at: Monotonic::default(),
-            has_news: true,
+            heartbeat_due: Monotonic::default(),
+            needs_full_heartbeat: true,
             partitions: Partitions::default(),
             blocked_since: None,
             last: None,
@@ -137,7 +142,7 @@ impl Heartbeats {
     }
 
     pub(super) fn subscribe(&mut self, topics: BTreeSet<Str>) {
-        (self.topics, self.has_news) = (topics, true);
+        (self.topics, self.needs_full_heartbeat) = (topics, true);
     }
 
     /// The member's full assignment, if it has changed. By asking, the caller confirms that it uses no partition outside
@@ -154,7 +159,7 @@ impl Heartbeats {
             return Some(named);
         }
         *is_changing = false;
-        self.has_news |= owned != assigned && self.consumer.is_some();
+        self.needs_full_heartbeat |= owned != assigned && self.consumer.is_some();
         owned.clone_from(assigned);
         None
     }
@@ -170,7 +175,7 @@ impl Heartbeats {
     }
 
     /// Joins again once `leave` has completed.
-    pub(crate) fn come_back(&mut self) {
+    pub(crate) fn resume_membership(&mut self) {
         match &mut self.phase {
             Phase::Leaving { rejoins } => *rejoins = true,
             Phase::Left => self.enter(Phase::Joining),
@@ -181,8 +186,8 @@ impl Heartbeats {
     /// Handles an error which says that the coordinator no longer accepts this member in its epoch.
     pub(super) fn lose(&mut self, error: ErrorCode) -> Change {
         // A fenced consumer is still in the group. Unless it leaves, its partitions wait until its session ends.
-        let stays = self.consumer.is_some() && error == ErrorCode::FencedMemberEpoch;
-        self.enter(if stays { Phase::Leaving { rejoins: true } } else { Phase::Joining });
+        let is_still_member = self.consumer.is_some() && error == ErrorCode::FencedMemberEpoch;
+        self.enter(if is_still_member { Phase::Leaving { rejoins: true } } else { Phase::Joining });
         Change::Lost
     }
 
@@ -191,7 +196,7 @@ impl Heartbeats {
         if phase == Phase::Joining && self.consumer.is_some() {
             self.identity.member_id = Str::default();
         }
-        (self.phase, self.identity.generation, self.call, self.has_news) = (phase, -1, None, true);
+        (self.phase, self.identity.generation, self.call, self.needs_full_heartbeat) = (phase, -1, None, true);
         self.partitions = Partitions::default();
     }
 
@@ -203,30 +208,30 @@ impl Heartbeats {
                 return;
             }
             if coordinator.node() == call.node {
-                coordinator.ask(now, cluster);
+                coordinator.look_up(now, cluster);
                 call.check_at = now.monotonic + SILENCE_CHECK;
                 return;
             }
             // The coordinator has moved, so this call will get no response.
-            (self.call, self.has_news) = (None, true);
+            (self.call, self.needs_full_heartbeat) = (None, true);
         }
         if self.due_at().is_none_or(|at| at > now.monotonic) {
             return;
         }
-        let Some(target) = coordinator.reach(now, cluster) else { return };
+        let Some(target) = coordinator.ready_target(now, cluster) else { return };
         if self.identity.member_id.is_empty() {
             self.identity.member_id = cluster.unique_id(now).to_string().into();
         }
         let id = cluster.call_within(now, target, self.request(), TIMEOUT.min(cluster.config().request_timeout));
         self.call = Some(Call { id, node: coordinator.node(), check_at: now.monotonic + SILENCE_CHECK });
-        self.has_news = false;
+        self.needs_full_heartbeat = false;
     }
 
     /// When to send the next heartbeat, unless one is in flight.
     fn due_at(&self) -> Option<Monotonic> {
         match self.phase {
             Phase::Left => None,
-            Phase::Member if !self.has_news => Some(self.beat_at),
+            Phase::Member if !self.needs_full_heartbeat => Some(self.heartbeat_due),
             Phase::Joining | Phase::Member | Phase::Leaving { .. } => Some(self.not_before),
         }
     }
@@ -234,20 +239,20 @@ impl Heartbeats {
     /// The earliest deadline after `polled`.
     pub(crate) fn next_deadline(&self, polled: Monotonic) -> Option<Monotonic> {
         let heartbeat = self.call.as_ref().map(|call| call.check_at).or_else(|| self.due_at());
-        [heartbeat, Some(self.partitions.look_at)].into_iter().flatten().filter(|at| *at > polled).min()
+        [heartbeat, Some(self.partitions.metadata_refresh_due)].into_iter().flatten().filter(|at| *at > polled).min()
     }
 
     fn request(&self) -> Request {
         let Identity { group: group_id, instance_id, member_id, generation, .. } = self.identity.clone();
         let (member_epoch, is_full) = match self.phase {
             Phase::Joining => (JOIN_EPOCH, true),
-            Phase::Member => (generation, self.has_news || generation == JOIN_EPOCH),
+            Phase::Member => (generation, self.needs_full_heartbeat || generation == JOIN_EPOCH),
             Phase::Leaving { .. } | Phase::Left if instance_id.is_some() => (STATIC_LEAVE_EPOCH, false),
             Phase::Leaving { .. } | Phase::Left => (LEAVE_EPOCH, false),
         };
         let rack_id = self.rack.clone().filter(|_| is_full);
         let subscribed_topic_names = is_full.then(|| self.topics.iter().cloned().collect());
-        let Some(terms) = &self.consumer else {
+        let Some(settings) = &self.consumer else {
             return ShareGroupHeartbeatRequest { group_id, member_id, member_epoch, rack_id, subscribed_topic_names }
                 .into();
         };
@@ -255,9 +260,9 @@ impl Heartbeats {
             ConsumerGroupHeartbeatRequest { group_id, member_id, member_epoch, instance_id, ..Default::default() };
         if is_full {
             (request.rack_id, request.subscribed_topic_names) = (rack_id, subscribed_topic_names);
-            request.rebalance_timeout_ms = milliseconds(terms.rebalance_timeout);
-            request.subscribed_topic_regex.clone_from(&terms.regex);
-            request.server_assignor.clone_from(&terms.assignor);
+            request.rebalance_timeout_ms = milliseconds(settings.rebalance_timeout);
+            request.subscribed_topic_regex.clone_from(&settings.regex);
+            request.server_assignor.clone_from(&settings.assignor);
             request.topic_partitions = Some(self.partitions.report());
         }
         request.into()
@@ -268,20 +273,20 @@ impl Heartbeats {
     }
 
     /// Handles the outcome of a call that it awaits. A returned error is fatal.
-    pub(crate) fn take_answer(
+    pub(crate) fn handle_response(
         &mut self,
         now: Now,
         cluster: &mut Cluster,
         coordinator: &mut Coordinator,
         call: CallId,
-        answer: Result<Response, CallError>,
+        outcome: Result<Response, CallError>,
     ) -> Result<Option<Change>, GroupError> {
         if self.partitions.lookup == Some(call) {
-            self.partitions.take_names(now, cluster, call, answer);
+            self.partitions.take_names(now, cluster, call, outcome);
             return Ok(None);
         }
         self.call = None;
-        let (error, message, epoch, interval_ms, assignment) = match answer {
+        let (error, message, epoch, interval_ms, assignment) = match outcome {
             Ok(Response::ConsumerGroupHeartbeat(it)) => {
                 (it.error_code, it.error_message, it.member_epoch, it.heartbeat_interval_ms, it.assignment)
             }
@@ -307,9 +312,10 @@ impl Heartbeats {
             return self.refused(now, coordinator, error, message);
         }
         (self.phase, self.identity.generation, self.blocked_since, self.last) = (Phase::Member, epoch, None, None);
-        self.beat_at = now.monotonic + Duration::from_millis(interval_ms.try_into().unwrap_or(0)).max(RETRY_PAUSE);
+        self.heartbeat_due =
+            now.monotonic + Duration::from_millis(interval_ms.try_into().unwrap_or(0)).max(RETRY_PAUSE);
         if let Some(assignment) = assignment {
-            self.has_news |= self.partitions.assign(cluster, assignment) && self.consumer.is_some();
+            self.needs_full_heartbeat |= self.partitions.assign(cluster, assignment) && self.consumer.is_some();
         }
         Ok(None)
     }
@@ -345,7 +351,7 @@ impl Heartbeats {
     }
 
     fn retry(&mut self, now: Now, why: String) {
-        (self.not_before, self.has_news, self.last) = (now.monotonic + RETRY_PAUSE, true, Some(why));
+        (self.not_before, self.needs_full_heartbeat, self.last) = (now.monotonic + RETRY_PAUSE, true, Some(why));
     }
 }
 
@@ -377,7 +383,7 @@ impl Partitions {
 
     /// Requests the names of topics that matched a regular expression, or that are newer than the cached metadata.
     fn look_up_names(&mut self, now: Now, cluster: &mut Cluster) {
-        if self.lookup.is_some() || self.look_at > now.monotonic {
+        if self.lookup.is_some() || self.metadata_refresh_due > now.monotonic {
             return;
         }
         let unnamed = self.names.iter().filter(|(_, name)| name.is_none());
@@ -389,9 +395,9 @@ impl Partitions {
         }
     }
 
-    fn take_names(&mut self, now: Now, cluster: &mut Cluster, call: CallId, answer: Result<Response, CallError>) {
+    fn take_names(&mut self, now: Now, cluster: &mut Cluster, call: CallId, outcome: Result<Response, CallError>) {
         self.lookup = None;
-        if let Ok(Response::Metadata(response)) = answer {
+        if let Ok(Response::Metadata(response)) = outcome {
             for topic in response.topics {
                 let name = topic.name.filter(|name| !name.is_empty());
                 if let (Some(known @ None), Some(name)) = (self.names.get_mut(&topic.topic_id), name) {
@@ -400,7 +406,7 @@ impl Partitions {
             }
         }
         if self.names.values().any(Option::is_none) {
-            self.look_at = now.monotonic + WAIT_PAUSE;
+            self.metadata_refresh_due = now.monotonic + WAIT_PAUSE;
             cluster.avoid_broker_of(call);
         }
     }

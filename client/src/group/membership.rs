@@ -11,7 +11,7 @@ use super::{
     classic::ClassicMember,
     config::{GroupConfig, GroupProtocol},
     coordinator::Coordinator,
-    heartbeats::{ConsumerTerms, Heartbeats},
+    heartbeats::{ConsumerSettings, Heartbeats},
     protocol::TopicPartition,
 };
 use crate::{
@@ -68,13 +68,13 @@ impl Membership {
         if config.protocol == GroupProtocol::Classic {
             return Self::Classic(Box::new(ClassicMember::new(config)));
         }
-        let terms = ConsumerTerms {
+        let settings = ConsumerSettings {
             instance_id: config.instance_id.clone(),
             regex: config.regex.clone(),
             assignor: config.server_assignor.clone(),
             rebalance_timeout: config.processing_time_max,
         };
-        Self::Consumer(Box::new(Heartbeats::new(config.group.clone(), config.topics.clone(), rack, Some(terms))))
+        Self::Consumer(Box::new(Heartbeats::new(config.group.clone(), config.topics.clone(), rack, Some(settings))))
     }
 
     /// The member's identity, while it is in the group and may commit.
@@ -129,8 +129,8 @@ impl Membership {
     }
 
     /// Undoes `leave`.
-    pub(super) fn come_back(&mut self) {
-        either!(self.come_back());
+    pub(super) fn resume_membership(&mut self) {
+        either!(self.resume_membership());
     }
 
     /// Stops waiting for a JoinGroup response.
@@ -173,17 +173,17 @@ impl Membership {
     }
 
     /// Handles the outcome of a call that it awaits. A returned error is fatal.
-    pub(super) fn take_answer(
+    pub(super) fn handle_response(
         &mut self,
         now: Now,
         cluster: &mut Cluster,
         coordinator: &mut Coordinator,
         config: &GroupConfig,
-        (call, answer): (CallId, Result<Response, CallError>),
+        (call, outcome): (CallId, Result<Response, CallError>),
     ) -> Result<Option<Change>, GroupError> {
         match self {
-            Self::Classic(member) => member.take_answer(now, cluster, coordinator, config, answer),
-            Self::Consumer(member) => member.take_answer(now, cluster, coordinator, call, answer),
+            Self::Classic(member) => member.handle_response(now, cluster, coordinator, config, outcome),
+            Self::Consumer(member) => member.handle_response(now, cluster, coordinator, call, outcome),
         }
     }
 

@@ -71,7 +71,7 @@ pub enum GroupError {
     Refused(ErrorCode),
     /// As `Refused`, with the broker's explanation.
     #[error("the group rejected this member: {} ({}): {message}", .error.name(), .error.code())]
-    Explained {
+    RefusedWithMessage {
         /// The error code of Kafka's protocol.
         error: ErrorCode,
         /// The broker's explanation, for people.
@@ -82,13 +82,13 @@ pub enum GroupError {
     Unsendable(#[from] RequestError),
     /// This member cannot use the group's assignor, or cannot decode its assignment.
     #[error("the group's members use incompatible protocols: {0}")]
-    Confused(String),
+    Incompatible(String),
 }
 
 impl GroupError {
     pub(crate) fn refused(error: ErrorCode, message: Option<&Str>) -> Self {
         let message = message.filter(|message| !message.is_empty());
-        message.map_or(Self::Refused(error), |message| Self::Explained { error, message: message.detached() })
+        message.map_or(Self::Refused(error), |message| Self::RefusedWithMessage { error, message: message.detached() })
     }
 }
 
@@ -127,19 +127,19 @@ impl GroupMetadata {
 /// Partitions that are being revoked.
 #[derive(Debug)]
 struct Release {
-    partitions: BTreeMap<TopicPartition, Held>,
+    partitions: BTreeMap<TopicPartition, RevokedPartition>,
     stage: Stage,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Held {
+struct RevokedPartition {
     topic_id: Uuid,
     /// `None` if the start offset is not known yet.
     position: Option<i64>,
     committed: Option<i64>,
 }
 
-impl Held {
+impl RevokedPartition {
     fn uncommitted(self) -> Option<Position> {
         let offset = self.position.filter(|position| self.committed != Some(*position))?;
         Some(Position { topic_id: self.topic_id, offset })
@@ -204,7 +204,7 @@ pub struct GroupConsumer {
     /// The consumer was closed while the application held records, so these are not committed.
     has_abandoned: bool,
     /// The member id and generation at the time when the last record was returned.
-    handed_out_to: GroupMetadata,
+    generation_at_last_record: GroupMetadata,
     /// Since when the application has had records or events to process.
     busy_since: Option<Monotonic>,
     commit_at: Monotonic,
@@ -229,7 +229,7 @@ impl GroupConsumer {
             membership,
             commits: Commits::default(),
             starts,
-            handed_out_to: GroupMetadata::without_member(&config.group),
+            generation_at_last_record: GroupMetadata::without_member(&config.group),
             reading: BTreeMap::new(),
             started_at: BTreeMap::new(),
             starting: BTreeSet::new(),
@@ -276,33 +276,33 @@ impl GroupConsumer {
 
     /// The member id and generation as of the last returned record, for committing its offset in a transaction.
     pub fn group_metadata(&self) -> &GroupMetadata {
-        &self.handed_out_to
+        &self.generation_at_last_record
     }
 
     /// Returns to the committed offsets of these partitions, after an aborted transaction. They are reported as
     /// [`Rebalance::Assigned`] again. A partition without a committed offset starts at the given offset.
     pub fn rewind(&mut self, firsts: impl IntoIterator<Item = ((Str, i32), Position)>) {
-        self.restart(firsts.into_iter().map(|(place, first)| (place, Some(first))));
+        self.restart(firsts.into_iter().map(|(partition, first)| (partition, Some(first))));
     }
 
     /// As [`GroupConsumer::rewind`], for all partitions. One without a committed offset keeps its position.
     pub(crate) fn rewind_all(&mut self) {
-        let position = |place: &TopicPartition| (place.clone(), self.position(place));
+        let position = |partition: &TopicPartition| (partition.clone(), self.position(partition));
         self.restart(self.reading.keys().map(position).collect::<Vec<_>>());
     }
 
     fn restart(&mut self, firsts: impl IntoIterator<Item = (TopicPartition, Option<Position>)>) {
-        for (place, first) in firsts {
-            if self.reading.remove(&place).is_some() || self.starting.contains(&place) {
+        for (partition, first) in firsts {
+            if self.reading.remove(&partition).is_some() || self.starting.contains(&partition) {
                 // The partition is reported again once it has started.
                 self.rebalances.retain_mut(|rebalance| match rebalance {
-                    Rebalance::Assigned(partitions) => !(partitions.remove(&place) && partitions.is_empty()),
+                    Rebalance::Assigned(partitions) => !(partitions.remove(&partition) && partitions.is_empty()),
                     Rebalance::Revoking(_) | Rebalance::Lost(_) => true,
                 });
-                let is_paused = self.consumer.is_paused(&place.0, place.1);
-                self.consumer.unassign(&place.0, place.1);
-                self.starting.insert(place.clone());
-                self.rewound.insert(place, Rewound { first, is_paused });
+                let is_paused = self.consumer.is_paused(&partition.0, partition.1);
+                self.consumer.unassign(&partition.0, partition.1);
+                self.starting.insert(partition.clone());
+                self.rewound.insert(partition, Rewound { first, is_paused });
             }
         }
         self.starts.cancel();
@@ -311,9 +311,9 @@ impl GroupConsumer {
     }
 
     /// Whether a partition is assigned, and the application has not been told yet.
-    pub(crate) fn is_starting(&self, place: &TopicPartition) -> bool {
-        let reports = |it: &Rebalance| matches!(it, Rebalance::Assigned(partitions) if partitions.contains(place));
-        self.starting.contains(place) || self.rebalances.iter().any(reports)
+    pub(crate) fn is_starting(&self, partition: &TopicPartition) -> bool {
+        let reports = |it: &Rebalance| matches!(it, Rebalance::Assigned(partitions) if partitions.contains(partition));
+        self.starting.contains(partition) || self.rebalances.iter().any(reports)
     }
 
     /// The last known committed offset of an assigned partition.
@@ -322,34 +322,35 @@ impl GroupConsumer {
     }
 
     /// What was committed when a partition was last reported as assigned. The outer `None`: it is not assigned.
-    pub(crate) fn started_at(&self, place: &TopicPartition) -> Option<Option<&CommittedOffset>> {
-        self.reading.contains_key(place).then(|| self.started_at.get(place))
+    pub(crate) fn started_at(&self, partition: &TopicPartition) -> Option<Option<&CommittedOffset>> {
+        self.reading.contains_key(partition).then(|| self.started_at.get(partition))
     }
 
     /// The position of a partition, for a transaction to commit with [`GroupConsumer::group_metadata`]. `None` if the
     /// position is unknown, or if another member may have owned the partition since the application last looked.
-    pub(crate) fn position_to_commit(&mut self, place: &TopicPartition) -> Option<Position> {
+    pub(crate) fn position_to_commit(&mut self, partition: &TopicPartition) -> Option<Position> {
         self.note_generation();
-        self.position(place).filter(|_| !self.has_lost())
+        self.position(partition).filter(|_| !self.has_lost())
     }
 
-    fn position(&self, place: &TopicPartition) -> Option<Position> {
-        let offset =
-            self.held(place).map_or_else(|| self.consumer.position(&place.0, place.1), |held| held.position)?;
-        Some(Position { topic_id: self.topic_id(place), offset })
+    fn position(&self, partition: &TopicPartition) -> Option<Position> {
+        let offset = self
+            .held(partition)
+            .map_or_else(|| self.consumer.position(&partition.0, partition.1), |held| held.position)?;
+        Some(Position { topic_id: self.topic_id(partition), offset })
     }
 
-    fn held(&self, place: &TopicPartition) -> Option<&Held> {
-        self.release.as_ref()?.partitions.get(place)
+    fn held(&self, partition: &TopicPartition) -> Option<&RevokedPartition> {
+        self.release.as_ref()?.partitions.get(partition)
     }
 
-    fn topic_id(&self, place: &TopicPartition) -> Uuid {
-        self.held(place).map_or_else(|| self.consumer.topic_id(place), |held| held.topic_id)
+    fn topic_id(&self, partition: &TopicPartition) -> Uuid {
+        self.held(partition).map_or_else(|| self.consumer.topic_id(partition), |held| held.topic_id)
     }
 
     /// Whether the partition is known to be in another topic now. Brokers that take commits only by name cannot tell.
-    pub(crate) fn is_recreated(&self, place: &TopicPartition, topic_id: Uuid) -> bool {
-        topic_id != Uuid::ZERO && ![Uuid::ZERO, topic_id].contains(&self.topic_id(place))
+    pub(crate) fn is_recreated(&self, partition: &TopicPartition, topic_id: Uuid) -> bool {
+        topic_id != Uuid::ZERO && ![Uuid::ZERO, topic_id].contains(&self.topic_id(partition))
     }
 
     /// Why the last request to the coordinator failed, for error messages.
@@ -368,17 +369,17 @@ impl GroupConsumer {
     /// See [`Consumer::seek`]. It also works for a partition that was revoked while the application was processing its
     /// records: the next owner then begins at `start`, or at the last commit if `start` is not an offset.
     pub fn seek(&mut self, topic: &str, partition: i32, start: Start) -> bool {
-        let place = (Str::from(topic), partition);
+        let key = (Str::from(topic), partition);
         // The application has seen only offsets of the deleted topic.
-        let is_outdated = matches!(start, Start::Offset(_)) && self.recreated.contains_key(&place);
+        let is_outdated = matches!(start, Start::Offset(_)) && self.recreated.contains_key(&key);
         let start = if is_outdated { Start::Earliest } else { start };
         let release = self.release.as_mut().filter(|release| release.stage < Stage::Returned);
-        if let Some(held) = release.and_then(|release| release.partitions.get_mut(&place)) {
+        if let Some(held) = release.and_then(|release| release.partitions.get_mut(&key)) {
             held.position = if let Start::Offset(offset) = start { Some(offset) } else { None };
         } else if !self.consumer.seek(topic, partition, start) {
             return false;
         }
-        self.in_progress.retain(|(busy, _)| *busy != place);
+        self.in_progress.retain(|(busy, _)| *busy != key);
         true
     }
 
@@ -398,7 +399,7 @@ impl GroupConsumer {
 
     /// The next change of the assignment. Drain these after each `poll`: taking a record discards unread changes.
     pub fn next_rebalance(&mut self) -> Option<Rebalance> {
-        self.come_back();
+        self.resume_membership();
         let rebalance = self.rebalances.pop_front()?;
         if let (Rebalance::Revoking(_), Some(release)) = (&rebalance, &mut self.release) {
             release.stage = Stage::Reported;
@@ -411,7 +412,7 @@ impl GroupConsumer {
     pub fn next_record(&mut self) -> Option<ConsumedRecord> {
         self.skip_rebalances();
         let record = self.consumer.next_record()?;
-        self.hand_out((record.topic.clone(), record.partition), record.offset);
+        self.note_returned((record.topic.clone(), record.partition), record.offset);
         Some(record)
     }
 
@@ -420,22 +421,22 @@ impl GroupConsumer {
         self.skip_rebalances();
         let records = self.consumer.next_records(count_max);
         for run in records.chunk_by(|one, next| one.partition == next.partition && one.topic == next.topic) {
-            self.hand_out((run[0].topic.clone(), run[0].partition), run[0].offset);
+            self.note_returned((run[0].topic.clone(), run[0].partition), run[0].offset);
         }
         records
     }
 
     /// The next record of one partition. There is none while a change of the assignment is unread.
-    pub(crate) fn read(&mut self, place: &TopicPartition, read: Read) -> Head {
+    pub(crate) fn read(&mut self, partition: &TopicPartition, read: Read) -> Head {
         if !self.rebalances.is_empty() {
             return Head::Pending;
         }
         if read == Read::Take {
-            self.come_back();
+            self.resume_membership();
         }
-        let head = self.consumer.read(place, read);
+        let head = self.consumer.read(partition, read);
         if let (Head::Record(record), Read::Take) = (&head, read) {
-            self.hand_out(place.clone(), record.offset);
+            self.note_returned(partition.clone(), record.offset);
         }
         head
     }
@@ -444,7 +445,7 @@ impl GroupConsumer {
     pub fn next_batch(&mut self) -> Option<ConsumedBatch> {
         self.skip_rebalances();
         let batch = self.consumer.next_batch()?;
-        self.hand_out((batch.topic.clone(), batch.partition), batch.position());
+        self.note_returned((batch.topic.clone(), batch.partition), batch.position());
         Some(batch)
     }
 
@@ -468,7 +469,7 @@ impl GroupConsumer {
         let mut offsets = self.uncommitted();
         if let Some(release) = &self.release {
             let held = release.partitions.iter();
-            offsets.extend(held.filter_map(|(place, held)| Some((place.clone(), held.uncommitted()?))));
+            offsets.extend(held.filter_map(|(partition, held)| Some((partition.clone(), held.uncommitted()?))));
         }
         self.commits.push_for_application(now, offsets, timeout)
     }
@@ -484,9 +485,9 @@ impl GroupConsumer {
         timeout: Duration,
     ) -> CommitId {
         let position = |(topic, partition, offset): (&str, i32, i64)| {
-            let place = (Str::from(topic), partition);
-            let topic_id = self.recreated.get(&place).copied().unwrap_or_else(|| self.topic_id(&place));
-            (place, Position { topic_id, offset })
+            let key = (Str::from(topic), partition);
+            let topic_id = self.recreated.get(&key).copied().unwrap_or_else(|| self.topic_id(&key));
+            (key, Position { topic_id, offset })
         };
         self.commit_positions(now, offsets.into_iter().map(position).collect(), timeout)
     }
@@ -499,17 +500,20 @@ impl GroupConsumer {
         timeout: Duration,
     ) -> CommitId {
         self.changed = true;
-        let is_ours =
-            |place| self.held(place).is_some() || self.reading.contains_key(place) || self.starting.contains(place);
+        let is_ours = |partition| {
+            self.held(partition).is_some() || self.reading.contains_key(partition) || self.starting.contains(partition)
+        };
         if self.has_lost() || !offsets.keys().all(is_ours) {
             return self.commits.refuse(CommitError::Lost);
         }
-        if let Some((place, _)) = offsets.iter().find(|(place, position)| self.is_recreated(place, position.topic_id)) {
-            return self.commits.refuse(CommitError::recreated(place.clone()));
+        if let Some((partition, _)) =
+            offsets.iter().find(|(partition, position)| self.is_recreated(partition, position.topic_id))
+        {
+            return self.commits.refuse(CommitError::recreated(partition.clone()));
         }
         // Advance `in_progress` too, or the next automatic commit would go back to the start of the batch.
-        for (place, from) in &mut self.in_progress {
-            *from = offsets.get(place).map_or(*from, |position| position.offset.max(*from));
+        for (partition, from) in &mut self.in_progress {
+            *from = offsets.get(partition).map_or(*from, |position| position.offset.max(*from));
         }
         self.commits.push_for_application(now, offsets, timeout)
     }
@@ -560,7 +564,7 @@ impl GroupConsumer {
             self.advance(now);
             self.consumer.cluster_mut().poll(now, effects);
             // Calls that cannot be sent fail at once and need another iteration.
-            if !self.consumer.wants_poll() && !self.consumer.cluster().has_answers() {
+            if !self.consumer.wants_poll() && !self.consumer.cluster().has_responses() {
                 break;
             }
         }
@@ -575,7 +579,7 @@ impl GroupConsumer {
     pub fn next_deadline(&self) -> Option<Monotonic> {
         let polled = self.polled.monotonic;
         let automatic = matches!(self.config.commits, CommitMode::Automatic { .. }) && !self.reading.is_empty();
-        let mine = [
+        let own_deadlines = [
             self.coordinator.next_deadline(),
             self.membership.next_deadline(polled),
             self.commits.next_deadline(polled),
@@ -585,8 +589,8 @@ impl GroupConsumer {
             if let Lifecycle::Closing { until } = self.lifecycle { until } else { None },
         ];
         // Skip past deadlines: the last poll saw them, so their work waits for another event, not for a timer.
-        let mine = mine.into_iter().flatten().filter(|at| *at > polled);
-        mine.chain(self.consumer.next_deadline()).min()
+        let own_deadlines = own_deadlines.into_iter().flatten().filter(|at| *at > polled);
+        own_deadlines.chain(self.consumer.next_deadline()).min()
     }
 
     /// Whether the application has yet to see a loss of partitions.
@@ -595,7 +599,7 @@ impl GroupConsumer {
     }
 
     /// Marks all returned records and events as processed.
-    fn come_back(&mut self) {
+    fn resume_membership(&mut self) {
         self.in_progress.clear();
         self.busy_since = None;
         if let Some(release) = &mut self.release
@@ -612,7 +616,7 @@ impl GroupConsumer {
 
     /// Discards unread rebalance events, because the application takes records without them.
     fn skip_rebalances(&mut self) {
-        self.come_back();
+        self.resume_membership();
         self.rebalances.clear();
         if let Some(release) = &mut self.release
             && release.stage == Stage::Unreported
@@ -622,17 +626,17 @@ impl GroupConsumer {
         }
     }
 
-    fn hand_out(&mut self, place: TopicPartition, offset: i64) {
+    fn note_returned(&mut self, partition: TopicPartition, offset: i64) {
         self.note_generation();
-        self.recreated.remove(&place);
-        if self.in_progress.iter().all(|(busy, _)| *busy != place) {
-            self.in_progress.push((place, offset));
+        self.recreated.remove(&partition);
+        if self.in_progress.iter().all(|(busy, _)| *busy != partition) {
+            self.in_progress.push((partition, offset));
         }
         self.busy_since = Some(self.polled.monotonic);
     }
 
     fn note_generation(&mut self) {
-        let known = &mut self.handed_out_to;
+        let known = &mut self.generation_at_last_record;
         match self.membership.identity() {
             Some(now) if (now.generation, &now.member_id) == (known.generation, &known.member_id) => {}
             Some(now) => {
@@ -645,23 +649,24 @@ impl GroupConsumer {
 
     /// The uncommitted positions, excluding records that the application is still processing.
     fn uncommitted(&self) -> BTreeMap<TopicPartition, Position> {
-        let position = |(place, committed): (&TopicPartition, &Option<i64>)| {
-            let offset = match self.in_progress.iter().find(|(busy, _)| busy == place) {
+        let position = |(partition, committed): (&TopicPartition, &Option<i64>)| {
+            let offset = match self.in_progress.iter().find(|(busy, _)| busy == partition) {
                 Some((_, from)) => *from,
-                None => self.consumer.position(&place.0, place.1)?,
+                None => self.consumer.position(&partition.0, partition.1)?,
             };
-            (*committed != Some(offset)).then(|| (place.clone(), Position { topic_id: self.topic_id(place), offset }))
+            (*committed != Some(offset))
+                .then(|| (partition.clone(), Position { topic_id: self.topic_id(partition), offset }))
         };
         self.reading.iter().filter_map(position).collect()
     }
 
     /// Drops the offsets of partitions that have begun again in a new topic, where they would skip records.
     fn forget_deleted_topics(&mut self) {
-        for (place, deleted) in self.consumer.take_recreated() {
-            self.reading.entry(place.clone()).and_modify(|committed| *committed = None);
-            self.in_progress.retain(|(busy, _)| *busy != place);
-            self.commits.keep(&CommitError::recreated(place.clone()), |other| *other != place);
-            self.recreated.entry(place).or_insert(deleted);
+        for (partition, deleted) in self.consumer.take_recreated() {
+            self.reading.entry(partition.clone()).and_modify(|committed| *committed = None);
+            self.in_progress.retain(|(busy, _)| *busy != partition);
+            self.commits.keep(&CommitError::recreated(partition.clone()), |other| *other != partition);
+            self.recreated.entry(partition).or_insert(deleted);
         }
     }
 
@@ -670,19 +675,19 @@ impl GroupConsumer {
             let cluster = self.consumer.cluster_mut();
             let coordinator = &mut self.coordinator;
             let result = if coordinator.awaits(call) {
-                coordinator.take_answer(now, cluster, response).map(|()| None)
+                coordinator.handle_response(now, cluster, response).map(|()| None)
             } else if self.membership.awaits(call) {
-                self.membership.take_answer(now, cluster, coordinator, &self.config, (call, response))
+                self.membership.handle_response(now, cluster, coordinator, &self.config, (call, response))
             } else if self.commits.awaits(call) {
                 let known = self.membership.identity().filter(|_| !self.membership.is_joining());
                 let generation = known.map(|identity| identity.generation);
-                match self.commits.take_answer(now, coordinator, generation, response) {
+                match self.commits.handle_response(now, coordinator, generation, response) {
                     MemberStatus::Member => Ok(None),
                     MemberStatus::Gone(ErrorCode::FencedInstanceId) => Err(GroupError::Fenced),
                     MemberStatus::Gone(error) => Ok(Some(self.membership.lose(error))),
                 }
             } else if self.starts.awaits(call) {
-                self.starts.take_answer(now, coordinator, response).map(|offsets| {
+                self.starts.handle_response(now, coordinator, response).map(|offsets| {
                     self.start(offsets);
                     None
                 })
@@ -697,54 +702,58 @@ impl GroupConsumer {
                 Err(error) => self.fail(error),
             }
         }
-        for (place, Position { offset, .. }) in self.commits.take_committed() {
-            if let Some(committed) = self.reading.get_mut(&place) {
+        for (partition, Position { offset, .. }) in self.commits.take_committed() {
+            if let Some(committed) = self.reading.get_mut(&partition) {
                 *committed = Some(offset);
             }
         }
     }
 
     fn take_assignment(&mut self, assignment: BTreeSet<TopicPartition>) {
-        let given_back: BTreeSet<TopicPartition> =
-            self.reading.keys().filter(|place| !assignment.contains(*place)).cloned().collect();
+        let revoked: BTreeSet<TopicPartition> =
+            self.reading.keys().filter(|partition| !assignment.contains(*partition)).cloned().collect();
         // Rejoin even if a revoked partition was not being read yet: only then does its new owner get it.
-        if self.starting.iter().any(|place| !assignment.contains(place)) {
+        if self.starting.iter().any(|partition| !assignment.contains(partition)) {
             self.membership.note_release();
         }
         let held = self.release.as_ref().map(|release| &release.partitions);
-        self.commits.keep(&CommitError::Lost, |place| {
-            assignment.contains(place)
-                || self.reading.contains_key(place)
-                || held.is_some_and(|held| held.contains_key(place))
+        self.commits.keep(&CommitError::Lost, |partition| {
+            assignment.contains(partition)
+                || self.reading.contains_key(partition)
+                || held.is_some_and(|held| held.contains_key(partition))
         });
         self.starts.cancel();
-        self.rewound.retain(|place, _| assignment.contains(place));
-        self.starting = assignment.into_iter().filter(|place| !self.reading.contains_key(place)).collect();
-        if !given_back.is_empty() {
-            self.release(given_back);
+        self.rewound.retain(|partition, _| assignment.contains(partition));
+        self.starting = assignment.into_iter().filter(|partition| !self.reading.contains_key(partition)).collect();
+        if !revoked.is_empty() {
+            self.release(revoked);
         }
     }
 
     /// Begins to read partitions whose committed offsets are known now.
     fn start(&mut self, offsets: BTreeMap<TopicPartition, Option<CommittedOffset>>) {
         let mut started = BTreeSet::new();
-        self.started_at.retain(|place, _| self.reading.contains_key(place));
-        for (place, stored) in offsets {
-            if self.starting.remove(&place) {
+        self.started_at.retain(|partition, _| self.reading.contains_key(partition));
+        for (partition, stored) in offsets {
+            if self.starting.remove(&partition) {
                 let committed = stored.as_ref().map(|stored| stored.offset);
-                self.started_at.extend(stored.map(|stored| (place.clone(), stored)));
-                let rewound = self.rewound.remove(&place);
+                self.started_at.extend(stored.map(|stored| (partition.clone(), stored)));
+                let rewound = self.rewound.remove(&partition);
                 let first = rewound.and_then(|it| it.first);
                 let start = committed.or(first.map(|it| it.offset)).map_or(self.config.start, Start::Offset);
                 let of_commit =
-                    Some(self.starts.topic_id(&place.0)).filter(|id| committed.is_some() && *id != Uuid::ZERO);
-                self.consumer.assign_in(&place, of_commit.or(first.map(|it| it.topic_id)).unwrap_or_default(), start);
-                self.recreated.remove(&place);
+                    Some(self.starts.topic_id(&partition.0)).filter(|id| committed.is_some() && *id != Uuid::ZERO);
+                self.consumer.assign_in(
+                    &partition,
+                    of_commit.or(first.map(|it| it.topic_id)).unwrap_or_default(),
+                    start,
+                );
+                self.recreated.remove(&partition);
                 if rewound.is_some_and(|it| it.is_paused) {
-                    self.consumer.pause(&place.0, place.1);
+                    self.consumer.pause(&partition.0, partition.1);
                 }
-                self.reading.insert(place.clone(), committed);
-                started.insert(place);
+                self.reading.insert(partition.clone(), committed);
+                started.insert(partition);
             }
         }
         if !started.is_empty() {
@@ -755,11 +764,12 @@ impl GroupConsumer {
     /// Begins to revoke partitions, which yield no more records.
     fn release(&mut self, partitions: BTreeSet<TopicPartition>) {
         let mut held = BTreeMap::new();
-        for place in &partitions {
-            let (topic_id, position) = (self.consumer.topic_id(place), self.consumer.position(&place.0, place.1));
-            self.consumer.unassign(&place.0, place.1);
-            let committed = self.reading.remove(place).flatten();
-            held.insert(place.clone(), Held { topic_id, position, committed });
+        for partition in &partitions {
+            let (topic_id, position) =
+                (self.consumer.topic_id(partition), self.consumer.position(&partition.0, partition.1));
+            self.consumer.unassign(&partition.0, partition.1);
+            let committed = self.reading.remove(partition).flatten();
+            held.insert(partition.clone(), RevokedPartition { topic_id, position, committed });
         }
         self.rebalances.push_back(Rebalance::Revoking(partitions));
         self.release = Some(Release { partitions: held, stage: Stage::Unreported });
@@ -770,9 +780,9 @@ impl GroupConsumer {
         self.rebalances.retain(|rebalance| !matches!(rebalance, Rebalance::Revoking(_)));
         let released = self.release.take().map(|release| release.partitions).unwrap_or_default();
         let mut lost: BTreeSet<TopicPartition> = released.into_keys().collect();
-        for (place, _) in std::mem::take(&mut self.reading) {
-            self.consumer.unassign(&place.0, place.1);
-            lost.insert(place);
+        for (partition, _) in std::mem::take(&mut self.reading) {
+            self.consumer.unassign(&partition.0, partition.1);
+            lost.insert(partition);
         }
         self.starting.clear();
         self.rewound.clear();
@@ -814,13 +824,13 @@ impl GroupConsumer {
         let owned: Option<&dyn Fn() -> BTreeSet<TopicPartition>> = if may_join { Some(&owned) } else { None };
         let cluster = self.consumer.cluster_mut();
         let coordinator = &mut self.coordinator;
-        let asked = self.membership.advance(now, cluster, coordinator, &self.config, owned);
+        let advanced = self.membership.advance(now, cluster, coordinator, &self.config, owned);
         let identity = self.membership.identity();
         self.commits.advance(now, cluster, coordinator, identity);
         if let Some(identity) = identity {
             self.starts.advance(now, cluster, coordinator, identity, &self.starting);
         }
-        if let Err(error) = asked {
+        if let Err(error) = advanced {
             self.fail(error);
         }
         if let Lifecycle::Closing { until } = &mut self.lifecycle {
@@ -846,7 +856,7 @@ impl GroupConsumer {
             self.lose();
         }
         if self.lifecycle == Lifecycle::Active {
-            self.membership.come_back();
+            self.membership.resume_membership();
         }
     }
 
@@ -867,19 +877,19 @@ impl GroupConsumer {
 
     fn advance_release(&mut self, now: Now) {
         let closes = matches!(self.lifecycle, Lifecycle::Closing { .. });
-        let gives_all_back = closes || (self.membership.must_rejoin() && !self.config.is_cooperative());
-        if gives_all_back {
+        let revokes_all = closes || (self.membership.must_rejoin() && !self.config.is_cooperative());
+        if revokes_all {
             self.starting.clear();
         }
         loop {
-            if gives_all_back && self.release.is_none() && !self.reading.is_empty() {
+            if revokes_all && self.release.is_none() && !self.reading.is_empty() {
                 self.release(self.reading.keys().cloned().collect());
             }
             let Some(release) = &mut self.release else { break };
             if closes && release.stage < Stage::Returned {
                 // The consumer is closing, so records that the application still holds count as unprocessed.
-                for (place, from) in &self.in_progress {
-                    if let Some(held) = release.partitions.get_mut(place) {
+                for (partition, from) in &self.in_progress {
+                    if let Some(held) = release.partitions.get_mut(partition) {
                         held.position = Some(*from);
                     }
                 }
@@ -888,7 +898,7 @@ impl GroupConsumer {
             if release.stage == Stage::Returned {
                 if matches!(self.config.commits, CommitMode::Automatic { .. }) {
                     let held = release.partitions.iter();
-                    let offsets = held.filter_map(|(place, held)| Some((place.clone(), held.uncommitted()?)));
+                    let offsets = held.filter_map(|(partition, held)| Some((partition.clone(), held.uncommitted()?)));
                     self.commits.push(now, offsets.collect(), LAST_COMMIT_MAX);
                 }
                 release.stage = Stage::Committing(self.commits.last());

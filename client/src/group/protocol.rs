@@ -37,7 +37,7 @@ impl Subscription {
             put_string(&mut writer, topic)?;
         }
         put_bytes(&mut writer, self.user_data.as_ref())?;
-        put_places(&mut writer, &self.owned)?;
+        put_partitions(&mut writer, &self.owned)?;
         writer.put_i32(self.generation);
         // No rack.
         writer.put_string_length(None, false)?;
@@ -51,7 +51,7 @@ impl Subscription {
         reader.charge_array(count, 2, size_of::<Str>())?;
         let topics = (0..count).map(|_| string(&mut reader)).collect::<Result<_, _>>()?;
         let user_data = byte_string(&mut reader)?;
-        let owned = if version >= 1 { places(&mut reader, usize::MAX)? } else { BTreeSet::new() };
+        let owned = if version >= 1 { read_partitions(&mut reader, usize::MAX)? } else { BTreeSet::new() };
         let generation = if version >= 2 { reader.i32()? } else { -1 };
         Ok(Self { topics, user_data, owned, generation })
     }
@@ -61,7 +61,7 @@ impl Subscription {
 pub(super) fn encode_assignment(partitions: &BTreeSet<TopicPartition>) -> Result<Bytes, EncodeError> {
     let mut writer = Writer::new();
     writer.put_i16(VERSION);
-    put_places(&mut writer, partitions)?;
+    put_partitions(&mut writer, partitions)?;
     put_bytes(&mut writer, None)?;
     Ok(writer.into_bytes())
 }
@@ -83,21 +83,21 @@ pub(crate) fn decode_assignment_up_to(bytes: Bytes, count_max: usize) -> Result<
     }
     let mut reader = Reader::new(bytes);
     reader.i16()?;
-    places(&mut reader, count_max)
+    read_partitions(&mut reader, count_max)
 }
 
 /// Encodes the previous assignment and its generation (Kafka's StickyAssignorUserData, version 1). Eager members need
 /// this because they own no partitions when they join.
 pub(super) fn encode_sticky(owned: &BTreeSet<TopicPartition>, generation: i32) -> Result<Bytes, EncodeError> {
     let mut writer = Writer::new();
-    put_places(&mut writer, owned)?;
+    put_partitions(&mut writer, owned)?;
     writer.put_i32(generation);
     Ok(writer.into_bytes())
 }
 
 pub(super) fn decode_sticky(bytes: Bytes) -> Result<(BTreeSet<TopicPartition>, i32), DecodeError> {
     let mut reader = Reader::new(bytes);
-    let owned = places(&mut reader, usize::MAX)?;
+    let owned = read_partitions(&mut reader, usize::MAX)?;
     // Version 0 ends here.
     let generation = if reader.remaining() == 0 { -1 } else { reader.i32()? };
     Ok((owned, generation))
@@ -115,9 +115,9 @@ fn put_bytes(writer: &mut Writer, bytes: Option<&Bytes>) -> Result<(), EncodeErr
     Ok(())
 }
 
-fn put_places(writer: &mut Writer, places: &BTreeSet<TopicPartition>) -> Result<(), EncodeError> {
+fn put_partitions(writer: &mut Writer, topic_partitions: &BTreeSet<TopicPartition>) -> Result<(), EncodeError> {
     let mut topics: BTreeMap<&Str, Vec<i32>> = BTreeMap::new();
-    for (topic, partition) in places {
+    for (topic, partition) in topic_partitions {
         topics.entry(topic).or_default().push(*partition);
     }
     writer.put_length(Some(topics.len()), false)?;
@@ -139,8 +139,8 @@ fn byte_string(reader: &mut Reader) -> Result<Option<Bytes>, DecodeError> {
     length.map(|length| reader.bytes(length)).transpose()
 }
 
-fn places(reader: &mut Reader, count_max: usize) -> Result<BTreeSet<TopicPartition>, DecodeError> {
-    let mut places = BTreeSet::new();
+fn read_partitions(reader: &mut Reader, count_max: usize) -> Result<BTreeSet<TopicPartition>, DecodeError> {
+    let mut partitions = BTreeSet::new();
     // Each iteration consumes bytes, so a wrong count cannot loop for long.
     for _ in 0..reader.length(false)?.unwrap_or_default() {
         let topic = string(reader)?;
@@ -148,23 +148,23 @@ fn places(reader: &mut Reader, count_max: usize) -> Result<BTreeSet<TopicPartiti
         reader.charge_array(count, 4, size_of::<TopicPartition>())?;
         for _ in 0..count {
             let partition = reader.i32()?;
-            if places.len() == count_max {
-                return Ok(places);
+            if partitions.len() == count_max {
+                return Ok(partitions);
             }
             if topic.len() <= TOPIC_BYTES_MAX {
-                places.insert((topic.clone(), partition));
+                partitions.insert((topic.clone(), partition));
             }
         }
     }
-    Ok(places)
+    Ok(partitions)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn places_of(places: &[(&str, i32)]) -> BTreeSet<TopicPartition> {
-        places.iter().map(|(topic, partition)| (Str::from(*topic), *partition)).collect()
+    fn partition_set(partitions: &[(&str, i32)]) -> BTreeSet<TopicPartition> {
+        partitions.iter().map(|(topic, partition)| (Str::from(*topic), *partition)).collect()
     }
 
     #[test]
@@ -172,7 +172,7 @@ mod tests {
         let subscription = Subscription {
             topics: BTreeSet::from(["a".into(), "b".into()]),
             user_data: Some(Bytes::from_static(b"u")),
-            owned: places_of(&[("a", 0), ("a", 2), ("b", 1)]),
+            owned: partition_set(&[("a", 0), ("a", 2), ("b", 1)]),
             generation: 7,
         };
         assert_eq!(Subscription::decode(subscription.encode().unwrap()), Ok(subscription));
@@ -191,11 +191,11 @@ mod tests {
 
     #[test]
     fn assignments_have_the_layout_of_kafka() {
-        let bytes = encode_assignment(&places_of(&[("ab", 1), ("ab", 3)])).unwrap();
+        let bytes = encode_assignment(&partition_set(&[("ab", 1), ("ab", 3)])).unwrap();
         let expected =
             [&[0, 3][..], &[0, 0, 0, 1, 0, 2], b"ab", &[0, 0, 0, 2, 0, 0, 0, 1, 0, 0, 0, 3], &[0xff; 4]].concat();
         assert_eq!(bytes, expected);
-        assert_eq!(decode_assignment(bytes), Ok(places_of(&[("ab", 1), ("ab", 3)])));
+        assert_eq!(decode_assignment(bytes), Ok(partition_set(&[("ab", 1), ("ab", 3)])));
         assert_eq!(decode_assignment(Bytes::new()), Ok(BTreeSet::new()));
     }
 
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn sticky_user_data_round_trips() {
-        let owned = places_of(&[("a", 0), ("b", 1)]);
+        let owned = partition_set(&[("a", 0), ("b", 1)]);
         assert_eq!(decode_sticky(encode_sticky(&owned, 4).unwrap()), Ok((owned.clone(), 4)));
         let older = encode_sticky(&owned, 4).unwrap();
         assert_eq!(decode_sticky(older.slice(..older.len() - 4)), Ok((owned, -1)));

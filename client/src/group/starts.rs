@@ -62,8 +62,9 @@ impl OffsetFetcher {
         if self.call.is_some() || wanted.is_empty() || self.not_before > now.monotonic {
             return;
         }
-        let reach = if identity.joins { Coordinator::reach_past_join } else { Coordinator::reach };
-        let Some(target) = reach(coordinator, now, cluster) else { return };
+        let ready_target =
+            if identity.joins { Coordinator::target_on_shared_connection } else { Coordinator::ready_target };
+        let Some(target) = ready_target(coordinator, now, cluster) else { return };
         let mut topics: BTreeMap<&Str, Vec<i32>> = BTreeMap::new();
         for (topic, partition) in wanted {
             topics.entry(topic).or_default().push(*partition);
@@ -100,16 +101,16 @@ impl OffsetFetcher {
     }
 
     /// Returns each partition's committed offset, if any. Failed partitions are omitted and retried.
-    pub(super) fn take_answer(
+    pub(super) fn handle_response(
         &mut self,
         now: Now,
         coordinator: &mut Coordinator,
-        answer: Result<Response, CallError>,
+        outcome: Result<Response, CallError>,
     ) -> Result<CommittedOffsets, GroupError> {
         self.call = None;
         self.not_before = now.monotonic + RETRY_PAUSE;
         let nothing = BTreeMap::new();
-        let mut response = match answer {
+        let mut response = match outcome {
             Ok(Response::OffsetFetch(response)) => response,
             Ok(_) => unreachable!("a response is decoded as its request's API"),
             Err(CallError::Send(error)) => return Err(error.into()),

@@ -138,10 +138,13 @@ impl<'a> Sending<'a> {
                 if !may_wait {
                     return Err(SendError::QueueFull.into());
                 }
-                let ((told, entered), number) = (oneshot::channel(), task.next_ticket);
+                let ((entered_sender, entered), number) = (oneshot::channel(), task.next_ticket);
                 task.next_ticket += 1;
                 task.counters.records_delayed.add(1);
-                task.line.insert(number, Queued { topic: topic.to_owned(), record: record.into_owned(), waiter, told });
+                task.line.insert(
+                    number,
+                    Queued { topic: topic.to_owned(), record: record.into_owned(), waiter, entered_sender },
+                );
                 return Ok(Taken {
                     delivery,
                     ticket: Some(Ticket { task: shared, number, entered }),
@@ -232,7 +235,7 @@ struct Queued {
     topic: String,
     record: NewRecord<'static>,
     waiter: Waiter,
-    told: oneshot::Sender<Result<()>>,
+    entered_sender: oneshot::Sender<Result<()>>,
 }
 
 #[derive(Debug)]
@@ -313,7 +316,7 @@ impl ProducerTask {
             any |= entered.is_ok();
             let entered = entered.map(|id| drop(self.waiting.insert(id, first.waiter)));
             // The receiver still exists: dropping its `Ticket` would have removed the record from the queue.
-            let _ = first.told.send(entered);
+            let _ = first.entered_sender.send(entered);
         }
         any
     }
@@ -324,12 +327,12 @@ impl ProducerTask {
             let waiter = self.waiting.remove(&id).expect("a record has one result");
             let result = result.map_err(Error::from);
             let failure = result.as_ref().err().cloned();
-            let is_heard = waiter.result.send(result).is_ok() && !waiter.is_enqueued;
+            let is_reported = waiter.result.send(result).is_ok() && !waiter.is_enqueued;
             match failure {
                 None => acknowledged += 1,
                 Some(error) => {
                     failed += 1;
-                    if !is_heard {
+                    if !is_reported {
                         self.note_failure(error.clone());
                     }
                     last = Some(error);

@@ -304,7 +304,7 @@ impl Job {
     fn submit(&self, kind: AcknowledgeType, waiter: Option<Waiter>) {
         self.task.with(|state| {
             if state.has_ended {
-                return waiter.into_iter().for_each(|waiter| state.machine.tell(waiter, Err(Error::Closed)));
+                return waiter.into_iter().for_each(|waiter| state.machine.complete(waiter, Err(Error::Closed)));
             }
             let id = state.machine.consumer.acknowledge(self.task.now(), self.receipt, kind);
             state.machine.waiters.extend(waiter.map(|waiter| (id, waiter)));
@@ -374,7 +374,7 @@ struct QueueTask {
 }
 
 impl QueueTask {
-    fn tell(&mut self, waiter: Waiter, result: Result<()>) {
+    fn complete(&mut self, waiter: Waiter, result: Result<()>) {
         match result {
             Ok(()) => self.counters.acknowledgements_confirmed.add(1),
             Err(_) => self.counters.acknowledgements_failed.add(1),
@@ -402,7 +402,7 @@ impl Machine for QueueTask {
         self.consumer.poll(now, effects);
         while let Some((id, result)) = self.consumer.next_acknowledged() {
             if let Some(waiter) = self.waiters.remove(&id) {
-                self.tell(waiter, result.map_err(Error::from));
+                self.complete(waiter, result.map_err(Error::from));
             }
         }
     }
@@ -421,7 +421,7 @@ impl Machine for QueueTask {
 
     fn end(&mut self, _is_intact: bool) {
         for waiter in std::mem::take(&mut self.waiters).into_values() {
-            self.tell(waiter, Err(Error::Closed));
+            self.complete(waiter, Err(Error::Closed));
         }
     }
 }

@@ -24,10 +24,10 @@ use crate::{
 #[derive(Debug)]
 pub(super) enum Source {
     Group(Box<GroupConsumer>),
-    Alone {
+    Standalone {
         consumer: Box<Consumer>,
         /// Topics whose partitions are all read, including partitions added later.
-        whole: BTreeSet<Str>,
+        whole_topics: BTreeSet<Str>,
         metadata_generation: u64,
     },
 }
@@ -92,21 +92,21 @@ impl ReaderTask {
     pub(super) fn consumer(&mut self) -> &mut Consumer {
         match &mut self.source {
             Source::Group(member) => member.consumer_mut(),
-            Source::Alone { consumer, .. } => consumer,
+            Source::Standalone { consumer, .. } => consumer,
         }
     }
 
     pub(super) fn member(&mut self) -> Option<&mut GroupConsumer> {
         match &mut self.source {
             Source::Group(member) => Some(member),
-            Source::Alone { .. } => None,
+            Source::Standalone { .. } => None,
         }
     }
 
     pub(super) fn wants_poll(&self) -> bool {
         match &self.source {
             Source::Group(member) => member.wants_poll(),
-            Source::Alone { consumer, .. } => consumer.wants_poll(),
+            Source::Standalone { consumer, .. } => consumer.wants_poll(),
         }
     }
 
@@ -125,7 +125,7 @@ impl ReaderTask {
         let Source::Group(member) = &mut self.source else { return None };
         let rebalance = member.next_rebalance()?;
         if let (Rebalance::Assigned(partitions), Some(consumed)) = (&rebalance, &mut self.consumed)
-            && partitions.iter().any(|place| consumed.offsets.contains_key(place))
+            && partitions.iter().any(|partition| consumed.offsets.contains_key(partition))
         {
             // The partition starts again at its last commit, so the transaction would process records twice. The
             // coordinator would accept it if the member has owned the partition throughout (KIP-1251).
@@ -148,9 +148,9 @@ impl ReaderTask {
         while self.next_rebalance().is_some() {}
         let record = match &mut self.source {
             Source::Group(member) => member.next_record(),
-            Source::Alone { consumer, .. } => consumer.next_record(),
+            Source::Standalone { consumer, .. } => consumer.next_record(),
         }?;
-        self.hand_out(std::slice::from_ref(&record));
+        self.note_returned(std::slice::from_ref(&record));
         Some(record)
     }
 
@@ -158,35 +158,35 @@ impl ReaderTask {
         while self.next_rebalance().is_some() {}
         let records = match &mut self.source {
             Source::Group(member) => member.next_records(count_max),
-            Source::Alone { consumer, .. } => consumer.next_records(count_max),
+            Source::Standalone { consumer, .. } => consumer.next_records(count_max),
         };
-        self.hand_out(&records);
+        self.note_returned(&records);
         (!records.is_empty()).then_some(records)
     }
 
-    pub(super) fn read(&mut self, place: &(Str, i32), read: Read) -> Head {
+    pub(super) fn read(&mut self, partition: &(Str, i32), read: Read) -> Head {
         let head = match &mut self.source {
             _ if self.holds > 0 => Head::Pending,
-            Source::Group(member) => member.read(place, read),
-            Source::Alone { consumer, .. } => consumer.read(place, read),
+            Source::Group(member) => member.read(partition, read),
+            Source::Standalone { consumer, .. } => consumer.read(partition, read),
         };
         if let (Head::Record(record), Read::Take) = (&head, read) {
-            self.hand_out(std::slice::from_ref(record));
+            self.note_returned(std::slice::from_ref(record));
         }
         head
     }
 
     /// Makes the open transaction commit the partition's position. Returns whether this member may commit it.
-    pub(super) fn add_offset(&mut self, place: (Str, i32), metadata: Str) -> bool {
+    pub(super) fn add_offset(&mut self, partition: (Str, i32), metadata: Str) -> bool {
         let Source::Group(member) = &mut self.source else { return false };
-        let Some(position) = member.position_to_commit(&place) else { return false };
+        let Some(position) = member.position_to_commit(&partition) else { return false };
         let consumed = self.consumed.get_or_insert_with(|| Consumed::new(member));
-        if consumed.offsets.contains_key(&place) && member.is_starting(&place) {
+        if consumed.offsets.contains_key(&partition) && member.is_starting(&partition) {
             // The position is back at the last commit, before records that this transaction has processed.
             consumed.member.generation = INVALID_GENERATION;
         }
-        consumed.offsets.entry(place.clone()).or_insert(Taken { start: position, end: 0 }).end = position.offset;
-        consumed.metadata.insert(place, metadata);
+        consumed.offsets.entry(partition.clone()).or_insert(Taken { start: position, end: 0 }).end = position.offset;
+        consumed.metadata.insert(partition, metadata);
         self.is_rewound = false;
         true
     }
@@ -196,11 +196,11 @@ impl ReaderTask {
         let Source::Group(member) = &mut self.source else { return };
         self.rewinds += u64::from(self.consumed.is_some());
         let taken = self.consumed.take().into_iter().flat_map(|consumed| consumed.offsets);
-        member.rewind(taken.map(|(place, offsets)| (place, offsets.start)));
+        member.rewind(taken.map(|(partition, offsets)| (partition, offsets.start)));
         member.rewind_all();
     }
 
-    fn hand_out(&mut self, records: &[Record]) {
+    fn note_returned(&mut self, records: &[Record]) {
         self.counters.records_received.add(records.len());
         self.counters.bytes_received.add(records.iter().map(Record::payload_bytes).sum());
         if let (Source::Group(member), true) = (&self.source, self.is_transactional) {
@@ -221,7 +221,7 @@ impl Shared<ReaderTask> {
         self.with(|state| {
             state.machine.holds += 1;
             let (mut consumed, member) = (state.machine.consumed.take()?, state.machine.member()?);
-            if consumed.offsets.iter().any(|(place, taken)| member.is_recreated(place, taken.start.topic_id)) {
+            if consumed.offsets.iter().any(|(partition, taken)| member.is_recreated(partition, taken.start.topic_id)) {
                 consumed.member.generation = INVALID_GENERATION;
             }
             Some(consumed)
@@ -238,14 +238,16 @@ impl Shared<ReaderTask> {
                 let offsets = consumed.offsets.into_iter();
                 if has_committed {
                     // A partition that came back meanwhile may have fetched its start before the commit (KIP-1251).
-                    let stale: Vec<_> = offsets.filter(|(place, _)| member.is_starting(place)).collect();
+                    let stale: Vec<_> = offsets.filter(|(partition, _)| member.is_starting(partition)).collect();
                     if !stale.is_empty() {
                         member.rewind(
-                            stale.into_iter().map(|(place, it)| (place, Position { offset: it.end, ..it.start })),
+                            stale
+                                .into_iter()
+                                .map(|(partition, it)| (partition, Position { offset: it.end, ..it.start })),
                         );
                     }
                 } else {
-                    member.rewind(offsets.map(|(place, offsets)| (place, offsets.start)));
+                    member.rewind(offsets.map(|(partition, offsets)| (partition, offsets.start)));
                     state.machine.is_rewound = true;
                 }
             }
@@ -274,10 +276,10 @@ impl Machine for ReaderTask {
                     }
                 }
             }
-            Source::Alone { consumer, whole, metadata_generation } => {
+            Source::Standalone { consumer, whole_topics, metadata_generation } => {
                 let generation = consumer.cluster().metadata_generation();
                 if std::mem::replace(metadata_generation, generation) != generation {
-                    assign_new_partitions(consumer, whole);
+                    assign_new_partitions(consumer, whole_topics);
                 }
                 consumer.poll(now, effects);
             }
@@ -290,7 +292,7 @@ impl Machine for ReaderTask {
     fn next_deadline(&self) -> Option<Monotonic> {
         match &self.source {
             Source::Group(member) => member.next_deadline(),
-            Source::Alone { consumer, .. } => consumer.next_deadline(),
+            Source::Standalone { consumer, .. } => consumer.next_deadline(),
         }
     }
 
@@ -301,7 +303,7 @@ impl Machine for ReaderTask {
     fn is_done(&self) -> bool {
         match &self.source {
             Source::Group(member) => member.is_closed(),
-            Source::Alone { .. } => true,
+            Source::Standalone { .. } => true,
         }
     }
 
@@ -316,8 +318,7 @@ fn assign_new_partitions(consumer: &mut Consumer, topics: &BTreeSet<Str>) {
     let assigned: BTreeSet<(&Str, i32)> = consumer.assignment().collect();
     let known = topics.iter().filter_map(|name| Some((name, consumer.cluster().metadata().topics.get(name)?)));
     let all = known.flat_map(|(name, topic)| topic.partitions.keys().map(move |partition| (name, *partition)));
-    let new: Vec<(Str, i32)> =
-        all.filter(|place| !assigned.contains(place)).map(|(name, at)| (name.clone(), at)).collect();
+    let new: Vec<(Str, i32)> = all.filter(|key| !assigned.contains(key)).map(|(name, at)| (name.clone(), at)).collect();
     for (topic, partition) in new {
         consumer.assign(&topic, partition, Start::Earliest);
     }

@@ -195,30 +195,30 @@ impl Subscribe {
     async fn find_partitions(&self) -> Result<Vec<(Str, i32)>> {
         let creates = self.client.settings.producer.create_topics;
         let mut topics = self.client.admin().wait_for_topics(&self.group.topics, creates).await?;
-        let mut places = Vec::new();
+        let mut topic_partitions = Vec::new();
         for name in &self.group.topics {
             let known: BTreeSet<i32> = take_topic(name, &mut topics)?.partitions.into_keys().collect();
             let wanted = self.partitions.as_ref().unwrap_or(&known);
             if let Some(&partition) = wanted.difference(&known).next() {
                 return Err(Error::NoPartition { topic: name.clone(), partition, partitions: known.len() });
             }
-            places.extend(wanted.iter().map(|partition| (name.clone(), *partition)));
+            topic_partitions.extend(wanted.iter().map(|partition| (name.clone(), *partition)));
         }
-        Ok(places)
+        Ok(topic_partitions)
     }
 
     async fn run(self) -> Result<Subscription> {
         self.check()?;
-        let places = self.find_partitions().await?;
+        let topic_partitions = self.find_partitions().await?;
         let Self { client, consumer, group, has_group, partitions, is_transactional, .. } = self;
         let (cluster, start) = (client.settings.cluster.clone(), group.start);
         let source = if has_group {
             Source::Group(Box::new(GroupConsumer::new(cluster, consumer, group)))
         } else {
             let mut consumer = Box::new(Consumer::new(cluster, consumer));
-            places.iter().for_each(|(topic, partition)| consumer.assign(topic, *partition, start));
-            let whole = if partitions.is_none() { group.topics } else { BTreeSet::new() };
-            Source::Alone { consumer, whole, metadata_generation: 0 }
+            topic_partitions.iter().for_each(|(topic, partition)| consumer.assign(topic, *partition, start));
+            let whole_topics = if partitions.is_none() { group.topics } else { BTreeSet::new() };
+            Source::Standalone { consumer, whole_topics, metadata_generation: 0 }
         };
         let task =
             client.drivers.start(ReaderTask::new(source, is_transactional, Arc::clone(&client.drivers.counters)));
@@ -233,7 +233,7 @@ impl Subscribe {
                 }
                 let consumer = state.machine.consumer();
                 let Some((topic, partition)) =
-                    places.iter().find(|(topic, at)| consumer.position(topic, *at).is_none())
+                    topic_partitions.iter().find(|(topic, at)| consumer.position(topic, *at).is_none())
                 else {
                     return Some(Ok(()));
                 };

@@ -139,7 +139,7 @@ impl Subscription {
         self.read(topic, partition, Read::Peek)
     }
 
-    /// Waits for a rebalance, which it returns, or until [`Subscription::take_from`] may have another answer for a partition
+    /// Waits for a rebalance, which it returns, or until [`Subscription::take_from`] may have another result for a partition
     /// that had no record. The records taken so far count as processed once this is polled.
     ///
     /// # Errors
@@ -149,7 +149,7 @@ impl Subscription {
     /// Cancel safe: a future that is dropped has taken no event.
     pub async fn changed(&mut self) -> Result<Option<Rebalance>> {
         let next = |task: &mut ReaderTask| {
-            task.next_rebalance().map(Some).or_else(|| task.consumer().take_news().then_some(None))
+            task.next_rebalance().map(Some).or_else(|| task.consumer().take_head_change().then_some(None))
         };
         poll_fn(|context| self.poll_take(context, next)).await.ok_or(Error::Closed)?
     }
@@ -206,7 +206,7 @@ impl Subscription {
     pub fn seek(&self, topic: &str, partition: i32, start: Start) -> Result<()> {
         self.change(topic, partition, |source| match source {
             Source::Group(member) => member.seek(topic, partition, start),
-            Source::Alone { consumer, .. } => consumer.seek(topic, partition, start),
+            Source::Standalone { consumer, .. } => consumer.seek(topic, partition, start),
         })
     }
 
@@ -217,7 +217,7 @@ impl Subscription {
     pub fn pause(&self, topic: &str, partition: i32) -> Result<()> {
         self.change(topic, partition, |source| match source {
             Source::Group(member) => member.pause(topic, partition),
-            Source::Alone { consumer, .. } => consumer.pause(topic, partition),
+            Source::Standalone { consumer, .. } => consumer.pause(topic, partition),
         })
     }
 
@@ -228,19 +228,19 @@ impl Subscription {
     pub fn resume(&self, topic: &str, partition: i32) -> Result<()> {
         self.change(topic, partition, |source| match source {
             Source::Group(member) => member.resume(topic, partition),
-            Source::Alone { consumer, .. } => consumer.resume(topic, partition),
+            Source::Standalone { consumer, .. } => consumer.resume(topic, partition),
         })
     }
 
     /// The topics and partitions that are read at present.
     pub fn assignment(&self) -> Vec<(Str, i32)> {
-        self.look(|consumer| consumer.assignment().map(|(topic, partition)| (topic.clone(), partition)).collect())
+        self.inspect(|consumer| consumer.assignment().map(|(topic, partition)| (topic.clone(), partition)).collect())
     }
 
     /// The id under which a topic is being read, if it is known. It changes when the topic is deleted and created again,
     /// and the new topic is then read from its start.
     pub fn topic_id(&self, topic: &Str) -> Option<Uuid> {
-        let id = self.look(|consumer| Some(consumer.cluster().metadata().topics.get(topic)?.id));
+        let id = self.inspect(|consumer| Some(consumer.cluster().metadata().topics.get(topic)?.id));
         id.filter(|id| *id != Uuid::ZERO)
     }
 
@@ -251,7 +251,7 @@ impl Subscription {
 
     /// The offset after the last returned record. `None` if the partition is unassigned or its start is unknown.
     pub fn position(&self, topic: &str, partition: i32) -> Option<i64> {
-        self.look(|consumer| consumer.position(topic, partition))
+        self.inspect(|consumer| consumer.position(topic, partition))
     }
 
     /// The offset that the group is known to have committed for an assigned partition.
@@ -264,15 +264,15 @@ impl Subscription {
     /// # Errors
     /// [`Error::NotAssigned`] if the partition is not assigned, or the subscription has no group.
     pub fn assigned_at(&self, topic: &str, partition: i32) -> Result<Option<CommittedOffset>> {
-        let place = (Str::from(topic), partition);
-        let committed = self.task.with(|state| Some(state.machine.member()?.started_at(&place)?.cloned()));
-        committed.ok_or(Error::NotAssigned { topic: place.0, partition })
+        let key = (Str::from(topic), partition);
+        let committed = self.task.with(|state| Some(state.machine.member()?.started_at(&key)?.cloned()));
+        committed.ok_or(Error::NotAssigned { topic: key.0, partition })
     }
 
     /// The total lag of the assigned partitions, in offsets, as of the last fetches. `None` while no partition is
     /// assigned, or until each has been fetched.
     pub fn lag(&self) -> Option<u64> {
-        self.look(|consumer| {
+        self.inspect(|consumer| {
             let lag = |(topic, partition): (&Str, i32)| {
                 let stable = consumer.last_stable_offset(topic, partition).filter(|_| consumer.config().read_committed);
                 let end = stable.or(consumer.high_watermark(topic, partition))?;
@@ -284,7 +284,7 @@ impl Subscription {
 
     /// For how long the requests for an assigned partition have been failing, and why the last one did.
     pub fn stalled(&self, topic: &str, partition: i32) -> Option<(Duration, String)> {
-        let failing = self.look(|consumer| consumer.failing(topic, partition))?;
+        let failing = self.inspect(|consumer| consumer.failing(topic, partition))?;
         Some((self.task.now().monotonic.since(failing.since), failing.last))
     }
 
@@ -420,14 +420,14 @@ impl Subscription {
         Ok(receiver.await.map_err(|_| Error::Closed)??)
     }
 
-    fn look<R>(&self, look: impl FnOnce(&Consumer) -> R) -> R {
-        self.task.with(|state| look(state.machine.consumer()))
+    fn inspect<R>(&self, inspect: impl FnOnce(&Consumer) -> R) -> R {
+        self.task.with(|state| inspect(state.machine.consumer()))
     }
 
-    fn change(&self, topic: &str, partition: i32, act: impl FnOnce(&mut Source) -> bool) -> Result<()> {
+    fn change(&self, topic: &str, partition: i32, action: impl FnOnce(&mut Source) -> bool) -> Result<()> {
         let is_assigned = self.task.with(|state| {
             state.wake_driver();
-            act(&mut state.machine.source)
+            action(&mut state.machine.source)
         });
         if is_assigned { Ok(()) } else { Err(Error::NotAssigned { topic: topic.into(), partition }) }
     }

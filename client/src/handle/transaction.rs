@@ -64,8 +64,8 @@ impl StartTransactions {
             ending: None,
             written: BTreeMap::new(),
             is_repeated: false,
-            closes_until: None,
-            is_given_up: false,
+            close_deadline: None,
+            is_abandoned: false,
             counters: Arc::clone(&client.drivers.counters),
         });
         let deadline = task.now().monotonic + client.settings.timeout;
@@ -306,14 +306,14 @@ impl Drop for Transaction<'_> {
             }
             if self.commits && !task.is_repeated {
                 for consumed in ending.consumed.iter() {
-                    for (place, offsets) in &consumed.offsets {
-                        let metadata = consumed.metadata.get(place).cloned().unwrap_or_default();
+                    for (partition, offsets) in &consumed.offsets {
+                        let metadata = consumed.metadata.get(partition).cloned().unwrap_or_default();
                         let offset = CommittedOffset { offset: offsets.end, metadata };
                         task.producer.add_offset(
                             now,
                             &consumed.member,
-                            (&place.0, offsets.start.topic_id),
-                            place.1,
+                            (&partition.0, offsets.start.topic_id),
+                            partition.1,
                             offset,
                         );
                     }
@@ -393,8 +393,8 @@ struct TransactionTask {
     written: BTreeMap<(Str, i32), i64>,
     /// The last commit was refused: after an abort, the application resent its output without rereading the input.
     is_repeated: bool,
-    closes_until: Option<Monotonic>,
-    is_given_up: bool,
+    close_deadline: Option<Monotonic>,
+    is_abandoned: bool,
     counters: Arc<Counters>,
 }
 
@@ -437,16 +437,16 @@ impl Machine for TransactionTask {
     }
 
     fn next_deadline(&self) -> Option<Monotonic> {
-        earliest(self.producer.next_deadline(), self.closes_until)
+        earliest(self.producer.next_deadline(), self.close_deadline)
     }
 
     fn close(&mut self, now: Now) {
         self.producer.abort();
-        self.is_given_up = *self.closes_until.get_or_insert(now.monotonic + CLOSE_MAX) <= now.monotonic;
+        self.is_abandoned = *self.close_deadline.get_or_insert(now.monotonic + CLOSE_MAX) <= now.monotonic;
     }
 
     fn is_done(&self) -> bool {
-        self.is_given_up || !self.producer.is_in_transaction()
+        self.is_abandoned || !self.producer.is_in_transaction()
     }
 
     fn end(&mut self, _is_intact: bool) {

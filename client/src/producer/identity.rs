@@ -8,7 +8,7 @@ use kauri_protocol::{
     messages::{InitProducerIdRequest, Response},
 };
 
-use super::{config::ProducerConfig, partition::Identity, record::FailureReason};
+use super::{config::ProducerConfig, partition::ProducerIdAndEpoch, record::FailureReason};
 use crate::{
     cluster::{CallError, CallId, Cluster, Target},
     io::{Monotonic, Now},
@@ -21,10 +21,10 @@ pub(super) enum IdentityState {
     Wanted {
         not_before: Monotonic,
     },
-    Asked(CallId),
-    Known(Identity),
+    Requested(CallId),
+    Known(ProducerIdAndEpoch),
     /// Assigned by the transaction coordinator, which alone can raise the epoch.
-    Given(Identity),
+    Transactional(ProducerIdAndEpoch),
 }
 
 impl IdentityState {
@@ -32,23 +32,23 @@ impl IdentityState {
         if config.is_idempotent() { Self::Wanted { not_before: Monotonic::default() } } else { Self::NotNeeded }
     }
 
-    pub(super) fn current(&self) -> Option<Identity> {
+    pub(super) fn current(&self) -> Option<ProducerIdAndEpoch> {
         match self {
-            Self::NotNeeded | Self::Wanted { .. } | Self::Asked(_) => None,
-            Self::Known(identity) | Self::Given(identity) => Some(*identity),
+            Self::NotNeeded | Self::Wanted { .. } | Self::Requested(_) => None,
+            Self::Known(identity) | Self::Transactional(identity) => Some(*identity),
         }
     }
 
     /// Whether the producer still lacks the id that it needs to give batches sequence numbers.
     pub(super) fn is_missing(&self) -> bool {
-        matches!(self, Self::Wanted { .. } | Self::Asked(_))
+        matches!(self, Self::Wanted { .. } | Self::Requested(_))
     }
 
     /// Abandons the identity: raises the epoch, or requests a new id if the epochs are exhausted.
-    pub(super) fn give_up(&mut self, identity: Identity) {
+    pub(super) fn give_up(&mut self, identity: ProducerIdAndEpoch) {
         if matches!(self, Self::Known(known) if *known == identity) {
             *self = match identity.epoch.checked_add(1) {
-                Some(epoch) => Self::Known(Identity { epoch, ..identity }),
+                Some(epoch) => Self::Known(ProducerIdAndEpoch { epoch, ..identity }),
                 None => Self::Wanted { not_before: Monotonic::default() },
             };
         }
@@ -59,14 +59,14 @@ impl IdentityState {
             && not_before <= now.monotonic
         {
             let request = InitProducerIdRequest { transaction_timeout_ms: i32::MAX, ..Default::default() };
-            *self = Self::Asked(cluster.call(now, Target::Any, request));
+            *self = Self::Requested(cluster.call(now, Target::Any, request));
         }
     }
 
     pub(super) fn next_deadline(&self, now: Monotonic) -> Option<Monotonic> {
         match self {
             Self::Wanted { not_before } => Some(*not_before).filter(|at| *at > now),
-            Self::NotNeeded | Self::Asked(_) | Self::Known(_) | Self::Given(_) => None,
+            Self::NotNeeded | Self::Requested(_) | Self::Known(_) | Self::Transactional(_) => None,
         }
     }
 
@@ -75,18 +75,18 @@ impl IdentityState {
     }
 
     pub(super) fn awaits(&self, call: CallId) -> bool {
-        matches!(self, Self::Asked(asked) if *asked == call)
+        matches!(self, Self::Requested(in_flight) if *in_flight == call)
     }
 
     /// Handles the outcome of InitProducerId. Returns the failure if it is not retriable.
-    pub(super) fn answer(
+    pub(super) fn handle_response(
         &mut self,
         now: Now,
         config: &ProducerConfig,
-        answer: Result<Response, CallError>,
+        outcome: Result<Response, CallError>,
     ) -> Option<FailureReason> {
         *self = Self::Wanted { not_before: now.monotonic + config.retry_pause };
-        let response = match answer {
+        let response = match outcome {
             Ok(Response::InitProducerId(response)) => response,
             Ok(_) => unreachable!("a response is decoded as its request's API"),
             Err(CallError::Send(error)) => return Some(error.into()),
@@ -96,7 +96,7 @@ impl IdentityState {
             // A negative id or epoch is invalid, so retry.
             ErrorCode::None if response.producer_id < 0 || response.producer_epoch < 0 => None,
             ErrorCode::None => {
-                *self = Self::Known(Identity { id: response.producer_id, epoch: response.producer_epoch });
+                *self = Self::Known(ProducerIdAndEpoch { id: response.producer_id, epoch: response.producer_epoch });
                 None
             }
             error if error.is_retriable() => None,
@@ -111,8 +111,8 @@ mod tests {
 
     #[test]
     fn abandoning_an_identity_raises_the_epoch_until_a_new_id_is_needed() {
-        let first = Identity { id: 7, epoch: i16::MAX - 1 };
-        let last = Identity { id: 7, epoch: i16::MAX };
+        let first = ProducerIdAndEpoch { id: 7, epoch: i16::MAX - 1 };
+        let last = ProducerIdAndEpoch { id: 7, epoch: i16::MAX };
         let mut state = IdentityState::Known(first);
         state.give_up(first);
         assert_eq!(state.current(), Some(last));

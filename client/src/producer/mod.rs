@@ -40,7 +40,7 @@ use self::{
     identity::IdentityState,
     partition::{Attempt, Partition},
     partitioner::Sticky,
-    record::Unplaced,
+    record::Unpartitioned,
     results::{Accepted, Finished, Results, Written},
 };
 use crate::{
@@ -49,7 +49,7 @@ use crate::{
 };
 
 /// The memory overhead of a record whose partition has not been chosen yet.
-const UNPLACED_OVERHEAD_BYTES: usize = size_of::<Unplaced>();
+const UNPARTITIONED_OVERHEAD_BYTES: usize = size_of::<Unpartitioned>();
 /// The interval between metadata requests for an unknown topic.
 const PAUSE_FOR_TOPIC: Duration = Duration::from_millis(100);
 /// Records fail once their topic or partition is missing this long. Kafka reports topics in creation as unknown.
@@ -67,11 +67,11 @@ struct Topic {
     partition_count_max: i32,
     sticky: Sticky,
     /// Records that wait for the partition count, and all records sent after them.
-    unplaced: VecDeque<(Monotonic, Unplaced)>,
+    unpartitioned: VecDeque<(Monotonic, Unpartitioned)>,
     /// When a Metadata response first reported the topic as unknown. Auto-creation may have begun then.
     missing_since: Option<Monotonic>,
     /// When to refresh the metadata of an unknown topic.
-    ask_at: Monotonic,
+    metadata_refresh_due: Monotonic,
 }
 
 #[derive(Debug)]
@@ -89,7 +89,7 @@ pub struct Producer {
     /// Set by a [`TransactionalProducer`], which owns the identity then.
     transactional_id: Option<Str>,
     /// The outcomes of the transactional producer's calls.
-    other_answers: VecDeque<(CallId, Result<Response, CallError>)>,
+    transaction_outcomes: VecDeque<(CallId, Result<Response, CallError>)>,
     topics: BTreeMap<Str, Topic>,
     partitions: Vec<Partition>,
     /// The next wake-up of each partition.
@@ -129,7 +129,7 @@ impl Producer {
             },
             config,
             transactional_id: None,
-            other_answers: VecDeque::new(),
+            transaction_outcomes: VecDeque::new(),
             topics: BTreeMap::new(),
             partitions: Vec::new(),
             timers: BTreeSet::new(),
@@ -181,9 +181,9 @@ impl Producer {
         let timestamp = record.timestamp.unwrap_or(now.wall_ms);
         let partition = match (record.partition, record.key) {
             // A record with an explicit partition also queues, or it could overtake an earlier unplaced record.
-            (partition, _) if partition.is_none() && topic.partition_count == 0 || !topic.unplaced.is_empty() => {
-                let charge = bytes + UNPLACED_OVERHEAD_BYTES;
-                topic.unplaced.push_back((now.monotonic, Unplaced::new(id, &record, timestamp, charge)));
+            (partition, _) if partition.is_none() && topic.partition_count == 0 || !topic.unpartitioned.is_empty() => {
+                let charge = bytes + UNPARTITIONED_OVERHEAD_BYTES;
+                topic.unpartitioned.push_back((now.monotonic, Unpartitioned::new(id, &record, timestamp, charge)));
                 self.held_bytes += charge;
                 self.next_id += 1;
                 self.changed = true;
@@ -237,7 +237,8 @@ impl Producer {
 
     /// Whether every accepted record has a result, read or not.
     pub fn is_idle(&self) -> bool {
-        self.partitions.iter().all(Partition::is_empty) && self.topics.values().all(|topic| topic.unplaced.is_empty())
+        self.partitions.iter().all(Partition::is_empty)
+            && self.topics.values().all(|topic| topic.unpartitioned.is_empty())
     }
 
     /// Bytes of memory that records and results take, out of [`ProducerConfig::buffer_bytes`].
@@ -255,8 +256,8 @@ impl Producer {
         }
         let closed = ProduceFailure { outcome: Outcome::NotWritten, reason: FailureReason::Closed };
         for (name, topic) in &mut self.topics {
-            for (_, record) in topic.unplaced.drain(..) {
-                self.results.push(never_placed(name, &record, closed.clone()));
+            for (_, record) in topic.unpartitioned.drain(..) {
+                self.results.push(unpartitioned_failure(name, &record, closed.clone()));
             }
         }
     }
@@ -278,7 +279,7 @@ impl Producer {
             gone.into_iter().for_each(|identity| self.identity.give_up(identity));
             self.note(now, slot);
         }
-        self.place(now);
+        self.assign_partitions(now);
         if self.identity.is_missing() && !self.due.is_empty() {
             self.identity.poll(now, &mut self.cluster);
         }
@@ -290,7 +291,7 @@ impl Producer {
             self.cluster.poll(now, effects);
             self.take_responses(now);
             if self.config.acks == Acks::None {
-                self.settle_silent(now);
+                self.complete_without_acks(now);
             }
             // Calls that ended at once may have made room for more requests.
             if !any {
@@ -309,20 +310,21 @@ impl Producer {
     pub fn next_deadline(&self) -> Option<Monotonic> {
         let cluster = self.cluster.next_deadline();
         let partitions = self.timers.first().map(|&(at, _)| at);
-        let unplaced = self.topics.values().filter_map(|topic| {
-            let &(oldest, _) = topic.unplaced.front()?;
-            Some((oldest + self.config.delivery_timeout).min(topic.ask_at))
+        let unpartitioned = self.topics.values().filter_map(|topic| {
+            let &(oldest, _) = topic.unpartitioned.front()?;
+            Some((oldest + self.config.delivery_timeout).min(topic.metadata_refresh_due))
         });
         let identity = if self.due.is_empty() { None } else { self.identity.next_deadline(self.polled) };
-        [cluster, partitions, unplaced.min(), identity].into_iter().flatten().min()
+        [cluster, partitions, unpartitioned.min(), identity].into_iter().flatten().min()
     }
 
     fn learn_topic(&mut self, now: Now, name: &str) {
         let name = Str::from(name);
         self.cluster.want_topic(&name);
         let partition_count = known_partitions(&self.cluster, &name);
-        let ask_at = now.monotonic + PAUSE_FOR_TOPIC;
-        let topic = Topic { partition_count, partition_count_max: partition_count, ask_at, ..Topic::default() };
+        let metadata_refresh_due = now.monotonic + PAUSE_FOR_TOPIC;
+        let topic =
+            Topic { partition_count, partition_count_max: partition_count, metadata_refresh_due, ..Topic::default() };
         self.topics.insert(name, topic);
     }
 
@@ -362,29 +364,29 @@ impl Producer {
     }
 
     /// Finds partitions for records once the number of partitions is known.
-    fn place(&mut self, now: Now) {
+    fn assign_partitions(&mut self, now: Now) {
         if self.metadata_generation != self.cluster.metadata_generation() {
             self.metadata_generation = self.cluster.metadata_generation();
             self.follow_metadata(now);
         }
-        let waiting = self.topics.iter().filter(|(_, topic)| !topic.unplaced.is_empty());
+        let waiting = self.topics.iter().filter(|(_, topic)| !topic.unpartitioned.is_empty());
         let waiting: Vec<Str> = waiting.map(|(name, _)| name.clone()).collect();
         for name in waiting {
             let topic = self.topics.get_mut(&name).expect("it was just found");
             let error = self.cluster.metadata().topics.get(&name).map_or(ErrorCode::None, |topic| topic.error);
             if topic.partition_count > 0 {
-                let records = std::mem::take(&mut topic.unplaced);
-                records.into_iter().for_each(|(_, record)| self.place_one(now, &name, record));
+                let records = std::mem::take(&mut topic.unpartitioned);
+                records.into_iter().for_each(|(_, record)| self.assign_partition(now, &name, record));
                 continue;
             }
             let is_final = error.is_error() && !error.is_retriable() && error != ErrorCode::TopicAuthorizationFailed;
             let refusal = refusal(&self.cluster, &name);
             let refusal = refusal.or_else(|| is_final.then_some(FailureReason::Refused { error, message: None }));
             let timeout = self.config.delivery_timeout;
-            while let Some(&(since, _)) = topic.unplaced.front()
+            while let Some(&(since, _)) = topic.unpartitioned.front()
                 && (refusal.is_some() || since + timeout <= now.monotonic)
             {
-                let (_, record) = topic.unplaced.pop_front().expect("there is a first one");
+                let (_, record) = topic.unpartitioned.pop_front().expect("there is a first one");
                 let reason = if let Some(refusal) = &refusal {
                     refusal.clone()
                 } else if error.is_error() {
@@ -393,10 +395,10 @@ impl Producer {
                     FailureReason::TimedOut { last: self.cluster.last_failure().to_owned() }
                 };
                 let failure = ProduceFailure { outcome: Outcome::NotWritten, reason };
-                self.results.push(never_placed(&name, &record, failure));
+                self.results.push(unpartitioned_failure(&name, &record, failure));
             }
-            if topic.ask_at <= now.monotonic {
-                topic.ask_at = now.monotonic + PAUSE_FOR_TOPIC;
+            if topic.metadata_refresh_due <= now.monotonic {
+                topic.metadata_refresh_due = now.monotonic + PAUSE_FOR_TOPIC;
                 self.cluster.refresh_metadata();
             }
         }
@@ -432,17 +434,18 @@ impl Producer {
                     self.partitions[slot].fail_unsent_until(missing.since, &reason, &mut self.results);
                 }
             }
-            while topic.partition_count_max == 0 && topic.unplaced.front().is_some_and(|&(since, _)| is_old(since)) {
-                let (_, record) = topic.unplaced.pop_front().expect("there is a first one");
+            while topic.partition_count_max == 0 && topic.unpartitioned.front().is_some_and(|&(since, _)| is_old(since))
+            {
+                let (_, record) = topic.unpartitioned.pop_front().expect("there is a first one");
                 let failure =
                     ProduceFailure { outcome: Outcome::NotWritten, reason: FailureReason::NoTopic(name.clone()) };
-                self.results.push(never_placed(name, &record, failure));
+                self.results.push(unpartitioned_failure(name, &record, failure));
             }
         }
         changed.into_iter().for_each(|slot| self.note(now, slot));
     }
 
-    fn place_one(&mut self, now: Now, name: &Str, record: Unplaced) {
+    fn assign_partition(&mut self, now: Now, name: &Str, record: Unpartitioned) {
         let topic = self.topics.get_mut(name).expect("topics stay");
         let headers: Vec<RecordHeader<'_>> =
             record.headers.iter().map(|(key, value)| (&key[..], value.as_deref())).collect();
@@ -476,7 +479,7 @@ impl Producer {
             }
             Err(error) => {
                 let failure = ProduceFailure { outcome: Outcome::NotWritten, reason: error.into() };
-                self.results.push(never_placed(name, &record, failure));
+                self.results.push(unpartitioned_failure(name, &record, failure));
             }
         }
         self.note(now, slot);
@@ -503,7 +506,7 @@ impl Producer {
                 }
                 continue;
             };
-            if partition.bound_to().is_some_and(|node| node != leader) {
+            if partition.node_in_flight().is_some_and(|node| node != leader) {
                 self.due.remove(&slot);
                 continue;
             }
@@ -565,9 +568,9 @@ impl Producer {
     }
 
     fn take_responses(&mut self, now: Now) {
-        while let Some((call, answer)) = self.cluster.next_response() {
+        while let Some((call, outcome)) = self.cluster.next_response() {
             if self.identity.awaits(call) {
-                if let Some(reason) = self.identity.answer(now, &self.config, answer) {
+                if let Some(reason) = self.identity.handle_response(now, &self.config, outcome) {
                     self.fail_unsent(now, &reason);
                 } else if self.identity.is_wanted() {
                     self.cluster.avoid_broker_of(call);
@@ -576,21 +579,21 @@ impl Producer {
             }
             // The call was aborted, or belongs to the transactional producer.
             let Some(in_flight) = self.calls.remove(&call) else {
-                self.other_answers.extend(self.transactional_id.is_some().then_some((call, answer)));
+                self.transaction_outcomes.extend(self.transactional_id.is_some().then_some((call, outcome)));
                 continue;
             };
             self.forget_in_flight(in_flight.node);
-            match answer {
+            match outcome {
                 Ok(Response::Produce(response)) => self.take_response(now, call, in_flight.slots, &response),
                 Ok(_) => unreachable!("a response is decoded as its request's API"),
                 Err(error) => {
                     for slot in in_flight.slots {
                         let attempt = match &error {
-                            CallError::Disconnected | CallError::TimedOut => Attempt::Unanswered(error.to_string()),
+                            CallError::Disconnected | CallError::TimedOut => Attempt::NoResponse(error.to_string()),
                             CallError::Unreachable(_) => Attempt::NotSent(error.to_string()),
                             CallError::Send(error) => Attempt::Unsendable(error.clone()),
                         };
-                        self.settle(now, slot, call, attempt);
+                        self.complete_attempt(now, slot, call, attempt);
                     }
                 }
             }
@@ -600,47 +603,52 @@ impl Producer {
     fn take_response(&mut self, now: Now, call: CallId, slots: Vec<Slot>, response: &ProduceResponse) {
         let mut open: BTreeSet<Slot> = slots.into_iter().collect();
         for topic in &response.responses {
-            for answer in &topic.partition_responses {
-                let slot = self.topics.get(&topic.name).and_then(|topic| topic.slots.get(&answer.index)).copied();
+            for outcome in &topic.partition_responses {
+                let slot = self.topics.get(&topic.name).and_then(|topic| topic.slots.get(&outcome.index)).copied();
                 // Ignore unrequested and duplicate partitions.
                 let Some(slot) = slot.filter(|slot| open.remove(slot)) else { continue };
                 let written = Written {
-                    base_offset: Some(answer.base_offset).filter(|offset| *offset >= 0),
-                    append_time: Some(answer.log_append_time_ms).filter(|time| *time >= 0),
+                    base_offset: Some(outcome.base_offset).filter(|offset| *offset >= 0),
+                    append_time: Some(outcome.log_append_time_ms).filter(|time| *time >= 0),
                 };
-                let attempt = match answer.error_code {
+                let attempt = match outcome.error_code {
                     ErrorCode::None | ErrorCode::DuplicateSequenceNumber => Attempt::Written(written),
                     error => {
-                        let hint = &answer.current_leader;
-                        let leader_news =
-                            self.cluster.learn_leader(&topic.name, answer.index, hint, &response.node_endpoints);
+                        let hint = &outcome.current_leader;
+                        let has_newer_leader =
+                            self.cluster.learn_leader(&topic.name, outcome.index, hint, &response.node_endpoints);
                         if error.is_retriable() {
                             self.cluster.refresh_metadata();
                         }
-                        let message = answer.error_message.as_ref().map(Str::detached);
-                        Attempt::Refused { error, message, leader_news }
+                        let message = outcome.error_message.as_ref().map(Str::detached);
+                        Attempt::Refused { error, message, has_newer_leader }
                     }
                 };
-                self.settle(now, slot, call, attempt);
+                self.complete_attempt(now, slot, call, attempt);
             }
         }
         for slot in open {
-            self.settle(now, slot, call, Attempt::Unanswered("the broker left the partition out".to_owned()));
+            self.complete_attempt(now, slot, call, Attempt::NoResponse("the broker left the partition out".to_owned()));
         }
     }
 
     /// Completes the requests with `acks=0`, which the last poll of the cluster has sent.
-    fn settle_silent(&mut self, now: Now) {
+    fn complete_without_acks(&mut self, now: Now) {
         for (call, in_flight) in std::mem::take(&mut self.calls) {
             self.forget_in_flight(in_flight.node);
             for slot in in_flight.slots {
-                self.settle(now, slot, call, Attempt::Written(Written { base_offset: None, append_time: None }));
+                self.complete_attempt(
+                    now,
+                    slot,
+                    call,
+                    Attempt::Written(Written { base_offset: None, append_time: None }),
+                );
             }
         }
     }
 
-    fn settle(&mut self, now: Now, slot: Slot, call: CallId, attempt: Attempt) {
-        let gone = self.partitions[slot].settle(now, &self.config, call, attempt, &mut self.results);
+    fn complete_attempt(&mut self, now: Now, slot: Slot, call: CallId, attempt: Attempt) {
+        let gone = self.partitions[slot].complete_attempt(now, &self.config, call, attempt, &mut self.results);
         gone.into_iter().for_each(|identity| self.identity.give_up(identity));
         self.note(now, slot);
     }
@@ -682,7 +690,7 @@ fn known_partitions(cluster: &Cluster, topic: &str) -> i32 {
     i32::try_from(partitions).unwrap_or(i32::MAX)
 }
 
-fn never_placed(topic: &Str, record: &Unplaced, failure: ProduceFailure) -> Finished {
+fn unpartitioned_failure(topic: &Str, record: &Unpartitioned, failure: ProduceFailure) -> Finished {
     Finished {
         topic: topic.clone(),
         partition: -1,

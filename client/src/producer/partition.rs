@@ -38,7 +38,7 @@ const BATCH_OVERHEAD_BYTES: usize = 256;
 const RECORD_OVERHEAD_BYTES: usize = size_of::<Accepted>();
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Identity {
+pub(super) struct ProducerIdAndEpoch {
     pub(super) id: i64,
     pub(super) epoch: i16,
 }
@@ -51,12 +51,12 @@ pub(super) enum Attempt {
         error: ErrorCode,
         message: Option<Str>,
         /// Whether the response named a newer leader.
-        leader_news: bool,
+        has_newer_leader: bool,
     },
     /// Nothing was sent.
     NotSent(String),
     /// The request was sent and got no response.
-    Unanswered(String),
+    NoResponse(String),
     Unsendable(RequestError),
 }
 
@@ -75,9 +75,9 @@ enum Content {
     /// Never sent.
     Fresh(BatchBuilder),
     /// Carries the partition's identity, or none if the producer is not idempotent.
-    Stamped { bytes: Bytes, producer: Producer },
-    /// Known not to be written under the old producer id and epoch, and waiting to be stamped with new ones.
-    Unstamped(Bytes),
+    Sequenced { bytes: Bytes, producer: Producer },
+    /// Known not to be written under the old producer id and epoch, and waiting to be encoded with new ones.
+    Unsequenced(Bytes),
 }
 
 #[derive(Debug)]
@@ -93,7 +93,7 @@ struct Batch {
     /// A later batch is written, so writing this one would break the order.
     overtaken: bool,
     /// An earlier batch was certainly not written, so the broker will refuse this batch's sequence number.
-    orphaned: bool,
+    follows_gap: bool,
     last_error: String,
 }
 
@@ -106,12 +106,12 @@ pub(super) struct Partition {
     queue: VecDeque<Batch>,
     in_flight: usize,
     in_flight_node: Option<i32>,
-    identity: Option<Identity>,
+    identity: Option<ProducerIdAndEpoch>,
     /// The producer id and epoch are not used for new batches, and are dropped once no batch carries them.
     abandoned: bool,
     next_sequence: i32,
     /// When the broker last acknowledged a batch under this identity.
-    proven: Option<Monotonic>,
+    last_acknowledged: Option<Monotonic>,
     not_before: Monotonic,
     pause: Duration,
     missing: Option<Missing>,
@@ -128,8 +128,8 @@ pub(super) struct Missing {
 }
 
 impl Batch {
-    fn is_stamped(&self) -> bool {
-        matches!(self.content, Content::Stamped { .. })
+    fn is_sequenced(&self) -> bool {
+        matches!(self.content, Content::Sequenced { .. })
     }
 }
 
@@ -146,7 +146,7 @@ impl Partition {
             identity: None,
             abandoned: false,
             next_sequence: 0,
-            proven: None,
+            last_acknowledged: None,
             not_before: Monotonic::default(),
             pause: Duration::ZERO,
             missing: None,
@@ -211,7 +211,7 @@ impl Partition {
             attempts: 0,
             may_be_written: false,
             overtaken: false,
-            orphaned: false,
+            follows_gap: false,
             last_error: String::new(),
         });
     }
@@ -256,7 +256,7 @@ impl Partition {
         config: &ProducerConfig,
         cluster: &Cluster,
         results: &mut Results,
-    ) -> Option<Identity> {
+    ) -> Option<ProducerIdAndEpoch> {
         if let Some(open) = &mut self.open
             && open.created + config.linger <= now.monotonic
         {
@@ -309,13 +309,15 @@ impl Partition {
             // The batch needs a new producer id or epoch, which it gets once no batch carries the old one.
             return false;
         }
-        let proven =
-            !config.is_idempotent() || self.proven.is_some_and(|proven| now.monotonic.since(proven) < PROOF_AGE_MAX);
-        alone || (proven && self.in_flight < config.in_flight_max)
+        let last_acknowledged = !config.is_idempotent()
+            || self
+                .last_acknowledged
+                .is_some_and(|last_acknowledged| now.monotonic.since(last_acknowledged) < PROOF_AGE_MAX);
+        alone || (last_acknowledged && self.in_flight < config.in_flight_max)
     }
 
     /// The node that has batches in flight. Sending to another node could reorder them.
-    pub(super) fn bound_to(&self) -> Option<i32> {
+    pub(super) fn node_in_flight(&self) -> Option<i32> {
         self.in_flight_node.filter(|_| self.in_flight > 0)
     }
 
@@ -326,35 +328,35 @@ impl Partition {
 
     /// Encodes the next batch, after `may_send` returned true. `current` is the producer's identity, if any. Fails the
     /// batch and returns `None` if it cannot be built.
-    pub(super) fn encode(&mut self, current: Option<Identity>, results: &mut Results) -> Option<Bytes> {
+    pub(super) fn encode(&mut self, current: Option<ProducerIdAndEpoch>, results: &mut Results) -> Option<Bytes> {
         if self.queue.iter().all(|batch| batch.call.is_some()) {
             self.seal();
         }
         let at = self.queue.iter().position(|batch| batch.call.is_none()).expect("may_send found something to send");
-        if current.is_some() && self.identity != current && !self.queue.iter().any(Batch::is_stamped) {
+        if current.is_some() && self.identity != current && !self.queue.iter().any(Batch::is_sequenced) {
             self.identity = current;
             self.next_sequence = 0;
-            self.proven = None;
+            self.last_acknowledged = None;
         }
         let producer = match self.identity {
             Some(identity) => Producer { id: identity.id, epoch: identity.epoch, base_sequence: self.next_sequence },
             None => NO_PRODUCER,
         };
         let batch = &mut self.queue[at];
-        let built = match std::mem::replace(&mut batch.content, Content::Unstamped(Bytes::new())) {
-            Content::Stamped { bytes, producer } => {
-                batch.content = Content::Stamped { bytes: bytes.clone(), producer };
+        let built = match std::mem::replace(&mut batch.content, Content::Unsequenced(Bytes::new())) {
+            Content::Sequenced { bytes, producer } => {
+                batch.content = Content::Sequenced { bytes: bytes.clone(), producer };
                 return Some(bytes);
             }
             Content::Fresh(builder) => builder.build(producer),
-            Content::Unstamped(bytes) => BatchView::new(bytes).map(|view| {
+            Content::Unsequenced(bytes) => BatchView::new(bytes).map(|view| {
                 let header = view.restamp_producer(producer);
                 Bytes::from([&header[..], &view.body()].concat())
             }),
         };
         match built {
             Ok(bytes) => {
-                batch.content = Content::Stamped { bytes: bytes.clone(), producer };
+                batch.content = Content::Sequenced { bytes: bytes.clone(), producer };
                 if self.identity.is_some() {
                     let count = i64::try_from(batch.records.len()).expect("a batch has fewer than 2^31 records");
                     let next = (i64::from(self.next_sequence) + count) & i64::from(i32::MAX);
@@ -372,7 +374,7 @@ impl Partition {
     /// Marks the batch of the last `encode` as in flight.
     pub(super) fn sent(&mut self, call: CallId, node: i32) {
         let batch = self.queue.iter_mut().find(|batch| batch.call.is_none()).expect("it was just encoded");
-        assert!(batch.is_stamped(), "only an encoded batch is sent");
+        assert!(batch.is_sequenced(), "only an encoded batch is sent");
         batch.call = Some(call);
         batch.attempts += 1;
         self.in_flight += 1;
@@ -380,14 +382,14 @@ impl Partition {
     }
 
     /// Handles the outcome of sending a batch. Returns the producer id and epoch if they must be replaced.
-    pub(super) fn settle(
+    pub(super) fn complete_attempt(
         &mut self,
         now: Now,
         config: &ProducerConfig,
         call: CallId,
         attempt: Attempt,
         results: &mut Results,
-    ) -> Option<Identity> {
+    ) -> Option<ProducerIdAndEpoch> {
         let at = self.queue.iter().position(|batch| batch.call == Some(call)).expect("a batch is in flight until then");
         let batch = &mut self.queue[at];
         batch.call = None;
@@ -396,7 +398,7 @@ impl Partition {
             Attempt::Written(written) => {
                 self.finish(at, Ok(written), results);
                 self.queue.iter_mut().take(at).for_each(|batch| batch.overtaken = true);
-                self.proven = Some(now.monotonic);
+                self.last_acknowledged = Some(now.monotonic);
                 self.pause = Duration::ZERO;
             }
             Attempt::Unsendable(error) => self.fail(at, error.into(), results),
@@ -404,18 +406,18 @@ impl Partition {
                 batch.last_error = error;
                 self.back_off(now, config);
             }
-            Attempt::Unanswered(error) => {
+            Attempt::NoResponse(error) => {
                 batch.may_be_written = true;
                 batch.last_error = error;
                 self.back_off(now, config);
             }
-            Attempt::Refused { error, message, leader_news } => {
+            Attempt::Refused { error, message, has_newer_leader } => {
                 batch.may_be_written |= !proves_absence(error);
                 batch.last_error = error.to_string();
-                self.refused(now, config, at, error, message, leader_news, results);
+                self.refused(now, config, at, error, message, has_newer_leader, results);
             }
         }
-        self.give_up_orphans(results);
+        self.fail_batches_after_gap(results);
         self.drop_identity_if_unused()
     }
 
@@ -427,7 +429,7 @@ impl Partition {
         at: usize,
         error: ErrorCode,
         message: Option<Str>,
-        leader_news: bool,
+        has_newer_leader: bool,
         results: &mut Results,
     ) {
         match error {
@@ -444,22 +446,22 @@ impl Partition {
                 self.queue
                     .iter_mut()
                     .skip(at)
-                    .filter(|batch| batch.is_stamped())
-                    .for_each(|batch| batch.orphaned = true);
+                    .filter(|batch| batch.is_sequenced())
+                    .for_each(|batch| batch.follows_gap = true);
                 self.back_off(now, config);
             }
-            _ if error.is_retriable() && leader_news => {}
+            _ if error.is_retriable() && has_newer_leader => {}
             _ if error.is_retriable() => self.back_off(now, config),
             _ => self.fail(at, FailureReason::Refused { error, message }, results),
         }
     }
 
     /// Fails the batches behind a sequence gap if a retry could duplicate or reorder them. The others are retried.
-    fn give_up_orphans(&mut self, results: &mut Results) {
+    fn fail_batches_after_gap(&mut self, results: &mut Results) {
         let mut at = 0;
         while at < self.queue.len() {
             let batch = &mut self.queue[at];
-            if !batch.orphaned || batch.call.is_some() {
+            if !batch.follows_gap || batch.call.is_some() {
                 at += 1;
                 continue;
             }
@@ -467,17 +469,17 @@ impl Partition {
                 self.fail(at, FailureReason::SequenceLost(ErrorCode::OutOfOrderSequenceNumber), results);
                 continue;
             }
-            batch.orphaned = false;
-            let Content::Stamped { bytes, .. } = &batch.content else {
+            batch.follows_gap = false;
+            let Content::Sequenced { bytes, .. } = &batch.content else {
                 unreachable!("only stamped batches are orphaned")
             };
-            batch.content = Content::Unstamped(bytes.clone());
+            batch.content = Content::Unsequenced(bytes.clone());
             at += 1;
         }
     }
 
-    fn drop_identity_if_unused(&mut self) -> Option<Identity> {
-        if !self.abandoned || self.queue.iter().any(Batch::is_stamped) {
+    fn drop_identity_if_unused(&mut self) -> Option<ProducerIdAndEpoch> {
+        if !self.abandoned || self.queue.iter().any(Batch::is_sequenced) {
             return None;
         }
         self.abandoned = false;
@@ -494,14 +496,18 @@ impl Partition {
     fn fail(&mut self, at: usize, reason: FailureReason, results: &mut Results) {
         let batch = &self.queue[at];
         let outcome = if batch.may_be_written { Outcome::Unknown } else { Outcome::NotWritten };
-        if let Content::Stamped { producer, .. } = &batch.content
+        if let Content::Sequenced { producer, .. } = &batch.content
             && self.identity.is_some()
             && outcome == Outcome::NotWritten
-            && !batch.orphaned
+            && !batch.follows_gap
         {
-            if self.queue.iter().skip(at + 1).any(Batch::is_stamped) {
+            if self.queue.iter().skip(at + 1).any(Batch::is_sequenced) {
                 self.abandoned = true;
-                self.queue.iter_mut().skip(at + 1).filter(|batch| batch.is_stamped()).for_each(|b| b.orphaned = true);
+                self.queue
+                    .iter_mut()
+                    .skip(at + 1)
+                    .filter(|batch| batch.is_sequenced())
+                    .for_each(|b| b.follows_gap = true);
             } else {
                 // Reuse the batch's sequence numbers.
                 self.next_sequence = producer.base_sequence;
@@ -530,8 +536,8 @@ impl Partition {
 
     /// Fails the unsent sealed batches that were created at or before `until`.
     pub(super) fn fail_unsent_until(&mut self, until: Monotonic, reason: &FailureReason, results: &mut Results) {
-        let is_meant = |batch: &Batch| batch.call.is_none() && batch.attempts == 0 && batch.created <= until;
-        while let Some(at) = self.queue.iter().position(is_meant) {
+        let must_fail = |batch: &Batch| batch.call.is_none() && batch.attempts == 0 && batch.created <= until;
+        while let Some(at) = self.queue.iter().position(must_fail) {
             self.fail(at, reason.clone(), results);
         }
     }
@@ -588,7 +594,7 @@ mod tests {
     fn sequence_numbers_wrap() {
         let config = ProducerConfig { batch_bytes: 1, ..ProducerConfig::default() };
         let now = Now::default();
-        let identity = Some(Identity { id: 7, epoch: 0 });
+        let identity = Some(ProducerIdAndEpoch { id: 7, epoch: 0 });
         let mut results = Results::default();
         let mut partition = Partition::new(Str::from("t"), 0, BatchKind::Plain);
         let mut sequences = Vec::new();
@@ -601,7 +607,7 @@ mod tests {
             sequences.push(BatchView::new(bytes).unwrap().header().producer.base_sequence);
             partition.sent(CallId(record), 1);
             let written = Written { base_offset: None, append_time: None };
-            partition.settle(now, &config, CallId(record), Attempt::Written(written), &mut results);
+            partition.complete_attempt(now, &config, CallId(record), Attempt::Written(written), &mut results);
         }
         assert_eq!(sequences, [0, i32::MAX - 1, i32::MAX, 0]);
     }

@@ -53,8 +53,9 @@ impl Sticky {
             self.partition = None;
         }
         let partition = *self.partition.get_or_insert_with(|| {
-            let in_turn = (0..count).map(|step| (self.next + step) % count);
-            let chosen = in_turn.into_iter().find(|partition| is_available(*partition)).unwrap_or(self.next % count);
+            let round_robin = (0..count).map(|step| (self.next + step) % count);
+            let chosen =
+                round_robin.into_iter().find(|partition| is_available(*partition)).unwrap_or(self.next % count);
             self.next = (chosen + 1) % count;
             self.bytes = 0;
             chosen

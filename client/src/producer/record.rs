@@ -138,7 +138,7 @@ pub enum FailureReason {
 
 /// A record that waits for its topic's partitions to be known.
 #[derive(Debug)]
-pub(super) struct Unplaced {
+pub(super) struct Unpartitioned {
     pub(super) id: SendId,
     pub(super) partition: Option<i32>,
     pub(super) key: Option<Bytes>,
@@ -148,7 +148,7 @@ pub(super) struct Unplaced {
     pub(super) charge: usize,
 }
 
-impl Unplaced {
+impl Unpartitioned {
     pub(super) fn new(id: SendId, record: &ProducerRecord<'_>, timestamp: i64, charge: usize) -> Self {
         let own = Bytes::copy_from_slice;
         Self {

@@ -22,7 +22,7 @@ use kauri_protocol::{
 
 use super::{
     Acks, Delivered, ProduceFailure, Producer, ProducerConfig, ProducerRecord, SendError, SendId,
-    identity::IdentityState, partition::Identity,
+    identity::IdentityState, partition::ProducerIdAndEpoch,
 };
 use crate::{
     cluster::{CallError, CallId, ClusterConfig},
@@ -98,7 +98,7 @@ impl From<GroupError> for TransactionError {
         match error {
             GroupError::Refused(error) => Self::Refused(error),
             GroupError::Unsendable(error) => error.into(),
-            GroupError::Fenced | GroupError::Explained { .. } | GroupError::Confused(_) => {
+            GroupError::Fenced | GroupError::RefusedWithMessage { .. } | GroupError::Incompatible(_) => {
                 unreachable!("only members hear that")
             }
         }
@@ -267,8 +267,8 @@ impl TransactionalProducer {
     pub fn poll(&mut self, now: Now, effects: &mut Effects) {
         loop {
             self.producer.poll(now, effects);
-            while let Some((call, response)) = self.producer.other_answers.pop_front() {
-                if let Err(error) = self.take_answer(now, call, response) {
+            while let Some((call, response)) = self.producer.transaction_outcomes.pop_front() {
+                if let Err(error) = self.handle_response(now, call, response) {
                     self.fail(error);
                 }
             }
@@ -278,7 +278,7 @@ impl TransactionalProducer {
             }
             self.take_results();
             self.producer.cluster.poll(now, effects);
-            if !self.producer.cluster.has_answers() {
+            if !self.producer.cluster.has_responses() {
                 break;
             }
         }
@@ -311,8 +311,8 @@ impl TransactionalProducer {
         if self.call.is_some() || now.monotonic < self.not_before {
             return Ok(());
         }
-        let Identity { id: producer_id, epoch: producer_epoch } =
-            self.producer.identity.current().unwrap_or(Identity { id: -1, epoch: -1 });
+        let ProducerIdAndEpoch { id: producer_id, epoch: producer_epoch } =
+            self.producer.identity.current().unwrap_or(ProducerIdAndEpoch { id: -1, epoch: -1 });
         let transactional_id = self.id.clone();
         let (request, group): (Request, _) = match (&self.stage, self.offsets.values().next()) {
             (Stage::Starting, _) => {
@@ -338,7 +338,7 @@ impl TransactionalProducer {
             None => &mut self.coordinator,
         };
         let cluster = &mut self.producer.cluster;
-        let Some(target) = coordinator.reach(now, cluster) else { return Ok(()) };
+        let Some(target) = coordinator.ready_target(now, cluster) else { return Ok(()) };
         // Skip the version check if the broker has rejected this client: the call then reports the rejection.
         if !cluster.is_rejected_by(target) && cluster.version_at(target, ApiKey::EndTxn) < Some(END_TXN_VERSION_MIN) {
             return Err(RequestError::Unsupported(ApiKey::EndTxn).into());
@@ -348,21 +348,21 @@ impl TransactionalProducer {
         Ok(())
     }
 
-    fn take_answer(
+    fn handle_response(
         &mut self,
         now: Now,
         call: CallId,
-        answer: Result<Response, CallError>,
+        outcome: Result<Response, CallError>,
     ) -> Result<(), TransactionError> {
-        let asked = self.group_coordinators.values_mut().chain([&mut self.coordinator]).find(|it| it.awaits(call));
-        if let Some(coordinator) = asked {
-            return Ok(coordinator.take_answer(now, &mut self.producer.cluster, answer)?);
+        let awaiting = self.group_coordinators.values_mut().chain([&mut self.coordinator]).find(|it| it.awaits(call));
+        if let Some(coordinator) = awaiting {
+            return Ok(coordinator.handle_response(now, &mut self.producer.cluster, outcome)?);
         }
         // Other calls belong to an abandoned transaction.
-        let Some((_, group)) = self.call.take_if(|(asked, _)| *asked == call) else { return Ok(()) };
+        let Some((_, group)) = self.call.take_if(|(awaiting, _)| *awaiting == call) else { return Ok(()) };
         let coordinator = group.as_ref().and_then(|group| self.group_coordinators.get_mut(group));
         let coordinator = coordinator.unwrap_or(&mut self.coordinator);
-        let (error, id, epoch) = match answer {
+        let (error, id, epoch) = match outcome {
             Ok(Response::InitProducerId(it)) => (it.error_code, it.producer_id, it.producer_epoch),
             Ok(Response::EndTxn(it)) => (it.error_code, it.producer_id, it.producer_epoch),
             Ok(Response::TxnOffsetCommit(it)) => {
@@ -388,7 +388,7 @@ impl TransactionalProducer {
             (Some(group), ErrorCode::None) => drop(self.offsets.remove(&group)),
             (Some(_), error) => self.end(Err(TransactionError::Offsets(error))),
             (None, ErrorCode::None) => {
-                self.producer.identity = IdentityState::Given(Identity { id, epoch });
+                self.producer.identity = IdentityState::Transactional(ProducerIdAndEpoch { id, epoch });
                 if let Stage::Ending(result) = std::mem::replace(&mut self.stage, Stage::Ready) {
                     self.ended = Some(result);
                 }

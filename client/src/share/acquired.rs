@@ -39,8 +39,8 @@ impl Acquired {
             let (result, end) = match batch {
                 Ok(batch) if batch.header().last_offset() < offset => continue,
                 Ok(batch) => {
-                    let place = (topic, topic_id, data.partition_index);
-                    (acquired.take_batch(place, &batch, &mut ranges, config), batch.header().next_offset())
+                    let topic_partition = (topic, topic_id, data.partition_index);
+                    (acquired.take_batch(topic_partition, &batch, &mut ranges, config), batch.header().next_offset())
                 }
                 Err(error) => (Err(error), i64::MAX),
             };

@@ -23,7 +23,7 @@ use kauri_protocol::{
 use self::{
     acquired::Acquired,
     pace::Pace,
-    session::{Place, Results, Session},
+    session::{Results, Session, TopicIdPartition},
 };
 use crate::{
     cluster::{CallError, Cluster, ClusterConfig},
@@ -83,7 +83,7 @@ pub struct SharedRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Receipt {
     node: i32,
-    place: Place,
+    topic_partition: TopicIdPartition,
     offset: i64,
     /// The number of the fetch that acquired the record.
     fetch: u64,
@@ -163,7 +163,7 @@ pub struct ShareConsumer {
     /// Until then it asks one broker at a time, however quick the application is.
     isolates_until: Monotonic,
     /// The broker that was last asked alone.
-    last_asked: i32,
+    last_single_broker: i32,
     next_id: u64,
     results: Results,
     errors: VecDeque<PartitionError>,
@@ -196,7 +196,7 @@ impl ShareConsumer {
             is_wanted: false,
             wanted_at: Monotonic::default(),
             isolates_until: Monotonic::default(),
-            last_asked: -1,
+            last_single_broker: -1,
             next_id: 0,
             results: Results::new(),
             errors: VecDeque::new(),
@@ -309,7 +309,7 @@ impl ShareConsumer {
             self.advance(now);
             self.cluster.poll(now, effects);
             // Calls that cannot be sent fail at once and need another iteration.
-            if !self.cluster.has_answers() {
+            if !self.cluster.has_responses() {
                 break;
             }
         }
@@ -332,8 +332,8 @@ impl ShareConsumer {
         ];
         let pauses = self.assignment.values().copied().chain(self.sessions.values().map(Session::fetch_at));
         let pauses = pauses.chain(self.sessions.values().filter_map(Session::overdue_at));
-        let mine = timers.into_iter().flatten().chain(pauses.filter(|_| self.is_wanted));
-        mine.filter(|at| *at > self.polled).chain(self.cluster.next_deadline()).min()
+        let own_deadlines = timers.into_iter().flatten().chain(pauses.filter(|_| self.is_wanted));
+        own_deadlines.filter(|at| *at > self.polled).chain(self.cluster.next_deadline()).min()
     }
 
     fn advance(&mut self, now: Now) {
@@ -362,19 +362,20 @@ impl ShareConsumer {
             self.sessions.entry(*node).or_insert_with(|| Session::new(*node, &self.config.group));
         }
         // The record of a second broker would wait behind a slow job, or lose its last attempt to one that crashes.
-        let asks_one = wanted.len() > 1 && (self.pace.limit() < wanted.len() || now.monotonic < self.isolates_until);
+        let fetches_from_one =
+            wanted.len() > 1 && (self.pace.limit() < wanted.len() || now.monotonic < self.isolates_until);
         let mut wait_max = self.fetching.wait_max;
-        if asks_one {
+        if fetches_from_one {
             // The first rounds are quick, so that brokers without records hardly delay a backlog.
             let wait = now.monotonic.since(self.wanted_at).min(ROUND_MAX) / wanted.len() as u32;
             wait_max = wait_max.min(wait.max(Duration::from_millis(1)));
         }
         let is_fetching = |session: &Session| session.overdue_at() > Some(now.monotonic);
-        let mut may_fetch = !(asks_one && self.sessions.values().any(is_fetching));
+        let mut may_fetch = !(fetches_from_one && self.sessions.values().any(is_fetching));
         let mut sessions = Vec::from_iter(&mut self.sessions);
-        sessions.sort_by_key(|(node, _)| **node <= self.last_asked);
+        sessions.sort_by_key(|(node, _)| **node <= self.last_single_broker);
         for (node, session) in sessions {
-            let work = session::Work {
+            let work = session::SessionDemand {
                 member_id: self.membership.member_id(),
                 partitions: wanted.remove(node).filter(|_| may_fetch).unwrap_or_default(),
                 records_max: self.pace.limit(),
@@ -383,8 +384,8 @@ impl ShareConsumer {
                 closes: self.lifecycle != Lifecycle::Open,
             };
             session.advance(now, &mut self.cluster, work, &mut self.results);
-            if asks_one && is_fetching(session) {
-                (may_fetch, self.last_asked) = (false, *node);
+            if fetches_from_one && is_fetching(session) {
+                (may_fetch, self.last_single_broker) = (false, *node);
             }
         }
     }
@@ -398,10 +399,11 @@ impl ShareConsumer {
             self.membership.leave();
             self.assignment.clear();
         } else {
-            self.membership.come_back();
+            self.membership.resume_membership();
         }
         while let Some(assignment) = self.membership.next_assignment() {
-            self.assignment = assignment.into_iter().map(|place| (place, Monotonic::default())).collect();
+            self.assignment =
+                assignment.into_iter().map(|topic_partition| (topic_partition, Monotonic::default())).collect();
         }
     }
 
@@ -420,10 +422,10 @@ impl ShareConsumer {
         self.renewal = (!self.waiting.is_empty()).then(|| (now.monotonic + lock / 2, lock));
     }
 
-    fn partitions_by_leader(&mut self, now: Now) -> BTreeMap<i32, BTreeSet<Place>> {
-        let mut leaders: BTreeMap<i32, BTreeSet<Place>> = BTreeMap::new();
+    fn partitions_by_leader(&mut self, now: Now) -> BTreeMap<i32, BTreeSet<TopicIdPartition>> {
+        let mut leaders: BTreeMap<i32, BTreeSet<TopicIdPartition>> = BTreeMap::new();
         for ((topic, partition), not_before) in self.assignment.iter_mut().filter(|(_, at)| **at <= now.monotonic) {
-            if let Some(leader) = self.cluster.metadata().leading(topic, *partition) {
+            if let Some(leader) = self.cluster.metadata().partition_leader(topic, *partition) {
                 self.names.entry(leader.topic_id).or_insert_with(|| topic.clone());
                 leaders.entry(leader.node).or_default().insert((leader.topic_id, *partition));
             } else {
@@ -435,14 +437,15 @@ impl ShareConsumer {
     }
 
     fn take_responses(&mut self, now: Now) {
-        while let Some((call, answer)) = self.cluster.next_response() {
+        while let Some((call, outcome)) = self.cluster.next_response() {
             let result = if self.coordinator.awaits(call) {
-                self.coordinator.take_answer(now, &mut self.cluster, answer)
+                self.coordinator.handle_response(now, &mut self.cluster, outcome)
             } else if self.membership.awaits(call) {
-                let change = self.membership.take_answer(now, &mut self.cluster, &mut self.coordinator, call, answer);
+                let change =
+                    self.membership.handle_response(now, &mut self.cluster, &mut self.coordinator, call, outcome);
                 change.map(|lost| lost.into_iter().for_each(|_| self.assignment.clear()))
             } else if let Some((&node, _)) = self.sessions.iter().find(|(_, session)| session.awaits(call)) {
-                self.take_session_answer(now, node, answer)
+                self.handle_session_response(now, node, outcome)
             } else {
                 // The call was abandoned.
                 Ok(())
@@ -454,14 +457,14 @@ impl ShareConsumer {
         }
     }
 
-    fn take_session_answer(
+    fn handle_session_response(
         &mut self,
         now: Now,
         node: i32,
-        answer: Result<Response, CallError>,
+        outcome: Result<Response, CallError>,
     ) -> Result<(), GroupError> {
         let session = self.sessions.get_mut(&node).expect("the caller found it");
-        match session.take_answer(now, answer, &mut self.results)? {
+        match session.handle_response(now, outcome, &mut self.results)? {
             Some(Response::ShareFetch(response)) => self.take_records(now, node, response),
             Some(Response::ShareAcknowledge(response)) => self.take_leaders(response),
             Some(_) => unreachable!("a response is decoded as its request's API"),
@@ -493,8 +496,12 @@ impl ShareConsumer {
                 if code.is_ok() {
                     let Acquired { records, skipped, damage } =
                         Acquired::decode(name, topic.topic_id, data, &self.fetching);
-                    let receipt =
-                        |offset| Receipt { node, place: (topic.topic_id, partition), offset, fetch: self.fetches };
+                    let receipt = |offset| Receipt {
+                        node,
+                        topic_partition: (topic.topic_id, partition),
+                        offset,
+                        fetch: self.fetches,
+                    };
                     for (offsets, kind) in skipped {
                         session.skip(receipt(*offsets.start()), *offsets.end(), kind, now.monotonic + lock);
                     }

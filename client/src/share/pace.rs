@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::io::Monotonic;
 
 /// How long the records of one fetch should last.
-const SUPPLY: Duration = Duration::from_millis(250);
+const WORK_PER_FETCH: Duration = Duration::from_millis(250);
 /// The limit is at most this many times the number of records that it was measured on.
 const GROWTH_MAX: usize = 4;
 
@@ -41,7 +41,7 @@ impl Pace {
 
     /// The application asks for more than has arrived.
     pub(super) fn end(&mut self, now: Monotonic) {
-        let supply = SUPPLY.as_nanos() * self.taken as u128 / now.since(self.since).as_nanos().max(1);
+        let supply = WORK_PER_FETCH.as_nanos() * self.taken as u128 / now.since(self.since).as_nanos().max(1);
         let ceiling = self.limit.max(self.taken * GROWTH_MAX).min(self.limit_max);
         self.limit = usize::try_from(supply).unwrap_or(usize::MAX).min(ceiling).max(1);
     }

@@ -38,14 +38,14 @@ const FETCH_GRACE: Duration = Duration::from_secs(1);
 const LOCK_MIN: Duration = Duration::from_secs(1);
 
 /// A topic id and a partition.
-pub(super) type Place = (Uuid, i32);
+pub(super) type TopicIdPartition = (Uuid, i32);
 pub(super) type Results = VecDeque<(AcknowledgeId, Result<(), AcknowledgeError>)>;
 
 /// What the consumer wants of a session in this turn.
-pub(super) struct Work<'a> {
+pub(super) struct SessionDemand<'a> {
     pub(super) member_id: &'a Str,
     /// The partitions to fetch from; empty if no records are needed.
-    pub(super) partitions: BTreeSet<Place>,
+    pub(super) partitions: BTreeSet<TopicIdPartition>,
     pub(super) records_max: usize,
     pub(super) wait_max: Duration,
     pub(super) config: &'a ConsumerConfig,
@@ -71,8 +71,8 @@ struct Acknowledgement {
 }
 
 impl Acknowledgement {
-    fn key(&self) -> (Place, i64) {
-        (self.receipt.place, self.receipt.offset)
+    fn key(&self) -> (TopicIdPartition, i64) {
+        (self.receipt.topic_partition, self.receipt.offset)
     }
 
     fn finish(&self, result: Result<(), AcknowledgeError>, results: &mut Results) {
@@ -97,8 +97,8 @@ pub(super) struct Session {
     epoch: i32,
     /// The connection that opened the session. The broker releases all locks when it closes.
     connection: Option<ConnectionId>,
-    partitions: BTreeSet<Place>,
-    locks: BTreeMap<(Place, i64), Lock>,
+    partitions: BTreeSet<TopicIdPartition>,
+    locks: BTreeMap<(TopicIdPartition, i64), Lock>,
     queued: VecDeque<Acknowledgement>,
     call: Option<(CallId, Call)>,
     /// The last request acknowledged records, so a fetch has the next turn.
@@ -149,7 +149,7 @@ impl Session {
 
     /// Notes an acquired record. The receipt of an earlier delivery becomes invalid.
     pub(super) fn lock(&mut self, receipt: Receipt, until: Monotonic) {
-        self.locks.insert((receipt.place, receipt.offset), Lock { fetch: receipt.fetch, until });
+        self.locks.insert((receipt.topic_partition, receipt.offset), Lock { fetch: receipt.fetch, until });
     }
 
     /// Acknowledges acquired offsets that yield no record.
@@ -184,7 +184,7 @@ impl Session {
     }
 
     /// Sends the next request, if one is due.
-    pub(super) fn advance(&mut self, now: Now, cluster: &mut Cluster, work: Work<'_>, results: &mut Results) {
+    pub(super) fn advance(&mut self, now: Now, cluster: &mut Cluster, work: SessionDemand<'_>, results: &mut Results) {
         if !self.is_free() {
             return;
         }
@@ -240,26 +240,32 @@ impl Session {
             acknowledge_types: vec![run[0].kind],
         };
         let partition = |all: &[Acknowledgement]| AcknowledgePartition {
-            partition_index: all[0].receipt.place.1,
+            partition_index: all[0].receipt.topic_partition.1,
             acknowledgement_batches: all
                 .chunk_by(|one, next| one.kind == next.kind && one.last_offset + 1 == next.receipt.offset)
                 .map(batch)
                 .collect(),
         };
         let topic = |all: &[Acknowledgement]| AcknowledgeTopic {
-            topic_id: all[0].receipt.place.0,
-            partitions: all.chunk_by(|one, next| one.receipt.place == next.receipt.place).map(partition).collect(),
+            topic_id: all[0].receipt.topic_partition.0,
+            partitions: all
+                .chunk_by(|one, next| one.receipt.topic_partition == next.receipt.topic_partition)
+                .map(partition)
+                .collect(),
         };
         ShareAcknowledgeRequest {
             group_id: Some(self.group.clone()),
             member_id: Some(member.clone()),
             share_session_epoch: epoch,
             is_renew_ack: sorted.first().is_some_and(|it| it.kind == ACKNOWLEDGE_RENEW),
-            topics: sorted.chunk_by(|one, next| one.receipt.place.0 == next.receipt.place.0).map(topic).collect(),
+            topics: sorted
+                .chunk_by(|one, next| one.receipt.topic_partition.0 == next.receipt.topic_partition.0)
+                .map(topic)
+                .collect(),
         }
     }
 
-    fn fetch_request(&mut self, work: Work<'_>) -> ShareFetchRequest {
+    fn fetch_request(&mut self, work: SessionDemand<'_>) -> ShareFetchRequest {
         let partition = |partition_index| ShareFetchPartition { partition_index, ..Default::default() };
         // Name all partitions, because a broker may have dropped one from the session after an error.
         let topics = by_topic(work.partitions.iter())
@@ -286,13 +292,13 @@ impl Session {
     }
 
     /// Handles the outcome of the call in flight, and returns the response if it succeeded. A returned error is fatal.
-    pub(super) fn take_answer(
+    pub(super) fn handle_response(
         &mut self,
         now: Now,
-        answer: Result<Response, CallError>,
+        outcome: Result<Response, CallError>,
         results: &mut Results,
     ) -> Result<Option<Response>, GroupError> {
-        let (error, fatal) = match answer {
+        let (error, fatal) = match outcome {
             Ok(response) => {
                 let (code, message) = match &response {
                     Response::ShareFetch(it) => (it.error_code, it.error_message.as_ref()),
@@ -348,15 +354,15 @@ impl Session {
         response: &ShareAcknowledgeResponse,
         results: &mut Results,
     ) {
-        let codes: BTreeMap<Place, ErrorCode> = response
+        let codes: BTreeMap<TopicIdPartition, ErrorCode> = response
             .responses
             .iter()
             .flat_map(|topic| topic.partitions.iter().map(|it| ((topic.topic_id, it.partition_index), it.error_code)))
             .collect();
         let until = now.monotonic + lock_duration(response.acquisition_lock_timeout_ms);
-        for all in sent.chunk_by(|one, next| one.receipt.place == next.receipt.place) {
-            let place = all[0].receipt.place;
-            let code = codes.get(&place).copied().unwrap_or(ErrorCode::UnknownServerError);
+        for all in sent.chunk_by(|one, next| one.receipt.topic_partition == next.receipt.topic_partition) {
+            let topic_partition = all[0].receipt.topic_partition;
+            let code = codes.get(&topic_partition).copied().unwrap_or(ErrorCode::UnknownServerError);
             if code == ErrorCode::InvalidRecordState && self.retry_by_cohort(all) {
                 continue;
             }
@@ -370,7 +376,7 @@ impl Session {
             }
             if code == ErrorCode::NotLeaderOrFollower {
                 // Locks are the memory of one leader.
-                self.locks.retain(|(locked, _), _| *locked != place);
+                self.locks.retain(|(locked, _), _| *locked != topic_partition);
             }
         }
     }
@@ -392,12 +398,12 @@ impl Session {
     }
 
     fn lock_of(&self, receipt: Receipt) -> Option<Lock> {
-        self.locks.get(&(receipt.place, receipt.offset)).filter(|lock| lock.fetch == receipt.fetch).copied()
+        self.locks.get(&(receipt.topic_partition, receipt.offset)).filter(|lock| lock.fetch == receipt.fetch).copied()
     }
 
     fn unlock(&mut self, receipt: Receipt) {
         if self.lock_of(receipt).is_some() {
-            self.locks.remove(&(receipt.place, receipt.offset));
+            self.locks.remove(&(receipt.topic_partition, receipt.offset));
         }
     }
 }
@@ -418,9 +424,11 @@ fn acknowledge_error(code: ErrorCode) -> AcknowledgeError {
     }
 }
 
-fn by_topic<'a>(places: impl Iterator<Item = &'a Place>) -> impl Iterator<Item = (Uuid, Vec<i32>)> {
+fn by_topic<'a>(
+    topic_partitions: impl Iterator<Item = &'a TopicIdPartition>,
+) -> impl Iterator<Item = (Uuid, Vec<i32>)> {
     let mut topics: BTreeMap<Uuid, Vec<i32>> = BTreeMap::new();
-    places.for_each(|(topic, partition)| topics.entry(*topic).or_default().push(*partition));
+    topic_partitions.for_each(|(topic, partition)| topics.entry(*topic).or_default().push(*partition));
     topics.into_iter()
 }
 
@@ -434,7 +442,7 @@ mod tests {
     fn an_expired_lock_fails_only_the_acknowledgements_of_its_own_fetch() {
         let (mut session, mut results) = (Session::new(1, &"g".into()), Results::new());
         for (offset, fetch) in [(0, 1), (1, 1), (2, 2), (3, 2)] {
-            let receipt = Receipt { node: 1, place: (Uuid::ZERO, 0), offset, fetch };
+            let receipt = Receipt { node: 1, topic_partition: (Uuid::ZERO, 0), offset, fetch };
             session.lock(receipt, Monotonic(fetch));
             session.acknowledge(Some(AcknowledgeId(offset as u64)), receipt, AcknowledgeType::Accept);
         }

@@ -103,7 +103,7 @@ impl Sockets {
         let (frames, to_write) = mpsc::unbounded_channel();
         let unsent = Arc::new(AtomicUsize::new(0));
         let account =
-            Account { socket: Arc::clone(&unsent), all: Arc::clone(&self.unsent), wake: Arc::clone(&self.wake) };
+            UnsentBytes { socket: Arc::clone(&unsent), all: Arc::clone(&self.unsent), wake: Arc::clone(&self.wake) };
         let connection = dial.connection;
         let task = ::tokio::spawn(run(dial, self.tls.clone(), self.inputs.clone(), account, to_write));
         self.sockets.insert(connection, Socket { frames, task, unsent });
@@ -141,19 +141,19 @@ impl Drop for Sockets {
 
 /// Counts one connection's unwritten bytes, and subtracts the remainder from the total when it is dropped.
 #[derive(Debug)]
-struct Account {
+struct UnsentBytes {
     socket: Arc<AtomicUsize>,
     all: Arc<AtomicUsize>,
     wake: Arc<Notify>,
 }
 
-impl Account {
+impl UnsentBytes {
     fn written(&self, bytes: usize) {
         self.socket.fetch_sub(bytes, Ordering::AcqRel);
-        self.take_off(bytes);
+        self.subtract(bytes);
     }
 
-    fn take_off(&self, bytes: usize) {
+    fn subtract(&self, bytes: usize) {
         let before = self.all.fetch_sub(bytes, Ordering::AcqRel);
         if before >= UNSENT_BYTES_MAX && before - bytes < UNSENT_BYTES_MAX {
             self.wake.notify_one();
@@ -161,9 +161,9 @@ impl Account {
     }
 }
 
-impl Drop for Account {
+impl Drop for UnsentBytes {
     fn drop(&mut self) {
-        self.take_off(self.socket.swap(0, Ordering::AcqRel));
+        self.subtract(self.socket.swap(0, Ordering::AcqRel));
     }
 }
 
@@ -172,7 +172,7 @@ async fn run(
     dial: Dial,
     tls: Option<Result<Connector, AccessError>>,
     inputs: mpsc::Sender<Input>,
-    account: Account,
+    account: UnsentBytes,
     frames: mpsc::UnboundedReceiver<Vec<Bytes>>,
 ) {
     let connection = dial.connection;
@@ -203,7 +203,7 @@ async fn serve(
     dial: &Dial,
     (reader, writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
     inputs: &mpsc::Sender<Input>,
-    account: &Account,
+    account: &UnsentBytes,
     frames: mpsc::UnboundedReceiver<Vec<Bytes>>,
 ) -> Result<Input, AccessError> {
     let closed = Input::Closed(dial.connection);
@@ -240,7 +240,7 @@ async fn read(dial: &Dial, mut reader: impl AsyncRead + Unpin, inputs: &mpsc::Se
 async fn write(
     mut writer: impl AsyncWrite + Unpin,
     mut frames: mpsc::UnboundedReceiver<Vec<Bytes>>,
-    account: &Account,
+    account: &UnsentBytes,
 ) -> io::Result<()> {
     let mut waiting: Vec<Bytes> = Vec::new();
     while let Some(slices) = frames.recv().await {

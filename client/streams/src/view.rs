@@ -50,11 +50,11 @@ impl Local {
 pub struct View<K, V> {
     local: Arc<Local>,
     store: Store<K, V>,
-    place: Result<Place>,
+    layout: Result<StoreLayout>,
 }
 
 #[derive(Clone, Copy)]
-struct Place {
+struct StoreLayout {
     subtopology: usize,
     partitions: i32,
     has_windows: bool,
@@ -63,18 +63,18 @@ struct Place {
 impl<K: Codec, V: Codec> View<K, V> {
     /// `tasks` gives the number of tasks of a subtopology.
     pub(crate) fn new(local: &Arc<Local>, graph: &Graph, tasks: impl Fn(usize) -> i32, store: Store<K, V>) -> Self {
-        let place = match graph.store(store.name()) {
+        let layout = match graph.store(store.name()) {
             None => Err(Error::Config(format!("the topology has no store {}", store.name()))),
             Some(spec) if spec.kind == StoreKind::Join => {
                 Err(Error::Config(format!("the store {} belongs to a join of streams, which has no view", spec.name)))
             }
-            Some(spec) => Ok(Place {
+            Some(spec) => Ok(StoreLayout {
                 subtopology: spec.subtopology,
                 partitions: tasks(spec.subtopology),
                 has_windows: spec.kind == StoreKind::Windows,
             }),
         };
-        Self { local: Arc::clone(local), store, place }
+        Self { local: Arc::clone(local), store, layout }
     }
 
     /// The value of a key.
@@ -83,19 +83,19 @@ impl<K: Codec, V: Codec> View<K, V> {
     /// [`Error::NotHere`] if this instance lacks the key and does not serve its partition. That partition is right if
     /// the input was partitioned by the same key bytes, as Kafka's Java client and Kauri's SDK do it.
     pub fn get(&self, key: &K::Item) -> Result<Option<V::Item>> {
-        let (place, key) = (self.place.clone()?, self.store.encode_key(key)?);
-        let record_key = if place.has_windows { key.get(KEY_START..).unwrap_or_default() } else { &key };
-        let home = partition_of_key(record_key, place.partitions);
+        let (layout, key) = (self.layout.clone()?, self.store.encode_key(key)?);
+        let record_key = if layout.has_windows { key.get(KEY_START..).unwrap_or_default() } else { &key };
+        let key_partition = partition_of_key(record_key, layout.partitions);
         let running = self.local.running();
         let is_served =
-            |partition: &i32| running.contains(&TaskId { partition: *partition, subtopology: place.subtopology });
+            |partition: &i32| running.contains(&TaskId { partition: *partition, subtopology: layout.subtopology });
         // Another partitioner, or a function of `process`, may have put the key into any partition.
-        for partition in (home..place.partitions).chain(0..home).filter(is_served) {
+        for partition in (key_partition..layout.partitions).chain(0..key_partition).filter(is_served) {
             if let Some(value) = self.partition(partition)?.get(&key)? {
                 return Ok(Some(self.store.decode_value(&value)?.0));
             }
         }
-        if is_served(&home) { Ok(None) } else { Err(Error::NotHere { partition: home }) }
+        if is_served(&key_partition) { Ok(None) } else { Err(Error::NotHere { partition: key_partition }) }
     }
 
     /// The entries with these keys in [this instance's partitions](Self::partitions), in the order of the keys' bytes.
@@ -104,16 +104,16 @@ impl<K: Codec, V: Codec> View<K, V> {
     /// the partitions goes away meanwhile.
     pub fn range(&self, keys: impl RangeBounds<K::Item>) -> impl Iterator<Item = Result<(K::Item, V::Item)>> {
         let partitions = self.partitions();
-        let mut rest = Some(self.place.clone().and_then(|place| {
+        let mut rest = Some(self.layout.clone().and_then(|layout| {
             let KeyRange { from, to } = self.store.encode_range(keys)?;
             // Behind the windows, a session store has lists of its own.
-            let end = place.has_windows.then(|| EXPIRING_END.to_vec());
-            Ok((place, KeyRange { from, to: to.into_iter().chain(end).min() }))
+            let end = layout.has_windows.then(|| EXPIRING_END.to_vec());
+            Ok((layout, KeyRange { from, to: to.into_iter().chain(end).min() }))
         }));
         let pages = std::iter::from_fn(move || {
-            Some(rest.take()?.and_then(|(place, range)| {
-                let page = self.page(place, &partitions, &range)?;
-                rest = page.last().map(|(last, _)| Ok((place, KeyRange { from: KeyRange::after(last), ..range })));
+            Some(rest.take()?.and_then(|(layout, range)| {
+                let page = self.page(layout, &partitions, &range)?;
+                rest = page.last().map(|(last, _)| Ok((layout, KeyRange { from: KeyRange::after(last), ..range })));
                 Ok(page)
             }))
         });
@@ -125,11 +125,16 @@ impl<K: Codec, V: Codec> View<K, V> {
 
     /// The partitions that this instance serves now.
     pub fn partitions(&self) -> Vec<i32> {
-        let is_own = |task: &&TaskId| self.place.as_ref().is_ok_and(|place| place.subtopology == task.subtopology);
+        let is_own = |task: &&TaskId| self.layout.as_ref().is_ok_and(|layout| layout.subtopology == task.subtopology);
         self.local.running().iter().filter(is_own).map(|task| task.partition).collect()
     }
 
-    fn page(&self, Place { subtopology, .. }: Place, partitions: &[i32], range: &KeyRange) -> Result<Vec<Entry>> {
+    fn page(
+        &self,
+        StoreLayout { subtopology, .. }: StoreLayout,
+        partitions: &[i32],
+        range: &KeyRange,
+    ) -> Result<Vec<Entry>> {
         let (running, mut entries) = (self.local.running(), Vec::new());
         for &partition in partitions {
             if !running.contains(&TaskId { partition, subtopology }) {
@@ -153,7 +158,7 @@ impl<K: Codec, V: Codec> View<K, V> {
 
 impl<K, V: Codec> Clone for View<K, V> {
     fn clone(&self) -> Self {
-        Self { local: Arc::clone(&self.local), store: self.store, place: self.place.clone() }
+        Self { local: Arc::clone(&self.local), store: self.store, layout: self.layout.clone() }
     }
 }
 

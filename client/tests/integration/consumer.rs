@@ -372,12 +372,12 @@ fn a_missing_topic_is_reported_once_and_read_after_its_creation() {
     for start in [Start::Offset(0), Start::Earliest] {
         let mut world = world();
         let mut consumer = consumer(ConsumerConfig::default());
-        let asked = world.now.monotonic;
+        let requested_at = world.now.monotonic;
         consumer.assign("later", 0, start);
         let error = expect_error(&mut world, &mut consumer);
         assert_eq!(error, ConsumeError::Missing);
         assert!(!error.is_final());
-        assert!(world.now.monotonic.since(asked) < Duration::from_millis(20), "{start:?}");
+        assert!(world.now.monotonic.since(requested_at) < Duration::from_millis(20), "{start:?}");
         world.run(&mut consumer, Duration::from_secs(2));
         assert_eq!(consumer.next_error(), None);
         world.brokers.create("later", 1);

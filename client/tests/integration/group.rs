@@ -14,7 +14,7 @@ use kauri_protocol::{error::ErrorCode, messages::Request, wire::Str};
 
 use crate::support::{
     cluster_config,
-    coordinator::{Group, places},
+    coordinator::{Group, partition_set},
     fill, with,
     world::{Loss, World},
 };
@@ -61,11 +61,11 @@ fn until(world: &mut World, member: &mut GroupConsumer, done: impl Fn(&mut Group
 
 fn rebalance(world: &mut World, member: &mut GroupConsumer) -> Rebalance {
     let mut rebalance = None;
-    until_told(world, member, &mut rebalance);
+    until_rebalance(world, member, &mut rebalance);
     rebalance.unwrap()
 }
 
-fn until_told(world: &mut World, member: &mut GroupConsumer, rebalance: &mut Option<Rebalance>) {
+fn until_rebalance(world: &mut World, member: &mut GroupConsumer, rebalance: &mut Option<Rebalance>) {
     world.run_until(member, MINUTE, |member, _| {
         *rebalance = member.next_rebalance();
         rebalance.is_some()
@@ -92,7 +92,7 @@ fn only_processed_records_are_committed() {
     for assignor in [Assignor::Range, Assignor::RoundRobin, Assignor::Sticky, Assignor::CooperativeSticky] {
         let mut world = world();
         let mut member = member(with(config(), |it| it.assignors = vec![assignor]));
-        assert_eq!(rebalance(&mut world, &mut member), Rebalance::Assigned(places("t0 t1 t2")));
+        assert_eq!(rebalance(&mut world, &mut member), Rebalance::Assigned(partition_set("t0 t1 t2")));
         process(&mut world, &mut member, 25);
         world.run(&mut member, 3 * SECOND);
         assert_eq!(committed(&mut world), 25, "{assignor:?}");
@@ -101,7 +101,7 @@ fn only_processed_records_are_committed() {
         assert_eq!(committed(&mut world), 26, "it was finished, says the application");
         assert!(group(&mut world).left);
         let mut next = self::member(config());
-        assert_eq!(rebalance(&mut world, &mut next), Rebalance::Assigned(places("t0 t1 t2")));
+        assert_eq!(rebalance(&mut world, &mut next), Rebalance::Assigned(partition_set("t0 t1 t2")));
         let mut rest = 0;
         world.run(&mut next, SECOND);
         while next.next_record().is_some() {
@@ -130,12 +130,12 @@ fn revocation_waits_for_the_application() {
         let mut member = member(with(config(), |it| it.assignors = vec![assignor]));
         rebalance(&mut world, &mut member);
         process(&mut world, &mut member, 3);
-        group(&mut world).assigns = Some(places("t0 t1"));
+        group(&mut world).assigns = Some(partition_set("t0 t1"));
         group(&mut world).rebalance();
         world.run(&mut member, 10 * SECOND);
         assert!(!group(&mut world).is_stable() || assignor.is_cooperative(), "the application is still busy");
         let given = if assignor.is_cooperative() { "t2" } else { "t0 t1 t2" };
-        assert_eq!(rebalance(&mut world, &mut member), Rebalance::Revoking(places(given)));
+        assert_eq!(rebalance(&mut world, &mut member), Rebalance::Revoking(partition_set(given)));
         let joins = group(&mut world).joins;
         world.run(&mut member, 10 * SECOND);
         assert_eq!(group(&mut world).joins, joins, "it is working on it");
@@ -156,11 +156,11 @@ fn partitions_that_never_started_are_revoked_too() {
     group(&mut world).loads = true;
     until(&mut world, &mut member, |_, group| group.is_stable());
     world.run(&mut member, SECOND);
-    group(&mut world).assigns = Some(places("t0"));
+    group(&mut world).assigns = Some(partition_set("t0"));
     group(&mut world).rebalance();
     until(&mut world, &mut member, |_, group| group.joins == 3);
     group(&mut world).loads = false;
-    assert_eq!(rebalance(&mut world, &mut member), Rebalance::Assigned(places("t0")));
+    assert_eq!(rebalance(&mut world, &mut member), Rebalance::Assigned(partition_set("t0")));
 }
 
 #[test]
@@ -199,9 +199,9 @@ fn closing_during_a_revocation_commits_all_partitions() {
     rebalance(&mut world, &mut member);
     world.run(&mut member, SECOND);
     while member.next_record().is_some() {}
-    group(&mut world).assigns = Some(places("t0 t1"));
+    group(&mut world).assigns = Some(partition_set("t0 t1"));
     group(&mut world).rebalance();
-    assert_eq!(rebalance(&mut world, &mut member), Rebalance::Revoking(places("t2")));
+    assert_eq!(rebalance(&mut world, &mut member), Rebalance::Revoking(partition_set("t2")));
     member.close(true);
     until(&mut world, &mut member, |member, _| member.is_closed());
     assert_eq!(committed(&mut world), 30);
@@ -243,7 +243,7 @@ fn a_stalled_application_loses_its_partitions() {
         while let Some(next) = member.next_rebalance() {
             rebalance = Some(next);
         }
-        assert_eq!(rebalance, Some(Rebalance::Lost(places("t0 t1 t2"))));
+        assert_eq!(rebalance, Some(Rebalance::Lost(partition_set("t0 t1 t2"))));
         process(&mut world, &mut member, 5);
     }
 }
@@ -254,8 +254,8 @@ fn an_expelled_member_rejoins() {
     let mut member = member(config());
     process(&mut world, &mut member, 5);
     group(&mut world).expel();
-    assert_eq!(rebalance(&mut world, &mut member), Rebalance::Lost(places("t0 t1 t2")));
-    assert_eq!(rebalance(&mut world, &mut member), Rebalance::Assigned(places("t0 t1 t2")));
+    assert_eq!(rebalance(&mut world, &mut member), Rebalance::Lost(partition_set("t0 t1 t2")));
+    assert_eq!(rebalance(&mut world, &mut member), Rebalance::Assigned(partition_set("t0 t1 t2")));
 }
 
 #[test]
@@ -279,14 +279,14 @@ fn an_eager_leader_revokes_all_partitions_before_it_rejoins_for_a_new_topic() {
     for assignor in [Assignor::Range, Assignor::RoundRobin, Assignor::Sticky] {
         let mut world = world();
         let mut member = member(with(GroupConfig::new("g", ["t", "u"]), |it| it.assignors = vec![assignor]));
-        assert_eq!(rebalance(&mut world, &mut member), Rebalance::Assigned(places("t0 t1 t2")));
+        assert_eq!(rebalance(&mut world, &mut member), Rebalance::Assigned(partition_set("t0 t1 t2")));
         process(&mut world, &mut member, 3);
         let joins = group(&mut world).joins;
         world.brokers.create("u", 1);
         world.run(&mut member, 10 * SECOND);
         assert_eq!(group(&mut world).joins, joins, "{assignor:?}: the application still works on a record");
-        assert_eq!(rebalance(&mut world, &mut member), Rebalance::Revoking(places("t0 t1 t2")));
-        assert_eq!(rebalance(&mut world, &mut member), Rebalance::Assigned(places("t0 t1 t2 u0")));
+        assert_eq!(rebalance(&mut world, &mut member), Rebalance::Revoking(partition_set("t0 t1 t2")));
+        assert_eq!(rebalance(&mut world, &mut member), Rebalance::Assigned(partition_set("t0 t1 t2 u0")));
         assert_eq!(committed(&mut world), 4);
     }
 }

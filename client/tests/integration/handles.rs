@@ -11,9 +11,9 @@ use kauri_client::{
 use kauri_protocol::{messages::Request, records::Compression};
 
 use crate::support::{
-    coordinator::{Group, places},
+    coordinator::{Group, partition_set},
     fill,
-    host::{Stage, run},
+    host::{Harness, run},
     world::World,
 };
 
@@ -48,33 +48,33 @@ fn small_buffer(builder: Builder) -> Builder {
     builder.producer_config(|config| config.buffer_bytes = 300)
 }
 
-async fn member(stage: &Stage) -> (Client, Subscription) {
-    let kauri = stage.connect(|builder| builder).await;
+async fn member(harness: &Harness) -> (Client, Subscription) {
+    let kauri = harness.connect(|builder| builder).await;
     let records = kauri.subscribe("t").group("g").commit_interval(SECOND).await.unwrap();
     (kauri, records)
 }
 
-async fn revoke_partition_1(stage: &Stage) {
-    if let Some(group) = &mut stage.world().brokers.group {
-        group.assigns = Some(places("t0"));
+async fn revoke_partition_1(harness: &Harness) {
+    if let Some(group) = &mut harness.world().brokers.group {
+        group.assigns = Some(partition_set("t0"));
         group.rebalance();
     }
-    stage.sleep(5 * SECOND).await;
+    harness.sleep(5 * SECOND).await;
 }
 
 #[test]
 fn connecting_tries_each_address_once_unless_told_to_retry() {
-    run(world(0), async |stage| {
-        let connect = |addresses, retry| Client::builder(addresses).retry_for(retry).connect_on(stage.host.clone());
+    run(world(0), async |harness| {
+        let connect = |addresses, retry| Client::builder(addresses).retry_for(retry).connect_on(harness.host.clone());
         let error = connect("nobody:1,nowhere:2", Duration::ZERO).await.unwrap_err();
         assert!(matches!(&error, Error::Connect { bootstrap, .. } if bootstrap == "nobody:1,nowhere:2"), "{error}");
         connect("nobody:1,nowhere:2,broker-2:9002", Duration::ZERO).await.unwrap();
-        assert!(stage.elapsed() < SECOND);
+        assert!(harness.elapsed() < SECOND);
 
-        stage.world().down(1);
+        harness.world().down(1);
         let start = async {
-            stage.sleep(20 * SECOND).await;
-            stage.world().up(1);
+            harness.sleep(20 * SECOND).await;
+            harness.world().up(1);
         };
         futures_util::future::join(connect("broker-1:9001", 30 * SECOND), start).await.0.unwrap();
     });
@@ -86,26 +86,26 @@ fn connecting_fails_if_the_advertised_addresses_are_wrong() {
     let mut metadata = world.brokers.metadata(&[]);
     metadata.brokers.iter_mut().for_each(|broker| broker.host = "inside-a-container".into());
     world.brokers.stale.insert(1, metadata);
-    run(world, async |stage| {
-        let error = Client::builder("broker-1:9001").connect_on(stage.host.clone()).await.unwrap_err();
+    run(world, async |harness| {
+        let error = Client::builder("broker-1:9001").connect_on(harness.host.clone()).await.unwrap_err();
         assert!(matches!(&error, Error::Advertised { last } if last.contains("inside-a-container")), "{error}");
-        assert!(stage.elapsed() < SECOND);
+        assert!(harness.elapsed() < SECOND);
     });
 }
 
 #[test]
 fn a_missing_topic_is_created_or_is_an_error_at_once() {
-    run(world(0), async |stage| {
-        let kauri = stage.connect(|builder| builder).await;
+    run(world(0), async |harness| {
+        let kauri = harness.connect(|builder| builder).await;
         assert_eq!(kauri.subscribe("a").group("g").await.unwrap_err(), Error::NoTopic("a".into()));
         let error = kauri.send("a", "value").await.unwrap_err();
         assert_eq!((error.kind(), error.may_have_succeeded()), (ErrorKind::NotFound, false));
         assert_eq!(kauri.subscribe("t").partitions([2]).await.unwrap_err().kind(), ErrorKind::NotFound);
-        assert!(stage.elapsed() < 3 * SECOND);
+        assert!(harness.elapsed() < 3 * SECOND);
         kauri.flush().await.expect("the failure was awaited");
 
-        stage.world().brokers.auto_create = Some(1);
-        let careful = stage.connect(|builder| builder.create_topics(false)).await;
+        harness.world().brokers.auto_create = Some(1);
+        let careful = harness.connect(|builder| builder.create_topics(false)).await;
         assert_eq!(careful.subscribe("b").await.unwrap_err(), Error::NoTopic("b".into()));
         assert_eq!(kauri.subscribe("b").await.unwrap().assignment(), [("b".into(), 0)]);
         kauri.send("c", "value").await.unwrap();
@@ -114,8 +114,8 @@ fn a_missing_topic_is_created_or_is_an_error_at_once() {
 
 #[test]
 fn conflicting_settings_are_errors() {
-    run(world(0), async |stage| {
-        let kauri = stage.connect(|builder| builder).await;
+    run(world(0), async |harness| {
+        let kauri = harness.connect(|builder| builder).await;
         let (alone, shared) = (kauri.subscribe("t"), kauri.subscribe("t").group("g"));
         for subscribe in [
             alone.clone().manual_commits(),
@@ -135,8 +135,8 @@ fn conflicting_settings_are_errors() {
 #[test]
 fn a_record_arrives_with_all_its_parts_in_every_compression() {
     for compression in Compression::ALL {
-        run(world(5), async |stage| {
-            let kauri = stage.connect(|builder| builder.compression(compression)).await;
+        run(world(5), async |harness| {
+            let kauri = harness.connect(|builder| builder.compression(compression)).await;
             let mut records = kauri.subscribe("t").start(Start::Latest).await.unwrap();
             let sending = kauri.send("t", "value").key(b"key").header("h", "1").header("h", String::from("2"));
             sending.timestamp(7).partition(1).await.unwrap();
@@ -157,8 +157,8 @@ fn a_record_arrives_with_all_its_parts_in_every_compression() {
 #[test]
 fn values_are_written_and_read_as_json() {
     use kauri_client::Json;
-    run(world(0), async |stage| {
-        let kauri = stage.connect(|builder| builder).await;
+    run(world(0), async |harness| {
+        let kauri = harness.connect(|builder| builder).await;
         kauri.send("t", Json(&("apples", 2))).await.unwrap();
         let record = kauri.subscribe("t").await.unwrap().next().await.unwrap().unwrap();
         assert_eq!((record.text(), record.json()), (Ok(r#"["apples",2]"#), Ok(("apples", 2))));
@@ -170,8 +170,8 @@ fn values_are_written_and_read_as_json() {
 
 #[test]
 fn records_keep_the_order_of_their_first_polls_through_a_full_buffer() {
-    let mut world = run(world(0), async |stage| {
-        let kauri = stage.connect(small_buffer).await;
+    let mut world = run(world(0), async |harness| {
+        let kauri = harness.connect(small_buffer).await;
         try_join_all((0..200u32).map(|value| kauri.send("t", value.to_be_bytes()).partition(0))).await.unwrap();
         let more = (200..400u32).map(|value| NewRecord::new(value.to_be_bytes()).partition(0));
         let delivered = kauri.send_all("t", more).await.unwrap();
@@ -184,8 +184,8 @@ fn records_keep_the_order_of_their_first_polls_through_a_full_buffer() {
 #[test]
 fn a_dropped_send_is_written_at_most_once_and_blocks_no_other() {
     let mut entered = Vec::new();
-    let mut world = run(world(0), async |stage| {
-        let kauri = stage.connect(small_buffer).await;
+    let mut world = run(world(0), async |harness| {
+        let kauri = harness.connect(small_buffer).await;
         let send = |value: u32| kauri.send("t", value.to_be_bytes()).partition(0);
         drop(send(1000));
         assert!(send(0).now_or_never().is_none());
@@ -203,13 +203,13 @@ fn a_dropped_send_is_written_at_most_once_and_blocks_no_other() {
 
 #[test]
 fn each_clone_reports_an_unawaited_failure() {
-    run(world(0), async |stage| {
-        let kauri = stage.connect(|builder| builder).await;
+    run(world(0), async |harness| {
+        let kauri = harness.connect(|builder| builder).await;
         let earlier = kauri.clone();
         kauri.send("missing", "enqueued").enqueue().await.unwrap();
         assert!(kauri.send("missing", "dropped").now_or_never().is_none());
         assert!(kauri.flush().now_or_never().is_none());
-        stage.sleep(5 * SECOND).await;
+        harness.sleep(5 * SECOND).await;
         let later = kauri.clone();
         for client in [&kauri, &earlier, &later] {
             let error = client.flush().await.unwrap_err();
@@ -222,11 +222,11 @@ fn each_clone_reports_an_unawaited_failure() {
 
 #[test]
 fn a_failure_is_reported_if_its_future_is_dropped_after_it_happened() {
-    run(world(0), async |stage| {
-        let kauri = stage.connect(|builder| builder).await;
+    run(world(0), async |harness| {
+        let kauri = harness.connect(|builder| builder).await;
         let (mut one, mut all) = (kauri.send("missing", "a"), Box::pin(kauri.send_all("missing", ["b", "c"])));
         assert!((&mut one).now_or_never().is_none() && (&mut all).now_or_never().is_none());
-        stage.sleep(5 * SECOND).await;
+        harness.sleep(5 * SECOND).await;
         drop((one, all));
         assert!(matches!(kauri.flush().await, Err(Error::Flush { failed: 3, .. })));
         kauri.send_all("missing", ["d", "e"]).await.unwrap_err();
@@ -238,8 +238,8 @@ fn a_failure_is_reported_if_its_future_is_dropped_after_it_happened() {
 fn a_record_with_a_partition_does_not_overtake_one_that_waits_for_metadata() {
     let mut world = world(0);
     world.brokers.create("t", 1);
-    let mut world = run(world, async |stage| {
-        let kauri = stage.connect(|builder| builder).await;
+    let mut world = run(world, async |harness| {
+        let kauri = harness.connect(|builder| builder).await;
         kauri.send("t", 0u32.to_be_bytes()).try_enqueue().unwrap();
         kauri.send("t", 1u32.to_be_bytes()).partition(0).await.unwrap();
     });
@@ -248,30 +248,30 @@ fn a_record_with_a_partition_does_not_overtake_one_that_waits_for_metadata() {
 
 #[test]
 fn the_wait_for_a_missing_topic_starts_at_the_first_response() {
-    run(world(0), async |stage| {
-        let kauri = stage.connect(|builder| builder).await;
-        [1, 2].into_iter().for_each(|node| stage.world().down(node));
+    run(world(0), async |harness| {
+        let kauri = harness.connect(|builder| builder).await;
+        [1, 2].into_iter().for_each(|node| harness.world().down(node));
         let delivery = kauri.send("new", "value").try_enqueue().unwrap();
-        stage.sleep(3 * SECOND).await;
-        [1, 2].into_iter().for_each(|node| stage.world().up(node));
-        let is_asked =
+        harness.sleep(3 * SECOND).await;
+        [1, 2].into_iter().for_each(|node| harness.world().up(node));
+        let is_requested =
             |request: &Request| matches!(request, Request::Metadata(it) if it.topics.iter().flatten().count() > 0);
-        stage.world().keep_requests = true;
-        while !stage.world().requests.iter().any(|(_, request)| is_asked(request)) {
-            stage.sleep(SECOND / 10).await;
+        harness.world().keep_requests = true;
+        while !harness.world().requests.iter().any(|(_, request)| is_requested(request)) {
+            harness.sleep(SECOND / 10).await;
         }
-        stage.sleep(SECOND / 2).await;
-        stage.world().brokers.create("new", 1);
+        harness.sleep(SECOND / 2).await;
+        harness.world().brokers.create("new", 1);
         delivery.await.unwrap();
     });
 }
 
 #[test]
 fn the_longest_timeouts_cause_no_panic() {
-    run(world(5), async |stage| {
+    run(world(5), async |harness| {
         let endless = |builder: Builder| builder.cluster_config(|config| config.request_timeout = Duration::MAX);
         let kauri =
-            stage.connect(|builder| endless(builder).timeout(Duration::MAX).delivery_timeout(Duration::MAX)).await;
+            harness.connect(|builder| endless(builder).timeout(Duration::MAX).delivery_timeout(Duration::MAX)).await;
         kauri.send("t", "value").await.unwrap();
         let subscribe = kauri.subscribe("t").group("g").commit_interval(Duration::MAX);
         let mut records = subscribe.processing_time_max(Duration::MAX).await.unwrap();
@@ -282,26 +282,26 @@ fn the_longest_timeouts_cause_no_panic() {
 
 #[test]
 fn closing_sends_lingering_and_queued_records_through_an_outage() {
-    let mut world = run(world(0), async |stage| {
-        let kauri = stage.connect(|builder| small_buffer(builder).linger(100 * SECOND)).await;
+    let mut world = run(world(0), async |harness| {
+        let kauri = harness.connect(|builder| small_buffer(builder).linger(100 * SECOND)).await;
         let mut sends: Vec<_> = (0..50u32).map(|value| kauri.send("t", value.to_be_bytes()).partition(0)).collect();
         assert!(sends.iter_mut().all(|send| send.now_or_never().is_none()));
-        [1, 2].into_iter().for_each(|node| stage.world().down(node));
-        assert_eq!(stage.timeout(10 * SECOND, kauri.close()).await, None);
+        [1, 2].into_iter().for_each(|node| harness.world().down(node));
+        assert_eq!(harness.timeout(10 * SECOND, kauri.close()).await, None);
         assert_eq!(kauri.clone().send("t", "late").await, Err(Error::Closed));
         assert_eq!(kauri.subscribe("t").await.unwrap_err().kind(), ErrorKind::Closed);
-        [1, 2].into_iter().for_each(|node| stage.world().up(node));
+        [1, 2].into_iter().for_each(|node| harness.world().up(node));
         kauri.close().await.unwrap();
-        assert!(stage.elapsed() < 20 * SECOND);
+        assert!(harness.elapsed() < 20 * SECOND);
     });
     assert!(values(&mut world, 0).into_iter().eq(0..50));
 }
 
 #[test]
 fn closing_reports_unsent_records() {
-    run(world(0), async |stage| {
-        let kauri = stage.connect(|builder| builder.delivery_timeout(5 * SECOND)).await;
-        [1, 2].into_iter().for_each(|node| stage.world().down(node));
+    run(world(0), async |harness| {
+        let kauri = harness.connect(|builder| builder.delivery_timeout(5 * SECOND)).await;
+        [1, 2].into_iter().for_each(|node| harness.world().down(node));
         kauri.send("t", "value").enqueue().await.unwrap();
         assert!(kauri.close().await.unwrap_err().is_retriable());
     });
@@ -310,14 +310,14 @@ fn closing_reports_unsent_records() {
 #[test]
 fn leaving_the_loop_by_an_error_commits_all_but_the_record_that_failed() {
     let mut done = [0; 2];
-    let world = run(world(10), async |stage| {
-        let (kauri, mut records) = member(stage).await;
+    let world = run(world(10), async |harness| {
+        let (kauri, mut records) = member(harness).await;
         let done = &mut done;
         let worker = async move {
             while let Some(record) = records.next().await {
                 let record = record.unwrap();
                 // Longer than the commit interval.
-                stage.sleep(2 * SECOND).await;
+                harness.sleep(2 * SECOND).await;
                 if record.offset == 7 {
                     return Err(record);
                 }
@@ -335,14 +335,14 @@ fn leaving_the_loop_by_an_error_commits_all_but_the_record_that_failed() {
 #[test]
 fn a_batch_over_several_partitions_is_committed_only_as_a_whole() {
     for finishes in [false, true] {
-        let world = run(world(10), async |stage| {
-            let (_kauri, mut records) = member(stage).await;
+        let world = run(world(10), async |harness| {
+            let (_kauri, mut records) = member(harness).await;
             assert!(matches!(records.next_event().await, Some(Ok(Event::Rebalance(Rebalance::Assigned(_))))));
-            stage.sleep(SECOND).await;
+            harness.sleep(SECOND).await;
             assert_eq!(records.lag(), Some(20));
             assert_eq!(records.next_batch(3).await.unwrap().unwrap().len(), 3);
             assert_eq!(records.next_batch(100).await.unwrap().unwrap().len(), 17);
-            stage.sleep(5 * SECOND).await;
+            harness.sleep(5 * SECOND).await;
             if finishes { records.close().await.unwrap() } else { records.abandon().await }
         });
         assert_eq!(committed(&world, 0) + committed(&world, 1), if finishes { 20 } else { 3 });
@@ -352,12 +352,12 @@ fn a_batch_over_several_partitions_is_committed_only_as_a_whole() {
 
 #[test]
 fn futures_that_are_never_polled_commit_nothing() {
-    let world = run(world(10), async |stage| {
-        let (kauri, mut records) = member(stage).await;
+    let world = run(world(10), async |harness| {
+        let (kauri, mut records) = member(harness).await;
         records.next().await.unwrap().unwrap();
         drop(records.next());
         drop(records.commit());
-        stage.sleep(5 * SECOND).await;
+        harness.sleep(5 * SECOND).await;
         drop(records.close());
         kauri.close().await.unwrap();
     });
@@ -366,47 +366,47 @@ fn futures_that_are_never_polled_commit_nothing() {
 
 #[test]
 fn a_commit_and_a_close_go_on_when_their_futures_are_dropped() {
-    run(world(10), async |stage| {
-        let (_kauri, mut records) = member(stage).await;
-        let total = || (0..2).map(|partition| committed(&stage.world(), partition)).sum::<i64>();
+    run(world(10), async |harness| {
+        let (_kauri, mut records) = member(harness).await;
+        let total = || (0..2).map(|partition| committed(&harness.world(), partition)).sum::<i64>();
         records.next().await.unwrap().unwrap();
         assert!(records.commit().now_or_never().is_none());
-        stage.sleep(SECOND / 10).await;
+        harness.sleep(SECOND / 10).await;
         assert_eq!(total(), 1);
         records.next().await.unwrap().unwrap();
         assert!(records.close().now_or_never().is_none());
-        stage.sleep(SECOND / 10).await;
+        harness.sleep(SECOND / 10).await;
         assert_eq!(total(), 2);
         // The request to leave waits behind a fetch.
-        stage.sleep(SECOND).await;
-        assert!(has_left(&stage.world()));
+        harness.sleep(SECOND).await;
+        assert!(has_left(&harness.world()));
     });
 }
 
 #[test]
 fn closing_a_subscription_reports_a_failed_final_commit() {
-    run(world(10), async |stage| {
-        let (_kauri, mut records) = member(stage).await;
+    run(world(10), async |harness| {
+        let (_kauri, mut records) = member(harness).await;
         records.next().await.unwrap().unwrap();
-        stage.world().down(1);
+        harness.world().down(1);
         assert!(matches!(records.close().await, Err(Error::Commit(_))));
     });
 }
 
 #[test]
 fn dropped_reads_lose_no_record() {
-    run(world(0), async |stage| {
-        let (_kauri, mut records) = member(stage).await;
+    run(world(0), async |harness| {
+        let (_kauri, mut records) = member(harness).await;
         let (mut offsets, mut dropped) = (Vec::new(), 0);
         for round in 0..3000 {
             if round % 100 == 0 && round < 2000 {
-                fill(&mut stage.world(), 0, 2, 5);
+                fill(&mut harness.world(), 0, 2, 5);
             }
             let wait_max = Duration::from_micros(round % 7 * 300);
             let taken = match round % 3 {
-                0 => stage.timeout(wait_max, records.next()).await.map(|it| vec![it.unwrap().unwrap()]),
-                1 => stage.timeout(wait_max, records.next_batch(3)).await.map(|it| it.unwrap().unwrap()),
-                _ => stage.timeout(wait_max, records.next_event()).await.map(|it| match it.unwrap().unwrap() {
+                0 => harness.timeout(wait_max, records.next()).await.map(|it| vec![it.unwrap().unwrap()]),
+                1 => harness.timeout(wait_max, records.next_batch(3)).await.map(|it| it.unwrap().unwrap()),
+                _ => harness.timeout(wait_max, records.next_event()).await.map(|it| match it.unwrap().unwrap() {
                     Event::Record(record) => vec![record],
                     Event::Rebalance(_) => Vec::new(),
                 }),
@@ -420,10 +420,10 @@ fn dropped_reads_lose_no_record() {
 
 #[test]
 fn closing_the_client_ends_a_waiting_stream() {
-    let world = run(world(10), async |stage| {
-        let (kauri, records) = member(stage).await;
+    let world = run(world(10), async |harness| {
+        let (kauri, records) = member(harness).await;
         let close = async {
-            stage.sleep(SECOND / 2).await;
+            harness.sleep(SECOND / 2).await;
             kauri.close().await
         };
         let (all, closed) = futures_util::future::join(records.try_collect::<Vec<_>>(), close).await;
@@ -434,44 +434,44 @@ fn closing_the_client_ends_a_waiting_stream() {
 
 #[test]
 fn a_member_commits_manually_before_a_revocation() {
-    run(world(5), async |stage| {
-        let kauri = stage.connect(|builder| builder).await;
+    run(world(5), async |harness| {
+        let kauri = harness.connect(|builder| builder).await;
         let mut records = kauri.subscribe("t").group("g").manual_commits().await.unwrap();
         let first: Vec<_> = records.by_ref().take(10).try_collect().await.unwrap();
         records.commit_record(first.iter().find(|it| (it.partition, it.offset) == (1, 2)).unwrap()).await.unwrap();
         assert_eq!((records.committed("t", 0), records.committed("t", 1)), (None, Some(3)));
-        if let Some(group) = &mut stage.world().brokers.group {
-            group.assigns = Some(places("t0"));
+        if let Some(group) = &mut harness.world().brokers.group {
+            group.assigns = Some(partition_set("t0"));
             group.rebalance();
         }
-        assert_eq!(records.next_event().await, Some(Ok(Event::Rebalance(Rebalance::Revoking(places("t1"))))));
+        assert_eq!(records.next_event().await, Some(Ok(Event::Rebalance(Rebalance::Revoking(partition_set("t1"))))));
         records.commit().await.unwrap();
-        assert_eq!(committed(&stage.world(), 1), 5);
+        assert_eq!(committed(&harness.world(), 1), 5);
         assert_eq!(records.pause("t", 1).unwrap_err().kind(), ErrorKind::NotAssigned);
     });
 }
 
 #[test]
 fn seeking_to_a_record_that_failed_keeps_it_uncommitted_through_a_rebalance() {
-    let world = run(world(5), async |stage| {
-        let (_kauri, mut records) = member(stage).await;
+    let world = run(world(5), async |harness| {
+        let (_kauri, mut records) = member(harness).await;
         while records.next().await.unwrap().is_ok_and(|record| (record.partition, record.offset) != (1, 3)) {}
-        revoke_partition_1(stage).await;
+        revoke_partition_1(harness).await;
         assert_eq!(records.assignment(), [("t".into(), 0)]);
         records.seek("t", 1, Start::Offset(3)).unwrap();
-        while stage.timeout(10 * SECOND, records.next()).await.is_some() {}
+        while harness.timeout(10 * SECOND, records.next()).await.is_some() {}
     });
     assert_eq!(committed(&world, 1), 3);
 }
 
 #[test]
 fn a_late_commit_does_not_touch_the_partition_of_another_member() {
-    let world = run(world(5), async |stage| {
-        let kauri = stage.connect(|builder| builder).await;
+    let world = run(world(5), async |harness| {
+        let kauri = harness.connect(|builder| builder).await;
         let mut records = kauri.subscribe("t").group("g").manual_commits().await.unwrap();
         let first: Vec<_> = records.by_ref().take(10).try_collect().await.unwrap();
-        revoke_partition_1(stage).await;
-        assert_eq!(stage.timeout(10 * SECOND, records.next()).await, None);
+        revoke_partition_1(harness).await;
+        assert_eq!(harness.timeout(10 * SECOND, records.next()).await, None);
         let late = first.iter().find(|record| record.partition == 1).unwrap();
         assert_eq!(records.commit_record(late).await.unwrap_err().kind(), ErrorKind::NotAssigned);
     });
@@ -480,16 +480,16 @@ fn a_late_commit_does_not_touch_the_partition_of_another_member() {
 
 #[test]
 fn an_automatic_commit_does_not_undo_a_manual_one_within_a_batch() {
-    let world = run(world(5), async |stage| {
-        let (_kauri, mut records) = member(stage).await;
+    let world = run(world(5), async |harness| {
+        let (_kauri, mut records) = member(harness).await;
         let mut batch = Vec::new();
         while batch.is_empty() {
             batch = records.next_batch(100).await.unwrap().unwrap();
             batch.retain(|record| record.partition == 0);
         }
         records.commit_record(&batch[2]).await.unwrap();
-        stage.sleep(3 * SECOND).await;
-        assert_eq!(committed(&stage.world(), 0), 3);
+        harness.sleep(3 * SECOND).await;
+        assert_eq!(committed(&harness.world(), 0), 3);
         records.abandon().await;
     });
     assert_eq!(committed(&world, 0), 3);
@@ -498,10 +498,10 @@ fn an_automatic_commit_does_not_undo_a_manual_one_within_a_batch() {
 #[test]
 fn closing_a_subscription_after_its_client_tells_whether_all_was_committed() {
     for is_waiting in [false, true] {
-        run(world(5), async |stage| {
-            let (kauri, mut records) = member(stage).await;
+        run(world(5), async |harness| {
+            let (kauri, mut records) = member(harness).await;
             records.next().await.unwrap().unwrap();
-            while is_waiting && stage.timeout(SECOND, records.next()).await.is_some() {}
+            while is_waiting && harness.timeout(SECOND, records.next()).await.is_some() {}
             kauri.close().await.unwrap();
             assert_eq!(records.close().await, if is_waiting { Ok(()) } else { Err(Error::Closed) });
         });
@@ -510,47 +510,47 @@ fn closing_a_subscription_after_its_client_tells_whether_all_was_committed() {
 
 #[test]
 fn an_offset_reset_is_not_undone_by_the_last_batch() {
-    run(world(10), async |stage| {
-        let kauri = stage.connect(|builder| builder).await;
+    run(world(10), async |harness| {
+        let kauri = harness.connect(|builder| builder).await;
         let mut records = kauri.subscribe("t").partitions([0]).reset(OffsetReset::Earliest).await.unwrap();
         while records.next().await.unwrap().unwrap().offset < 9 {}
-        stage.world().brokers.partition("t", 0).log.truncate(1);
-        stage.world().brokers.end_sessions();
-        stage.sleep(5 * SECOND).await;
-        let next = stage.timeout(5 * SECOND, records.next()).await;
+        harness.world().brokers.partition("t", 0).log.truncate(1);
+        harness.world().brokers.end_sessions();
+        harness.sleep(5 * SECOND).await;
+        let next = harness.timeout(5 * SECOND, records.next()).await;
         assert_eq!(next.flatten().map(|record| record.unwrap().offset), Some(0));
     });
 }
 
 #[test]
 fn a_partition_is_paused_stopped_and_moved_while_the_others_go_on() {
-    run(world(5), async |stage| {
+    run(world(5), async |harness| {
         let kauri =
-            stage.connect(|builder| builder.cluster_config(|config| config.metadata_age_max = 10 * SECOND)).await;
+            harness.connect(|builder| builder.cluster_config(|config| config.metadata_age_max = 10 * SECOND)).await;
         let mut records = kauri.subscribe("t").await.unwrap();
-        let place = |record: Option<kauri_client::Result<kauri_client::Record>>| {
+        let position = |record: Option<kauri_client::Result<kauri_client::Record>>| {
             record.unwrap().map(|record| (record.partition, record.offset)).map_err(|error| error.kind())
         };
         records.pause("t", 0).unwrap();
         records.seek("t", 1, Start::Offset(99)).unwrap();
-        assert_eq!(place(records.next().await), Err(ErrorKind::OutOfRange));
+        assert_eq!(position(records.next().await), Err(ErrorKind::OutOfRange));
         records.seek("t", 1, Start::Offset(4)).unwrap();
-        assert_eq!(place(records.next().await), Ok((1, 4)));
-        stage.world().brokers.create("other", 1);
-        let added = stage.world().brokers.topics.remove("other").unwrap();
-        stage.world().brokers.topics.get_mut("t").unwrap().extend(added);
-        fill(&mut stage.world(), 2, 1, 1);
-        assert_eq!(place(records.next().await), Ok((2, 0)));
+        assert_eq!(position(records.next().await), Ok((1, 4)));
+        harness.world().brokers.create("other", 1);
+        let added = harness.world().brokers.topics.remove("other").unwrap();
+        harness.world().brokers.topics.get_mut("t").unwrap().extend(added);
+        fill(&mut harness.world(), 2, 1, 1);
+        assert_eq!(position(records.next().await), Ok((2, 0)));
         records.resume("t", 0).unwrap();
-        assert_eq!(place(records.next().await), Ok((0, 0)));
+        assert_eq!(position(records.next().await), Ok((0, 0)));
     });
 }
 
 #[test]
 fn a_stream_that_is_always_ready_lets_other_tasks_run() {
-    run(world(500), async |stage| {
-        let mut records = stage.connect(|builder| builder).await.subscribe("t").await.unwrap();
-        stage.sleep(SECOND).await;
+    run(world(500), async |harness| {
+        let mut records = harness.connect(|builder| builder).await.subscribe("t").await.unwrap();
+        harness.sleep(SECOND).await;
         assert!((100..200).contains(&std::iter::from_fn(|| records.next().now_or_never()).count()));
     });
 }
@@ -571,17 +571,17 @@ async fn take(records: &mut Subscription, partition: i32) -> Option<i64> {
 
 #[test]
 fn one_partition_is_read_to_its_end_while_another_fills_the_prefetch_buffer() {
-    run(world(500), async |stage| {
+    run(world(500), async |harness| {
         let small =
             |builder: Builder| builder.consumer_config(|it| (it.prefetch_bytes, it.partition_bytes) = (300, 2000));
-        let mut records = stage.connect(small).await.subscribe("t").group("g").await.unwrap();
+        let mut records = harness.connect(small).await.subscribe("t").group("g").await.unwrap();
         assert_eq!(take(&mut records, 0).await, Some(0));
         for offset in (0..500).map(Some).chain([None]) {
-            assert_eq!(stage.timeout(5 * SECOND, take(&mut records, 1)).await, Some(offset));
+            assert_eq!(harness.timeout(5 * SECOND, take(&mut records, 1)).await, Some(offset));
         }
-        assert_eq!(stage.timeout(5 * SECOND, records.changed()).await, None);
-        fill(&mut stage.world(), 1, 1, 1);
-        assert_eq!(stage.timeout(5 * SECOND, records.changed()).await, Some(Ok(None)));
+        assert_eq!(harness.timeout(5 * SECOND, records.changed()).await, None);
+        fill(&mut harness.world(), 1, 1, 1);
+        assert_eq!(harness.timeout(5 * SECOND, records.changed()).await, Some(Ok(None)));
         assert_eq!(take(&mut records, 1).await, Some(500));
         let next = records.next().await.unwrap().unwrap();
         assert_eq!((next.partition, next.offset), (0, 1), "both ways of reading share the position");
@@ -590,43 +590,43 @@ fn one_partition_is_read_to_its_end_while_another_fills_the_prefetch_buffer() {
 
 #[test]
 fn a_partition_that_starts_again_at_its_end_learns_that_it_is_there() {
-    run(world(10), async |stage| {
-        let mut records = stage.connect(|builder| builder).await.subscribe("t").await.unwrap();
+    run(world(10), async |harness| {
+        let mut records = harness.connect(|builder| builder).await.subscribe("t").await.unwrap();
         // The fetch session has the partition at this offset already, so an incremental response would omit it.
         for _ in 0..3 {
             records.seek("t", 0, Start::Offset(10)).unwrap();
-            assert_eq!(stage.timeout(5 * SECOND, take(&mut records, 0)).await, Some(None));
+            assert_eq!(harness.timeout(5 * SECOND, take(&mut records, 0)).await, Some(None));
         }
     });
 }
 
 #[test]
 fn taking_from_one_partition_never_skips_a_rebalance() {
-    run(world(10), async |stage| {
-        let (_kauri, mut records) = member(stage).await;
+    run(world(10), async |harness| {
+        let (_kauri, mut records) = member(harness).await;
         assert_eq!(take(&mut records, 0).await, Some(0));
-        revoke_partition_1(stage).await;
+        revoke_partition_1(harness).await;
         assert_eq!(records.take_from(&"t".into(), 0), Head::Pending);
-        assert_eq!(records.changed().await, Ok(Some(Rebalance::Revoking(places("t1")))));
+        assert_eq!(records.changed().await, Ok(Some(Rebalance::Revoking(partition_set("t1")))));
         assert_eq!(take(&mut records, 0).await, Some(1));
     });
 }
 
 #[test]
 fn rewinding_returns_every_partition_to_its_commit_and_reports_it_once() {
-    run(world(10), async |stage| {
-        let kauri = stage.connect(|builder| builder).await;
-        stage.world().brokers.group.as_mut().unwrap().committed.insert(("t".into(), 0), 3);
+    run(world(10), async |harness| {
+        let kauri = harness.connect(|builder| builder).await;
+        harness.world().brokers.group.as_mut().unwrap().committed.insert(("t".into(), 0), 3);
         let mut records = kauri.subscribe("t").group("g").transactional().await.unwrap();
         for _ in 0..2 {
             assert_eq!((take(&mut records, 0).await, take(&mut records, 1).await), (Some(3), Some(0)));
             records.rewind();
-            stage.sleep(SECOND).await;
+            harness.sleep(SECOND).await;
             records.rewind();
             assert_eq!(records.assigned_at("t", 0).unwrap_err().kind(), ErrorKind::NotAssigned);
-            stage.sleep(SECOND).await;
-            assert_eq!(records.changed().await, Ok(Some(Rebalance::Assigned(places("t0 t1")))));
-            assert_eq!(stage.timeout(SECOND, records.changed()).await, None);
+            harness.sleep(SECOND).await;
+            assert_eq!(records.changed().await, Ok(Some(Rebalance::Assigned(partition_set("t0 t1")))));
+            assert_eq!(harness.timeout(SECOND, records.changed()).await, None);
             assert_eq!(records.assigned_at("t", 0).unwrap().map(|committed| committed.offset), Some(3));
             assert_eq!(records.assigned_at("t", 1), Ok(None));
         }

@@ -274,11 +274,11 @@ fn retriable_errors_are_retried_in_order() {
     send(&world, &mut producer, 0, 0);
     finish(&mut world, &mut producer);
     let errors = [
-        InjectedError::Instead(ErrorCode::NotEnoughReplicas),
+        InjectedError::BeforeAppend(ErrorCode::NotEnoughReplicas),
         InjectedError::AfterAppend(ErrorCode::NotEnoughReplicasAfterAppend),
         InjectedError::AfterAppend(ErrorCode::RequestTimedOut),
         InjectedError::AfterAppend(ErrorCode::NotLeaderOrFollower),
-        InjectedError::Instead(ErrorCode::LeaderNotAvailable),
+        InjectedError::BeforeAppend(ErrorCode::LeaderNotAvailable),
     ];
     for error in errors {
         world.brokers.inject_error("t", 0, error);
@@ -297,7 +297,7 @@ fn a_refused_batch_does_not_fail_later_batches() {
     let mut producer = Producer::new(cluster_config(), config());
     send(&world, &mut producer, 0, 0);
     finish(&mut world, &mut producer);
-    world.brokers.inject_error("t", 0, InjectedError::Instead(ErrorCode::MessageTooLarge));
+    world.brokers.inject_error("t", 0, InjectedError::BeforeAppend(ErrorCode::MessageTooLarge));
     let refused = send(&world, &mut producer, 0, 1);
     for value in 2..12 {
         send(&world, &mut producer, 0, value);
@@ -317,14 +317,14 @@ fn a_refused_last_batch_leaves_no_sequence_gap() {
     let mut producer = Producer::new(cluster_config(), config());
     send(&world, &mut producer, 0, 0);
     finish(&mut world, &mut producer);
-    let asked = world.brokers.next_producer_id;
-    world.brokers.inject_error("t", 0, InjectedError::Instead(ErrorCode::InvalidRecord));
+    let next_id = world.brokers.next_producer_id;
+    world.brokers.inject_error("t", 0, InjectedError::BeforeAppend(ErrorCode::InvalidRecord));
     send(&world, &mut producer, 0, 1);
     finish(&mut world, &mut producer);
     send(&world, &mut producer, 0, 2);
     finish(&mut world, &mut producer);
     assert_eq!(values(&mut world, 0), [0, 2]);
-    assert_eq!(world.brokers.next_producer_id, asked, "the identity is as good as before");
+    assert_eq!(world.brokers.next_producer_id, next_id, "the identity is as good as before");
 }
 
 #[test]
@@ -333,10 +333,10 @@ fn a_lost_sequence_fails_uncertain_batches_and_raises_the_epoch() {
     let mut producer = Producer::new(cluster_config(), config());
     send(&world, &mut producer, 0, 0);
     finish(&mut world, &mut producer);
-    let asked = world.brokers.next_producer_id;
+    let next_id = world.brokers.next_producer_id;
     // The first attempt is written but not acknowledged; then the broker reports an unknown producer id.
     world.brokers.inject_error("t", 0, InjectedError::AfterAppend(ErrorCode::RequestTimedOut));
-    world.brokers.inject_error("t", 0, InjectedError::Instead(ErrorCode::UnknownProducerId));
+    world.brokers.inject_error("t", 0, InjectedError::BeforeAppend(ErrorCode::UnknownProducerId));
     let uncertain = send(&world, &mut producer, 0, 1);
     world.run_until(&mut producer, MINUTE, |_, world| {
         world.brokers.injected_errors.values().all(|injected_errors| injected_errors.is_empty())
@@ -348,7 +348,7 @@ fn a_lost_sequence_fails_uncertain_batches_and_raises_the_epoch() {
     send(&world, &mut producer, 0, 3);
     finish(&mut world, &mut producer);
     assert_eq!(values(&mut world, 0), [0, 1, 2, 3]);
-    assert_eq!(world.brokers.next_producer_id, asked, "the same id");
+    assert_eq!(world.brokers.next_producer_id, next_id, "the same id");
     let log = &world.brokers.partition("t", 0).log;
     let producers: Vec<_> =
         log.iter().map(|stored| BatchView::new(stored.bytes.clone()).unwrap().header().producer).collect();
@@ -367,7 +367,7 @@ fn a_lost_sequence_resends_batches_that_were_not_written() {
     finish(&mut world, &mut producer);
     for error in [ErrorCode::InvalidProducerEpoch, ErrorCode::OutOfOrderSequenceNumber, ErrorCode::UnknownProducerId] {
         let first = world.brokers.partition("t", 0).end() as u64;
-        world.brokers.inject_error("t", 0, InjectedError::Instead(error));
+        world.brokers.inject_error("t", 0, InjectedError::BeforeAppend(error));
         for value in first..first + 8 {
             send(&world, &mut producer, 0, value);
         }
@@ -487,11 +487,11 @@ fn a_partition_that_the_topic_does_not_have_is_refused_soon() {
     let mut world = world();
     let mut producer = Producer::new(cluster_config(), config());
     let start = world.now.monotonic;
-    let there = send(&world, &mut producer, 0, 0);
-    let not_there = send(&world, &mut producer, 99, 0);
+    let existing = send(&world, &mut producer, 0, 0);
+    let missing = send(&world, &mut producer, 99, 0);
     let results = finish(&mut world, &mut producer);
-    assert!(results[&there].is_ok());
-    let failure = results[&not_there].as_ref().unwrap_err();
+    assert!(results[&existing].is_ok());
+    let failure = results[&missing].as_ref().unwrap_err();
     assert_eq!(failure.outcome, Outcome::NotWritten);
     assert!(failure.to_string().starts_with("topic t has no partition 99"), "{failure}");
     let took = world.now.monotonic.since(start);
@@ -709,7 +709,7 @@ fn unanswered_batches_are_stored_once_although_another_partition_raises_the_epoc
     world.run_until(&mut producer, MINUTE, |_, world| world.brokers.topics["t"][0].end() > 1);
     let leader = world.brokers.partition("t", 0).leader;
     world.down(leader);
-    world.brokers.inject_error("t", 1, InjectedError::Instead(ErrorCode::MessageTooLarge));
+    world.brokers.inject_error("t", 1, InjectedError::BeforeAppend(ErrorCode::MessageTooLarge));
     let too_large = send(&world, &mut producer, 1, 1);
     send(&world, &mut producer, 1, 2);
     world.run_until(&mut producer, MINUTE, |_, world| world.brokers.topics["t"][1].end() == 2);

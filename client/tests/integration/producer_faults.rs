@@ -50,7 +50,7 @@ fn step() -> impl Strategy<Value = Step> {
             ErrorCode::InvalidProducerEpoch,
             ErrorCode::UnknownServerError,
         ])
-        .prop_map(InjectedError::Instead),
+        .prop_map(InjectedError::BeforeAppend),
     ];
     prop_oneof![
         6 => (partition(), 1..20u32).prop_map(|(partition, count)| Step::Send { partition, count }),

@@ -63,10 +63,10 @@ fn seeded<M: Machine>(mut machine: M) -> M {
     machine
 }
 
-fn soon<M: Machine, T>(world: &mut World, machine: &mut M, mut look: impl FnMut(&mut M) -> Option<T>) -> T {
+fn soon<M: Machine, T>(world: &mut World, machine: &mut M, mut condition: impl FnMut(&mut M) -> Option<T>) -> T {
     let mut found = None;
     world.run_until(machine, AT_ONCE, |machine, _| {
-        found = look(machine);
+        found = condition(machine);
         found.is_some()
     });
     found.unwrap()
@@ -74,9 +74,9 @@ fn soon<M: Machine, T>(world: &mut World, machine: &mut M, mut look: impl FnMut(
 
 fn describe(world: &mut World, config: ClusterConfig) -> Result<(), AccessError> {
     let mut described = None;
-    *world = run(std::mem::replace(world, World::new(&[1])), async |stage| {
-        let admin = Builder::from(config).connect_lazy_on(stage.host.clone()).unwrap().admin();
-        described = stage.timeout(AT_ONCE, admin.describe_cluster()).await;
+    *world = run(std::mem::replace(world, World::new(&[1])), async |harness| {
+        let admin = Builder::from(config).connect_lazy_on(harness.host.clone()).unwrap().admin();
+        described = harness.timeout(AT_ONCE, admin.describe_cluster()).await;
     });
     described.expect("it ends at once").map(drop).map_err(|error| match error {
         Error::Admin(AdminError::Unsendable(RequestError::Access(error))) => error,

@@ -77,9 +77,10 @@ async fn serve(mut stream: impl AsyncRead + AsyncWrite + Unpin, shared: Arc<Shar
             return std::future::pending().await;
         }
         while let Some(frame) = splitter.next_frame().unwrap() {
-            if let Some(answer) = answer(&shared, frame, port).await {
-                let length = u32::try_from(answer.len()).unwrap().to_be_bytes();
-                if stream.write_all(&[&length[..], &answer].concat()).await.is_err() || stream.flush().await.is_err() {
+            if let Some(response) = respond(&shared, frame, port).await {
+                let length = u32::try_from(response.len()).unwrap().to_be_bytes();
+                if stream.write_all(&[&length[..], &response].concat()).await.is_err() || stream.flush().await.is_err()
+                {
                     return;
                 }
             }
@@ -87,39 +88,39 @@ async fn serve(mut stream: impl AsyncRead + AsyncWrite + Unpin, shared: Arc<Shar
     }
 }
 
-async fn answer(shared: &Shared, frame: Bytes, port: u16) -> Option<Bytes> {
+async fn respond(shared: &Shared, frame: Bytes, port: u16) -> Option<Bytes> {
     let Shared { brokers, written, .. } = shared;
     let mut reader = Reader::new(frame);
     let header = RequestHeader::decode(&mut reader).unwrap();
     let request = Request::decode(header.api_key, &mut reader, header.api_version).unwrap();
     let is_produce = matches!(request, Request::Produce(_));
-    let mut patient = matches!(request, Request::Fetch(_));
+    let mut may_wait = matches!(request, Request::Fetch(_));
     loop {
         let written = written.notified();
         let mut written = std::pin::pin!(written);
         written.as_mut().enable();
-        let answer = brokers.lock().unwrap().answer(1, request.clone(), patient);
+        let response = brokers.lock().unwrap().respond(1, request.clone(), may_wait);
         if is_produce {
             shared.written.notify_waiters();
         }
-        if let Some(mut answer) = answer {
-            if let Response::Metadata(metadata) = &mut answer {
+        if let Some(mut response) = response {
+            if let Response::Metadata(metadata) = &mut response {
                 for broker in &mut metadata.brokers {
                     broker.host = "127.0.0.1".into();
                     broker.port = port.into();
                 }
             }
-            if let Response::FindCoordinator(found) = &mut answer {
+            if let Response::FindCoordinator(found) = &mut response {
                 for coordinator in &mut found.coordinators {
                     (coordinator.host, coordinator.port) = ("127.0.0.1".into(), port.into());
                 }
             }
-            return Some(encode(&header, &answer));
+            return Some(encode(&header, &response));
         }
-        if !patient {
+        if !may_wait {
             return None;
         }
-        patient = tokio::time::timeout(Duration::from_millis(200), written).await.is_ok();
+        may_wait = tokio::time::timeout(Duration::from_millis(200), written).await.is_ok();
     }
 }
 

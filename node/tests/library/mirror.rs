@@ -9,7 +9,7 @@ use kauri_client::{
     connect,
 };
 use kauri_mirror::{
-    Destination, Error, Mirror, Pattern, Position, Source, SourceOptions, Standing, Stop, Writer,
+    Destination, DestinationState, Error, Mirror, Pattern, Position, Source, SourceOptions, Stop, Writer,
     mirror::{Event, Options, Promotion, Status, Step, TopicState, force_promotion},
 };
 use tokio::time::{sleep, timeout};
@@ -234,7 +234,7 @@ async fn verify_finds_a_batch_that_the_copy_lacks() {
         (Source::new(&pair.source, SourceOptions::default()), Destination::new(&pair.destination));
     let topic = source.topics(&Pattern::default()).await.unwrap().remove(0);
     let prepared = destination.prepare(&[(TOPIC.into(), &topic)], false).await.unwrap();
-    let Standing::Mirror(mirror) = &prepared[0].standing else { panic!("{prepared:?}") };
+    let DestinationState::Mirror(mirror) = &prepared[0].state else { panic!("{prepared:?}") };
     let mut chunk = source.read(&mut source.reader(&topic, 0, Position::default()), 1 << 20).await.unwrap().unwrap();
     chunk.batches.remove(1);
     destination.write(&mut Writer::new(mirror, 0), &chunk).await.unwrap();

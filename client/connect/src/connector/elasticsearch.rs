@@ -172,7 +172,7 @@ fn rejections(response: &[u8], sent: &[&Record]) -> Result<Vec<Rejected>> {
             400 if !INDEX_ERRORS.iter().any(|kind| error["type"] == *kind) => {
                 rejected.push(Rejected { offset: record.offset, reason: reason() });
             }
-            _ if web::may_pass(status) => return Err(Error::retriable(reason())),
+            _ if web::is_retriable_status(status) => return Err(Error::retriable(reason())),
             _ => return Err(Error::fatal(reason())),
         }
     }

@@ -90,7 +90,7 @@ impl Response {
     /// The error for a status that says nothing about the records.
     pub(super) fn error(&self) -> Error {
         match self.status {
-            status if may_pass(status.as_u16()) => {
+            status if is_retriable_status(status.as_u16()) => {
                 Error::Retriable { message: self.describe(), after: self.retry_after }
             }
             status if status.is_redirection() => {
@@ -102,7 +102,7 @@ impl Response {
 }
 
 /// 401 and 403 pass when credentials have rotated, and 409 when an earlier request with the same key has ended.
-pub(super) fn may_pass(status: u16) -> bool {
+pub(super) fn is_retriable_status(status: u16) -> bool {
     matches!(status, 401 | 403 | 408 | 409 | 425 | 429 | 500..)
 }
 

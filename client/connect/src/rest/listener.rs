@@ -37,7 +37,7 @@ use crate::Worker;
 const BODY_TIMEOUT: Duration = Duration::from_secs(15);
 const BODY_BYTES_MAX: usize = 256 << 10;
 /// How many requests with a body are served at once. Parsed JSON takes many times its size.
-const TURNS_MAX: usize = 4;
+const BODIES_MAX: usize = 4;
 
 pub(crate) struct Listener {
     socket: TcpListener,
@@ -73,7 +73,7 @@ impl Listener {
     /// Serves until the future is dropped. `hosts` are the allowed names, besides IP addresses and `localhost`.
     pub(crate) async fn serve(self, worker: Worker, hosts: Vec<String>) {
         let Self { socket, tls, password } = self;
-        let api = Api { tls, password, hosts, turns: Semaphore::new(TURNS_MAX), router: super::router(worker) };
+        let api = Api { tls, password, hosts, body_permits: Semaphore::new(BODIES_MAX), router: super::router(worker) };
         kauri_http::serve(socket, Arc::new(api)).await;
     }
 }
@@ -88,7 +88,7 @@ struct Api {
     tls: Option<TlsAcceptor>,
     password: Option<Arc<str>>,
     hosts: Vec<String>,
-    turns: Semaphore,
+    body_permits: Semaphore,
     router: Router,
 }
 
@@ -130,7 +130,7 @@ impl Api {
             let message = format!("the body is incomplete, or longer than {BODY_BYTES_MAX} bytes");
             return refuse(StatusCode::PAYLOAD_TOO_LARGE, &message);
         };
-        let _turn = if body.is_empty() { None } else { Some(self.turns.acquire().await) };
+        let _permit = if body.is_empty() { None } else { Some(self.body_permits.acquire().await) };
         let request: Request = Request::from_parts(head, body.into());
         Ok(self.router.clone().call(request).await.into_response())
     }
@@ -141,12 +141,12 @@ impl Api {
             let encoded = header.to_str().ok()?.strip_prefix("Basic ")?;
             Some(String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()?.split_once(':')?.1.to_owned())
         });
-        self.password.as_ref().is_none_or(|password| offered.is_some_and(|it| is_same(&it, password)))
+        self.password.as_ref().is_none_or(|password| offered.is_some_and(|it| constant_time_eq(&it, password)))
     }
 }
 
 /// Takes the same time wherever the texts differ.
-fn is_same(one: &str, other: &str) -> bool {
+fn constant_time_eq(one: &str, other: &str) -> bool {
     let difference = one.bytes().zip(other.bytes()).fold(0, |all, (a, b)| std::hint::black_box(all | (a ^ b)));
     difference == 0 && one.len() == other.len()
 }

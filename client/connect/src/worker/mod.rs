@@ -69,7 +69,7 @@ struct Inner {
     /// Only the supervisor changes it.
     tasks: watch::Sender<BTreeMap<TaskId, Arc<Task>>>,
     /// Wakes the reporter of statuses.
-    has_news: Notify,
+    status_changed: Notify,
 }
 
 impl Worker {
@@ -91,9 +91,20 @@ impl Worker {
         };
         configs.catch_up().await?;
         let (group, name, members) = (group.to_owned(), name.to_owned(), watch::Sender::new(members));
-        let (tasks, has_news) = Default::default();
-        let inner =
-            Inner { setup, client, group, name, is_standalone, configs, offsets, statuses, members, tasks, has_news };
+        let (tasks, status_changed) = Default::default();
+        let inner = Inner {
+            setup,
+            client,
+            group,
+            name,
+            is_standalone,
+            configs,
+            offsets,
+            statuses,
+            members,
+            tasks,
+            status_changed,
+        };
         let worker = Self(Arc::new(inner));
         for config in own.into_iter().flatten() {
             worker.put(config, None).await?;
@@ -180,9 +191,9 @@ impl Worker {
     /// The status of each task of a connector, as far as this worker has read.
     pub fn statuses(&self, name: &str) -> Vec<Status> {
         let rows = self.0.configs.rows();
-        let placed = plan::place(&Connector::read_all(&rows), &self.0.members.borrow());
+        let owners = plan::assign(&Connector::read_all(&rows), &self.0.members.borrow());
         let status = |id: TaskId| {
-            let (worker, generation) = (placed.get(&id).cloned(), Generation::of(&rows, &id));
+            let (worker, generation) = (owners.get(&id).cloned(), Generation::of(&rows, &id));
             // A dead worker cannot withdraw what it has reported.
             let reported = self.0.statuses.rows().get::<Status>(&id.to_string());
             let reported = reported.filter(|status| status.worker == worker && status.generation == generation);
@@ -284,7 +295,7 @@ impl Worker {
     }
 
     fn report_soon(&self) {
-        self.0.has_news.notify_one();
+        self.0.status_changed.notify_one();
     }
 }
 

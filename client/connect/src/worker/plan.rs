@@ -22,7 +22,7 @@ pub enum Target {
     /// Its tasks move records, and are restarted after failures.
     #[default]
     Running,
-    /// Its tasks keep their places, and do nothing.
+    /// Its tasks stay assigned, and do nothing.
     Paused,
     /// It has no tasks, and its offsets can be deleted.
     Stopped,
@@ -113,11 +113,11 @@ pub(super) fn restart_row(task: &TaskId) -> (String, Option<Vec<u8>>) {
 
 /// The worker of each task, by rendezvous hashing with a bound on each worker's count. A task whose `worker` is
 /// absent has none.
-pub(super) fn place(connectors: &[Connector], workers: &BTreeSet<String>) -> BTreeMap<TaskId, String> {
-    let (mut placed, mut free) = (BTreeMap::new(), Vec::new());
+pub(super) fn assign(connectors: &[Connector], workers: &BTreeSet<String>) -> BTreeMap<TaskId, String> {
+    let (mut owners, mut free) = (BTreeMap::new(), Vec::new());
     for connector in connectors {
         match connector.config.get("worker").filter(|name| !name.is_empty()) {
-            Some(name) if workers.contains(name) => placed.extend(connector.tasks().map(|task| (task, name.clone()))),
+            Some(name) if workers.contains(name) => owners.extend(connector.tasks().map(|task| (task, name.clone()))),
             Some(_) => {}
             None => free.extend(connector.tasks()),
         }
@@ -133,9 +133,9 @@ pub(super) fn place(connectors: &[Connector], workers: &BTreeSet<String>) -> BTr
         let open = counts.iter_mut().filter(|(_, count)| **count < bound);
         let Some((worker, count)) = open.max_by_key(|(worker, _)| weight(worker)) else { break };
         *count += 1;
-        placed.insert(task, (*worker).clone());
+        owners.insert(task, (*worker).clone());
     }
-    placed
+    owners
 }
 
 #[cfg(test)]
@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn tasks_are_spread_evenly_and_most_stay_when_a_worker_joins() {
         let connectors = [sink("a", &[("tasks.max", "100")])];
-        let (before, after) = (place(&connectors, &workers(9)), place(&connectors, &workers(10)));
+        let (before, after) = (assign(&connectors, &workers(9)), assign(&connectors, &workers(10)));
         for worker in workers(10) {
             assert_eq!(after.values().filter(|it| **it == worker).count(), 10);
         }
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn a_pinned_connector_runs_on_its_worker_or_nowhere() {
         let connectors = [sink("a", &[("tasks.max", "3"), ("worker", "worker-2")])];
-        assert_eq!(place(&connectors, &workers(3)).into_values().collect::<Vec<_>>(), ["worker-2"; 3]);
-        assert!(place(&connectors, &workers(2)).is_empty());
+        assert_eq!(assign(&connectors, &workers(3)).into_values().collect::<Vec<_>>(), ["worker-2"; 3]);
+        assert!(assign(&connectors, &workers(2)).is_empty());
     }
 }

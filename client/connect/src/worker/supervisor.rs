@@ -11,7 +11,7 @@ use tokio::{
 
 use super::{
     Status, Target, Task, Worker,
-    plan::{Connector, Generation, TaskId, place},
+    plan::{Connector, Generation, TaskId, assign},
     table::row,
 };
 use crate::Config;
@@ -58,10 +58,10 @@ pub(super) async fn supervise(worker: &Worker, shutdown: impl Future<Output = ()
 fn wanted(worker: &Worker) -> BTreeMap<TaskId, (Generation, Option<Config>)> {
     let rows = worker.0.configs.rows();
     let connectors = Connector::read_all(&rows);
-    let placed = place(&connectors, &worker.0.members.borrow());
+    let owners = assign(&connectors, &worker.0.members.borrow());
     let mut wanted = BTreeMap::new();
     for connector in &connectors {
-        for id in connector.tasks().filter(|id| placed.get(id).is_some_and(|name| name == worker.name())) {
+        for id in connector.tasks().filter(|id| owners.get(id).is_some_and(|name| name == worker.name())) {
             let config = (connector.target == Target::Running).then(|| connector.config.clone());
             wanted.insert(id.clone(), (Generation::of(&rows, &id), config));
         }
@@ -86,7 +86,7 @@ async fn run(task: Arc<Task>) -> TaskId {
 pub(super) async fn report(worker: Worker) {
     let inner = &*worker.0;
     loop {
-        timeout(REPORT_INTERVAL, inner.has_news.notified()).await.ok();
+        timeout(REPORT_INTERVAL, inner.status_changed.notified()).await.ok();
         let mut changed = Vec::new();
         for (id, task) in worker.tasks().iter().filter(|(_, task)| !task.is_stopping()) {
             let (key, status) = (id.to_string(), task.status());

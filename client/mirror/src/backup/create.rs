@@ -21,11 +21,11 @@ use kauri_client::sans_io::Monotonic;
 use kauri_protocol::{records::BatchView, wire::Str};
 
 use super::{
-    Catalog, Error, Event, Expired, Flaw, PartitionCopy, Repository, Result, Run, TopicCopy,
+    Catalog, Defect, Error, Event, Expired, PartitionCopy, Repository, Result, Run, TopicCopy,
     catalog::Part,
     format::{self, Kind},
     names::{CatalogName, DataName, State},
-    place,
+    partition_label,
 };
 use crate::{Pattern, Position, Reader, Source, Stop, Topic, TopicPartition, link::RETRY_PAUSE};
 
@@ -81,7 +81,7 @@ struct Backup<'a> {
     repository: Repository<'a>,
     source: &'a Source,
     options: &'a CreateOptions,
-    tell: &'a dyn Fn(Event<'_>),
+    on_progress: &'a dyn Fn(Event<'_>),
     run: Run,
     /// It names only what is stored.
     catalog: RefCell<Catalog>,
@@ -124,18 +124,20 @@ impl Repository<'_> {
         id: u64,
         options: &CreateOptions,
         interrupt: impl Future<Output = ()>,
-        tell: &dyn Fn(Event<'_>),
+        on_progress: &dyn Fn(Event<'_>),
     ) -> Result<Created> {
         // After all earlier runs, even if the clock has gone back.
         let earliest_ms = self.catalog_names().await?.last().map_or(0, |name| name.run.started_ms + 1);
         let now_ms = self.clock.now().wall_ms;
         let run = Run { started_ms: now_ms.max(earliest_ms), id };
         if run.started_ms.saturating_sub(now_ms) > CLOCK_SKEW_MS_MAX {
-            tell(Event::Warning("this backup is dated in the future, after the newest one here; check the clocks"));
+            on_progress(Event::Warning(
+                "this backup is dated in the future, after the newest one here; check the clocks",
+            ));
         }
         self.put(&run.announcement(), format::seal(format::head(Kind::Announcement)).0).await?;
         let (catalog, progress) = Default::default();
-        let backup = Backup { repository: *self, source, options, tell, run, catalog, progress };
+        let backup = Backup { repository: *self, source, options, on_progress, run, catalog, progress };
         let copied = match select(pin!(backup.copy()), pin!(interrupt)).await {
             Either::Left((result, _)) => result,
             Either::Right(_) => Err(Error::Interrupted),
@@ -187,15 +189,15 @@ impl Backup<'_> {
         let (mut found, pattern) = (BTreeMap::new(), self.options.topics.to_string());
         for name in self.repository.catalog_names().await?.into_iter().rev() {
             let catalog = match self.repository.catalog(name).await {
-                Err(Error::Unreadable { flaw: Flaw::Missing, .. }) => continue,
-                Err(error @ Error::Unreadable { flaw: Flaw::Damaged(_), .. }) => {
+                Err(Error::Unreadable { defect: Defect::Missing, .. }) => continue,
+                Err(error @ Error::Unreadable { defect: Defect::Damaged(_), .. }) => {
                     self.warn(&format!("{error}; this run builds on an older backup"));
                     continue;
                 }
                 catalog => catalog?,
             };
             if catalog.cluster_id != *cluster_id {
-                return Err(Error::OtherCluster { there: catalog.cluster_id, here: cluster_id.clone() });
+                return Err(Error::OtherCluster { stored: catalog.cluster_id, connected: cluster_id.clone() });
             }
             if self.options.is_full {
                 break;
@@ -281,8 +283,8 @@ impl Backup<'_> {
                     stop: stop @ (Stop::Diverged(_) | Stop::Stale { .. }),
                     ..
                 })) if !is_new => {
-                    let (place, why) = (place(&topic.name, partition), stop.name());
-                    self.warn(&format!("{place} is copied anew, because its earlier copy is {why}"));
+                    let (partition_label, why) = (partition_label(&topic.name, partition), stop.name());
+                    self.warn(&format!("{partition_label} is copied anew, because its earlier copy is {why}"));
                 }
                 result => return result,
             }
@@ -302,7 +304,8 @@ impl Backup<'_> {
         deadline: Monotonic,
     ) -> Result<()> {
         let (goal, partition) = (reader.ends().high_watermark, reader.partition());
-        let (place, is_compacted) = (place(&reader.topic().name, partition), reader.topic().has_policy("compact"));
+        let (partition_label, is_compacted) =
+            (partition_label(&reader.topic().name, partition), reader.topic().has_policy("compact"));
         let (fetch_bytes, mut buffer) = (self.options.object_bytes / FETCHES_PER_OBJECT, Buffer::new());
         loop {
             let chunk = self.source.read(&mut reader, fetch_bytes).await?;
@@ -313,9 +316,11 @@ impl Backup<'_> {
                     .reserve_exact((self.options.object_bytes + fetch_bytes).saturating_sub(buffer.bytes.len()));
             }
             chunk.into_iter().flat_map(|chunk| chunk.batches).for_each(|batch| buffer.push(&batch));
-            if let Some(lost) = reader.take_overtaken() {
+            if let Some(lost) = reader.take_deleted_before_copy() {
                 let (first, last) = (lost.start, lost.end - 1);
-                self.warn(&format!("{place}: offsets {first} to {last} were deleted before any backup had them"));
+                self.warn(&format!(
+                    "{partition_label}: offsets {first} to {last} were deleted before any backup had them"
+                ));
             }
             // Compaction may have removed a value before the goal for a newer one after it.
             let is_done = reader.next_offset() >= goal && (!is_compacted || reader.is_caught_up());
@@ -332,7 +337,7 @@ impl Backup<'_> {
                 let cause = self.source.open_transaction(&reader).await;
                 let cause = cause.unwrap_or_else(|| format!("it does not reach offset {goal} again"));
                 let advice = "give a longer --timeout, or see `kauri transaction list`";
-                return Err(Error::NotBackedUp(vec![format!("{place}: {cause}; {advice}")]));
+                return Err(Error::NotBackedUp(vec![format!("{partition_label}: {cause}; {advice}")]));
             } else if is_held {
                 self.repository.clock.sleep(RETRY_PAUSE).await;
             }
@@ -387,7 +392,7 @@ impl Backup<'_> {
         self.save(State::Complete).await?;
         let catalog = self.catalog.take();
         let hidden_of = async |names: Vec<Str>| Ok(self.source.hidden_topics(&names).await?);
-        let expired = self.repository.expire(self.run, &catalog, self.options, hidden_of, self.tell).await;
+        let expired = self.repository.expire(self.run, &catalog, self.options, hidden_of, self.on_progress).await;
         let expired = expired.map_err(|error| self.warn(&format!("old backups and objects stay for now: {error}")));
         let uploaded_bytes = self.progress.get().uploaded_bytes;
         Ok(Created { backup: self.run, catalog, uploaded_bytes, expired: expired.unwrap_or_default() })
@@ -448,11 +453,11 @@ impl Backup<'_> {
 
     fn report(&self) {
         let Progress { batch_bytes: bytes, partitions_done: done, partitions: all, .. } = self.progress.get();
-        (self.tell)(Event::Progress { bytes, done, all });
+        (self.on_progress)(Event::Progress { bytes, done, all });
     }
 
     fn warn(&self, warning: &str) {
-        (self.tell)(Event::Warning(warning));
+        (self.on_progress)(Event::Warning(warning));
     }
 }
 

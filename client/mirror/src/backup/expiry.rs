@@ -9,7 +9,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use kauri_protocol::wire::Str;
 
 use super::{
-    Catalog, CreateOptions, Error, Event, Flaw, Repository, Result, Run,
+    Catalog, CreateOptions, Defect, Error, Event, Repository, Result, Run,
     names::{CatalogName, DATA, DataName, State},
     repository::REQUESTS_AT_ONCE,
 };
@@ -33,14 +33,14 @@ impl Repository<'_> {
         catalog: &Catalog,
         options: &CreateOptions,
         hidden_of: impl AsyncFn(Vec<Str>) -> Result<Vec<Str>>,
-        tell: &dyn Fn(Event<'_>),
+        on_progress: &dyn Fn(Event<'_>),
     ) -> Result<Expired> {
         let mut expired = Expired::default();
         let has_unlocked = self.unlock_abandoned(own, options.abandoned_after).await?;
-        if !self.is_alone(own, tell).await? {
+        if !self.is_alone(own, on_progress).await? {
             return Ok(expired);
         }
-        let outdated = self.outdated(own, catalog, options.keep, hidden_of, tell).await?;
+        let outdated = self.outdated(own, catalog, options.keep, hidden_of, on_progress).await?;
         if outdated.is_empty() && !has_unlocked {
             return Ok(expired);
         }
@@ -49,12 +49,12 @@ impl Repository<'_> {
 
         let mut files = self.list(DATA).await?;
         // A run that has begun meanwhile may have read a catalog that is gone now.
-        if !self.is_alone(own, tell).await? {
+        if !self.is_alone(own, on_progress).await? {
             return Ok(expired);
         }
         let inventory = self.inventory(self.catalog_names().await?.into_iter()).await?;
         if let Some(damage) = inventory.damage.first() {
-            return Err(Error::Unreadable { name: damage.name.clone(), flaw: damage.flaw });
+            return Err(Error::Unreadable { name: damage.name.clone(), defect: damage.defect });
         }
         files.retain(|file| DataName::parse(file).is_some_and(|name| !inventory.needs(&name)));
         self.delete_all(files.iter().map(|file| format!("{DATA}/{file}"))).await?;
@@ -78,10 +78,10 @@ impl Repository<'_> {
         Ok(!runs.is_empty())
     }
 
-    async fn is_alone(&self, own: Run, tell: &dyn Fn(Event<'_>)) -> Result<bool> {
+    async fn is_alone(&self, own: Run, on_progress: &dyn Fn(Event<'_>)) -> Result<bool> {
         let runs = self.announced().await?;
         if let Some(other) = runs.iter().find(|run| **run != own) {
-            tell(Event::Warning(&format!(
+            on_progress(Event::Warning(&format!(
                 "old backups and objects stay for now, because run {other} is under way or was killed; \
                  `kauri backup unlock` removes a killed run"
             )));
@@ -96,7 +96,7 @@ impl Repository<'_> {
         catalog: &Catalog,
         keep: Option<Duration>,
         hidden_of: impl AsyncFn(Vec<Str>) -> Result<Vec<Str>>,
-        tell: &dyn Fn(Event<'_>),
+        on_progress: &dyn Fn(Event<'_>),
     ) -> Result<BTreeSet<CatalogName>> {
         let cutoff_ms = keep.map(millis).map_or(i64::MIN, |keep_ms| {
             let exact = self.clock.now().wall_ms.max(0).saturating_sub(keep_ms).max(0);
@@ -109,7 +109,7 @@ impl Repository<'_> {
                 continue;
             }
             let older = match self.catalog(name).await {
-                Err(Error::Unreadable { flaw: Flaw::Damaged(_) | Flaw::Missing, .. }) => {
+                Err(Error::Unreadable { defect: Defect::Damaged(_) | Defect::Missing, .. }) => {
                     outdated.insert(name);
                     continue;
                 }
@@ -123,7 +123,7 @@ impl Repository<'_> {
             if is_outdated {
                 outdated.insert(name);
             } else if is_complete && has_expired {
-                tell(Event::Warning(&format!(
+                on_progress(Event::Warning(&format!(
                     "{name} has expired, and stays: it holds topics, ACLs or passwords that this run leaves out"
                 )));
                 kept.push(older);

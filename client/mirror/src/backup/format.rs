@@ -31,7 +31,7 @@ pub(super) enum Kind {
 
 /// Why something in a store cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Flaw {
+pub enum Defect {
     #[error("is missing")]
     Missing,
     #[error("is damaged: {0}")]
@@ -40,7 +40,7 @@ pub enum Flaw {
     Newer(u8),
 }
 
-const MALFORMED: Flaw = Flaw::Damaged("its content is malformed");
+const MALFORMED: Defect = Defect::Damaged("its content is malformed");
 
 /// The first bytes of everything in a store. The body follows, and then [`seal`] ends it.
 pub(super) fn head(kind: Kind) -> Vec<u8> {
@@ -55,19 +55,19 @@ pub(super) fn seal(mut bytes: Vec<u8>) -> (Bytes, u32) {
 }
 
 /// The body. The checksum comes first, so that a flipped bit is not taken for a newer version.
-fn open(bytes: &Bytes, kind: Kind, expected: Option<u32>) -> Result<Bytes, Flaw> {
+fn open(bytes: &Bytes, kind: Kind, expected: Option<u32>) -> Result<Bytes, Defect> {
     let sealed = bytes.split_last_chunk().filter(|(content, _)| content.len() >= HEAD_BYTES);
-    let (content, checksum) = sealed.ok_or(Flaw::Damaged("it is cut off"))?;
+    let (content, checksum) = sealed.ok_or(Defect::Damaged("it is cut off"))?;
     let checksum = u32::from_be_bytes(*checksum);
     if crc::of(content) != checksum {
-        return Err(Flaw::Damaged("its checksum does not match"));
+        return Err(Defect::Damaged("its checksum does not match"));
     }
     match content[..HEAD_BYTES].strip_prefix(MAGIC) {
-        Some(&[version, _]) if version > VERSION => Err(Flaw::Newer(version)),
+        Some(&[version, _]) if version > VERSION => Err(Defect::Newer(version)),
         Some(head) if head == [VERSION, kind as u8] && expected.is_none_or(|expected| expected == checksum) => {
             Ok(bytes.slice(HEAD_BYTES..content.len()))
         }
-        _ => Err(Flaw::Damaged("it has the content of something else")),
+        _ => Err(Defect::Damaged("it has the content of something else")),
     }
 }
 
@@ -77,24 +77,24 @@ fn encode(kind: Kind, value: &impl Field) -> (Bytes, u32) {
     seal(out)
 }
 
-fn decode<T: Field>(body: Bytes) -> Result<T, Flaw> {
+fn decode<T: Field>(body: Bytes) -> Result<T, Defect> {
     let mut from = Reader::new(body);
     T::take(&mut from).filter(|_| from.remaining() == 0).ok_or(MALFORMED)
 }
 
 /// The batches of an object. Its checksum covers theirs.
-pub(super) fn decode_object(bytes: &Bytes, part: &Part) -> Result<Vec<BatchView>, Flaw> {
+pub(super) fn decode_object(bytes: &Bytes, part: &Part) -> Result<Vec<BatchView>, Defect> {
     let mut walk = Batches::new(open(bytes, Kind::Object, Some(part.checksum))?);
     let batches = walk.by_ref().collect::<Result<Vec<_>, _>>().map_err(|_| MALFORMED)?;
-    let ends_there = batches.last().is_some_and(|last| last.header().next_offset() == part.end);
-    if ends_there && walk.remaining() == 0 { Ok(batches) } else { Err(MALFORMED) }
+    let has_expected_end = batches.last().is_some_and(|last| last.header().next_offset() == part.end);
+    if has_expected_end && walk.remaining() == 0 { Ok(batches) } else { Err(MALFORMED) }
 }
 
 pub(super) fn encode_page(objects: Vec<Part>) -> (Bytes, u32) {
     encode(Kind::Page, &objects)
 }
 
-pub(super) fn decode_page(bytes: &Bytes, part: &Part) -> Result<Vec<Part>, Flaw> {
+pub(super) fn decode_page(bytes: &Bytes, part: &Part) -> Result<Vec<Part>, Defect> {
     decode(open(bytes, Kind::Page, Some(part.checksum))?)
 }
 
@@ -102,14 +102,14 @@ pub(super) fn encode_catalog(catalog: &Catalog) -> Bytes {
     encode(Kind::Catalog, catalog).0
 }
 
-pub(super) fn decode_catalog(bytes: &Bytes) -> Result<Catalog, Flaw> {
+pub(super) fn decode_catalog(bytes: &Bytes) -> Result<Catalog, Defect> {
     let catalog: Catalog = decode(open(bytes, Kind::Catalog, None)?)?;
-    let is_sound = |TopicCopy { topic, partitions }: &TopicCopy| {
+    let is_consistent = |TopicCopy { topic, partitions }: &TopicCopy| {
         usize::try_from(topic.partitions) == Ok(partitions.len())
             && partitions.iter().all(|it| (0..=it.position.end).contains(&it.position.log_start))
     };
     let is_sorted = catalog.topics.is_sorted_by(|one, next| one.topic.name < next.topic.name);
-    if is_sorted && catalog.topics.iter().all(is_sound) { Ok(catalog) } else { Err(MALFORMED) }
+    if is_sorted && catalog.topics.iter().all(is_consistent) { Ok(catalog) } else { Err(MALFORMED) }
 }
 
 /// A value in a page or a catalog. Each takes at least one byte.

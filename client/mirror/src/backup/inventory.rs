@@ -8,10 +8,10 @@ use futures_util::{StreamExt, stream};
 use kauri_protocol::wire::Str;
 
 use super::{
-    Error, Event, Flaw, Repository, Result, Run,
+    Defect, Error, Event, Repository, Result, Run,
     catalog::Part,
     names::{CatalogName, DataName},
-    place,
+    partition_label,
     repository::REQUESTS_AT_ONCE,
 };
 
@@ -22,7 +22,7 @@ const OBJECTS_AT_ONCE: usize = 4;
 pub struct Damage {
     /// In the store.
     pub name: String,
-    pub flaw: Flaw,
+    pub defect: Defect,
     /// Words for what it holds, with the offsets.
     pub content: String,
     /// The oldest and the newest backup that may need it.
@@ -72,17 +72,17 @@ impl Needed {
 
     /// The damage that a failed read shows. Other failures are passed on.
     fn damage(&self, error: Error) -> Result<Damage> {
-        let Error::Unreadable { name, flaw } = error else { return Err(error) };
+        let Error::Unreadable { name, defect } = error else { return Err(error) };
         let (first, last) = (self.part.start, self.part.end.saturating_sub(1));
-        let content = format!("offsets {first} to {last} of {}", place(&self.topic, self.partition));
-        Ok(Damage { name, flaw, content, backups: self.backups })
+        let content = format!("offsets {first} to {last} of {}", partition_label(&self.topic, self.partition));
+        Ok(Damage { name, defect, content, backups: self.backups })
     }
 }
 
 impl Repository<'_> {
     /// Reads everything that these backups need, and checks it against their catalogs. A backup that expires meanwhile
     /// is left out.
-    pub async fn verify(&self, mut backups: Vec<Run>, tell: &dyn Fn(Event<'_>)) -> Result<Verified> {
+    pub async fn verify(&self, mut backups: Vec<Run>, on_progress: &dyn Fn(Event<'_>)) -> Result<Verified> {
         let mut sound = BTreeSet::new();
         loop {
             let Inventory { objects, damage, .. } = self.inventory(backups.iter().map(|it| it.catalog())).await?;
@@ -99,7 +99,7 @@ impl Repository<'_> {
                 }
                 verified.objects += 1;
                 verified.bytes = verified.bytes.saturating_add(needed.part.bytes);
-                tell(Event::Progress { bytes: verified.bytes, done: verified.objects, all: objects.len() });
+                on_progress(Event::Progress { bytes: verified.bytes, done: verified.objects, all: objects.len() });
             }
             drop(checks);
             sound = found;
@@ -119,8 +119,8 @@ impl Repository<'_> {
         let mut reads = stream::iter(reads).buffered(OBJECTS_AT_ONCE);
         while let Some((backups, catalog)) = reads.next().await {
             let topics = match catalog {
-                Err(Error::Unreadable { name, flaw }) => {
-                    all.damage.push(Damage { name, flaw, content: "the catalog".to_owned(), backups });
+                Err(Error::Unreadable { name, defect }) => {
+                    all.damage.push(Damage { name, defect, content: "the catalog".to_owned(), backups });
                     continue;
                 }
                 catalog => catalog?.topics,

@@ -22,7 +22,7 @@ pub use self::{
     catalog::{Catalog, PartitionCopy, TopicCopy},
     create::{CreateOptions, Created},
     expiry::Expired,
-    format::Flaw,
+    format::Defect,
     inventory::{Damage, Verified},
     names::Run,
     repository::{Clock, Repository, Store, StoreError},
@@ -37,13 +37,13 @@ pub enum Error {
     Cluster(#[from] crate::Error),
     #[error("the store: {what} {name}: {}", .error.message)]
     Store { what: &'static str, name: String, error: StoreError },
-    #[error("{name} {flaw}")]
-    Unreadable { name: String, flaw: Flaw },
+    #[error("{name} {defect}")]
+    Unreadable { name: String, defect: Defect },
     #[error(
-        "nothing was changed: this location holds backups of cluster {there}, and the cluster is {here}; give each \
+        "nothing was changed: this location holds backups of cluster {stored}, and the cluster is {connected}; give each \
          cluster a location of its own"
     )]
-    OtherCluster { there: Str, here: Str },
+    OtherCluster { stored: Str, connected: Str },
     #[error(
         "this location has no backup of that time and with those topics; `kauri backup list --json` shows what it has"
     )]
@@ -76,6 +76,6 @@ pub enum Event<'a> {
 }
 
 /// How a sentence names a partition.
-fn place(topic: &str, partition: i32) -> String {
+fn partition_label(topic: &str, partition: i32) -> String {
     format!("partition {partition} of topic {topic}")
 }

@@ -13,7 +13,7 @@ use kauri_client::{
 use kauri_protocol::records::BatchView;
 
 use super::{
-    Catalog, Error, Flaw, Result, Run,
+    Catalog, Defect, Error, Result, Run,
     catalog::Part,
     format,
     names::{CATALOGS, CatalogName, RUNS, State},
@@ -115,9 +115,9 @@ impl<'a> Repository<'a> {
         self.read(object.name.to_string(), |bytes| format::decode_object(bytes, object)).await
     }
 
-    async fn read<T>(&self, name: String, decode: impl FnOnce(&Bytes) -> Result<T, Flaw>) -> Result<T> {
+    async fn read<T>(&self, name: String, decode: impl FnOnce(&Bytes) -> Result<T, Defect>) -> Result<T> {
         let bytes = self.get(&name).await?;
-        bytes.as_ref().ok_or(Flaw::Missing).and_then(decode).map_err(|flaw| Error::Unreadable { name, flaw })
+        bytes.as_ref().ok_or(Defect::Missing).and_then(decode).map_err(|defect| Error::Unreadable { name, defect })
     }
 
     pub(super) async fn get(&self, name: &str) -> Result<Option<Bytes>> {

@@ -21,11 +21,12 @@ use kauri_protocol::{
 };
 
 use super::{
-    Catalog, Error, Event, Flaw, PartitionCopy, Repository, Result, Run, TopicCopy, catalog::Part, place,
+    Catalog, Defect, Error, Event, PartitionCopy, Repository, Result, Run, TopicCopy, catalog::Part, partition_label,
     repository::REQUESTS_AT_ONCE,
 };
 use crate::{
-    Chunk, Destination, Difference, Groups, Position, Security, Standing, Stop, Topic, Writer, link::RETRY_PAUSE,
+    Chunk, Destination, DestinationState, Difference, Groups, Position, Security, Stop, Topic, Writer,
+    link::RETRY_PAUSE,
 };
 
 /// Precedes a backup's id where a mirror has the id of its source cluster.
@@ -96,7 +97,7 @@ pub enum Stage {
 struct Restore<'a> {
     repository: Repository<'a>,
     destination: &'a Destination,
-    tell: &'a dyn Fn(Event<'_>),
+    on_progress: &'a dyn Fn(Event<'_>),
     bytes: Cell<u64>,
     partitions_done: Cell<usize>,
     partitions: usize,
@@ -113,7 +114,7 @@ impl RestoreOptions {
                 Selection::Topics(names) => names.get(&copy.topic.name)?,
                 Selection::Renamed { topic, name } => (*topic == copy.topic.name).then_some(name)?,
             };
-            Some(PlannedTopic { name: self.here(name), copy, stage: Stage::New })
+            Some(PlannedTopic { name: self.destination_name(name), copy, stage: Stage::New })
         });
         let planned: Vec<_> = planned.collect();
         let wanted = match &self.selection {
@@ -124,7 +125,7 @@ impl RestoreOptions {
         (planned.len() == wanted).then_some(planned)
     }
 
-    fn here(&self, name: &str) -> Str {
+    fn destination_name(&self, name: &str) -> Str {
         format!("{}{name}", self.prefix).into()
     }
 }
@@ -161,17 +162,17 @@ impl Repository<'_> {
         for (topic, prepared) in topics.iter_mut().zip(prepared) {
             conflicts.extend(prepared.postponed);
             let name = &topic.name;
-            match (prepared.standing, mirrors.get(name).filter(|it| it.state != PROMOTED).and_then(backup_of)) {
-                (Standing::Missing, _) => {}
-                (Standing::Mirror(mirror), _) if mirror.state == PROMOTED => topic.stage = Stage::Promoted,
-                (Standing::Mirror(_), _) => topic.stage = Stage::Begun,
-                (Standing::Diverged, Some(other)) => conflicts.push(format!(
+            match (prepared.state, mirrors.get(name).filter(|it| it.state != PROMOTED).and_then(backup_of)) {
+                (DestinationState::Missing, _) => {}
+                (DestinationState::Mirror(mirror), _) if mirror.state == PROMOTED => topic.stage = Stage::Promoted,
+                (DestinationState::Mirror(_), _) => topic.stage = Stage::Begun,
+                (DestinationState::Diverged, Some(other)) => conflicts.push(format!(
                     "topic {name} is the unfinished restore of another backup or topic; delete it, or finish that \
                      restore with --backup {}",
                     other.started_ms
                 )),
-                (Standing::Conflict(conflict), _) if !existing.contains(name) => conflicts.push(conflict),
-                (Standing::Diverged | Standing::Conflict(_), _) => conflicts.push(format!(
+                (DestinationState::Conflict(conflict), _) if !existing.contains(name) => conflicts.push(conflict),
+                (DestinationState::Diverged | DestinationState::Conflict(_), _) => conflicts.push(format!(
                     "topic {name} exists; delete it, choose other topics with --topic, or another name with --topic and --as"
                 )),
             }
@@ -210,8 +211,8 @@ impl Repository<'_> {
         let backups = self.backups().await?;
         let read = async |backup: Run| {
             let mut catalog = match self.backup(backup).await {
-                Err(Error::Unreadable { flaw: Flaw::Missing, .. }) => return Ok(None),
-                Err(error @ Error::Unreadable { flaw: Flaw::Damaged(_), .. }) => {
+                Err(Error::Unreadable { defect: Defect::Missing, .. }) => return Ok(None),
+                Err(error @ Error::Unreadable { defect: Defect::Damaged(_), .. }) => {
                     let advice = format!("--backup {} takes an earlier backup", backup.started_ms - 1);
                     return Err(crate::Error::Conflicts(vec![format!("{error}; {advice}")]).into());
                 }
@@ -245,7 +246,7 @@ impl Repository<'_> {
     ///
     /// # Errors
     /// [`Error::NotRestored`] once all other topics are promoted. [`Error::Expired`] if that is the reason.
-    pub async fn restore(&self, destination: &Destination, plan: &Plan, tell: &dyn Fn(Event<'_>)) -> Result<()> {
+    pub async fn restore(&self, destination: &Destination, plan: &Plan, on_progress: &dyn Fn(Event<'_>)) -> Result<()> {
         if let Some(security) = &plan.security {
             let mut refusals = destination.add_security(security).await?;
             if !refusals.is_empty() {
@@ -255,14 +256,14 @@ impl Repository<'_> {
         }
         let (mut mirrors, mut writers, mut copies, mut problems) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for (topic, prepared) in plan.topics.iter().zip(destination.prepare(&named(&plan.topics), false).await?) {
-            match prepared.standing {
-                Standing::Mirror(mirror) => {
+            match prepared.state {
+                DestinationState::Mirror(mirror) => {
                     writers.extend((0..topic.copy.topic.partitions).map(|partition| Writer::new(&mirror, partition)));
                     copies.extend(&topic.copy.partitions);
                     mirrors.push(mirror);
                 }
-                Standing::Conflict(conflict) => problems.push(conflict),
-                Standing::Missing | Standing::Diverged => {
+                DestinationState::Conflict(conflict) => problems.push(conflict),
+                DestinationState::Missing | DestinationState::Diverged => {
                     problems.push(prepared.postponed.unwrap_or_else(|| format!("topic {} has changed", topic.name)));
                 }
             }
@@ -272,7 +273,7 @@ impl Repository<'_> {
         let restore = Restore {
             repository: *self,
             destination,
-            tell,
+            on_progress,
             bytes,
             partitions_done,
             partitions: writers.len(),
@@ -324,8 +325,9 @@ impl Restore<'_> {
                     Err(Error::Cluster(crate::Error::Stopped { stop, .. })) => stop.to_string(),
                     Err(error) => return Err(error),
                 };
-                let (place, end) = (place(writer.topic(), writer.partition()), writer.position().end);
-                problems.push(format!("{place} has stopped at offset {end}: {cause}"));
+                let (partition_label, end) =
+                    (partition_label(writer.topic(), writer.partition()), writer.position().end);
+                problems.push(format!("{partition_label} has stopped at offset {end}: {cause}"));
                 stopped.insert(writer.topic().clone());
             }
         }
@@ -368,7 +370,7 @@ impl Restore<'_> {
         if writer.position().end == end {
             return Ok(());
         }
-        Err(Error::Unreadable { name: "the catalog".to_owned(), flaw: Flaw::Damaged("its objects end elsewhere") })
+        Err(Error::Unreadable { name: "the catalog".to_owned(), defect: Defect::Damaged("its objects end elsewhere") })
     }
 
     /// Imports the batches that the partition lacks, up to the first object that could not be read.
@@ -403,7 +405,7 @@ impl Restore<'_> {
     }
 
     fn report(&self) {
-        (self.tell)(Event::Progress {
+        (self.on_progress)(Event::Progress {
             bytes: self.bytes.get(),
             done: self.partitions_done.get(),
             all: self.partitions,
@@ -444,7 +446,7 @@ fn select_groups(groups: Groups, topics: &[PlannedTopic], options: &RestoreOptio
     let names: BTreeMap<_, _> = open.map(|topic| (&topic.copy.topic.name, &topic.name)).collect();
     let groups = groups.into_iter().map(|(group, offsets)| {
         let renamed = |((topic, partition), it)| Some(((Str::clone(names.get(&topic)?), partition), it));
-        (options.here(&group), offsets.into_iter().filter_map(renamed).collect::<BTreeMap<_, _>>())
+        (options.destination_name(&group), offsets.into_iter().filter_map(renamed).collect::<BTreeMap<_, _>>())
     });
     groups.filter(|(_, offsets)| !offsets.is_empty()).collect()
 }
@@ -457,7 +459,7 @@ fn check_security(backup: &Security, here: &Security, conflicts: &mut Vec<String
     let stays = |difference: &Difference| {
         matches!(
             difference,
-            Difference::Quota { here: Some(_), .. }
+            Difference::Quota { at_destination: Some(_), .. }
                 | Difference::MissingUser { can_be_copied: false, .. }
                 | Difference::OtherPassword(_)
         )

@@ -95,13 +95,13 @@ fn a_catalog_round_trips_and_its_bytes_do_not_change() {
 fn every_flipped_bit_and_every_cut_is_damage() {
     let (part, object) = object(4);
     let (page, checksum) = format::encode_page(vec![part]);
-    let check = |bytes: Bytes, decode: &dyn Fn(&Bytes) -> Option<Flaw>| {
+    let check = |bytes: Bytes, decode: &dyn Fn(&Bytes) -> Option<Defect>| {
         assert_eq!(decode(&bytes), None);
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.to_vec();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(matches!(decode(&flipped.into()), Some(Flaw::Damaged(_))), "bit {bit}");
-            assert!(matches!(decode(&bytes.slice(..bit / 8)), Some(Flaw::Damaged(_))), "{} bytes", bit / 8);
+            assert!(matches!(decode(&flipped.into()), Some(Defect::Damaged(_))), "bit {bit}");
+            assert!(matches!(decode(&bytes.slice(..bit / 8)), Some(Defect::Damaged(_))), "{} bytes", bit / 8);
         }
     };
     check(object, &|bytes| format::decode_object(bytes, &part).err());
@@ -111,12 +111,12 @@ fn every_flipped_bit_and_every_cut_is_damage() {
 
 #[test]
 fn other_content_and_newer_versions_are_refused() {
-    let other = Some(Flaw::Damaged("it has the content of something else"));
+    let other = Some(Defect::Damaged("it has the content of something else"));
     assert_eq!(format::decode_object(&object(1).1, &object(2).0).err(), other);
     assert_eq!(format::decode_catalog(&object(1).1).err(), other);
     let mut newer = format::encode_catalog(&full_catalog()).to_vec();
     newer[8] = 2;
-    assert_eq!(format::decode_catalog(&resealed(&newer).0), Err(Flaw::Newer(2)));
+    assert_eq!(format::decode_catalog(&resealed(&newer).0), Err(Defect::Newer(2)));
 }
 
 proptest! {
@@ -125,7 +125,7 @@ proptest! {
         let (part, object) = object(4);
         for original in [format::encode_catalog(&full_catalog()), format::encode_page(vec![part]).0, object] {
             let mut bytes = original.to_vec();
-            changes.iter().for_each(|(place, byte)| *place.get_mut(&mut bytes) = *byte);
+            changes.iter().for_each(|(index, byte)| *index.get_mut(&mut bytes) = *byte);
             let (bytes, checksum) = resealed(&bytes);
             drop(format::decode_object(&bytes, &Part { checksum, ..part }));
             drop(format::decode_page(&bytes, &Part { checksum, ..part }));
@@ -158,7 +158,7 @@ struct Memory {
     requests: Cell<usize>,
     /// What another process does before the request with this number.
     #[allow(clippy::type_complexity, reason = "it is used once")]
-    meanwhile: Cell<Option<(usize, fn(&Self))>>,
+    concurrent_action: Cell<Option<(usize, fn(&Self))>>,
 }
 
 impl Memory {
@@ -167,8 +167,8 @@ impl Memory {
         work: impl FnOnce(&mut BTreeMap<String, Bytes>) -> T,
     ) -> LocalBoxFuture<'_, Result<T, StoreError>> {
         let number = self.requests.replace(self.requests.get() + 1);
-        if let Some((_, act)) = self.meanwhile.get().filter(|(at, _)| *at == number) {
-            act(self);
+        if let Some((_, action)) = self.concurrent_action.get().filter(|(at, _)| *at == number) {
+            action(self);
         }
         std::future::ready(Ok(work(&mut self.files.borrow_mut()))).boxed_local()
     }
@@ -303,7 +303,7 @@ fn a_run_that_begins_at_any_moment_keeps_its_objects_and_those_of_the_catalog_th
         files.insert(object(9).0.name.to_string(), object(9).1);
     };
     for moment in 0.. {
-        let store = Memory { meanwhile: Cell::new(Some((moment, begin))), ..Memory::default() };
+        let store = Memory { concurrent_action: Cell::new(Some((moment, begin))), ..Memory::default() };
         store.add(run(9).catalog(), &catalog(".*", "t", &[1]));
         store.finish(&catalog(".*", "t", &[5]));
         if store.requests.get() <= moment {
@@ -321,12 +321,12 @@ fn verification_reports_damage_and_not_a_backup_that_expires_meanwhile() {
         store.files.borrow_mut().retain(|name, _| !gone.contains(name));
     };
     for moment in 0..8 {
-        let store = Memory { meanwhile: Cell::new(Some((moment, expire))), ..Memory::default() };
+        let store = Memory { concurrent_action: Cell::new(Some((moment, expire))), ..Memory::default() };
         store.add(run(9).catalog(), &catalog(".*", "t", &[1, 2]));
         store.add(run(1).catalog(), &catalog(".*", "t", &[2, 3]));
         store.files.borrow_mut().remove(&object(3).0.name.to_string());
         let damage = done(store.repository().verify(vec![run(9), run(1)], &|_| {})).unwrap().damage;
-        let found: Vec<_> = damage.iter().map(|it| (it.flaw, it.content.as_str(), it.backups)).collect();
-        assert_eq!(found, [(Flaw::Missing, "offsets 3 to 3 of partition 0 of topic t", (run(1), run(1)))]);
+        let found: Vec<_> = damage.iter().map(|it| (it.defect, it.content.as_str(), it.backups)).collect();
+        assert_eq!(found, [(Defect::Missing, "offsets 3 to 3 of partition 0 of topic t", (run(1), run(1)))]);
     }
 }

@@ -20,8 +20,8 @@ pub use self::{
     verify::Verified,
 };
 use crate::{
-    Destination, Error, Groups, Pattern, Position, Prepared, Reader, Result, Source, SourceOptions, Standing, Topic,
-    Writer, groups, link::Link,
+    Destination, DestinationState, Error, Groups, Pattern, Position, Prepared, Reader, Result, Source, SourceOptions,
+    Topic, Writer, groups, link::LeaderState,
 };
 
 /// What is mirrored.
@@ -55,7 +55,7 @@ struct Pair {
 
 impl Pair {
     fn mirror(&self) -> Option<&DescribedMirror> {
-        if let Standing::Mirror(mirror) = &self.prepared.standing { Some(mirror) } else { None }
+        if let DestinationState::Mirror(mirror) = &self.prepared.state { Some(mirror) } else { None }
     }
 }
 
@@ -70,7 +70,7 @@ impl Mirror {
     }
 
     /// The name at the destination.
-    fn here(&self, name: &str) -> Str {
+    fn destination_name(&self, name: &str) -> Str {
         format!("{}{name}", self.options.prefix).into()
     }
 
@@ -90,7 +90,7 @@ impl Mirror {
     }
 
     async fn prepare(&self, topics: Vec<Arc<Topic>>, validate_only: bool) -> Result<Vec<Pair>> {
-        let named: Vec<_> = topics.iter().map(|topic| (self.here(&topic.name), &**topic)).collect();
+        let named: Vec<_> = topics.iter().map(|topic| (self.destination_name(&topic.name), &**topic)).collect();
         let prepared = self.destination.prepare(&named, validate_only).await?;
         Ok(topics.into_iter().zip(prepared).map(|(topic, prepared)| Pair { topic, prepared }).collect())
     }
@@ -128,9 +128,9 @@ impl Mirror {
         }
         unless_unavailable(self.source.open(&mut readers).await)?;
         for (reader, link) in readers.iter_mut().zip(failures) {
-            if let Some(Link::Lost(failure)) = link {
-                reader.link = Link::Lost(format!("the destination: {failure}"));
-            } else if let Link::Lost(failure) = &mut reader.link {
+            if let Some(LeaderState::Lost(failure)) = link {
+                reader.link = LeaderState::Lost(format!("the destination: {failure}"));
+            } else if let LeaderState::Lost(failure) = &mut reader.link {
                 failure.insert_str(0, "the source: ");
             }
         }
@@ -141,7 +141,7 @@ impl Mirror {
     fn limit_to_source(&self, groups: &mut Groups, readers: &[Reader]) {
         let opened = readers.iter().filter(|reader| reader.link.node().is_some());
         let ends: BTreeMap<_, _> =
-            opened.map(|it| ((self.here(&it.topic().name), it.partition()), it.ends())).collect();
+            opened.map(|it| ((self.destination_name(&it.topic().name), it.partition()), it.ends())).collect();
         for (key, committed) in groups.values_mut().flatten() {
             committed.offset = ends.get(key).map_or(committed.offset, |ends| committed.offset.min(ends.high_watermark));
         }
@@ -153,19 +153,20 @@ impl Mirror {
         let is_group = |group: &str| self.options.groups.matches(group);
         let (groups, failure) = groups::read(self.source.admin(), is_group, is_topic, waits).await;
         let renamed = groups.into_iter().map(|(group, offsets)| {
-            let offsets = offsets.into_iter().map(|((topic, partition), it)| ((self.here(&topic), partition), it));
-            (self.here(&group), offsets.collect())
+            let offsets =
+                offsets.into_iter().map(|((topic, partition), it)| ((self.destination_name(&topic), partition), it));
+            (self.destination_name(&group), offsets.collect())
         });
         (renamed.collect(), failure.map(Error::source("reading the offsets of groups")))
     }
 }
 
 /// How a sentence names a partition.
-fn place(reader: &Reader) -> String {
+fn partition_label(reader: &Reader) -> String {
     format!("partition {} of topic {}", reader.partition(), reader.topic().name)
 }
 
 fn available(reader: &Reader) -> Result<()> {
-    let Link::Lost(last) = &reader.link else { return Ok(()) };
+    let LeaderState::Lost(last) = &reader.link else { return Ok(()) };
     Err(Error::Unavailable { topic: reader.topic().name.clone(), partition: reader.partition(), last: last.clone() })
 }

@@ -17,10 +17,10 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Mirror, Pair, place, status::compare};
-use crate::{Destination, Error, Groups, Pattern, Reader, Result, Standing, Stop, TopicPartition, groups};
+use super::{Mirror, Pair, partition_label, status::compare};
+use crate::{Destination, DestinationState, Error, Groups, Pattern, Reader, Result, Stop, TopicPartition, groups};
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, Debug)]
 pub struct Promotion {
@@ -51,7 +51,7 @@ impl Mirror {
     /// # Errors
     /// [`Error::Conflicts`] before any change. [`Error::NotPromoted`] after the timeout: the topics are mirroring
     /// again. [`Error::LeftBehind`] if the source grew after the promotion. After other errors, run it again.
-    pub async fn promote(&self, promotion: Promotion, mut tell: impl FnMut(Step<'_>)) -> Result<Vec<Str>> {
+    pub async fn promote(&self, promotion: Promotion, mut on_progress: impl FnMut(Step<'_>)) -> Result<Vec<Str>> {
         let clock = self.source.admin();
         let deadline = clock.now().monotonic + promotion.timeout;
         let pairs = self.pairs().await?;
@@ -60,7 +60,7 @@ impl Mirror {
         let open: Vec<_> = mirrors.iter().filter(|mirror| mirror.state != PROMOTED).cloned().collect();
         if !open.is_empty() {
             self.destination.set_state(&open, PROMOTING).await?;
-            tell(Step::Promoting);
+            on_progress(Step::Promoting);
             let mut watermarks = Watermarks::new();
             loop {
                 let obstacles = match self.try_to_finish(&open, promotion.quiet, &mut watermarks).await {
@@ -69,15 +69,15 @@ impl Mirror {
                     Err(error) => return Err(error),
                 };
                 let Some(first) = obstacles.first() else { break };
-                tell(Step::Waiting(first));
+                on_progress(Step::Waiting(first));
                 if clock.now().monotonic >= deadline {
                     self.destination.set_state(&open, MIRRORING).await?;
                     return Err(Error::NotPromoted(obstacles));
                 }
-                clock.sleep(LOOK_INTERVAL).await;
+                clock.sleep(POLL_INTERVAL).await;
             }
             self.destination.set_state(&open, PROMOTED).await?;
-            tell(Step::Promoted);
+            on_progress(Step::Promoted);
             clock.sleep(promotion.quiet).await;
         }
         let mut pairs = self.pairs().await?;
@@ -91,17 +91,17 @@ impl Mirror {
         let mut conflicts = Vec::new();
         for Pair { topic, prepared } in pairs {
             let name = &topic.name;
-            match &prepared.standing {
-                Standing::Mirror(_) => {}
-                Standing::Missing => {
+            match &prepared.state {
+                DestinationState::Mirror(_) => {}
+                DestinationState::Missing => {
                     conflicts.push(format!("topic {name} has no mirror; run `kauri mirror run` first"));
                 }
-                Standing::Diverged => conflicts.push(format!("topic {name}: {}", Stop::replaced())),
-                Standing::Conflict(conflict) => conflicts.push(conflict.clone()),
+                DestinationState::Diverged => conflicts.push(format!("topic {name}: {}", Stop::replaced())),
+                DestinationState::Conflict(conflict) => conflicts.push(conflict.clone()),
             }
         }
         if conflicts.is_empty() {
-            let stopped = |reader: &Reader| Some(format!("{}: {}", place(reader), reader.stop()?));
+            let stopped = |reader: &Reader| Some(format!("{}: {}", partition_label(reader), reader.stop()?));
             conflicts.extend(self.readers(pairs).await?.iter().filter_map(stopped));
         }
         let source = self.source.cluster_id().await?;
@@ -122,24 +122,25 @@ impl Mirror {
     ) -> Result<Vec<String>> {
         let open: BTreeSet<&Str> = open.iter().map(|mirror| &mirror.name).collect();
         let mut topics = self.source.current_topics(&self.options.topics).await?;
-        topics.retain(|topic| open.contains(&self.here(&topic.name)));
+        topics.retain(|topic| open.contains(&self.destination_name(&topic.name)));
         let pairs = self.prepare(topics, false).await?;
-        let asked = self.source.admin().now().monotonic;
+        let requested_at = self.source.admin().now().monotonic;
         let readers = self.readers(&pairs).await?;
         let now = self.source.admin().now().monotonic;
         let mut obstacles: Vec<_> = pairs.iter().filter_map(|pair| pair.prepared.postponed.clone()).collect();
         let mut ends = BTreeMap::new();
         for reader in &readers {
-            let (key, end) = ((self.here(&reader.topic().name), reader.partition()), reader.ends().high_watermark);
+            let (key, end) =
+                ((self.destination_name(&reader.topic().name), reader.partition()), reader.ends().high_watermark);
             let seen = watermarks.entry(key.clone()).or_insert((end, now));
             if seen.0 != end {
                 *seen = (end, now);
             }
             if let Some(stop) = reader.stop() {
-                obstacles.push(format!("{}: {stop}", place(reader)));
-            } else if asked.since(seen.1) < quiet {
+                obstacles.push(format!("{}: {stop}", partition_label(reader)));
+            } else if requested_at.since(seen.1) < quiet {
                 let seconds = quiet.as_secs_f64();
-                obstacles.push(format!("{} has not been quiet at the source for {seconds} s", place(reader)));
+                obstacles.push(format!("{} has not been quiet at the source for {seconds} s", partition_label(reader)));
             } else if let Some(uncopied) = uncopied(reader) {
                 let cause = self.source.open_transaction(reader).await;
                 let cause = cause.as_deref().unwrap_or("see whether `kauri mirror run` is running");
@@ -148,7 +149,8 @@ impl Mirror {
             ends.insert(key, reader.position().end);
         }
         if obstacles.is_empty() {
-            let (mut groups, failure) = self.source_groups(|topic| open.contains(&self.here(topic)), true).await;
+            let (mut groups, failure) =
+                self.source_groups(|topic| open.contains(&self.destination_name(topic)), true).await;
             failure.map_or(Ok(()), Err)?;
             let moved = self.destination.commit(&groups, &ends).await?;
             self.limit_to_source(&mut groups, &readers);
@@ -199,5 +201,5 @@ pub async fn matching_mirrors(destination: &Destination, topics: &Pattern) -> Re
 /// Names the offsets that the source has and the copy lacks.
 fn uncopied(reader: &Reader) -> Option<String> {
     let (first, end) = (reader.position().end, reader.ends().high_watermark);
-    (first < end).then(|| format!("offsets {first} to {} of {}", end - 1, place(reader)))
+    (first < end).then(|| format!("offsets {first} to {} of {}", end - 1, partition_label(reader)))
 }

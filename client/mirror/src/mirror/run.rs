@@ -18,12 +18,12 @@ use kauri_client::sans_io::{Monotonic, RawAdmin};
 use kauri_protocol::wire::{Str, Uuid};
 
 use super::{
-    Mirror, Pair, place,
+    Mirror, Pair, partition_label,
     survey::{Memory, SentGroup, Survey},
 };
 use crate::{
     Chunk, Ends, Position, Reader, Result, Stop, Topic, TopicPartition, Writer,
-    link::{Link, RETRY_PAUSE},
+    link::{LeaderState, RETRY_PAUSE},
     source::PARTITION_BYTES_MAX,
 };
 
@@ -39,7 +39,7 @@ const LANE_BYTES_MIN: usize = 1 << 20;
 const SMALL_FETCH_BYTES: usize = 256 << 10;
 const SMALL_FETCH_PAUSE: Duration = Duration::from_millis(20);
 /// A partition that fails for a shorter time causes no warning: leaders change in normal operation.
-const FAILURE_PATIENCE: Duration = Duration::from_secs(10);
+const WARNING_DELAY: Duration = Duration::from_secs(10);
 
 /// What a running mirror tells its owner.
 #[derive(Debug)]
@@ -75,7 +75,7 @@ struct Partition {
     /// Fetched, and to be imported in the lane's next step.
     chunk: Option<Chunk>,
     /// The last step imported a chunk, or found nothing to import.
-    has_worked: bool,
+    has_succeeded: bool,
 }
 
 /// A topic whose partitions are being copied.
@@ -104,7 +104,7 @@ enum Subject {
 
 struct Run<'a, F> {
     mirror: &'a Mirror,
-    tell: F,
+    on_progress: F,
     jobs: FuturesUnordered<LocalBoxFuture<'a, Done>>,
     followed: BTreeMap<Str, Followed>,
     generations: u64,
@@ -125,10 +125,10 @@ impl Mirror {
     ///
     /// # Errors
     /// Only before the first change: [`Error::Conflicts`](crate::Error::Conflicts), or a refused login or request.
-    pub async fn run(&self, tell: impl FnMut(Event<'_>)) -> Result<()> {
+    pub async fn run(&self, on_progress: impl FnMut(Event<'_>)) -> Result<()> {
         let mut run = Run {
             mirror: self,
-            tell,
+            on_progress,
             jobs: FuturesUnordered::new(),
             followed: BTreeMap::new(),
             generations: 0,
@@ -180,7 +180,7 @@ impl Mirror {
         let (fetched, ()) = join(fetch, self.destination.import(writes)).await;
         let mut bytes = 0;
         for (partition, next) in partitions.iter_mut().zip(fetched) {
-            partition.has_worked = next.is_none() || partition.chunk.is_some();
+            partition.has_succeeded = next.is_none() || partition.chunk.is_some();
             let Some(sent) = std::mem::replace(&mut partition.chunk, next) else { continue };
             if partition.writer.link.node().is_some() && partition.writer.position().end == sent.after.end {
                 bytes += sent.bytes() as u64;
@@ -260,7 +260,9 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
         let mirror = self.mirror;
         // After a truncation of the source, its offsets name other records.
         let copied = self.progress.iter().filter(|(_, it)| !matches!(it.stop, Some(Stop::Diverged(_))));
-        let ends = copied.map(|((topic, partition), it)| ((mirror.here(topic), *partition), it.copy.end)).collect();
+        let ends = copied
+            .map(|((topic, partition), it)| ((mirror.destination_name(topic), *partition), it.copy.end))
+            .collect();
         self.start(Duration::ZERO, async move {
             let warnings = mirror.copy_groups_and_security(ends, &mut memory).await;
             Done::Groups(memory, warnings)
@@ -295,7 +297,7 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
             for partition in followed.partitions..topic.partitions.min(mirror.partitions) {
                 let reader = self.mirror.source.reader(&topic, partition, Position::default());
                 let (generation, writer) = (followed.generation, Writer::new(&mirror, partition));
-                self.lost.push(Partition { generation, reader, writer, chunk: None, has_worked: false });
+                self.lost.push(Partition { generation, reader, writer, chunk: None, has_succeeded: false });
                 followed.partitions = partition + 1;
             }
             followed.topic = topic;
@@ -309,7 +311,7 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
 
     /// Notes the state of a partition, and gives it to its next owner.
     fn route(&mut self, mut partition: Partition) {
-        let has_worked = std::mem::take(&mut partition.has_worked);
+        let has_succeeded = std::mem::take(&mut partition.has_succeeded);
         let Partition { generation, reader, writer, .. } = &mut partition;
         let name = reader.topic().name.clone();
         let Some(followed) = self.followed.get(&name).filter(|it| it.generation == *generation) else { return };
@@ -318,20 +320,21 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
         let progress = self.progress.entry((name, reader.partition())).or_default();
         (progress.copy, progress.source) = (writer.position(), reader.ends());
         match (&writer.link, &reader.link) {
-            (Link::Stopped(stop), _) | (_, Link::Stopped(stop)) => {
+            (LeaderState::Stopped(stop), _) | (_, LeaderState::Stopped(stop)) => {
                 (progress.stop, progress.failure) = (Some(stop.clone()), None);
             }
-            (Link::Leader { .. }, &Link::Leader { node, .. }) => {
-                progress.failure.take_if(|_| has_worked);
-                if let Some(lost) = reader.take_overtaken() {
-                    let (place, first, last) = (place(reader), lost.start, lost.end - 1);
-                    let warning =
-                        format!("{place}: the source deleted offsets {first} to {last} before they were copied");
-                    (self.tell)(Event::Warning(&warning));
+            (LeaderState::Leader { .. }, &LeaderState::Leader { node, .. }) => {
+                progress.failure.take_if(|_| has_succeeded);
+                if let Some(lost) = reader.take_deleted_before_copy() {
+                    let (partition_label, first, last) = (partition_label(reader), lost.start, lost.end - 1);
+                    let warning = format!(
+                        "{partition_label}: the source deleted offsets {first} to {last} before they were copied"
+                    );
+                    (self.on_progress)(Event::Warning(&warning));
                 }
                 self.lanes.entry(node).or_default().0.push(partition);
             }
-            (Link::Lost(failure), _) | (_, Link::Lost(failure)) => {
+            (LeaderState::Lost(failure), _) | (_, LeaderState::Lost(failure)) => {
                 let side = if writer.link.is_lost() { "destination" } else { "source" };
                 let since = progress.failure.take().map_or(now, |(since, _)| since);
                 progress.failure = (!failure.is_empty()).then(|| (since, format!("the {side}: {failure}")));
@@ -346,18 +349,18 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
             (Some(Stop::Promoted), _) => None,
             (Some(stop), _) => Some(format!("partition {partition} of topic {topic} has stopped: {stop}")),
             // Without the partition, so that an outage causes one warning for each topic.
-            (_, Some((since, failure))) if now.since(*since) >= FAILURE_PATIENCE => {
+            (_, Some((since, failure))) if now.since(*since) >= WARNING_DELAY => {
                 Some(format!("topic {topic} is not copied at present, and is retried: {failure}"))
             }
             _ => None,
         });
         self.warn(Subject::Partitions, warnings.collect::<Vec<_>>());
-        (self.tell)(Event::Progress { bytes: self.bytes, partitions: &self.progress });
+        (self.on_progress)(Event::Progress { bytes: self.bytes, partitions: &self.progress });
     }
 
     /// Replaces the current warnings about a subject, and tells the new ones.
     fn warn(&mut self, subject: Subject, warnings: impl IntoIterator<Item = String>) {
         let before = self.warned.insert(subject, warnings.into_iter().collect()).unwrap_or_default();
-        self.warned[&subject].difference(&before).for_each(|warning| (self.tell)(Event::Warning(warning)));
+        self.warned[&subject].difference(&before).for_each(|warning| (self.on_progress)(Event::Warning(warning)));
     }
 }

@@ -9,7 +9,7 @@ use kauri_protocol::{
 };
 
 use super::{Mirror, Pair};
-use crate::{Difference, Ends, Error, GroupOffsets, Reader, Result, Standing, Stop, groups, link::Link};
+use crate::{DestinationState, Difference, Ends, Error, GroupOffsets, Reader, Result, Stop, groups, link::LeaderState};
 
 /// How many partitions are examined at once, and how many bytes of each.
 const PROBES_AT_ONCE: usize = 8;
@@ -84,13 +84,13 @@ impl TopicState {
     }
 
     fn of(pair: &Pair) -> Self {
-        match &pair.prepared.standing {
-            Standing::Missing => Self::New,
-            Standing::Mirror(mirror) if mirror.state == PROMOTED => Self::Promoted,
-            Standing::Mirror(mirror) if mirror.state == PROMOTING => Self::Promoting,
-            Standing::Mirror(_) => Self::Mirroring,
-            Standing::Diverged => Self::Diverged,
-            Standing::Conflict(conflict) => Self::Conflict(conflict.clone()),
+        match &pair.prepared.state {
+            DestinationState::Missing => Self::New,
+            DestinationState::Mirror(mirror) if mirror.state == PROMOTED => Self::Promoted,
+            DestinationState::Mirror(mirror) if mirror.state == PROMOTING => Self::Promoting,
+            DestinationState::Mirror(_) => Self::Mirroring,
+            DestinationState::Diverged => Self::Diverged,
+            DestinationState::Conflict(conflict) => Self::Conflict(conflict.clone()),
         }
     }
 }
@@ -109,8 +109,9 @@ impl Mirror {
         // In this order, so that a running group never seems to be ahead here, or past the source's end.
         let is_copied =
             |group: &str| group.strip_prefix(&self.options.prefix).is_some_and(|it| self.options.groups.matches(it));
-        let (here, failure_here) = groups::read(self.destination.admin(), is_copied, |_| true, false).await;
-        let failure_here = failure_here.map(Error::destination("reading the offsets of groups"));
+        let (at_destination, destination_failure) =
+            groups::read(self.destination.admin(), is_copied, |_| true, false).await;
+        let destination_failure = destination_failure.map(Error::destination("reading the offsets of groups"));
         let (mut source, failure) = self.source_groups(|topic| names.contains(topic), false).await;
         let mut readers = self.try_readers(&pairs).await?;
         self.limit_to_source(&mut source, &readers);
@@ -136,8 +137,8 @@ impl Mirror {
         if status.topics.is_empty() {
             return Err(Error::NoTopics(self.options.topics.to_string()));
         }
-        status.warnings.extend(failure.iter().chain(&failure_here).map(Error::to_string));
-        status.groups.extend(source.iter().map(|(name, offsets)| compare(name, offsets, here.get(name))));
+        status.warnings.extend(failure.iter().chain(&destination_failure).map(Error::to_string));
+        status.groups.extend(source.iter().map(|(name, offsets)| compare(name, offsets, at_destination.get(name))));
         if !self.options.skips_security {
             status.security = self.source.security().await?.differences(&self.destination.security().await?);
         }
@@ -154,16 +155,16 @@ impl Mirror {
             // The reader keeps the reason of a failure.
             drop(self.source.read(reader, PROBE_BYTES).await);
         }
-        let failure = if let Link::Lost(failure) = &reader.link { Some(failure.clone()) } else { None };
+        let failure = if let LeaderState::Lost(failure) = &reader.link { Some(failure.clone()) } else { None };
         PartitionStatus { partition, source, end, stop: reader.stop().cloned(), failure, transaction }
     }
 }
 
-pub(super) fn compare(name: &Str, source: &GroupOffsets, here: Option<&GroupOffsets>) -> GroupStatus {
+pub(super) fn compare(name: &Str, source: &GroupOffsets, at_destination: Option<&GroupOffsets>) -> GroupStatus {
     let mut status = GroupStatus { name: name.clone(), ..GroupStatus::default() };
     for (key, committed) in source {
-        let here = here.and_then(|offsets| offsets.get(key)).map(|it| it.offset);
-        match here.cmp(&Some(committed.offset)) {
+        let at_destination = at_destination.and_then(|offsets| offsets.get(key)).map(|it| it.offset);
+        match at_destination.cmp(&Some(committed.offset)) {
             Ordering::Less => status.behind += 1,
             Ordering::Equal => status.equal += 1,
             Ordering::Greater => status.ahead += 1,

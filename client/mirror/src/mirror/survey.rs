@@ -14,7 +14,7 @@ use kauri_protocol::{
 };
 
 use super::{Mirror, Pair};
-use crate::{Error, Groups, Result, Standing, Topic, TopicPartition};
+use crate::{DestinationState, Error, Groups, Result, Topic, TopicPartition};
 
 /// After this many rounds, everything is sent again.
 const ROUNDS_REMEMBERED: u32 = 12;
@@ -55,7 +55,7 @@ impl Mirror {
     pub async fn check(&self) -> Result<()> {
         let mut conflicts = Vec::new();
         for pair in self.pairs().await? {
-            if let Standing::Conflict(conflict) = pair.prepared.standing {
+            if let DestinationState::Conflict(conflict) = pair.prepared.state {
                 conflicts.push(conflict);
             }
         }
@@ -89,13 +89,15 @@ impl Mirror {
         let mut survey = Survey { is_finished: !names.is_empty(), ..Survey::default() };
         let mut skipped = BTreeSet::new();
         for (name, Pair { topic, prepared }) in &memory.sent {
-            match &prepared.standing {
-                Standing::Mirror(mirror) if mirror.state == PROMOTED => continue,
-                Standing::Mirror(mirror) => drop(survey.mirrors.insert(name.clone(), (topic.clone(), mirror.clone()))),
-                Standing::Diverged => survey.diverged.push(Arc::clone(topic)),
-                Standing::Conflict(conflict) => survey.warnings.push(conflict.clone()),
+            match &prepared.state {
+                DestinationState::Mirror(mirror) if mirror.state == PROMOTED => continue,
+                DestinationState::Mirror(mirror) => {
+                    drop(survey.mirrors.insert(name.clone(), (topic.clone(), mirror.clone())))
+                }
+                DestinationState::Diverged => survey.diverged.push(Arc::clone(topic)),
+                DestinationState::Conflict(conflict) => survey.warnings.push(conflict.clone()),
                 // The next round tries again.
-                Standing::Missing => {}
+                DestinationState::Missing => {}
             }
             survey.is_finished = false;
             survey.warnings.extend(prepared.postponed.clone());
@@ -122,7 +124,7 @@ impl Mirror {
     ) -> Vec<String> {
         memory.begin_round();
         let topics: BTreeSet<&Str> = ends.keys().map(|(topic, _)| topic).collect();
-        let is_mirrored = |topic: &str| topics.contains(&self.here(topic));
+        let is_mirrored = |topic: &str| topics.contains(&self.destination_name(topic));
         let (mut groups, failure) = self.source_groups(is_mirrored, false).await;
         let limited = |groups: &Groups, group: &Str| -> SentGroup {
             let offsets = groups[group].iter();

@@ -123,12 +123,12 @@ fn records(batch: Option<&BatchView>) -> Result<BTreeMap<i64, Record>, String> {
 }
 
 impl Mirror {
-    /// Compares what both clusters still have of all selected topics, up to the present end of each copy. `tell` gets
+    /// Compares what both clusters still have of all selected topics, up to the present end of each copy. `on_progress` gets
     /// each partition's result, and the number of all partitions.
     ///
     /// # Errors
     /// [`Error::Conflicts`] if a selected topic has no mirror, and [`Error::NoTopics`].
-    pub async fn verify(&self, mut tell: impl FnMut(Verified, usize)) -> Result<()> {
+    pub async fn verify(&self, mut on_progress: impl FnMut(Verified, usize)) -> Result<()> {
         let pairs = self.pairs().await?;
         if pairs.is_empty() {
             return Err(Error::NoTopics(self.options.topics.to_string()));
@@ -149,7 +149,7 @@ impl Mirror {
         let comparisons = readers.iter().map(|reader| self.verify_partition(reader, &copies[&reader.topic().name]));
         let mut results = stream::iter(comparisons).buffered(PARTITIONS_AT_ONCE);
         while let Some(verified) = results.next().await {
-            tell(verified?, readers.len());
+            on_progress(verified?, readers.len());
         }
         Ok(())
     }

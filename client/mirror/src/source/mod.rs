@@ -42,7 +42,7 @@ use crate::{
     destination::mirrors_of,
     error::reason,
     groups,
-    link::{Link, RETRY_PAUSE, group_by},
+    link::{LeaderState, RETRY_PAUSE, group_by},
 };
 
 /// The most bytes that one fetch asks for, in one partition.
@@ -273,9 +273,9 @@ impl Source {
             let id = metadata.topics.get(&topic.name).map_or(Uuid::ZERO, |known| known.id);
             let is_other_cluster = metadata.cluster_id.as_ref().is_some_and(|id| *id != topic.cluster_id);
             reader.link = if is_other_cluster || !id.is_zero() && !topic.id.is_zero() && id != topic.id {
-                Link::Stopped(Stop::replaced())
+                LeaderState::Stopped(Stop::replaced())
             } else {
-                Link::find(&metadata, &topic.name, reader.partition())
+                LeaderState::find(&metadata, &topic.name, reader.partition())
             };
         }
         let leaders = group_by(readers, |reader| reader.link.node());
@@ -362,7 +362,7 @@ impl Source {
             let by_id = found.remove(&(topic.id, Str::default(), partition));
             let data = by_id.or_else(|| found.remove(&(Uuid::ZERO, topic.name.clone(), partition)));
             if data.is_none() {
-                reader.link = Link::Lost(NOT_IN_RESPONSE.to_owned());
+                reader.link = LeaderState::Lost(NOT_IN_RESPONSE.to_owned());
             }
             reader.accept(data?, sent.wall_ms, now_ms)
         };
@@ -415,13 +415,13 @@ fn deliver<T>(
     readers.retain_mut(|reader| {
         match parts.remove(&(reader.topic().name.clone(), reader.partition())) {
             Some((ErrorCode::None, part)) => take(reader, part),
-            Some((error, _)) => reader.link = Link::Lost(error.to_string()),
-            None => reader.link = Link::Lost(NOT_IN_RESPONSE.to_owned()),
+            Some((error, _)) => reader.link = LeaderState::Lost(error.to_string()),
+            None => reader.link = LeaderState::Lost(NOT_IN_RESPONSE.to_owned()),
         }
         reader.link.node().is_some()
     });
 }
 
 fn lose(readers: &mut [&mut Reader], failure: &str) {
-    readers.iter_mut().for_each(|reader| reader.link = Link::Lost(failure.to_owned()));
+    readers.iter_mut().for_each(|reader| reader.link = LeaderState::Lost(failure.to_owned()));
 }

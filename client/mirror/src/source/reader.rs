@@ -12,7 +12,7 @@ use kauri_protocol::{
     records::{BatchError, BatchHeader, BatchView, Batches},
 };
 
-use crate::{Chunk, Position, Stop, Topic, link::Link};
+use crate::{Chunk, Position, Stop, Topic, link::LeaderState};
 
 /// A marker has one small record. Those of Kauri may also carry a page of aborted transactions.
 const MARKER_BYTES_MAX: usize = 16 << 20;
@@ -42,7 +42,7 @@ pub struct Reader {
     topic: Arc<Topic>,
     partition: i32,
     allows_stale: bool,
-    pub(crate) link: Link,
+    pub(crate) link: LeaderState,
     pub(super) ends: Ends,
     /// The position after the last chunk.
     position: Position,
@@ -52,13 +52,24 @@ pub struct Reader {
     synced_ms: i64,
     /// A last stable offset and its time. Reaching it makes the copy complete as of that time.
     goal: Option<(i64, i64)>,
-    overtaken: Option<Range<i64>>,
+    deleted_before_copy: Option<Range<i64>>,
 }
 
 impl Reader {
     pub(super) fn new(topic: Arc<Topic>, partition: i32, position: Position, allows_stale: bool) -> Self {
-        let (link, ends, next, synced_ms) = (Link::NEW, Ends::default(), position.end, position.synced_ms);
-        Self { topic, partition, allows_stale, link, ends, position, next, synced_ms, goal: None, overtaken: None }
+        let (link, ends, next, synced_ms) = (LeaderState::NEW, Ends::default(), position.end, position.synced_ms);
+        Self {
+            topic,
+            partition,
+            allows_stale,
+            link,
+            ends,
+            position,
+            next,
+            synced_ms,
+            goal: None,
+            deleted_before_copy: None,
+        }
     }
 
     pub fn topic(&self) -> &Arc<Topic> {
@@ -93,14 +104,14 @@ impl Reader {
     }
 
     /// The offsets that the source deleted before a copy that had begun could read them, since the last call.
-    pub fn take_overtaken(&mut self) -> Option<Range<i64>> {
-        self.overtaken.take()
+    pub fn take_deleted_before_copy(&mut self) -> Option<Range<i64>> {
+        self.deleted_before_copy.take()
     }
 
     /// Continues from another position, which must be checked against the source first.
     pub(crate) fn seek(&mut self, position: Position) {
         let (ends, topic) = (self.ends, Arc::clone(&self.topic));
-        let link = if self.link.node().is_some() { Link::NEW } else { self.link.clone() };
+        let link = if self.link.node().is_some() { LeaderState::NEW } else { self.link.clone() };
         *self = Self { link, ends, ..Self::new(topic, self.partition, position, self.allows_stale) };
     }
 
@@ -133,12 +144,12 @@ impl Reader {
         let lacks_epoch = (0..last_epoch).contains(&found_epoch) && end > self.ends.log_start;
         if (0..end).contains(&epoch_end) {
             let reason = format!("the source was truncated to offset {epoch_end}, and the copy ends at {end}");
-            self.link = Link::Stopped(Stop::Diverged(reason));
+            self.link = LeaderState::Stopped(Stop::Diverged(reason));
         } else if lacks_epoch || (0..last_epoch).contains(&self.link.epoch()) {
             let reason = format!("the source has lost leader epoch {last_epoch}, in which the copy ends at {end}");
-            self.link = Link::Stopped(Stop::Diverged(reason));
+            self.link = LeaderState::Stopped(Stop::Diverged(reason));
         } else if self.next < self.ends.log_start {
-            self.overtaken = (synced_ms >= 0).then_some(self.next..self.ends.log_start);
+            self.deleted_before_copy = (synced_ms >= 0).then_some(self.next..self.ends.log_start);
             self.next = self.ends.log_start;
         } else if self.next > self.ends.high_watermark {
             // The aborted batches after the copy's end may have been truncated.
@@ -150,8 +161,8 @@ impl Reader {
     pub(super) fn accept(&mut self, data: FetchPartitionData, sent_ms: i64, now_ms: i64) -> Option<Chunk> {
         if data.error_code.is_error() {
             self.link = match data.error_code {
-                ErrorCode::CorruptMessage => Link::Stopped(self.damaged(data.error_code)),
-                error => Link::Lost(error.to_string()),
+                ErrorCode::CorruptMessage => LeaderState::Stopped(self.damaged(data.error_code)),
+                error => LeaderState::Lost(error.to_string()),
             };
             return None;
         }
@@ -170,7 +181,7 @@ impl Reader {
         let taken = self.take(bytes, aborted, is_behind && !self.allows_stale, &mut batches);
         // The batches before a bad one are copied first. The next fetch begins with it.
         if let (Err(stop), true) = (taken, batches.is_empty()) {
-            self.link = Link::Stopped(stop);
+            self.link = LeaderState::Stopped(stop);
             return None;
         }
         self.reach_goal(sent_ms);
@@ -275,7 +286,7 @@ pub(crate) mod tests {
         let topic =
             Topic { name: "t".into(), cluster_id: "c".into(), id: Uuid::ZERO, partitions: 1, leader_epoch: 5, configs };
         let position = Position { log_start: 0, end, last_epoch: 3, synced_ms: 0 };
-        Reader { link: Link::Leader { node: 1, epoch: 5 }, ..Reader::new(Arc::new(topic), 0, position, false) }
+        Reader { link: LeaderState::Leader { node: 1, epoch: 5 }, ..Reader::new(Arc::new(topic), 0, position, false) }
     }
 
     fn response(log: Range<i64>, bytes: &[&[u8]]) -> FetchPartitionData {
@@ -334,7 +345,7 @@ pub(crate) mod tests {
         let mut reader = reader(10);
         reader.ends = Ends { log_start: 22, stable: 22, high_watermark: 25 };
         reader.check(3, 25);
-        assert_eq!(reader.take_overtaken(), Some(10..22));
+        assert_eq!(reader.take_deleted_before_copy(), Some(10..22));
         let held = reader.accept(FetchPartitionData { last_stable_offset: 22, ..response(22..25, &[]) }, 1, 1).unwrap();
         assert_eq!((held.after.log_start, held.after.end), (10, 10));
         let chunk = reader.accept(response(22..25, &[plain(20, 5).bytes()]), 1, 1).unwrap();
@@ -397,7 +408,7 @@ pub(crate) mod tests {
         assert!(!has_diverged(reader(10), 3, 10) && !has_diverged(reader(10), -1, -1));
         assert!(has_diverged(reader(10), 3, 9), "truncated, and written again in a later epoch");
         assert!(has_diverged(reader(10), 2, 30), "its records there are of an earlier epoch");
-        assert!(has_diverged(Reader { link: Link::Leader { node: 1, epoch: 2 }, ..reader(10) }, -1, -1));
+        assert!(has_diverged(Reader { link: LeaderState::Leader { node: 1, epoch: 2 }, ..reader(10) }, -1, -1));
 
         let mut reader = reader(10);
         reader.accept(response(0..50, &[plain(8, 4).bytes()]), 1, 1);

@@ -134,10 +134,10 @@ pub(super) fn assign_custom(
     members.sort_by(|a, b| a.id.cmp(&b.id));
     let owners = assignor.assign(&members, partitions);
     let mut shares = vec![BTreeSet::new(); members.len()];
-    for place in partitions.iter().flat_map(places) {
-        let reads = |owner: &&usize| members.get(**owner).is_some_and(|member| member.topics.contains(&place.0));
-        if let Some(owner) = owners.get(&place).filter(reads) {
-            shares[*owner].insert(place);
+    for partition in partitions.iter().flat_map(partitions_of) {
+        let reads = |owner: &&usize| members.get(**owner).is_some_and(|member| member.topics.contains(&partition.0));
+        if let Some(owner) = owners.get(&partition).filter(reads) {
+            shares[*owner].insert(partition);
         }
     }
     withhold_owned_partitions(&members, &mut shares);
@@ -148,15 +148,15 @@ pub(super) fn assign_custom(
 fn withhold_owned_partitions(members: &[Member], shares: &mut [BTreeSet<TopicPartition>]) {
     let mut owners: BTreeMap<&TopicPartition, Vec<usize>> = BTreeMap::new();
     for (index, member) in members.iter().enumerate() {
-        member.owned.iter().for_each(|place| owners.entry(place).or_default().push(index));
+        member.owned.iter().for_each(|partition| owners.entry(partition).or_default().push(index));
     }
     for (index, share) in shares.iter_mut().enumerate() {
-        share.retain(|place| owners.get(place).is_none_or(|owners| owners.iter().all(|owner| *owner == index)));
+        share.retain(|partition| owners.get(partition).is_none_or(|owners| owners.iter().all(|owner| *owner == index)));
     }
 }
 
 /// All partitions of a topic.
-fn places<'a>((topic, count): (&'a Str, &'a i32)) -> impl Iterator<Item = TopicPartition> + use<'a> {
+fn partitions_of<'a>((topic, count): (&'a Str, &'a i32)) -> impl Iterator<Item = TopicPartition> + use<'a> {
     (0..*count).map(|partition| (topic.clone(), partition))
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_protocol::wire::Str;
 
-use super::{super::protocol::TopicPartition, Member, places};
+use super::{super::protocol::TopicPartition, Member, partitions_of};
 
 pub(super) fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec<BTreeSet<TopicPartition>> {
     let mut shares = vec![BTreeSet::new(); members.len()];
@@ -12,10 +12,10 @@ pub(super) fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec
         let readers = shares.iter_mut().zip(members).filter(|(_, member)| member.topics.contains(topic.0));
         let mut readers: Vec<&mut BTreeSet<TopicPartition>> = readers.map(|(share, _)| share).collect();
         let count = readers.len();
-        let mut places = places(topic);
+        let mut topic_partitions = partitions_of(topic);
         let all = usize::try_from(*topic.1).unwrap_or_default();
         for (index, share) in readers.iter_mut().enumerate() {
-            share.extend(places.by_ref().take(all / count + usize::from(index < all % count)));
+            share.extend(topic_partitions.by_ref().take(all / count + usize::from(index < all % count)));
         }
     }
     shares

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_protocol::wire::Str;
 
-use super::{super::protocol::TopicPartition, Member, places};
+use super::{super::protocol::TopicPartition, Member, partitions_of};
 
 pub(super) fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec<BTreeSet<TopicPartition>> {
     let mut shares = vec![BTreeSet::new(); members.len()];
@@ -13,9 +13,9 @@ pub(super) fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec
         if !members.iter().any(|member| member.topics.contains(topic.0)) {
             continue;
         }
-        for place in places(topic) {
+        for partition in partitions_of(topic) {
             let next = turn.by_ref().find(|index| members[*index].topics.contains(topic.0));
-            shares[next.expect("somebody wants it")].insert(place);
+            shares[next.expect("somebody wants it")].insert(partition);
         }
     }
     shares

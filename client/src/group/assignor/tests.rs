@@ -20,9 +20,10 @@ fn topics(topics: &[(&str, i32)]) -> BTreeMap<Str, i32> {
 
 /// Formats an assignment as "a: t0 t1 | b: t2".
 fn text(shares: &BTreeMap<Str, BTreeSet<TopicPartition>>) -> String {
-    let share = |(id, places): (&Str, &BTreeSet<TopicPartition>)| {
-        let places: Vec<String> = places.iter().map(|(topic, partition)| format!("{topic}{partition}")).collect();
-        format!("{id}: {}", places.join(" "))
+    let share = |(id, partitions): (&Str, &BTreeSet<TopicPartition>)| {
+        let partitions: Vec<String> =
+            partitions.iter().map(|(topic, partition)| format!("{topic}{partition}")).collect();
+        format!("{id}: {}", partitions.join(" "))
     };
     shares.iter().map(share).collect::<Vec<_>>().join(" | ")
 }
@@ -47,7 +48,7 @@ fn a_custom_assignment_is_cooperative_and_its_mistakes_assign_nothing() {
 
         fn assign(&self, _: &[Member], _: &BTreeMap<Str, i32>) -> BTreeMap<TopicPartition, usize> {
             let all = topics(&[("t", 3), ("u", 2), ("missing", 1)]);
-            all.iter().flat_map(places).map(|place| (place.clone(), place.1 as usize)).collect()
+            all.iter().flat_map(partitions_of).map(|partition| (partition.clone(), partition.1 as usize)).collect()
         }
     }
     let (mut group, all) = (members(&["b: t", "a: t u missing"]), topics(&[("t", 3), ("u", 2)]));
@@ -163,13 +164,13 @@ fn any_group() -> impl Strategy<Value = (Vec<Member>, BTreeMap<Str, i32>)> {
 /// Whether the assignment has the smallest possible sum of squared loads.
 fn is_most_even(members: &[Member], shares: &BTreeMap<Str, BTreeSet<TopicPartition>>) -> bool {
     // Harvey's theorem: it is optimal if no chain of handovers reaches a member with two partitions fewer.
-    let wants = |member: &Member, place: &TopicPartition| member.topics.contains(&place.0);
+    let wants = |member: &Member, partition: &TopicPartition| member.topics.contains(&partition.0);
     members.iter().all(|from| {
         let mut reached = BTreeSet::from([&from.id]);
         loop {
-            let givers: Vec<&TopicPartition> = reached.iter().flat_map(|id| &shares[*id]).collect();
-            let takers = members.iter().filter(|member| givers.iter().any(|place| wants(member, place)));
-            let more: BTreeSet<&Str> = takers.map(|member| &member.id).chain(reached.iter().copied()).collect();
+            let donors: Vec<&TopicPartition> = reached.iter().flat_map(|id| &shares[*id]).collect();
+            let recipients = members.iter().filter(|member| donors.iter().any(|partition| wants(member, partition)));
+            let more: BTreeSet<&Str> = recipients.map(|member| &member.id).chain(reached.iter().copied()).collect();
             if more.len() == reached.len() {
                 return reached.iter().all(|id| shares[*id].len() + 2 > shares[&from.id].len());
             }
@@ -193,7 +194,7 @@ proptest! {
             let wanted: Vec<TopicPartition> = partitions
                 .iter()
                 .filter(|(topic, _)| members.iter().any(|member| member.topics.contains(*topic)))
-                .flat_map(places)
+                .flat_map(partitions_of)
                 .collect();
             prop_assert_eq!(given, wanted.iter().collect::<Vec<_>>(), "{:?}", assignor);
         }
@@ -220,14 +221,14 @@ proptest! {
             let more = assign(Assignor::CooperativeSticky, members.clone(), &partitions);
             for member in &members {
                 let taken = more[&member.id].difference(&member.owned);
-                for place in taken {
-                    prop_assert!(members.iter().all(|other| !other.owned.contains(place)), "it is taken from its owner");
+                for partition in taken {
+                    prop_assert!(members.iter().all(|other| !other.owned.contains(partition)), "it is taken from its owner");
                 }
             }
-            let is_at_rest = more == shares;
+            let has_converged = more == shares;
             shares = more;
             members = next(members, &shares, generation);
-            if is_at_rest {
+            if has_converged {
                 break;
             }
         }

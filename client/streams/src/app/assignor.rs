@@ -62,7 +62,7 @@ fn assign(graph: &Graph, members: &[Member], partitions: &BTreeMap<Str, i32>) ->
     }
     let can_run = |member: &Member, task: &TaskKey| tasks[task].iter().all(|topic| member.topics.contains(*topic));
 
-    let mut wishes = Vec::new();
+    let mut preferences = Vec::new();
     for (index, member) in members.iter().enumerate() {
         let mut state: BTreeMap<TaskKey, i64> = BTreeMap::new();
         for (store, partition, position) in serde_json::from_slice::<Positions>(&member.user_data).unwrap_or_default() {
@@ -73,16 +73,16 @@ fn assign(graph: &Graph, members: &[Member], partitions: &BTreeMap<Str, i32>) ->
             let owns = topics.iter().any(|topic| member.owned.contains(&((*topic).clone(), task.0)));
             let position = state.get(task).copied().unwrap_or(0);
             if owns || position > 0 {
-                wishes.push((Reverse((owns, position)), *task, index));
+                preferences.push((Reverse((owns, position)), *task, index));
             }
         }
     }
-    wishes.sort();
+    preferences.sort();
 
     let (least, more) = (tasks.len() / members.len().max(1), tasks.len() % members.len().max(1));
     let mut shares = vec![BTreeSet::<TaskKey>::new(); members.len()];
     let mut owners = BTreeMap::new();
-    for (_, task, index) in wishes {
+    for (_, task, index) in preferences {
         let larger = shares.iter().filter(|share| share.len() > least).count();
         if shares[index].len() < least + usize::from(larger < more) && !owners.contains_key(&task) {
             owners.insert(task, index);
@@ -97,8 +97,9 @@ fn assign(graph: &Graph, members: &[Member], partitions: &BTreeMap<Str, i32>) ->
             shares[index].insert(*task);
         }
     }
-    let places = |(task, index): (TaskKey, usize)| tasks[&task].iter().map(move |it| (((*it).clone(), task.0), index));
-    owners.into_iter().flat_map(places).collect()
+    let topic_partitions =
+        |(task, index): (TaskKey, usize)| tasks[&task].iter().map(move |it| (((*it).clone(), task.0), index));
+    owners.into_iter().flat_map(topic_partitions).collect()
 }
 
 #[cfg(test)]
@@ -147,8 +148,8 @@ mod tests {
         ) {
             let mut members: Vec<_> = states.iter().map(|positions| member(positions)).collect();
             let before = assign(&graph(), &members, &counts(joined, counted));
-            for (place, index) in &before {
-                members[*index].owned.insert(place.clone());
+            for (key, index) in &before {
+                members[*index].owned.insert(key.clone());
             }
             prop_assert_eq!(&assign(&graph(), &members, &counts(joined, counted)), &before);
             members.push(member(&[]));
@@ -156,9 +157,9 @@ mod tests {
             let after = assign(&graph(), &members, &counts(joined, counted));
             prop_assert_eq!(after.len() as i32, 2 * joined + counted);
             let mut loads = vec![0; members.len()];
-            for (place @ (topic, partition), index) in &after {
+            for (key @ (topic, partition), index) in &after {
                 prop_assert!(*topic != "a" || after[&("b".into(), *partition)] == *index);
-                prop_assert!(before[place] == *index || *index == members.len() - 1);
+                prop_assert!(before[key] == *index || *index == members.len() - 1);
                 loads[*index] += i32::from(*topic != "b");
             }
             prop_assert!(loads.iter().max().unwrap() - loads.iter().min().unwrap() <= 1);

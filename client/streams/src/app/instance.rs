@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// How often topics are checked for changes, and repartition topics and unused state are cleaned.
-const UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 /// The state of a task that has moved away is kept this long, because the task may come back.
 const UNUSED_STATE_KEPT: Duration = Duration::from_secs(600);
 /// Each restore has its own connections and fetch buffer.
@@ -152,7 +152,7 @@ impl Instance {
         }
         let mut result = tokio::select! {
             Some(ended) = workers.join_next() => joined(ended),
-            result = self.keep_up(layout) => result,
+            result = self.run_maintenance(layout) => result,
             _ = is_closing.wait_for(|is_closing| *is_closing) => Ok(()),
         };
         stop.send_replace(true);
@@ -164,10 +164,10 @@ impl Instance {
     }
 
     /// Returns when the topics have changed.
-    async fn keep_up(&self, layout: &Layout) -> Result<()> {
+    async fn run_maintenance(&self, layout: &Layout) -> Result<()> {
         let mut unused_since = BTreeMap::new();
         loop {
-            sleep(UPKEEP_INTERVAL).await;
+            sleep(MAINTENANCE_INTERVAL).await;
             if layout.has_changed(&self.kauri.admin()).await {
                 return Ok(());
             }
@@ -179,7 +179,7 @@ impl Instance {
     async fn delete_consumed_records(&self) {
         let consumed = std::mem::take(&mut self.progress().consumed);
         for ((topic, partition), offset) in consumed {
-            let admin = self.kauri.admin().timeout(UPKEEP_INTERVAL);
+            let admin = self.kauri.admin().timeout(MAINTENANCE_INTERVAL);
             if let Err(error) = admin.delete_records(&topic, partition, offset).await {
                 // The next commit in this partition causes another attempt.
                 tracing::warn!(%topic, partition, %error, "the records of a repartition topic cannot be deleted");

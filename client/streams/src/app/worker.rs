@@ -221,9 +221,9 @@ impl Worker {
                 Ok(())
             }
             Error::Client(error @ Transaction(_)) if error.kind() == ErrorKind::InvalidRecord => {
-                self.narrow_down(&error)
+                self.bisect_failure(&error)
             }
-            Error::Function(unsendable) => self.narrow_down(&unsendable),
+            Error::Function(unsendable) => self.bisect_failure(&unsendable),
             Error::Client(Partition(PartitionError {
                 topic,
                 partition,
@@ -236,7 +236,7 @@ impl Worker {
     }
 
     /// Finds the step whose output cannot be written, by halving the transactions. So all before it commit.
-    fn narrow_down(&mut self, error: &dyn fmt::Display) -> Result<()> {
+    fn bisect_failure(&mut self, error: &dyn fmt::Display) -> Result<()> {
         self.steps_max = self.steps / 2;
         match self.last_record.take() {
             _ if self.steps > 1 => Ok(()),
@@ -437,7 +437,7 @@ impl Worker {
     }
 
     fn assign(&mut self, partitions: BTreeSet<(Str, i32)>) {
-        let tasks: BTreeSet<TaskId> = partitions.iter().map(|place| self.task_of(place)).collect();
+        let tasks: BTreeSet<TaskId> = partitions.iter().map(|partition| self.task_of(partition)).collect();
         self.assigned.extend(partitions);
         for id in tasks {
             if Mistake::OverlayKeptAfterAbort.is_planted() && self.tasks.contains_key(&id) {
@@ -474,9 +474,9 @@ impl Worker {
     }
 
     fn revoke(&mut self, partitions: &BTreeSet<(Str, i32)>) {
-        for place in partitions {
-            let id = self.task_of(place);
-            self.assigned.remove(place);
+        for partition in partitions {
+            let id = self.task_of(partition);
+            self.assigned.remove(partition);
             self.tasks.remove(&id);
             self.restoring.remove(&id).inspect(|restore| restore.abort());
         }

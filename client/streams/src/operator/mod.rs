@@ -32,9 +32,9 @@ pub(crate) fn on_error(
 }
 
 /// One step of a `reduce`: the first value is the first result.
-fn reduce<V>(so_far: Option<V>, value: V, combine: impl Fn(V, V) -> V) -> V {
-    match so_far {
-        Some(so_far) => combine(so_far, value),
+fn reduce<V>(accumulator: Option<V>, value: V, combine: impl Fn(V, V) -> V) -> V {
+    match accumulator {
+        Some(accumulator) => combine(accumulator, value),
         None => value,
     }
 }

@@ -85,10 +85,10 @@ impl<K: 'static, V: 'static, P> Stream<K, V, P> {
         })
     }
 
-    /// Calls `look` for each record, and again if the record's transaction aborts.
-    pub fn inspect(self, look: impl Fn(&K, &V) + Send + Sync + 'static) -> Self {
+    /// Calls `observer` for each record, and again if the record's transaction aborts.
+    pub fn inspect(self, observer: impl Fn(&K, &V) + Send + Sync + 'static) -> Self {
         self.then_with_same_values("inspect", move |state, record, next| {
-            look(&record.key, &record.value);
+            observer(&record.key, &record.value);
             next.send(state, record)
         })
     }
@@ -233,7 +233,7 @@ impl<K: 'static, V: 'static> Stream<K, V> {
     where
         V: Clone,
     {
-        self.fold("reduce", store, move |_, value, so_far| reduce(so_far, value, &combine))
+        self.fold("reduce", store, move |_, value, accumulator| reduce(accumulator, value, &combine))
     }
 
     /// Folds the values of each key, beginning with `initial`: `add(key, value, aggregate)`.
@@ -243,8 +243,8 @@ impl<K: 'static, V: 'static> Stream<K, V> {
         initial: A,
         add: impl Fn(&K, &V, A) -> A + Send + Sync + 'static,
     ) -> Table<K, A, NoDeletes> {
-        self.fold("aggregate", store, move |key, value, so_far| {
-            add(key, &value, so_far.unwrap_or_else(|| initial.clone()))
+        self.fold("aggregate", store, move |key, value, accumulator| {
+            add(key, &value, accumulator.unwrap_or_else(|| initial.clone()))
         })
     }
 

@@ -289,10 +289,10 @@ impl<K: 'static, V: 'static> GroupedTable<K, V> {
         add: impl Fn(&K, &V, A) -> A + Send + Sync + 'static,
         subtract: impl Fn(&K, &V, A) -> A + Send + Sync + 'static,
     ) -> Table<K, A, NoDeletes> {
-        self.0.fold("aggregate", store, move |key, Change { old, new }, so_far| {
-            let rest = match (so_far, old) {
-                (Some(so_far), Some(old)) => subtract(key, &old, so_far),
-                (so_far, _) => so_far.unwrap_or_else(|| initial.clone()),
+        self.0.fold("aggregate", store, move |key, Change { old, new }, accumulator| {
+            let rest = match (accumulator, old) {
+                (Some(accumulator), Some(old)) => subtract(key, &old, accumulator),
+                (accumulator, _) => accumulator.unwrap_or_else(|| initial.clone()),
             };
             new.iter().fold(rest, |rest, new| add(key, new, rest))
         })

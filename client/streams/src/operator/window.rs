@@ -177,7 +177,7 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, TimeWindows> {
     where
         V: Clone,
     {
-        self.fold("reduce", store, move |_, value, so_far| reduce(so_far, value.clone(), &combine))
+        self.fold("reduce", store, move |_, value, accumulator| reduce(accumulator, value.clone(), &combine))
     }
 
     /// As [`Stream::aggregate`], in each window.
@@ -187,8 +187,8 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, TimeWindows> {
         initial: A,
         add: impl Fn(&K, &V, A) -> A + Send + Sync + 'static,
     ) -> Windows<K, A> {
-        self.fold("aggregate", store, move |key, value, so_far| {
-            add(key, value, so_far.unwrap_or_else(|| initial.clone()))
+        self.fold("aggregate", store, move |key, value, accumulator| {
+            add(key, value, accumulator.unwrap_or_else(|| initial.clone()))
         })
     }
 

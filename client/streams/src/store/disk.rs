@@ -92,16 +92,16 @@ impl Disk {
         Ok(disk)
     }
 
-    fn with<T>(&self, act: impl FnOnce(&Open) -> fjall::Result<T>) -> Result<T, BoxError> {
+    fn with<T>(&self, action: impl FnOnce(&Open) -> fjall::Result<T>) -> Result<T, BoxError> {
         let open = self.open.read().expect(UNPOISONED);
-        let result = catch_damage(|| Ok(act(open.as_ref().ok_or("the database is closed")?)?));
+        let result = catch_damage(|| Ok(action(open.as_ref().ok_or("the database is closed")?)?));
         result.map_err(|error| format!("{}: {error}", self.path.display()).into())
     }
 }
 
 /// fjall panics on some kinds of damage. After any error the database is deleted, so its broken state does no harm.
-fn catch_damage<T>(act: impl FnOnce() -> Result<T, BoxError>) -> Result<T, BoxError> {
-    catch_unwind(AssertUnwindSafe(act)).unwrap_or_else(|_| Err("the database is malformed".into()))
+fn catch_damage<T>(action: impl FnOnce() -> Result<T, BoxError>) -> Result<T, BoxError> {
+    catch_unwind(AssertUnwindSafe(action)).unwrap_or_else(|_| Err("the database is malformed".into()))
 }
 
 impl Open {

@@ -130,9 +130,9 @@ impl Graph {
         self.repartitions.keys().chain(self.stores.iter().map(|store| &store.changelog))
     }
 
-    /// Notes a mistake of the application unless `is_right`. Building goes on, so that all are reported together.
-    pub(crate) fn require(&mut self, is_right: bool, mistake: impl fmt::Display) {
-        if !is_right {
+    /// Notes a mistake of the application unless `is_valid`. Building goes on, so that all are reported together.
+    pub(crate) fn require(&mut self, is_valid: bool, mistake: impl fmt::Display) {
+        if !is_valid {
             self.mistakes.push(mistake.to_string());
         }
     }

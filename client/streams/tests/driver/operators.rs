@@ -63,8 +63,9 @@ fn malformed_records_follow_the_rule_of_their_topic_and_are_counted() {
             letter.headers.iter().map(|(name, value)| (name, str::from_utf8(value.as_ref().unwrap()).unwrap()));
         let headers: Vec<String> = headers.map(|(name, value)| format!("{name}={value}")).collect();
         assert!(headers[0] == "trace=7" && headers[1].starts_with(&format!("__streams.errors.message={expected}")));
-        let place = ["topic=in", "partition=0", &format!("offset={offset}")].map(|it| format!("__streams.errors.{it}"));
-        assert_eq!(headers[2..], place);
+        let origin_headers =
+            ["topic=in", "partition=0", &format!("offset={offset}")].map(|it| format!("__streams.errors.{it}"));
+        assert_eq!(headers[2..], origin_headers);
     }
     assert_eq!(values(test.send(IN, "k", 1).receive(OUT)), [1]);
     let metrics = test.metrics();

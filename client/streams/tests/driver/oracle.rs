@@ -115,7 +115,7 @@ struct Unmatched {
 }
 
 impl Unmatched {
-    fn expect(&mut self, is_left: bool, input: &Line, mut results: Vec<Line>, patience: i64) -> Vec<Line> {
+    fn expect(&mut self, is_left: bool, input: &Line, mut results: Vec<Line>, wait_ms: i64) -> Vec<Line> {
         if input.key.is_none() {
             return Vec::new();
         }
@@ -125,7 +125,7 @@ impl Unmatched {
         if is_left && input.value.is_some() && results.is_empty() {
             self.waiting.push(Record { value: Some(pair(input.value, None)), ..input.clone() });
         }
-        let closed: Vec<_> = self.waiting.extract_if(.., |left| left.timestamp + patience < self.time).collect();
+        let closed: Vec<_> = self.waiting.extract_if(.., |left| left.timestamp + wait_ms < self.time).collect();
         self.waiting.retain(|left| results.iter().all(|it| it.value.unwrap() / 1000 != left.value.unwrap() / 1000));
         [closed, results].concat()
     }

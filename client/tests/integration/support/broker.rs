@@ -127,7 +127,7 @@ pub enum InjectedError {
     /// The batch is appended, but the response has this error.
     AfterAppend(ErrorCode),
     /// The batch is refused.
-    Instead(ErrorCode),
+    BeforeAppend(ErrorCode),
 }
 
 #[derive(Clone, Debug, Default)]
@@ -195,8 +195,8 @@ impl Brokers {
         self.sessions.clear();
     }
 
-    /// The response. `None` for `acks=0`, a delayed JoinGroup, or an empty fetch that may still wait (`patient`).
-    pub fn answer(&mut self, node: i32, request: Request, patient: bool) -> Option<Response> {
+    /// The response. `None` for `acks=0`, a delayed JoinGroup, or an empty fetch that may still wait (`may_wait`).
+    pub fn respond(&mut self, node: i32, request: Request, may_wait: bool) -> Option<Response> {
         let (is_isolated, error_code) = (self.isolated == Some(node), ErrorCode::RequestTimedOut);
         Some(match request {
             Request::InitProducerId(_) if is_isolated => {
@@ -243,13 +243,15 @@ impl Brokers {
                 }
             },
             Request::Produce(request) => self.produce(node, request)?.into(),
-            Request::Fetch(request) => self.fetch(node, request, patient)?.into(),
+            Request::Fetch(request) => self.fetch(node, request, may_wait)?.into(),
             Request::ListOffsets(request) => {
                 let topics = request.topics.into_iter().map(|topic| ListOffsetsTopicResponse {
                     partitions: topic
                         .partitions
                         .iter()
-                        .map(|asked| self.list_offset(node, &topic.name, asked.partition_index, asked.timestamp))
+                        .map(|requested| {
+                            self.list_offset(node, &topic.name, requested.partition_index, requested.timestamp)
+                        })
                         .collect(),
                     name: topic.name,
                 });
@@ -366,7 +368,7 @@ impl Brokers {
                     let name = self.topics.keys().find(|name| id_of(name) == topic.topic_id);
                     topic.name = name.cloned().unwrap_or_default();
                 }
-                return self.group.as_mut().expect("the test has a group").answer(node, &request.into());
+                return self.group.as_mut().expect("the test has a group").respond(node, &request.into());
             }
             Request::OffsetFetch(mut request) => {
                 for topic in request.groups[0].topics.iter_mut().flatten().filter(|topic| topic.topic_id != Uuid::ZERO)
@@ -374,10 +376,10 @@ impl Brokers {
                     topic.name =
                         self.topics.keys().find(|name| id_of(name) == topic.topic_id).cloned().unwrap_or_default();
                 }
-                return self.group.as_mut().expect("the test has a group").answer(node, &request.into());
+                return self.group.as_mut().expect("the test has a group").respond(node, &request.into());
             }
             other => match &mut self.group {
-                Some(group) => return group.answer(node, &other),
+                Some(group) => return group.respond(node, &other),
                 None => panic!("the client has no use for {:?}", other.api_key()),
             },
         })
@@ -431,7 +433,7 @@ impl Brokers {
             let mut partition_responses = Vec::new();
             for data in topic.partition_data {
                 let index = data.index;
-                let mut answer = PartitionProduceResponse { index, base_offset: -1, ..Default::default() };
+                let mut entry = PartitionProduceResponse { index, base_offset: -1, ..Default::default() };
                 let inject_error =
                     self.injected_errors.get_mut(&(topic.name.clone(), index)).and_then(VecDeque::pop_front);
                 let partition =
@@ -440,7 +442,7 @@ impl Brokers {
                     (None, _) => Err(ErrorCode::UnknownTopicOrPartition),
                     (Some(partition), _) if partition.leader != node => {
                         if self.hints {
-                            answer.current_leader =
+                            entry.current_leader =
                                 LeaderIdAndEpoch { leader_id: partition.leader, leader_epoch: partition.epoch };
                             if let Some(&node_id) = self.nodes.iter().find(|node| **node == partition.leader) {
                                 let (host, port) = address(node_id);
@@ -454,7 +456,7 @@ impl Brokers {
                         }
                         Err(ErrorCode::NotLeaderOrFollower)
                     }
-                    (Some(_), Some(InjectedError::Instead(error))) => Err(error),
+                    (Some(_), Some(InjectedError::BeforeAppend(error))) => Err(error),
                     (Some(partition), Some(InjectedError::AfterAppend(error))) => {
                         let _ = partition.append(data.records.unwrap());
                         Err(error)
@@ -462,10 +464,10 @@ impl Brokers {
                     (Some(partition), None) => partition.append(data.records.unwrap()),
                 };
                 match result {
-                    Ok(offset) => answer.base_offset = offset,
-                    Err(error) => answer.error_code = error,
+                    Ok(offset) => entry.base_offset = offset,
+                    Err(error) => entry.error_code = error,
                 }
-                partition_responses.push(answer);
+                partition_responses.push(entry);
             }
             response.responses.push(TopicProduceResponse {
                 name: topic.name,
@@ -476,7 +478,7 @@ impl Brokers {
         (request.acks != 0).then_some(response)
     }
 
-    fn fetch(&mut self, node: i32, mut request: FetchRequest, patient: bool) -> Option<FetchResponse> {
+    fn fetch(&mut self, node: i32, mut request: FetchRequest, may_wait: bool) -> Option<FetchResponse> {
         for (name, id) in request
             .topics
             .iter_mut()
@@ -491,8 +493,8 @@ impl Brokers {
             .iter()
             .flat_map(|topic| {
                 topic.partitions.iter().map(|partition| {
-                    let place = (topic.topic.clone(), partition.partition);
-                    (place, (partition.fetch_offset, partition.current_leader_epoch))
+                    let key = (topic.topic.clone(), partition.partition);
+                    (key, (partition.fetch_offset, partition.current_leader_epoch))
                 })
             })
             .collect();
@@ -516,7 +518,7 @@ impl Brokers {
             (0, named.into_iter().collect())
         };
         let mut response = FetchResponse { session_id, ..Default::default() };
-        let mut news = false;
+        let mut has_any_change = false;
         let mut left = usize::try_from(request.max_bytes).unwrap();
         for ((topic, index), (offset, epoch)) in &wanted {
             let follower = self.follower.filter(|_| !request.rack_id.is_empty());
@@ -526,11 +528,11 @@ impl Brokers {
             if let Some(follower) = follower.filter(|follower| *follower != node && data.error_code.is_ok()) {
                 (data.preferred_read_replica, data.records) = (follower, None);
             }
-            let has_news = data.error_code.is_error()
+            let has_changed = data.error_code.is_error()
                 || data.preferred_read_replica >= 0
                 || data.records.as_ref().is_some_and(|r| !r.is_empty());
-            news |= has_news;
-            if has_news || !incremental {
+            has_any_change |= has_changed;
+            if has_changed || !incremental {
                 let partitions = vec![data];
                 response.responses.push(FetchableTopicResponse {
                     topic: topic.clone(),
@@ -539,7 +541,7 @@ impl Brokers {
                 });
             }
         }
-        if !news && patient {
+        if !has_any_change && may_wait {
             return None;
         }
         if incremental {

@@ -21,10 +21,10 @@ use kauri_protocol::{
 
 use super::world::address;
 
-pub type Places = BTreeSet<(Str, i32)>;
+pub type PartitionSet = BTreeSet<(Str, i32)>;
 
 /// Topics and partitions: "t0 t2 u1".
-pub fn places(text: &str) -> Places {
+pub fn partition_set(text: &str) -> PartitionSet {
     text.split_whitespace().map(|word| (Str::from(&word[..1]), word[1..].parse().unwrap())).collect()
 }
 
@@ -47,7 +47,7 @@ pub struct Group {
     member: Option<Str>,
     ids: u32,
     /// If set, an imaginary member leads the group and assigns these partitions to the client.
-    pub assigns: Option<Places>,
+    pub assigns: Option<PartitionSet>,
     /// The assignment that the client, as group leader, gave itself. A repeated SyncGroup does not change it.
     assigned: Bytes,
     /// Holds JoinGroup requests, as if another member were slow.
@@ -105,7 +105,7 @@ impl Group {
     }
 
     /// `None` if the request is held.
-    pub fn answer(&mut self, node: i32, request: &Request) -> Option<Response> {
+    pub fn respond(&mut self, node: i32, request: &Request) -> Option<Response> {
         let is_coordinator = node == self.node;
         Some(match request {
             Request::FindCoordinator(request) => {
@@ -202,7 +202,7 @@ impl Group {
 
     fn assignment(&self) -> Bytes {
         match &self.assigns {
-            Some(places) => encode(places),
+            Some(partition_set) => encode(partition_set),
             None => self.assigned.clone(),
         }
     }
@@ -281,11 +281,11 @@ impl Group {
 }
 
 /// Kafka's ConsumerProtocolAssignment, version 0.
-fn encode(places: &Places) -> Bytes {
+fn encode(partition_set: &PartitionSet) -> Bytes {
     let mut writer = Writer::new();
     writer.put_i16(0);
-    writer.put_length(Some(places.len()), false).unwrap();
-    for (topic, partition) in places {
+    writer.put_length(Some(partition_set.len()), false).unwrap();
+    for (topic, partition) in partition_set {
         writer.put_string_length(Some(topic.len()), false).unwrap();
         writer.put_slice(topic.as_bytes());
         writer.put_length(Some(1), false).unwrap();

@@ -46,7 +46,7 @@ pub struct Gate {
 
 impl Gate {
     /// Responds to login requests and to denied requests. `None` passes the request on to the model broker.
-    pub fn answer(&mut self, id: ConnectionId, now: Monotonic, request: &Request) -> Option<Response> {
+    pub fn respond(&mut self, id: ConnectionId, now: Monotonic, request: &Request) -> Option<Response> {
         match request {
             Request::ApiVersions(_) => None,
             Request::SaslHandshake(request) => {

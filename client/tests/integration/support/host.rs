@@ -102,13 +102,13 @@ impl Machine for Drivers {
 
 /// The test application's access to the world and its virtual clock.
 #[derive(Clone)]
-pub struct Stage {
+pub struct Harness {
     world: Rc<RefCell<World>>,
     pub host: TestHost,
     alarms: Rc<RefCell<Vec<Monotonic>>>,
 }
 
-impl Stage {
+impl Harness {
     pub fn world(&self) -> RefMut<'_, World> {
         self.world.borrow_mut()
     }
@@ -139,16 +139,16 @@ impl Stage {
 }
 
 /// Runs until the application ends. Unfinished drivers are dropped, as at the exit of a process.
-pub fn run(world: World, application: impl AsyncFnOnce(&Stage)) -> World {
-    let stage = Stage { world: Rc::new(RefCell::new(world)), host: TestHost::default(), alarms: Rc::default() };
-    let mut drivers = Drivers { host: stage.host.clone(), all: Vec::new() };
-    stage.world().settle(&mut drivers);
+pub fn run(world: World, application: impl AsyncFnOnce(&Harness)) -> World {
+    let harness = Harness { world: Rc::new(RefCell::new(world)), host: TestHost::default(), alarms: Rc::default() };
+    let mut drivers = Drivers { host: harness.host.clone(), all: Vec::new() };
+    harness.world().settle(&mut drivers);
     let (flag, end) = (Arc::new(Flag(true.into())), Monotonic(0) + Duration::from_secs(1000));
     let waker = Waker::from(Arc::clone(&flag));
-    let mut future = Box::pin(application(&stage));
+    let mut future = Box::pin(application(&harness));
     while !flag.0.swap(false, Ordering::Relaxed) || future.as_mut().poll(&mut Context::from_waker(&waker)).is_pending()
     {
-        let (mut world, mut alarms) = (stage.world(), stage.alarms.borrow_mut());
+        let (mut world, mut alarms) = (harness.world(), harness.alarms.borrow_mut());
         if !drivers.have_work() && !flag.0.load(Ordering::Relaxed) {
             assert!(world.now.monotonic < end, "the application waits for ever");
             let limit = alarms.iter().copied().min().unwrap_or(end).max(world.now.monotonic);
@@ -160,5 +160,5 @@ pub fn run(world: World, application: impl AsyncFnOnce(&Stage)) -> World {
         world.settle(&mut drivers);
     }
     drop(future);
-    Rc::into_inner(stage.world).unwrap().into_inner()
+    Rc::into_inner(harness.world).unwrap().into_inner()
 }

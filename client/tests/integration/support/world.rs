@@ -138,7 +138,7 @@ impl World {
         let cut: Vec<ConnectionId> =
             self.connections.iter().filter(|(_, it)| it.node == node && !it.dead).map(|(id, _)| *id).collect();
         for id in cut {
-            self.bury(id);
+            self.discard_connection(id);
             let at = self.now.monotonic + self.delay();
             self.push(at, Event::Closed(id));
         }
@@ -151,7 +151,7 @@ impl World {
         }
     }
 
-    fn bury(&mut self, id: ConnectionId) {
+    fn discard_connection(&mut self, id: ConnectionId) {
         if self.delay().as_nanos().is_multiple_of(2) {
             self.connections.remove(&id);
         } else if let Some(connection) = self.connections.get_mut(&id) {
@@ -165,8 +165,8 @@ impl World {
         machine.poll(self.now, &mut effects);
         for dial in effects.dials.drain(..) {
             let at = self.now.monotonic + self.delay();
-            let place = (dial.host, dial.port);
-            let Some(&node) = self.nodes.keys().find(|node| address(**node) == place) else {
+            let endpoint = (dial.host, dial.port);
+            let Some(&node) = self.nodes.keys().find(|node| address(**node) == endpoint) else {
                 self.push(at, Event::Refused(dial.connection));
                 continue;
             };
@@ -204,7 +204,7 @@ impl World {
             }
         }
         for id in effects.closes.drain(..) {
-            self.bury(id);
+            self.discard_connection(id);
         }
         self.effects = effects;
     }
@@ -222,7 +222,7 @@ impl World {
             && entry.key().0 <= at
         {
             let event = entry.remove();
-            self.happen(machine, event);
+            self.apply_event(machine, event);
         }
         self.settle(machine);
         true
@@ -259,7 +259,7 @@ impl World {
         self.now = Now { monotonic: at, wall_ms: self.now.wall_ms + i64::try_from(passed).unwrap() };
     }
 
-    fn happen(&mut self, machine: &mut impl Machine, event: Event) {
+    fn apply_event(&mut self, machine: &mut impl Machine, event: Event) {
         match event {
             Event::Connected(id) => {
                 if self.is_alive(id) {
@@ -282,9 +282,9 @@ impl World {
                     connection.waiting.push_back(frame);
                     return;
                 }
-                self.answer(id, frame, self.now.monotonic + Duration::from_millis(500), true);
+                self.respond(id, frame, self.now.monotonic + Duration::from_millis(500), true);
             }
-            Event::Held(id, frame, until) => self.answer(id, frame, until, false),
+            Event::Held(id, frame, until) => self.respond(id, frame, until, false),
         }
     }
 
@@ -292,12 +292,12 @@ impl World {
         self.connections.get(&id).is_some_and(|connection| !connection.dead)
     }
 
-    fn answer(&mut self, id: ConnectionId, frame: Bytes, until: Monotonic, first: bool) {
+    fn respond(&mut self, id: ConnectionId, frame: Bytes, until: Monotonic, first: bool) {
         let Some(node) = self.connections.get(&id).map(|connection| connection.node) else { return };
         let mut reader = Reader::new(frame.clone());
         let header = RequestHeader::decode(&mut reader).unwrap();
         let request = Request::decode(header.api_key, &mut reader, header.api_version).unwrap();
-        let patient = matches!(request, Request::Fetch(_)) && self.now.monotonic < until;
+        let may_wait = matches!(request, Request::Fetch(_)) && self.now.monotonic < until;
         // Do not count a held join that the client has abandoned.
         if !first && matches!(request, Request::JoinGroup(_)) && !self.is_alive(id) {
             return;
@@ -312,19 +312,19 @@ impl World {
         }
         let silent = matches!(&request, Request::Produce(produce) if produce.acks == 0);
         let of_gate =
-            self.gate.as_mut().filter(|_| first).and_then(|gate| gate.answer(id, self.now.monotonic, &request));
-        let mut answer = of_gate.or_else(|| self.brokers.answer(node, request, patient));
-        if let Some(Response::Produce(response)) = &mut answer {
+            self.gate.as_mut().filter(|_| first).and_then(|gate| gate.respond(id, self.now.monotonic, &request));
+        let mut encoded = of_gate.or_else(|| self.brokers.respond(node, request, may_wait));
+        if let Some(Response::Produce(response)) = &mut encoded {
             response.throttle_time_ms = self.produce_throttle_ms;
         }
         let connection = self.connections.get_mut(&id).unwrap();
-        connection.busy = answer.is_none() && !silent;
+        connection.busy = encoded.is_none() && !silent;
         if !connection.busy {
             let next = connection.waiting.pop_front();
             // Queued requests go before requests that are still in transit.
             next.into_iter().for_each(|frame| self.push(self.now.monotonic, Event::Request(id, frame)));
         }
-        match answer {
+        match encoded {
             Some(response) => {
                 let at = self.now.monotonic + self.delay();
                 let mut frame = encode(&header, &response).to_vec();

@@ -5,7 +5,7 @@ use std::{num::NonZeroU64, time::Duration};
 use clap::Args;
 use kauri_mirror::{
     Pattern, Source, SourceOptions,
-    backup::{CreateOptions, Created, Error, Flaw},
+    backup::{CreateOptions, Created, Defect, Error},
 };
 use tokio::time::{Instant, sleep_until};
 
@@ -88,7 +88,7 @@ impl Create {
                 // A closed standard output must not end the backups.
                 Ok(created) => drop(self.report(&created)),
                 Err(Error::Interrupted) => return Ok(()),
-                Err(error @ (Error::OtherCluster { .. } | Error::Unreadable { flaw: Flaw::Newer(_), .. })) => {
+                Err(error @ (Error::OtherCluster { .. } | Error::Unreadable { defect: Defect::Newer(_), .. })) => {
                     return Err(error.into());
                 }
                 Err(error) => note(&format!("warning: this run has failed, and the next one tries again: {error}")),

@@ -11,7 +11,7 @@ use std::{cell::RefCell, path::PathBuf, time::Duration};
 use clap::{Args, Subcommand};
 use futures_util::{FutureExt, future::LocalBoxFuture};
 use kauri_client::sans_io::{Monotonic, Now};
-use kauri_mirror::backup::{Catalog, Clock, Damage, Error, Event, Flaw, Repository, Run, Store};
+use kauri_mirror::backup::{Catalog, Clock, Damage, Defect, Error, Event, Repository, Run, Store};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -213,7 +213,7 @@ impl List {
                     rows.push([began, topics, partitions, groups, size(it.bytes()), it.pattern.to_string()]);
                     described.push(describe(backup, &it));
                 }
-                Err(Error::Unreadable { flaw: Flaw::Missing, .. }) => {}
+                Err(Error::Unreadable { defect: Defect::Missing, .. }) => {}
                 Err(error @ Error::Unreadable { .. }) => {
                     rows.push([began, "-".into(), "-".into(), "-".into(), "-".into(), error.to_string()]);
                     described.push(json!({ "started_ms": backup.started_ms, "error": error.to_string() }));
@@ -249,12 +249,12 @@ impl Verify {
             return Err(Error::NoBackup.into());
         }
         let (mut text, mut damage) = (String::new(), Vec::new());
-        for Damage { name, flaw, content, backups: (oldest, newest) } in &verified.damage {
+        for Damage { name, defect, content, backups: (oldest, newest) } in &verified.damage {
             let (from, to) = (time::date(oldest.started_ms), time::date(newest.started_ms));
             let backups = if oldest == newest { format!("backup {from}") } else { format!("backups {from} to {to}") };
-            text += &format!("{name} {flaw} ({content}; {backups})\n");
+            text += &format!("{name} {defect} ({content}; {backups})\n");
             damage.push(json!({
-                "name": name, "flaw": flaw.to_string(), "content": content,
+                "name": name, "flaw": defect.to_string(), "content": content,
                 "oldest_backup_ms": oldest.started_ms, "newest_backup_ms": newest.started_ms,
             }));
         }

@@ -30,7 +30,7 @@ pub(super) const UNAVAILABLE: &str = "__debezium_unavailable_value";
 const READ_BYTES: usize = 512 << 10;
 
 /// The error for a position that the server cannot continue from.
-pub(super) fn log_is_gone(why: impl std::fmt::Display) -> Error {
+pub(super) fn changes_lost(why: impl std::fmt::Display) -> Error {
     Error::fatal(format!(
         "changes are missing, because {why}. To take a new snapshot, stop the connector, delete its offsets \
          (DELETE /connectors/NAME/offsets) and resume it. Rows that were deleted meanwhile get no delete event"
@@ -95,8 +95,8 @@ pub(super) enum Change {
 pub(super) struct Origin {
     /// When it was committed, in milliseconds since 1970.
     pub(super) time: i64,
-    /// The values of the fields that [`Table::new`] got as `place`.
-    pub(super) place: [Value; 2],
+    /// The values of the fields that [`Table::new`] got as `coordinates`.
+    pub(super) coordinates: [Value; 2],
 }
 
 /// The columns of a captured table at one time, and the schemas of its records.
@@ -113,7 +113,7 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// `constants` are the first fields of `source`, and `place` its last. All columns are optional, because the log
+    /// `constants` are the first fields of `source`, and `coordinates` its last. All columns are optional, because the log
     /// does not have all of them for every change.
     pub(super) fn new(
         prefix: &str,
@@ -121,7 +121,7 @@ impl Table {
         columns: Vec<Field>,
         key: Vec<usize>,
         constants: &[(&str, &str)],
-        place: [(&str, Type); 2],
+        coordinates: [(&str, Type); 2],
     ) -> Self {
         let topic = name.topic(prefix);
         let named = |fields, suffix| Schema::required(Type::Struct(fields)).named(format!("{topic}.{suffix}"));
@@ -133,7 +133,7 @@ impl Table {
         let constants = [constants, &[("name", prefix), ("table", &name.table)]].concat();
         let source = (constants.iter().map(|(name, _)| text(name)))
             .chain([time.clone(), text("snapshot")])
-            .chain(place.map(|(name, kind)| Field::new(name, Schema::optional(kind))));
+            .chain(coordinates.map(|(name, kind)| Field::new(name, Schema::optional(kind))));
         let source_schema = Arc::new(named(source.collect(), "Source"));
         let envelope = vec![
             Field::new("before", Arc::clone(&row_schema)),
@@ -168,7 +168,7 @@ impl Table {
 
         let source = (self.constants.iter().cloned())
             .chain([origin.time.into(), if op == "r" { "true" } else { "false" }.into()])
-            .chain(origin.place.iter().cloned());
+            .chain(origin.coordinates.iter().cloned());
         let row = |row: Option<Vec<Value>>| row.map_or(Value::Null, |row| fill(&self.row_schema, row));
         let envelope = [row(before), row(after), fill(&self.source_schema, source), op.into(), now().into()];
         let value = Data::new(fill(&self.envelope_schema, envelope), &self.envelope_schema);

@@ -34,12 +34,12 @@ pub(super) const RETIRE_AFTER: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
     /// Oldest first.
-    files: Vec<Mark>,
+    files: Vec<FilePosition>,
 }
 
 /// It has no device number, because that can change with a reboot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Mark {
+struct FilePosition {
     log: String,
     inode: u64,
     /// Of the bytes before `offset`, and `HEAD_BYTES` at most.
@@ -47,7 +47,7 @@ struct Mark {
     offset: u64,
 }
 
-impl Mark {
+impl FilePosition {
     /// Whether the file still has the bytes that were read.
     fn fits(&self, file: &File) -> io::Result<bool> {
         Ok(file.metadata()?.len() >= self.offset && hash(&self.head(file)?) == self.hash)
@@ -58,8 +58,8 @@ impl Mark {
     }
 }
 
-struct Followed {
-    mark: Mark,
+struct TailedFile {
+    mark: FilePosition,
     /// With its device. `None` until the file of a stored mark is found. An open file keeps its inode from reuse.
     open: Option<(File, u64)>,
     /// When a pattern last matched it, or it last had a line.
@@ -72,7 +72,7 @@ pub(super) struct Files {
     topic: Arc<str>,
     /// Of `format=struct`.
     schema: Option<Arc<Schema>>,
-    followed: Vec<Followed>,
+    followed: Vec<TailedFile>,
     /// The log that was read last. Logs take turns.
     turn: String,
 }
@@ -97,7 +97,7 @@ impl Files {
             excluded: excluded.map_err(|error| Error::setting("exclude", error))?,
             topic: settings.text("topic").into(),
             schema: (settings.text("format") == "struct").then(|| Schema::required(Type::Struct(fields.into())).into()),
-            followed: position.files.into_iter().map(|mark| Followed { mark, open: None, active_at: None }).collect(),
+            followed: position.files.into_iter().map(|mark| TailedFile { mark, open: None, active_at: None }).collect(),
             turn: String::new(),
         })
     }
@@ -163,7 +163,8 @@ impl Files {
     /// if the path no longer leads to this file.
     fn follow(&mut self, path: &Path, metadata: &Metadata, is_matched: bool, now: Instant) -> Result<bool> {
         let (inode, device) = (metadata.ino(), metadata.dev());
-        let is_open = |it: &&mut Followed| it.mark.inode == inode && it.open.as_ref().is_some_and(|it| it.1 == device);
+        let is_open =
+            |it: &&mut TailedFile| it.mark.inode == inode && it.open.as_ref().is_some_and(|it| it.1 == device);
         if let Some(followed) = self.followed.iter_mut().find(is_open) {
             if is_matched {
                 followed.active_at = Some(now);
@@ -188,8 +189,8 @@ impl Files {
             }
         }
         if is_matched {
-            let mark = Mark { log: log_of(path), inode, hash: hash(&[]), offset: 0 };
-            self.followed.push(Followed { mark, open: Some((file, device)), active_at: Some(now) });
+            let mark = FilePosition { log: log_of(path), inode, hash: hash(&[]), offset: 0 };
+            self.followed.push(TailedFile { mark, open: Some((file, device)), active_at: Some(now) });
         }
         Ok(true)
     }
@@ -236,7 +237,7 @@ impl Files {
     }
 }
 
-impl Followed {
+impl TailedFile {
     /// The next lines, without their ends. With `is_last`, a line without an end counts too.
     fn lines(&mut self, bytes_max: usize, is_last: bool) -> io::Result<Vec<Bytes>> {
         let (Some((file, _)), mark) = (&self.open, &mut self.mark) else { return Ok(Vec::new()) };

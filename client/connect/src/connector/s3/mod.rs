@@ -135,8 +135,8 @@ impl Sink for S3Sink {
 impl S3Sink {
     fn new(settings: &Settings) -> Result<Self> {
         let malformed = || Error::setting("url", "write it as s3://bucket/prefix");
-        let place = settings.text("url").strip_prefix("s3://").ok_or_else(malformed)?;
-        let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
+        let location = settings.text("url").strip_prefix("s3://").ok_or_else(malformed)?;
+        let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
         let mut builder = match (settings.optional("access.key.id"), settings.optional("secret.access.key")) {
             (Some(id), Some(secret)) => AmazonS3Builder::new().with_access_key_id(id).with_secret_access_key(secret),
             (None, None) => with_workers_credentials(settings, bucket)?,

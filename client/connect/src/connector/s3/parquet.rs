@@ -39,7 +39,7 @@ pub(super) fn encode(partition: i32, records: &[Record]) -> Result<(Vec<u8>, usi
         ("key", key.flatten().unwrap_or(&text)),
         ("value", value.flatten().unwrap_or(&text)),
     ];
-    let unfit = |error| format!("its schema has no form in Parquet: {error}");
+    let unsupported = |error| format!("its schema has no form in Parquet: {error}");
     if schemas.iter().map(|(_, schema)| schema_bytes(schema, 0)).sum::<usize>() > SCHEMA_BYTES_MAX {
         let first = &records[0];
         // The schema of a null comes from a later record.
@@ -61,8 +61,8 @@ pub(super) fn encode(partition: i32, records: &[Record]) -> Result<(Vec<u8>, usi
                 }
                 Data { value, .. } => serde_json::to_string(value).ok().map(Value::String),
             };
-            let place = [i64::from(partition).into(), record.offset.into(), record.timestamp.into()];
-            let row = place.iter().chain([key_text.as_ref().unwrap_or(&record.key.value), &record.value.value]);
+            let origin = [i64::from(partition).into(), record.offset.into(), record.timestamp.into()];
+            let row = origin.iter().chain([key_text.as_ref().unwrap_or(&record.key.value), &record.value.value]);
             let reason = if record.value.schema.is_none() && !record.value.value.is_null() {
                 "Parquet needs a value with a schema: set value.converter.schemas.enable=true here and at the source"
             } else if columns.iter_mut().zip(row).all(|(column, value)| column.push(value, 0, 0, nulls_left).is_some())
@@ -78,7 +78,10 @@ pub(super) fn encode(partition: i32, records: &[Record]) -> Result<(Vec<u8>, usi
             continue 'attempt;
         }
         let fields = schemas.iter().map(|(name, schema)| node(name, schema, Repetition::OPTIONAL));
-        return Ok((write(fields.collect::<Result<_>>().map_err(unfit)?, columns).map_err(unfit)?, records.len()));
+        return Ok((
+            write(fields.collect::<Result<_>>().map_err(unsupported)?, columns).map_err(unsupported)?,
+            records.len(),
+        ));
     }
 }
 

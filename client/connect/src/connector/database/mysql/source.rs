@@ -25,7 +25,7 @@ use crate::{
     Class, Error, Field, Record, Result, Setting, Settings, Source, Type, Value,
     connector::database::{
         PASSWORD, STATEMENT_TIMEOUT, Server, TLS, TLS_CA,
-        capture::{self, Change, Origin, Output, Reader, SNAPSHOT_MODE, TOPIC_PREFIX, Table, TableName, log_is_gone},
+        capture::{self, Change, Origin, Output, Reader, SNAPSHOT_MODE, TOPIC_PREFIX, Table, TableName, changes_lost},
         quoted, within,
     },
 };
@@ -205,7 +205,7 @@ impl Capture {
     }
 
     async fn snapshot(&mut self, position: &Position, output: &mut Output<Position>) -> Result<()> {
-        let origin = Origin { time: capture::now(), place: [Value::Null, Value::Null] };
+        let origin = Origin { time: capture::now(), coordinates: [Value::Null, Value::Null] };
         for name in &self.tables {
             let (_, columns) = describe(&mut self.connection, Some(&name.schema), &name.table).await?;
             let kinds: Vec<Kind> = columns.iter().map(Kind::described).collect();
@@ -245,9 +245,9 @@ impl Capture {
             position.gtids
         );
         match query::<(bool, bool)>(&mut self.connection, &sql).await?[..] {
-            [(false, _)] => return Err(log_is_gone("the server has purged that part of its binary log")),
+            [(false, _)] => return Err(changes_lost("the server has purged that part of its binary log")),
             [(_, false)] => {
-                return Err(log_is_gone(
+                return Err(changes_lost(
                     "the server lacks transactions that were captured from it; if it is a replica, let it catch up",
                 ));
             }
@@ -348,11 +348,11 @@ impl Log {
                     self.layouts.insert(text.clone(), Layout { event: event.data().to_vec(), columns, table });
                 }
                 let transaction =
-                    self.transaction.as_mut().ok_or_else(|| log_is_gone("rows were logged without a GTID"))?;
+                    self.transaction.as_mut().ok_or_else(|| changes_lost("rows were logged without a GTID"))?;
                 transaction.tables.insert(map.table_id(), text);
             }
             Some(EventData::RowsEvent(rows)) => self.rows(&rows).await?,
-            Some(EventData::IncidentEvent(_)) => return Err(log_is_gone("the server has logged an incident")),
+            Some(EventData::IncidentEvent(_)) => return Err(changes_lost("the server has logged an incident")),
             _ => {}
         }
         Ok(())
@@ -387,7 +387,7 @@ impl Log {
             _ if begins("SAVEPOINT") || begins("ROLLBACK") || begins("XA ") => {}
             _ => {
                 if let Some(name) = named() {
-                    return Err(log_is_gone(format!("a session with binlog_format=STATEMENT has used {name}")));
+                    return Err(changes_lost(format!("a session with binlog_format=STATEMENT has used {name}")));
                 }
             }
         }
@@ -408,7 +408,7 @@ impl Log {
             None
         };
         if let Some(writer) = unreadable {
-            return Err(log_is_gone(format!("{name} was changed by {writer}")));
+            return Err(changes_lost(format!("{name} was changed by {writer}")));
         }
 
         let layout = &self.layouts[name];
@@ -432,8 +432,10 @@ impl Log {
                 continue;
             }
             *read = *seen;
-            let origin =
-                Origin { time: transaction.time, place: [transaction.gtid.as_str().into(), (*seen as i64 - 1).into()] };
+            let origin = Origin {
+                time: transaction.time,
+                coordinates: [transaction.gtid.as_str().into(), (*seen as i64 - 1).into()],
+            };
             self.output.push(&layout.table, change, &origin);
             if self.output.is_full() {
                 self.output.flush(self.position.clone()).await;

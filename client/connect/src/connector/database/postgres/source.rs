@@ -23,7 +23,7 @@ use crate::{
     Class, Error, Field, Record, Result, Setting, Settings, Source, Type, Value,
     connector::database::{
         PASSWORD, STATEMENT_TIMEOUT, Server, TLS, TLS_CA,
-        capture::{self, Change, Origin, Output, Reader, SNAPSHOT_MODE, TOPIC_PREFIX, Table, TableName, log_is_gone},
+        capture::{self, Change, Origin, Output, Reader, SNAPSHOT_MODE, TOPIC_PREFIX, Table, TableName, changes_lost},
         quoted, within,
     },
 };
@@ -192,7 +192,7 @@ impl Capture {
         let Some(row) = self.sql.query(sql, &[&self.slot]).await?.pop() else { return Ok(None) };
         match (row.get::<_, Option<i64>>(0), row.get(1), row.get(2)) {
             (_, _, None | Some(false)) => Err(Error::setting("slot.name", format!("{} has another use", self.slot))),
-            (_, Some(true), _) => Err(log_is_gone(format!("the server has removed the log of slot {}", self.slot))),
+            (_, Some(true), _) => Err(changes_lost(format!("the server has removed the log of slot {}", self.slot))),
             (None, ..) => Err(Error::retriable(format!("another session is creating the slot {}", self.slot))),
             (Some(lsn), ..) => Ok(Some(lsn as u64)),
         }
@@ -202,8 +202,8 @@ impl Capture {
     async fn check_slot(&self, position: Position) -> Result<()> {
         match self.slot_position().await? {
             Some(lsn) if lsn <= position.lsn => Ok(()),
-            Some(_) => Err(log_is_gone(format!("something else has advanced the slot {}", self.slot))),
-            None => Err(log_is_gone(format!("the slot {} does not exist any more", self.slot))),
+            Some(_) => Err(changes_lost(format!("something else has advanced the slot {}", self.slot))),
+            None => Err(changes_lost(format!("the slot {} does not exist any more", self.slot))),
         }
     }
 
@@ -216,7 +216,7 @@ impl Capture {
         let known = self.tables.iter().filter_map(|table| Some((&table.name, *oids.get(&table.name.to_string())?)));
         match self.sql.first_lost(&self.publication, known.collect()).await? {
             None => Ok(()),
-            Some(name) => Err(log_is_gone(format!(
+            Some(name) => Err(changes_lost(format!(
                 "{name} was replaced by another table, or has left the publication {}",
                 self.publication
             ))),
@@ -253,7 +253,7 @@ impl Capture {
              SET LOCAL idle_in_transaction_session_timeout = 0; LOCK {tables} IN ACCESS SHARE MODE"
         );
         within(STATEMENT_TIMEOUT, "locks", self.sql.client.batch_execute(&begin)).await?;
-        let origin = Origin { time: capture::now(), place: [Value::Null, Value::Integer(position.lsn as i64)] };
+        let origin = Origin { time: capture::now(), coordinates: [Value::Null, Value::Integer(position.lsn as i64)] };
 
         for table in &self.tables {
             let unpublished = || Error::retriable(format!("{} has left the publication", table.name));
@@ -365,7 +365,7 @@ impl Capture {
                     }
                     position = Position { lsn: commit_lsn, row: rows, snapshot: false };
                     if let Some(layout) = layouts.get(&relation).ok_or_else(malformed)? {
-                        let origin = Origin { time, place: [i64::from(xid).into(), (lsn as i64).into()] };
+                        let origin = Origin { time, coordinates: [i64::from(xid).into(), (lsn as i64).into()] };
                         output.push(&layout.table, layout.change(is_update, before, after)?, &origin);
                     }
                 }
@@ -390,9 +390,9 @@ impl Capture {
             // The log marks all columns as key, so ask the catalog. A renamed column is matched by its position.
             let today = self.sql.published(&self.publication, table).await?.unwrap_or_default().0;
             columns.iter_mut().for_each(|column| column.is_key = false);
-            for (place, key) in today.iter().enumerate().filter(|(_, column)| column.is_key) {
-                let place = columns.iter().position(|column| column.name == key.name).unwrap_or(place);
-                columns.get_mut(place).into_iter().for_each(|column| column.is_key = true);
+            for (index, key) in today.iter().enumerate().filter(|(_, column)| column.is_key) {
+                let index = columns.iter().position(|column| column.name == key.name).unwrap_or(index);
+                columns.get_mut(index).into_iter().for_each(|column| column.is_key = true);
             }
         }
         self.layout(table, columns).await.map(Some)
@@ -408,8 +408,8 @@ impl Capture {
         let fields = columns.iter().map(|(column, kind)| Field::new(&*column.name, kind.schema())).collect();
         let name = table.name.clone();
         let constants = [("connector", "postgresql"), ("db", &self.database), ("schema", &name.schema)];
-        let place = [("txId", Type::Int64), ("lsn", Type::Int64)];
-        let table = Table::new(&self.prefix, &name, fields, key, &constants, place);
+        let coordinates = [("txId", Type::Int64), ("lsn", Type::Int64)];
+        let table = Table::new(&self.prefix, &name, fields, key, &constants, coordinates);
         Ok(Layout { name, table, columns })
     }
 }
@@ -438,11 +438,11 @@ impl Layout {
         }
         let mut row = Vec::with_capacity(cells.len());
         for (cell, (column, kind)) in cells.iter().zip(&self.columns) {
-            let unfit = || Error::fatal(format!("a value of {}.{} does not fit its type", self.name, column.name));
+            let mismatch = || Error::fatal(format!("a value of {}.{} does not fit its type", self.name, column.name));
             row.push(match cell {
                 Cell::Null => Value::Null,
                 Cell::Unchanged => kind.unavailable(),
-                Cell::Text(text) => kind.value(text).ok_or_else(unfit)?,
+                Cell::Text(text) => kind.value(text).ok_or_else(mismatch)?,
             });
         }
         Ok(row)

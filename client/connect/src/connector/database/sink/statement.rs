@@ -62,14 +62,14 @@ impl Target {
             let key_start = first.columns.len() - self.key.len();
             let mut keys = BTreeSet::from([&first.parameters[key_start..]]);
             let mut bytes = first.bytes();
-            let alike = ahead.iter().map_while(|row| row.as_ref().ok()).take_while(|row| {
+            let same_shape = ahead.iter().map_while(|row| row.as_ref().ok()).take_while(|row| {
                 bytes += row.bytes();
                 (row.operation, &row.columns) == (first.operation, &first.columns)
                     && row.operation != Operation::Update
                     && bytes <= BYTES_MAX
                     && (self.key.is_empty() || keys.insert(&row.parameters[key_start..]))
             });
-            let rows = (1 + alike.count()).min(PARAMETERS_MAX / first.columns.len());
+            let rows = (1 + same_shape.count()).min(PARAMETERS_MAX / first.columns.len());
             // Powers of two, so that few statements are prepared.
             first.rows = 1 << rows.ilog2();
             first.parameters.extend(ahead.drain(..first.rows - 1).flatten().flat_map(|row| row.parameters));
