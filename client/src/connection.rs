@@ -144,7 +144,7 @@ impl Connection {
     }
 
     fn versions_frame_in(&mut self, version: i16) -> Vec<Bytes> {
-        self.encode(&api_versions_request(), version, None).expect("every version has these fields or ignores them")
+        self.encode(&api_versions_request(), version, None).expect("ApiVersions can be encoded in every version")
     }
 
     pub(crate) fn is_ready(&self) -> bool {

@@ -164,7 +164,7 @@ impl Offsets {
         let late = |search: &Search| search.deadline.is_some_and(|at| at <= now.monotonic);
         let ended: Vec<SearchId> = self.searches.iter().filter(|(_, search)| late(search)).map(|(id, _)| *id).collect();
         for id in ended {
-            let search = self.searches.remove(&id).expect("it was just found");
+            let search = self.searches.remove(&id).expect("an expired offset lookup is still registered");
             self.done.push_back((id, Err(OffsetError::TimedOut { last: search.last })));
         }
         let mut plans: BTreeMap<i32, Plan> = BTreeMap::new();

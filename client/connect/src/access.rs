@@ -38,7 +38,7 @@ impl Access {
         let mut resolved = String::new();
         while let Some(start) = REFERENCE_PREFIXES.iter().filter_map(|opening| text.find(opening)).min() {
             let (reference, rest) = text[start + 2..].split_once('}').ok_or("a reference lacks its closing brace")?;
-            let value = match reference.split_once(':').expect("both openings have a colon") {
+            let value = match reference.split_once(':').expect("every prefix of a reference ends with a colon") {
                 ("env", name) => variable(name)?,
                 (_, file) => self.file(file)?,
             };

@@ -65,5 +65,5 @@ fn tls_provider() -> std::sync::Arc<tokio_rustls::rustls::crypto::CryptoProvider
     use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
     #[allow(deprecated, reason = "ring has no post-quantum key exchange, but it needs only a C compiler")]
     ring::default_provider().install_default().ok();
-    CryptoProvider::get_default().expect("one was just installed").clone()
+    CryptoProvider::get_default().expect("rustls has a default provider after install_default").clone()
 }

@@ -372,7 +372,7 @@ impl Destination {
     /// Shorter than the client's timeout, so that the broker responds before the connection is given up.
     fn timeout_ms(&self) -> i32 {
         let timeout = self.admin.time_limit().min(Duration::from_secs(30)) * 3 / 4;
-        timeout.as_millis().try_into().expect("it is less than a minute")
+        timeout.as_millis().try_into().expect("a timeout below a minute fits into i32 milliseconds")
     }
 }
 

@@ -143,7 +143,7 @@ impl Dispatcher {
             }
         }
         while let Some((search, result)) = self.offsets.next_result() {
-            drop(self.searches.remove(&search).expect("a search ends once").send(result));
+            drop(self.searches.remove(&search).expect("every offset lookup has a waiter").send(result));
         }
     }
 
@@ -159,7 +159,7 @@ impl Dispatcher {
             Err(GroupError::Refused(error)) => AdminError::Refused { error, message: None },
             Err(GroupError::Unsendable(error)) => error.into(),
             Err(GroupError::Fenced | GroupError::RefusedWithMessage { .. } | GroupError::Incompatible(_)) => {
-                unreachable!("only members get these errors")
+                unreachable!("FindCoordinator never fails with an error of group membership")
             }
         };
         drop(self.unsent.remove(index).reply.send(Err(error)));

@@ -114,7 +114,7 @@ impl Cluster {
     }
 
     fn apply_login_step(&mut self, now: Now, id: ConnectionId, step: Step) {
-        let link = self.links.get_mut(&id).expect("the caller found it");
+        let link = self.links.get_mut(&id).expect("a connection exists while its login advances");
         link.before_request(now.monotonic);
         match step {
             Step::Send(exchange, request) => match link.connection.send_login(&request) {
@@ -124,7 +124,7 @@ impl Cluster {
                     self.control_frames.push((id, frame));
                 }
                 Err(_) => {
-                    let error = self.authenticator.as_ref().expect("it made the request").not_offered(Vec::new());
+                    let error = self.authenticator.as_ref().expect("SASL requires a login").not_offered(Vec::new());
                     self.closes.push(id);
                     self.reject(now, id, error);
                 }

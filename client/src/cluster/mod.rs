@@ -394,7 +394,7 @@ impl Cluster {
     pub(crate) fn unique_id(&self, now: Now) -> Uuid {
         let seed = self.seed.clone().unwrap_or_else(|| Secret::new(self.config.client_id.as_bytes().to_vec()));
         let moment = [self.next_call.to_be_bytes(), now.monotonic.0.to_be_bytes(), now.wall_ms.to_be_bytes()];
-        Uuid(*seed.derive("id", moment.as_flattened()).expose().first_chunk().expect("a digest is longer"))
+        Uuid(*seed.derive("id", moment.as_flattened()).expose().first_chunk().expect("a digest exceeds 16 bytes"))
     }
 
     /// The API version negotiated with a connected broker.
@@ -632,7 +632,7 @@ impl Cluster {
         for (endpoint, id) in moved {
             self.by_endpoint.remove(&endpoint);
             self.retries.remove(&endpoint);
-            let link = self.links.get_mut(&id).expect("places belong to links");
+            let link = self.links.get_mut(&id).expect("by_endpoint names only existing connections");
             link.retired = true;
             if link.connection.in_flight() == 0 {
                 self.links.remove(&id);
@@ -716,7 +716,7 @@ impl Cluster {
             if self.refresh.has_new_topic && self.queued.contains(&id) {
                 // The queued request is not sent yet, so add the new topic to it.
                 let request = self.metadata_request();
-                let call = self.calls.get_mut(&id).expect("a queued call is not answered");
+                let call = self.calls.get_mut(&id).expect("a queued call has not completed");
                 if let CallState::Queued { request: queued, .. } = &mut call.state {
                     **queued = request.into();
                 }
@@ -754,8 +754,8 @@ impl Cluster {
 
     fn send_queued(&mut self, now: Now, effects: &mut Effects) {
         for _ in 0..self.queued.len() {
-            let id = self.queued.pop_front().expect("the queue has at least this many");
-            let call = self.calls.get_mut(&id).expect("a queued call is not answered");
+            let id = self.queued.pop_front().expect("the loop takes no more calls than were queued");
+            let call = self.calls.get_mut(&id).expect("a queued call has not completed");
             let CallState::Queued { route, .. } = call.state else { unreachable!("a sent call is not queued") };
             let Some(connection) = self.connection_for(now, route, effects) else {
                 match self.rejection_of(route).cloned() {
@@ -764,19 +764,19 @@ impl Cluster {
                 }
                 continue;
             };
-            let call = self.calls.get_mut(&id).expect("a queued call is not answered");
+            let call = self.calls.get_mut(&id).expect("a queued call has not completed");
             let CallState::Queued { request, expects_response, .. } =
                 std::mem::replace(&mut call.state, CallState::Sent(connection))
             else {
                 unreachable!("a sent call is not queued")
             };
-            let link = self.links.get_mut(&connection).expect("it was just found");
+            let link = self.links.get_mut(&connection).expect("the connection that was chosen for a call exists");
             link.before_request(now.monotonic);
             match link.connection.send(id, &request, expects_response) {
                 Ok(slices) => {
                     effects.sends.push(Send { connection, slices });
                     if !expects_response {
-                        let call = self.calls.remove(&id).expect("it was just sent");
+                        let call = self.calls.remove(&id).expect("a call stays registered until it completes");
                         self.deadlines.remove(&(call.deadline, id));
                     }
                 }

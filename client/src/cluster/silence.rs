@@ -99,7 +99,7 @@ impl Cluster {
 
     fn check_silent_link(&mut self, now: Now, id: ConnectionId) {
         let is_throttled = matches!(self.links[&id].endpoint, Endpoint::Node(node) if self.is_throttled(node));
-        let link = self.links.get_mut(&id).expect("the caller found it");
+        let link = self.links.get_mut(&id).expect("a connection exists while it is checked for silence");
         if is_throttled {
             link.silence.since = now.monotonic;
             link.silence.checked = None;

@@ -51,10 +51,10 @@ mod tests {
         (1..TRUSTED_AFTER).for_each(|_| size_limit.note_response(1 << 17, 1 << 18));
         assert_eq!(size_limit.limit(1 << 20), 1 << 18);
         (0..100).for_each(|_| size_limit.note_response(0, 1 << 18));
-        assert_eq!(size_limit.limit(1 << 20), 1 << 18, "nothing is soon there on any path");
+        assert_eq!(size_limit.limit(1 << 20), 1 << 18, "small responses do not raise the fetch size");
         size_limit.note_response(1 << 18, 1 << 18);
         assert_eq!(size_limit.limit(1 << 20), 1 << 19);
         (0..100).for_each(|_| size_limit.note_timeout());
-        assert_eq!(size_limit.limit(100), 1, "something is asked for");
+        assert_eq!(size_limit.limit(100), 1, "the fetch size never falls to zero");
     }
 }

@@ -113,7 +113,7 @@ pub struct Consumer {
 impl Consumer {
     /// Starts without connections or metadata. Nothing is sent before the first `poll`.
     pub fn new(cluster: ClusterConfig, config: ConsumerConfig) -> Self {
-        assert!(config.wait_max < cluster.request_timeout, "a fetch that finds nothing is no timeout");
+        assert!(config.wait_max < cluster.request_timeout, "wait_max must be shorter than request_timeout");
         Self {
             offsets: Offsets::new(config.read_committed),
             config,
@@ -194,7 +194,7 @@ impl Consumer {
     /// As [`Consumer::assign`], for a start in the topic with this id. Another topic is read from its beginning.
     pub(crate) fn assign_in(&mut self, partition: &TopicPartition, topic_id: Uuid, start: Start) {
         self.assign(&partition.0, partition.1, start);
-        self.partitions.get_mut(partition).expect("it was just assigned").topic_id = topic_id;
+        self.partitions.get_mut(partition).expect("assigning a partition creates its state").topic_id = topic_id;
     }
 
     /// The topic that a partition's position belongs to. Zero if it is not known.
@@ -320,7 +320,7 @@ impl Consumer {
     /// The next record of a partition's first chunk. `None` if a batch or the chunk has ended, or is damaged.
     fn read_chunk(&mut self, key: &TopicPartition, read: Read) -> Option<ConsumedRecord> {
         let mut batch = self.open_batch(key)?;
-        let partition = self.partitions.get_mut(key).expect("its batch would be dropped with it");
+        let partition = self.partitions.get_mut(key).expect("the partition of the current batch is assigned");
         let record = match read {
             Read::Take => batch.next(),
             Read::Peek => batch.clone().next(),
@@ -335,7 +335,7 @@ impl Consumer {
                 return Some(record);
             }
             Some(Err(error)) => {
-                let offset = partition.position.expect("records were taken from a position");
+                let offset = partition.position.expect("a partition that returned records has a position");
                 self.stop(key, ConsumeError::Damaged { offset, error });
             }
         }
@@ -349,7 +349,7 @@ impl Consumer {
             && let Some(mut batch) = self.take_current()
         {
             let key = (batch.topic.clone(), batch.partition);
-            let partition = self.partitions.get_mut(&key).expect("its batch would be dropped with it");
+            let partition = self.partitions.get_mut(&key).expect("the partition of the current batch is assigned");
             loop {
                 if records.len() == count_max {
                     partition.current = Some(batch);
@@ -365,7 +365,7 @@ impl Consumer {
                         records.push(record);
                     }
                     Some(Err(error)) => {
-                        let offset = partition.position.expect("records were taken from a position");
+                        let offset = partition.position.expect("a partition that returned records has a position");
                         self.stop(&key, ConsumeError::Damaged { offset, error });
                         break;
                     }
@@ -380,7 +380,7 @@ impl Consumer {
     pub fn next_batch(&mut self) -> Option<ConsumedBatch> {
         let batch = self.take_current()?;
         let key = (batch.topic.clone(), batch.partition);
-        let partition = self.partitions.get_mut(&key).expect("its batch would be dropped with it");
+        let partition = self.partitions.get_mut(&key).expect("the partition of the current batch is assigned");
         partition.position = Some(batch.next_offset);
         Some(batch)
     }
@@ -474,12 +474,12 @@ impl Consumer {
 
     /// The next batch of a partition's first chunk. `None` if the chunk has ended or is damaged.
     fn open_batch(&mut self, key: &TopicPartition) -> Option<ConsumedBatch> {
-        let partition = self.partitions.get_mut(key).expect("its chunks would be dropped with it");
+        let partition = self.partitions.get_mut(key).expect("a partition with fetched chunks is assigned");
         match partition.next(key, &self.config) {
             Next::Batch(batch) => return Some(batch),
             Next::ChunkEnd => {
                 let first = self.arrivals.iter().position(|arrived| arrived == key);
-                self.arrivals.remove(first.expect("every chunk has arrived"));
+                self.arrivals.remove(first.expect("every fetched chunk is listed in arrivals"));
                 self.changed = true;
             }
             Next::Failed(error) => self.stop(key, error),
@@ -522,7 +522,7 @@ impl Consumer {
     fn search_starts(&mut self, now: Now) {
         for (key, partition) in &mut self.partitions {
             if let State::Searching { start, search: search @ None } = &mut partition.state {
-                let at = start.search().expect("an offset that is given is not searched for");
+                let at = start.search().expect("a start at an explicit offset needs no lookup");
                 let id = self.offsets.search(now, &key.0, key.1, at, None);
                 *search = Some(id);
                 self.starts.insert(id, key.clone());
@@ -539,7 +539,8 @@ impl Consumer {
                 self.searched.push_back((id, result));
                 continue;
             };
-            let partition = self.partitions.get_mut(&key).expect("the search would be cancelled with it");
+            let partition =
+                self.partitions.get_mut(&key).expect("a partition with a pending offset lookup is assigned");
             match result {
                 Ok(Some(found)) => partition.read_from(found.offset),
                 // All records are older than the timestamp, so start at the end.
@@ -638,7 +639,7 @@ impl Consumer {
                 for key in requested.keys() {
                     let role = if self.followers.has(key) { "follower" } else { "leader" };
                     let last = format!("its {role}, node {node}, is unreachable: {failure}");
-                    let partition = self.partitions.get_mut(key).expect("what is wanted is assigned");
+                    let partition = self.partitions.get_mut(key).expect("only assigned partitions are fetched");
                     partition.failed(now, last);
                 }
                 continue;
@@ -678,7 +679,7 @@ impl Consumer {
                 self.others.push_back((call, outcome));
                 continue;
             };
-            let fetch = broker.fetch.take().expect("it was just found");
+            let fetch = broker.fetch.take().expect("the broker that a fetch response belongs to has a fetch in flight");
             let last = match &outcome {
                 Ok(Response::Fetch(response)) => response.error_code.to_string(),
                 Ok(_) => unreachable!("a response is decoded as its request's API"),
@@ -782,7 +783,7 @@ impl Consumer {
         response: FetchPartitionData,
         is_follower: bool,
     ) {
-        let partition = self.partitions.get_mut(key).expect("the caller looked");
+        let partition = self.partitions.get_mut(key).expect("fetched data is handled only for assigned partitions");
         if response.error_code.is_error() {
             self.followers.leave(key);
         }

@@ -249,17 +249,17 @@ impl Partition {
             return Next::Batch(batch);
         }
         loop {
-            let position = self.position.expect("what was fetched was fetched from a position");
-            let chunk = self.chunks.front_mut().expect("the caller counts chunks");
+            let position = self.position.expect("a partition with fetched data has a position");
+            let chunk = self.chunks.front_mut().expect("a partition is read only while it has a fetched chunk");
             let Some(batch) = chunk.batches.next() else {
-                let chunk = self.chunks.pop_front().expect("it was just there");
+                let chunk = self.chunks.pop_front().expect("the chunk that was read to its end is still queued");
                 self.buffered_bytes -= chunk.bytes;
                 return match chunk.end {
                     None => Next::ChunkEnd,
                     Some(error) => Next::Failed(ConsumeError::Damaged { offset: position, error }),
                 };
             };
-            let batch = batch.expect("the chunk was walked through when it came");
+            let batch = batch.expect("the batch headers of a chunk were validated on arrival");
             if batch.header().last_offset() < position {
                 continue;
             }

@@ -249,7 +249,9 @@ impl ClassicMember {
         let wait_max = cluster.config().request_timeout;
         let (request, timeout) = match step {
             Step::Join => {
-                let request = self.join(config, owned.expect("it may join")()).map_err(inexpressible)?;
+                let request = self
+                    .join(config, owned.expect("JoinGroup is sent only when the owned partitions are known")())
+                    .map_err(inexpressible)?;
                 self.topics.clone_from(&config.topics);
                 (self.identity.joins, self.repeats_join) = (true, false);
                 // Time out and rejoin before a long rebalance ends, or a dead connection would go unnoticed.
@@ -385,7 +387,7 @@ impl ClassicMember {
         config: &GroupConfig,
         outcome: Result<Response, CallError>,
     ) -> Result<Option<Change>, GroupError> {
-        let Call { step, .. } = self.call.take().expect("the caller looked");
+        let Call { step, .. } = self.call.take().expect("a response is handled only while its request is in flight");
         self.identity.joins = false;
         self.heartbeat_due = now.monotonic + config.heartbeat_interval;
         let error = match outcome {

@@ -221,7 +221,7 @@ impl Commits {
         {
             // Ignore a late response.
             self.call = None;
-            let mut commit = self.waiting.pop_front().expect("it was just there");
+            let mut commit = self.waiting.pop_front().expect("the commit being removed is the first in the queue");
             commit.refused = Some(CommitError::TimedOut { last: std::mem::take(&mut commit.last) });
             self.end(commit);
         }
@@ -269,8 +269,8 @@ impl Commits {
         generation: Option<i32>,
         outcome: Result<Response, CallError>,
     ) -> MemberStatus {
-        let in_flight = self.call.take().expect("the caller looked");
-        let mut commit = self.waiting.pop_front().expect("its call was answered");
+        let in_flight = self.call.take().expect("a response is handled only while its request is in flight");
+        let mut commit = self.waiting.pop_front().expect("the commit in flight stays queued until its response");
         let response = match outcome {
             Ok(Response::OffsetCommit(response)) => response,
             Ok(_) => unreachable!("a response is decoded as its request's API"),

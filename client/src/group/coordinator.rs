@@ -124,7 +124,7 @@ impl Coordinator {
         cluster: &mut Cluster,
         outcome: Result<Response, CallError>,
     ) -> Result<(), GroupError> {
-        let call = self.call.take().expect("the caller has asked `is_asked_by`");
+        let call = self.call.take().expect("a FindCoordinator response is handled only while its request is in flight");
         self.not_before = now.monotonic + self.pause;
         self.pause = (self.pause * 2).min(PAUSE_MAX);
         let response = match outcome {

@@ -217,8 +217,8 @@ pub struct GroupConsumer {
 impl GroupConsumer {
     /// Starts without connections or metadata. Nothing is sent before the first `poll`.
     pub fn new(cluster: ClusterConfig, consumer: ConsumerConfig, config: GroupConfig) -> Self {
-        assert!(!config.assignors.is_empty(), "the group must know how to share partitions out");
-        assert!(config.protocol_conflict().is_none(), "the protocol must support the settings");
+        assert!(!config.assignors.is_empty(), "GroupConfig::assignors must not be empty");
+        assert!(config.protocol_conflict().is_none(), "the group protocol must support all settings");
         let membership = Membership::new(&config, consumer.rack.as_deref());
         let starts = OffsetFetcher::new(consumer.read_committed);
         let mut consumer = Consumer::new(cluster, consumer);

@@ -125,7 +125,7 @@ impl<'a> Sending<'a> {
 
     fn take(&mut self, is_enqueued: bool, may_wait: bool) -> Result<Taken<'a>> {
         let (shared, topic) = (self.task, self.topic);
-        let record = self.record.take().expect("a record is sent once");
+        let record = self.record.take().expect("a send future submits its record only once");
         let (result, receiver) = oneshot::channel();
         let (waiter, delivery) = (Waiter { result, is_enqueued }, Delivery(receiver));
         shared.with(|state| {
@@ -169,7 +169,7 @@ impl Future for Sending<'_> {
         if self.taken.is_none() {
             self.taken = Some(self.take(false, true)?);
         }
-        let taken = self.taken.as_mut().expect("it was just taken");
+        let taken = self.taken.as_mut().expect("a polled send future has submitted its record");
         if let Some(ticket) = &mut taken.ticket {
             std::task::ready!(Pin::new(&mut ticket.entered).poll(context)).unwrap_or(Err(Error::Closed))?;
             taken.ticket = None;

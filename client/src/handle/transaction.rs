@@ -335,7 +335,7 @@ impl Future for TransactionSending<'_> {
     type Output = Result<()>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let record = self.record.as_ref().expect("a record is sent once");
+        let record = self.record.as_ref().expect("a send future submits its record only once");
         let sent = std::task::ready!(self.task.poll_for(context, |state| {
             if !state.is_open() {
                 return Some(Err(Error::Closed));

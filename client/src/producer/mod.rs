@@ -116,7 +116,7 @@ impl Producer {
     pub fn new(cluster: ClusterConfig, config: ProducerConfig) -> Self {
         assert!(
             (1..=IN_FLIGHT_LIMIT).contains(&config.in_flight_max),
-            "between one and five requests are in flight for a broker"
+            "ProducerConfig::in_flight_max must be between 1 and 5"
         );
         Self {
             identity: IdentityState::new(&config),
@@ -176,7 +176,7 @@ impl Producer {
         if !self.topics.contains_key(record.topic) {
             self.learn_topic(now, record.topic);
         }
-        let topic = self.topics.get_mut(record.topic).expect("it was just learned");
+        let topic = self.topics.get_mut(record.topic).expect("a topic is tracked before its records are buffered");
         let id = SendId(self.next_id);
         let timestamp = record.timestamp.unwrap_or(now.wall_ms);
         let partition = match (record.partition, record.key) {
@@ -330,7 +330,7 @@ impl Producer {
 
     fn slot(&mut self, topic: &str, index: i32) -> Slot {
         let (name, known) = {
-            let topic = self.topics.get_mut(topic).expect("topics are learned first");
+            let topic = self.topics.get_mut(topic).expect("a topic is tracked before its records are buffered");
             (topic.slots.get(&index).copied(), &mut topic.slots)
         };
         if let Some(slot) = name {
@@ -338,7 +338,7 @@ impl Producer {
         }
         let slot = self.partitions.len();
         known.insert(index, slot);
-        let (name, _) = self.topics.get_key_value(topic).expect("it was just found");
+        let (name, _) = self.topics.get_key_value(topic).expect("the producer never removes a tracked topic");
         let kind = if self.transactional_id.is_some() { BatchKind::Transactional } else { BatchKind::Plain };
         self.partitions.push(Partition::new(name.clone(), index, kind));
         slot
@@ -372,7 +372,7 @@ impl Producer {
         let waiting = self.topics.iter().filter(|(_, topic)| !topic.unpartitioned.is_empty());
         let waiting: Vec<Str> = waiting.map(|(name, _)| name.clone()).collect();
         for name in waiting {
-            let topic = self.topics.get_mut(&name).expect("it was just found");
+            let topic = self.topics.get_mut(&name).expect("the producer never removes a tracked topic");
             let error = self.cluster.metadata().topics.get(&name).map_or(ErrorCode::None, |topic| topic.error);
             if topic.partition_count > 0 {
                 let records = std::mem::take(&mut topic.unpartitioned);
@@ -386,7 +386,8 @@ impl Producer {
             while let Some(&(since, _)) = topic.unpartitioned.front()
                 && (refusal.is_some() || since + timeout <= now.monotonic)
             {
-                let (_, record) = topic.unpartitioned.pop_front().expect("there is a first one");
+                let (_, record) =
+                    topic.unpartitioned.pop_front().expect("the queue of unpartitioned records is not empty");
                 let reason = if let Some(refusal) = &refusal {
                     refusal.clone()
                 } else if error.is_error() {
@@ -436,7 +437,8 @@ impl Producer {
             }
             while topic.partition_count_max == 0 && topic.unpartitioned.front().is_some_and(|&(since, _)| is_old(since))
             {
-                let (_, record) = topic.unpartitioned.pop_front().expect("there is a first one");
+                let (_, record) =
+                    topic.unpartitioned.pop_front().expect("the queue of unpartitioned records is not empty");
                 let failure =
                     ProduceFailure { outcome: Outcome::NotWritten, reason: FailureReason::NoTopic(name.clone()) };
                 self.results.push(unpartitioned_failure(name, &record, failure));
@@ -446,7 +448,7 @@ impl Producer {
     }
 
     fn assign_partition(&mut self, now: Now, name: &Str, record: Unpartitioned) {
-        let topic = self.topics.get_mut(name).expect("topics stay");
+        let topic = self.topics.get_mut(name).expect("the producer never removes a tracked topic");
         let headers: Vec<RecordHeader<'_>> =
             record.headers.iter().map(|(key, value)| (&key[..], value.as_deref())).collect();
         let bytes = BatchBuilder::record_bytes_max(record.key.as_deref(), record.value.as_deref(), &headers);
@@ -654,7 +656,7 @@ impl Producer {
     }
 
     fn forget_in_flight(&mut self, node: i32) {
-        let count = self.in_flight.get_mut(&node).expect("a request is counted until it is answered");
+        let count = self.in_flight.get_mut(&node).expect("a Produce request counts as in flight until it completes");
         *count -= 1;
         if *count == 0 {
             self.in_flight.remove(&node);

@@ -332,7 +332,11 @@ impl Partition {
         if self.queue.iter().all(|batch| batch.call.is_some()) {
             self.seal();
         }
-        let at = self.queue.iter().position(|batch| batch.call.is_none()).expect("may_send found something to send");
+        let at = self
+            .queue
+            .iter()
+            .position(|batch| batch.call.is_none())
+            .expect("a partition that may send has a batch that is not in flight");
         if current.is_some() && self.identity != current && !self.queue.iter().any(Batch::is_sequenced) {
             self.identity = current;
             self.next_sequence = 0;
@@ -360,7 +364,8 @@ impl Partition {
                 if self.identity.is_some() {
                     let count = i64::try_from(batch.records.len()).expect("a batch has fewer than 2^31 records");
                     let next = (i64::from(self.next_sequence) + count) & i64::from(i32::MAX);
-                    self.next_sequence = i32::try_from(next).expect("cut to 31 bits");
+                    self.next_sequence =
+                        i32::try_from(next).expect("a sequence number masked to 31 bits fits into an i32");
                 }
                 Some(bytes)
             }
@@ -373,7 +378,11 @@ impl Partition {
 
     /// Marks the batch of the last `encode` as in flight.
     pub(super) fn sent(&mut self, call: CallId, node: i32) {
-        let batch = self.queue.iter_mut().find(|batch| batch.call.is_none()).expect("it was just encoded");
+        let batch = self
+            .queue
+            .iter_mut()
+            .find(|batch| batch.call.is_none())
+            .expect("the batch that was encoded for this request is still queued");
         assert!(batch.is_sequenced(), "only an encoded batch is sent");
         batch.call = Some(call);
         batch.attempts += 1;
@@ -390,7 +399,11 @@ impl Partition {
         attempt: Attempt,
         results: &mut Results,
     ) -> Option<ProducerIdAndEpoch> {
-        let at = self.queue.iter().position(|batch| batch.call == Some(call)).expect("a batch is in flight until then");
+        let at = self
+            .queue
+            .iter()
+            .position(|batch| batch.call == Some(call))
+            .expect("a batch stays queued until its request completes");
         let batch = &mut self.queue[at];
         batch.call = None;
         self.in_flight -= 1;
@@ -471,7 +484,7 @@ impl Partition {
             }
             batch.follows_gap = false;
             let Content::Sequenced { bytes, .. } = &batch.content else {
-                unreachable!("only stamped batches are orphaned")
+                unreachable!("only a batch with sequence numbers can follow a sequence gap")
             };
             batch.content = Content::Unsequenced(bytes.clone());
             at += 1;
@@ -518,7 +531,7 @@ impl Partition {
     }
 
     fn finish(&mut self, at: usize, outcome: Result<Written, ProduceFailure>, results: &mut Results) {
-        let batch = self.queue.remove(at).expect("the caller found it there");
+        let batch = self.queue.remove(at).expect("the index of the batch to finish is within the queue");
         results.push(Finished {
             topic: self.topic.clone(),
             partition: self.index,

@@ -91,6 +91,6 @@ mod tests {
         let mut chosen: Vec<i32> = (0..6).map(|_| sticky.choose(3, 50, 100, |partition| partition != 1)).collect();
         assert_eq!(chosen, [0, 0, 2, 2, 0, 0]);
         chosen = (0..4).map(|_| sticky.choose(3, 50, 100, |_| false)).collect();
-        assert_eq!(chosen, [1, 1, 2, 2], "all are as good");
+        assert_eq!(chosen, [1, 1, 2, 2], "without any leader, every partition may be chosen");
     }
 }

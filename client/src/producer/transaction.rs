@@ -99,7 +99,7 @@ impl From<GroupError> for TransactionError {
             GroupError::Refused(error) => Self::Refused(error),
             GroupError::Unsendable(error) => error.into(),
             GroupError::Fenced | GroupError::RefusedWithMessage { .. } | GroupError::Incompatible(_) => {
-                unreachable!("only members hear that")
+                unreachable!("FindCoordinator never fails with an error of group membership")
             }
         }
     }

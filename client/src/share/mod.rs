@@ -176,7 +176,7 @@ pub struct ShareConsumer {
 impl ShareConsumer {
     /// Of `fetching`, only the sizes, `wait_max`, `check_crc`, `rack` and `retry_pause_max` apply.
     pub fn new(cluster: ClusterConfig, fetching: ConsumerConfig, config: ShareConfig) -> Self {
-        assert!(fetching.wait_max < cluster.request_timeout, "a fetch that finds nothing is no timeout");
+        assert!(fetching.wait_max < cluster.request_timeout, "wait_max must be shorter than request_timeout");
         let mut cluster = Cluster::new(cluster);
         config.topics.iter().for_each(|topic| cluster.want_topic(topic));
         Self {
@@ -463,7 +463,7 @@ impl ShareConsumer {
         node: i32,
         outcome: Result<Response, CallError>,
     ) -> Result<(), GroupError> {
-        let session = self.sessions.get_mut(&node).expect("the caller found it");
+        let session = self.sessions.get_mut(&node).expect("a broker with a request in flight has a share session");
         match session.handle_response(now, outcome, &mut self.results)? {
             Some(Response::ShareFetch(response)) => self.take_records(now, node, response),
             Some(Response::ShareAcknowledge(response)) => self.take_leaders(response),
@@ -483,7 +483,7 @@ impl ShareConsumer {
     }
 
     fn take_records(&mut self, now: Now, node: i32, response: ShareFetchResponse) {
-        let session = self.sessions.get_mut(&node).expect("the caller found it");
+        let session = self.sessions.get_mut(&node).expect("a broker with a request in flight has a share session");
         let lock = session::lock_duration(response.acquisition_lock_timeout_ms);
         self.fetches += 1;
         for topic in response.responses {

@@ -332,7 +332,7 @@ impl Session {
 
     fn take_response(&mut self, now: Now, response: &Response, results: &mut Results) {
         self.epoch = self.epoch.checked_add(1).unwrap_or(1);
-        match (self.call.take().expect("the caller looked").1, response) {
+        match (self.call.take().expect("a response is handled only while its request is in flight").1, response) {
             (Call::Fetch(_), Response::ShareFetch(response)) => {
                 let mut partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
                 if partitions.all(|it| it.acquired_records.is_empty()) {

@@ -36,11 +36,11 @@ impl Local {
 
     /// A task cannot end while the guard lives.
     pub(crate) fn running(&self) -> RwLockReadGuard<'_, BTreeSet<TaskId>> {
-        self.running.read().expect("nothing panics while the set changes")
+        self.running.read().expect("no thread panics while it holds the lock of running tasks")
     }
 
     pub(crate) fn running_mut(&self) -> RwLockWriteGuard<'_, BTreeSet<TaskId>> {
-        self.running.write().expect("nothing panics while the set changes")
+        self.running.write().expect("no thread panics while it holds the lock of running tasks")
     }
 }
 

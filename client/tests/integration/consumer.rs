@@ -323,7 +323,7 @@ fn an_offset_outside_of_the_log_is_reported_or_reset() {
     strict.assign("t", 0, Start::Offset(2));
     assert_eq!(expect_error(&mut world, &mut strict), ConsumeError::OutOfRange { offset: 2 });
     world.run(&mut strict, Duration::from_secs(2));
-    assert_eq!((strict.next_record(), strict.next_error()), (None, None), "told once");
+    assert_eq!((strict.next_record(), strict.next_error()), (None, None), "the error is reported only once");
     assert!(strict.seek("t", 0, Start::Offset(7)));
     assert_eq!(read(&mut world, &mut strict, 3)[&0], [7, 8, 9]);
 

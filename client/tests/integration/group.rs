@@ -98,7 +98,7 @@ fn only_processed_records_are_committed() {
         assert_eq!(committed(&mut world), 25, "{assignor:?}");
         member.close(true);
         until(&mut world, &mut member, |member, _| member.is_closed());
-        assert_eq!(committed(&mut world), 26, "it was finished, says the application");
+        assert_eq!(committed(&mut world), 26, "the application has marked the record as processed");
         assert!(group(&mut world).left);
         let mut next = self::member(config());
         assert_eq!(rebalance(&mut world, &mut next), Rebalance::Assigned(partition_set("t0 t1 t2")));
@@ -138,7 +138,7 @@ fn revocation_waits_for_the_application() {
         assert_eq!(rebalance(&mut world, &mut member), Rebalance::Revoking(partition_set(given)));
         let joins = group(&mut world).joins;
         world.run(&mut member, 10 * SECOND);
-        assert_eq!(group(&mut world).joins, joins, "it is working on it");
+        assert_eq!(group(&mut world).joins, joins, "the application is still processing the record");
         world.run_until(&mut member, MINUTE, |member, world| {
             member.next_rebalance();
             world.brokers.group.as_ref().unwrap().joins > joins

@@ -324,7 +324,7 @@ fn a_refused_last_batch_leaves_no_sequence_gap() {
     send(&world, &mut producer, 0, 2);
     finish(&mut world, &mut producer);
     assert_eq!(values(&mut world, 0), [0, 2]);
-    assert_eq!(world.brokers.next_producer_id, next_id, "the identity is as good as before");
+    assert_eq!(world.brokers.next_producer_id, next_id, "the producer id and epoch are unchanged");
 }
 
 #[test]

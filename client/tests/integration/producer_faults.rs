@@ -76,7 +76,7 @@ struct Sent {
 fn take(producer: &mut Producer, sent: &mut Sent) {
     while let Some((id, result)) = producer.next_result() {
         let result = match result {
-            Ok(delivered) => Ok(delivered.offset.expect("the fake broker always tells")),
+            Ok(delivered) => Ok(delivered.offset.expect("the fake broker always reports the offset")),
             Err(failure) => Err(failure.outcome),
         };
         assert!(sent.results.insert(id, result).is_none(), "a record has one result");

@@ -78,7 +78,7 @@ fn describe(world: &mut World, config: ClusterConfig) -> Result<(), AccessError>
         let admin = Builder::from(config).connect_lazy_on(harness.host.clone()).unwrap().admin();
         described = harness.timeout(AT_ONCE, admin.describe_cluster()).await;
     });
-    described.expect("it ends at once").map(drop).map_err(|error| match error {
+    described.expect("the operation ends without waiting for a timeout").map(drop).map_err(|error| match error {
         Error::Admin(AdminError::Unsendable(RequestError::Access(error))) => error,
         other => panic!("{other}"),
     })

@@ -198,7 +198,10 @@ async fn dropping_the_last_idle_client_sends_at_once() {
     kauri.send_all("t", ["first"]).await.unwrap();
     let last = kauri.send("t", "last").enqueue().await.unwrap();
     drop(kauri);
-    tokio::time::timeout(Duration::from_secs(30), last).await.expect("long before it is given up").unwrap();
+    tokio::time::timeout(Duration::from_secs(30), last)
+        .await
+        .expect("the record is sent long before its delivery timeout")
+        .unwrap();
 }
 
 #[test]

@@ -106,7 +106,7 @@ impl HttpSink {
                 break;
             }
         }
-        Ok(written.expect("there is at least one record"))
+        Ok(written.expect("Sink::write gets at least one record"))
     }
 
     async fn send_lines(&self, partition: &Partition, records: &[Record]) -> Result<Written> {

@@ -99,7 +99,7 @@ fn type_name(kind: &Type) -> &'static str {
         Type::Array(_) => "array",
         Type::Map { .. } => "map",
         Type::Struct(_) => "struct",
-        primitive => PRIMITIVES.iter().find(|(_, kind)| kind == primitive).expect("all are listed").0,
+        primitive => PRIMITIVES.iter().find(|(_, kind)| kind == primitive).expect("PRIMITIVES is complete").0,
     }
 }
 

@@ -135,7 +135,7 @@ pub(super) async fn tasks(Named(connector, _): Named) -> Json<Value> {
 }
 
 pub(super) async fn task_status(State(worker): State<Worker>, Named(connector, task): Named) -> Json<Value> {
-    Json(status_json(&worker, &connector)["tasks"][usize::from(task.expect("the path has a task"))].clone())
+    Json(status_json(&worker, &connector)["tasks"][usize::from(task.expect("the route has a task parameter"))].clone())
 }
 
 pub(super) async fn topics(State(worker): State<Worker>, Named(connector, _): Named) -> Json<Value> {

@@ -236,7 +236,7 @@ impl Transform {
             return Err(Error::setting("replacement", format!("it is longer than {ROUTE_BYTES_MAX} bytes")));
         }
         // In Java a group's number ends at the first other character; here `$1_old` would name the group `1_old`.
-        let numbers = Regex::new(r"\$(\d+)").expect("it is a regular expression");
+        let numbers = Regex::new(r"\$(\d+)").expect("the constant regular expression is valid");
         Ok(Self::Route(regex, numbers.replace_all(settings.text("replacement"), "$${$1}").into_owned()))
     }
 

@@ -127,7 +127,7 @@ impl Table {
 
 /// A record for [`Table::write`].
 pub(crate) fn row(key: String, value: &impl Serialize) -> (String, Option<Vec<u8>>) {
-    (key, Some(serde_json::to_vec(value).expect("the worker's own types are JSON")))
+    (key, Some(serde_json::to_vec(value).expect("the worker's rows always serialize as JSON")))
 }
 
 impl Topic {

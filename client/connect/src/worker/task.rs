@@ -202,7 +202,7 @@ impl Task {
     }
 
     fn report(&self) -> MutexGuard<'_, Report> {
-        let mut report = self.report.lock().expect("nothing panics with this lock");
+        let mut report = self.report.lock().expect("no thread panics while it holds the task's report lock");
         if report.opened_at.is_some_and(|opened_at| opened_at.elapsed() >= RECOVERED_AFTER) {
             report.failure = None;
         }

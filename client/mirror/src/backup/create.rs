@@ -354,7 +354,7 @@ impl Backup<'_> {
         copy.advance(position);
         if copy.objects.len() >= self.options.page_objects.max(1) {
             let objects = std::mem::take(&mut copy.objects);
-            let page = objects.iter().copied().reduce(Part::followed_by).expect("there is an object");
+            let page = objects.iter().copied().reduce(Part::followed_by).expect("a page lists at least one object");
             copy.pages.push(self.upload(page, format::encode_page(objects)).await?);
         }
         Ok(())

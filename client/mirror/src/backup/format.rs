@@ -266,7 +266,7 @@ impl<K: Field + Ord, V: Field> Field for BTreeMap<K, V> {
 }
 
 fn put_length(length: usize, out: &mut Vec<u8>) {
-    u32::try_from(length).expect("no list or text of a catalog is that long").put(out);
+    u32::try_from(length).expect("every length in a catalog fits into its length field").put(out);
 }
 
 /// Collecting into an `Option` reserves nothing for the count, which may be hostile.

@@ -233,7 +233,7 @@ impl Clock for Memory {
     }
 
     fn sleep(&self, _: Duration) -> LocalBoxFuture<'_, ()> {
-        unreachable!("nothing fails")
+        unreachable!("the store in memory never fails")
     }
 }
 

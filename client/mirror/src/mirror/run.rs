@@ -224,7 +224,7 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
                 }
                 Done::Step { node, partitions, bytes } => {
                     self.bytes += bytes;
-                    self.lanes.get_mut(&node).expect("a lane stays while it has a step").1 = false;
+                    self.lanes.get_mut(&node).expect("a leader's lane is not removed while its step runs").1 = false;
                     partitions.into_iter().for_each(|partition| self.route(partition));
                 }
                 Done::Tick => {

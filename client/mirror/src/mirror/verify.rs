@@ -74,7 +74,7 @@ struct Comparison {
 impl Comparison {
     /// Takes the batches that the two sides have at one base offset.
     fn take(&mut self, source: Option<&BatchView>, copy: Option<&BatchView>) -> Result<(), String> {
-        let header = source.or(copy).expect("one side has a batch").header();
+        let header = source.or(copy).expect("the source or the copy has a batch left to compare").header();
         let offset = header.base_offset;
         let mut is_equal = false;
         if let (Some(source), Some(copy)) = (source, copy) {

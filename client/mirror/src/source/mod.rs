@@ -124,7 +124,7 @@ impl Source {
                 Err(error) if error.code() == Some(ErrorCode::UnknownTopicOrPartition) => continue,
                 topic => topic.map_err(Error::source("listing topics"))?,
             };
-            let partitions = i32::try_from(topic.partitions.len()).expect("a frame holds fewer partitions");
+            let partitions = i32::try_from(topic.partitions.len()).expect("a partition count fits into an i32");
             let leader_epoch = topic.partitions.values().map(|partition| partition.leader_epoch).max().unwrap_or(-1);
             let (cluster_id, configs) = (cluster_id.clone(), Vec::new());
             found.push(Topic { name, cluster_id, id: topic.id, partitions, leader_epoch, configs });

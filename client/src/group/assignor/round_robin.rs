@@ -15,7 +15,7 @@ pub(super) fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec
         }
         for partition in partitions_of(topic) {
             let next = turn.by_ref().find(|index| members[*index].topics.contains(topic.0));
-            shares[next.expect("somebody wants it")].insert(partition);
+            shares[next.expect("every topic to assign has a subscriber")].insert(partition);
         }
     }
     shares

@@ -112,6 +112,9 @@ impl Balance<'_> {
         let of_topic = || self.shares[donor].range((topic.clone(), 0)..(topic.clone(), count));
         let returns = of_topic().find(|partition| self.members[recipient].owned.contains(partition));
         let partition = returns.or_else(|| of_topic().find(|partition| !self.members[donor].owned.contains(partition)));
-        partition.or_else(|| of_topic().next_back()).expect("the way leads over a topic of the giver").clone()
+        partition
+            .or_else(|| of_topic().next_back())
+            .expect("a donor on the path owns a partition of the topic to move")
+            .clone()
     }
 }

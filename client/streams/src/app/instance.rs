@@ -100,7 +100,7 @@ impl Instance {
     }
 
     pub(super) fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().expect("nothing panics while it is locked")
+        self.progress.lock().expect("the lock is never poisoned")
     }
 
     pub(super) fn metrics(&self) -> Metrics {
@@ -211,7 +211,7 @@ impl Instance {
     }
 
     fn lock_of(&self, task: TaskId) -> Arc<tokio::sync::Mutex<()>> {
-        Arc::clone(self.leases.lock().expect("nothing panics while it is locked").entry(task).or_default())
+        Arc::clone(self.leases.lock().expect("the lock is never poisoned").entry(task).or_default())
     }
 }
 

@@ -68,7 +68,7 @@ impl Layout {
         }
         topics.extend(find(&admin, &graph.internal_topics().cloned().collect(), "internal", false).await?);
         for (name, partitions, kind) in internal {
-            let topic = topics.get_mut(name).expect("it was found");
+            let topic = topics.get_mut(name).expect("every topic of the topology was described");
             check_count(name, topic.partitions, partitions)?;
             topic.tombstone_retention_ms = kind.check_config(&admin, name).await?;
         }
@@ -189,7 +189,8 @@ fn count_tasks(graph: &Graph, external: &BTreeMap<Str, TopicLayout>) -> Result<V
     // Each round carries the counts over one more repartition.
     for _ in 0..tasks.len() {
         for (topic, reader) in graph.inputs().filter(|(_, reader)| own[*reader].is_none()) {
-            tasks[reader] = tasks[reader].max(tasks[graph.repartitioner(topic).expect("it is not external")]);
+            tasks[reader] = tasks[reader]
+                .max(tasks[graph.repartitioner(topic).expect("a repartition topic has a subtopology that writes it")]);
         }
     }
     Ok(tasks)

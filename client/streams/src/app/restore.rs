@@ -107,7 +107,7 @@ impl Restore<'_> {
             return Ok(checkpoint);
         }
         self.report(0, end - checkpoint.position);
-        let _permit = self.instance.restores.acquire().await.expect("it is never closed");
+        let _permit = self.instance.restores.acquire().await.expect("the semaphore of restores is never closed");
         let subscribe = self.instance.kauri.subscribe(topic).partitions([partition]);
         let subscribe = subscribe.start(Start::Offset(checkpoint.position)).consumer_config(|config| {
             (config.prefetch_bytes, config.read_committed) = (PREFETCH_BYTES, true);
@@ -125,7 +125,9 @@ impl Restore<'_> {
                 // A copy, because the record's bytes keep their whole fetch response in memory.
                 writes.insert(key.to_vec(), record.value.as_deref().map(Bytes::copy_from_slice));
             }
-            checkpoint.position = records.position(topic, partition).expect("it has started at an offset");
+            checkpoint.position = records
+                .position(topic, partition)
+                .expect("a changelog reader that starts at an explicit offset has a position");
             if checkpoint.position >= end {
                 checkpoint.current_at = began;
             }
@@ -137,8 +139,14 @@ impl Restore<'_> {
 
     async fn offset(&self, at: OffsetAt) -> Result<i64> {
         let wanted = [(self.spec.changelog.as_str(), self.id.partition, at)];
-        let (_, found) =
-            self.instance.kauri.admin().list_offsets(wanted).await?.pop_first().expect("one was asked for");
+        let (_, found) = self
+            .instance
+            .kauri
+            .admin()
+            .list_offsets(wanted)
+            .await?
+            .pop_first()
+            .expect("list_offsets has a result for each requested partition");
         Ok(found.map_err(kauri_client::Error::from)?.map_or(0, |found| found.offset))
     }
 

@@ -261,6 +261,6 @@ impl<KC: Codec, VC: Codec> Side<KC, VC> {
 }
 
 fn record_key(bucket: i64, key: &[u8], timestamp: i64) -> Vec<u8> {
-    let length = u16::try_from(key.len()).expect("the store limits its keys");
+    let length = u16::try_from(key.len()).expect("the store's limit on keys keeps their length within its field");
     [RECORDS, &bucket.to_be_bytes(), &length.to_be_bytes(), key, &timestamp.to_be_bytes()].concat()
 }

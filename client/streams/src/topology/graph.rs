@@ -241,7 +241,7 @@ impl Graph {
 
     fn input(&mut self, topic: &str) -> &mut Input {
         let mut inputs = self.subtopologies.iter_mut().flat_map(|subtopology| &mut subtopology.inputs);
-        inputs.find(|input| input.topic == topic).expect("its source was added")
+        inputs.find(|input| input.topic == topic).expect("every input topic has a source node")
     }
 
     fn merge(&mut self, from: usize, into: usize) {

@@ -634,7 +634,7 @@ impl Brokers {
 
 /// Derives a topic id from the length and first letters of the name.
 fn id_of(name: &Str) -> Uuid {
-    let mut id = [u8::try_from(name.len()).expect("a short name"); 16];
+    let mut id = [u8::try_from(name.len()).expect("the test's topic names fit into a topic id"); 16];
     let letters = name.as_bytes().iter().zip(&mut id[1..]);
     letters.for_each(|(letter, byte)| *byte = *letter);
     Uuid(id)

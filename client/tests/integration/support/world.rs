@@ -249,7 +249,7 @@ impl World {
             let more = self.step(machine, limit);
             assert!(more, "not done after {duration:?}");
             steps += 1;
-            assert!(steps < 1_000_000, "the machine spins");
+            assert!(steps < 1_000_000, "the state machine keeps asking for polls without progress");
         }
     }
 

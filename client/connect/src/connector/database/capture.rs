@@ -249,6 +249,6 @@ impl<P> Output<P> {
     pub(super) async fn flush(&mut self, position: P) {
         self.bytes = 0;
         let sent = self.sender.send((mem::take(&mut self.records), position)).await;
-        assert!(sent.is_ok(), "the reader owns this code");
+        assert!(sent.is_ok(), "the receiver of changes outlives the capture that sends them");
     }
 }

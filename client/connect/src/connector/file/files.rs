@@ -149,7 +149,7 @@ impl Files {
     fn list(&self) -> Result<Vec<(PathBuf, Metadata)>> {
         let mut found = Vec::new();
         for pattern in self.settings.list("paths") {
-            for path in glob::glob(pattern).expect("the pattern was checked") {
+            for path in glob::glob(pattern).expect("the glob pattern was validated when the source opened") {
                 let path = path.map_err(|error| unreadable(error.path(), error.error()))?;
                 if !self.excluded.iter().any(|pattern| pattern.matches_path(&path)) {
                     found.extend(existing(&path, path.metadata())?.filter(Metadata::is_file).map(|it| (path, it)));

@@ -70,7 +70,7 @@ impl Source for FileSource {
                 sleep_until(self.scan_at).await;
             }
             let reading = self.reading.get_or_insert_with(|| {
-                let (mut files, now) = (self.files.take().expect("no read has them"), Instant::now());
+                let (mut files, now) = (self.files.take().expect("an idle source has its files"), Instant::now());
                 let scans = now >= self.scan_at;
                 if scans {
                     self.scan_at = now + self.interval;

@@ -204,12 +204,12 @@ async fn json_lines(partition: i32, records: &[Record]) -> Vec<u8> {
             serde_json::to_writer(&mut lines, &line).expect("a decimal is the text of a JSON number");
             lines.push(b'\n');
         }
-        gzip.write_all(&lines).expect("a vector takes all bytes");
+        gzip.write_all(&lines).expect("writing to a Vec cannot fail");
         lines.clear();
         // Other tasks and heartbeats share this thread.
         tokio::task::yield_now().await;
     }
-    gzip.finish().expect("a vector takes all bytes")
+    gzip.finish().expect("writing to a Vec cannot fail")
 }
 
 /// Everything but a missing bucket may pass: the store is down or busy, or credentials rotate.
