@@ -239,7 +239,7 @@ impl Offsets {
     ) -> Option<Result<Response, CallError>> {
         let Some(ids) = self.calls.remove(&call) else { return Some(outcome) };
         match outcome {
-            Ok(Response::ListOffsets(response)) => self.take_response(now, cluster, &ids, response),
+            Ok(Response::ListOffsets(response)) => self.process_response(now, cluster, &ids, response),
             Ok(_) => unreachable!("a response is decoded as its request's API"),
             Err(CallError::Send(error)) => {
                 ids.into_iter().for_each(|id| self.finish(id, Err(error.clone().into())));
@@ -251,7 +251,7 @@ impl Offsets {
         None
     }
 
-    fn take_response(&mut self, now: Now, cluster: &mut Cluster, ids: &[SearchId], response: ListOffsetsResponse) {
+    fn process_response(&mut self, now: Now, cluster: &mut Cluster, ids: &[SearchId], response: ListOffsetsResponse) {
         let mut responses: BTreeMap<(Str, i32), ListOffsetsPartitionResponse> = BTreeMap::new();
         for topic in response.topics {
             for partition in topic.partitions {
@@ -261,17 +261,17 @@ impl Offsets {
         for &id in ids {
             // The search may have been cancelled or timed out.
             let Some(search) = self.searches.get(&id) else { continue };
-            let Some(outcome) = responses.get(&(search.topic.clone(), search.partition)) else {
+            let Some(data) = responses.get(&(search.topic.clone(), search.partition)) else {
                 self.try_again(now, id, "the broker left the partition out".to_owned());
                 continue;
             };
-            match outcome.error_code {
+            match data.error_code {
                 ErrorCode::None => {
                     let known = |value: i64| Some(value).filter(|value| *value >= 0);
-                    let found = known(outcome.offset).map(|offset| FoundOffset {
+                    let found = known(data.offset).map(|offset| FoundOffset {
                         offset,
-                        timestamp: known(outcome.timestamp),
-                        leader_epoch: Some(outcome.leader_epoch).filter(|epoch| *epoch >= 0),
+                        timestamp: known(data.timestamp),
+                        leader_epoch: Some(data.leader_epoch).filter(|epoch| *epoch >= 0),
                     });
                     self.finish(id, Ok(found));
                 }

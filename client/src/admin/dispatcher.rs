@@ -134,7 +134,7 @@ impl Dispatcher {
         }
     }
 
-    fn take_responses(&mut self, now: Now) {
+    fn process_responses(&mut self, now: Now) {
         while let Some((call, outcome)) = self.cluster.next_response() {
             if let Some(reply) = self.sent.remove(&call) {
                 drop(reply.send(Ok((call, outcome))));
@@ -174,11 +174,11 @@ impl Machine for Dispatcher {
     fn poll(&mut self, now: Now, effects: &mut Effects) {
         self.polled = now.monotonic;
         self.cluster.poll(now, effects);
-        self.take_responses(now);
+        self.process_responses(now);
         self.offsets.poll(now, &mut self.cluster);
         self.send_attempts(now);
         self.cluster.poll(now, effects);
-        self.take_responses(now);
+        self.process_responses(now);
     }
 
     fn next_deadline(&self) -> Option<Monotonic> {

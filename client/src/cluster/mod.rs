@@ -516,7 +516,7 @@ impl Cluster {
         self.wants_connections = !wanted.is_empty() || is_again && self.wants_connections;
         for endpoint in wanted {
             if endpoint.node().is_none_or(|node| self.metadata.nodes.contains_key(&node)) {
-                self.ready_target(now, endpoint, effects);
+                self.connect_to(now, endpoint, effects);
             } else {
                 self.refresh.wanted = true;
             }
@@ -792,7 +792,7 @@ impl Cluster {
                 self.refresh.wanted = true;
                 None
             }
-            Route::To(endpoint) => self.ready_target(now, endpoint, effects),
+            Route::To(endpoint) => self.connect_to(now, endpoint, effects),
             Route::Any => {
                 let ready =
                     self.links.iter().filter(|(_, link)| link.connect_deadline.is_none() && link.serves_any_target());
@@ -807,7 +807,7 @@ impl Cluster {
                     return None;
                 }
                 let endpoint = self.next_endpoint(now)?;
-                self.ready_target(now, endpoint, effects)
+                self.connect_to(now, endpoint, effects)
             }
         }
     }
@@ -832,7 +832,7 @@ impl Cluster {
         Some(endpoint)
     }
 
-    fn ready_target(&mut self, now: Now, endpoint: Endpoint, effects: &mut Effects) -> Option<ConnectionId> {
+    fn connect_to(&mut self, now: Now, endpoint: Endpoint, effects: &mut Effects) -> Option<ConnectionId> {
         if let Some(&id) = self.by_endpoint.get(&endpoint) {
             return self.is_logged_in(now, id).then_some(id);
         }

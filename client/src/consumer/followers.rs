@@ -29,7 +29,7 @@ pub(super) struct Followers {
 struct Redirect {
     follower: i32,
     /// The redirect is valid only under this leader.
-    current_leader: PartitionLeader,
+    leader: PartitionLeader,
     until: Monotonic,
 }
 
@@ -40,17 +40,12 @@ impl Followers {
     }
 
     /// The node to fetch a partition from.
-    pub(super) fn replica(
-        &mut self,
-        now: Monotonic,
-        partition: &TopicPartition,
-        current_leader: PartitionLeader,
-    ) -> i32 {
+    pub(super) fn replica(&mut self, now: Monotonic, partition: &TopicPartition, leader: PartitionLeader) -> i32 {
         match self.redirects.get(partition) {
-            Some(redirect) if redirect.current_leader == current_leader && now < redirect.until => redirect.follower,
+            Some(redirect) if redirect.leader == leader && now < redirect.until => redirect.follower,
             Some(_) | None => {
                 self.leave(partition);
-                current_leader.node
+                leader.node
             }
         }
     }
@@ -64,13 +59,13 @@ impl Followers {
         &mut self,
         now: Monotonic,
         partition: &TopicPartition,
-        current_leader: PartitionLeader,
+        leader: PartitionLeader,
         follower: i32,
     ) {
-        if follower == current_leader.node || now < self.suspended_until {
+        if follower == leader.node || now < self.suspended_until {
             return self.leave(partition);
         }
-        self.redirects.insert(partition.clone(), Redirect { follower, current_leader, until: now + REDIRECT_LIFETIME });
+        self.redirects.insert(partition.clone(), Redirect { follower, leader, until: now + REDIRECT_LIFETIME });
     }
 
     /// Fetches the partition from its leader again.

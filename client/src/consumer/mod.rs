@@ -312,7 +312,7 @@ impl Consumer {
         let mut has_changed = false;
         for partition in self.partitions.values_mut() {
             let head = partition.head(&self.config);
-            has_changed |= partition.awaited.take_if(|is_reported| *is_reported != head).is_some();
+            has_changed |= partition.awaited.take_if(|reported| *reported != head).is_some();
         }
         has_changed
     }
@@ -410,13 +410,13 @@ impl Consumer {
     pub fn poll(&mut self, now: Now, effects: &mut Effects) {
         self.polled = now.monotonic;
         self.cluster.poll(now, effects);
-        self.take_responses(now);
+        self.process_responses(now);
         self.report_missing();
         self.search_starts(now);
         self.offsets.poll(now, &mut self.cluster);
         self.fetch(now);
         self.cluster.poll(now, effects);
-        self.take_responses(now);
+        self.process_responses(now);
         self.changed = false;
     }
 
@@ -564,10 +564,8 @@ impl Consumer {
             if !partition.is_fetchable(now, share) {
                 continue;
             }
-            let current_leader = self.cluster.metadata().partition_leader(&key.0, key.1);
-            let Some(current_leader) =
-                current_leader.filter(|current_leader| partition.deleted_id != Some(current_leader.topic_id))
-            else {
+            let leader = self.cluster.metadata().partition_leader(&key.0, key.1);
+            let Some(leader) = leader.filter(|leader| partition.deleted_id != Some(leader.topic_id)) else {
                 if let Some(error) = self.cluster.rejection() {
                     refused.push((key.clone(), RequestError::from(error.clone()).into()));
                 } else if self.cluster.is_denied(&key.0) {
@@ -583,23 +581,23 @@ impl Consumer {
                 self.cluster.refresh_metadata();
                 continue;
             };
-            let before = std::mem::replace(&mut partition.topic_id, current_leader.topic_id);
-            if before != current_leader.topic_id && before != Uuid::ZERO && current_leader.topic_id != Uuid::ZERO {
+            let before = std::mem::replace(&mut partition.topic_id, leader.topic_id);
+            if before != leader.topic_id && before != Uuid::ZERO && leader.topic_id != Uuid::ZERO {
                 partition.deleted_id = Some(before);
                 self.recreated.insert(key.clone(), before);
-                recreated.push((key.clone(), current_leader.topic_id));
+                recreated.push((key.clone(), leader.topic_id));
                 continue;
             }
-            let node = self.followers.replica(now.monotonic, key, current_leader);
+            let node = self.followers.replica(now.monotonic, key, leader);
             // Each broker has one fetch in flight. This partition joins the next one.
             let is_busy = self.brokers.get(&node).is_some_and(|broker| !broker.is_free(now));
             if is_busy || self.cluster.is_throttled(node) {
                 continue;
             }
             let parameters = FetchParameters {
-                topic_id: current_leader.topic_id,
+                topic_id: leader.topic_id,
                 offset: partition.fetch_offset,
-                leader_epoch: current_leader.epoch,
+                leader_epoch: leader.epoch,
                 bytes_max: to_i32(self.config.partition_bytes),
             };
             plans.entry(node).or_default().insert(key.clone(), parameters);
@@ -670,7 +668,7 @@ impl Consumer {
         }
     }
 
-    fn take_responses(&mut self, now: Now) {
+    fn process_responses(&mut self, now: Now) {
         while let Some((call, outcome)) = self.cluster.next_response() {
             let Some(outcome) = self.offsets.handle_response(now, &mut self.cluster, call, outcome) else { continue };
             let mut brokers = self.brokers.values_mut();
@@ -690,7 +688,7 @@ impl Consumer {
                     broker.session.advance(response.session_id);
                     broker.pause = Duration::ZERO;
                     broker.size_limit.note_response(record_bytes(&response), fetch.bytes);
-                    self.take_response(now, fetch, response);
+                    self.process_response(now, fetch, response);
                     continue;
                 }
                 Ok(Response::Fetch(response)) => Some(ConsumeError::Refused(response.error_code)),
@@ -740,7 +738,7 @@ impl Consumer {
         self.handle_found_offsets();
     }
 
-    fn take_response(&mut self, now: Now, fetch: Fetch, mut response: FetchResponse) {
+    fn process_response(&mut self, now: Now, fetch: Fetch, mut response: FetchResponse) {
         for endpoint in std::mem::take(&mut response.node_endpoints) {
             self.cluster.learn_node(endpoint);
         }
@@ -792,9 +790,9 @@ impl Consumer {
                 partition.succeeded();
                 partition.update_end_offsets(&response, &self.config);
                 if response.preferred_read_replica >= 0
-                    && let Some(current_leader) = self.cluster.metadata().partition_leader(&key.0, key.1)
+                    && let Some(leader) = self.cluster.metadata().partition_leader(&key.0, key.1)
                 {
-                    self.followers.redirect(now.monotonic, key, current_leader, response.preferred_read_replica);
+                    self.followers.redirect(now.monotonic, key, leader, response.preferred_read_replica);
                 }
                 let records = response.records.unwrap_or_default().to_bytes();
                 match partition.push(records, response.aborted_transactions.unwrap_or_default()) {

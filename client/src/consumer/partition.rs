@@ -201,7 +201,7 @@ impl Partition {
     /// Updates the high watermark and last stable offset. A lagging follower's response does not lower them.
     pub(super) fn update_end_offsets(&mut self, response: &FetchPartitionData, config: &ConsumerConfig) {
         let keeps_higher = std::mem::replace(&mut self.has_current_end_offsets, true) && config.rack.is_some();
-        let newest = |before: Option<i64>, response: Option<i64>| response.max(before.filter(|_| keeps_higher));
+        let newest = |before: Option<i64>, reported: Option<i64>| reported.max(before.filter(|_| keeps_higher));
         self.high_watermark = newest(self.high_watermark, Some(response.high_watermark));
         self.last_stable_offset =
             newest(self.last_stable_offset, Some(response.last_stable_offset).filter(|offset| *offset >= 0));

@@ -274,7 +274,7 @@ impl ClassicMember {
     pub(super) fn next_deadline(&self, polled: Monotonic) -> Option<Monotonic> {
         // A leader that waits for metadata must wake at its deadline.
         let metadata_deadline =
-            self.as_leader.as_ref().filter(|_| self.phase == Phase::Joined).map(|as_leader| as_leader.until);
+            self.as_leader.as_ref().filter(|_| self.phase == Phase::Joined).map(|leader| leader.until);
         let next = match (&self.call, self.phase) {
             (Some(_), _) => Some(self.check_at),
             (None, Phase::Left) => None,
@@ -286,15 +286,15 @@ impl ClassicMember {
 
     /// As the group's leader, starts a rebalance when a subscribed topic is created, deleted or grown.
     pub(super) fn watch_topics(&mut self, now: Now, cluster: &mut Cluster) {
-        let (Phase::Member, Some(as_leader)) = (self.phase, &mut self.as_leader) else { return };
+        let (Phase::Member, Some(leader)) = (self.phase, &mut self.as_leader) else { return };
         let generation = cluster.metadata_generation();
-        if as_leader.compared != generation {
-            as_leader.compared = generation;
-            self.must_rejoin |= as_leader.count_partitions(cluster) != as_leader.partitions;
+        if leader.compared != generation {
+            leader.compared = generation;
+            self.must_rejoin |= leader.count_partitions(cluster) != leader.partitions;
         }
         if self.metadata_refresh_due <= now.monotonic {
             self.metadata_refresh_due = now.monotonic + MISSING_PAUSE;
-            if as_leader.topics().any(|topic| !as_leader.partitions.contains_key(topic)) {
+            if leader.topics().any(|topic| !leader.partitions.contains_key(topic)) {
                 cluster.refresh_metadata();
             }
         }
@@ -333,17 +333,17 @@ impl ClassicMember {
         let assignments = match &mut self.as_leader {
             None => Vec::new(),
             Some(LeaderState { sent: Some(sent), .. }) => sent.clone(),
-            Some(as_leader) => {
-                let is_known = as_leader.topics().all(|topic| is_settled(cluster, topic));
-                let is_new = cluster.metadata_generation() > as_leader.metadata_after;
+            Some(leader) => {
+                let is_known = leader.topics().all(|topic| is_settled(cluster, topic));
+                let is_new = cluster.metadata_generation() > leader.metadata_after;
                 if !is_known {
                     cluster.refresh_metadata();
                 }
-                if !(is_known && is_new) && now.monotonic < as_leader.until {
+                if !(is_known && is_new) && now.monotonic < leader.until {
                     return Ok(None);
                 }
-                let assignments = as_leader.assign(cluster).map_err(inexpressible)?;
-                as_leader.sent.insert(assignments).clone()
+                let assignments = leader.assign(cluster).map_err(inexpressible)?;
+                leader.sent.insert(assignments).clone()
             }
         };
         let request = SyncGroupRequest {

@@ -373,7 +373,7 @@ fn results(
     let results = response.topics.iter().flat_map(|topic| {
         let by_id = names.get(&topic.topic_id).filter(|_| topic.name.is_empty());
         let name = by_id.map_or_else(|| topic.name.detached(), |name| Str::clone(name));
-        topic.partitions.iter().map(move |outcome| ((name.clone(), outcome.partition_index), outcome.error_code))
+        topic.partitions.iter().map(move |data| ((name.clone(), data.partition_index), data.error_code))
     });
     results.collect()
 }

@@ -282,7 +282,7 @@ impl Heartbeats {
         outcome: Result<Response, CallError>,
     ) -> Result<Option<Change>, GroupError> {
         if self.partitions.lookup == Some(call) {
-            self.partitions.take_names(now, cluster, call, outcome);
+            self.partitions.process_names(now, cluster, call, outcome);
             return Ok(None);
         }
         self.call = None;
@@ -395,7 +395,7 @@ impl Partitions {
         }
     }
 
-    fn take_names(&mut self, now: Now, cluster: &mut Cluster, call: CallId, outcome: Result<Response, CallError>) {
+    fn process_names(&mut self, now: Now, cluster: &mut Cluster, call: CallId, outcome: Result<Response, CallError>) {
         self.lookup = None;
         if let Ok(Response::Metadata(response)) = outcome {
             for topic in response.topics {

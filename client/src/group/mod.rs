@@ -560,7 +560,7 @@ impl GroupConsumer {
         loop {
             self.consumer.poll(now, effects);
             self.forget_deleted_topics();
-            self.take_responses(now);
+            self.process_responses(now);
             self.advance(now);
             self.consumer.cluster_mut().poll(now, effects);
             // Calls that cannot be sent fail at once and need another iteration.
@@ -670,7 +670,7 @@ impl GroupConsumer {
         }
     }
 
-    fn take_responses(&mut self, now: Now) {
+    fn process_responses(&mut self, now: Now) {
         while let Some((call, response)) = self.consumer.next_response() {
             let cluster = self.consumer.cluster_mut();
             let coordinator = &mut self.coordinator;
@@ -697,7 +697,7 @@ impl GroupConsumer {
             };
             match result {
                 Ok(None) => {}
-                Ok(Some(Change::Assigned(assignment))) => self.take_assignment(assignment),
+                Ok(Some(Change::Assigned(assignment))) => self.process_assignment(assignment),
                 Ok(Some(Change::Lost)) => self.lose(),
                 Err(error) => self.fail(error),
             }
@@ -709,7 +709,7 @@ impl GroupConsumer {
         }
     }
 
-    fn take_assignment(&mut self, assignment: BTreeSet<TopicPartition>) {
+    fn process_assignment(&mut self, assignment: BTreeSet<TopicPartition>) {
         let revoked: BTreeSet<TopicPartition> =
             self.reading.keys().filter(|partition| !assignment.contains(*partition)).cloned().collect();
         // Rejoin even if a revoked partition was not being read yet: only then does its new owner get it.
@@ -813,7 +813,7 @@ impl GroupConsumer {
             && self.release.is_none()
             && let Some(assignment) = self.membership.next_assignment()
         {
-            self.take_assignment(assignment);
+            self.process_assignment(assignment);
         }
         let may_join = self.lifecycle == Lifecycle::Active && self.release.is_none();
         let owned = || {

@@ -271,7 +271,7 @@ impl Producer {
     pub fn poll(&mut self, now: Now, effects: &mut Effects) {
         self.polled = now.monotonic;
         self.cluster.poll(now, effects);
-        self.take_responses(now);
+        self.process_responses(now);
         while let Some(&(at, slot)) = self.timers.first()
             && at <= now.monotonic
         {
@@ -289,7 +289,7 @@ impl Producer {
                 any = true;
             }
             self.cluster.poll(now, effects);
-            self.take_responses(now);
+            self.process_responses(now);
             if self.config.acks == Acks::None {
                 self.complete_without_acks(now);
             }
@@ -569,7 +569,7 @@ impl Producer {
         }
     }
 
-    fn take_responses(&mut self, now: Now) {
+    fn process_responses(&mut self, now: Now) {
         while let Some((call, outcome)) = self.cluster.next_response() {
             if self.identity.awaits(call) {
                 if let Some(reason) = self.identity.handle_response(now, &self.config, outcome) {
@@ -586,7 +586,7 @@ impl Producer {
             };
             self.forget_in_flight(in_flight.node);
             match outcome {
-                Ok(Response::Produce(response)) => self.take_response(now, call, in_flight.slots, &response),
+                Ok(Response::Produce(response)) => self.process_response(now, call, in_flight.slots, &response),
                 Ok(_) => unreachable!("a response is decoded as its request's API"),
                 Err(error) => {
                     for slot in in_flight.slots {
@@ -602,27 +602,27 @@ impl Producer {
         }
     }
 
-    fn take_response(&mut self, now: Now, call: CallId, slots: Vec<Slot>, response: &ProduceResponse) {
+    fn process_response(&mut self, now: Now, call: CallId, slots: Vec<Slot>, response: &ProduceResponse) {
         let mut open: BTreeSet<Slot> = slots.into_iter().collect();
         for topic in &response.responses {
-            for outcome in &topic.partition_responses {
-                let slot = self.topics.get(&topic.name).and_then(|topic| topic.slots.get(&outcome.index)).copied();
+            for data in &topic.partition_responses {
+                let slot = self.topics.get(&topic.name).and_then(|topic| topic.slots.get(&data.index)).copied();
                 // Ignore unrequested and duplicate partitions.
                 let Some(slot) = slot.filter(|slot| open.remove(slot)) else { continue };
                 let written = Written {
-                    base_offset: Some(outcome.base_offset).filter(|offset| *offset >= 0),
-                    append_time: Some(outcome.log_append_time_ms).filter(|time| *time >= 0),
+                    base_offset: Some(data.base_offset).filter(|offset| *offset >= 0),
+                    append_time: Some(data.log_append_time_ms).filter(|time| *time >= 0),
                 };
-                let attempt = match outcome.error_code {
+                let attempt = match data.error_code {
                     ErrorCode::None | ErrorCode::DuplicateSequenceNumber => Attempt::Written(written),
                     error => {
-                        let hint = &outcome.current_leader;
+                        let hint = &data.current_leader;
                         let has_newer_leader =
-                            self.cluster.learn_leader(&topic.name, outcome.index, hint, &response.node_endpoints);
+                            self.cluster.learn_leader(&topic.name, data.index, hint, &response.node_endpoints);
                         if error.is_retriable() {
                             self.cluster.refresh_metadata();
                         }
-                        let message = outcome.error_message.as_ref().map(Str::detached);
+                        let message = data.error_message.as_ref().map(Str::detached);
                         Attempt::Refused { error, message, has_newer_leader }
                     }
                 };

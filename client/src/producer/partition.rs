@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// After this long without an acknowledgement a broker may have forgotten the producer.
-const PROOF_AGE_MAX: Duration = Duration::from_secs(60);
+const ACKNOWLEDGEMENT_AGE_MAX: Duration = Duration::from_secs(60);
 
 const NEVER_SENT: &str = "it could not be sent to the partition's leader";
 
@@ -309,11 +309,9 @@ impl Partition {
             // The batch needs a new producer id or epoch, which it gets once no batch carries the old one.
             return false;
         }
-        let last_acknowledged = !config.is_idempotent()
-            || self
-                .last_acknowledged
-                .is_some_and(|last_acknowledged| now.monotonic.since(last_acknowledged) < PROOF_AGE_MAX);
-        alone || (last_acknowledged && self.in_flight < config.in_flight_max)
+        let may_pipeline = !config.is_idempotent()
+            || self.last_acknowledged.is_some_and(|at| now.monotonic.since(at) < ACKNOWLEDGEMENT_AGE_MAX);
+        alone || (may_pipeline && self.in_flight < config.in_flight_max)
     }
 
     /// The node that has batches in flight. Sending to another node could reorder them.

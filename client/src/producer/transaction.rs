@@ -272,11 +272,11 @@ impl TransactionalProducer {
                     self.fail(error);
                 }
             }
-            self.take_results();
+            self.process_results();
             if let Err(error) = self.advance(now) {
                 self.fail(error);
             }
-            self.take_results();
+            self.process_results();
             self.producer.cluster.poll(now, effects);
             if !self.producer.cluster.has_responses() {
                 break;
@@ -292,7 +292,7 @@ impl TransactionalProducer {
         own.filter(|at| *at > self.producer.polled).chain(self.producer.next_deadline()).min()
     }
 
-    fn take_results(&mut self) {
+    fn process_results(&mut self) {
         while let Some((id, result)) = self.producer.next_result() {
             if let (Err(failure), Stage::Open | Stage::Flushing) = (&result, &self.stage) {
                 self.end(Err(TransactionError::Record(failure.clone())));

@@ -83,7 +83,7 @@ pub struct SharedRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Receipt {
     node: i32,
-    topic_partition: TopicIdPartition,
+    partition: TopicIdPartition,
     offset: i64,
     /// The number of the fetch that acquired the record.
     fetch: u64,
@@ -305,7 +305,7 @@ impl ShareConsumer {
         self.polled = now.monotonic;
         self.cluster.poll(now, effects);
         loop {
-            self.take_responses(now);
+            self.process_responses(now);
             self.advance(now);
             self.cluster.poll(now, effects);
             // Calls that cannot be sent fail at once and need another iteration.
@@ -402,8 +402,7 @@ impl ShareConsumer {
             self.membership.resume_membership();
         }
         while let Some(assignment) = self.membership.next_assignment() {
-            self.assignment =
-                assignment.into_iter().map(|topic_partition| (topic_partition, Monotonic::default())).collect();
+            self.assignment = assignment.into_iter().map(|partition| (partition, Monotonic::default())).collect();
         }
     }
 
@@ -436,7 +435,7 @@ impl ShareConsumer {
         leaders
     }
 
-    fn take_responses(&mut self, now: Now) {
+    fn process_responses(&mut self, now: Now) {
         while let Some((call, outcome)) = self.cluster.next_response() {
             let result = if self.coordinator.awaits(call) {
                 self.coordinator.handle_response(now, &mut self.cluster, outcome)
@@ -466,14 +465,14 @@ impl ShareConsumer {
         let session = self.sessions.get_mut(&node).expect("a broker with a request in flight has a share session");
         match session.handle_response(now, outcome, &mut self.results)? {
             Some(Response::ShareFetch(response)) => self.take_records(now, node, response),
-            Some(Response::ShareAcknowledge(response)) => self.take_leaders(response),
+            Some(Response::ShareAcknowledge(response)) => self.process_leaders(response),
             Some(_) => unreachable!("a response is decoded as its request's API"),
             None => self.cluster.refresh_metadata(),
         }
         Ok(())
     }
 
-    fn take_leaders(&mut self, response: ShareAcknowledgeResponse) {
+    fn process_leaders(&mut self, response: ShareAcknowledgeResponse) {
         for topic in &response.responses {
             let Some(name) = self.names.get(&topic.topic_id) else { continue };
             for it in topic.partitions.iter().filter(|it| it.error_code == ErrorCode::NotLeaderOrFollower) {
@@ -496,12 +495,8 @@ impl ShareConsumer {
                 if code.is_ok() {
                     let Acquired { records, skipped, damage } =
                         Acquired::decode(name, topic.topic_id, data, &self.fetching);
-                    let receipt = |offset| Receipt {
-                        node,
-                        topic_partition: (topic.topic_id, partition),
-                        offset,
-                        fetch: self.fetches,
-                    };
+                    let receipt =
+                        |offset| Receipt { node, partition: (topic.topic_id, partition), offset, fetch: self.fetches };
                     for (offsets, kind) in skipped {
                         session.skip(receipt(*offsets.start()), *offsets.end(), kind, now.monotonic + lock);
                     }

@@ -72,7 +72,7 @@ struct Acknowledgement {
 
 impl Acknowledgement {
     fn key(&self) -> (TopicIdPartition, i64) {
-        (self.receipt.topic_partition, self.receipt.offset)
+        (self.receipt.partition, self.receipt.offset)
     }
 
     fn finish(&self, result: Result<(), AcknowledgeError>, results: &mut Results) {
@@ -149,7 +149,7 @@ impl Session {
 
     /// Notes an acquired record. The receipt of an earlier delivery becomes invalid.
     pub(super) fn lock(&mut self, receipt: Receipt, until: Monotonic) {
-        self.locks.insert((receipt.topic_partition, receipt.offset), Lock { fetch: receipt.fetch, until });
+        self.locks.insert((receipt.partition, receipt.offset), Lock { fetch: receipt.fetch, until });
     }
 
     /// Acknowledges acquired offsets that yield no record.
@@ -240,16 +240,16 @@ impl Session {
             acknowledge_types: vec![run[0].kind],
         };
         let partition = |all: &[Acknowledgement]| AcknowledgePartition {
-            partition_index: all[0].receipt.topic_partition.1,
+            partition_index: all[0].receipt.partition.1,
             acknowledgement_batches: all
                 .chunk_by(|one, next| one.kind == next.kind && one.last_offset + 1 == next.receipt.offset)
                 .map(batch)
                 .collect(),
         };
         let topic = |all: &[Acknowledgement]| AcknowledgeTopic {
-            topic_id: all[0].receipt.topic_partition.0,
+            topic_id: all[0].receipt.partition.0,
             partitions: all
-                .chunk_by(|one, next| one.receipt.topic_partition == next.receipt.topic_partition)
+                .chunk_by(|one, next| one.receipt.partition == next.receipt.partition)
                 .map(partition)
                 .collect(),
         };
@@ -259,7 +259,7 @@ impl Session {
             share_session_epoch: epoch,
             is_renew_ack: sorted.first().is_some_and(|it| it.kind == ACKNOWLEDGE_RENEW),
             topics: sorted
-                .chunk_by(|one, next| one.receipt.topic_partition.0 == next.receipt.topic_partition.0)
+                .chunk_by(|one, next| one.receipt.partition.0 == next.receipt.partition.0)
                 .map(topic)
                 .collect(),
         }
@@ -306,7 +306,7 @@ impl Session {
                     _ => unreachable!("a response is decoded as its request's API"),
                 };
                 if code.is_ok() {
-                    self.take_response(now, &response, results);
+                    self.process_response(now, &response, results);
                     return Ok(Some(response));
                 }
                 let is_fatal = !code.is_retriable() && code != ErrorCode::UnknownServerError;
@@ -330,7 +330,7 @@ impl Session {
         fatal.map_or(Ok(None), Err)
     }
 
-    fn take_response(&mut self, now: Now, response: &Response, results: &mut Results) {
+    fn process_response(&mut self, now: Now, response: &Response, results: &mut Results) {
         self.epoch = self.epoch.checked_add(1).unwrap_or(1);
         match (self.call.take().expect("a response is handled only while its request is in flight").1, response) {
             (Call::Fetch(_), Response::ShareFetch(response)) => {
@@ -340,14 +340,14 @@ impl Session {
                 }
             }
             (Call::Acknowledge(sent), Response::ShareAcknowledge(response)) => {
-                self.take_confirmations(now, &sent, response, results);
+                self.process_confirmations(now, &sent, response, results);
             }
             (Call::Close, _) => self.end(&AcknowledgeError::LockLost, results),
             _ => unreachable!("a response is decoded as its request's API"),
         }
     }
 
-    fn take_confirmations(
+    fn process_confirmations(
         &mut self,
         now: Now,
         sent: &[Acknowledgement],
@@ -360,8 +360,8 @@ impl Session {
             .flat_map(|topic| topic.partitions.iter().map(|it| ((topic.topic_id, it.partition_index), it.error_code)))
             .collect();
         let until = now.monotonic + lock_duration(response.acquisition_lock_timeout_ms);
-        for all in sent.chunk_by(|one, next| one.receipt.topic_partition == next.receipt.topic_partition) {
-            let topic_partition = all[0].receipt.topic_partition;
+        for all in sent.chunk_by(|one, next| one.receipt.partition == next.receipt.partition) {
+            let topic_partition = all[0].receipt.partition;
             let code = codes.get(&topic_partition).copied().unwrap_or(ErrorCode::UnknownServerError);
             if code == ErrorCode::InvalidRecordState && self.retry_by_cohort(all) {
                 continue;
@@ -398,12 +398,12 @@ impl Session {
     }
 
     fn lock_of(&self, receipt: Receipt) -> Option<Lock> {
-        self.locks.get(&(receipt.topic_partition, receipt.offset)).filter(|lock| lock.fetch == receipt.fetch).copied()
+        self.locks.get(&(receipt.partition, receipt.offset)).filter(|lock| lock.fetch == receipt.fetch).copied()
     }
 
     fn unlock(&mut self, receipt: Receipt) {
         if self.lock_of(receipt).is_some() {
-            self.locks.remove(&(receipt.topic_partition, receipt.offset));
+            self.locks.remove(&(receipt.partition, receipt.offset));
         }
     }
 }
@@ -442,7 +442,7 @@ mod tests {
     fn an_expired_lock_fails_only_the_acknowledgements_of_its_own_fetch() {
         let (mut session, mut results) = (Session::new(1, &"g".into()), Results::new());
         for (offset, fetch) in [(0, 1), (1, 1), (2, 2), (3, 2)] {
-            let receipt = Receipt { node: 1, topic_partition: (Uuid::ZERO, 0), offset, fetch };
+            let receipt = Receipt { node: 1, partition: (Uuid::ZERO, 0), offset, fetch };
             session.lock(receipt, Monotonic(fetch));
             session.acknowledge(Some(AcknowledgeId(offset as u64)), receipt, AcknowledgeType::Accept);
         }
@@ -453,7 +453,7 @@ mod tests {
             let partitions = vec![ShareAcknowledgePartitionData { error_code, ..Default::default() }];
             let responses = vec![ShareAcknowledgeTopicResponse { partitions, ..Default::default() }];
             let response = ShareAcknowledgeResponse { responses, ..Default::default() };
-            session.take_confirmations(Now::default(), &sent, &response, &mut results);
+            session.process_confirmations(Now::default(), &sent, &response, &mut results);
         }
         let results: Vec<_> = BTreeMap::from_iter(results).into_values().collect();
         assert_eq!(results, [Err(AcknowledgeError::LockLost), Err(AcknowledgeError::LockLost), Ok(()), Ok(())]);

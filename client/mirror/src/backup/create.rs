@@ -283,8 +283,8 @@ impl Backup<'_> {
                     stop: stop @ (Stop::Diverged(_) | Stop::Stale { .. }),
                     ..
                 })) if !is_new => {
-                    let (partition_label, why) = (partition_label(&topic.name, partition), stop.name());
-                    self.warn(&format!("{partition_label} is copied anew, because its earlier copy is {why}"));
+                    let (label, why) = (partition_label(&topic.name, partition), stop.name());
+                    self.warn(&format!("{label} is copied anew, because its earlier copy is {why}"));
                 }
                 result => return result,
             }
@@ -304,7 +304,7 @@ impl Backup<'_> {
         deadline: Monotonic,
     ) -> Result<()> {
         let (goal, partition) = (reader.ends().high_watermark, reader.partition());
-        let (partition_label, is_compacted) =
+        let (label, is_compacted) =
             (partition_label(&reader.topic().name, partition), reader.topic().has_policy("compact"));
         let (fetch_bytes, mut buffer) = (self.options.object_bytes / FETCHES_PER_OBJECT, Buffer::new());
         loop {
@@ -318,9 +318,7 @@ impl Backup<'_> {
             chunk.into_iter().flat_map(|chunk| chunk.batches).for_each(|batch| buffer.push(&batch));
             if let Some(lost) = reader.take_deleted_before_copy() {
                 let (first, last) = (lost.start, lost.end - 1);
-                self.warn(&format!(
-                    "{partition_label}: offsets {first} to {last} were deleted before any backup had them"
-                ));
+                self.warn(&format!("{label}: offsets {first} to {last} were deleted before any backup had them"));
             }
             // Compaction may have removed a value before the goal for a newer one after it.
             let is_done = reader.next_offset() >= goal && (!is_compacted || reader.is_caught_up());
@@ -337,7 +335,7 @@ impl Backup<'_> {
                 let cause = self.source.open_transaction(&reader).await;
                 let cause = cause.unwrap_or_else(|| format!("it does not reach offset {goal} again"));
                 let advice = "give a longer --timeout, or see `kauri transaction list`";
-                return Err(Error::NotBackedUp(vec![format!("{partition_label}: {cause}; {advice}")]));
+                return Err(Error::NotBackedUp(vec![format!("{label}: {cause}; {advice}")]));
             } else if is_held {
                 self.repository.clock.sleep(RETRY_PAUSE).await;
             }

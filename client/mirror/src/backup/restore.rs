@@ -325,9 +325,8 @@ impl Restore<'_> {
                     Err(Error::Cluster(crate::Error::Stopped { stop, .. })) => stop.to_string(),
                     Err(error) => return Err(error),
                 };
-                let (partition_label, end) =
-                    (partition_label(writer.topic(), writer.partition()), writer.position().end);
-                problems.push(format!("{partition_label} has stopped at offset {end}: {cause}"));
+                let (label, end) = (partition_label(writer.topic(), writer.partition()), writer.position().end);
+                problems.push(format!("{label} has stopped at offset {end}: {cause}"));
                 stopped.insert(writer.topic().clone());
             }
         }

@@ -326,10 +326,9 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
             (LeaderState::Leader { .. }, &LeaderState::Leader { node, .. }) => {
                 progress.failure.take_if(|_| has_succeeded);
                 if let Some(lost) = reader.take_deleted_before_copy() {
-                    let (partition_label, first, last) = (partition_label(reader), lost.start, lost.end - 1);
-                    let warning = format!(
-                        "{partition_label}: the source deleted offsets {first} to {last} before they were copied"
-                    );
+                    let (label, first, last) = (partition_label(reader), lost.start, lost.end - 1);
+                    let warning =
+                        format!("{label}: the source deleted offsets {first} to {last} before they were copied");
                     (self.on_progress)(Event::Warning(&warning));
                 }
                 self.lanes.entry(node).or_default().0.push(partition);

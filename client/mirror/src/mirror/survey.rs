@@ -92,7 +92,7 @@ impl Mirror {
             match &prepared.state {
                 DestinationState::Mirror(mirror) if mirror.state == PROMOTED => continue,
                 DestinationState::Mirror(mirror) => {
-                    drop(survey.mirrors.insert(name.clone(), (topic.clone(), mirror.clone())))
+                    survey.mirrors.insert(name.clone(), (topic.clone(), mirror.clone()));
                 }
                 DestinationState::Diverged => survey.diverged.push(Arc::clone(topic)),
                 DestinationState::Conflict(conflict) => survey.warnings.push(conflict.clone()),

@@ -168,8 +168,8 @@ fn is_most_even(members: &[Member], shares: &BTreeMap<Str, BTreeSet<TopicPartiti
     members.iter().all(|from| {
         let mut reached = BTreeSet::from([&from.id]);
         loop {
-            let donors: Vec<&TopicPartition> = reached.iter().flat_map(|id| &shares[*id]).collect();
-            let recipients = members.iter().filter(|member| donors.iter().any(|partition| wants(member, partition)));
+            let movable: Vec<&TopicPartition> = reached.iter().flat_map(|id| &shares[*id]).collect();
+            let recipients = members.iter().filter(|member| movable.iter().any(|partition| wants(member, partition)));
             let more: BTreeSet<&Str> = recipients.map(|member| &member.id).chain(reached.iter().copied()).collect();
             if more.len() == reached.len() {
                 return reached.iter().all(|id| shares[*id].len() + 2 > shares[&from.id].len());

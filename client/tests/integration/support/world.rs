@@ -313,18 +313,18 @@ impl World {
         let silent = matches!(&request, Request::Produce(produce) if produce.acks == 0);
         let of_gate =
             self.gate.as_mut().filter(|_| first).and_then(|gate| gate.respond(id, self.now.monotonic, &request));
-        let mut encoded = of_gate.or_else(|| self.brokers.respond(node, request, may_wait));
-        if let Some(Response::Produce(response)) = &mut encoded {
+        let mut reply = of_gate.or_else(|| self.brokers.respond(node, request, may_wait));
+        if let Some(Response::Produce(response)) = &mut reply {
             response.throttle_time_ms = self.produce_throttle_ms;
         }
         let connection = self.connections.get_mut(&id).unwrap();
-        connection.busy = encoded.is_none() && !silent;
+        connection.busy = reply.is_none() && !silent;
         if !connection.busy {
             let next = connection.waiting.pop_front();
             // Queued requests go before requests that are still in transit.
             next.into_iter().for_each(|frame| self.push(self.now.monotonic, Event::Request(id, frame)));
         }
-        match encoded {
+        match reply {
             Some(response) => {
                 let at = self.now.monotonic + self.delay();
                 let mut frame = encode(&header, &response).to_vec();
