@@ -1,24 +1,29 @@
-//! `kauri-sim mutants`: checks that the simulator finds every planted bug.
+//! `kauri-sim mutants`: checks that every planted bug is found, by the simulator or by the test that it names.
 
-use std::{collections::BTreeSet, ops::Range, path::PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    path::PathBuf,
+};
 
 use kauri_sim::{plan::Plan, report::with_schema};
 use serde_json::json;
 
 use super::{
     Failed, arguments,
-    mutation::{self, Directories, Input, Limits, Mutant, Runner, SourceCopy},
+    mutation::{self, Directories, Input, Limits, Mutant, Runner, SourceCopy, Test},
     print::say,
 };
 
 /// Builds a copy of the source with the planted bugs, and reports the first seed that finds each
 ///
+/// If a bug names a test, that test runs instead: it must pass without the bug, and fail with it.
 /// Fails if a bug is not found. Needs cargo. In the copy's programs, KAURI_MUTANT=NAME selects a bug.
 #[derive(clap::Args)]
 #[command(after_help = "Examples:\n  kauri-sim mutants --only acknowledge-before-sync\n  \
     kauri-sim mutants --from target/mutants/sample --only 1-017 --seeds 200..1000")]
 pub(super) struct Options {
-    /// The seeds to try
+    /// The seeds to try; a test gets them as KAURI_SIM_SEEDS
     #[arg(long, value_name = "A..B", default_value = "0..200", value_parser = arguments::few_seeds)]
     seeds: Range<u64>,
     /// Run only the seeds whose clusters change their size, a quarter of all
@@ -52,7 +57,7 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
     let Options { only, directories: Directories { source, work }, .. } = &options;
     let original = SourceCopy::read(source)?;
     let from = options.from.clone().unwrap_or_else(|| source.join("sim/mutants"));
-    let mut mutants = Mutant::read_all(&from)?;
+    let mutants = Mutant::read_all(&from)?;
     if mutants.is_empty() {
         return Err(Failed::Usage(format!("{} has no file NAME.mutant", from.display())));
     }
@@ -65,7 +70,7 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
     if plans.as_ref().is_some_and(Vec::is_empty) {
         return Err(Failed::Usage("the directory of --plans has no file NAME.plan".to_owned()));
     }
-    let inputs = seeds.map(Input::Seed).chain(plans.into_iter().flatten().map(Input::Plan)).collect();
+    let inputs: Vec<_> = seeds.map(Input::Seed).chain(plans.into_iter().flatten().map(Input::Plan)).collect();
 
     // The copy has all bugs, so that another `--only` needs no new build.
     let copy = original.with(&mutants, &BTreeSet::new())?;
@@ -73,16 +78,33 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
         say!("{}", copy.write(work)?.display());
         return Ok(());
     }
-    let runner = Runner::new(copy.build(&mutants, work)?.map_err(|error| error.report())?, &options.limits, inputs);
-    if options.survey {
-        runner.survey()?;
+    let mut by_test: BTreeMap<_, Vec<Mutant>> = BTreeMap::new();
+    for mutant in mutants.iter().filter(|mutant| only.is_empty() || only.contains(&mutant.name)) {
+        by_test.entry(&mutant.test).or_default().push(mutant.clone());
     }
-    mutants.retain(|mutant| only.is_empty() || only.contains(&mutant.name));
-    let missed = mutants.len() - runner.search(&mutants, usize::MAX, options.json)?;
+    let count: usize = by_test.values().map(Vec::len).sum();
+    let mut missed = count;
+    for (test, selected) in by_test {
+        missed -= if let Some(test) = test {
+            Test::build(test, &copy, &mutants, work)?.search(
+                &selected,
+                &options.seeds,
+                &options.limits,
+                options.json,
+            )?
+        } else {
+            let program = copy.build(&mutants, work)?.map_err(|error| error.report())?;
+            let runner = Runner::new(program, &options.limits, inputs.clone());
+            if options.survey {
+                runner.survey()?;
+            }
+            runner.search(&selected, usize::MAX, options.json)?
+        };
+    }
     if options.json {
-        say!("{}", with_schema(json!({ "mutants": mutants.len(), "missed": missed })));
+        say!("{}", with_schema(json!({ "mutants": count, "missed": missed })));
     } else {
-        say!("{} planted bugs, {missed} not found", mutants.len());
+        say!("{count} planted bugs, {missed} not found");
     }
     if missed > 0 { Err(Failed::Verdict) } else { Ok(()) }
 }

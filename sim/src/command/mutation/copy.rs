@@ -132,14 +132,26 @@ impl SourceCopy {
         mutants: &[Mutant],
         work: &Path,
     ) -> Result<Result<PathBuf, BuildError>, Failed> {
+        let built = self.cargo_build(&["--package=kauri-sim"], mutants, work)?;
+        Ok(built.map(|_| work.join("build/release/kauri-sim")))
+    }
+
+    /// Writes the copy and builds the targets that `arguments` select. Returns Cargo's artifacts as lines of JSON.
+    pub(super) fn cargo_build(
+        &self,
+        arguments: &[&str],
+        mutants: &[Mutant],
+        work: &Path,
+    ) -> Result<Result<String, BuildError>, Failed> {
         let root = self.write(work)?;
         eprintln!("building {}, which takes some minutes after a change", root.display());
         let mut cargo = Command::new("cargo");
-        cargo.args(["build", "--release", "--locked", "--quiet", "--message-format=short", "--package=kauri-sim"]);
+        cargo.args(["build", "--release", "--locked", "--quiet"]).args(arguments);
+        cargo.arg("--message-format=json-render-diagnostics,json-diagnostic-short");
         cargo.arg("--manifest-path").arg(root.join("Cargo.toml")).arg("--target-dir").arg(work.join("build"));
         let output = cargo.env("KAURI_MUTATED", "").output().map_err(failed_on(Path::new("cargo")))?;
         if output.status.success() {
-            return Ok(Ok(work.join("build/release/kauri-sim")));
+            return Ok(Ok(String::from_utf8_lossy(&output.stdout).into_owned()));
         }
         let messages = String::from_utf8_lossy(&output.stderr).into_owned();
         let errors = messages.lines().filter_map(|line| line.split_once(": error"));

@@ -3,6 +3,7 @@
 //! Invariant: the source itself is never changed, and a copy without a selected mutant behaves like the source.
 
 mod copy;
+mod named_test;
 mod places;
 mod trial;
 
@@ -10,6 +11,7 @@ use std::{fmt, fs, io, path::Path};
 
 pub(super) use self::{
     copy::{Directories, SourceCopy, VARIABLE, is_a_copy},
+    named_test::{Test, TestName},
     places::draw,
     trial::{Input, Limits, Runner},
 };
@@ -19,12 +21,16 @@ use super::Failed;
 const SWITCH: &str = "planted!()";
 const EXTENSION: &str = "mutant";
 
-/// One deliberate defect. Its file has the description, and then each edit as `@@ PATH`, the text, `=>` and the
-/// replacement.
+/// One deliberate defect. Its file has the description, the optional lines `test: PACKAGE TEST` and
+/// `fails with: TEXT`, and then each edit as `@@ PATH`, the text, `=>` and the replacement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Mutant {
     pub(super) name: String,
     pub(super) says: String,
+    /// The test that must find the defect. Without one, the simulator's seeds must.
+    pub(super) test: Option<TestName>,
+    /// A text that the failing test must print. Without one, any panic counts.
+    fails_with: Option<String>,
     edits: Vec<Edit>,
 }
 
@@ -40,7 +46,20 @@ struct Edit {
 impl Mutant {
     fn parse(name: &str, file: &str) -> Result<Self, String> {
         let mut parts = file.split("\n@@ ");
-        let says = parts.next().unwrap_or_default().trim().to_owned();
+        let (mut lines, mut test, mut fails_with) = (Vec::new(), None, None);
+        for line in parts.next().unwrap_or_default().lines() {
+            match line.split_once(':') {
+                Some(("test", value)) => {
+                    let (package, function) = value.trim().split_once(' ').ok_or("write `test: PACKAGE TEST`")?;
+                    test = Some(TestName { package: package.into(), function: function.into() });
+                }
+                Some(("fails with", text)) => fails_with = Some(text.trim().to_owned()),
+                _ => lines.push(line),
+            }
+        }
+        if fails_with.is_some() && test.is_none() {
+            return Err("`fails with:` needs a line `test: PACKAGE TEST`".to_owned());
+        }
         let edit = |part: &str| {
             let (path, rest) = part.split_once('\n')?;
             let (text, replacement) = rest.split_once("\n=>\n")?;
@@ -51,7 +70,7 @@ impl Mutant {
         if !edits.iter().any(|edit| edit.replacement.contains(SWITCH)) {
             return Err(format!("no replacement contains {SWITCH}, so the mutant could not be switched off"));
         }
-        Ok(Self { name: name.to_owned(), says, edits })
+        Ok(Self { name: name.to_owned(), says: lines.join("\n").trim().to_owned(), test, fails_with, edits })
     }
 
     /// Reads the files `NAME.mutant` of a directory, in the order of their names.
@@ -80,6 +99,8 @@ impl Mutant {
 impl fmt::Display for Mutant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.says)?;
+        self.test.iter().try_for_each(|test| writeln!(f, "\ntest: {} {}", test.package, test.function))?;
+        self.fails_with.iter().try_for_each(|text| writeln!(f, "fails with: {text}"))?;
         self.edits
             .iter()
             .try_for_each(|edit| writeln!(f, "\n@@ {}\n{}\n=>\n{}", edit.path, edit.text, edit.replacement))
@@ -109,6 +130,10 @@ mod tests {
         let mutant = Mutant::parse("wrong", file).unwrap();
         assert_eq!((mutant.edits.len(), mutant.edits[1].text.as_str()), (2, "1\n\n2"));
         assert_eq!(mutant.to_string(), file);
+
+        let file = file.replacen('\n', "\n\ntest: shop sums::add_up\nfails with: wrong: 3\n", 1);
+        let with_test = Mutant::parse("wrong", &file).unwrap();
+        assert_eq!((with_test.to_string(), with_test.says), (file, mutant.says));
     }
 
     #[test]

@@ -75,7 +75,7 @@ impl Place<'_> {
         let replacement = format!("{}{}{}", &file[start..bytes.start], self.replacement, &file[bytes.end..end]);
         let line = file[..bytes.start].matches('\n').count() + 1;
         let edit = Edit { path: (*path).to_owned(), text: file[start..end].to_owned(), replacement };
-        Mutant { name, says: format!("{path}:{line}: {}", self.says), edits: vec![edit] }
+        Mutant { name, says: format!("{path}:{line}: {}", self.says), test: None, fails_with: None, edits: vec![edit] }
     }
 }
 

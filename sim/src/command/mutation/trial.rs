@@ -34,7 +34,7 @@ const MEMORY_KIB_MAX: u64 = 4 << 20;
 pub(in crate::command) struct Limits {
     /// Processor time of one run; a mutant that makes a run exceed it is found
     #[arg(long, value_name = "SECONDS", default_value_t = 90, value_parser = clap::value_parser!(u32).range(3..))]
-    time_limit: u32,
+    pub(super) time_limit: u32,
     #[command(flatten)]
     jobs: Jobs,
 }
@@ -128,7 +128,10 @@ impl<'a> Runner<'a> {
         })?;
         let is_surveyed = self.controls.iter().all(|control| control.get().is_some());
         for (number, mutant) in mutants.iter().enumerate() {
-            self.print(mutant, &verdict(number), is_surveyed.then(|| inputs[number].len()), json);
+            let (verdict, program) = (verdict(number), self.program.display());
+            let command = |input: usize| format!("{VARIABLE}={} {program} {}", mutant.name, self.inputs[input]);
+            let found = verdict.found.clone().map(|(input, failure)| (command(input), failure));
+            print(mutant, verdict.tried, found, is_surveyed.then(|| inputs[number].len()), json);
         }
         Ok(found())
     }
@@ -157,10 +160,8 @@ impl<'a> Runner<'a> {
     }
 
     fn run(&self, selected: &str, input: usize, seconds: u32) -> Result<Run, Failed> {
-        // The shell sets the limits between fork and exec, which would take unsafe code here.
-        let script = format!("ulimit -c 0; ulimit -S -t {seconds}; ulimit -d {MEMORY_KIB_MAX}; exec \"$@\"");
-        let mut command = Command::new("sh");
-        command.args(["-c", &script, "sh"]).arg(&self.program).env(VARIABLE, selected);
+        let mut command = limited(&self.program, seconds);
+        command.env(VARIABLE, selected);
         match &self.inputs[input] {
             Input::Seed(seed) => command.args(["replay", &seed.to_string()]),
             Input::Plan(file) => command.arg("scenario").arg(file),
@@ -202,30 +203,44 @@ impl<'a> Runner<'a> {
             jobs.into_iter().try_for_each(|job| job.join().expect("no job panics"))
         })
     }
+}
 
-    fn print(&self, Mutant { name, says, .. }: &Mutant, verdict: &Verdict, reached_by: Option<usize>, json: bool) {
-        let program = self.program.display();
-        let command = |input: usize| format!("{VARIABLE}={name} {program} {}", self.inputs[input]);
-        let (tried, found) = (verdict.tried, verdict.found.as_ref());
-        match found {
-            _ if json => {
-                let object = json!({
-                    "mutant": name,
-                    "says": says,
-                    "found": found.is_some(),
-                    "runs": tried,
-                    "reached_by": reached_by,
-                    "command": found.map(|(input, _)| command(*input)),
-                    "failure": found.map(|(_, failure)| failure),
-                });
-                say!("{}", with_schema(object));
-            }
-            Some((input, failure)) => {
-                say!("{name}: {says}\n  found in run {tried}: {}\n  {}", describe(failure), command(*input));
-            }
-            None if tried == 0 => say!("{name}: {says}\n  NOT REACHED by any seed"),
-            None => say!("{name}: {says}\n  NOT FOUND in {tried} runs"),
+/// A command for `program` with limits on memory and on processor time. Each child process has the same limits.
+pub(super) fn limited(program: &Path, seconds: u32) -> Command {
+    // The shell sets the limits between fork and exec, which would take unsafe code here.
+    let script = format!("ulimit -c 0; ulimit -S -t {seconds}; ulimit -d {MEMORY_KIB_MAX}; exec \"$@\"");
+    let mut command = Command::new("sh");
+    command.args(["-c", &script, "sh"]).arg(program);
+    command
+}
+
+/// Prints a mutant's result after `tried` runs. `found` has the command that repeats the failure, and the failure.
+pub(super) fn print(
+    mutant: &Mutant,
+    tried: usize,
+    found: Option<(String, Json)>,
+    reached_by: Option<usize>,
+    json: bool,
+) {
+    let (Mutant { name, says, .. }, found) = (mutant, found.as_ref());
+    match found {
+        _ if json => {
+            let object = json!({
+                "mutant": name,
+                "says": says,
+                "found": found.is_some(),
+                "runs": tried,
+                "reached_by": reached_by,
+                "command": found.map(|(command, _)| command),
+                "failure": found.map(|(_, failure)| failure),
+            });
+            say!("{}", with_schema(object));
         }
+        Some((command, failure)) => {
+            say!("{name}: {says}\n  found in run {tried}: {}\n  {command}", describe(failure));
+        }
+        None if tried == 0 => say!("{name}: {says}\n  NOT REACHED by any seed"),
+        None => say!("{name}: {says}\n  NOT FOUND in {tried} runs"),
     }
 }
 
