@@ -1,7 +1,7 @@
 //! Three workers with model sources and sinks, under crashes, pauses, broker faults and changes of configuration.
 //!
-//! Every row must arrive once and in order, and all tasks must run after the faults. The patches in `mistakes/` plant
-//! bugs in the worker, which this test must find: `tests/soak connectors` applies them to a copy.
+//! Every row must arrive once and in order, and all tasks must run after the faults. This test must find the
+//! planted bugs whose names begin with `connect-`.
 
 mod models;
 
