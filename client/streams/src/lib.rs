@@ -62,9 +62,6 @@ mod metrics;
 mod test_driver;
 mod view;
 
-#[doc(hidden)]
-pub mod planted;
-
 use std::time::Duration;
 
 pub use kauri_client::Bytes;

@@ -10,11 +10,10 @@ use std::{
 };
 
 use kauri_client::{NewRecord, NewTopic};
-use kauri_sim_services::{Failure, Outside, Run, Simulation};
+use kauri_sim_services::{Outside, Run, Simulation};
 use kauri_streams::{
     App, BoxError, Bytes, Codec, Entry, HOUR, Json, SECOND, Storage, Store, Timer, Topic, Topology, Tumbling, Windowed,
     Within, Write,
-    planted::{Mistake, PLANTED},
 };
 use tokio::time::{Instant, sleep};
 
@@ -218,13 +217,15 @@ async fn instance(disk: Disk) -> kauri_streams::Result<()> {
     }
 }
 
-fn simulate(seeds: u64) -> Option<Failure> {
+/// This test must find the planted bugs whose names begin with `streams-`.
+#[test]
+fn results_equal_the_model() {
     let disks = [(); 3].map(|()| Disk(Outside::new(Commits::default())));
     // The events are from 1970, so retention would delete their results at once.
     let output = |name| NewTopic::new(name).config("retention.ms", "-1");
     let outputs = ["counts", "updates", "closed", "late", "paid", "flushed"].into_iter().map(output);
     outputs
-        .fold(Simulation::new().seeds(0..seeds).duration(DURATION), |simulation, topic| simulation.topic(topic, 1))
+        .fold(Simulation::new().seeds(0..200).duration(DURATION), |simulation, topic| simulation.topic(topic, 1))
         .topic("events", 3)
         .topic("orders", 2)
         .topic("payments", 2)
@@ -233,35 +234,5 @@ fn simulate(seeds: u64) -> Option<Failure> {
         .input("payments", numbers())
         .service("streams", 3, async move |process| instance(disks[process.index()]).await)
         .until(is_done)
-        .find_failure(check)
-}
-
-#[test]
-fn results_equal_the_model() {
-    if let Some(failure) = simulate(200) {
-        panic!("{failure}");
-    }
-}
-
-/// Each mistake must give wrong results. Every run is a process of its own, so the switch reaches no other test.
-macro_rules! mistakes {
-    ($($name:ident: $mistake:ident,)*) => {
-        mod is_found {$(
-            #[test]
-            fn $name() {
-                super::PLANTED.get_or_init(|| super::Mistake::$mistake);
-                let failure = super::simulate(200).expect("a seed fails");
-                println!("{failure}");
-                assert!(failure.message.starts_with("the check panicked"));
-            }
-        )*}
-    };
-}
-
-mistakes! {
-    store_written_before_the_commit: StoreWrittenBeforeCommit,
-    overlay_kept_after_an_abort: OverlayKeptAfterAbort,
-    restore_to_the_last_stable_offset: RestoreToLastStableOffset,
-    stream_time_forgotten: StreamTimeForgotten,
-    timer_without_offsets: TimerWithoutOffsets,
+        .check(check);
 }

@@ -13,7 +13,6 @@ use super::{
 };
 use crate::{
     Error, Result,
-    planted::Mistake,
     store::{Checkpoint, Overlay, StorePartition},
     task::{Metadata, Task, TaskId},
     topology::{Input, StoreSpec},
@@ -77,7 +76,7 @@ impl Restore<'_> {
     async fn run(&self, least_end: i64) -> Result<Checkpoint> {
         let (began, topic, partition) = (wall_clock(), self.spec.changelog.as_str(), self.id.partition);
         // The high watermark. The last stable offset would stop before a committed transaction that lacks its marker.
-        let (first, mut end) = tokio::try_join!(self.offset(OffsetAt::Earliest), self.offset(OffsetAt::Latest))?;
+        let (first, end) = tokio::try_join!(self.offset(OffsetAt::Earliest), self.offset(OffsetAt::Latest))?;
         if end < least_end {
             return Err(Error::Topics(format!(
                 "partition {partition} of the changelog {topic} ends at offset {end}, but had reached {least_end}: it \
@@ -85,9 +84,6 @@ impl Restore<'_> {
                  reset-offsets`, {RESET}",
                 self.spec.name
             )));
-        }
-        if Mistake::RestoreToLastStableOffset.is_planted() {
-            end = self.instance.kauri.subscribe(topic).await?.end_offset(topic, partition).await?;
         }
         let mut checkpoint = match self.local.checkpoint()? {
             Some(checkpoint) if is_usable(checkpoint, self.topic, first..=end, began) => checkpoint,

@@ -28,7 +28,6 @@ use super::{
 };
 use crate::{
     Error, Result,
-    planted::Mistake,
     record::{Raw, milliseconds},
     store::new_instance_id,
     task::{Partitions, Task, TaskId, Tick},
@@ -398,12 +397,7 @@ impl Worker {
                 }
             }
             let metadata = task.metadata();
-            if !(Mistake::TimerWithoutOffsets.is_planted() && task.counts().processed == 0) {
-                task.topics().try_for_each(|topic| transaction.add_offset(topic, id.partition, &metadata))?;
-            }
-            if Mistake::StoreWrittenBeforeCommit.is_planted() {
-                task.commit(|_| None, 0)?;
-            }
+            task.topics().try_for_each(|topic| transaction.add_offset(topic, id.partition, &metadata))?;
         }
         Ok(())
     }
@@ -429,9 +423,6 @@ impl Worker {
     /// Drops all tasks. They start again when the subscription reports their partitions at the committed offsets.
     fn roll_back(&mut self) {
         self.instance.progress().counters.aborts += 1;
-        if Mistake::OverlayKeptAfterAbort.is_planted() {
-            return;
-        }
         self.revoke(&self.assigned.clone());
         self.records.rewind();
     }
@@ -440,9 +431,6 @@ impl Worker {
         let tasks: BTreeSet<TaskId> = partitions.iter().map(|partition| self.task_of(partition)).collect();
         self.assigned.extend(partitions);
         for id in tasks {
-            if Mistake::OverlayKeptAfterAbort.is_planted() && self.tasks.contains_key(&id) {
-                continue;
-            }
             assert!(!self.tasks.contains_key(&id), "a partition is revoked or rewound before it is assigned again");
             let inputs = self.instance.graph.subtopologies[id.subtopology].inputs.iter().map(|input| &input.topic);
             let inputs = inputs.filter(|topic| id.partition < self.layout.topic(topic).partitions).map(|topic| {

@@ -19,7 +19,6 @@ pub(crate) use self::{metadata::Metadata, state::State};
 use crate::{
     Error, Result,
     metrics::Counts,
-    planted::Mistake,
     record::{Raw, TIME_MAX},
     store::Overlay,
     topology::{Graph, SinkId, StoreId, Subtopology},
@@ -82,12 +81,7 @@ impl Task {
     ) -> Self {
         let subtopology = &graph.subtopologies[id.subtopology];
         let mut state = State::new(stores, graph.variables);
-        if !Mistake::StreamTimeForgotten.is_planted() {
-            subtopology
-                .durable
-                .iter()
-                .for_each(|(name, variable)| state.set(*variable, metadata.get(name).unwrap_or(-1)));
-        }
+        subtopology.durable.iter().for_each(|(name, variable)| state.set(*variable, metadata.get(name).unwrap_or(-1)));
         let inputs = subtopology.inputs.iter().enumerate().filter(|(_, input)| has_partition(&input.topic));
         let inputs = inputs.map(|(index, _)| Input { index, next: None }).collect();
         Self {
@@ -155,10 +149,6 @@ impl Task {
 
     pub(crate) fn last_record(&self) -> Option<&(Str, i64)> {
         self.last_record.as_ref()
-    }
-
-    pub(crate) fn counts(&self) -> Counts {
-        self.state.counts
     }
 
     pub(crate) fn overlay_bytes(&self) -> usize {
