@@ -164,7 +164,7 @@ fn run_all(options: &Options) -> (Summary, Vec<Case>) {
                     let command = replay(outcome.seed, &failure, options);
                     (failure, command)
                 });
-                cases.push(Case { seed: outcome.seed, seconds, failure });
+                cases.push(Case { seed: outcome.seed, seconds, failure, not_checked: outcome.not_checked.clone() });
             }
             if !outcome.healed && outcome.failure.is_none() {
                 progress.clear();

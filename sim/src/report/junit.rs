@@ -1,7 +1,5 @@
 //! The outcome of many seeds as JUnit XML, which CI systems show as tests.
 
-use std::fmt::Write as _;
-
 use crate::failure::Failure;
 
 /// One seed.
@@ -12,9 +10,11 @@ pub struct Case {
     pub seconds: f64,
     /// The failure, and the command that reproduces it.
     pub failure: Option<(Failure, String)>,
+    /// What the run could not check.
+    pub not_checked: Vec<String>,
 }
 
-/// A report with one test for each seed, in their order.
+/// A report with one test for each seed, in their order. What a seed could not check is its test's output.
 pub fn report(mut cases: Vec<Case>) -> String {
     cases.sort_by_key(|case| case.seed);
     let failures = cases.iter().filter(|case| case.failure.is_some()).count();
@@ -24,20 +24,17 @@ pub fn report(mut cases: Vec<Case>) -> String {
          time=\"{seconds:.3}\">\n",
         cases.len()
     );
-    for Case { seed, seconds, failure } in cases {
-        write!(xml, "  <testcase classname=\"kauri-sim\" name=\"seed {seed}\" time=\"{seconds:.3}\"")
-            .expect("a string takes everything");
-        match failure {
-            None => xml.push_str("/>\n"),
-            Some((failure, replay)) => writeln!(
-                xml,
-                ">\n    <failure type=\"{}\" message=\"{}\">{}</failure>\n  </testcase>",
-                escaped(failure.checker),
-                escaped(&failure.explanation),
-                escaped(&replay)
-            )
-            .expect("a string takes everything"),
+    for Case { seed, seconds, failure, not_checked } in cases {
+        let mut body = String::new();
+        if let Some((failure, replay)) = failure {
+            let [checker, message, replay] = [failure.checker, &failure.explanation, &replay].map(escaped);
+            body += &format!("    <failure type=\"{checker}\" message=\"{message}\">{replay}</failure>\n");
         }
+        if !not_checked.is_empty() {
+            body += &format!("    <system-out>not checked: {}</system-out>\n", escaped(&not_checked.join("; ")));
+        }
+        let end = if body.is_empty() { "/>".to_owned() } else { format!(">\n{body}  </testcase>") };
+        xml += &format!("  <testcase classname=\"kauri-sim\" name=\"seed {seed}\" time=\"{seconds:.3}\"{end}\n");
     }
     xml.push_str("</testsuite>\n");
     xml
@@ -66,17 +63,26 @@ mod tests {
     #[test]
     fn report_lists_one_test_per_seed_in_order() {
         let failure = Failure::new("order", "\"a\" < b & c\n");
-        let failed = Case { seed: 2, seconds: 0.5, failure: Some((failure, "kauri-sim replay 2".to_owned())) };
-        let passed = Case { seed: 1, seconds: 0.25, failure: None };
+        let failed = Case {
+            seed: 2,
+            seconds: 0.5,
+            failure: Some((failure, "kauri-sim replay 2".to_owned())),
+            not_checked: Vec::new(),
+        };
+        let passed = Case { seed: 1, seconds: 0.25, failure: None, not_checked: Vec::new() };
+        let partial = Case { seed: 3, not_checked: vec!["a < b".into(), "progress".into()], ..passed.clone() };
         let expected = "\
 <?xml version=\"1.0\" encoding=\"UTF-8\"?>
-<testsuite name=\"kauri-sim\" tests=\"2\" failures=\"1\" time=\"0.750\">
+<testsuite name=\"kauri-sim\" tests=\"3\" failures=\"1\" time=\"1.000\">
   <testcase classname=\"kauri-sim\" name=\"seed 1\" time=\"0.250\"/>
   <testcase classname=\"kauri-sim\" name=\"seed 2\" time=\"0.500\">
     <failure type=\"order\" message=\"&quot;a&quot; &lt; b &amp; c \">kauri-sim replay 2</failure>
   </testcase>
+  <testcase classname=\"kauri-sim\" name=\"seed 3\" time=\"0.250\">
+    <system-out>not checked: a &lt; b; progress</system-out>
+  </testcase>
 </testsuite>
 ";
-        assert_eq!(report(vec![failed, passed]), expected);
+        assert_eq!(report(vec![failed, partial, passed]), expected);
     }
 }
