@@ -1,6 +1,7 @@
 //! The commands of the binary, one file each.
 //!
 //! Invariant: exit code 0 means that all checks passed, 1 that a check failed, 2 that the command line was wrong.
+//! Commands that examine a failed run are the exception: see [`AFTER_HELP`].
 
 mod arguments;
 mod bench;
