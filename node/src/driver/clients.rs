@@ -41,7 +41,7 @@ use tokio::{
 use super::{
     crypto::{Crypto, Handshakes},
     event::{Event, Events, SendOnDrop, tell},
-    places::{ConnectionSlot, ConnectionSlots},
+    slots::{ConnectionSlot, ConnectionSlots},
     socket::{self, Attached, Shared},
 };
 use crate::security::{Accepted, Socket};

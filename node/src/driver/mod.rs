@@ -32,8 +32,8 @@ mod machine;
 mod monitor;
 mod node;
 mod pacing;
-mod places;
 mod process;
+mod slots;
 mod socket;
 mod thread;
 

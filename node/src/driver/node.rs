@@ -38,7 +38,7 @@ use super::{
     job_threads::JobThreads,
     links,
     monitor::{self, Monitor},
-    places::ConnectionSlots,
+    slots::ConnectionSlots,
     thread,
 };
 use crate::security::NodeSecurity;

@@ -8,7 +8,7 @@
 
 use kauri_core::ids::Offset;
 
-use super::{Log, ends::Ends, places::RecordOffsets};
+use super::{Log, ends::Ends, record_offsets::RecordOffsets};
 use crate::{
     failure::Failure,
     history::{Found, History, Search, SearchTarget, Send},

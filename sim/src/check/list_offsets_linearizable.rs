@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Log, ends::Ends, places::RecordOffsets};
+use super::{Log, ends::Ends, record_offsets::RecordOffsets};
 use crate::{
     failure::Failure,
     history::{History, Partition},

@@ -8,7 +8,7 @@ pub(crate) mod disk_audit;
 mod ends;
 mod kept_segments;
 mod log;
-mod places;
+mod record_offsets;
 pub(crate) mod sent_frames;
 
 pub mod inside;

@@ -8,7 +8,7 @@
 mod clients;
 mod clock;
 mod cluster;
-mod foreign;
+mod external;
 mod names;
 mod nemesis;
 mod network;
@@ -26,7 +26,7 @@ use std::{
 use self::{
     clients::Clients,
     clock::Clock,
-    foreign::ExternalCluster,
+    external::ExternalCluster,
     names::Names,
     nemesis::Nemesis,
     network::Network,

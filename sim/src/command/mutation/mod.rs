@@ -2,17 +2,17 @@
 //!
 //! Invariant: the source itself is never changed, and a copy without a selected mutant behaves like the source.
 
+mod candidates;
 mod copy;
 mod named_test;
-mod places;
 mod trial;
 
 use std::{fmt, fs, io, path::Path};
 
 pub(super) use self::{
+    candidates::draw,
     copy::{Directories, SourceCopy, VARIABLE, is_a_copy},
     named_test::{Test, TestName},
-    places::draw,
     trial::{Input, Limits, Runner},
 };
 use super::Failed;

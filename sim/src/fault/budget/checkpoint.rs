@@ -15,7 +15,7 @@ use kauri_core::{
     log::checkpoint::{GroupSection, SectionPayload},
 };
 
-use crate::world::disk::{Disk, imprint::FileSnapshot};
+use crate::world::disk::{Disk, snapshot::FileSnapshot};
 
 const HEADER_BYTES: usize = 64;
 const FRAME_HEADER_BYTES: usize = 9;

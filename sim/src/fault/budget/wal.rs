@@ -22,7 +22,7 @@ use kauri_core::{
 use super::checkpoint;
 use crate::{
     plan::Place,
-    world::disk::{Disk, imprint::FileSnapshot},
+    world::disk::{Disk, snapshot::FileSnapshot},
 };
 
 const HEADER_BYTES: usize = 128;

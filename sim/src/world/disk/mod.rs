@@ -7,18 +7,18 @@
 
 pub(crate) mod damage;
 mod directory;
+#[cfg(test)]
+mod fault_tests;
+mod faults;
 mod file;
-pub(crate) mod imprint;
 mod pages;
 mod power;
 #[cfg(test)]
 mod power_tests;
 pub mod queue;
+pub(crate) mod snapshot;
 #[cfg(test)]
 mod tests;
-mod trouble;
-#[cfg(test)]
-mod trouble_tests;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -33,7 +33,7 @@ use self::{
     file::{Change, File, Sequence},
     pages::Pages,
 };
-pub use self::{power::PowerMode, trouble::OneShotFault};
+pub use self::{faults::OneShotFault, power::PowerMode};
 use crate::{
     fault::effect::{FaultEffect, FaultEffects},
     rng::Rng,
@@ -90,7 +90,7 @@ impl Disk {
                 let inode = self.entries.find(file).ok_or(DiskError::NotFound)?;
                 let file = self.file(inode);
                 if file.has_unreadable(offset, length) {
-                    return Err(trouble::DEVICE_ERROR);
+                    return Err(faults::DEVICE_ERROR);
                 }
                 // Recovery drops each chunk before it reads the next, so the reads can share one buffer.
                 let buffer = self.last_read.take().and_then(|bytes| bytes.try_into_mut().ok()).unwrap_or_default();

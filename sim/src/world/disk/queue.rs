@@ -10,7 +10,7 @@ use kauri_core::{
     io::{DiskAction, DiskError, DiskOperation, DiskOutput},
 };
 
-use super::{Disk, OneShotFault, PowerMode, file::Sequence, trouble::OperationFaults};
+use super::{Disk, OneShotFault, PowerMode, faults::OperationFaults, file::Sequence};
 use crate::{
     fault::effect::{FaultEffect, FaultEffects},
     plan::{

@@ -8,12 +8,12 @@
 mod connection;
 mod delay;
 mod dial;
+mod faults;
 mod flow;
 mod machines;
 mod path;
 #[cfg(test)]
 mod tests;
-mod trouble;
 
 use std::collections::BTreeSet;
 
