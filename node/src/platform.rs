@@ -201,8 +201,8 @@ pub(crate) fn open_files() -> Option<usize> {
 pub(crate) fn processor_time() -> Option<Duration> {
     let text = fs::read_to_string("/proc/self/stat").ok()?;
     // The process name is in parentheses, and may contain spaces and parentheses.
-    let (_, behind_name) = text.rsplit_once(')')?;
-    let ticks = number(behind_name, 11)? + number(behind_name, 12)?;
+    let (_, after_name) = text.rsplit_once(')')?;
+    let ticks = number(after_name, 11)? + number(after_name, 12)?;
     Some(Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second()))
 }
 
@@ -257,8 +257,8 @@ fn cgroup_limit(read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
     limits.into_iter().min()
 }
 
-fn number(text: &str, place: usize) -> Option<u64> {
-    text.split_whitespace().nth(place)?.parse().ok()
+fn number(text: &str, position: usize) -> Option<u64> {
+    text.split_whitespace().nth(position)?.parse().ok()
 }
 
 #[cfg(test)]

@@ -78,8 +78,8 @@ async fn a_killed_leader_is_replaced_and_returns_with_its_records() {
     cluster.kill(leader);
     assert_eq!(TcpStream::connect(&address).unwrap_err().kind(), ErrorKind::ConnectionRefused);
     if cfg!(target_os = "linux") {
-        let stranger = tokio::net::TcpSocket::new_v4().unwrap().bind(address.parse().unwrap());
-        assert_eq!(stranger.unwrap_err().kind(), ErrorKind::AddrInUse, "the port stays reserved");
+        let outsider = tokio::net::TcpSocket::new_v4().unwrap().bind(address.parse().unwrap());
+        assert_eq!(outsider.unwrap_err().kind(), ErrorKind::AddrInUse, "the port stays reserved");
     }
     assert_ne!(cluster.leader(TOPIC, 0).await.unwrap(), leader);
     send(&cluster.bootstrap(), "after").await;

@@ -200,7 +200,7 @@ pub struct History {
     /// When each departed member asked to leave its consumer group.
     departures: BTreeMap<String, Instant>,
     /// When each consumer group was first seen to have committed offsets. Such a group is never deleted.
-    lasting: BTreeMap<String, Instant>,
+    offsets_since: BTreeMap<String, Instant>,
     /// Members with an accepted offset commit.
     committers: BTreeSet<String>,
     /// The committed offsets that members observed, as generation, offset and time.
@@ -209,7 +209,7 @@ pub struct History {
     /// Records that may be duplicated, because their producer resent them without deduplication.
     repeatable: BTreeSet<Value>,
     refusals: Vec<String>,
-    breaches: Vec<String>,
+    access_violations: Vec<String>,
     acknowledged_ends: BTreeMap<Partition, Offset>,
     /// The records that must survive a disaster, with their offsets.
     kept: BTreeSet<(Partition, Offset, Value)>,
@@ -218,7 +218,7 @@ pub struct History {
     /// When a node last joined or left the cluster, or the voters of the metadata changed.
     nodes_changed: Option<Instant>,
     /// Pending trace events, if tracing is on. The checks ignore them.
-    told: Option<Vec<Event>>,
+    events: Option<Vec<Event>>,
 }
 
 impl Value {
@@ -258,15 +258,15 @@ impl History {
     }
 
     pub fn send(&mut self, partition: Partition, value: Value, invoked: Instant) -> SendNumber {
-        self.tell(|| Event::Sent { partition, value });
+        self.trace(|| Event::Sent { partition, value });
         self.sends.push(Send { partition, value, invoked, outcome: Outcome::Unknown });
         SendNumber(self.sends.len() - 1)
     }
 
     pub fn acknowledge(&mut self, send: SendNumber, offset: Offset, at: Instant) {
         let Send { partition, value, .. } = self.sends[send.0];
-        self.tell(|| Event::Acknowledged { partition, value, offset });
-        self.conclude(send, Outcome::Acknowledged { offset, at });
+        self.trace(|| Event::Acknowledged { partition, value, offset });
+        self.set_outcome(send, Outcome::Acknowledged { offset, at });
         let end = self.acknowledged_ends.entry(self.sends[send.0].partition).or_default();
         *end = offset.plus(1).max(*end);
     }
@@ -275,7 +275,7 @@ impl History {
     pub fn deliver(&mut self, send: SendNumber) {
         let Send { partition, value, .. } = self.sends[send.0];
         self.note(|| format!("{value} is delivered to {partition}, its producer concludes"));
-        self.conclude(send, Outcome::Delivered);
+        self.set_outcome(send, Outcome::Delivered);
     }
 
     /// Allows duplicates of these records, because their client resent them without deduplication.
@@ -300,18 +300,18 @@ impl History {
 
     pub fn fail(&mut self, send: SendNumber, at: Instant) {
         let Send { partition, value, .. } = self.sends[send.0];
-        self.tell(|| Event::Failed { partition, value });
-        self.conclude(send, Outcome::Failed { at });
+        self.trace(|| Event::Failed { partition, value });
+        self.set_outcome(send, Outcome::Failed { at });
     }
 
-    fn conclude(&mut self, send: SendNumber, outcome: Outcome) {
+    fn set_outcome(&mut self, send: SendNumber, outcome: Outcome) {
         let known = &mut self.sends[send.0].outcome;
         assert_eq!(*known, Outcome::Unknown, "an outcome is told once");
         *known = outcome;
     }
 
     pub fn read(&mut self, read: Read) {
-        self.tell(|| {
+        self.trace(|| {
             let Read { consumer, partition, ref records, high_watermark, source, .. } = read;
             Event::Read { consumer, partition, records: records.clone(), high_watermark, source }
         });
@@ -344,7 +344,7 @@ impl History {
     pub fn answer(&mut self, probe: ProbeNumber, offset: Offset, at: Instant) {
         self.probes[probe.0].answer = Some((at, offset));
         let Probe { partition, invoked, .. } = self.probes[probe.0];
-        self.tell(|| Event::LatestOffset { partition, asked: invoked, end: offset });
+        self.trace(|| Event::LatestOffset { partition, requested_at: invoked, end: offset });
     }
 
     pub fn search(&mut self, partition: Partition, sought: SearchTarget, invoked: Instant) -> SearchNumber {
@@ -355,23 +355,23 @@ impl History {
     pub fn found(&mut self, search: SearchNumber, found: Option<Found>, at: Instant) {
         self.searches[search.0].answer = Some((at, found));
         let Search { partition, invoked, sought, .. } = self.searches[search.0];
-        self.tell(|| Event::OffsetForTimestamp { partition, asked: invoked, sought, found });
+        self.trace(|| Event::OffsetForTimestamp { partition, requested_at: invoked, sought, found });
     }
 
     pub fn commit(&mut self, partition: Partition, position: i64, invoked: Instant) -> CommitNumber {
-        self.tell_group(|| GroupEvent::CommitSent { partition, position });
+        self.trace_group(|| GroupEvent::CommitSent { partition, position });
         self.commits.push(Commit { partition, position, invoked, acknowledged: None });
         CommitNumber(self.commits.len() - 1)
     }
 
     pub fn committed(&mut self, commit: CommitNumber, at: Instant) {
         let Commit { partition, position, invoked, .. } = self.commits[commit.0];
-        self.tell_group(|| GroupEvent::Committed { partition, position, asked: invoked });
+        self.trace_group(|| GroupEvent::Committed { partition, position, requested_at: invoked });
         self.commits[commit.0].acknowledged = Some(at);
     }
 
     pub fn fetched(&mut self, partition: Partition, position: i64, invoked: Instant, at: Instant) {
-        self.tell_group(|| GroupEvent::CommitFetched { partition, position, asked: invoked });
+        self.trace_group(|| GroupEvent::CommitFetched { partition, position, requested_at: invoked });
         self.fetched.push(Fetched { partition, position, invoked, at });
     }
 
@@ -385,7 +385,7 @@ impl History {
     ) {
         let partitions: BTreeSet<Partition> = partitions.collect();
         let (group, member) = (group.to_owned(), member.to_owned());
-        self.tell_group(|| GroupEvent::Owned {
+        self.trace_group(|| GroupEvent::Owned {
             group: group.clone(),
             generation,
             member: member.clone(),
@@ -396,7 +396,7 @@ impl History {
 
     /// Records that a member asked to leave its consumer group.
     pub fn leave(&mut self, member: &str, at: Instant) {
-        self.tell_group(|| GroupEvent::Left { member: member.to_owned() });
+        self.trace_group(|| GroupEvent::Left { member: member.to_owned() });
         self.departures.insert(member.to_owned(), at);
     }
 
@@ -408,21 +408,21 @@ impl History {
     /// Records that a consumer group was seen to have committed offsets.
     pub fn record_has_offsets(&mut self, group: &str, at: Instant) {
         if self.has_offsets_since(group).is_none() {
-            self.tell_group(|| GroupEvent::HasOffsets { group: group.to_owned() });
-            self.lasting.insert(group.to_owned(), at);
+            self.trace_group(|| GroupEvent::HasOffsets { group: group.to_owned() });
+            self.offsets_since.insert(group.to_owned(), at);
         }
     }
 
     /// When a consumer group was first seen to have committed offsets.
     pub fn has_offsets_since(&self, group: &str) -> Option<Instant> {
-        self.lasting.get(group).copied()
+        self.offsets_since.get(group).copied()
     }
 
     /// Records that an offset commit of this member was accepted.
     pub fn record_committer(&mut self, group: &str, member: &str, at: Instant) {
         self.record_has_offsets(group, at);
         if !self.is_committer(member) {
-            self.tell_group(|| GroupEvent::HasCommitted { group: group.to_owned(), member: member.to_owned() });
+            self.trace_group(|| GroupEvent::HasCommitted { group: group.to_owned(), member: member.to_owned() });
             self.committers.insert(member.to_owned());
         }
     }
@@ -439,16 +439,16 @@ impl History {
         }
     }
 
-    /// The highest committed offset observed in an earlier generation, or in any generation before `asked`. The time
+    /// The highest committed offset observed in an earlier generation, or in any generation before `requested_at`. The time
     /// matters because a group that lost its state restarts its generations.
-    pub fn known_committed_before(&self, partition: Partition, generation: i32, asked: Instant) -> Option<i64> {
+    pub fn known_committed_before(&self, partition: Partition, generation: i32, requested_at: Instant) -> Option<i64> {
         let known = self.known_commits.get(&partition)?.iter();
-        known.filter(|(of, _, at)| *of < generation || *at < asked).map(|(_, position, _)| *position).max()
+        known.filter(|(of, _, at)| *of < generation || *at < requested_at).map(|(_, position, _)| *position).max()
     }
 
     /// Records that a member of a consumer group has processed a record.
     pub fn process(&mut self, partition: Partition, offset: Offset, value: Value) {
-        self.tell_group(|| GroupEvent::Processed { partition, offset, value });
+        self.trace_group(|| GroupEvent::Processed { partition, offset, value });
         let Processed { end, records } = self.processed.entry(partition).or_default();
         let first = *records.entry(offset).or_insert(value);
         while records.contains_key(end) {
@@ -486,19 +486,19 @@ impl History {
     }
 
     /// Discards the responses to the selected searches.
-    pub(crate) fn disregard(&mut self, is_meant: impl Fn(&Search) -> bool) {
-        self.searches.iter_mut().filter(|search| is_meant(search)).for_each(|search| search.answer = None);
+    pub(crate) fn ignore_searches(&mut self, predicate: impl Fn(&Search) -> bool) {
+        self.searches.iter_mut().filter(|search| predicate(search)).for_each(|search| search.answer = None);
     }
 
     /// Restarts the history after a disaster. Drops all earlier reads and offset queries, and resets acknowledged
     /// records outside `survivors` to an unknown outcome.
-    pub(crate) fn begin_again(&mut self, survivors: &BTreeSet<Value>) {
+    pub(crate) fn restart_from(&mut self, survivors: &BTreeSet<Value>) {
         let read =
             self.reads.iter().flat_map(|read| read.records.iter().map(|(at, value)| (read.partition, *at, *value)));
-        let told = self.acknowledged().map(|(send, offset)| (send.partition, offset, send.value));
-        self.kept = read.chain(told).filter(|(_, _, value)| survivors.contains(value)).collect();
-        if let Some(told) = &mut self.told {
-            told.push(Event::HistoryRestarted { kept: self.kept.iter().copied().collect() });
+        let events = self.acknowledged().map(|(send, offset)| (send.partition, offset, send.value));
+        self.kept = read.chain(events).filter(|(_, _, value)| survivors.contains(value)).collect();
+        if let Some(events) = &mut self.events {
+            events.push(Event::HistoryRestarted { kept: self.kept.iter().copied().collect() });
         }
         self.reads.clear();
         self.probes.clear();
@@ -523,26 +523,26 @@ impl History {
 
     /// Starts collecting trace events.
     pub(crate) fn listen(&mut self) {
-        self.told = Some(Vec::new());
+        self.events = Some(Vec::new());
     }
 
-    fn tell(&mut self, event: impl FnOnce() -> Event) {
-        if let Some(told) = &mut self.told {
-            told.push(event());
+    fn trace(&mut self, event: impl FnOnce() -> Event) {
+        if let Some(events) = &mut self.events {
+            events.push(event());
         }
     }
 
-    fn tell_group(&mut self, event: impl FnOnce() -> GroupEvent) {
-        self.tell(|| Event::Group(event()));
+    fn trace_group(&mut self, event: impl FnOnce() -> GroupEvent) {
+        self.trace(|| Event::Group(event()));
     }
 
     /// Adds a line to the trace. `line` is called only if tracing is on.
     pub(crate) fn note(&mut self, line: impl FnOnce() -> String) {
-        self.tell(|| Event::ClientNote { text: line() });
+        self.trace(|| Event::ClientNote { text: line() });
     }
 
     pub(crate) fn take_events(&mut self) -> Vec<Event> {
-        self.told.as_mut().map(std::mem::take).unwrap_or_default()
+        self.events.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// Records that a node joined or left the cluster, or that the metadata voters changed.
@@ -556,18 +556,18 @@ impl History {
 
     /// Records a response that a correct client should never get.
     pub fn refuse(&mut self, what: String) {
-        self.tell(|| Event::Refused { what: what.clone() });
+        self.trace(|| Event::Refused { what: what.clone() });
         self.refusals.push(what);
     }
 
     /// Records a response that contradicts the users, ACLs or quotas in force.
     pub(crate) fn breach(&mut self, what: String) {
-        self.tell(|| Event::Refused { what: what.clone() });
-        self.breaches.push(what);
+        self.trace(|| Event::Refused { what: what.clone() });
+        self.access_violations.push(what);
     }
 
-    pub fn breaches(&self) -> &[String] {
-        &self.breaches
+    pub fn access_violations(&self) -> &[String] {
+        &self.access_violations
     }
 
     pub fn refusals(&self) -> &[String] {

@@ -16,9 +16,9 @@ thread_local! {
 /// Calls `may_panic`, and returns the panic message as the error.
 pub(crate) fn catch<R>(may_panic: impl FnOnce() -> R) -> Result<R, String> {
     install_hook();
-    let around = MESSAGE.replace(Some(String::new()));
+    let outer = MESSAGE.replace(Some(String::new()));
     let result = panic::catch_unwind(AssertUnwindSafe(may_panic));
-    let message = MESSAGE.replace(around);
+    let message = MESSAGE.replace(outer);
     result.map_err(|_| message.expect("set above, and taken nowhere else"))
 }
 
@@ -45,17 +45,17 @@ mod tests {
 
     #[test]
     fn catch_returns_the_panic_message_and_can_be_reused() {
-        let said = catch(|| panic!("the log is {}", "gone")).unwrap_err();
-        assert!(said.contains("the log is gone") && said.contains("panic.rs"), "{said}");
+        let message = catch(|| panic!("the log is {}", "gone")).unwrap_err();
+        assert!(message.contains("the log is gone") && message.contains("panic.rs"), "{message}");
         assert_eq!(catch(|| 7), Ok(7));
     }
 
     #[test]
     fn catches_can_be_nested() {
-        let said = catch(|| {
+        let message = catch(|| {
             catch(|| panic!("a node")).unwrap_err();
             panic!("a client");
         });
-        assert!(said.unwrap_err().contains("a client"));
+        assert!(message.unwrap_err().contains("a client"));
     }
 }

@@ -91,13 +91,13 @@ pub fn finish<C: Core>(world: &mut World<C>) -> Outcome {
     let plan = world.plan.clone();
     let mut healed = false;
     // A client that panics ends this run, and not those of other seeds.
-    let verdict = panic::catch(|| judge(&plan, world, &mut healed))
+    let verdict = panic::catch(|| run_and_check(&plan, world, &mut healed))
         .unwrap_or_else(|message| Err(Failure::new("panic", format!("outside of all nodes: {message}"))));
     let not_checked = if verdict.is_ok() { not_checked(world, healed) } else { Vec::new() };
     Outcome { not_checked, ..Outcome::of(world, verdict.err(), healed) }
 }
 
-/// Names what [`judge`] has skipped in a run that passed.
+/// Names what [`run_and_check`] has skipped in a run that passed.
 fn not_checked<C: Core>(world: &World<C>, healed: bool) -> Vec<String> {
     let mut skipped = Vec::new();
     if !healed {
@@ -134,17 +134,17 @@ fn check_segments<C: Core>(world: &World<C>, healed: bool) -> Result<(), Failure
     Ok(())
 }
 
-fn judge<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Result<(), Failure> {
+fn run_and_check<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Result<(), Failure> {
     let chaos_ends = Instant::default() + plan.chaos;
     world.run_until(chaos_ends)?;
     let mut until = chaos_ends;
     let is_quiet = |world: &World<C>| {
         world.have_clients_healed()
-            && (plan.budget.over || world.is_refilled().is_ok() && world.are_all_ready().is_ok())
-            && world.is_at_rest().is_ok()
+            && (plan.budget.over || world.check_replicas_restored().is_ok() && world.are_all_ready().is_ok())
+            && world.check_converged().is_ok()
     };
     // Allow extra time, because the last replica move may start at the end of the healing phase.
-    let rest = if plan.elastic.is_some() && plan.heal > Span::ZERO { elastic::REST } else { Span::ZERO };
+    let rest = if plan.elastic.is_some() && plan.heal > Span::ZERO { elastic::STABLE_AFTER } else { Span::ZERO };
     let has_time = |world: &World<C>| {
         let heal_ends = chaos_ends + plan.heal;
         world.now() < heal_ends || world.now() < heal_ends + rest && world.have_clients_healed()
@@ -169,7 +169,7 @@ fn judge<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Resul
         segments = check_segments(world, *healed);
     }
     // Check safety before liveness, because a safety failure is more informative.
-    plan.checks.inside(world.look_into_all().and(segments))?;
+    plan.checks.inside(world.check_all_nodes().and(segments))?;
     check::history(world.history(), *healed)?;
     if world.is_over_budget() {
         // Damage may block progress. Clients cannot tell that from a silent loss, so `Checks::Client` needs this too.
@@ -178,8 +178,8 @@ fn judge<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Resul
     plan.checks.inside(check::may_stop::within_budget(&world.stopped()))?;
     check::progress_after_heal::check(&world.clients_wait_for())?;
     if plan.checks == Checks::All {
-        world.is_at_rest()?;
-        world.is_refilled()?;
+        world.check_converged()?;
+        world.check_replicas_restored()?;
         if plan.heal > Span::ZERO {
             world.are_all_ready()?;
             leftovers.check(world)?;

@@ -47,8 +47,9 @@ fn nodes_end_with_the_run_even_if_they_are_stopped() {
 /// The process ids that the fake nodes of all runs below `directory` have written.
 fn processes(directory: &Path) -> Vec<Pid> {
     let files = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
-    let said = files(directory.to_owned()).flat_map(files).filter(|file| file.extension() == Some("process".as_ref()));
-    said.filter_map(|file| Pid::from_raw(fs::read_to_string(file).ok()?.trim().parse().ok()?)).collect()
+    let pid_files =
+        files(directory.to_owned()).flat_map(files).filter(|file| file.extension() == Some("process".as_ref()));
+    pid_files.filter_map(|file| Pid::from_raw(fs::read_to_string(file).ok()?.trim().parse().ok()?)).collect()
 }
 
 /// Whether a process has exited. A zombie counts as exited.
@@ -58,10 +59,10 @@ fn has_ended(process: Pid) -> bool {
 }
 
 /// Polls until the closure returns a value, for up to 30 seconds.
-fn until<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
+fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     for _ in 0..3_000 {
-        if let Some(answer) = ask() {
-            return answer;
+        if let Some(value) = poll() {
+            return value;
         }
         thread::park_timeout(Duration::from_millis(10));
     }

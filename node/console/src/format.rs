@@ -18,8 +18,8 @@ pub(crate) fn number(value: impl Display) -> String {
     let mut text = value.to_string();
     let digits = text.trim_start_matches('-').len();
     let end = text.len();
-    for place in (3..digits).step_by(3) {
-        text.insert(end - place, ',');
+    for position in (3..digits).step_by(3) {
+        text.insert(end - position, ',');
     }
     text
 }

@@ -54,8 +54,9 @@ pub(crate) async fn respond(console: Arc<Console>, request: Request) -> Response
 
 async fn admitted(console: Arc<Console>, request: Request) -> Response {
     let mut visit = Visit::new(console, request.uri());
-    let late = Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the request took too long; a change may still happen");
-    let problem = match timeout(REQUEST_TIMEOUT, route(&mut visit, request)).await.unwrap_or(Err(late)) {
+    let timed_out =
+        Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the request took too long; a change may still happen");
+    let problem = match timeout(REQUEST_TIMEOUT, route(&mut visit, request)).await.unwrap_or(Err(timed_out)) {
         Ok(response) => return response,
         Err(problem) => problem,
     };
@@ -71,14 +72,14 @@ async fn admitted(console: Arc<Console>, request: Request) -> Response {
 async fn route(visit: &mut Visit, mut request: Request) -> Result<Response, Problem> {
     visit.session = visit.console.sessions.find(request.headers()).await?;
     // Anybody may fetch the assets and log in. Other requests wait before their body is read.
-    let (mut turn, mut large_turn) = (None, None);
+    let (mut permit, mut large_permit) = (None, None);
     if !visit.path.starts_with("/assets/") && visit.path != "/api/session" {
         let (session, is_change) = (visit.session()?, !request.method().is_safe());
         let has_large_body = request.body().size_hint().upper().is_none_or(|bytes| bytes > SMALL_REQUEST_BYTES_MAX);
         if has_large_body || views::is_large(&visit.path, is_change) {
-            large_turn = Some(wait_for(&visit.console.large_turns).await);
+            large_permit = Some(acquire(&visit.console.large_permits).await);
         }
-        turn = Some(wait_for(&visit.console.turns).await);
+        permit = Some(acquire(&visit.console.permits).await);
         visit.console.sessions.confirm(session, is_change).await?;
     }
     request.extensions_mut().insert(visit.clone());
@@ -89,25 +90,25 @@ async fn route(visit: &mut Visit, mut request: Request) -> Result<Response, Prob
     let (head, body) = response.into_parts();
     let bytes = to_bytes(body, usize::MAX).await.expect("a handler's response is in memory");
     if !head.status.is_client_error() {
-        let _turns = [turn, large_turn.filter(|_| bytes.len() > SMALL_RESPONSE_BYTES_MAX)];
-        return Ok(Response::from_parts(head, Bytes::from_owner(Unsent { bytes, _turns }).into()));
+        let _permits = [permit, large_permit.filter(|_| bytes.len() > SMALL_RESPONSE_BYTES_MAX)];
+        return Ok(Response::from_parts(head, Bytes::from_owner(ResponseBody { bytes, _permits }).into()));
     }
     // The router has refused the method, the path or the body.
     let reason = head.status.canonical_reason().unwrap_or_default().into();
     Err(Problem::new(head.status, if bytes.is_empty() { reason } else { String::from_utf8_lossy(&bytes) }))
 }
 
-async fn wait_for(turns: &Arc<Semaphore>) -> OwnedSemaphorePermit {
-    Arc::clone(turns).acquire_owned().await.expect("the semaphore is never closed")
+async fn acquire(permits: &Arc<Semaphore>) -> OwnedSemaphorePermit {
+    Arc::clone(permits).acquire_owned().await.expect("the semaphore is never closed")
 }
 
 /// A response's body, which keeps its request's turns until it is sent.
-struct Unsent {
+struct ResponseBody {
     bytes: Bytes,
-    _turns: [Option<OwnedSemaphorePermit>; 2],
+    _permits: [Option<OwnedSemaphorePermit>; 2],
 }
 
-impl AsRef<[u8]> for Unsent {
+impl AsRef<[u8]> for ResponseBody {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }

@@ -38,19 +38,19 @@ pub async fn list_from_coordinators<T: Ord, F: Future<Output = Result<Vec<T>, Er
 ) -> Result<(Vec<T>, BTreeSet<i32>), Error> {
     let cluster = admin.describe_cluster().await?;
     let topics = admin.describe_topics([topic]).await?;
-    let mut silent = BTreeSet::new();
+    let mut unresponsive = BTreeSet::new();
     // Ignore errors: the coordinator topic does not exist until it is first used.
     for partition in topics.into_values().filter_map(Result::ok).flat_map(|topic| topic.partitions.into_values()) {
         match partition.leader {
-            Some(leader) => silent.extend([leader]),
-            None => silent.extend(partition.replicas),
+            Some(leader) => unresponsive.extend([leader]),
+            None => unresponsive.extend(partition.replicas),
         }
     }
-    let lists = ask_nodes(admin.clone().timeout(timeout), &cluster, list).await?;
-    silent.retain(|node| !lists.contains_key(node));
+    let lists = query_nodes(admin.clone().timeout(timeout), &cluster, list).await?;
+    unresponsive.retain(|node| !lists.contains_key(node));
     let mut all: Vec<T> = lists.into_values().flatten().collect();
     all.sort();
-    Ok((all, silent))
+    Ok((all, unresponsive))
 }
 
 /// The result of [`running_transactions`].
@@ -60,7 +60,7 @@ pub struct RunningTransactions {
     /// How many more did not fit into memory, or were not described in time.
     pub omitted: usize,
     /// The coordinators that did not respond.
-    pub silent: BTreeSet<i32>,
+    pub unresponsive: BTreeSet<i32>,
 }
 
 /// The running transactions that have a wanted id and, if `topic` is given, write to it. Listing and describing them
@@ -72,7 +72,7 @@ pub async fn running_transactions(
     is_wanted: impl Fn(&str) -> bool,
 ) -> Result<RunningTransactions, Error> {
     let list = |admin: Admin, node| async move { admin.list_transactions_on(node, &RUNNING).await };
-    let (mut listed, silent) = list_from_coordinators(admin, timeout, TRANSACTIONS_TOPIC, list).await?;
+    let (mut listed, unresponsive) = list_from_coordinators(admin, timeout, TRANSACTIONS_TOPIC, list).await?;
     listed.dedup_by(|a, b| a.id == b.id);
     listed.retain(|it| is_wanted(&it.id));
     let (mut oldest, mut bytes, mut omitted) = (BTreeMap::new(), 0, listed.len());
@@ -91,7 +91,7 @@ pub async fn running_transactions(
             omitted += 1;
         }
     }
-    Ok(RunningTransactions { oldest: oldest.into_values().collect(), omitted, silent })
+    Ok(RunningTransactions { oldest: oldest.into_values().collect(), omitted, unresponsive })
 }
 
 /// About the memory of a transaction in a view, which repeats the topic's name for each partition.
@@ -111,13 +111,13 @@ pub(crate) fn now_ms() -> i64 {
 }
 
 /// Asks all nodes at once. The result lacks those that did not respond in time.
-pub(crate) async fn ask_nodes<T, F: Future<Output = Result<T, Error>>>(
+pub(crate) async fn query_nodes<T, F: Future<Output = Result<T, Error>>>(
     admin: Admin,
     cluster: &ClusterDescription,
-    ask: impl Fn(Admin, i32) -> F,
+    request: impl Fn(Admin, i32) -> F,
 ) -> Result<BTreeMap<i32, T>, Error> {
-    let asked: Vec<F> = cluster.nodes.keys().map(|node| ask(admin.clone(), *node)).collect();
-    let responses = join_all(asked).await;
+    let requests: Vec<F> = cluster.nodes.keys().map(|node| request(admin.clone(), *node)).collect();
+    let responses = join_all(requests).await;
     let responses = cluster.nodes.keys().copied().zip(responses);
     let responses = responses.filter(|(_, it)| !matches!(it, Err(Error::Admin(AdminError::TimedOut { .. }))));
     responses.map(|(node, response)| Ok((node, response?))).collect()

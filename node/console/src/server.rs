@@ -18,9 +18,9 @@ use crate::{Setup, guard, sessions::Sessions, views};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
 /// How many requests of sessions are served at once.
-const TURNS_MAX: usize = 8;
+const CONCURRENT_REQUESTS_MAX: usize = 8;
 /// How many of them may be large, and hold some tens of MiB.
-const LARGE_TURNS_MAX: usize = 2;
+const CONCURRENT_LARGE_REQUESTS_MAX: usize = 2;
 /// The first byte of a TLS connection.
 const HANDSHAKE: u8 = 0x16;
 const USE_HTTPS: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
@@ -30,16 +30,17 @@ const USE_HTTPS: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\
 pub(crate) struct Console {
     pub(crate) setup: Setup,
     pub(crate) sessions: Sessions,
-    pub(crate) turns: Arc<Semaphore>,
-    pub(crate) large_turns: Arc<Semaphore>,
+    pub(crate) permits: Arc<Semaphore>,
+    pub(crate) large_permits: Arc<Semaphore>,
     pub(crate) router: Router,
 }
 
 /// Serves the console until the future is dropped. It connects to the cluster only when somebody looks.
 pub async fn serve(listener: TcpListener, setup: Setup) {
     let sessions = Sessions::new(&setup, listener.local_addr().map_or(0, |address| address.port()));
-    let [turns, large_turns] = [TURNS_MAX, LARGE_TURNS_MAX].map(|count| Arc::new(Semaphore::new(count)));
-    let console = Arc::new(Console { setup, sessions, turns, large_turns, router: views::router() });
+    let [permits, large_permits] =
+        [CONCURRENT_REQUESTS_MAX, CONCURRENT_LARGE_REQUESTS_MAX].map(|count| Arc::new(Semaphore::new(count)));
+    let console = Arc::new(Console { setup, sessions, permits, large_permits, router: views::router() });
     let sweep = async {
         loop {
             sleep(SWEEP_INTERVAL).await;
@@ -64,9 +65,9 @@ impl Site for Console {
             tokio::io::copy(&mut stream.take(HEAD_BYTES_MAX as u64), &mut tokio::io::sink()).await?;
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-        let config = (security.certificates)(begun.client_hello().server_name());
-        Ok(Box::new(begun.into_stream(config).await?))
+        let started = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        let config = (security.certificates)(started.client_hello().server_name());
+        Ok(Box::new(started.into_stream(config).await?))
     }
 
     async fn respond(self: Arc<Self>, request: Request) -> Response {

@@ -117,10 +117,10 @@ impl Access {
                     server_name: Some(ADMIN_SERVER_NAME.to_owned()),
                 };
                 let listen = self.cluster_key.is_none().then(first_listener).flatten();
-                Credentials { tls: Some(tls), login: None, node: listen.map(dialable) }
+                Credentials { tls: Some(tls), login: None, node: listen.map(connect_address) }
             }
             None if self.plaintext => Credentials { login: self.login()?, ..Credentials::default() },
-            None if self.asks_for_tls() => Credentials { login: self.login()?, tls: Some(self.tls()?), node: None },
+            None if self.requires_tls() => Credentials { login: self.login()?, tls: Some(self.tls()?), node: None },
             None => Credentials::default(),
         };
         credentials.tls.iter().try_for_each(Tls::check).map_err(AccessFlagError::Tls)?;
@@ -133,7 +133,7 @@ impl Access {
     }
 
     /// These flags if any is given, and else the profile's. Its certificate authorities stay unless a flag excludes them.
-    pub(super) fn over(&self, profile: Self) -> Self {
+    pub(super) fn overriding(&self, profile: Self) -> Self {
         if *self == Self::default() {
             return profile;
         }
@@ -180,13 +180,13 @@ impl Access {
         Ok(ClusterKey::read(&self.key_path().ok_or(AccessFlagError::NoKey)?)?.admin_password())
     }
 
-    fn asks_for_tls(&self) -> bool {
+    fn requires_tls(&self) -> bool {
         let files = [&self.ca, &self.certificate, &self.password_file, &self.token_file];
         self.tls || self.user.is_some() || files.iter().any(|file| file.is_some())
     }
 
     fn key_path(&self) -> Option<PathBuf> {
-        if self.cluster_key.is_some() || self.plaintext || self.asks_for_tls() {
+        if self.cluster_key.is_some() || self.plaintext || self.requires_tls() {
             return self.cluster_key.clone();
         }
         find_cluster_key()
@@ -246,7 +246,7 @@ fn first_listener() -> Option<Endpoint> {
 }
 
 /// The address to dial for a local listener: loopback if it listens on all addresses.
-fn dialable(listen: Endpoint) -> Endpoint {
+fn connect_address(listen: Endpoint) -> Endpoint {
     match listen.host.parse::<IpAddr>() {
         Ok(address) if address.is_unspecified() => {
             Endpoint { host: if address.is_ipv4() { "127.0.0.1" } else { "::1" }.to_owned(), ..listen }

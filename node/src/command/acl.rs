@@ -11,7 +11,7 @@ use kauri_protocol::acl::{CLUSTER_NAME, Operation, Pattern, Permission, Resource
 use serde_json::{Value, json};
 
 use super::{
-    cluster::{Cluster, block_on, failed, tell},
+    cluster::{Cluster, block_on, failed, print_change},
     failure::Failure,
     say,
     table::columns,
@@ -153,7 +153,7 @@ impl Rules {
         let created = self.cluster.admin()?.create_acls(rules.clone()).await;
         let changed = created.map_err(failed("the rules could not be added"))?;
         say(&table(&rules))?;
-        tell(&format!("added rules: {}", rules.len()), &changed);
+        print_change(&format!("added rules: {}", rules.len()), &changed);
         Ok(())
     }
 
@@ -161,16 +161,16 @@ impl Rules {
         use Operation::{All, Create, Describe, Read, Write};
         let cluster = Vec::from_iter(self.on_cluster.then(|| CLUSTER_NAME.to_owned()));
         // Denying Describe along with Write would also block reading, and the reverse.
-        let with_helpers = |all: &'static [Operation]| if permission == Permission::Allow { all } else { &all[..1] };
+        let with_implied = |all: &'static [Operation]| if permission == Permission::Allow { all } else { &all[..1] };
         let parts: [(Resource, &[String], &[Operation]); 4] = if self.operation.is_empty() {
             if self.consume.is_empty() && !self.group.is_empty() {
                 return Err(RulesError::GroupAlone);
             }
             [
-                (Resource::Topic, &self.produce, with_helpers(&[Write, Describe, Create])),
-                (Resource::Topic, &self.consume, with_helpers(&[Read, Describe])),
+                (Resource::Topic, &self.produce, with_implied(&[Write, Describe, Create])),
+                (Resource::Topic, &self.consume, with_implied(&[Read, Describe])),
                 (Resource::Group, &self.group, &[Read]),
-                (Resource::TransactionalId, &self.transactional_id, with_helpers(&[Write, Describe])),
+                (Resource::TransactionalId, &self.transactional_id, with_implied(&[Write, Describe])),
             ]
         } else {
             [
@@ -211,7 +211,7 @@ impl Remove {
             return Err(Failure::NoRules);
         }
         say(&table(&rules))?;
-        tell(&format!("removed rules: {}", rules.len()), &changed);
+        print_change(&format!("removed rules: {}", rules.len()), &changed);
         Ok(())
     }
 }

@@ -139,7 +139,7 @@ pub(super) fn failed(what: impl Into<String>) -> impl FnOnce(Error) -> Failure {
 }
 
 /// Reports a change on standard error, with the broker's note about it.
-pub(super) fn tell(what: &str, changed: &Changed) {
+pub(super) fn print_change(what: &str, changed: &Changed) {
     let note = changed.note.as_ref().map_or_else(String::new, |note| format!("; {note}"));
     super::moves::note(&format!("{what}{note}"));
 }

@@ -120,7 +120,7 @@ impl Dev {
             );
         }
         let mut running = Running::new(log.logger.clone());
-        let removed = running.outlive_removals();
+        let removed = running.watch_removals();
         let mut members =
             DevNodes::new(self.secure.then(|| directory.path().join(KEY_FILE)), log.logger.clone(), new_core);
         let mut sockets: Vec<Vec<TcpListener>> = client_listeners.into_iter().map(|socket| vec![socket]).collect();
@@ -139,7 +139,7 @@ impl Dev {
             members.start(&mut running, config.clone(), sockets, peer_listener)?;
         }
         let result = running.run(
-            Some(Switches { requests, obey: &mut |running, switch| members.obey(running, switch) }),
+            Some(Switches { requests, apply_switch: &mut |running, switch| members.apply_switch(running, switch) }),
             // Print only serving nodes: a node that had not yet learned of its removal starts and then exits.
             |nodes| {
                 let of_listener = |position: usize| -> Vec<String> {
@@ -230,8 +230,8 @@ fn external_address(text: &str) -> Result<Endpoint, &'static str> {
 }
 
 fn one_directory(text: &str) -> Result<PathBuf, &'static str> {
-    use crate::settings::{Key, literal::mistake};
-    mistake(Key::DataDirectory, text)
+    use crate::settings::{Key, literal::syntax_hint};
+    syntax_hint(Key::DataDirectory, text)
         .or(text.is_empty().then_some("name a directory"))
         .map_or_else(|| Ok(text.into()), Err)
 }

@@ -79,7 +79,7 @@ impl<C: Core, F: Fn(NodeConfig, Logger) -> C + Clone + Send + 'static> DevNodes<
         Ok(())
     }
 
-    pub(super) fn obey(&mut self, running: &mut Running, Switch { node, runs, done }: Switch) {
+    pub(super) fn apply_switch(&mut self, running: &mut Running, Switch { node, runs, done }: Switch) {
         let (state, node) = (self.states.borrow().get(&node).copied(), NodeId(node));
         let result = match (state, runs) {
             (Some(true), false) => {

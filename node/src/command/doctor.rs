@@ -35,9 +35,9 @@ use super::{
 const NAMED_MAX: usize = 20;
 /// How long a node may take to describe its replicas.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-const LOOK_PAUSE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the command rechecks a partition that seems unavailable. An election or a write takes less.
-const ELECTION: Duration = Duration::from_secs(4);
+const ELECTION_WAIT: Duration = Duration::from_secs(4);
 
 /// A node that has been down for less than this is probably restarting.
 const LONG_DOWN: Duration = Duration::from_secs(10 * 60);
@@ -76,7 +76,7 @@ impl Doctor {
             admin: self.cluster.admin()?,
             topic: self.topic,
             node_timeout: NODE_TIMEOUT,
-            patience: ELECTION,
+            settle_timeout: ELECTION_WAIT,
         };
         let examined = examiner.examine().await.map_err(|error| match error.code() {
             Some(_) => Failure::Administration { what: "the nodes do not describe their replicas".to_owned(), error },
@@ -111,7 +111,7 @@ pub(super) fn for_console(
     admin: Admin,
     topic: Option<String>,
 ) -> Pin<Box<dyn Future<Output = Result<Diagnosis, Error>> + Send>> {
-    let examiner = Examiner { admin, topic, node_timeout: inspect::NODE_TIMEOUT, patience: 2 * LOOK_PAUSE };
+    let examiner = Examiner { admin, topic, node_timeout: inspect::NODE_TIMEOUT, settle_timeout: 2 * POLL_INTERVAL };
     Box::pin(async move { Ok(examiner.examine().await?.diagnosis()) })
 }
 
@@ -121,7 +121,7 @@ struct Examiner {
     topic: Option<String>,
     node_timeout: Duration,
     /// How long a partition that seems unavailable is rechecked.
-    patience: Duration,
+    settle_timeout: Duration,
 }
 
 struct Examined {
@@ -134,7 +134,7 @@ impl Examined {
     fn diagnosis(self) -> Diagnosis {
         let stopping = self.findings.iter().filter(|finding| finding.cause.stops());
         let mut stopped: BTreeSet<&TopicPartition> = stopping.flat_map(|finding| &finding.partitions).collect();
-        let metadata_stopped = stopped.remove(&metadata_place());
+        let metadata_stopped = stopped.remove(&metadata_partition());
         Diagnosis {
             partitions: self.seen.partitions.len() - 1,
             stopped: stopped.len(),
@@ -148,44 +148,44 @@ impl Examined {
 impl Examiner {
     async fn examine(&self) -> Result<Examined, Error> {
         let nodes = self.admin.clone().timeout(self.node_timeout);
-        let (looked, balance, transactions) = tokio::join!(
-            self.look_until_settled(&nodes),
+        let (polled, balance, transactions) = tokio::join!(
+            self.poll_until_settled(&nodes),
             nodes.describe_balance(&[]),
             inspect::running_transactions(&nodes, self.node_timeout, self.topic.as_deref(), |_| true),
         );
         // Ignore errors of the controller and the coordinators: other findings already report those.
-        let ((seen, mut findings), balance) = (looked?, balance.ok());
+        let ((seen, mut findings), balance) = (polled?, balance.ok());
         findings.extend(balance.iter().flat_map(|balance| seen.findings_of(balance)));
         findings
             .extend(transactions.into_iter().flat_map(|running| running.oldest).filter_map(|it| seen.finding_of(&it)));
         Ok(Examined { seen, findings, balance })
     }
 
-    async fn look_until_settled(&self, nodes: &Admin) -> Result<(ClusterView, Vec<Finding>), Error> {
-        let mut seen = self.look(nodes).await?;
-        let until = Instant::now() + self.patience;
+    async fn poll_until_settled(&self, nodes: &Admin) -> Result<(ClusterView, Vec<Finding>), Error> {
+        let mut seen = self.poll_cluster(nodes).await?;
+        let until = Instant::now() + self.settle_timeout;
         if seen.nodes.values().any(|node| matches!(node, NodeView::OutOfReach { .. })) {
             // Check again: the other nodes responded early, perhaps before noticing that a node had failed.
-            seen = self.look(nodes).await?.after(&seen);
+            seen = self.poll_cluster(nodes).await?.after(&seen);
         }
         loop {
             let findings = seen.findings();
             if !findings.iter().any(|finding| finding.cause.stops()) || Instant::now() >= until {
                 return Ok((seen, findings));
             }
-            sleep(LOOK_PAUSE).await;
-            seen = self.look(nodes).await?.after(&seen);
+            sleep(POLL_INTERVAL).await;
+            seen = self.poll_cluster(nodes).await?.after(&seen);
         }
     }
 
-    async fn look(&self, nodes: &Admin) -> Result<ClusterView, Error> {
+    async fn poll_cluster(&self, nodes: &Admin) -> Result<ClusterView, Error> {
         let cluster = self.admin.describe_cluster().await?;
         let topics = match &self.topic {
             Some(topic) => vec![self.admin.describe_topic(topic).await?],
             None => self.admin.describe_all_topics().await?.into_values().filter_map(Result::ok).collect(),
         };
         let mut seen = ClusterView { racks: Racks::of(&cluster), ..ClusterView::default() };
-        seen.partitions.insert(metadata_place(), PartitionView::default());
+        seen.partitions.insert(metadata_partition(), PartitionView::default());
         for topic in topics {
             for (index, partition) in topic.partitions {
                 seen.nodes.extend(partition.replicas.iter().map(|node| (*node, NodeView::Down)));
@@ -194,11 +194,11 @@ impl Examiner {
                 seen.partitions.insert((topic.name.to_string(), index), partition);
             }
         }
-        let asked = cluster.nodes.into_values().map(|node| {
+        let requests = cluster.nodes.into_values().map(|node| {
             let (nodes, topic, address) = (nodes.clone(), self.topic.clone(), format!("{}:{}", node.host, node.port));
             (node.id, address, tokio::spawn(async move { nodes.describe_replicas(node.id, topic.as_deref()).await }))
         });
-        for (id, address, response) in asked.collect::<Vec<_>>() {
+        for (id, address, response) in requests.collect::<Vec<_>>() {
             let node = match response.await.expect("asking a node does not panic") {
                 Ok(response) => {
                     seen.given_up.insert(id, response.given_up);
@@ -235,7 +235,7 @@ struct ClusterView {
     given_up: BTreeMap<i32, Vec<GivenUpReport>>,
 }
 
-fn metadata_place() -> TopicPartition {
+fn metadata_partition() -> TopicPartition {
     (METADATA_TOPIC.to_owned(), 0)
 }
 
@@ -267,9 +267,9 @@ impl PartitionView {
 }
 
 /// The nodes of the voters that pass a test, sorted.
-fn voter_nodes(report: &ReplicaReport, passes: impl Fn(&VoterReport) -> bool) -> Vec<i32> {
+fn voter_nodes(report: &ReplicaReport, predicate: impl Fn(&VoterReport) -> bool) -> Vec<i32> {
     let voters =
-        report.voters.iter().chain(&report.outgoing_voters).filter(|voter| voter.node_id >= 0 && passes(voter));
+        report.voters.iter().chain(&report.outgoing_voters).filter(|voter| voter.node_id >= 0 && predicate(voter));
     sorted(voters.map(|voter| voter.node_id))
 }
 
@@ -505,24 +505,22 @@ impl ClusterView {
     fn findings(&self) -> Vec<Finding> {
         let mut findings: BTreeMap<Cause, Vec<TopicPartition>> = BTreeMap::new();
         let mut of_metadata = None;
-        for (place, partition) in &self.partitions {
+        for (key, partition) in &self.partitions {
             for rack in partition.newest_report().into_iter().flat_map(|report| self.racks.needed_by(report)) {
-                findings.entry(Cause::OneRack { rack: rack.clone() }).or_default().push(place.clone());
+                findings.entry(Cause::OneRack { rack: rack.clone() }).or_default().push(key.clone());
             }
             match self.cause(partition) {
                 // Not a problem: clients never have to connect to the controller.
-                Some(Cause::LeaderOutOfReach { .. }) if place.0 == METADATA_TOPIC => {}
-                Some(cause) if place.0 == METADATA_TOPIC => of_metadata = Some((cause, vec![place.clone()])),
-                Some(cause) => findings.entry(cause).or_default().push(place.clone()),
+                Some(Cause::LeaderOutOfReach { .. }) if key.0 == METADATA_TOPIC => {}
+                Some(cause) if key.0 == METADATA_TOPIC => of_metadata = Some((cause, vec![key.clone()])),
+                Some(cause) => findings.entry(cause).or_default().push(key.clone()),
                 None => {}
             }
         }
         for (&node, reports) in self.given_up.iter().filter(|(_, reports)| !reports.is_empty()) {
-            let places = reports.iter().filter_map(|it| Some((it.topic.as_ref()?.to_string(), it.partition_index)));
-            findings.insert(
-                Cause::GivenUp { node, ranges: reports.iter().map(given_up_range).collect() },
-                places.collect(),
-            );
+            let keys = reports.iter().filter_map(|it| Some((it.topic.as_ref()?.to_string(), it.partition_index)));
+            findings
+                .insert(Cause::GivenUp { node, ranges: reports.iter().map(given_up_range).collect() }, keys.collect());
         }
         findings.into_iter().chain(of_metadata).map(|(cause, partitions)| Finding { cause, partitions }).collect()
     }
@@ -530,10 +528,10 @@ impl ClusterView {
     /// Notes which partitions have advanced since an earlier check.
     fn after(mut self, earlier: &Self) -> Self {
         let applied = |partition: &PartitionView| partition.newest_report().map(|report| report.applied_index);
-        for (place, partition) in &mut self.partitions {
+        for (key, partition) in &mut self.partitions {
             partition.has_advanced = earlier
                 .partitions
-                .get(place)
+                .get(key)
                 .is_some_and(|before| before.is_advancing() || applied(before) < applied(partition));
         }
         self
@@ -543,9 +541,9 @@ impl ClusterView {
     fn findings_of(&self, balance: &Balance) -> Vec<Finding> {
         let mut findings: BTreeMap<Cause, Vec<TopicPartition>> = BTreeMap::new();
         for it in &balance.moves {
-            let place = (it.topic.clone(), it.partition);
-            if let Some(obstacle) = it.obstacle.clone().filter(|_| self.partitions.contains_key(&place)) {
-                findings.entry(Cause::MoveBlocked { obstacle }).or_default().push(place);
+            let key = (it.topic.clone(), it.partition);
+            if let Some(obstacle) = it.obstacle.clone().filter(|_| self.partitions.contains_key(&key)) {
+                findings.entry(Cause::MoveBlocked { obstacle }).or_default().push(key);
             }
         }
         for (&node, status) in &balance.nodes {
@@ -572,8 +570,8 @@ impl ClusterView {
         } else {
             Cause::MarkersMissing { id, age }
         };
-        let places = found.partitions.iter().map(|(topic, index)| (topic.to_string(), *index));
-        let partitions: Vec<_> = places.filter(|place| self.partitions.contains_key(place)).collect();
+        let keys = found.partitions.iter().map(|(topic, index)| (topic.to_string(), *index));
+        let partitions: Vec<_> = keys.filter(|key| self.partitions.contains_key(key)).collect();
         (!partitions.is_empty()).then_some(Finding { cause, partitions })
     }
 
@@ -585,21 +583,22 @@ impl ClusterView {
         let Some((leader, report)) = partition.leader_report() else { return Some(self.without_leader(partition)) };
         let is_held = |voter: &VoterReport| partition.reports.get(&voter.node_id).is_some_and(|it| it.is_held);
         let is_full = |node: i32| self.nodes.get(&node) == Some(&NodeView::Up { disk_is_full: true });
-        let works = |voter: &VoterReport| voter.is_up && !is_held(voter);
-        if !has_majority(report, works) {
+        let is_available = |voter: &VoterReport| voter.is_up && !is_held(voter);
+        if !has_majority(report, is_available) {
             // A leader without a working majority is about to step down, so treat the partition as leaderless.
             return Some(self.without_leader(partition));
         }
         // The metadata group can still write to a full disk, because space is reserved for it.
-        let lacks_room = |node: i32| is_full(node) && &*report.topic != METADATA_TOPIC;
-        if lacks_room(leader) || !has_majority(report, |voter| works(voter) && !lacks_room(voter.node_id)) {
+        let lacks_space = |node: i32| is_full(node) && &*report.topic != METADATA_TOPIC;
+        if lacks_space(leader) || !has_majority(report, |voter| is_available(voter) && !lacks_space(voter.node_id)) {
             return Some(Cause::DisksFull { nodes: voter_nodes(report, |voter| is_full(voter.node_id)) });
         }
         // An idle partition has nothing to apply, but its next write would wait for the voters that are far behind.
         if !partition.is_advancing() || !report.has_unapplied && !has_majority(report, |voter| voter.is_in_sync) {
-            return Some(Cause::Stalled { nodes: voter_nodes(report, works) });
+            return Some(Cause::Stalled { nodes: voter_nodes(report, is_available) });
         }
-        let in_sync = voter_nodes(report, |voter| voter.is_in_sync && works(voter) && !lacks_room(voter.node_id));
+        let in_sync =
+            voter_nodes(report, |voter| voter.is_in_sync && is_available(voter) && !lacks_space(voter.node_id));
         let expected = voter_nodes(report, |_| true).into_iter().chain(report.required_node_ids.iter().copied());
         let behind = sorted(expected.filter(|node| !in_sync.contains(node)));
         (!behind.is_empty() || report.voters.iter().any(|voter| voter.is_lost))
@@ -615,9 +614,9 @@ impl ClusterView {
         {
             return Cause::LeaderOutOfReach { node, address: address.clone(), error: error.clone() };
         }
-        let silent = |nodes: &[i32]| sorted(nodes.iter().copied().filter(|node| !self.responds(*node)));
+        let unresponsive = |nodes: &[i32]| sorted(nodes.iter().copied().filter(|node| !self.responds(*node)));
         let Some(report) = partition.newest_report() else {
-            let (down, of) = (silent(&partition.nodes), partition.nodes.len());
+            let (down, of) = (unresponsive(&partition.nodes), partition.nodes.len());
             return if !down.is_empty() {
                 Cause::NoMajority { down, of }
             } else if of > 0 && partition.reports.len() == of {
@@ -627,7 +626,7 @@ impl ClusterView {
             };
         };
         let nodes = sorted(voter_nodes(report, |_| true).into_iter().chain(partition.nodes.iter().copied()));
-        let down: Vec<i32> = silent(&nodes).into_iter().filter(|node| !lost.contains(node)).collect();
+        let down: Vec<i32> = unresponsive(&nodes).into_iter().filter(|node| !lost.contains(node)).collect();
         let runs = |voter: &VoterReport| !voter.is_lost && (voter.is_up || self.responds(voter.node_id));
         let is_held = |voter: &VoterReport| partition.reports.get(&voter.node_id).is_some_and(|it| it.is_held);
         // Suggest the lossy `kauri recover` only if no node is down: one may have a newer membership or the lost entry.
@@ -829,12 +828,12 @@ mod tests {
 
     #[test]
     fn a_leader_that_only_other_nodes_reach_is_out_of_reach() {
-        let far = NodeView::OutOfReach { address: "inside:9092".to_owned(), error: "refused".to_owned() };
-        let found = cause([far.clone(), UP, UP], Some(1), &[1, 2, 3]);
+        let unreachable = NodeView::OutOfReach { address: "inside:9092".to_owned(), error: "refused".to_owned() };
+        let found = cause([unreachable.clone(), UP, UP], Some(1), &[1, 2, 3]);
         let expected =
             Cause::LeaderOutOfReach { node: 1, address: "inside:9092".to_owned(), error: "refused".to_owned() };
         assert_eq!(found, Some(expected));
-        assert_eq!(cause([far, UP, UP], Some(2), &[1, 2, 3]), None, "others lead");
+        assert_eq!(cause([unreachable, UP, UP], Some(2), &[1, 2, 3]), None, "others lead");
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::{
     driver::{DataDirectoryError, NodeEnd},
     identity_file::IdentityError,
     security::SecretError,
-    settings::{SettingsError, meant},
+    settings::{SettingsError, did_you_mean},
 };
 
 #[derive(Debug, thiserror::Error)]
@@ -94,7 +94,7 @@ pub(crate) enum Failure {
     EmptyPassword(PathBuf),
     #[error("topic {0} does not exist")]
     NoTopic(String),
-    #[error("--reset {name}: a {of} has no such configuration{}", meant(.nearest.as_deref()))]
+    #[error("--reset {name}: a {of} has no such configuration{}", did_you_mean(.nearest.as_deref()))]
     NoConfig { of: &'static str, name: String, nearest: Option<String> },
     #[error("--set and --reset both name {0}: leave one of them out")]
     SetAndReset(String),

@@ -180,7 +180,7 @@ impl Group {
 impl List {
     async fn run(self) -> Result<(), Failure> {
         let list = |admin: Admin, node| async move { admin.list_groups_on(node).await };
-        let (mut groups, silent) = self.cluster.list_from_coordinators(GROUPS_TOPIC, list).await?;
+        let (mut groups, unresponsive) = self.cluster.list_from_coordinators(GROUPS_TOPIC, list).await?;
         groups.dedup_by(|a, b| a.group == b.group);
         if self.json {
             let object = |group: &GroupListing| {
@@ -195,7 +195,11 @@ impl List {
         } else {
             say(&columns(groups.iter().map(|group| [&*group.group, group.group_type.name(), &*group.state])))?;
         }
-        if silent.is_empty() { Ok(()) } else { Err(Failure::ListIncomplete { what: "groups", nodes: silent }) }
+        if unresponsive.is_empty() {
+            Ok(())
+        } else {
+            Err(Failure::ListIncomplete { what: "groups", nodes: unresponsive })
+        }
     }
 }
 

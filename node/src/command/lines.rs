@@ -19,7 +19,7 @@ pub(crate) struct Line {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct RecordMetadata {
     pub(crate) partition: i32,
     pub(crate) offset: i64,
     pub(crate) timestamp: i64,
@@ -103,14 +103,14 @@ impl Line {
     }
 
     /// One JSON object, see [`Line::from_json`].
-    pub(crate) fn print_json(&self, topic: &str, place: Place, out: &mut Vec<u8>) {
+    pub(crate) fn print_json(&self, topic: &str, metadata: RecordMetadata, out: &mut Vec<u8>) {
         let headers: Vec<Value> =
             self.headers.iter().map(|(name, value)| json!([name, json_from(value.as_deref())])).collect();
         let object = json!({
             "topic": topic,
-            "partition": place.partition,
-            "offset": place.offset,
-            "timestamp": place.timestamp,
+            "partition": metadata.partition,
+            "offset": metadata.offset,
+            "timestamp": metadata.timestamp,
             "key": json_from(self.key.as_deref()),
             "value": json_from(self.value.as_deref()),
             "headers": headers,
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn json_lines_round_trip() {
-        let place = Place { partition: 3, offset: 42, timestamp: 7 };
+        let metadata = RecordMetadata { partition: 3, offset: 42, timestamp: 7 };
         let header = |name: &str, value| (name.to_owned(), value);
         let lines = [
             Line::default(),
@@ -234,7 +234,7 @@ mod tests {
         ];
         for line in lines {
             let mut printed = Vec::new();
-            line.print_json("t", place, &mut printed);
+            line.print_json("t", metadata, &mut printed);
             assert_eq!(printed.iter().filter(|&&byte| byte == b'\n').count(), 1, "one line per record");
             let read = Line::from_json(&printed).unwrap();
             assert_eq!(read, Line { partition: Some(3), timestamp: Some(7), ..line });

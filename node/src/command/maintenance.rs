@@ -78,7 +78,7 @@ impl Maintenance {
 
     /// The outage that a stop would cause. Waits while other nodes may still catch up, as in a rolling restart.
     async fn outage(&self, admin: &Admin) -> Result<Outage, Failure> {
-        let (started, mut has_told) = (Instant::now(), false);
+        let (started, mut has_reported) = (Instant::now(), false);
         loop {
             let outage = admin.check_stop(&self.nodes.nodes).await.map_err(|error| match error {
                 Error::Admin(AdminError::Refused { error: ErrorCode::BrokerIdNotRegistered, message: Some(why) }) => {
@@ -91,7 +91,7 @@ impl Maintenance {
             if outage.is_empty() || outage.has_too_few_replicas || !can_wait {
                 return Ok(outage);
             }
-            if !outage.missing_nodes.is_empty() && !std::mem::replace(&mut has_told, true) {
+            if !outage.missing_nodes.is_empty() && !std::mem::replace(&mut has_reported, true) {
                 note(&format!("waiting for {}", named(&outage.missing_nodes)));
             }
             sleep(WATCH_INTERVAL).await;
@@ -101,10 +101,10 @@ impl Maintenance {
 
 /// Counts the leaderships on these nodes that could move elsewhere, including the metadata group's.
 fn leaders_left(balance: &Balance, nodes: &[i32]) -> u64 {
-    let meant = nodes.iter().filter_map(|node| balance.nodes.get(node));
+    let selected = nodes.iter().filter_map(|node| balance.nodes.get(node));
     let has_successor =
         balance.nodes.iter().any(|(id, node)| node.is_voter && node.down_for.is_none() && !nodes.contains(id));
-    meant.map(|node| node.leaders.saturating_sub(node.sole_replicas)).sum::<u64>()
+    selected.map(|node| node.leaders.saturating_sub(node.sole_replicas)).sum::<u64>()
         + u64::from(has_successor && nodes.contains(&balance.controller))
 }
 

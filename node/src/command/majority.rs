@@ -11,10 +11,10 @@ use kauri_protocol::messages::describe_replicas::{ReplicaReport, VoterReport};
 const RACKS_MIN: usize = 3;
 
 /// Whether a majority of the voters passes a test, in both halves of a joint configuration.
-pub(super) fn has_majority(report: &ReplicaReport, passes: impl Fn(&VoterReport) -> bool) -> bool {
+pub(super) fn has_majority(report: &ReplicaReport, predicate: impl Fn(&VoterReport) -> bool) -> bool {
     [&report.voters, &report.outgoing_voters]
         .into_iter()
-        .all(|voters| voters.is_empty() || 2 * voters.iter().filter(|voter| passes(voter)).count() > voters.len())
+        .all(|voters| voters.is_empty() || 2 * voters.iter().filter(|voter| predicate(voter)).count() > voters.len())
 }
 
 /// The running nodes of each rack.

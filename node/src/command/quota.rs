@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{
     acl::USER_PREFIX,
-    cluster::{Cluster, block_on, failed, tell},
+    cluster::{Cluster, block_on, failed, print_change},
     failure::Failure,
     say,
     table::columns,
@@ -135,10 +135,10 @@ impl Set {
     async fn run(self) -> Result<(), Failure> {
         let limits = [self.produce_bytes.map(|it| it as f64), self.consume_bytes.map(|it| it as f64), self.mutations];
         let changes: Vec<_> = KEYS.into_iter().zip(limits).filter(|(_, limit)| limit.is_some()).collect();
-        let (target, whom) = (self.target.build(), text(&self.target.build()));
+        let (target, entity) = (self.target.build(), text(&self.target.build()));
         let altered = self.cluster.admin()?.alter_quotas(target, changes).await;
-        let changed = altered.map_err(failed(format!("the quota of {whom} could not be set")))?;
-        tell(&format!("set the quota of {whom}"), &changed);
+        let changed = altered.map_err(failed(format!("the quota of {entity} could not be set")))?;
+        print_change(&format!("set the quota of {entity}"), &changed);
         Ok(())
     }
 }
@@ -146,18 +146,18 @@ impl Set {
 impl Remove {
     async fn run(self) -> Result<(), Failure> {
         let (admin, target) = (self.cluster.admin()?, self.target.build());
-        let whom = text(&target);
+        let entity = text(&target);
         let flags = KEYS.into_iter().zip([self.produce_bytes, self.consume_bytes, self.mutations]);
         let named: Vec<&str> = flags.filter_map(|(key, is_named)| is_named.then_some(key)).collect();
         let mut all = admin.describe_quotas().await.map_err(failed("quotas could not be listed"))?;
         let mut limits = all.remove(&target).unwrap_or_default();
         limits.retain(|key, _| named.is_empty() || named.contains(&key.as_str()));
         if limits.is_empty() {
-            return Err(Failure::NoQuota(whom));
+            return Err(Failure::NoQuota(entity));
         }
         let altered = admin.alter_quotas(target, limits.keys().map(|key| (key.as_str(), None))).await;
-        let changed = altered.map_err(failed(format!("the quota of {whom} could not be removed")))?;
-        tell(&format!("removed limits of {whom}: {}", limits.len()), &changed);
+        let changed = altered.map_err(failed(format!("the quota of {entity} could not be removed")))?;
+        print_change(&format!("removed limits of {entity}: {}", limits.len()), &changed);
         Ok(())
     }
 }

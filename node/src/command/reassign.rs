@@ -57,9 +57,9 @@ impl Reassign {
             targets.into_iter().map(|(index, nodes)| (index, Some(nodes))).collect()
         } else {
             let moving = admin.list_reassignments().await.map_err(failure)?.into_keys();
-            let meant =
+            let selected =
                 moving.filter(|(name, index)| *name == topic.name && self.partition.is_none_or(|it| it == *index));
-            meant.map(|(_, index)| (index, None)).collect()
+            selected.map(|(_, index)| (index, None)).collect()
         };
         if targets.is_empty() {
             note(if self.cancel { "there is no such move" } else { "all partitions have this many replicas already" });

@@ -26,7 +26,7 @@ use crate::driver::{Core, Node, NodeEnd, NodeSetup, NodeState, allow_many_files,
 /// How long a graceful shutdown may take.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A signal that follows another within this time is the same request.
-pub(super) const SAME_REQUEST: Duration = Duration::from_secs(1);
+pub(super) const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
 /// How long to wait for the threads of stopped nodes. A thread may hang in disk I/O.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -42,7 +42,7 @@ pub(crate) struct Running {
 /// The console's requests to kill and start nodes, and what carries them out.
 pub(super) struct Switches<'a> {
     pub(super) requests: Receiver<Switch>,
-    pub(super) obey: &'a mut dyn FnMut(&mut Running, Switch),
+    pub(super) apply_switch: &'a mut dyn FnMut(&mut Running, Switch),
 }
 
 enum Event {
@@ -58,7 +58,7 @@ impl Running {
     }
 
     /// Keeps the process running when the cluster removes a node. The receiver yields the removed nodes.
-    pub(crate) fn outlive_removals(&mut self) -> mpsc::Receiver<NodeId> {
+    pub(crate) fn watch_removals(&mut self) -> mpsc::Receiver<NodeId> {
         let (sender, receiver) = mpsc::channel();
         self.removed = Some(sender);
         receiver
@@ -100,7 +100,7 @@ impl Running {
                 Ok(None) => {}
                 // Outside of the runtime, because a node owns runtimes of its own.
                 Ok(Some(Event::Switch(switch))) => {
-                    (switches.as_mut().expect("it came from there").obey)(&mut self, switch);
+                    (switches.as_mut().expect("it came from there").apply_switch)(&mut self, switch);
                 }
                 Ok(Some(Event::Signal)) => {
                     info!(self.logger, "asked to stop");
@@ -192,15 +192,15 @@ impl Running {
             }
             result
         };
-        let given_up = tokio::select! {
+        let aborted = tokio::select! {
             result = timeout(STOP_TIMEOUT, all_ended) => match result {
                 Ok(result) => return result,
                 Err(_elapsed) => Failure::NotStopped { seconds: STOP_TIMEOUT.as_secs() },
             },
-            () = another_request(async || signals.next().await) => Failure::SecondSignal,
+            () = second_signal(async || signals.next().await) => Failure::SecondSignal,
         };
         self.nodes.iter().for_each(|(_, node)| node.abandon());
-        Err(given_up)
+        Err(aborted)
     }
 
     fn ends(&self) -> JoinSet<(NodeId, NodeEnd)> {
@@ -243,12 +243,12 @@ async fn end_of(
     }
 }
 
-/// Waits for a signal that arrives at least [`SAME_REQUEST`] after the call.
-async fn another_request(mut next: impl AsyncFnMut()) {
+/// Waits for a signal that arrives at least [`SIGNAL_DEBOUNCE`] after the call.
+async fn second_signal(mut next: impl AsyncFnMut()) {
     let before = Instant::now();
     loop {
         next().await;
-        if before.elapsed() >= SAME_REQUEST {
+        if before.elapsed() >= SIGNAL_DEBOUNCE {
             return;
         }
     }
@@ -323,20 +323,20 @@ mod tests {
             Some(()) => {}
             None => pending().await,
         };
-        let mut another = std::pin::pin!(another_request(next));
+        let mut another = std::pin::pin!(second_signal(next));
         sender.send(()).unwrap();
-        assert_eq!(look(another.as_mut()).await, Poll::Pending);
+        assert_eq!(poll_once(another.as_mut()).await, Poll::Pending);
         tokio::time::advance(Duration::from_millis(5)).await;
         sender.send(()).unwrap();
-        assert_eq!(look(another.as_mut()).await, Poll::Pending, "a process and its group were signalled");
-        tokio::time::advance(SAME_REQUEST).await;
-        assert_eq!(look(another.as_mut()).await, Poll::Pending, "time alone is no signal");
+        assert_eq!(poll_once(another.as_mut()).await, Poll::Pending, "a process and its group were signalled");
+        tokio::time::advance(SIGNAL_DEBOUNCE).await;
+        assert_eq!(poll_once(another.as_mut()).await, Poll::Pending, "time alone is no signal");
         sender.send(()).unwrap();
-        assert_eq!(look(another.as_mut()).await, Poll::Ready(()));
+        assert_eq!(poll_once(another.as_mut()).await, Poll::Ready(()));
     }
 
     /// Polls a future once.
-    async fn look<T>(mut future: std::pin::Pin<&mut impl Future<Output = T>>) -> Poll<T> {
+    async fn poll_once<T>(mut future: std::pin::Pin<&mut impl Future<Output = T>>) -> Poll<T> {
         std::future::poll_fn(|context| Poll::Ready(future.as_mut().poll(context))).await
     }
 }

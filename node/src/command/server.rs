@@ -21,7 +21,7 @@ use super::{
 use crate::{
     driver::{Core, DataDirectory, NodeSetup, share_of_machine},
     logging::Log,
-    settings::{Key, Layer, ServerSettings, SettingsError, key_meant_by},
+    settings::{Key, Layer, ServerSettings, SettingsError, suggested_key},
 };
 
 /// Runs one node of a cluster until it is asked to stop
@@ -185,7 +185,7 @@ impl Server {
             variables.filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
         // Warn before the log is open, because the misspelling may be why the configuration is refused.
         let variables = variables.inspect(|(name, _)| {
-            if let Some(key) = key_meant_by(name) {
+            if let Some(key) = suggested_key(name) {
                 eprintln!("kauri: warning: the variable {name} is ignored; did you mean {}?", key.variable());
             }
         });

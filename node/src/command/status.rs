@@ -82,7 +82,7 @@ impl Show {
         let (admin, nodes) = (self.cluster.admin()?, self.cluster.admin_within(NODE_TIMEOUT)?);
         let clears = self.watch.is_some() && !self.json && io::stdout().is_terminal();
         loop {
-            let status = look(&admin, &nodes).await;
+            let status = fetch_status(&admin, &nodes).await;
             let is_stopped = status.as_ref().is_ok_and(|status| status.has_metadata_majority == Some(false));
             let text = match (status, self.json, self.watch) {
                 (Ok(status), true, Some(_)) => format!("{}\n", status.json()),
@@ -106,24 +106,24 @@ impl Show {
     }
 }
 
-async fn look(admin: &Admin, nodes: &Admin) -> Result<Status, Error> {
+async fn fetch_status(admin: &Admin, nodes: &Admin) -> Result<Status, Error> {
     let (cluster, topics) = (admin.describe_cluster().await?, admin.describe_all_topics().await?);
     let topics: Vec<TopicDescription> = topics.into_values().filter_map(Result::ok).collect();
-    let mut answers = JoinSet::new();
+    let mut responses = JoinSet::new();
     for node in cluster.nodes.keys().copied() {
         let nodes = nodes.clone();
-        answers.spawn(async move { (node, nodes.describe_replicas(node, None).await) });
+        responses.spawn(async move { (node, nodes.describe_replicas(node, None).await) });
     }
-    let (mut silent, mut reports) = (BTreeSet::new(), Vec::new());
-    while let Some(answer) = answers.join_next().await {
-        match answer.expect("asking a node does not panic") {
+    let (mut unresponsive, mut reports) = (BTreeSet::new(), Vec::new());
+    while let Some(joined) = responses.join_next().await {
+        match joined.expect("asking a node does not panic") {
             (_, Ok(response)) => reports.extend(response.replicas),
-            (node, Err(Error::Admin(AdminError::TimedOut { .. }))) => drop(silent.insert(node)),
+            (node, Err(Error::Admin(AdminError::TimedOut { .. }))) => drop(unresponsive.insert(node)),
             // A node that responds with an error is up.
             (_, Err(_)) => {}
         }
     }
-    Ok(Status::of(&cluster, &topics, &silent).with_voters(&Racks::of(&cluster), reports))
+    Ok(Status::of(&cluster, &topics, &unresponsive).with_voters(&Racks::of(&cluster), reports))
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -147,7 +147,7 @@ struct NodeStatus {
     /// `None` if the node is down.
     address: Option<String>,
     /// The cluster lists the node, but it does not respond to this machine.
-    is_silent: bool,
+    is_unresponsive: bool,
     rack: Option<String>,
     leads: usize,
     replicas: usize,
@@ -162,11 +162,11 @@ struct UnhealthyPartition {
 }
 
 impl Status {
-    fn of(cluster: &ClusterDescription, topics: &[TopicDescription], silent: &BTreeSet<i32>) -> Self {
+    fn of(cluster: &ClusterDescription, topics: &[TopicDescription], unresponsive: &BTreeSet<i32>) -> Self {
         let node = |(id, node): (&i32, &kauri_client::admin::Node)| {
             let address = Some(format!("{}:{}", node.host, node.port));
             let rack = node.rack.as_ref().map(ToString::to_string);
-            (*id, NodeStatus { address, is_silent: silent.contains(id), rack, ..NodeStatus::default() })
+            (*id, NodeStatus { address, is_unresponsive: unresponsive.contains(id), rack, ..NodeStatus::default() })
         };
         let mut status = Self {
             cluster: cluster.cluster_id.to_string(),
@@ -190,9 +190,9 @@ impl Status {
         reports.sort_by_key(|report| report.applied_index);
         let newest: BTreeMap<_, _> =
             reports.iter().map(|it| ((it.topic.to_string(), it.partition_index), it)).collect();
-        for (place, report) in newest {
+        for (key, report) in newest {
             for rack in racks.needed_by(report) {
-                self.dependent_on_rack.entry(rack.clone()).or_default().push(place.clone());
+                self.dependent_on_rack.entry(rack.clone()).or_default().push(key.clone());
             }
         }
         self
@@ -206,7 +206,7 @@ impl Status {
         for node in &partition.offline {
             // Metadata still lists a node for a while after it went down.
             let node = self.nodes.entry(*node).or_default();
-            (node.address, node.is_silent) = (None, false);
+            (node.address, node.is_unresponsive) = (None, false);
         }
         if let Some(leader) = partition.leader {
             self.nodes.entry(leader).or_default().leads += 1;
@@ -227,32 +227,32 @@ impl Status {
         for (id, node) in &self.nodes {
             let address = node.address.as_deref().unwrap_or("DOWN");
             let rack = node.rack.as_ref().map_or_else(String::new, |rack| format!("  rack {rack}"));
-            let silent = if node.is_silent { "  DOES NOT ANSWER" } else { "" };
+            let unresponsive = if node.is_unresponsive { "  DOES NOT ANSWER" } else { "" };
             let (leads, replicas) = (node.leads, node.replicas);
-            writeln!(text, "  node {id}  {address}{silent}{rack}  leads {leads}  replicas {replicas}")
+            writeln!(text, "  node {id}  {address}{unresponsive}{rack}  leads {leads}  replicas {replicas}")
                 .expect("it is a string");
         }
         let lists = [
             (&self.leaderless, "without a leader: a majority of their nodes is down, or an election is under way"),
             (&self.under_replicated, "with replicas that are not in sync: one more failure may stop them"),
         ];
-        for (troubled, what) in lists {
-            if troubled.is_empty() {
+        for (unhealthy, what) in lists {
+            if unhealthy.is_empty() {
                 continue;
             }
-            writeln!(text, "{} partitions {what}", troubled.len()).expect("it is a string");
-            for one in troubled.iter().take(NAMED_MAX) {
+            writeln!(text, "{} partitions {what}", unhealthy.len()).expect("it is a string");
+            for one in unhealthy.iter().take(NAMED_MAX) {
                 let nodes: Vec<String> = one.missing.iter().map(i32::to_string).collect();
                 let nodes = if nodes.is_empty() { String::new() } else { format!("  not on {}", nodes.join(",")) };
                 writeln!(text, "  {}-{}{nodes}", one.topic, one.partition).expect("it is a string");
             }
-            if troubled.len() > NAMED_MAX {
-                writeln!(text, "  and {} more", troubled.len() - NAMED_MAX).expect("it is a string");
+            if unhealthy.len() > NAMED_MAX {
+                writeln!(text, "  and {} more", unhealthy.len() - NAMED_MAX).expect("it is a string");
             }
         }
-        for (rack, places) in &self.dependent_on_rack {
-            let partitions = places.iter().filter(|(topic, _)| topic != METADATA_TOPIC).count();
-            let metadata = if partitions < places.len() { "the metadata and " } else { "" };
+        for (rack, keys) in &self.dependent_on_rack {
+            let partitions = keys.iter().filter(|(topic, _)| topic != METADATA_TOPIC).count();
+            let metadata = if partitions < keys.len() { "the metadata and " } else { "" };
             writeln!(
                 text,
                 "the loss of rack {rack} would stop {metadata}{partitions} partitions; `kauri doctor` names them"
@@ -266,7 +266,7 @@ impl Status {
         }
         if self.has_metadata_majority == Some(false) {
             text.push_str("the metadata has no majority: topics cannot change, and this status may be stale\n");
-        } else if self.nodes.values().any(|node| node.is_silent) {
+        } else if self.nodes.values().any(|node| node.is_unresponsive) {
             text.push_str("nodes do not answer: their status may be stale; `kauri doctor` says more\n");
         } else if self.leaderless.is_empty() && self.under_replicated.is_empty() {
             text.push_str("all partitions have a leader, and all replicas are in sync\n");
@@ -278,27 +278,27 @@ impl Status {
         let nodes = self.nodes.iter().map(|(id, node)| {
             json!({
                 "node": id,
-                "up": node.address.is_some() && !node.is_silent,
+                "up": node.address.is_some() && !node.is_unresponsive,
                 "address": node.address,
                 "rack": node.rack,
                 "leads": node.leads,
                 "replicas": node.replicas,
             })
         });
-        let troubled = |list: &[UnhealthyPartition]| {
+        let unhealthy = |list: &[UnhealthyPartition]| {
             let one = |one: &UnhealthyPartition| json!({ "topic": one.topic, "partition": one.partition, "not_in_sync": one.missing });
             list.iter().map(one).collect::<Vec<_>>()
         };
-        let dependent = self.dependent_on_rack.iter().flat_map(|(rack, places)| {
-            places.iter().map(move |(topic, partition)| json!({ "rack": rack, "topic": topic, "partition": partition }))
+        let dependent = self.dependent_on_rack.iter().flat_map(|(rack, keys)| {
+            keys.iter().map(move |(topic, partition)| json!({ "rack": rack, "topic": topic, "partition": partition }))
         });
         json!({
             "cluster": self.cluster,
             "topics": self.topics,
             "partitions": self.partitions,
             "nodes": nodes.collect::<Vec<_>>(),
-            "leaderless": troubled(&self.leaderless),
-            "under_replicated": troubled(&self.under_replicated),
+            "leaderless": unhealthy(&self.leaderless),
+            "under_replicated": unhealthy(&self.under_replicated),
             "metadata_majority": self.has_metadata_majority,
             "dependent_on_rack": dependent.collect::<Vec<_>>(),
         })

@@ -206,8 +206,8 @@ impl Describe {
     async fn run(self) -> Result<(), Failure> {
         let admin = self.cluster.admin()?;
         // Ignore errors: listing moves and mirrors needs a controller and cluster permissions, but describing a topic must not.
-        let brief = self.cluster.within(MOVES_TIMEOUT).admin()?;
-        let (moving, mirrors) = tokio::join!(brief.list_reassignments(), kauri_mirror::mirrors_of(&brief));
+        let quick_admin = self.cluster.within(MOVES_TIMEOUT).admin()?;
+        let (moving, mirrors) = tokio::join!(quick_admin.list_reassignments(), kauri_mirror::mirrors_of(&quick_admin));
         let (moving, mirrors) = (moving.unwrap_or_default(), mirrors.unwrap_or_default());
         let mut text = String::new();
         let mut objects = Vec::new();
@@ -255,16 +255,16 @@ impl DeleteRecords {
         let first = admin.list_offsets(ends(OffsetAt::Earliest)).await.map_err(failure)?;
         let last = admin.list_offsets(ends(OffsetAt::Latest)).await.map_err(failure)?;
         let mut due = Vec::new();
-        for (place, found) in first {
+        for (key, found) in first {
             let offset = |found: SearchResult| {
-                let failure = |error| Failure::NoEnd { topic: self.name.clone(), partition: place.1, error };
+                let failure = |error| Failure::NoEnd { topic: self.name.clone(), partition: key.1, error };
                 found.map(|found| found.map_or(0, |found| found.offset)).map_err(failure)
             };
-            let (from, end) = (offset(found)?, offset(last[&place].clone())?);
+            let (from, end) = (offset(found)?, offset(last[&key].clone())?);
             let to = self.before.unwrap_or(end).min(end);
             if to > from {
-                say(&format!("partition {}  offsets {from} to {}  of {}\n", place.1, to - 1, end - from))?;
-                due.push((place.1, to));
+                say(&format!("partition {}  offsets {from} to {}  of {}\n", key.1, to - 1, end - from))?;
+                due.push((key.1, to));
             }
         }
         if due.is_empty() {

@@ -97,7 +97,7 @@ impl Transaction {
 
 impl List {
     async fn run(self) -> Result<(), Failure> {
-        let (all, silent) = list(&self.cluster, if self.open { &RUNNING } else { &[] }).await?;
+        let (all, unresponsive) = list(&self.cluster, if self.open { &RUNNING } else { &[] }).await?;
         if self.json {
             let object =
                 |it: &TransactionListing| json!({ "id": &*it.id, "state": &*it.state, "producer_id": it.producer_id });
@@ -105,7 +105,11 @@ impl List {
         } else {
             say(&columns(all.iter().map(|it| [&*it.id, &*it.state])))?;
         }
-        if silent.is_empty() { Ok(()) } else { Err(Failure::ListIncomplete { what: "transactions", nodes: silent }) }
+        if unresponsive.is_empty() {
+            Ok(())
+        } else {
+            Err(Failure::ListIncomplete { what: "transactions", nodes: unresponsive })
+        }
     }
 }
 
@@ -142,9 +146,9 @@ impl Abort {
 /// The transactional ids in these states, and the coordinators that did not respond.
 async fn list(cluster: &Cluster, states: &'static [&str]) -> Result<(Vec<TransactionListing>, BTreeSet<i32>), Failure> {
     let list = |admin: Admin, node| async move { admin.list_transactions_on(node, states).await };
-    let (mut all, silent) = cluster.list_from_coordinators(TRANSACTIONS_TOPIC, list).await?;
+    let (mut all, unresponsive) = cluster.list_from_coordinators(TRANSACTIONS_TOPIC, list).await?;
     all.dedup_by(|a, b| a.id == b.id);
-    Ok((all, silent))
+    Ok((all, unresponsive))
 }
 
 fn failure(action: &'static str, id: &str, error: Error) -> Failure {

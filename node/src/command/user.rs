@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 
 use super::{
     acl::USER_PREFIX,
-    cluster::{Cluster, block_on, failed, tell},
+    cluster::{Cluster, block_on, failed, print_change},
     failure::Failure,
     say, say_bytes,
     table::columns,
@@ -129,11 +129,11 @@ impl Add {
             return Err(Failure::UserExists(name.to_owned()));
         }
         let changed = set_password(&admin, name, self.new_password_file.as_deref()).await?;
-        tell(&format!("added user {name}"), &changed);
+        print_change(&format!("added user {name}"), &changed);
         if self.is_super {
             let created = admin.create_acls([Acl::super_user(&format!("{USER_PREFIX}{name}"))]).await;
             let changed = created.map_err(failed(format!("user {name} could not be made a super user")))?;
-            tell(&format!("{name} is a super user"), &changed);
+            print_change(&format!("{name} is a super user"), &changed);
         }
         Ok(())
     }
@@ -141,7 +141,7 @@ impl Add {
 
 impl Password {
     async fn run(self) -> Result<(), Failure> {
-        if bare(&self.name) == ADMIN && self.new_password_file.is_none() {
+        if without_prefix(&self.name) == ADMIN && self.new_password_file.is_none() {
             return print(&self.cluster.access()?.admin_password()?);
         }
         let (name, admin) = (changeable(&self.name)?, self.cluster.admin()?);
@@ -149,7 +149,7 @@ impl Password {
             return Err(Failure::NoUser(name.to_owned()));
         }
         let changed = set_password(&admin, name, self.new_password_file.as_deref()).await?;
-        tell(&format!("user {name} has a new password"), &changed);
+        print_change(&format!("user {name} has a new password"), &changed);
         Ok(())
     }
 }
@@ -164,7 +164,7 @@ impl Remove {
                 Err(error) if error.code() == Some(ErrorCode::ResourceNotFound) => Changed::default(),
                 deleted => deleted.map_err(failed(format!("user {name} could not be removed")))?,
             };
-            tell(&format!("removed the password of {name}"), &changed);
+            print_change(&format!("removed the password of {name}"), &changed);
         }
         let principal = Some(format!("{USER_PREFIX}{name}").into());
         let filter = AclFilter { principal, permission: Some(Permission::Allow), ..AclFilter::default() };
@@ -173,7 +173,7 @@ impl Remove {
         if hashes.is_empty() && rules.is_empty() {
             return Err(Failure::NoUser(name.to_owned()));
         }
-        tell(&format!("removed rules that allowed {name} something: {}", rules.len()), &changed);
+        print_change(&format!("removed rules that allowed {name} something: {}", rules.len()), &changed);
         Ok(())
     }
 }
@@ -187,7 +187,7 @@ impl List {
         }
         let filter = AclFilter { principal: None, host: None, ..Acl::super_user("").into() };
         let rules = admin.describe_acls(filter).await.map_err(failed("super users could not be listed"))?;
-        for name in rules.iter().map(|rule| bare(&rule.principal)).chain([ADMIN]) {
+        for name in rules.iter().map(|rule| without_prefix(&rule.principal)).chain([ADMIN]) {
             all.entry(name.to_owned()).or_default().0 = true;
         }
         if self.json {
@@ -206,13 +206,13 @@ impl List {
     }
 }
 
-fn bare(name: &str) -> &str {
+fn without_prefix(name: &str) -> &str {
     name.strip_prefix(USER_PREFIX).unwrap_or(name)
 }
 
 /// Strips `User:` from the name. Refuses the built-in administrator, `*` and an empty name.
 fn changeable(name: &str) -> Result<&str, Failure> {
-    match bare(name) {
+    match without_prefix(name) {
         ADMIN => Err(Failure::AdminIsBuiltIn),
         "*" | "" => Err(Failure::NotOneUser(name.to_owned())),
         name => Ok(name),

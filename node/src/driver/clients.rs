@@ -40,9 +40,9 @@ use tokio::{
 
 use super::{
     crypto::{Crypto, Handshakes},
-    event::{Event, Events, SendOnDrop, tell},
+    event::{Event, Events, SendOnDrop, send_input},
     slots::{ConnectionSlot, ConnectionSlots},
-    socket::{self, Attached, Shared},
+    socket::{self, Attached, SharedSocket},
 };
 use crate::security::{Accepted, Socket};
 
@@ -63,8 +63,8 @@ const HANDSHAKES_MAX: usize = 1024;
 pub(crate) struct Client {
     /// `None` once the core has closed the connection.
     sends: Option<mpsc::UnboundedSender<Vec<Bytes>>>,
-    shortcut: Arc<Shared>,
-    grants: Arc<Grants>,
+    fast_path: Arc<SharedSocket>,
+    grants: Arc<CreditGrants>,
     aborted: Arc<Notify>,
     /// Whether the client has logged in or needs no login.
     is_known: Arc<AtomicBool>,
@@ -72,7 +72,7 @@ pub(crate) struct Client {
 
 /// Changes of credit, in bytes, that the connection's task has not seen yet.
 #[derive(Default)]
-struct Grants {
+struct CreditGrants {
     added: AtomicUsize,
     recalled: AtomicUsize,
     on_add: Notify,
@@ -83,7 +83,7 @@ impl Client {
     /// Returns how many bytes the socket took at once, at most `bytes_max`. The connection's task reports the rest.
     pub(crate) fn send(&self, slices: Vec<Bytes>, bytes_max: usize) -> usize {
         let Some(sends) = &self.sends else { return 0 };
-        let (written, rest) = self.shortcut.write(slices, bytes_max);
+        let (written, rest) = self.fast_path.write(slices, bytes_max);
         if !rest.is_empty() {
             // This fails only for a closed connection, which its task reports to the core.
             drop(sends.send(rest));
@@ -118,7 +118,7 @@ impl Client {
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
-enum End {
+enum CloseReason {
     #[error("the client closed the connection")]
     Closed,
     #[error("everything was answered and the core closed the connection")]
@@ -155,7 +155,7 @@ struct Listener {
 /// Accepts connections on all listeners until it is aborted.
 pub(crate) async fn accept(
     sockets: Vec<(TcpListener, SecurityProtocol)>,
-    places: ConnectionSlots,
+    slots: ConnectionSlots,
     crypto: Option<Arc<Crypto>>,
     events: Events,
     logger: Logger,
@@ -177,7 +177,7 @@ pub(crate) async fn accept(
         let handshakes = protocol.has_tls().then(|| {
             Handshakes::new(crypto.clone().expect("a listener with TLS has a cluster key"), "client", handshakes_max)
         });
-        tasks.spawn(accept_on(socket, Arc::new(listener), handshakes, places.clone()));
+        tasks.spawn(accept_on(socket, Arc::new(listener), handshakes, slots.clone()));
     }
     // Holds the tasks, so that aborting this one aborts them too.
     while tasks.join_next().await.is_some() {}
@@ -187,20 +187,20 @@ async fn accept_on(
     listener: TcpListener,
     shared: Arc<Listener>,
     mut handshakes: Option<Handshakes>,
-    places: ConnectionSlots,
+    slots: ConnectionSlots,
 ) {
     let protocol = shared.protocol;
     loop {
         let (stream, address) = socket::accept(&listener, &shared.logger).await;
         let Some(handshakes) = &mut handshakes else {
-            shared.adopt(Accepted::plaintext(stream), address, places.take().await);
+            shared.adopt(Accepted::plaintext(stream), address, slots.take().await);
             continue;
         };
         // A handshake takes no connection slot, because the core cannot yet close it to make room.
-        let (shared, places) = (Arc::clone(&shared), places.clone());
+        let (shared, slots) = (Arc::clone(&shared), slots.clone());
         let adopt = move |accepted| {
-            if let Some(place) = places.try_take() {
-                shared.adopt(accepted, address, place);
+            if let Some(slot) = slots.try_take() {
+                shared.adopt(accepted, address, slot);
             }
         };
         handshakes
@@ -210,10 +210,10 @@ async fn accept_on(
 }
 
 impl Listener {
-    fn adopt(self: &Arc<Self>, accepted: Accepted, address: SocketAddr, place: ConnectionSlot) {
+    fn adopt(self: &Arc<Self>, accepted: Accepted, address: SocketAddr, slot: ConnectionSlot) {
         let listener = Arc::clone(self);
         self.runtime.spawn(async move {
-            let (_place, connection) = (place, ConnectionId(listener.connections.fetch_add(1, Relaxed) + 1));
+            let (_place, connection) = (slot, ConnectionId(listener.connections.fetch_add(1, Relaxed) + 1));
             let logger = listener.logger.new(o!("connection" => connection.0, "client" => address.to_string()));
             serve(accepted, connection, address.ip(), &listener, &logger).await;
         });
@@ -222,45 +222,49 @@ impl Listener {
 
 async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, listener: &Listener, logger: &Logger) {
     let (Accepted { socket, transport, until }, events) = (accepted, &listener.events);
-    let (grants, shortcut) = (Arc::<Grants>::default(), Arc::<Shared>::default());
+    let (grants, fast_path) = (Arc::<CreditGrants>::default(), Arc::<SharedSocket>::default());
     let (sends, mut outgoing) = mpsc::unbounded_channel();
     let aborted = Arc::new(Notify::new());
     let is_known =
         Arc::new(AtomicBool::new(!listener.requires_login || matches!(transport, Transport::Tls { user: Some(_) })));
     let client = Client {
         sends: Some(sends),
-        shortcut: Arc::clone(&shortcut),
+        fast_path: Arc::clone(&fast_path),
         grants: Arc::clone(&grants),
         aborted: Arc::clone(&aborted),
         is_known: Arc::clone(&is_known),
     };
     drop(events.send(Event::ClientConnected { connection, listener: listener.position, address, transport, client }));
     let _on_close = SendOnDrop::new(events.clone(), Input::ClientClosed { connection });
-    let socket = shortcut.attach(socket);
+    let socket = fast_path.attach(socket);
     let mut writer = &socket;
     let write = socket::write_all(&mut writer, &mut outgoing, IDLE, |bytes| {
-        shortcut.task_wrote(bytes);
-        tell(events, Input::ClientWritten { connection, bytes });
+        fast_path.task_wrote(bytes);
+        send_input(events, Input::ClientWritten { connection, bytes });
     });
     let valid_for = until.map(super::clock::time_until);
     let end = tokio::select! {
-        read = read_frames(&socket, connection, events, &grants, &is_known) => read.err().unwrap_or(End::Closed),
-        () = sleep(valid_for.unwrap_or_default()), if valid_for.is_some() => End::Expired,
-        written = write => written.map_or_else(End::Socket, |()| End::ClosedByCore),
-        () = aborted.notified() => End::Aborted,
+        read = read_frames(&socket, connection, events, &grants, &is_known) => read.err().unwrap_or(CloseReason::Closed),
+        () = sleep(valid_for.unwrap_or_default()), if valid_for.is_some() => CloseReason::Expired,
+        written = write => written.map_or_else(CloseReason::Socket, |()| CloseReason::ClosedByCore),
+        () = aborted.notified() => CloseReason::Aborted,
     };
     let mut socket = socket.into_socket();
     match end {
         // These are routine, or the core has logged the reason.
-        End::Closed | End::ClosedByCore | End::Aborted | End::Idle | End::Socket(_) => {
+        CloseReason::Closed
+        | CloseReason::ClosedByCore
+        | CloseReason::Aborted
+        | CloseReason::Idle
+        | CloseReason::Socket(_) => {
             debug!(logger, "closed"; "reason" => %end);
         }
-        End::Stalled | End::TooMuchBeforeLogin | End::Expired | End::Frame(_) => {
+        CloseReason::Stalled | CloseReason::TooMuchBeforeLogin | CloseReason::Expired | CloseReason::Frame(_) => {
             info!(logger, "a client's connection is closed"; "reason" => %end);
         }
     }
     match end {
-        End::ClosedByCore => {
+        CloseReason::ClosedByCore => {
             if !is_known.load(SeqCst) {
                 // Give the client time to close first. kafka-python drops a response that arrives together with the end
                 // of the stream, and would lose the reason why its login failed.
@@ -269,14 +273,14 @@ async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, li
             linger(&mut socket).await;
         }
         // Also discard the kernel's send buffer.
-        End::Aborted => drop(socket.tcp().set_zero_linger()),
-        End::Closed
-        | End::Idle
-        | End::Stalled
-        | End::TooMuchBeforeLogin
-        | End::Expired
-        | End::Frame(_)
-        | End::Socket(_) => {}
+        CloseReason::Aborted => drop(socket.tcp().set_zero_linger()),
+        CloseReason::Closed
+        | CloseReason::Idle
+        | CloseReason::Stalled
+        | CloseReason::TooMuchBeforeLogin
+        | CloseReason::Expired
+        | CloseReason::Frame(_)
+        | CloseReason::Socket(_) => {}
     }
 }
 
@@ -285,9 +289,9 @@ async fn read_frames(
     socket: &Attached<'_>,
     connection: ConnectionId,
     events: &Events,
-    grants: &Grants,
+    grants: &CreditGrants,
     is_known: &AtomicBool,
-) -> Result<(), End> {
+) -> Result<(), CloseReason> {
     const UNVERIFIED: FrameLimits = FrameLimits::Fixed { bytes_max: limits::LOGIN_BYTES_MAX };
     const KNOWN: FrameLimits = FrameLimits::ByApi {
         produce_bytes_max: limits::PRODUCE_FRAME_BYTES_MAX,
@@ -301,27 +305,27 @@ async fn read_frames(
         frames.set_limits(if is_known.load(SeqCst) { KNOWN } else { UNVERIFIED });
         while let Some(frame) = frames.next_frame()? {
             credit.deliver(frame.len());
-            tell(events, Input::ClientFrame { connection, frame });
+            send_input(events, Input::ClientFrame { connection, frame });
         }
         // Read `recalled` before `added`, so that a recall sees all credit that was granted before it.
         let recalled = grants.recalled.swap(0, SeqCst);
         credit.add(grants.added.swap(0, SeqCst));
         for report in [credit.recall(recalled, &frames), credit.exhausted(&frames)].into_iter().flatten() {
-            tell(events, Input::ClientCredit { connection, report });
+            send_input(events, Input::ClientCredit { connection, report });
         }
         let allowed = if is_known.load(SeqCst) { usize::MAX } else { login_bytes_left };
         if allowed == 0 {
-            return Err(End::TooMuchBeforeLogin);
+            return Err(CloseReason::TooMuchBeforeLogin);
         }
-        let room = credit.room(&frames).min(allowed);
-        if room == 0 {
-            timeout(IDLE, grants.on_add.notified()).await.map_err(|_elapsed| End::Idle)?;
+        let capacity = credit.capacity(&frames).min(allowed);
+        if capacity == 0 {
+            timeout(IDLE, grants.on_add.notified()).await.map_err(|_elapsed| CloseReason::Idle)?;
             progressed = Instant::now();
             continue;
         }
         let count = tokio::select! {
             biased;
-            count = read(socket, &mut frames, room, progressed) => count?,
+            count = read(socket, &mut frames, capacity, progressed) => count?,
             () = grants.on_recall.notified() => continue,
         };
         if count == 0 {
@@ -332,28 +336,28 @@ async fn read_frames(
     }
 }
 
-/// Reads up to `room` bytes into the splitter. Dropping the future loses none.
+/// Reads up to `capacity` bytes into the splitter. Dropping the future loses none.
 async fn read(
     mut socket: &Attached<'_>,
     frames: &mut FrameSplitter,
-    room: usize,
+    capacity: usize,
     since: Instant,
-) -> Result<usize, End> {
+) -> Result<usize, CloseReason> {
     let is_idle = frames.is_idle();
     let wait_max = if is_idle { BUFFER_KEPT } else { FRAME_PAUSE_MAX };
-    if let Ok(count) = timeout_at(since + wait_max, socket.read(frames.spare_up_to(room))).await {
+    if let Ok(count) = timeout_at(since + wait_max, socket.read(frames.spare_up_to(capacity))).await {
         return Ok(count?);
     }
     if !is_idle {
-        return Err(End::Stalled);
+        return Err(CloseReason::Stalled);
     }
     // Many connections are idle for long, so they release their buffers.
     frames.release_if_idle();
     let read = async {
         socket.readable().await?;
-        socket.read(frames.spare_up_to(room)).await
+        socket.read(frames.spare_up_to(capacity)).await
     };
-    Ok(timeout_at(since + IDLE, read).await.map_err(|_elapsed| End::Idle)??)
+    Ok(timeout_at(since + IDLE, read).await.map_err(|_elapsed| CloseReason::Idle)??)
 }
 
 /// Closes our side and briefly drains the client's input. Closing a socket with unread bytes sends a reset, which could

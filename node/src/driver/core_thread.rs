@@ -27,14 +27,14 @@ use super::{
     job_threads::JobThreads,
     links::{Link, LinkFrame},
     node::{NodeEnd, NodeState},
-    socket::SHORTCUT_BYTES_MAX,
+    socket::FAST_WRITE_BYTES_MAX,
 };
 
 /// A turn with more responses leaves all of them to the sockets' threads, because this thread limits a busy node.
-const CLIENT_SHORTCUTS_MAX: usize = 2;
+const CLIENT_FAST_WRITES_MAX: usize = 2;
 
 /// The resources that the core's effects act on.
-pub(crate) struct World {
+pub(crate) struct Drivers {
     pub(crate) events: Events,
     pub(crate) disk: DiskQueues,
     pub(crate) jobs: JobThreads,
@@ -59,34 +59,34 @@ impl Drop for AbortOnDrop {
 }
 
 /// Runs until the core exits or the node is abandoned.
-pub(crate) fn run(mut core: impl Core, queue: mpsc::Receiver<Event>, mut world: World) -> NodeEnd {
+pub(crate) fn run(mut core: impl Core, queue: mpsc::Receiver<Event>, mut drivers: Drivers) -> NodeEnd {
     let mut inbox = Inbox::new(queue);
     let clock = Clock::new();
     let mut effects = Effects::default();
     let mut now = clock.now();
     loop {
         core.poll(now, &mut effects);
-        if let Some(end) = world.carry_out(&mut effects, &mut inbox) {
+        if let Some(end) = drivers.execute(&mut effects, &mut inbox) {
             return end;
         }
-        now = match world.take_in(&mut core, &mut inbox, clock) {
+        now = match drivers.handle_events(&mut core, &mut inbox, clock) {
             Ok(now) => now,
             Err(end) => return end,
         };
     }
 }
 
-impl World {
+impl Drivers {
     /// Passes events to the core until a poll is due, and returns the time for that poll.
-    fn take_in(&mut self, core: &mut impl Core, inbox: &mut Inbox, clock: Clock) -> Result<Now, NodeEnd> {
+    fn handle_events(&mut self, core: &mut impl Core, inbox: &mut Inbox, clock: Clock) -> Result<Now, NodeEnd> {
         loop {
             let deadline = core.next_deadline();
-            let has_come = inbox.wait(deadline, clock);
+            let has_event = inbox.wait(deadline, clock);
             let now = clock.now();
-            let is_due = !has_come || deadline.is_some_and(|at| at <= now.monotonic);
+            let is_due = !has_event || deadline.is_some_and(|at| at <= now.monotonic);
             let mut urgency = if is_due { Urgency::Now } else { Urgency::CanWait };
             for event in inbox.take_turn() {
-                urgency = urgency.max(self.hand_in(core, now, event)?);
+                urgency = urgency.max(self.handle_event(core, now, event)?);
             }
             if urgency == Urgency::Now {
                 return Ok(now);
@@ -94,7 +94,7 @@ impl World {
         }
     }
 
-    fn hand_in(&mut self, core: &mut impl Core, now: Now, event: Event) -> Result<Urgency, NodeEnd> {
+    fn handle_event(&mut self, core: &mut impl Core, now: Now, event: Event) -> Result<Urgency, NodeEnd> {
         let input = match event {
             Event::Input(input) => {
                 self.forget(&input);
@@ -110,15 +110,15 @@ impl World {
             }
             Event::LinkFrame(LinkFrame { link, frame, _room }) => Input::LinkFrame { link, frame },
             // The requester may have timed out.
-            Event::AskReady(answer) => {
-                let _ = answer.send(core.readiness());
+            Event::QueryReadiness(reply) => {
+                let _ = reply.send(core.readiness());
                 return Ok(Urgency::CanWait);
             }
-            Event::Measure(answer) => {
-                if !answer.is_closed() {
+            Event::Measure(reply) => {
+                if !reply.is_closed() {
                     let mut families = core.measure(now);
                     self.crypto.iter().for_each(|crypto| crypto.measure(&mut families));
-                    drop(answer.send(families));
+                    drop(reply.send(families));
                 }
                 return Ok(Urgency::CanWait);
             }
@@ -150,7 +150,7 @@ impl World {
     }
 
     /// Drains `effects`. Drops those for closed connections and links, whose close events are already queued.
-    fn carry_out(&mut self, effects: &mut Effects, inbox: &mut Inbox) -> Option<NodeEnd> {
+    fn execute(&mut self, effects: &mut Effects, inbox: &mut Inbox) -> Option<NodeEnd> {
         if let Some(exit) = effects.exit.take() {
             return Some(NodeEnd::Exit(exit));
         }
@@ -174,7 +174,7 @@ impl World {
                 .expect("clients log in only with a cluster key")
                 .verify(verification, self.events.clone());
         }
-        let bytes_max = if effects.client_sends.len() <= CLIENT_SHORTCUTS_MAX { SHORTCUT_BYTES_MAX } else { 0 };
+        let bytes_max = if effects.client_sends.len() <= CLIENT_FAST_WRITES_MAX { FAST_WRITE_BYTES_MAX } else { 0 };
         for ClientSend { connection, slices } in effects.client_sends.drain(..) {
             let bytes = self.clients.get(&connection).map_or(0, |client| client.send(slices, bytes_max));
             if bytes > 0 {

@@ -27,7 +27,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::event::{Events, tell};
+use super::event::{Events, send_input};
 use crate::security::NodeSecurity;
 
 /// The minimum interval between audit records about failed handshakes of one kind.
@@ -47,7 +47,7 @@ pub(crate) struct Crypto {
 pub(crate) struct Handshakes {
     crypto: Arc<Crypto>,
     kind: &'static str,
-    places: usize,
+    slots: usize,
     /// Oldest first.
     pending: VecDeque<(IpAddr, JoinHandle<()>)>,
 }
@@ -78,7 +78,7 @@ impl Crypto {
                     Verified::Token(jwks.verify(token.expose(), &crypto.logger).await)
                 }
             };
-            tell(&events, Input::Verified { request, result });
+            send_input(&events, Input::Verified { request, result });
         });
     }
 
@@ -122,16 +122,16 @@ impl Crypto {
 }
 
 impl Handshakes {
-    pub(crate) fn new(crypto: Arc<Crypto>, kind: &'static str, places: usize) -> Self {
-        Self { crypto, kind, places, pending: VecDeque::new() }
+    pub(crate) fn new(crypto: Arc<Crypto>, kind: &'static str, slots: usize) -> Self {
+        Self { crypto, kind, slots, pending: VecDeque::new() }
     }
 
-    /// Runs a handshake, and hands its result to `then` unless it fails.
+    /// Runs a handshake, and hands its result to `on_success` unless it fails.
     pub(crate) async fn start<T, F>(
         &mut self,
         address: IpAddr,
         handshake: impl FnOnce(Arc<NodeSecurity>) -> F,
-        then: impl FnOnce(T) + Send + 'static,
+        on_success: impl FnOnce(T) + Send + 'static,
     ) where
         F: Future<Output = io::Result<Option<T>>> + Send + 'static,
     {
@@ -140,20 +140,20 @@ impl Handshakes {
         let task = self.crypto.runtime.spawn(async move {
             match timeout(LOGIN_TIMEOUT, handshake).await.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))
             {
-                Ok(Some(done)) => then(done),
+                Ok(Some(done)) => on_success(done),
                 Ok(None) => {}
                 Err(error) => crypto.report(kind, &address, &error),
             }
         });
         self.pending.push_back((network(address), task));
-        if self.pending.len() > self.places {
+        if self.pending.len() > self.slots {
             self.pending.retain(|(_, task)| !task.is_finished());
         }
-        if self.pending.len() > self.places {
+        if self.pending.len() > self.slots {
             let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
             self.pending.iter().for_each(|(network, _)| *counts.entry(*network).or_default() += 1);
-            let most = counts.values().max();
-            let oldest = self.pending.iter().position(|(network, _)| counts.get(network) == most);
+            let count_max = counts.values().max();
+            let oldest = self.pending.iter().position(|(network, _)| counts.get(network) == count_max);
             let (network, task) = oldest.and_then(|oldest| self.pending.remove(oldest)).expect("some network has most");
             self.crypto.report(kind, &network, &io::Error::other("too many handshakes are under way"));
             task.abort();

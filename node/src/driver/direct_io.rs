@@ -55,7 +55,7 @@ impl DirectIo {
     }
 
     /// Whether a write of `bytes` at `offset` should bypass the cache.
-    pub(super) fn suits(&self, now: Instant, file: FileName, offset: u64, bytes: u64) -> bool {
+    pub(super) fn should_use(&self, now: Instant, file: FileName, offset: u64, bytes: u64) -> bool {
         let is_wanted = match file {
             FileName::Wal(_) => bytes >= PAGE,
             FileName::Segment { group, kind: SegmentFile::Log, .. } => {
@@ -135,10 +135,10 @@ mod tests {
         let (direct, now) = (DirectIo::default(), Instant::now());
         let segment = |group| FileName::Segment { group: GroupId(group), base: Offset(0), kind: SegmentFile::Log };
         direct.served(now, GroupId(1));
-        assert!(!direct.suits(now, segment(1), 0, 1 << 20));
-        assert!(direct.suits(now, segment(2), 0, 1 << 20) && direct.suits(now, WAL, PAGE, PAGE));
-        assert!(direct.suits(now + CACHED_FOR, segment(1), 0, 1 << 20), "another node leads it");
-        assert!(!direct.suits(now, segment(2), 7, 1 << 20), "the write is not aligned");
+        assert!(!direct.should_use(now, segment(1), 0, 1 << 20));
+        assert!(direct.should_use(now, segment(2), 0, 1 << 20) && direct.should_use(now, WAL, PAGE, PAGE));
+        assert!(direct.should_use(now + CACHED_FOR, segment(1), 0, 1 << 20), "another node leads it");
+        assert!(!direct.should_use(now, segment(2), 7, 1 << 20), "the write is not aligned");
     }
 
     #[test]
@@ -147,8 +147,8 @@ mod tests {
         let (direct, now) = (DirectIo::default(), Instant::now());
         let fails = |errno: platform::Errno| direct.unless_refused::<()>(Err(errno.into()));
         assert!(fails(platform::Errno::NOSPC).is_err() && fails(platform::Errno::IO).is_err());
-        assert!(direct.suits(now, WAL, 0, PAGE));
+        assert!(direct.should_use(now, WAL, 0, PAGE));
         assert_eq!(fails(platform::Errno::INVAL).unwrap(), None);
-        assert!(!direct.suits(now, WAL, 0, PAGE));
+        assert!(!direct.should_use(now, WAL, 0, PAGE));
     }
 }

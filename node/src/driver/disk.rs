@@ -67,9 +67,9 @@ struct OpenFile {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Missing {
-    IsCreated,
-    IsAnError,
+enum IfMissing {
+    Create,
+    Fail,
 }
 
 impl Disk {
@@ -88,7 +88,7 @@ impl Disk {
         Ok(disk)
     }
 
-    pub fn carry_out(&self, action: DiskAction) -> Result<DiskOutput, DiskError> {
+    pub fn execute(&self, action: DiskAction) -> Result<DiskOutput, DiskError> {
         match action {
             DiskAction::Create { file, size } => self.create(file, size).map(|()| DiskOutput::Done),
             DiskAction::Write { file, offset, slices } => {
@@ -112,10 +112,10 @@ impl Disk {
         .map_err(|error| disk_error(&error))
     }
 
-    /// Like [`Self::carry_out`], for the WAL. Clients wait for these writes, so they are not paced.
+    /// Like [`Self::execute`], for the WAL. Clients wait for these writes, so they are not paced.
     #[expect(clippy::disallowed_methods, reason = "pacing follows the real disk, and the core never sees this time")]
-    pub(super) fn carry_out_for_wal(&self, action: DiskAction) -> Result<DiskOutput, DiskError> {
-        let DiskAction::Write { file, offset, slices } = action else { return self.carry_out(action) };
+    pub(super) fn execute_for_wal(&self, action: DiskAction) -> Result<DiskOutput, DiskError> {
+        let DiskAction::Write { file, offset, slices } = action else { return self.execute(action) };
         self.pacing.wal_wrote(Instant::now(), slices.iter().map(|slice| slice.len() as u64).sum());
         self.write(file, offset, slices).map(|_| DiskOutput::Done).map_err(|error| disk_error(&error))
     }
@@ -169,7 +169,7 @@ impl Disk {
     }
 
     fn create(&self, file: FileName, size: u64) -> io::Result<()> {
-        let open = self.open(file, Missing::IsCreated)?;
+        let open = self.open(file, IfMissing::Create)?;
         self.note_write(file, 0);
         open.set_len(0)?;
         if self.directory.is_temporary() {
@@ -182,7 +182,7 @@ impl Disk {
 
     /// Returns how many of the bytes bypassed the page cache.
     fn write(&self, file: FileName, offset: u64, slices: Vec<Bytes>) -> io::Result<u64> {
-        let open = self.open(file, Missing::IsCreated)?;
+        let open = self.open(file, IfMissing::Create)?;
         let bytes = slices.iter().map(|slice| slice.len() as u64).sum();
         self.note_write(file, 0);
         let direct_bytes = match self.open_direct(file, offset, bytes) {
@@ -202,7 +202,7 @@ impl Disk {
     #[expect(clippy::disallowed_methods, reason = "the core never sees this time")]
     fn open_direct(&self, file: FileName, offset: u64, bytes: u64) -> Option<Arc<File>> {
         // A temporary directory is never synced, so the cache saves all of its device writes.
-        if self.directory.is_temporary() || !self.direct.suits(Instant::now(), file, offset, bytes) {
+        if self.directory.is_temporary() || !self.direct.should_use(Instant::now(), file, offset, bytes) {
             return None;
         }
         let mut files = self.lock();
@@ -235,7 +235,7 @@ impl Disk {
     }
 
     fn sync(&self, file: FileName) -> io::Result<()> {
-        let open = self.open(file, Missing::IsAnError)?;
+        let open = self.open(file, IfMissing::Fail)?;
         let writes = self.lock().files.get_mut(&file).map_or(0, |open| {
             open.unsynced_bytes = 0;
             open.direct.take_if(|_| !matches!(file, FileName::Wal(_)));
@@ -252,7 +252,7 @@ impl Disk {
 
     /// Reads up to `length` bytes, allocating no more than the file has after `offset`.
     fn read(&self, file: FileName, offset: u64, length: usize) -> io::Result<Bytes> {
-        let open = self.open(file, Missing::IsAnError)?;
+        let open = self.open(file, IfMissing::Fail)?;
         let available = open.metadata()?.len().saturating_sub(offset);
         let length = length.min(usize::try_from(available).unwrap_or(usize::MAX));
         let mut bytes: Vec<u8> = Vec::new();
@@ -269,13 +269,13 @@ impl Disk {
     }
 
     fn truncate(&self, file: FileName, length: u64) -> io::Result<()> {
-        let open = self.open(file, Missing::IsAnError)?;
+        let open = self.open(file, IfMissing::Fail)?;
         self.note_write(file, 0);
         self.lost_pages.change(&*open, length..length, || open.set_len(length))
     }
 
     fn rename(&self, from: FileName, to: FileName) -> io::Result<()> {
-        let _names = self.change_names();
+        let _names = self.lock_names();
         fs::rename(self.file_path(from), self.file_path(to))?;
         let mut open = self.lock();
         open.files.remove(&to);
@@ -289,7 +289,7 @@ impl Disk {
         let removed = fs::remove_file(self.file_path(file));
         // Closing frees the file's blocks, which is slow, so it happens after the locks are released.
         let _closed = {
-            let _names = self.change_names();
+            let _names = self.lock_names();
             self.lock().files.remove(&file)
         };
         removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
@@ -299,7 +299,7 @@ impl Disk {
         let previous = self.directory.path().join(PreviousFiles::PATH);
         match action {
             PreviousFiles::SetAside { boot, directory } | PreviousFiles::Restore { boot, directory } => {
-                let _names = self.change_names();
+                let _names = self.lock_names();
                 self.lock().files.retain(|file, _| !directory.lists(*file));
                 let parent = previous.join(boot.0.to_string());
                 let (current, aside) = (self.directory_path(directory), parent.join(directory.path()));
@@ -365,14 +365,14 @@ impl Disk {
     }
 
     /// Returns the cached handle, or opens the file.
-    fn open(&self, file: FileName, missing: Missing) -> io::Result<Arc<File>> {
+    fn open(&self, file: FileName, missing: IfMissing) -> io::Result<Arc<File>> {
         if let Some(file) = self.lock().touch(file) {
             return Ok(file);
         }
         // Creating a file or its directory waits for the journal. The WAL needs `self.open` meanwhile.
         let open_now = || {
             let mut options = File::options();
-            options.read(true).write(true).truncate(false).create(missing == Missing::IsCreated);
+            options.read(true).write(true).truncate(false).create(missing == IfMissing::Create);
             let opened = options.open(self.file_path(file))?;
             let mut open = self.lock();
             // Another thread may have opened it too, and the writes to a file must be counted in one place.
@@ -384,8 +384,8 @@ impl Disk {
         };
         match opened {
             // The first file of a group. No other thread may use its directory before that is durable.
-            Err(error) if error.kind() == io::ErrorKind::NotFound && missing == Missing::IsCreated => {
-                let _names = self.change_names();
+            Err(error) if error.kind() == io::ErrorKind::NotFound && missing == IfMissing::Create => {
+                let _names = self.lock_names();
                 self.create_directory(file.directory())?;
                 open_now()
             }
@@ -405,7 +405,7 @@ impl Disk {
         }
     }
 
-    fn change_names(&self) -> RwLockWriteGuard<'_, ()> {
+    fn lock_names(&self) -> RwLockWriteGuard<'_, ()> {
         self.names.write().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -425,14 +425,14 @@ impl Disk {
 
 /// Hard-links a file, or copies it on a file system without hard links. Retention may have removed it meanwhile.
 fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
-    let unless_gone = |result: io::Result<()>| match result {
+    let ignore_not_found = |result: io::Result<()>| match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
     };
     // An earlier attempt may have left half a copy.
-    unless_gone(fs::remove_file(to))?;
+    ignore_not_found(fs::remove_file(to))?;
     let copy = |_| fs::copy(from, to).and_then(|_| platform::sync_all(&File::open(to)?));
-    unless_gone(fs::hard_link(from, to).or_else(copy))
+    ignore_not_found(fs::hard_link(from, to).or_else(copy))
 }
 
 impl OpenFiles {
@@ -543,7 +543,7 @@ mod tests {
         }
 
         fn done(&self, action: DiskAction) {
-            let output = self.disk.carry_out(action.clone()).unwrap();
+            let output = self.disk.execute(action.clone()).unwrap();
             assert!(matches!(output, DiskOutput::Done), "{action:?} returned {output:?}");
         }
 
@@ -553,14 +553,14 @@ mod tests {
         }
 
         fn read(&self, file: FileName, offset: u64, length: usize) -> Result<Bytes, DiskError> {
-            match self.disk.carry_out(DiskAction::Read { file, offset, length })? {
+            match self.disk.execute(DiskAction::Read { file, offset, length })? {
                 DiskOutput::Read(bytes) => Ok(bytes),
                 output @ (DiskOutput::Done | DiskOutput::List(_)) => panic!("a read returned {output:?}"),
             }
         }
 
         fn list(&self, directory: Directory) -> Vec<(FileName, u64)> {
-            match self.disk.carry_out(DiskAction::List { directory }).unwrap() {
+            match self.disk.execute(DiskAction::List { directory }).unwrap() {
                 DiskOutput::List(files) => files,
                 output @ (DiskOutput::Done | DiskOutput::Read(_)) => panic!("a list returned {output:?}"),
             }
@@ -677,7 +677,7 @@ mod tests {
     #[test]
     fn missing_files_are_not_found_and_other_errors_keep_their_errno() {
         let disk = Fixture::new();
-        let fails = |action: DiskAction, error| assert_eq!(disk.disk.carry_out(action).unwrap_err(), error);
+        let fails = |action: DiskAction, error| assert_eq!(disk.disk.execute(action).unwrap_err(), error);
         let missing = FileName::Wal(FileSequence(9));
         fails(DiskAction::Read { file: missing, offset: 0, length: 1 }, DiskError::NotFound);
         fails(DiskAction::Sync { file: missing }, DiskError::NotFound);

@@ -8,7 +8,7 @@ use kauri_core::io::Input;
 use tokio::{sync::watch, task::spawn_blocking, time::sleep};
 
 use super::{
-    event::{Events, tell},
+    event::{Events, send_input},
     node::NodeState,
 };
 use crate::platform;
@@ -27,7 +27,7 @@ pub(super) async fn report(directory: PathBuf, mut state: watch::Receiver<NodeSt
             && space.total_bytes > 0
             && reported.replace(space) != Some(space)
         {
-            tell(&events, Input::DiskSpace(space));
+            send_input(&events, Input::DiskSpace(space));
         }
         sleep(INTERVAL).await;
     }

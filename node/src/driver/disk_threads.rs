@@ -21,7 +21,7 @@ use slog::{Logger, info};
 
 use super::{
     disk::Disk,
-    event::{Events, tell},
+    event::{Events, send_input},
     pacing::SLICE_BYTES_MIN,
     thread,
 };
@@ -74,7 +74,7 @@ impl DiskQueues {
     }
 }
 
-pub(crate) struct Started {
+pub(crate) struct DiskThreads {
     pub(crate) queues: DiskQueues,
     pub(crate) threads: Vec<JoinHandle<()>>,
     pub(crate) counts: Arc<Counts>,
@@ -86,7 +86,7 @@ pub(crate) fn start(
     disk: &Arc<Disk>,
     events: &Events,
     logger: &Logger,
-) -> io::Result<Started> {
+) -> io::Result<DiskThreads> {
     let counts = Arc::new(Counts::default());
     let (wal, wal_operations) = mpsc::channel::<Vec<DiskOperation>>();
     let (other, operations) = mpsc::channel();
@@ -95,14 +95,14 @@ pub(crate) fn start(
         let (disk, events, counts) = (Arc::clone(disk), events.clone(), Arc::clone(&counts));
         let mut logger = Some(logger.clone());
         thread::spawn(format!("{node}-wal"), events.clone(), move || {
-            let carry_out = |DiskOperation { id, action }| {
+            let execute = |DiskOperation { id, action }| {
                 counts.count_wal(&action);
-                Input::Disk { operation: id, result: disk.carry_out_for_wal(action) }
+                Input::Disk { operation: id, result: disk.execute_for_wal(action) }
             };
             for operations in wal_operations {
                 // A write and its sync are reported together, so that the core's thread wakes once.
-                let results: Vec<Input> = operations.into_iter().map(carry_out).collect();
-                results.into_iter().for_each(|result| tell(&events, result));
+                let results: Vec<Input> = operations.into_iter().map(execute).collect();
+                results.into_iter().for_each(|result| send_input(&events, result));
                 if let Some(logger) = logger.take_if(|_| disk.refuses_direct_writes()) {
                     info!(logger, "the file system has no direct writes: all writes go through the page cache");
                 }
@@ -113,7 +113,7 @@ pub(crate) fn start(
     threads.push({
         let (disk, events) = (Arc::clone(disk), events.clone());
         thread::spawn(format!("{node}-writes"), events.clone(), move || {
-            writes.into_iter().for_each(|operation| carry_out(&disk, operation, &events));
+            writes.into_iter().for_each(|operation| execute(&disk, operation, &events));
         })?
     });
     let operations = Arc::new(Mutex::new(operations));
@@ -123,11 +123,11 @@ pub(crate) fn start(
         threads.push(thread::spawn(format!("{node}-disk-{number}"), events.clone(), move || {
             while let Some(operation) = next(&operations) {
                 counts.count_other(&operation.action);
-                carry_out(&disk, operation, &events);
+                execute(&disk, operation, &events);
             }
         })?);
     }
-    Ok(Started { queues: DiskQueues { wal, large_writes, disk: other, files: Arc::clone(disk) }, threads, counts })
+    Ok(DiskThreads { queues: DiskQueues { wal, large_writes, disk: other, files: Arc::clone(disk) }, threads, counts })
 }
 
 /// Waits for the next disk operation. The threads share one receiver, so any of them may get it.
@@ -135,9 +135,9 @@ fn next(operations: &Mutex<mpsc::Receiver<DiskOperation>>) -> Option<DiskOperati
     operations.lock().unwrap_or_else(PoisonError::into_inner).recv().ok()
 }
 
-fn carry_out(disk: &Disk, operation: DiskOperation, events: &Events) {
-    let result = disk.carry_out(operation.action);
-    tell(events, Input::Disk { operation: operation.id, result });
+fn execute(disk: &Disk, operation: DiskOperation, events: &Events) {
+    let result = disk.execute(operation.action);
+    send_input(events, Input::Disk { operation: operation.id, result });
 }
 
 #[cfg(test)]
@@ -164,7 +164,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let disk = Arc::new(Disk::new(DataDirectory::open(root.path()).unwrap()).unwrap());
         let (events, reports) = mpsc::channel();
-        let Started { queues, threads, counts } =
+        let DiskThreads { queues, threads, counts } =
             start("node-1", 4, &disk, &events, &Logger::root(slog::Discard, slog::o!())).unwrap();
 
         // Each write overwrites the previous one, and a read sees the last.
@@ -199,16 +199,16 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let disk = Arc::new(Disk::new(DataDirectory::open(root.path()).unwrap()).unwrap());
         let (events, reports) = mpsc::channel();
-        let Started { queues, threads, .. } =
+        let DiskThreads { queues, threads, .. } =
             start("node-1", 4, &disk, &events, &Logger::root(slog::Discard, slog::o!())).unwrap();
         for id in 0..50 {
             let file = FileName::Wal(FileSequence(id));
             let action = DiskAction::Read { file, offset: 0, length: 8 };
             queues.disk.send(DiskOperation { id: OperationId { number: id, issuer: Issuer::Wal }, action }).unwrap();
         }
-        let mut answered = results(&reports, 50);
-        answered.sort_by_key(|(id, _)| *id);
-        for (expected, (id, result)) in answered.into_iter().enumerate() {
+        let mut completed = results(&reports, 50);
+        completed.sort_by_key(|(id, _)| *id);
+        for (expected, (id, result)) in completed.into_iter().enumerate() {
             assert_eq!(id, expected as u64);
             assert_eq!(result.unwrap_err(), DiskError::NotFound);
         }

@@ -31,7 +31,7 @@ pub(crate) enum Event {
     /// Becomes [`Input::LinkFrame`].
     LinkFrame(LinkFrame),
     /// A request for the node's readiness.
-    AskReady(oneshot::Sender<Result<(), NotReady>>),
+    QueryReadiness(oneshot::Sender<Result<(), NotReady>>),
     /// A request for the node's metrics.
     Measure(oneshot::Sender<Vec<Family>>),
     /// A thread of the node has panicked, so the node must end.
@@ -55,12 +55,12 @@ impl SendOnDrop {
 impl Drop for SendOnDrop {
     fn drop(&mut self) {
         if let Some(input) = self.input.take() {
-            tell(&self.events, input);
+            send_input(&self.events, input);
         }
     }
 }
 
 /// Queues an input, or drops it if the core's thread has ended.
-pub(crate) fn tell(events: &Events, input: Input) {
+pub(crate) fn send_input(events: &Events, input: Input) {
     drop(events.send(Event::Input(input)));
 }

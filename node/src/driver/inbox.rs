@@ -28,7 +28,7 @@ impl Inbox {
 
     /// Waits for an event; `false` if the deadline came first.
     pub(crate) fn wait(&mut self, deadline: Option<Monotonic>, clock: Clock) -> bool {
-        self.sort();
+        self.classify();
         if !self.first.is_empty() || !self.clients.is_empty() {
             return true;
         }
@@ -40,10 +40,10 @@ impl Inbox {
                 wait_max => self.queue.recv_timeout(wait_max).ok(),
             },
         };
-        let came = event.is_some();
+        let has_event = event.is_some();
         event.into_iter().for_each(|event| self.put(event));
-        self.sort();
-        came
+        self.classify();
+        has_event
     }
 
     /// Queues an input from the core's own thread first, so that it precedes any queued `LinkDown` for the same link.
@@ -59,14 +59,14 @@ impl Inbox {
     }
 
     /// Moves arrived events into the two queues.
-    fn sort(&mut self) {
+    fn classify(&mut self) {
         while let Ok(event) = self.queue.try_recv() {
             self.put(event);
         }
     }
 
     fn put(&mut self, event: Event) {
-        let is_of_client = match &event {
+        let is_from_client = match &event {
             Event::ClientConnected { .. } => true,
             Event::Input(input) => match input {
                 Input::ClientConnected { .. }
@@ -87,12 +87,12 @@ impl Inbox {
             },
             Event::LinkAccepted { .. }
             | Event::LinkFrame(_)
-            | Event::AskReady(_)
+            | Event::QueryReadiness(_)
             | Event::Measure(_)
             | Event::Panicked { .. }
             | Event::Abandon => false,
         };
-        let queue = if is_of_client { &mut self.clients } else { &mut self.first };
+        let queue = if is_from_client { &mut self.clients } else { &mut self.first };
         queue.push_back(event);
     }
 }
@@ -118,10 +118,10 @@ mod tests {
             // The peer's event is sent last, and must be delivered first.
             events.send(Event::Input(Input::LinkDown { link: LinkId(turn) })).unwrap();
             assert!(inbox.wait(None, clock));
-            for (place, event) in inbox.take_turn().into_iter().enumerate() {
+            for (position, event) in inbox.take_turn().into_iter().enumerate() {
                 match event {
                     Event::Input(Input::LinkDown { link }) => {
-                        assert_eq!((place, link), (0, LinkId(turn)));
+                        assert_eq!((position, link), (0, LinkId(turn)));
                         links += 1;
                     }
                     Event::Input(Input::ClientClosed { connection }) => seen.push(connection.0),

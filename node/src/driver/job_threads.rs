@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use kauri_core::io::Job;
 
 use super::{
-    event::{Events, tell},
+    event::{Events, send_input},
     thread,
 };
 
@@ -31,11 +31,11 @@ impl JobThreads {
         if self.running > self.threads {
             let (jobs, results) = (Arc::clone(&self.jobs), events.clone());
             let next = move || jobs.lock().unwrap_or_else(PoisonError::into_inner).recv().ok();
-            let work = move || std::iter::from_fn(next).for_each(|job| tell(&results, job.run()));
+            let work = move || std::iter::from_fn(next).for_each(|job| send_input(&results, job.run()));
             self.threads += usize::from(thread::spawn(self.name.clone(), events.clone(), work).is_ok());
         }
         if self.threads == 0 {
-            tell(events, job.run());
+            send_input(events, job.run());
         } else {
             self.sender.send(job).expect("this holds the receiver");
         }

@@ -32,8 +32,8 @@ use tokio::{
 
 use super::{
     crypto::{Crypto, Handshakes},
-    event::{Event, Events, SendOnDrop, tell},
-    socket::{self, Attached, SHORTCUT_BYTES_MAX, Shared},
+    event::{Event, Events, SendOnDrop, send_input},
+    socket::{self, Attached, FAST_WRITE_BYTES_MAX, SharedSocket},
 };
 use crate::security::Socket;
 
@@ -51,14 +51,14 @@ const _: () = assert!(QUEUED_BYTES_MAX > limits::PEER_FRAME_BYTES_MAX + limits::
 /// The core thread's handle to a link. Dropping it closes the link at once.
 pub(crate) struct Link {
     sends: mpsc::UnboundedSender<Vec<Bytes>>,
-    shortcut: Arc<Shared>,
+    fast_path: Arc<SharedSocket>,
     task: AbortHandle,
 }
 
 impl Link {
     /// Returns how many bytes the socket took at once. The link's task reports the rest.
     pub(crate) fn send(&self, slices: Vec<Bytes>) -> usize {
-        let (written, rest) = self.shortcut.write(slices, SHORTCUT_BYTES_MAX);
+        let (written, rest) = self.fast_path.write(slices, FAST_WRITE_BYTES_MAX);
         if !rest.is_empty() {
             // This fails only for a closed link, which its task reports to the core.
             drop(self.sends.send(rest));
@@ -78,8 +78,8 @@ impl Link {
         let logger =
             logger.new(o!("link" => id.0, "peer" => dial.node.map(|node| node.0), "address" => dial.address.clone()));
         let (sends, outgoing) = mpsc::unbounded_channel();
-        let shortcut = Arc::<Shared>::default();
-        let shared = Arc::clone(&shortcut);
+        let fast_path = Arc::<SharedSocket>::default();
+        let shared = Arc::clone(&fast_path);
         // Created outside the task, so that `LinkDown` is sent even if the task is aborted before its first poll.
         let on_close = SendOnDrop::new(events.clone(), Input::LinkDown { link: id });
         let task = runtime.spawn(async move {
@@ -87,13 +87,13 @@ impl Link {
             let connect = timeout(DIAL_TIMEOUT, connect(&dial, crypto.as_deref())).await;
             match connect.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(stream) => {
-                    tell(&events, Input::LinkUp { link: id });
+                    send_input(&events, Input::LinkUp { link: id });
                     serve(stream, id, outgoing, &shared, &events, &logger).await;
                 }
                 Err(error) => debug!(logger, "could not be dialled"; "error" => %error),
             }
         });
-        Self { sends, shortcut, task: task.abort_handle() }
+        Self { sends, fast_path, task: task.abort_handle() }
     }
 }
 
@@ -107,11 +107,11 @@ impl Drop for Link {
 pub(crate) struct LinkFrame {
     pub(crate) link: LinkId,
     pub(crate) frame: Bytes,
-    pub(crate) _room: OwnedSemaphorePermit,
+    pub(crate) _permit: OwnedSemaphorePermit,
 }
 
 #[derive(Debug, thiserror::Error)]
-enum End {
+enum CloseReason {
     #[error("the peer closed the link")]
     Closed,
     #[error("{0}")]
@@ -163,8 +163,8 @@ pub(crate) async fn accept(listener: TcpListener, crypto: Option<Arc<Crypto>>, e
 
 fn adopt(socket: Socket, id: LinkId, slot: OwnedSemaphorePermit, events: &Events, runtime: &Handle, logger: Logger) {
     let (sends, outgoing) = mpsc::unbounded_channel();
-    let shortcut = Arc::<Shared>::default();
-    let shared = Arc::clone(&shortcut);
+    let fast_path = Arc::<SharedSocket>::default();
+    let shared = Arc::clone(&fast_path);
     let (known, is_known) = oneshot::channel::<SendOnDrop>();
     let task = runtime.spawn({
         let events = events.clone();
@@ -175,7 +175,7 @@ fn adopt(socket: Socket, id: LinkId, slot: OwnedSemaphorePermit, events: &Events
             serve(socket, id, outgoing, &shared, &events, &logger).await;
         }
     });
-    let link = Link { sends, shortcut, task: task.abort_handle() };
+    let link = Link { sends, fast_path, task: task.abort_handle() };
     drop(events.send(Event::LinkAccepted { id, link }));
     drop(known.send(SendOnDrop::new(events.clone(), Input::LinkDown { link: id })));
 }
@@ -184,25 +184,25 @@ async fn serve(
     socket: Socket,
     id: LinkId,
     mut outgoing: mpsc::UnboundedReceiver<Vec<Bytes>>,
-    shortcut: &Shared,
+    fast_path: &SharedSocket,
     events: &Events,
     logger: &Logger,
 ) {
-    let socket = shortcut.attach(socket);
+    let socket = fast_path.attach(socket);
     let mut writer = &socket;
     let write = socket::write_all(&mut writer, &mut outgoing, WRITE_TIMEOUT, |bytes| {
-        shortcut.task_wrote(bytes);
-        tell(events, Input::LinkWritten { link: id, bytes });
+        fast_path.task_wrote(bytes);
+        send_input(events, Input::LinkWritten { link: id, bytes });
     });
     let end = tokio::select! {
-        read = read_frames(&socket, id, events) => read.err().unwrap_or(End::Closed),
+        read = read_frames(&socket, id, events) => read.err().unwrap_or(CloseReason::Closed),
         // Dropping the `Link` drops the sender, which ends this branch.
-        written = write => written.map_or_else(End::Socket, |()| End::Closed),
+        written = write => written.map_or_else(CloseReason::Socket, |()| CloseReason::Closed),
     };
     debug!(logger, "closed"; "reason" => %end);
 }
 
-async fn read_frames(mut socket: &Attached<'_>, link: LinkId, events: &Events) -> Result<(), End> {
+async fn read_frames(mut socket: &Attached<'_>, link: LinkId, events: &Events) -> Result<(), CloseReason> {
     const PEER: FrameLimits = FrameLimits::Fixed { bytes_max: limits::PEER_FRAME_BYTES_MAX };
     const UNVERIFIED: FrameLimits = FrameLimits::Fixed { bytes_max: limits::PEER_HELLO_BYTES_MAX };
     // The small limit for the first frame also applies to dialled links, where no large frame is expected.
@@ -211,8 +211,8 @@ async fn read_frames(mut socket: &Attached<'_>, link: LinkId, events: &Events) -
     loop {
         while let Some(frame) = frames.next_frame()? {
             let bytes = u32::try_from(frame.len()).expect("a frame is below its limit");
-            let room = Arc::clone(&queue).acquire_many_owned(bytes).await.expect("the queue is never closed");
-            drop(events.send(Event::LinkFrame(LinkFrame { link, frame, _room: room })));
+            let permit = Arc::clone(&queue).acquire_many_owned(bytes).await.expect("the queue is never closed");
+            drop(events.send(Event::LinkFrame(LinkFrame { link, frame, _permit: permit })));
             frames.set_limits(PEER);
         }
         let count = socket.read(frames.spare()).await?;

@@ -44,9 +44,9 @@ impl LostPages {
     fn fill(&self, file: &impl Bytes, changed: Range<u64>) -> io::Result<bool> {
         let _one_at_a_time = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut filled = false;
-        for edge in [changed.start, changed.end] {
-            let page = edge - edge % PAGE;
-            if page < edge && file.read(page, &mut [0; PAGE as usize]).is_err_and(|error| is_device_error(&error)) {
+        for boundary in [changed.start, changed.end] {
+            let page = boundary - boundary % PAGE;
+            if page < boundary && file.read(page, &mut [0; PAGE as usize]).is_err_and(|error| is_device_error(&error)) {
                 file.write(page, &[0; PAGE as usize])?;
                 filled = true;
             }
@@ -82,7 +82,7 @@ mod tests {
             Ok(())
         }
 
-        fn write_healing(&self, range: Range<u64>, value: u8) -> io::Result<()> {
+        fn write_with_repair(&self, range: Range<u64>, value: u8) -> io::Result<()> {
             LostPages::default().change(self, range.clone(), || self.change(range.clone(), value))
         }
     }
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn a_write_into_a_page_that_is_lost_succeeds_and_the_rest_reads_as_zeros() {
         let device = Device(RefCell::new(vec![Some([1; 4096]), None, Some([1; 4096])]));
-        device.write_healing(4096 + 100..2 * 4096 + 10, 7).unwrap();
+        device.write_with_repair(4096 + 100..2 * 4096 + 10, 7).unwrap();
         let pages = device.0.borrow();
         let (lost, next) = (pages[1].unwrap(), pages[2].unwrap());
         assert!(lost[..100].iter().all(|&byte| byte == 0) && lost[100..].iter().all(|&byte| byte == 7));

@@ -1,6 +1,6 @@
 //! The HTTP endpoints for monitoring: `/metrics`, `/healthz` and `/readyz`.
 //!
-//! Invariant: HTTP clients cannot slow the core, which collects metrics between turns and at most once per [`FRESH`].
+//! Invariant: HTTP clients cannot slow the core, which collects metrics between turns and at most once per [`METRICS_AGE_MAX`].
 //! No client can lock others out: at the connection limit, the oldest connection is closed. With security on, samples
 //! that name topics or consumer groups need a token.
 
@@ -38,9 +38,9 @@ const CONNECTION_MAX: Duration = Duration::from_secs(60);
 /// A core that does not respond within this time counts as stuck.
 const RESPONSE_MAX: Duration = Duration::from_secs(5);
 /// How long metrics are cached.
-const FRESH: Duration = Duration::from_secs(1);
+const METRICS_AGE_MAX: Duration = Duration::from_secs(1);
 /// How long the readiness is cached. The core visits all partitions to compute it.
-const READINESS_FRESH: Duration = Duration::from_millis(100);
+const READINESS_AGE_MAX: Duration = Duration::from_millis(100);
 const HIDDEN: &str =
     "# Samples that name topics or groups need the bearer token that `kauri key metrics-token` prints.\n";
 
@@ -50,21 +50,21 @@ pub(super) struct Monitor {
     events: Events,
     logger: Logger,
     /// Cached metrics. Concurrent requests wait on the lock and share one result.
-    measured: Arc<Mutex<Option<Measured>>>,
-    checked: Arc<Mutex<Option<Checked>>>,
+    measured: Arc<Mutex<Option<CachedMetrics>>>,
+    checked: Arc<Mutex<Option<CachedReadiness>>>,
     /// `None`: no token is needed.
     tokens: Option<Arc<[Secret]>>,
 }
 
 #[derive(Clone)]
-struct Measured {
+struct CachedMetrics {
     at: Instant,
     all: Bytes,
     /// For requests without a token.
     public: Bytes,
 }
 
-struct Checked {
+struct CachedReadiness {
     at: Instant,
     /// `None`: the core did not respond.
     readiness: Option<Result<(), NotReady>>,
@@ -73,29 +73,29 @@ struct Checked {
 /// Serves a node's endpoints until the task is aborted.
 pub(super) async fn serve(listener: TcpListener, monitor: Monitor) {
     let logger = monitor.logger.clone();
-    let answer = move |request: Request<Incoming>| {
+    let reply = move |request: Request<Incoming>| {
         let monitor = monitor.clone();
-        async move { monitor.answer(request.method(), request.uri().path(), request.headers().get(AUTHORIZATION)).await }
+        async move { monitor.reply(request.method(), request.uri().path(), request.headers().get(AUTHORIZATION)).await }
     };
-    accept(listener, logger, answer).await;
+    accept(listener, logger, reply).await;
 }
 
 /// Serves the latest metrics of a command under `/metrics`, until the task is aborted.
 #[cfg(feature = "cli")]
 pub(crate) async fn serve_metrics(listener: TcpListener, families: tokio::sync::watch::Receiver<Vec<Family>>) {
-    let answer = move |request: Request<Incoming>| {
+    let reply = move |request: Request<Incoming>| {
         std::future::ready(match request.uri().path() {
-            "/metrics" => exposed(exposition::write(&families.borrow()).into()),
+            "/metrics" => metrics_response(exposition::write(&families.borrow()).into()),
             _ => say(StatusCode::NOT_FOUND, "there is only /metrics\n"),
         })
     };
-    accept(listener, Logger::root(slog::Discard, slog::o!()), answer).await;
+    accept(listener, Logger::root(slog::Discard, slog::o!()), reply).await;
 }
 
 async fn accept<F: Future<Output = Response<Full<Bytes>>> + Send>(
     listener: TcpListener,
     logger: Logger,
-    answer: impl Fn(Request<Incoming>) -> F + Clone + Send + Sync + 'static,
+    reply: impl Fn(Request<Incoming>) -> F + Clone + Send + Sync + 'static,
 ) {
     let mut connections = JoinSet::new();
     let mut oldest = VecDeque::new();
@@ -108,9 +108,9 @@ async fn accept<F: Future<Output = Response<Full<Bytes>>> + Send>(
         {
             connection.abort();
         }
-        let (answer, logger) = (answer.clone(), logger.clone());
+        let (reply, logger) = (reply.clone(), logger.clone());
         oldest.push_back(connections.spawn(async move {
-            let service = service_fn(|request| async { Ok::<_, Infallible>(answer(request).await) });
+            let service = service_fn(|request| async { Ok::<_, Infallible>(reply(request).await) });
             let mut http = http1::Builder::new();
             let http = http.timer(TokioTimer::new()).header_read_timeout(RESPONSE_MAX).max_buf_size(HEAD_BYTES_MAX);
             if let Ok(Err(error)) = timeout(CONNECTION_MAX, http.serve_connection(TokioIo::new(stream), service)).await
@@ -126,7 +126,7 @@ impl Monitor {
         Self { events, logger, measured: Arc::default(), checked: Arc::default(), tokens: tokens.map(Arc::from) }
     }
 
-    async fn answer(&self, method: &Method, path: &str, authorization: Option<&HeaderValue>) -> Response<Full<Bytes>> {
+    async fn reply(&self, method: &Method, path: &str, authorization: Option<&HeaderValue>) -> Response<Full<Bytes>> {
         if !matches!(*method, Method::GET | Method::HEAD) {
             return say(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported\n");
         }
@@ -138,15 +138,17 @@ impl Monitor {
                 response
             }
             "/metrics" => match self.metrics().await {
-                Some(Measured { all, public, .. }) => exposed(if authorization.is_some() { all } else { public }),
-                None => hangs(),
+                Some(CachedMetrics { all, public, .. }) => {
+                    metrics_response(if authorization.is_some() { all } else { public })
+                }
+                None => unresponsive(),
             },
             "/healthz" | "/readyz" | "/readyz/clients" => match self.readiness().await {
                 Some(Err(why)) if path == "/readyz" || path == "/readyz/clients" && !why.serves_clients() => {
                     say(StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n"))
                 }
                 Some(_) => say(StatusCode::OK, "ok\n"),
-                None => hangs(),
+                None => unresponsive(),
             },
             _ => say(StatusCode::NOT_FOUND, "there are /metrics, /healthz, /readyz and /readyz/clients\n"),
         }
@@ -161,19 +163,19 @@ impl Monitor {
 
     async fn readiness(&self) -> Option<Result<(), NotReady>> {
         let mut checked = self.checked.lock().await;
-        if let Some(fresh) = checked.as_ref().filter(|checked| checked.at.elapsed() < READINESS_FRESH) {
+        if let Some(fresh) = checked.as_ref().filter(|checked| checked.at.elapsed() < READINESS_AGE_MAX) {
             return fresh.readiness.clone();
         }
-        let readiness = self.ask(Event::AskReady).await;
-        checked.insert(Checked { at: Instant::now(), readiness }).readiness.clone()
+        let readiness = self.query(Event::QueryReadiness).await;
+        checked.insert(CachedReadiness { at: Instant::now(), readiness }).readiness.clone()
     }
 
-    async fn metrics(&self) -> Option<Measured> {
+    async fn metrics(&self) -> Option<CachedMetrics> {
         let mut measured = self.measured.lock().await;
-        if let Some(fresh) = measured.as_ref().filter(|measured| measured.at.elapsed() < FRESH) {
+        if let Some(fresh) = measured.as_ref().filter(|measured| measured.at.elapsed() < METRICS_AGE_MAX) {
             return Some(fresh.clone());
         }
-        let mut families = self.ask(Event::Measure).await?;
+        let mut families = self.query(Event::Measure).await?;
         process::measure(&mut families);
         let all = Bytes::from(exposition::write(&families));
         let public = if self.tokens.is_some() {
@@ -182,23 +184,23 @@ impl Monitor {
         } else {
             all.clone()
         };
-        Some(measured.insert(Measured { at: Instant::now(), all, public }).clone())
+        Some(measured.insert(CachedMetrics { at: Instant::now(), all, public }).clone())
     }
 
-    async fn ask<T>(&self, question: impl FnOnce(oneshot::Sender<T>) -> Event) -> Option<T> {
-        let (answer, answered) = oneshot::channel();
-        self.events.send(question(answer)).ok()?;
-        timeout(RESPONSE_MAX, answered).await.ok()?.ok()
+    async fn query<T>(&self, event: impl FnOnce(oneshot::Sender<T>) -> Event) -> Option<T> {
+        let (reply, receiver) = oneshot::channel();
+        self.events.send(event(reply)).ok()?;
+        timeout(RESPONSE_MAX, receiver).await.ok()?.ok()
     }
 }
 
-fn exposed(metrics: Bytes) -> Response<Full<Bytes>> {
+fn metrics_response(metrics: Bytes) -> Response<Full<Bytes>> {
     let mut response = say(StatusCode::OK, metrics);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(exposition::CONTENT_TYPE));
     response
 }
 
-fn hangs() -> Response<Full<Bytes>> {
+fn unresponsive() -> Response<Full<Bytes>> {
     say(StatusCode::SERVICE_UNAVAILABLE, "the node does not answer: it is stuck or shutting down\n")
 }
 

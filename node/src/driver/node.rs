@@ -28,13 +28,13 @@ use tokio::{
 use super::{
     clients,
     core::Core,
-    core_thread::{self, AbortOnDrop, World},
+    core_thread::{self, AbortOnDrop, Drivers},
     crypto::Crypto,
     data_directory::DataDirectory,
     disk::Disk,
     disk_space,
-    disk_threads::{self, Counts, Started},
-    event::{Event, Events, tell},
+    disk_threads::{self, Counts, DiskThreads},
+    event::{Event, Events, send_input},
     job_threads::JobThreads,
     links,
     monitor::{self, Monitor},
@@ -95,7 +95,7 @@ pub struct Node {
     clients_runtime: Runtime,
     links_runtime: Runtime,
     crypto_runtime: Option<Runtime>,
-    places: ConnectionSlots,
+    slots: ConnectionSlots,
     threads: Vec<JoinHandle<()>>,
     disk: Arc<Counts>,
     logger: Logger,
@@ -118,7 +118,7 @@ impl Node {
         let (state, watched) = watch::channel(NodeState::default());
         let path = data_directory.path().to_owned();
         let disk = Arc::new(Disk::new(data_directory)?);
-        let Started { queues: disk, mut threads, counts } =
+        let DiskThreads { queues: disk, mut threads, counts } =
             disk_threads::start(&name, resources.io_threads, &disk, &events, &logger)?;
         let runtime = |threads: usize, of: &str| {
             let mut builder = Builder::new_multi_thread();
@@ -134,7 +134,7 @@ impl Node {
         let crypto = security
             .zip(crypto_runtime.as_ref())
             .map(|(security, runtime)| Crypto::start(security, runtime.handle().clone(), logger.clone()));
-        let places = ConnectionSlots::new(resources.machine);
+        let slots = ConnectionSlots::new(resources.machine);
         let mut listeners = vec![{
             let _entered = links_runtime.enter();
             links_runtime.spawn(links::accept(listen(peer_listener)?, crypto.clone(), events.clone(), logger.clone()))
@@ -144,7 +144,7 @@ impl Node {
             let sockets = client_listeners.into_iter().map(|(socket, protocol)| Ok((listen(socket)?, protocol)));
             let clients = clients::accept(
                 sockets.collect::<io::Result<_>>()?,
-                places.clone(),
+                slots.clone(),
                 crypto.clone(),
                 events.clone(),
                 logger.clone(),
@@ -157,7 +157,7 @@ impl Node {
                 listeners.push(clients_runtime.spawn(monitor::serve(listen(listener)?, monitor)));
             }
         }
-        let world = World {
+        let drivers = Drivers {
             events: events.clone(),
             disk,
             jobs: JobThreads::new(&name),
@@ -171,7 +171,7 @@ impl Node {
         };
         let thread_name = format!("{name}-core");
         threads.push(thread::spawn(thread_name.clone(), events.clone(), move || {
-            let run = AssertUnwindSafe(|| core_thread::run(new_core(), queue, world));
+            let run = AssertUnwindSafe(|| core_thread::run(new_core(), queue, drivers));
             let end = catch_unwind(run).unwrap_or(NodeEnd::Panicked { thread: thread_name });
             state.send_modify(|state| state.end = Some(end));
         })?);
@@ -181,7 +181,7 @@ impl Node {
             clients_runtime,
             links_runtime,
             crypto_runtime,
-            places,
+            slots,
             threads,
             disk: counts,
             logger,
@@ -195,7 +195,7 @@ impl Node {
 
     /// Requests a graceful shutdown. [`NodeState::end`] is set when it completes.
     pub fn shut_down(&self) {
-        tell(&self.events, Input::Shutdown);
+        send_input(&self.events, Input::Shutdown);
     }
 
     /// Ends the node without asking the core. To its peers and its disk this is a crash.
@@ -217,7 +217,7 @@ impl Node {
     /// Waits until an ended node has released its threads, sockets and files. Must not be called from async code.
     pub fn join(self) {
         self.crypto_runtime.into_iter().for_each(|runtime| runtime.shutdown_timeout(FLUSH_TIMEOUT));
-        self.clients_runtime.block_on(self.places.all_left(FLUSH_TIMEOUT));
+        self.clients_runtime.block_on(self.slots.wait_until_free(FLUSH_TIMEOUT));
         self.clients_runtime.shutdown_timeout(FLUSH_TIMEOUT);
         self.links_runtime.shutdown_timeout(FLUSH_TIMEOUT);
         for thread in self.threads {

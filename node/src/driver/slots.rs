@@ -11,7 +11,7 @@ use tokio::{
     time::timeout,
 };
 
-const SURPLUS: usize = 256;
+const SPARE_SLOTS: usize = 256;
 
 #[derive(Clone)]
 pub(crate) struct ConnectionSlots {
@@ -24,7 +24,7 @@ pub(crate) type ConnectionSlot = OwnedSemaphorePermit;
 
 impl ConnectionSlots {
     pub(crate) fn new(machine: Machine) -> Self {
-        let count = u32::try_from(Resources::connections_max(machine) + SURPLUS).unwrap_or(u32::MAX);
+        let count = u32::try_from(Resources::connections_max(machine) + SPARE_SLOTS).unwrap_or(u32::MAX);
         Self { free: Arc::new(Semaphore::new(count as usize)), count }
     }
 
@@ -37,7 +37,7 @@ impl ConnectionSlots {
     }
 
     /// Waits a bounded time until all connections are closed.
-    pub(crate) async fn all_left(&self, wait_max: Duration) {
+    pub(crate) async fn wait_until_free(&self, wait_max: Duration) {
         drop(timeout(wait_max, self.free.acquire_many(self.count)).await);
     }
 }

@@ -32,7 +32,7 @@ use crate::security::Socket;
 const SLICES_MAX: usize = 128;
 
 /// The largest message that the core's thread writes itself. Beyond this, waking the socket's task is cheaper.
-pub(crate) const SHORTCUT_BYTES_MAX: usize = 64 << 10;
+pub(crate) const FAST_WRITE_BYTES_MAX: usize = 64 << 10;
 
 /// The backoff after a failed accept, such as for lack of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -78,7 +78,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// A socket that its task shares with the core's thread. That thread writes small messages itself while the task has
 /// nothing queued, which saves waking the task, and being woken by its report.
 #[derive(Default)]
-pub(crate) struct Shared {
+pub(crate) struct SharedSocket {
     /// `None` before and after the task serves the socket.
     socket: Mutex<Option<Socket>>,
     /// Bytes that were left to the task and are not written yet.
@@ -86,9 +86,9 @@ pub(crate) struct Shared {
 }
 
 /// Closes the shared socket when its task ends or is aborted.
-pub(crate) struct Attached<'a>(&'a Shared);
+pub(crate) struct Attached<'a>(&'a SharedSocket);
 
-impl Shared {
+impl SharedSocket {
     pub(crate) fn attach(&self, socket: Socket) -> Attached<'_> {
         *self.lock() = Some(socket);
         Attached(self)
@@ -275,7 +275,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         socket.writable().await.unwrap();
-        let shared = Shared::default();
+        let shared = SharedSocket::default();
         let message = || vec![Bytes::from_static(b"ping")];
         assert_eq!(shared.write(message(), 4), (0, message()), "there is no socket yet");
         let attached = shared.attach(Socket::Plaintext(socket));

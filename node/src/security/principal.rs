@@ -56,9 +56,9 @@ fn attribute(attribute: &AttributeTypeAndValue) -> Option<String> {
 
 fn escape(text: &str) -> String {
     let inner = text.len() - text.trim_start_matches([' ', '\r']).len()..text.trim_end_matches([' ', '\r']).len();
-    let escaped = text.char_indices().map(|(place, character)| match character {
+    let escaped = text.char_indices().map(|(position, character)| match character {
         '\0' => "\\00".to_owned(),
-        _ if ",=+<>#;\"\\".contains(character) || !inner.contains(&place) => format!("\\{character}"),
+        _ if ",=+<>#;\"\\".contains(character) || !inner.contains(&position) => format!("\\{character}"),
         _ => character.to_string(),
     });
     escaped.collect()

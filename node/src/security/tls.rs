@@ -129,12 +129,12 @@ impl NodeSecurity {
         if !is_tls {
             return Ok(Some(Accepted::plaintext(stream)));
         }
-        let begun =
+        let started =
             LazyConfigAcceptor::new(Acceptor::default(), BufReader::with_capacity(CLIENT_BUFFER_BYTES, stream)).await?;
-        let is_admin = begun.client_hello().server_name() == Some(ADMIN_SERVER_NAME);
+        let is_admin = started.client_hello().server_name() == Some(ADMIN_SERVER_NAME);
         let config =
-            if is_admin { Arc::clone(&self.acceptor) } else { self.config_for(begun.client_hello().server_name()) };
-        let stream = begun.into_stream(config).await?;
+            if is_admin { Arc::clone(&self.acceptor) } else { self.config_for(started.client_hello().server_name()) };
+        let stream = started.into_stream(config).await?;
         let (user, until) = match stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
             // The client would be ANONYMOUS, which an operator who gave an SSL listener authorities does not expect.
             None if !protocol.has_sasl() && self.files.client_ca.is_some() && self.mode == Mode::On => {

@@ -146,8 +146,8 @@ impl Key {
             ("OKP", Some("Ed25519")) => Self::Ed25519(number("x")?),
             _ => return None,
         };
-        let is = |name: &str, wanted: &str| key.get(name).is_none_or(|value| value == wanted);
-        (is("use", "sig") && is("alg", parsed.algorithm())).then_some(parsed)
+        let allows = |name: &str, wanted: &str| key.get(name).is_none_or(|value| value == wanted);
+        (allows("use", "sig") && allows("alg", parsed.algorithm())).then_some(parsed)
     }
 
     fn algorithm(&self) -> &'static str {

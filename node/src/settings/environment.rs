@@ -25,8 +25,8 @@ impl Layer {
 }
 
 /// The key that an ignored variable was probably meant for: it is misspelt, or has the key's name in Kafka.
-pub fn key_meant_by(variable: &str) -> Option<Key> {
-    if Key::ALL.into_iter().any(|key| key.variable() == variable) || is_of_a_service(variable) {
+pub fn suggested_key(variable: &str) -> Option<Key> {
+    if Key::ALL.into_iter().any(|key| key.variable() == variable) || is_service_variable(variable) {
         return None;
     }
     let name = variable.strip_prefix(PREFIX)?.to_lowercase();
@@ -36,6 +36,6 @@ pub fn key_meant_by(variable: &str) -> Option<Key> {
 }
 
 /// Whether Kubernetes may have set this variable for a Service, such as `KAURI_SERVICE_HOST` or `KAURI_CONSOLE_PORT`.
-fn is_of_a_service(name: &str) -> bool {
+fn is_service_variable(name: &str) -> bool {
     name.ends_with("_SERVICE_HOST") || name.ends_with("_PORT") || name.contains("_PORT_")
 }

@@ -48,8 +48,8 @@ impl Layer {
                 (list @ Syntax::List(_), DeValue::Array(items)) => {
                     for item in items {
                         let (origin, item) = (file.at(item.span().start), item.get_ref());
-                        let wrong = || wrong_type(origin.clone(), name, list, item);
-                        layer.add(key, text_of(TEXT, item).ok_or_else(wrong)?, origin);
+                        let type_error = || wrong_type(origin.clone(), name, list, item);
+                        layer.add(key, text_of(TEXT, item).ok_or_else(type_error)?, origin);
                     }
                 }
                 (syntax, value) => match text_of(syntax, value) {

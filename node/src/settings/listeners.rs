@@ -18,9 +18,9 @@ pub(super) fn from_values(values: &Values) -> Result<Vec<Listener>, SettingsErro
     if !values.has(Key::Listeners) {
         return Ok(vec![single(values)?]);
     }
-    for (key, instead) in [(Key::Listen, Key::Listeners), (Key::Advertised, Key::AdvertisedListeners)] {
+    for (key, replacement) in [(Key::Listen, Key::Listeners), (Key::Advertised, Key::AdvertisedListeners)] {
         if values.has(key) {
-            let reason = format!("it is for a node without listeners: remove it, and use {}", instead.name());
+            let reason = format!("it is for a node without listeners: remove it, and use {}", replacement.name());
             return Err(unusable(values, key, reason));
         }
     }

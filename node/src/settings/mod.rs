@@ -18,10 +18,10 @@ mod server;
 pub use kauri_core::config::Key;
 
 #[cfg(feature = "cli")]
-pub(crate) use self::server::{can_be_dialled, meant};
+pub(crate) use self::server::{can_be_dialled, did_you_mean};
 pub use self::{
     console::{ConsoleListen, ConsoleSettings},
-    environment::key_meant_by,
+    environment::suggested_key,
     layer::{Layer, Origin},
     security::SecuritySettings,
     server::{LogFormat, LogLevel, ServerSettings, SettingsError, UnknownName},
@@ -41,7 +41,7 @@ mod tests {
     #[test]
     fn a_typing_error_is_recognised_and_another_word_is_not() {
         let names = ["listen", "peer_listen", "rack", "data_dir"];
-        for (text, meant) in [
+        for (text, did_you_mean) in [
             ("lisen", Some("listen")),
             ("listener", Some("listen")),
             ("peer-listen", Some("peer_listen")),
@@ -50,7 +50,7 @@ mod tests {
             ("retention", None),
             ("", None),
         ] {
-            assert_eq!(nearest(text, names), meant, "{text}");
+            assert_eq!(nearest(text, names), did_you_mean, "{text}");
         }
     }
 }

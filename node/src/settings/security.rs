@@ -88,8 +88,9 @@ impl SecuritySettings {
             text.split(',').map(|it| Some(it.trim().to_owned()).filter(|it| !it.is_empty())).collect::<Option<Vec<_>>>()
         };
         let chains = values.with(Key::Certificate, "paths with commas between them", list)?.unwrap_or_default();
-        let as_many = |text: &str| list(text).filter(|keys| keys.len() == chains.len());
-        let keys = values.with(Key::CertificateKey, "one path for each certificate", as_many)?.unwrap_or_default();
+        let one_per_chain = |text: &str| list(text).filter(|keys| keys.len() == chains.len());
+        let keys =
+            values.with(Key::CertificateKey, "one path for each certificate", one_per_chain)?.unwrap_or_default();
         certificates.pairs = chains.into_iter().zip(keys).map(|(chain, key)| (chain.into(), key.into())).collect();
         certificates
             .names

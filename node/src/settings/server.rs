@@ -53,7 +53,7 @@ pub enum SettingsError {
     Unreadable { path: PathBuf, error: io::Error },
     #[error("{origin}: {message}")]
     Syntax { origin: Origin, message: String },
-    #[error("{origin}: there is no key \"{key}\"{}", meant(.nearest.as_deref()))]
+    #[error("{origin}: there is no key \"{key}\"{}", did_you_mean(.nearest.as_deref()))]
     UnknownKey { origin: Origin, key: String, nearest: Option<String> },
     #[error("{origin}: {key} is not a [[nodes]] key: put it above the first [[nodes]]")]
     KeyBelowNodes { origin: Origin, key: String },
@@ -129,7 +129,7 @@ impl ServerSettings {
                 }
             }
         };
-        let peer_listen = values.place_among_peers(node, &mut peers, &listen, &advertised)?;
+        let peer_listen = values.resolve_own_peer(node, &mut peers, &listen, &advertised)?;
 
         let mut config = NodeConfig::new(node, peers, advertised, seed);
         config.listeners = listeners;
@@ -198,7 +198,7 @@ impl Values {
     ) -> Result<Vec<T>, SettingsError> {
         let values = self.0.values.get(&key).map_or(&[][..], Vec::as_slice);
         let parse = |(text, origin): &(String, Origin)| {
-            if let Some(advice) = literal::mistake(key, text) {
+            if let Some(advice) = literal::syntax_hint(key, text) {
                 return Err(SettingsError::NotLiteral {
                     origin: origin.clone(),
                     key: key.name(),
@@ -223,7 +223,7 @@ impl Values {
     }
 
     /// Returns where the node listens for peers. A node that joins and is not among `peers` is added, as a learner.
-    fn place_among_peers(
+    fn resolve_own_peer(
         &self,
         node: NodeId,
         peers: &mut Vec<PeerConfig>,
@@ -231,9 +231,9 @@ impl Values {
         advertised: &Endpoint,
     ) -> Result<Endpoint, SettingsError> {
         let peer_listen: Option<Endpoint> = self.optional(Key::PeerListen, ENDPOINT)?;
-        let told = self.with(Key::PeerAdvertised, DIALLED, dialled)?;
+        let configured = self.with(Key::PeerAdvertised, DIALLED, dialled)?;
         if let Some(own) = peers.iter().find(|peer| peer.node == node) {
-            if told.is_some_and(|told| told.to_string() != own.address) {
+            if configured.is_some_and(|configured| configured.to_string() != own.address) {
                 let reason =
                     format!("nodes says that node {node} is at {}: make them equal, or remove one", own.address);
                 return Err(SettingsError::Unusable { key: Key::PeerAdvertised.name(), reason });
@@ -256,15 +256,15 @@ impl Values {
         advertised: &Endpoint,
     ) -> Result<(Endpoint, Endpoint), SettingsError> {
         let peer_listen: Option<Endpoint> = self.optional(Key::PeerListen, ENDPOINT)?;
-        let told = self.with(Key::PeerAdvertised, DIALLED, dialled)?;
-        let beside_clients = || {
+        let configured = self.with(Key::PeerAdvertised, DIALLED, dialled)?;
+        let from_client_address = || {
             let port = listen.port.checked_add(PEER_PORT_OFFSET).filter(|_| listen.port != 0)?;
             Some(Endpoint { host: listen.host.clone(), port })
         };
-        let peer_listen = peer_listen.or_else(|| told.clone()).or_else(beside_clients);
+        let peer_listen = peer_listen.or_else(|| configured.clone()).or_else(from_client_address);
         let peer_listen = peer_listen.ok_or_else(|| missing(Key::PeerListen))?;
         let host = if is_wildcard(&peer_listen) { &advertised.host } else { &peer_listen.host };
-        let address = told.unwrap_or_else(|| Endpoint { host: host.clone(), port: peer_listen.port });
+        let address = configured.unwrap_or_else(|| Endpoint { host: host.clone(), port: peer_listen.port });
         if !can_be_dialled(&address) {
             return Err(missing(Key::PeerAdvertised));
         }
@@ -273,7 +273,7 @@ impl Values {
 
     /// Checks that every node has a distinct peer address with a valid port.
     fn check_addresses(&self, peers: &[PeerConfig]) -> Result<(), SettingsError> {
-        let mut places: BTreeMap<&str, NodeId> = BTreeMap::new();
+        let mut nodes_by_address: BTreeMap<&str, NodeId> = BTreeMap::new();
         // `peers` is in the order of the values of `nodes`.
         for (peer, (_, origin)) in peers.iter().zip(self.0.values.get(&Key::Nodes).into_iter().flatten()) {
             let (node, address, origin) = (peer.node, peer.address.clone(), origin.clone());
@@ -281,7 +281,7 @@ impl Values {
             if endpoint.port == 0 {
                 return Err(SettingsError::PeerPort { origin, node, address });
             }
-            if let Some(first) = places.insert(&peer.address, node) {
+            if let Some(first) = nodes_by_address.insert(&peer.address, node) {
                 return Err(SettingsError::DuplicatePeerAddress { origin, first, second: node, address });
             }
         }
@@ -425,6 +425,6 @@ fn collide(first: &Endpoint, second: &Endpoint) -> bool {
         && (first.host == second.host || is_wildcard(first) || is_wildcard(second))
 }
 
-pub(crate) fn meant(nearest: Option<&str>) -> impl fmt::Display {
+pub(crate) fn did_you_mean(nearest: Option<&str>) -> impl fmt::Display {
     nearest.map_or_else(String::new, |nearest| format!("; did you mean {nearest}?"))
 }

@@ -58,8 +58,8 @@ impl Member {
             logger: self.logger.clone(),
         };
         let switches = Arc::<Switches>::default();
-        let (logger, obeyed) = (self.logger.clone(), Arc::clone(&switches));
-        let new_core = move || Faulty::new(Shard::new(config, logger), obeyed);
+        let (logger, core_switches) = (self.logger.clone(), Arc::clone(&switches));
+        let new_core = move || Faulty::new(Shard::new(config, logger), core_switches);
         let node = outside_runtime(|| Node::start(setup, new_core))?;
         *running = Some(Running { node, switches });
         Ok(())

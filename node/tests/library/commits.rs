@@ -6,7 +6,7 @@ use kauri::testing::Cluster;
 use kauri_client::{Assignor, Client, Event, GroupProtocol, NewTopic, Rebalance, Record, Subscription, Transactions};
 use tokio::time::timeout;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn start() -> (Cluster, Client) {
     let cluster = Cluster::start(1).await.unwrap();
@@ -26,7 +26,7 @@ async fn create(cluster: &Cluster, value: &str) {
 }
 
 async fn expect(records: &mut Subscription, value: &str, offset: i64) -> Record {
-    let record = timeout(PATIENCE, records.next()).await.unwrap().unwrap().unwrap();
+    let record = timeout(TIMEOUT, records.next()).await.unwrap().unwrap().unwrap();
     assert_eq!((record.text().unwrap(), record.offset), (value, offset));
     record
 }
@@ -36,7 +36,7 @@ async fn committed(kauri: &Client) -> i64 {
 }
 
 /// Asserts that nothing is committed, and that the next transaction gets and commits the first record.
-async fn begins_again(kauri: &Client, transactions: &mut Transactions, records: &mut Subscription, value: &str) {
+async fn retries_transaction(kauri: &Client, transactions: &mut Transactions, records: &mut Subscription, value: &str) {
     assert_eq!(committed(kauri).await, 0);
     expect(records, value, 0).await;
     transactions.begin_with(records).await.unwrap().commit().await.unwrap();
@@ -83,7 +83,7 @@ async fn a_transaction_aborts_if_its_input_was_created_again() {
         let (cluster, kauri) = start().await;
         let mut transactions = kauri.transactions("t").await.unwrap();
         let mut records = kauri.subscribe("in").group("g").transactional().await.unwrap();
-        begins_again(&kauri, &mut transactions, &mut records, "old").await;
+        retries_transaction(&kauri, &mut transactions, &mut records, "old").await;
         let transaction = transactions.begin_with(&records).await.unwrap();
         records.pause("in", 0).unwrap();
         create(&cluster, "new").await;
@@ -91,9 +91,9 @@ async fn a_transaction_aborts_if_its_input_was_created_again() {
             records.resume("in", 0).unwrap();
             expect(&mut records, "new", 0).await;
         }
-        assert!(timeout(PATIENCE, transaction.commit()).await.unwrap().unwrap_err().is_retriable());
+        assert!(timeout(TIMEOUT, transaction.commit()).await.unwrap().unwrap_err().is_retriable());
         records.resume("in", 0).unwrap();
-        begins_again(&kauri, &mut transactions, &mut records, "new").await;
+        retries_transaction(&kauri, &mut transactions, &mut records, "new").await;
     }
 }
 
@@ -107,7 +107,7 @@ async fn a_transaction_aborts_if_its_subscription_is_rewound() {
     records.rewind();
     expect(&mut records, "old", 0).await;
     assert!(transaction.commit().await.unwrap_err().is_retriable());
-    begins_again(&kauri, &mut transactions, &mut records, "old").await;
+    retries_transaction(&kauri, &mut transactions, &mut records, "old").await;
 }
 
 #[tokio::test]
@@ -121,13 +121,13 @@ async fn a_transaction_aborts_if_an_eager_member_of_a_migrating_group_reads_a_re
 
     kauri.admin().create_topic("other").await.unwrap();
     let _other = kauri.subscribe("other").group("g").protocol(GroupProtocol::Consumer).transactional().await.unwrap();
-    let comes_back = async {
+    let rejoin = async {
         while !matches!(records.next_event().await.unwrap().unwrap(), Event::Rebalance(Rebalance::Assigned(_))) {}
     };
-    timeout(PATIENCE, comes_back).await.unwrap();
+    timeout(TIMEOUT, rejoin).await.unwrap();
     expect(&mut records, "old", 0).await;
     assert!(transaction.commit().await.unwrap_err().is_retriable());
-    begins_again(&kauri, &mut transactions, &mut records, "old").await;
+    retries_transaction(&kauri, &mut transactions, &mut records, "old").await;
 }
 
 #[tokio::test]

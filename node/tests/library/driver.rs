@@ -60,10 +60,10 @@ struct Fixture {
 
 impl Fixture {
     fn scripted(script: impl FnMut(Input, &mut Effects) + Send + 'static) -> Self {
-        Self::around(move || Scripted { script, effects: Effects::default() })
+        Self::with_core(move || Scripted { script, effects: Effects::default() })
     }
 
-    fn around<C: Core>(core: impl FnOnce() -> C + Send + 'static) -> Self {
+    fn with_core<C: Core>(core: impl FnOnce() -> C + Send + 'static) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let client_listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let peer_listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -243,10 +243,10 @@ fn an_idle_connection_returns_recalled_credit_and_reports_exhausted_credit() {
 fn a_close_waits_for_a_slow_reader_to_get_the_last_response() {
     const RESPONSE: usize = 32 << 20;
     let (report, reports) = mpsc::channel();
-    let mut answered = false;
+    let mut has_responded = false;
     let fixture = Fixture::scripted(move |input, effects| match input {
-        Input::ClientFrame { connection, .. } if !answered => {
-            answered = true;
+        Input::ClientFrame { connection, .. } if !has_responded => {
+            has_responded = true;
             let slices = vec![Bytes::from(vec![1; RESPONSE / 2]), Bytes::new(), Bytes::from(vec![2; RESPONSE / 2])];
             effects.client_sends.push(ClientSend { connection, slices });
             effects.client_closes.push(connection);
@@ -363,7 +363,7 @@ fn links_carry_frames_both_ways_and_each_end_is_reported() {
     const DIALLED: u64 = 1 << 63;
     fn node(report: mpsc::Sender<(LinkId, String)>, dial: Option<SocketAddr>) -> Fixture {
         Fixture::scripted(move |input, effects| {
-            let tell = |link, what: &str| report.send((link, what.to_owned())).unwrap();
+            let notify = |link, what: &str| report.send((link, what.to_owned())).unwrap();
             let send = |link, what: &[u8]| PeerSend { link, slices: vec![Bytes::from(framed(what)), Bytes::new()] };
             match input {
                 // The test triggers a dial by sending a client frame.
@@ -373,18 +373,18 @@ fn links_carry_frames_both_ways_and_each_end_is_reported() {
                     effects.peer_dials.push(PeerDial { link, node: Some(node), address });
                 }
                 Input::LinkUp { link } => {
-                    tell(link, "up");
+                    notify(link, "up");
                     effects.peer_sends.push(send(link, b"hello"));
                 }
-                Input::LinkAccepted { link } => tell(link, "accepted"),
+                Input::LinkAccepted { link } => notify(link, "accepted"),
                 Input::LinkFrame { link, frame } => {
-                    tell(link, std::str::from_utf8(&frame).unwrap());
+                    notify(link, std::str::from_utf8(&frame).unwrap());
                     match &frame[..] {
                         b"hello" => effects.peer_sends.push(send(link, b"welcome")),
                         _ => effects.peer_closes.push(link),
                     }
                 }
-                Input::LinkDown { link } => tell(link, "down"),
+                Input::LinkDown { link } => notify(link, "down"),
                 _ => {}
             }
         })
@@ -424,10 +424,10 @@ fn the_first_frame_of_a_link_is_limited_to_the_size_of_a_hello() {
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         stream
     };
-    let mut stranger = link();
+    let mut outsider = link();
     let length = u32::try_from(limits::PEER_HELLO_BYTES_MAX + 1).unwrap();
-    stranger.write_all(&length.to_be_bytes()).unwrap();
-    assert_eq!(stranger.read(&mut [0]).unwrap(), 0, "the link is closed before any of the frame was taken in");
+    outsider.write_all(&length.to_be_bytes()).unwrap();
+    assert_eq!(outsider.read(&mut [0]).unwrap(), 0, "the link is closed before any of the frame was taken in");
 
     let mut peer = link();
     let large = vec![7; 4 * limits::PEER_HELLO_BYTES_MAX];
@@ -553,7 +553,7 @@ impl Core for Ticking {
 
 #[test]
 fn deadlines_are_kept_without_any_event() {
-    let fixture = Fixture::around(|| Ticking { deadline: Monotonic(0), left: 5 });
+    let fixture = Fixture::with_core(|| Ticking { deadline: Monotonic(0), left: 5 });
     let state = fixture.node.state();
     assert_eq!(fixture.end().0, NodeEnd::Exit(Exit::Stopped));
     assert!(state.borrow().recovered && state.borrow().serving, "notices are passed on");

@@ -15,8 +15,8 @@ use kauri_mirror::{
 use tokio::time::{sleep, timeout};
 
 const TOPIC: &str = "orders";
-const PATIENCE: Duration = Duration::from_secs(60);
-const QUICK: Promotion = Promotion { quiet: Duration::from_millis(300), timeout: PATIENCE };
+const TIMEOUT: Duration = Duration::from_secs(60);
+const QUICK: Promotion = Promotion { quiet: Duration::from_millis(300), timeout: TIMEOUT };
 
 struct Pair {
     _clusters: [Cluster; 2],
@@ -39,12 +39,12 @@ impl Pair {
     }
 
     async fn run(&self) -> Result<(), Error> {
-        let tell = |event: Event<'_>| {
+        let on_event = |event: Event<'_>| {
             if let Event::Warning(warning) = event {
                 self.warnings.borrow_mut().push(warning.to_owned());
             }
         };
-        timeout(PATIENCE, self.mirror.run(tell)).await.unwrap_or_else(|_| panic!("timed out: {:?}", self.warnings))
+        timeout(TIMEOUT, self.mirror.run(on_event)).await.unwrap_or_else(|_| panic!("timed out: {:?}", self.warnings))
     }
 
     /// Runs the mirror until its status is as wanted, and then kills it.
@@ -83,7 +83,7 @@ async fn send<const N: usize>(client: &Client, values: [&str; N]) {
 async fn read(client: &Client, last: &str) -> String {
     let (mut records, mut found) = (client.subscribe(TOPIC).await.unwrap(), Vec::new());
     while !found.last().is_some_and(|it: &String| it.ends_with(last)) {
-        let record = timeout(PATIENCE, records.next()).await.unwrap().unwrap().unwrap();
+        let record = timeout(TIMEOUT, records.next()).await.unwrap().unwrap().unwrap();
         found.push(format!("{}:{}", record.offset, String::from_utf8_lossy(record.bytes())));
     }
     found.join(" ")

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use kauri::settings::{Key, Layer, LogFormat, ServerSettings, SettingsError, key_meant_by};
+use kauri::settings::{Key, Layer, LogFormat, ServerSettings, SettingsError, suggested_key};
 use kauri_core::{
     config::{NodeConfig, PeerConfig},
     ids::NodeId,
@@ -86,8 +86,8 @@ fn lists_and_unexpanded_values_are_refused() {
         (Key::SuperUsers, "User:ann,User:bob", "put ; between"),
         (Key::OAuthAudience, "one,two", "one audience"),
     ] {
-        let said = settings(FILE, &secured, &[(key, text)]).expect_err(text).to_string();
-        assert!(said.starts_with(&key.flag()) && said.contains(advice), "{said}");
+        let message = settings(FILE, &secured, &[(key, text)]).expect_err(text).to_string();
+        assert!(message.starts_with(&key.flag()) && message.contains(advice), "{message}");
     }
     for flag in [(Key::DataDirectory, "/my data/a~b"), (Key::SuperUsers, "User:CN=a,O=b;User:host$")] {
         settings(FILE, &secured, &[flag]).expect(flag.1);
@@ -241,8 +241,8 @@ fn mistakes_in_listeners_are_named() {
         ("A://h:1", Some((Key::ListenerProtocols, "A:TLS")), "must be NAME:PROTOCOL"),
     ] {
         let flags: Vec<_> = [(Key::Listeners, listeners)].into_iter().chain(other).collect();
-        let said = settings(FILE, &[], &flags).expect_err(reason).to_string();
-        assert!(said.contains(reason), "{said}");
+        let message = settings(FILE, &[], &flags).expect_err(reason).to_string();
+        assert!(message.contains(reason), "{message}");
     }
     let empty = settings(&format!("listeners = []{FILE}"), &[], &[]).unwrap();
     assert_eq!(empty, settings(FILE, &[], &[]).unwrap());
@@ -250,7 +250,7 @@ fn mistakes_in_listeners_are_named() {
 
 #[test]
 fn foreign_variables_are_ignored_and_misspelt_ones_are_recognised() {
-    for (name, meant) in [
+    for (name, suggestion) in [
         ("KAURI_VERSION", None),
         ("KAURI_BOOTSTRAP", None),
         ("KAURI_PROFILE", None),
@@ -264,9 +264,9 @@ fn foreign_variables_are_ignored_and_misspelt_ones_are_recognised() {
         ("KAURI_NUM_PARTITIONS", Some(Key::DefaultPartitions)),
     ] {
         assert_eq!(settings(FILE, &[(name, "x")], &[]).unwrap(), settings(FILE, &[], &[]).unwrap(), "{name}");
-        assert_eq!(key_meant_by(name), meant, "{name}");
+        assert_eq!(suggested_key(name), suggestion, "{name}");
     }
-    assert_eq!(key_meant_by("KAURI_LISTEN"), None);
+    assert_eq!(suggested_key("KAURI_LISTEN"), None);
 }
 
 #[test]
@@ -282,16 +282,19 @@ fn documented_defaults_are_the_defaults_of_the_driver() {
 
 #[test]
 fn a_node_that_joins_derives_its_peer_address() {
-    let place = |flags: &[(Key, &str)]| {
+    let peer_addresses = |flags: &[(Key, &str)]| {
         let settings = settings("node = 4\ndata_dir = \"d\"\njoin = [\"one:9192\"]", &[], flags).unwrap();
         let [own] = &settings.config.peers[..] else { panic!("it knows only itself") };
         assert_eq!((own.node, own.voter), (NodeId(4), false));
         format!("{} {}", settings.peer_listen, own.address)
     };
-    assert_eq!(place(&[]), "127.0.0.1:9192 127.0.0.1:9192");
-    assert_eq!(place(&[(Key::Listen, "0.0.0.0:9095"), (Key::Advertised, "four:1")]), "0.0.0.0:9195 four:9195");
-    assert_eq!(place(&[(Key::PeerAdvertised, "inner:7")]), "inner:7 inner:7");
-    assert_eq!(place(&[(Key::PeerAdvertised, "outer:7"), (Key::PeerListen, "0.0.0.0:8")]), "0.0.0.0:8 outer:7");
+    assert_eq!(peer_addresses(&[]), "127.0.0.1:9192 127.0.0.1:9192");
+    assert_eq!(peer_addresses(&[(Key::Listen, "0.0.0.0:9095"), (Key::Advertised, "four:1")]), "0.0.0.0:9195 four:9195");
+    assert_eq!(peer_addresses(&[(Key::PeerAdvertised, "inner:7")]), "inner:7 inner:7");
+    assert_eq!(
+        peer_addresses(&[(Key::PeerAdvertised, "outer:7"), (Key::PeerListen, "0.0.0.0:8")]),
+        "0.0.0.0:8 outer:7"
+    );
 }
 
 /// Every build must derive the same node id, or a node that loses its disk would restart under another id.
@@ -343,9 +346,9 @@ fn each_mistake_is_one_sentence_that_says_where() {
         "kauri.toml line 1: log_level must be error, warning, info or debug, and \"loud\" is not",
     );
     // The TOML parser supplies the text after the location.
-    for (line, place) in [("node = 1", "kauri.toml line 2: "), ("rack = ", "kauri.toml line 1: ")] {
+    for (line, peer_addresses) in [("node = 1", "kauri.toml line 2: "), ("rack = ", "kauri.toml line 1: ")] {
         let sentence = settings(&format!("{line}{FILE}"), &[], &[]).unwrap_err().to_string();
-        assert!(sentence.starts_with(place) && sentence.lines().count() == 1, "{sentence}");
+        assert!(sentence.starts_with(peer_addresses) && sentence.lines().count() == 1, "{sentence}");
     }
     let with_node = |keys: &str, sentence: &str| check(&format!("{FILE}[[nodes]]\n{keys}"), &[], &[], sentence);
     with_node("id = 9", "kauri.toml line 17: a node needs address");

@@ -355,24 +355,25 @@ fn recovery_changes_nothing_without_yes() {
     assert_eq!(sentence, format!("kauri: --data-dir: a node runs on {}; stop it first", node(1)));
     cluster.stop();
 
-    let says = |arguments: &[&str], code: i32| {
+    let output_of = |arguments: &[&str], code: i32| {
         let Output { status, stdout, stderr } = output(&[&["recover"], arguments].concat());
         assert_eq!(status.code(), Some(code), "{}", String::from_utf8_lossy(&stderr));
         String::from_utf8(stdout).unwrap()
     };
-    assert!(says(&["--data-dir", data], 0).ends_with("There is nothing to do.\n"), "the whole cluster is here");
-    assert!(says(&["--data-dir", &node(1), "--data-dir", &node(3)], 0).ends_with("There is nothing to do.\n"));
+    assert!(output_of(&["--data-dir", data], 0).ends_with("There is nothing to do.\n"), "the whole cluster is here");
+    assert!(output_of(&["--data-dir", &node(1), "--data-dir", &node(3)], 0).ends_with("There is nothing to do.\n"));
 
-    let text = says(&["--data-dir", &node(2)], 3);
+    let text = output_of(&["--data-dir", &node(2)], 3);
     assert!(text.contains("orders-0 (group 1)\n") && text.contains("in none of these directories"), "{text}");
-    assert_eq!(says(&["--data-dir", &node(2), "--dry-run"], 0), text, "asking changed nothing");
+    assert_eq!(output_of(&["--data-dir", &node(2), "--dry-run"], 0), text, "asking changed nothing");
     let plan: serde_json::Value =
-        serde_json::from_str(&says(&["--data-dir", &node(2), "--dry-run", "--json"], 0)).unwrap();
+        serde_json::from_str(&output_of(&["--data-dir", &node(2), "--dry-run", "--json"], 0)).unwrap();
     assert_eq!((&plan["needed"], &plan["groups"][1]["topic"]), (&true.into(), &"orders".into()));
     assert_eq!(plan["groups"][1]["alone"]["next_offset"], 2);
-    let done: serde_json::Value = serde_json::from_str(&says(&["--data-dir", &node(2), "--yes", "--json"], 0)).unwrap();
+    let done: serde_json::Value =
+        serde_json::from_str(&output_of(&["--data-dir", &node(2), "--yes", "--json"], 0)).unwrap();
     assert_eq!((&done["outcomes"][1]["recovered"], &done["outcomes"][1]["next_offset"]), (&true.into(), &2.into()));
-    assert!(says(&["--data-dir", &node(2), "--yes"], 0).ends_with("There is nothing to do.\n"));
+    assert!(output_of(&["--data-dir", &node(2), "--yes"], 0).ends_with("There is nothing to do.\n"));
 
     let sentence = fails(&["recover", "--data-dir", &node(2), "--data-dir", &node(2)], 2);
     assert!(sentence.contains("the same directory"), "{sentence}");
@@ -514,8 +515,8 @@ fn a_server_refuses_the_data_of_another_node() {
     assert_eq!(first.wait().unwrap().code(), Some(0));
 
     let second = server("2").output().unwrap();
-    let said = String::from_utf8(second.stderr).unwrap();
-    assert_eq!(second.status.code(), Some(3), "{said}");
-    let sentence = said.lines().last().unwrap();
-    assert!(sentence.starts_with("kauri: ") && !said.contains("serving"), "{said}");
+    let message = String::from_utf8(second.stderr).unwrap();
+    assert_eq!(second.status.code(), Some(3), "{message}");
+    let sentence = message.lines().last().unwrap();
+    assert!(sentence.starts_with("kauri: ") && !message.contains("serving"), "{message}");
 }

@@ -16,7 +16,7 @@ use std::{
 pub(crate) const SEED_VARIABLE: &CStr = c"KAURI_SIM_CHILD_SEED";
 const PAGE_VARIABLE: &str = "KAURI_SIM_CHILD_PAGE";
 pub(crate) const FAULTS_VARIABLE: &str = "KAURI_SIM_FAULTS";
-/// Delimits a [`Fact`] in the child's output.
+/// Delimits a [`ChildMessage`] in the child's output.
 const SEPARATOR: &str = "\u{1e}kauri\u{1e}";
 
 /// The inputs that determine a run.
@@ -31,7 +31,7 @@ pub(crate) struct Case {
 
 /// A kind of message from a child process to its parent. All other output is the trace.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Fact {
+pub(crate) enum ChildMessage {
     Action,
     Failure,
     Hash,
@@ -48,10 +48,10 @@ pub(crate) struct Report {
     pub(crate) hash: Option<String>,
 }
 
-pub(crate) fn tell(fact: Fact, text: impl Display) {
+pub(crate) fn send_to_parent(message: ChildMessage, text: impl Display) {
     // Use a single write to stderr, because a blocked service may hold the stdout lock.
-    let fact = format!("{SEPARATOR}{fact:?} {text}{SEPARATOR}");
-    eprint!("{fact}");
+    let message = format!("{SEPARATOR}{message:?} {text}{SEPARATOR}");
+    eprint!("{message}");
 }
 
 impl Case {
@@ -105,7 +105,7 @@ impl Report {
         let mut parts = output.trim_start().trim_start_matches("running 1 test\n").split(SEPARATOR);
         while let Some(trace) = parts.next() {
             report.trace += trace;
-            match parts.next().and_then(|fact| fact.split_once(' ')) {
+            match parts.next().and_then(|message| message.split_once(' ')) {
                 Some(("Action", action)) if report.failure.is_none() => report.actions.push(action.to_owned()),
                 Some(("Failure", failure)) if report.failure.is_none() => report.failure = Some(failure.to_owned()),
                 Some(("Hash", hash)) => report.hash = Some(hash.to_owned()),
@@ -121,7 +121,7 @@ impl Report {
     }
 
     /// The run's actions, then its result. A deterministic case always yields the same sequence.
-    pub(crate) fn course(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn steps(&self) -> impl Iterator<Item = &str> {
         let result = self.headline().or(self.hash.as_deref());
         self.actions.iter().map(String::as_str).chain(result)
     }

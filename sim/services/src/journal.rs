@@ -16,7 +16,7 @@ use kauri_sim::{
 use tracing::{Level, Metadata, Subscriber, field::Field, span};
 
 use crate::{
-    child::{self, Fact},
+    child::{self, ChildMessage},
     host::{self, Turn},
     observer,
 };
@@ -37,9 +37,9 @@ pub(crate) fn open() -> tracing::subscriber::DefaultGuard {
     // tokio catches the panics of tasks, so only a hook sees all of them.
     std::panic::set_hook(Box::new(|panic| {
         let text = panic.to_string();
-        let (place, message) = text.split_once(":\n").unwrap_or((&text, ""));
+        let (location, message) = text.split_once(":\n").unwrap_or((&text, ""));
         let is_service = host::turn().is_some_and(|turn| turn.instance != observer::NAME);
-        fail(format_args!("{} {place}", if is_service { "a service" } else { "the check" }), message);
+        fail(format_args!("{} {location}", if is_service { "a service" } else { "the check" }), message);
     }));
     tracing::subscriber::set_default(Tracing)
 }
@@ -68,7 +68,7 @@ pub(crate) fn note(text: impl Display) {
 /// Records an action of the running instance. The determinism check compares the actions of two runs.
 pub(crate) fn action(text: impl Display) {
     if let Some(Turn { instance, now }) = host::turn() {
-        child::tell(Fact::Action, format_args!("{now} {instance} {text}"));
+        child::send_to_parent(ChildMessage::Action, format_args!("{now} {instance} {text}"));
     }
 }
 
@@ -87,7 +87,7 @@ pub(crate) fn fail(headline: impl Display, details: impl Display) {
         return;
     }
     let explanation = format!("{headline}\n{}", with_turn(details));
-    child::tell(Fact::Failure, &explanation);
+    child::send_to_parent(ChildMessage::Failure, &explanation);
     let failure = Failure { checker: "failed", at: host::turn().map(|turn| turn.now), explanation };
     JOURNAL.with_borrow_mut(|journal| journal.failure = Some(failure));
     let backtrace = Backtrace::capture();

@@ -19,7 +19,7 @@ pub(crate) const NAME: &str = "test";
 /// Longer than any run, so that sending an input record never times out with an unknown outcome.
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// A run ends after two polls this far apart find the services done, so that work after a commit can finish.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 type Condition = Box<dyn Fn(&Run) -> bool>;
 
@@ -92,7 +92,7 @@ impl Observer {
         progress.obstacle.replace("the topics cannot be read to their ends; a transaction may be open".to_owned());
         let mut was_done = false;
         loop {
-            match self.look(&kauri, progress).await {
+            match self.poll_progress(&kauri, progress).await {
                 Ok(run) if was_done => return Ok(run),
                 Ok(_) => was_done = true,
                 Err(obstacle) => {
@@ -100,7 +100,7 @@ impl Observer {
                     progress.obstacle.replace(obstacle.to_string());
                 }
             }
-            sleep(LOOK_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -117,7 +117,7 @@ impl Observer {
     }
 
     /// Returns the topics' records if the services are done, or else the reason why they are not.
-    async fn look(&self, kauri: &Client, progress: &Progress) -> Result<Run, Box<dyn std::error::Error>> {
+    async fn poll_progress(&self, kauri: &Client, progress: &Progress) -> Result<Run, Box<dyn std::error::Error>> {
         if let Some(is_done) = &self.until {
             return Ok(Some(read_topics(kauri).await?).filter(is_done).ok_or("the condition of `until` is false")?);
         }

@@ -114,7 +114,7 @@ impl Search {
             return;
         }
         let again = self.run(case);
-        let difference = report.course().zip(again.course()).find(|(first, second)| first != second);
+        let difference = report.steps().zip(again.steps()).find(|(first, second)| first != second);
         if let Some((first, second)) = difference {
             report.failure = Some(format!(
                 "{NONDETERMINISTIC}\nThe first difference:\n  one run: {first}\n  another: {second}\n{USUAL_CAUSES}"

@@ -5,7 +5,7 @@
 use std::{fs, sync::Mutex, thread, time::Duration};
 
 use crate::{
-    child::{self, Fact},
+    child::{self, ChildMessage},
     host::Turn,
 };
 
@@ -38,7 +38,10 @@ pub(crate) fn start(blocking_max: Duration) {
             if let Some((Turn { instance, now }, taken)) = &mut *WATCHED.lock().expect("no panic holds this lock") {
                 *taken += if is_blocked { INTERVAL } else { computed.min(INTERVAL) };
                 if *taken > blocking_max {
-                    child::tell(Fact::Failure, format_args!("{HEADLINE}\n{now} {instance}: {ADVICE}"));
+                    child::send_to_parent(
+                        ChildMessage::Failure,
+                        format_args!("{HEADLINE}\n{now} {instance}: {ADVICE}"),
+                    );
                     std::process::exit(1);
                 }
             }

@@ -23,7 +23,7 @@ use kauri_sim::{
 
 use crate::{
     Run, Simulation,
-    child::{self, Case, Fact},
+    child::{self, Case, ChildMessage},
     faults::{self, Fault, TimedFault},
     host, journal,
     machine::Machine,
@@ -87,7 +87,7 @@ pub(crate) fn run(simulation: Simulation, case: &Case, check: impl FnOnce(&Run))
             println!("cannot write {}: {error}", path.display());
         }
     }
-    child::tell(Fact::Hash, format_args!("{:016x}", world.digest()));
+    child::send_to_parent(ChildMessage::Hash, format_args!("{:016x}", world.digest()));
     std::process::exit(0)
 }
 
@@ -101,7 +101,7 @@ fn advance(
     let mut faults = faults.iter().peekable();
     while world.now() < deadline && !journal::has_failed() {
         if let Some(run) = progress.result.take() {
-            world.look_into_all()?;
+            world.check_all_nodes()?;
             return Ok(Some(run));
         }
         let until = world.now() + SLICE;

@@ -21,7 +21,7 @@ type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// One seed without faults.
-fn calm(main: impl AsyncFn() -> Result + 'static) -> Simulation {
+fn simulation_of(main: impl AsyncFn() -> Result + 'static) -> Simulation {
     Simulation::new().seeds(7..8).duration(Duration::ZERO).service("shop", 1, async move |_| main().await)
 }
 
@@ -54,7 +54,7 @@ fn tasks_hash_maps_and_clocks_are_deterministic_across_processes() {
             kauri.send("numbers", format!("{number:?} {:?} {:?}", Instant::now(), SystemTime::now())).enqueue().await?;
         }
     };
-    calm(main).topic("numbers", 1).until(|run| run.values("numbers").len() == 20).check(|run| {
+    simulation_of(main).topic("numbers", 1).until(|run| run.values("numbers").len() == 20).check(|run| {
         let negative = run.values("numbers").iter().filter(|value| value.starts_with("Some(-")).count();
         assert!((1..20).contains(&negative), "select! takes both branches");
     });
@@ -70,7 +70,7 @@ fn timers_fire_at_their_virtual_time() {
         assert!(timeout(SECOND, pending::<()>()).await.is_err());
         Ok(elapsed.call_sync(|all| all.push(wall.elapsed().unwrap().as_millis()))?)
     };
-    calm(main).check(|_| assert_eq!(*elapsed.lock(), [3, 1003]));
+    simulation_of(main).check(|_| assert_eq!(*elapsed.lock(), [3, 1003]));
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn the_check_waits_for_a_service_without_a_group_that_fails_or_still_works() {
         while orders.next().await.transpose()?.is_some() {}
         Ok(())
     };
-    calm(consumer).topic("orders", 1).service("late", 1, late).check(|_| assert_eq!(*steps.lock(), 9));
+    simulation_of(consumer).topic("orders", 1).service("late", 1, late).check(|_| assert_eq!(*steps.lock(), 9));
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn a_call_outlives_its_process_and_destructors_have_no_effect() {
         }
         Ok(log.call(|log| log.push("restart")).await?)
     };
-    calm(main).check(|_| assert_eq!(*log.lock(), ["error", "call", "restart"]));
+    simulation_of(main).check(|_| assert_eq!(*log.lock(), ["error", "call", "restart"]));
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn a_panic_in_a_task_is_reported_with_a_trace_a_page_and_a_replay() {
         drop(tokio::spawn(async { panic!("sold out") }).await);
         Ok(())
     };
-    let simulation = calm(main).duration(20 * SECOND);
+    let simulation = simulation_of(main).duration(20 * SECOND);
     let failure = assert_fails(simulation, &["a service panicked at", "runs.rs", "shop-0: sold out", "faults: 0"]);
     let trace = fs::read_to_string(&failure.trace).unwrap();
     let events = ["shop-0: INFO opening apples=3", "node 0: serving", "closing"];
@@ -154,18 +154,21 @@ fn nondeterminism_is_reported_with_its_first_difference() {
         kauri_client::connect("kauri").await?.send("ids", std::process::id().to_string()).await?;
         Ok(())
     };
-    assert_fails(calm(main).topic("ids", 1), &["not deterministic", "shop-0 sends Produce", "usual causes"]);
+    assert_fails(simulation_of(main).topic("ids", 1), &["not deterministic", "shop-0 sends Produce", "usual causes"]);
 }
 
 #[test]
 fn a_real_socket_is_refused() {
     let main = async || Ok(tokio::net::TcpStream::connect("127.0.0.1:5432").await.map(drop)?);
-    assert_fails(calm(main), &["opened a real socket", "shop-0", "Outside"]);
+    assert_fails(simulation_of(main), &["opened a real socket", "shop-0", "Outside"]);
 }
 
 #[test]
 fn a_thread_is_refused() {
-    assert_fails(calm(async || Ok(tokio::task::spawn_blocking(|| {}).await?)), &["started a thread", "tokio::spawn"]);
+    assert_fails(
+        simulation_of(async || Ok(tokio::task::spawn_blocking(|| {}).await?)),
+        &["started a thread", "tokio::spawn"],
+    );
 }
 
 #[test]
@@ -173,7 +176,7 @@ fn a_busy_loop_is_ended() {
     let main = async || loop {
         tokio::task::yield_now().await;
     };
-    assert_fails(calm(main).blocking_max(SECOND / 2), &["never waits", "shop-0"]);
+    assert_fails(simulation_of(main).blocking_max(SECOND / 2), &["never waits", "shop-0"]);
 }
 
 #[test]
@@ -181,19 +184,19 @@ fn a_blocked_thread_is_ended() {
     let main = async || loop {
         std::thread::park();
     };
-    assert_fails(calm(main).blocking_max(SECOND / 2), &["never waits", "shop-0"]);
+    assert_fails(simulation_of(main).blocking_max(SECOND / 2), &["never waits", "shop-0"]);
 }
 
 #[test]
 fn a_service_that_exits_the_process_does_not_pass() {
-    assert_fails(calm(async || std::process::exit(0)), &["ended early"]);
+    assert_fails(simulation_of(async || std::process::exit(0)), &["ended early"]);
 }
 
 #[test]
 #[should_panic(expected = "a test runs one simulation")]
 fn a_second_simulation_in_one_test_is_refused() {
-    assert_fails(calm(async || panic!()), &[]);
-    calm(async || Ok(())).check(|_| {});
+    assert_fails(simulation_of(async || panic!()), &[]);
+    simulation_of(async || Ok(())).check(|_| {});
 }
 
 #[test]

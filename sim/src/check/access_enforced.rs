@@ -6,7 +6,7 @@ use super::Log;
 use crate::{failure::Failure, history::History};
 
 pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
-    match history.breaches().first() {
+    match history.access_violations().first() {
         None => Ok(()),
         Some(breach) => Err(Failure::new("access_enforced", breach.clone())),
     }
@@ -14,14 +14,14 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::HistoryBuilder, *};
+    use super::{super::fixtures::HistoryBuilder, *};
 
     #[test]
     fn the_first_breach_is_reported() {
-        let mut story = HistoryBuilder::default().acknowledged(1, 1, 0);
-        story.clone().passes(check);
-        story.history.breach("first".to_owned());
-        story.history.breach("second".to_owned());
-        story.caught_by(check, "first");
+        let mut builder = HistoryBuilder::default().acknowledged(1, 1, 0);
+        builder.clone().passes(check);
+        builder.history.breach("first".to_owned());
+        builder.history.breach("second".to_owned());
+        builder.caught_by(check, "first");
     }
 }

@@ -79,7 +79,7 @@ mod tests {
     use kauri_core::ids::Offset;
 
     use super::{
-        super::story::{HistoryBuilder, P, value},
+        super::fixtures::{HistoryBuilder, P, value},
         *,
     };
     use crate::time::Instant;
@@ -114,14 +114,14 @@ mod tests {
 
     #[test]
     fn a_record_reported_as_delivered_must_be_in_its_partition() {
-        let mut story = HistoryBuilder::default().unknown(1, 1).acknowledged(1, 2, 1);
-        let send = story.history.send(P, value(1, 3), Instant(9));
-        story.history.deliver(send);
-        story.clone().read(1, 0, &[(1, 3), (1, 2)], 2).passes(check);
+        let mut builder = HistoryBuilder::default().unknown(1, 1).acknowledged(1, 2, 1);
+        let send = builder.history.send(P, value(1, 3), Instant(9));
+        builder.history.deliver(send);
+        builder.clone().read(1, 0, &[(1, 3), (1, 2)], 2).passes(check);
         let lost = "p1-3 was reported as delivered, and is not in partition 3";
-        story.clone().read(1, 0, &[(1, 1), (1, 2)], 2).caught_by(check, lost);
-        story.history.delete(P);
-        story.read(1, 0, &[], 0).passes(check);
+        builder.clone().read(1, 0, &[(1, 1), (1, 2)], 2).caught_by(check, lost);
+        builder.history.delete(P);
+        builder.read(1, 0, &[], 0).passes(check);
     }
 
     #[test]
@@ -131,8 +131,8 @@ mod tests {
 
     #[test]
     fn a_final_read_may_be_empty_at_first_or_if_nothing_was_acknowledged() {
-        let story = HistoryBuilder::default().acknowledged(1, 1, 0).read(FINAL_READER, 0, &[], 1);
-        story.read(FINAL_READER, 0, &[(1, 1)], 1).passes(check);
+        let builder = HistoryBuilder::default().acknowledged(1, 1, 0).read(FINAL_READER, 0, &[], 1);
+        builder.read(FINAL_READER, 0, &[(1, 1)], 1).passes(check);
         HistoryBuilder::default().unknown(1, 1).read(1, 0, &[(1, 1)], 1).read(FINAL_READER, 0, &[], 1).passes(check);
     }
 
@@ -149,10 +149,10 @@ mod tests {
 
     #[test]
     fn an_unfinished_final_read_is_judged_as_far_as_it_came() {
-        let story = HistoryBuilder::default().acknowledged(1, 1, 0).acknowledged(1, 2, 1);
-        assert!(check_reread(&story.clone().read(FINAL_READER, 1, &[(1, 2)], 2).history).is_err());
+        let builder = HistoryBuilder::default().acknowledged(1, 1, 0).acknowledged(1, 2, 1);
+        assert!(check_reread(&builder.clone().read(FINAL_READER, 1, &[(1, 2)], 2).history).is_err());
 
-        let mut history = story.read(FINAL_READER, 0, &[(1, 1)], 1).history;
+        let mut history = builder.read(FINAL_READER, 0, &[(1, 1)], 1).history;
         history.reach_end(P, Offset(1), Instant(9));
         assert_eq!((check_reread(&history), unread(&history)), (Ok(()), [(P, 1)].into()), "the end may be stale");
         history.reach_end(P, Offset(1), Instant(9) + STALE_MAX);

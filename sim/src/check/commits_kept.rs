@@ -16,9 +16,11 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
         let acknowledged = of_partition
             .clone()
             .filter(|commit| commit.acknowledged.is_some_and(|acknowledged| acknowledged < *invoked));
-        let told =
-            history.fetches_of_commits().iter().filter(|told| told.partition == *partition && told.at < *invoked);
-        let known = acknowledged.map(|commit| commit.position).chain(told.map(|told| told.position)).max();
+        let reported = history
+            .fetches_of_commits()
+            .iter()
+            .filter(|reported| reported.partition == *partition && reported.at < *invoked);
+        let known = acknowledged.map(|commit| commit.position).chain(reported.map(|reported| reported.position)).max();
         if known.is_some_and(|known| *position < known) {
             let known = known.unwrap_or_default();
             let text = format!("{partition}: {known} was committed, and at {at} s the group is told {position}");
@@ -36,7 +38,7 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::story::{HistoryBuilder, P},
+        super::fixtures::{HistoryBuilder, P},
         *,
     };
 
@@ -60,20 +62,20 @@ mod tests {
 
     #[test]
     fn a_fetch_must_return_the_committed_offset() {
-        let story = HistoryBuilder::default().fetched(-1).committed(5, true);
-        story.clone().fetched(5).passes(check);
-        story
+        let builder = HistoryBuilder::default().fetched(-1).committed(5, true);
+        builder.clone().fetched(5).passes(check);
+        builder
             .clone()
             .fetched(-1)
             .caught_by(check, "partition 3: 5 was committed, and at 0.000000 s the group is told -1");
-        story.fetched(6).caught_by(check, "partition 3: nobody committed 6");
+        builder.fetched(6).caught_by(check, "partition 3: nobody committed 6");
     }
 
     #[test]
     fn an_unacknowledged_commit_may_appear_but_not_disappear_again() {
-        let story = HistoryBuilder::default().committed(5, true).committed(6, false);
-        story.clone().fetched(5).fetched(6).passes(check);
-        story
+        let builder = HistoryBuilder::default().committed(5, true).committed(6, false);
+        builder.clone().fetched(5).fetched(6).passes(check);
+        builder
             .fetched(6)
             .fetched(5)
             .caught_by(check, "partition 3: 6 was committed, and at 0.000000 s the group is told 5");

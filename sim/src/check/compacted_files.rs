@@ -91,14 +91,17 @@ mod tests {
         disk
     }
 
-    fn judge(disks: &[Disk]) -> Result<(), Failure> {
+    fn verdict(disks: &[Disk]) -> Result<(), Failure> {
         check(disks.iter().enumerate(), |_| Offset(0))
     }
 
     #[test]
     fn replicas_that_keep_different_records_are_caught() {
-        assert!(judge(&[disk(1, 9, b"one"), disk(2, 9, b"one"), disk(3, 8, b"two")]).is_ok(), "one is not so far yet");
-        assert!(judge(&[disk(1, 9, b"one"), disk(2, 9, b"two")]).is_err());
+        assert!(
+            verdict(&[disk(1, 9, b"one"), disk(2, 9, b"one"), disk(3, 8, b"two")]).is_ok(),
+            "one is not so far yet"
+        );
+        assert!(verdict(&[disk(1, 9, b"one"), disk(2, 9, b"two")]).is_err());
     }
 
     #[test]
@@ -120,6 +123,6 @@ mod tests {
         let name = FileName::Compacted { group: GroupId(5), replica: ReplicaId(1), number: 1 };
         let slices = vec![Bytes::from_static(b"x")];
         damaged.perform(DiskAction::Write { file: name, offset: 1, slices }, 0).unwrap();
-        assert!(judge(&[damaged]).is_err());
+        assert!(verdict(&[damaged]).is_err());
     }
 }

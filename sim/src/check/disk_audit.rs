@@ -39,13 +39,13 @@ impl<C: Core> World<C> {
         let views: Vec<Option<NodeView>> = (0..self.nodes.len()).map(|node| self.view(node)).collect();
         // Skip counting durable copies after WAL damage, which may have destroyed a copy, and after a disaster, which
         // leaves only a minority of the copies until the wiped nodes catch up.
-        let counts = !self.copies.any_damage_beyond_segments() && !self.aftermath.has_happened;
-        let (committed, of_moving) = match (counts, self.plan.elastic) {
+        let counts = !self.copies.any_damage_beyond_segments() && !self.disaster_recovery.has_happened;
+        let (committed, during_moves) = match (counts, self.plan.elastic) {
             (false, _) => (Vec::new(), Vec::new()),
             (true, None) => (self.committed(&views), Vec::new()),
             (true, Some(_)) => (Vec::new(), self.find_applied(AUDITED_ENTRIES)?),
         };
-        let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::platter));
+        let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::durable_content));
         let found = committed.into_iter().flat_map(|Committed { group, newest, voters }| {
             // A log has no entry at its initial index.
             let oldest = newest.0.saturating_sub(AUDITED_ENTRIES).max(LogIndex::TRUNCATED_AT_CREATION.next().0);
@@ -66,7 +66,7 @@ impl<C: Core> World<C> {
         // After a restore, terms may repeat, and the WAL still holds the entries of abandoned replicas.
         let verdict = if self.restore.has_happened() { Ok(()) } else { log_matching::check(durable_bytes.named()) };
         let verdict = verdict
-            .and_then(|()| committed_is_durable::check(found.chain(of_moving)))
+            .and_then(|()| committed_is_durable::check(found.chain(during_moves)))
             .and_then(|()| applied_is_durable::check(applied));
         verdict.and_then(|()| self.take_samples()).map_err(|failure| failure.at(self.schedule.now()))
     }
@@ -77,7 +77,7 @@ impl<C: Core> World<C> {
         let Some(image) = self.newest_image().cloned() else { return Ok(()) };
         self.inside.metadata_rules.check(&image, rng)?;
         let node = rng.index(self.nodes.len());
-        if rng.below(AUDITS_PER_VERIFICATION) == 0 && self.is_unharmed(node) {
+        if rng.below(AUDITS_PER_VERIFICATION) == 0 && self.is_undamaged(node) {
             verifier_is_right::check(node, self.disk(node), rng)?;
         }
         Ok(())
@@ -92,8 +92,8 @@ impl<C: Core> World<C> {
             return Ok(());
         }
         let Some(view) = self.view(node) else { return Ok(()) };
-        let platter = DurableBytes::of(std::iter::once(self.nodes[node].platter()));
-        applied_is_durable::check(self.applied(node, &view, |group| platter.end(0, group)))
+        let durable_content = DurableBytes::of(std::iter::once(self.nodes[node].durable_content()));
+        applied_is_durable::check(self.applied(node, &view, |group| durable_content.end(0, group)))
             .map_err(|failure| failure.at(self.schedule.now()))
     }
 

@@ -22,7 +22,7 @@ pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::HistoryBuilder, *};
+    use super::{super::fixtures::HistoryBuilder, *};
     use crate::time::Span;
 
     #[test]
@@ -35,21 +35,21 @@ mod tests {
 
     #[test]
     fn a_record_marked_as_repeatable_may_be_stored_twice() {
-        let mut story = HistoryBuilder::default().acknowledged(1, 1, 0).read(1, 0, &[(1, 1), (1, 1)], 2);
-        story.history.may_repeat([super::super::story::value(1, 1)]);
-        story.passes(check);
+        let mut builder = HistoryBuilder::default().acknowledged(1, 1, 0).read(1, 0, &[(1, 1), (1, 1)], 2);
+        builder.history.may_repeat([super::super::fixtures::value(1, 1)]);
+        builder.passes(check);
     }
 
     #[test]
     fn a_duplicate_passes_only_if_its_producer_may_have_expired() {
-        let story = |seconds: u64| {
-            let mut story = HistoryBuilder::default();
-            story.history = History::with_expiry(Some(Span::seconds(40)));
-            let story = story.unknown(1, 1).read(1, 0, &[(1, 1)], 1);
-            (0..seconds * 1_000).fold(story, |story, _| story.later()).read(1, 1, &[(1, 1)], 2)
+        let builder = |seconds: u64| {
+            let mut builder = HistoryBuilder::default();
+            builder.history = History::with_expiry(Some(Span::seconds(40)));
+            let builder = builder.unknown(1, 1).read(1, 0, &[(1, 1)], 1);
+            (0..seconds * 1_000).fold(builder, |builder, _| builder.later()).read(1, 1, &[(1, 1)], 2)
         };
-        story(20).caught_by(check, "p1-1 is at offset 0 of partition 3 and again at offset 1 of partition 3");
-        story(41).passes(check);
+        builder(20).caught_by(check, "p1-1 is at offset 0 of partition 3 and again at offset 1 of partition 3");
+        builder(41).passes(check);
     }
 
     #[test]

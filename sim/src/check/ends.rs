@@ -51,9 +51,9 @@ impl Ends {
             ends.sort_by_key(|end| (end.known, end.end));
             let mut highest = Offset(i64::MIN);
             ends.retain(|end| {
-                let rises = end.end > highest;
+                let is_higher = end.end > highest;
                 highest = highest.max(end.end);
-                rises
+                is_higher
             });
         }
         Self(ends)

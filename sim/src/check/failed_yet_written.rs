@@ -26,7 +26,7 @@ pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::HistoryBuilder, *};
+    use super::{super::fixtures::HistoryBuilder, *};
 
     #[test]
     fn a_failed_record_in_the_log_is_caught() {

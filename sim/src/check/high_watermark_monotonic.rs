@@ -17,12 +17,12 @@ use crate::{
 pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
     let mut highest: BTreeMap<_, i64> = BTreeMap::new();
     for read in history.reads() {
-        let Some(told) = read.high_watermark else { continue };
-        let who = format!("consumer {} of {}", read.consumer, read.partition);
+        let Some(reported) = read.high_watermark else { continue };
+        let subject = format!("consumer {} of {}", read.consumer, read.partition);
         if let Some((offset, value)) = read.records.last()
-            && *offset >= told
+            && *offset >= reported
         {
-            let explanation = format!("{who} got {value} at offset {offset} with a high watermark of {told}");
+            let explanation = format!("{subject} got {value} at offset {offset} with a high watermark of {reported}");
             return Err(Failure::new("high_watermark_monotonic", explanation).at(read.at));
         }
         // Compare with earlier responses of the same node, or of this leader epoch and older ones.
@@ -32,22 +32,22 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
             Source::Node(node) => (Some(node), 0),
             Source::Replica(_) => continue,
         };
-        let place = (read.consumer, read.partition, node);
-        let before = highest.range((place, i32::MIN)..=(place, epoch)).map(|(_, told)| *told).max();
+        let key = (read.consumer, read.partition, node);
+        let before = highest.range((key, i32::MIN)..=(key, epoch)).map(|(_, reported)| *reported).max();
         if let Some(before) = before
-            && told.0 < before
+            && reported.0 < before
         {
-            let explanation = format!("{who} was told the high watermark {before} and then {told}");
+            let explanation = format!("{subject} was told the high watermark {before} and then {reported}");
             return Err(Failure::new("high_watermark_monotonic", explanation).at(read.at));
         }
-        highest.insert((place, epoch), told.0);
+        highest.insert((key, epoch), reported.0);
     }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::HistoryBuilder, *};
+    use super::{super::fixtures::HistoryBuilder, *};
 
     #[test]
     fn a_decreasing_high_watermark_is_caught() {

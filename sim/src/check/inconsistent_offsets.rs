@@ -36,7 +36,7 @@ mod tests {
     use kauri_core::ids::Offset;
 
     use super::{
-        super::story::{HistoryBuilder, P, value},
+        super::fixtures::{HistoryBuilder, P, value},
         *,
     };
 
@@ -58,11 +58,11 @@ mod tests {
 
     #[test]
     fn a_group_that_processed_something_else_is_caught() {
-        let mut story = HistoryBuilder::default().read(1, 0, &[(1, 1)], 1);
-        story.history.process(P, Offset(0), value(1, 1));
-        story.clone().passes(check);
-        story.history.process(P, Offset(1), value(1, 2));
-        story.read(2, 0, &[(1, 1), (1, 3)], 2).caught_by(check, "offset 1 of partition 3 is p1-2 and p1-3");
+        let mut builder = HistoryBuilder::default().read(1, 0, &[(1, 1)], 1);
+        builder.history.process(P, Offset(0), value(1, 1));
+        builder.clone().passes(check);
+        builder.history.process(P, Offset(1), value(1, 2));
+        builder.read(2, 0, &[(1, 1), (1, 3)], 2).caught_by(check, "offset 1 of partition 3 is p1-2 and p1-3");
     }
 
     #[test]

@@ -23,20 +23,22 @@ pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
     let none = RecordOffsets::default();
     for search in history.searches() {
         let Some((at, found)) = search.answer else { continue };
-        let places = partitions.get(&search.partition).unwrap_or(&none);
+        let record_offsets = partitions.get(&search.partition).unwrap_or(&none);
         let end = ends.before(search.partition, search.invoked).map_or(Offset(0), |end| end.end);
-        let impossible = found.and_then(|found| why_not_there(found, at, places));
-        if let Some(wrong) = impossible.or_else(|| better_match(search, found, end, places)) {
-            let asked = match search.sought {
+        let impossible = found.and_then(|found| why_impossible(found, at, record_offsets));
+        if let Some(reason) = impossible.or_else(|| better_match(search, found, end, record_offsets)) {
+            let request_text = match search.sought {
                 SearchTarget::Since(time) => format!("the first record since {time} ms"),
                 SearchTarget::Latest => "the latest record".to_owned(),
             };
-            let answered = found.map_or_else(
+            let response_text = found.map_or_else(
                 || "there is none".to_owned(),
                 |found| format!("it is at offset {}, of {} ms", found.offset, found.timestamp),
             );
-            let explanation =
-                format!("asked for {asked} of {}, the answer was: {answered}; but {wrong}", search.partition);
+            let explanation = format!(
+                "asked for {request_text} of {}, the answer was: {response_text}; but {reason}",
+                search.partition
+            );
             return Err(Failure::new("list_offsets_by_time", explanation).at(at));
         }
     }
@@ -45,14 +47,14 @@ pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
 
 /// Checks that each offset has one leader epoch, and that epochs never decrease along the log.
 fn check_epochs(history: &History) -> Result<(), Failure> {
-    let told = |search: &Search| {
+    let reported = |search: &Search| {
         let (at, found) = search.answer?;
         let Found { offset, leader_epoch, .. } = found?;
         Some((search.partition, offset, leader_epoch?, at))
     };
-    let mut told: Vec<_> = history.searches().iter().filter_map(told).collect();
-    told.sort_unstable();
-    for pair in told.windows(2) {
+    let mut reported: Vec<_> = history.searches().iter().filter_map(reported).collect();
+    reported.sort_unstable();
+    for pair in reported.windows(2) {
         let [(partition, offset, epoch, _), (of, later_offset, later_epoch, at)] = pair else { unreachable!("a pair") };
         if partition == of && (later_epoch < epoch || offset == later_offset && later_epoch != epoch) {
             let explanation = format!(
@@ -65,29 +67,34 @@ fn check_epochs(history: &History) -> Result<(), Failure> {
 }
 
 /// Explains why the returned record cannot have been in the log at time `at`. `None` if it may have been.
-fn why_not_there(found: Found, at: Instant, places: &RecordOffsets<'_>) -> Option<String> {
-    if let Some(send) = places.known.get(&found.offset)
+fn why_impossible(found: Found, at: Instant, record_offsets: &RecordOffsets<'_>) -> Option<String> {
+    if let Some(send) = record_offsets.known.get(&found.offset)
         && send.timestamp() != found.timestamp
     {
         return Some(format!("{}, which is there, is of {} ms", send.value, send.timestamp()));
     }
-    if let Some((offset, send)) = places.sent_after(at).filter(|(offset, _)| *offset <= found.offset) {
+    if let Some((offset, send)) = record_offsets.sent_after(at).filter(|(offset, _)| *offset <= found.offset) {
         return Some(format!("{}, which is at offset {offset}, was sent after that", send.value));
     }
-    if places.known.contains_key(&found.offset) {
+    if record_offsets.known.contains_key(&found.offset) {
         return None;
     }
-    let unknown = places.unknown.iter().filter(|send| send.invoked <= at);
+    let unknown = record_offsets.unknown.iter().filter(|send| send.invoked <= at);
     if !unknown.clone().any(|send| send.timestamp() == found.timestamp) {
         return Some("no record of that time can be there".to_owned());
     }
-    let known = places.known.range(..found.offset).count() as i64;
-    let reach = known + unknown.count() as i64;
-    (found.offset.0 >= reach).then(|| format!("there can have been {reach} records at most"))
+    let known = record_offsets.known.range(..found.offset).count() as i64;
+    let end_max = known + unknown.count() as i64;
+    (found.offset.0 >= end_max).then(|| format!("there can have been {end_max} records at most"))
 }
 
 /// Describes a better match than `found`, if any. `end` is a lower bound of the log's end at the time of the request.
-fn better_match(search: &Search, found: Option<Found>, end: Offset, places: &RecordOffsets<'_>) -> Option<String> {
+fn better_match(
+    search: &Search,
+    found: Option<Found>,
+    end: Offset,
+    record_offsets: &RecordOffsets<'_>,
+) -> Option<String> {
     let is_better = |send: &Send| match (search.sought, found) {
         (SearchTarget::Since(time), _) => send.timestamp() >= time,
         (SearchTarget::Latest, Some(found)) => send.timestamp() > found.timestamp,
@@ -104,19 +111,19 @@ fn better_match(search: &Search, found: Option<Found>, end: Offset, places: &Rec
         (SearchTarget::Latest, Some(found)) => end.max(found.offset),
         (_, None) => end,
     };
-    let (offset, send) = places.known.range(..end).find(|(_, send)| is_better(send))?;
+    let (offset, send) = record_offsets.known.range(..end).find(|(_, send)| is_better(send))?;
     Some(format!("{} of {} ms is at offset {offset}", send.value, send.timestamp()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::{
-        super::story::{HistoryBuilder, P},
+        super::fixtures::{HistoryBuilder, P},
         *,
     };
 
     /// The records at offsets 0 and 1 have timestamp 0 ms; those at offsets 2 and 3 have 1 ms.
-    fn story() -> HistoryBuilder {
+    fn builder() -> HistoryBuilder {
         HistoryBuilder::default()
             .acknowledged(1, 1, 0)
             .acknowledged(1, 2, 1)
@@ -127,7 +134,7 @@ mod tests {
 
     #[test]
     fn a_response_that_skips_an_earlier_record_is_caught() {
-        story().searched(SearchTarget::Since(1), Some((3, 1))).caught_by(
+        builder().searched(SearchTarget::Since(1), Some((3, 1))).caught_by(
             check,
             "asked for the first record since 1 ms of partition 3, the answer was: it is at offset 3, of 1 ms; but p1-3 of \
              1 ms is at offset 2",
@@ -136,7 +143,7 @@ mod tests {
 
     #[test]
     fn an_empty_response_despite_an_acknowledged_match_is_caught() {
-        story().searched(SearchTarget::Since(1), None).caught_by(
+        builder().searched(SearchTarget::Since(1), None).caught_by(
             check,
             "asked for the first record since 1 ms of partition 3, the answer was: there is none; but p1-3 of 1 ms is at \
              offset 2",
@@ -145,7 +152,7 @@ mod tests {
 
     #[test]
     fn a_wrong_timestamp_is_caught() {
-        story().searched(SearchTarget::Since(1), Some((1, 1))).caught_by(
+        builder().searched(SearchTarget::Since(1), Some((1, 1))).caught_by(
             check,
             "asked for the first record since 1 ms of partition 3, the answer was: it is at offset 1, of 1 ms; but p1-2, \
              which is there, is of 0 ms",
@@ -154,47 +161,46 @@ mod tests {
 
     #[test]
     fn a_record_that_nobody_sent_is_caught() {
-        let answered = "the answer was: it is at offset 99, of 7 ms; but no record of that time can be there";
-        story()
+        let response_text = "the answer was: it is at offset 99, of 7 ms; but no record of that time can be there";
+        builder()
             .searched(SearchTarget::Since(5), Some((99, 7)))
-            .caught_by(check, &format!("asked for the first record since 5 ms of partition 3, {answered}"));
-        story()
+            .caught_by(check, &format!("asked for the first record since 5 ms of partition 3, {response_text}"));
+        builder()
             .searched(SearchTarget::Latest, Some((99, 7)))
-            .caught_by(check, &format!("asked for the latest record of partition 3, {answered}"));
+            .caught_by(check, &format!("asked for the latest record of partition 3, {response_text}"));
     }
 
     #[test]
     fn an_impossible_offset_is_caught() {
-        let asked = "asked for the latest record of partition 3, the answer was: it is at offset";
+        let request_text = "asked for the latest record of partition 3, the answer was: it is at offset";
         // Records with that timestamp were sent, but all have other offsets.
-        story()
+        builder()
             .searched(SearchTarget::Latest, Some((99, 1)))
-            .caught_by(check, &format!("{asked} 99, of 1 ms; but no record of that time can be there"));
-        let story = story().unknown(2, 1).unknown(2, 2);
-        story.clone().searched(SearchTarget::Latest, Some((5, 1))).passes(check);
-        story
+            .caught_by(check, &format!("{request_text} 99, of 1 ms; but no record of that time can be there"));
+        let builder = builder().unknown(2, 1).unknown(2, 2);
+        builder.clone().searched(SearchTarget::Latest, Some((5, 1))).passes(check);
+        builder
             .searched(SearchTarget::Latest, Some((6, 1)))
-            .caught_by(check, &format!("{asked} 6, of 1 ms; but there can have been 6 records at most"));
+            .caught_by(check, &format!("{request_text} 6, of 1 ms; but there can have been 6 records at most"));
     }
 
     #[test]
     fn a_record_that_was_not_sent_yet_is_caught() {
-        let asked = "asked for the latest record of partition 3, the answer was: it is at offset";
-        story()
-            .searched(SearchTarget::Latest, Some((4, 1)))
-            .acknowledged(1, 5, 4)
-            .caught_by(check, &format!("{asked} 4, of 1 ms; but p1-5, which is at offset 4, was sent after that"));
-        story()
-            .unknown(2, 1)
-            .searched(SearchTarget::Latest, Some((5, 1)))
-            .acknowledged(1, 5, 4)
-            .caught_by(check, &format!("{asked} 5, of 1 ms; but p1-5, which is at offset 4, was sent after that"));
+        let request_text = "asked for the latest record of partition 3, the answer was: it is at offset";
+        builder().searched(SearchTarget::Latest, Some((4, 1))).acknowledged(1, 5, 4).caught_by(
+            check,
+            &format!("{request_text} 4, of 1 ms; but p1-5, which is at offset 4, was sent after that"),
+        );
+        builder().unknown(2, 1).searched(SearchTarget::Latest, Some((5, 1))).acknowledged(1, 5, 4).caught_by(
+            check,
+            &format!("{request_text} 5, of 1 ms; but p1-5, which is at offset 4, was sent after that"),
+        );
     }
 
     #[test]
     fn skipping_an_unacknowledged_record_below_a_known_end_is_caught() {
-        let story = HistoryBuilder::default().later().unknown(2, 1).later().acknowledged(1, 1, 1);
-        story
+        let builder = HistoryBuilder::default().later().unknown(2, 1).later().acknowledged(1, 1, 1);
+        builder
             .searched(SearchTarget::Since(1), Some((1, 2)))
             .read(1, 0, &[(2, 1), (1, 1)], 2)
             .caught_by(
@@ -212,7 +218,7 @@ mod tests {
 
     #[test]
     fn a_record_that_is_too_early_is_caught() {
-        story().searched(SearchTarget::Since(1), Some((1, 0))).caught_by(
+        builder().searched(SearchTarget::Since(1), Some((1, 0))).caught_by(
             check,
             "asked for the first record since 1 ms of partition 3, the answer was: it is at offset 1, of 0 ms; but that is \
              too early",
@@ -221,7 +227,7 @@ mod tests {
 
     #[test]
     fn a_wrong_maximum_timestamp_is_caught() {
-        story().searched(SearchTarget::Latest, Some((0, 0))).caught_by(
+        builder().searched(SearchTarget::Latest, Some((0, 0))).caught_by(
             check,
             "asked for the latest record of partition 3, the answer was: it is at offset 0, of 0 ms; but p1-3 of 1 ms is at \
              offset 2",
@@ -237,7 +243,7 @@ mod tests {
             )
         };
         let searched = |responses: &[(SearchTarget, Option<Found>)]| {
-            responses.iter().fold(story(), |story, (sought, found)| story.searched_for(*sought, *found))
+            responses.iter().fold(builder(), |builder, (sought, found)| builder.searched_for(*sought, *found))
         };
         searched(&[found(2, 1, 5), found(0, 0, 4), found(2, 1, 5)]).passes(check);
         searched(&[found(2, 1, 5), found(0, 0, 6)])
@@ -248,20 +254,20 @@ mod tests {
 
     #[test]
     fn correct_responses_pass() {
-        let story =
-            story().searched(SearchTarget::Since(0), Some((0, 0))).searched(SearchTarget::Since(1), Some((2, 1)));
-        let story = story.searched(SearchTarget::Since(2), None).searched(SearchTarget::Latest, Some((2, 1)));
-        story.searched(SearchTarget::Latest, Some((3, 1))).passes(check);
+        let builder =
+            builder().searched(SearchTarget::Since(0), Some((0, 0))).searched(SearchTarget::Since(1), Some((2, 1)));
+        let builder = builder.searched(SearchTarget::Since(2), None).searched(SearchTarget::Latest, Some((2, 1)));
+        builder.searched(SearchTarget::Latest, Some((3, 1))).passes(check);
     }
 
     #[test]
     fn a_search_may_miss_a_concurrently_acknowledged_record() {
-        let mut story = HistoryBuilder::default();
-        let invoked = story.now();
-        let search = story.history.search(P, SearchTarget::Since(0), invoked);
-        let mut story = story.acknowledged(1, 1, 0);
-        let at = story.now();
-        story.history.found(search, None, at);
-        story.unknown(1, 2).searched(SearchTarget::Since(1), None).passes(check);
+        let mut builder = HistoryBuilder::default();
+        let invoked = builder.now();
+        let search = builder.history.search(P, SearchTarget::Since(0), invoked);
+        let mut builder = builder.acknowledged(1, 1, 0);
+        let at = builder.now();
+        builder.history.found(search, None, at);
+        builder.unknown(1, 2).searched(SearchTarget::Since(1), None).passes(check);
     }
 }

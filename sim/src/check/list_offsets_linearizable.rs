@@ -11,32 +11,32 @@ use crate::{
 };
 
 pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
-    let (ends, places) = (Ends::of(history), RecordOffsets::of(history, log));
+    let (ends, record_offsets) = (Ends::of(history), RecordOffsets::of(history, log));
     let mut sent: BTreeMap<Partition, Vec<Instant>> = BTreeMap::new();
     for send in history.sends() {
         sent.entry(send.partition).or_default().push(send.invoked);
     }
     sent.values_mut().for_each(|times| times.sort_unstable());
     for probe in history.probes() {
-        let Some((at, answer)) = probe.answer else { continue };
+        let Some((at, response)) = probe.answer else { continue };
         if let Some(known) = ends.before(probe.partition, probe.invoked)
-            && answer < known.end
+            && response < known.end
         {
             let explanation =
-                format!("the latest offset of {} was {answer} although before {}", probe.partition, known.reason);
+                format!("the latest offset of {} was {response} although before {}", probe.partition, known.reason);
             return Err(Failure::new("list_offsets_linearizable", explanation).at(at));
         }
         let sent = sent.get(&probe.partition).map_or(0, |times| times.partition_point(|invoked| *invoked <= at));
-        let repeated = log.repeated_below(probe.partition, answer);
-        if usize::try_from(answer.0).map_or(true, |answer| answer > sent + repeated) {
+        let repeated = log.repeated_below(probe.partition, response);
+        if usize::try_from(response.0).map_or(true, |response| response > sent + repeated) {
             let explanation =
-                format!("the latest offset of {} was {answer} when {sent} records had been sent", probe.partition);
+                format!("the latest offset of {} was {response} when {sent} records had been sent", probe.partition);
             return Err(Failure::new("list_offsets_linearizable", explanation).at(at));
         }
-        let later = places.get(&probe.partition).and_then(|places| places.sent_after(at));
-        if let Some((offset, send)) = later.filter(|(offset, _)| *offset < answer) {
+        let later = record_offsets.get(&probe.partition).and_then(|record_offsets| record_offsets.sent_after(at));
+        if let Some((offset, send)) = later.filter(|(offset, _)| *offset < response) {
             let explanation = format!(
-                "the latest offset of {} was {answer}, and {} was sent after that and stands at offset {offset}",
+                "the latest offset of {} was {response}, and {} was sent after that and stands at offset {offset}",
                 probe.partition, send.value
             );
             return Err(Failure::new("list_offsets_linearizable", explanation).at(at));
@@ -50,7 +50,7 @@ mod tests {
     use kauri_core::ids::Offset;
 
     use super::{
-        super::story::{HistoryBuilder, P},
+        super::fixtures::{HistoryBuilder, P},
         *,
     };
 
@@ -90,13 +90,13 @@ mod tests {
 
     #[test]
     fn a_response_may_miss_a_concurrently_acknowledged_record() {
-        let mut story = HistoryBuilder::default();
-        let invoked = story.now();
-        let probe = story.history.probe(P, invoked);
-        let mut story = story.acknowledged(1, 1, 0);
-        let at = story.now();
-        story.history.answer(probe, Offset(0), at);
-        story.probed(1).passes(check);
+        let mut builder = HistoryBuilder::default();
+        let invoked = builder.now();
+        let probe = builder.history.probe(P, invoked);
+        let mut builder = builder.acknowledged(1, 1, 0);
+        let at = builder.now();
+        builder.history.answer(probe, Offset(0), at);
+        builder.probed(1).passes(check);
     }
 
     #[test]

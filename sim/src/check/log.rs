@@ -40,7 +40,7 @@ impl Log {
         }
         let sent: BTreeMap<Value, Instant> = history.sends().iter().map(|send| (send.value, send.invoked)).collect();
         // The first acknowledgement or read of an offset is an upper bound of when it was written.
-        let told = history.sends().iter().filter_map(|send| match send.outcome {
+        let acknowledged = history.sends().iter().filter_map(|send| match send.outcome {
             Outcome::Acknowledged { offset, at } => Some(((send.partition, offset), at)),
             Outcome::Unknown | Outcome::Delivered | Outcome::Deleted | Outcome::Failed { .. } => None,
         });
@@ -48,10 +48,10 @@ impl Log {
             .reads()
             .iter()
             .flat_map(|read| read.records.iter().map(|(offset, _)| ((read.partition, *offset), read.at)));
-        for (place, at) in told.chain(read) {
+        for (key, at) in acknowledged.chain(read) {
             let is_early = |value| sent.get(value).is_some_and(|sent| at.since(*sent) + CLOCKS < expiration);
-            if again.get(&place).is_some_and(is_early) {
-                again.remove(&place);
+            if again.get(&key).is_some_and(is_early) {
+                again.remove(&key);
             }
         }
         again.into_keys().collect()

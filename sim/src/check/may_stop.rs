@@ -13,9 +13,9 @@ use crate::{failure::Failure, history::Partition};
 #[derive(Clone, Debug, Default)]
 pub struct Stopped<'a> {
     /// Groups that may stop, and why.
-    pub forfeited: BTreeMap<GroupId, String>,
+    pub lost_groups: BTreeMap<GroupId, String>,
     /// Groups for which some node reports a lost entry.
-    pub said: BTreeSet<GroupId>,
+    pub reported_lost: BTreeSet<GroupId>,
     /// Whether some node reports that it cannot serve part of a segment.
     pub damaged: bool,
     /// The Raft group of each partition known to any node.
@@ -28,7 +28,7 @@ pub struct Stopped<'a> {
 
 /// Checks a run within the damage budget: all damage must have been repaired.
 pub fn within_budget(stopped: &Stopped<'_>) -> Result<(), Failure> {
-    if let Some(group) = stopped.said.first() {
+    if let Some(group) = stopped.reported_lost.first() {
         let explanation = format!("group {group} lost an entry, as a node says");
         return Err(Failure::new("stopped_within_budget", explanation));
     }
@@ -42,27 +42,28 @@ pub fn within_budget(stopped: &Stopped<'_>) -> Result<(), Failure> {
 
 /// Checks a run over the damage budget in which some clients are stuck.
 pub fn over_budget(stopped: &Stopped<'_>) -> Result<(), Failure> {
-    let forfeited = &stopped.forfeited;
-    if !forfeited.contains_key(&GroupId::METADATA) {
+    let lost_groups = &stopped.lost_groups;
+    if !lost_groups.contains_key(&GroupId::METADATA) {
         for partitions in &stopped.stuck {
-            let innocent = partitions
+            let undamaged = partitions
                 .iter()
-                .find(|partition| !stopped.groups.get(partition).is_some_and(|group| forfeited.contains_key(group)));
-            if let Some(partition) = innocent {
+                .find(|partition| !stopped.groups.get(partition).is_some_and(|group| lost_groups.contains_key(group)));
+            if let Some(partition) = undamaged {
                 let explanation =
                     format!("{partition} stopped, though nothing that it needs was damaged beyond repair");
                 return Err(Failure::new("may_stop", explanation));
             }
             // A stuck client that lists no partition may be waiting for a private topic, which is not in `groups`.
             let is_other = |group: &GroupId| !stopped.groups.values().any(|known| known == group);
-            if partitions.is_empty() && !forfeited.keys().any(is_other) {
+            if partitions.is_empty() && !lost_groups.keys().any(is_other) {
                 let explanation = "a client waits, and for no partition that was damaged beyond repair";
                 return Err(Failure::new("may_stop", explanation));
             }
         }
     }
-    if stopped.disk_exit.is_empty() && stopped.said.is_empty() && !stopped.damaged && !stopped.stuck.is_empty() {
-        let why = forfeited.values().next().map_or("", String::as_str);
+    if stopped.disk_exit.is_empty() && stopped.reported_lost.is_empty() && !stopped.damaged && !stopped.stuck.is_empty()
+    {
+        let why = lost_groups.values().next().map_or("", String::as_str);
         return Err(Failure::new("silent_stop", format!("no node said that something is lost: {why}")));
     }
     Ok(())
@@ -72,10 +73,10 @@ pub fn over_budget(stopped: &Stopped<'_>) -> Result<(), Failure> {
 mod tests {
     use super::*;
 
-    fn story() -> Stopped<'static> {
+    fn example() -> Stopped<'static> {
         Stopped {
-            forfeited: BTreeMap::from([(GroupId(7), "no copy of entry 3".to_owned())]),
-            said: BTreeSet::new(),
+            lost_groups: BTreeMap::from([(GroupId(7), "no copy of entry 3".to_owned())]),
+            reported_lost: BTreeSet::new(),
             damaged: false,
             groups: BTreeMap::from([(Partition(0), GroupId(7)), (Partition(1), GroupId(8))]),
             stuck: vec![vec![Partition(0)]],
@@ -85,39 +86,39 @@ mod tests {
 
     #[test]
     fn a_group_without_an_intact_copy_may_stop_if_a_node_reports_it() {
-        assert_eq!(over_budget(&story()), Ok(()));
-        let silent = Stopped { disk_exit: Vec::new(), ..story() };
+        assert_eq!(over_budget(&example()), Ok(()));
+        let silent = Stopped { disk_exit: Vec::new(), ..example() };
         let failure = over_budget(&silent).unwrap_err();
         assert_eq!(failure.explanation, "no node said that something is lost: no copy of entry 3");
-        let said = Stopped { disk_exit: Vec::new(), said: BTreeSet::from([GroupId(7)]), ..story() };
-        assert_eq!(over_budget(&said), Ok(()), "its other partitions go on, so the process does");
-        let damaged = Stopped { disk_exit: Vec::new(), damaged: true, ..story() };
+        let reported_lost = Stopped { disk_exit: Vec::new(), reported_lost: BTreeSet::from([GroupId(7)]), ..example() };
+        assert_eq!(over_budget(&reported_lost), Ok(()), "its other partitions go on, so the process does");
+        let damaged = Stopped { disk_exit: Vec::new(), damaged: true, ..example() };
         assert_eq!(over_budget(&damaged), Ok(()), "who reads what is gone gets an error");
     }
 
     #[test]
     fn undamaged_partitions_must_not_stop() {
-        let more = Stopped { stuck: vec![vec![Partition(0), Partition(1)]], ..story() };
+        let more = Stopped { stuck: vec![vec![Partition(0), Partition(1)]], ..example() };
         assert_eq!(over_budget(&more).unwrap_err().checker, "may_stop");
-        let unknown = Stopped { stuck: vec![vec![Partition(2)]], ..story() };
+        let unknown = Stopped { stuck: vec![vec![Partition(2)]], ..example() };
         assert_eq!(over_budget(&unknown).unwrap_err().checker, "may_stop");
-        let nothing = Stopped { stuck: vec![Vec::new()], ..story() };
+        let nothing = Stopped { stuck: vec![Vec::new()], ..example() };
         assert_eq!(over_budget(&nothing).unwrap_err().checker, "may_stop");
-        let forfeited = BTreeMap::from([(GroupId(9), "of a topic that the plan does not name".to_owned())]);
-        assert_eq!(over_budget(&Stopped { forfeited, ..nothing }), Ok(()));
+        let lost_groups = BTreeMap::from([(GroupId(9), "of a topic that the plan does not name".to_owned())]);
+        assert_eq!(over_budget(&Stopped { lost_groups, ..nothing }), Ok(()));
     }
 
     #[test]
     fn without_metadata_everything_may_stop() {
-        let forfeited = BTreeMap::from([(GroupId::METADATA, "gone".to_owned())]);
-        let stopped = Stopped { forfeited, stuck: vec![vec![Partition(1)], Vec::new()], ..story() };
+        let lost_groups = BTreeMap::from([(GroupId::METADATA, "gone".to_owned())]);
+        let stopped = Stopped { lost_groups, stuck: vec![vec![Partition(1)], Vec::new()], ..example() };
         assert_eq!(over_budget(&stopped), Ok(()));
     }
 
     #[test]
     fn within_the_budget_every_node_works_again() {
         assert_eq!(within_budget(&Stopped::default()), Ok(()));
-        let failure = within_budget(&story()).unwrap_err();
+        let failure = within_budget(&example()).unwrap_err();
         assert_eq!(failure.explanation, "node 1 does not serve any more: damaged");
     }
 }

@@ -81,7 +81,7 @@ pub fn history(history: &History, is_read_to_the_end: bool) -> Result<(), Failur
 
 /// Histories written by hand, for the tests of the checks.
 #[cfg(test)]
-mod story {
+mod fixtures {
     use kauri_core::ids::Offset;
 
     use super::{Check, Log};
@@ -149,10 +149,10 @@ mod story {
             self
         }
 
-        pub(super) fn probed(mut self, answer: i64) -> Self {
+        pub(super) fn probed(mut self, response: i64) -> Self {
             let (invoked, at) = (self.now(), self.now());
             let probe = self.history.probe(P, invoked);
-            self.history.answer(probe, Offset(answer), at);
+            self.history.answer(probe, Offset(response), at);
             self
         }
 

@@ -14,14 +14,14 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::HistoryBuilder, *};
+    use super::{super::fixtures::HistoryBuilder, *};
 
     #[test]
     fn the_first_refusal_is_reported() {
-        let mut story = HistoryBuilder::default().acknowledged(1, 1, 0);
-        story.clone().passes(check);
-        story.history.refuse("first".to_owned());
-        story.history.refuse("second".to_owned());
-        story.caught_by(check, "first");
+        let mut builder = HistoryBuilder::default().acknowledged(1, 1, 0);
+        builder.clone().passes(check);
+        builder.history.refuse("first".to_owned());
+        builder.history.refuse("second".to_owned());
+        builder.caught_by(check, "first");
     }
 }

@@ -22,7 +22,7 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::HistoryBuilder, *};
+    use super::{super::fixtures::HistoryBuilder, *};
 
     #[test]
     fn an_invented_record_is_caught() {

@@ -62,7 +62,7 @@ impl Leftovers {
 
 fn obsolete_files<C: Core>(world: &World<C>, node: &Node<C>) -> Vec<FileName> {
     // A node keeps files that may help to repair damage.
-    let Some(view) = world.view(node.index).filter(|view| !view.groups.is_empty() && world.is_unharmed(node.index))
+    let Some(view) = world.view(node.index).filter(|view| !view.groups.is_empty() && world.is_undamaged(node.index))
     else {
         return Vec::new();
     };

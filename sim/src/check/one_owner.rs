@@ -20,16 +20,16 @@ const RESPONSE_MAX: Span = Span::seconds(40);
 
 pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
     let mut owners: BTreeMap<(&str, i32, Partition), &Ownership> = BTreeMap::new();
-    for told in history.ownerships() {
-        let Ownership { group, generation, member, partitions, .. } = told;
+    for ownership in history.ownerships() {
+        let Ownership { group, generation, member, partitions, .. } = ownership;
         for partition in partitions {
-            let before = owners.insert((group, *generation, *partition), told);
+            let before = owners.insert((group, *generation, *partition), ownership);
             let Some(before) = before.filter(|before| before.member != *member) else { continue };
-            if !may_be_forgotten_between(history, before, told) {
+            if !may_be_forgotten_between(history, before, ownership) {
                 let owner = &before.member;
                 let text =
                     format!("{partition} belongs to {owner} and to {member} in generation {generation} of {group}");
-                return Err(Failure::new("one_owner", text).at(told.at));
+                return Err(Failure::new("one_owner", text).at(ownership.at));
             }
         }
     }
@@ -47,7 +47,7 @@ fn may_be_forgotten_between(history: &History, before: &Ownership, after: &Owner
 #[cfg(test)]
 mod tests {
     use super::{
-        super::story::{HistoryBuilder, P},
+        super::fixtures::{HistoryBuilder, P},
         *,
     };
 
@@ -61,9 +61,9 @@ mod tests {
 
     #[test]
     fn two_owners_in_one_generation_are_caught() {
-        let story = HistoryBuilder::default().owns("g", 1, "a").owns("g", 1, "a").owns("g", 2, "b").owns("h", 2, "a");
-        story.clone().passes(check);
-        story.owns("g", 2, "a").caught_by(check, "partition 3 belongs to b and to a in generation 2 of g");
+        let builder = HistoryBuilder::default().owns("g", 1, "a").owns("g", 1, "a").owns("g", 2, "b").owns("h", 2, "a");
+        builder.clone().passes(check);
+        builder.owns("g", 2, "a").caught_by(check, "partition 3 belongs to b and to a in generation 2 of g");
     }
 
     #[test]
@@ -85,41 +85,41 @@ mod tests {
     }
 
     /// Assigns the partition to a second owner in generation 1, a minute later.
-    fn much_later(mut story: HistoryBuilder) -> HistoryBuilder {
+    fn much_later(mut builder: HistoryBuilder) -> HistoryBuilder {
         for _ in 0..60_000 {
-            story = story.later();
+            builder = builder.later();
         }
-        story.owns("g", 1, "b")
+        builder.owns("g", 1, "b")
     }
 
     #[test]
     fn a_group_with_committed_offsets_is_not_deleted() {
         let caught = "partition 3 belongs to a and to b in generation 1 of g";
-        let mut story = HistoryBuilder::default().owns("g", 1, "a");
-        let at = story.now();
-        story.history.record_committer("g", "a", at);
-        much_later(story.clone()).caught_by(check, caught);
-        let at = story.now();
-        story.history.leave("a", at);
-        much_later(story).caught_by(check, caught);
+        let mut builder = HistoryBuilder::default().owns("g", 1, "a");
+        let at = builder.now();
+        builder.history.record_committer("g", "a", at);
+        much_later(builder.clone()).caught_by(check, caught);
+        let at = builder.now();
+        builder.history.leave("a", at);
+        much_later(builder).caught_by(check, caught);
 
         // Another member committed long before the first owner got its assignment.
-        let mut story = HistoryBuilder::default();
-        let at = story.now();
-        story.history.record_has_offsets("g", at);
-        let mut story = much_later(story).owns("g", 2, "a");
+        let mut builder = HistoryBuilder::default();
+        let at = builder.now();
+        builder.history.record_has_offsets("g", at);
+        let mut builder = much_later(builder).owns("g", 2, "a");
         for _ in 0..60_000 {
-            story = story.later();
+            builder = builder.later();
         }
-        story.owns("g", 2, "b").caught_by(check, "partition 3 belongs to a and to b in generation 2 of g");
+        builder.owns("g", 2, "b").caught_by(check, "partition 3 belongs to a and to b in generation 2 of g");
     }
 
     #[test]
     fn an_owner_that_commits_after_a_second_assignment_is_caught() {
-        let mut story = much_later(HistoryBuilder::default().owns("g", 1, "a"));
-        story.clone().passes(check);
-        let at = story.now();
-        story.history.record_committer("g", "a", at);
-        story.caught_by(check, "partition 3 belongs to a and to b in generation 1 of g");
+        let mut builder = much_later(HistoryBuilder::default().owns("g", 1, "a"));
+        builder.clone().passes(check);
+        let at = builder.now();
+        builder.history.record_committer("g", "a", at);
+        builder.caught_by(check, "partition 3 belongs to a and to b in generation 1 of g");
     }
 }

@@ -23,7 +23,7 @@ pub fn check(_history: &History, log: &Log) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::HistoryBuilder, *};
+    use super::{super::fixtures::HistoryBuilder, *};
 
     #[test]
     fn reordered_records_of_one_producer_are_caught() {

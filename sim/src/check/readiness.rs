@@ -36,7 +36,7 @@ impl<C: Core> World<C> {
     }
 
     /// Call at each inspection of a node. Only the most recently started node triggers readiness probes.
-    pub(crate) fn look_at_rollout(&mut self, node: usize) -> Result<(), Failure> {
+    pub(crate) fn check_rollout(&mut self, node: usize) -> Result<(), Failure> {
         if self.inside.last_started != Some(node) || self.is_over_budget() {
             return Ok(());
         }
@@ -59,11 +59,11 @@ fn has_all_voters(image: &MetadataImage, nodes: &[Inspection], group: GroupId) -
     let Some(membership) = newest else { return Ok(()) };
     let partition = image.partition_of_group(group);
     // An initial voter of a new partition counts as running, because its node may not have created the replica yet.
-    let is_coming = |voter: ReplicaId| {
+    let is_joining = |voter: ReplicaId| {
         let named = partition.and_then(|partition| partition.created_with().iter().find(|it| it.id == voter));
         named.is_some_and(|named| nodes.iter().any(|node| node.directory == named.directory))
     };
-    let runs = |voter: ReplicaId| replicas().any(|replica| replica.replica == voter) || is_coming(voter);
+    let runs = |voter: ReplicaId| replicas().any(|replica| replica.replica == voter) || is_joining(voter);
     let factor = partition.filter(|partition| partition.moving.is_none()).map_or(1, |it| it.replicas.len());
     let missing: Vec<_> = membership.voters.union(&membership.voters_outgoing).filter(|voter| !runs(**voter)).collect();
     if missing.is_empty() && membership.voters.len() >= factor {

@@ -14,11 +14,11 @@ pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
     let ends = Ends::of(history);
     let read: BTreeMap<(Partition, Value), Offset> =
         log.records().map(|(partition, offset, value)| ((partition, value), offset)).collect();
-    let told: BTreeMap<(Partition, Value), Offset> =
+    let acknowledged: BTreeMap<(Partition, Value), Offset> =
         history.acknowledged().map(|(send, offset)| ((send.partition, send.value), offset)).collect();
     for send in history.sends() {
-        let place = (send.partition, send.value);
-        let Some(offset) = told.get(&place).or_else(|| read.get(&place)) else { continue };
+        let key = (send.partition, send.value);
+        let Some(offset) = acknowledged.get(&key).or_else(|| read.get(&key)) else { continue };
         if let Some(end) = ends.before(send.partition, send.invoked)
             && *offset < end.end
         {
@@ -33,7 +33,7 @@ pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::HistoryBuilder, *};
+    use super::{super::fixtures::HistoryBuilder, *};
 
     #[test]
     fn a_record_before_one_that_was_acknowledged_earlier_is_caught() {
@@ -68,15 +68,15 @@ mod tests {
 
     #[test]
     fn concurrent_records_may_have_any_order() {
-        let mut story = HistoryBuilder::default();
-        let (one, other) = (story.now(), story.now());
-        let send = |story: &mut HistoryBuilder, producer, at| {
-            story.history.send(super::super::story::P, super::super::story::value(producer, 1), at)
+        let mut builder = HistoryBuilder::default();
+        let (one, other) = (builder.now(), builder.now());
+        let send = |builder: &mut HistoryBuilder, producer, at| {
+            builder.history.send(super::super::fixtures::P, super::super::fixtures::value(producer, 1), at)
         };
-        let (one, other) = (send(&mut story, 1, one), send(&mut story, 2, other));
-        let at = story.now();
-        story.history.acknowledge(one, Offset(1), at);
-        story.history.acknowledge(other, Offset(0), at);
-        story.read(1, 0, &[(2, 1), (1, 1)], 2).acknowledged(1, 2, 2).passes(check);
+        let (one, other) = (send(&mut builder, 1, one), send(&mut builder, 2, other));
+        let at = builder.now();
+        builder.history.acknowledge(one, Offset(1), at);
+        builder.history.acknowledge(other, Offset(0), at);
+        builder.read(1, 0, &[(2, 1), (1, 1)], 2).acknowledged(1, 2, 2).passes(check);
     }
 }

@@ -25,10 +25,10 @@ impl<'a> RecordOffsets<'a> {
     pub(super) fn of(history: &'a History, log: &Log) -> BTreeMap<Partition, Self> {
         let sends: BTreeMap<Value, &Send> = history.sends().iter().map(|send| (send.value, send)).collect();
         let read = log.records().filter_map(|(partition, at, value)| Some((partition, at, *sends.get(&value)?)));
-        let told = history.acknowledged().map(|(send, offset)| (send.partition, offset, send));
+        let acknowledged = history.acknowledged().map(|(send, offset)| (send.partition, offset, send));
         let mut partitions: BTreeMap<Partition, Self> = BTreeMap::new();
         let mut placed = BTreeSet::new();
-        for (partition, offset, send) in read.chain(told) {
+        for (partition, offset, send) in read.chain(acknowledged) {
             partitions.entry(partition).or_default().known.insert(offset, send);
             placed.insert(send.value);
         }
@@ -37,10 +37,10 @@ impl<'a> RecordOffsets<'a> {
                 partitions.entry(send.partition).or_default().unknown.push(send);
             }
         }
-        for places in partitions.values_mut() {
-            for (offset, send) in &places.known {
-                if places.steps.last().is_none_or(|(_, last)| last.invoked < send.invoked) {
-                    places.steps.push((*offset, send));
+        for record_offsets in partitions.values_mut() {
+            for (offset, send) in &record_offsets.known {
+                if record_offsets.steps.last().is_none_or(|(_, last)| last.invoked < send.invoked) {
+                    record_offsets.steps.push((*offset, send));
                 }
             }
         }
@@ -56,22 +56,22 @@ impl<'a> RecordOffsets<'a> {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::story::{HistoryBuilder, P, value},
+        super::fixtures::{HistoryBuilder, P, value},
         *,
     };
 
     #[test]
     fn offsets_come_from_acknowledgements_and_reads() {
-        let mut story = HistoryBuilder::default().acknowledged(1, 1, 1).unknown(2, 1).unknown(2, 2).failed(2, 3);
-        let between = story.now();
-        let story = story.acknowledged(1, 2, 3).acknowledged(1, 3, 2).read(1, 0, &[(2, 1), (1, 1)], 4);
-        let log = Log::of(&story.history);
-        let places = RecordOffsets::of(&story.history, &log);
-        let known = |offset| places[&P].known[&Offset(offset)].value;
+        let mut builder = HistoryBuilder::default().acknowledged(1, 1, 1).unknown(2, 1).unknown(2, 2).failed(2, 3);
+        let between = builder.now();
+        let builder = builder.acknowledged(1, 2, 3).acknowledged(1, 3, 2).read(1, 0, &[(2, 1), (1, 1)], 4);
+        let log = Log::of(&builder.history);
+        let record_offsets = RecordOffsets::of(&builder.history, &log);
+        let known = |offset| record_offsets[&P].known[&Offset(offset)].value;
         assert_eq!([0, 1, 2, 3].map(known), [value(2, 1), value(1, 1), value(1, 3), value(1, 2)]);
-        assert_eq!(places[&P].unknown.iter().map(|send| send.value).collect::<Vec<_>>(), [value(2, 2)]);
-        let later = places[&P].sent_after(between).map(|(offset, send)| (offset, send.value));
+        assert_eq!(record_offsets[&P].unknown.iter().map(|send| send.value).collect::<Vec<_>>(), [value(2, 2)]);
+        let later = record_offsets[&P].sent_after(between).map(|(offset, send)| (offset, send.value));
         assert_eq!(later, Some((Offset(2), value(1, 3))));
-        assert!(places[&P].sent_after(Instant(u64::MAX)).is_none());
+        assert!(record_offsets[&P].sent_after(Instant(u64::MAX)).is_none());
     }
 }

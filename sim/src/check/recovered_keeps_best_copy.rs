@@ -24,28 +24,29 @@ mod tests {
     use super::{
         super::{
             acknowledged_lost,
-            story::{HistoryBuilder, value},
+            fixtures::{HistoryBuilder, value},
         },
         *,
     };
 
     /// Two records were acknowledged, and the first was read. The records in `left` survive the disaster.
-    fn story(left: &[u32]) -> HistoryBuilder {
-        let mut story = HistoryBuilder::default().acknowledged(1, 1, 0).acknowledged(1, 2, 1).read(1, 0, &[(1, 1)], 1);
+    fn builder(left: &[u32]) -> HistoryBuilder {
+        let mut builder =
+            HistoryBuilder::default().acknowledged(1, 1, 0).acknowledged(1, 2, 1).read(1, 0, &[(1, 1)], 1);
         let left: BTreeSet<_> = left.iter().map(|number| value(1, *number)).collect();
-        story.history.begin_again(&left);
-        story
+        builder.history.restart_from(&left);
+        builder
     }
 
     #[test]
     fn losing_a_record_of_a_surviving_disk_is_caught() {
         let explanation = "p1-2 was at offset 1 of partition 3 and on a disk that was left; now there is nothing";
-        story(&[1, 2]).read(2, 0, &[(1, 1)], 1).caught_by(check, explanation);
+        builder(&[1, 2]).read(2, 0, &[(1, 1)], 1).caught_by(check, explanation);
     }
 
     #[test]
     fn a_record_on_no_surviving_disk_may_be_lost_and_its_offset_reused() {
-        let after = story(&[1]).acknowledged(2, 1, 1).read(2, 0, &[(1, 1), (2, 1)], 2);
+        let after = builder(&[1]).acknowledged(2, 1, 1).read(2, 0, &[(1, 1), (2, 1)], 2);
         after.clone().passes(check);
         after.passes(acknowledged_lost::check);
     }

@@ -64,9 +64,9 @@ mod tests {
     #[test]
     fn a_missing_replica_is_caught() {
         let nodes = [members(1, &[1, 2]), members(2, &[1, 2])];
-        let judge = |wanted| super::check(&nodes, &BTreeSet::new(), &BTreeMap::from([(GroupId(3), wanted)]));
-        assert_eq!(judge(2), Ok(()));
-        assert_eq!(judge(3).unwrap_err().explanation, "group 3 is to have 3 replicas, and 2 run");
+        let verdict = |wanted| super::check(&nodes, &BTreeSet::new(), &BTreeMap::from([(GroupId(3), wanted)]));
+        assert_eq!(verdict(2), Ok(()));
+        assert_eq!(verdict(3).unwrap_err().explanation, "group 3 is to have 3 replicas, and 2 run");
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub struct RemovedReplicaStops {
 
 impl RemovedReplicaStops {
     /// `responses`: the successful responses that consumers have received from `follower` since the run began.
-    pub fn look(&mut self, follower: Follower, responses: u64, is_removed: bool) -> Result<(), Failure> {
+    pub fn observe(&mut self, follower: Follower, responses: u64, is_removed: bool) -> Result<(), Failure> {
         let (before, served) = self.followers.entry(follower).or_default();
         let has_served = std::mem::replace(before, responses) < responses;
         if !is_removed {
@@ -48,20 +48,20 @@ mod tests {
     use super::*;
 
     /// Runs two minutes of checks. `at` gives the response count and whether the replica is removed.
-    fn looks(at: fn(u64) -> (u64, bool)) -> Result<(), Failure> {
+    fn observe_often(at: fn(u64) -> (u64, bool)) -> Result<(), Failure> {
         let mut check = RemovedReplicaStops::default();
-        (0..60).map(at).try_for_each(|(responses, is_removed)| check.look((1, Partition(3)), responses, is_removed))
+        (0..60).map(at).try_for_each(|(responses, is_removed)| check.observe((1, Partition(3)), responses, is_removed))
     }
 
     #[test]
     fn a_removed_replica_that_keeps_serving_is_caught() {
-        assert_eq!(looks(|look| (look, look > 30)).unwrap_err().checker, "removed_replica_stops");
+        assert_eq!(observe_often(|observe| (observe, observe > 30)).unwrap_err().checker, "removed_replica_stops");
     }
 
     #[test]
     fn a_member_passes_and_so_does_a_replica_that_stops_or_comes_back() {
-        assert_eq!(looks(|look| (look, false)), Ok(()));
-        assert_eq!(looks(|look| (look.min(13), true)), Ok(()));
-        assert_eq!(looks(|look| (look, look % 10 > 0)), Ok(()));
+        assert_eq!(observe_often(|observe| (observe, false)), Ok(()));
+        assert_eq!(observe_often(|observe| (observe.min(13), true)), Ok(()));
+        assert_eq!(observe_often(|observe| (observe, observe % 10 > 0)), Ok(()));
     }
 }

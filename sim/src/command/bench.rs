@@ -19,7 +19,7 @@ const NODES: usize = 5;
 /// One result of the benchmark.
 struct Figure {
     name: &'static str,
-    says: &'static str,
+    description: &'static str,
     unit: &'static str,
     value: f64,
 }
@@ -48,7 +48,7 @@ pub(super) fn run(Options { seconds, jobs, json }: Options) -> Result<(), Failed
     let full_memory = memory().zip(before).map(|(after, before)| after.saturating_sub(before));
     let raft = simulate(five().map(small), budget)?;
     let seeds = seeds_per_minute(jobs.count(), budget)?;
-    let figure = |name, value, unit, says| Figure { name, says, unit, value };
+    let figure = |name, value, unit, description| Figure { name, description, unit, value };
     let mut figures = vec![
         figure("raft", raft, "x", "five nodes, one partition, 50 records per second, all faults"),
         figure("full", full, "x", "five nodes, 12 groups and more, all faults and checks"),
@@ -58,11 +58,14 @@ pub(super) fn run(Options { seconds, jobs, json }: Options) -> Result<(), Failed
         let value = bytes as f64 / f64::from(1 << 20);
         figures.push(figure("memory", value, " MiB", "the most that one of those runs of five nodes took"));
     }
-    for Figure { name, says, unit, value } in figures {
+    for Figure { name, description, unit, value } in figures {
         if json {
-            say!("{}", with_schema(json!({ "figure": name, "says": says, "unit": unit.trim(), "value": value })));
+            say!(
+                "{}",
+                with_schema(json!({ "figure": name, "says": description, "unit": unit.trim(), "value": value }))
+            );
         } else {
-            say!("{name:<7}{value:>8.0}{unit:<5} {says}");
+            say!("{name:<7}{value:>8.0}{unit:<5} {description}");
         }
     }
     if !json {

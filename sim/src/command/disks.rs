@@ -37,9 +37,9 @@ pub(super) fn run(Options { source, out, at }: Options) -> Result<(), Failed> {
     if fs::read_dir(&out).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Failed::Usage(format!("{out} is not empty: name another directory")));
     }
-    let usual = Instant::default() + plan.chaos + Span::seconds(20);
-    let last = usual.max(Instant::default() + plan.chaos + plan.heal);
-    let end = at.unwrap_or(usual);
+    let by_default = Instant::default() + plan.chaos + Span::seconds(20);
+    let last = by_default.max(Instant::default() + plan.chaos + plan.heal);
+    let end = at.unwrap_or(by_default);
     if end > last {
         return Err(Failed::Usage(format!("--at lies behind the end of the run, which is at {last} s")));
     }

@@ -32,15 +32,17 @@ pub(super) struct Options {
 pub(super) fn run(Options { source, out, from, to, group }: Options) -> Result<(), Failed> {
     let plan = source.plan()?;
     let (outcome, events) = cluster::record(&plan, page::KINDS);
-    let usual = Window::of(&outcome);
+    let by_default = Window::of(&outcome);
     let end = Instant::default() + outcome.simulated;
     let window = match (from, to) {
-        (None, None) => usual,
-        (Some(from), None) => Window { from, to: (from + Window::LENGTH).min(end), ..usual },
-        (None, Some(to)) => Window { from: Instant(to.0.saturating_sub(Window::LENGTH.0)), to: to.min(end), ..usual },
-        (Some(from), Some(to)) => Window { from, to: to.min(end), ..usual },
+        (None, None) => by_default,
+        (Some(from), None) => Window { from, to: (from + Window::LENGTH).min(end), ..by_default },
+        (None, Some(to)) => {
+            Window { from: Instant(to.0.saturating_sub(Window::LENGTH.0)), to: to.min(end), ..by_default }
+        }
+        (Some(from), Some(to)) => Window { from, to: to.min(end), ..by_default },
     };
-    let window = Window { group: group.map_or(usual.group, GroupId), ..window };
+    let window = Window { group: group.map_or(by_default.group, GroupId), ..window };
     if window.from >= window.to {
         let (from, to) = (window.from, window.to);
         return Err(Failed::Usage(format!("nothing lies between {from} and {to} s: the run ends at {end} s")));

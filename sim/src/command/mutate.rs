@@ -49,7 +49,7 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
     let Directories { source, work } = &options.directories;
     let (original, count) = (SourceCopy::read(source)?, usize::from(options.count));
     // The spare ones replace mutants that do not compile.
-    let (mut mutants, places) = mutation::draw(&original, &options.paths, options.sample, count + count / 10 + 3)?;
+    let (mut mutants, candidates) = mutation::draw(&original, &options.paths, options.sample, count + count / 10 + 3)?;
     if mutants.is_empty() {
         let paths = options.paths.join(", ");
         return Err(Failed::Usage(format!("there is nothing to mutate in {paths}; name a path such as core/log")));
@@ -73,10 +73,10 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
     runner.survey()?;
     let (drawn, found) = (mutants.len(), runner.search(&mutants, options.runs.get(), options.json)?);
     if options.json {
-        say!("{}", with_schema(json!({ "mutants": drawn, "missed": drawn - found, "places": places })));
+        say!("{}", with_schema(json!({ "mutants": drawn, "missed": drawn - found, "places": candidates })));
     } else {
         say!(
-            "{found} of {drawn} mutants found, drawn from {places} places. Some survivors may be equivalent or harmless."
+            "{found} of {drawn} mutants found, drawn from {candidates} places. Some survivors may be equivalent or harmless."
         );
     }
     Ok(())

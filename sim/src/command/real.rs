@@ -75,7 +75,7 @@ pub(super) fn run(Options { file, seeds, nodes, kauri, bootstrap, json }: Option
             drop(fs::remove_dir_all(&directory));
         }
         failures += u32::from(report.failure.is_some());
-        tell(&report, json);
+        print_report(&report, json);
         if report.failure.is_some() && bootstrap.is_none() {
             eprintln!("seed {}: they are kept there", plan.seed);
         }
@@ -99,10 +99,10 @@ fn find(named: Option<&Path>) -> Result<PathBuf, Failed> {
 }
 
 fn run_one(plan: &Plan, target: &Target) -> Result<Report, RealError> {
-    let mut told = Span::ZERO;
+    let mut reported_at = Span::ZERO;
     real::run(plan, target, &mut |elapsed, history| {
-        if elapsed >= told + PROGRESS_INTERVAL {
-            told = elapsed;
+        if elapsed >= reported_at + PROGRESS_INTERVAL {
+            reported_at = elapsed;
             let acknowledged = history.written();
             let (seed, seconds) = (plan.seed, elapsed.0 / 1_000_000_000);
             eprintln!("seed {seed}: {seconds} s of about {}, {acknowledged} records", plan.chaos);
@@ -110,7 +110,7 @@ fn run_one(plan: &Plan, target: &Target) -> Result<Report, RealError> {
     })
 }
 
-fn tell(report: &Report, json: bool) {
+fn print_report(report: &Report, json: bool) {
     let Report { seed, failure, lasted, acknowledged, failed, unknown, assignments, healed, faults, left_out, .. } =
         report;
     let seconds = lasted.0 / 1_000_000_000;

@@ -33,9 +33,9 @@ use super::{
 };
 
 /// Without `--twice`, one in this many seeds runs twice in this process and once in another.
-const REPEATED: u64 = 64;
+const REPEAT_EVERY: u64 = 64;
 /// The most failures printed as text. The rest are only counted.
-const PRINTED: u64 = 10;
+const PRINTED_FAILURES_MAX: u64 = 10;
 /// Above this many seeds, the progress line estimates the number of selected seeds instead of counting them.
 const COUNTED_MAX: u64 = 10_000;
 
@@ -172,7 +172,7 @@ fn run_all(options: &Options) -> (Summary, Vec<Case>) {
             }
             summary.repeated += u64::from(repeated);
             if let Some(failure) = &outcome.failure
-                && (options.json || summary.failures <= PRINTED)
+                && (options.json || summary.failures <= PRINTED_FAILURES_MAX)
             {
                 progress.clear();
                 print_failure(&outcome, failure, options);
@@ -193,13 +193,13 @@ fn check_other_build(program: &Path, options: &Options) -> Result<(), Failed> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn().map_err(|error| refused(format!("it cannot be run: {error}")))?;
     let expected = format!("seed {seed}\n");
-    let mut said = Vec::new();
+    let mut output = Vec::new();
     // Limit the read: an unrelated program might print forever.
-    let read = child.stdout.take().expect("it is piped").take(expected.len() as u64).read_to_end(&mut said);
+    let read = child.stdout.take().expect("it is piped").take(expected.len() as u64).read_to_end(&mut output);
     // The child may have exited already.
     drop(child.kill());
     drop(child.wait());
-    if read.is_err() || said != expected.as_bytes() {
+    if read.is_err() || output != expected.as_bytes() {
         return Err(refused(format!("it is no kauri-sim, or knows less: it does not print the plan of seed {seed}")));
     }
     Ok(())
@@ -212,7 +212,7 @@ fn replay(seed: u64, failure: &Failure, options: &Options) -> String {
         return format!("kauri-sim replay {seed}{words}");
     }
     // A single run cannot show nondeterminism, so repeat the comparison.
-    let twice = if options.twice || seed.is_multiple_of(REPEATED) { " --twice" } else { "" };
+    let twice = if options.twice || seed.is_multiple_of(REPEAT_EVERY) { " --twice" } else { "" };
     let against = options.against.as_ref().map(|program| format!(" --against {}", program.display()));
     let against = against.unwrap_or_default();
     format!("kauri-sim run --seeds {seed}..{}{twice}{against}{words}", seed + 1)
@@ -222,7 +222,7 @@ fn run_seed(seed: u64, options: &Options) -> Verdict {
     let began = now();
     let plan = options.checks.apply(options.media.draw(seed));
     let mut outcome = cluster::run_quietly(&plan);
-    let sampled = seed.is_multiple_of(REPEATED);
+    let sampled = seed.is_multiple_of(REPEAT_EVERY);
     let mut repeated = false;
     if outcome.failure.is_none() && (options.twice || sampled) {
         outcome.failure = repeat(&plan, &outcome).err();
@@ -258,9 +258,9 @@ fn repeat(plan: &Plan, outcome: &Outcome) -> Result<(), Failure> {
 /// Runs the seed in a new process, to detect a dependence on addresses or hash seeds.
 fn run_in_another_process(outcome: &Outcome, options: &Options) -> Result<(), String> {
     // This path works even if the executable has been replaced.
-    let itself = Path::new("/proc/self/exe");
-    if itself.exists() {
-        return run_in(itself, outcome, options);
+    let own_program = Path::new("/proc/self/exe");
+    if own_program.exists() {
+        return run_in(own_program, outcome, options);
     }
     let program = std::env::current_exe().map_err(|error| format!("this program is not found again: {error}"))?;
     run_in(&program, outcome, options)

@@ -37,9 +37,9 @@ pub(super) fn run(Options { source, out, seconds, jobs }: Options) -> Result<(),
     };
     eprintln!("{}\n  fails: {failure}", size(&plan));
     let began = now();
-    let goes_on = || began.elapsed() < Duration::from_secs(seconds);
+    let has_time = || began.elapsed() < Duration::from_secs(seconds);
     let mut progress = |found: &Failing| eprintln!("{:4} s: {}", began.elapsed().as_secs(), size(&found.plan));
-    let shrinker = Shrinker { run: &run, jobs: jobs.count(), goes_on: &goes_on, progress: &mut progress };
+    let shrinker = Shrinker { run: &run, jobs: jobs.count(), has_time: &has_time, progress: &mut progress };
     let Failing { plan, failure } = shrinker.shrink(Failing { plan, failure });
     eprintln!("  fails: {failure}");
     match out {

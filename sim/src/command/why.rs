@@ -30,7 +30,7 @@ pub(super) fn run(Options { source, record }: Options) -> Result<(), Failed> {
              traces give a partition, or a value as in p1-40"
         ))
     };
-    let place = || {
+    let position = || {
         let (partition, offset) = record.rsplit_once('/')?;
         let partition = match partition.split_once('/') {
             Some((topic, index)) => workload::partition(&plan, topic, index.parse().ok()?)?,
@@ -42,19 +42,19 @@ pub(super) fn run(Options { source, record }: Options) -> Result<(), Failed> {
         let (producer, number) = record.strip_prefix('p')?.split_once('-')?;
         Some(Value { producer: producer.parse().ok()?, number: number.parse().ok()? })
     };
-    let (place, value) = (place(), value());
-    if place.is_none() && value.is_none() {
+    let (position, value) = (position(), value());
+    if position.is_none() && value.is_none() {
         return Err(refused());
     }
     let (outcome, events) = cluster::record(&plan, why::KINDS);
-    let told = place.map(|(partition, offset)| why::values_at(&events, partition, offset)).unwrap_or_default();
-    let values: Vec<Value> = told.into_iter().chain(value).collect();
-    let stories: Vec<_> = values.iter().map(|value| (value, why::story(&events, *value))).collect();
-    if stories.iter().all(|(_, steps)| steps.is_empty()) {
+    let observed = position.map(|(partition, offset)| why::values_at(&events, partition, offset)).unwrap_or_default();
+    let values: Vec<Value> = observed.into_iter().chain(value).collect();
+    let timelines: Vec<_> = values.iter().map(|value| (value, why::timeline(&events, *value))).collect();
+    if timelines.iter().all(|(_, steps)| steps.is_empty()) {
         return Err(Failed::Usage(format!("{record}: nobody was told of such a record")));
     }
-    for (value, steps) in &stories {
-        if stories.len() > 1 {
+    for (value, steps) in &timelines {
+        if timelines.len() > 1 {
             say!("--- {value}");
         }
         let mut before: Option<Instant> = None;

@@ -73,9 +73,9 @@ fn stalls(sends: &[&Send], unhealed: Option<Instant>) -> Vec<Span> {
             began.get_or_insert(send.invoked);
         }
     }
-    let stall = |place: usize| {
-        let before = place.checked_sub(1).map(|before| ends[before]).unwrap_or_default();
-        Some(ends[place].since(began[place]?.max(before)))
+    let stall = |index: usize| {
+        let before = index.checked_sub(1).map(|before| ends[before]).unwrap_or_default();
+        Some(ends[index].since(began[index]?.max(before)))
     };
     (usize::from(has_served)..ends.len()).filter_map(stall).collect()
 }

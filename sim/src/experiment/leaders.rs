@@ -37,7 +37,7 @@ impl Group {
 }
 
 impl Leaders {
-    pub(super) fn see(&mut self, at: Instant, event: &Event) {
+    pub(super) fn observe(&mut self, at: Instant, event: &Event) {
         match *event {
             Event::Replica { node, replica } => {
                 let group = self.groups.entry(replica.group).or_default();

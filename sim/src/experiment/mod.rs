@@ -65,8 +65,8 @@ const MEASURES: [(&str, Measure); 16] = [
 
 /// The names of all measures.
 pub fn names() -> Vec<String> {
-    let bites = FaultEffect::ALL.iter().map(|effect| format!("bites_{}", effect.name()));
-    MEASURES.iter().map(|(name, _)| (*name).to_owned()).chain(bites).collect()
+    let effects = FaultEffect::ALL.iter().map(|effect| format!("bites_{}", effect.name()));
+    MEASURES.iter().map(|(name, _)| (*name).to_owned()).chain(effects).collect()
 }
 
 /// Runs and checks a plan. A wait of at least `outage` counts as an outage.
@@ -74,7 +74,7 @@ pub fn measure(plan: &Plan, outage: Span) -> Measured {
     let leaders = Rc::new(RefCell::new(Leaders::default()));
     let sink = Rc::clone(&leaders);
     let trace =
-        Trace::to(&[Kind::Process, Kind::Fault, Kind::Replica], move |at, event| sink.borrow_mut().see(at, &event));
+        Trace::to(&[Kind::Process, Kind::Fault, Kind::Replica], move |at, event| sink.borrow_mut().observe(at, &event));
     let logger = slog::Logger::root(slog::Discard, slog::o!());
     let mut world = World::<Shard>::new(plan.clone(), workload::clients(plan), logger, trace);
     let outcome = run::finish(&mut world);
@@ -99,8 +99,8 @@ pub fn measure(plan: &Plan, outage: Span) -> Measured {
         elections: groups.map(|groups| groups.iter().map(|group| leaders.elections(*group)).sum()),
         faults: leaders.faults(),
     };
-    let bites = FaultEffect::ALL.iter().map(|effect| Some(outcome.fault_effects.of(*effect) as f64));
-    let values = MEASURES.iter().map(|(_, measure)| measure(&observed)).chain(bites).collect();
+    let effects = FaultEffect::ALL.iter().map(|effect| Some(outcome.fault_effects.of(*effect) as f64));
+    let values = MEASURES.iter().map(|(_, measure)| measure(&observed)).chain(effects).collect();
     Measured { outcome, values }
 }
 

@@ -48,8 +48,8 @@ impl Plot {
         let top = results.copied().fold(0.0, f64::max);
         let has_legend = self.lines.iter().any(|line| !line.name.is_empty());
         // Leave room for the legend above the highest dot.
-        let room = if has_legend { 1.1 + 0.06 * self.lines.len() as f64 } else { 1.05 };
-        let top = if top > 0.0 { top * room } else { 1.0 };
+        let headroom = if has_legend { 1.1 + 0.06 * self.lines.len() as f64 } else { 1.05 };
+        let top = if top > 0.0 { top * headroom } else { 1.0 };
         let label = |x: &f64| {
             let value = self.values.get(x.round() as usize).filter(|_| (x - x.round()).abs() < 0.01);
             value.cloned().unwrap_or_default()

@@ -33,8 +33,8 @@ use crate::{
 /// The operator's polling interval.
 const POLL_INTERVAL: Span = Span::milliseconds(500);
 /// The delay from the disaster until the surviving nodes start. The other nodes start later.
-const LEFT_UP: Span = Span::seconds(1);
-const OTHERS_UP: Span = Span::seconds(3);
+const SURVIVORS_START: Span = Span::seconds(1);
+const OTHERS_START: Span = Span::seconds(3);
 
 /// The recovery steps that remain after a disaster.
 #[derive(Debug, Default)]
@@ -58,15 +58,15 @@ impl<C: Core> World<C> {
             return Ok(());
         }
         self.fault_effects.add(FaultEffect::Disaster);
-        self.aftermath.has_happened = true;
+        self.disaster_recovery.has_happened = true;
         let survivors = self.lose_disks(&left);
         // Check the history so far separately, because some of its records are now lost.
         check::history(&self.history, false)?;
-        self.history.begin_again(&survivors);
+        self.history.restart_from(&survivors);
         self.inside.disaster();
         self.recover(&left).map_err(|explanation| Failure::new("recover", explanation).at(now))?;
         for node in 0..self.nodes.len() {
-            let up = now + if left.contains(&node) { LEFT_UP } else { OTHERS_UP };
+            let up = now + if left.contains(&node) { SURVIVORS_START } else { OTHERS_START };
             self.nodes[node].off_until = up;
             self.schedule.at(up, Event::Boot { node });
         }
@@ -91,11 +91,11 @@ impl<C: Core> World<C> {
         }
         let disks: Vec<Disk> = left.iter().map(|node| self.nodes[*node].queue.disk().durable_state()).collect();
         let durable_bytes = DurableBytes::read(disks.iter().collect());
-        let is_left = |group: &GroupId| {
-            held.contains(group) && (0..disks.len()).any(|place| durable_bytes.has_whole_group(place, *group))
+        let survives = |group: &GroupId| {
+            held.contains(group) && (0..disks.len()).any(|position| durable_bytes.has_whole_group(position, *group))
         };
         let groups = std::iter::once(GroupId::METADATA).chain(known.into_values());
-        groups.into_iter().find(|group| !is_left(group)).map(|group| format!("group {group}"))
+        groups.into_iter().find(|group| !survives(group)).map(|group| format!("group {group}"))
     }
 
     /// Powers off all machines and wipes all disks except `left`. Returns the surviving records.
@@ -111,7 +111,7 @@ impl<C: Core> World<C> {
         let views: Vec<&NodeView> = self.nodes.iter().map(|node| &node.view).collect();
         let survivors = left.iter().flat_map(|node| durable_bytes.committed_records(*node, &views)).collect();
         for index in 0..self.nodes.len() {
-            self.crash(index, CrashKind::Power, OTHERS_UP);
+            self.crash(index, CrashKind::Power, OTHERS_START);
             // Drop responses in flight: the history restarts here, and they could refer to lost records.
             self.network.drop_in_flight(Site(index));
             if !left.contains(&index) {
@@ -173,7 +173,7 @@ impl<C: Core> World<C> {
                         if let Some(copy) = &member.copy
                             && alone.given_up.contains(&copy.directory)
                         {
-                            let given_up = self.aftermath.given_up.entry(left[copy.directory]).or_default();
+                            let given_up = self.disaster_recovery.given_up.entry(left[copy.directory]).or_default();
                             given_up.insert((group.group, member.replica));
                         }
                     }
@@ -187,15 +187,15 @@ impl<C: Core> World<C> {
     }
 
     /// Wipes the next data directory with abandoned replicas, once all other replicas are in sync.
-    pub(crate) fn aftermath(&mut self) {
-        let Some(node) = self.aftermath.given_up.keys().next().copied() else { return };
+    pub(crate) fn disaster_recovery(&mut self) {
+        let Some(node) = self.disaster_recovery.given_up.keys().next().copied() else { return };
         match self.is_everything_else_in_sync() {
             Err(why) => self.note(None, || format!("copies on node {node} were given up, and it waits: {why}")),
             Ok(()) => {
                 self.note(Some(node), || {
                     "its directory is emptied, because it holds copies that were given up".to_owned()
                 });
-                self.aftermath.given_up.remove(&node);
+                self.disaster_recovery.given_up.remove(&node);
                 self.crash(node, CrashKind::Power, POLL_INTERVAL);
                 self.empty_disk(node);
                 self.deliver();
@@ -214,7 +214,7 @@ impl<C: Core> World<C> {
             }
         }
         let is_given_up = |member: &Members| {
-            self.aftermath.given_up.values().any(|given_up| given_up.contains(&(member.group, member.replica)))
+            self.disaster_recovery.given_up.values().any(|given_up| given_up.contains(&(member.group, member.replica)))
         };
         let mut nodes = Vec::new();
         for node in &self.nodes {
@@ -232,7 +232,7 @@ impl<C: Core> World<C> {
             return Err(format!("group {} has learners", member.group));
         }
         let mut wanted = self.partition_replicas();
-        for (group, _) in self.aftermath.given_up.values().flatten() {
+        for (group, _) in self.disaster_recovery.given_up.values().flatten() {
             wanted.entry(*group).and_modify(|replicas| *replicas -= 1);
         }
         match missing.into_iter().find(|(_, missing)| *missing > 0) {

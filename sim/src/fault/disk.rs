@@ -17,7 +17,7 @@ use crate::{
         budget::{DamageKind, DurableBytes, HEADER_BYTES},
         effect::FaultEffect,
     },
-    plan::{CrashKind, DiskFault, Fault, Place},
+    plan::{CrashKind, DiskFault, DiskRegion, Fault},
     report::trace::{self, Kind},
     rng::Rng,
     time::Span,
@@ -42,11 +42,11 @@ impl<C: Core> World<C> {
         let now = self.schedule.now();
         let name = fault.name();
         if !matches!(fault, DiskFault::SyncError { .. } | DiskFault::Broken { .. } | DiskFault::Full { .. }) {
-            self.nodes[node].is_harmed = true;
+            self.nodes[node].has_disk_fault = true;
         }
-        self.update_keepers();
+        self.update_retained_replicas();
         let rng = |draw| Rng::new(draw, name, node, 0);
-        let spends = match &fault {
+        let loses_node = match &fault {
             DiskFault::LateSyncError { .. } | DiskFault::PhantomWrite { .. } => Some("its disk lies about a sync"),
             DiskFault::MisdirectedWrite { .. } => Some("a write goes astray"),
             DiskFault::MisdirectedRead { .. } | DiskFault::StaleRead { .. } => Some("its disk returns other bytes"),
@@ -61,7 +61,7 @@ impl<C: Core> World<C> {
             | DiskFault::TwinRot { .. }
             | DiskFault::HeadRot { .. } => None,
         };
-        if let Some(reason) = spends
+        if let Some(reason) = loses_node
             && !self.try_charge_node(node, reason)
         {
             return None;
@@ -90,7 +90,7 @@ impl<C: Core> World<C> {
                 return Some(lasting);
             }
             DiskFault::Full { room, lasting } => {
-                queue.set_room(Some(room));
+                queue.set_free_bytes(Some(room));
                 return Some(lasting);
             }
             DiskFault::SectorError { place, sectors, draw } => {
@@ -112,7 +112,7 @@ impl<C: Core> World<C> {
             }
             DiskFault::HeadRot { draw } => {
                 let mut rng = rng(draw);
-                let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::platter));
+                let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::durable_content));
                 if let Some((file, heads)) = durable_bytes.pick_heads(node, &mut rng)
                     && self.try_charge_node(node, "two headers of its log in a row are damaged")
                 {
@@ -126,11 +126,12 @@ impl<C: Core> World<C> {
             DiskFault::TwinRot { bits, draw } => {
                 let mut rng = rng(draw);
                 for _ in 0..bits {
-                    if let Some((file, at)) = self.charge_position(node, Place::Log, DamageKind::Flipped, &mut rng) {
+                    if let Some((file, at)) = self.charge_position(node, DiskRegion::Log, DamageKind::Flipped, &mut rng)
+                    {
                         let bit = rng.below(8);
                         self.flip(node, file, at, bit);
                         self.fault_effects.add(FaultEffect::TwinRot);
-                        self.damage_twin(node, file, at, bit, &mut rng);
+                        self.damage_other_copy(node, file, at, bit, &mut rng);
                     }
                 }
             }
@@ -155,7 +156,7 @@ impl<C: Core> World<C> {
     }
 
     pub(crate) fn disk_fault_ends(&mut self, entry: usize, node: usize, fault: &DiskFault) {
-        let others = self.faults_in_force().filter_map(|fault| match fault {
+        let others = self.active_faults().filter_map(|fault| match fault {
             Fault::Disk { node: of, fault } if *of == node => Some(fault),
             _ => None,
         });
@@ -171,7 +172,7 @@ impl<C: Core> World<C> {
         match fault {
             DiskFault::Broken { .. } => queue.set_broken(broken),
             DiskFault::Full { .. } if is_full => {}
-            DiskFault::Full { .. } => queue.set_room(None),
+            DiskFault::Full { .. } => queue.set_free_bytes(None),
             DiskFault::Rollback { down, .. } => {
                 // The disk copy is gone if the node has since begun a new incarnation, which would refuse to start from
                 // it.
@@ -199,11 +200,11 @@ impl<C: Core> World<C> {
 
     /// Charges the loss of a node's hard state or identity to the damage budget. Returns whether it fits.
     fn try_charge_node(&mut self, node: usize, reason: &str) -> bool {
-        let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::platter));
+        let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::durable_content));
         match self.copies.charge_node(&durable_bytes, node, reason) {
             Ok(()) => true,
-            Err(excess) => {
-                self.note(Some(node), || format!("held back: {excess}"));
+            Err(over_budget) => {
+                self.note(Some(node), || format!("held back: {over_budget}"));
                 false
             }
         }
@@ -213,31 +214,34 @@ impl<C: Core> World<C> {
     fn charge_position(
         &mut self,
         node: usize,
-        place: Place,
-        harm: DamageKind,
+        place: DiskRegion,
+        damage_kind: DamageKind,
         rng: &mut Rng,
     ) -> Option<(FileName, u64)> {
-        let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::platter));
-        let unit_bytes = match harm {
+        let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::durable_content));
+        let unit_bytes = match damage_kind {
             DamageKind::Flipped => 1,
             DamageKind::Unreadable => UNREADABLE_BYTES,
         };
         for _ in 0..PICKS_MAX {
             let (file, at) = match place {
-                Place::Entries => durable_bytes.pick_payload(node, unit_bytes, rng)?,
-                Place::Forks => durable_bytes.pick_fork(node, unit_bytes, rng)?,
-                Place::LastChunk => pick_last_chunk(self.nodes[node].queue.disk(), rng)?,
-                Place::Any | Place::Identity | Place::Wal | Place::Log | Place::Checksums | Place::Compacted => {
-                    pick_place(self.nodes[node].queue.disk(), place, rng)?
-                }
+                DiskRegion::Entries => durable_bytes.pick_payload(node, unit_bytes, rng)?,
+                DiskRegion::Forks => durable_bytes.pick_fork(node, unit_bytes, rng)?,
+                DiskRegion::LastChunk => pick_last_chunk(self.nodes[node].queue.disk(), rng)?,
+                DiskRegion::Any
+                | DiskRegion::Identity
+                | DiskRegion::Wal
+                | DiskRegion::Log
+                | DiskRegion::Checksums
+                | DiskRegion::Compacted => pick_position(self.nodes[node].queue.disk(), place, rng)?,
             };
-            match self.copies.charge_position(&durable_bytes, node, (file, at), harm) {
+            match self.copies.charge_position(&durable_bytes, node, (file, at), damage_kind) {
                 Ok(()) => {
                     self.note(Some(node), || format!("byte {at} of {} is damaged", file.path()));
                     return Some((file, at));
                 }
-                Err(excess) => {
-                    let text = || trace::Event::Note { node: Some(node), text: format!("held back: {excess}") };
+                Err(over_budget) => {
+                    let text = || trace::Event::Note { node: Some(node), text: format!("held back: {over_budget}") };
                     self.trace.event(self.schedule.now(), Kind::Fault, text);
                 }
             }
@@ -247,23 +251,24 @@ impl<C: Core> World<C> {
 
     fn flip(&mut self, node: usize, file: FileName, at: u64, bit: u64) {
         let disk = self.nodes[node].queue.disk_mut();
-        let byte = disk.platter(file, at, 1).expect("it has a durable name")[0];
+        let byte = disk.durable_content(file, at, 1).expect("it has a durable name")[0];
         disk.overwrite(file, at, &[byte ^ (1 << bit)]);
     }
 
     /// Flips another bit of the same segment byte on a second node, if the budget allows, so all three copies differ.
-    fn damage_twin(&mut self, node: usize, file: FileName, at: u64, bit: u64, rng: &mut Rng) {
+    fn damage_other_copy(&mut self, node: usize, file: FileName, at: u64, bit: u64, rng: &mut Rng) {
         let mut others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != node).collect();
         rng.shuffle(&mut others);
         let other_bit = (bit + rng.range(1, 7)) % 8;
         for other in others {
-            let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::platter));
-            let is_there = self.nodes[other].queue.disk().platter(file, at, 1).is_some_and(|byte| !byte.is_empty());
+            let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::durable_content));
+            let exists =
+                self.nodes[other].queue.disk().durable_content(file, at, 1).is_some_and(|byte| !byte.is_empty());
             // A third node's checksum file must cover the chunk, or a restart could drop that last intact copy.
             let is_kept = (0..self.nodes.len())
                 .filter(|third| ![node, other].contains(third) && !self.copies.may_have_lost_state(*third))
                 .any(|third| durable_bytes.names_chunk(third, file, at));
-            if is_there
+            if exists
                 && is_kept
                 && self.copies.charge_position(&durable_bytes, other, (file, at), DamageKind::Flipped).is_ok()
             {
@@ -274,7 +279,7 @@ impl<C: Core> World<C> {
     }
 
     /// Whether a disk error or injected damage justifies this exit.
-    pub(crate) fn may_end(&self, index: usize, exit: &Exit) -> bool {
+    pub(crate) fn may_exit(&self, index: usize, exit: &Exit) -> bool {
         let process = self.nodes[index].process.as_ref().expect("it ends now");
         let is_node_damaged = self.copies.is_node_damaged(index);
         match exit {
@@ -284,7 +289,7 @@ impl<C: Core> World<C> {
             | Exit::Damaged { .. }
             | Exit::Refused(_)
             | Exit::Removed(_) => is_node_damaged,
-            Exit::Restart(_) => is_node_damaged || self.aftermath.has_happened || self.copies.is_over_budget(),
+            Exit::Restart(_) => is_node_damaged || self.disaster_recovery.has_happened || self.copies.is_over_budget(),
             Exit::Stopped => false,
         }
     }
@@ -306,7 +311,7 @@ impl<C: Core> World<C> {
     }
 
     /// Checks that a process exited in the turn in which it saw a failed write or sync.
-    pub(crate) fn must_have_ended(&mut self, index: usize, start: u32) -> Result<(), Failure> {
+    pub(crate) fn check_exited(&mut self, index: usize, start: u32) -> Result<(), Failure> {
         if self.nodes[index].starts == start && self.nodes[index].process.is_some() {
             let explanation = format!("node {index} goes on although a write or sync of it failed");
             return Err(Failure::new("disk_failure_ends_process", explanation).at(self.schedule.now()));
@@ -337,17 +342,17 @@ impl<C: Core> World<C> {
             }
         }
         Stopped {
-            forfeited: self.copies.forfeited().clone(),
+            lost_groups: self.copies.lost_groups().clone(),
             groups,
-            said: self.nodes.iter().flat_map(|node| node.view.lost.iter().copied()).collect(),
+            reported_lost: self.nodes.iter().flat_map(|node| node.view.lost.iter().copied()).collect(),
             damaged: self.nodes.iter().any(|node| node.view.damaged > 0),
-            stuck: self.clients_are_stuck_at(),
+            stuck: self.stuck_partitions(),
             disk_exit: self.nodes.iter().filter_map(|node| Some((node.index, node.disk_exit.as_deref()?))).collect(),
         }
     }
 
     /// Whether every node that lost its disk has its replicas again.
-    pub(crate) fn is_refilled(&self) -> Result<(), Failure> {
+    pub(crate) fn check_replicas_restored(&self) -> Result<(), Failure> {
         if self.restore.has_happened() {
             self.have_one_history()?;
         } else if self.lost.is_empty() {
@@ -370,8 +375,8 @@ impl<C: Core> World<C> {
     }
 
     /// Whether no fault has yet tried to change or lose data that the node had synced.
-    pub(crate) fn is_unharmed(&self, node: usize) -> bool {
-        !self.nodes[node].is_harmed && !self.aftermath.has_happened
+    pub(crate) fn is_undamaged(&self, node: usize) -> bool {
+        !self.nodes[node].has_disk_fault && !self.disaster_recovery.has_happened
     }
 
     pub(crate) fn is_over_budget(&self) -> bool {
@@ -380,7 +385,7 @@ impl<C: Core> World<C> {
 }
 
 /// Picks a position that holds written data.
-fn pick_place(disk: &Disk, place: Place, rng: &mut Rng) -> Option<(FileName, u64)> {
+fn pick_position(disk: &Disk, place: DiskRegion, rng: &mut Rng) -> Option<(FileName, u64)> {
     let files: Vec<(FileName, u64)> = disk.durable_files(place).into_iter().filter(|(_, size)| *size > 0).collect();
     if files.is_empty() {
         return None;
@@ -389,19 +394,19 @@ fn pick_place(disk: &Disk, place: Place, rng: &mut Rng) -> Option<(FileName, u64
         let (file, size) = *rng.pick(&files);
         let at = rng.below(size);
         // Skip the preallocated zeros that make up most of a WAL file: damage there has no effect.
-        let sector = disk.platter(file, at / UNREADABLE_BYTES * UNREADABLE_BYTES, UNREADABLE_BYTES as usize)?;
+        let sector = disk.durable_content(file, at / UNREADABLE_BYTES * UNREADABLE_BYTES, UNREADABLE_BYTES as usize)?;
         sector.iter().any(|byte| *byte != 0).then_some((file, at))
     })
 }
 
 /// Picks a position in the last finished chunk of a segment.
 fn pick_last_chunk(disk: &Disk, rng: &mut Rng) -> Option<(FileName, u64)> {
-    let files: Vec<FileName> = disk.durable_files(Place::LastChunk).into_iter().map(|(file, _)| file).collect();
+    let files: Vec<FileName> = disk.durable_files(DiskRegion::LastChunk).into_iter().map(|(file, _)| file).collect();
     let chunk_bytes = SEGMENT_CHUNK_BYTES as u64;
     let chunks: Vec<(FileName, Range<u64>)> = files
         .iter()
         .filter_map(|file| {
-            let content = disk.platter(*file, 0, usize::MAX)?;
+            let content = disk.durable_content(*file, 0, usize::MAX)?;
             // Ignore the preallocated zeros after the data.
             let end = content.iter().rposition(|byte| *byte != 0)? as u64 + 1;
             let is_closed = files.iter().any(|later| is_behind(*later, *file));

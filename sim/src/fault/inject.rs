@@ -45,7 +45,7 @@ impl<C: Core> World<C> {
             Fault::Aimed { node, moment, count, kind, down, within } => {
                 let until = self.schedule.now() + within;
                 let terms = self.terms(node);
-                self.nodes[node].aim =
+                self.nodes[node].armed_crash =
                     Some(ArmedCrash { moment, left: count, kind, down, until, terms, vote_in_flight: false });
                 None
             }
@@ -137,14 +137,14 @@ impl<C: Core> World<C> {
             }
         };
         if let Some(lasting) = lasting {
-            self.in_force.insert(entry);
+            self.active_faults.insert(entry);
             self.schedule.after(lasting, Event::FaultEnds { entry });
         }
     }
 
     /// The active faults that must be ended explicitly.
-    pub(crate) fn faults_in_force(&self) -> impl Iterator<Item = &Fault> {
-        self.in_force.iter().map(|entry| &self.plan.faults[*entry].fault)
+    pub(crate) fn active_faults(&self) -> impl Iterator<Item = &Fault> {
+        self.active_faults.iter().map(|entry| &self.plan.faults[*entry].fault)
     }
 
     fn slowness_of_node(&self, of: usize) -> u64 {
@@ -152,7 +152,7 @@ impl<C: Core> World<C> {
             Fault::SlowNode { node, factor, .. } if *node == of => Some(*factor),
             _ => None,
         };
-        self.faults_in_force().filter_map(factor).max().unwrap_or(1)
+        self.active_faults().filter_map(factor).max().unwrap_or(1)
     }
 
     fn slowness_of_disk(&self, of: usize) -> u64 {
@@ -160,7 +160,7 @@ impl<C: Core> World<C> {
             Fault::SlowDisk { node, factor, .. } if *node == of => Some(*factor),
             _ => None,
         };
-        self.faults_in_force().filter_map(factor).max().unwrap_or(1)
+        self.active_faults().filter_map(factor).max().unwrap_or(1)
     }
 
     fn loss_between(&self, from: usize, to: usize) -> Chance {
@@ -168,13 +168,13 @@ impl<C: Core> World<C> {
             Fault::Loss { ways, loss, .. } if ways.contains(&(from, to)) => Some(*loss),
             _ => None,
         };
-        self.faults_in_force().filter_map(loss).max().unwrap_or(self.plan.network.quality.loss)
+        self.active_faults().filter_map(loss).max().unwrap_or(self.plan.network.quality.loss)
     }
 
     pub(crate) fn fault_ends(&mut self, entry: usize) {
         let fault = self.plan.faults[entry].fault.clone();
         self.trace.event(self.schedule.now(), Kind::Fault, || trace::Event::FaultOver { entry, fault: fault.clone() });
-        self.in_force.remove(&entry);
+        self.active_faults.remove(&entry);
         match fault {
             Fault::SlowNode { node, .. } => self.nodes[node].slow_factor = self.slowness_of_node(node),
             Fault::SlowDisk { node, .. } => {
@@ -184,7 +184,7 @@ impl<C: Core> World<C> {
             Fault::Disk { node, fault } => self.disk_fault_ends(entry, node, &fault),
             Fault::Cut { ways, .. } => {
                 for (from, to) in ways {
-                    self.network.mend(Site(from), Site(to), &mut self.schedule, &mut self.fault_effects);
+                    self.network.heal(Site(from), Site(to), &mut self.schedule, &mut self.fault_effects);
                 }
                 self.deliver();
             }

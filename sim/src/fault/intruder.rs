@@ -33,7 +33,7 @@ const FRAMES_PER_FORGERY: u64 = 64;
 const POLLS_MAX: u32 = 10;
 /// The kind of section that begins a link.
 const HELLO: u8 = 1;
-const STRANGER: NodeId = NodeId(99);
+const UNKNOWN_NODE: NodeId = NodeId(99);
 
 /// Numbers of raft-rs: message types, and the type of an entry that changes the membership.
 const PROPOSE: i32 = 2;
@@ -130,12 +130,12 @@ fn forge_hello(mut header: Header, mut hello: Hello, rng: &mut Rng) -> Bytes {
     hello.link.0 += 1;
     let defect = rng.below(14);
     match defect {
-        0 => header.to = STRANGER,
+        0 => header.to = UNKNOWN_NODE,
         1 => header.from = header.to,
         2 => header.from = NodeId(-1),
         3 => header.cluster = Some(ClusterId(Uuid([7; 16]))),
-        4 => (header.from, hello.address) = (STRANGER, String::new()),
-        5 => (header.from, hello.address) = (STRANGER, "x".repeat(2 * NODE_TEXT_BYTES_MAX)),
+        4 => (header.from, hello.address) = (UNKNOWN_NODE, String::new()),
+        5 => (header.from, hello.address) = (UNKNOWN_NODE, "x".repeat(2 * NODE_TEXT_BYTES_MAX)),
         _ => {}
     }
     let mut frame = FrameBuilder::new();

@@ -78,8 +78,8 @@ impl<C: Core> World<C> {
         self.note(None, || "all machines stop, and the copies replace their disks".to_owned());
         self.fault_effects.add(FaultEffect::Restore);
         for node in 0..self.nodes.len() {
-            let place = started.iter().position(|started| *started == node).unwrap_or_default();
-            let up = self.schedule.now() + DOWN + late * place as u64;
+            let position = started.iter().position(|started| *started == node).unwrap_or_default();
+            let up = self.schedule.now() + DOWN + late * position as u64;
             self.crash(node, CrashKind::Power, DOWN);
             // Drop responses in flight, which could refer to lost records.
             self.network.drop_in_flight(Site(node));
@@ -91,10 +91,10 @@ impl<C: Core> World<C> {
         }
         self.deliver();
         check::history(&self.history, false)?;
-        self.history.begin_again(&self.restore.survivors);
+        self.history.restart_from(&self.restore.survivors);
         // Terms and indexes may repeat, so reset the checks.
         self.inside = InternalChecks::new(self.nodes.len());
-        (self.restore.has_happened, self.aftermath.has_happened) = (true, true);
+        (self.restore.has_happened, self.disaster_recovery.has_happened) = (true, true);
         self.replace_clients();
         Ok(())
     }
@@ -123,7 +123,7 @@ impl<C: Core> World<C> {
     /// Checks that a node reports diverged logs only if more data was lost than Raft tolerates.
     pub(crate) fn check_given_up(&self, node: usize) -> Result<(), Failure> {
         match self.nodes[node].view.diverged.first() {
-            Some(group) if !self.aftermath.has_happened && !self.copies.is_over_budget() => {
+            Some(group) if !self.disaster_recovery.has_happened && !self.copies.is_over_budget() => {
                 let explanation =
                     format!("node {node} has found two histories of group {group}, and no disk was restored");
                 Err(Failure::new("one_history", explanation).at(self.schedule.now()))

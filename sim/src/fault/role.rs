@@ -42,10 +42,10 @@ impl<C: Core> World<C> {
         let unnamed = |named: &[usize]| (0..self.nodes.len()).filter(|node| !named.contains(node)).collect::<Vec<_>>();
         // `other` and `others` depend on the rest, so they come last.
         let mut order: Vec<usize> = (0..roles.len()).collect();
-        order.sort_by_key(|place| (roles[*place] == Role::Others, roles[*place] == Role::Other));
+        order.sort_by_key(|position| (roles[*position] == Role::Others, roles[*position] == Role::Other));
         let mut faults = Vec::new();
-        for place in order {
-            let candidates: Vec<usize> = match &roles[place] {
+        for position in order {
+            let candidates: Vec<usize> = match &roles[position] {
                 Role::Leader(group) => self.leader(group).into_iter().collect(),
                 Role::Follower(group) => {
                     let followers = self.replicas(group).into_iter().filter(|(_, replica)| !replica.is_leader);
@@ -55,12 +55,12 @@ impl<C: Core> World<C> {
                 Role::Other | Role::Others => unnamed(&named),
             };
             if candidates.is_empty() {
-                return self.note(None, || format!("skipped: no node is {}", roles[place]));
+                return self.note(None, || format!("skipped: no node is {}", roles[position]));
             }
-            let chosen = if roles[place] == Role::Others { candidates } else { vec![*rng.pick(&candidates)] };
+            let chosen = if roles[position] == Role::Others { candidates } else { vec![*rng.pick(&candidates)] };
             faults.clear();
             for node in chosen {
-                nodes[place] = node;
+                nodes[position] = node;
                 named.push(node);
                 faults.push(fault.with_nodes(&nodes));
             }

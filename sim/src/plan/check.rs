@@ -124,7 +124,7 @@ impl Plan {
     }
 
     fn check_elastic(&self) -> Result<(), PlanError> {
-        let has = |is_meant: fn(&Fault) -> bool| self.faults.iter().any(|timed| is_meant(&timed.fault));
+        let has = |predicate: fn(&Fault) -> bool| self.faults.iter().any(|timed| predicate(&timed.fault));
         if self.elastic.is_none() {
             let changes = self.nodes.iter().any(|node| node.joins.or(node.returns).is_some())
                 || has(|fault| matches!(fault, Fault::Operator(_) | Fault::LowDisk { .. }));
@@ -245,8 +245,8 @@ mod tests {
             ),
         ] {
             let text = text.replace("\nconfiguration ", &format!("\n{lines}\nconfiguration {setting} "));
-            let said = text.parse::<Plan>().expect_err(lines).to_string();
-            assert!(said.starts_with(error), "{said}");
+            let message = text.parse::<Plan>().expect_err(lines).to_string();
+            assert!(message.starts_with(error), "{message}");
         }
         assert_eq!(text.replace("sector=", "sector=1").parse::<Plan>(), Err(PlanError::Sector(0)));
     }
@@ -265,8 +265,8 @@ mod tests {
     fn unknown_sites_and_repeated_nodes_are_refused() {
         let text = include_str!("../../scenarios/bridge.plan");
         for line in ["path way=0>99 delay=constant:1ms", "at 9s cut ways=99>0 for=1s", "at 9s disaster left=0,99"] {
-            let said = format!("{text}{line}\n").parse::<Plan>().expect_err(line).to_string();
-            assert!(said.contains("names node or site 99, which does not exist"), "{said}");
+            let message = format!("{text}{line}\n").parse::<Plan>().expect_err(line).to_string();
+            assert!(message.contains("names node or site 99, which does not exist"), "{message}");
         }
         let twice = format!("{text}at 9s crash nodes=1,1 kind=power down=1s\n").parse::<Plan>().unwrap_err();
         assert!(twice.to_string().contains("names a node twice"), "{twice}");

@@ -13,20 +13,20 @@ use super::{Fault, Plan};
 const ERROR: i64 = CLOCK_ERROR_MAX.as_millis() as i64;
 
 /// The largest error of a clock that counts as correct.
-const RIGHT: i64 = 1_000;
+const ACCURATE_WITHIN_MS: i64 = 1_000;
 
 /// The bounds at the start of the run and after each clock jump.
 #[derive(Clone, Debug)]
-pub(crate) struct AgreedTime(Vec<Moment>);
+pub(crate) struct AgreedTime(Vec<ClockState>);
 
 #[derive(Clone, Copy, Debug)]
-struct Moment {
+struct ClockState {
     /// The latest time that a majority of the clocks may agree on. `None` if no majority agrees; nothing expires then.
     agreed: Option<i64>,
     /// The earliest timestamp that the cluster may assign.
     stamped: i64,
     /// A majority agrees on the true time.
-    is_right: bool,
+    is_accurate: bool,
     /// A majority is correct, and every other clock is so far off that its node uses the majority's time.
     is_exact: bool,
 }
@@ -34,28 +34,28 @@ struct Moment {
 impl Plan {
     pub(crate) fn agreed_time(&self) -> AgreedTime {
         let mut clocks: Vec<i64> = self.nodes.iter().map(|node| node.wall_offset_milliseconds).collect();
-        let moment = if self.elastic.is_some() { Moment::of_any } else { Moment::of };
-        let mut moments = vec![moment(&clocks)];
+        let state = if self.elastic.is_some() { ClockState::of_any } else { ClockState::of };
+        let mut states = vec![state(&clocks)];
         let mut faults: Vec<_> = self.faults.iter().collect();
         faults.sort_by_key(|timed| timed.at);
         for timed in faults {
             if let Fault::ClockJump { node, milliseconds } = timed.fault {
                 clocks[node] = clocks[node].saturating_add(milliseconds);
-                moments.push(moment(&clocks));
+                states.push(state(&clocks));
             }
         }
-        AgreedTime(moments)
+        AgreedTime(states)
     }
 }
 
-impl Moment {
+impl ClockState {
     /// The worst-case bounds for an elastic cluster, which may shrink to any single node and use that node's clock.
     fn of_any(clocks: &[i64]) -> Self {
         let alone = clocks.iter().map(|clock| Self::of(&[*clock]));
         let worst = alone.reduce(|a, b| Self {
             agreed: a.agreed.max(b.agreed),
             stamped: a.stamped.min(b.stamped),
-            is_right: a.is_right && b.is_right,
+            is_accurate: a.is_accurate && b.is_accurate,
             is_exact: a.is_exact && b.is_exact,
         });
         worst.expect("a plan has a node")
@@ -71,39 +71,40 @@ impl Moment {
             agreed: clocks.iter().rev().copied().find(|clock| agree(*clock, 2 * ERROR)),
             // Without agreement, a leader uses the latest clock among the majority it reaches: at least the median.
             stamped: clocks[clocks.len() / 2] - 2 * ERROR,
-            is_right: agree(0, ERROR / 2),
-            is_exact: agree(0, RIGHT) && clocks.iter().all(|clock| clock.abs() <= RIGHT || clock.abs() > 4 * ERROR),
+            is_accurate: agree(0, ERROR / 2),
+            is_exact: agree(0, ACCURATE_WITHIN_MS)
+                && clocks.iter().all(|clock| clock.abs() <= ACCURATE_WITHIN_MS || clock.abs() > 4 * ERROR),
         }
     }
 }
 
 impl AgreedTime {
     /// Whether a majority of the clocks is correct throughout the run.
-    pub(crate) fn is_right(&self) -> bool {
-        self.0.iter().all(|moment| moment.is_right)
+    pub(crate) fn is_accurate(&self) -> bool {
+        self.0.iter().all(|state| state.is_accurate)
     }
 
     /// Whether all timestamps that the cluster assigns are within a few seconds of true time.
     pub(crate) fn is_exact(&self) -> bool {
-        self.0.iter().all(|moment| moment.is_exact)
+        self.0.iter().all(|state| state.is_exact)
     }
 
     /// Whether a majority of the clocks is correct at the end of the run.
     pub(crate) fn ends_right(&self) -> bool {
-        self.0.last().is_some_and(|moment| moment.is_right)
+        self.0.last().is_some_and(|state| state.is_accurate)
     }
 
     /// Whether the cluster's time may run at least `by` ahead of true time, so that new data looks that old.
     pub(crate) fn may_be_ahead(&self, by: Duration) -> bool {
-        self.0.iter().any(|moment| moment.agreed.is_some_and(|agreed| agreed >= milliseconds(by)))
+        self.0.iter().any(|state| state.agreed.is_some_and(|agreed| agreed >= milliseconds(by)))
     }
 
     /// Whether the cluster's time may jump forward by at least `by`, so that data it just timestamped looks that old.
     pub(crate) fn may_leap(&self, by: Duration) -> bool {
         let mut earliest = i64::MAX;
-        self.0.iter().any(|moment| {
-            earliest = earliest.min(moment.stamped);
-            moment.agreed.is_some_and(|agreed| agreed - earliest >= milliseconds(by))
+        self.0.iter().any(|state| {
+            earliest = earliest.min(state.stamped);
+            state.agreed.is_some_and(|agreed| agreed - earliest >= milliseconds(by))
         })
     }
 }
@@ -140,14 +141,14 @@ mod tests {
     #[test]
     fn one_wrong_clock_changes_nothing() {
         let own = time(&[7 * YEAR, 0, -700], &[(0, -YEAR)]);
-        assert!(own.is_right() && own.ends_right() && own.is_exact());
+        assert!(own.is_accurate() && own.ends_right() && own.is_exact());
         assert_eq!(years(&own), (0, 0));
     }
 
     #[test]
     fn a_majority_that_is_always_ahead_causes_no_leap() {
         let ahead = time(&[7 * YEAR, 0, 7 * YEAR], &[(1, 7 * YEAR)]);
-        assert!(!ahead.is_right() && !ahead.ends_right());
+        assert!(!ahead.is_accurate() && !ahead.ends_right());
         assert_eq!(years(&ahead), (7, 0));
     }
 
@@ -155,7 +156,7 @@ mod tests {
     fn successive_jumps_of_a_majority_cause_a_leap() {
         assert_eq!(years(&time(&[0, 0, 0], &[(1, YEAR), (2, YEAR)])), (1, 1));
         let back = time(&[0, 0, 0], &[(1, YEAR), (2, YEAR), (1, -YEAR)]);
-        assert!(!back.is_right() && back.ends_right());
+        assert!(!back.is_accurate() && back.ends_right());
         assert_eq!(years(&back), (1, 1), "for a while two were ahead");
         assert_eq!(years(&time(&[0, 0, 0], &[(1, YEAR), (2, -YEAR)])), (0, 0), "nobody agrees any more");
     }
@@ -167,9 +168,9 @@ mod tests {
 
     #[test]
     fn a_majority_that_hardly_agrees_is_not_relied_on() {
-        let hardly = time(&[0, 2 * ERROR, 7 * YEAR], &[]);
-        assert!(!hardly.is_right());
+        let barely_agreed = time(&[0, 2 * ERROR, 7 * YEAR], &[]);
+        assert!(!barely_agreed.is_accurate());
         assert!(!time(&[0, 0, 90_000], &[]).is_exact(), "a minute and a half is no reason to go by the others");
-        assert_eq!(years(&hardly), (0, 0));
+        assert_eq!(years(&barely_agreed), (0, 0));
     }
 }

@@ -43,14 +43,18 @@ pub(super) fn draw_restore(rng: &mut Rng, nodes: usize) -> TimedFault {
 impl Plan {
     /// Removes either the disaster or the other disk damage from `faults`. If the disaster stays, raises replication
     /// factors as needed. Returns whether other damage remains.
-    pub(super) fn settle_disaster(&mut self, faults: &mut Vec<TimedFault>, is_damage: fn(&TimedFault) -> bool) -> bool {
+    pub(super) fn resolve_disaster_conflicts(
+        &mut self,
+        faults: &mut Vec<TimedFault>,
+        is_damage: fn(&TimedFault) -> bool,
+    ) -> bool {
         let is_disaster = |fault: &TimedFault| fault.fault.loses_records();
         if faults.iter().filter(|fault| is_disaster(fault)).count() > 1 {
             faults.retain(|fault| !matches!(fault.fault, Fault::Restore { .. }));
         }
         if faults.iter().any(is_disaster) && faults.iter().any(is_damage) {
-            let prevails = Rng::new(self.seed, "plan disaster", 0, 0).below(4) == 0;
-            faults.retain(|fault| if prevails { !is_damage(fault) } else { !is_disaster(fault) });
+            let keeps_disaster = Rng::new(self.seed, "plan disaster", 0, 0).below(4) == 0;
+            faults.retain(|fault| if keeps_disaster { !is_damage(fault) } else { !is_disaster(fault) });
         }
         let has_damage = faults.iter().any(is_damage);
         for TimedFault { fault, .. } in faults {

@@ -13,13 +13,13 @@ use crate::time::Span;
 
 named_enum! {
     /// Which files a fault may hit.
-    pub enum Place {
+    pub enum DiskRegion {
         Any = "any",
         Identity = "identity",
         Wal = "wal",
         /// Only the payloads of WAL entries.
         Entries = "entries",
-        /// Like [`Place::Entries`], but only entries that conflict with another node's log.
+        /// Like [`DiskRegion::Entries`], but only entries that conflict with another node's log.
         Forks = "forks",
         /// Record batches in segments.
         Log = "log",
@@ -45,21 +45,21 @@ plan_entries! {
         /// Files cannot grow by more than `room` bytes in all.
         Full = "full-disk" { room: u64 [0..=DISK_BYTES_MAX], lasting: Span as "for" },
         /// Sectors that cannot be read until they are written again.
-        SectorError = "sector-error" { place: Place, sectors: u32 [1..=DAMAGED_MAX], draw: u64 },
+        SectorError = "sector-error" { place: DiskRegion, sectors: u32 [1..=DAMAGED_MAX], draw: u64 },
         /// Bits that flipped.
-        BitRot = "bit-rot" { place: Place, bits: u32 [1..=DAMAGED_MAX], draw: u64 },
+        BitRot = "bit-rot" { place: DiskRegion, bits: u32 [1..=DAMAGED_MAX], draw: u64 },
         /// Bits that flipped in segments, each in a byte that is damaged on another disk, too.
         TwinRot = "twin-rot" { bits: u32 [1..=DAMAGED_MAX], draw: u64 },
         /// The headers of two consecutive WAL writes are damaged, so their records cannot be identified.
         HeadRot = "head-rot" { draw: u64 },
         /// The next write to a matching file goes to the wrong position, and the intended one keeps its old data.
-        MisdirectedWrite = "misdirected-write" { place: Place, within: Span, draw: u64 },
+        MisdirectedWrite = "misdirected-write" { place: DiskRegion, within: Span, draw: u64 },
         /// The next read of a matching file returns some sectors from the wrong position.
-        MisdirectedRead = "misdirected-read" { place: Place, within: Span, draw: u64 },
+        MisdirectedRead = "misdirected-read" { place: DiskRegion, within: Span, draw: u64 },
         /// The next sync of a matching file succeeds without making anything durable.
-        PhantomWrite = "phantom-write" { place: Place, within: Span, draw: u64 },
+        PhantomWrite = "phantom-write" { place: DiskRegion, within: Span, draw: u64 },
         /// The next read of a matching file returns some sectors as they were when the fault began.
-        StaleRead = "stale-read" { place: Place, within: Span, draw: u64 },
+        StaleRead = "stale-read" { place: DiskRegion, within: Span, draw: u64 },
         /// The node crashes, and its disk is empty when it starts again.
         Wipe = "wipe" { down: Span },
         /// The disk is copied now; after `age` the node crashes, and starts again from the copy.
@@ -67,7 +67,7 @@ plan_entries! {
     }
 }
 
-impl Place {
+impl DiskRegion {
     pub fn holds(self, file: FileName) -> bool {
         match self {
             Self::Any => true,
@@ -98,14 +98,17 @@ impl DiskFault {
     }
 
     /// Whether the node may lose votes or acknowledgements.
-    pub fn may_cost_a_node(&self) -> bool {
+    pub fn may_lose_node(&self) -> bool {
         match self {
             Self::SyncError { .. } | Self::Broken { .. } | Self::Full { .. } | Self::TwinRot { .. } => false,
             Self::SectorError { place, .. } | Self::BitRot { place, .. } => match place {
-                Place::Any | Place::Identity | Place::Wal => true,
-                Place::Entries | Place::Forks | Place::Log | Place::LastChunk | Place::Checksums | Place::Compacted => {
-                    false
-                }
+                DiskRegion::Any | DiskRegion::Identity | DiskRegion::Wal => true,
+                DiskRegion::Entries
+                | DiskRegion::Forks
+                | DiskRegion::Log
+                | DiskRegion::LastChunk
+                | DiskRegion::Checksums
+                | DiskRegion::Compacted => false,
             },
             Self::HeadRot { .. }
             | Self::LateSyncError { .. }

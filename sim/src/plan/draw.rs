@@ -54,17 +54,17 @@ impl Plan {
     /// The plan of a seed with these kinds of damage to disks.
     pub fn draw_with(seed: u64, swarm: &Swarm) -> Self {
         let shape = Shape::draw(seed);
-        let (mut plan, is_peaceful) = Self::draw_sized(seed, shape.map(|shape| shape.nodes));
-        if !is_peaceful {
-            plan.add_media_faults(&shape.map_or_else(|| swarm.clone(), |shape| shape.narrow(swarm)));
+        let (mut plan, is_fault_free) = Self::draw_sized(seed, shape.map(|shape| shape.nodes));
+        if !is_fault_free {
+            plan.add_media_faults(&shape.map_or_else(|| swarm.clone(), |shape| shape.restrict(swarm)));
         }
         if let Some(shape) = shape {
             plan.make_elastic(shape);
         }
         let has_disaster = plan.faults.iter().any(|fault| fault.fault.loses_records());
         let fits = |kind: WorkloadKind| kind.survives_disaster || !has_disaster;
-        let misfit = |plan: &Self| plan.workload.lines().position(|(kind, ..)| !fits(kind));
-        while let Some(line) = misfit(&plan) {
+        let incompatible_client = |plan: &Self| plan.workload.lines().position(|(kind, ..)| !fits(kind));
+        while let Some(line) = incompatible_client(&plan) {
             plan = plan.without_client(1 + line).expect("required workloads survive a disaster");
         }
         let shared = &mut Rng::new(seed, "plan late workload", 0, 0);
@@ -76,11 +76,11 @@ impl Plan {
         plan.rare = draw_rare(seed);
         plan.configuration.racks = *Rng::new(seed, "plan racks", 0, 0).pick(&[0, 0, 0, 2, 3, 5]);
         plan.configuration.intruder = Rng::new(seed, "plan intruder", 0, 0).below(3) == 0;
-        let may_fill_disks = !is_peaceful && swarm.media.contains(&MediaKind::FullDisk);
+        let may_fill_disks = !is_fault_free && swarm.media.contains(&MediaKind::FullDisk);
         Workload::tune(&mut plan, Tuning { slowness: draw_slowness(seed), may_fill_disks });
         plan.draw_default_timeouts();
         if let Some(shape) = shape {
-            plan.draw_unheard_removal(shape);
+            plan.draw_removal_while_isolated(shape);
         }
         plan
     }
@@ -141,7 +141,7 @@ impl Plan {
             _ => 5,
         };
         let nodes = nodes.unwrap_or(drawn);
-        let is_peaceful = shape.below(100) < 3;
+        let is_fault_free = shape.below(100) < 3;
         let voters = if nodes == 5 && shape.coin() { 5 } else { nodes.min(3) };
         let mut plan = Self {
             seed,
@@ -160,10 +160,10 @@ impl Plan {
         };
         let sites = Sites { nodes, all: plan.sites() };
         plan.network.delays = draw_slow_paths(seed, &sites);
-        if !is_peaceful {
+        if !is_fault_free {
             plan.faults = draw_faults(seed, &sites);
         }
-        (plan, is_peaceful)
+        (plan, is_fault_free)
     }
 }
 
@@ -555,8 +555,8 @@ mod tests {
 
     #[test]
     fn producers_expire_in_some_seeds() {
-        let forgetful = (0..200).map(Plan::draw).filter(|plan| plan.configuration.producers_expire.is_some()).count();
-        assert!((20..80).contains(&forgetful), "{forgetful}");
+        let with_expiry = (0..200).map(Plan::draw).filter(|plan| plan.configuration.producers_expire.is_some()).count();
+        assert!((20..80).contains(&with_expiry), "{with_expiry}");
     }
 
     #[test]

@@ -141,12 +141,12 @@ impl Shape {
     }
 
     /// Restricts the kinds of damage for an elastic seed, which is never over budget and has no disaster.
-    pub(super) fn narrow(self, swarm: &Swarm) -> Swarm {
+    pub(super) fn restrict(self, swarm: &Swarm) -> Swarm {
         let is_harmless = |kind: &MediaKind| matches!(kind, MediaKind::FullDisk | MediaKind::Poison);
-        let is_left = |kind: &MediaKind| {
+        let remains = |kind: &MediaKind| {
             is_harmless(kind) || self.has_damage && !matches!(kind, MediaKind::Disaster | MediaKind::Restore)
         };
-        Swarm { media: swarm.media.iter().copied().filter(is_left).collect(), one_over_budget_in: 0 }
+        Swarm { media: swarm.media.iter().copied().filter(remains).collect(), one_over_budget_in: 0 }
     }
 }
 
@@ -203,7 +203,7 @@ impl Plan {
             topic.replicas = if shape.has_damage { 3 } else { topic.replicas.min(founders) };
         }
         self.budget.disks = self.budget.disks.min(1);
-        self.tame_clocks(&mut rng);
+        self.limit_clock_errors(&mut rng);
         self.draw_removals(shape);
         self.draw_intents();
         self.draw_reassignments(shape);
@@ -215,7 +215,7 @@ impl Plan {
     }
 
     /// Limits clock errors: an elastic cluster may adopt any node's clock, so one bad clock could expire group offsets.
-    fn tame_clocks(&mut self, rng: &mut Rng) {
+    fn limit_clock_errors(&mut self, rng: &mut Rng) {
         let most = *rng.pick(&[1_000, 1_000, 3_600_000, i64::MAX]);
         for node in self.nodes.iter_mut().filter(|node| node.wall_offset_milliseconds.abs() > most) {
             node.wall_offset_milliseconds = 0;
@@ -418,20 +418,23 @@ impl Plan {
 
     /// Cuts a node off from its peers and moves its replicas away, while a consumer in its rack still reaches it. Does
     /// nothing unless the plan has racks and a node that stays up throughout.
-    pub(super) fn draw_unheard_removal(&mut self, shape: Shape) {
+    pub(super) fn draw_removal_while_isolated(&mut self, shape: Shape) {
         let mut rng = Rng::new(self.seed, "plan unheard removal", 0, 0);
         let lasting = Span::seconds(45);
         let at = rng.span(Span::seconds(10), CHAOS - LAST_END - lasting);
         let is_stopped = |node: usize| {
-            let mut meanwhile = self.faults.iter().filter(|it| it.at < at + lasting && at < it.at + it.fault.lasting());
-            meanwhile.any(|it| {
+            let mut overlapping =
+                self.faults.iter().filter(|it| it.at < at + lasting && at < it.at + it.fault.lasting());
+            overlapping.any(|it| {
                 matches!(it.fault, Fault::Crash { .. } | Fault::Shutdown { .. } | Fault::Poison { .. })
                     && it.fault.sites().contains(&node)
             })
         };
         let mut others = self.likely_members(at, &mut rng);
-        let Some(place) = others.iter().position(|node| *node < shape.founders && !is_stopped(*node)) else { return };
-        let node = others.remove(place);
+        let Some(position) = others.iter().position(|node| *node < shape.founders && !is_stopped(*node)) else {
+            return;
+        };
+        let node = others.remove(position);
         if self.configuration.racks == 0 || shape.founders < 3 || others.len() < if shape.has_damage { 3 } else { 2 } {
             return;
         }

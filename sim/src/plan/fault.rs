@@ -175,7 +175,7 @@ impl Fault {
             *sites = sites.iter().filter_map(|site| number(*site)).collect();
             !sites.is_empty()
         };
-        let is_left = match &mut fault {
+        let remains = match &mut fault {
             Self::Restore { copied, started, .. } => all(copied) && all(started),
             Self::Crash { nodes, .. } | Self::Poison { nodes, .. } | Self::Disaster { left: nodes } => all(nodes),
             Self::Aimed { node, .. }
@@ -210,6 +210,6 @@ impl Fault {
                 true
             }
         };
-        is_left.then_some(fault)
+        remains.then_some(fault)
     }
 }

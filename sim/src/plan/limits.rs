@@ -119,13 +119,13 @@ mod tests {
             ("at", "at 9s sector-error node=1 place=any sectors=4294967295 draw=7"),
             ("at", "at 9s clock-jump node=1 milliseconds=-9223372036854775808"),
         ] {
-            let said = refused(begins, line);
-            assert!(said.contains("must be from"), "{line}: {said}");
+            let message = refused(begins, line);
+            assert!(message.contains("must be from"), "{line}: {message}");
         }
         let node =
             "node voter=true operation=50us sync=500us bytes_per_microsecond=500 depth=4 sector=512 power=A wall=0";
-        let said =
+        let message =
             refused("node", &format!("{node} drift=-9223372036854775808 rate=0 turn=10us input=1us inputs_max=9"));
-        assert_eq!(said, "node 0: drift is -9223372036854775808, and must be from -100000 to 100000");
+        assert_eq!(message, "node 0: drift is -9223372036854775808, and must be from -100000 to 100000");
     }
 }

@@ -188,7 +188,7 @@ macro_rules! first {
 /// Implements [`Field`]. Each form lists a constructor, its fields, and the condition under which a line selects it.
 macro_rules! impl_field {
     ($type:ident, $word:ident, $(
-        if $is_meant:expr => ($($form:tt)*) {
+        if $predicate:expr => ($($form:tt)*) {
             $($field:ident: $field_type:ty $(as $key:literal)? $([$range:expr])? $(= $missing:ident($value:expr))?,)*
         }
     )*) => {
@@ -200,7 +200,7 @@ macro_rules! impl_field {
             impl Field for $type {
                 fn read(pairs: &mut Pairs<'_>, _: &'static str) -> Result<Self, LineError> {
                     let $word = pairs.word;
-                    $(if $is_meant {
+                    $(if $predicate {
                         $(
                             let missing = first!($(Missing::$missing($value),)? Missing::NoDefault);
                             let $field = pairs.take(first!($($key,)? stringify!($field)), missing)?;
@@ -211,7 +211,7 @@ macro_rules! impl_field {
                 }
 
                 fn keys($word: &str, _: &'static str, keys: &mut Vec<&'static str>) {
-                    $(if $is_meant {
+                    $(if $predicate {
                         $(<$field_type as Field>::keys($word, first!($($key,)? stringify!($field)), keys);)*
                     })*
                 }

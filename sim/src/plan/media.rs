@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, str::FromStr};
 
 use super::{
-    CrashKind, DiskFault, Fault, Place, Plan, TimedFault, disaster,
+    CrashKind, DiskFault, DiskRegion, Fault, Plan, TimedFault, disaster,
     draw::{CHAOS, FIRST_PAUSE, FIRST_RECORDS, LAST_END, QUIET_START},
     limits::NODES_MAX,
     line::{Value, named_enum, plan_line},
@@ -141,7 +141,7 @@ impl Plan {
                     | Fault::Restore { .. }
             )
         };
-        let needs_copies = self.settle_disaster(&mut faults, is_damage);
+        let needs_copies = self.resolve_disaster_conflicts(&mut faults, is_damage);
         self.faults.extend(faults);
         // The sort is stable, so simultaneous faults of other kinds keep their order.
         self.faults.sort_by_key(|fault| fault.at);
@@ -156,10 +156,8 @@ impl Plan {
         let fewest = self.workload.topics.iter().map(|topic| topic.replicas).fold(voters, u32::min);
         let mut rng = Rng::new(self.seed, "plan disk budget", 0, 0);
         // Faults that erase node state exceed the budget only with `+over`: no node might be left to report the loss.
-        let loses_nodes = self
-            .faults
-            .iter()
-            .any(|fault| matches!(&fault.fault, Fault::Disk { fault, .. } if fault.may_cost_a_node()));
+        let loses_nodes =
+            self.faults.iter().any(|fault| matches!(&fault.fault, Fault::Disk { fault, .. } if fault.may_lose_node()));
         let one_in = if loses_nodes && swarm.one_over_budget_in > 1 { 0 } else { swarm.one_over_budget_in };
         let over = one_in > 0 && rng.below(one_in) == 0;
         self.budget = DiskBudget { disks: (fewest - 1) / 2, over };
@@ -216,7 +214,7 @@ impl Plan {
     fn draw_late_rot(&self, rng: &mut Rng) -> Vec<TimedFault> {
         let draw = |node| {
             let bits = u32::try_from(rng.range(1, 3)).expect("few");
-            let fault = DiskFault::BitRot { place: Place::LastChunk, bits, draw: rng.next_u64() };
+            let fault = DiskFault::BitRot { place: DiskRegion::LastChunk, bits, draw: rng.next_u64() };
             TimedFault { at: CHAOS - rng.span(LAST_END, Span::seconds(3)), fault: Fault::Disk { node, fault } }
         };
         (0..self.nodes.len()).map(draw).collect()
@@ -237,7 +235,7 @@ fn draw_fork(rng: &mut Rng, nodes: usize, at: Span) -> Vec<TimedFault> {
     let crashed = if rng.coin() { vec![node] } else { others };
     let damaged = *rng.pick(&crashed);
     let bits = u32::try_from(rng.range(4, 12)).expect("few");
-    let rot = DiskFault::BitRot { place: Place::Forks, bits, draw: rng.next_u64() };
+    let rot = DiskFault::BitRot { place: DiskRegion::Forks, bits, draw: rng.next_u64() };
     let crash_at = at + lasting - Span::milliseconds(50);
     let down = rng.span(Span::milliseconds(50), Span::milliseconds(300));
     vec![
@@ -254,13 +252,20 @@ fn draw_poison(rng: &mut Rng, nodes: usize, at: Span) -> Fault {
     let count = *rng.pick(&[1, 1, 2, nodes]);
     let nodes = (0..count.min(nodes)).map(|next| (first + next) % nodes).collect();
     // Approximately the first producer's record number at that time.
-    let about_now = at.0 / FIRST_PAUSE.0 * FIRST_RECORDS * 9 / 10;
-    let number = u32::try_from(about_now + rng.below(300)).expect("a run lasts minutes");
+    let current_record = at.0 / FIRST_PAUSE.0 * FIRST_RECORDS * 9 / 10;
+    let number = u32::try_from(current_record + rng.below(300)).expect("a run lasts minutes");
     Fault::Poison { nodes, number, lasting }
 }
 
 fn draw_fault(kind: MediaKind, rng: &mut Rng, left: Span) -> DiskFault {
-    let place = *rng.pick(&[Place::Any, Place::Wal, Place::Wal, Place::Log, Place::Log, Place::Checksums]);
+    let place = *rng.pick(&[
+        DiskRegion::Any,
+        DiskRegion::Wal,
+        DiskRegion::Wal,
+        DiskRegion::Log,
+        DiskRegion::Log,
+        DiskRegion::Checksums,
+    ]);
     let within = Span::seconds(10).min(left);
     let down = rng.exponential(Span::milliseconds(800)).min(left);
     let lasting = rng.heavy_tail(Span::seconds(1), Span::seconds(30)).min(left);
@@ -275,18 +280,18 @@ fn draw_fault(kind: MediaKind, rng: &mut Rng, left: Span) -> DiskFault {
         MediaKind::EntryRot => {
             let hits = u32::try_from(rng.range(1, 12)).expect("few");
             if rng.coin() {
-                DiskFault::BitRot { place: Place::Entries, bits: hits, draw }
+                DiskFault::BitRot { place: DiskRegion::Entries, bits: hits, draw }
             } else {
-                DiskFault::SectorError { place: Place::Entries, sectors: hits, draw }
+                DiskFault::SectorError { place: DiskRegion::Entries, sectors: hits, draw }
             }
         }
         MediaKind::SegmentRot => DiskFault::BitRot {
-            place: *rng.pick(&[Place::Log, Place::Log, Place::Checksums]),
+            place: *rng.pick(&[DiskRegion::Log, DiskRegion::Log, DiskRegion::Checksums]),
             bits: u32::try_from(rng.range(1, 6)).expect("few"),
             draw,
         },
         MediaKind::CompactedRot => {
-            DiskFault::BitRot { place: Place::Compacted, bits: u32::try_from(rng.range(1, 3)).expect("few"), draw }
+            DiskFault::BitRot { place: DiskRegion::Compacted, bits: u32::try_from(rng.range(1, 3)).expect("few"), draw }
         }
         MediaKind::TwinRot => DiskFault::TwinRot { bits: u32::try_from(rng.range(1, 3)).expect("few"), draw },
         MediaKind::HeadRot => DiskFault::HeadRot { draw },
@@ -357,7 +362,7 @@ mod tests {
             let plan = Plan::draw_with(seed, &swarm);
             for TimedFault { at, fault } in &plan.faults {
                 let Fault::Disk { fault: DiskFault::BitRot { place, .. }, .. } = fault else { continue };
-                assert!(*place == Place::LastChunk && *at + Span::seconds(3) >= plan.chaos && *at < plan.chaos);
+                assert!(*place == DiskRegion::LastChunk && *at + Span::seconds(3) >= plan.chaos && *at < plan.chaos);
                 drawn += 1;
             }
         }

@@ -49,7 +49,7 @@ use crate::{
 
 pub use behaviour::Behaviour;
 pub use check::PlanError;
-pub use disk_fault::{DiskFault, Place};
+pub use disk_fault::{DiskFault, DiskRegion};
 pub use elastic::{Elastic, Operation, PartitionChoice};
 pub use fault::{CrashKind, Fault, Moment, TimedFault};
 pub use line::{LineError, OutOfRange};

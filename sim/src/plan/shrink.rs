@@ -30,7 +30,7 @@ pub struct Shrinker<'a> {
     /// How many plans are run at a time.
     pub jobs: usize,
     /// Whether time remains. Called before each run.
-    pub goes_on: &'a (dyn Fn() -> bool + Sync),
+    pub has_time: &'a (dyn Fn() -> bool + Sync),
     /// Called with each smaller plan that still fails.
     pub progress: &'a mut dyn FnMut(&Failing),
 }
@@ -39,7 +39,7 @@ impl Shrinker<'_> {
     /// Returns the smallest failing plan found. The plan stays valid, so it passes once the bug is fixed.
     pub fn shrink(mut self, mut failing: Failing) -> Failing {
         let heal = failing.plan.heal;
-        self.cut_short(&mut failing);
+        self.shorten(&mut failing);
         loop {
             let before = failing.plan.clone();
             self.remove_faults(&mut failing);
@@ -47,10 +47,10 @@ impl Shrinker<'_> {
             if failing.failure.checker != "floor" {
                 self.remove_parts(&mut failing);
             }
-            if failing.plan == before || !(self.goes_on)() {
+            if failing.plan == before || !(self.has_time)() {
                 break;
             }
-            self.cut_short(&mut failing);
+            self.shorten(&mut failing);
         }
         // Restore the healing phase. This does not affect a failure that occurs earlier.
         let plan = failing.plan.with_time_to_heal(heal);
@@ -58,12 +58,13 @@ impl Shrinker<'_> {
     }
 
     /// Ends the plan just after the failure. If the failure is found only after the run, tries a shorter chaos.
-    fn cut_short(&mut self, failing: &mut Failing) {
+    fn shorten(&mut self, failing: &mut Failing) {
         let Failing { plan, failure } = &*failing;
         let part = |parts: u64| {
             let shorter = plan.ending_at(Span(plan.chaos.0 / parts), plan.heal);
-            shorter
-                .with_faults(|place| shorter.faults[place].at + shorter.faults[place].fault.lasting() <= shorter.chaos)
+            shorter.with_faults(|position| {
+                shorter.faults[position].at + shorter.faults[position].fault.lasting() <= shorter.chaos
+            })
         };
         let candidates = match failure.at {
             Some(at) => {
@@ -84,12 +85,12 @@ impl Shrinker<'_> {
             while from < failing.plan.faults.len() {
                 let without = (from..failing.plan.faults.len()).step_by(size).map(|start| {
                     let gone = start..start + size;
-                    failing.plan.with_faults(|place| !gone.contains(&place))
+                    failing.plan.with_faults(|position| !gone.contains(&position))
                 });
                 let candidates = without.collect();
                 // Skip the earlier chunks, which were just found to be necessary.
                 match self.take_first(failing, candidates) {
-                    Some(place) => from += place * size,
+                    Some(position) => from += position * size,
                     None => break,
                 }
             }
@@ -126,21 +127,22 @@ impl Shrinker<'_> {
         let lock = || first.lock().expect("nobody panics while it is held");
         let work = || {
             loop {
-                let place = next.fetch_add(1, Ordering::Relaxed);
+                let position = next.fetch_add(1, Ordering::Relaxed);
                 // Candidates before a failing one still run, because the lowest index wins.
-                let is_beaten = |first: &(usize, Failure)| first.0 < place;
-                if place >= candidates.len() || lock().as_ref().is_some_and(is_beaten) || !(self.goes_on)() {
+                let is_superseded = |first: &(usize, Failure)| first.0 < position;
+                if position >= candidates.len() || lock().as_ref().is_some_and(is_superseded) || !(self.has_time)() {
                     return;
                 }
-                if candidates[place] == failing.plan {
+                if candidates[position] == failing.plan {
                     continue;
                 }
-                let failure = (self.run)(&candidates[place]).filter(|found| found.checker == failing.failure.checker);
+                let failure =
+                    (self.run)(&candidates[position]).filter(|found| found.checker == failing.failure.checker);
                 let mut first = lock();
                 if let Some(failure) = failure
-                    && first.as_ref().is_none_or(|(known, _)| place < *known)
+                    && first.as_ref().is_none_or(|(known, _)| position < *known)
                 {
-                    *first = Some((place, failure));
+                    *first = Some((position, failure));
                 }
             }
         };
@@ -149,10 +151,10 @@ impl Shrinker<'_> {
                 scope.spawn(work);
             }
         });
-        let (place, failure) = first.into_inner().expect("nobody panics while it is held")?;
-        *failing = Failing { plan: candidates.swap_remove(place), failure };
+        let (position, failure) = first.into_inner().expect("nobody panics while it is held")?;
+        *failing = Failing { plan: candidates.swap_remove(position), failure };
         (self.progress)(failing);
-        Some(place)
+        Some(position)
     }
 }
 
@@ -183,7 +185,7 @@ mod tests {
         Some(Failure::new(checker, "").at(Instant(40_000_000_000)))
     }
 
-    fn shrunk(jobs: usize, goes_on: &(dyn Fn() -> bool + Sync)) -> Failing {
+    fn shrunk(jobs: usize, has_time: &(dyn Fn() -> bool + Sync)) -> Failing {
         let mut plan = Plan::draw(1);
         while plan.nodes.len() < 3 || plan.elastic.is_some() {
             plan = Plan::draw(plan.seed + 1);
@@ -194,7 +196,7 @@ mod tests {
         };
         plan.faults = (0..100).map(jump).collect();
         let failure = run(&plan).unwrap();
-        Shrinker { run: &run, jobs, goes_on, progress: &mut |_| {} }.shrink(Failing { plan, failure })
+        Shrinker { run: &run, jobs, has_time, progress: &mut |_| {} }.shrink(Failing { plan, failure })
     }
 
     #[test]

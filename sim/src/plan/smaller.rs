@@ -9,7 +9,7 @@ use crate::time::Span;
 impl Plan {
     /// A copy with only the faults whose index `is_wanted` selects.
     pub fn with_faults(&self, is_wanted: impl Fn(usize) -> bool) -> Self {
-        let faults = self.faults.iter().enumerate().filter(|(place, _)| is_wanted(*place));
+        let faults = self.faults.iter().enumerate().filter(|(position, _)| is_wanted(*position));
         Self { faults: faults.map(|(_, fault)| fault.clone()).collect(), ..self.clone() }
     }
 
@@ -66,7 +66,7 @@ impl Plan {
     }
 
     fn without_faults_of_missing_groups(&self) -> Self {
-        self.with_faults(|place| self.faults[place].fault.groups().iter().all(|group| group.is_in(self)))
+        self.with_faults(|position| self.faults[position].fault.groups().iter().all(|group| group.is_in(self)))
     }
 
     fn without_site(&self, site: usize) -> Option<Self> {
@@ -94,7 +94,7 @@ mod tests {
 
     /// Asserts that a plan round-trips and refers only to sites that exist.
     #[track_caller]
-    fn makes_sense(plan: &Plan) {
+    fn assert_valid(plan: &Plan) {
         assert_eq!(plan.to_string().parse().as_ref(), Ok(plan));
         let sites = plan.sites();
         for TimedFault { fault, .. } in &plan.faults {
@@ -110,17 +110,17 @@ mod tests {
         for seed in kauri_core::testing::sample(0..60, 7) {
             let plan = Plan::draw(seed);
             for node in 0..plan.nodes.len() {
-                plan.without_node(node).iter().for_each(makes_sense);
+                plan.without_node(node).iter().for_each(assert_valid);
             }
             for client in 0..plan.clients() {
                 let smaller = plan.without_client(client);
                 assert!(smaller.as_ref().is_none_or(|smaller| smaller.clients() + 1 == plan.clients()));
-                smaller.iter().for_each(makes_sense);
+                smaller.iter().for_each(assert_valid);
             }
             for topic in 0..plan.workload.topics.len() {
-                plan.without_topic(topic).iter().chain(&plan.with_one_partition(topic)).for_each(makes_sense);
+                plan.without_topic(topic).iter().chain(&plan.with_one_partition(topic)).for_each(assert_valid);
             }
-            makes_sense(&plan.ending_at(Span::seconds(20), Span::ZERO));
+            assert_valid(&plan.ending_at(Span::seconds(20), Span::ZERO));
         }
     }
 

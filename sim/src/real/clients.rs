@@ -49,8 +49,8 @@ pub(super) struct Clients {
     runtime: Handle,
     history: History,
     effects: ClientEffects,
-    heard: Receiver<SiteInput>,
-    tell: Sender<SiteInput>,
+    receiver: Receiver<SiteInput>,
+    sender: Sender<SiteInput>,
 }
 
 struct Site {
@@ -67,11 +67,11 @@ impl Clients {
         names: Names,
         runtime: Handle,
     ) -> Self {
-        let (tell, heard) = channel();
+        let (sender, receiver) = channel();
         let site = |client| Site { client, sockets: BTreeMap::new(), polled: Instant::default() };
         let sites = clients.into_iter().map(site).collect();
         let (history, effects) = (History::default(), ClientEffects::default());
-        Self { sites, clock, network, names, runtime, history, effects, heard, tell }
+        Self { sites, clock, network, names, runtime, history, effects, receiver, sender }
     }
 
     pub(super) fn history(&self) -> &History {
@@ -95,7 +95,7 @@ impl Clients {
     /// Tells all clients that the chaos is over.
     pub(super) fn heal(&mut self) {
         for site in 0..self.sites.len() {
-            self.hear(site, ClientInput::Heal);
+            self.deliver(site, ClientInput::Heal);
         }
     }
 
@@ -112,15 +112,15 @@ impl Clients {
             if self.clock.now() >= until {
                 return;
             }
-            match self.heard.recv_timeout(self.clock.until(next)) {
-                Ok((site, input)) => self.hear(site, input),
+            match self.receiver.recv_timeout(self.clock.until(next)) {
+                Ok((site, input)) => self.deliver(site, input),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => unreachable!("one sender is kept here"),
             }
         }
     }
 
-    fn hear(&mut self, site: usize, input: ClientInput) {
+    fn deliver(&mut self, site: usize, input: ClientInput) {
         let Site { client, sockets, .. } = &mut self.sites[site];
         if let ClientInput::Down { socket } = &input {
             sockets.remove(socket);
@@ -142,8 +142,8 @@ impl Clients {
                 socket,
                 names: self.names.clone(),
                 network: Arc::clone(&self.network),
-                tell: self.tell.clone(),
-                unanswered: Mutex::default(),
+                sender: self.sender.clone(),
+                in_flight: Mutex::default(),
             };
             self.runtime.spawn(connection.run(name, outgoing));
         }
@@ -166,15 +166,15 @@ struct Connection {
     socket: ClientSocket,
     names: Names,
     network: Arc<Network>,
-    tell: Sender<SiteInput>,
+    sender: Sender<SiteInput>,
     /// The API key and version of each request that awaits a response, in order.
-    unanswered: Mutex<VecDeque<(ApiKey, i16)>>,
+    in_flight: Mutex<VecDeque<(ApiKey, i16)>>,
 }
 
 impl Connection {
     fn say(&self, input: ClientInput) {
         // The receiver is gone once the run is over.
-        drop(self.tell.send((self.site, input)));
+        drop(self.sender.send((self.site, input)));
     }
 
     async fn run(self, name: String, outgoing: UnboundedReceiver<Vec<Bytes>>) {
@@ -184,13 +184,13 @@ impl Connection {
 
     async fn serve(&self, name: &str, outgoing: UnboundedReceiver<Vec<Bytes>>) {
         let Some((node, address)) = self.names.address(name) else { return };
-        let Ok(Ok(far)) = timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await else { return };
-        let (own, near) = duplex(PIPE_BYTES);
+        let Ok(Ok(server)) = timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await else { return };
+        let (own, local) = duplex(PIPE_BYTES);
         let (reads, writes) = split(own);
         self.say(ClientInput::Connected { socket: self.socket });
         let from = self.network.client(self.site);
         tokio::select! {
-            _ = self.network.join(from, node, near, far) => {}
+            _ = self.network.join(from, node, local, server) => {}
             () = self.read(reads) => {}
             () = self.write(writes, outgoing) => {}
         }
@@ -201,9 +201,9 @@ impl Connection {
         while let Ok(count @ 1..) = from.read(frames.spare()).await {
             frames.commit(count);
             while let Ok(Some(frame)) = frames.next_frame() {
-                let asked = self.unanswered.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
-                let frame = match asked {
-                    Some((api, version)) => self.names.put_into(frame, api, version),
+                let request = self.in_flight.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
+                let frame = match request {
+                    Some((api, version)) => self.names.rewrite(frame, api, version),
                     None => frame,
                 };
                 self.say(ClientInput::Frame { socket: self.socket, frame });
@@ -231,11 +231,11 @@ impl Connection {
     fn note_requests(&self, requests: &mut FrameSplitter, bytes: &[u8]) -> Result<(), FrameError> {
         let mut frames = Vec::new();
         requests.push(bytes, &mut frames)?;
-        let asked = frames.iter().filter_map(|frame| {
+        let request = frames.iter().filter_map(|frame| {
             let number = |at: usize| Some(i16::from_be_bytes(frame.get(at..at + 2)?.try_into().ok()?));
             number(0).and_then(|key| ApiKey::try_from(key).ok()).zip(number(2))
         });
-        self.unanswered.lock().unwrap_or_else(PoisonError::into_inner).extend(asked);
+        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner).extend(request);
         Ok(())
     }
 }

@@ -46,7 +46,7 @@ impl FaultyCluster {
         let clock = Clock::start();
         let network = Arc::new(Network::new(plan, clock));
         let program = Program { binary, command };
-        let nodes = Nodes::start_for_others(plan, &program, directory, &network, runtime.handle())?;
+        let nodes = Nodes::start_for_external_clients(plan, &program, directory, &network, runtime.handle())?;
         let (advertised, listening) = (nodes.advertised(), nodes.listening());
         let nemesis = Nemesis::new(plan, clock, network, Some(nodes));
         Ok(Self { nemesis, clock, advertised, listening, _runtime: runtime })

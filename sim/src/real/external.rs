@@ -34,8 +34,9 @@ pub(super) struct ExternalCluster {
 
 impl ExternalCluster {
     /// Fetches the list of brokers from `bootstrap`.
-    pub(super) fn look(bootstrap: &str) -> Result<Self, RealError> {
-        let nodes = ask(bootstrap).map_err(|error| RealError::NoCluster(bootstrap.to_owned(), error.to_string()))?;
+    pub(super) fn discover(bootstrap: &str) -> Result<Self, RealError> {
+        let nodes = request_brokers(bootstrap)
+            .map_err(|error| RealError::NoCluster(bootstrap.to_owned(), error.to_string()))?;
         Ok(Self { names: Names::new(nodes) })
     }
 
@@ -78,12 +79,14 @@ impl ExternalCluster {
 
     /// Ignores empty responses to maximum-timestamp queries (KIP-734). Apache Kafka 4.3 sends them while the matching
     /// record is uncommitted, and clients must retry.
-    pub(super) fn tolerate(history: &mut History) {
-        history.disregard(|search| search.sought == SearchTarget::Latest && matches!(search.answer, Some((_, None))));
+    pub(super) fn ignore_known_differences(history: &mut History) {
+        history.ignore_searches(|search| {
+            search.sought == SearchTarget::Latest && matches!(search.answer, Some((_, None)))
+        });
     }
 }
 
-fn ask(bootstrap: &str) -> io::Result<Vec<((String, i32), SocketAddr)>> {
+fn request_brokers(bootstrap: &str) -> io::Result<Vec<((String, i32), SocketAddr)>> {
     let mut stream = TcpStream::connect_timeout(&resolve(bootstrap)?, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;

@@ -96,7 +96,7 @@ fn failed(what: impl Into<String>) -> impl FnOnce(io::Error) -> RealError {
 }
 
 /// Runs a plan and checks the result.
-pub fn run(plan: &Plan, target: &Target, tell: ProgressCallback<'_>) -> Result<Report, RealError> {
+pub fn run(plan: &Plan, target: &Target, on_progress: ProgressCallback<'_>) -> Result<Report, RealError> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.map_err(failed("threads for the network cannot be started"))?;
     let clock = Clock::start();
@@ -110,7 +110,7 @@ pub fn run(plan: &Plan, target: &Target, tell: ProgressCallback<'_>) -> Result<R
             (nodes.names(), Nemesis::new(&plan, clock, Arc::clone(&network), Some(nodes)))
         }
         Target::Cluster { bootstrap } => {
-            let cluster = ExternalCluster::look(bootstrap)?;
+            let cluster = ExternalCluster::discover(bootstrap)?;
             suffix = ExternalCluster::suffix(clock);
             left_out = cluster.adapt(&mut plan, &suffix)?;
             (cluster.names, Nemesis::new(&plan, clock, Arc::clone(&network), None))
@@ -125,9 +125,9 @@ pub fn run(plan: &Plan, target: &Target, tell: ProgressCallback<'_>) -> Result<R
     let mut clients =
         Clients::new(clients, clock, Arc::clone(&network), Names::clone(&names), runtime.handle().clone());
     let mut healed = false;
-    let mut verdict = live(&plan, clock, &mut clients, &mut nemesis, &mut healed, tell)?;
+    let mut verdict = live(&plan, clock, &mut clients, &mut nemesis, &mut healed, on_progress)?;
     if matches!(target, Target::Cluster { .. }) {
-        ExternalCluster::tolerate(clients.history_mut());
+        ExternalCluster::ignore_known_differences(clients.history_mut());
     }
     if verdict.is_ok() {
         verdict = check::history(clients.history(), healed)
@@ -173,7 +173,7 @@ fn live(
     clients: &mut Clients,
     nemesis: &mut Nemesis,
     healed: &mut bool,
-    tell: ProgressCallback<'_>,
+    on_progress: ProgressCallback<'_>,
 ) -> Result<Result<(), Failure>, RealError> {
     let end = clock.began() + plan.chaos;
     while clock.now() < end {
@@ -181,7 +181,7 @@ fn live(
         if let Err(failure) = nemesis.act()? {
             return Ok(Err(failure));
         }
-        tell(clock.elapsed(), clients.history());
+        on_progress(clock.elapsed(), clients.history());
     }
     clients.heal();
     let end = end + plan.heal.max(HEAL_MIN);
@@ -190,7 +190,7 @@ fn live(
         if let Err(failure) = nemesis.act()? {
             return Ok(Err(failure));
         }
-        tell(clock.elapsed(), clients.history());
+        on_progress(clock.elapsed(), clients.history());
         *healed = clients.have_healed();
     }
     Ok(Ok(()))

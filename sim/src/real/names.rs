@@ -34,7 +34,7 @@ impl Names {
     }
 
     /// Rewrites the hosts in a response. A malformed response passes unchanged.
-    pub(super) fn put_into(&self, response: Bytes, api: ApiKey, version: i16) -> Bytes {
+    pub(super) fn rewrite(&self, response: Bytes, api: ApiKey, version: i16) -> Bytes {
         let named = match api {
             ApiKey::Metadata => self.named::<MetadataResponse>(response.clone(), version),
             ApiKey::FindCoordinator => self.named::<FindCoordinatorResponse>(response.clone(), version),
@@ -52,8 +52,9 @@ impl Names {
         let mut body = M::decode(&mut reader, version).ok()?;
         let mut is_changed = false;
         for (name, port) in body.addresses() {
-            let is_it = |((own, own_port), _): &((String, i32), SocketAddr)| own == name.as_str() && *own_port == port;
-            if let Some(node) = self.0.iter().position(is_it) {
+            let is_match =
+                |((own, own_port), _): &((String, i32), SocketAddr)| own == name.as_str() && *own_port == port;
+            if let Some(node) = self.0.iter().position(is_match) {
                 *name = host(node).into();
                 is_changed = true;
             }
@@ -113,9 +114,9 @@ mod tests {
 
     /// The hosts that a client sees in a rewritten response.
     #[track_caller]
-    fn told<M: HasBrokerAddresses>(response: &M, version: i16) -> Vec<String> {
+    fn advertised_hosts<M: HasBrokerAddresses>(response: &M, version: i16) -> Vec<String> {
         let frame = Bytes::from(response_frame(response, version, 5).unwrap().concat()).slice(4..);
-        let mut reader = Reader::new(names().put_into(frame, M::API.key, version));
+        let mut reader = Reader::new(names().rewrite(frame, M::API.key, version));
         assert_eq!(ResponseHeader::decode(&mut reader, M::API.key, version).unwrap().correlation_id, 5);
         M::decode(&mut reader, version).unwrap().addresses().into_iter().map(|(host, _)| host.to_string()).collect()
     }
@@ -125,7 +126,7 @@ mod tests {
         let broker = |port| MetadataResponseBroker { host: "localhost".into(), port, ..Default::default() };
         let response = MetadataResponse { brokers: vec![broker(9093), broker(7)], ..Default::default() };
         for version in [0, 12] {
-            assert_eq!(told(&response, version), ["node-1", "localhost"]);
+            assert_eq!(advertised_hosts(&response, version), ["node-1", "localhost"]);
         }
         assert_eq!(names().address("node-1").map(|(node, _)| node), Some(1));
         assert_eq!(names().address("node-2"), None);
@@ -134,12 +135,18 @@ mod tests {
     #[test]
     fn coordinator_and_new_leader_hosts_are_rewritten() {
         let one = FindCoordinatorResponse { host: "localhost".into(), port: 9092, ..Default::default() };
-        assert_eq!(told(&one, 3), ["node-0"]);
+        assert_eq!(advertised_hosts(&one, 3), ["node-0"]);
         let coordinator = Coordinator { host: "localhost".into(), port: 9093, ..Default::default() };
         let listed = FindCoordinatorResponse { coordinators: vec![coordinator], ..Default::default() };
-        assert_eq!(told(&listed, 4), ["", "node-1"]);
+        assert_eq!(advertised_hosts(&listed, 4), ["", "node-1"]);
         let node = NodeEndpoint { host: "localhost".into(), port: 9093, ..Default::default() };
-        assert_eq!(told(&ProduceResponse { node_endpoints: vec![node.clone()], ..Default::default() }, 10), ["node-1"]);
-        assert_eq!(told(&FetchResponse { node_endpoints: vec![node], ..Default::default() }, 16), ["node-1"]);
+        assert_eq!(
+            advertised_hosts(&ProduceResponse { node_endpoints: vec![node.clone()], ..Default::default() }, 10),
+            ["node-1"]
+        );
+        assert_eq!(
+            advertised_hosts(&FetchResponse { node_endpoints: vec![node], ..Default::default() }, 16),
+            ["node-1"]
+        );
     }
 }

@@ -95,7 +95,7 @@ impl Nemesis {
             nodes.runs(index)
                 && !self.stopping.contains_key(&index)
                 && !self.paused_until.contains_key(&index)
-                && self.network.is_clear(client, index)
+                && self.network.is_fault_free(client, index)
         };
         let serving: Vec<usize> = (0..nodes.len()).filter(|index| serves(*index)).collect();
         // There are few nodes, so try every subset.
@@ -103,7 +103,7 @@ impl Nemesis {
             let members =
                 || serving.iter().enumerate().filter(move |(bit, _)| set & (1 << bit) != 0).map(|(_, node)| *node);
             members().count() > nodes.len() / 2
-                && members().all(|a| members().all(|b| a == b || self.network.is_clear(a, b)))
+                && members().all(|a| members().all(|b| a == b || self.network.is_fault_free(a, b)))
         })
     }
 
@@ -137,15 +137,15 @@ impl Nemesis {
                 Step::Resume { node } => self.resume(node),
             }
         }
-        Ok(self.look_after_processes())
+        Ok(self.supervise_processes())
     }
 
-    fn look_after_processes(&mut self) -> Result<(), Failure> {
+    fn supervise_processes(&mut self) -> Result<(), Failure> {
         let Some(nodes) = &mut self.nodes else { return Ok(()) };
         for index in 0..nodes.len() {
             let node = nodes.node(index);
-            let asked = self.stopping.get(&index).copied();
-            match (node.ended(), asked) {
+            let stop_request = self.stopping.get(&index).copied();
+            match (node.ended(), stop_request) {
                 (Some(status), Some((_, down))) if status.success() => {
                     self.stopping.remove(&index);
                     self.due.insert((self.clock.now() + down, Step::Start { node: index }));
@@ -240,9 +240,9 @@ impl Nemesis {
     fn end(&mut self, entry: usize) {
         match self.plan[entry].fault.clone() {
             Fault::Cut { ways, .. } => {
-                self.own(ways).into_iter().for_each(|way| self.network.change(way, |path| path.mend()));
+                self.own(ways).into_iter().for_each(|way| self.network.change(way, |path| path.heal()));
             }
-            Fault::Loss { ways, .. } => self.own(ways).into_iter().for_each(|way| self.network.lose_as_usual(way)),
+            Fault::Loss { ways, .. } => self.own(ways).into_iter().for_each(|way| self.network.reset_loss(way)),
             other => unreachable!("{other} ends by itself"),
         }
     }
@@ -282,8 +282,8 @@ impl Nemesis {
             std::thread::park_timeout(Duration::from_millis(50));
         }
         for index in 0..nodes.len() {
-            if let Err(said) = nodes.node(index).verify_log().map_err(failed("kauri log verify"))? {
-                return Ok(Err(Failure::new("segments_verify", format!("node {index}: {said}"))));
+            if let Err(report) = nodes.node(index).verify_log().map_err(failed("kauri log verify"))? {
+                return Ok(Err(Failure::new("segments_verify", format!("node {index}: {report}"))));
             }
         }
         Ok(Ok(()))

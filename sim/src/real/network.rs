@@ -34,7 +34,7 @@ pub(super) struct Network {
     sites: usize,
     ways: Vec<Direction>,
     fault_effects: Mutex<FaultEffects>,
-    usual_loss: Chance,
+    base_loss: Chance,
 }
 
 /// One direction between two sites.
@@ -71,7 +71,7 @@ impl Network {
             sites,
             ways: pairs.map(way).collect(),
             fault_effects: Mutex::default(),
-            usual_loss: plan.network.quality.loss,
+            base_loss: plan.network.quality.loss,
         }
     }
 
@@ -97,15 +97,15 @@ impl Network {
     }
 
     /// Whether both paths between two sites are free of faults.
-    pub(super) fn is_clear(&self, a: usize, b: usize) -> bool {
+    pub(super) fn is_fault_free(&self, a: usize, b: usize) -> bool {
         [(a, b), (b, a)].into_iter().all(|(from, to)| {
             let path = lock(&self.way(from, to).path);
-            path.is_open() && path.loses(self.usual_loss)
+            path.is_open() && path.loses(self.base_loss)
         })
     }
 
-    pub(super) fn lose_as_usual(&self, way: (usize, usize)) {
-        self.change(way, |path| path.lose(self.usual_loss));
+    pub(super) fn reset_loss(&self, way: (usize, usize)) {
+        self.change(way, |path| path.lose(self.base_loss));
     }
 
     /// Resets all connections between two sites.
@@ -118,7 +118,7 @@ impl Network {
     /// Proxies connections from site `from` to site `to`, which listens at `address`.
     pub(super) async fn accept(self: Arc<Self>, from: usize, to: usize, listener: TcpListener, address: SocketAddr) {
         loop {
-            let Ok((mut near, _)) = listener.accept().await else {
+            let Ok((mut local, _)) = listener.accept().await else {
                 // Too many open files. The dialling node will retry.
                 tokio::task::yield_now().await;
                 continue;
@@ -126,10 +126,10 @@ impl Network {
             let network = Arc::clone(&self);
             tokio::spawn(async move {
                 // If the target is down, the dialler sees its connection close.
-                let Ok(far) = TcpStream::connect(address).await else { return };
-                if network.join(from, to, &mut near, far).await == End::Reset {
+                let Ok(server) = TcpStream::connect(address).await else { return };
+                if network.join(from, to, &mut local, server).await == End::Reset {
                     // If this fails, the peer sees a normal close instead of a reset.
-                    drop(near.set_zero_linger());
+                    drop(local.set_zero_linger());
                 }
             });
         }
@@ -140,30 +140,30 @@ impl Network {
         &self,
         from: usize,
         to: usize,
-        near: impl AsyncRead + AsyncWrite + Unpin,
-        mut far: TcpStream,
+        local: impl AsyncRead + AsyncWrite + Unpin,
+        mut server: TcpStream,
     ) -> End {
         let mut resets = self.way(from, to).resets.subscribe();
         // Disable Nagle's algorithm, as the nodes do.
-        if far.set_nodelay(true).is_err() {
+        if server.set_nodelay(true).is_err() {
             return End::Closed;
         }
-        let (near_reads, near_writes) = split(near);
-        let (far_reads, far_writes) = far.split();
+        let (local_reads, local_writes) = split(local);
+        let (server_reads, server_writes) = server.split();
         let end = tokio::select! {
             // No client or node uses half-closed connections.
-            _ = self.carry(self.way(from, to), near_reads, far_writes) => End::Closed,
-            _ = self.carry(self.way(to, from), far_reads, near_writes) => End::Closed,
+            _ = self.forward(self.way(from, to), local_reads, server_writes) => End::Closed,
+            _ = self.forward(self.way(to, from), server_reads, local_writes) => End::Closed,
             _ = resets.changed() => End::Reset,
         };
         if end == End::Reset {
             lock(&self.fault_effects).add(FaultEffect::Reset);
-            drop(far.set_zero_linger());
+            drop(server.set_zero_linger());
         }
         end
     }
 
-    async fn carry(
+    async fn forward(
         &self,
         way: &Direction,
         mut from: impl AsyncRead + Unpin,

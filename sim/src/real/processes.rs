@@ -59,7 +59,7 @@ impl Nodes {
     }
 
     /// Starts all nodes for external clients. Each advertises a proxy that applies the first client's network faults.
-    pub(super) fn start_for_others(
+    pub(super) fn start_for_external_clients(
         plan: &Plan,
         program: &Program,
         directory: &Path,
@@ -230,8 +230,8 @@ impl Node {
     /// Runs `kauri log verify` on the directory of a stopped node.
     pub(super) fn verify_log(&self) -> io::Result<Result<(), String>> {
         let output = self.program.command().args(["log", "verify", "--data-dir"]).arg(&self.data).output()?;
-        let said = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
-        Ok(if output.status.success() { Ok(()) } else { Err(said) })
+        let report = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
+        Ok(if output.status.success() { Ok(()) } else { Err(report) })
     }
 }
 

@@ -138,7 +138,7 @@ impl Builder {
     ) {
         let usable = self.usable.entry(client).or_default();
         let idle = usable.iter().position(|process| self.busy_until[*process] < time);
-        let process = idle.map_or(self.busy_until.len(), |place| usable.remove(place));
+        let process = idle.map_or(self.busy_until.len(), |position| usable.remove(position));
         if done.is_some() {
             usable.push(process);
         }

@@ -18,7 +18,7 @@ use crate::{
 };
 
 const PAGE: &str = include_str!("page.html");
-const PLACE: &str = "/*RUN*/null";
+const PLACEHOLDER: &str = "/*RUN*/null";
 
 /// The kinds of events that a run must record for the page.
 pub const KINDS: &[Kind] = &Kind::ALL;
@@ -38,15 +38,17 @@ impl Window {
 
     /// The default window: the time before the failure, or else the start of the run.
     pub fn of(outcome: &Outcome) -> Self {
-        const BEHIND: Span = Span::milliseconds(500);
+        const AFTER_FAILURE: Span = Span::milliseconds(500);
         let end = Instant::default() + outcome.simulated;
         let failed = outcome.failure.as_ref().map(|failure| failure.at.unwrap_or(end));
         let named = outcome.failure.as_ref().and_then(|failure| named_group(&failure.explanation));
         let group = named.unwrap_or(GroupId::METADATA);
         match failed {
-            Some(at) => {
-                Self { from: Instant(at.since(Instant::default() + Self::LENGTH).0), to: (at + BEHIND).min(end), group }
-            }
+            Some(at) => Self {
+                from: Instant(at.since(Instant::default() + Self::LENGTH).0),
+                to: (at + AFTER_FAILURE).min(end),
+                group,
+            },
             None => Self { from: Instant::default(), to: (Instant::default() + Self::LENGTH).min(end), group },
         }
     }
@@ -143,7 +145,7 @@ pub fn page(plan: &Plan, outcome: &Outcome, events: &[(Instant, Event)], window:
         write!(run, ",{list}:[{objects}]").expect("a string takes everything");
     }
     run.push('}');
-    PAGE.replacen(PLACE, &run, 1)
+    PAGE.replacen(PLACEHOLDER, &run, 1)
 }
 
 /// Quotes `text` as a JavaScript string, escaping `<` so that it cannot close the `<script>` element.

@@ -99,13 +99,13 @@ pub enum Event {
     /// A ListOffsets response with the latest offset.
     LatestOffset {
         partition: Partition,
-        asked: Instant,
+        requested_at: Instant,
         end: Offset,
     },
     /// A ListOffsets response to a query by timestamp or for the maximum timestamp.
     OffsetForTimestamp {
         partition: Partition,
-        asked: Instant,
+        requested_at: Instant,
         sought: SearchTarget,
         found: Option<Found>,
     },
@@ -264,17 +264,19 @@ impl fmt::Display for Event {
                 let at = |record: Option<&(Offset, Value)>| record.map(|(offset, _)| *offset).unwrap_or_default();
                 write!(f, "consumer {consumer} reads {} to {} of {partition}", at(records.first()), at(records.last()))
             }
-            Self::LatestOffset { partition, asked, end } => write!(f, "asked at {asked}, {partition} ends at {end}"),
-            Self::OffsetForTimestamp { partition, asked, sought, found } => {
+            Self::LatestOffset { partition, requested_at, end } => {
+                write!(f, "asked at {requested_at}, {partition} ends at {end}")
+            }
+            Self::OffsetForTimestamp { partition, requested_at, sought, found } => {
                 let wanted = match sought {
                     SearchTarget::Since(time) => format!("the first record of {partition} since {time} ms"),
                     SearchTarget::Latest => format!("the latest record of {partition}"),
                 };
                 match found {
                     Some(Found { offset, timestamp, .. }) => {
-                        write!(f, "asked at {asked}, {wanted} is at offset {offset}, of {timestamp} ms")
+                        write!(f, "asked at {requested_at}, {wanted} is at offset {offset}, of {timestamp} ms")
                     }
-                    None => write!(f, "asked at {asked}, {wanted} is not there"),
+                    None => write!(f, "asked at {requested_at}, {wanted} is not there"),
                 }
             }
             Self::Group(event) => event.fmt(f),

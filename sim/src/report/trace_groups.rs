@@ -17,10 +17,10 @@ use crate::{
 pub enum GroupEvent {
     /// A member sends a commit.
     CommitSent { partition: Partition, position: i64 },
-    /// The commit sent at `asked` was accepted.
-    Committed { partition: Partition, position: i64, asked: Instant },
+    /// The commit sent at `requested_at` was accepted.
+    Committed { partition: Partition, position: i64, requested_at: Instant },
     /// A member fetched the committed offset; -1 if there was none.
-    CommitFetched { partition: Partition, position: i64, asked: Instant },
+    CommitFetched { partition: Partition, position: i64, requested_at: Instant },
     /// A member received its assignment.
     Owned { group: String, generation: i32, member: String, partitions: BTreeSet<Partition> },
     /// A member asked to leave its consumer group.
@@ -52,8 +52,9 @@ impl GroupEvent {
     pub(crate) fn fields(&self) -> Json {
         match self {
             Self::CommitSent { partition, position } => json!({ "partition": partition.0, "position": position }),
-            Self::Committed { partition, position, asked } | Self::CommitFetched { partition, position, asked } => {
-                json!({ "partition": partition.0, "position": position, "asked": asked.0 })
+            Self::Committed { partition, position, requested_at }
+            | Self::CommitFetched { partition, position, requested_at } => {
+                json!({ "partition": partition.0, "position": position, "asked": requested_at.0 })
             }
             Self::Owned { group, generation, member, partitions } => json!({
                 "group": group,

@@ -37,8 +37,8 @@ impl Event {
             Self::Sent { partition, value } | Self::Failed { partition, value } => {
                 json!({ "partition": partition.0, "value": value.to_string() })
             }
-            Self::LatestOffset { partition, asked, end } => {
-                json!({ "partition": partition.0, "asked": asked.0, "end": end.0 })
+            Self::LatestOffset { partition, requested_at, end } => {
+                json!({ "partition": partition.0, "asked": requested_at.0, "end": end.0 })
             }
             Self::Refused { what } => json!({ "what": what }),
             Self::HistoryRestarted { kept } => json!({ "kept": kept.iter().map(placed_record).collect::<Json>() }),
@@ -76,7 +76,7 @@ impl Event {
                     "node": node,
                 })
             }
-            Self::OffsetForTimestamp { partition, asked, sought, found } => {
+            Self::OffsetForTimestamp { partition, requested_at, sought, found } => {
                 let since = match sought {
                     SearchTarget::Since(time) => Some(time),
                     SearchTarget::Latest => None,
@@ -84,7 +84,7 @@ impl Event {
                 let found = found.map(|Found { offset, timestamp, leader_epoch }| {
                     json!({ "offset": offset.0, "timestamp": timestamp, "epoch": leader_epoch })
                 });
-                json!({ "partition": partition.0, "asked": asked.0, "since": since, "found": found })
+                json!({ "partition": partition.0, "asked": requested_at.0, "since": since, "found": found })
             }
         }
     }
@@ -158,14 +158,19 @@ mod tests {
         };
         let found = Some(Found { offset: Offset(4), timestamp: 70, leader_epoch: Some(6) });
         has(
-            Event::OffsetForTimestamp { partition, asked: Instant(2), sought: SearchTarget::Since(60), found },
+            Event::OffsetForTimestamp { partition, requested_at: Instant(2), sought: SearchTarget::Since(60), found },
             json!({
                 "event": "record-told", "partition": 3, "asked": 2, "since": 60, "found": {"offset": 4,
                 "timestamp": 70, "epoch": 6}
             }),
         );
         has(
-            Event::OffsetForTimestamp { partition, asked: Instant(2), sought: SearchTarget::Latest, found: None },
+            Event::OffsetForTimestamp {
+                partition,
+                requested_at: Instant(2),
+                sought: SearchTarget::Latest,
+                found: None,
+            },
             json!({ "since": null, "found": null }),
         );
         let (group, member) = ("g".to_owned(), "a".to_owned());
@@ -177,7 +182,7 @@ mod tests {
             }),
         );
         has(
-            Event::Group(GroupEvent::CommitFetched { partition, position: -1, asked: Instant(2) }),
+            Event::Group(GroupEvent::CommitFetched { partition, position: -1, requested_at: Instant(2) }),
             json!({ "event": "commit-told", "partition": 3, "position": -1, "asked": 2 }),
         );
         let kept = vec![(partition, Offset(4), Value { producer: 1, number: 2 })];

@@ -13,7 +13,7 @@ use crate::{
     time::Instant,
 };
 
-/// The kinds of events that a run must record for [`story`].
+/// The kinds of events that a run must record for [`timeline`].
 pub const KINDS: &[Kind] = &Kind::ALL;
 
 /// One step in a record's path.
@@ -27,38 +27,38 @@ pub struct Step {
 pub fn values_at(events: &[(Instant, Event)], wanted: Partition, at: Offset) -> Vec<Value> {
     let mut values = Vec::new();
     for (_, event) in events {
-        let told = match event {
+        let observed = match event {
             Event::Acknowledged { partition, value, offset } if (*partition, *offset) == (wanted, at) => Some(*value),
             Event::Read { partition, records, .. } if *partition == wanted => {
                 records.iter().find(|(offset, _)| *offset == at).map(|(_, value)| *value)
             }
             _ => None,
         };
-        values.extend(told.filter(|value| !values.contains(value)));
+        values.extend(observed.filter(|value| !values.contains(value)));
     }
     values
 }
 
 /// The steps of a record, in order; none if nobody sent it.
-pub fn story(events: &[(Instant, Event)], value: Value) -> Vec<Step> {
+pub fn timeline(events: &[(Instant, Event)], value: Value) -> Vec<Step> {
     let entries = entries_of(events, value);
     let groups: BTreeSet<GroupId> = entries.iter().map(|(group, ..)| *group).collect();
     // The record's entries that have not been overwritten so far.
-    let mut standing = entries.clone();
-    let mut told = BTreeSet::new();
+    let mut surviving = entries.clone();
+    let mut observed = BTreeSet::new();
     let mut steps = Vec::new();
     let begins =
         events.iter().position(|(_, event)| matches!(event, Event::Sent { value: sent, .. } if *sent == value));
     for (at, event) in events.iter().skip(begins.unwrap_or(events.len())) {
         if let Event::Durable { entries, .. } = event {
             for written in entries {
-                standing.retain(|(group, index, term)| {
+                surviving.retain(|(group, index, term)| {
                     (*group, *index) != (written.group, written.index) || written.term <= *term
                 });
             }
         }
-        for text in about(event, value, (&entries, &standing), &groups) {
-            if told.insert(text.clone()) {
+        for text in describe_event(event, value, (&entries, &surviving), &groups) {
+            if observed.insert(text.clone()) {
                 steps.push(Step { at: *at, text });
             }
         }
@@ -82,10 +82,10 @@ fn entries_of(events: &[(Instant, Event)], value: Value) -> Entries {
 }
 
 /// Describes what `event` means for the record `value`, one line per step.
-fn about(
+fn describe_event(
     event: &Event,
     value: Value,
-    (entries, standing): (&Entries, &Entries),
+    (entries, surviving): (&Entries, &Entries),
     groups: &BTreeSet<GroupId>,
 ) -> Vec<String> {
     let one = |text: String| vec![text];
@@ -107,7 +107,7 @@ fn about(
                     entries.iter().filter(move |(group, index, _)| (*group, *index) == (entry.group, entry.index));
                 same.map(move |known| (entry, known))
             });
-            let tell = |(entry, (_, index, term)): (&Durable, &(GroupId, LogIndex, Term))| {
+            let describe = |(entry, (_, index, term)): (&Durable, &(GroupId, LogIndex, Term))| {
                 let Durable { group, term: written, .. } = entry;
                 if written == term {
                     format!("node {node} has it on disk: entry {index} of group {group} in term {term}")
@@ -117,20 +117,20 @@ fn about(
                     )
                 }
             };
-            of_group.map(tell).collect()
+            of_group.map(describe).collect()
         }
         Event::Message { from, to, spoken, .. } => {
-            let carried = spoken.entries.is_some_and(|(first, last)| {
-                let here = |(group, index, _): &&(GroupId, LogIndex, Term)| {
+            let has_entry = spoken.entries.is_some_and(|(first, last)| {
+                let is_in_message = |(group, index, _): &&(GroupId, LogIndex, Term)| {
                     *group == spoken.envelope.group && (first..=last).contains(index)
                 };
-                standing.iter().any(|entry| here(&entry))
+                surviving.iter().any(|entry| is_in_message(&entry))
             });
-            if carried { one(format!("node {to} gets it from node {from}")) } else { Vec::new() }
+            if has_entry { one(format!("node {to} gets it from node {from}")) } else { Vec::new() }
         }
         Event::Replica { node, replica: Replica { group, term, is_leader, commit, applied, .. } } => {
             let mut texts = Vec::new();
-            for (_, index, of) in standing.iter().filter(|entry| entry.0 == *group) {
+            for (_, index, of) in surviving.iter().filter(|entry| entry.0 == *group) {
                 if commit >= index && term >= of {
                     texts.push(format!("node {node} knows that entry {index} of group {group} is committed"));
                 }

@@ -33,7 +33,7 @@ impl<C: Core> World<C> {
     }
 
     /// The partitions that block each unfinished client.
-    pub(crate) fn clients_are_stuck_at(&self) -> Vec<Vec<Partition>> {
+    pub(crate) fn stuck_partitions(&self) -> Vec<Vec<Partition>> {
         let history = &self.history;
         let waiting = self.clients.iter().filter(|site| !site.client.has_healed(history));
         waiting.map(|site| site.client.stuck(history)).collect()
@@ -90,8 +90,8 @@ impl<C: Core> World<C> {
                 closed.push(name);
             }
         }
-        for told in self.history.take_events() {
-            self.trace.event(now, Kind::Client, || told);
+        for event in self.history.take_events() {
+            self.trace.event(now, Kind::Client, || event);
         }
         let deadline = site.client.next_deadline();
         self.client_effects = effects;

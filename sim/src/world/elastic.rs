@@ -36,7 +36,7 @@ use crate::{
 /// The interval between disk space reports.
 pub(crate) const DISK_REPORT: Span = Span::seconds(2);
 /// The cluster counts as stable after this long without a replica reassignment. An idle balancer runs every 10 s.
-pub(crate) const REST: Span = Span::seconds(15);
+pub(crate) const STABLE_AFTER: Span = Span::seconds(15);
 /// The supervisor's restart delay for a removed node.
 const RESTART: Span = Span::seconds(2);
 const NEVER: Instant = Instant(u64::MAX);
@@ -107,7 +107,7 @@ impl<C: Core> World<C> {
         for index in 0..self.nodes.len() {
             let (used, room) = self.nodes[index].queue.space();
             let usual = (elastic.disk_bytes + self.plan.configuration.wal_budget_bytes).saturating_sub(used);
-            let low = self.faults_in_force().filter_map(|fault| match fault {
+            let low = self.active_faults().filter_map(|fault| match fault {
                 Fault::LowDisk { node, free, .. } if *node == index => Some(*free),
                 _ => None,
             });
@@ -115,7 +115,7 @@ impl<C: Core> World<C> {
             self.fault_effects.add_if(low.is_some() && self.nodes[index].process.is_some(), FaultEffect::LowDisk);
             let free_bytes = [room, low].into_iter().flatten().fold(usual, u64::min);
             self.input(index, Input::DiskSpace(DiskSpace { total_bytes: used + usual, free_bytes }));
-            if self.is_stranded(index) {
+            if self.missed_own_removal(index) {
                 self.note(Some(index), || "it is removed and knows no member: it is switched off".to_owned());
                 self.crash(index, CrashKind::Process, Span::ZERO);
                 self.switch_off(index);
@@ -126,7 +126,7 @@ impl<C: Core> World<C> {
     }
 
     /// Checks that removed replicas stop serving. Call at each disk space report.
-    pub(crate) fn look_at_followers(&mut self) -> Result<(), Failure> {
+    pub(crate) fn check_followers(&mut self) -> Result<(), Failure> {
         let Elasticity { moves, removed_replica_stops, .. } = &mut self.elasticity;
         for topic in moves.image().topics() {
             for (index, placed) in (0..).zip(&topic.partitions) {
@@ -134,7 +134,7 @@ impl<C: Core> World<C> {
                 for node in 0..self.nodes.len() {
                     let Some(responses) = self.history.follower_responses().get(&(node, partition)) else { continue };
                     let is_removed = placed.all_replicas().all(|replica| replica.node != node_id(node));
-                    removed_replica_stops.look((node, partition), *responses, is_removed)?;
+                    removed_replica_stops.observe((node, partition), *responses, is_removed)?;
                 }
             }
         }
@@ -147,7 +147,7 @@ impl<C: Core> World<C> {
     }
 
     /// Whether a removed node cannot learn of its removal, because all nodes that it knows were removed too.
-    fn is_stranded(&self, index: usize) -> bool {
+    fn missed_own_removal(&self, index: usize) -> bool {
         let node = &self.nodes[index];
         let Some(own) = node.process.as_ref().and_then(|process| process.core.image()) else { return false };
         let known = own.nodes().map(|known| known.id).chain(node.configuration.peers.iter().map(|peer| peer.node));
@@ -156,13 +156,13 @@ impl<C: Core> World<C> {
     }
 
     /// Returns whether the process exited because its node was removed. If so, switches the machine off or restarts it.
-    pub(crate) fn ends_removed(&mut self, index: usize, exit: &Exit) -> bool {
+    pub(crate) fn exits_as_removed(&mut self, index: usize, exit: &Exit) -> bool {
         if !matches!(exit, Exit::Refused(_) | Exit::Removed(_)) || !self.is_removed(index) {
             return false;
         }
-        let tries_again = Rng::new(self.plan.seed, "removed", index, self.nodes[index].starts as usize).below(4) == 0;
+        let restarts = Rng::new(self.plan.seed, "removed", index, self.nodes[index].starts as usize).below(4) == 0;
         self.kill_exited(index, RESTART);
-        if !tries_again {
+        if !restarts {
             self.switch_off(index);
         }
         true
@@ -195,8 +195,8 @@ impl<C: Core> World<C> {
         }
     }
 
-    /// Whether the placement has converged, and has not changed for [`REST`].
-    pub(crate) fn is_at_rest(&self) -> Result<(), Failure> {
+    /// Whether the placement has converged, and has not changed for [`STABLE_AFTER`].
+    pub(crate) fn check_converged(&self) -> Result<(), Failure> {
         let Some(elastic) = self.plan.elastic else { return Ok(()) };
         let machines = self.nodes.iter().filter(|node| node.off_until != NEVER).map(|node| Machine {
             id: node_id(node.index),
@@ -206,7 +206,7 @@ impl<C: Core> World<C> {
         let image = self.elasticity.moves.image();
         placement_converges::check(image, &machines.collect::<Vec<_>>(), elastic.balance == BalanceMode::Auto)?;
         let changed_at = self.elasticity.changed_at;
-        if self.now().since(changed_at.max(Instant::default() + self.plan.chaos)) < REST {
+        if self.now().since(changed_at.max(Instant::default() + self.plan.chaos)) < STABLE_AFTER {
             return Err(Failure::new("placement_rests", format!("targets still change, the last one at {changed_at}")));
         }
         Ok(())
@@ -217,7 +217,8 @@ impl<C: Core> World<C> {
         for inspection in self.nodes.iter().filter_map(|node| node.process.as_ref()?.core.placement()) {
             self.elasticity.moves.follow_memberships(&inspection)?;
         }
-        let (moves, durable_bytes) = (&self.elasticity.moves, DurableBytes::of(self.nodes.iter().map(Node::platter)));
+        let (moves, durable_bytes) =
+            (&self.elasticity.moves, DurableBytes::of(self.nodes.iter().map(Node::durable_content)));
         let image = moves.image();
         let mut found = Vec::new();
         for group in image.partitions().map(|partition| partition.group).chain([GroupId::METADATA]) {
@@ -241,7 +242,7 @@ impl<C: Core> World<C> {
 
     /// Tells the damage budget, which limits disk faults, which replicas will stay: the voters in the target
     /// assignment.
-    pub(crate) fn update_keepers(&mut self) {
+    pub(crate) fn update_retained_replicas(&mut self) {
         if self.plan.elastic.is_none() {
             return;
         }
@@ -251,9 +252,10 @@ impl<C: Core> World<C> {
         let metadata =
             image.nodes().filter(|node| node.voter).map(|it| (GroupId::METADATA, it.metadata_replica, it.id));
         let placed = image.partitions().flat_map(|of| of.replicas.iter().map(|it| (of.group, it.id, it.node)));
-        let keepers = metadata.chain(placed).filter(|(group, replica, _)| votes(*group, *replica));
-        let keepers = keepers.filter_map(|(group, _, id)| Some((group, (0..nodes).find(|it| node_id(*it) == id)?)));
-        self.copies.set_keepers(keepers.collect());
+        let retained_replicas = metadata.chain(placed).filter(|(group, replica, _)| votes(*group, *replica));
+        let retained_replicas =
+            retained_replicas.filter_map(|(group, _, id)| Some((group, (0..nodes).find(|it| node_id(*it) == id)?)));
+        self.copies.set_retained_replicas(retained_replicas.collect());
     }
 }
 

@@ -144,14 +144,14 @@ pub struct World<C> {
     pub(crate) copies: DamageBudget,
     /// The replicas that were on wiped disks.
     pub(crate) lost: BTreeSet<(GroupId, ReplicaId)>,
-    pub(crate) aftermath: DisasterRecovery,
+    pub(crate) disaster_recovery: DisasterRecovery,
     pub(crate) restore: Restore,
     /// The random stream of forged peer frames.
     pub(crate) intruder: crate::rng::Rng,
     pub(crate) elasticity: Elasticity,
     pub(crate) builds: Builds,
     /// The indexes of the active faults that must be ended explicitly.
-    pub(crate) in_force: BTreeSet<usize>,
+    pub(crate) active_faults: BTreeSet<usize>,
     pub(crate) messages: MessageFaults,
     pub(crate) trace: Trace,
     pub(crate) watch: TraceState,
@@ -217,12 +217,12 @@ impl<C: Core> World<C> {
             inside: InternalChecks::new(plan.nodes.len()),
             copies: DamageBudget::new(plan.budget),
             lost: BTreeSet::new(),
-            aftermath: DisasterRecovery::default(),
+            disaster_recovery: DisasterRecovery::default(),
             restore: Restore::default(),
             intruder: crate::rng::Rng::new(plan.seed, "intruder", 0, 0),
             elasticity: Elasticity::new(plan.nodes.len()),
             builds: Builds::new(plan.nodes.len()),
-            in_force: BTreeSet::new(),
+            active_faults: BTreeSet::new(),
             messages: MessageFaults::default(),
             plan,
             schedule,
@@ -286,7 +286,7 @@ impl<C: Core> World<C> {
     /// Lets the world run until a time, or to the first failure.
     pub fn run_until(&mut self, until: Instant) -> Result<(), Failure> {
         while let Some(event) = self.schedule.next(until) {
-            self.happen(event)?;
+            self.handle_event(event)?;
         }
         Ok(())
     }
@@ -299,14 +299,14 @@ impl<C: Core> World<C> {
     }
 
     /// Checks the internal state of every running node, including state hashes.
-    pub fn look_into_all(&mut self) -> Result<(), Failure> {
+    pub fn check_all_nodes(&mut self) -> Result<(), Failure> {
         for node in 0..self.nodes.len() {
-            self.look(node, Depth::Deep)?;
+            self.observe(node, Depth::Deep)?;
         }
         Ok(())
     }
 
-    fn happen(&mut self, event: Event) -> Result<(), Failure> {
+    fn handle_event(&mut self, event: Event) -> Result<(), Failure> {
         self.digest.number(self.schedule.now().0);
         trace::set_now(self.schedule.now());
         match event {
@@ -332,11 +332,11 @@ impl<C: Core> World<C> {
             Event::Unclog { entry, way } => self.unclog(entry, way),
             Event::HeldMessage { entry } => self.deliver_held_message(entry),
             Event::Disaster { entry } => self.disaster(entry)?,
-            Event::DisasterRecovery => self.aftermath(),
+            Event::DisasterRecovery => self.disaster_recovery(),
             Event::Restore { entry } => self.advance_restore(entry)?,
             Event::DiskReport => {
                 self.report_disks();
-                self.plan.checks.inside(self.look_at_followers()).map_err(|failure| failure.at(self.schedule.now()))?;
+                self.plan.checks.inside(self.check_followers()).map_err(|failure| failure.at(self.schedule.now()))?;
             }
             Event::Heal => self.heal(),
             Event::Audit => {
@@ -425,13 +425,13 @@ impl<C: Core> World<C> {
             {
                 *frame = self.intercept(index, *link, frame.clone());
             }
-            let mut overheard = None;
+            let mut captured = None;
             if let Input::LinkFrame { link, frame } = &input {
                 self.watch_frame(index, frame);
-                overheard = self.plan.configuration.intruder.then(|| (*link, frame.clone()));
+                captured = self.plan.configuration.intruder.then(|| (*link, frame.clone()));
             }
             self.input(index, input);
-            if let Some((link, frame)) = overheard {
+            if let Some((link, frame)) = captured {
                 self.intrude(index, link, frame);
             }
         }

@@ -69,13 +69,13 @@ pub(crate) struct Node<C> {
     pub(crate) paused_until: Instant,
     /// The earliest time of the next start. Code that sets it must also schedule that start.
     pub(crate) off_until: Instant,
-    pub(crate) aim: Option<ArmedCrash>,
+    pub(crate) armed_crash: Option<ArmedCrash>,
     /// Copies of the disk, by the index of the fault that took them.
     pub(crate) copies: BTreeMap<usize, Disk>,
     /// The message of the last process exit that the disk caused. Cleared when the node serves again.
     pub(crate) disk_exit: Option<String>,
     /// Whether a fault has tried to change or lose synced data of this machine.
-    pub(crate) is_harmed: bool,
+    pub(crate) has_disk_fault: bool,
     /// The downtime that follows a requested shutdown.
     pub(crate) stopping: Option<Span>,
     rng: Rng,
@@ -137,10 +137,10 @@ impl<C> Node<C> {
             slow_factor: 1,
             paused_until: Instant::default(),
             off_until: Instant::default() + plan.nodes[index].joins.unwrap_or_default(),
-            aim: None,
+            armed_crash: None,
             copies: BTreeMap::new(),
             disk_exit: None,
-            is_harmed: false,
+            has_disk_fault: false,
             stopping: None,
             rng: Rng::new(plan.seed, "turns", index, 0),
             crashes: Rng::new(plan.seed, "crashes", index, 0),
@@ -155,7 +155,7 @@ impl<C> Node<C> {
     }
 
     /// The disk queue and WAL cache, as [`DurableBytes::of`](crate::fault::budget::DurableBytes::of) needs them.
-    pub(crate) fn platter(&self) -> (&Queue, &WalCache) {
+    pub(crate) fn durable_content(&self) -> (&Queue, &WalCache) {
         (&self.queue, &self.wal_cache)
     }
 
@@ -191,7 +191,7 @@ impl<C> Node<C> {
     /// Ends the process. A power loss also discards the page cache.
     pub(crate) fn end(&mut self, kind: CrashKind, fault_effects: &mut crate::fault::effect::FaultEffects) {
         self.process = None;
-        self.aim = None;
+        self.armed_crash = None;
         self.stopping = None;
         self.paused_until = Instant::default();
         self.queue.kill(&mut self.crashes, fault_effects);

@@ -23,16 +23,16 @@ impl<C: Core> World<C> {
         let schedule = &mut self.schedule;
         let now = schedule.now();
         let mut begun = Vec::new();
-        let is_aimed = node.aim.is_some_and(|aim| aim.moment == Moment::AnyBegun);
+        let is_armed = node.armed_crash.is_some_and(|armed_crash| armed_crash.moment == Moment::AnyBegun);
         node.queue.start(now, &mut self.fault_effects, |done, slot| {
             schedule.at(done, Event::Disk { node: index, start, slot });
-            if is_aimed {
+            if is_armed {
                 begun.push(slot);
             }
         });
         begun.retain(|slot| self.nodes[index].queue.is_change(*slot));
         for _ in begun {
-            if self.is_aimed_at(index, Boundary::Begun) {
+            if self.triggers_crash(index, Boundary::Begun) {
                 break;
             }
         }
@@ -40,12 +40,12 @@ impl<C: Core> World<C> {
 
     pub(super) fn disk_done(&mut self, index: usize, slot: Slot) {
         let now = self.schedule.now();
-        let Completion { operation, result, boundary, must_end } =
+        let Completion { operation, result, boundary, must_exit } =
             self.nodes[index].queue.complete(now, slot, &mut self.fault_effects);
         if boundary == Some(Boundary::WalSynced) {
             self.watch_log(index);
         }
-        if boundary.is_some_and(|boundary| self.is_aimed_at(index, boundary)) {
+        if boundary.is_some_and(|boundary| self.triggers_crash(index, boundary)) {
             return;
         }
         if let Err(error) = &result
@@ -53,7 +53,7 @@ impl<C: Core> World<C> {
         {
             process.seen_errors.io |= matches!(error, DiskError::Io { .. });
             process.seen_errors.full |= matches!(error, DiskError::Full);
-            if must_end {
+            if must_exit {
                 process.fatal.get_or_insert(operation);
             }
         }
@@ -62,21 +62,21 @@ impl<C: Core> World<C> {
     }
 
     /// Crashes the node if it has a crash armed for this point of a disk operation. Returns whether it crashed.
-    fn is_aimed_at(&mut self, index: usize, boundary: Boundary) -> bool {
+    fn triggers_crash(&mut self, index: usize, boundary: Boundary) -> bool {
         let now = self.schedule.now();
-        let Some(aim) = &mut self.nodes[index].aim else { return false };
-        if now > aim.until {
-            self.nodes[index].aim = None;
+        let Some(armed_crash) = &mut self.nodes[index].armed_crash else { return false };
+        if now > armed_crash.until {
+            self.nodes[index].armed_crash = None;
             return false;
         }
-        let hit = match (aim.moment, boundary) {
+        let hit = match (armed_crash.moment, boundary) {
             (Moment::WalWritten, Boundary::WalWritten)
             | (Moment::WalSynced, Boundary::WalSynced)
             | (Moment::OtherDone, Boundary::OtherDone)
             | (Moment::AnyBegun, Boundary::Begun)
             | (Moment::AnyDone, Boundary::WalWritten | Boundary::WalSynced | Boundary::OtherDone) => true,
             (Moment::VoteWritten, Boundary::WalWritten) | (Moment::VoteSynced, Boundary::WalSynced) => {
-                aim.vote_in_flight
+                armed_crash.vote_in_flight
             }
             (
                 Moment::WalWritten
@@ -92,13 +92,13 @@ impl<C: Core> World<C> {
         if !hit {
             return false;
         }
-        aim.left -= 1;
-        if aim.left > 0 {
+        armed_crash.left -= 1;
+        if armed_crash.left > 0 {
             return false;
         }
-        let aim = *aim;
+        let armed_crash = *armed_crash;
         self.fault_effects.add(FaultEffect::AimedCrash);
-        self.crash(index, aim.kind, aim.down);
+        self.crash(index, armed_crash.kind, armed_crash.down);
         self.deliver();
         true
     }
@@ -113,9 +113,11 @@ impl<C: Core> World<C> {
 
     /// Called at each WAL write. Treats the write as a vote if a Raft term has grown since the crash was armed.
     pub(super) fn watch_votes(&mut self, index: usize) {
-        let Some(aim) = self.nodes[index].aim else { return };
-        if matches!(aim.moment, Moment::VoteWritten | Moment::VoteSynced) && self.terms(index) > aim.terms {
-            self.nodes[index].aim = Some(ArmedCrash { vote_in_flight: true, ..aim });
+        let Some(armed_crash) = self.nodes[index].armed_crash else { return };
+        if matches!(armed_crash.moment, Moment::VoteWritten | Moment::VoteSynced)
+            && self.terms(index) > armed_crash.terms
+        {
+            self.nodes[index].armed_crash = Some(ArmedCrash { vote_in_flight: true, ..armed_crash });
         }
     }
 }

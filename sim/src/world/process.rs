@@ -118,13 +118,15 @@ impl<C: Core> World<C> {
         let job = process.jobs.remove(&job).expect("a job ends once");
         match panic::catch(|| job.run()) {
             Ok(input) => self.input(index, input),
-            Err(message) => self.ended_wrongly(index, Failure::new("panic", format!("node {index}: {message}")))?,
+            Err(message) => {
+                self.on_unexpected_exit(index, Failure::new("panic", format!("node {index}: {message}")))?
+            }
         }
         Ok(())
     }
 
     /// Fails the run. If only clients judge, restarts the process instead: to them it has just crashed.
-    fn ended_wrongly(&mut self, index: usize, failure: Failure) -> Result<(), Failure> {
+    fn on_unexpected_exit(&mut self, index: usize, failure: Failure) -> Result<(), Failure> {
         let now = self.schedule.now();
         if self.plan.checks == Checks::All {
             return Err(failure.at(now));
@@ -159,13 +161,13 @@ impl<C: Core> World<C> {
         digest.numbers([3, index as u64, taken as u64]);
         let start = node.starts;
         let fatal = process.fatal;
-        let mut heard_fatal = false;
+        let mut saw_fatal_error = false;
         let is_due = process.deadline.is_some_and(|at| at <= clocks.monotonic);
         let mut urgency = if is_due { Urgency::Now } else { Urgency::CanWait };
         let result = panic::catch(|| {
             for input in process.inbox.drain(..taken) {
                 if fatal.is_some() {
-                    heard_fatal |= matches!(&input, Input::Disk { operation, .. } if Some(*operation) == fatal);
+                    saw_fatal_error |= matches!(&input, Input::Disk { operation, .. } if Some(*operation) == fatal);
                 }
                 digest.input(&input);
                 urgency = urgency.max(process.core.handle(clocks, input));
@@ -179,7 +181,7 @@ impl<C: Core> World<C> {
             Ok(deadline) => process.deadline = deadline,
             Err(message) => {
                 self.effects = Effects::default();
-                return self.ended_wrongly(index, Failure::new("panic", format!("node {index}: {message}")));
+                return self.on_unexpected_exit(index, Failure::new("panic", format!("node {index}: {message}")));
             }
         }
         let (left, deadline) = (process.inbox.len(), process.deadline);
@@ -194,8 +196,8 @@ impl<C: Core> World<C> {
             checks.inside(self.audit_switch(index))?;
             self.watch_replicas(index);
         }
-        if heard_fatal {
-            checks.inside(self.must_have_ended(index, start))?;
+        if saw_fatal_error {
+            checks.inside(self.check_exited(index, start))?;
         }
         if left > 0 {
             self.schedule_turn(index, now + cost);
@@ -208,13 +210,13 @@ impl<C: Core> World<C> {
         if self.nodes[index].process.is_some() && since >= SHALLOW_CHECK_INTERVAL {
             self.nodes[index].viewed_at = now;
             let deep = now.0 / DEEP_CHECK_INTERVAL.0 != (now.0 - since.0) / DEEP_CHECK_INTERVAL.0;
-            checks.inside(self.look(index, if deep { Depth::Deep } else { Depth::Shallow }))?;
-            checks.inside(self.look_at_rollout(index)).map_err(|failure| failure.at(now))?;
+            checks.inside(self.observe(index, if deep { Depth::Deep } else { Depth::Shallow }))?;
+            checks.inside(self.check_rollout(index)).map_err(|failure| failure.at(now))?;
         }
         Ok(())
     }
 
-    pub(super) fn look(&mut self, index: usize, depth: Depth) -> Result<(), Failure> {
+    pub(super) fn observe(&mut self, index: usize, depth: Depth) -> Result<(), Failure> {
         let node = &mut self.nodes[index];
         let Some(process) = &node.process else { return Ok(()) };
         let before = std::mem::take(&mut node.view.states_received);
@@ -227,23 +229,23 @@ impl<C: Core> World<C> {
         (diverged..node.view.diverged.len()).for_each(|_| self.fault_effects.add(FaultEffect::Diverged));
         (before..node.view.states_received).for_each(|_| self.fault_effects.add(FaultEffect::StateTransfer));
         if self.plan.elastic.is_some() {
-            self.elasticity.moves.look(index, &node.view).map_err(|failure| failure.at(self.schedule.now()))?;
+            self.elasticity.moves.observe(index, &node.view).map_err(|failure| failure.at(self.schedule.now()))?;
         }
         let now = self.schedule.now();
-        self.inside.markers_are_written.look(index, now, &node.view).map_err(|failure| failure.at(now))?;
+        self.inside.markers_are_written.observe(index, now, &node.view).map_err(|failure| failure.at(now))?;
         let is_damaged = self.copies.is_node_damaged(index) || self.copies.is_over_budget();
-        let judged = self.restore.without_restored(&node.view);
+        let checked_view = self.restore.without_restored(&node.view);
         self.inside
-            .look(index, judged.as_ref().unwrap_or(&node.view), is_damaged)
+            .observe(index, checked_view.as_ref().unwrap_or(&node.view), is_damaged)
             .map_err(|failure| failure.at(now))?;
         if depth == Depth::Deep {
-            self.look_deeper(index).map_err(|failure| failure.at(now))?;
+            self.check_deep_state(index).map_err(|failure| failure.at(now))?;
         }
         self.check_given_up(index)
     }
 
-    fn look_deeper(&self, index: usize) -> Result<(), Failure> {
-        if (0..self.nodes.len()).all(|node| self.is_unharmed(node)) {
+    fn check_deep_state(&self, index: usize) -> Result<(), Failure> {
+        if (0..self.nodes.len()).all(|node| self.is_undamaged(node)) {
             self.inside.no_false_alarm.check()?;
         }
         // Replicas have equal states, so the nodes take turns.
@@ -375,7 +377,7 @@ impl<C: Core> World<C> {
     fn exited(&mut self, index: usize, exit: &Exit) -> Result<(), Failure> {
         let now = self.schedule.now();
         self.trace.event(now, Kind::Process, || trace::Event::Exited { node: index, why: exit.to_string() });
-        if self.ends_removed(index, exit) || self.ends_outdated(index, exit) {
+        if self.exits_as_removed(index, exit) || self.exits_as_outdated(index, exit) {
             return Ok(());
         }
         match exit {
@@ -386,7 +388,7 @@ impl<C: Core> World<C> {
                 self.kill_exited(index, down);
                 Ok(())
             }
-            exit if self.may_end(index, exit) => {
+            exit if self.may_exit(index, exit) => {
                 self.network.kill_process(Site(index), &mut self.schedule, &mut self.fault_effects);
                 self.nodes[index].end(CrashKind::Process, &mut self.fault_effects);
                 let down = self.disk_failed(index, exit);
@@ -400,7 +402,7 @@ impl<C: Core> World<C> {
             | Exit::Refused(_)
             | Exit::Removed(_)
             | Exit::Restart(_) => self
-                .ended_wrongly(index, Failure::new("unexpected_exit", format!("node {index} ended by itself: {exit}"))),
+                .on_unexpected_exit(index, Failure::new("unexpected_exit", format!("node {index} ended by itself: {exit}"))),
         }
     }
 }

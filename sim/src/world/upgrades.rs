@@ -76,12 +76,12 @@ impl<C: Core> World<C> {
     }
 
     /// Returns whether the process exited because its build lacks the cluster's feature level, and upgrades it if so.
-    pub(crate) fn ends_outdated(&mut self, index: usize, exit: &Exit) -> bool {
+    pub(crate) fn exits_as_outdated(&mut self, index: usize, exit: &Exit) -> bool {
         // A downgraded node that has not registered again may apply a level increase before any other node has reported
         // it.
-        let is_asked =
+        let is_requested =
             self.plan.operations().any(|(at, it)| *it == Operation::Finalize && Instant::default() + at <= self.now());
-        let possible = if is_asked { self.elasticity.moves.image().common_level() } else { FeatureLevel::FIRST };
+        let possible = if is_requested { self.elasticity.moves.image().common_level() } else { FeatureLevel::FIRST };
         let is_outdated = self.nodes[index].configuration.newest_level < self.builds.level.max(possible);
         if !is_outdated || !matches!(exit, Exit::Refused(why) if why.ends_with("start a newer build")) {
             return false;

@@ -14,21 +14,21 @@ use crate::{
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Wanted {
+pub(super) struct SwitchRequest {
     running: bool,
 }
 
-pub(super) async fn switch(visit: Visit, Path(node): Path<i32>, Json(wanted): Json<Wanted>) -> Reply {
+pub(super) async fn switch(visit: Visit, Path(node): Path<i32>, Json(request): Json<SwitchRequest>) -> Reply {
     let dev = dev_nodes(&visit)?;
     if !dev.running.borrow().contains_key(&node) {
         return Err(Problem::new(StatusCode::NOT_FOUND, format!("there is no node {node}")));
     }
     let (done_sender, result) = oneshot::channel();
     // If this fails, it drops the sender of the result.
-    drop(dev.switches.send(Switch { node, runs: wanted.running, done: done_sender }).await);
+    drop(dev.switches.send(Switch { node, runs: request.running, done: done_sender }).await);
     let result = result.await.unwrap_or_else(|_| Err("the cluster is stopping".to_owned()));
     result.map_err(|reason| Problem::new(StatusCode::SERVICE_UNAVAILABLE, reason))?;
-    done(&if wanted.running { format!("Node {node} is starting.") } else { format!("Node {node} was killed.") })
+    done(&if request.running { format!("Node {node} is starting.") } else { format!("Node {node} was killed.") })
 }
 
 pub(crate) fn switches(visit: &Visit) -> Markup {
@@ -51,8 +51,8 @@ pub(crate) fn switches(visit: &Visit) -> Markup {
 
 fn dev_nodes(visit: &Visit) -> Result<&DevNodes, Problem> {
     let (session, setup) = (visit.session()?, &visit.console.setup);
-    let elsewhere = || Problem::new(StatusCode::NOT_FOUND, "only the console of `kauri dev` can kill and start nodes");
-    let dev = setup.dev.as_ref().ok_or_else(elsewhere)?;
+    let not_found = || Problem::new(StatusCode::NOT_FOUND, "only the console of `kauri dev` can kill and start nodes");
+    let dev = setup.dev.as_ref().ok_or_else(not_found)?;
     if setup.security.is_some() && session.user.as_deref() != Some(dev.operator) {
         return Err(Problem::new(StatusCode::FORBIDDEN, format!("only {} may kill and start nodes", dev.operator)));
     }

@@ -157,37 +157,37 @@ impl Found {
     /// An estimate of its memory.
     fn bytes(&self) -> usize {
         let members = self.description.members.iter();
-        let places = members.clone().flat_map(|member| &member.assignment).chain(self.committed.keys());
+        let keys = members.clone().flat_map(|member| &member.assignment).chain(self.committed.keys());
         let texts = members.clone().flat_map(|it| [&it.id, &it.client_id].into_iter().chain(&it.instance_id));
         let texts = texts.chain([&self.description.protocol_type, &self.description.assignor]);
-        members.len() * 1024 + places.map(|(topic, _)| topic).chain(texts).map(|text| 80 + text.len()).sum::<usize>()
+        members.len() * 1024 + keys.map(|(topic, _)| topic).chain(texts).map(|text| 80 + text.len()).sum::<usize>()
     }
 
-    fn lag(&self, place: &(Str, i32), ends: &Ends) -> Option<i64> {
+    fn lag(&self, key: &(Str, i32), ends: &Ends) -> Option<i64> {
         match &self.unfinished {
-            Some(lags) => lags.get(place).copied(),
-            None => Some(ends.get(place)?.saturating_sub(*self.committed.get(place)?).max(0)),
+            Some(lags) => lags.get(key).copied(),
+            None => Some(ends.get(key)?.saturating_sub(*self.committed.get(key)?).max(0)),
         }
     }
 
     /// The partitions that have an offset or a member, largest lag first.
-    fn places(&self, ends: &Ends) -> Vec<&(Str, i32)> {
+    fn keys(&self, ends: &Ends) -> Vec<&(Str, i32)> {
         let assigned = self.description.members.iter().flat_map(|member| &member.assignment);
-        let mut places: Vec<_> = self.committed.keys().chain(assigned).collect();
-        places.sort();
-        places.dedup();
-        places.sort_by_cached_key(|place| Reverse(self.lag(place, ends)));
-        places
+        let mut keys: Vec<_> = self.committed.keys().chain(assigned).collect();
+        keys.sort();
+        keys.dedup();
+        keys.sort_by_cached_key(|key| Reverse(self.lag(key, ends)));
+        keys
     }
 
-    fn progress(&self, place: &(Str, i32), ends: &Ends) -> Progress {
-        let readers: Vec<_> = self.description.members.iter().filter(|it| it.assignment.contains(place)).collect();
+    fn progress(&self, key: &(Str, i32), ends: &Ends) -> Progress {
+        let readers: Vec<_> = self.description.members.iter().filter(|it| it.assignment.contains(key)).collect();
         Progress {
-            topic: place.0.to_string(),
-            partition: place.1,
-            committed_offset: self.committed.get(place).copied(),
-            end_offset: ends.get(place),
-            lag: self.lag(place, ends),
+            topic: key.0.to_string(),
+            partition: key.1,
+            committed_offset: self.committed.get(key).copied(),
+            end_offset: ends.get(key),
+            lag: self.lag(key, ends),
             member_count: readers.len(),
             member: readers.last().copied().map(Identity::of),
         }
@@ -200,15 +200,15 @@ impl Found {
         topics_max: usize,
         record: impl FnOnce(Sample) -> Vec<Sample>,
     ) -> (Summary, Vec<Sample>) {
-        let (description, places) = (&self.description, self.places(ends));
-        let lag = places.iter().filter_map(|place| self.lag(place, ends)).fold(0, i64::saturating_add);
+        let (description, keys) = (&self.description, self.keys(ends));
+        let lag = keys.iter().filter_map(|key| self.lag(key, ends)).fold(0, i64::saturating_add);
         let now = Sample { time: now_ms(), lag };
-        let unmeasured = self.committed.keys().filter(|place| self.lag(place, ends).is_none()).count();
+        let unmeasured = self.committed.keys().filter(|key| self.lag(key, ends).is_none()).count();
         // A partial sum would look as if the lag had dropped.
         let history = if unmeasured == 0 { record(now) } else { Vec::new() };
         let earlier = history.split_last().map_or(&[][..], |(_, earlier)| earlier);
         let earlier = earlier.iter().rfind(|it| now.time - it.time >= TREND_MS).or(earlier.first());
-        let topics: BTreeSet<&Str> = places.iter().map(|(topic, _)| topic).collect();
+        let topics: BTreeSet<&Str> = keys.iter().map(|(topic, _)| topic).collect();
         let summary = Summary {
             group: description.group.to_string(),
             kind: description.group_type.name(),
@@ -219,7 +219,7 @@ impl Found {
             lag,
             lag_change: earlier.map(|earlier| lag - earlier.lag),
             unmeasured,
-            furthest_behind: places.first().map(|place| self.progress(place, ends)).filter(|it| it.lag > Some(0)),
+            furthest_behind: keys.first().map(|key| self.progress(key, ends)).filter(|it| it.lag > Some(0)),
         };
         (summary, history)
     }
@@ -227,7 +227,7 @@ impl Found {
     /// The members with the largest lags.
     fn members(&self, ends: &Ends) -> Vec<Member> {
         let lag = |member: &GroupMember| {
-            member.assignment.iter().filter_map(|place| self.lag(place, ends)).fold(0, i64::saturating_add)
+            member.assignment.iter().filter_map(|key| self.lag(key, ends)).fold(0, i64::saturating_add)
         };
         let mut members: Vec<_> = self.description.members.iter().map(|member| (member, lag(member))).collect();
         members.sort_by_key(|(_, lag)| Reverse(*lag));
@@ -272,10 +272,13 @@ impl LagHistory {
 
 pub(super) async fn show_all(visit: Visit) -> Reply {
     let (admin, query, mut missing) = (visit.admin()?, visit.query::<ListQuery>()?, Missing::default());
-    let ask = |admin: Admin, node| async move { admin.list_groups_on(node).await };
-    let (mut listed, silent) = list_from_coordinators(&admin, NODE_TIMEOUT, GROUPS_TOPIC, ask).await?;
-    if !silent.is_empty() {
-        missing.add(format!("Groups may be missing: their coordinators on the nodes {} do not respond", list(silent)));
+    let request = |admin: Admin, node| async move { admin.list_groups_on(node).await };
+    let (mut listed, unresponsive) = list_from_coordinators(&admin, NODE_TIMEOUT, GROUPS_TOPIC, request).await?;
+    if !unresponsive.is_empty() {
+        missing.add(format!(
+            "Groups may be missing: their coordinators on the nodes {} do not respond",
+            list(unresponsive)
+        ));
     }
     let mut items = listed.len();
     listed.dedup_by(|a, b| a.group == b.group);
@@ -347,7 +350,7 @@ pub(super) async fn show(visit: Visit, Path(name): Path<String>) -> Reply {
     let (group, mut ends, lags) = (describe(&admin, &name).await?, Ends::default(), &visit.session()?.lags);
     let mut items = ITEMS_PER_GROUP + group.committed.len();
     items += ends.find(&admin, group.committed.keys().collect()).await?;
-    let shown = query.page_of(group.places(&ends));
+    let shown = query.page_of(group.keys(&ends));
     let mut claimed: Vec<_> = shown.items.iter().copied().filter(|it| !group.committed.contains_key(it)).collect();
     if !claimed.is_empty() {
         // The client would wait for a partition that a member has made up, and track its topic from then on.
@@ -363,7 +366,7 @@ pub(super) async fn show(visit: Visit, Path(name): Path<String>) -> Reply {
     if summary.member_count > SHOWN_MAX {
         missing.add(format!("Only the {} members with the largest lags are shown", number(SHOWN_MAX)));
     }
-    let (members, partitions) = (group.members(&ends), shown.map(|place| group.progress(place, &ends)));
+    let (members, partitions) = (group.members(&ends), shown.map(|key| group.progress(key, &ends)));
     let view = Group { summary, lag_history, members, partitions, missing };
     visit.show(&view, |view, visit| page(view, visit).live(items))
 }
@@ -381,8 +384,8 @@ pub(super) async fn describe(admin: &Admin, group: &str) -> Result<Found, Error>
         return Ok(Found { description, committed: committed?, unfinished: None });
     }
     let offsets = admin.share_group_offsets(group).await?;
-    let committed = offsets.iter().filter_map(|(place, it)| Some((place.clone(), it.start?))).collect();
-    let unfinished = offsets.into_iter().filter_map(|(place, it)| Some((place, it.lag?))).collect();
+    let committed = offsets.iter().filter_map(|(key, it)| Some((key.clone(), it.start?))).collect();
+    let unfinished = offsets.into_iter().filter_map(|(key, it)| Some((key, it.lag?))).collect();
     Ok(Found { description, committed, unfinished: Some(unfinished) })
 }
 
@@ -391,17 +394,17 @@ pub(super) async fn describe(admin: &Admin, group: &str) -> Result<Found, Error>
 struct Ends(BTreeMap<(Str, i32), Option<i64>>);
 
 impl Ends {
-    fn get(&self, place: &(Str, i32)) -> Option<i64> {
-        *self.0.get(place)?
+    fn get(&self, key: &(Str, i32)) -> Option<i64> {
+        *self.0.get(key)?
     }
 
     /// Adds the ends of these partitions, and returns the cost in items.
-    async fn find(&mut self, admin: &Admin, places: Vec<&(Str, i32)>) -> Result<usize, Error> {
-        let places: BTreeSet<_> = places.into_iter().filter(|place| !self.0.contains_key(place)).collect();
-        let places: Vec<_> = places.into_iter().cloned().collect();
-        self.0.extend(places.iter().map(|place| (place.clone(), None)));
-        if places.len() > CONFIRMED_ENDS_MAX {
-            let topics: BTreeSet<&Str> = places.iter().map(|(topic, _)| topic).collect();
+    async fn find(&mut self, admin: &Admin, keys: Vec<&(Str, i32)>) -> Result<usize, Error> {
+        let keys: BTreeSet<_> = keys.into_iter().filter(|key| !self.0.contains_key(key)).collect();
+        let keys: Vec<_> = keys.into_iter().cloned().collect();
+        self.0.extend(keys.iter().map(|key| (key.clone(), None)));
+        if keys.len() > CONFIRMED_ENDS_MAX {
+            let topics: BTreeSet<&Str> = keys.iter().map(|(topic, _)| topic).collect();
             let only = topics.first().filter(|_| topics.len() == 1).map(ToString::to_string);
             if let Ok(reports) = reports(admin, &admin.describe_cluster().await?, only, 0..i32::MAX).await {
                 let replicas = || reports.values().flat_map(|report| &report.replicas);
@@ -413,9 +416,9 @@ impl Ends {
                 return Ok(replicas().count());
             }
         }
-        let found = offsets(admin, &places, OffsetAt::Latest).await?;
-        self.0.extend(found.into_iter().map(|(place, end)| (place, Some(end))));
-        Ok(ITEMS_PER_CONFIRMED_END * places.len())
+        let found = offsets(admin, &keys, OffsetAt::Latest).await?;
+        self.0.extend(found.into_iter().map(|(key, end)| (key, Some(end))));
+        Ok(ITEMS_PER_CONFIRMED_END * keys.len())
     }
 }
 

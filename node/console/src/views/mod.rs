@@ -39,7 +39,7 @@ use serde_json::json;
 
 pub(crate) use self::{dev::switches, groups::LagHistory, login::login_page};
 use crate::{
-    inspect::{NODE_TIMEOUT, ask_nodes},
+    inspect::{NODE_TIMEOUT, query_nodes},
     problem::Problem,
     visit::Reply,
 };
@@ -95,7 +95,7 @@ pub(crate) fn router() -> Router {
         .route("/cluster", get(cluster::show))
         .route("/topics", post(topics::create))
         .route("/topics/{topic}", delete(settings::delete))
-        .route("/topics/{topic}/partitions", post(settings::enlarge))
+        .route("/topics/{topic}/partitions", post(settings::add_partitions))
         .route("/topics/{topic}/records", post(produce::produce))
         .route("/topics/{topic}/settings", patch(settings::configure))
         .route("/groups/{group}/reset", post(reset::apply))
@@ -137,16 +137,16 @@ async fn reports(
     topic: Option<String>,
     positions: Range<i32>,
 ) -> Result<BTreeMap<i32, DescribeReplicasResponse>, Error> {
-    let ask = |admin: Admin, node| {
+    let request = |admin: Admin, node| {
         let (topic, positions) = (topic.clone(), positions.clone());
         async move { admin.describe_replicas_in(node, topic.as_deref(), positions).await }
     };
-    ask_nodes(admin.clone().timeout(NODE_TIMEOUT), cluster, ask).await
+    query_nodes(admin.clone().timeout(NODE_TIMEOUT), cluster, request).await
 }
 
 /// One offset of each partition. The result lacks those that have none, or whose leader does not respond in time.
 async fn offsets(admin: &Admin, partitions: &[(Str, i32)], at: OffsetAt) -> Result<BTreeMap<(Str, i32), i64>, Error> {
     let wanted: Vec<_> = partitions.iter().map(|(topic, partition)| (topic.as_str(), *partition, at)).collect();
     let found = admin.clone().timeout(NODE_TIMEOUT).list_offsets(wanted).await?;
-    Ok(found.into_iter().filter_map(|(place, found)| Some((place, found.ok()??.offset))).collect())
+    Ok(found.into_iter().filter_map(|(key, found)| Some((key, found.ok()??.offset))).collect())
 }

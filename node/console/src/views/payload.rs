@@ -195,8 +195,9 @@ mod tests {
     #[test]
     fn a_tree_keeps_order_and_digits_and_escapes_markup() {
         let html = shown(br#"{"z<": 123456789012345678901234567890, "a": ["<b>"], "a": 1.10}"#);
-        let places = ["z&lt;", "123456789012345678901234567890", "&lt;b&gt;", "1.10"].map(|it| html.find(it).unwrap());
-        assert!(places.is_sorted() && html.contains("3 keys"), "{html}");
+        let positions =
+            ["z&lt;", "123456789012345678901234567890", "&lt;b&gt;", "1.10"].map(|it| html.find(it).unwrap());
+        assert!(positions.is_sorted() && html.contains("3 keys"), "{html}");
     }
 
     #[test]

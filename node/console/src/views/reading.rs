@@ -73,7 +73,7 @@ pub(super) struct Header {
 }
 
 #[derive(Default)]
-pub(super) struct Found {
+pub(super) struct RecordPage {
     /// Oldest first.
     pub(super) records: Vec<Record>,
     /// The offsets of each partition that the page covers.
@@ -86,23 +86,23 @@ pub(super) struct Found {
     bytes: usize,
 }
 
-pub(super) async fn read(client: &Client, request: &Request, missing: &mut Missing) -> Result<Found, Error> {
+pub(super) async fn read(client: &Client, request: &Request, missing: &mut Missing) -> Result<RecordPage, Error> {
     let (topic, admin) = (&request.topic, client.admin());
-    let places: Vec<_> = request.partitions.iter().map(|partition| (topic.clone(), *partition)).collect();
-    let starts = offsets(&admin, &places, OffsetAt::Earliest).await?;
+    let topic_partitions: Vec<_> = request.partitions.iter().map(|partition| (topic.clone(), *partition)).collect();
+    let starts = offsets(&admin, &topic_partitions, OffsetAt::Earliest).await?;
     let starts: Cursor = starts.into_iter().map(|((_, partition), offset)| (partition, offset)).collect();
-    let mut found = Found {
+    let mut found = RecordPage {
         is_backwards: matches!(request.origin, Origin::Before(_)),
         limit: request.limit,
         bytes_max: request.page_bytes_max,
-        ..Found::default()
+        ..RecordPage::default()
     };
-    let silent: Vec<i32> = request.partitions.iter().copied().filter(|it| !starts.contains_key(it)).collect();
-    if !silent.is_empty() {
-        missing.add(format!("The records of the partitions {} are missing: no leader responds", list(&silent)));
+    let unresponsive: Vec<i32> = request.partitions.iter().copied().filter(|it| !starts.contains_key(it)).collect();
+    if !unresponsive.is_empty() {
+        missing.add(format!("The records of the partitions {} are missing: no leader responds", list(&unresponsive)));
     }
     if let Origin::Before(cursor) | Origin::After(cursor) = &request.origin {
-        found.covered.extend(silent.iter().filter_map(|it| cursor.get(it).map(|offset| (*it, *offset..*offset))));
+        found.covered.extend(unresponsive.iter().filter_map(|it| cursor.get(it).map(|offset| (*it, *offset..*offset))));
     }
     if starts.is_empty() {
         return Ok(found);
@@ -125,16 +125,16 @@ pub(super) async fn read(client: &Client, request: &Request, missing: &mut Missi
 
     // Transaction markers take offsets too, so a backward read without a filter looks twice as far as it must.
     let searched = SEARCHED_MAX / partitions.len() as i64;
-    let reach = if request.filter.is_empty() && found.is_backwards { 2 * request.limit as i64 } else { searched };
+    let scan_length = if request.filter.is_empty() && found.is_backwards { 2 * request.limit as i64 } else { searched };
     let mut plans = Vec::new();
     for (&partition, &start) in &starts {
         let end = subscription.position(topic, partition).unwrap_or(start).max(start);
         let at = |cursor: &Cursor, default: i64| {
             cursor.get(&partition).map_or(default, |offset| (*offset).clamp(start, end))
         };
-        let forwards = |from: i64| from..end.min(from.saturating_add(reach));
+        let forwards = |from: i64| from..end.min(from.saturating_add(scan_length));
         let range = match &request.origin {
-            Origin::Before(cursor) => start.max(at(cursor, end) - reach)..at(cursor, end),
+            Origin::Before(cursor) => start.max(at(cursor, end) - scan_length)..at(cursor, end),
             Origin::After(cursor) => forwards(at(cursor, start)),
             Origin::Time(_) => forwards(at(&by_time, end)),
         };
@@ -176,7 +176,12 @@ struct Scan<'a> {
 
 impl Scan<'_> {
     /// Adds the matching records to `found`. All offsets before `position` were examined, even if it is cancelled.
-    async fn run(&self, subscription: &mut Subscription, position: &mut i64, found: &mut Found) -> Result<(), Error> {
+    async fn run(
+        &self,
+        subscription: &mut Subscription,
+        position: &mut i64,
+        found: &mut RecordPage,
+    ) -> Result<(), Error> {
         let Self { request, partition, end } = *self;
         let (finder, mut order) = (Finder::new(&request.filter), i64::MIN);
         let has = |bytes: Option<&[u8]>| bytes.is_some_and(|bytes| finder.find(bytes).is_some());
@@ -237,12 +242,12 @@ impl Record {
     }
 }
 
-impl Found {
+impl RecordPage {
     /// Adds the next record of a partition. If the page overflows, it loses the records furthest from its origin.
     fn add(&mut self, record: Record) {
-        let place = self.records.partition_point(|other| other.order <= record.order);
+        let position = self.records.partition_point(|other| other.order <= record.order);
         self.bytes += record.kept_bytes();
-        self.records.insert(place, record);
+        self.records.insert(position, record);
         while self.records.len() > self.limit || self.bytes > self.bytes_max && self.records.len() > 1 {
             let dropped = self.records.remove(if self.is_backwards { 0 } else { self.records.len() - 1 });
             self.bytes -= dropped.kept_bytes();

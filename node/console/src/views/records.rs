@@ -38,7 +38,7 @@ const OFFSETS_PER_ITEM: i64 = 4;
 #[serde(default)]
 struct Options {
     partition: Option<i32>,
-    from: Option<Place>,
+    from: Option<StartPosition>,
     offset: Option<i64>,
     time: Option<String>,
     before: Option<String>,
@@ -52,7 +52,7 @@ struct Options {
 
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Place {
+enum StartPosition {
     Newest,
     Earliest,
     Offset,
@@ -129,22 +129,22 @@ pub(super) async fn show(visit: Visit, Path(topic): Path<String>) -> Reply {
 }
 
 impl Options {
-    fn place(&self) -> Place {
-        let implied = self.offset.map(|_| Place::Offset).or(self.time.as_ref().map(|_| Place::Time));
-        self.from.or(implied).unwrap_or(Place::Newest)
+    fn start_position(&self) -> StartPosition {
+        let implied = self.offset.map(|_| StartPosition::Offset).or(self.time.as_ref().map(|_| StartPosition::Time));
+        self.from.or(implied).unwrap_or(StartPosition::Newest)
     }
 
     fn origin(&self, partitions: &[i32], topic_id: &str, missing: &mut Missing) -> Result<Origin, Problem> {
-        Ok(match (&self.before, &self.after, self.place(), self.offset, &self.time) {
+        Ok(match (&self.before, &self.after, self.start_position(), self.offset, &self.time) {
             (Some(cursor), ..) => Origin::Before(parse_cursor(cursor, topic_id, missing)?),
             (_, Some(cursor), ..) => Origin::After(parse_cursor(cursor, topic_id, missing)?),
-            (_, _, Place::Newest, ..) => Origin::Before(Cursor::new()),
-            (_, _, Place::Earliest, ..) => Origin::After(Cursor::new()),
-            (_, _, Place::Offset, Some(offset), _) => {
+            (_, _, StartPosition::Newest, ..) => Origin::Before(Cursor::new()),
+            (_, _, StartPosition::Earliest, ..) => Origin::After(Cursor::new()),
+            (_, _, StartPosition::Offset, Some(offset), _) => {
                 Origin::After(partitions.iter().map(|it| (*it, offset)).collect())
             }
-            (_, _, Place::Time, _, Some(time)) => Origin::Time(parse_time(time)?),
-            (_, _, Place::Offset | Place::Time, ..) => {
+            (_, _, StartPosition::Time, _, Some(time)) => Origin::Time(parse_time(time)?),
+            (_, _, StartPosition::Offset | StartPosition::Time, ..) => {
                 return Err(Problem::bad("give the offset or the time to read from"));
             }
         })
@@ -212,15 +212,15 @@ fn page(view: &Records, visit: &Visit, options: &Options, is_backwards: bool) ->
 
 fn form(options: &Options) -> Markup {
     let origins = [
-        (Place::Newest, "newest", "the newest"),
-        (Place::Earliest, "earliest", "the first record"),
-        (Place::Offset, "offset", "an offset"),
-        (Place::Time, "time", "a time"),
+        (StartPosition::Newest, "newest", "the newest"),
+        (StartPosition::Earliest, "earliest", "the first record"),
+        (StartPosition::Offset, "offset", "an offset"),
+        (StartPosition::Time, "time", "a time"),
     ];
     html! {
         form #browse .fields role="search" {
             label { "From" select name="from" { @for (from, value, text) in origins {
-                option value=(value) selected[from == options.place()] { (text) }
+                option value=(value) selected[from == options.start_position()] { (text) }
             } } }
             label.if-offset { "Offset" input name="offset" type="number" min="0" value=[options.offset]; }
             label.if-time { "Time (UTC)" input name="time" type="datetime-local" step="1" value=[&options.time]; }

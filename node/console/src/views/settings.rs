@@ -57,12 +57,12 @@ pub(super) async fn configure(
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Enlargement {
+pub(super) struct AddPartitions {
     partitions: i32,
     confirm: Option<String>,
 }
 
-pub(super) async fn enlarge(visit: Visit, Path(name): Path<String>, Json(wanted): Json<Enlargement>) -> Reply {
+pub(super) async fn add_partitions(visit: Visit, Path(name): Path<String>, Json(wanted): Json<AddPartitions>) -> Reply {
     let admin = visit.admin()?.timeout(CHANGE_TIMEOUT);
     check_confirmed(wanted.confirm.as_deref(), &name)?;
     admin.grow_topic(&name, wanted.partitions).await?;

@@ -14,7 +14,7 @@ use super::{CHANGE_TIMEOUT, done};
 use crate::{
     format::{known, number, size},
     html::{Page, Tone, badge, empty, search, table, topic_path, with_code},
-    inspect::{NODE_TIMEOUT, ask_nodes},
+    inspect::{NODE_TIMEOUT, query_nodes},
     visit::{ListQuery, Missing, Paged, Reply, Visit},
 };
 
@@ -45,9 +45,9 @@ struct Options {
 pub(super) async fn show(visit: Visit) -> Reply {
     let (admin, query, options) = (visit.admin()?, visit.query::<ListQuery>()?, visit.query::<Options>()?);
     let cluster = admin.describe_cluster().await?;
-    let ask = |admin: Admin, node| async move { admin.describe_log_dirs(node).await };
+    let request = |admin: Admin, node| async move { admin.describe_log_dirs(node).await };
     let (all, disks) =
-        tokio::join!(admin.describe_all_topics(), ask_nodes(admin.clone().timeout(NODE_TIMEOUT), &cluster, ask));
+        tokio::join!(admin.describe_all_topics(), query_nodes(admin.clone().timeout(NODE_TIMEOUT), &cluster, request));
     let mut missing = Missing::default();
     let disks = missing.optional("The sizes", disks);
     let mut all: Vec<TopicDescription> = all?.into_values().flatten().collect();
@@ -65,7 +65,7 @@ fn topic(topic: &TopicDescription, disks: Option<&BTreeMap<i32, Vec<LogDirectory
         topic.partitions.values().partition(|it| it.leader.as_ref().is_some_and(responds));
     let bytes = |disks: &BTreeMap<i32, Vec<LogDirectory>>| {
         let largest =
-            |place: (Str, i32)| disks.values().flatten().filter_map(|it| it.partitions.get(&place).copied()).max();
+            |key: (Str, i32)| disks.values().flatten().filter_map(|it| it.partitions.get(&key).copied()).max();
         topic.partitions.keys().filter_map(|index| largest((topic.name.clone(), *index))).sum()
     };
     Topic {
@@ -84,7 +84,7 @@ fn topic(topic: &TopicDescription, disks: Option<&BTreeMap<i32, Vec<LogDirectory
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Creation {
+pub(super) struct CreateTopic {
     name: String,
     partitions: Option<i32>,
     replication_factor: Option<i16>,
@@ -92,8 +92,8 @@ pub(super) struct Creation {
     settings: BTreeMap<String, String>,
 }
 
-pub(super) async fn create(visit: Visit, Json(creation): Json<Creation>) -> Reply {
-    let Creation { name, partitions, replication_factor, settings: configs } = creation;
+pub(super) async fn create(visit: Visit, Json(creation): Json<CreateTopic>) -> Reply {
+    let CreateTopic { name, partitions, replication_factor, settings: configs } = creation;
     let mut topic = NewTopic::new(&name);
     topic.partitions = partitions;
     topic.replication_factor = replication_factor;

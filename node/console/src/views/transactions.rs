@@ -35,16 +35,16 @@ struct Transaction {
 
 pub(super) async fn show(visit: Visit) -> Reply {
     let (admin, query, mut missing) = (visit.admin()?, visit.query::<ListQuery>()?, Missing::default());
-    let RunningTransactions { oldest, omitted, silent } =
+    let RunningTransactions { oldest, omitted, unresponsive } =
         running_transactions(&admin, NODE_TIMEOUT, None, |id| query.matches(id)).await?;
     if omitted > 0 {
         missing
             .add(format!("This view has no time or memory for {}: filter by id", count(omitted, "more transaction")));
     }
-    if !silent.is_empty() {
+    if !unresponsive.is_empty() {
         missing.add(format!(
             "Transactions may be missing: their coordinators on the nodes {} do not respond",
-            list(silent)
+            list(unresponsive)
         ));
     }
     let items = ITEMS_PER_TRANSACTION * (oldest.len() + omitted);

@@ -123,8 +123,8 @@ fn failure(error: Error) -> StoreError {
         text = format!("{text}: {cause}");
     }
     // A failed list has its status only in the text. A request that is not built has a wrong endpoint, or plain HTTP.
-    let finals = ["301 Moved", "401 Unauthorized", "403 Forbidden", "404 Not Found", "builder error"];
-    let is_retriable = !finals.iter().any(|status| text.contains(status));
+    let permanent_errors = ["301 Moved", "401 Unauthorized", "403 Forbidden", "404 Not Found", "builder error"];
+    let is_retriable = !permanent_errors.iter().any(|status| text.contains(status));
     // A response to a wrong signature quotes the request with its session token, and a URL's query may be a token.
     let text = text.split("</Message>").next().unwrap_or_default();
     let words: Vec<&str> = text.split_whitespace().map(without_query).collect();

@@ -9,7 +9,7 @@ use kauri_mirror::{
 };
 use tokio::time::{Instant, sleep_until};
 
-use super::{Place, describe, directory::Directory, progress};
+use super::{CommonFlags, describe, directory::Directory, progress};
 use crate::{
     command::{
         cluster::Cluster,
@@ -58,14 +58,14 @@ pub(super) struct Create {
     #[arg(long)]
     allow_stale: bool,
     #[command(flatten)]
-    place: Place,
+    common: CommonFlags,
     #[command(flatten)]
     cluster: Cluster,
 }
 
 impl Create {
     pub(super) async fn run(self) -> Result<(), Failure> {
-        let location = self.place.open(Directory::create)?;
+        let location = self.common.open(Directory::create)?;
         let repository = location.repository(self.cluster.timeout());
         self.cluster.within(FIRST_CONTACT).admin()?.describe_cluster().await.map_err(Failure::Cluster)?;
         let client = self.cluster.builder()?.client_id("kauri-backup").connect_lazy()?;
@@ -112,6 +112,6 @@ impl Create {
         if expired.backups + expired.objects > 0 {
             text += &format!("; deleted {} and {}", count(expired.backups, "backup"), count(expired.objects, "object"));
         }
-        self.place.say(&json, &format!("{text}\n"))
+        self.common.say(&json, &format!("{text}\n"))
     }
 }

@@ -55,7 +55,7 @@ enum Action {
 
 // The flags that all commands have.
 #[derive(Debug, Args)]
-struct Place {
+struct CommonFlags {
     /// A directory, or a URL that begins with s3://, gs:// or az://
     location: String,
     /// Print JSON
@@ -67,7 +67,7 @@ struct Place {
 #[derive(Debug, Args)]
 struct Offline {
     #[command(flatten)]
-    place: Place,
+    common: CommonFlags,
     /// How long to repeat a failing request, such as 500ms or 2m
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = time::seconds)]
     timeout: Duration,
@@ -153,7 +153,7 @@ impl BackupCommand {
     }
 }
 
-impl Place {
+impl CommonFlags {
     /// `directory` opens the location if it is no URL.
     fn open(&self, directory: fn(PathBuf) -> Result<Directory, Failure>) -> Result<Location, Failure> {
         let store: Box<dyn Store> = match self.location.split_once("://") {
@@ -198,8 +198,8 @@ impl Clock for SystemClock {
 
 impl List {
     async fn run(self) -> Result<(), Failure> {
-        let Offline { place, timeout } = self.offline;
-        let location = place.open(Directory::open)?;
+        let Offline { common, timeout } = self.offline;
+        let location = common.open(Directory::open)?;
         let repository = location.repository(timeout);
         let backups = repository.backups().await?;
         let (older, listed) = backups.split_at(if self.all { 0 } else { backups.len().saturating_sub(LISTED) });
@@ -230,14 +230,14 @@ impl List {
             text += &format!("run {run}, begun at {}, is under way or was killed\n", time::date(run.started_ms));
         }
         let announced: Vec<_> = announced.iter().map(Run::to_string).collect();
-        place.say(&json!({ "backups": described, "older_backups": older.len(), "announced": announced }), &text)
+        common.say(&json!({ "backups": described, "older_backups": older.len(), "announced": announced }), &text)
     }
 }
 
 impl Verify {
     async fn run(self) -> Result<(), Failure> {
-        let Offline { place, timeout } = self.offline;
-        let location = place.open(Directory::open)?;
+        let Offline { common, timeout } = self.offline;
+        let location = common.open(Directory::open)?;
         let repository = location.repository(timeout);
         let mut backups = repository.backups().await?;
         if let Some(at_ms) = self.backup {
@@ -267,22 +267,22 @@ impl Verify {
         let json = json!({
             "backups": verified.backups, "objects": verified.objects, "bytes": verified.bytes, "damage": damage,
         });
-        place.say(&json, &text)?;
+        common.say(&json, &text)?;
         if damage.is_empty() { Ok(()) } else { Err(Failure::BackupDamaged(damage.len())) }
     }
 }
 
 impl Unlock {
     async fn run(self) -> Result<(), Failure> {
-        let Offline { place, timeout } = self.offline;
-        let location = place.open(Directory::open)?;
+        let Offline { common, timeout } = self.offline;
+        let location = common.open(Directory::open)?;
         let (repository, mut unlocked) = (location.repository(timeout), Vec::new());
         for run in repository.announced().await? {
             repository.unlock(run).await?;
             note(&format!("unlocked run {run}, begun at {}", time::date(run.started_ms)));
             unlocked.push(run.to_string());
         }
-        place.say(&json!({ "unlocked": unlocked }), &format!("unlocked: {}\n", count(unlocked.len(), "run")))
+        common.say(&json!({ "unlocked": unlocked }), &format!("unlocked: {}\n", count(unlocked.len(), "run")))
     }
 }
 

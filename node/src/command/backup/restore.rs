@@ -7,7 +7,7 @@ use kauri_mirror::{
 };
 use serde_json::{Value, json};
 
-use super::{Place, directory::Directory, progress};
+use super::{CommonFlags, directory::Directory, progress};
 use crate::command::{
     CommandLine,
     cluster::{Cluster, block_on},
@@ -51,7 +51,7 @@ pub(in crate::command) struct Restore {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    place: Place,
+    common: CommonFlags,
     #[command(flatten)]
     cluster: Cluster,
 }
@@ -73,7 +73,7 @@ impl Restore {
             prefix: String::new(),
         };
         block_on(async {
-            let location = self.place.open(Directory::open)?;
+            let location = self.common.open(Directory::open)?;
             let repository = location.repository(self.cluster.timeout());
             let destination = Destination::new(&self.cluster.builder()?.client_id("kauri-restore").connect_lazy()?);
             let plan = repository.plan(&destination, &options).await?;
@@ -90,7 +90,7 @@ impl Restore {
                 repository.restore(&destination, &plan, &progress("restored", "partition")).await?;
                 format!("restored {summary}\n")
             };
-            self.place.say(&describe(&plan, self.dry_run), &text)
+            self.common.say(&describe(&plan, self.dry_run), &text)
         })
     }
 }

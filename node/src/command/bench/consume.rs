@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::Run;
 use crate::command::{
     cluster::Cluster,
-    consume::{Reading, places, ranges},
+    consume::{Reading, ranges, topic_partitions},
     failure::Failure,
     time,
 };
@@ -39,22 +39,22 @@ pub(super) struct Consume {
 
 impl Consume {
     pub(super) async fn run(self) -> Result<(), Failure> {
-        let places = places(&self.cluster, slice::from_ref(&self.topic), &[]).await?;
+        let topic_partitions = topic_partitions(&self.cluster, slice::from_ref(&self.topic), &[]).await?;
         let client = self.cluster.builder()?.create_topics(false).connect_lazy()?;
-        let ranges = ranges(&self.cluster, &places).await?;
+        let ranges = ranges(&self.cluster, &topic_partitions).await?;
         let mut reading = Reading::new(client.subscribe(&self.topic).read_uncommitted().await?, None, &self.cluster)?;
         reading.stop_at(&ranges);
         let run = Run::start();
         let deadline = self.duration.map(|duration| run.start + duration);
         loop {
-            let asked = Instant::now();
-            if deadline.is_some_and(|deadline| asked >= deadline)
+            let requested_at = Instant::now();
+            if deadline.is_some_and(|deadline| requested_at >= deadline)
                 || self.records.is_some_and(|records| run.meter().records() >= records)
             {
                 break;
             }
             let Some(batch) = reading.next_batch(u64::MAX).await? else { break };
-            let waited = asked.elapsed();
+            let waited = requested_at.elapsed();
             let (mut records, mut bytes) = (0, 0);
             for record in batch {
                 records += 1;

@@ -57,8 +57,8 @@ mod tests {
             latencies.sort_unstable();
             let rank = (latencies.len() as u64 * per_mille).div_ceil(1000);
             let exact = u128::from(latencies[usize::try_from(rank).unwrap() - 1]);
-            let told = histogram.percentile(per_mille).as_micros();
-            prop_assert!(told >= exact && told <= exact + exact / 64 + 1, "{told} for {exact}");
+            let reported = histogram.percentile(per_mille).as_micros();
+            prop_assert!(reported >= exact && reported <= exact + exact / 64 + 1, "{reported} for {exact}");
             prop_assert_eq!(histogram.max().as_micros(), u128::from(*latencies.last().unwrap()));
         }
     }

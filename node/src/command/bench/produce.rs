@@ -70,11 +70,11 @@ impl Produce {
         let mut number = 0;
         loop {
             let due = self.rate.map(|rate| run.start + Duration::from_secs_f64(number as f64 / f64::from(rate)));
-            let over = match self.records {
+            let is_done = match self.records {
                 Some(records) => number >= records,
                 None => due.unwrap_or_else(Instant::now) >= deadline,
             };
-            if over {
+            if is_done {
                 break;
             }
             if let Some(due) = due {

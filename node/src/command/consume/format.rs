@@ -7,10 +7,10 @@ use kauri_client::Record;
 use crate::command::time;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Format(Vec<Piece>);
+pub(super) struct Format(Vec<Token>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Piece {
+enum Token {
     Byte(u8),
     Value,
     ValueLength,
@@ -29,25 +29,25 @@ impl Format {
     pub(super) fn parse(text: &str) -> Result<Self, &'static str> {
         const FIELDS: &str = "% must be followed by one of s S R k K h t p o T d %; --help explains them";
         const ESCAPES: &str = "\\ must be followed by one of n r t \\, or by x and two hexadecimal digits";
-        let (mut pieces, mut bytes) = (Vec::new(), text.bytes());
+        let (mut tokens, mut bytes) = (Vec::new(), text.bytes());
         while let Some(byte) = bytes.next() {
-            pieces.push(match byte {
+            tokens.push(match byte {
                 b'%' => match bytes.next().ok_or(FIELDS)? {
-                    b's' => Piece::Value,
-                    b'S' => Piece::ValueLength,
-                    b'R' => Piece::BinaryValueLength,
-                    b'k' => Piece::Key,
-                    b'K' => Piece::KeyLength,
-                    b'h' => Piece::Headers,
-                    b't' => Piece::Topic,
-                    b'p' => Piece::Partition,
-                    b'o' => Piece::Offset,
-                    b'T' => Piece::Timestamp,
-                    b'd' => Piece::Date,
-                    b'%' => Piece::Byte(b'%'),
+                    b's' => Token::Value,
+                    b'S' => Token::ValueLength,
+                    b'R' => Token::BinaryValueLength,
+                    b'k' => Token::Key,
+                    b'K' => Token::KeyLength,
+                    b'h' => Token::Headers,
+                    b't' => Token::Topic,
+                    b'p' => Token::Partition,
+                    b'o' => Token::Offset,
+                    b'T' => Token::Timestamp,
+                    b'd' => Token::Date,
+                    b'%' => Token::Byte(b'%'),
                     _ => return Err(FIELDS),
                 },
-                b'\\' => Piece::Byte(match bytes.next().ok_or(ESCAPES)? {
+                b'\\' => Token::Byte(match bytes.next().ok_or(ESCAPES)? {
                     b'n' => b'\n',
                     b'r' => b'\r',
                     b't' => b'\t',
@@ -58,25 +58,25 @@ impl Format {
                     }
                     _ => return Err(ESCAPES),
                 }),
-                byte => Piece::Byte(byte),
+                byte => Token::Byte(byte),
             });
         }
-        Ok(Self(pieces))
+        Ok(Self(tokens))
     }
 
     pub(super) fn print(&self, record: &Record, out: &mut Vec<u8>) {
         // The protocol keeps a length below 2^31.
         let length = |bytes: Option<&[u8]>| bytes.map_or(-1, |bytes| bytes.len() as i32);
         let (key, value) = (record.key.as_deref(), record.value.as_deref());
-        for piece in &self.0 {
-            match *piece {
-                Piece::Byte(byte) => out.push(byte),
-                Piece::Value => out.extend_from_slice(value.unwrap_or_default()),
-                Piece::ValueLength => out.extend(length(value).to_string().bytes()),
-                Piece::BinaryValueLength => out.extend(length(value).to_be_bytes()),
-                Piece::Key => out.extend_from_slice(key.unwrap_or_default()),
-                Piece::KeyLength => out.extend(length(key).to_string().bytes()),
-                Piece::Headers => {
+        for token in &self.0 {
+            match *token {
+                Token::Byte(byte) => out.push(byte),
+                Token::Value => out.extend_from_slice(value.unwrap_or_default()),
+                Token::ValueLength => out.extend(length(value).to_string().bytes()),
+                Token::BinaryValueLength => out.extend(length(value).to_be_bytes()),
+                Token::Key => out.extend_from_slice(key.unwrap_or_default()),
+                Token::KeyLength => out.extend(length(key).to_string().bytes()),
+                Token::Headers => {
                     for (position, header) in record.headers.iter().enumerate() {
                         out.extend((position > 0).then_some(b','));
                         out.extend_from_slice(&header.key);
@@ -84,11 +84,11 @@ impl Format {
                         out.extend_from_slice(header.value.as_deref().unwrap_or(b"NULL"));
                     }
                 }
-                Piece::Topic => out.extend(record.topic.bytes()),
-                Piece::Partition => out.extend(record.partition.to_string().bytes()),
-                Piece::Offset => out.extend(record.offset.to_string().bytes()),
-                Piece::Timestamp => out.extend(record.timestamp.to_string().bytes()),
-                Piece::Date => out.extend(time::date(record.timestamp).bytes()),
+                Token::Topic => out.extend(record.topic.bytes()),
+                Token::Partition => out.extend(record.partition.to_string().bytes()),
+                Token::Offset => out.extend(record.offset.to_string().bytes()),
+                Token::Timestamp => out.extend(record.timestamp.to_string().bytes()),
+                Token::Date => out.extend(time::date(record.timestamp).bytes()),
             }
         }
     }

@@ -26,13 +26,13 @@ use tokio::{sync::oneshot, time::Instant};
 pub(super) use self::reading::{Reading, ranges};
 use self::{
     format::Format,
-    reading::{Place, not_read},
+    reading::{TopicPartition, not_read},
 };
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
     lines::{self, Line},
-    running::{SAME_REQUEST, Signals},
+    running::{SIGNAL_DEBOUNCE, Signals},
     time,
 };
 use crate::platform;
@@ -111,9 +111,9 @@ impl Consume {
     }
 
     async fn consume(self) -> Result<(), Failure> {
-        let places = places(&self.cluster, &self.topics, &self.partition).await?;
+        let topic_partitions = topic_partitions(&self.cluster, &self.topics, &self.partition).await?;
         let mut reading = self.subscribe().await?;
-        match self.print_all(&mut reading, &places).await {
+        match self.print_all(&mut reading, &topic_partitions).await {
             Ok(()) => reading.close().await,
             Err(failure) => {
                 reading.abandon().await;
@@ -145,12 +145,12 @@ impl Consume {
         Reading::new(subscribe.await.map_err(not_read)?, self.group.clone(), &self.cluster)
     }
 
-    async fn print_all(&self, reading: &mut Reading, places: &[Place]) -> Result<(), Failure> {
+    async fn print_all(&self, reading: &mut Reading, topic_partitions: &[TopicPartition]) -> Result<(), Failure> {
         // `io::stdout` reports success if its descriptor is not open for writing.
         let mut output = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(Failure::Output)?);
         let mut left = self.count.unwrap_or(u64::MAX);
         if self.exit || self.last.is_some() {
-            let mut ranges = ranges(&self.cluster, places).await?;
+            let mut ranges = ranges(&self.cluster, topic_partitions).await?;
             if self.read_committed {
                 reading.keep_stable(&mut ranges).await?;
             }
@@ -216,7 +216,8 @@ impl Consume {
     }
 
     fn print(&self, record: Record, text: &mut Vec<u8>) {
-        let place = lines::Place { partition: record.partition, offset: record.offset, timestamp: record.timestamp };
+        let metadata =
+            lines::RecordMetadata { partition: record.partition, offset: record.offset, timestamp: record.timestamp };
         let headers = record.headers.iter();
         let line = Line {
             key: record.key,
@@ -226,17 +227,22 @@ impl Consume {
             partition: None,
             timestamp: None,
         };
-        if self.json { line.print_json(&record.topic, place, text) } else { line.print(text) }
+        if self.json { line.print_json(&record.topic, metadata, text) } else { line.print(text) }
     }
 }
 
 /// The `named` partitions of each topic, or else all. Fails if a topic or a partition does not exist.
-pub(super) async fn places(cluster: &Cluster, topics: &[String], named: &[i32]) -> Result<Vec<Place>, Failure> {
-    let mut places = Vec::new();
+pub(super) async fn topic_partitions(
+    cluster: &Cluster,
+    topics: &[String],
+    named: &[i32],
+) -> Result<Vec<TopicPartition>, Failure> {
+    let mut topic_partitions = Vec::new();
     for topic in topics {
-        places.extend(cluster.partitions(topic, named).await?.into_iter().map(|partition| (topic.into(), partition)));
+        topic_partitions
+            .extend(cluster.partitions(topic, named).await?.into_iter().map(|partition| (topic.into(), partition)));
     }
-    Ok(places)
+    Ok(topic_partitions)
 }
 
 /// Reports Ctrl-C or SIGTERM. A second signal ends the process, which may be blocked on a full pipe.
@@ -247,7 +253,7 @@ fn first_signal() -> Result<oneshot::Receiver<()>, Failure> {
         signals.next().await;
         let _ = sender.send(());
         let first = Instant::now();
-        while first.elapsed() < SAME_REQUEST {
+        while first.elapsed() < SIGNAL_DEBOUNCE {
             signals.next().await;
         }
         process::exit(1);

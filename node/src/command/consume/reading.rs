@@ -26,9 +26,9 @@ const STALL_CHECK: Duration = Duration::from_millis(250);
 const BATCH_RECORDS_MAX: u64 = 1000;
 
 /// A topic and one of its partitions.
-pub(in crate::command) type Place = (Str, i32);
+pub(in crate::command) type TopicPartition = (Str, i32);
 /// The offsets that partitions have. Empty partitions are left out.
-pub(in crate::command) type Ranges = BTreeMap<Place, Range<i64>>;
+pub(in crate::command) type Ranges = BTreeMap<TopicPartition, Range<i64>>;
 
 pub(in crate::command) struct Reading {
     records: Subscription,
@@ -37,11 +37,11 @@ pub(in crate::command) struct Reading {
     /// How long retriable errors are tolerated.
     timeout: Duration,
     /// The offset at which each partition stops. Of other partitions nothing is read.
-    ends: Option<BTreeMap<Place, i64>>,
+    ends: Option<BTreeMap<TopicPartition, i64>>,
     /// What the group had committed at the last check.
     committed: GroupOffsets,
     /// The first offset of each partition that was taken beyond its end, and must be put back.
-    surplus: BTreeMap<Place, i64>,
+    surplus: BTreeMap<TopicPartition, i64>,
 }
 
 impl Reading {
@@ -64,9 +64,9 @@ impl Reading {
 
     /// Ends the ranges at the last stable offsets, which are the ends for a read_committed consumer.
     pub(super) async fn keep_stable(&self, ranges: &mut Ranges) -> Result<(), Failure> {
-        for (place, range) in &mut *ranges {
-            range.end = self.records.end_offset(&place.0, place.1).await.map_err(|error| match error {
-                Error::Offset(error) => no_end(place, error),
+        for (key, range) in &mut *ranges {
+            range.end = self.records.end_offset(&key.0, key.1).await.map_err(|error| match error {
+                Error::Offset(error) => no_end(key, error),
                 error => error.into(),
             })?;
         }
@@ -75,7 +75,7 @@ impl Reading {
     }
 
     pub(in crate::command) fn stop_at(&mut self, ranges: &Ranges) {
-        self.ends = Some(ranges.iter().map(|(place, range)| (place.clone(), range.end)).collect());
+        self.ends = Some(ranges.iter().map(|(key, range)| (key.clone(), range.end)).collect());
     }
 
     /// Up to `count_max` records, or `None` at the ends. Keeps waiting while any partition responds. Cancel safe.
@@ -84,10 +84,11 @@ impl Reading {
         let check = if self.ends.is_some() && self.group.is_none() { END_CHECK } else { STALL_CHECK };
         while !self.is_finished() {
             // The group's offsets show how far other members are. Asking also finds a coordinator that is unreachable.
-            let asks = self.group.as_ref().filter(|_| self.ends.is_some() || self.records.membership().is_none());
+            let group_to_query =
+                self.group.as_ref().filter(|_| self.ends.is_some() || self.records.membership().is_none());
             let idle = async {
                 sleep(check).await;
-                let Some(group) = asks else { return Ok(GroupOffsets::new()) };
+                let Some(group) = group_to_query else { return Ok(GroupOffsets::new()) };
                 match self.admin.group_offsets(group).await {
                     Err(error) if error.code() == Some(ErrorCode::GroupIdNotFound) => Ok(GroupOffsets::new()),
                     result => result.map_err(|error| Failure::Group { action: "joined", group: group.clone(), error }),
@@ -117,18 +118,18 @@ impl Reading {
         count: usize,
         render: impl Fn(Record) -> Vec<u8>,
     ) -> Result<Vec<Vec<u8>>, Failure> {
-        let mut found: BTreeMap<Place, VecDeque<(i64, Vec<u8>)>> = BTreeMap::new();
+        let mut found: BTreeMap<TopicPartition, VecDeque<(i64, Vec<u8>)>> = BTreeMap::new();
         let (mut unread, mut width) = (ranges.clone(), i64::try_from(count).unwrap_or(i64::MAX));
         // Compaction and transactions leave offsets without records, so read ever wider windows from the end.
         loop {
-            unread.retain(|place, range| !range.is_empty() && found.get(place).map_or(0, VecDeque::len) < count);
+            unread.retain(|key, range| !range.is_empty() && found.get(key).map_or(0, VecDeque::len) < count);
             if unread.is_empty() {
                 break;
             }
             self.stop_at(&unread);
-            for (place, range) in &mut unread {
+            for (key, range) in &mut unread {
                 range.end = range.start.max(range.end.saturating_sub(width));
-                self.read_from(place, range.end)?;
+                self.read_from(key, range.end)?;
             }
             let newer = mem::take(&mut found);
             while let Some(batch) = self.next_batch(u64::MAX).await? {
@@ -140,16 +141,16 @@ impl Reading {
                     }
                 }
             }
-            for (place, records) in newer {
-                found.entry(place).or_default().extend(records);
+            for (key, records) in newer {
+                found.entry(key).or_default().extend(records);
             }
             width = width.saturating_mul(4);
         }
         self.ends = None;
-        for place in self.records.assignment() {
-            match ranges.get(&place) {
-                Some(range) => self.read_from(&place, range.end)?,
-                None => self.records.resume(&place.0, place.1)?,
+        for key in self.records.assignment() {
+            match ranges.get(&key) {
+                Some(range) => self.read_from(&key, range.end)?,
+                None => self.records.resume(&key.0, key.1)?,
             }
         }
         Ok(merge_newest(found.into_values(), count))
@@ -173,7 +174,7 @@ impl Reading {
         self.records.abandon().await;
     }
 
-    fn read_from(&self, (topic, partition): &Place, offset: i64) -> Result<(), Error> {
+    fn read_from(&self, (topic, partition): &TopicPartition, offset: i64) -> Result<(), Error> {
         self.records.seek(topic, *partition, Start::Offset(offset))?;
         self.records.resume(topic, *partition)
     }
@@ -181,13 +182,13 @@ impl Reading {
     /// Removes the records that are beyond the ends.
     fn take_surplus(&mut self, batch: &mut Vec<Record>) {
         let Some(ends) = &self.ends else { return };
-        let place = |record: &Record| (record.topic.clone(), record.partition);
-        let is_wanted = |record: &Record| ends.get(&place(record)).is_some_and(|end| record.offset < *end);
+        let key = |record: &Record| (record.topic.clone(), record.partition);
+        let is_wanted = |record: &Record| ends.get(&key(record)).is_some_and(|end| record.offset < *end);
         // Most batches have no such record, which the last record of each partition shows.
         let mut runs = batch.chunk_by(|one, next| one.partition == next.partition && one.topic == next.topic);
         if !runs.all(|run| run.last().is_some_and(is_wanted)) {
             for record in batch.extract_if(.., |record| !is_wanted(record)) {
-                self.surplus.entry(place(&record)).or_insert(record.offset);
+                self.surplus.entry(key(&record)).or_insert(record.offset);
             }
         }
     }
@@ -202,38 +203,41 @@ impl Reading {
     }
 
     fn is_finished(&self) -> bool {
-        self.ends.as_ref().is_some_and(|ends| ends.keys().all(|place| self.is_at_end(place)))
+        self.ends.as_ref().is_some_and(|ends| ends.keys().all(|key| self.is_at_end(key)))
     }
 
     /// Whether this consumer or another member of its group has read the partition.
-    fn is_at_end(&self, place: &Place) -> bool {
-        let position = || self.records.position(&place.0, place.1).or_else(|| self.committed.get(place).copied());
-        self.ends.as_ref().is_some_and(|ends| ends.get(place).is_none_or(|end| position() >= Some(*end)))
+    fn is_at_end(&self, key: &TopicPartition) -> bool {
+        let position = || self.records.position(&key.0, key.1).or_else(|| self.committed.get(key).copied());
+        self.ends.as_ref().is_some_and(|ends| ends.get(key).is_none_or(|end| position() >= Some(*end)))
     }
 
     fn check_stalled(&self) -> Result<(), Failure> {
-        let unfinished = self.records.assignment().into_iter().filter(|place| !self.is_at_end(place));
-        let states = unfinished.map(|place| (self.records.stalled(&place.0, place.1), place));
+        let unfinished = self.records.assignment().into_iter().filter(|key| !self.is_at_end(key));
+        let states = unfinished.map(|key| (self.records.stalled(&key.0, key.1), key));
         let Some(((topic, partition), last)) = all_stalled(states, self.timeout) else { return Ok(()) };
         Err(Failure::NotReadInTime { topic: topic.into(), partition, timeout: self.timeout, last })
     }
 }
 
 /// The offsets that the partitions have now, up to their high watermarks.
-pub(in crate::command) async fn ranges(cluster: &Cluster, places: &[Place]) -> Result<Ranges, Failure> {
+pub(in crate::command) async fn ranges(
+    cluster: &Cluster,
+    topic_partitions: &[TopicPartition],
+) -> Result<Ranges, Failure> {
     let (admin, mut ranges) = (cluster.admin()?, Ranges::new());
     for at in [OffsetAt::Earliest, OffsetAt::Latest] {
-        let wanted = places.iter().map(|(topic, partition)| (topic.as_str(), *partition, at));
-        for (place, found) in admin.list_offsets(wanted).await.map_err(Failure::Cluster)? {
-            let offset = found.map_err(|error| no_end(&place, error))?.map_or(0, |found| found.offset);
-            ranges.entry(place).or_insert(offset..offset).end = offset;
+        let wanted = topic_partitions.iter().map(|(topic, partition)| (topic.as_str(), *partition, at));
+        for (key, found) in admin.list_offsets(wanted).await.map_err(Failure::Cluster)? {
+            let offset = found.map_err(|error| no_end(&key, error))?.map_or(0, |found| found.offset);
+            ranges.entry(key).or_insert(offset..offset).end = offset;
         }
     }
     ranges.retain(|_, range| !range.is_empty());
     Ok(ranges)
 }
 
-fn no_end((topic, partition): &Place, error: OffsetError) -> Failure {
+fn no_end((topic, partition): &TopicPartition, error: OffsetError) -> Failure {
     Failure::NoEnd { topic: topic.to_string(), partition: *partition, error }
 }
 

@@ -122,8 +122,8 @@ fn check(node: &NodeDirectory, checked: &mut Checked, progress: &Progress) -> Re
 /// Groups that have files, or should have.
 fn groups(node: &NodeDirectory, named: &BTreeMap<GroupId, LogImage>) -> Result<BTreeSet<GroupId>, Failure> {
     let names = names(&node.path().join(Directory::Groups.path()))?;
-    let there = names.iter().filter_map(|name| name.parse().ok().map(GroupId));
-    Ok(there.chain(named.keys().copied()).collect())
+    let present = names.iter().filter_map(|name| name.parse().ok().map(GroupId));
+    Ok(present.chain(named.keys().copied()).collect())
 }
 
 fn check_group(
@@ -205,7 +205,7 @@ fn text_of(checked: &Checked) -> String {
     let damage = match checked.findings.len() {
         0 => "no damage".to_owned(),
         1 => "1 damaged place".to_owned(),
-        places => format!("{places} damaged places"),
+        count => format!("{count} damaged places"),
     };
     text.push_str(&format!("{} files with {} bytes checked: {damage}\n", checked.files, checked.bytes));
     text

@@ -60,7 +60,7 @@ enum Action {
 // The flags that all actions have.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("source").args(["from", "from_profile"]).multiple(true).required(true))]
-struct Sides {
+struct ClusterFlags {
     /// Addresses of the source
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', help_heading = SOURCE)]
     from: Vec<Endpoint>,
@@ -82,7 +82,7 @@ struct Sides {
 
 // What is copied beside topics.
 #[derive(Debug, Default, Args)]
-struct Extras {
+struct CopyFlags {
     /// Only the offsets of groups whose whole name matches [default: all]
     #[arg(long, value_name = "REGEX")]
     groups: Option<Pattern>,
@@ -100,7 +100,7 @@ struct Extras {
                         kauri mirror run --from-profile old --bytes-per-second 50MB --metrics-listen 127.0.0.1:9470")]
 struct Run {
     #[command(flatten)]
-    extras: Extras,
+    copy_flags: CopyFlags,
     /// Read at most this much from the source, such as 50MB
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     bytes_per_second: Option<NonZeroU64>,
@@ -114,7 +114,7 @@ struct Run {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    sides: Sides,
+    clusters: ClusterFlags,
 }
 
 /// Shows the lag of topics, whether the offsets of groups are equal, and differences of ACLs and users
@@ -126,9 +126,9 @@ struct Run {
 )]
 struct Status {
     #[command(flatten)]
-    extras: Extras,
+    copy_flags: CopyFlags,
     #[command(flatten)]
-    sides: Sides,
+    clusters: ClusterFlags,
 }
 
 /// Reads both clusters, and compares every copied batch with the source's
@@ -139,7 +139,7 @@ struct Status {
 )]
 struct Verify {
     #[command(flatten)]
-    sides: Sides,
+    clusters: ClusterFlags,
 }
 
 /// Turns mirrors into ordinary topics, once the source has stopped growing and all is copied
@@ -154,7 +154,7 @@ struct Verify {
 )]
 struct Promote {
     #[command(flatten)]
-    extras: Extras,
+    copy_flags: CopyFlags,
     /// How long the source must not grow
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = time::seconds)]
     quiet: Duration,
@@ -168,7 +168,7 @@ struct Promote {
     #[arg(long, conflicts_with = "force")]
     cancel: bool,
     #[command(flatten)]
-    sides: Sides,
+    clusters: ClusterFlags,
 }
 
 impl MirrorCommand {
@@ -176,8 +176,8 @@ impl MirrorCommand {
         block_on(async {
             match self.action {
                 Action::Run(run) => run.run().await,
-                Action::Status(Status { extras, sides }) => {
-                    status::show(&sides.mirror(extras, SourceOptions::default())?.status().await?, sides.json)
+                Action::Status(Status { copy_flags, clusters }) => {
+                    status::show(&clusters.mirror(copy_flags, SourceOptions::default())?.status().await?, clusters.json)
                 }
                 Action::Verify(verify) => verify.run().await,
                 Action::Promote(promote) => promote.run().await,
@@ -186,7 +186,7 @@ impl MirrorCommand {
     }
 }
 
-impl Sides {
+impl ClusterFlags {
     fn destination(&self) -> Result<Client, Failure> {
         Ok(self.cluster.within(REQUEST_TIMEOUT).builder()?.client_id("kauri-mirror").connect_lazy()?)
     }
@@ -208,11 +208,11 @@ impl Sides {
         Ok(builder.timeout(self.cluster.timeout().min(REQUEST_TIMEOUT)).connect_lazy()?)
     }
 
-    fn mirror(&self, extras: Extras, source: SourceOptions) -> Result<Mirror, Failure> {
+    fn mirror(&self, copy_flags: CopyFlags, source: SourceOptions) -> Result<Mirror, Failure> {
         let options = Options {
             topics: self.topics.clone().unwrap_or_default(),
-            groups: extras.groups.unwrap_or_default(),
-            skips_security: extras.no_acls,
+            groups: copy_flags.groups.unwrap_or_default(),
+            skips_security: copy_flags.no_acls,
             prefix: String::new(),
             source,
         };
@@ -223,18 +223,18 @@ impl Sides {
 impl Run {
     async fn run(self) -> Result<(), Failure> {
         let options = SourceOptions { bytes_per_second: self.bytes_per_second, allows_stale: self.allow_stale };
-        let mirror = self.sides.mirror(self.extras, options)?;
+        let mirror = self.clusters.mirror(self.copy_flags, options)?;
         if self.dry_run {
             mirror.check().await?;
-            return status::show(&mirror.status().await?, self.sides.json);
+            return status::show(&mirror.status().await?, self.clusters.json);
         }
-        running::run(&mirror, self.metrics_listen.as_ref(), self.sides.json).await
+        running::run(&mirror, self.metrics_listen.as_ref(), self.clusters.json).await
     }
 }
 
 impl Verify {
     async fn run(self) -> Result<(), Failure> {
-        let mirror = self.sides.mirror(Extras::default(), SourceOptions::default())?;
+        let mirror = self.clusters.mirror(CopyFlags::default(), SourceOptions::default())?;
         let (mut line, mut results, mut bytes) = (ProgressLine::new(), Vec::new(), 0);
         let verifying = mirror.verify(|verified, all| {
             bytes += verified.bytes;
@@ -247,7 +247,7 @@ impl Verify {
         let differences: Vec<_> = differences
             .map(|(topic, partition, why)| format!("partition {partition} of topic {topic}: {why}\n"))
             .collect();
-        if self.sides.json {
+        if self.clusters.json {
             let partitions = results.iter().map(|it| {
                 json!({
                     "topic": it.topic.as_str(), "partition": it.partition, "end": it.end, "lag": it.lag, "batches": it.batches,
@@ -271,7 +271,7 @@ impl Verify {
 
 impl Promote {
     async fn run(self) -> Result<(), Failure> {
-        let (is_json, state) = (self.sides.json, if self.cancel { "mirroring" } else { "promoted" });
+        let (is_json, state) = (self.clusters.json, if self.cancel { "mirroring" } else { "promoted" });
         let topics = if self.force || self.cancel { self.without_source().await? } else { self.with_source().await? };
         let names: Vec<&str> = topics.iter().map(|name| name.as_str()).collect();
         let list =
@@ -280,8 +280,8 @@ impl Promote {
     }
 
     async fn without_source(self) -> Result<Vec<Str>, Failure> {
-        let client = self.sides.destination()?;
-        let (destination, topics) = (Destination::new(&client), self.sides.topics.unwrap_or_default());
+        let client = self.clusters.destination()?;
+        let (destination, topics) = (Destination::new(&client), self.clusters.topics.unwrap_or_default());
         if self.cancel {
             Ok(cancel_promotion(&destination, &topics).await?)
         } else if self.yes {
@@ -297,19 +297,19 @@ impl Promote {
     }
 
     async fn with_source(self) -> Result<Vec<Str>, Failure> {
-        let promotion = Promotion { quiet: self.quiet, timeout: self.sides.cluster.timeout() };
+        let promotion = Promotion { quiet: self.quiet, timeout: self.clusters.cluster.timeout() };
         if promotion.quiet >= promotion.timeout {
             return Err(Failure::QuietTooLong);
         }
-        let mirror = self.sides.mirror(self.extras, SourceOptions::default())?;
+        let mirror = self.clusters.mirror(self.copy_flags, SourceOptions::default())?;
         let (mut line, mut signals) = (ProgressLine::new(), Signals::new().map_err(Failure::System)?);
-        let tell = |step: Step<'_>| match step {
+        let on_step = |step: Step<'_>| match step {
             Step::Promoting => line.note("restart the producers against this cluster now; they wait for the promotion"),
             Step::Waiting(obstacle) => line.show(&format!("waiting: {obstacle}")),
             Step::Promoted => line.note("the topics take writes; checking that the source stays quiet"),
         };
         tokio::select! {
-            result = mirror.promote(promotion, tell) => Ok(result?),
+            result = mirror.promote(promotion, on_step) => Ok(result?),
             // Not cancelled, because producers that have moved would fail at once.
             () = signals.next() => Err(Failure::PromotionInterrupted),
         }

@@ -68,7 +68,7 @@ impl Properties {
             Some("SSL") => (true, false),
             Some("SASL_PLAINTEXT") => (false, true),
             Some("SASL_SSL") => (true, true),
-            Some(other) => return Err(wrong("security.protocol", other, "PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL")),
+            Some(other) => return Err(invalid("security.protocol", other, "PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL")),
         };
         let tls = has_tls.then(|| self.tls()).transpose()?;
         Ok(Credentials { tls, login: has_login.then(|| self.login()).transpose()?, node: None })
@@ -110,7 +110,7 @@ impl Properties {
             "PLAIN" => None,
             "SCRAM-SHA-256" => Some(Hash::Sha256),
             "SCRAM-SHA-512" => Some(Hash::Sha512),
-            other => return Err(wrong("sasl.mechanism", other, "PLAIN, SCRAM-SHA-256, SCRAM-SHA-512")),
+            other => return Err(invalid("sasl.mechanism", other, "PLAIN, SCRAM-SHA-256, SCRAM-SHA-512")),
         };
         let field =
             |name: &str| self.get(&format!("sasl.{name}")).map(str::to_owned).or_else(|| self.jaas_option(name));
@@ -130,7 +130,7 @@ impl Properties {
     }
 }
 
-fn wrong(key: &'static str, value: &str, allowed: &'static str) -> PropertiesError {
+fn invalid(key: &'static str, value: &str, allowed: &'static str) -> PropertiesError {
     PropertiesError::Value { key, value: value.to_owned(), allowed }
 }
 

@@ -83,7 +83,7 @@ impl Choice {
             },
         };
         let Profile { bootstrap, access } = Profile::read(&name)?;
-        let access = flags.access.over(access);
+        let access = flags.access.overriding(access);
         Ok(if flags.bootstrap.is_empty() {
             (Profile { bootstrap, access }, Origin::Profile(name, chosen_by))
         } else {

@@ -17,7 +17,7 @@ use toml::de::{DeTable, DeValue};
 use super::Profile;
 use crate::{
     command::failure::Failure,
-    settings::{meant, nearest},
+    settings::{did_you_mean, nearest},
 };
 
 const CURRENT: &str = "current";
@@ -155,35 +155,38 @@ fn parse(text: &str, directory: &Path) -> Result<Profile, String> {
     let (flags, mut words) = (flags(), Vec::new());
     let keys: Vec<&str> = flags.get_arguments().map(|flag| flag.get_id().as_str()).collect();
     for (key, value) in table.get_ref() {
-        let wrong = |message: String| Err(at(key.span().start, &message));
+        let invalid = |message: String| Err(at(key.span().start, &message));
         let key: &str = key.get_ref().as_ref();
         let flag = format!("--{}", key.replace('_', "-"));
         match value.get_ref() {
             _ if ["password", "token"].contains(&key) => {
-                return wrong(format!(
+                return invalid(format!(
                     "a profile holds no secret: put the {key} into a file, and name it in {key}_file"
                 ));
             }
             _ if !keys.contains(&key) => {
-                return wrong(format!("there is no key \"{key}\"{}", meant(nearest(key, keys.iter().copied()))));
+                return invalid(format!(
+                    "there is no key \"{key}\"{}",
+                    did_you_mean(nearest(key, keys.iter().copied()))
+                ));
             }
             DeValue::String(file) if is_file(&flags, key) && file.starts_with('~') => {
-                return wrong("~ is not expanded: write the whole path".to_owned());
+                return invalid("~ is not expanded: write the whole path".to_owned());
             }
             DeValue::String(file) if is_file(&flags, key) => {
                 words.push(format!("{flag}={}", directory.join(&**file).display()));
             }
             DeValue::String(value) => words.push(format!("{flag}={value}")),
             DeValue::Boolean(is_set) => words.extend(is_set.then_some(flag)),
-            _ => return wrong(format!("{key} must be a text in quotes, or true")),
+            _ => return invalid(format!("{key} must be a text in quotes, or true")),
         }
     }
     let profile = flags.try_get_matches_from(words).and_then(|matches| Profile::from_arg_matches(&matches));
     profile.map_err(|error| {
         // The first paragraph has the mistake, and the others the usage of a command line.
         let error = error.to_string();
-        let mistake = error.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
-        mistake.split_whitespace().collect::<Vec<_>>().join(" ")
+        let parse_error = error.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
+        parse_error.split_whitespace().collect::<Vec<_>>().join(" ")
     })
 }
 
@@ -191,7 +194,7 @@ fn parse(text: &str, directory: &Path) -> Result<Profile, String> {
 mod tests {
     use super::*;
 
-    fn mistake(more: &str) -> String {
+    fn parse_error(more: &str) -> String {
         parse(&format!("bootstrap = \"a:1\"\n{more}"), Path::new("/profiles")).unwrap_err()
     }
 
@@ -209,14 +212,14 @@ mod tests {
     #[test]
     fn mistakes_are_named_without_a_secret() {
         assert_eq!(
-            mistake("password = \"hunter2\""),
+            parse_error("password = \"hunter2\""),
             "line 2: a profile holds no secret: put the password into a file, and name it in password_file"
         );
-        assert!(!mistake("password = hunter2").contains("hunter2"));
-        assert_eq!(mistake("usr = \"bob\""), "line 2: there is no key \"usr\"; did you mean user?");
-        assert_eq!(mistake("user = 5"), "line 2: user must be a text in quotes, or true");
-        assert_eq!(mistake("ca = \"~/ca.pem\""), "line 2: ~ is not expanded: write the whole path");
-        assert!(mistake("ca = \"a\"\ncluster_key = \"b\"").contains("cannot be used with"));
+        assert!(!parse_error("password = hunter2").contains("hunter2"));
+        assert_eq!(parse_error("usr = \"bob\""), "line 2: there is no key \"usr\"; did you mean user?");
+        assert_eq!(parse_error("user = 5"), "line 2: user must be a text in quotes, or true");
+        assert_eq!(parse_error("ca = \"~/ca.pem\""), "line 2: ~ is not expanded: write the whole path");
+        assert!(parse_error("ca = \"a\"\ncluster_key = \"b\"").contains("cannot be used with"));
         assert!(parse("", Path::new("/")).unwrap_err().contains("--bootstrap"));
     }
 }

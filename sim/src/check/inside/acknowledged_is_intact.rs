@@ -32,7 +32,7 @@ impl AcknowledgedIsIntact {
         self.faulty[node].clear();
     }
 
-    pub fn look(&mut self, node: usize, view: &NodeView) {
+    pub fn observe(&mut self, node: usize, view: &NodeView) {
         let faulty = view.groups.iter().filter_map(|group| Some((group.group, (group.replica, group.faulty?))));
         self.faulty[node].clear();
         self.faulty[node].extend(faulty);
@@ -64,7 +64,7 @@ impl AcknowledgedIsIntact {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::*, *};
+    use super::{super::fixtures::*, *};
     use crate::world::core::GroupView;
 
     fn acknowledged(index: u64) -> [Acknowledged; 1] {
@@ -75,7 +75,7 @@ mod tests {
     fn acknowledging_a_damaged_entry_is_caught() {
         let lost = node(GroupView { faulty: Some(LogIndex(11)), ..group() });
         let mut check = AcknowledgedIsIntact::new(1);
-        check.look(0, &lost);
+        check.observe(0, &lost);
         assert_eq!(check.check(0, &acknowledged(10), &lost), Ok(()));
         for index in [11, 12] {
             let failure = check.check(0, &acknowledged(index), &lost).unwrap_err();
@@ -89,10 +89,10 @@ mod tests {
         let lost = node(GroupView { faulty: Some(LogIndex(11)), ..group() });
         let whole = node(group());
         let mut check = AcknowledgedIsIntact::new(1);
-        check.look(0, &whole);
+        check.observe(0, &whole);
         assert!(!check.is_watched(0));
         assert_eq!(check.check(0, &acknowledged(12), &lost), Ok(()));
-        check.look(0, &lost);
+        check.observe(0, &lost);
         assert!(check.is_watched(0));
         assert_eq!(check.check(0, &acknowledged(12), &whole), Ok(()));
         let other = [Acknowledged { replica: ReplicaId(2), ..acknowledged(12)[0] }];

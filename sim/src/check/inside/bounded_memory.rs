@@ -15,7 +15,7 @@ const BUFFERED_BYTES_MAX: usize = Resources::REFERENCE.entry_cache_bytes
 pub struct BoundedMemory;
 
 impl BoundedMemory {
-    pub fn look(&mut self, node: usize, view: &NodeView) -> Result<(), Failure> {
+    pub fn observe(&mut self, node: usize, view: &NodeView) -> Result<(), Failure> {
         if view.buffered_bytes <= BUFFERED_BYTES_MAX {
             return Ok(());
         }
@@ -27,14 +27,14 @@ impl BoundedMemory {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::*, *};
+    use super::{super::fixtures::*, *};
 
     #[test]
     fn a_node_beyond_its_limits_is_caught() {
         let mut view = node(group());
         view.buffered_bytes = BUFFERED_BYTES_MAX;
-        assert_eq!(BoundedMemory.look(0, &view), Ok(()));
+        assert_eq!(BoundedMemory.observe(0, &view), Ok(()));
         view.buffered_bytes += 1;
-        assert!(BoundedMemory.look(0, &view).is_err());
+        assert!(BoundedMemory.observe(0, &view).is_err());
     }
 }

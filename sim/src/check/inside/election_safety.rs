@@ -12,7 +12,7 @@ pub struct ElectionSafety {
 }
 
 impl ElectionSafety {
-    pub fn look(&mut self, _node: usize, view: &NodeView) -> Result<(), Failure> {
+    pub fn observe(&mut self, _node: usize, view: &NodeView) -> Result<(), Failure> {
         for group in view.groups.iter().filter(|group| group.is_leader) {
             let leader = *self.leaders.entry((group.group, group.term)).or_insert(group.replica);
             if leader != group.replica {
@@ -29,17 +29,17 @@ impl ElectionSafety {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::*, *};
+    use super::{super::fixtures::*, *};
     use crate::world::core::GroupView;
 
     #[test]
     fn two_leaders_of_one_term_are_caught() {
         let mut check = ElectionSafety::default();
         let leader = GroupView { is_leader: true, ..group() };
-        assert_eq!(check.look(0, &node(leader)), Ok(()));
-        assert_eq!(check.look(0, &node(leader)), Ok(()));
+        assert_eq!(check.observe(0, &node(leader)), Ok(()));
+        assert_eq!(check.observe(0, &node(leader)), Ok(()));
         let other = GroupView { replica: ReplicaId(2), ..leader };
-        assert!(check.look(1, &node(other)).is_err());
+        assert!(check.observe(1, &node(other)).is_err());
     }
 
     #[test]
@@ -47,8 +47,8 @@ mod tests {
         let mut check = ElectionSafety::default();
         let old = GroupView { is_leader: true, ..group() };
         let new = GroupView { is_leader: true, replica: ReplicaId(2), term: Term(3), ..group() };
-        assert_eq!(check.look(0, &node(old)), Ok(()));
-        assert_eq!(check.look(1, &node(new)), Ok(()));
-        assert_eq!(check.look(0, &node(old)), Ok(()));
+        assert_eq!(check.observe(0, &node(old)), Ok(()));
+        assert_eq!(check.observe(1, &node(new)), Ok(()));
+        assert_eq!(check.observe(0, &node(old)), Ok(()));
     }
 }

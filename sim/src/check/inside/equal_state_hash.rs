@@ -17,7 +17,7 @@ pub struct EqualStateHash {
 }
 
 impl EqualStateHash {
-    pub fn look(&mut self, node: usize, view: &NodeView) -> Result<(), Failure> {
+    pub fn observe(&mut self, node: usize, view: &NodeView) -> Result<(), Failure> {
         for group in &view.groups {
             let Some(hash) = group.state_hash else { continue };
             let states = self.states.entry(group.group).or_default();
@@ -39,14 +39,14 @@ impl EqualStateHash {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::*, *};
+    use super::{super::fixtures::*, *};
     use crate::world::core::GroupView;
 
     #[test]
     fn different_states_at_one_index_are_caught() {
         let mut check = EqualStateHash::default();
-        assert_eq!(check.look(0, &node(GroupView { state_hash: Some(5), ..group() })), Ok(()));
-        let failure = check.look(1, &node(GroupView { state_hash: Some(6), ..group() })).unwrap_err();
+        assert_eq!(check.observe(0, &node(GroupView { state_hash: Some(5), ..group() })), Ok(()));
+        let failure = check.observe(1, &node(GroupView { state_hash: Some(6), ..group() })).unwrap_err();
         assert!(failure.explanation.contains("index 10 of group 7"), "{failure}");
     }
 
@@ -57,7 +57,7 @@ mod tests {
         let later = GroupView { state_hash: Some(6), applied: LogIndex(11), ..group() };
         let elsewhere = GroupView { state_hash: Some(6), group: GroupId(8), ..group() };
         for (at, view) in [(0, first), (1, first), (1, later), (2, elsewhere), (0, later)] {
-            assert_eq!(check.look(at, &node(view)), Ok(()));
+            assert_eq!(check.observe(at, &node(view)), Ok(()));
         }
     }
 }

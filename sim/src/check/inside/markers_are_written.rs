@@ -29,9 +29,9 @@ impl MarkersAreWritten {
         Self { nodes: vec![Default::default(); nodes] }
     }
 
-    pub fn look(&mut self, node: usize, now: Instant, view: &NodeView) -> Result<(), Failure> {
-        let (looked_at, waits) = &mut self.nodes[node];
-        let passed = now.since(std::mem::replace(looked_at, now)).min(COUNTED_MAX);
+    pub fn observe(&mut self, node: usize, now: Instant, view: &NodeView) -> Result<(), Failure> {
+        let (observed_at, waits) = &mut self.nodes[node];
+        let passed = now.since(std::mem::replace(observed_at, now)).min(COUNTED_MAX);
         let waited =
             |marker: &AwaitedMarker| (*marker, waits.get(marker).map_or(Span::ZERO, |so_far| *so_far + passed));
         *waits = view.awaited_markers.iter().map(waited).collect();
@@ -53,25 +53,25 @@ mod tests {
     use super::*;
 
     /// `term` gives the partition's term at each inspection.
-    fn looks(count: u64, every: Span, term: fn(u64) -> u64) -> Result<(), Failure> {
+    fn observe_often(count: u64, every: Span, term: fn(u64) -> u64) -> Result<(), Failure> {
         let mut check = MarkersAreWritten::new(1);
-        (0..count).try_for_each(|look| {
-            let (partition, coordinator) = ((GroupId(7), Term(term(look))), (GroupId(3), Term(1)));
+        (0..count).try_for_each(|observe| {
+            let (partition, coordinator) = ((GroupId(7), Term(term(observe))), (GroupId(3), Term(1)));
             let marker = AwaitedMarker { partition, coordinator, producer: ProducerId(5), number: 2 };
             let view = NodeView { awaited_markers: vec![marker], ..NodeView::default() };
-            check.look(0, Instant::default() + every * look, &view)
+            check.observe(0, Instant::default() + every * observe, &view)
         })
     }
 
     #[test]
     fn a_marker_that_is_never_written_is_caught() {
-        assert_eq!(looks(50, Span::milliseconds(100), |_| 1), Ok(()));
-        assert_eq!(looks(60, Span::milliseconds(100), |_| 1).unwrap_err().checker, "markers_are_written");
+        assert_eq!(observe_often(50, Span::milliseconds(100), |_| 1), Ok(()));
+        assert_eq!(observe_often(60, Span::milliseconds(100), |_| 1).unwrap_err().checker, "markers_are_written");
     }
 
     #[test]
     fn pauses_do_not_count_and_a_new_term_resets_the_wait() {
-        assert_eq!(looks(5, Span::seconds(20), |_| 1), Ok(()));
-        assert_eq!(looks(200, Span::milliseconds(100), |look| look / 40), Ok(()));
+        assert_eq!(observe_often(5, Span::seconds(20), |_| 1), Ok(()));
+        assert_eq!(observe_often(200, Span::milliseconds(100), |observe| observe / 40), Ok(()));
     }
 }

@@ -30,7 +30,7 @@ type Rule = fn(&MetadataImage, &mut Rng) -> Result<(), String>;
 const RULES: [(&str, Rule); 4] = [
     ("placement_is_even", placement_is_even),
     ("outage_is_explained", outage_is_explained),
-    ("voters_are_the_fittest", voters_are_the_fittest),
+    ("voters_are_the_fittest", best_nodes_are_voters),
     ("balancer_keeps_its_rules", balancer_keeps_its_rules),
 ];
 
@@ -41,9 +41,12 @@ pub struct MetadataRules(MetadataImage);
 impl MetadataRules {
     pub fn check(&mut self, image: &MetadataImage, rng: &mut Rng) -> Result<(), Failure> {
         let earlier = std::mem::replace(&mut self.0, image.clone());
-        let (told, real) = (image.changes_since(&earlier), changes(&earlier, image));
-        if told != real {
-            return Err(Failure::new("changes_are_complete", format!("the changes are {real:?}, and not {told:?}")));
+        let (reported, real) = (image.changes_since(&earlier), changes(&earlier, image));
+        if reported != real {
+            return Err(Failure::new(
+                "changes_are_complete",
+                format!("the changes are {real:?}, and not {reported:?}"),
+            ));
         }
         if image.cluster().is_none() {
             return Ok(());
@@ -77,7 +80,7 @@ fn racks(image: &MetadataImage, nodes: &[NodeId]) -> usize {
 }
 
 /// The number of ordered pairs of these nodes that share a rack.
-fn crowding(image: &MetadataImage, nodes: &[NodeId]) -> usize {
+fn same_rack_pairs(image: &MetadataImage, nodes: &[NodeId]) -> usize {
     nodes.iter().flat_map(|one| nodes.iter().filter(|other| racks(image, &[*one, **other]) == 1)).count()
 }
 
@@ -120,17 +123,20 @@ fn outage_is_explained(image: &MetadataImage, rng: &mut Rng) -> Result<(), Strin
     let partitions = image.partitions().map(|partition| (partition.group, partition.nodes()));
     let groups: BTreeMap<GroupId, Vec<NodeId>> = partitions.chain([(GroupId::METADATA, voters.clone())]).collect();
     let in_sync = |group| -> Vec<NodeId> { groups[&group].iter().copied().filter(|it| !behind.contains(it)).collect() };
-    let is_away = |id: &NodeId| {
+    let is_unavailable = |id: &NodeId| {
         unreachable.contains(id) || image.node(*id).is_none_or(|node| !node.is_live() || node.is_in_maintenance())
     };
     let mut expected = Outage::default();
     for (group, nodes) in &groups {
         let (stopped, others): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(|node| stopping.contains(node));
-        let missing: Vec<NodeId> = others.into_iter().filter(|node| is_away(node) || behind.contains(node)).collect();
+        let missing: Vec<NodeId> =
+            others.into_iter().filter(|node| is_unavailable(node) || behind.contains(node)).collect();
         if !stopped.is_empty() && 2 * (stopped.len() + missing.len()) >= nodes.len() {
             expected.groups.insert(*group);
             // Without a leader, nobody knows who is behind.
-            expected.missing.extend(missing.into_iter().filter(|node| is_away(node) || !in_sync(*group).is_empty()));
+            expected
+                .missing
+                .extend(missing.into_iter().filter(|node| is_unavailable(node) || !in_sync(*group).is_empty()));
             expected.has_too_few_replicas |= 2 * stopped.len() >= nodes.len();
         }
     }
@@ -141,28 +147,30 @@ fn outage_is_explained(image: &MetadataImage, rng: &mut Rng) -> Result<(), Strin
 }
 
 /// With one node dead and one in maintenance, no chosen voter is less fit than a live node that is passed over.
-fn voters_are_the_fittest(image: &MetadataImage, rng: &mut Rng) -> Result<(), String> {
+fn best_nodes_are_voters(image: &MetadataImage, rng: &mut Rng) -> Result<(), String> {
     let nodes: Vec<NodeId> = image.nodes().map(|node| node.id).collect();
-    let (dead, serviced) = (*rng.pick(&nodes), *rng.pick(&nodes));
-    let image = image.with_intent(&[serviced], NodeIntent::Maintenance);
+    let (dead, in_maintenance) = (*rng.pick(&nodes), *rng.pick(&nodes));
+    let image = image.with_intent(&[in_maintenance], NodeIntent::Maintenance);
     let chosen = choose_voters(&image, |node| node == dead);
     let voters: Vec<NodeId> = image.nodes().filter(|node| node.voter).map(|node| node.id).collect();
-    let is_for_racks = chosen.len() == voters.len() && crowding(&image, &chosen) < crowding(&image, &voters);
+    let is_for_racks =
+        chosen.len() == voters.len() && same_rack_pairs(&image, &chosen) < same_rack_pairs(&image, &voters);
     // The flaws of a node, the gravest first.
-    let flaws = |node: &Node| {
-        let is_away = !node.is_live() || node.is_in_maintenance();
-        [node.intent == NodeIntent::Leaving, node.id == dead, !node.voter, is_away]
+    let defects = |node: &Node| {
+        let is_unavailable = !node.is_live() || node.is_in_maintenance();
+        [node.intent == NodeIntent::Leaving, node.id == dead, !node.voter, is_unavailable]
     };
     // A node whose only flaw is that it does not vote yet may replace any voter, if that improves the spread.
-    let is_excused = |flaws: &[bool; 4]| is_for_racks && *flaws == [false, false, true, false];
-    let worst = image.nodes().filter(|node| chosen.contains(&node.id)).map(flaws).max();
-    let is_fitter = |node: &&Node| worst.is_none_or(|worst| flaws(node) < worst && !(node.voter && is_excused(&worst)));
-    let mut passed_over = image.staying_nodes().filter(|node| node.is_live() && !chosen.contains(&node.id));
-    match passed_over.find(is_fitter) {
+    let is_exempt = |defects: &[bool; 4]| is_for_racks && *defects == [false, false, true, false];
+    let worst = image.nodes().filter(|node| chosen.contains(&node.id)).map(defects).max();
+    let is_better =
+        |node: &&Node| worst.is_none_or(|worst| defects(node) < worst && !(node.voter && is_exempt(&worst)));
+    let mut not_chosen = image.staying_nodes().filter(|node| node.is_live() && !chosen.contains(&node.id));
+    match not_chosen.find(is_better) {
         None => Ok(()),
-        Some(Node { id, .. }) => {
-            Err(format!("with {dead} dead and {serviced} in maintenance, {chosen:?} vote, and node id {id} does not"))
-        }
+        Some(Node { id, .. }) => Err(format!(
+            "with {dead} dead and {in_maintenance} in maintenance, {chosen:?} vote, and node id {id} does not"
+        )),
     }
 }
 
@@ -189,7 +197,7 @@ fn balancer_keeps_its_rules(image: &MetadataImage, rng: &mut Rng) -> Result<(), 
         let to = planned.map_or(&from, |planned| &planned.to);
         let is_required = planned.is_some_and(|it| matches!(it.cause, MoveCause::Removal | MoveCause::Restore));
         let is_blocked = plan.blocked.iter().any(|(blocked, ..)| *blocked == group);
-        let flaws = [
+        let defects = [
             (to.iter().any(|node| !from.contains(node) && !open.contains(node)), "uses a node that is not active"),
             (to.iter().collect::<BTreeSet<_>>().len() < to.len(), "uses a node twice"),
             (leaving.is_some_and(|node| to.contains(&node)) && !is_blocked, "stays on a leaving node"),
@@ -197,8 +205,8 @@ fn balancer_keeps_its_rules(image: &MetadataImage, rng: &mut Rng) -> Result<(), 
             (!is_required && partition.is_pinned && planned.is_some(), "is pinned"),
             (!is_required && mode != BalanceMode::Auto && started.contains(&group), "starts unasked"),
         ];
-        if let Some((_, flaw)) = flaws.into_iter().find(|(has, _)| *has) {
-            return Err(format!("in mode {mode:?}, group {group} on {from:?} gets {planned:?}, but it {flaw}"));
+        if let Some((_, defect)) = defects.into_iter().find(|(has, _)| *has) {
+            return Err(format!("in mode {mode:?}, group {group} on {from:?} gets {planned:?}, but it {defect}"));
         }
     }
     let is_free = |it: &Partition| {
@@ -206,8 +214,8 @@ fn balancer_keeps_its_rules(image: &MetadataImage, rng: &mut Rng) -> Result<(), 
     };
     let is_uneven =
         |topic: &&Arc<Topic>| !is_even(&open, &topic.partitions.iter().flat_map(Partition::nodes).collect::<Vec<_>>());
-    let may_even = mode != BalanceMode::Off && racks(image, &open) == image.nodes().len();
-    match image.topics().find(is_uneven).filter(|_| may_even && image.partitions().all(is_free)) {
+    let may_rebalance = mode != BalanceMode::Off && racks(image, &open) == image.nodes().len();
+    match image.topics().find(is_uneven).filter(|_| may_rebalance && image.partitions().all(is_free)) {
         None => Ok(()),
         Some(topic) => Err(format!("the replicas of {} are uneven, and nothing is planned", topic.name)),
     }

@@ -4,7 +4,7 @@
 use crate::{failure::Failure, world::core::NodeView};
 
 /// `is_damaged`: the node's disk may have lost data since it was last empty.
-pub fn look(node: usize, view: &NodeView, is_damaged: bool) -> Result<(), Failure> {
+pub fn observe(node: usize, view: &NodeView, is_damaged: bool) -> Result<(), Failure> {
     if is_damaged || view.missing_segments == 0 {
         return Ok(());
     }
@@ -14,14 +14,14 @@ pub fn look(node: usize, view: &NodeView, is_damaged: bool) -> Result<(), Failur
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::*, *};
+    use super::{super::fixtures::*, *};
 
     #[test]
     fn a_segment_that_was_removed_too_early_is_caught() {
         let mut view = node(group());
-        assert_eq!(look(0, &view, false), Ok(()));
+        assert_eq!(observe(0, &view, false), Ok(()));
         view.missing_segments = 1;
-        assert!(look(0, &view, false).is_err());
-        assert_eq!(look(0, &view, true), Ok(()), "that is what damage looks like");
+        assert!(observe(0, &view, false).is_err());
+        assert_eq!(observe(0, &view, true), Ok(()), "that is what damage looks like");
     }
 }

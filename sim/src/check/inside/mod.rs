@@ -79,21 +79,21 @@ impl InternalChecks {
     }
 
     /// Runs the checks on one node. `is_damaged`: its disk may have lost data since it was last empty.
-    pub fn look(&mut self, node: usize, view: &NodeView, is_damaged: bool) -> Result<(), Failure> {
-        self.acknowledged_is_intact.look(node, view);
-        self.election_safety.look(node, view)?;
-        self.positions_monotonic.look(node, view)?;
-        self.equal_state_hash.look(node, view)?;
-        self.serving_has_applied.look(node, view)?;
-        self.promoted_has_caught_up.look(node, view, is_damaged)?;
-        missing_only_if_lost::look(node, view, is_damaged)?;
-        self.bounded_memory.look(node, view)
+    pub fn observe(&mut self, node: usize, view: &NodeView, is_damaged: bool) -> Result<(), Failure> {
+        self.acknowledged_is_intact.observe(node, view);
+        self.election_safety.observe(node, view)?;
+        self.positions_monotonic.observe(node, view)?;
+        self.equal_state_hash.observe(node, view)?;
+        self.serving_has_applied.observe(node, view)?;
+        self.promoted_has_caught_up.observe(node, view, is_damaged)?;
+        missing_only_if_lost::observe(node, view, is_damaged)?;
+        self.bounded_memory.observe(node, view)
     }
 }
 
 /// Views written by hand, for the tests of the checks.
 #[cfg(test)]
-mod story {
+mod fixtures {
     use kauri_core::ids::{GroupId, LogIndex, Offset, ReplicaId, Term};
 
     use crate::world::core::{GroupView, NodeView, PartitionView};

@@ -6,9 +6,9 @@
 //! - `deleted_only_if_retired`: a node deletes no replica that the image names or that votes in its group.
 //! - `safe_stop_keeps_majority`: if CheckStop allows stopping one or two nodes, the real voters keep a majority.
 //! - `moves_to_active_nodes`: only an active node gets a further replica of a partition.
-//! - `intents_last`: no single command puts a cordoned or leaving node into maintenance, or cordons a leaving node.
+//! - `intents_persist`: no single command puts a cordoned or leaving node into maintenance, or cordons a leaving node.
 //! - `planned_within_disk`: the balancer moves no more data to a node than its reported free space.
-//! - `balance_evens`: moves that balance replica counts never make a topic less evenly spread.
+//! - `moves_improve_balance`: moves that balance replica counts never make a topic less evenly spread.
 //! - `traffic_moves_once`: a partition is moved to balance traffic at most once in six hours.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,10 +69,10 @@ impl Moves {
             moves_to_active_nodes(&old, new, partition)?;
             traffic_moves_once(&old, partition)?;
         }
-        intents_last(&old, new)?;
+        intents_persist(&old, new)?;
         self.factors.retain(|group, _| !new.is_deleted(*group));
         self.memberships.retain(|group, _| !new.is_deleted(*group));
-        new.topics().try_for_each(|topic| balance_evens(&old, topic))?;
+        new.topics().try_for_each(|topic| moves_improve_balance(&old, topic))?;
         // Skip the check if two controllers planned from this image, because it is unknown whose plan was applied.
         let mut plans = self.plans.values().filter(|(version, _)| *version == old.version());
         if let (Some((_, loads)), None) = (plans.next(), plans.next()) {
@@ -128,13 +128,13 @@ impl Moves {
         let (image, Some(voters)) = (&self.image, voters_of(group)) else { return Ok(()) };
         let running: Vec<NodeId> = voters.iter().copied().filter(|node| image.is_live(*node)).collect();
         let facts = Facts {
-            in_sync: &|asked| if asked == group { running.clone() } else { Vec::new() },
+            in_sync: &|queried| if queried == group { running.clone() } else { Vec::new() },
             is_connected: &|node| image.is_live(node),
             metadata_voters: voters_of(GroupId::METADATA).unwrap_or_default(),
         };
         let pairs = running.iter().flat_map(|one| running.iter().map(|other| BTreeSet::from([*one, *other])));
-        let mut fatal = pairs.filter(|stopping| 2 * (running.len() - stopping.len()) <= voters.len());
-        match fatal.find(|stopping| !Outage::of(image, &facts, stopping).groups.contains(&group)) {
+        let mut unsafe_stops = pairs.filter(|stopping| 2 * (running.len() - stopping.len()) <= voters.len());
+        match unsafe_stops.find(|stopping| !Outage::of(image, &facts, stopping).groups.contains(&group)) {
             None => Ok(()),
             Some(stopping) => {
                 let explanation =
@@ -144,7 +144,7 @@ impl Moves {
         }
     }
 
-    pub fn look(&mut self, node: usize, view: &NodeView) -> Result<(), Failure> {
+    pub fn observe(&mut self, node: usize, view: &NodeView) -> Result<(), Failure> {
         let now: Vec<(GroupId, ReplicaId)> = view.groups.iter().map(|group| (group.group, group.replica)).collect();
         let before = self.replicas.remove(&node).unwrap_or_default();
         for (group, replica) in before.into_iter().filter(|replica| now.binary_search(replica).is_err()) {
@@ -163,10 +163,10 @@ impl Moves {
 
 fn moves_to_active_nodes(old: &MetadataImage, new: &MetadataImage, partition: &Partition) -> Result<(), Failure> {
     let Some(before) = old.partition_of_group(partition.group) else { return Ok(()) };
-    let was_there = |node| before.is_on(node) || before.moving.as_ref().is_some_and(|it| it.from.contains(&node));
+    let had_replica = |node| before.is_on(node) || before.moving.as_ref().is_some_and(|it| it.from.contains(&node));
     let is_active = |image: &MetadataImage, node| image.node(node).is_some_and(|it| it.intent == NodeIntent::Active);
     let mut nodes = partition.replicas.iter().map(|replica| replica.node);
-    match nodes.find(|node| !was_there(*node) && !is_active(old, *node) && !is_active(new, *node)) {
+    match nodes.find(|node| !had_replica(*node) && !is_active(old, *node) && !is_active(new, *node)) {
         None => Ok(()),
         Some(node) => {
             let explanation =
@@ -176,7 +176,7 @@ fn moves_to_active_nodes(old: &MetadataImage, new: &MetadataImage, partition: &P
     }
 }
 
-fn intents_last(old: &MetadataImage, new: &MetadataImage) -> Result<(), Failure> {
+fn intents_persist(old: &MetadataImage, new: &MetadataImage) -> Result<(), Failure> {
     use NodeIntent::{Cordoned, Leaving, Maintenance};
     if new.version().0 != old.version().0 + 1 {
         return Ok(());
@@ -201,7 +201,7 @@ fn traffic_moves_once(old: &MetadataImage, partition: &Partition) -> Result<(), 
     Err(Failure::new("traffic_moves_once", format!("group {} moves for traffic {when}", partition.group)))
 }
 
-fn balance_evens(old: &MetadataImage, topic: &Topic) -> Result<(), Failure> {
+fn moves_improve_balance(old: &MetadataImage, topic: &Topic) -> Result<(), Failure> {
     let before = old.topic_by_name(topic.name.as_str());
     let Some(before) = before.filter(|it| it.id == topic.id && it.partitions.len() == topic.partitions.len()) else {
         return Ok(());
@@ -236,22 +236,22 @@ fn planned_within_disk(
         let replicas = loads.iter().filter(|load| load.node == node).flat_map(|load| &load.replicas);
         replicas.filter(|(of, _)| *of == group).map(|(_, bytes)| *bytes).sum::<u64>()
     };
-    let (mut coming, mut planned) = (0, 0);
+    let (mut incoming, mut planned) = (0, 0);
     for partition in new.partitions().filter(|partition| partition.adding().any(|added| added == node)) {
         let (group, Some(before)) = (partition.group, old.partition_of_group(partition.group)) else { continue };
         let bytes = before.all_replicas().map(|replica| bytes_on(replica.node, group)).max().unwrap_or_default();
         let left = bytes.saturating_sub(bytes_on(node, group));
-        let is_operators = |cause| matches!(cause, MoveCause::Operator | MoveCause::Cancellation);
+        let is_by_operator = |cause| matches!(cause, MoveCause::Operator | MoveCause::Cancellation);
         if before.is_on(node) {
-            coming += left;
-        } else if partition.moving.as_ref().is_some_and(|moving| !is_operators(moving.cause)) {
+            incoming += left;
+        } else if partition.moving.as_ref().is_some_and(|moving| !is_by_operator(moving.cause)) {
             planned += left;
         }
     }
-    if planned == 0 || coming + planned <= free {
+    if planned == 0 || incoming + planned <= free {
         return Ok(());
     }
     let explanation =
-        format!("the node with id {node} has {free} bytes free and {coming} on their way, and gets {planned} more");
+        format!("the node with id {node} has {free} bytes free and {incoming} on their way, and gets {planned} more");
     Err(Failure::new("planned_within_disk", explanation))
 }

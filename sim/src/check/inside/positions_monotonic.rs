@@ -23,7 +23,7 @@ impl PositionsMonotonic {
         self.last[node].clear();
     }
 
-    pub fn look(&mut self, node: usize, view: &NodeView) -> Result<(), Failure> {
+    pub fn observe(&mut self, node: usize, view: &NodeView) -> Result<(), Failure> {
         for group in &view.groups {
             let failure = |what: &str, before: &dyn std::fmt::Display, now: &dyn std::fmt::Display| {
                 let explanation = format!("{what} of group {} on node {node} went from {before} to {now}", group.group);
@@ -62,7 +62,7 @@ impl PositionsMonotonic {
 mod tests {
     use kauri_core::ids::{LogIndex, Offset, ReplicaId, Term};
 
-    use super::{super::story::*, *};
+    use super::{super::fixtures::*, *};
     use crate::world::core::PartitionView;
 
     #[test]
@@ -83,8 +83,8 @@ mod tests {
         ];
         for view in back {
             let mut check = PositionsMonotonic::new(1);
-            assert_eq!(check.look(0, &node(group())), Ok(()));
-            assert!(check.look(0, &node(view)).is_err(), "{view:?}");
+            assert_eq!(check.observe(0, &node(group())), Ok(()));
+            assert!(check.observe(0, &node(view)).is_err(), "{view:?}");
         }
     }
 
@@ -92,11 +92,11 @@ mod tests {
     fn a_restart_and_another_replica_may_be_behind() {
         let behind = GroupView { commit: LogIndex(3), applied: LogIndex(3), ..group() };
         let mut check = PositionsMonotonic::new(2);
-        assert_eq!(check.look(0, &node(group())), Ok(()));
-        assert_eq!(check.look(1, &node(behind)), Ok(()));
+        assert_eq!(check.observe(0, &node(group())), Ok(()));
+        assert_eq!(check.observe(1, &node(behind)), Ok(()));
         check.node_started(0);
-        assert_eq!(check.look(0, &node(behind)), Ok(()));
+        assert_eq!(check.observe(0, &node(behind)), Ok(()));
         let newer = GroupView { replica: ReplicaId(9), commit: LogIndex(1), applied: LogIndex(1), ..group() };
-        assert_eq!(check.look(0, &node(newer)), Ok(()));
+        assert_eq!(check.observe(0, &node(newer)), Ok(()));
     }
 }

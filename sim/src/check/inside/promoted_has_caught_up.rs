@@ -25,7 +25,7 @@ pub struct PromotedHasCaughtUp {
 
 impl PromotedHasCaughtUp {
     /// `is_damaged`: the node's disk has lost or hidden data, so its replicas may hold less than they acknowledged.
-    pub fn look(&mut self, node: usize, view: &NodeView, is_damaged: bool) -> Result<(), Failure> {
+    pub fn observe(&mut self, node: usize, view: &NodeView, is_damaged: bool) -> Result<(), Failure> {
         for group in &view.groups {
             let Some(needed) = self.promoted.remove(&(group.group, group.replica)) else { continue };
             if group.last < needed && !is_damaged {
@@ -68,7 +68,7 @@ impl PromotedHasCaughtUp {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::*, *};
+    use super::{super::fixtures::*, *};
     use crate::world::core::{GroupView, LeaderView};
 
     fn leader(voters: &[u64], applied: u64, is_changing: bool) -> NodeView {
@@ -85,10 +85,10 @@ mod tests {
     #[test]
     fn an_empty_voter_is_caught() {
         let mut check = PromotedHasCaughtUp::default();
-        assert_eq!(check.look(0, &leader(&[1, 2, 3], 10, false), false), Ok(()));
-        assert_eq!(check.look(0, &leader(&[1, 2, 3], 12, true), false), Ok(()));
-        assert_eq!(check.look(0, &leader(&[1, 2, 9], 13, true), false), Ok(()));
-        let failure = check.look(2, &promoted(5), false).unwrap_err();
+        assert_eq!(check.observe(0, &leader(&[1, 2, 3], 10, false), false), Ok(()));
+        assert_eq!(check.observe(0, &leader(&[1, 2, 3], 12, true), false), Ok(()));
+        assert_eq!(check.observe(0, &leader(&[1, 2, 9], 13, true), false), Ok(()));
+        let failure = check.observe(2, &promoted(5), false).unwrap_err();
         assert_eq!(
             failure.explanation,
             "replica 9 of group 7 on node 2 votes and its log ends at 5; 10 was applied before"
@@ -99,24 +99,24 @@ mod tests {
     fn a_voter_that_caught_up_or_has_a_damaged_disk_passes() {
         for (last, is_damaged) in [(10, false), (5, true)] {
             let mut check = PromotedHasCaughtUp::default();
-            assert_eq!(check.look(0, &leader(&[1, 2, 3], 10, false), false), Ok(()));
-            assert_eq!(check.look(0, &leader(&[1, 2, 9], 20, false), false), Ok(()));
-            assert_eq!(check.look(2, &promoted(last), is_damaged), Ok(()));
+            assert_eq!(check.observe(0, &leader(&[1, 2, 3], 10, false), false), Ok(()));
+            assert_eq!(check.observe(0, &leader(&[1, 2, 9], 20, false), false), Ok(()));
+            assert_eq!(check.observe(2, &promoted(last), is_damaged), Ok(()));
         }
     }
 
     #[test]
     fn old_voter_replayed_by_a_restarted_leader_is_not_a_promotion() {
         let mut check = PromotedHasCaughtUp::default();
-        assert_eq!(check.look(0, &leader(&[1, 2], 10, false), false), Ok(()));
-        assert_eq!(check.look(0, &leader(&[1, 2, 9], 8, true), false), Ok(()));
-        assert_eq!(check.look(2, &promoted(9), false), Ok(()));
+        assert_eq!(check.observe(0, &leader(&[1, 2], 10, false), false), Ok(()));
+        assert_eq!(check.observe(0, &leader(&[1, 2, 9], 8, true), false), Ok(()));
+        assert_eq!(check.observe(2, &promoted(9), false), Ok(()));
     }
 
     #[test]
     fn initial_voters_may_be_behind() {
         let mut check = PromotedHasCaughtUp::default();
-        assert_eq!(check.look(0, &leader(&[1, 2, 9], 10, false), false), Ok(()));
-        assert_eq!(check.look(2, &promoted(0), false), Ok(()));
+        assert_eq!(check.observe(0, &leader(&[1, 2, 9], 10, false), false), Ok(()));
+        assert_eq!(check.observe(2, &promoted(0), false), Ok(()));
     }
 }

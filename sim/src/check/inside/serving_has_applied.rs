@@ -24,7 +24,7 @@ pub struct ServingHasApplied {
 }
 
 impl ServingHasApplied {
-    pub fn look(&mut self, node: usize, view: &NodeView) -> Result<(), Failure> {
+    pub fn observe(&mut self, node: usize, view: &NodeView) -> Result<(), Failure> {
         for group in &view.groups {
             let known = self.groups.entry(group.group).or_default();
             if group.term > known.term {
@@ -49,16 +49,16 @@ impl ServingHasApplied {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::*, *};
+    use super::{super::fixtures::*, *};
     use crate::world::core::GroupView;
 
     /// Checks a leader of term 3 at index `applied`, after ten entries were committed in term 2.
     fn leader(applied: u64, serves: bool) -> Result<(), Failure> {
         let mut check = ServingHasApplied::default();
-        assert_eq!(check.look(0, &node(group())), Ok(()));
+        assert_eq!(check.observe(0, &node(group())), Ok(()));
         let applied = LogIndex(applied);
         let leader = GroupView { is_leader: true, serves, term: Term(3), commit: applied, applied, ..group() };
-        check.look(1, &node(leader))
+        check.observe(1, &node(leader))
     }
 
     #[test]
@@ -76,7 +76,7 @@ mod tests {
     fn a_stale_leader_passes() {
         let mut check = ServingHasApplied::default();
         let newer = GroupView { term: Term(3), commit: LogIndex(12), applied: LogIndex(12), ..group() };
-        assert_eq!(check.look(0, &node(newer)), Ok(()));
-        assert_eq!(check.look(1, &node(GroupView { is_leader: true, serves: true, ..group() })), Ok(()));
+        assert_eq!(check.observe(0, &node(newer)), Ok(()));
+        assert_eq!(check.observe(1, &node(GroupView { is_leader: true, serves: true, ..group() })), Ok(()));
     }
 }

@@ -15,12 +15,12 @@ use syn::{
 use super::{Edit, Failed, Mutant, SWITCH, SourceCopy};
 
 /// One possible mutation.
-struct Place<'a> {
+struct Candidate<'a> {
     path: &'a str,
     file: &'a str,
     bytes: Range<usize>,
     replacement: String,
-    says: String,
+    description: String,
 }
 
 /// Draws up to `count` mutants from the files whose paths begin with one of `prefixes`. Also returns the number of
@@ -31,7 +31,7 @@ pub(in crate::command) fn draw(
     seed: u64,
     count: usize,
 ) -> Result<(Vec<Mutant>, usize), Failed> {
-    let mut places = Vec::new();
+    let mut candidates = Vec::new();
     if let Some(prefix) = prefixes.iter().find(|prefix| source.rust_files(prefix).next().is_none()) {
         return Err(Failed::Usage(format!("the source has no Rust file in {prefix}; name a path such as core/log")));
     }
@@ -40,22 +40,22 @@ pub(in crate::command) fn draw(
     let mut seen = BTreeSet::new();
     for (path, file) in files.filter(|(path, _)| is_product(path) && seen.insert(*path)) {
         let parsed = syn::parse_file(file).map_err(|error| Failed::Usage(format!("{path}: {error}")))?;
-        Finder { path, file, places: &mut places }.visit_file(&parsed);
+        Finder { path, file, candidates: &mut candidates }.visit_file(&parsed);
     }
-    Rng::new(seed, "mutants", 0, 0).shuffle(&mut places);
+    Rng::new(seed, "mutants", 0, 0).shuffle(&mut candidates);
     let mut copy = source.clone();
     let mut mutants = Vec::new();
-    for place in &places {
+    for candidate in &candidates {
         if mutants.len() == count {
             break;
         }
         // A place on the lines of an earlier one no longer fits.
-        let mutant = place.mutant(format!("{seed}-{:03}", mutants.len()));
+        let mutant = candidate.mutant(format!("{seed}-{:03}", mutants.len()));
         if copy.apply(&mutant, SWITCH).is_ok() {
             mutants.push(mutant);
         }
     }
-    Ok((mutants, places.len()))
+    Ok((mutants, candidates.len()))
 }
 
 fn is_product(path: &str) -> bool {
@@ -63,7 +63,7 @@ fn is_product(path: &str) -> bool {
     path.contains("src/") && !path.split('/').any(is_test)
 }
 
-impl Place<'_> {
+impl Candidate<'_> {
     fn mutant(&self, name: String) -> Mutant {
         let Self { path, file, bytes, .. } = self;
         let line_start = |at: usize| file[..at].rfind('\n').map_or(0, |newline| newline + 1);
@@ -75,7 +75,13 @@ impl Place<'_> {
         let replacement = format!("{}{}{}", &file[start..bytes.start], self.replacement, &file[bytes.end..end]);
         let line = file[..bytes.start].matches('\n').count() + 1;
         let edit = Edit { path: (*path).to_owned(), text: file[start..end].to_owned(), replacement };
-        Mutant { name, says: format!("{path}:{line}: {}", self.says), test: None, fails_with: None, edits: vec![edit] }
+        Mutant {
+            name,
+            description: format!("{path}:{line}: {}", self.description),
+            test: None,
+            fails_with: None,
+            edits: vec![edit],
+        }
     }
 }
 
@@ -84,7 +90,7 @@ impl Place<'_> {
 struct Finder<'a, 'b> {
     path: &'a str,
     file: &'a str,
-    places: &'b mut Vec<Place<'a>>,
+    candidates: &'b mut Vec<Candidate<'a>>,
 }
 
 impl<'a> Finder<'a, '_> {
@@ -94,8 +100,8 @@ impl<'a> Finder<'a, '_> {
 
     fn add(&mut self, code: &impl Spanned, replacement: String, change: &str) {
         let words: Vec<&str> = self.text(code).split_whitespace().collect();
-        let (says, bytes) = (format!("`{}` {change}", words.join(" ")), code.span().byte_range());
-        self.places.push(Place { path: self.path, file: self.file, bytes, replacement, says });
+        let (description, bytes) = (format!("`{}` {change}", words.join(" ")), code.span().byte_range());
+        self.candidates.push(Candidate { path: self.path, file: self.file, bytes, replacement, description });
     }
 
     /// Makes a condition always true or always false.
@@ -210,15 +216,15 @@ impl<'ast> Visit<'ast> for Finder<'_, '_> {
 mod tests {
     use super::*;
 
-    fn places(file: &str) -> Vec<String> {
-        let mut places = Vec::new();
-        Finder { path: "src/a.rs", file, places: &mut places }.visit_file(&syn::parse_file(file).unwrap());
-        for place in &places {
+    fn candidates(file: &str) -> Vec<String> {
+        let mut candidates = Vec::new();
+        Finder { path: "src/a.rs", file, candidates: &mut candidates }.visit_file(&syn::parse_file(file).unwrap());
+        for candidate in &candidates {
             let mut copy = SourceCopy::of("src/a.rs", file);
-            copy.apply(&place.mutant(String::new()), "on()").unwrap();
+            copy.apply(&candidate.mutant(String::new()), "on()").unwrap();
             syn::parse_file(copy.rust_files("").next().unwrap().1).unwrap();
         }
-        places.into_iter().map(|place| place.says).collect()
+        candidates.into_iter().map(|candidate| candidate.description).collect()
     }
 
     #[test]
@@ -236,14 +242,14 @@ mod tests {
             "`b != c` is negated",
         ];
         let file = "fn f() {\n if a < 2 || é {\n sync();\n sync();\n }\n if let Some(1) = x && b != c {}\n}";
-        assert_eq!(places(file), expected);
+        assert_eq!(candidates(file), expected);
     }
 
     #[test]
     fn tests_assertions_and_constants_are_left_out() {
         let file = "const A: u8 = 1; const fn b() -> u8 { 1 } fn assert_invariants() { c(); } \
             fn d() { assert!(1 < 2); } #[cfg(test)] mod tests { fn e() { f(); } }";
-        assert_eq!(places(file), [""; 0]);
+        assert_eq!(candidates(file), [""; 0]);
         assert!(is_product("core/log/src/wal/mod.rs") && !is_product("core/log/src/tests/ring.rs"));
     }
 
@@ -252,7 +258,7 @@ mod tests {
         let file: String = (0..50).map(|number| format!("fn f{number}() {{ g(); }}\n")).collect();
         let sample = |seed| {
             let (mutants, _) = draw(&SourceCopy::of("src/a.rs", &file), &["src".into()], seed, 5).unwrap();
-            mutants.into_iter().map(|mutant| mutant.says).collect::<Vec<_>>()
+            mutants.into_iter().map(|mutant| mutant.description).collect::<Vec<_>>()
         };
         assert_eq!((sample(1).len(), sample(1)), (5, sample(1)));
         assert_ne!(sample(1), sample(2));

@@ -155,13 +155,13 @@ impl SourceCopy {
         }
         let messages = String::from_utf8_lossy(&output.stderr).into_owned();
         let errors = messages.lines().filter_map(|line| line.split_once(": error"));
-        let suspects = errors.filter_map(|(place, _)| self.nearest(mutants, place)).collect();
+        let suspects = errors.filter_map(|(location, _)| self.nearest(mutants, location)).collect();
         Ok(Err(BuildError { messages, suspects }))
     }
 
     /// The mutant whose switch is closest to `PATH:LINE:COLUMN`, in the same file.
-    fn nearest(&self, mutants: &[Mutant], place: &str) -> Option<String> {
-        let mut words = place.split(':');
+    fn nearest(&self, mutants: &[Mutant], location: &str) -> Option<String> {
+        let mut words = location.split(':');
         let (file, line) = (self.files.get(words.next()?)?, words.next()?.parse::<usize>().ok()?);
         let text = String::from_utf8_lossy(file);
         let distance = |number| Some(text[..text.find(&switch(number))?].lines().count().abs_diff(line));
@@ -226,7 +226,7 @@ mod tests {
         let mutant = |name| Mutant::parse(name, &format!("\n@@ src/a.rs\n<{name}>\n=>\nplanted!()")).unwrap();
         let mutants = [mutant("one"), mutant("two")];
         let copy = SourceCopy::of("src/a.rs", " <one>\n\n\n\n <two>\n").with(&mutants, &BTreeSet::new()).unwrap();
-        let blamed = |place| copy.nearest(&mutants, place);
+        let blamed = |location| copy.nearest(&mutants, location);
         assert_eq!((blamed("src/a.rs:2:1"), blamed("src/a.rs:4:9")), (Some("one".into()), Some("two".into())));
         assert_eq!(blamed("src/b.rs:2:1"), None);
     }

@@ -26,7 +26,7 @@ const EXTENSION: &str = "mutant";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Mutant {
     pub(super) name: String,
-    pub(super) says: String,
+    pub(super) description: String,
     /// The test that must find the defect. Without one, the simulator's seeds must.
     pub(super) test: Option<TestName>,
     /// A text that the failing test must print. Without one, any panic counts.
@@ -70,7 +70,7 @@ impl Mutant {
         if !edits.iter().any(|edit| edit.replacement.contains(SWITCH)) {
             return Err(format!("no replacement contains {SWITCH}, so the mutant could not be switched off"));
         }
-        Ok(Self { name: name.to_owned(), says: lines.join("\n").trim().to_owned(), test, fails_with, edits })
+        Ok(Self { name: name.to_owned(), description: lines.join("\n").trim().to_owned(), test, fails_with, edits })
     }
 
     /// Reads the files `NAME.mutant` of a directory, in the order of their names.
@@ -98,7 +98,7 @@ impl Mutant {
 
 impl fmt::Display for Mutant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}", self.says)?;
+        writeln!(f, "{}", self.description)?;
         self.test.iter().try_for_each(|test| writeln!(f, "\ntest: {} {}", test.package, test.function))?;
         self.fails_with.iter().try_for_each(|text| writeln!(f, "fails with: {text}"))?;
         self.edits
@@ -133,7 +133,7 @@ mod tests {
 
         let file = file.replacen('\n', "\n\ntest: shop sums::add_up\nfails with: wrong: 3\n", 1);
         let with_test = Mutant::parse("wrong", &file).unwrap();
-        assert_eq!((with_test.to_string(), with_test.says), (file, mutant.says));
+        assert_eq!((with_test.to_string(), with_test.description), (file, mutant.description));
     }
 
     #[test]

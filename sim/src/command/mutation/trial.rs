@@ -140,8 +140,8 @@ impl<'a> Runner<'a> {
     fn try_mutant(&self, name: &str, input: usize, twice: bool) -> Result<Option<Json>, Failed> {
         let run = || self.run(name, input, self.limits.time_limit);
         let Run { hash, mut failure, .. } = run()?;
-        let is_as_control = || self.controls[input].get().is_some_and(|control| control.hash == hash);
-        if failure.is_null() && twice && !is_as_control() && run()?.hash != hash {
+        let equals_control = || self.controls[input].get().is_some_and(|control| control.hash == hash);
+        if failure.is_null() && twice && !equals_control() && run()?.hash != hash {
             failure = json!({ "checker": "determinism", "explanation": "two runs ended with different hashes" });
         }
         Ok((!failure.is_null() && self.control(input)?.failure.is_null()).then_some(failure))
@@ -222,12 +222,12 @@ pub(super) fn print(
     reached_by: Option<usize>,
     json: bool,
 ) {
-    let (Mutant { name, says, .. }, found) = (mutant, found.as_ref());
+    let (Mutant { name, description, .. }, found) = (mutant, found.as_ref());
     match found {
         _ if json => {
             let object = json!({
                 "mutant": name,
-                "says": says,
+                "says": description,
                 "found": found.is_some(),
                 "runs": tried,
                 "reached_by": reached_by,
@@ -237,10 +237,10 @@ pub(super) fn print(
             say!("{}", with_schema(object));
         }
         Some((command, failure)) => {
-            say!("{name}: {says}\n  found in run {tried}: {}\n  {command}", describe(failure));
+            say!("{name}: {description}\n  found in run {tried}: {}\n  {command}", describe(failure));
         }
-        None if tried == 0 => say!("{name}: {says}\n  NOT REACHED by any seed"),
-        None => say!("{name}: {says}\n  NOT FOUND in {tried} runs"),
+        None if tried == 0 => say!("{name}: {description}\n  NOT REACHED by any seed"),
+        None => say!("{name}: {description}\n  NOT FOUND in {tried} runs"),
     }
 }
 

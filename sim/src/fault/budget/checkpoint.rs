@@ -37,10 +37,10 @@ pub(super) fn sections(
         if let FileName::Checkpoint(number) = file
             && finished.last().is_some_and(|newest| number.0 <= *newest)
         {
-            let (imprint, found) = known.entry(number).or_insert_with(|| before.remove(&number).unwrap_or_default());
-            if disk.same_until(file, imprint) < u64::MAX {
-                *imprint = disk.imprint(file);
-                let bytes = disk.platter(file, 0, usize::MAX).unwrap_or_default();
+            let (snapshot, found) = known.entry(number).or_insert_with(|| before.remove(&number).unwrap_or_default());
+            if disk.same_until(file, snapshot) < u64::MAX {
+                *snapshot = disk.snapshot(file);
+                let bytes = disk.durable_content(file, 0, usize::MAX).unwrap_or_default();
                 *found = read(&bytes).unwrap_or_default().into_iter().map(Rc::new).collect();
             }
         }
@@ -65,10 +65,12 @@ fn with_older_payloads<'a>(
     for old in older.filter(|old| (old.group, old.replica) == (group, replica)) {
         let unapplied = (old.truncated.0 + 1..).zip(&old.entries);
         for (index, entry) in unapplied.filter(|(_, entry)| matches!(entry.payload, SectionPayload::Inline { .. })) {
-            let Some(place) = index.checked_sub(section.truncated.0 + 1).map(|place| place as usize) else { continue };
-            let own = section.entries.get(place);
+            let Some(position) = index.checked_sub(section.truncated.0 + 1).map(|position| position as usize) else {
+                continue;
+            };
+            let own = section.entries.get(position);
             if own.is_some_and(|own| own.term == entry.term && matches!(own.payload, SectionPayload::Located(_))) {
-                Rc::make_mut(&mut section).entries[place] = entry.clone();
+                Rc::make_mut(&mut section).entries[position] = entry.clone();
             }
         }
     }

@@ -10,7 +10,7 @@ use kauri_core::{
     io::FileName,
 };
 
-use crate::{plan::Place, world::disk::Disk};
+use crate::{plan::DiskRegion, world::disk::Disk};
 
 const TRAILER_BYTES: usize = 72;
 const ENTRY_BYTES: usize = 24;
@@ -18,7 +18,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 /// A group's newest intact compacted file, and the offset up to which it covers the log.
 pub(super) fn newest(disk: &Disk, group: GroupId) -> Option<(FileName, Offset)> {
-    let files = disk.durable_files(Place::Compacted).into_iter();
+    let files = disk.durable_files(DiskRegion::Compacted).into_iter();
     let of_group = files.filter(|(file, _)| matches!(file, FileName::Compacted { group: of, .. } if *of == group));
     let whole = of_group.filter_map(|(file, size)| {
         let bytes = disk.readable(file, 0, usize::try_from(size).expect("simulated files fit into memory"))?;

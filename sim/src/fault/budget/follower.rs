@@ -9,7 +9,7 @@ use super::{
     records::values,
     wal::{BLOCK_BYTES, Item, read_write},
 };
-use crate::{plan::Place, report::trace::Durable, world::disk::Disk};
+use crate::{plan::DiskRegion, report::trace::Durable, world::disk::Disk};
 
 /// A read position in a WAL.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub(crate) struct WalTail(Option<(FileSequence, u64)>);
 impl WalTail {
     pub(crate) fn follow(&mut self, disk: &Disk) -> Vec<Durable> {
         let mut files: Vec<FileSequence> = disk
-            .durable_files(Place::Wal)
+            .durable_files(DiskRegion::Wal)
             .into_iter()
             .filter_map(|(file, _)| if let FileName::Wal(sequence) = file { Some(sequence) } else { None })
             .collect();

@@ -87,7 +87,7 @@ pub(crate) enum DamageKind {
 enum DamageImpact {
     /// No needed data is there.
     Nothing,
-    Pieces(Vec<DamagedData>),
+    Data(Vec<DamagedData>),
     /// Durable data would be lost without a trace.
     Undetectable(&'static str),
     /// The node may lose votes or acknowledgements.
@@ -112,14 +112,14 @@ impl fmt::Display for OverBudget {
 #[derive(Debug, Default)]
 pub(crate) struct DamageBudget {
     budget: DiskBudget,
-    spent: BTreeSet<usize>,
+    lost_nodes: BTreeSet<usize>,
     /// Nodes with injected damage of any kind.
-    hurt: BTreeSet<usize>,
+    damaged_nodes: BTreeSet<usize>,
     /// The data hit by localized damage, with its node.
     pieces: Vec<(usize, DamagedData)>,
-    forfeited: BTreeMap<GroupId, String>,
+    lost_groups: BTreeMap<GroupId, String>,
     /// While replicas move: the (group, node) pairs that count as copies. Other replicas may be deleted at any time.
-    keepers: Option<BTreeSet<(GroupId, usize)>>,
+    retained_replicas: Option<BTreeSet<(GroupId, usize)>>,
 }
 
 /// The durable contents of all disks at one moment.
@@ -172,7 +172,7 @@ impl<'a> DurableBytes<'a> {
     }
 
     /// The consequence of damaging byte `at` of a node's file.
-    fn hit(&self, node: usize, file: FileName, at: u64) -> DamageImpact {
+    fn impact_at(&self, node: usize, file: FileName, at: u64) -> DamageImpact {
         let sector = at / 512 * 512..(at / 512 + 1) * 512;
         match file {
             FileName::Wal(sequence) => {
@@ -182,25 +182,25 @@ impl<'a> DurableBytes<'a> {
                         write.file == sequence && write.offset < sector.end && sector.start < write.end
                     });
                 match touched {
-                    Some((place, write)) => self.hit_write(node, log, place, write, &sector),
+                    Some((position, write)) => self.impact_on_write(node, log, position, write, &sector),
                     None => DamageImpact::Nothing,
                 }
             }
             FileName::Segment { group, base, kind: SegmentFile::Log } => {
-                let bytes = self.disks[node].platter(file, sector.start, 512).unwrap_or_default();
+                let bytes = self.disks[node].durable_content(file, sector.start, 512).unwrap_or_default();
                 let next = self.next_base(node, group, base);
-                DamageImpact::Pieces(vec![DamagedData::Segment { group, file, offset: sector.start, bytes, next }])
+                DamageImpact::Data(vec![DamagedData::Segment { group, file, offset: sector.start, bytes, next }])
             }
             FileName::Segment { group, base, kind: SegmentFile::Checksums } => {
                 // Count the whole segment as damaged, because rebuilding its checksums needs an intact copy of it.
                 let log = FileName::Segment { group, base, kind: SegmentFile::Log };
-                let bytes = self.disks[node].platter(log, 0, usize::MAX).unwrap_or_default();
+                let bytes = self.disks[node].durable_content(log, 0, usize::MAX).unwrap_or_default();
                 let next = self.next_base(node, group, base);
-                DamageImpact::Pieces(vec![DamagedData::Segment { group, file: log, offset: 0, bytes, next }])
+                DamageImpact::Data(vec![DamagedData::Segment { group, file: log, offset: 0, bytes, next }])
             }
             FileName::Compacted { group, .. } => match compacted::newest(self.disks[node], group) {
                 Some((newest, until)) if newest == file => {
-                    DamageImpact::Pieces(vec![DamagedData::Compacted { group, until }])
+                    DamageImpact::Data(vec![DamagedData::Compacted { group, until }])
                 }
                 // The file is still being written, or is awaiting deletion.
                 Some(_) | None => DamageImpact::Nothing,
@@ -209,10 +209,10 @@ impl<'a> DurableBytes<'a> {
             FileName::Checkpoint(_) | FileName::Image { .. } => DamageImpact::Node("a checkpoint is damaged"),
             FileName::Diverged(_) => DamageImpact::Nothing,
             FileName::Identity | FileName::IdentityNew => {
-                let half = self.disks[node].platter(file, 0, usize::MAX).map_or(0, |bytes| bytes.len() / 2);
+                let half = self.disks[node].durable_content(file, 0, usize::MAX).map_or(0, |bytes| bytes.len() / 2);
                 let other = if at < half as u64 { half as u64 } else { 0 };
-                let is_left = self.disks[node].readable(file, other, half).is_some_and(|copy| is_identity(&copy));
-                if is_left {
+                let has_copy = self.disks[node].readable(file, other, half).is_some_and(|copy| is_identity(&copy));
+                if has_copy {
                     DamageImpact::Nothing
                 } else {
                     DamageImpact::Undetectable(
@@ -238,15 +238,15 @@ impl<'a> DurableBytes<'a> {
         compacted::newest(self.disks[node], group).is_some_and(|(_, until)| until >= before)
     }
 
-    fn hit_write(
+    fn impact_on_write(
         &self,
         node: usize,
         log: &Log,
-        place: usize,
+        position: usize,
         write: &Write,
         sector: &std::ops::Range<u64>,
     ) -> DamageImpact {
-        let Some(next) = log.writes.get(place + 1) else {
+        let Some(next) = log.writes.get(position + 1) else {
             return DamageImpact::Undetectable(
                 "the last write of its log would look as if the power had interrupted it",
             );
@@ -278,11 +278,11 @@ impl<'a> DurableBytes<'a> {
             }
         }
         // Each WAL write repeats the previous write's record directory, so damaging both writes' heads loses it.
-        let before = place.checked_sub(1).map(|before| &log.writes[before]);
+        let before = position.checked_sub(1).map(|before| &log.writes[before]);
         if is_head && before.is_some_and(|before| before.number + 1 != write.number) {
             return DamageImpact::Node("both copies of a directory are damaged");
         }
-        if pieces.is_empty() { DamageImpact::Nothing } else { DamageImpact::Pieces(pieces) }
+        if pieces.is_empty() { DamageImpact::Nothing } else { DamageImpact::Data(pieces) }
     }
 
     /// Picks a byte in an entry's payload, within an aligned unit of `unit_bytes` and not in the last WAL write.
@@ -343,7 +343,7 @@ impl<'a> DurableBytes<'a> {
         let FileName::Segment { group, base, .. } = file else { return false };
         let side = FileName::Segment { group, base, kind: SegmentFile::Checksums };
         let end = SIDE_HEADER_BYTES + (at / CHUNK_BYTES + 1) * SIDE_ENTRY_BYTES;
-        self.disks[node].platter(side, 0, usize::MAX).is_some_and(|side| side.len() as u64 >= end)
+        self.disks[node].durable_content(side, 0, usize::MAX).is_some_and(|side| side.len() as u64 >= end)
     }
 
     /// Extends a damaged range to whole pages, because a bad sector makes its whole page unreadable.
@@ -352,7 +352,7 @@ impl<'a> DurableBytes<'a> {
             let pages = pages(*offset, bytes.len());
             let length = usize::try_from(pages.end - pages.start).expect("simulated files fit into memory");
             *offset = pages.start;
-            *bytes = self.disks[node].platter(*file, pages.start, length).unwrap_or_default();
+            *bytes = self.disks[node].durable_content(*file, pages.start, length).unwrap_or_default();
         }
     }
 
@@ -360,21 +360,22 @@ impl<'a> DurableBytes<'a> {
     /// damage hides the boundaries, the range extends to the chunk's edges.
     fn widen_to_batches(&self, node: usize, piece: &mut DamagedData) {
         let DamagedData::Segment { file, offset, bytes, .. } = piece else { return };
-        let content = self.disks[node].platter(*file, 0, usize::MAX).unwrap_or_default();
-        let hit = *offset..*offset + bytes.len() as u64;
-        let (mut start, mut end) = (hit.start / CHUNK_BYTES * CHUNK_BYTES, hit.end.next_multiple_of(CHUNK_BYTES));
+        let content = self.disks[node].durable_content(*file, 0, usize::MAX).unwrap_or_default();
+        let impact_at = *offset..*offset + bytes.len() as u64;
+        let (mut start, mut end) =
+            (impact_at.start / CHUNK_BYTES * CHUNK_BYTES, impact_at.end.next_multiple_of(CHUNK_BYTES));
         let mut boundary = 0;
         for batch in Batches::new(content).map_while(Result::ok) {
             boundary += batch.header().batch_bytes as u64;
-            if boundary <= hit.start {
+            if boundary <= impact_at.start {
                 start = start.max(boundary);
-            } else if boundary >= hit.end {
+            } else if boundary >= impact_at.end {
                 end = end.min(boundary);
                 break;
             }
         }
         let length = usize::try_from(end - start).expect("simulated files fit into memory");
-        (*offset, *bytes) = (start, self.disks[node].platter(*file, start, length).unwrap_or_default());
+        (*offset, *bytes) = (start, self.disks[node].durable_content(*file, start, length).unwrap_or_default());
     }
 
     /// Whether the group could be recovered from this node's copy alone.
@@ -410,7 +411,9 @@ impl<'a> DurableBytes<'a> {
     fn has(&self, node: usize, piece: &DamagedData) -> bool {
         let is_known = match piece {
             DamagedData::Entry(_) => true,
-            DamagedData::Segment { group, .. } | DamagedData::Compacted { group, .. } => self.keeps_up(node, *group),
+            DamagedData::Segment { group, .. } | DamagedData::Compacted { group, .. } => {
+                self.can_catch_up(node, *group)
+            }
         };
         is_known && self.holds(node, piece)
     }
@@ -425,16 +428,18 @@ impl<'a> DurableBytes<'a> {
             DamagedData::Segment { group, file, offset, bytes, next } => {
                 let pages = pages(*offset, bytes.len());
                 let length = usize::try_from(pages.end - pages.start).expect("simulated files fit into memory");
-                let is_there = self.disks[node].readable(*file, pages.start, length).is_some()
-                    && self.disks[node].platter(*file, *offset, bytes.len()).is_some_and(|found| found == *bytes);
-                is_there || self.has_compacted(node, *group, *next)
+                let exists = self.disks[node].readable(*file, pages.start, length).is_some()
+                    && self.disks[node]
+                        .durable_content(*file, *offset, bytes.len())
+                        .is_some_and(|found| found == *bytes);
+                exists || self.has_compacted(node, *group, *next)
             }
             DamagedData::Compacted { group, until } => self.has_compacted(node, *group, *until),
         }
     }
 
     /// Whether a replica can catch up without a snapshot. If not, a restart may discard partly transferred segments.
-    fn keeps_up(&self, node: usize, group: GroupId) -> bool {
+    fn can_catch_up(&self, node: usize, group: GroupId) -> bool {
         let newest = self.logs.iter().map(|log| log.covered(group)).max();
         self.logs[node].end(group) >= newest
     }
@@ -525,28 +530,28 @@ impl DamageBudget {
         durable_bytes: &DurableBytes<'_>,
         node: usize,
         (file, at): (FileName, u64),
-        harm: DamageKind,
+        damage_kind: DamageKind,
     ) -> Result<(), OverBudget> {
-        let mut hit = durable_bytes.hit(node, file, at);
-        if let DamageImpact::Pieces(pieces) = &mut hit {
+        let mut impact_at = durable_bytes.impact_at(node, file, at);
+        if let DamageImpact::Data(pieces) = &mut impact_at {
             for piece in pieces {
-                if harm == DamageKind::Unreadable {
+                if damage_kind == DamageKind::Unreadable {
                     durable_bytes.widen(node, piece);
                 }
                 durable_bytes.widen_to_batches(node, piece);
             }
         }
-        let is_settled = matches!(hit, DamageImpact::Node(_) | DamageImpact::Undetectable(_));
-        if harm == DamageKind::Unreadable && matches!(file, FileName::Wal(_)) && !is_settled {
+        let is_settled = matches!(impact_at, DamageImpact::Node(_) | DamageImpact::Undetectable(_));
+        if damage_kind == DamageKind::Unreadable && matches!(file, FileName::Wal(_)) && !is_settled {
             // Once this WAL file is recycled, the bad sector could hide a later write, so the node may lose state.
             self.charge_node(durable_bytes, node, "a sector of its log cannot be read")?;
         }
-        match hit {
+        match impact_at {
             DamageImpact::Nothing => Ok(()),
-            DamageImpact::Pieces(pieces) => {
-                self.settle(self.missing(durable_bytes, node, &pieces))?;
+            DamageImpact::Data(pieces) => {
+                self.admit(self.missing(durable_bytes, node, &pieces))?;
 
-                self.hurt.insert(node);
+                self.damaged_nodes.insert(node);
                 self.pieces.extend(pieces.into_iter().map(|piece| (node, piece)));
                 Ok(())
             }
@@ -567,36 +572,36 @@ impl DamageBudget {
         reason: &str,
     ) -> Result<(), OverBudget> {
         // A node that lost its state earlier may have been refilled, and now hold the last copy of some data.
-        let may_have_lost_state = self.spent.contains(&node);
-        let excess = if may_have_lost_state {
+        let may_have_lost_state = self.lost_nodes.contains(&node);
+        let over_budget = if may_have_lost_state {
             self.last_copies(durable_bytes, node, reason)
         } else {
-            self.overdrawn(durable_bytes, node, reason)
+            self.exceeds_budget(durable_bytes, node, reason)
         };
-        self.settle(excess)?;
-        self.spent.insert(node);
-        self.hurt.insert(node);
+        self.admit(over_budget)?;
+        self.lost_nodes.insert(node);
+        self.damaged_nodes.insert(node);
         Ok(())
     }
 
     /// Forgets the damage on a disk that was wiped.
     pub(crate) fn wiped(&mut self, node: usize) {
-        assert!(self.spent.contains(&node), "a node that loses its disk counts for nothing any more");
+        assert!(self.lost_nodes.contains(&node), "a node that loses its disk counts for nothing any more");
         self.forget(node);
     }
 
     /// Forgets the damage on a node whose disk is now empty.
     pub(crate) fn forget(&mut self, node: usize) {
-        self.hurt.remove(&node);
-        self.pieces.retain(|(hurt, _)| *hurt != node);
+        self.damaged_nodes.remove(&node);
+        self.pieces.retain(|(damaged_nodes, _)| *damaged_nodes != node);
     }
 
-    pub(crate) fn set_keepers(&mut self, keepers: BTreeSet<(GroupId, usize)>) {
-        self.keepers = Some(keepers);
+    pub(crate) fn set_retained_replicas(&mut self, retained_replicas: BTreeSet<(GroupId, usize)>) {
+        self.retained_replicas = Some(retained_replicas);
     }
 
-    fn is_keeper(&self, node: usize, group: GroupId) -> bool {
-        self.keepers.as_ref().is_none_or(|keepers| keepers.contains(&(group, node)))
+    fn is_retained(&self, node: usize, group: GroupId) -> bool {
+        self.retained_replicas.as_ref().is_none_or(|retained_replicas| retained_replicas.contains(&(group, node)))
     }
 
     /// Counts the intact copies that will remain, excluding node `lost`. Subtracts one for each learner with a damaged
@@ -604,25 +609,28 @@ impl DamageBudget {
     fn copies_left(&self, durable_bytes: &DurableBytes<'_>, lost: usize, piece: &DamagedData) -> usize {
         let group = piece.group();
         let is_damaged = |node: usize| {
-            let mut damage = self.pieces.iter().filter(|(hurt, hit)| *hurt == node && hit.is_same_entry(piece));
-            damage.any(|(_, hit)| !durable_bytes.holds(node, hit))
+            let mut damage = self
+                .pieces
+                .iter()
+                .filter(|(damaged_nodes, impact_at)| *damaged_nodes == node && impact_at.is_same_entry(piece));
+            damage.any(|(_, impact_at)| !durable_bytes.holds(node, impact_at))
         };
-        let others = (0..durable_bytes.disks.len()).filter(|node| *node != lost && !self.spent.contains(node));
-        let intact = others.filter(|node| self.is_keeper(*node, group) && durable_bytes.has(*node, piece)).count();
-        let learners = durable_bytes.holders(group).filter(|node| *node != lost && !self.is_keeper(*node, group));
+        let others = (0..durable_bytes.disks.len()).filter(|node| *node != lost && !self.lost_nodes.contains(node));
+        let intact = others.filter(|node| self.is_retained(*node, group) && durable_bytes.has(*node, piece)).count();
+        let learners = durable_bytes.holders(group).filter(|node| *node != lost && !self.is_retained(*node, group));
         intact.saturating_sub(learners.filter(|node| is_damaged(*node)).count())
     }
 
-    fn settle(&mut self, excess: Option<OverBudget>) -> Result<(), OverBudget> {
-        match excess {
+    fn admit(&mut self, over_budget: Option<OverBudget>) -> Result<(), OverBudget> {
+        match over_budget {
             None => Ok(()),
             Some(OverBudget { groups, reason }) if self.budget.over => {
                 for group in groups {
-                    self.forfeited.entry(group).or_insert_with(|| reason.clone());
+                    self.lost_groups.entry(group).or_insert_with(|| reason.clone());
                 }
                 Ok(())
             }
-            Some(excess) => Err(excess),
+            Some(over_budget) => Err(over_budget),
         }
     }
 
@@ -630,7 +638,7 @@ impl DamageBudget {
     fn missing(&self, durable_bytes: &DurableBytes<'_>, node: usize, pieces: &[DamagedData]) -> Option<OverBudget> {
         let is_missing = |piece: &&DamagedData| {
             let needed =
-                if self.is_keeper(node, piece.group()) || !matches!(piece, DamagedData::Entry(_)) { 1 } else { 2 };
+                if self.is_retained(node, piece.group()) || !matches!(piece, DamagedData::Entry(_)) { 1 } else { 2 };
             self.copies_left(durable_bytes, node, piece) < needed && !durable_bytes.is_outvoted(node, piece)
         };
         let missing: Vec<&DamagedData> = pieces.iter().filter(is_missing).collect();
@@ -641,13 +649,13 @@ impl DamageBudget {
         })
     }
 
-    fn overdrawn(&self, durable_bytes: &DurableBytes<'_>, node: usize, reason: &str) -> Option<OverBudget> {
+    fn exceeds_budget(&self, durable_bytes: &DurableBytes<'_>, node: usize, reason: &str) -> Option<OverBudget> {
         let mut groups = BTreeSet::new();
         let mut why = String::new();
-        let spent = |other: usize| other == node || self.spent.contains(&other);
+        let lost_nodes = |other: usize| other == node || self.lost_nodes.contains(&other);
         for group in durable_bytes.logs[node].groups() {
             let holders: Vec<usize> = durable_bytes.holders(group).collect();
-            let left = holders.iter().filter(|holder| !spent(**holder)).count();
+            let left = holders.iter().filter(|holder| !lost_nodes(**holder)).count();
             if left * 2 <= holders.len() {
                 groups.insert(group);
                 why = format!("node {node}: {reason}, and {left} of {} replicas are left", holders.len());
@@ -657,7 +665,7 @@ impl DamageBudget {
             groups.extend(last.groups);
             why = last.reason;
         }
-        let count = self.spent.len() + 1;
+        let count = self.lost_nodes.len() + 1;
         if count > self.budget.disks as usize && groups.is_empty() && !self.budget.over {
             why = format!("node {node}: {reason}, and it would be number {count} of {}", self.budget.disks);
             return Some(OverBudget { groups, reason: why });
@@ -669,13 +677,13 @@ impl DamageBudget {
     fn last_copies(&self, durable_bytes: &DurableBytes<'_>, node: usize, reason: &str) -> Option<OverBudget> {
         let mut groups = BTreeSet::new();
         let mut why = String::new();
-        for (hurt, piece) in &self.pieces {
-            let piece = &durable_bytes.now(*hurt, piece);
+        for (damaged_nodes, piece) in &self.pieces {
+            let piece = &durable_bytes.now(*damaged_nodes, piece);
             // Even if this node's segment ends within the unreadable page, its WAL may hold the remaining bytes.
             let may_hold = durable_bytes.holds(node, piece)
-                || durable_bytes.is_unreadable(*hurt, piece)
+                || durable_bytes.is_unreadable(*damaged_nodes, piece)
                     && durable_bytes.holders(piece.group()).any(|holder| holder == node);
-            if *hurt != node && may_hold && self.copies_left(durable_bytes, node, piece) == 0 {
+            if *damaged_nodes != node && may_hold && self.copies_left(durable_bytes, node, piece) == 0 {
                 groups.insert(piece.group());
                 why = format!("node {node}: {reason}, and it has the last intact copy of {piece}");
             }
@@ -685,23 +693,25 @@ impl DamageBudget {
 
     /// Whether this node may have lost its hard state or identity.
     pub(crate) fn may_have_lost_state(&self, node: usize) -> bool {
-        self.spent.contains(&node)
+        self.lost_nodes.contains(&node)
     }
 
     /// Whether a process of this node may find its disk damaged.
     pub(crate) fn is_node_damaged(&self, node: usize) -> bool {
-        self.hurt.contains(&node)
+        self.damaged_nodes.contains(&node)
     }
 
     /// Whether a node has damage outside its segments, or the run is over budget.
     pub(crate) fn has_damage_beyond_segments(&self, node: usize) -> bool {
-        let is_entry = |(hurt, piece): &(usize, DamagedData)| *hurt == node && matches!(piece, DamagedData::Entry(_));
-        self.budget.over || self.spent.contains(&node) || self.pieces.iter().any(is_entry)
+        let is_entry = |(damaged_nodes, piece): &(usize, DamagedData)| {
+            *damaged_nodes == node && matches!(piece, DamagedData::Entry(_))
+        };
+        self.budget.over || self.lost_nodes.contains(&node) || self.pieces.iter().any(is_entry)
     }
 
     /// Whether anything but segments was damaged anywhere.
     pub(crate) fn any_damage_beyond_segments(&self) -> bool {
-        self.hurt.iter().chain(&self.spent).any(|node| self.has_damage_beyond_segments(*node))
+        self.damaged_nodes.iter().chain(&self.lost_nodes).any(|node| self.has_damage_beyond_segments(*node))
     }
 
     pub(crate) fn is_over_budget(&self) -> bool {
@@ -709,7 +719,7 @@ impl DamageBudget {
     }
 
     /// Groups that may stop, and why.
-    pub(crate) fn forfeited(&self) -> &BTreeMap<GroupId, String> {
-        &self.forfeited
+    pub(crate) fn lost_groups(&self) -> &BTreeMap<GroupId, String> {
+        &self.lost_groups
     }
 }

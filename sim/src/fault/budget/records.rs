@@ -16,7 +16,7 @@ use kauri_protocol::records::{BatchView, Batches};
 use super::DurableBytes;
 use crate::{
     history::Value,
-    plan::Place,
+    plan::DiskRegion,
     world::core::{GroupView, NodeView},
 };
 
@@ -27,7 +27,7 @@ impl DurableBytes<'_> {
     pub(crate) fn committed_records(&self, node: usize, views: &[&NodeView]) -> BTreeSet<Value> {
         let committed = self.committed_terms(views);
         let (disk, log) = (self.disks[node], &self.logs[node]);
-        let mut records: BTreeSet<Value> = log.carried().flat_map(values).collect();
+        let mut records: BTreeSet<Value> = log.image_batches().flat_map(values).collect();
         for GroupView { group, commit, .. } in &views[node].groups {
             let entries = log
                 .uncovered_entries(*group)
@@ -36,12 +36,16 @@ impl DurableBytes<'_> {
         }
         let ends: BTreeMap<GroupId, _> =
             views[node].groups.iter().filter_map(|view| Some((view.group, view.partition?.next_offset))).collect();
-        for (file, size) in disk.durable_files(Place::Log) {
+        for (file, size) in disk.durable_files(DiskRegion::Log) {
             if let FileName::Segment { group, base, kind: SegmentFile::Log } = file
                 && let Some(end) = ends.get(&group)
             {
                 let size = usize::try_from(size).expect("simulated files fit into memory");
-                let side = disk.platter(FileName::Segment { group, base, kind: SegmentFile::Checksums }, 0, usize::MAX);
+                let side = disk.durable_content(
+                    FileName::Segment { group, base, kind: SegmentFile::Checksums },
+                    0,
+                    usize::MAX,
+                );
                 let (_, first) = first_batch(group, base, &side.unwrap_or_default());
                 let batches = whole(disk.readable(file, first as u64, size.saturating_sub(first)).unwrap_or_default());
                 // Skip the batches of a snapshot transfer whose state, which arrives last, is not installed yet.

@@ -14,7 +14,7 @@ use super::{
     *,
 };
 use crate::{
-    plan::{Fault, Place, Plan, Swarm, TimedFault},
+    plan::{DiskRegion, Fault, Plan, Swarm, TimedFault},
     report::trace::Trace,
     time::{Instant, Span},
     workload,
@@ -54,14 +54,15 @@ fn durable_bytes(disks: &[Disk]) -> DurableBytes<'_> {
 /// An entry on all nodes that shares its sector with no other kind of record, and its position on node 0.
 fn common_entry(disks: &[Disk]) -> (Entry, FileName, u64) {
     let durable_bytes = durable_bytes(disks);
-    let is_apart = |entry: &&Entry| {
+    let is_isolated = |entry: &&Entry| {
         (0..3).all(|node| {
-            let place = find_place(&durable_bytes.logs[node], entry);
+            let position = find_position(&durable_bytes.logs[node], entry);
             // A checkpoint that holds or covers the entry would be another copy.
             let log = &durable_bytes.logs[node];
             let is_alone = log.copies(entry) == 1 && !log.covers_index(entry.group, entry.index);
             is_alone
-                && place.is_some_and(|(file, at)| matches!(durable_bytes.hit(node, file, at), DamageImpact::Pieces(_)))
+                && position
+                    .is_some_and(|(file, at)| matches!(durable_bytes.impact_at(node, file, at), DamageImpact::Data(_)))
         })
     };
     let entries = durable_bytes.logs[0].writes.iter().rev().flat_map(|write| &write.items);
@@ -70,19 +71,19 @@ fn common_entry(disks: &[Disk]) -> (Entry, FileName, u64) {
             Item::Entry(entry) if entry.payload().end - entry.payload().start > 40 => Some(entry),
             Item::Entry(_) | Item::Fill(_) | Item::Other { .. } => None,
         })
-        .find(is_apart)
+        .find(is_isolated)
         .expect("records were replicated");
-    let (file, at) = find_place(&durable_bytes.logs[0], entry).expect("it comes from there");
+    let (file, at) = find_position(&durable_bytes.logs[0], entry).expect("it comes from there");
     (entry.clone(), file, at)
 }
 
 fn flip(disk: &mut Disk, file: FileName, at: u64) {
-    let byte = disk.platter(file, at, 1).unwrap()[0];
+    let byte = disk.durable_content(file, at, 1).unwrap()[0];
     disk.overwrite(file, at, &[!byte]);
 }
 
 /// The position of the same entry in another WAL.
-fn find_place(log: &Log, wanted: &Entry) -> Option<(FileName, u64)> {
+fn find_position(log: &Log, wanted: &Entry) -> Option<(FileName, u64)> {
     log.writes.iter().flat_map(|write| &write.items).find_map(|item| match item {
         Item::Entry(entry) if (entry.group, entry.index, entry.crc) == (wanted.group, wanted.index, wanted.crc) => {
             Some((FileName::Wal(entry.file()), entry.payload().start + 20))
@@ -91,8 +92,8 @@ fn find_place(log: &Log, wanted: &Entry) -> Option<(FileName, u64)> {
     })
 }
 
-fn place_of(disks: &[Disk], node: usize, wanted: &Entry) -> (FileName, u64) {
-    find_place(&Log::read(&disks[node], &mut ParsedFiles::default()), wanted).expect("it has it")
+fn position_of(disks: &[Disk], node: usize, wanted: &Entry) -> (FileName, u64) {
+    find_position(&Log::read(&disks[node], &mut ParsedFiles::default()), wanted).expect("it has it")
 }
 
 #[test]
@@ -121,19 +122,19 @@ fn the_last_intact_copy_of_an_entry_is_not_damaged() {
     let mut copies = DamageBudget::new(DiskBudget { disks: 1, over: false });
     let (entry, file, at) = common_entry(&disks);
     for node in [0, 1] {
-        let (file, at) = if node == 0 { (file, at) } else { place_of(&disks, node, &entry) };
+        let (file, at) = if node == 0 { (file, at) } else { position_of(&disks, node, &entry) };
         assert_eq!(copies.charge_position(&durable_bytes(&disks), node, (file, at), DamageKind::Flipped), Ok(()));
         flip(&mut disks[node], file, at);
         assert!(!durable_bytes(&disks).has(node, &DamagedData::Entry(entry.clone())));
     }
-    let (file, at) = place_of(&disks, 2, &entry);
-    let excess = copies.charge_position(&durable_bytes(&disks), 2, (file, at), DamageKind::Flipped).unwrap_err();
-    assert!(excess.groups.contains(&entry.group));
-    assert!(excess.reason.contains(&format!("entry {} of group {}", entry.index, entry.group)), "{excess}");
+    let (file, at) = position_of(&disks, 2, &entry);
+    let over_budget = copies.charge_position(&durable_bytes(&disks), 2, (file, at), DamageKind::Flipped).unwrap_err();
+    assert!(over_budget.groups.contains(&entry.group));
+    assert!(over_budget.reason.contains(&format!("entry {} of group {}", entry.index, entry.group)), "{over_budget}");
     // The node with the last copy must not be wiped either, until another copy is repaired.
-    let excess = copies.charge_node(&durable_bytes(&disks), 2, "gone").unwrap_err();
-    assert!(excess.reason.contains("last intact copy"), "{excess}");
-    let (file, at) = place_of(&disks, 1, &entry);
+    let over_budget = copies.charge_node(&durable_bytes(&disks), 2, "gone").unwrap_err();
+    assert!(over_budget.reason.contains("last intact copy"), "{over_budget}");
+    let (file, at) = position_of(&disks, 1, &entry);
     flip(&mut disks[1], file, at);
     assert_eq!(copies.charge_node(&durable_bytes(&disks), 2, "gone"), Ok(()));
 }
@@ -143,15 +144,15 @@ fn a_damaged_learner_counts_against_an_intact_voter() {
     let mut disks = disks();
     let (entry, ..) = common_entry(&disks);
     let mut copies = DamageBudget::new(DiskBudget { disks: 1, over: false });
-    let (file, at) = place_of(&disks, 2, &entry);
-    let voter = place_of(&disks, 0, &entry);
+    let (file, at) = position_of(&disks, 2, &entry);
+    let voter = position_of(&disks, 0, &entry);
     // Node 2 is a learner of this group alone.
-    let keepers = (0..1000).flat_map(|group| (0..3).map(move |node| (GroupId(group), node)));
-    copies.set_keepers(keepers.filter(|keeper| *keeper != (entry.group, 2)).collect());
+    let retained_replicas = (0..1000).flat_map(|group| (0..3).map(move |node| (GroupId(group), node)));
+    copies.set_retained_replicas(retained_replicas.filter(|retained| *retained != (entry.group, 2)).collect());
     assert_eq!(copies.charge_position(&durable_bytes(&disks), 2, (file, at), DamageKind::Flipped), Ok(()));
     flip(&mut disks[2], file, at);
-    let excess = copies.charge_position(&durable_bytes(&disks), 0, voter, DamageKind::Flipped).unwrap_err();
-    assert!(excess.groups.contains(&entry.group));
+    let over_budget = copies.charge_position(&durable_bytes(&disks), 0, voter, DamageKind::Flipped).unwrap_err();
+    assert!(over_budget.groups.contains(&entry.group));
     // The learner is repaired.
     flip(&mut disks[2], file, at);
     assert_eq!(copies.charge_position(&durable_bytes(&disks), 0, voter, DamageKind::Flipped), Ok(()));
@@ -172,11 +173,12 @@ fn the_last_intact_copy_of_a_batch_is_not_damaged() {
         let is_log = matches!(file, FileName::Segment { kind: SegmentFile::Log, .. });
         is_log && disks.iter().all(|disk| disk.readable(*file, 5_000, 1).is_some_and(|byte| !byte.is_empty()))
     };
-    let (file, _) = disks[0].durable_files(Place::Log).into_iter().find(is_long).expect("all have the same records");
+    let (file, _) =
+        disks[0].durable_files(DiskRegion::Log).into_iter().find(is_long).expect("all have the same records");
     let mut copies = DamageBudget::new(DiskBudget { disks: 1, over: false });
     // A sector boundary within the records of one batch.
     let mut end = 0;
-    let mut batches = Batches::new(disks[0].platter(file, 0, 5_000).unwrap()).map_while(Result::ok);
+    let mut batches = Batches::new(disks[0].durable_content(file, 0, 5_000).unwrap()).map_while(Result::ok);
     let boundary = batches
         .find_map(|batch| {
             let start = end;
@@ -188,8 +190,9 @@ fn the_last_intact_copy_of_a_batch_is_not_damaged() {
         assert_eq!(copies.charge_position(&durable_bytes(&disks), node, (file, at), DamageKind::Flipped), Ok(()));
         flip(&mut disks[node], file, at);
     }
-    let excess = copies.charge_position(&durable_bytes(&disks), 2, (file, boundary), DamageKind::Flipped).unwrap_err();
-    assert!(excess.reason.contains("no other node keeps an intact copy"), "{excess}");
+    let over_budget =
+        copies.charge_position(&durable_bytes(&disks), 2, (file, boundary), DamageKind::Flipped).unwrap_err();
+    assert!(over_budget.reason.contains("no other node keeps an intact copy"), "{over_budget}");
 }
 
 #[test]
@@ -208,8 +211,8 @@ fn the_last_copy_of_an_unreadable_page_is_kept_although_its_segment_is_shorter()
     assert_eq!(copies.charge_position(&durable_bytes(&disks), 0, (file, 7_000), DamageKind::Unreadable), Ok(()));
     disks[0].make_unreadable(file, 7_000);
     write(&mut disks[0], 9_000, 1_000);
-    let excess = copies.charge_node(&durable_bytes(&disks), 1, "gone").unwrap_err();
-    assert!(excess.reason.contains("last intact copy"), "{excess}");
+    let over_budget = copies.charge_node(&durable_bytes(&disks), 1, "gone").unwrap_err();
+    assert!(over_budget.reason.contains("last intact copy"), "{over_budget}");
     // The third replica catches up.
     write(&mut disks[2], 5_000, 5_000);
     assert_eq!(copies.charge_node(&durable_bytes(&disks), 1, "gone"), Ok(()));
@@ -227,12 +230,15 @@ fn an_entry_that_can_never_be_committed_needs_no_copy() {
             let durable_bytes = durable_bytes(&disks);
             // Skip sectors that also hold hard state: damage there counts as losing the node.
             let mut forks = (0..20).filter_map(|draw| durable_bytes.pick_fork(0, 1, &mut Rng::new(draw, "test", 0, 0)));
-            let place = forks.find(|(file, at)| matches!(durable_bytes.hit(0, *file, *at), DamageImpact::Pieces(_)));
-            place.map(|place| (disks, place))
+            let position =
+                forks.find(|(file, at)| matches!(durable_bytes.impact_at(0, *file, *at), DamageImpact::Data(_)));
+            position.map(|position| (disks, position))
         })
         .expect("it led some group, and others do now");
     let durable_bytes = durable_bytes(&disks);
-    let DamageImpact::Pieces(pieces) = durable_bytes.hit(0, file, at) else { panic!("it is the payload of an entry") };
+    let DamageImpact::Data(pieces) = durable_bytes.impact_at(0, file, at) else {
+        panic!("it is the payload of an entry")
+    };
     assert!(pieces.iter().all(|piece| !durable_bytes.has(1, piece) && !durable_bytes.has(2, piece)));
     let mut copies = DamageBudget::new(DiskBudget { disks: 1, over: false });
     assert_eq!(copies.charge_position(&durable_bytes, 0, (file, at), DamageKind::Flipped), Ok(()));
@@ -257,8 +263,8 @@ fn damage_to_both_copies_of_a_directory_counts_as_losing_the_node() {
         );
         flip(&mut disks[0], file, write.offset + 50);
     }
-    let excess = copies.charge_node(&durable_bytes(&disks), 1, "gone").unwrap_err();
-    assert!(excess.reason.contains("left"), "node 0 is spent: {excess}");
+    let over_budget = copies.charge_node(&durable_bytes(&disks), 1, "gone").unwrap_err();
+    assert!(over_budget.reason.contains("left"), "node 0 is spent: {over_budget}");
 }
 
 #[test]
@@ -268,13 +274,13 @@ fn one_of_three_disks_may_be_wiped_and_a_second_forfeits_groups() {
     assert_eq!(within.charge_node(&durable_bytes(&disks), 1, "its disk is empty"), Ok(()));
     assert!(within.charge_node(&durable_bytes(&disks), 2, "its disk is empty").is_err());
     assert_eq!(within.charge_node(&durable_bytes(&disks), 1, "its disk is empty"), Ok(()), "it is spent already");
-    assert!(within.forfeited().is_empty() && within.is_node_damaged(1) && !within.is_node_damaged(2));
+    assert!(within.lost_groups().is_empty() && within.is_node_damaged(1) && !within.is_node_damaged(2));
 
     let mut over = DamageBudget::new(DiskBudget { disks: 1, over: true });
     over.charge_node(&durable_bytes(&disks), 1, "its disk is empty").unwrap();
-    assert!(over.forfeited().is_empty(), "a majority is left");
+    assert!(over.lost_groups().is_empty(), "a majority is left");
     over.charge_node(&durable_bytes(&disks), 2, "its disk is empty").unwrap();
-    assert!(over.forfeited().contains_key(&GroupId::METADATA) && over.forfeited().len() >= 12);
+    assert!(over.lost_groups().contains_key(&GroupId::METADATA) && over.lost_groups().len() >= 12);
 }
 
 /// The plan includes crashes, power losses, damage and recycled files.

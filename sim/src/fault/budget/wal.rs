@@ -21,7 +21,7 @@ use kauri_core::{
 
 use super::checkpoint;
 use crate::{
-    plan::Place,
+    plan::DiskRegion,
     world::disk::{Disk, snapshot::FileSnapshot},
 };
 
@@ -109,11 +109,11 @@ impl Log {
     pub(super) fn read(disk: &Disk, known: &mut ParsedFiles) -> Self {
         let mut writes: Vec<Rc<Write>> = Vec::new();
         let mut before = std::mem::take(&mut known.writes);
-        for (file, size) in disk.durable_files(Place::Wal) {
+        for (file, size) in disk.durable_files(DiskRegion::Wal) {
             let FileName::Wal(sequence) = file else { continue };
-            let (imprint, known) =
+            let (snapshot, known) =
                 known.writes.entry(sequence).or_insert_with(|| before.remove(&sequence).unwrap_or_default());
-            read_file(disk, sequence, size, imprint, known);
+            read_file(disk, sequence, size, snapshot, known);
             for write in known.iter().cloned() {
                 if write.offset == 0 {
                     // A file's first write records where the log ended before. Drop all writes after that position.
@@ -190,9 +190,9 @@ impl Log {
                         // ahead.
                         let log = section.log.as_ref().and_then(|log| LogImage::decode(log.concat().into()).ok());
                         let is_own = log.is_some_and(|log| log.begins_ahead());
-                        let goes_on = is_own || entries.get(&section.applied).is_some_and(is_same);
+                        let continues = is_own || entries.get(&section.applied).is_some_and(is_same);
                         let rest = entries.split_off(&LogIndex(section.applied.0 + 1));
-                        *entries = if goes_on { rest } else { BTreeMap::new() };
+                        *entries = if continues { rest } else { BTreeMap::new() };
                         self.states.insert(*group, section.applied);
                     }
                     Other::HardState | Other::Quarantine | Other::CheckpointDone | Other::Trim | Other::Fetched => {}
@@ -224,7 +224,7 @@ impl Log {
     }
 
     /// The concatenated batches in each checkpoint section and installed snapshot.
-    pub(super) fn carried(&self) -> impl Iterator<Item = Bytes> + '_ {
+    pub(super) fn image_batches(&self) -> impl Iterator<Item = Bytes> + '_ {
         self.images.iter().filter_map(|(_, image)| tail(image))
     }
 
@@ -375,13 +375,13 @@ fn read(disk: &Disk, file: FileSequence, range: &Range<u64>) -> Option<Bytes> {
     disk.readable(FileName::Wal(file), range.start, length).filter(|payload| payload.len() == length)
 }
 
-/// Updates `writes` from the part of a WAL file that has changed since `imprint`.
-fn read_file(disk: &Disk, file: FileSequence, size: u64, imprint: &mut FileSnapshot, writes: &mut Vec<Rc<Write>>) {
-    let same = disk.same_until(FileName::Wal(file), imprint);
+/// Updates `writes` from the part of a WAL file that has changed since `snapshot`.
+fn read_file(disk: &Disk, file: FileSequence, size: u64, snapshot: &mut FileSnapshot, writes: &mut Vec<Rc<Write>>) {
+    let same = disk.same_until(FileName::Wal(file), snapshot);
     if same == u64::MAX {
         return;
     }
-    *imprint = disk.imprint(FileName::Wal(file));
+    *snapshot = disk.snapshot(FileName::Wal(file));
     let behind = |write: &Write| write.end.max(write.offset + BLOCK_BYTES);
     writes.truncate(writes.partition_point(|write| behind(write) <= same));
     let mut at = writes.last().map_or(0, |write| behind(write));
@@ -438,13 +438,13 @@ fn read_item(bytes: &mut &[u8], file: FileSequence, payloads_at: u64) -> Option<
     let kind = take::<1>(bytes)?[0];
     let number = |bytes: &mut &[u8]| take(bytes).map(u64::from_le_bytes);
     let small = |bytes: &mut &[u8]| take(bytes).map(u32::from_le_bytes);
-    let range = |place: u32, length: u64| {
-        let start = payloads_at + u64::from(place);
+    let range = |position: u32, length: u64| {
+        let start = payloads_at + u64::from(position);
         start..start + length
     };
     let blob = |bytes: &mut &[u8]| {
-        let (place, length, crc) = (small(bytes)?, small(bytes)?, small(bytes)?);
-        Some((range(place, u64::from(length)), crc))
+        let (position, length, crc) = (small(bytes)?, small(bytes)?, small(bytes)?);
+        Some((range(position, u64::from(length)), crc))
     };
     let other = |group, (payload, crc), what| Some(Item::Other { group, what, payload, crc });
     let nothing = (payloads_at..payloads_at, 0);
@@ -452,9 +452,9 @@ fn read_item(bytes: &mut &[u8], file: FileSequence, payloads_at: u64) -> Option<
         1 | 3 => {
             take::<1>(bytes)?;
             let (group, index, term) = (GroupId(number(bytes)?), LogIndex(number(bytes)?), Term(number(bytes)?));
-            let (place, context_length, data_length) = (small(bytes)?, small(bytes)?, small(bytes)?);
+            let (position, context_length, data_length) = (small(bytes)?, small(bytes)?, small(bytes)?);
             let crc = small(bytes)?;
-            let payload = range(place, u64::from(context_length) + u64::from(data_length));
+            let payload = range(position, u64::from(context_length) + u64::from(data_length));
             let entry = Entry { group, index, term, crc, context_length, file, payload, in_checkpoint: None };
             Some(if kind == 1 { Item::Entry(entry) } else { Item::Fill(entry) })
         }

@@ -14,7 +14,7 @@ use super::{
     file::{Change, File, Pending, Sequence},
     pages::PAGE_BYTES,
 };
-use crate::{plan::Place, rng::Rng};
+use crate::{plan::DiskRegion, rng::Rng};
 
 /// The unit in which data becomes unreadable. The kernel reads whole pages, whatever the sector size.
 pub(crate) const UNREADABLE_BYTES: u64 = 4096;
@@ -71,7 +71,7 @@ impl Disk {
         self.entries.all().filter_map(|(_, inode)| self.files.get(&inode)).chain(previous).map(File::size).sum()
     }
 
-    pub(crate) fn room_used(&self) -> u64 {
+    pub(crate) fn used_bytes(&self) -> u64 {
         self.used()
     }
 
@@ -83,39 +83,39 @@ impl Disk {
         self.files.get(&self.entries.find(file)?)
     }
 
-    fn of_mut(&mut self, file: FileName) -> Option<&mut File> {
+    fn file_mut(&mut self, file: FileName) -> Option<&mut File> {
         self.files.get_mut(&self.entries.find(file)?)
     }
 
     /// The files of a kind that would be there after a power loss now, with their sizes.
-    pub(crate) fn durable_files(&self, place: Place) -> Vec<(FileName, u64)> {
+    pub(crate) fn durable_files(&self, place: DiskRegion) -> Vec<(FileName, u64)> {
         let durable = self.entries.durable().filter(|(file, _)| place.holds(*file));
-        durable.filter_map(|(file, inode)| Some((file, self.files.get(&inode)?.platter().size()))).collect()
+        durable.filter_map(|(file, inode)| Some((file, self.files.get(&inode)?.durable_content().size()))).collect()
     }
 
     /// Every file that would be there after a power loss now, with its bytes.
     pub fn durable(&self) -> impl Iterator<Item = (FileName, Bytes)> + '_ {
-        let file = |(name, inode)| (name, self.files.get(&inode).map(|file| file.platter()));
+        let file = |(name, inode)| (name, self.files.get(&inode).map(|file| file.durable_content()));
         let durable = self.entries.durable().map(file);
-        durable.filter_map(|(name, platter)| Some((name, platter?.read(0, usize::MAX))))
+        durable.filter_map(|(name, durable_content)| Some((name, durable_content?.read(0, usize::MAX))))
     }
 
     /// Reads durable bytes. `None` if the file's directory entry is not durable.
-    pub(crate) fn platter(&self, file: FileName, offset: u64, length: usize) -> Option<Bytes> {
+    pub(crate) fn durable_content(&self, file: FileName, offset: u64, length: usize) -> Option<Bytes> {
         let inode = self.entries.find_durable(file)?;
-        Some(self.files.get(&inode)?.platter().read(offset, length))
+        Some(self.files.get(&inode)?.durable_content().read(offset, length))
     }
 
     /// The first position at or after `offset` whose durable bytes may be nonzero.
     pub(crate) fn seek_data(&self, file: FileName, offset: u64) -> Option<u64> {
-        self.files.get(&self.entries.find_durable(file)?)?.platter().seek_data(offset)
+        self.files.get(&self.entries.find_durable(file)?)?.durable_content().seek_data(offset)
     }
 
     /// Reads durable bytes. `None` if the range contains an unreadable sector.
     pub(crate) fn readable(&self, file: FileName, offset: u64, length: usize) -> Option<Bytes> {
         let inode = self.entries.find_durable(file)?;
         let file = self.files.get(&inode)?;
-        (!file.is_unreadable(&(offset..offset + length as u64))).then(|| file.platter().read(offset, length))
+        (!file.is_unreadable(&(offset..offset + length as u64))).then(|| file.durable_content().read(offset, length))
     }
 
     pub(super) fn peek(&self, file: FileName, offset: u64, length: usize) -> Option<Bytes> {
@@ -133,7 +133,7 @@ impl Disk {
         through: Sequence,
         mut reached: impl FnMut(&Change) -> bool,
     ) {
-        let Some(file) = self.of_mut(file) else { return };
+        let Some(file) = self.file_mut(file) else { return };
         let dropped = file.pending.partition_point(|pending| pending.sequence <= through);
         for Pending { change, .. } in file.pending.drain(..dropped) {
             if reached(&change) {
@@ -146,15 +146,16 @@ impl Disk {
     /// Syncs a file, but persists one write at a random disk position. Returns false if no write can be misdirected.
     pub(super) fn misdirect(&mut self, rng: &mut Rng, file: FileName, through: Sequence) -> bool {
         let victims: Vec<(FileName, u64)> =
-            self.durable_files(Place::Any).into_iter().filter(|(_, size)| *size > 0).collect();
-        let Some(own) = self.of_mut(file) else { return false };
+            self.durable_files(DiskRegion::Any).into_iter().filter(|(_, size)| *size > 0).collect();
+        let Some(own) = self.file_mut(file) else { return false };
         let dropped = own.pending.partition_point(|pending| pending.sequence <= through);
-        let astray = own.pending[..dropped].iter().position(|pending| matches!(pending.change, Change::Write { .. }));
-        let Some(astray) = astray.filter(|_| !victims.is_empty()) else { return false };
+        let misdirected =
+            own.pending[..dropped].iter().position(|pending| matches!(pending.change, Change::Write { .. }));
+        let Some(misdirected) = misdirected.filter(|_| !victims.is_empty()) else { return false };
         let mut bytes = Vec::new();
         for (place, Pending { change, .. }) in own.pending.drain(..dropped).enumerate() {
             match change {
-                Change::Write { slices, .. } if place == astray => bytes = slices.concat(),
+                Change::Write { slices, .. } if place == misdirected => bytes = slices.concat(),
                 change => change.apply(&mut own.durable),
             }
         }
@@ -169,16 +170,16 @@ impl Disk {
     }
 
     /// Bytes from a random position in another file of this disk.
-    pub(super) fn elsewhere(&self, rng: &mut Rng, not: FileName, length: usize) -> Bytes {
+    pub(super) fn read_elsewhere(&self, rng: &mut Rng, except: FileName, length: usize) -> Bytes {
         let files: Vec<(FileName, u64)> =
-            self.durable_files(Place::Any).into_iter().filter(|(file, _)| *file != not).collect();
+            self.durable_files(DiskRegion::Any).into_iter().filter(|(file, _)| *file != except).collect();
         if files.is_empty() {
             return Bytes::new();
         }
         let (file, size) = *rng.pick(&files);
         let page = PAGE_BYTES as u64;
         let at = rng.below(size.div_ceil(page) + 1) * page;
-        self.platter(file, at, length).unwrap_or_default()
+        self.durable_content(file, at, length).unwrap_or_default()
     }
 
     /// Overwrites durable bytes. Does nothing if the file's directory entry is not durable.

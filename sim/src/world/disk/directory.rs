@@ -31,14 +31,14 @@ enum Change {
 #[derive(Clone, Debug)]
 pub(super) enum Surviving {
     First(usize),
-    These(Vec<bool>),
+    Subset(Vec<bool>),
 }
 
 impl Surviving {
-    pub(super) fn has(&self, place: usize) -> bool {
+    pub(super) fn has(&self, position: usize) -> bool {
         match self {
-            Self::First(kept) => place < *kept,
-            Self::These(kept) => kept[place],
+            Self::First(kept) => position < *kept,
+            Self::Subset(kept) => kept[position],
         }
     }
 }
@@ -127,8 +127,8 @@ impl Entries {
         }
         for (sequences, changes) in by_directory.into_values() {
             let surviving = surviving(&sequences);
-            for (place, change) in changes.into_iter().enumerate() {
-                if surviving.has(place) {
+            for (position, change) in changes.into_iter().enumerate() {
+                if surviving.has(position) {
                     apply(change, &mut self.durable);
                 }
             }

@@ -11,7 +11,7 @@ use super::{
     *,
 };
 use crate::{
-    plan::Place,
+    plan::DiskRegion,
     time::{Instant, Span},
 };
 
@@ -69,8 +69,8 @@ impl Fixture {
         self
     }
 
-    fn arm(&mut self, trap: OneShotFault, seed: u64) {
-        self.queue.arm(trap, Instant(1), Rng::new(seed, "trap", 0, 0));
+    fn arm(&mut self, fault: OneShotFault, seed: u64) {
+        self.queue.arm(fault, Instant(1), Rng::new(seed, "trap", 0, 0));
     }
 
     fn lose_power(&mut self) {
@@ -141,7 +141,7 @@ fn a_broken_disk_fails_all_changes_until_it_is_repaired() {
 fn a_phantom_write_is_seen_until_the_cache_is_gone() {
     let mut disk = Fixture::new().synced(FILE, b"old");
     disk.write(FILE, 0, b"new").unwrap();
-    disk.arm(OneShotFault::PhantomWrite(Place::Wal), 1);
+    disk.arm(OneShotFault::PhantomWrite(DiskRegion::Wal), 1);
     disk.sync(FILE).expect("the drive lies");
     assert_eq!(disk.read(FILE).unwrap(), &b"new"[..]);
     disk.lose_power();
@@ -153,7 +153,7 @@ fn a_phantom_write_is_seen_until_the_cache_is_gone() {
 fn a_misdirected_write_lands_at_another_position() {
     let mut disk = Fixture::new().synced(FILE, &[1; 8_192]).synced(OTHER, &[2; 8_192]);
     disk.write(FILE, 4_096, &[3; 4_096]).unwrap();
-    disk.arm(OneShotFault::MisdirectedWrite(Place::Wal), 5);
+    disk.arm(OneShotFault::MisdirectedWrite(DiskRegion::Wal), 5);
     disk.sync(FILE).expect("nobody noticed");
     disk.lose_power();
     let (own, other) = (disk.read(FILE).unwrap(), disk.read(OTHER).unwrap());
@@ -166,14 +166,14 @@ fn a_misdirected_write_lands_at_another_position() {
 #[test]
 fn a_misdirected_or_stale_read_is_wrong_once() {
     let mut disk = Fixture::new().synced(FILE, &[1; 8_192]).synced(OTHER, &[2; 8_192]);
-    disk.arm(OneShotFault::MisdirectedRead(Place::Wal), 1);
+    disk.arm(OneShotFault::MisdirectedRead(DiskRegion::Wal), 1);
     let read = disk.read(FILE).unwrap();
     assert!(read.len() == 8_192 && read.iter().any(|byte| *byte != 1));
     assert_eq!(disk.read(FILE).unwrap(), &[1; 8_192][..]);
     assert_eq!(disk.fault_effects.of(FaultEffect::MisdirectedRead), 1);
 
     let before = Box::new(disk.queue.disk().durable_state());
-    disk.arm(OneShotFault::StaleRead(Place::Wal, before), 1);
+    disk.arm(OneShotFault::StaleRead(DiskRegion::Wal, before), 1);
     assert_eq!(disk.read(FILE).unwrap(), &[1; 8_192][..], "nothing is stale yet");
     disk.write(FILE, 0, &[4; 8_192]).unwrap();
     let read = disk.read(FILE).unwrap();
@@ -223,13 +223,13 @@ fn media_damage_does_not_affect_unsynced_writes() {
 #[test]
 fn a_full_disk_refuses_growth_and_nothing_else_until_there_is_room() {
     let mut disk = Fixture::new().synced(FILE, &[1; 1_000]);
-    disk.queue.set_room(Some(500));
+    disk.queue.set_free_bytes(Some(500));
     disk.write(FILE, 0, &[2; 1_000]).expect("it does not grow");
     assert_eq!(disk.run(DiskAction::Create { file: OTHER, size: 2_000 }).unwrap_err(), DiskError::Full);
     assert_eq!(disk.queue.disk().list(Directory::Wal), [(FILE, 1_000), (OTHER, 500)], "noticed in the middle");
     disk.run(DiskAction::Remove { file: OTHER }).unwrap();
     assert_eq!(disk.write(FILE, 900, &[3; 700]).unwrap_err(), DiskError::Full);
-    disk.queue.set_room(None);
+    disk.queue.set_free_bytes(None);
     disk.write(FILE, 900, &[3; 700]).unwrap();
     assert_eq!(disk.fault_effects.of(FaultEffect::FullDisk), 2);
 }

@@ -8,7 +8,7 @@ use kauri_core::io::{DiskAction, DiskError, DiskOutput, FileName};
 use super::{Disk, file::Sequence};
 use crate::{
     fault::effect::{FaultEffect, FaultEffects},
-    plan::Place,
+    plan::DiskRegion,
     rng::Rng,
     time::Instant,
 };
@@ -26,17 +26,17 @@ pub enum OneShotFault {
     /// A sync drops the unsynced data but succeeds; the next sync reports the error.
     LateSyncError,
     /// A sync drops the unsynced data, and no error is ever reported.
-    PhantomWrite(Place),
+    PhantomWrite(DiskRegion),
     /// A sync persists one write at the wrong position.
-    MisdirectedWrite(Place),
-    MisdirectedRead(Place),
+    MisdirectedWrite(DiskRegion),
+    MisdirectedRead(DiskRegion),
     /// A read returns outdated data.
-    StaleRead(Place, Box<Disk>),
+    StaleRead(DiskRegion, Box<Disk>),
 }
 
 #[derive(Debug)]
 struct ArmedFault {
-    trap: OneShotFault,
+    fault: OneShotFault,
     until: Instant,
     rng: Rng,
 }
@@ -54,8 +54,8 @@ pub(super) struct OperationFaults {
 }
 
 impl OperationFaults {
-    pub(super) fn arm(&mut self, trap: OneShotFault, until: Instant, rng: Rng) {
-        self.armed.push(ArmedFault { trap, until, rng });
+    pub(super) fn arm(&mut self, fault: OneShotFault, until: Instant, rng: Rng) {
+        self.armed.push(ArmedFault { fault, until, rng });
     }
 
     pub(super) fn set_broken(&mut self, read_only: Option<bool>) {
@@ -114,7 +114,7 @@ impl OperationFaults {
                     fault_effects.add(FaultEffect::LateSyncError);
                     return Err(DEVICE_ERROR);
                 }
-                if let Some(result) = self.spoil_sync(disk, file, through, fault_effects) {
+                if let Some(result) = self.inject_sync_fault(disk, file, through, fault_effects) {
                     return result;
                 }
             }
@@ -138,14 +138,14 @@ impl OperationFaults {
                 Err(DiskError::Io { errno })
             }
             (Some((file, offset)), Ok(DiskOutput::Read(bytes))) if !self.armed.is_empty() && !bytes.is_empty() => {
-                Ok(DiskOutput::Read(self.spoil_read(disk, file, offset, bytes, fault_effects)))
+                Ok(DiskOutput::Read(self.inject_read_fault(disk, file, offset, bytes, fault_effects)))
             }
             (Some(_) | None, result) => result,
         }
     }
 
     /// Applies an armed fault to a sync. `None` if the sync should run normally.
-    fn spoil_sync(
+    fn inject_sync_fault(
         &mut self,
         disk: &mut Disk,
         file: FileName,
@@ -155,13 +155,13 @@ impl OperationFaults {
         if !disk.has_unsynced(file, through) {
             return None;
         }
-        let place = self.armed.iter().position(|armed| match armed.trap {
+        let place = self.armed.iter().position(|armed| match armed.fault {
             OneShotFault::SyncError | OneShotFault::LateSyncError => true,
             OneShotFault::PhantomWrite(place) | OneShotFault::MisdirectedWrite(place) => place.holds(file),
             OneShotFault::MisdirectedRead(_) | OneShotFault::StaleRead(..) => false,
         })?;
-        let ArmedFault { trap, mut rng, .. } = self.armed.remove(place);
-        match trap {
+        let ArmedFault { fault, mut rng, .. } = self.armed.remove(place);
+        match fault {
             OneShotFault::SyncError => {
                 fault_effects.add(FaultEffect::SyncError);
                 // Each change may or may not have reached the disk before the error.
@@ -187,7 +187,7 @@ impl OperationFaults {
         }
     }
 
-    fn spoil_read(
+    fn inject_read_fault(
         &mut self,
         disk: &Disk,
         file: FileName,
@@ -195,7 +195,7 @@ impl OperationFaults {
         bytes: bytes::Bytes,
         fault_effects: &mut FaultEffects,
     ) -> bytes::Bytes {
-        let place = self.armed.iter().position(|armed| match &armed.trap {
+        let place = self.armed.iter().position(|armed| match &armed.fault {
             OneShotFault::MisdirectedRead(place) => place.holds(file),
             // A read can be stale only if the range has changed since the fault was armed.
             OneShotFault::StaleRead(place, before) => {
@@ -207,10 +207,10 @@ impl OperationFaults {
             | OneShotFault::MisdirectedWrite(_) => false,
         });
         let Some(place) = place else { return bytes };
-        let ArmedFault { trap, mut rng, .. } = self.armed.remove(place);
-        let (effect, instead) = match trap {
+        let ArmedFault { fault, mut rng, .. } = self.armed.remove(place);
+        let (effect, wrong_bytes) = match fault {
             OneShotFault::MisdirectedRead(_) => {
-                (FaultEffect::MisdirectedRead, disk.elsewhere(&mut rng, file, bytes.len()))
+                (FaultEffect::MisdirectedRead, disk.read_elsewhere(&mut rng, file, bytes.len()))
             }
             OneShotFault::StaleRead(_, before) => {
                 (FaultEffect::StaleRead, before.peek(file, offset, bytes.len()).expect("seen above"))
@@ -222,17 +222,17 @@ impl OperationFaults {
                 unreachable!("these wait for a sync")
             }
         };
-        let mut spoilt = bytes.to_vec();
+        let mut corrupted = bytes.to_vec();
         // Corrupt some sectors, and keep the requested length.
         let sectors = bytes.len().div_ceil(512);
         let first = rng.index(sectors);
         let end = (first + 1 + rng.index(sectors - first)).min(sectors);
         let range = first * 512..(end * 512).min(bytes.len());
         for at in range {
-            spoilt[at] = instead.get(at).copied().unwrap_or(0);
+            corrupted[at] = wrong_bytes.get(at).copied().unwrap_or(0);
         }
-        fault_effects.add_if(spoilt != bytes, effect);
-        spoilt.into()
+        fault_effects.add_if(corrupted != bytes, effect);
+        corrupted.into()
     }
 }
 

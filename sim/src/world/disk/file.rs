@@ -153,7 +153,7 @@ impl File {
     }
 
     /// The durable content.
-    pub(super) fn platter(&self) -> &Pages {
+    pub(super) fn durable_content(&self) -> &Pages {
         &self.durable
     }
 

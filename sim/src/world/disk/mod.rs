@@ -40,7 +40,7 @@ use crate::{
 };
 
 /// How many removed files are kept, so that their blocks can appear in other files.
-const REMAINS_MAX: usize = 4;
+const STALE_FILES_MAX: usize = 4;
 
 /// The files of one node.
 #[derive(Clone, Debug, Default)]
@@ -54,7 +54,7 @@ pub struct Disk {
     /// The last read's buffer, reused once no other reference to it exists.
     last_read: Option<Bytes>,
     /// The contents of removed files, whose blocks are reused without being cleared.
-    remains: VecDeque<Pages>,
+    stale_data: VecDeque<Pages>,
 }
 
 impl Disk {
@@ -152,7 +152,7 @@ impl Disk {
     }
 
     /// Performs an operation that a kill interrupted: not at all, fully, or only a prefix of a write.
-    pub(crate) fn perform_cut(
+    pub(crate) fn perform_partially(
         &mut self,
         rng: &mut Rng,
         action: DiskAction,
@@ -220,12 +220,12 @@ impl Disk {
     }
 
     fn forget_unlinked(&mut self) {
-        let Self { entries, files, remains, .. } = self;
+        let Self { entries, files, stale_data, .. } = self;
         let known = entries.inodes();
         files.retain(|inode, file| {
             let is_known = known.contains(inode);
             if !is_known {
-                power::keep_remains(remains, file);
+                power::keep_stale_data(stale_data, file);
             }
             is_known
         });

@@ -206,8 +206,8 @@ mod tests {
         let mut pages = Pages::default();
         pages.write(5 * 4_096 + 10, b"x");
         pages.resize(9 * 4_096);
-        let places = [0, 4_095, 5 * 4_096, 5 * 4_096 + 17, 6 * 4_096, 20 * 4_096].map(|from| pages.seek_data(from));
-        assert_eq!(places, [Some(20_480), Some(20_480), Some(20_480), Some(20_497), None, None]);
+        let positions = [0, 4_095, 5 * 4_096, 5 * 4_096 + 17, 6 * 4_096, 20 * 4_096].map(|from| pages.seek_data(from));
+        assert_eq!(positions, [Some(20_480), Some(20_480), Some(20_480), Some(20_497), None, None]);
     }
 
     proptest! {

@@ -5,7 +5,7 @@
 //! needs.
 
 use super::{
-    Disk, REMAINS_MAX,
+    Disk, STALE_FILES_MAX,
     directory::Surviving,
     file::{Change, File, Pending, Sequence},
     pages::{PAGE_BYTES, Pages},
@@ -62,7 +62,7 @@ pub(super) struct Outage<'a> {
     survive_percent: u64,
     lost_before: bool,
     /// Old data that may appear in allocated but unwritten blocks.
-    remains: Vec<Pages>,
+    stale_data: Vec<Pages>,
 }
 
 impl Disk {
@@ -77,10 +77,10 @@ impl Disk {
         let oldest = self.sequence.saturating_sub(64);
         let cut = if rng.coin() { rng.range(oldest, self.sequence) } else { rng.range(0, self.sequence) };
         let survive_percent = *rng.pick(&[10u64, 50, 90]);
-        let remains = match mode {
+        let stale_data = match mode {
             PowerMode::Garbage | PowerMode::SizeWithoutData => {
                 // Garbage may come from existing files too, because a free block can hold an old copy of their data.
-                self.remains.iter().cloned().chain(self.files.values().map(File::platter).cloned()).collect()
+                self.stale_data.iter().cloned().chain(self.files.values().map(File::durable_content).cloned()).collect()
             }
             PowerMode::None
             | PowerMode::Prefix
@@ -90,9 +90,9 @@ impl Disk {
             | PowerMode::NamesReordered => Vec::new(),
         };
         let mut outage =
-            Outage { rng, fault_effects, mode, sector_bytes, cut, survive_percent, lost_before: false, remains };
+            Outage { rng, fault_effects, mode, sector_bytes, cut, survive_percent, lost_before: false, stale_data };
         for file in self.files.values_mut() {
-            file.lose_power(|durable, pending| outage.strike(durable, pending));
+            file.lose_power(|durable, pending| outage.apply_to(durable, pending));
         }
         self.entries.lose_power(|sequences| outage.surviving_names(sequences));
         self.forget_unlinked();
@@ -101,7 +101,7 @@ impl Disk {
 
 impl Outage<'_> {
     /// Decides which unsynced changes of one file survive.
-    fn strike(&mut self, durable: &mut Pages, pending: Vec<Pending>) {
+    fn apply_to(&mut self, durable: &mut Pages, pending: Vec<Pending>) {
         match self.mode {
             PowerMode::None
             | PowerMode::Prefix
@@ -109,16 +109,16 @@ impl Outage<'_> {
             | PowerMode::Torn
             | PowerMode::Garbage
             | PowerMode::NamesReordered => {
-                let mut hurt = Vec::new();
+                let mut interrupted = Vec::new();
                 for Pending { sequence, change } in pending {
-                    let fate = self.fate(sequence, &change);
-                    self.apply(durable, &change, fate);
-                    if fate != ChangeOutcome::Survives {
-                        hurt.push(change);
+                    let outcome = self.outcome(sequence, &change);
+                    self.apply(durable, &change, outcome);
+                    if outcome != ChangeOutcome::Survives {
+                        interrupted.push(change);
                     }
                 }
                 if self.mode == PowerMode::Garbage {
-                    hurt.iter().for_each(|change| self.spoil(durable, change));
+                    interrupted.iter().for_each(|change| self.corrupt(durable, change));
                 }
             }
             PowerMode::SizeWithoutData => {
@@ -130,8 +130,8 @@ impl Outage<'_> {
         }
     }
 
-    fn fate(&mut self, sequence: Sequence, change: &Change) -> ChangeOutcome {
-        let fate = match self.mode {
+    fn outcome(&mut self, sequence: Sequence, change: &Change) -> ChangeOutcome {
+        let outcome = match self.mode {
             PowerMode::None => ChangeOutcome::Lost,
             PowerMode::Prefix if sequence <= self.cut => ChangeOutcome::Survives,
             PowerMode::Prefix => ChangeOutcome::Lost,
@@ -150,7 +150,7 @@ impl Outage<'_> {
                 }
             }
         };
-        match fate {
+        match outcome {
             ChangeOutcome::Lost => {
                 self.lost_before = true;
                 self.fault_effects.add(FaultEffect::UnsyncedLost);
@@ -158,11 +158,11 @@ impl Outage<'_> {
             ChangeOutcome::Torn => self.fault_effects.add(FaultEffect::TornWrite),
             ChangeOutcome::Survives => self.fault_effects.add_if(self.lost_before, FaultEffect::Reordered),
         }
-        fate
+        outcome
     }
 
-    fn apply(&mut self, durable: &mut Pages, change: &Change, fate: ChangeOutcome) {
-        match fate {
+    fn apply(&mut self, durable: &mut Pages, change: &Change, outcome: ChangeOutcome) {
+        match outcome {
             ChangeOutcome::Lost => {}
             ChangeOutcome::Survives => change.apply(durable),
             ChangeOutcome::Torn => tear(self.rng, self.sector_bytes, change, durable),
@@ -170,7 +170,7 @@ impl Outage<'_> {
     }
 
     /// Fills some sectors of a lost or torn change with garbage.
-    fn spoil(&mut self, durable: &mut Pages, change: &Change) {
+    fn corrupt(&mut self, durable: &mut Pages, change: &Change) {
         let first = change.offset() / self.sector_bytes;
         let end = (change.offset() + change.length()).div_ceil(self.sector_bytes);
         let mut sector = first;
@@ -198,7 +198,7 @@ impl Outage<'_> {
         self.fault_effects.add(FaultEffect::SectorGarbage);
         match self.rng.below(4) {
             0 => durable.zero(offset, length),
-            1 => self.fill_with_remains(durable, offset, length),
+            1 => self.fill_with_stale_data(durable, offset, length),
             _ => {
                 let mut bytes = vec![0; usize::try_from(length).expect("a few sectors")];
                 for chunk in bytes.chunks_mut(8) {
@@ -210,13 +210,13 @@ impl Outage<'_> {
     }
 
     /// Fills a range with data of another live or removed file.
-    fn fill_with_remains(&mut self, durable: &mut Pages, offset: u64, length: u64) {
+    fn fill_with_stale_data(&mut self, durable: &mut Pages, offset: u64, length: u64) {
         durable.zero(offset, length);
-        if self.remains.is_empty() {
+        if self.stale_data.is_empty() {
             return;
         }
-        let from = self.rng.index(self.remains.len());
-        let from = &self.remains[from];
+        let from = self.rng.index(self.stale_data.len());
+        let from = &self.stale_data[from];
         let page = PAGE_BYTES as u64;
         // Copy from a random page, or from the same offset: in a file of the same kind, that data looks most valid.
         let at = if self.rng.coin() { offset } else { self.rng.below(from.size() / page + 1) * page + offset % page };
@@ -232,8 +232,8 @@ impl Outage<'_> {
             Change::Resize { size } => *size,
         };
         if end <= size {
-            let fate = self.fate(sequence, change);
-            self.apply(durable, change, fate);
+            let outcome = self.outcome(sequence, change);
+            self.apply(durable, change, outcome);
             return;
         }
         durable.resize(end);
@@ -246,7 +246,7 @@ impl Outage<'_> {
                     let page = PAGE_BYTES as u64;
                     let run = (self.rng.range(1, 64) * page - at % page).min(end - at);
                     if self.rng.coin() {
-                        self.fill_with_remains(durable, at, run);
+                        self.fill_with_stale_data(durable, at, run);
                     }
                     at += run;
                 }
@@ -264,8 +264,8 @@ impl Outage<'_> {
             match &change {
                 Change::Resize { .. } => self.fault_effects.add(FaultEffect::UnsyncedLost),
                 Change::Write { .. } | Change::Zero { .. } => {
-                    let fate = self.fate(sequence, &change);
-                    self.apply(durable, &change, fate);
+                    let outcome = self.outcome(sequence, &change);
+                    self.apply(durable, &change, outcome);
                     sizes.push(durable.size());
                 }
             }
@@ -289,11 +289,11 @@ impl Outage<'_> {
             PowerMode::NamesReordered => {
                 let kept: Vec<bool> = sequences.iter().map(|_| self.rng.coin()).collect();
                 self.fault_effects.add_if(kept.windows(2).any(|pair| !pair[0] && pair[1]), FaultEffect::NamesReordered);
-                Surviving::These(kept)
+                Surviving::Subset(kept)
             }
         };
-        for place in 0..sequences.len() {
-            self.fault_effects.add_if(!surviving.has(place), FaultEffect::DirectoryEntryLost);
+        for position in 0..sequences.len() {
+            self.fault_effects.add_if(!surviving.has(position), FaultEffect::DirectoryEntryLost);
         }
         surviving
     }
@@ -320,11 +320,11 @@ pub(super) fn tear(rng: &mut Rng, sector_bytes: u64, change: &Change, pages: &mu
 }
 
 /// Keeps a removed file's content, for [`PowerMode::Garbage`] and [`PowerMode::SizeWithoutData`].
-pub(super) fn keep_remains(remains: &mut std::collections::VecDeque<Pages>, file: &File) {
-    if file.platter().size() > 0 {
-        remains.push_back(file.platter().clone());
-        if remains.len() > REMAINS_MAX {
-            remains.pop_front();
+pub(super) fn keep_stale_data(stale_data: &mut std::collections::VecDeque<Pages>, file: &File) {
+    if file.durable_content().size() > 0 {
+        stale_data.push_back(file.durable_content().clone());
+        if stale_data.len() > STALE_FILES_MAX {
+            stale_data.pop_front();
         }
     }
 }

@@ -34,7 +34,7 @@ fn lose_power(disk: &mut Disk, mode: PowerMode, sector_bytes: u64, seed: u64) ->
 #[test]
 fn mode_e_leaves_garbage_in_sectors_that_were_being_written_and_nowhere_else() {
     for sector_bytes in [512, 4_096] {
-        let (mut zeros, mut random, mut spoilt_neighbours) = (0, 0, 0);
+        let (mut zeros, mut random, mut corrupt_neighbours) = (0, 0, 0);
         for seed in 0..200 {
             let mut disk = Disk::default();
             write(&mut disk, FILE, 0, &[1; 32_768]);
@@ -47,16 +47,16 @@ fn mode_e_leaves_garbage_in_sectors_that_were_being_written_and_nowhere_else() {
             for (number, sector) in content.chunks(sector_bytes as usize).enumerate() {
                 let was_written = (first..end).contains(&(number as u64));
                 assert!(was_written || sector.iter().all(|byte| *byte == 1), "seed {seed}: sector {number}");
-                let is_strange = sector.iter().any(|byte| !matches!(byte, 0..=2));
-                random += usize::from(is_strange);
+                let is_unexpected = sector.iter().any(|byte| !matches!(byte, 0..=2));
+                random += usize::from(is_unexpected);
                 zeros += usize::from(was_written && sector.iter().all(|byte| *byte == 0));
                 // Synced bytes share this sector with unsynced ones.
-                spoilt_neighbours += usize::from(number as u64 == first && sector[0] != 1);
+                corrupt_neighbours += usize::from(number as u64 == first && sector[0] != 1);
             }
             let is_garbage = content.iter().any(|byte| !matches!(byte, 1 | 2));
             assert!(fault_effects.of(FaultEffect::SectorGarbage) > 0 || !is_garbage);
         }
-        assert!(zeros > 5 && random > 20 && spoilt_neighbours > 5, "{zeros} {random} {spoilt_neighbours}");
+        assert!(zeros > 5 && random > 20 && corrupt_neighbours > 5, "{zeros} {random} {corrupt_neighbours}");
     }
 }
 

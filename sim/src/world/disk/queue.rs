@@ -67,7 +67,7 @@ pub struct Queue {
     next_slot: u32,
     slow_factor: u64,
     stalled_until: Instant,
-    troubles: OperationFaults,
+    faults: OperationFaults,
 }
 
 /// The maximum latency of an operation; an OS would declare a much slower device dead. Without this cap, a sync started
@@ -88,7 +88,7 @@ pub struct Completion {
     /// None if the operation cannot change the disk.
     pub boundary: Option<Boundary>,
     /// Whether the process must exit, because an I/O error left the disk's state unknown.
-    pub must_end: bool,
+    pub must_exit: bool,
 }
 
 impl Queue {
@@ -107,7 +107,7 @@ impl Queue {
             next_slot: 0,
             slow_factor: 1,
             stalled_until: Instant::default(),
-            troubles: OperationFaults::default(),
+            faults: OperationFaults::default(),
         }
     }
 
@@ -195,9 +195,9 @@ impl Queue {
         }
         let boundary = boundary(&operation.action, wal);
         self.changes += u64::from(boundary.is_some());
-        let result = self.troubles.perform(now, &mut self.disk, operation.action, through, fault_effects);
-        let must_end = boundary.is_some() && matches!(result, Err(DiskError::Io { .. }));
-        Completion { operation: operation.id, result, boundary, must_end }
+        let result = self.faults.perform(now, &mut self.disk, operation.action, through, fault_effects);
+        let must_exit = boundary.is_some() && matches!(result, Err(DiskError::Io { .. }));
+        Completion { operation: operation.id, result, boundary, must_exit }
     }
 
     /// Whether an operation that was started changes the disk.
@@ -211,13 +211,13 @@ impl Queue {
         self.waiting.clear();
         self.wal_busy = false;
         self.busy = 0;
-        self.troubles.process_ended();
+        self.faults.process_ended();
         self.changes += 1;
         for InFlight { operation, through, .. } in std::mem::take(&mut self.in_flight).into_values() {
-            if self.troubles.is_broken() {
+            if self.faults.is_broken() {
                 continue;
             }
-            self.disk.perform_cut(rng, operation.action, through, fault_effects);
+            self.disk.perform_partially(rng, operation.action, through, fault_effects);
         }
     }
 
@@ -244,25 +244,25 @@ impl Queue {
     }
 
     /// Arms a fault for the next matching operation. It expires at `until`.
-    pub fn arm(&mut self, trap: OneShotFault, until: Instant, rng: Rng) {
-        self.troubles.arm(trap, until, rng);
+    pub fn arm(&mut self, fault: OneShotFault, until: Instant, rng: Rng) {
+        self.faults.arm(fault, until, rng);
     }
 
     /// Fails all changes with EROFS (`Some(true)`) or EIO (`Some(false)`). `None` repairs the disk.
     pub fn set_broken(&mut self, read_only: Option<bool>) {
-        self.troubles.set_broken(read_only);
+        self.faults.set_broken(read_only);
     }
 
     /// Limits the total growth of all files to `room` bytes, unless an earlier limit is lower. `None` lifts it.
-    pub fn set_room(&mut self, room: Option<u64>) {
-        let used = self.disk.room_used();
-        self.troubles.set_capacity(room.map(|room| used + room));
+    pub fn set_free_bytes(&mut self, room: Option<u64>) {
+        let used = self.disk.used_bytes();
+        self.faults.set_capacity(room.map(|room| used + room));
     }
 
     /// The used bytes, and the free bytes if the capacity is limited.
     pub(crate) fn space(&self) -> (u64, Option<u64>) {
-        let used = self.disk.room_used();
-        (used, self.troubles.capacity().map(|capacity| capacity.saturating_sub(used)))
+        let used = self.disk.used_bytes();
+        (used, self.faults.capacity().map(|capacity| capacity.saturating_sub(used)))
     }
 }
 

@@ -16,10 +16,10 @@ pub(crate) struct FileSnapshot {
 }
 
 impl Disk {
-    pub(crate) fn imprint(&self, file: FileName) -> FileSnapshot {
+    pub(crate) fn snapshot(&self, file: FileName) -> FileSnapshot {
         let found = self.entries.find_durable(file).and_then(|inode| self.files.get(&inode));
         found.map_or_else(FileSnapshot::default, |file| FileSnapshot {
-            pages: file.platter().clone(),
+            pages: file.durable_content().clone(),
             unreadable: file.unreadable.clone(),
         })
     }
@@ -29,7 +29,7 @@ impl Disk {
         let Some(file) = self.entries.find_durable(file).and_then(|inode| self.files.get(&inode)) else { return 0 };
         let sector = file.unreadable.symmetric_difference(&before.unreadable).next();
         let unreadable = sector.map_or(u64::MAX, |sector| sector * UNREADABLE_BYTES);
-        file.platter().same_until(&before.pages).min(unreadable)
+        file.durable_content().same_until(&before.pages).min(unreadable)
     }
 }
 
@@ -58,14 +58,14 @@ mod tests {
         assert_eq!(disk.same_until(FILE, &FileSnapshot::default()), 0, "there is no file");
         write(&mut disk, 0, 20_000);
         sync(&mut disk);
-        let before = disk.imprint(FILE);
+        let before = disk.snapshot(FILE);
         assert_eq!(disk.same_until(FILE, &before), u64::MAX);
 
         write(&mut disk, 20_000, 10);
         assert_eq!(disk.same_until(FILE, &before), u64::MAX, "it is not on the platter yet");
         sync(&mut disk);
         assert_eq!(disk.same_until(FILE, &before), 16_384, "the page that it shares with what was there");
-        assert_eq!(disk.same_until(FILE, &disk.imprint(FILE)), u64::MAX);
+        assert_eq!(disk.same_until(FILE, &disk.snapshot(FILE)), u64::MAX);
 
         disk.overwrite(FILE, 5_000, &[8]);
         assert_eq!(disk.same_until(FILE, &before), 4_096);
@@ -79,7 +79,7 @@ mod tests {
         let mut disk = Disk::default();
         write(&mut disk, 0, 20_000);
         sync(&mut disk);
-        let before = disk.imprint(FILE);
+        let before = disk.snapshot(FILE);
         disk.make_unreadable(FILE, 9_000);
         assert_eq!(disk.same_until(FILE, &before), 8_192);
     }

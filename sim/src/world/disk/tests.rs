@@ -70,8 +70,8 @@ fn mode_b_keeps_a_prefix() {
         let mut disk = Disk::default();
         write(&mut disk, 0, b"x");
         sync(&mut disk);
-        for place in 1..10u64 {
-            write(&mut disk, place, b"x");
+        for position in 1..10u64 {
+            write(&mut disk, position, b"x");
         }
         lose_power(&mut disk, PowerMode::Prefix, seed);
         let content = disk.content(FILE).unwrap();

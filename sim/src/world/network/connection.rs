@@ -61,7 +61,7 @@ pub(super) struct Stream {
     pub(super) last_arrival: Instant,
     /// Nothing arrives before this time. Models the retransmission delay after a network partition heals.
     pub(super) held_until: Instant,
-    pub(super) give_up_armed: bool,
+    pub(super) send_timeout_armed: bool,
     pub(super) splitter: FrameSplitter,
     /// Bytes that the receiver has read but not yet split into frames.
     pub(super) read: Bytes,
@@ -78,7 +78,7 @@ impl Stream {
             acknowledgements_held: 0,
             last_arrival: Instant::default(),
             held_until: Instant::default(),
-            give_up_armed: false,
+            send_timeout_armed: false,
             splitter,
             read: Bytes::new(),
             credit,

@@ -70,7 +70,7 @@ impl Network {
         if connection.ends[0] != End::Connecting {
             // The dialling end closed before the dial arrived.
             connection.ends[1] = End::Closed;
-            self.forget_if_over(socket);
+            self.remove_if_closed(socket);
             return;
         }
         if !self.path(from, to).is_open() || self.machines[to.0] == Machine::Off {
@@ -97,13 +97,13 @@ impl Network {
             connection.ends[1] = End::Closed;
         }
         if connection.ends[0] != End::Connecting {
-            self.forget_if_over(socket);
+            self.remove_if_closed(socket);
             return;
         }
         connection.ends[0] = End::Closed;
         let site = connection.sites[0];
         fault_effects.add(FaultEffect::DialFailed);
         self.arrivals.push(Arrival::Down { site, socket });
-        self.forget_if_over(socket);
+        self.remove_if_closed(socket);
     }
 }

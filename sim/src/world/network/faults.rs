@@ -31,7 +31,7 @@ impl Network {
             fault_effects.add(FaultEffect::Reset);
             for index in 0..2 {
                 let stream = &mut connection.streams[index];
-                let kept = self.endings[a.0].index(stream.bytes_in_flight() + 1);
+                let kept = self.close_rngs[a.0].index(stream.bytes_in_flight() + 1);
                 stream.cut_after(kept);
                 for segment in &mut stream.segments {
                     segment.arrives = now;
@@ -49,14 +49,14 @@ impl Network {
     }
 
     /// Undoes one [`Network::cut`]: delayed bytes are retransmitted.
-    pub fn mend<E: From<Wake>>(
+    pub fn heal<E: From<Wake>>(
         &mut self,
         from: Site,
         to: Site,
         schedule: &mut Schedule<E>,
         fault_effects: &mut FaultEffects,
     ) {
-        self.path(from, to).mend();
+        self.path(from, to).heal();
         self.resume(from, to, RETRANSMISSION_MAX, schedule, fault_effects);
     }
 
@@ -100,7 +100,7 @@ impl Network {
             }
             let stream = &mut connection.streams[socket.index()];
             if stream.is_due(now) || !stream.read.is_empty() {
-                stream.held_until = now + self.endings[from.0].span(Span::ZERO, within);
+                stream.held_until = now + self.close_rngs[from.0].span(Span::ZERO, within);
                 schedule.at(stream.held_until, Wake::Arrive(socket).into());
             }
             // This path also carries the acknowledgements of the opposite stream, so release those that were blocked.

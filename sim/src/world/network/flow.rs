@@ -186,7 +186,7 @@ impl Network {
         if !path.is_open() {
             if stream.is_due(now) {
                 fault_effects.add(if path.is_cut() { FaultEffect::Partition } else { FaultEffect::Clog });
-                self.arm_give_up(socket, schedule);
+                self.arm_send_timeout(socket, schedule);
             }
             return;
         }
@@ -194,7 +194,7 @@ impl Network {
             End::Open | End::Connecting => {}
             End::Silent => {
                 if stream.is_due(now) {
-                    self.arm_give_up(socket, schedule);
+                    self.arm_send_timeout(socket, schedule);
                 }
                 return;
             }
@@ -253,22 +253,22 @@ impl Network {
                 streams[1 - index].cut_after(0);
                 self.push_end(receiver, schedule);
             }
-            self.forget_if_over(socket);
+            self.remove_if_closed(socket);
         } else if stream.acknowledgements_held > 0 {
-            self.arm_give_up(socket, schedule);
+            self.arm_send_timeout(socket, schedule);
         } else if arrived > 0 {
             self.pump(socket, schedule, fault_effects);
         }
     }
 
-    fn arm_give_up<E: From<Wake>>(&mut self, socket: Socket, schedule: &mut Schedule<E>) {
+    fn arm_send_timeout<E: From<Wake>>(&mut self, socket: Socket, schedule: &mut Schedule<E>) {
         let (low, high) = self.limits.give_up;
         let connection = self.connections[socket.connection as usize].as_deref_mut().expect("has bytes in flight");
         let site = connection.sites[socket.index()];
         let stream = &mut connection.streams[socket.index()];
-        if connection.ends[socket.index()] == End::Open && !stream.give_up_armed {
-            stream.give_up_armed = true;
-            let timeout = self.endings[site.0].span(low, high);
+        if connection.ends[socket.index()] == End::Open && !stream.send_timeout_armed {
+            stream.send_timeout_armed = true;
+            let timeout = self.close_rngs[site.0].span(low, high);
             schedule.after(timeout, Wake::GiveUp(socket).into());
         }
     }
@@ -282,7 +282,7 @@ impl Network {
         let now = schedule.now();
         let Some(connection) = self.connection(socket) else { return };
         let index = socket.index();
-        connection.streams[index].give_up_armed = false;
+        connection.streams[index].send_timeout_armed = false;
         let [site, peer] = [connection.sites[index], connection.sites[1 - index]];
         let stream = &connection.streams[index];
         let overdue = stream.acknowledgements_held > 0 || (stream.is_due(now) && stream.may_read());
@@ -299,6 +299,6 @@ impl Network {
         connection.streams[index].cut_after(0);
         fault_effects.add(FaultEffect::SendTimeout);
         self.arrivals.push(Arrival::Down { site, socket });
-        self.forget_if_over(socket);
+        self.remove_if_closed(socket);
     }
 }

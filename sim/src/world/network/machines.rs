@@ -23,7 +23,7 @@ impl Network {
     ) {
         self.machines[site.0] = Machine::Refusing;
         for socket in self.sockets_of(site) {
-            let ending = self.endings[site.0].below(3);
+            let ending = self.close_rngs[site.0].below(3);
             self.end(socket, ending, schedule, fault_effects);
         }
     }
@@ -40,9 +40,9 @@ impl Network {
             connection.ends[index] = End::Silent;
             // A random prefix of the bytes in flight still arrives.
             let stream = &mut connection.streams[index];
-            let kept = self.endings[site.0].index(stream.bytes_in_flight() + 1);
+            let kept = self.close_rngs[site.0].index(stream.bytes_in_flight() + 1);
             stream.cut_after(kept);
-            self.forget_if_over(socket);
+            self.remove_if_closed(socket);
         }
     }
 
@@ -64,7 +64,7 @@ impl Network {
                 connection.ends[socket.index()] = End::Closed;
                 let sender = socket.other();
                 if connection.streams[sender.index()].is_waiting() {
-                    let wait = self.endings[site.0].span(Span::ZERO, RETRANSMISSION_MAX);
+                    let wait = self.close_rngs[site.0].span(Span::ZERO, RETRANSMISSION_MAX);
                     schedule.after(wait, Wake::Arrive(sender).into());
                 }
             }

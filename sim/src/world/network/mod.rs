@@ -133,7 +133,7 @@ pub struct Network {
     live: BTreeSet<u32>,
     limits: SocketLimits,
     /// One random number generator per machine. It picks timeouts and how the machine's connections end.
-    endings: Vec<Rng>,
+    close_rngs: Vec<Rng>,
     arrivals: Vec<Arrival>,
 }
 
@@ -165,7 +165,7 @@ impl Network {
             connections: Vec::new(),
             live: BTreeSet::new(),
             limits,
-            endings: (0..sites).map(|site| Rng::new(seed, "network endings", site, 0)).collect(),
+            close_rngs: (0..sites).map(|site| Rng::new(seed, "network endings", site, 0)).collect(),
             arrivals: Vec::new(),
         }
     }
@@ -180,7 +180,7 @@ impl Network {
         let Some(connection) = self.connection(socket) else { return };
         let site = connection.sites[socket.index()];
         // As on real connections, all, some or none of the bytes in flight still arrive.
-        let ending = self.endings[site.0].below(4);
+        let ending = self.close_rngs[site.0].below(4);
         self.end(socket, ending, schedule, fault_effects);
     }
 
@@ -219,13 +219,13 @@ impl Network {
         match ending {
             0 => stream.unsent.clear(),
             1 => {
-                let kept = self.endings[site.0].index(in_flight + 1);
+                let kept = self.close_rngs[site.0].index(in_flight + 1);
                 stream.cut_after(kept);
             }
             _ => stream.cut_after(0),
         }
         self.push_end(socket, schedule);
-        self.forget_if_over(socket);
+        self.remove_if_closed(socket);
     }
 
     /// Handles a timer event.
@@ -245,7 +245,7 @@ impl Network {
     }
 
     /// Frees a connection once both ends are closed or powered off.
-    fn forget_if_over(&mut self, socket: Socket) {
+    fn remove_if_closed(&mut self, socket: Socket) {
         let slot = &mut self.connections[socket.connection as usize];
         if slot.as_ref().is_some_and(|connection| connection.is_over()) {
             *slot = None;

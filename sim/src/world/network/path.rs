@@ -94,7 +94,7 @@ impl Path {
         self.cuts += 1;
     }
 
-    pub(crate) fn mend(&mut self) {
+    pub(crate) fn heal(&mut self) {
         self.cuts = self.cuts.checked_sub(1).expect("each cut is mended once");
     }
 

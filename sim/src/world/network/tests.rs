@@ -122,7 +122,7 @@ fn a_full_buffer_makes_the_sender_wait_and_loses_nothing() {
     net.run(Span::milliseconds(500));
     assert_eq!(net.written, 1_000);
     assert!(net.fault_effects.of(FaultEffect::BufferFull) > 0);
-    net.network.mend(A, B, &mut net.schedule, &mut net.fault_effects);
+    net.network.heal(A, B, &mut net.schedule, &mut net.fault_effects);
     net.run(Span::seconds(5));
     assert_eq!((net.written, net.received(b).len()), (10_000, 9_600));
 }
@@ -137,7 +137,7 @@ fn a_cut_holds_bytes_until_the_sender_times_out() {
     assert!(net.frames.is_empty() && net.downs.is_empty());
     net.run(Span::seconds(4));
     assert_eq!(net.downs, [a], "only the sender knows");
-    net.network.mend(A, B, &mut net.schedule, &mut net.fault_effects);
+    net.network.heal(A, B, &mut net.schedule, &mut net.fault_effects);
     net.run(Span::seconds(5));
     assert_eq!(net.downs, [a], "an end that sends nothing stays half open");
     net.send(b, b"anyone?");
@@ -167,8 +167,8 @@ fn a_short_cut_is_survived() {
     net.send(a, b"to b");
     net.send(b, b"to a");
     net.run(Span::seconds(1));
-    net.network.mend(A, B, &mut net.schedule, &mut net.fault_effects);
-    net.network.mend(B, A, &mut net.schedule, &mut net.fault_effects);
+    net.network.heal(A, B, &mut net.schedule, &mut net.fault_effects);
+    net.network.heal(B, A, &mut net.schedule, &mut net.fault_effects);
     net.run(Span::seconds(10));
     assert_eq!((net.received(a), net.received(b)), (b"to a".to_vec(), b"to b".to_vec()));
     assert!(net.downs.is_empty());
@@ -249,7 +249,7 @@ fn a_dial_across_a_cut_times_out_unless_the_cut_ends_first() {
     assert_eq!(net.downs, [failed]);
     let dialled = net.network.dial(A, B, Port::Peers, &mut net.schedule);
     net.run(Span::milliseconds(500));
-    net.network.mend(A, B, &mut net.schedule, &mut net.fault_effects);
+    net.network.heal(A, B, &mut net.schedule, &mut net.fault_effects);
     net.run(Span::seconds(2));
     assert_eq!(net.connected, [dialled]);
 }

@@ -42,11 +42,11 @@ impl RebuiltHistory {
             Event::Read { consumer, partition, records, high_watermark, source } => {
                 self.reads.push(Read { consumer, partition, at, records, high_watermark, source });
             }
-            Event::LatestOffset { partition, asked, end } => {
-                self.probes.push(Probe { partition, invoked: asked, answer: Some((at, end)) });
+            Event::LatestOffset { partition, requested_at, end } => {
+                self.probes.push(Probe { partition, invoked: requested_at, answer: Some((at, end)) });
             }
-            Event::OffsetForTimestamp { partition, asked, sought, found } => {
-                self.searches.push(Search { partition, invoked: asked, sought, answer: Some((at, found)) });
+            Event::OffsetForTimestamp { partition, requested_at, sought, found } => {
+                self.searches.push(Search { partition, invoked: requested_at, sought, answer: Some((at, found)) });
             }
             Event::Refused { what } => self.refusals.push(what),
             Event::Group(event) => self.on_group_event(at, event),
@@ -59,9 +59,9 @@ impl RebuiltHistory {
             GroupEvent::CommitSent { partition, position } => {
                 self.commits.push(Commit { partition, position, invoked: at, acknowledged: None });
             }
-            GroupEvent::Committed { partition, position, asked } => {
+            GroupEvent::Committed { partition, position, requested_at } => {
                 let is_match = |commit: &&mut Commit| {
-                    (commit.partition, commit.position, commit.invoked) == (partition, position, asked)
+                    (commit.partition, commit.position, commit.invoked) == (partition, position, requested_at)
                 };
                 self.commits
                     .iter_mut()
@@ -69,8 +69,8 @@ impl RebuiltHistory {
                     .expect("a result follows its request in the trace")
                     .acknowledged = Some(at);
             }
-            GroupEvent::CommitFetched { partition, position, asked } => {
-                self.fetched.push(Fetched { partition, position, invoked: asked, at });
+            GroupEvent::CommitFetched { partition, position, requested_at } => {
+                self.fetched.push(Fetched { partition, position, invoked: requested_at, at });
             }
             GroupEvent::Owned { group, generation, member, partitions } => {
                 self.ownerships.push(Ownership { group, generation, member, partitions, at });
