@@ -159,7 +159,7 @@ fn format_line(format: LogFormat, time: Duration, record: &Record<'_>, values: &
         LogFormat::Human => pairs.human(&mut line, time, record),
         LogFormat::Json => pairs.json(&mut line, time, record),
     };
-    result.expect("a string takes everything");
+    result.expect("writing to a String cannot fail");
     line
 }
 

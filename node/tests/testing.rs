@@ -16,22 +16,23 @@ static PROCESS: RwLock<()> = RwLock::const_new(());
 /// Produces one record and returns its offset.
 async fn send(bootstrap: &str, value: &str) -> i64 {
     let client = connect(bootstrap).await.expect("a node responds");
-    client.send(TOPIC, value).await.expect("it is delivered").offset.expect("it is acknowledged")
+    client.send(TOPIC, value).await.expect("the record is delivered").offset.expect("the record has an offset")
 }
 
 /// All values of partition 0.
 async fn values(bootstrap: &str) -> Vec<String> {
-    let mut records = connect(bootstrap).await.expect("a node responds").subscribe(TOPIC).await.expect("it exists");
+    let mut records =
+        connect(bootstrap).await.expect("a node responds").subscribe(TOPIC).await.expect("the topic exists");
     let mut values = Vec::new();
     for _ in 0..records.end_offset(TOPIC, 0).await.expect("the partition has a leader") {
-        let record = records.next().await.expect("the subscription is open").expect("it is read");
+        let record = records.next().await.expect("the subscription is open").expect("the fetch succeeds");
         values.push(String::from_utf8_lossy(record.bytes()).into_owned());
     }
     values
 }
 
 async fn responds(address: &str, within: Duration) -> bool {
-    let client = Client::builder(address).timeout(within).connect_lazy().expect("it is an address");
+    let client = Client::builder(address).timeout(within).connect_lazy().expect("the address is valid");
     client.admin().list_topics().await.is_ok()
 }
 
@@ -140,7 +141,7 @@ async fn a_node_that_is_cut_off_responds_to_clients_and_catches_up_when_it_is_he
     cluster.kill(6 - leader - successor);
     let bootstrap = cluster.address(successor);
     let mut sent = std::pin::pin!(send(&bootstrap, "after"));
-    assert!(timeout(SILENCE, &mut sent).await.is_err(), "no majority can talk");
+    assert!(timeout(SILENCE, &mut sent).await.is_err(), "no majority is connected");
     cluster.heal(leader);
     sent.await;
     assert_eq!(values(&address).await, ["before", "during", "after"]);

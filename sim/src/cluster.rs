@@ -35,7 +35,7 @@ pub fn run_quietly(plan: &Plan) -> Outcome {
 pub fn record(plan: &Plan, kinds: &[Kind]) -> (Outcome, Events) {
     let (trace, events) = Trace::recording(kinds);
     let outcome = run(plan, Logger::root(slog::Discard, slog::o!()), trace);
-    (outcome, Rc::try_unwrap(events).expect("the run is over").into_inner())
+    (outcome, Rc::try_unwrap(events).expect("the finished run has dropped its trace").into_inner())
 }
 
 impl Core for Shard {

@@ -56,7 +56,7 @@ pub struct Send {
 impl Send {
     /// The record's timestamp: its send time in milliseconds.
     pub fn timestamp(&self) -> i64 {
-        i64::try_from(self.invoked.0 / 1_000_000).expect("a run ends within centuries")
+        i64::try_from(self.invoked.0 / 1_000_000).expect("milliseconds fit into i64")
     }
 }
 
@@ -306,7 +306,7 @@ impl History {
 
     fn set_outcome(&mut self, send: SendNumber, outcome: Outcome) {
         let known = &mut self.sends[send.0].outcome;
-        assert_eq!(*known, Outcome::Unknown, "an outcome is told once");
+        assert_eq!(*known, Outcome::Unknown, "the outcome of a send is recorded once");
         *known = outcome;
     }
 

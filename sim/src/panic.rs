@@ -19,7 +19,7 @@ pub(crate) fn catch<R>(may_panic: impl FnOnce() -> R) -> Result<R, String> {
     let outer = MESSAGE.replace(Some(String::new()));
     let result = panic::catch_unwind(AssertUnwindSafe(may_panic));
     let message = MESSAGE.replace(outer);
-    result.map_err(|_| message.expect("set above, and taken nowhere else"))
+    result.map_err(|_| message.expect("the panic message stays set during catch"))
 }
 
 fn install_hook() {

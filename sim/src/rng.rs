@@ -34,7 +34,7 @@ impl fmt::Display for Chance {
 impl Rng {
     /// The stream of (seed, purpose, a, b): `a` and `b` are for example the two ends of a link.
     pub fn new(seed: u64, purpose: &str, a: usize, b: usize) -> Self {
-        let node = NodeId(i32::try_from(a).expect("sites are few"));
+        let node = NodeId(i32::try_from(a).expect("a site index fits into i32"));
         Self(Stream::new(seed, node, purpose, b as u64))
     }
 
@@ -49,13 +49,13 @@ impl Rng {
 
     /// A number from `low` to `high`, both included.
     pub fn range(&mut self, low: u64, high: u64) -> u64 {
-        assert!(low <= high, "an empty range holds no number");
+        assert!(low <= high, "cannot draw from an empty range");
         low + self.below(high - low + 1)
     }
 
     /// A random index below `length`.
     pub fn index(&mut self, length: usize) -> usize {
-        usize::try_from(self.below(length as u64)).expect("below a usize")
+        usize::try_from(self.below(length as u64)).expect("an index below a length fits into usize")
     }
 
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {

@@ -231,7 +231,7 @@ mod tests {
         let mut clients = workload::clients(&plan);
         clients[0] = Box::new(PanickingClient);
         let outcome = run::<Shard>(&plan, clients, Logger::root(slog::Discard, o!()), Trace::default());
-        let failure = outcome.failure.expect("it panicked");
+        let failure = outcome.failure.expect("the client's panic fails the run");
         assert_eq!(failure.checker, "panic");
         assert!(failure.explanation.contains("nobody expected this"), "{failure}");
     }

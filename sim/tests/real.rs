@@ -21,12 +21,12 @@ fn nodes_end_with_the_run_even_if_they_are_stopped() {
     for signal in [Signal::TERM, Signal::KILL] {
         let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("real-{}", signal.as_raw()));
         if directory.exists() {
-            fs::remove_dir_all(&directory).expect("an earlier test is over");
+            fs::remove_dir_all(&directory).expect("the old test directory can be removed");
         }
-        fs::create_dir_all(&directory).expect("a directory can be had");
+        fs::create_dir_all(&directory).expect("the test directory can be created");
         let node = directory.join("node");
         fs::write(&node, NODE).expect("a file can be written");
-        fs::set_permissions(&node, fs::Permissions::from_mode(0o755)).expect("it is ours");
+        fs::set_permissions(&node, fs::Permissions::from_mode(0o755)).expect("the script can be made executable");
         let mut run = Command::new(env!("CARGO_BIN_EXE_kauri-sim"))
             .args(["real", "--seeds", "0..1", "--nodes", &NODES.to_string(), "--kauri"])
             .arg(&node)
@@ -36,10 +36,10 @@ fn nodes_end_with_the_run_even_if_they_are_stopped() {
             .spawn()
             .expect("the simulator can be started");
         let nodes = until("all nodes run", || Some(processes(&directory)).filter(|nodes| nodes.len() == NODES));
-        kill_process(nodes[0], Signal::STOP).expect("it runs");
-        kill_process(Pid::from_child(&run), signal).expect("it runs");
+        kill_process(nodes[0], Signal::STOP).expect("the node is running");
+        kill_process(Pid::from_child(&run), signal).expect("the node is running");
         let status = run.wait().expect("a child can be waited for");
-        assert_eq!(status.signal(), Some(signal.as_raw()), "whoever waits sees what ended it");
+        assert_eq!(status.signal(), Some(signal.as_raw()), "the exit status has the signal");
         until("no node is left", || nodes.iter().all(|node| has_ended(*node)).then_some(()));
     }
 }
@@ -66,5 +66,5 @@ fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
         }
         thread::park_timeout(Duration::from_millis(10));
     }
-    panic!("it did not happen that {what}");
+    panic!("timed out waiting until {what}");
 }

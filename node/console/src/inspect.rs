@@ -87,7 +87,7 @@ pub async fn running_transactions(
             oldest.insert((found.started, found.id.clone()), found);
         }
         while bytes > TRANSACTIONS_BYTES_MAX && oldest.len() > 1 {
-            bytes -= shown_bytes(&oldest.pop_last().expect("there are several").1);
+            bytes -= shown_bytes(&oldest.pop_last().expect("more than one transaction is listed").1);
             omitted += 1;
         }
     }

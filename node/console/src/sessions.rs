@@ -202,7 +202,7 @@ impl Sessions {
         if entries.len() >= SESSIONS_MAX {
             let count = |entry: &Entry| entries.values().filter(|it| it.session.user == entry.session.user).count();
             let evicted = entries.iter().max_by_key(|(_, entry)| (count(entry), std::cmp::Reverse(entry.used)));
-            let evicted = evicted.map(|(key, _)| key.clone()).expect("there are sessions");
+            let evicted = evicted.map(|(key, _)| key.clone()).expect("a full session table has an entry to evict");
             entries.remove(&evicted);
         }
         let (lags, now) = (LagHistory::default(), Instant::now());
@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     fn sessions() -> (Sessions, Builder) {
-        let doctor = |_, _| unreachable!("no view is opened");
+        let doctor = |_, _| unreachable!("these tests never call the doctor");
         let setup = Setup { bootstrap: "localhost:1".into(), hosts: Vec::new(), security: None, doctor, dev: None };
         let sessions = Sessions::new(&setup, 1);
         let builder = sessions.builder.clone();

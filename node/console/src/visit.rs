@@ -83,7 +83,7 @@ impl FromRequestParts<()> for Visit {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, (): &()) -> Result<Self, Problem> {
-        Ok(parts.extensions.remove().expect("the guard adds it"))
+        Ok(parts.extensions.remove().expect("the guard adds a Visit to every request"))
     }
 }
 

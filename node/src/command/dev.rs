@@ -296,7 +296,7 @@ fn configs(
         }
         configs.push(config);
     }
-    configs.iter().for_each(|config| config.check().expect("a cluster made here is configured well"));
+    configs.iter().for_each(|config| config.check().expect("the generated configuration is valid"));
     Ok(configs)
 }
 

@@ -119,5 +119,5 @@ impl<C: Core, F: Fn(NodeConfig, Logger) -> C + Clone + Send + 'static> DevNodes<
 
 fn peer_endpoint(config: &NodeConfig) -> Endpoint {
     let own = config.peers.iter().find(|peer| peer.node == config.node).expect("a node is among its peers");
-    own.address.parse().expect("it was made from an endpoint")
+    own.address.parse().expect("a generated peer address is a valid endpoint")
 }

@@ -199,7 +199,7 @@ impl Examiner {
             (node.id, address, tokio::spawn(async move { nodes.describe_replicas(node.id, topic.as_deref()).await }))
         });
         for (id, address, response) in requests.collect::<Vec<_>>() {
-            let node = match response.await.expect("asking a node does not panic") {
+            let node = match response.await.expect("a request task does not panic") {
                 Ok(response) => {
                     seen.given_up.insert(id, response.given_up);
                     for report in response.replicas {
@@ -655,7 +655,7 @@ impl Finding {
             named.push(format!("and {} more", partitions.len() - NAMED_MAX));
         }
         let mut text = format!("{}: {}", cause.name(), named.join(", ")).trim_end().to_owned() + "\n";
-        writeln!(text, "  why: {}\n  do:  {}\n", cause.why(), cause.advice()).expect("it is a string");
+        writeln!(text, "  why: {}\n  do:  {}\n", cause.why(), cause.advice()).expect("writing to a String cannot fail");
         text
     }
 
@@ -821,7 +821,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_that_elects_nobody_is_not_blamed_on_nodes_that_are_down() {
+    fn a_leaderless_majority_is_not_blamed_on_down_nodes() {
         let found = cause([UP, UP, NodeView::Down], None, &[1, 2]);
         assert_eq!(found, Some(Cause::NoLeader { nodes: vec![1, 2] }));
     }
@@ -833,7 +833,7 @@ mod tests {
         let expected =
             Cause::LeaderOutOfReach { node: 1, address: "inside:9092".to_owned(), error: "refused".to_owned() };
         assert_eq!(found, Some(expected));
-        assert_eq!(cause([unreachable, UP, UP], Some(2), &[1, 2, 3]), None, "others lead");
+        assert_eq!(cause([unreachable, UP, UP], Some(2), &[1, 2, 3]), None, "a reachable node leads");
     }
 
     #[test]

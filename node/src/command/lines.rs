@@ -115,7 +115,7 @@ impl Line {
             "value": json_from(self.value.as_deref()),
             "headers": headers,
         });
-        serde_json::to_writer(&mut *out, &object).expect("a vector takes everything, and all keys are texts");
+        serde_json::to_writer(&mut *out, &object).expect("JSON with string keys can be written to a Vec");
         out.push(b'\n');
     }
 }
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn each_mistake_in_json_is_named() {
+    fn invalid_json_lines_have_specific_errors() {
         let check = |line: &str, sentence: &str| {
             let error = Line::from_json(line.as_bytes()).unwrap_err().to_string();
             assert!(error.starts_with(sentence), "{line}: {error}");

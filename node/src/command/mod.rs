@@ -191,10 +191,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound_and_every_command_has_examples() {
+    fn the_command_line_is_valid_and_every_command_has_examples() {
         fn check(command: &clap::Command) {
             let help = command.clone().render_long_help().to_string();
-            assert!(help.contains("Examples:"), "{} has none", command.get_name());
+            assert!(help.contains("Examples:"), "{} has no examples", command.get_name());
             command.get_subcommands().filter(|command| command.get_name() != "help").for_each(check);
         }
         let mut line = CommandLine::command();

@@ -100,7 +100,7 @@ impl Running {
                 Ok(None) => {}
                 // Outside of the runtime, because a node owns runtimes of its own.
                 Ok(Some(Event::Switch(switch))) => {
-                    (switches.as_mut().expect("it came from there").apply_switch)(&mut self, switch);
+                    (switches.as_mut().expect("a switch event implies switches").apply_switch)(&mut self, switch);
                 }
                 Ok(Some(Event::Signal)) => {
                     info!(self.logger, "asked to stop");
@@ -330,7 +330,7 @@ mod tests {
         sender.send(()).unwrap();
         assert_eq!(poll_once(another.as_mut()).await, Poll::Pending, "a process and its group were signalled");
         tokio::time::advance(SIGNAL_DEBOUNCE).await;
-        assert_eq!(poll_once(another.as_mut()).await, Poll::Pending, "time alone is no signal");
+        assert_eq!(poll_once(another.as_mut()).await, Poll::Pending, "no second signal has arrived");
         sender.send(()).unwrap();
         assert_eq!(poll_once(another.as_mut()).await, Poll::Ready(()));
     }

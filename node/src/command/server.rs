@@ -226,7 +226,7 @@ fn refuse_unencrypted_listeners(settings: &ServerSettings) -> Result<(), Failure
 /// since grown, and have lost its disk; the delay gives its old peers time to dial it.
 fn delay_formation_if_alone(config: &mut NodeConfig) {
     if let [own] = &config.peers[..]
-        && is_beyond_loopback(&own.address.parse().expect("addresses of nodes were parsed"))
+        && is_beyond_loopback(&own.address.parse().expect("peer addresses were validated"))
     {
         config.formation_delay = kauri_core::limits::FORMATION_DELAY;
     }
@@ -234,9 +234,8 @@ fn delay_formation_if_alone(config: &mut NodeConfig) {
 
 /// Refuses to join a remote cluster with a loopback peer address, which no other node could reach.
 fn refuse_joining_from_loopback(config: &NodeConfig) -> Result<(), SettingsError> {
-    let own =
-        &config.peers.iter().find(|peer| peer.node == config.node).expect("the configuration was checked").address;
-    let Endpoint { host, .. } = own.parse().expect("addresses of nodes were parsed");
+    let own = &config.peers.iter().find(|peer| peer.node == config.node).expect("a node is among its peers").address;
+    let Endpoint { host, .. } = own.parse().expect("peer addresses were validated");
     let is_loopback = host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
     if is_loopback && !config.join.is_empty() && join_addresses(config).all(|it| is_beyond_loopback(&it)) {
         return Err(SettingsError::JoinsFromLoopback { join: config.join.join(","), own: own.clone() });
@@ -245,7 +244,7 @@ fn refuse_joining_from_loopback(config: &NodeConfig) -> Result<(), SettingsError
 }
 
 fn join_addresses(config: &NodeConfig) -> impl Iterator<Item = Endpoint> {
-    config.join.iter().map(|address| address.parse().expect("addresses to join were parsed"))
+    config.join.iter().map(|address| address.parse().expect("join addresses were validated"))
 }
 
 /// Whether the endpoint resolves to a non-loopback address. A failed lookup is reported later, on listen or dial.

@@ -116,7 +116,7 @@ async fn fetch_status(admin: &Admin, nodes: &Admin) -> Result<Status, Error> {
     }
     let (mut unresponsive, mut reports) = (BTreeSet::new(), Vec::new());
     while let Some(joined) = responses.join_next().await {
-        match joined.expect("asking a node does not panic") {
+        match joined.expect("a request task does not panic") {
             (_, Ok(response)) => reports.extend(response.replicas),
             (node, Err(Error::Admin(AdminError::TimedOut { .. }))) => drop(unresponsive.insert(node)),
             // A node that responds with an error is up.
@@ -230,7 +230,7 @@ impl Status {
             let unresponsive = if node.is_unresponsive { "  DOES NOT ANSWER" } else { "" };
             let (leads, replicas) = (node.leads, node.replicas);
             writeln!(text, "  node {id}  {address}{unresponsive}{rack}  leads {leads}  replicas {replicas}")
-                .expect("it is a string");
+                .expect("writing to a String cannot fail");
         }
         let lists = [
             (&self.leaderless, "without a leader: a majority of their nodes is down, or an election is under way"),
@@ -240,14 +240,14 @@ impl Status {
             if unhealthy.is_empty() {
                 continue;
             }
-            writeln!(text, "{} partitions {what}", unhealthy.len()).expect("it is a string");
+            writeln!(text, "{} partitions {what}", unhealthy.len()).expect("writing to a String cannot fail");
             for one in unhealthy.iter().take(NAMED_MAX) {
                 let nodes: Vec<String> = one.missing.iter().map(i32::to_string).collect();
                 let nodes = if nodes.is_empty() { String::new() } else { format!("  not on {}", nodes.join(",")) };
-                writeln!(text, "  {}-{}{nodes}", one.topic, one.partition).expect("it is a string");
+                writeln!(text, "  {}-{}{nodes}", one.topic, one.partition).expect("writing to a String cannot fail");
             }
             if unhealthy.len() > NAMED_MAX {
-                writeln!(text, "  and {} more", unhealthy.len() - NAMED_MAX).expect("it is a string");
+                writeln!(text, "  and {} more", unhealthy.len() - NAMED_MAX).expect("writing to a String cannot fail");
             }
         }
         for (rack, keys) in &self.dependent_on_rack {
@@ -257,7 +257,7 @@ impl Status {
                 text,
                 "the loss of rack {rack} would stop {metadata}{partitions} partitions; `kauri doctor` names them"
             )
-            .expect("it is a string");
+            .expect("writing to a String cannot fail");
         }
         if self.has_metadata_majority.is_none() {
             text.push_str(

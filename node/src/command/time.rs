@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_printed_can_be_given_again() {
+    fn printed_values_parse_back() {
         let printed = date_in(NOW + 7, &TimeZone::fixed(offset(-5)));
         assert_eq!((printed.as_str(), parsed(&printed)), ("2026-01-31T04:00:00.007-05:00", Some(NOW + 7)));
         assert_eq!([date(-1), date(i64::MAX)], ["-1".to_owned(), i64::MAX.to_string()]);

@@ -74,7 +74,7 @@ impl Crypto {
                     Verified::SaltedPassword(salted)
                 }
                 Proof::Token(token) => {
-                    let jwks = crypto.security.jwks.as_ref().expect("the core takes tokens only if there are keys");
+                    let jwks = crypto.security.jwks.as_ref().expect("OAuth logins require a JWKS");
                     Verified::Token(jwks.verify(token.expose(), &crypto.logger).await)
                 }
             };
@@ -154,7 +154,8 @@ impl Handshakes {
             self.pending.iter().for_each(|(network, _)| *counts.entry(*network).or_default() += 1);
             let count_max = counts.values().max();
             let oldest = self.pending.iter().position(|(network, _)| counts.get(network) == count_max);
-            let (network, task) = oldest.and_then(|oldest| self.pending.remove(oldest)).expect("some network has most");
+            let (network, task) =
+                oldest.and_then(|oldest| self.pending.remove(oldest)).expect("a handshake is pending");
             self.crypto.report(kind, &network, &io::Error::other("too many handshakes are under way"));
             task.abort();
             // Wait until the task has closed its socket.

@@ -146,7 +146,7 @@ mod tests {
         assert_eq!(
             std::os::unix::fs::MetadataExt::mode(&path.metadata().unwrap()) & 0o077,
             0,
-            "others cannot enter it"
+            "only the owner has access"
         );
         DataDirectory::open(&path).unwrap();
     }

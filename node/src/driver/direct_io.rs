@@ -103,7 +103,7 @@ impl DirectIo {
                 let mut filled = 0;
                 while filled < chunk.len() {
                     if rest.is_empty() {
-                        rest = &slices.next().expect("the slices were counted")[..];
+                        rest = &slices.next().expect("the slices hold all bytes of the write")[..];
                     }
                     let (now, later) = rest.split_at(rest.len().min(chunk.len() - filled));
                     chunk[filled..][..now.len()].copy_from_slice(now);
@@ -137,7 +137,7 @@ mod tests {
         direct.served(now, GroupId(1));
         assert!(!direct.should_use(now, segment(1), 0, 1 << 20));
         assert!(direct.should_use(now, segment(2), 0, 1 << 20) && direct.should_use(now, WAL, PAGE, PAGE));
-        assert!(direct.should_use(now + CACHED_FOR, segment(1), 0, 1 << 20), "another node leads it");
+        assert!(direct.should_use(now + CACHED_FOR, segment(1), 0, 1 << 20), "no consumer has read it recently");
         assert!(!direct.should_use(now, segment(2), 7, 1 << 20), "the write is not aligned");
     }
 

@@ -498,7 +498,7 @@ fn take_front(pieces: &mut VecDeque<Bytes>, bytes_max: u64) -> Vec<Bytes> {
 /// Durably removes a directory below the data directory, if it exists.
 fn remove_tree(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
-        Ok(()) => sync_directory(path.parent().expect("it is below the data directory")),
+        Ok(()) => sync_directory(path.parent().expect("a path in the data directory has a parent")),
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(()),
         Err(error) => Err(error),
     }
@@ -654,7 +654,7 @@ mod tests {
         disk.done(DiskAction::SyncDirectory { directory: Directory::Group(GroupId(3)) });
         let files = [(segment(3), 2), (segment(20), 1)];
         assert_eq!(disk.list(Directory::Group(GroupId(3))), files);
-        assert_eq!(disk.list(Directory::Groups), files, "those of all groups");
+        assert_eq!(disk.list(Directory::Groups), files, "the files of all groups are listed");
     }
 
     #[test]
@@ -690,7 +690,7 @@ mod tests {
         fails(DiskAction::Write { file: missing, offset: 0, slices: vec![Bytes::from_static(b"x")] }, is_directory);
         let errno = if cfg!(target_os = "macos") { Errno::PERM } else { Errno::ISDIR }.raw_os_error();
         fails(DiskAction::Remove { file: missing }, DiskError::Io { errno });
-        assert_eq!(disk.list(Directory::Wal), [], "a directory is no file, whatever its name");
+        assert_eq!(disk.list(Directory::Wal), [], "subdirectories are not listed");
     }
 
     #[test]
@@ -734,6 +734,6 @@ mod tests {
         }
         let open = disk.disk.lock();
         assert!(open.files.len() <= IDLE_FILES_MAX + 1, "{} files are open", open.files.len());
-        assert!(open.files.contains_key(&segment(0)), "its write was not synced");
+        assert!(open.files.contains_key(&segment(0)), "a file with unsynced writes stays open");
     }
 }

@@ -184,7 +184,7 @@ mod tests {
             match result.unwrap() {
                 DiskOutput::Done => written = id,
                 DiskOutput::Read(bytes) => assert_eq!(bytes, &written.to_be_bytes()[..]),
-                DiskOutput::List(_) => panic!("nothing was listed"),
+                DiskOutput::List(_) => panic!("the test submits no List operation"),
             }
         }
 

@@ -125,13 +125,13 @@ mod tests {
                         links += 1;
                     }
                     Event::Input(Input::ClientClosed { connection }) => seen.push(connection.0),
-                    _ => panic!("nobody sent this"),
+                    _ => panic!("the inbox returned an event that was not sent"),
                 }
             }
             assert!(seen.len() <= CLIENT_EVENTS_PER_TURN_MAX * (turn as usize + 1));
         }
         assert_eq!(links, 4);
         assert_eq!(seen, (0..750).collect::<Vec<_>>(), "clients keep their order, and none is forgotten");
-        assert!(!inbox.wait(Some(clock.monotonic()), clock), "there is nothing left");
+        assert!(!inbox.wait(Some(clock.monotonic()), clock), "the inbox is empty");
     }
 }

@@ -37,7 +37,7 @@ impl JobThreads {
         if self.threads == 0 {
             send_input(events, job.run());
         } else {
-            self.sender.send(job).expect("this holds the receiver");
+            self.sender.send(job).expect("JobThreads keeps the receiver alive");
         }
     }
 

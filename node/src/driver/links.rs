@@ -146,7 +146,7 @@ pub(crate) async fn accept(listener: TcpListener, crypto: Option<Arc<Crypto>>, e
         let logger = logger.new(o!("link" => id.0, "address" => address.to_string()));
         let (events, slots, runtime) = (events.clone(), Arc::clone(&slots), Handle::current());
         let Some((handshakes, crypto)) = &mut handshakes else {
-            let slot = slots.acquire_owned().await.expect("the slots are never closed");
+            let slot = slots.acquire_owned().await.expect("the semaphore is never closed");
             adopt(Socket::Plaintext(stream), id, slot, &events, &runtime, logger);
             continue;
         };
@@ -210,7 +210,7 @@ async fn read_frames(mut socket: &Attached<'_>, link: LinkId, events: &Events) -
     let queue = Arc::new(Semaphore::new(QUEUED_BYTES_MAX));
     loop {
         while let Some(frame) = frames.next_frame()? {
-            let bytes = u32::try_from(frame.len()).expect("a frame is below its limit");
+            let bytes = u32::try_from(frame.len()).expect("the frame size limit fits into u32");
             let permit = Arc::clone(&queue).acquire_many_owned(bytes).await.expect("the queue is never closed");
             drop(events.send(Event::LinkFrame(LinkFrame { link, frame, _permit: permit })));
             frames.set_limits(PEER);

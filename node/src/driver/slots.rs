@@ -29,7 +29,7 @@ impl ConnectionSlots {
     }
 
     pub(crate) async fn take(&self) -> ConnectionSlot {
-        Arc::clone(&self.free).acquire_owned().await.expect("the places are never closed")
+        Arc::clone(&self.free).acquire_owned().await.expect("the semaphore is never closed")
     }
 
     pub(crate) fn try_take(&self) -> Option<ConnectionSlot> {

@@ -128,11 +128,11 @@ impl SharedSocket {
 impl Attached<'_> {
     /// Ends the sharing.
     pub(crate) fn into_socket(self) -> Socket {
-        self.0.lock().take().expect("it is attached")
+        self.0.lock().take().expect("the socket stays attached while its guard lives")
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut Socket) -> T) -> T {
-        work(self.0.lock().as_mut().expect("it is attached"))
+        work(self.0.lock().as_mut().expect("the socket stays attached while its guard lives"))
     }
 
     /// Waits for bytes or the end, and needs no buffer meanwhile.
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_shortcut_never_overtakes_what_the_task_has_queued() {
+    async fn the_fast_path_never_overtakes_queued_writes() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         socket.writable().await.unwrap();

@@ -93,7 +93,7 @@ impl Certificates {
         if configs.is_empty() {
             let (chain, key) =
                 cluster.issue("Kauri node", files.names.clone(), vec![ExtendedKeyUsagePurpose::ServerAuth])?;
-            configs.push(config(chain, key).expect("the pair was just made"));
+            configs.push(config(chain, key).expect("a generated certificate matches its key"));
         }
         Ok(Self { configs })
     }

@@ -84,14 +84,15 @@ impl ClusterKey {
 
     /// A new certificate with which a client logs in as the administrator, and its private key.
     pub fn admin_certificate_pem(&self) -> (String, Secret) {
-        let (certificate, key) =
-            self.sign(ADMIN, Vec::new(), vec![ExtendedKeyUsagePurpose::ClientAuth]).expect("it has no names");
+        let (certificate, key) = self
+            .sign(ADMIN, Vec::new(), vec![ExtendedKeyUsagePurpose::ClientAuth])
+            .expect("no host name can be invalid");
         (certificate.pem(), Secret::new(key.serialize_pem()))
     }
 
     pub(super) fn roots(&self) -> RootCertStore {
         let mut roots = RootCertStore::empty();
-        self.0.iter().for_each(|key| roots.add(authority(key).der().clone()).expect("it was just made"));
+        self.0.iter().for_each(|key| roots.add(authority(key).der().clone()).expect("a generated CA is a valid root"));
         roots
     }
 
@@ -133,10 +134,11 @@ fn parameters(subject: &str, names: Vec<String>) -> Result<CertificateParams, rc
 
 fn authority(key: &Secret) -> CertifiedIssuer<'static, AuthorityKey> {
     let name: String = key.derive("ca name", &[]).expose()[..4].iter().map(|byte| format!("{byte:02x}")).collect();
-    let mut parameters = parameters(&format!("Kauri cluster CA {name}"), Vec::new()).expect("it has no names");
+    let mut parameters =
+        parameters(&format!("Kauri cluster CA {name}"), Vec::new()).expect("no host name can be invalid");
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    CertifiedIssuer::self_signed(parameters, AuthorityKey::derive(key)).expect("its parameters are fixed")
+    CertifiedIssuer::self_signed(parameters, AuthorityKey::derive(key)).expect("the CA's parameters are valid")
 }
 
 /// The CA's key. It signs deterministically (RFC 6979), so the CA certificate has the same bytes every time.

@@ -77,7 +77,7 @@ struct Rule {
 
 impl Default for MappingRules {
     fn default() -> Self {
-        "DEFAULT".parse().expect("it is a rule")
+        "DEFAULT".parse().expect("DEFAULT is a valid mapping rule")
     }
 }
 
@@ -86,7 +86,7 @@ impl FromStr for MappingRules {
 
     fn from_str(text: &str) -> Result<Self, ()> {
         let syntax = Regex::new(r"^\s*(?:DEFAULT|RULE:((?:\\.|[^\\/])*)/((?:\\.|[^\\/])*)/([LU]?))\s*(?:,|$)")
-            .expect("it is fixed");
+            .expect("the pattern of a mapping rule is a valid regex");
         let (mut rules, mut rest) = (Vec::new(), text);
         while rules.is_empty() || !rest.is_empty() {
             let found = syntax.captures(rest).ok_or(())?;

@@ -88,13 +88,14 @@ impl NodeSecurity {
             key.issue(&name, vec![name.clone(), ADMIN_SERVER_NAME.to_owned()], vec![ServerAuth, ClientAuth])?;
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider())
             .build()
-            .expect("a cluster key has a root");
-        let acceptor =
-            server_config(&[&TLS13], verifier, (chain.clone(), private.clone_key())).expect("the pair was just made");
+            .expect("a cluster key yields a root certificate");
+        let acceptor = server_config(&[&TLS13], verifier, (chain.clone(), private.clone_key()))
+            .expect("a generated certificate matches its key");
         let connector = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
         let connector = connector.expect("ring has TLS 1.3").with_root_certificates(roots);
         let connector =
-            Arc::new(connector.with_client_auth_cert(chain, private).expect("the pair was just made")).into();
+            Arc::new(connector.with_client_auth_cert(chain, private).expect("a generated certificate matches its key"))
+                .into();
         let certificates = Mutex::new(Arc::new(Certificates::load(&files, &key)?));
         Ok(Self { mode, jwks, key, acceptor, connector, files, certificates, rules })
     }
@@ -103,7 +104,7 @@ impl NodeSecurity {
     pub(crate) async fn connect_peer(&self, stream: TcpStream, node: Option<NodeId>) -> io::Result<Socket> {
         // To accept any node, expect the administrator's server name, which is in every node's certificate.
         let name = ServerName::try_from(node.map_or_else(|| ADMIN_SERVER_NAME.to_owned(), node_name))
-            .expect("it is a host name");
+            .expect("a generated server name is a valid DNS name");
         let stream = self.connector.connect(name, BufReader::with_capacity(PEER_BUFFER_BYTES, stream)).await?;
         Ok(Socket::Tls(Box::new(stream.into())))
     }

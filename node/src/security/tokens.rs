@@ -112,7 +112,7 @@ impl Jwks {
             JwksSource::File(path) => return parse_keys(&fs::read(path)?),
             JwksSource::Https(uri) => uri,
         };
-        let host = uri.host().expect("it was parsed with one").trim_matches(['[', ']']);
+        let host = uri.host().expect("a validated JWKS URL has a host").trim_matches(['[', ']']);
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         let builder = ClientConfig::builder_with_provider(super::provider()).with_safe_default_protocol_versions()?;
@@ -121,8 +121,9 @@ impl Jwks {
         let stream = connector.connect(ServerName::try_from(host.to_owned())?, stream).await?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         let request = Request::get(uri.path_and_query().map_or("/", |path| path.as_str()));
-        let request =
-            request.header(HOST, uri.authority().expect("it has a host").as_str()).body(Empty::<Bytes>::new())?;
+        let request = request
+            .header(HOST, uri.authority().expect("a validated JWKS URL has a host").as_str())
+            .body(Empty::<Bytes>::new())?;
         let read = async move {
             let response = sender.send_request(request).await?;
             if !response.status().is_success() {
@@ -244,7 +245,7 @@ mod tests {
         }
         assert_eq!(verify(&jwks, 2, header("2"), &payload).await, None);
         fs::write(file.path(), set(2)).unwrap();
-        assert_eq!(verify(&jwks, 2, header("2"), &payload).await, None, "the set was just fetched");
+        assert_eq!(verify(&jwks, 2, header("2"), &payload).await, None, "JWKS fetches are rate-limited");
         tokio::time::advance(FETCH_PAUSE).await;
         assert!(verify(&jwks, 2, header("2"), &payload).await.is_some());
         assert_eq!("http://example.com/keys".parse::<JwksSource>(), Err(()));

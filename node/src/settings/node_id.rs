@@ -41,5 +41,5 @@ pub(super) fn derived_id(address: &Endpoint) -> NodeId {
     let hash = digest(&SHA256, address.to_string().as_bytes());
     let hash = u64::from_be_bytes(*hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"));
     let offset = hash % u64::from(DERIVED_IDS.end.abs_diff(DERIVED_IDS.start));
-    NodeId(DERIVED_IDS.start + i32::try_from(offset).expect("the range holds it"))
+    NodeId(DERIVED_IDS.start + i32::try_from(offset).expect("an offset within DERIVED_IDS fits into i32"))
 }

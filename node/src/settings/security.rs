@@ -123,7 +123,7 @@ impl SecuritySettings {
         let rules = self
             .mapping_rules
             .as_ref()
-            .map_or_else(MappingRules::default, |text| text.parse().expect("they were parsed"));
+            .map_or_else(MappingRules::default, |text| text.parse().expect("the mapping rules were validated"));
         node.security = Some(SecurityConfig { keys: key.keys().to_vec(), ..self.config.clone() });
         let security = NodeSecurity::new(node.node, self.config.mode, key, self.certificates.clone(), rules, jwks);
         security.map_err(|error| unusable(Key::Certificate, &error))

@@ -218,7 +218,7 @@ impl Values {
 
     /// The origin of a key's value. Panics if the key is not set.
     pub(super) fn origin(&self, key: Key) -> Origin {
-        let (_, origin) = self.0.values[&key].last().expect("a value was found here");
+        let (_, origin) = self.0.values[&key].last().expect("a key that is set has a value");
         origin.clone()
     }
 
@@ -239,7 +239,7 @@ impl Values {
                 return Err(SettingsError::Unusable { key: Key::PeerAdvertised.name(), reason });
             }
             // A node usually listens where its peers dial it.
-            return Ok(peer_listen.unwrap_or_else(|| own.address.parse().expect("addresses of nodes were parsed")));
+            return Ok(peer_listen.unwrap_or_else(|| own.address.parse().expect("peer addresses were validated")));
         }
         if !self.has(Key::Join) {
             return Err(ConfigError::SelfMissing(node).into());
@@ -277,7 +277,7 @@ impl Values {
         // `peers` is in the order of the values of `nodes`.
         for (peer, (_, origin)) in peers.iter().zip(self.0.values.get(&Key::Nodes).into_iter().flatten()) {
             let (node, address, origin) = (peer.node, peer.address.clone(), origin.clone());
-            let endpoint: Endpoint = address.parse().expect("addresses of nodes were parsed");
+            let endpoint: Endpoint = address.parse().expect("peer addresses were validated");
             if endpoint.port == 0 {
                 return Err(SettingsError::PeerPort { origin, node, address });
             }

@@ -68,7 +68,7 @@ async fn claim(cluster: &Cluster, group: &str, topic: &str, count: i32) {
 }
 
 #[test]
-fn no_view_multiplies_what_clients_claim() {
+fn client_supplied_sizes_cannot_inflate_the_memory_of_a_view() {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let (_cluster, console) = runtime.block_on(async {
         let cluster = Cluster::builder().nodes(1).set("group_initial_rebalance_delay_ms", 0).start().await.unwrap();

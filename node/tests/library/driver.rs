@@ -43,7 +43,7 @@ impl<S: FnMut(Input, &mut Effects)> Core for Scripted<S> {
 
     fn poll(&mut self, _now: Now, effects: &mut Effects) {
         std::mem::swap(effects, &mut self.effects);
-        assert!(self.effects.is_empty(), "the driver empties what it is given");
+        assert!(self.effects.is_empty(), "the driver drains all effects");
     }
 
     fn next_deadline(&self) -> Option<Monotonic> {
@@ -93,7 +93,7 @@ impl Fixture {
         let mut state = self.node.state();
         let end = runtime.block_on(async { state.wait_for(|state| state.end.is_some()).await.unwrap().end.clone() });
         self.node.join();
-        (end.expect("that was waited for"), self.directory)
+        (end.expect("the node has ended"), self.directory)
     }
 
     fn abandon(self) {
@@ -369,7 +369,7 @@ fn links_carry_frames_both_ways_and_each_end_is_reported() {
                 // The test triggers a dial by sending a client frame.
                 Input::ClientFrame { .. } => {
                     let (link, node) = (LinkId(DIALLED), NodeId(2));
-                    let address = dial.expect("only the dialling node is asked").to_string();
+                    let address = dial.expect("only the dialling node has a client").to_string();
                     effects.peer_dials.push(PeerDial { link, node: Some(node), address });
                 }
                 Input::LinkUp { link } => {
@@ -529,7 +529,7 @@ struct Ticking {
 
 impl Core for Ticking {
     fn handle(&mut self, _now: Now, input: Input) -> Urgency {
-        assert!(matches!(input, Input::DiskSpace(_)), "nothing else happens in this test but time");
+        assert!(matches!(input, Input::DiskSpace(_)), "disk space reports are the only input");
         Urgency::CanWait
     }
 

@@ -222,7 +222,7 @@ fn listeners_are_written_as_in_kafka() {
 }
 
 #[test]
-fn mistakes_in_listeners_are_named() {
+fn invalid_listeners_have_specific_errors() {
     let many = (1..=17).map(|port| format!("L{port}://h:{port}")).collect::<Vec<_>>().join(",");
     let long = format!("A://{}:1", "h".repeat(256));
     for (listeners, other, reason) in [
@@ -284,7 +284,7 @@ fn documented_defaults_are_the_defaults_of_the_driver() {
 fn a_node_that_joins_derives_its_peer_address() {
     let peer_addresses = |flags: &[(Key, &str)]| {
         let settings = settings("node = 4\ndata_dir = \"d\"\njoin = [\"one:9192\"]", &[], flags).unwrap();
-        let [own] = &settings.config.peers[..] else { panic!("it knows only itself") };
+        let [own] = &settings.config.peers[..] else { panic!("a joining node is its own only peer") };
         assert_eq!((own.node, own.voter), (NodeId(4), false));
         format!("{} {}", settings.peer_listen, own.address)
     };
@@ -330,7 +330,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
 }
 
 #[test]
-fn each_mistake_is_one_sentence_that_says_where() {
+fn each_error_is_one_sentence_that_names_its_origin() {
     let check = |file: &str, variables: &[(&str, &str)], flags: &[(Key, &str)], sentence: &str| {
         assert_eq!(settings(file, variables, flags).unwrap_err().to_string(), sentence);
     };

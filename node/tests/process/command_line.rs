@@ -101,7 +101,7 @@ fn numbers(range: std::ops::Range<u32>) -> String {
 }
 
 #[test]
-fn flags_precede_variables_and_those_the_current_profile() {
+fn flags_override_variables_which_override_the_profile() {
     let (red, blue, mut shell) = (one_node(), one_node(), Shell::new());
     for (name, cluster) in [("red", &red), ("blue", &blue)] {
         shell.prints(&format!("profile save {name} --bootstrap {} --plaintext", cluster.bootstrap[0]));
@@ -139,7 +139,7 @@ fn flags_precede_variables_and_those_the_current_profile() {
 }
 
 #[test]
-fn a_profile_logs_in_and_keeps_its_password_to_itself() {
+fn a_profile_logs_in_and_does_not_leak_its_password() {
     let (cluster, shell) = (Cluster::start(&["--ephemeral", "--nodes", "1", "--secure"]), Shell::new());
     let (address, directory, home) = (&cluster.bootstrap[0], &cluster.directory, shell.home.path());
     let set_mode = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
@@ -206,7 +206,7 @@ fn a_group_commits_exactly_what_was_printed() {
     assert!(consumer.0.wait().unwrap().success());
     assert!(
         shell.prints("group describe g").starts_with("g  classic  Empty  members 0  behind 0\n"),
-        "it committed and left"
+        "the consumer committed and left"
     );
 
     shell.feeds("produce orders", &numbers(0..2));

@@ -92,7 +92,7 @@ fn is_served(address: &str) {
     stream.write_all(&request).unwrap();
     let mut head = [0; 10];
     stream.read_exact(&mut head).unwrap();
-    assert_eq!(head[4..], [0, 0, 0, 7, 0, 0], "the request's number, and no error");
+    assert_eq!(head[4..], [0, 0, 0, 7, 0, 0], "the correlation id, and no error");
 }
 
 #[test]
@@ -257,11 +257,11 @@ fn topics_records_and_benchmarks_from_the_command_line() {
     assert!(sentence.contains("the topic has 5 partitions already"), "{sentence}");
     let refused = output(&["topic", "delete-records", "orders", "--all", "--bootstrap", bootstrap]);
     assert_eq!(refused.status.code(), Some(3));
-    assert_eq!(String::from_utf8(refused.stdout).unwrap(), "partition 1  offsets 0 to 1  of 2\n", "what would go");
+    assert_eq!(String::from_utf8(refused.stdout).unwrap(), "partition 1  offsets 0 to 1  of 2\n", "the preview");
     assert!(String::from_utf8(refused.stderr).unwrap().contains("nothing was deleted"));
     let plan = kauri("", &["topic", "delete-records", "orders", "--before", "1", "--yes"]);
     assert_eq!(plan, "partition 1  offsets 0 to 0  of 2\n");
-    assert_eq!(kauri("", &["consume", "orders", "--exit"]), "k\tv\th=1\n", "one of two is left");
+    assert_eq!(kauri("", &["consume", "orders", "--exit"]), "k\tv\th=1\n", "one of two records remains");
 
     kauri("", &["topic", "delete", "orders", "created-by-use", "kauri-bench"]);
     assert_eq!(kauri("", &["topic", "list"]), "");
@@ -281,7 +281,7 @@ fn groups_from_the_command_line() {
     let reset = ["group", "reset-offsets", "billing", "--topic", "orders", "--partition", "1", "--to-offset", "1"];
     let with = |more: &[&'static str]| [&reset[..], more].concat();
     let refused = output(&[&with(&["--bootstrap"])[..], &[bootstrap]].concat());
-    assert_eq!(refused.status.code(), Some(3), "it would change something, and was not told to");
+    assert_eq!(refused.status.code(), Some(3), "a change requires --yes");
     assert_eq!(kauri("", &with(&["--dry-run"])), "orders/1  nothing -> 1\n");
     assert_eq!(kauri("", &["group", "list"]), "", "nothing was changed");
     assert_eq!(kauri("", &with(&["--yes"])), "orders/1  nothing -> 1\n");
@@ -365,7 +365,7 @@ fn recovery_changes_nothing_without_yes() {
 
     let text = output_of(&["--data-dir", &node(2)], 3);
     assert!(text.contains("orders-0 (group 1)\n") && text.contains("in none of these directories"), "{text}");
-    assert_eq!(output_of(&["--data-dir", &node(2), "--dry-run"], 0), text, "asking changed nothing");
+    assert_eq!(output_of(&["--data-dir", &node(2), "--dry-run"], 0), text, "a dry run changes nothing");
     let plan: serde_json::Value =
         serde_json::from_str(&output_of(&["--data-dir", &node(2), "--dry-run", "--json"], 0)).unwrap();
     assert_eq!((&plan["needed"], &plan["groups"][1]["topic"]), (&true.into(), &"orders".into()));

@@ -154,7 +154,7 @@ impl Search {
 
     /// Writes a case's trace and HTML timeline. `known` is the report of an earlier run of the case.
     fn record(&self, case: Case, known: Option<Report>) -> Option<Failure> {
-        let program = env::current_exe().expect("the test has a program");
+        let program = env::current_exe().expect("the test executable has a path");
         // Cargo's test programs are target/PROFILE/deps/NAME-HASH.
         let profile = program.ancestors().nth(2).unwrap_or(Path::new("."));
         let directory = profile.join("simulations").join(self.test.replace("::", "."));

@@ -18,7 +18,7 @@ const INTERVAL: Duration = Duration::from_millis(50);
 static WATCHED: Mutex<Option<(Turn, Duration)>> = Mutex::new(None);
 
 pub(crate) fn watch(turn: Option<Turn>) {
-    *WATCHED.lock().expect("no panic holds this lock") = turn.map(|turn| (turn, Duration::ZERO));
+    *WATCHED.lock().expect("the lock is not poisoned") = turn.map(|turn| (turn, Duration::ZERO));
 }
 
 /// Watches the turns of the calling thread.
@@ -35,7 +35,7 @@ pub(crate) fn start(blocking_max: Duration) {
             // Linux reports processor time in hundredths of a second.
             let computed = Duration::from_millis(10 * ticks.saturating_sub(ticks_before));
             ticks_before = ticks;
-            if let Some((Turn { instance, now }, taken)) = &mut *WATCHED.lock().expect("no panic holds this lock") {
+            if let Some((Turn { instance, now }, taken)) = &mut *WATCHED.lock().expect("the lock is not poisoned") {
                 *taken += if is_blocked { INTERVAL } else { computed.min(INTERVAL) };
                 if *taken > blocking_max {
                     child::send_to_parent(

@@ -17,7 +17,7 @@ mod tests {
     use super::{super::fixtures::HistoryBuilder, *};
 
     #[test]
-    fn the_first_breach_is_reported() {
+    fn the_first_access_violation_is_reported() {
         let mut builder = HistoryBuilder::default().acknowledged(1, 1, 0);
         builder.clone().passes(check);
         builder.history.breach("first".to_owned());

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unfinished_final_read_is_judged_as_far_as_it_came() {
+    fn an_unfinished_final_read_is_checked_up_to_its_position() {
         let builder = HistoryBuilder::default().acknowledged(1, 1, 0).acknowledged(1, 2, 1);
         assert!(check_reread(&builder.clone().read(FINAL_READER, 1, &[(1, 2)], 2).history).is_err());
 

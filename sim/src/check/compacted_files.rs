@@ -29,10 +29,10 @@ pub fn check<'a>(
             }
         }
         for (group, file) in newest {
-            let content = disk.content(file).expect("a file with a name has a content");
+            let content = disk.content(file).expect("a listed file exists");
             let mut check = CompactedCheck::new(file, content.len() as u64);
             while let Some((at, length)) = check.wanted() {
-                let at = usize::try_from(at).expect("a file in memory");
+                let at = usize::try_from(at).expect("simulated files fit into memory");
                 check.take(content.get(at..at + length).unwrap_or_default());
             }
             // A file that is still being written has no trailer.
@@ -41,7 +41,7 @@ pub fn check<'a>(
                 let (path, at, what) = (finding.file.path(), finding.offset, &finding.what);
                 return Err(Failure::new("compacted_files", format!("node {node}: {path} at byte {at}: {what}")));
             }
-            let batches = content.slice(..usize::try_from(bytes).expect("a file in memory"));
+            let batches = content.slice(..usize::try_from(bytes).expect("simulated files fit into memory"));
             let start = log_start(group);
             let deleted = Batches::new(batches.clone())
                 .map_while(Result::ok)
@@ -97,10 +97,7 @@ mod tests {
 
     #[test]
     fn replicas_that_keep_different_records_are_caught() {
-        assert!(
-            verdict(&[disk(1, 9, b"one"), disk(2, 9, b"one"), disk(3, 8, b"two")]).is_ok(),
-            "one is not so far yet"
-        );
+        assert!(verdict(&[disk(1, 9, b"one"), disk(2, 9, b"one"), disk(3, 8, b"two")]).is_ok(), "a replica may lag");
         assert!(verdict(&[disk(1, 9, b"one"), disk(2, 9, b"two")]).is_err());
     }
 

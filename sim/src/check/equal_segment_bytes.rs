@@ -31,7 +31,7 @@ pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>, is_gone: IsGone
     for (node, disk) in disks {
         for (group, base) in kept_segments(node, disk, is_gone) {
             let file = FileName::Segment { group, base, kind: SegmentFile::Log };
-            let content = disk.content(file).expect("a file with a name has a content");
+            let content = disk.content(file).expect("a listed file exists");
             let side = disk.content(FileName::Segment { group, base, kind: SegmentFile::Checksums });
             let (first, kept_from) = first_batch(group, base, &side.unwrap_or_default());
             if kept_from > 0 && !is_gone(node, group, Some(first)) {
@@ -64,8 +64,8 @@ impl Copy {
         let mut position = kept_from.min(content.len());
         let mut next = first.0;
         while let Some(header) = content.get(position..position + HEADER_BYTES) {
-            let offset = i64::from_be_bytes(header[..8].try_into().expect("eight bytes"));
-            let length = i32::from_be_bytes(header[8..].try_into().expect("four bytes"));
+            let offset = i64::from_be_bytes(header[..8].try_into().expect("the slice has 8 bytes"));
+            let length = i32::from_be_bytes(header[8..].try_into().expect("the slice has 4 bytes"));
             let end = usize::try_from(length).ok().and_then(|length| position.checked_add(HEADER_BYTES + length));
             let Some(end) = end.filter(|end| length > 0 && *end <= content.len() && offset >= next) else { break };
 
@@ -139,7 +139,7 @@ mod tests {
         let (intact, damaged) = (discarding(b"kept"), discarding(b"KEPT"));
         let is_deleted = |_, _, before: Option<Offset>| before.is_some_and(|before| before <= Offset(11));
         assert_eq!(check([(0, &whole), (1, &intact)].into_iter(), &is_deleted), Ok(()));
-        assert!(check([(0, &whole), (1, &intact)].into_iter(), &|_, _, _| false).is_err(), "it can be read");
+        assert!(check([(0, &whole), (1, &intact)].into_iter(), &|_, _, _| false).is_err(), "no record is deleted");
         assert!(check([(0, &whole), (1, &damaged)].into_iter(), &is_deleted).is_err(), "the rest is compared");
     }
 }

@@ -55,7 +55,9 @@ fn check_epochs(history: &History) -> Result<(), Failure> {
     let mut reported: Vec<_> = history.searches().iter().filter_map(reported).collect();
     reported.sort_unstable();
     for pair in reported.windows(2) {
-        let [(partition, offset, epoch, _), (of, later_offset, later_epoch, at)] = pair else { unreachable!("a pair") };
+        let [(partition, offset, epoch, _), (of, later_offset, later_epoch, at)] = pair else {
+            unreachable!("windows(2) yields pairs")
+        };
         if partition == of && (later_epoch < epoch || offset == later_offset && later_epoch != epoch) {
             let explanation = format!(
                 "offset {offset} of {partition} is of epoch {epoch}, and offset {later_offset} of epoch {later_epoch}"

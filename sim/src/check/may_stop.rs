@@ -91,9 +91,9 @@ mod tests {
         let failure = over_budget(&silent).unwrap_err();
         assert_eq!(failure.explanation, "no node said that something is lost: no copy of entry 3");
         let reported_lost = Stopped { disk_exit: Vec::new(), reported_lost: BTreeSet::from([GroupId(7)]), ..example() };
-        assert_eq!(over_budget(&reported_lost), Ok(()), "its other partitions go on, so the process does");
+        assert_eq!(over_budget(&reported_lost), Ok(()), "a node may report the loss and keep running");
         let damaged = Stopped { disk_exit: Vec::new(), damaged: true, ..example() };
-        assert_eq!(over_budget(&damaged), Ok(()), "who reads what is gone gets an error");
+        assert_eq!(over_budget(&damaged), Ok(()), "reads of lost records may fail");
     }
 
     #[test]

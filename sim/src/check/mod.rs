@@ -183,7 +183,7 @@ mod fixtures {
 
         #[track_caller]
         pub(super) fn caught_by(self, check: Check, explanation: &str) {
-            let failure = check(&self.history, &Log::of(&self.history)).expect_err("the history is bad");
+            let failure = check(&self.history, &Log::of(&self.history)).expect_err("the history fails the check");
             assert_eq!(failure.explanation, explanation);
         }
     }

@@ -18,7 +18,7 @@ pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>, is_gone: IsGone
             let (Some(side), Some(log)) = (disk.content(side_file), disk.content(file)) else { continue };
             let mut segment = SegmentCheck::new(group, base, Some(&side), Some(log.len() as u64), None);
             while let Some((at, length)) = segment.wanted() {
-                let at = usize::try_from(at).expect("a file in memory");
+                let at = usize::try_from(at).expect("simulated files fit into memory");
                 segment.chunk(log.get(at..at + length).unwrap_or_default());
             }
             if let Some(finding) = segment.finish().first() {

@@ -28,7 +28,7 @@ pub fn check(node: usize, disk: &Disk, rng: &mut Rng) -> Result<(), Failure> {
 fn verify(disk: &Disk, rng: &mut Rng) -> Result<(), String> {
     let Some(Ok(identity)) = disk.content(FileName::Identity).as_ref().map(Identity::decode) else { return Ok(()) };
     let key = identity.wal_key;
-    let content = |file| disk.content(file).expect("a file with a name has a content");
+    let content = |file| disk.content(file).expect("a listed file exists");
     let (mut wal, mut done) = (Vec::<WalFile>::new(), BTreeMap::new());
     for file in disk.names() {
         let FileName::Wal(sequence) = file else { continue };
@@ -50,7 +50,7 @@ fn verify(disk: &Disk, rng: &mut Rng) -> Result<(), String> {
     }
     let flipped = |file, at: u64| {
         let mut bytes = content(file).to_vec();
-        bytes[usize::try_from(at).expect("a file in memory")] ^= 1;
+        bytes[usize::try_from(at).expect("simulated files fit into memory")] ^= 1;
         Bytes::from(bytes)
     };
     let missed = |file: FileName, at| Err(format!("misses a flipped bit at byte {at} of {}", file.path()));

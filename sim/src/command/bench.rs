@@ -80,7 +80,7 @@ fn small(mut plan: Plan) -> Plan {
         plan = smaller;
     }
     while plan.workload.topics.len() > 1 {
-        plan = plan.without_topic(1).expect("the first one is left");
+        plan = plan.without_topic(1).expect("the plan keeps its first topic");
     }
     plan = plan.with_one_partition(0).unwrap_or(plan);
     for ProducerPlan { pause, records, value_bytes, .. } in &mut plan.workload.producers {

@@ -52,7 +52,7 @@ pub(super) fn run(Options { source, out, at }: Options) -> Result<(), Failed> {
         let directory = Path::new(&out).join(format!("node-{node}"));
         for (file, bytes) in world.disk(node).durable() {
             let path = directory.join(file.path());
-            let written = fs::create_dir_all(path.parent().expect("a file lies somewhere"))
+            let written = fs::create_dir_all(path.parent().expect("a file has a parent directory"))
                 .and_then(|()| fs::write(&path, &bytes));
             written.map_err(|error| Failed::Usage(format!("{}: {error}", path.display())))?;
         }

@@ -122,7 +122,7 @@ mod tests {
     fn every_command_has_an_example_that_parses() {
         let cli = Cli::command();
         for command in cli.get_subcommands().filter(|command| !command.is_hide_set()).chain([&cli]) {
-            let help = command.get_after_help().expect("an example").to_string();
+            let help = command.get_after_help().expect("every command has an example").to_string();
             for example in help.split(['\n', '&', '>']).filter(|line| line.trim().starts_with("kauri-sim")) {
                 assert!(Cli::try_parse_from(example.split_whitespace()).is_ok(), "{example}");
             }

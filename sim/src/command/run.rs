@@ -195,7 +195,7 @@ fn check_other_build(program: &Path, options: &Options) -> Result<(), Failed> {
     let expected = format!("seed {seed}\n");
     let mut output = Vec::new();
     // Limit the read: an unrelated program might print forever.
-    let read = child.stdout.take().expect("it is piped").take(expected.len() as u64).read_to_end(&mut output);
+    let read = child.stdout.take().expect("stdout is piped").take(expected.len() as u64).read_to_end(&mut output);
     // The child may have exited already.
     drop(child.kill());
     drop(child.wait());

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn records_without_an_answer_wait_too() {
+    fn unacknowledged_records_count_as_waiting() {
         assert_eq!(stalls(&[(0, Some(1)), (10, None), (90, Some(100)), (200, None)], None), [90]);
         assert_eq!(stalls(&[(0, Some(1)), (10, None)], Some(50)), [40]);
         assert_eq!(stalls(&[(10, None)], Some(50)), [40]);

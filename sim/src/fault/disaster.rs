@@ -47,7 +47,7 @@ pub(crate) struct DisasterRecovery {
 impl<C: Core> World<C> {
     pub(crate) fn disaster(&mut self, entry: usize) -> Result<(), Failure> {
         let Fault::Disaster { left } = self.plan.faults[entry].fault.clone() else {
-            unreachable!("only a disaster is one")
+            unreachable!("only a Disaster fault schedules this event")
         };
         let now = self.schedule.now();
         if let Some(group) = self.group_without_copy(&left) {

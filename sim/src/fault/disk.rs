@@ -194,7 +194,7 @@ impl<C: Core> World<C> {
             | DiskFault::MisdirectedRead { .. }
             | DiskFault::PhantomWrite { .. }
             | DiskFault::StaleRead { .. }
-            | DiskFault::Wipe { .. } => unreachable!("these end by themselves"),
+            | DiskFault::Wipe { .. } => unreachable!("one-shot disk faults have no end event"),
         }
     }
 
@@ -251,7 +251,7 @@ impl<C: Core> World<C> {
 
     fn flip(&mut self, node: usize, file: FileName, at: u64, bit: u64) {
         let disk = self.nodes[node].queue.disk_mut();
-        let byte = disk.durable_content(file, at, 1).expect("it has a durable name")[0];
+        let byte = disk.durable_content(file, at, 1).expect("the chosen file is durable")[0];
         disk.overwrite(file, at, &[byte ^ (1 << bit)]);
     }
 
@@ -280,7 +280,7 @@ impl<C: Core> World<C> {
 
     /// Whether a disk error or injected damage justifies this exit.
     pub(crate) fn may_exit(&self, index: usize, exit: &Exit) -> bool {
-        let process = self.nodes[index].process.as_ref().expect("it ends now");
+        let process = self.nodes[index].process.as_ref().expect("an exiting node still has its process");
         let is_node_damaged = self.copies.is_node_damaged(index);
         match exit {
             Exit::DiskFailed { error: DiskError::Io { .. }, .. } => process.seen_errors.io,

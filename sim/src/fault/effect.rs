@@ -265,7 +265,7 @@ mod tests {
     fn each_kind_of_fault_has_its_own_counter() {
         let mut kinds = BTreeMap::new();
         for seed in 0..200 {
-            let plan = Plan::draw_with(seed, &"all".parse().expect("a name of a swarm"));
+            let plan = Plan::draw_with(seed, &"all".parse().expect("`all` names all media faults"));
             for TimedFault { fault, .. } in plan.faults {
                 let name = fault.name().to_owned();
                 let kind = if let Fault::Crash { kind, .. } = fault { format!("{name} {kind:?}") } else { name };

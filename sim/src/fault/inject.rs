@@ -220,13 +220,13 @@ impl<C: Core> World<C> {
             | Fault::ByRole(_)
             | Fault::Disaster { .. }
             | Fault::Restore { .. }
-            | Fault::ClockJump { .. } => unreachable!("these end by themselves"),
+            | Fault::ClockJump { .. } => unreachable!("one-shot disk faults have no end event"),
         }
     }
 
     pub(crate) fn unclog(&mut self, entry: usize, way: usize) {
         let Fault::Clog { ways, .. } = &self.plan.faults[entry].fault else {
-            unreachable!("only a clog has ways to open one after the other")
+            unreachable!("only a Clog fault schedules an Unclog event")
         };
         let (from, to) = ways[way];
         self.network.unclog(Site(from), Site(to), &mut self.schedule, &mut self.fault_effects);

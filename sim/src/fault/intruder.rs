@@ -98,7 +98,7 @@ impl<C: Core> World<C> {
     /// Call after each poll, with the links that it closes.
     pub(crate) fn check_forgeries(&mut self, index: usize, closed: &[LinkId]) -> Result<(), Failure> {
         let node = &mut self.nodes[index];
-        let process = node.process.as_mut().expect("runs");
+        let process = node.process.as_mut().expect("the node is running");
         let has_seen_all = process.inbox.is_empty();
         let closed: Vec<LinkId> =
             closed.iter().copied().filter(|it| process.forged_links.remove(it).is_some()).collect();
@@ -121,7 +121,7 @@ fn forge_append(header: &Header, envelope: Envelope, real: RaftMessage, rng: &mu
     let mut message = RaftMessage { msg_type: APPEND, term: TERM, log_term, entries: vec![entry], ..real };
     rng.pick(&DEFECTS)(&mut message);
     let mut frame = FrameBuilder::new();
-    RaftSection::new(envelope, message).expect("it is small").encode(&mut frame);
+    RaftSection::new(envelope, message).expect("a forged message fits into a section").encode(&mut frame);
     Bytes::from(frame.finish(header).concat()).slice(PREFIX_BYTES..)
 }
 

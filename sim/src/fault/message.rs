@@ -74,11 +74,11 @@ impl<C: Core> World<C> {
         self.messages.armed.retain(|_, armed| now <= armed.until);
         let Ok(decoded) = Frame::decode(frame.clone()) else { return frame };
         let sender = (0..self.nodes.len()).find(|sender| node_id(*sender) == decoded.header.from);
-        let sender = sender.expect("only configured nodes speak to each other");
+        let sender = sender.expect("the sender is a node of the plan");
         let (mut rest, mut kept) = (&frame[HEADER_BYTES..], Vec::new());
         for section in decoded.sections() {
             let section = section.expect("a node sends whole sections");
-            let length = u32::from_be_bytes(rest[1..SECTION_HEADER_BYTES].try_into().expect("four bytes"));
+            let length = u32::from_be_bytes(rest[1..SECTION_HEADER_BYTES].try_into().expect("the slice has 4 bytes"));
             let bytes;
             (bytes, rest) = rest.split_at(SECTION_HEADER_BYTES + length as usize);
             let hit = section.spoken().and_then(|spoken| Some((self.count_message(sender, node, &spoken)?, spoken)));
@@ -122,7 +122,7 @@ impl<C: Core> World<C> {
         };
         let mut due = None;
         for entry in self.messages.armed.keys().copied().filter(matches).collect::<Vec<_>>() {
-            let armed = self.messages.armed.get_mut(&entry).expect("it was just found");
+            let armed = self.messages.armed.get_mut(&entry).expect("the message fault is armed");
             armed.left = armed.left.saturating_sub(1);
             due = due.or((armed.left == 0).then_some(entry));
         }
@@ -131,7 +131,7 @@ impl<C: Core> World<C> {
     }
 
     pub(crate) fn deliver_held_message(&mut self, entry: usize) {
-        let Held { node, start, link, frame } = self.messages.held.remove(&entry).expect("it is delivered once");
+        let Held { node, start, link, frame } = self.messages.held.remove(&entry).expect("a held message is sent once");
         let has_link = self.nodes[node].process.as_ref().is_some_and(|process| process.links.contains_key(&link));
         if has_link && self.nodes[node].starts == start {
             self.watch_frame(node, &frame);

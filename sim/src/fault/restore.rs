@@ -64,7 +64,7 @@ impl<C: Core> World<C> {
     /// Backs up the next disk or, once all are backed up, restores the backups.
     pub(crate) fn advance_restore(&mut self, entry: usize) -> Result<(), Failure> {
         let Fault::Restore { copied, apart, started, late } = self.plan.faults[entry].fault.clone() else {
-            unreachable!("only a restore schedules this")
+            unreachable!("only a Restore fault schedules this event")
         };
         if self.restore.copies.is_empty() {
             self.restore.survivors = self.history.acknowledged().map(|(send, _)| send.value).collect();

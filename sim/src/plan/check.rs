@@ -199,8 +199,8 @@ mod tests {
             [("wal_file_bytes", "4096"), ("wal_file_bytes", "65537"), ("wal_budget_bytes", "1"), ("segment_bytes", "1")]
         {
             let text = Plan::draw(1).to_string();
-            let start = text.find(&format!("{field}=")).expect("it has one") + field.len() + 1;
-            let end = start + text[start..].find(' ').expect("others follow");
+            let start = text.find(&format!("{field}=")).expect("the plan has the field") + field.len() + 1;
+            let end = start + text[start..].find(' ').expect("another field follows");
             let broken = format!("{}{value}{}", &text[..start], &text[end..]);
             assert_eq!(broken.parse::<Plan>(), Err(PlanError::Files), "{field}={value}");
         }

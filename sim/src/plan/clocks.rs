@@ -110,7 +110,7 @@ impl AgreedTime {
 }
 
 fn milliseconds(duration: Duration) -> i64 {
-    i64::try_from(duration.as_millis()).expect("less than an age")
+    i64::try_from(duration.as_millis()).expect("milliseconds fit into i64")
 }
 
 #[cfg(test)]
@@ -157,8 +157,8 @@ mod tests {
         assert_eq!(years(&time(&[0, 0, 0], &[(1, YEAR), (2, YEAR)])), (1, 1));
         let back = time(&[0, 0, 0], &[(1, YEAR), (2, YEAR), (1, -YEAR)]);
         assert!(!back.is_accurate() && back.ends_right());
-        assert_eq!(years(&back), (1, 1), "for a while two were ahead");
-        assert_eq!(years(&time(&[0, 0, 0], &[(1, YEAR), (2, -YEAR)])), (0, 0), "nobody agrees any more");
+        assert_eq!(years(&back), (1, 1), "two clocks were ahead for a while");
+        assert_eq!(years(&time(&[0, 0, 0], &[(1, YEAR), (2, -YEAR)])), (0, 0), "no two clocks agree");
     }
 
     #[test]
@@ -167,10 +167,10 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_that_hardly_agrees_is_not_relied_on() {
+    fn clocks_at_the_limit_of_agreement_are_not_trusted() {
         let barely_agreed = time(&[0, 2 * ERROR, 7 * YEAR], &[]);
         assert!(!barely_agreed.is_accurate());
-        assert!(!time(&[0, 0, 90_000], &[]).is_exact(), "a minute and a half is no reason to go by the others");
+        assert!(!time(&[0, 0, 90_000], &[]).is_exact(), "an error of 90 s is not corrected");
         assert_eq!(years(&barely_agreed), (0, 0));
     }
 }

@@ -59,7 +59,7 @@ impl Plan {
         let has_damage = faults.iter().any(is_damage);
         for TimedFault { fault, .. } in faults {
             if let Fault::Disaster { left } = fault {
-                let fewest = u32::try_from(self.nodes.len() - left.len() + 1).expect("few nodes");
+                let fewest = u32::try_from(self.nodes.len() - left.len() + 1).expect("the node count fits into u32");
                 for topic in &mut self.workload.topics {
                     topic.replicas = topic.replicas.max(fewest);
                 }
@@ -98,6 +98,6 @@ mod tests {
         let plans = (0..1_000).map(Plan::draw).filter(|plan| plan.faults.iter().any(is_disaster));
         let plans: Vec<Plan> = plans.collect();
         assert!((50..200).contains(&plans.len()), "{}", plans.len());
-        assert!(plans.iter().all(|plan| plan.budget.disks == 0), "nothing else loses anything");
+        assert!(plans.iter().all(|plan| plan.budget.disks == 0), "no other fault loses data");
     }
 }

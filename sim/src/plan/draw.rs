@@ -117,7 +117,7 @@ impl Plan {
         // Real runs are few, so give each a consumer group, borrowed from another seed if necessary. Search in steps of
         // 1,000 seeds, so that neighbouring seeds do not borrow the same group.
         let mut groups = (seed..).step_by(1_000).map(|seed| MemberPlan::draw(seed, shared));
-        plan.workload.members = groups.find(|members| !members.is_empty()).expect("half of all seeds have one");
+        plan.workload.members = groups.find(|members| !members.is_empty()).expect("some seed has a group");
         plan.workload.subscribers.clear();
         plan
     }
@@ -278,9 +278,9 @@ fn draw_workload(seed: u64, nodes: usize) -> Workload {
         let replicas = if rng.below(4) == 0 { rng.range(1, replicas_max) } else { replicas_max.min(3) };
         topics.push(TopicPlan {
             name: format!("topic-{}", topics.len()),
-            partitions: u32::try_from(count).expect("few"),
-            first: u32::try_from(first).expect("few"),
-            replicas: u32::try_from(replicas).expect("few"),
+            partitions: u32::try_from(count).expect("the partition count fits into u32"),
+            first: u32::try_from(first).expect("the partition count fits into u32"),
+            replicas: u32::try_from(replicas).expect("the partition count fits into u32"),
         });
     }
     let mut workload = Workload { topics, ..Workload::default() };
@@ -414,7 +414,11 @@ fn draw_fault(kind: Kind, rng: &mut Rng, sites: &Sites, left: Span) -> Option<Fa
                 node,
                 moment,
                 // Votes are rare, so crash at the first vote, and keep the trigger armed for longer.
-                count: if is_vote { 1 } else { u32::try_from(rng.range(1, 20)).expect("few") },
+                count: if is_vote {
+                    1
+                } else {
+                    u32::try_from(rng.range(1, 20)).expect("the partition count fits into u32")
+                },
                 kind: if rng.below(4) == 0 { CrashKind::Process } else { CrashKind::Power },
                 down: short,
                 within: Span::seconds(if is_vote { 30 } else { 5 }).min(left - short),

@@ -166,7 +166,7 @@ impl Plan {
     pub fn replication_factor(&self) -> i16 {
         let stays = |node: &usize| self.nodes[*node].returns.is_some() || !self.may_remove(*node);
         let staying = (0..self.nodes.len()).filter(stays).count();
-        i16::try_from(self.founders().min(staying).clamp(1, 3)).expect("at most 3")
+        i16::try_from(self.founders().min(staying).clamp(1, 3)).expect("a factor of at most 3 fits into i16")
     }
 
     /// Whether any operation removes this node.
@@ -199,7 +199,7 @@ impl Plan {
             node.joins = (number >= shape.founders).then(|| rng.span(Span::ZERO, latest));
         }
         for topic in &mut self.workload.topics {
-            let founders = u32::try_from(shape.founders).expect("few");
+            let founders = u32::try_from(shape.founders).expect("the partition count fits into u32");
             topic.replicas = if shape.has_damage { 3 } else { topic.replicas.min(founders) };
         }
         self.budget.disks = self.budget.disks.min(1);

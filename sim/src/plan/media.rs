@@ -148,11 +148,12 @@ impl Plan {
         if !needs_copies {
             return;
         }
-        let nodes = u32::try_from(self.nodes.len()).expect("few nodes");
+        let nodes = u32::try_from(self.nodes.len()).expect("the node count fits into u32");
         for topic in &mut self.workload.topics {
             topic.replicas = topic.replicas.max(nodes.min(3));
         }
-        let voters = u32::try_from(self.nodes.iter().filter(|node| node.voter).count()).expect("few nodes");
+        let voters =
+            u32::try_from(self.nodes.iter().filter(|node| node.voter).count()).expect("the node count fits into u32");
         let fewest = self.workload.topics.iter().map(|topic| topic.replicas).fold(voters, u32::min);
         let mut rng = Rng::new(self.seed, "plan disk budget", 0, 0);
         // Faults that erase node state exceed the budget only with `+over`: no node might be left to report the loss.
@@ -213,7 +214,7 @@ impl Plan {
     /// Draws one late bit rot fault per node.
     fn draw_late_rot(&self, rng: &mut Rng) -> Vec<TimedFault> {
         let draw = |node| {
-            let bits = u32::try_from(rng.range(1, 3)).expect("few");
+            let bits = u32::try_from(rng.range(1, 3)).expect("the partition count fits into u32");
             let fault = DiskFault::BitRot { place: DiskRegion::LastChunk, bits, draw: rng.next_u64() };
             TimedFault { at: CHAOS - rng.span(LAST_END, Span::seconds(3)), fault: Fault::Disk { node, fault } }
         };
@@ -234,7 +235,7 @@ fn draw_fork(rng: &mut Rng, nodes: usize, at: Span) -> Vec<TimedFault> {
     let lasting = rng.span(Span::seconds(2), Span::seconds(6));
     let crashed = if rng.coin() { vec![node] } else { others };
     let damaged = *rng.pick(&crashed);
-    let bits = u32::try_from(rng.range(4, 12)).expect("few");
+    let bits = u32::try_from(rng.range(4, 12)).expect("the partition count fits into u32");
     let rot = DiskFault::BitRot { place: DiskRegion::Forks, bits, draw: rng.next_u64() };
     let crash_at = at + lasting - Span::milliseconds(50);
     let down = rng.span(Span::milliseconds(50), Span::milliseconds(300));
@@ -253,7 +254,7 @@ fn draw_poison(rng: &mut Rng, nodes: usize, at: Span) -> Fault {
     let nodes = (0..count.min(nodes)).map(|next| (first + next) % nodes).collect();
     // Approximately the first producer's record number at that time.
     let current_record = at.0 / FIRST_PAUSE.0 * FIRST_RECORDS * 9 / 10;
-    let number = u32::try_from(current_record + rng.below(300)).expect("a run lasts minutes");
+    let number = u32::try_from(current_record + rng.below(300)).expect("a record number fits into u32");
     Fault::Poison { nodes, number, lasting }
 }
 
@@ -273,12 +274,18 @@ fn draw_fault(kind: MediaKind, rng: &mut Rng, left: Span) -> DiskFault {
     match kind {
         MediaKind::LateSyncError => DiskFault::LateSyncError { within, draw },
         MediaKind::FullDisk => DiskFault::Full { room: *rng.pick(&[0, 5_000, 200_000, 2_000_000]), lasting },
-        MediaKind::SectorError => {
-            DiskFault::SectorError { place, sectors: u32::try_from(rng.range(1, 4)).expect("few"), draw }
-        }
-        MediaKind::BitRot => DiskFault::BitRot { place, bits: u32::try_from(rng.range(1, 6)).expect("few"), draw },
+        MediaKind::SectorError => DiskFault::SectorError {
+            place,
+            sectors: u32::try_from(rng.range(1, 4)).expect("the partition count fits into u32"),
+            draw,
+        },
+        MediaKind::BitRot => DiskFault::BitRot {
+            place,
+            bits: u32::try_from(rng.range(1, 6)).expect("the partition count fits into u32"),
+            draw,
+        },
         MediaKind::EntryRot => {
-            let hits = u32::try_from(rng.range(1, 12)).expect("few");
+            let hits = u32::try_from(rng.range(1, 12)).expect("the partition count fits into u32");
             if rng.coin() {
                 DiskFault::BitRot { place: DiskRegion::Entries, bits: hits, draw }
             } else {
@@ -287,16 +294,21 @@ fn draw_fault(kind: MediaKind, rng: &mut Rng, left: Span) -> DiskFault {
         }
         MediaKind::SegmentRot => DiskFault::BitRot {
             place: *rng.pick(&[DiskRegion::Log, DiskRegion::Log, DiskRegion::Checksums]),
-            bits: u32::try_from(rng.range(1, 6)).expect("few"),
+            bits: u32::try_from(rng.range(1, 6)).expect("the partition count fits into u32"),
             draw,
         },
-        MediaKind::CompactedRot => {
-            DiskFault::BitRot { place: DiskRegion::Compacted, bits: u32::try_from(rng.range(1, 3)).expect("few"), draw }
-        }
-        MediaKind::TwinRot => DiskFault::TwinRot { bits: u32::try_from(rng.range(1, 3)).expect("few"), draw },
+        MediaKind::CompactedRot => DiskFault::BitRot {
+            place: DiskRegion::Compacted,
+            bits: u32::try_from(rng.range(1, 3)).expect("the partition count fits into u32"),
+            draw,
+        },
+        MediaKind::TwinRot => DiskFault::TwinRot {
+            bits: u32::try_from(rng.range(1, 3)).expect("the partition count fits into u32"),
+            draw,
+        },
         MediaKind::HeadRot => DiskFault::HeadRot { draw },
         MediaKind::Poison | MediaKind::LateRot | MediaKind::ForkRot | MediaKind::Disaster | MediaKind::Restore => {
-            unreachable!("they are drawn as a whole")
+            unreachable!("these kinds of faults have their own generators")
         }
         MediaKind::MisdirectedWrite => DiskFault::MisdirectedWrite { place, within, draw },
         MediaKind::MisdirectedRead => DiskFault::MisdirectedRead { place, within, draw },
@@ -334,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn poison_is_drawn_and_read_back_as_it_was_written() {
+    fn poison_faults_are_drawn_and_round_trip() {
         let swarm: Swarm = "poison".parse().unwrap();
         let mut sizes = BTreeSet::new();
         for seed in 0..60 {
@@ -385,7 +397,7 @@ mod tests {
                     let Fault::Crash { nodes, .. } = &crash.fault else { return None };
                     (crash.at == *at && nodes.contains(node)).then_some(nodes.len())
                 });
-                crashed.insert(crash.expect("what is in memory hides what became of the disk"));
+                crashed.insert(crash.expect("a crash follows the damage, to clear the caches"));
                 assert!(is_cut, "seed {seed}");
             }
         }

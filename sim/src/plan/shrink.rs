@@ -124,7 +124,7 @@ impl Shrinker<'_> {
     fn take_first(&mut self, failing: &mut Failing, mut candidates: Vec<Plan>) -> Option<usize> {
         let next = AtomicUsize::new(0);
         let first: Mutex<Option<(usize, Failure)>> = Mutex::new(None);
-        let lock = || first.lock().expect("nobody panics while it is held");
+        let lock = || first.lock().expect("the lock is not poisoned");
         let work = || {
             loop {
                 let position = next.fetch_add(1, Ordering::Relaxed);
@@ -151,7 +151,7 @@ impl Shrinker<'_> {
                 scope.spawn(work);
             }
         });
-        let (position, failure) = first.into_inner().expect("nobody panics while it is held")?;
+        let (position, failure) = first.into_inner().expect("the lock is not poisoned")?;
         *failing = Failing { plan: candidates.swap_remove(position), failure };
         (self.progress)(failing);
         Some(position)
@@ -204,7 +204,7 @@ mod tests {
         let Failing { plan, failure } = shrunk(1, &|| true);
         assert_eq!(jumps(&plan), [17, 71]);
         assert_eq!((plan.nodes.len(), plan.partitions(), plan.clients()), (2, 1, 3));
-        assert_eq!((plan.chaos, plan.heal), (Span::seconds(41), Span::seconds(60)), "a cured cluster can pass it");
+        assert_eq!((plan.chaos, plan.heal), (Span::seconds(41), Span::seconds(60)), "time to heal remains");
         assert_eq!(failure.checker, "order");
     }
 

@@ -33,7 +33,7 @@ impl Plan {
         let is_disaster = |fault: &TimedFault| fault.fault.loses_records();
         let mut plan = self.without_site(node)?;
         plan.nodes.remove(node);
-        let nodes = u32::try_from(plan.founders()).expect("clusters are small");
+        let nodes = u32::try_from(plan.founders()).expect("the node count fits into u32");
         for topic in &mut plan.workload.topics {
             topic.replicas = topic.replicas.min(nodes);
         }
@@ -136,7 +136,7 @@ mod tests {
             fault(Fault::Shutdown { node: 3, down: Span::ZERO }),
             fault(Fault::Cut { ways: vec![(0, 1), (2, 0)], lasting: Span::ZERO }),
         ];
-        let smaller = plan.without_node(1).expect("others are left");
+        let smaller = plan.without_node(1).expect("the plan has other nodes");
         let expected = [
             fault(Fault::Shutdown { node: 2, down: Span::ZERO }),
             fault(Fault::Cut { ways: vec![(1, 0)], lasting: Span::ZERO }),

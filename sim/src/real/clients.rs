@@ -115,7 +115,7 @@ impl Clients {
             match self.receiver.recv_timeout(self.clock.until(next)) {
                 Ok((site, input)) => self.deliver(site, input),
                 Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => unreachable!("one sender is kept here"),
+                Err(RecvTimeoutError::Disconnected) => unreachable!("Clients keeps a sender alive"),
             }
         }
     }
@@ -136,7 +136,7 @@ impl Clients {
         site.client.poll(site.polled, &mut effects, &mut self.history);
         for (socket, name) in effects.dials.drain(..) {
             let (sends, outgoing) = unbounded_channel();
-            assert!(site.sockets.insert(socket, sends).is_none(), "a client never uses the name of a socket twice");
+            assert!(site.sockets.insert(socket, sends).is_none(), "a client never reuses a socket id");
             let connection = Connection {
                 site: index,
                 socket,

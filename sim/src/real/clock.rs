@@ -17,7 +17,10 @@ impl Clock {
     #[expect(clippy::disallowed_methods, reason = "this is where real time comes in")]
     pub(super) fn start() -> Self {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Self { real: Real::now(), began: Instant(u64::try_from(since.as_nanos()).expect("before the year 2554")) }
+        Self {
+            real: Real::now(),
+            began: Instant(u64::try_from(since.as_nanos()).expect("Unix nanoseconds fit into u64")),
+        }
     }
 
     pub(super) fn began(self) -> Instant {
@@ -25,7 +28,7 @@ impl Clock {
     }
 
     pub(super) fn elapsed(self) -> Span {
-        Span(u64::try_from(self.real.elapsed().as_nanos()).expect("a run ends within centuries"))
+        Span(u64::try_from(self.real.elapsed().as_nanos()).expect("milliseconds fit into i64"))
     }
 
     pub(super) fn now(self) -> Instant {

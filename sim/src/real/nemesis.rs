@@ -114,7 +114,7 @@ impl Nemesis {
     /// Runs the due actions and checks the processes. An unexpected exit is a failure.
     pub(super) fn act(&mut self) -> Result<Result<(), Failure>, RealError> {
         while self.next() <= self.clock.now() {
-            let (_, step) = self.due.pop_first().expect("there is a next one");
+            let (_, step) = self.due.pop_first().expect("a step is due");
             match step {
                 Step::Begin { entry } => {
                     let fault = self.plan[entry].fault.clone();
@@ -243,7 +243,7 @@ impl Nemesis {
                 self.own(ways).into_iter().for_each(|way| self.network.change(way, |path| path.heal()));
             }
             Fault::Loss { ways, .. } => self.own(ways).into_iter().for_each(|way| self.network.reset_loss(way)),
-            other => unreachable!("{other} ends by itself"),
+            other => unreachable!("the fault {other} has no end step"),
         }
     }
 

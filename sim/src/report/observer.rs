@@ -69,7 +69,7 @@ impl<C: Core> World<C> {
         let now = self.schedule.now();
         let sent = self.watch.sent.remove(&name(&frame.header));
         let from = (0..self.nodes.len()).find(|from| node_id(*from) == frame.header.from);
-        let from = from.expect("only configured nodes speak to each other");
+        let from = from.expect("the sender is a node of the plan");
         for spoken in frame.sections().map_while(Result::ok).filter_map(|section| section.spoken()) {
             self.trace.event(now, Kind::Message, || Event::Message { from, to: node, sent, spoken });
         }

@@ -69,7 +69,7 @@ impl Lists {
     fn add(&mut self, list: &'static str, object: std::fmt::Arguments<'_>) {
         let text = self.0.entry(list).or_default();
         let comma = if text.is_empty() { "" } else { "," };
-        write!(text, "{comma}{{{object}}}").expect("a string takes everything");
+        write!(text, "{comma}{{{object}}}").expect("writing to a String cannot fail");
     }
 }
 
@@ -139,10 +139,10 @@ pub fn page(plan: &Plan, outcome: &Outcome, events: &[(Instant, Event)], window:
         failure.map_or("null".to_owned(), |failure| quoted(&failure.to_string())),
         failure.and_then(|failure| failure.at).map_or("null".to_owned(), |at| seconds(at).to_string()),
     );
-    write!(run, ",skipped:{}", quoted(&outcome.not_checked.join("; "))).expect("a string takes everything");
+    write!(run, ",skipped:{}", quoted(&outcome.not_checked.join("; "))).expect("writing to a String cannot fail");
     for list in ["states", "faults", "leaders", "commits", "messages", "points", "list"] {
         let objects = lists.0.remove(list).unwrap_or_default();
-        write!(run, ",{list}:[{objects}]").expect("a string takes everything");
+        write!(run, ",{list}:[{objects}]").expect("writing to a String cannot fail");
     }
     run.push('}');
     PAGE.replacen(PLACEHOLDER, &run, 1)
@@ -230,7 +230,7 @@ fn replicas(lists: &mut Lists, groups: &mut BTreeSet<u64>, events: &[(Instant, E
                 let key = (*node, *group);
                 let known = leads.get(&key).copied();
                 if known.is_some_and(|(_, known)| !is_leader || known != term.0) {
-                    ended(lists, key, leads.remove(&key).expect("just found"), *at);
+                    ended(lists, key, leads.remove(&key).expect("the replica is a leader"), *at);
                 }
                 if *is_leader {
                     leads.entry(key).or_insert((*at, term.0));
@@ -243,7 +243,7 @@ fn replicas(lists: &mut Lists, groups: &mut BTreeSet<u64>, events: &[(Instant, E
             Event::Crashed { node, .. } | Event::Exited { node, .. } => {
                 let gone: Vec<_> = leads.keys().filter(|(of, _)| of == node).copied().collect();
                 for key in gone {
-                    ended(lists, key, leads.remove(&key).expect("just listed"), *at);
+                    ended(lists, key, leads.remove(&key).expect("the replica is a leader"), *at);
                 }
             }
             _ => {}

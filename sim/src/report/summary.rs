@@ -54,7 +54,8 @@ impl Summary {
     pub fn text(&self) -> String {
         let mut text = String::new();
         let Self { seeds, failures, simulated_seconds, acknowledged, failed, unknown, healed, repeated, .. } = self;
-        let mut line = |line: std::fmt::Arguments<'_>| writeln!(text, "{line}").expect("a string takes everything");
+        let mut line =
+            |line: std::fmt::Arguments<'_>| writeln!(text, "{line}").expect("writing to a String cannot fail");
         line(format_args!(
             "{seeds} seeds, {failures} failures, {healed} healed, {repeated} repeated with the same hash"
         ));

@@ -24,7 +24,7 @@ impl ClientSite {
     }
 
     pub(crate) fn add(&mut self, name: ClientSocket, socket: Socket) {
-        assert!(self.sockets.insert(name, socket).is_none(), "a client never uses the name of a socket twice");
+        assert!(self.sockets.insert(name, socket).is_none(), "a client never reuses a socket id");
         self.names.insert(socket, name);
     }
 
@@ -50,7 +50,7 @@ impl ClientSite {
                 self.remove(name);
                 Some(ClientInput::Down { socket: name })
             }
-            Arrival::Accepted { .. } | Arrival::Credit { .. } => unreachable!("nobody dials a client"),
+            Arrival::Accepted { .. } | Arrival::Credit { .. } => unreachable!("clients accept no connections"),
             // Clients wait for responses, not for write completions.
             Arrival::Written { .. } => None,
         }

@@ -73,7 +73,7 @@ impl<C: Core> World<C> {
             let listener = client::LISTENERS[client::listener_of(client)];
             assert!(
                 host == client::host(node) || host == client::advertised_host(node, listener),
-                "a client of the listener {listener} was told the address {host}"
+                "a client of the listener {listener} dials {host}, which that listener does not advertise"
             );
             let socket = self.network.dial(from, Site(node), Port::Clients, &mut self.schedule);
             site.add(name, socket);

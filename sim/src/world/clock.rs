@@ -12,7 +12,7 @@ pub const EPOCH_MILLISECONDS: i64 = 1_735_689_600_000;
 
 /// The correct Unix time in milliseconds. `now` counts from the start of a simulated run, or else from 1970.
 pub fn true_wall(now: Instant) -> i64 {
-    let milliseconds = i64::try_from(now.0 / 1_000_000).expect("nanoseconds in milliseconds");
+    let milliseconds = i64::try_from(now.0 / 1_000_000).expect("milliseconds fit into i64");
     if milliseconds < EPOCH_MILLISECONDS { EPOCH_MILLISECONDS + milliseconds } else { milliseconds }
 }
 
@@ -31,7 +31,7 @@ pub struct Clock {
 
 impl Clock {
     pub fn new(offset_milliseconds: i64, drift_ppm: i64, rate_ppm: i64) -> Self {
-        assert!((-500_000..=500_000).contains(&rate_ppm), "a clock runs at half to one and a half of its speed");
+        assert!((-500_000..=500_000).contains(&rate_ppm), "a clock's rate is within 50 % of true time");
         Self { offset_milliseconds, drift_ppm, rate_ppm, monotonic_start: 0, started: Instant::default() }
     }
 
@@ -47,7 +47,7 @@ impl Clock {
     }
 
     pub fn read(&self, now: Instant) -> Now {
-        let true_milliseconds = i64::try_from(now.0 / 1_000_000).expect("runs are short");
+        let true_milliseconds = i64::try_from(now.0 / 1_000_000).expect("milliseconds fit into i64");
         let wall = EPOCH_MILLISECONDS
             .saturating_add(true_milliseconds)
             .saturating_add(true_milliseconds * self.drift_ppm / 1_000_000)
@@ -58,13 +58,13 @@ impl Clock {
     fn monotonic(&self, now: Instant) -> Monotonic {
         let elapsed = i128::from(now.since(self.started).0);
         let shown = elapsed * (1_000_000 + i128::from(self.rate_ppm)) / 1_000_000;
-        Monotonic(self.monotonic_start + u64::try_from(shown).expect("elapsed time is positive and runs are short"))
+        Monotonic(self.monotonic_start + u64::try_from(shown).expect("elapsed nanoseconds fit into u64"))
     }
 
     /// The first true time at which the monotonic clock shows `deadline` or more.
     pub fn when(&self, deadline: Monotonic) -> Instant {
         let shown = u128::from(deadline.0.saturating_sub(self.monotonic_start));
-        let rate = u128::try_from(1_000_000 + self.rate_ppm).expect("at least half speed");
+        let rate = u128::try_from(1_000_000 + self.rate_ppm).expect("a clock's rate is positive");
         let elapsed = (shown * 1_000_000).div_ceil(rate);
         Instant(self.started.0.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX)))
     }

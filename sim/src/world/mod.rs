@@ -167,7 +167,7 @@ pub struct World<C> {
 impl<C: Core> World<C> {
     /// Creates a plan's cluster, ready to start. The length of `clients` must equal [`Plan::clients`].
     pub fn new(plan: Plan, clients: Vec<Box<dyn Client>>, logger: Logger, trace: Trace) -> Self {
-        assert_eq!(plan.check(), Ok(()), "a plan that cannot be run is refused before");
+        assert_eq!(plan.check(), Ok(()), "the caller validates the plan");
         assert_eq!(clients.len(), plan.clients(), "the plan says how many clients there are");
         Self::assemble(plan, clients, logger, trace)
     }

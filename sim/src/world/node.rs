@@ -274,7 +274,7 @@ pub(crate) const COORDINATOR_PARTITIONS: i32 = 2;
 
 /// The id of the node at `index`. Ids start at 1, to expose an id that was left at its default of zero.
 pub(crate) fn node_id(index: usize) -> NodeId {
-    NodeId(i32::try_from(index + 1).expect("clusters are small"))
+    NodeId(i32::try_from(index + 1).expect("the node count fits into u32"))
 }
 
 fn peer_address(node: usize) -> String {

@@ -152,7 +152,7 @@ impl<C: Core> World<C> {
         let cost = node.turn_cost(taken);
         self.fault_effects.add_if(waiting > 100, FaultEffect::Backlog);
         self.fault_effects.add_if(node.slow_factor > 1, FaultEffect::SlowNode);
-        let process = node.process.as_mut().expect("runs");
+        let process = node.process.as_mut().expect("the node is running");
         process.busy_until = now + cost;
         self.turns += 1;
         let clocks = node.clock.read(now);
@@ -284,13 +284,13 @@ impl<C: Core> World<C> {
         effects.served.clear();
         for Verification { request, proof } in effects.verifications.drain(..) {
             let node = &mut self.nodes[index];
-            node.process.as_mut().expect("runs").verified.insert(request, security::verify(&proof));
+            node.process.as_mut().expect("the node is running").verified.insert(request, security::verify(&proof));
             self.schedule.after(node.verification_time(), Event::Verified { node: index, start: node.starts, request });
         }
         for job in effects.jobs.drain(..) {
             let node = &mut self.nodes[index];
             self.schedule.after(node.job_time(), Event::JobDone { node: index, start: node.starts, job: job.id });
-            node.process.as_mut().expect("runs").jobs.insert(job.id, job);
+            node.process.as_mut().expect("the node is running").jobs.insert(job.id, job);
         }
         for dial in effects.peer_dials.drain(..) {
             let host = dial.address.rsplit_once(':').map_or(dial.address.as_str(), |(host, _)| host);
@@ -303,7 +303,7 @@ impl<C: Core> World<C> {
                 self.plan.checks.inside(Err(Failure::new("dials_name_their_node", explanation).at(now)))?;
             }
             let socket = self.network.dial(Site(index), Site(peer), Port::Peers, &mut self.schedule);
-            self.nodes[index].process.as_mut().expect("runs").add_link(dial.link, socket);
+            self.nodes[index].process.as_mut().expect("the node is running").add_link(dial.link, socket);
         }
         self.plan.checks.inside(self.check_acknowledged(index, &effects.peer_sends))?;
         if self.plan.configuration.intruder {
@@ -311,7 +311,7 @@ impl<C: Core> World<C> {
             checks.inside(self.check_forgeries(index, &effects.peer_closes))?;
         }
         self.watch_sends(&effects.peer_sends);
-        let process = self.nodes[index].process.as_mut().expect("runs");
+        let process = self.nodes[index].process.as_mut().expect("the node is running");
         for send in effects.peer_sends.drain(..) {
             if let Some(socket) = process.links.get(&send.link) {
                 self.network.send(*socket, send.slices, &mut self.schedule, &mut self.fault_effects);

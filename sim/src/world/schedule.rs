@@ -122,7 +122,7 @@ impl<E: Clone> Schedule<E> {
             return Some(event);
         }
         if event.is_some_and(|(at, _)| at <= until) {
-            let entry = self.heap.pop().expect("peeked");
+            let entry = self.heap.pop().expect("the heap has a due event");
             self.now = entry.at;
             Some(entry.event)
         } else {

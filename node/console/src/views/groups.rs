@@ -262,7 +262,7 @@ impl LagHistory {
         samples.drain(..samples.len().saturating_sub(SAMPLES_MAX / measured));
         while groups.len() >= GROUPS_MAX || groups.values().map(Vec::len).sum::<usize>() + samples.len() > SAMPLES_MAX {
             let stalest = groups.iter().min_by_key(|(_, samples)| samples.last().map(|last| last.time));
-            let stalest = *stalest.expect("there are groups").0;
+            let stalest = *stalest.expect("a full lag history has a group to evict").0;
             groups.remove(&stalest);
         }
         groups.insert(key, samples.clone());

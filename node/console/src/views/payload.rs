@@ -169,7 +169,7 @@ fn dump(bytes: &[u8]) -> String {
         let ascii: String =
             line.iter().map(|byte| if byte.is_ascii_graphic() { char::from(*byte) } else { '.' }).collect();
         writeln!(text, "{:06x}  {hex:width$} {ascii}", index * DUMP_WIDTH, width = 3 * DUMP_WIDTH)
-            .expect("it is a string");
+            .expect("writing to a String cannot fail");
     }
     text
 }

@@ -251,7 +251,8 @@ impl RecordPage {
         while self.records.len() > self.limit || self.bytes > self.bytes_max && self.records.len() > 1 {
             let dropped = self.records.remove(if self.is_backwards { 0 } else { self.records.len() - 1 });
             self.bytes -= dropped.kept_bytes();
-            let covered = self.covered.get_mut(&dropped.partition).expect("a partition is covered before it is read");
+            let covered =
+                self.covered.get_mut(&dropped.partition).expect("a partition's offset range is set before its scan");
             match self.is_backwards {
                 true => covered.start = dropped.offset + 1,
                 false => covered.end = dropped.offset,
@@ -261,7 +262,7 @@ impl RecordPage {
 
     /// Ends the reading of a partition, of which the offsets before `position` were examined.
     fn stop(&mut self, partition: i32, position: i64) {
-        let covered = self.covered.get_mut(&partition).expect("a partition is covered before it is read");
+        let covered = self.covered.get_mut(&partition).expect("a partition's offset range is set before its scan");
         if !self.is_backwards {
             covered.end = covered.end.min(position);
         } else if position < covered.end {

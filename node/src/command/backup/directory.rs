@@ -91,7 +91,7 @@ fn create_directory(path: &Path) -> io::Result<()> {
 }
 
 fn parent(path: &Path) -> &Path {
-    path.parent().expect("the root exists, and is no file")
+    path.parent().expect("a path in a backup has a parent directory")
 }
 
 fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {

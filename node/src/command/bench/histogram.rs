@@ -11,7 +11,7 @@ pub(crate) struct Histogram {
 impl Histogram {
     pub(crate) fn new() -> Self {
         Self {
-            micros: hdrhistogram::Histogram::new_with_max(u64::MAX, 2).expect("two digits are a legal precision"),
+            micros: hdrhistogram::Histogram::new_with_max(u64::MAX, 2).expect("a histogram supports two digits"),
             max: Duration::ZERO,
         }
     }

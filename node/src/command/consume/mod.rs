@@ -275,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_start_is_a_word_or_an_offset() {
+    fn a_start_position_is_a_keyword_or_an_offset() {
         assert_eq!(start("earliest"), Ok(Start::Earliest));
         assert_eq!(start("latest"), Ok(Start::Latest));
         assert_eq!(start("0"), Ok(Start::Offset(0)));

@@ -288,8 +288,8 @@ mod tests {
         let failing = |seconds, last: &str| Some((Duration::from_secs(seconds), last.to_owned()));
         let all_stalled = |states: &[Option<(Duration, String)>]| all_stalled(states.iter().cloned().zip(0..), timeout);
         assert_eq!(all_stalled(&[failing(20, "a"), failing(30, "b")]), Some((0, "a".to_owned())));
-        assert_eq!(all_stalled(&[failing(20, "a"), failing(19, "b")]), None, "one of them may still come back");
-        assert_eq!(all_stalled(&[None, failing(30, "b")]), None, "one of them answers");
+        assert_eq!(all_stalled(&[failing(20, "a"), failing(19, "b")]), None, "one partition has not timed out");
+        assert_eq!(all_stalled(&[None, failing(30, "b")]), None, "one partition is healthy");
     }
 
     #[test]

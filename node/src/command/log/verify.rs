@@ -160,7 +160,7 @@ fn check_group(
         progress.show(checked.files, log);
         while let Some((_, bytes)) = check.wanted() {
             // The check requests chunks sequentially from the start.
-            let (file, _) = opened.as_mut().expect("chunks of a file that is missing are not wanted");
+            let (file, _) = opened.as_mut().expect("the verifier reads only files that exist");
             check.chunk(&node.read_next(log, file, bytes)?);
             checked.bytes += bytes as u64;
         }

@@ -96,7 +96,7 @@ impl Properties {
     fn pem(&self, inline: [&str; 2], files: [&'static str; 2]) -> Result<Option<Vec<u8>>, PropertiesError> {
         if let Some(text) = inline.into_iter().find_map(|key| self.get(key)) {
             // Continued lines have lost the line breaks that PEM needs around its boundaries.
-            let boundary = Regex::new("-----(BEGIN|END) [A-Z ]+-----").expect("it is well-formed");
+            let boundary = Regex::new("-----(BEGIN|END) [A-Z ]+-----").expect("the PEM pattern is a valid regex");
             return Ok(Some(boundary.replace_all(text, "\n$0\n").into_owned().into_bytes()));
         }
         let Some((key, path)) = files.into_iter().find_map(|key| Some((key, self.get(key)?))) else { return Ok(None) };
@@ -124,7 +124,7 @@ impl Properties {
 
     fn jaas_option(&self, name: &str) -> Option<String> {
         let option = Regex::new(r#"([\w.]+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|'((?:[^'\\]|\\.)*)'|([^\s;]+))"#);
-        let option = option.expect("it is well-formed");
+        let option = option.expect("the PEM pattern is a valid regex");
         let found = option.captures_iter(self.get("sasl.jaas.config")?).find(|found| &found[1] == name)?;
         Some(unescape(found.iter().skip(2).flatten().next()?.as_str()))
     }
@@ -159,7 +159,7 @@ mod tests {
         let (hash, user, password) = match Properties::parse(text).credentials().unwrap().login.unwrap() {
             Login::Scram { hash, user, password } => (Some(hash), user, password),
             Login::Plain { user, password } => (None, user, password),
-            _ => unreachable!("no file names a token"),
+            _ => unreachable!("properties files have no OAuth login"),
         };
         (hash, user, String::from_utf8(password.expose().to_vec()).unwrap())
     }

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_flags_and_paths_start_at_the_profile() {
+    fn keys_match_flags_and_paths_are_relative_to_the_profile() {
         let text = "bootstrap = \"a:1,b:2\"\ntls = true\nplaintext = false\nuser = \"-x\"\npassword_file = \"pw\"\nca = \"/ca\"";
         let entries = parse(text, Path::new("/profiles")).unwrap().entries();
         let entries: Vec<String> = entries.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named_without_a_secret() {
+    fn errors_do_not_quote_secrets() {
         assert_eq!(
             parse_error("password = \"hunter2\""),
             "line 2: a profile holds no secret: put the password into a file, and name it in password_file"

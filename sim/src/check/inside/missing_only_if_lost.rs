@@ -22,6 +22,6 @@ mod tests {
         assert_eq!(observe(0, &view, false), Ok(()));
         view.missing_segments = 1;
         assert!(observe(0, &view, false).is_err());
-        assert_eq!(observe(0, &view, true), Ok(()), "that is what damage looks like");
+        assert_eq!(observe(0, &view, true), Ok(()), "a damaged disk may lack segments");
     }
 }

@@ -54,7 +54,7 @@ mod tests {
     #[test]
     fn periodic_wakeups_pass_and_spinning_is_caught() {
         assert!(turns(10_000, Span::milliseconds(1), true).is_ok());
-        assert!(turns(10_000, Span::microseconds(10), false).is_ok(), "it is busy");
+        assert!(turns(10_000, Span::microseconds(10), false).is_ok(), "busy turns do not count");
         assert_eq!(turns(10_000, Span::microseconds(10), true).unwrap_err().checker, "rests_when_idle");
     }
 }

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn comparisons_conditions_statements_and_constants_are_places() {
+    fn comparisons_conditions_statements_and_constants_are_candidates() {
         let expected = [
             "`a < 2 || é` is always true",
             "`a < 2 || é` is always false",

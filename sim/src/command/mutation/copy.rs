@@ -120,7 +120,7 @@ impl SourceCopy {
         }
         for (path, bytes) in self.files.iter().filter(|(path, bytes)| old.get(*path) != Some(bytes)) {
             let file = root.join(path);
-            let directory = file.parent().expect("it is below the root");
+            let directory = file.parent().expect("a file has a parent directory");
             fs::create_dir_all(directory).and_then(|()| fs::write(&file, bytes)).map_err(failed_on(&file))?;
         }
         Ok(root)

@@ -103,7 +103,7 @@ impl<'a> Runner<'a> {
         };
         let inputs: Vec<Vec<usize>> = mutants.iter().map(useful).collect();
         let verdicts: Vec<Mutex<Verdict>> = mutants.iter().map(|_| Mutex::default()).collect();
-        let verdict = |number: usize| verdicts[number].lock().expect("no job panics while it holds this");
+        let verdict = |number: usize| verdicts[number].lock().expect("the lock is not poisoned");
         let found = || (0..mutants.len()).filter(|number| verdict(*number).found.is_some()).count();
         let rounds = runs_max.min(self.inputs.len());
         // In each round every remaining mutant gets one run, so that hard mutants do not delay the others.

@@ -30,8 +30,8 @@ pub(super) fn newest(disk: &Disk, group: GroupId) -> Option<(FileName, Offset)> 
 /// The offset up to which a compacted file covers the log. `None` if the file is damaged.
 fn until(bytes: &Bytes) -> Option<Offset> {
     let trailer: &[u8; TRAILER_BYTES] = bytes.last_chunk()?;
-    let u32_at = |at: usize| u32::from_le_bytes(trailer[at..at + 4].try_into().expect("four bytes"));
-    let u64_at = |at: usize| u64::from_le_bytes(trailer[at..at + 8].try_into().expect("eight bytes"));
+    let u32_at = |at: usize| u32::from_le_bytes(trailer[at..at + 4].try_into().expect("the slice has 4 bytes"));
+    let u64_at = |at: usize| u64::from_le_bytes(trailer[at..at + 8].try_into().expect("the slice has 8 bytes"));
     let data_bytes = usize::try_from(u64_at(48)).ok()?;
     let index = bytes.get(data_bytes..bytes.len() - TRAILER_BYTES)?;
     let is_sound = crc32c::crc32c(&trailer[..68]) == u32_at(68) && crc32c::crc32c(index) == u32_at(64);

@@ -586,7 +586,7 @@ impl DamageBudget {
 
     /// Forgets the damage on a disk that was wiped.
     pub(crate) fn wiped(&mut self, node: usize) {
-        assert!(self.lost_nodes.contains(&node), "a node that loses its disk counts for nothing any more");
+        assert!(self.lost_nodes.contains(&node), "a node is charged to the damage budget before its disk is wiped");
         self.forget(node);
     }
 

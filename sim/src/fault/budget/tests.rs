@@ -73,7 +73,7 @@ fn common_entry(disks: &[Disk]) -> (Entry, FileName, u64) {
         })
         .find(is_isolated)
         .expect("records were replicated");
-    let (file, at) = find_position(&durable_bytes.logs[0], entry).expect("it comes from there");
+    let (file, at) = find_position(&durable_bytes.logs[0], entry).expect("node 0's WAL has the entry");
     (entry.clone(), file, at)
 }
 
@@ -93,7 +93,7 @@ fn find_position(log: &Log, wanted: &Entry) -> Option<(FileName, u64)> {
 }
 
 fn position_of(disks: &[Disk], node: usize, wanted: &Entry) -> (FileName, u64) {
-    find_position(&Log::read(&disks[node], &mut ParsedFiles::default()), wanted).expect("it has it")
+    find_position(&Log::read(&disks[node], &mut ParsedFiles::default()), wanted).expect("the node's WAL has the entry")
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn a_log_is_read_as_it_was_written() {
         assert!(numbers.len() > 100 && numbers.is_sorted(), "every write is found");
         assert_eq!(numbers.len() as u64, numbers.last().unwrap() - numbers[0] + 1);
         let files: BTreeSet<FileSequence> = log.writes.iter().map(|write| write.file).collect();
-        assert!(files.len() > 1, "over several files");
+        assert!(files.len() > 1, "the WAL spans several files");
         let entries = log.writes.iter().flat_map(|write| &write.items).filter_map(|item| match item {
             Item::Entry(entry) => Some(entry),
             Item::Fill(_) | Item::Other { .. } => None,
@@ -173,8 +173,7 @@ fn the_last_intact_copy_of_a_batch_is_not_damaged() {
         let is_log = matches!(file, FileName::Segment { kind: SegmentFile::Log, .. });
         is_log && disks.iter().all(|disk| disk.readable(*file, 5_000, 1).is_some_and(|byte| !byte.is_empty()))
     };
-    let (file, _) =
-        disks[0].durable_files(DiskRegion::Log).into_iter().find(is_long).expect("all have the same records");
+    let (file, _) = disks[0].durable_files(DiskRegion::Log).into_iter().find(is_long).expect("node 0 has the segment");
     let mut copies = DamageBudget::new(DiskBudget { disks: 1, over: false });
     // A sector boundary within the records of one batch.
     let mut end = 0;
@@ -185,7 +184,7 @@ fn the_last_intact_copy_of_a_batch_is_not_damaged() {
             end += batch.header().batch_bytes as u64;
             Some((start + 64).next_multiple_of(512)).filter(|boundary| *boundary < end)
         })
-        .expect("a batch crosses one");
+        .expect("a batch crosses a sector boundary");
     for (node, at) in [(0, boundary - 2), (1, boundary - 1)] {
         assert_eq!(copies.charge_position(&durable_bytes(&disks), node, (file, at), DamageKind::Flipped), Ok(()));
         flip(&mut disks[node], file, at);
@@ -234,10 +233,10 @@ fn an_entry_that_can_never_be_committed_needs_no_copy() {
                 forks.find(|(file, at)| matches!(durable_bytes.impact_at(0, *file, *at), DamageImpact::Data(_)));
             position.map(|position| (disks, position))
         })
-        .expect("it led some group, and others do now");
+        .expect("the deposed leader has a conflicting entry");
     let durable_bytes = durable_bytes(&disks);
     let DamageImpact::Data(pieces) = durable_bytes.impact_at(0, file, at) else {
-        panic!("it is the payload of an entry")
+        panic!("the position is in an entry's payload")
     };
     assert!(pieces.iter().all(|piece| !durable_bytes.has(1, piece) && !durable_bytes.has(2, piece)));
     let mut copies = DamageBudget::new(DiskBudget { disks: 1, over: false });
@@ -264,16 +263,16 @@ fn damage_to_both_copies_of_a_directory_counts_as_losing_the_node() {
         flip(&mut disks[0], file, write.offset + 50);
     }
     let over_budget = copies.charge_node(&durable_bytes(&disks), 1, "gone").unwrap_err();
-    assert!(over_budget.reason.contains("left"), "node 0 is spent: {over_budget}");
+    assert!(over_budget.reason.contains("left"), "node 0 counts as lost: {over_budget}");
 }
 
 #[test]
-fn one_of_three_disks_may_be_wiped_and_a_second_forfeits_groups() {
+fn one_of_three_disks_may_be_wiped_and_a_second_loses_groups() {
     let disks = disks();
     let mut within = DamageBudget::new(DiskBudget { disks: 1, over: false });
     assert_eq!(within.charge_node(&durable_bytes(&disks), 1, "its disk is empty"), Ok(()));
     assert!(within.charge_node(&durable_bytes(&disks), 2, "its disk is empty").is_err());
-    assert_eq!(within.charge_node(&durable_bytes(&disks), 1, "its disk is empty"), Ok(()), "it is spent already");
+    assert_eq!(within.charge_node(&durable_bytes(&disks), 1, "its disk is empty"), Ok(()), "a node is charged once");
     assert!(within.lost_groups().is_empty() && within.is_node_damaged(1) && !within.is_node_damaged(2));
 
     let mut over = DamageBudget::new(DiskBudget { disks: 1, over: true });
@@ -299,5 +298,5 @@ fn incremental_and_full_reads_of_a_wal_agree() {
             writes += log.writes.len();
         }
     }
-    assert!(writes > 1_000, "{writes} writes were there");
+    assert!(writes > 1_000, "only {writes} writes were compared");
 }

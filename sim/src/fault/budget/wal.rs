@@ -403,9 +403,9 @@ fn read_file(disk: &Disk, file: FileSequence, size: u64, snapshot: &mut FileSnap
 
 pub(super) fn read_write(disk: &Disk, file: FileSequence, offset: u64) -> Option<Write> {
     let header = disk.readable(FileName::Wal(file), offset, HEADER_BYTES)?;
-    let u16_at = |at: usize| u16::from_le_bytes(header[at..at + 2].try_into().expect("two bytes"));
-    let u32_at = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("four bytes"));
-    let u64_at = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("eight bytes"));
+    let u16_at = |at: usize| u16::from_le_bytes(header[at..at + 2].try_into().expect("the slice has 2 bytes"));
+    let u32_at = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("the slice has 4 bytes"));
+    let u64_at = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("the slice has 8 bytes"));
     if header.len() < HEADER_BYTES || header[..8] != *b"KauriWAL" || u16_at(8) != 1 {
         return None;
     }

@@ -43,7 +43,7 @@ impl Fixture {
         let mut slot = None;
         self.queue.start(Instant::default(), &mut self.fault_effects, |_, started| slot = Some(started));
         self.queue
-            .complete(Instant::default(), slot.expect("nothing else is under way"), &mut self.fault_effects)
+            .complete(Instant::default(), slot.expect("an idle disk starts the operation"), &mut self.fault_effects)
             .result
     }
 
@@ -59,7 +59,7 @@ impl Fixture {
     fn read(&mut self, file: FileName) -> Result<Bytes, DiskError> {
         match self.run(DiskAction::Read { file, offset: 0, length: 1 << 20 })? {
             DiskOutput::Read(bytes) => Ok(bytes),
-            DiskOutput::Done | DiskOutput::List(_) => unreachable!("a read is answered by bytes"),
+            DiskOutput::Done | DiskOutput::List(_) => unreachable!("a read returns bytes"),
         }
     }
 
@@ -90,22 +90,22 @@ fn a_failed_sync_drops_unsynced_data_and_the_next_one_succeeds() {
         disk.arm(OneShotFault::SyncError, seed);
         assert_eq!(disk.sync(FILE).unwrap_err(), DEVICE_ERROR);
         assert_eq!(disk.fault_effects.of(FaultEffect::SyncError), 1);
-        assert_eq!(disk.read(FILE).unwrap(), &b"new"[..], "the cache shows it");
-        disk.sync(FILE).expect("the kernel has told its error");
+        assert_eq!(disk.read(FILE).unwrap(), &b"new"[..], "the page cache has the write");
+        disk.sync(FILE).expect("a sync error is reported only once");
         disk.queue.disk_mut().evict_clean_pages();
         let read = disk.read(FILE).unwrap();
         old += usize::from(read == b"old"[..]);
         disk.lose_power();
-        assert_eq!(disk.read(FILE).unwrap(), read, "nothing of it was under way any more");
+        assert_eq!(disk.read(FILE).unwrap(), read, "no write was pending");
     }
-    assert!((1..20).contains(&old), "some of it reached the disk: {old}");
+    assert!((1..20).contains(&old), "the write is durable in some seeds: {old}");
 }
 
 #[test]
 fn a_sync_error_waits_for_a_sync_with_unsynced_data() {
     let mut disk = Fixture::new().synced(FILE, b"old");
     disk.arm(OneShotFault::SyncError, 1);
-    disk.sync(FILE).expect("nothing to lose");
+    disk.sync(FILE).expect("a sync without unsynced data succeeds");
     disk.write(FILE, 0, b"new").unwrap();
     disk.sync(FILE).unwrap_err();
 }
@@ -115,9 +115,9 @@ fn a_late_sync_error_is_reported_by_the_next_sync_of_any_file() {
     let mut disk = Fixture::new().synced(FILE, b"old").synced(OTHER, b"other");
     disk.write(FILE, 0, b"new").unwrap();
     disk.arm(OneShotFault::LateSyncError, 3);
-    disk.sync(FILE).expect("it is reported later");
+    disk.sync(FILE).expect("a late error does not fail the first sync");
     assert_eq!(disk.sync(OTHER).unwrap_err(), DEVICE_ERROR);
-    disk.sync(OTHER).expect("reported once");
+    disk.sync(OTHER).expect("a sync error is reported only once");
     assert_eq!(disk.fault_effects.of(FaultEffect::LateSyncError), 1);
 }
 
@@ -142,7 +142,7 @@ fn a_phantom_write_is_seen_until_the_cache_is_gone() {
     let mut disk = Fixture::new().synced(FILE, b"old");
     disk.write(FILE, 0, b"new").unwrap();
     disk.arm(OneShotFault::PhantomWrite(DiskRegion::Wal), 1);
-    disk.sync(FILE).expect("the drive lies");
+    disk.sync(FILE).expect("a phantom write reports success");
     assert_eq!(disk.read(FILE).unwrap(), &b"new"[..]);
     disk.lose_power();
     assert_eq!(disk.read(FILE).unwrap(), &b"old"[..]);
@@ -154,12 +154,12 @@ fn a_misdirected_write_lands_at_another_position() {
     let mut disk = Fixture::new().synced(FILE, &[1; 8_192]).synced(OTHER, &[2; 8_192]);
     disk.write(FILE, 4_096, &[3; 4_096]).unwrap();
     disk.arm(OneShotFault::MisdirectedWrite(DiskRegion::Wal), 5);
-    disk.sync(FILE).expect("nobody noticed");
+    disk.sync(FILE).expect("a misdirected write reports success");
     disk.lose_power();
     let (own, other) = (disk.read(FILE).unwrap(), disk.read(OTHER).unwrap());
     assert_eq!(disk.fault_effects.of(FaultEffect::MisdirectedWrite), 1);
     let hits = own.iter().chain(&other).filter(|byte| **byte == 3).count();
-    assert_eq!(hits, 4_096, "it is somewhere");
+    assert_eq!(hits, 4_096, "all misdirected bytes are on the disk");
     assert_eq!((own.len(), other.len()), (8_192, 8_192));
 }
 
@@ -224,9 +224,9 @@ fn media_damage_does_not_affect_unsynced_writes() {
 fn a_full_disk_refuses_growth_and_nothing_else_until_there_is_room() {
     let mut disk = Fixture::new().synced(FILE, &[1; 1_000]);
     disk.queue.set_free_bytes(Some(500));
-    disk.write(FILE, 0, &[2; 1_000]).expect("it does not grow");
+    disk.write(FILE, 0, &[2; 1_000]).expect("an overwrite needs no space");
     assert_eq!(disk.run(DiskAction::Create { file: OTHER, size: 2_000 }).unwrap_err(), DiskError::Full);
-    assert_eq!(disk.queue.disk().list(Directory::Wal), [(FILE, 1_000), (OTHER, 500)], "noticed in the middle");
+    assert_eq!(disk.queue.disk().list(Directory::Wal), [(FILE, 1_000), (OTHER, 500)], "the write is partial");
     disk.run(DiskAction::Remove { file: OTHER }).unwrap();
     assert_eq!(disk.write(FILE, 900, &[3; 700]).unwrap_err(), DiskError::Full);
     disk.queue.set_free_bytes(None);

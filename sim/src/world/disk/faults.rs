@@ -183,7 +183,9 @@ impl OperationFaults {
                 fault_effects.add_if(hit, FaultEffect::MisdirectedWrite);
                 hit.then_some(Ok(DiskOutput::Done))
             }
-            OneShotFault::MisdirectedRead(_) | OneShotFault::StaleRead(..) => unreachable!("these wait for a read"),
+            OneShotFault::MisdirectedRead(_) | OneShotFault::StaleRead(..) => {
+                unreachable!("a sync fires no read fault")
+            }
         }
     }
 
@@ -213,13 +215,13 @@ impl OperationFaults {
                 (FaultEffect::MisdirectedRead, disk.read_elsewhere(&mut rng, file, bytes.len()))
             }
             OneShotFault::StaleRead(_, before) => {
-                (FaultEffect::StaleRead, before.peek(file, offset, bytes.len()).expect("seen above"))
+                (FaultEffect::StaleRead, before.peek(file, offset, bytes.len()).expect("the old disk has the file"))
             }
             OneShotFault::SyncError
             | OneShotFault::LateSyncError
             | OneShotFault::PhantomWrite(_)
             | OneShotFault::MisdirectedWrite(_) => {
-                unreachable!("these wait for a sync")
+                unreachable!("a read fires no sync fault")
             }
         };
         let mut corrupted = bytes.to_vec();

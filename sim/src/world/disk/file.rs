@@ -99,7 +99,8 @@ impl Change {
                 for slice in slices {
                     let (from, to) = (start.max(at), end.min(at + slice.len() as u64));
                     if from < to {
-                        let within = |position: u64| usize::try_from(position - at).expect("within a slice");
+                        let within =
+                            |position: u64| usize::try_from(position - at).expect("a slice offset fits into usize");
                         pages.write(offset + from, &slice[within(from)..within(to)]);
                     }
                     at += slice.len() as u64;

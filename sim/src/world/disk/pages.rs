@@ -27,7 +27,7 @@ pub(super) struct Pages {
 /// The page index of a position, and the offset within that page.
 fn locate(position: u64) -> (usize, usize) {
     let page = usize::try_from(position / PAGE_BYTES as u64).expect("simulated files fit into memory");
-    (page, usize::try_from(position % PAGE_BYTES as u64).expect("below a page"))
+    (page, usize::try_from(position % PAGE_BYTES as u64).expect("a page offset fits into usize"))
 }
 
 impl Pages {
@@ -155,7 +155,7 @@ impl Pages {
         if end <= offset {
             return Bytes::new();
         }
-        let length = usize::try_from(end - offset).expect("at most `length`");
+        let length = usize::try_from(end - offset).expect("the length of a read fits into usize");
         let (first, _) = locate(offset);
         let (last, _) = locate(end - 1);
         let pages = &self.pages[first.min(self.pages.len())..(last + 1).min(self.pages.len())];

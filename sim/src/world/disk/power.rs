@@ -200,7 +200,7 @@ impl Outage<'_> {
             0 => durable.zero(offset, length),
             1 => self.fill_with_stale_data(durable, offset, length),
             _ => {
-                let mut bytes = vec![0; usize::try_from(length).expect("a few sectors")];
+                let mut bytes = vec![0; usize::try_from(length).expect("the length of a write fits into usize")];
                 for chunk in bytes.chunks_mut(8) {
                     chunk.copy_from_slice(&self.rng.next_u64().to_le_bytes()[..chunk.len()]);
                 }
@@ -254,7 +254,7 @@ impl Outage<'_> {
             1 => self.fault_effects.add(FaultEffect::SizeWithoutData),
             _ => self.apply(durable, change, ChangeOutcome::Survives),
         }
-        assert!(durable.size() >= end, "in this mode files have grown");
+        assert!(durable.size() >= end, "this power mode keeps the file's new size");
     }
 
     /// Mode G: the file keeps an earlier size.

@@ -13,7 +13,7 @@ const OTHER: FileName = FileName::Wal(FileSequence(2));
 
 fn perform(disk: &mut Disk, action: DiskAction) {
     let through = disk.sequence();
-    disk.perform(action, through).expect("nothing fails here");
+    disk.perform(action, through).expect("no disk fault is armed");
 }
 
 fn write(disk: &mut Disk, file: FileName, offset: u64, bytes: &[u8]) {
@@ -73,7 +73,7 @@ fn mode_f_keeps_the_size_and_shows_zeros_or_stale_data() {
         write(&mut disk, FILE, 4_096, &[2; 30_000]);
         let fault_effects = lose_power(&mut disk, PowerMode::SizeWithoutData, 512, seed);
         let content = disk.content(FILE).unwrap();
-        assert_eq!(content.len(), 34_096, "its size survives in any case");
+        assert_eq!(content.len(), 34_096, "the file size always survives");
         assert_eq!(&content[..4_096], &[1; 4_096][..]);
         let tail = &content[4_096..];
         assert!(tail.iter().all(|byte| matches!(byte, 0 | 1 | 2 | 9)));
@@ -96,7 +96,7 @@ fn mode_g_keeps_overwrites_and_loses_the_tail() {
         write(&mut disk, FILE, 0, &[3; 512]);
         let fault_effects = lose_power(&mut disk, PowerMode::DataWithoutSize, 512, seed);
         let content = disk.content(FILE).unwrap();
-        assert!(content.len() >= 4_096, "what was synced has its size");
+        assert!(content.len() >= 4_096, "the synced size survives");
         hidden += usize::from(fault_effects.of(FaultEffect::DataWithoutSize) > 0);
         overwritten += usize::from(content.len() == 4_096 && content[0] == 3);
     }
@@ -117,7 +117,7 @@ fn mode_h_keeps_any_subset_of_the_changes_of_a_directory() {
         perform(&mut disk, DiskAction::Remove { file: OTHER });
         lose_power(&mut disk, PowerMode::NamesReordered, 512, seed);
         let names: Vec<FileName> = disk.names().collect();
-        assert!(names.contains(&FileName::Wal(FileSequence(3))), "nobody touched it");
+        assert!(names.contains(&FileName::Wal(FileSequence(3))), "an unchanged file survives");
         outcomes.insert(names);
     }
     assert_eq!(outcomes.len(), 8, "each of the three changes survives or not");
@@ -133,7 +133,7 @@ fn no_mode_damages_a_synced_sector_that_was_not_rewritten() {
             write(&mut disk, FILE, 8_192, &[8; 20_000]);
             write(&mut disk, OTHER, 0, &[8; 20_000]);
             lose_power(&mut disk, mode, 4_096, seed);
-            assert_eq!(&disk.content(FILE).expect("its entry was synced")[..8_192], &[7; 8_192][..]);
+            assert_eq!(&disk.content(FILE).expect("the directory entry is synced")[..8_192], &[7; 8_192][..]);
         }
     }
 }

@@ -93,7 +93,7 @@ pub struct Completion {
 
 impl Queue {
     pub fn new(speed: DiskSpeed, rng: Rng) -> Self {
-        assert!(speed.depth > 0 && speed.bytes_per_microsecond > 0, "a disk gets on");
+        assert!(speed.depth > 0 && speed.bytes_per_microsecond > 0, "a disk's depth and speed are positive");
         Self {
             disk: Disk::default(),
             changes: 0,
@@ -187,7 +187,8 @@ impl Queue {
 
     /// Completes the operation in `slot` and applies it to the disk.
     pub fn complete(&mut self, now: Instant, slot: Slot, fault_effects: &mut FaultEffects) -> Completion {
-        let InFlight { operation, through, wal } = self.in_flight.remove(&slot).expect("started and not yet completed");
+        let InFlight { operation, through, wal } =
+            self.in_flight.remove(&slot).expect("only operations in flight complete");
         if wal {
             self.wal_busy = false;
         } else {

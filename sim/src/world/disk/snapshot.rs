@@ -62,9 +62,9 @@ mod tests {
         assert_eq!(disk.same_until(FILE, &before), u64::MAX);
 
         write(&mut disk, 20_000, 10);
-        assert_eq!(disk.same_until(FILE, &before), u64::MAX, "it is not on the platter yet");
+        assert_eq!(disk.same_until(FILE, &before), u64::MAX, "the write is not durable yet");
         sync(&mut disk);
-        assert_eq!(disk.same_until(FILE, &before), 16_384, "the page that it shares with what was there");
+        assert_eq!(disk.same_until(FILE, &before), 16_384, "the append changes the old last page");
         assert_eq!(disk.same_until(FILE, &disk.snapshot(FILE)), u64::MAX);
 
         disk.overwrite(FILE, 5_000, &[8]);

@@ -16,7 +16,7 @@ const FILE: FileName = FileName::Wal(FileSequence(1));
 
 fn perform(disk: &mut Disk, action: DiskAction) -> DiskOutput {
     let through = disk.sequence();
-    disk.perform(action, through).expect("nothing fails here")
+    disk.perform(action, through).expect("no disk fault is armed")
 }
 
 fn write(disk: &mut Disk, offset: u64, bytes: &[u8]) {
@@ -43,7 +43,7 @@ fn synced_data_survives_every_mode() {
             sync(&mut disk);
             write(&mut disk, 6_000, &[8; 3_000]);
             lose_power(&mut disk, mode, seed);
-            let content = disk.content(FILE).expect("its entry was synced");
+            let content = disk.content(FILE).expect("the directory entry is synced");
             assert_eq!(&content[..5_000], &[7; 5_000][..]);
             if !matches!(mode, PowerMode::Garbage | PowerMode::SizeWithoutData) {
                 assert!(content[5_000..].iter().all(|byte| matches!(byte, 0 | 8)));
@@ -156,7 +156,7 @@ fn a_rename_is_atomic() {
             put(&mut disk, FileName::IdentityNew, b"new");
             perform(&mut disk, DiskAction::Rename { from: FileName::IdentityNew, to: FileName::Identity });
             lose_power(&mut disk, mode, seed);
-            let content = disk.content(FileName::Identity).expect("never neither");
+            let content = disk.content(FileName::Identity).expect("the old or the new file survives");
             assert!(content == b"old"[..] || content == b"new"[..]);
         }
     }
@@ -243,7 +243,7 @@ fn operations_on_the_wal_are_done_one_after_the_other() {
         let mut started = Vec::new();
         queue.start(now, &mut fault_effects, |done, slot| started.push((done, slot)));
         let Some((done, slot)) = started.pop() else { break };
-        assert!(started.is_empty(), "one at a time");
+        assert!(started.is_empty(), "WAL operations run one at a time");
         now = done;
         let completion = queue.complete(now, slot, &mut fault_effects);
         order.push((completion.operation.number, completion.boundary));
@@ -266,6 +266,6 @@ fn a_kill_interrupts_running_operations_and_drops_queued_ones() {
         queue.start(Instant::default(), &mut fault_effects, |_, _| started += 1);
         assert_eq!(started, 0);
     }
-    assert!(sizes.contains(&None) && sizes.contains(&Some(16)), "nothing and everything happen: {sizes:?}");
-    assert!(sizes.len() > 2, "and so do parts: {sizes:?}");
+    assert!(sizes.contains(&None) && sizes.contains(&Some(16)), "lost and complete writes occur: {sizes:?}");
+    assert!(sizes.len() > 2, "partial writes occur: {sizes:?}");
 }

@@ -38,7 +38,7 @@ impl Network {
             Port::Clients => Some(ReadCredit::default()),
             Port::Peers => None,
         };
-        let number = u32::try_from(self.connections.len()).expect("a run opens fewer connections");
+        let number = u32::try_from(self.connections.len()).expect("the connection count fits into u32");
         let socket = Socket { connection: number, end: 0 };
         self.connections.push(Some(Box::new(Connection {
             sites: [from, to],
@@ -80,7 +80,7 @@ impl Network {
             return;
         }
         let refused = self.machines[to.0] == Machine::Refusing;
-        let connection = self.connection(socket).expect("still there");
+        let connection = self.connection(socket).expect("the dialled connection exists");
         if refused {
             connection.ends[1] = End::Closed;
             self.push_end(socket.other(), schedule);

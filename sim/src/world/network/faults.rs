@@ -37,7 +37,7 @@ impl Network {
                     segment.arrives = now;
                 }
                 stream.segments.push_back(Segment { arrives: now, content: Content::End });
-                let end = u8::try_from(index).expect("two ends");
+                let end = u8::try_from(index).expect("a connection has two ends");
                 schedule.after(Span::ZERO, Wake::Arrive(Socket { connection: socket.connection, end }).into());
             }
         }
@@ -94,7 +94,8 @@ impl Network {
         }
         let now = schedule.now();
         for socket in self.sockets_of(from) {
-            let connection = self.connections[socket.connection as usize].as_deref_mut().expect("live");
+            let connection =
+                self.connections[socket.connection as usize].as_deref_mut().expect("an open connection exists");
             if connection.sites[1 - socket.index()] != to {
                 continue;
             }

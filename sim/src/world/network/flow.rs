@@ -78,7 +78,11 @@ impl Network {
                 fault_effects.add(FaultEffect::BufferFull);
                 break;
             }
-            let taken = if next.len() > room { next.split_to(room) } else { stream.unsent.pop_front().expect("found") };
+            let taken = if next.len() > room {
+                next.split_to(room)
+            } else {
+                stream.unsent.pop_front().expect("bytes are unsent")
+            };
             bytes += taken.len();
             accepted.push(taken);
         }
@@ -226,7 +230,7 @@ impl Network {
             if !stream.may_read() || !stream.is_due(now) {
                 break false;
             }
-            match stream.segments.pop_front().expect("due").content {
+            match stream.segments.pop_front().expect("a segment is due").content {
                 Content::Open => {
                     ends[1 - index] = End::Open;
                     self.arrivals.push(Arrival::Connected { site: to, socket: receiver });
@@ -263,7 +267,7 @@ impl Network {
 
     fn arm_send_timeout<E: From<Wake>>(&mut self, socket: Socket, schedule: &mut Schedule<E>) {
         let (low, high) = self.limits.give_up;
-        let connection = self.connections[socket.connection as usize].as_deref_mut().expect("has bytes in flight");
+        let connection = self.connections[socket.connection as usize].as_deref_mut().expect("the connection exists");
         let site = connection.sites[socket.index()];
         let stream = &mut connection.streams[socket.index()];
         if connection.ends[socket.index()] == End::Open && !stream.send_timeout_armed {
@@ -293,7 +297,7 @@ impl Network {
         if !silent && !self.path(site, peer).is_cut() && !self.path(peer, site).is_cut() {
             return;
         }
-        let connection = self.connection(socket).expect("still there");
+        let connection = self.connection(socket).expect("the dialled connection exists");
         connection.ends[index] = End::Closed;
         // The other end notices only when it next sends.
         connection.streams[index].cut_after(0);

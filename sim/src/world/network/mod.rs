@@ -240,7 +240,7 @@ impl Network {
 
     /// Swaps the events since the last call into `empty`.
     pub fn take_arrivals(&mut self, empty: &mut Vec<Arrival>) {
-        debug_assert!(empty.is_empty(), "nothing may get lost");
+        debug_assert!(empty.is_empty(), "the buffer for arrivals must be empty");
         std::mem::swap(&mut self.arrivals, empty);
     }
 
@@ -256,7 +256,7 @@ impl Network {
     fn sockets_of(&self, site: Site) -> Vec<Socket> {
         let mut sockets = Vec::new();
         for number in &self.live {
-            let connection = self.connections[*number as usize].as_deref().expect("live");
+            let connection = self.connections[*number as usize].as_deref().expect("an open connection exists");
             for end in 0..2u8 {
                 if connection.sites[usize::from(end)] == site {
                     sockets.push(Socket { connection: *number, end });

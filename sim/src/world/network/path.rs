@@ -44,7 +44,7 @@ pub(crate) struct Path {
 
 impl Path {
     pub(crate) fn new(seed: u64, from: usize, to: usize, quality: PathQuality) -> Self {
-        assert!(quality.bytes_per_microsecond > 0, "a path carries something");
+        assert!(quality.bytes_per_microsecond > 0, "a path's bandwidth is positive");
         Self {
             quality,
             delays: Rng::new(seed, "network delay", from, to),
@@ -95,7 +95,7 @@ impl Path {
     }
 
     pub(crate) fn heal(&mut self) {
-        self.cuts = self.cuts.checked_sub(1).expect("each cut is mended once");
+        self.cuts = self.cuts.checked_sub(1).expect("each cut is healed once");
     }
 
     pub(crate) fn clog(&mut self) {

@@ -81,7 +81,7 @@ impl Net {
         let socket = self.network.dial(A, B, port, &mut self.schedule);
         self.run(Span::milliseconds(100));
         assert_eq!(self.connected.pop(), Some(socket));
-        (socket, self.accepted.pop().expect("accepted"))
+        (socket, self.accepted.pop().expect("the dial was accepted"))
     }
 
     fn send(&mut self, socket: Socket, payload: &[u8]) {
@@ -136,7 +136,7 @@ fn a_cut_holds_bytes_until_the_sender_times_out() {
     net.run(Span::seconds(1));
     assert!(net.frames.is_empty() && net.downs.is_empty());
     net.run(Span::seconds(4));
-    assert_eq!(net.downs, [a], "only the sender knows");
+    assert_eq!(net.downs, [a], "only the sender sees the timeout");
     net.network.heal(A, B, &mut net.schedule, &mut net.fault_effects);
     net.run(Span::seconds(5));
     assert_eq!(net.downs, [a], "an end that sends nothing stays half open");
@@ -155,7 +155,7 @@ fn a_cut_of_one_direction_lets_the_other_pass_until_acknowledgements_are_missed(
     assert_eq!(net.received(a), b"passes");
     assert!(net.downs.is_empty());
     net.run(Span::seconds(5));
-    assert_eq!(net.downs, [b], "its bytes arrived, but it never learned");
+    assert_eq!(net.downs, [b], "a sender without acknowledgements times out");
 }
 
 #[test]
@@ -212,7 +212,7 @@ fn bytes_of_a_closed_connection_may_arrive_after_a_new_one_was_opened() {
         assert_eq!(net.downs, [b]);
         late += usize::from(net.received(b) == b"old");
     }
-    assert!((5..35).contains(&late), "sometimes they arrive and sometimes not: {late}");
+    assert!((5..35).contains(&late), "late bytes arrive in some seeds: {late}");
 }
 
 #[test]
