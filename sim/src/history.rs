@@ -101,7 +101,7 @@ pub enum Source {
 pub struct Probe {
     pub partition: Partition,
     pub invoked: Instant,
-    pub answer: Option<(Instant, Offset)>,
+    pub response: Option<(Instant, Offset)>,
 }
 
 /// A ListOffsets request by timestamp.
@@ -111,7 +111,7 @@ pub struct Search {
     pub invoked: Instant,
     pub sought: SearchTarget,
     /// The time and result of the response.
-    pub answer: Option<(Instant, Option<Found>)>,
+    pub response: Option<(Instant, Option<Found>)>,
 }
 
 /// The target of a [`Search`]. Timestamps are set by producers, in milliseconds since the run began.
@@ -337,23 +337,23 @@ impl History {
     }
 
     pub fn probe(&mut self, partition: Partition, invoked: Instant) -> ProbeNumber {
-        self.probes.push(Probe { partition, invoked, answer: None });
+        self.probes.push(Probe { partition, invoked, response: None });
         ProbeNumber(self.probes.len() - 1)
     }
 
     pub fn answer(&mut self, probe: ProbeNumber, offset: Offset, at: Instant) {
-        self.probes[probe.0].answer = Some((at, offset));
+        self.probes[probe.0].response = Some((at, offset));
         let Probe { partition, invoked, .. } = self.probes[probe.0];
         self.trace(|| Event::LatestOffset { partition, requested_at: invoked, end: offset });
     }
 
     pub fn search(&mut self, partition: Partition, sought: SearchTarget, invoked: Instant) -> SearchNumber {
-        self.searches.push(Search { partition, invoked, sought, answer: None });
+        self.searches.push(Search { partition, invoked, sought, response: None });
         SearchNumber(self.searches.len() - 1)
     }
 
     pub fn found(&mut self, search: SearchNumber, found: Option<Found>, at: Instant) {
-        self.searches[search.0].answer = Some((at, found));
+        self.searches[search.0].response = Some((at, found));
         let Search { partition, invoked, sought, .. } = self.searches[search.0];
         self.trace(|| Event::OffsetForTimestamp { partition, requested_at: invoked, sought, found });
     }
@@ -439,8 +439,8 @@ impl History {
         }
     }
 
-    /// The highest committed offset observed in an earlier generation, or in any generation before `requested_at`. The time
-    /// matters because a group that lost its state restarts its generations.
+    /// The highest committed offset observed in an earlier generation, or in any generation before `requested_at`.
+    /// The time matters because a group that lost its state restarts its generations.
     pub fn known_committed_before(&self, partition: Partition, generation: i32, requested_at: Instant) -> Option<i64> {
         let known = self.known_commits.get(&partition)?.iter();
         known.filter(|(of, _, at)| *of < generation || *at < requested_at).map(|(_, position, _)| *position).max()
@@ -487,7 +487,7 @@ impl History {
 
     /// Discards the responses to the selected searches.
     pub(crate) fn ignore_searches(&mut self, predicate: impl Fn(&Search) -> bool) {
-        self.searches.iter_mut().filter(|search| predicate(search)).for_each(|search| search.answer = None);
+        self.searches.iter_mut().filter(|search| predicate(search)).for_each(|search| search.response = None);
     }
 
     /// Restarts the history after a disaster. Drops all earlier reads and offset queries, and resets acknowledged

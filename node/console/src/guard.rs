@@ -27,9 +27,9 @@ use crate::{
 
 /// The limit for a request, including the time to receive its body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// A longer body of a request needs a large turn. Parsed JSON takes several times its size.
+/// A longer body of a request needs a large permit. Parsed JSON takes several times its size.
 const SMALL_REQUEST_BYTES_MAX: u64 = 256 << 10;
-/// A longer response keeps its large turn until it is sent.
+/// A longer response keeps its large permit until it is sent.
 const SMALL_RESPONSE_BYTES_MAX: usize = 2 << 20;
 
 pub(crate) async fn respond(console: Arc<Console>, request: Request) -> Response {
@@ -102,7 +102,7 @@ async fn acquire(permits: &Arc<Semaphore>) -> OwnedSemaphorePermit {
     Arc::clone(permits).acquire_owned().await.expect("the semaphore is never closed")
 }
 
-/// A response's body, which keeps its request's turns until it is sent.
+/// A response's body, which keeps its request's permits until it is sent.
 struct ResponseBody {
     bytes: Bytes,
     _permits: [Option<OwnedSemaphorePermit>; 2],

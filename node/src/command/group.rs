@@ -240,14 +240,14 @@ async fn progress<'a>(admin: &Admin, group: &'a GroupDescription) -> Result<Part
     let is_share = group.group_type == GroupType::Share;
     let mut partitions = offsets(admin, &group.group, is_share).await?;
     for member in &group.members {
-        for place in &member.assignment {
-            partitions.entry(place.clone()).or_default().members.push(&member.id);
+        for key in &member.assignment {
+            partitions.entry(key.clone()).or_default().members.push(&member.id);
         }
     }
     let wanted = partitions.keys().map(|(topic, partition)| (topic.as_str(), *partition, OffsetAt::Latest));
     let wanted: Vec<(&str, i32, OffsetAt)> = wanted.collect();
-    for (place, found) in admin.list_offsets(wanted).await? {
-        if let (Some(progress), Ok(Some(found))) = (partitions.get_mut(&place), found) {
+    for (key, found) in admin.list_offsets(wanted).await? {
+        if let (Some(progress), Ok(Some(found))) = (partitions.get_mut(&key), found) {
             progress.end = Some(found.offset);
             if !is_share {
                 progress.lag = progress.offset.map(|committed| found.offset.saturating_sub(committed).max(0));
@@ -261,9 +261,9 @@ async fn progress<'a>(admin: &Admin, group: &'a GroupDescription) -> Result<Part
 async fn offsets<'a>(admin: &Admin, group: &str, is_share: bool) -> Result<Partitions<'a>, Error> {
     let at = |offset, lag| Progress { offset, lag, ..Progress::default() };
     Ok(if is_share {
-        admin.share_group_offsets(group).await?.into_iter().map(|(place, it)| (place, at(it.start, it.lag))).collect()
+        admin.share_group_offsets(group).await?.into_iter().map(|(key, it)| (key, at(it.start, it.lag))).collect()
     } else {
-        admin.group_offsets(group).await?.into_iter().map(|(place, offset)| (place, at(Some(offset), None))).collect()
+        admin.group_offsets(group).await?.into_iter().map(|(key, offset)| (key, at(Some(offset), None))).collect()
     })
 }
 
@@ -318,7 +318,7 @@ fn member_line(member: &GroupMember) -> String {
 }
 
 fn json_of(group: &GroupDescription, partitions: &Partitions<'_>) -> Value {
-    let place = |(topic, partition): &(Str, i32)| json!({ "topic": &**topic, "partition": partition });
+    let to_json = |(topic, partition): &(Str, i32)| json!({ "topic": &**topic, "partition": partition });
     let members = group.members.iter().map(|member| {
         json!({
             "id": &*member.id,
@@ -329,7 +329,7 @@ fn json_of(group: &GroupDescription, partitions: &Partitions<'_>) -> Value {
             "classic": member.is_classic,
             "topics": member.topics.iter().map(Str::as_str).collect::<Value>(),
             "regex": member.regex.as_deref(),
-            "target": member.target_assignment.as_ref().map(|target| target.iter().map(place).collect::<Value>()),
+            "target": member.target_assignment.as_ref().map(|target| target.iter().map(to_json).collect::<Value>()),
         })
     });
     let (offset, readers) = words(group);

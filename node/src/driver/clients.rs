@@ -118,7 +118,7 @@ impl Client {
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
-enum CloseReason {
+enum End {
     #[error("the client closed the connection")]
     Closed,
     #[error("everything was answered and the core closed the connection")]
@@ -244,27 +244,23 @@ async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, li
     });
     let valid_for = until.map(super::clock::time_until);
     let end = tokio::select! {
-        read = read_frames(&socket, connection, events, &grants, &is_known) => read.err().unwrap_or(CloseReason::Closed),
-        () = sleep(valid_for.unwrap_or_default()), if valid_for.is_some() => CloseReason::Expired,
-        written = write => written.map_or_else(CloseReason::Socket, |()| CloseReason::ClosedByCore),
-        () = aborted.notified() => CloseReason::Aborted,
+        read = read_frames(&socket, connection, events, &grants, &is_known) => read.err().unwrap_or(End::Closed),
+        () = sleep(valid_for.unwrap_or_default()), if valid_for.is_some() => End::Expired,
+        written = write => written.map_or_else(End::Socket, |()| End::ClosedByCore),
+        () = aborted.notified() => End::Aborted,
     };
     let mut socket = socket.into_socket();
     match end {
         // These are routine, or the core has logged the reason.
-        CloseReason::Closed
-        | CloseReason::ClosedByCore
-        | CloseReason::Aborted
-        | CloseReason::Idle
-        | CloseReason::Socket(_) => {
+        End::Closed | End::ClosedByCore | End::Aborted | End::Idle | End::Socket(_) => {
             debug!(logger, "closed"; "reason" => %end);
         }
-        CloseReason::Stalled | CloseReason::TooMuchBeforeLogin | CloseReason::Expired | CloseReason::Frame(_) => {
+        End::Stalled | End::TooMuchBeforeLogin | End::Expired | End::Frame(_) => {
             info!(logger, "a client's connection is closed"; "reason" => %end);
         }
     }
     match end {
-        CloseReason::ClosedByCore => {
+        End::ClosedByCore => {
             if !is_known.load(SeqCst) {
                 // Give the client time to close first. kafka-python drops a response that arrives together with the end
                 // of the stream, and would lose the reason why its login failed.
@@ -273,14 +269,14 @@ async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, li
             linger(&mut socket).await;
         }
         // Also discard the kernel's send buffer.
-        CloseReason::Aborted => drop(socket.tcp().set_zero_linger()),
-        CloseReason::Closed
-        | CloseReason::Idle
-        | CloseReason::Stalled
-        | CloseReason::TooMuchBeforeLogin
-        | CloseReason::Expired
-        | CloseReason::Frame(_)
-        | CloseReason::Socket(_) => {}
+        End::Aborted => drop(socket.tcp().set_zero_linger()),
+        End::Closed
+        | End::Idle
+        | End::Stalled
+        | End::TooMuchBeforeLogin
+        | End::Expired
+        | End::Frame(_)
+        | End::Socket(_) => {}
     }
 }
 
@@ -291,7 +287,7 @@ async fn read_frames(
     events: &Events,
     grants: &CreditGrants,
     is_known: &AtomicBool,
-) -> Result<(), CloseReason> {
+) -> Result<(), End> {
     const UNVERIFIED: FrameLimits = FrameLimits::Fixed { bytes_max: limits::LOGIN_BYTES_MAX };
     const KNOWN: FrameLimits = FrameLimits::ByApi {
         produce_bytes_max: limits::PRODUCE_FRAME_BYTES_MAX,
@@ -315,11 +311,11 @@ async fn read_frames(
         }
         let allowed = if is_known.load(SeqCst) { usize::MAX } else { login_bytes_left };
         if allowed == 0 {
-            return Err(CloseReason::TooMuchBeforeLogin);
+            return Err(End::TooMuchBeforeLogin);
         }
-        let capacity = credit.capacity(&frames).min(allowed);
+        let capacity = credit.room(&frames).min(allowed);
         if capacity == 0 {
-            timeout(IDLE, grants.on_add.notified()).await.map_err(|_elapsed| CloseReason::Idle)?;
+            timeout(IDLE, grants.on_add.notified()).await.map_err(|_elapsed| End::Idle)?;
             progressed = Instant::now();
             continue;
         }
@@ -342,14 +338,14 @@ async fn read(
     frames: &mut FrameSplitter,
     capacity: usize,
     since: Instant,
-) -> Result<usize, CloseReason> {
+) -> Result<usize, End> {
     let is_idle = frames.is_idle();
     let wait_max = if is_idle { BUFFER_KEPT } else { FRAME_PAUSE_MAX };
     if let Ok(count) = timeout_at(since + wait_max, socket.read(frames.spare_up_to(capacity))).await {
         return Ok(count?);
     }
     if !is_idle {
-        return Err(CloseReason::Stalled);
+        return Err(End::Stalled);
     }
     // Many connections are idle for long, so they release their buffers.
     frames.release_if_idle();
@@ -357,7 +353,7 @@ async fn read(
         socket.readable().await?;
         socket.read(frames.spare_up_to(capacity)).await
     };
-    Ok(timeout_at(since + IDLE, read).await.map_err(|_elapsed| CloseReason::Idle)??)
+    Ok(timeout_at(since + IDLE, read).await.map_err(|_elapsed| End::Idle)??)
 }
 
 /// Closes our side and briefly drains the client's input. Closing a socket with unread bytes sends a reset, which could

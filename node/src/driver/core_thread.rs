@@ -108,7 +108,7 @@ impl Drivers {
                 self.links.insert(id, link);
                 Input::LinkAccepted { link: id }
             }
-            Event::LinkFrame(LinkFrame { link, frame, _room }) => Input::LinkFrame { link, frame },
+            Event::LinkFrame(LinkFrame { link, frame, _permit }) => Input::LinkFrame { link, frame },
             // The requester may have timed out.
             Event::QueryReadiness(reply) => {
                 let _ = reply.send(core.readiness());

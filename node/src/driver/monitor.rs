@@ -1,6 +1,7 @@
 //! The HTTP endpoints for monitoring: `/metrics`, `/healthz` and `/readyz`.
 //!
-//! Invariant: HTTP clients cannot slow the core, which collects metrics between turns and at most once per [`METRICS_AGE_MAX`].
+//! Invariant: HTTP clients cannot slow the core, which collects metrics between turns and at most once per
+//! [`METRICS_AGE_MAX`].
 //! No client can lock others out: at the connection limit, the oldest connection is closed. With security on, samples
 //! that name topics or consumer groups need a token.
 

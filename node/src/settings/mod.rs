@@ -41,7 +41,7 @@ mod tests {
     #[test]
     fn a_typing_error_is_recognised_and_another_word_is_not() {
         let names = ["listen", "peer_listen", "rack", "data_dir"];
-        for (text, did_you_mean) in [
+        for (text, expected) in [
             ("lisen", Some("listen")),
             ("listener", Some("listen")),
             ("peer-listen", Some("peer_listen")),
@@ -50,7 +50,7 @@ mod tests {
             ("retention", None),
             ("", None),
         ] {
-            assert_eq!(nearest(text, names), did_you_mean, "{text}");
+            assert_eq!(nearest(text, names), expected, "{text}");
         }
     }
 }

@@ -36,7 +36,12 @@ async fn committed(kauri: &Client) -> i64 {
 }
 
 /// Asserts that nothing is committed, and that the next transaction gets and commits the first record.
-async fn retries_transaction(kauri: &Client, transactions: &mut Transactions, records: &mut Subscription, value: &str) {
+async fn assert_restarts_at_zero(
+    kauri: &Client,
+    transactions: &mut Transactions,
+    records: &mut Subscription,
+    value: &str,
+) {
     assert_eq!(committed(kauri).await, 0);
     expect(records, value, 0).await;
     transactions.begin_with(records).await.unwrap().commit().await.unwrap();
@@ -83,7 +88,7 @@ async fn a_transaction_aborts_if_its_input_was_created_again() {
         let (cluster, kauri) = start().await;
         let mut transactions = kauri.transactions("t").await.unwrap();
         let mut records = kauri.subscribe("in").group("g").transactional().await.unwrap();
-        retries_transaction(&kauri, &mut transactions, &mut records, "old").await;
+        assert_restarts_at_zero(&kauri, &mut transactions, &mut records, "old").await;
         let transaction = transactions.begin_with(&records).await.unwrap();
         records.pause("in", 0).unwrap();
         create(&cluster, "new").await;
@@ -93,7 +98,7 @@ async fn a_transaction_aborts_if_its_input_was_created_again() {
         }
         assert!(timeout(TIMEOUT, transaction.commit()).await.unwrap().unwrap_err().is_retriable());
         records.resume("in", 0).unwrap();
-        retries_transaction(&kauri, &mut transactions, &mut records, "new").await;
+        assert_restarts_at_zero(&kauri, &mut transactions, &mut records, "new").await;
     }
 }
 
@@ -107,7 +112,7 @@ async fn a_transaction_aborts_if_its_subscription_is_rewound() {
     records.rewind();
     expect(&mut records, "old", 0).await;
     assert!(transaction.commit().await.unwrap_err().is_retriable());
-    retries_transaction(&kauri, &mut transactions, &mut records, "old").await;
+    assert_restarts_at_zero(&kauri, &mut transactions, &mut records, "old").await;
 }
 
 #[tokio::test]
@@ -127,7 +132,7 @@ async fn a_transaction_aborts_if_an_eager_member_of_a_migrating_group_reads_a_re
     timeout(TIMEOUT, rejoin).await.unwrap();
     expect(&mut records, "old", 0).await;
     assert!(transaction.commit().await.unwrap_err().is_retriable());
-    retries_transaction(&kauri, &mut transactions, &mut records, "old").await;
+    assert_restarts_at_zero(&kauri, &mut transactions, &mut records, "old").await;
 }
 
 #[tokio::test]

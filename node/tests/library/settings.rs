@@ -346,9 +346,9 @@ fn each_error_is_one_sentence_that_names_its_origin() {
         "kauri.toml line 1: log_level must be error, warning, info or debug, and \"loud\" is not",
     );
     // The TOML parser supplies the text after the location.
-    for (line, peer_addresses) in [("node = 1", "kauri.toml line 2: "), ("rack = ", "kauri.toml line 1: ")] {
+    for (line, origin) in [("node = 1", "kauri.toml line 2: "), ("rack = ", "kauri.toml line 1: ")] {
         let sentence = settings(&format!("{line}{FILE}"), &[], &[]).unwrap_err().to_string();
-        assert!(sentence.starts_with(peer_addresses) && sentence.lines().count() == 1, "{sentence}");
+        assert!(sentence.starts_with(origin) && sentence.lines().count() == 1, "{sentence}");
     }
     let with_node = |keys: &str, sentence: &str| check(&format!("{FILE}[[nodes]]\n{keys}"), &[], &[], sentence);
     with_node("id = 9", "kauri.toml line 17: a node needs address");

@@ -41,7 +41,7 @@ impl Ends {
             }
         }
         for probe in history.probes() {
-            if let Some((at, end)) = probe.answer {
+            if let Some((at, end)) = probe.response {
                 let reason = format!("an earlier answer was {end}");
                 ends.entry(probe.partition).or_default().push(End { known: at, end, reason });
             }

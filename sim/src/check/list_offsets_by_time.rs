@@ -22,7 +22,7 @@ pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
     let (ends, partitions) = (Ends::of(history), RecordOffsets::of(history, log));
     let none = RecordOffsets::default();
     for search in history.searches() {
-        let Some((at, found)) = search.answer else { continue };
+        let Some((at, found)) = search.response else { continue };
         let record_offsets = partitions.get(&search.partition).unwrap_or(&none);
         let end = ends.before(search.partition, search.invoked).map_or(Offset(0), |end| end.end);
         let impossible = found.and_then(|found| why_impossible(found, at, record_offsets));
@@ -48,7 +48,7 @@ pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
 /// Checks that each offset has one leader epoch, and that epochs never decrease along the log.
 fn check_epochs(history: &History) -> Result<(), Failure> {
     let reported = |search: &Search| {
-        let (at, found) = search.answer?;
+        let (at, found) = search.response?;
         let Found { offset, leader_epoch, .. } = found?;
         Some((search.partition, offset, leader_epoch?, at))
     };

@@ -18,7 +18,7 @@ pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
     }
     sent.values_mut().for_each(|times| times.sort_unstable());
     for probe in history.probes() {
-        let Some((at, response)) = probe.answer else { continue };
+        let Some((at, response)) = probe.response else { continue };
         if let Some(known) = ends.before(probe.partition, probe.invoked)
             && response < known.end
         {

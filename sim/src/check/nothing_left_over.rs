@@ -1,6 +1,6 @@
 //! A healed node gives up what it no longer needs: obsolete files, surplus links and idle producers.
 //!
-//! Any of them may exist for a moment. The check fails only for one that was there at every look since the first.
+//! Any of them may exist for a moment. The check fails only for one that was there at every inspection since the first.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use crate::{
     world::{World, core::Core, node::Node},
 };
 
-/// A run that ends sooner after the first look proves nothing.
+/// A run that ends sooner after the first inspection proves nothing.
 const PATIENCE: Span = Span::seconds(30);
 /// Two checkpoints are kept. An older one stays while they refer to it, so the limit needs frequent checkpoints.
 const CHECKPOINTS_MAX: u64 = 8;
@@ -26,7 +26,7 @@ const SKIPPED_PER_START: u64 = 3;
 /// Two lanes in each direction.
 const LINKS_PER_PEER: usize = 4;
 
-/// What every look so far has found, as node and description.
+/// What every inspection so far has found, as node and description.
 #[derive(Debug)]
 pub struct Leftovers {
     found: BTreeSet<(usize, String)>,

@@ -76,7 +76,8 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
         say!("{}", with_schema(json!({ "mutants": drawn, "missed": drawn - found, "places": candidates })));
     } else {
         say!(
-            "{found} of {drawn} mutants found, drawn from {candidates} places. Some survivors may be equivalent or harmless."
+            "{found} of {drawn} mutants found, drawn from {candidates} places. Some survivors may be equivalent or \
+             harmless."
         );
     }
     Ok(())

@@ -214,7 +214,7 @@ impl<C: Core> World<C> {
     fn charge_position(
         &mut self,
         node: usize,
-        place: DiskRegion,
+        region: DiskRegion,
         damage_kind: DamageKind,
         rng: &mut Rng,
     ) -> Option<(FileName, u64)> {
@@ -224,7 +224,7 @@ impl<C: Core> World<C> {
             DamageKind::Unreadable => UNREADABLE_BYTES,
         };
         for _ in 0..PICKS_MAX {
-            let (file, at) = match place {
+            let (file, at) = match region {
                 DiskRegion::Entries => durable_bytes.pick_payload(node, unit_bytes, rng)?,
                 DiskRegion::Forks => durable_bytes.pick_fork(node, unit_bytes, rng)?,
                 DiskRegion::LastChunk => pick_last_chunk(self.nodes[node].queue.disk(), rng)?,
@@ -233,7 +233,7 @@ impl<C: Core> World<C> {
                 | DiskRegion::Wal
                 | DiskRegion::Log
                 | DiskRegion::Checksums
-                | DiskRegion::Compacted => pick_position(self.nodes[node].queue.disk(), place, rng)?,
+                | DiskRegion::Compacted => pick_position(self.nodes[node].queue.disk(), region, rng)?,
             };
             match self.copies.charge_position(&durable_bytes, node, (file, at), damage_kind) {
                 Ok(()) => {
@@ -385,8 +385,8 @@ impl<C: Core> World<C> {
 }
 
 /// Picks a position that holds written data.
-fn pick_position(disk: &Disk, place: DiskRegion, rng: &mut Rng) -> Option<(FileName, u64)> {
-    let files: Vec<(FileName, u64)> = disk.durable_files(place).into_iter().filter(|(_, size)| *size > 0).collect();
+fn pick_position(disk: &Disk, region: DiskRegion, rng: &mut Rng) -> Option<(FileName, u64)> {
+    let files: Vec<(FileName, u64)> = disk.durable_files(region).into_iter().filter(|(_, size)| *size > 0).collect();
     if files.is_empty() {
         return None;
     }

@@ -26,7 +26,7 @@ struct ClockState {
     /// The earliest timestamp that the cluster may assign.
     stamped: i64,
     /// A majority agrees on the true time.
-    is_accurate: bool,
+    is_right: bool,
     /// A majority is correct, and every other clock is so far off that its node uses the majority's time.
     is_exact: bool,
 }
@@ -55,7 +55,7 @@ impl ClockState {
         let worst = alone.reduce(|a, b| Self {
             agreed: a.agreed.max(b.agreed),
             stamped: a.stamped.min(b.stamped),
-            is_accurate: a.is_accurate && b.is_accurate,
+            is_right: a.is_right && b.is_right,
             is_exact: a.is_exact && b.is_exact,
         });
         worst.expect("a plan has a node")
@@ -71,7 +71,7 @@ impl ClockState {
             agreed: clocks.iter().rev().copied().find(|clock| agree(*clock, 2 * ERROR)),
             // Without agreement, a leader uses the latest clock among the majority it reaches: at least the median.
             stamped: clocks[clocks.len() / 2] - 2 * ERROR,
-            is_accurate: agree(0, ERROR / 2),
+            is_right: agree(0, ERROR / 2),
             is_exact: agree(0, ACCURATE_WITHIN_MS)
                 && clocks.iter().all(|clock| clock.abs() <= ACCURATE_WITHIN_MS || clock.abs() > 4 * ERROR),
         }
@@ -80,8 +80,8 @@ impl ClockState {
 
 impl AgreedTime {
     /// Whether a majority of the clocks is correct throughout the run.
-    pub(crate) fn is_accurate(&self) -> bool {
-        self.0.iter().all(|state| state.is_accurate)
+    pub(crate) fn is_right(&self) -> bool {
+        self.0.iter().all(|state| state.is_right)
     }
 
     /// Whether all timestamps that the cluster assigns are within a few seconds of true time.
@@ -91,7 +91,7 @@ impl AgreedTime {
 
     /// Whether a majority of the clocks is correct at the end of the run.
     pub(crate) fn ends_right(&self) -> bool {
-        self.0.last().is_some_and(|state| state.is_accurate)
+        self.0.last().is_some_and(|state| state.is_right)
     }
 
     /// Whether the cluster's time may run at least `by` ahead of true time, so that new data looks that old.
@@ -141,14 +141,14 @@ mod tests {
     #[test]
     fn one_wrong_clock_changes_nothing() {
         let own = time(&[7 * YEAR, 0, -700], &[(0, -YEAR)]);
-        assert!(own.is_accurate() && own.ends_right() && own.is_exact());
+        assert!(own.is_right() && own.ends_right() && own.is_exact());
         assert_eq!(years(&own), (0, 0));
     }
 
     #[test]
     fn a_majority_that_is_always_ahead_causes_no_leap() {
         let ahead = time(&[7 * YEAR, 0, 7 * YEAR], &[(1, 7 * YEAR)]);
-        assert!(!ahead.is_accurate() && !ahead.ends_right());
+        assert!(!ahead.is_right() && !ahead.ends_right());
         assert_eq!(years(&ahead), (7, 0));
     }
 
@@ -156,7 +156,7 @@ mod tests {
     fn successive_jumps_of_a_majority_cause_a_leap() {
         assert_eq!(years(&time(&[0, 0, 0], &[(1, YEAR), (2, YEAR)])), (1, 1));
         let back = time(&[0, 0, 0], &[(1, YEAR), (2, YEAR), (1, -YEAR)]);
-        assert!(!back.is_accurate() && back.ends_right());
+        assert!(!back.is_right() && back.ends_right());
         assert_eq!(years(&back), (1, 1), "two clocks were ahead for a while");
         assert_eq!(years(&time(&[0, 0, 0], &[(1, YEAR), (2, -YEAR)])), (0, 0), "no two clocks agree");
     }
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn clocks_at_the_limit_of_agreement_are_not_trusted() {
         let barely_agreed = time(&[0, 2 * ERROR, 7 * YEAR], &[]);
-        assert!(!barely_agreed.is_accurate());
+        assert!(!barely_agreed.is_right());
         assert!(!time(&[0, 0, 90_000], &[]).is_exact(), "an error of 90 s is not corrected");
         assert_eq!(years(&barely_agreed), (0, 0));
     }

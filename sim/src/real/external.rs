@@ -81,7 +81,7 @@ impl ExternalCluster {
     /// record is uncommitted, and clients must retry.
     pub(super) fn ignore_known_differences(history: &mut History) {
         history.ignore_searches(|search| {
-            search.sought == SearchTarget::Latest && matches!(search.answer, Some((_, None)))
+            search.sought == SearchTarget::Latest && matches!(search.response, Some((_, None)))
         });
     }
 }

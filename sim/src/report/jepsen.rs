@@ -196,7 +196,7 @@ fn entries(history: &History, partitions: u32, faults: &Events, end: Instant) ->
 
     for probe in history.probes().iter().filter(|probe| probe.partition.0 < partitions) {
         let value = |offset| vector([Data::Number(probe.partition.0.into()), offset]);
-        let done = probe.answer.map(|(at, offset)| (at, "ok", value(Data::Number(offset.0))));
+        let done = probe.response.map(|(at, offset)| (at, "ok", value(Data::Number(offset.0))));
         builder.add(Client::Probes, "end-offset", (probe.invoked, value(Data::Nil)), done);
     }
 

@@ -119,7 +119,7 @@ impl<C: Core> World<C> {
         match panic::catch(|| job.run()) {
             Ok(input) => self.input(index, input),
             Err(message) => {
-                self.on_unexpected_exit(index, Failure::new("panic", format!("node {index}: {message}")))?
+                self.on_unexpected_exit(index, Failure::new("panic", format!("node {index}: {message}")))?;
             }
         }
         Ok(())

@@ -71,7 +71,7 @@ impl Recover {
     pub(super) fn run(self) -> Result<(), Failure> {
         let logger = Logger::root(Discard, o!());
         let opened = Opened::all(&self.data_dir)?;
-        let mut disks = |number: usize, action: DiskAction| opened[number].disk.carry_out(action);
+        let mut disks = |number: usize, action: DiskAction| opened[number].disk.execute(action);
         let mut directories = Vec::new();
         for (number, node) in opened.iter().enumerate() {
             directories.push(Directory::read(node.identity.clone(), number, &mut disks, &logger));

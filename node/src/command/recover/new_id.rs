@@ -39,7 +39,7 @@ impl NewId {
         let cluster = ClusterId(self.id.unwrap_or(Uuid(random.to_be_bytes())));
         let identities: Vec<_> = opened.iter().map(|node| node.identity.clone()).collect();
         let path = |number: usize| opened[number].path.clone();
-        let set = set_cluster_id(&identities, cluster, &mut |number, action| opened[number].disk.carry_out(action));
+        let set = set_cluster_id(&identities, cluster, &mut |number, action| opened[number].disk.execute(action));
         set.map_err(|why| match why {
             SetClusterIdError::NoCluster(number) => Failure::InNoCluster { path: path(number) },
             SetClusterIdError::OtherCluster(number) => {

@@ -30,7 +30,7 @@ type Rule = fn(&MetadataImage, &mut Rng) -> Result<(), String>;
 const RULES: [(&str, Rule); 4] = [
     ("placement_is_even", placement_is_even),
     ("outage_is_explained", outage_is_explained),
-    ("voters_are_the_fittest", best_nodes_are_voters),
+    ("voters_are_the_fittest", voters_are_the_fittest),
     ("balancer_keeps_its_rules", balancer_keeps_its_rules),
 ];
 
@@ -147,7 +147,7 @@ fn outage_is_explained(image: &MetadataImage, rng: &mut Rng) -> Result<(), Strin
 }
 
 /// With one node dead and one in maintenance, no chosen voter is less fit than a live node that is passed over.
-fn best_nodes_are_voters(image: &MetadataImage, rng: &mut Rng) -> Result<(), String> {
+fn voters_are_the_fittest(image: &MetadataImage, rng: &mut Rng) -> Result<(), String> {
     let nodes: Vec<NodeId> = image.nodes().map(|node| node.id).collect();
     let (dead, in_maintenance) = (*rng.pick(&nodes), *rng.pick(&nodes));
     let image = image.with_intent(&[in_maintenance], NodeIntent::Maintenance);

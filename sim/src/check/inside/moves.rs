@@ -6,9 +6,9 @@
 //! - `deleted_only_if_retired`: a node deletes no replica that the image names or that votes in its group.
 //! - `safe_stop_keeps_majority`: if CheckStop allows stopping one or two nodes, the real voters keep a majority.
 //! - `moves_to_active_nodes`: only an active node gets a further replica of a partition.
-//! - `intents_persist`: no single command puts a cordoned or leaving node into maintenance, or cordons a leaving node.
+//! - `intents_last`: no single command puts a cordoned or leaving node into maintenance, or cordons a leaving node.
 //! - `planned_within_disk`: the balancer moves no more data to a node than its reported free space.
-//! - `moves_improve_balance`: moves that balance replica counts never make a topic less evenly spread.
+//! - `balance_evens`: moves that balance replica counts never make a topic less evenly spread.
 //! - `traffic_moves_once`: a partition is moved to balance traffic at most once in six hours.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,10 +69,10 @@ impl Moves {
             moves_to_active_nodes(&old, new, partition)?;
             traffic_moves_once(&old, partition)?;
         }
-        intents_persist(&old, new)?;
+        intents_last(&old, new)?;
         self.factors.retain(|group, _| !new.is_deleted(*group));
         self.memberships.retain(|group, _| !new.is_deleted(*group));
-        new.topics().try_for_each(|topic| moves_improve_balance(&old, topic))?;
+        new.topics().try_for_each(|topic| balance_evens(&old, topic))?;
         // Skip the check if two controllers planned from this image, because it is unknown whose plan was applied.
         let mut plans = self.plans.values().filter(|(version, _)| *version == old.version());
         if let (Some((_, loads)), None) = (plans.next(), plans.next()) {
@@ -176,7 +176,7 @@ fn moves_to_active_nodes(old: &MetadataImage, new: &MetadataImage, partition: &P
     }
 }
 
-fn intents_persist(old: &MetadataImage, new: &MetadataImage) -> Result<(), Failure> {
+fn intents_last(old: &MetadataImage, new: &MetadataImage) -> Result<(), Failure> {
     use NodeIntent::{Cordoned, Leaving, Maintenance};
     if new.version().0 != old.version().0 + 1 {
         return Ok(());
@@ -201,7 +201,7 @@ fn traffic_moves_once(old: &MetadataImage, partition: &Partition) -> Result<(), 
     Err(Failure::new("traffic_moves_once", format!("group {} moves for traffic {when}", partition.group)))
 }
 
-fn moves_improve_balance(old: &MetadataImage, topic: &Topic) -> Result<(), Failure> {
+fn balance_evens(old: &MetadataImage, topic: &Topic) -> Result<(), Failure> {
     let before = old.topic_by_name(topic.name.as_str());
     let Some(before) = before.filter(|it| it.id == topic.id && it.partitions.len() == topic.partitions.len()) else {
         return Ok(());

@@ -3,10 +3,10 @@
 //! A cluster must serve all data after the chaos if two rules hold. (1) Every damaged entry or segment batch has an
 //! intact durable copy on another node, except entries that can never commit. (2) At most the plan's `disks` nodes may
 //! have lost votes or acknowledgements: through damage to hard state or identity, a wipe, a rollback or a faked sync.
-//! Such nodes are *spent*, and their copies no longer count.
+//! Such nodes are *lost*, and their copies no longer count.
 //!
 //! Ordinary runs skip damage that would break a rule, and damage to the last WAL write, which looks like a torn write.
-//! Runs over budget inject it anyway, and record the affected groups as *forfeited*, with the reason. Only these groups
+//! Runs over budget inject it anyway, and record the affected groups as *lost*, with the reason. Only these groups
 //! may stop, and none may return wrong data.
 //!
 //! While replicas move, rule (1) counts only voters in the target assignment. A move does not verify the WAL, so a
@@ -361,15 +361,14 @@ impl<'a> DurableBytes<'a> {
     fn widen_to_batches(&self, node: usize, piece: &mut DamagedData) {
         let DamagedData::Segment { file, offset, bytes, .. } = piece else { return };
         let content = self.disks[node].durable_content(*file, 0, usize::MAX).unwrap_or_default();
-        let impact_at = *offset..*offset + bytes.len() as u64;
-        let (mut start, mut end) =
-            (impact_at.start / CHUNK_BYTES * CHUNK_BYTES, impact_at.end.next_multiple_of(CHUNK_BYTES));
+        let range = *offset..*offset + bytes.len() as u64;
+        let (mut start, mut end) = (range.start / CHUNK_BYTES * CHUNK_BYTES, range.end.next_multiple_of(CHUNK_BYTES));
         let mut boundary = 0;
         for batch in Batches::new(content).map_while(Result::ok) {
             boundary += batch.header().batch_bytes as u64;
-            if boundary <= impact_at.start {
+            if boundary <= range.start {
                 start = start.max(boundary);
-            } else if boundary >= impact_at.end {
+            } else if boundary >= range.end {
                 end = end.min(boundary);
                 break;
             }
@@ -532,8 +531,8 @@ impl DamageBudget {
         (file, at): (FileName, u64),
         damage_kind: DamageKind,
     ) -> Result<(), OverBudget> {
-        let mut impact_at = durable_bytes.impact_at(node, file, at);
-        if let DamageImpact::Data(pieces) = &mut impact_at {
+        let mut impact = durable_bytes.impact_at(node, file, at);
+        if let DamageImpact::Data(pieces) = &mut impact {
             for piece in pieces {
                 if damage_kind == DamageKind::Unreadable {
                     durable_bytes.widen(node, piece);
@@ -541,12 +540,12 @@ impl DamageBudget {
                 durable_bytes.widen_to_batches(node, piece);
             }
         }
-        let is_settled = matches!(impact_at, DamageImpact::Node(_) | DamageImpact::Undetectable(_));
+        let is_settled = matches!(impact, DamageImpact::Node(_) | DamageImpact::Undetectable(_));
         if damage_kind == DamageKind::Unreadable && matches!(file, FileName::Wal(_)) && !is_settled {
             // Once this WAL file is recycled, the bad sector could hide a later write, so the node may lose state.
             self.charge_node(durable_bytes, node, "a sector of its log cannot be read")?;
         }
-        match impact_at {
+        match impact {
             DamageImpact::Nothing => Ok(()),
             DamageImpact::Data(pieces) => {
                 self.admit(self.missing(durable_bytes, node, &pieces))?;
@@ -593,7 +592,7 @@ impl DamageBudget {
     /// Forgets the damage on a node whose disk is now empty.
     pub(crate) fn forget(&mut self, node: usize) {
         self.damaged_nodes.remove(&node);
-        self.pieces.retain(|(damaged_nodes, _)| *damaged_nodes != node);
+        self.pieces.retain(|(damaged, _)| *damaged != node);
     }
 
     pub(crate) fn set_retained_replicas(&mut self, retained_replicas: BTreeSet<(GroupId, usize)>) {
@@ -609,11 +608,9 @@ impl DamageBudget {
     fn copies_left(&self, durable_bytes: &DurableBytes<'_>, lost: usize, piece: &DamagedData) -> usize {
         let group = piece.group();
         let is_damaged = |node: usize| {
-            let mut damage = self
-                .pieces
-                .iter()
-                .filter(|(damaged_nodes, impact_at)| *damaged_nodes == node && impact_at.is_same_entry(piece));
-            damage.any(|(_, impact_at)| !durable_bytes.holds(node, impact_at))
+            let mut damage =
+                self.pieces.iter().filter(|(damaged, other)| *damaged == node && other.is_same_entry(piece));
+            damage.any(|(_, other)| !durable_bytes.holds(node, other))
         };
         let others = (0..durable_bytes.disks.len()).filter(|node| *node != lost && !self.lost_nodes.contains(node));
         let intact = others.filter(|node| self.is_retained(*node, group) && durable_bytes.has(*node, piece)).count();
@@ -652,10 +649,10 @@ impl DamageBudget {
     fn exceeds_budget(&self, durable_bytes: &DurableBytes<'_>, node: usize, reason: &str) -> Option<OverBudget> {
         let mut groups = BTreeSet::new();
         let mut why = String::new();
-        let lost_nodes = |other: usize| other == node || self.lost_nodes.contains(&other);
+        let is_lost = |other: usize| other == node || self.lost_nodes.contains(&other);
         for group in durable_bytes.logs[node].groups() {
             let holders: Vec<usize> = durable_bytes.holders(group).collect();
-            let left = holders.iter().filter(|holder| !lost_nodes(**holder)).count();
+            let left = holders.iter().filter(|holder| !is_lost(**holder)).count();
             if left * 2 <= holders.len() {
                 groups.insert(group);
                 why = format!("node {node}: {reason}, and {left} of {} replicas are left", holders.len());
@@ -677,13 +674,13 @@ impl DamageBudget {
     fn last_copies(&self, durable_bytes: &DurableBytes<'_>, node: usize, reason: &str) -> Option<OverBudget> {
         let mut groups = BTreeSet::new();
         let mut why = String::new();
-        for (damaged_nodes, piece) in &self.pieces {
-            let piece = &durable_bytes.now(*damaged_nodes, piece);
+        for (damaged, piece) in &self.pieces {
+            let piece = &durable_bytes.now(*damaged, piece);
             // Even if this node's segment ends within the unreadable page, its WAL may hold the remaining bytes.
             let may_hold = durable_bytes.holds(node, piece)
-                || durable_bytes.is_unreadable(*damaged_nodes, piece)
+                || durable_bytes.is_unreadable(*damaged, piece)
                     && durable_bytes.holders(piece.group()).any(|holder| holder == node);
-            if *damaged_nodes != node && may_hold && self.copies_left(durable_bytes, node, piece) == 0 {
+            if *damaged != node && may_hold && self.copies_left(durable_bytes, node, piece) == 0 {
                 groups.insert(piece.group());
                 why = format!("node {node}: {reason}, and it has the last intact copy of {piece}");
             }
@@ -703,9 +700,8 @@ impl DamageBudget {
 
     /// Whether a node has damage outside its segments, or the run is over budget.
     pub(crate) fn has_damage_beyond_segments(&self, node: usize) -> bool {
-        let is_entry = |(damaged_nodes, piece): &(usize, DamagedData)| {
-            *damaged_nodes == node && matches!(piece, DamagedData::Entry(_))
-        };
+        let is_entry =
+            |(damaged, piece): &(usize, DamagedData)| *damaged == node && matches!(piece, DamagedData::Entry(_));
         self.budget.over || self.lost_nodes.contains(&node) || self.pieces.iter().any(is_entry)
     }
 

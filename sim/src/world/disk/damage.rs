@@ -88,8 +88,8 @@ impl Disk {
     }
 
     /// The files of a kind that would be there after a power loss now, with their sizes.
-    pub(crate) fn durable_files(&self, place: DiskRegion) -> Vec<(FileName, u64)> {
-        let durable = self.entries.durable().filter(|(file, _)| place.holds(*file));
+    pub(crate) fn durable_files(&self, region: DiskRegion) -> Vec<(FileName, u64)> {
+        let durable = self.entries.durable().filter(|(file, _)| region.holds(*file));
         durable.filter_map(|(file, inode)| Some((file, self.files.get(&inode)?.durable_content().size()))).collect()
     }
 
@@ -153,9 +153,9 @@ impl Disk {
             own.pending[..dropped].iter().position(|pending| matches!(pending.change, Change::Write { .. }));
         let Some(misdirected) = misdirected.filter(|_| !victims.is_empty()) else { return false };
         let mut bytes = Vec::new();
-        for (place, Pending { change, .. }) in own.pending.drain(..dropped).enumerate() {
+        for (index, Pending { change, .. }) in own.pending.drain(..dropped).enumerate() {
             match change {
-                Change::Write { slices, .. } if place == misdirected => bytes = slices.concat(),
+                Change::Write { slices, .. } if index == misdirected => bytes = slices.concat(),
                 change => change.apply(&mut own.durable),
             }
         }

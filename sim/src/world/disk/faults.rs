@@ -155,12 +155,12 @@ impl OperationFaults {
         if !disk.has_unsynced(file, through) {
             return None;
         }
-        let place = self.armed.iter().position(|armed| match armed.fault {
+        let index = self.armed.iter().position(|armed| match armed.fault {
             OneShotFault::SyncError | OneShotFault::LateSyncError => true,
-            OneShotFault::PhantomWrite(place) | OneShotFault::MisdirectedWrite(place) => place.holds(file),
+            OneShotFault::PhantomWrite(region) | OneShotFault::MisdirectedWrite(region) => region.holds(file),
             OneShotFault::MisdirectedRead(_) | OneShotFault::StaleRead(..) => false,
         })?;
-        let ArmedFault { fault, mut rng, .. } = self.armed.remove(place);
+        let ArmedFault { fault, mut rng, .. } = self.armed.remove(index);
         match fault {
             OneShotFault::SyncError => {
                 fault_effects.add(FaultEffect::SyncError);
@@ -197,19 +197,19 @@ impl OperationFaults {
         bytes: bytes::Bytes,
         fault_effects: &mut FaultEffects,
     ) -> bytes::Bytes {
-        let place = self.armed.iter().position(|armed| match &armed.fault {
-            OneShotFault::MisdirectedRead(place) => place.holds(file),
+        let index = self.armed.iter().position(|armed| match &armed.fault {
+            OneShotFault::MisdirectedRead(region) => region.holds(file),
             // A read can be stale only if the range has changed since the fault was armed.
-            OneShotFault::StaleRead(place, before) => {
-                place.holds(file) && before.peek(file, offset, bytes.len()).is_some_and(|then| then != bytes)
+            OneShotFault::StaleRead(region, before) => {
+                region.holds(file) && before.peek(file, offset, bytes.len()).is_some_and(|then| then != bytes)
             }
             OneShotFault::SyncError
             | OneShotFault::LateSyncError
             | OneShotFault::PhantomWrite(_)
             | OneShotFault::MisdirectedWrite(_) => false,
         });
-        let Some(place) = place else { return bytes };
-        let ArmedFault { fault, mut rng, .. } = self.armed.remove(place);
+        let Some(index) = index else { return bytes };
+        let ArmedFault { fault, mut rng, .. } = self.armed.remove(index);
         let (effect, wrong_bytes) = match fault {
             OneShotFault::MisdirectedRead(_) => {
                 (FaultEffect::MisdirectedRead, disk.read_elsewhere(&mut rng, file, bytes.len()))

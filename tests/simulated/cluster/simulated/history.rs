@@ -43,10 +43,10 @@ impl RebuiltHistory {
                 self.reads.push(Read { consumer, partition, at, records, high_watermark, source });
             }
             Event::LatestOffset { partition, requested_at, end } => {
-                self.probes.push(Probe { partition, invoked: requested_at, answer: Some((at, end)) });
+                self.probes.push(Probe { partition, invoked: requested_at, response: Some((at, end)) });
             }
             Event::OffsetForTimestamp { partition, requested_at, sought, found } => {
-                self.searches.push(Search { partition, invoked: requested_at, sought, answer: Some((at, found)) });
+                self.searches.push(Search { partition, invoked: requested_at, sought, response: Some((at, found)) });
             }
             Event::Refused { what } => self.refusals.push(what),
             Event::Group(event) => self.on_group_event(at, event),
@@ -110,15 +110,16 @@ fn history_can_be_rebuilt_from_trace_events() {
         assert_eq!(rebuilt.sends, history.sends());
         assert_eq!(rebuilt.reads, history.reads());
         // Responses may arrive out of request order.
-        let mut probes: Vec<Probe> = history.probes().iter().filter(|probe| probe.answer.is_some()).copied().collect();
+        let mut probes: Vec<Probe> =
+            history.probes().iter().filter(|probe| probe.response.is_some()).copied().collect();
         // The history does not record the order of two responses in the same instant.
-        let order = |probe: &Probe| (probe.answer.map(|(at, _)| at), probe.partition);
+        let order = |probe: &Probe| (probe.response.map(|(at, _)| at), probe.partition);
         probes.sort_by_key(order);
         rebuilt.probes.sort_by_key(order);
         assert_eq!(rebuilt.probes, probes);
         let mut searches: Vec<Search> =
-            history.searches().iter().filter(|search| search.answer.is_some()).copied().collect();
-        searches.sort_by_key(|search| search.answer.map(|(at, _)| at));
+            history.searches().iter().filter(|search| search.response.is_some()).copied().collect();
+        searches.sort_by_key(|search| search.response.map(|(at, _)| at));
         assert_eq!(rebuilt.searches, searches);
         assert_eq!(rebuilt.commits, history.commits());
         assert_eq!(rebuilt.fetched, history.fetches_of_commits());

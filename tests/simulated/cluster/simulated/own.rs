@@ -56,7 +56,7 @@ fn record_is_traced_from_producer_to_consumers() {
     let partition = workload::partition(&plan, "topic-0", 0).expect("every plan has this partition");
     let values = why::values_at(&events, partition, Offset(5));
     assert_eq!(values.len(), 1, "the offset holds one record");
-    let story = why::story(&events, values[0]);
+    let story = why::timeline(&events, values[0]);
     assert!(story.is_sorted_by_key(|step| step.at));
     let position = |words: &str| {
         let found = story.iter().position(|step| step.text.contains(words));
