@@ -401,8 +401,10 @@ impl<C: Core> World<C> {
             | Exit::Damaged { .. }
             | Exit::Refused(_)
             | Exit::Removed(_)
-            | Exit::Restart(_) => self
-                .on_unexpected_exit(index, Failure::new("unexpected_exit", format!("node {index} ended by itself: {exit}"))),
+            | Exit::Restart(_) => self.on_unexpected_exit(
+                index,
+                Failure::new("unexpected_exit", format!("node {index} ended by itself: {exit}")),
+            ),
         }
     }
 }
