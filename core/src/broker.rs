@@ -32,7 +32,7 @@ use crate::{
         peer::{PeerEvent, Rejection},
     },
     requests::{Clients, Decompression, FetchSessions, FollowerFetch, ResponseBudget, Security},
-    rng::Stream,
+    rng::Rng,
     share_groups::{Lookup, ShareGroups},
     storage::{self, CheckpointStart, LogWriter, Storage, StorageEvent, TimeQuery},
     time::{Monotonic, Now, earliest},
@@ -125,7 +125,7 @@ impl Broker {
         let Start { config, logger, keeper, wal, recovered, replicas, destroyed, writer, checkpoints, ids } = start;
         let identity = keeper.identity().expect("the identity file is durable after start-up").clone();
         let boot = identity.boot;
-        let stream = |purpose| Stream::new(config.seed, config.node, purpose, boot.0);
+        let stream = |purpose| Rng::new(config.seed, config.node, purpose, boot.0);
         let incarnation = crate::codec::hash(&identity.directory.0.0) ^ stream("transactions").next_u64();
         let network = Network::new(now, &config, &identity, recovered, stream("peers"));
         let mut process = Process::new(logger.clone(), identity, keeper, stream("mint"));

@@ -13,10 +13,10 @@ pub mod broker;
 mod cluster;
 mod controller;
 mod coordinators;
+pub mod disaster_recovery;
 mod leadership;
 mod network;
 mod process;
-pub mod recover;
 mod repair;
 mod replicas;
 mod requests;
@@ -29,7 +29,7 @@ mod storage;
 mod waits;
 
 // The lower layers are crates of their own, so that they compile in parallel and an edit recompiles little.
-pub use kauri_base::{codec, config, ids, io, limits, metrics, resources, rng, security, shares, time};
+pub use kauri_base::{codec, config, fair_limits, ids, io, limits, metrics, resources, rng, security, time};
 #[cfg(feature = "simulation")]
 pub use kauri_base::{marks, testing};
 pub use kauri_log as log;

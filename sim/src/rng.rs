@@ -5,13 +5,13 @@
 
 use std::fmt;
 
-use kauri_core::{ids::NodeId, rng::Stream};
+use kauri_core::{ids::NodeId, rng};
 
 use crate::time::Span;
 
 /// One named stream, with the distributions that the simulator uses.
 #[derive(Clone, Debug)]
-pub struct Rng(Stream);
+pub struct Rng(rng::Rng);
 
 /// A chance in parts per million.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,7 +35,7 @@ impl Rng {
     /// The stream of (seed, purpose, a, b): `a` and `b` are for example the two ends of a link.
     pub fn new(seed: u64, purpose: &str, a: usize, b: usize) -> Self {
         let node = NodeId(i32::try_from(a).expect("a site index fits into i32"));
-        Self(Stream::new(seed, node, purpose, b as u64))
+        Self(rng::Rng::new(seed, node, purpose, b as u64))
     }
 
     pub fn next_u64(&mut self) -> u64 {

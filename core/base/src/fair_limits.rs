@@ -12,12 +12,12 @@ use crate::ids::UserId;
 
 /// The usage of one resource, by user. Clients without a login (`None`) are limited only by the total capacity.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Shares {
+pub struct FairLimits {
     total: usize,
     by_owner: BTreeMap<UserId, usize>,
 }
 
-impl Shares {
+impl FairLimits {
     pub fn total(&self) -> usize {
         self.total
     }
@@ -59,11 +59,11 @@ impl Shares {
     }
 }
 
-impl FromIterator<(Option<UserId>, usize)> for Shares {
+impl FromIterator<(Option<UserId>, usize)> for FairLimits {
     fn from_iter<I: IntoIterator<Item = (Option<UserId>, usize)>>(parts: I) -> Self {
-        let mut shares = Self::default();
-        parts.into_iter().for_each(|(owner, amount)| shares.resize(owner, 0, amount));
-        shares
+        let mut limits = Self::default();
+        parts.into_iter().for_each(|(owner, amount)| limits.resize(owner, 0, amount));
+        limits
     }
 }
 
@@ -73,21 +73,21 @@ mod tests {
 
     #[test]
     fn each_user_takes_at_most_half_of_what_the_others_leave() {
-        let mut shares = Shares::default();
+        let mut limits = FairLimits::default();
         let taken = [Some(UserId(1)), Some(UserId(2)), Some(UserId(3)), None].map(|owner| {
-            let before = shares.total();
-            while shares.has_room(owner, 1, 800) {
-                shares.resize(owner, 0, 1);
+            let before = limits.total();
+            while limits.has_room(owner, 1, 800) {
+                limits.resize(owner, 0, 1);
             }
-            shares.total() - before
+            limits.total() - before
         });
-        assert_eq!((taken, shares.largest()), ([400, 200, 100, 100], 400));
+        assert_eq!((taken, limits.largest()), ([400, 200, 100, 100], 400));
     }
 
     #[test]
     fn a_user_without_usage_has_no_entry() {
-        let mut shares = Shares::from_iter([(Some(UserId(1)), 7)]);
-        shares.replace((Some(UserId(1)), 7), (None, 3));
-        assert_eq!(shares, Shares::from_iter([(None, 3)]));
+        let mut limits = FairLimits::from_iter([(Some(UserId(1)), 7)]);
+        limits.replace((Some(UserId(1)), 7), (None, 3));
+        assert_eq!(limits, FairLimits::from_iter([(None, 3)]));
     }
 }

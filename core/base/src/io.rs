@@ -381,12 +381,12 @@ pub enum FileName {
     Compacted { group: GroupId, replica: ReplicaId, number: u64 },
     /// `diverged/<group>-<replica>-<from>-<to>.rest`: a discarded replica's unapplied batches, or its state if it has
     /// no records.
-    Diverged(GivenUp),
+    Diverged(DiscardedReplica),
 }
 
 /// A replica that was discarded because its history differed from that of its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct GivenUp {
+pub struct DiscardedReplica {
     pub group: GroupId,
     pub replica: ReplicaId,
     /// The first offset at which the replica differs from its group. A Raft index if the group stores no records.
@@ -454,7 +454,9 @@ impl FileName {
             Self::Image { group, checkpoint } => format!("{:020}-{:016}.image", group.0, checkpoint.0),
             Self::Segment { base, kind, .. } => format!("{:020}.{}", base.0, kind.extension()),
             Self::Compacted { replica, number, .. } => format!("{:020}-{number:016}.compacted", replica.0),
-            Self::Diverged(GivenUp { group, replica, from, to }) => format!("{group}-{replica}-{from}-{to}.rest"),
+            Self::Diverged(DiscardedReplica { group, replica, from, to }) => {
+                format!("{group}-{replica}-{from}-{to}.rest")
+            }
         }
     }
 
@@ -486,7 +488,7 @@ impl FileName {
             Directory::Diverged => {
                 let numbers: Vec<u64> = stem.split('-').map_while(|number| number.parse().ok()).collect();
                 let [group, replica, from, to] = numbers[..] else { return None };
-                Self::Diverged(GivenUp { group: GroupId(group), replica: ReplicaId(replica), from, to })
+                Self::Diverged(DiscardedReplica { group: GroupId(group), replica: ReplicaId(replica), from, to })
             }
             Directory::Group(group) if extension == "compacted" => {
                 let (replica, number) = stem.split_once('-')?;
@@ -567,7 +569,7 @@ mod tests {
             FileName::Wal(FileSequence(17)),
             FileName::Checkpoint(CheckpointNumber(18)),
             FileName::Image { group, checkpoint: CheckpointNumber(19) },
-            FileName::Diverged(GivenUp { group, replica: ReplicaId(4), from: 100, to: 150 }),
+            FileName::Diverged(DiscardedReplica { group, replica: ReplicaId(4), from: 100, to: 150 }),
             FileName::Segment { group, base: Offset(1234), kind: SegmentFile::Log },
             FileName::Segment { group, base: Offset(0), kind: SegmentFile::Checksums },
             FileName::Segment { group, base: Offset(i64::MAX), kind: SegmentFile::Checksums },

@@ -5,6 +5,7 @@
 
 pub mod codec;
 pub mod config;
+pub mod fair_limits;
 pub mod ids;
 pub mod io;
 pub mod limits;
@@ -14,7 +15,6 @@ pub mod metrics;
 pub mod resources;
 pub mod rng;
 pub mod security;
-pub mod shares;
 #[doc(hidden)]
 pub mod testing;
 pub mod time;

@@ -19,7 +19,7 @@ pub const CLIENT_ALLOWANCE_BYTES: usize = 16 << 10;
 /// Unsent response bytes of one connection, beyond which its further requests wait.
 pub const CLIENT_UNSENT_BYTES_MAX: usize = 4 << 20;
 /// At the connection limit, a connection that was idle for this long is closed to admit a new one.
-pub const CLIENT_IDLE_CROWDED_MAX: Duration = Duration::from_secs(10);
+pub const CLIENT_IDLE_LOADED_MAX: Duration = Duration::from_secs(10);
 /// Bytes that a client may send before it has logged in. Enough for a large token.
 pub const LOGIN_BYTES_MAX: usize = 64 << 10;
 /// A client must log in within this time. The TLS handshake has the same timeout.
@@ -97,7 +97,7 @@ pub const OFFSETS_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// A node whose clock differs by more than this from the median of a majority uses that median instead.
 pub const CLOCK_ERROR_MAX: Duration = Duration::from_secs(300);
 /// The limit, per coordinator partition, of member ids issued to consumers that have not joined with them yet.
-pub const GROUP_IDS_GIVEN_MAX: usize = 10_000;
+pub const PENDING_MEMBER_IDS_MAX: usize = 10_000;
 /// The size of its serialized state at which a coordinator partition refuses new members and offsets. Existing members
 /// may add more, and the whole state must fit into a snapshot.
 pub const GROUPS_BYTES_MAX: usize = 12 << 20;
@@ -207,7 +207,7 @@ pub const RESPONSE_RESERVE_BYTES: usize = 16 << 20;
 /// A client that reads no response bytes for this long is disconnected.
 pub const CLIENT_STALL_MAX: Duration = Duration::from_secs(30);
 /// The shorter timeout for a client that reads nothing while other clients wait for response memory.
-pub const CLIENT_STALL_CROWDED_MAX: Duration = Duration::from_secs(3);
+pub const CLIENT_STALL_LOADED_MAX: Duration = Duration::from_secs(3);
 /// Bytes of records in one fetch response, and of the disk reads for it, unless a single batch is larger. It is below
 /// Kafka's default of 55 MiB, because a client that does not read holds this much memory.
 pub const FETCH_BYTES_MAX: usize = 16 << 20;
@@ -236,7 +236,7 @@ pub const SEGMENT_FULL_RETRY: Duration = Duration::from_secs(1);
 /// The rate of syncs of segments and their `.crc` files, unless memory is short.
 pub const SEGMENT_SYNCS_PER_SECOND: u32 = 5;
 /// Chunk checksums go to a segment's `.crc` file once this many are pending. Until then checkpoints store them.
-pub const SEGMENT_PROVE_CHUNKS: usize = 64;
+pub const SEGMENT_PENDING_CHECKSUMS_MAX: usize = 64;
 /// How many unsynced segments each partition may have before rolling by age draws on a shared allowance.
 pub const SEGMENTS_UNSYNCED_OWN: usize = 4;
 /// Additional unsynced segments that all partitions of a shard share. Beyond this, segments roll by size only.
@@ -295,7 +295,7 @@ pub const SEGMENT_REPAIR_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Time between two rounds of scrubbing.
 pub const SCRUB_INTERVAL: Duration = Duration::from_secs(3600);
 
-const _: () = assert!(CLIENT_STALL_CROWDED_MAX.as_nanos() < CLIENT_STALL_MAX.as_nanos());
+const _: () = assert!(CLIENT_STALL_LOADED_MAX.as_nanos() < CLIENT_STALL_MAX.as_nanos());
 const _: () = assert!(BATCH_BYTES_MAX < PEER_FRAME_BYTES_MAX, "the largest batch fits into a peer's frame");
 const _: () = assert!(WAL_WRITE_BYTES_MAX as u64 * 2 < WAL_FILE_BYTES, "a WAL file holds several writes");
 const _: () = assert!(WAL_RESERVED_FILES < WAL_FILES_MIN, "the smallest WAL has unreserved files");

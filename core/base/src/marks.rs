@@ -8,12 +8,12 @@ use std::{cell::Cell, fmt};
 
 macro_rules! sites {
     ($(#[$about:meta])* $set:ident of $site:ident {
-        $($(#[doc = $says:literal])+ $name:ident = $text:literal,)*
+        $($(#[doc = $description:literal])+ $name:ident = $text:literal,)*
     }) => {
         $(#[$about])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum $site {
-            $($(#[doc = $says])+ $name,)*
+            $($(#[doc = $description])+ $name,)*
         }
 
         impl $site {
@@ -26,9 +26,9 @@ macro_rules! sites {
             }
 
             /// A description in one sentence.
-            pub fn says(self) -> &'static str {
+            pub fn description(self) -> &'static str {
                 match self {
-                    $(Self::$name => concat!($($says),+).trim_ascii(),)*
+                    $(Self::$name => concat!($($description),+).trim_ascii(),)*
                 }
             }
         }

@@ -9,9 +9,9 @@ use rand_core::{RngCore, SeedableRng};
 use crate::{codec, ids::NodeId};
 
 #[derive(Clone, Debug)]
-pub struct Stream(ChaCha8Rng);
+pub struct Rng(ChaCha8Rng);
 
-impl Stream {
+impl Rng {
     /// The stream of `purpose` (a short constant name) and `number` (for example a group id) on `node`.
     pub fn new(seed: u64, node: NodeId, purpose: &str, number: u64) -> Self {
         // Only `purpose` is hashed into the key (FNV-1a). A collision would make two streams equal, which is harmless.
@@ -46,10 +46,10 @@ mod tests {
 
     #[test]
     fn streams_with_different_names_differ() {
-        let mut a = Stream::new(1, NodeId(1), "election", 7);
-        let mut b = Stream::new(1, NodeId(1), "election", 8);
-        let mut c = Stream::new(1, NodeId(1), "dial", 7);
-        let mut again = Stream::new(1, NodeId(1), "election", 7);
+        let mut a = Rng::new(1, NodeId(1), "election", 7);
+        let mut b = Rng::new(1, NodeId(1), "election", 8);
+        let mut c = Rng::new(1, NodeId(1), "dial", 7);
+        let mut again = Rng::new(1, NodeId(1), "election", 7);
         let first = a.next_u64();
         assert_ne!(first, b.next_u64());
         assert_ne!(first, c.next_u64());

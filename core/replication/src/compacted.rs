@@ -20,8 +20,8 @@ record! {
     pub enum RequestKind where Self::check {
         /// Asks the peer to offer a compacted file with all surviving records before this offset.
         Before(Offset) = 1,
-        /// Requests bytes of a file, starting at byte position `place`.
-        Bytes { file: u64, place: u64, bytes_max: u32 } = 2,
+        /// Requests bytes of a file, starting at byte position `position`.
+        Bytes { file: u64, position: u64, bytes_max: u32 } = 2,
     }
 }
 
@@ -102,8 +102,8 @@ mod tests {
 
     use super::*;
 
-    fn request_of(ask: RequestKind) -> PeerRequest {
-        PeerRequest { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(3), number: 4, ask }
+    fn request_of(body: RequestKind) -> PeerRequest {
+        PeerRequest { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(3), number: 4, body }
     }
 
     fn response_of(reply: Reply) -> PeerResponse {
@@ -123,8 +123,8 @@ mod tests {
 
     #[test]
     fn messages_round_trip() {
-        for ask in [RequestKind::Before(Offset(9)), RequestKind::Bytes { file: 1, place: 2, bytes_max: 3 }] {
-            assert_eq!(PeerRequest::decode(&request_of(ask).encode()), Ok(request_of(ask)));
+        for body in [RequestKind::Before(Offset(9)), RequestKind::Bytes { file: 1, position: 2, bytes_max: 3 }] {
+            assert_eq!(PeerRequest::decode(&request_of(body).encode()), Ok(request_of(body)));
         }
         let offer = Offer { number: 1, until: Offset(2), data_bytes: 3 };
         let bytes = Reply::Bytes(Bytes::from_static(b"batches"));

@@ -18,7 +18,7 @@ pub struct Request<A> {
     pub to: ReplicaId,
     /// The correlation number, which the response repeats.
     pub number: u64,
-    pub ask: A,
+    pub body: A,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,16 +40,16 @@ pub trait ResponseBody: Sized {
 impl<A: Codec> Request<A> {
     pub fn encode(&self) -> Bytes {
         let mut out = encode_head((self.group, self.from, self.to, self.number));
-        self.ask.encode(&mut out);
+        self.body.encode(&mut out);
         out.into()
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let mut decoder = Decoder::new(bytes);
         let (group, from, to, number) = decode_head(&mut decoder)?;
-        let ask = A::decode(&mut decoder)?;
+        let body = A::decode(&mut decoder)?;
         decoder.finish()?;
-        Ok(Self { group, from, to, number, ask })
+        Ok(Self { group, from, to, number, body })
     }
 
     /// The response to this request.

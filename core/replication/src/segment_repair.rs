@@ -11,12 +11,12 @@ use kauri_base::{
 
 use crate::rpc;
 
-pub type PeerRequest = rpc::Request<RangeAsk>;
+pub type PeerRequest = rpc::Request<RangeRequest>;
 
 record! {
     /// A request about a byte range of a partition.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub struct RangeAsk where Self::check {
+    pub struct RangeRequest where Self::check {
         pub kind: RequestKind,
         pub position: u64,
         pub bytes: u64,
@@ -44,12 +44,12 @@ pub enum Reply {
     /// The range is missing, incomplete, not loaded yet or damaged on this replica.
     Unavailable,
     /// The range is deleted here. The first remaining batch has this offset and byte position.
-    Begins { offset: Offset, position: u64 },
+    LogStart { offset: Offset, position: u64 },
     /// The replica is serving too many requests.
     Busy,
 }
 
-impl RangeAsk {
+impl RangeRequest {
     fn check(&self) -> Result<(), &'static str> {
         let is_valid = self.bytes > 0 && self.position.checked_add(self.bytes).is_some_and(|end| end <= 1 << 62);
         if is_valid { Ok(()) } else { Err("a place in a partition") }
@@ -76,7 +76,7 @@ impl rpc::ResponseBody for Reply {
                 out.put_u8(4);
                 Vec::new()
             }
-            Self::Begins { offset, position } => {
+            Self::LogStart { offset, position } => {
                 out.put_u8(5);
                 out.put_i64(offset.0);
                 out.put_u64(position);
@@ -97,7 +97,7 @@ impl rpc::ResponseBody for Reply {
             2 => Self::Digest(from.u32()?),
             3 => Self::Unavailable,
             4 => Self::Busy,
-            5 => Self::Begins { offset: Offset(from.i64()?), position: from.u64()? },
+            5 => Self::LogStart { offset: Offset(from.i64()?), position: from.u64()? },
             _ => return Err(CodecError::Value("the kind of a response")),
         };
         Ok(reply)
@@ -111,14 +111,14 @@ mod tests {
 
     use super::*;
 
-    fn request_of(ask: RequestKind) -> PeerRequest {
+    fn request_of(body: RequestKind) -> PeerRequest {
         let (from, to) = (ReplicaId(2), ReplicaId(3));
         PeerRequest {
             group: GroupId(1),
             from,
             to,
             number: 4,
-            ask: RangeAsk { position: 65_536, bytes: 131_072, kind: ask },
+            body: RangeRequest { position: 65_536, bytes: 131_072, kind: body },
         }
     }
 
@@ -139,18 +139,18 @@ mod tests {
 
     #[test]
     fn messages_round_trip() {
-        for ask in [RequestKind::Bytes, RequestKind::Digest, RequestKind::UnverifiedBytes] {
-            assert_eq!(PeerRequest::decode(&request_of(ask).encode()), Ok(request_of(ask)));
+        for body in [RequestKind::Bytes, RequestKind::Digest, RequestKind::UnverifiedBytes] {
+            assert_eq!(PeerRequest::decode(&request_of(body).encode()), Ok(request_of(body)));
         }
         let bytes = Reply::Bytes(vec![Bytes::from_static(b"chunk")]);
-        let begins = Reply::Begins { offset: Offset(8), position: 9 };
+        let begins = Reply::LogStart { offset: Offset(8), position: 9 };
         for reply in [bytes, Reply::Digest(7), Reply::Unavailable, Reply::Busy, begins] {
             let encoded = Bytes::from(response_of(reply.clone()).encode().concat());
             assert_eq!(PeerResponse::decode(&encoded), Ok(response_of(reply)));
         }
         assert!(PeerResponse::decode(&Bytes::from(response_of(Reply::Bytes(Vec::new())).encode().concat())).is_err());
         let endless = PeerRequest {
-            ask: RangeAsk { position: u64::MAX, bytes: 1, kind: RequestKind::Bytes },
+            body: RangeRequest { position: u64::MAX, bytes: 1, kind: RequestKind::Bytes },
             ..request_of(RequestKind::Bytes)
         };
         assert!(PeerRequest::decode(&endless.encode()).is_err());

@@ -11,7 +11,7 @@ use kauri_protocol::{
 
 use super::{
     Progress, RequestContext, done, groups,
-    member_heartbeat::{self, Beat, Refused},
+    member_heartbeat::{self, HeartbeatReply, Refused},
     work,
 };
 use crate::{
@@ -123,9 +123,9 @@ fn owned(topics: &[TopicPartitions], known: Option<&Member>) -> Partitions {
     all.filter(|it| known.is_some_and(|known| known.holds(it)) || !std::mem::replace(&mut has_foreign, true)).collect()
 }
 
-fn respond(context: &RequestContext, result: Result<Beat, Refused>) -> Progress {
+fn respond(context: &RequestContext, result: Result<HeartbeatReply, Refused>) -> Progress {
     let response = match result {
-        Ok(Beat { member, epoch, interval_ms, assignment }) => ConsumerGroupHeartbeatResponse {
+        Ok(HeartbeatReply { member, epoch, interval_ms, assignment }) => ConsumerGroupHeartbeatResponse {
             member_id: Some(member),
             member_epoch: epoch,
             heartbeat_interval_ms: interval_ms,

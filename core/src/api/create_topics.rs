@@ -25,7 +25,7 @@ use crate::{
     limits::TOPIC_PARTITIONS_MAX,
     metadata::{
         MetadataOutcome, TopicConfigs,
-        placement::{Demand, Placer},
+        placement::{PlacementRequest, Placer},
     },
     time::Now,
     waits::ControllerError,
@@ -212,7 +212,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Cr
 
 /// The requested replicas: an explicit assignment, counts, or the defaults (KIP-464). As in Kafka, -1 means the default
 /// in all versions; some clients send it in versions 2 and 3.
-fn demand(broker: &Broker, topic: &CreatableTopic) -> Result<Demand, ControllerError> {
+fn demand(broker: &Broker, topic: &CreatableTopic) -> Result<PlacementRequest, ControllerError> {
     if !topic.assignments.is_empty() {
         if topic.num_partitions != -1 || topic.replication_factor != -1 {
             return Err(ControllerError::new(
@@ -228,13 +228,14 @@ fn demand(broker: &Broker, topic: &CreatableTopic) -> Result<Demand, ControllerE
                 "the assignment must name the partitions from 0 on, each once",
             ));
         }
-        return Ok(Demand::assigned(partitions.iter().map(|assignment| assignment.broker_ids.as_slice())));
+        return Ok(PlacementRequest::assigned(partitions.iter().map(|assignment| assignment.broker_ids.as_slice())));
     }
     let partitions = match topic.num_partitions {
         -1 => broker.config.default_partitions,
         number => number,
     };
-    let demand = if topic.replication_factor == -1 { Demand::default_factor } else { Demand::numbers };
+    let demand =
+        if topic.replication_factor == -1 { PlacementRequest::default_factor } else { PlacementRequest::numbers };
     Ok(demand(partitions, replication_factor(broker, topic)))
 }
 

@@ -34,7 +34,7 @@ const PARTITION_NANOS: usize = 100;
 
 /// The content of a successful response.
 #[derive(Debug)]
-pub(super) struct Beat {
+pub(super) struct HeartbeatReply {
     pub(super) member: Str,
     pub(super) epoch: i32,
     pub(super) interval_ms: i32,
@@ -44,7 +44,7 @@ pub(super) struct Beat {
 /// An error code with its message.
 pub(super) type Refused = (ErrorCode, &'static str);
 /// Encodes the response of one API.
-pub(super) type Respond = fn(&RequestContext, Result<Beat, Refused>) -> Progress;
+pub(super) type Respond = fn(&RequestContext, Result<HeartbeatReply, Refused>) -> Progress;
 
 #[derive(Debug)]
 struct Pending {
@@ -274,7 +274,7 @@ fn build_response(
         }
         interval = timer.interval(now.monotonic, pending.is_join, is_settled, interval);
     }
-    let beat = Beat {
+    let beat = HeartbeatReply {
         member: Str::from(pending.member.as_str()),
         epoch: reply.epoch,
         interval_ms: if reply.epoch < 0 { 0 } else { i32::try_from(interval.as_millis()).unwrap_or(i32::MAX) },

@@ -29,7 +29,7 @@ use crate::{
     metadata::{
         MetadataCommand, MetadataOutcome, Refusal, TopicConfigs,
         commands::AlterMirror,
-        placement::{Demand, Placer},
+        placement::{PlacementRequest, Placer},
         topic::{MirrorSource, MirrorState},
     },
     replicas::Machine,
@@ -206,7 +206,7 @@ impl Planner {
             None if state.is_some() => return Err(ErrorCode::UnknownTopicOrPartition.into()),
             None => {
                 let placer = self.admit(broker, requested.partitions, 0)?;
-                let demand = Demand::default_factor(requested.partitions, broker.config.replication_factor());
+                let demand = PlacementRequest::default_factor(requested.partitions, broker.config.replication_factor());
                 let creation = topics::plan_topic(broker, placer, &requested.name, &demand, Vec::new(), None)?;
                 if creation.machine != MachineKind::PARTITION {
                     let message = "an internal topic cannot be a mirror";

@@ -11,7 +11,7 @@ use kauri_protocol::{
 
 use super::{
     Progress, RequestContext, done,
-    member_heartbeat::{self, Beat, Refused},
+    member_heartbeat::{self, HeartbeatReply, Refused},
 };
 use crate::{
     broker::Broker,
@@ -64,7 +64,7 @@ fn validate(request: &ShareGroupHeartbeatRequest) -> Result<(), &'static str> {
     faults.into_iter().find(|(is_faulty, _)| *is_faulty).map_or(Ok(()), |(_, why)| Err(why))
 }
 
-fn respond(context: &RequestContext, result: Result<Beat, Refused>) -> Progress {
+fn respond(context: &RequestContext, result: Result<HeartbeatReply, Refused>) -> Progress {
     let mut response = ShareGroupHeartbeatResponse::default();
     match result {
         Ok(beat) => {

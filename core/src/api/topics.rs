@@ -9,7 +9,7 @@ use crate::{
     metadata::{
         MetadataCommand, Topic, TopicName,
         commands::{AddPartitions, CreateTopic, DeleteTopic},
-        placement::{Demand, Placer},
+        placement::{PlacementRequest, Placer},
         refusal::Refusal,
     },
     replicas::Machine,
@@ -22,7 +22,7 @@ pub(super) fn plan_topic(
     broker: &mut Broker,
     placer: &mut Placer,
     name: &str,
-    demand: &Demand,
+    demand: &PlacementRequest,
     configs: Vec<(String, String)>,
     owner: Option<UserId>,
 ) -> Result<CreateTopic, ControllerError> {
@@ -87,7 +87,7 @@ pub(super) fn plan_partitions(
         None => {
             let replicas = i16::try_from(topic.partitions[0].replicas.len())
                 .expect("a replication factor is at most REPLICAS_MAX");
-            let demand = Demand::numbers(count - has, replicas);
+            let demand = PlacementRequest::numbers(count - has, replicas);
             placer.place_additional(&topic.partitions, &demand, broker.process.id_rng_mut().next_u64())?
         }
     };
@@ -124,7 +124,7 @@ pub(super) fn create_internal_topic(
     partitions: i32,
     waiter: Waiter,
 ) -> Result<(), ControllerError> {
-    let demand = Demand::default_factor(partitions, broker.config.replication_factor());
+    let demand = PlacementRequest::default_factor(partitions, broker.config.replication_factor());
     let command = plan_topic(broker, &mut Placer::new(broker.cluster.image()), name, &demand, Vec::new(), None)?;
     create_topic(broker, now, command, waiter)
 }
@@ -138,7 +138,7 @@ pub(super) fn create_default_topic(
     owner: Option<UserId>,
     waiter: Waiter,
 ) -> Result<(), ControllerError> {
-    let demand = Demand::default_factor(broker.config.default_partitions, broker.config.replication_factor());
+    let demand = PlacementRequest::default_factor(broker.config.default_partitions, broker.config.replication_factor());
     let command = plan_topic(broker, placer, name, &demand, Vec::new(), owner)?;
     create_topic(broker, now, command, waiter)
 }

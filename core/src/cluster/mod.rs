@@ -40,7 +40,7 @@ use crate::{
     process::Process,
     replicas::Replicas,
     replication::peer::Hello,
-    rng::Stream,
+    rng::Rng,
     time::{Monotonic, Now, earliest},
     waits::Waits,
 };
@@ -76,7 +76,7 @@ impl Cluster {
         logger: Logger,
         process: &mut Process,
         replicas: &Replicas,
-        random: Stream,
+        random: Rng,
     ) -> Result<Self, Exit> {
         let (identity, address) = (process.identity(), own_address(config));
         let registration = Registration {

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use slog::Logger;
 
 use self::{
-    plan::{Alone, Copy, GroupPlan, Verdict, decide, decide_restored},
+    plan::{Copy, GroupPlan, SoleVoter, Verdict, decide, decide_restored},
     quorum_loss_recovery::{QuorumLossRecovery, RecoveryOrder, RecoveryStep},
 };
 use crate::{
@@ -63,7 +63,7 @@ pub struct Directory {
 
 /// Why the directories cannot be recovered together.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unfit {
+pub enum DirectoryConflict {
     #[error("directories {first} and {second} are copies of each other: give one of them")]
     Twice { first: usize, second: usize },
     #[error("directories {first} and {second} belong to different clusters, {one} and {other}")]
@@ -171,8 +171,8 @@ impl Plan {
     ///
     /// # Errors
     ///
-    /// [`Unfit`] if these directories cannot be recovered together.
-    pub fn new(given: &[Directory]) -> Result<Self, Unfit> {
+    /// [`DirectoryConflict`] if these directories cannot be recovered together.
+    pub fn new(given: &[Directory]) -> Result<Self, DirectoryConflict> {
         let plan = Self::decide(given, false)?;
         if plan.groups.iter().any(|group| group.is_rolled_back) { Self::restored(given) } else { Ok(plan) }
     }
@@ -182,7 +182,7 @@ impl Plan {
     /// # Errors
     ///
     /// As [`Plan::new`].
-    pub fn restored(given: &[Directory]) -> Result<Self, Unfit> {
+    pub fn restored(given: &[Directory]) -> Result<Self, DirectoryConflict> {
         Self::decide(given, true)
     }
 
@@ -191,7 +191,7 @@ impl Plan {
         self.restore.is_some()
     }
 
-    fn decide(given: &[Directory], is_restore: bool) -> Result<Self, Unfit> {
+    fn decide(given: &[Directory], is_restore: bool) -> Result<Self, DirectoryConflict> {
         check(given)?;
         // A truncated WAL may have lost votes and acknowledgements, so its replicas may continue only as sole voters.
         let mut payload_sources = BTreeSet::new();
@@ -230,21 +230,21 @@ impl Plan {
             names,
             replica_nodes,
         };
-        plan.offsets = plan.alone().filter_map(|(id, alone)| Some((id, offsets(given, id, alone)?))).collect();
+        plan.offsets = plan.sole_voters().filter_map(|(id, sole)| Some((id, offsets(given, id, sole)?))).collect();
         plan.restore = is_restore
-            .then(|| Restore { excluded: plan.alone().map(|(id, alone)| (id, alone.removed.clone())).collect() });
+            .then(|| Restore { excluded: plan.sole_voters().map(|(id, sole)| (id, sole.removed.clone())).collect() });
         Ok(plan)
     }
 
     pub fn is_needed(&self) -> bool {
-        self.alone().next().is_some() || !self.held.is_empty()
+        self.sole_voters().next().is_some() || !self.held.is_empty()
     }
 
     /// The groups that would be rebuilt with a single voter.
-    pub fn alone(&self) -> impl Iterator<Item = (GroupId, &Alone)> {
+    pub fn sole_voters(&self) -> impl Iterator<Item = (GroupId, &SoleVoter)> {
         self.groups.iter().filter_map(|group| match &group.verdict {
-            Verdict::Alone(alone) => Some((group.group, alone)),
-            Verdict::Sound | Verdict::NoCopy => None,
+            Verdict::SoleVoter(sole) => Some((group.group, sole)),
+            Verdict::Healthy | Verdict::NoCopy => None,
         })
     }
 
@@ -297,8 +297,8 @@ impl Decided {
             });
             let copies: Vec<Copy<'_>> = here.collect();
             let group = if is_restore { decide_restored(id, &copies) } else { decide(id, &copies) };
-            if let (GroupId::METADATA, Verdict::Alone(alone)) = (id, &group.verdict) {
-                image = metadata::image_at(given, alone.directory, alone.end.0);
+            if let (GroupId::METADATA, Verdict::SoleVoter(sole)) = (id, &group.verdict) {
+                image = metadata::image_at(given, sole.directory, sole.end.0);
             }
             groups.push(group);
         }
@@ -309,9 +309,9 @@ impl Decided {
     fn are_rebuilt_in(&self, given: &[Directory], number: usize) -> bool {
         let Ok(content) = &given[number].content else { return false };
         self.groups.iter().filter(|group| content.contains_key(&group.group)).all(|group| match &group.verdict {
-            Verdict::Alone(alone) => alone.directory == number,
+            Verdict::SoleVoter(sole) => sole.directory == number,
             Verdict::NoCopy => true,
-            Verdict::Sound => false,
+            Verdict::Healthy => false,
         })
     }
 }
@@ -326,7 +326,7 @@ fn is_replaced(directory: &Directory, image: &MetadataImage) -> bool {
 /// The replicas that this build would quarantine at start-up, in groups that need no rebuild.
 fn held(given: &[Directory], groups: &[GroupPlan]) -> Vec<QuarantinedReplica> {
     let mut all = Vec::new();
-    for plan in groups.iter().filter(|plan| plan.verdict == Verdict::Sound) {
+    for plan in groups.iter().filter(|plan| plan.verdict == Verdict::Healthy) {
         let held_at = |member: &plan::Member| {
             let directory = member.copy.as_ref()?.directory;
             let group = given[directory].content.as_ref().ok()?.get(&plan.group)?;
@@ -344,38 +344,38 @@ fn held(given: &[Directory], groups: &[GroupPlan]) -> Vec<QuarantinedReplica> {
     all
 }
 
-fn check(directories: &[Directory]) -> Result<(), Unfit> {
+fn check(directories: &[Directory]) -> Result<(), DirectoryConflict> {
     for (second, directory) in directories.iter().enumerate() {
         for (first, other) in directories[..second].iter().enumerate() {
             if other.identity.directory == directory.identity.directory {
-                return Err(Unfit::Twice { first, second });
+                return Err(DirectoryConflict::Twice { first, second });
             }
             if let (Some(one), Some(other)) = (other.identity.cluster, directory.identity.cluster)
                 && one != other
             {
-                return Err(Unfit::Clusters { first, second, one, other });
+                return Err(DirectoryConflict::Clusters { first, second, one, other });
             }
         }
     }
     Ok(())
 }
 
-fn offsets(given: &[Directory], id: GroupId, alone: &Alone) -> Option<Offsets> {
-    let content = given[alone.directory].content.as_ref().ok()?;
+fn offsets(given: &[Directory], id: GroupId, sole: &SoleVoter) -> Option<Offsets> {
+    let content = given[sole.directory].content.as_ref().ok()?;
     let group = content.get(&id).filter(|group| group.creation.has_log())?;
     let begin = group.log.as_ref().map_or(Offset(0), crate::log::segment::LogImage::end_offset);
-    let end = alone.end.0;
+    let end = sole.end.0;
     let elsewhere = |index: LogIndex| {
-        let (number, _) = alone.fills.get(&index)?;
+        let (number, _) = sole.fills.get(&index)?;
         given[*number].content.as_ref().ok()?.get(&id)?.records.get(&index).copied()
     };
     let count = |first: LogIndex, last: LogIndex| -> u64 {
         let here = group.records.range(first..=last).map(|(_, count)| u64::from(*count));
-        let filled = alone.fills.keys().filter(|index| (first..=last).contains(index));
+        let filled = sole.fills.keys().filter(|index| (first..=last).contains(index));
         here.sum::<u64>() + filled.filter_map(|index| elsewhere(*index)).map(u64::from).sum::<u64>()
     };
     let kept = if group.start.applied < end { count(group.start.applied.next(), end) } else { 0 };
-    let given_up = alone.dropped.map_or(0, |(first, last)| count(first, last));
+    let given_up = sole.dropped.map_or(0, |(first, last)| count(first, last));
     Some(Offsets { end: Offset(begin.0 + i64::try_from(kept).ok()?), given_up })
 }
 
@@ -434,17 +434,17 @@ pub fn carry_out(
     };
     // Rebuild the metadata group first, so that a crash leaves no restored partition without its new assignment.
     let mut ordered: Vec<_> = directories.iter().enumerate().collect();
-    ordered.rotate_left(plan.alone().next().map_or(0, |(_, alone)| alone.directory));
+    ordered.rotate_left(plan.sole_voters().next().map_or(0, |(_, sole)| sole.directory));
     for (number, directory) in ordered {
-        let here = plan.alone().filter(|(_, alone)| alone.directory == number);
+        let here = plan.sole_voters().filter(|(_, sole)| sole.directory == number);
         let orders: Vec<RecoveryOrder> = here
-            .map(|(group, alone)| RecoveryOrder {
+            .map(|(group, sole)| RecoveryOrder {
                 group,
-                replica: alone.replica,
-                end: alone.end,
-                term: alone.term,
-                fills: alone.fills.clone(),
-                removed: alone.removed.clone(),
+                replica: sole.replica,
+                end: sole.end,
+                term: sole.term,
+                fills: sole.fills.clone(),
+                removed: sole.removed.clone(),
                 restore: plan.restore.as_ref().filter(|_| group == GroupId::METADATA).cloned(),
             })
             .collect();
@@ -461,16 +461,16 @@ pub fn carry_out(
         done.extend(driver.drive(QuorumLossRecovery::new(start, orders, &retried), number, disks).map_err(failed)?);
     }
     for number in 0..directories.len() {
-        let rebuilt = plan.alone().filter(|(group, _)| matches!(done.get(group), Some(Ok(_))));
-        let demoted: Vec<_> = rebuilt.filter(|(_, alone)| alone.demoted.contains(&number)).collect();
+        let rebuilt = plan.sole_voters().filter(|(group, _)| matches!(done.get(group), Some(Ok(_))));
+        let demoted: Vec<_> = rebuilt.filter(|(_, sole)| sole.demoted.contains(&number)).collect();
         if demoted.is_empty() {
             continue;
         }
         let failed = |exit| (number, exit);
         let (mut driver, start) = start(number, disks).map_err(failed)?;
         let mut recovery = QuorumLossRecovery::new(start, [], &[]);
-        for (group, alone) in demoted {
-            recovery.demote(group, alone.replica);
+        for (group, sole) in demoted {
+            recovery.demote(group, sole.replica);
         }
         driver.drive(recovery, number, disks).map_err(failed)?;
     }

@@ -76,15 +76,15 @@ pub struct GroupPlan {
 #[expect(clippy::large_enum_variant, reason = "an offline command makes one for each group")]
 pub enum Verdict {
     /// A majority is intact, so the group needs no recovery.
-    Sound,
+    Healthy,
     /// No usable copy exists.
     NoCopy,
-    Alone(Alone),
+    SoleVoter(SoleVoter),
 }
 
 /// The plan to make one replica the group's sole voter.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Alone {
+pub struct SoleVoter {
     pub directory: usize,
     pub replica: ReplicaId,
     /// The last entry that is kept, and its term.
@@ -92,7 +92,7 @@ pub struct Alone {
     /// The first and last index of this copy's discarded entries, if any.
     pub dropped: Option<(LogIndex, LogIndex)>,
     /// Every member's copy was found, and none has a truncated WAL, so together they hold every acknowledged entry.
-    pub all_here: bool,
+    pub has_all_copies: bool,
     /// Payloads that come from other directories.
     pub fills: BTreeMap<LogIndex, (usize, EntryLocation)>,
     /// The rebuilt group's term.
@@ -272,7 +272,7 @@ fn decide_group(group: GroupId, copies: &[Copy<'_>], is_restore: bool) -> GroupP
     let has_quorum = has_majority(&membership.voters)
         && (membership.voters_outgoing.is_empty() || has_majority(&membership.voters_outgoing));
     let verdict = if has_quorum && !is_restore {
-        Verdict::Sound
+        Verdict::Healthy
     } else {
         let candidates = membership.members().into_iter().filter_map(copy_of);
         let candidates = candidates.filter(|copy| copy.is_admitted && !copy.unfinished);
@@ -300,11 +300,11 @@ fn decide_group(group: GroupId, copies: &[Copy<'_>], is_restore: bool) -> GroupP
                         && (other.can_follow(copy, usable.end) || has_diverged(other))
                 };
                 let staying: Vec<&Copy<'_>> = others.into_iter().filter(stays).collect();
-                let mut alone = alone(copy, &usable, copies, &members, &staying);
-                alone.diverged =
+                let mut sole = sole(copy, &usable, copies, &members, &staying);
+                sole.diverged =
                     staying.iter().filter(|other| has_diverged(other)).map(|other| other.directory).collect();
-                alone.followers.retain(|directory| !alone.diverged.contains(directory));
-                Verdict::Alone(alone)
+                sole.followers.retain(|directory| !sole.diverged.contains(directory));
+                Verdict::SoleVoter(sole)
             }
             None => Verdict::NoCopy,
         }
@@ -313,7 +313,13 @@ fn decide_group(group: GroupId, copies: &[Copy<'_>], is_restore: bool) -> GroupP
     GroupPlan { group, members, commit, verdict, is_rolled_back }
 }
 
-fn alone(copy: &Copy<'_>, usable: &Usable, copies: &[Copy<'_>], members: &[Member], followers: &[&Copy<'_>]) -> Alone {
+fn sole(
+    copy: &Copy<'_>,
+    usable: &Usable,
+    copies: &[Copy<'_>],
+    members: &[Member],
+    followers: &[&Copy<'_>],
+) -> SoleVoter {
     let own = copy.start.replica;
     let term = copies.iter().map(|copy| copy.start.hard_state.term.0).max().unwrap_or(0) + TERMS_SKIPPED;
     let mut removed: BTreeSet<ReplicaId> = members.iter().map(|member| member.replica).collect();
@@ -337,12 +343,12 @@ fn alone(copy: &Copy<'_>, usable: &Usable, copies: &[Copy<'_>], members: &[Membe
         |other: &Copy<'_>| followers.len() > 1 && followers.contains(&other.directory) && other.knows_voters();
     let demoted = others.iter().filter(|other| other.can_be_elected_by(&others) || is_one_of_several(other));
     let demoted = demoted.map(|other| other.directory).collect();
-    Alone {
+    SoleVoter {
         directory: copy.directory,
         replica: own,
         end: (usable.end, usable.term),
         dropped: (usable.end < copy.last()).then(|| (usable.end.next(), copy.last())),
-        all_here: members.iter().all(|member| member.copy.is_some()) && !copies.iter().any(|copy| copy.is_cut),
+        has_all_copies: members.iter().all(|member| member.copy.is_some()) && !copies.iter().any(|copy| copy.is_cut),
         fills: usable.fills.clone(),
         term: Term(term.min(TERM_MAX)),
         removed,

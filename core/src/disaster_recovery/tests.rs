@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::plan::{Alone, Copy, CopyFinding, GroupPlan, TERMS_SKIPPED, Verdict, decide};
+use super::plan::{Copy, CopyFinding, GroupPlan, SoleVoter, TERMS_SKIPPED, Verdict, decide};
 use crate::{
     ids::{FileSequence, GroupId, LogIndex, ReplicaId, Term},
     log::record::{EntryFile, EntryKind, EntryLocation},
@@ -58,9 +58,9 @@ fn copy(directory: usize, start: &GroupStart) -> Copy<'_> {
     }
 }
 
-fn alone(plan: &GroupPlan) -> &Alone {
-    let Verdict::Alone(alone) = &plan.verdict else { panic!("{plan:?}") };
-    alone
+fn sole(plan: &GroupPlan) -> &SoleVoter {
+    let Verdict::SoleVoter(sole) = &plan.verdict else { panic!("{plan:?}") };
+    sole
 }
 
 fn found(plan: &GroupPlan, replica: u64) -> Option<&CopyFinding> {
@@ -71,7 +71,7 @@ fn found(plan: &GroupPlan, replica: u64) -> Option<&CopyFinding> {
 fn a_majority_with_repairable_damage_needs_no_recovery() {
     let (a, b) = (start(1, &[1, 1, 1], &[2], 3), start(2, &[1, 1, 1], &[3], 3));
     let plan = decide(GROUP, &[copy(0, &a), copy(1, &b)]);
-    assert_eq!(plan.verdict, Verdict::Sound);
+    assert_eq!(plan.verdict, Verdict::Healthy);
     assert_eq!(found(&plan, 1).unwrap().damaged, [LogIndex(2)]);
     assert_eq!(found(&plan, 1).unwrap().lost, []);
     assert_eq!(found(&plan, 3), None);
@@ -81,10 +81,10 @@ fn a_majority_with_repairable_damage_needs_no_recovery() {
 fn a_sole_survivor_continues_in_a_higher_term() {
     let a = start(2, &[1, 3, 3], &[], 3);
     let plan = decide(GROUP, &[copy(4, &a)]);
-    let alone = alone(&plan);
-    assert_eq!((alone.directory, alone.replica, alone.end), (4, ReplicaId(2), (LogIndex(4), Term(3))));
-    assert_eq!((alone.term, &alone.removed), (Term(3 + TERMS_SKIPPED), &ids(&[1, 3])));
-    assert_eq!((alone.dropped, alone.all_here, plan.commit), (None, false, LogIndex(3)));
+    let sole = sole(&plan);
+    assert_eq!((sole.directory, sole.replica, sole.end), (4, ReplicaId(2), (LogIndex(4), Term(3))));
+    assert_eq!((sole.term, &sole.removed), (Term(3 + TERMS_SKIPPED), &ids(&[1, 3])));
+    assert_eq!((sole.dropped, sole.has_all_copies, plan.commit), (None, false, LogIndex(3)));
 }
 
 #[test]
@@ -94,11 +94,11 @@ fn the_later_term_wins_over_the_longer_log() {
     let with_five = |start: GroupStart| GroupStart { membership: five.clone(), ..start };
     let (long, late) = (with_five(start(1, &[1, 1, 1, 1, 1], &[], 3)), with_five(start(2, &[1, 1, 2], &[], 3)));
     let plan = decide(GROUP, &[copy(0, &long), copy(1, &late)]);
-    assert_eq!((alone(&plan).replica, &alone(&plan).followers), (ReplicaId(2), &vec![0]));
-    assert_eq!((&alone(&plan).given_up, &alone(&plan).removed), (&Vec::new(), &ids(&[3, 4, 5])));
+    assert_eq!((sole(&plan).replica, &sole(&plan).followers), (ReplicaId(2), &vec![0]));
+    assert_eq!((&sole(&plan).given_up, &sole(&plan).removed), (&Vec::new(), &ids(&[3, 4, 5])));
     let longer = with_five(start(1, &[1, 1, 2, 2], &[], 3));
     let plan = decide(GROUP, &[copy(0, &longer), copy(1, &late)]);
-    assert_eq!(alone(&plan).replica, ReplicaId(1));
+    assert_eq!(sole(&plan).replica, ReplicaId(1));
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn a_damaged_entry_is_filled_from_another_copy_or_ends_the_log() {
     let best = with_five(start(1, &[1, 1, 2, 2, 2], &[3, 5], 6));
     let other = with_five(start(2, &[1, 1], &[], 3));
     let plan = decide(GROUP, &[copy(0, &best), copy(1, &other)]);
-    let kept = alone(&plan);
+    let kept = sole(&plan);
     assert_eq!((kept.replica, kept.end), (ReplicaId(1), (LogIndex(4), Term(2))));
     assert_eq!(kept.fills.keys().copied().collect::<Vec<_>>(), [LogIndex(3)]);
     assert_eq!(kept.fills[&LogIndex(3)], (1, location(3, 1, 2)));
@@ -118,11 +118,11 @@ fn a_damaged_entry_is_filled_from_another_copy_or_ends_the_log() {
     // Neither a different entry at that index nor a damaged one can supply the payload.
     let stranger = with_five(start(2, &[1, 2], &[], 2));
     let plan = decide(GROUP, &[copy(0, &best), copy(1, &stranger)]);
-    assert_eq!(alone(&plan).end, (LogIndex(3), Term(2)), "the intact copy is longer than the damaged one's prefix");
-    assert_eq!(alone(&plan).replica, ReplicaId(2));
+    assert_eq!(sole(&plan).end, (LogIndex(3), Term(2)), "the intact copy is longer than the damaged one's prefix");
+    assert_eq!(sole(&plan).replica, ReplicaId(2));
     let damaged_too = with_five(start(2, &[1, 1], &[3], 2));
     let plan = decide(GROUP, &[copy(0, &best), copy(1, &damaged_too)]);
-    assert_eq!((alone(&plan).replica, alone(&plan).end.0), (ReplicaId(1), LogIndex(2)));
+    assert_eq!((sole(&plan).replica, sole(&plan).end.0), (ReplicaId(1), LogIndex(2)));
 }
 
 #[test]
@@ -133,9 +133,9 @@ fn a_copy_with_discarded_committed_entries_cannot_follow() {
     let older = with_five(start(1, &[1, 1, 1, 1], &[], 2));
     let later = with_five(start(2, &[1, 2, 2, 2], &[3], 4));
     let plan = decide(GROUP, &[copy(0, &older), copy(1, &later)]);
-    assert_eq!((alone(&plan).replica, alone(&plan).end), (ReplicaId(1), (LogIndex(5), Term(1))));
-    assert_eq!((&alone(&plan).followers, &alone(&plan).given_up), (&Vec::new(), &vec![1]));
-    assert!(alone(&plan).removed.contains(&ReplicaId(2)));
+    assert_eq!((sole(&plan).replica, sole(&plan).end), (ReplicaId(1), (LogIndex(5), Term(1))));
+    assert_eq!((&sole(&plan).followers, &sole(&plan).given_up), (&Vec::new(), &vec![1]));
+    assert!(sole(&plan).removed.contains(&ReplicaId(2)));
 }
 
 #[test]
@@ -143,10 +143,13 @@ fn a_copy_with_a_cut_wal_does_not_count_towards_a_majority() {
     let (whole, cut) = (start(1, &[1, 1, 1], &[], 4), start(2, &[1, 1], &[], 3));
     let of_cut = || Copy { is_cut: true, ..copy(1, &cut) };
     let plan = decide(GROUP, &[copy(0, &whole), of_cut()]);
-    assert_eq!((alone(&plan).replica, &alone(&plan).given_up), (ReplicaId(1), &vec![1]), "the other copy is discarded");
-    assert!(alone(&plan).removed.contains(&ReplicaId(2)));
+    assert_eq!((sole(&plan).replica, &sole(&plan).given_up), (ReplicaId(1), &vec![1]), "the other copy is discarded");
+    assert!(sole(&plan).removed.contains(&ReplicaId(2)));
     let plan = decide(GROUP, &[of_cut()]);
-    assert_eq!((alone(&plan).replica, alone(&plan).end.0, alone(&plan).all_here), (ReplicaId(2), LogIndex(3), false));
+    assert_eq!(
+        (sole(&plan).replica, sole(&plan).end.0, sole(&plan).has_all_copies),
+        (ReplicaId(2), LogIndex(3), false)
+    );
 }
 
 #[test]
@@ -154,8 +157,8 @@ fn an_entry_damaged_in_all_copies_ends_the_log() {
     let copies = [1, 2, 3].map(|replica| start(replica, &[1, 1, 1], &[3], 4));
     let copies: Vec<Copy<'_>> = copies.iter().enumerate().map(|(number, start)| copy(number, start)).collect();
     let plan = decide(GROUP, &copies);
-    let kept = alone(&plan);
-    assert_eq!((kept.end.0, kept.dropped, kept.all_here), (LogIndex(2), Some((LogIndex(3), LogIndex(4))), true));
+    let kept = sole(&plan);
+    assert_eq!((kept.end.0, kept.dropped, kept.has_all_copies), (LogIndex(2), Some((LogIndex(3), LogIndex(4))), true));
     assert_eq!(kept.given_up, [1, 2]);
 }
 
@@ -167,15 +170,15 @@ fn the_newest_membership_counts() {
     moved.removed = ids(&[2, 3]);
     let (old, third) = (start(2, &[1, 1], &[], 3), start(3, &[1, 1], &[], 3));
     let plan = decide(GROUP, &[copy(0, &old), copy(1, &third), copy(2, &moved)]);
-    assert_eq!(alone(&plan).replica, ReplicaId(9), "two of the old voters are no majority any more");
-    assert_eq!(alone(&plan).removed, ids(&[1, 2, 3, 8]));
+    assert_eq!(sole(&plan).replica, ReplicaId(9), "two of the old voters are no majority any more");
+    assert_eq!(sole(&plan).removed, ids(&[1, 2, 3, 8]));
     // A joint membership needs a majority of both halves.
     moved.membership = Membership { voters_outgoing: ids(&[1, 2, 3]), ..voters(&[3, 8, 9]) };
     moved.removed.clear();
     let plan = decide(GROUP, &[copy(0, &old), copy(1, &third), copy(2, &moved)]);
-    assert_eq!(plan.verdict, Verdict::Sound);
+    assert_eq!(plan.verdict, Verdict::Healthy);
     let plan = decide(GROUP, &[copy(0, &old), copy(2, &moved)]);
-    assert_eq!(alone(&plan).replica, ReplicaId(9));
+    assert_eq!(sole(&plan).replica, ReplicaId(9));
 }
 
 #[test]
@@ -183,8 +186,8 @@ fn an_unusable_copy_only_supplies_payloads() {
     let (best, replaced) = (start(1, &[1, 1, 1], &[3], 4), start(2, &[1, 1, 1], &[], 4));
     let of_replaced = Copy { is_admitted: false, ..copy(1, &replaced) };
     let plan = decide(GROUP, &[copy(0, &best), of_replaced]);
-    assert_eq!((alone(&plan).replica, alone(&plan).end.0), (ReplicaId(1), LogIndex(4)));
-    assert_eq!(alone(&plan).fills.len(), 1);
+    assert_eq!((sole(&plan).replica, sole(&plan).end.0), (ReplicaId(1), LogIndex(4)));
+    assert_eq!(sole(&plan).fills.len(), 1);
 
     let unfinished = Copy { unfinished: true, ..copy(0, &best) };
     assert_eq!(decide(GROUP, &[unfinished]).verdict, Verdict::NoCopy);
@@ -201,6 +204,6 @@ fn a_group_that_was_rebuilt_needs_nothing_more() {
     rebuilt.hard_state = HardState { term, vote: None, commit: LogIndex(4) };
     rebuilt.membership = voters(&[1]);
     rebuilt.removed = ids(&[2, 3]);
-    assert_eq!(decide(GROUP, &[copy(0, &rebuilt)]).verdict, Verdict::Sound);
-    assert_eq!(decide(GROUP, &[copy(0, &old), copy(1, &rebuilt)]).verdict, Verdict::Sound, "the rebuilt copy wins");
+    assert_eq!(decide(GROUP, &[copy(0, &rebuilt)]).verdict, Verdict::Healthy);
+    assert_eq!(decide(GROUP, &[copy(0, &old), copy(1, &rebuilt)]).verdict, Verdict::Healthy, "the rebuilt copy wins");
 }

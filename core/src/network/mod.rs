@@ -23,7 +23,7 @@ use crate::{
     io::Effects,
     log::identity::Identity,
     replication::peer::{self, ControlKind, NotSent, PeerEvent, Peers, Rejection},
-    rng::Stream,
+    rng::Rng,
     time::{Now, Wall},
 };
 
@@ -44,13 +44,7 @@ impl Deref for Network {
 }
 
 impl Network {
-    pub(crate) fn new(
-        now: Now,
-        config: &NodeConfig,
-        identity: &Identity,
-        recovered: WriteNumber,
-        random: Stream,
-    ) -> Self {
+    pub(crate) fn new(now: Now, config: &NodeConfig, identity: &Identity, recovered: WriteNumber, random: Rng) -> Self {
         let own = peer::Identity {
             node: config.node,
             boot: identity.boot,

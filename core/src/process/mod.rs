@@ -13,7 +13,7 @@ use crate::{
     io::{Effects, Exit, Notice, OperationIds},
     log::identity::{Identity, IdentityKeeper},
     network::Network,
-    rng::Stream,
+    rng::Rng,
     time::Monotonic,
 };
 
@@ -21,7 +21,7 @@ pub(crate) struct Process {
     logger: Logger,
     identity: Identity,
     keeper: IdentityKeeper,
-    id_rng: Stream,
+    id_rng: Rng,
     notices: Vec<Notice>,
     /// The deadline of a requested shutdown.
     stop_by: Option<Monotonic>,
@@ -33,7 +33,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    pub(crate) fn new(logger: Logger, identity: Identity, keeper: IdentityKeeper, id_rng: Stream) -> Self {
+    pub(crate) fn new(logger: Logger, identity: Identity, keeper: IdentityKeeper, id_rng: Rng) -> Self {
         let notices = vec![Notice::Recovered];
         Self { logger, identity, keeper, id_rng, notices, stop_by: None, must_restart: false, halted: None, exit: None }
     }
@@ -162,7 +162,7 @@ impl Process {
         &mut self.keeper
     }
 
-    pub(crate) fn id_rng_mut(&mut self) -> &mut Stream {
+    pub(crate) fn id_rng_mut(&mut self) -> &mut Rng {
         &mut self.id_rng
     }
 }

@@ -181,7 +181,7 @@ impl Repair {
         if replica.node_of(request.from) != Some(from) || request.to != replica.group.replica() {
             return Ok(());
         }
-        let entry = request.ask;
+        let entry = request.body;
         let reply = match replica.group.copy_of(entry.index, entry.term, entry.crc) {
             _ if replica.suspended => Reply::Refused(Refusal::Busy),
             Copy::Payload(payload) => Reply::Payload(payload),

@@ -19,7 +19,7 @@ use crate::{
             campaign::{Campaign, VoterStatus},
         },
     },
-    rng::Stream,
+    rng::Rng,
     time::{Monotonic, Now, earliest},
 };
 
@@ -37,11 +37,11 @@ pub(crate) struct Campaigns {
     is_saturated: bool,
     /// Times that a replica of this node became the leader.
     won: u64,
-    jitter: Stream,
+    jitter: Rng,
 }
 
 impl Campaigns {
-    pub(super) fn new(jitter: Stream) -> Self {
+    pub(super) fn new(jitter: Rng) -> Self {
         Self { groups: BTreeSet::new(), at: None, view_changed: false, running: 0, is_saturated: false, won: 0, jitter }
     }
 
@@ -240,7 +240,7 @@ impl VoterView {
         VoterStatus { voters: &self.voters, own: self.own, electable: self.electable }
     }
 
-    fn start(&self, now: Now, jitter: &mut Stream) -> Campaign {
+    fn start(&self, now: Now, jitter: &mut Rng) -> Campaign {
         Campaign::new(now.monotonic, &self.as_ref(), jitter)
     }
 }

@@ -14,7 +14,7 @@ use crate::{
     config::NodeConfig,
     ids::{AssignmentNumber, GroupId, ImageVersion, Offset, ReplicaId, WriteNumber},
     io::Exit,
-    limits::SEGMENT_PROVE_CHUNKS,
+    limits::SEGMENT_PENDING_CHECKSUMS_MAX,
     log::{
         record::WalRecord,
         segment::{LogSettings, PartitionLog},
@@ -23,7 +23,7 @@ use crate::{
     network::Network,
     process::Process,
     replication::group::{Group, GroupStart, Membership},
-    rng::Stream,
+    rng::Rng,
     time::Now,
 };
 
@@ -49,7 +49,7 @@ impl Replicas {
         self.wal.append([WalRecord::Create { group: id, replica, creation: Bytes::from(creation.encode()) }]);
         self.has_changes = true;
         let start = first_start(&creation, replica);
-        let timeouts = Stream::new(config.seed, self.node, "election", id.0);
+        let timeouts = Rng::new(config.seed, self.node, "election", id.0);
         let group = match Group::new(start, timeouts, &self.logger) {
             Ok(group) => group,
             Err(error) => {
@@ -170,7 +170,7 @@ pub(crate) fn settings(creation: &GroupCreation, replica: ReplicaId, config: &No
         start: Offset(0),
         segment_bytes: segment_bytes(&creation.configs, config),
         segment_ms: creation.configs.segment_ms(),
-        prove_chunks: SEGMENT_PROVE_CHUNKS,
+        prove_chunks: SEGMENT_PENDING_CHECKSUMS_MAX,
     }
 }
 

@@ -52,7 +52,7 @@ use crate::{
     participant::Participant,
     partition::PartitionState,
     replication::group::Group,
-    rng::Stream,
+    rng::Rng,
     time::{Monotonic, Now, earliest},
 };
 
@@ -96,7 +96,7 @@ impl Replicas {
         replicas: BTreeMap<GroupId, Replica>,
         destroyed: BTreeSet<(GroupId, ReplicaId)>,
         wal: Wal,
-        jitter: Stream,
+        jitter: Rng,
     ) -> Self {
         Self {
             node: config.node,

@@ -26,7 +26,7 @@ use crate::{
             sender::Ended,
         },
     },
-    rng::Stream,
+    rng::Rng,
 };
 
 /// A replica's quarantine: the replica stays paused just before an entry that it cannot apply.
@@ -148,7 +148,7 @@ impl Replicas {
         let replica = self.replicas.get_mut(&id).expect("a snapshot's receiver is hosted here");
         // All entries of the old log are durable by now, and have their WAL locations.
         start.keep_suffix(replica.group.log(), replica.group.commit_index());
-        let timeouts = Stream::new(config.seed, self.node, "election", id.0);
+        let timeouts = Rng::new(config.seed, self.node, "election", id.0);
         let mut group = Group::new(start, timeouts, &self.logger).map_err(|error| {
             Exit::Refused(format!("the state transferred to group {id} contradicts itself: {error}"))
         })?;

@@ -10,11 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
+    fair_limits::FairLimits,
     ids::{RequestId, UserId},
     limits::RESPONSE_RESERVE_BYTES,
     resources::Resources,
     session::{Client, UnsentBytes},
-    shares::Shares,
     storage::Storage,
     waits::{Event, Waits},
 };
@@ -45,20 +45,20 @@ pub(crate) struct ResponseBudget {
 #[derive(Debug, Default)]
 struct Usage {
     by_request: BTreeMap<RequestId, (Option<UserId>, usize)>,
-    shares: Shares,
+    limits: FairLimits,
 }
 
 impl Usage {
     fn set(&mut self, request: RequestId, user: Option<UserId>, amount: usize) {
         if user.is_some() {
             let before = self.by_request.insert(request, (user, amount)).unwrap_or_default();
-            self.shares.replace(before, (user, amount));
+            self.limits.replace(before, (user, amount));
         }
     }
 
     fn remove(&mut self, request: RequestId) {
         if let Some((user, amount)) = self.by_request.remove(&request) {
-            self.shares.resize(user, amount, 0);
+            self.limits.resize(user, amount, 0);
         }
     }
 }
@@ -96,12 +96,12 @@ impl ResponseBudget {
     /// Counts a fetch's partitions, and returns whether its user's share allows it to wait.
     pub(crate) fn may_wait(&mut self, request: RequestId, partitions: usize) -> bool {
         self.partitions.set(request, self.user, partitions);
-        self.user.is_none() || self.partitions.shares.has_room(self.user, 0, self.partitions_max)
+        self.user.is_none() || self.partitions.limits.has_room(self.user, 0, self.partitions_max)
     }
 
     /// The memory available to the current user, given `read_bytes` of pending disk reads.
     pub(crate) fn room(&self, read_bytes: usize) -> Room {
-        let used = self.unsent_bytes + self.parts_bytes + read_bytes + self.expected.shares.of(self.user);
+        let used = self.unsent_bytes + self.parts_bytes + read_bytes + self.expected.limits.of(self.user);
         match self.bytes_max.saturating_sub(used) {
             0 if used < self.bytes_max + RESPONSE_RESERVE_BYTES => {
                 Room { bytes: RESPONSE_SMALL_BYTES, held_bytes: RESPONSE_SMALL_BYTES, at_least_one: false }

@@ -43,7 +43,7 @@ use crate::{
     ids::{ConnectionId, RequestId},
     io::{ClientSend, CreditReport, Effects, JobOutput},
     limits::{
-        CLIENT_IDLE_CROWDED_MAX, CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX, CLIENT_UNSENT_BYTES_MAX, LOGIN_TIMEOUT,
+        CLIENT_IDLE_LOADED_MAX, CLIENT_STALL_LOADED_MAX, CLIENT_STALL_MAX, CLIENT_UNSENT_BYTES_MAX, LOGIN_TIMEOUT,
     },
     metadata::security::SecurityState,
     security::{ANONYMOUS, Transport},
@@ -194,7 +194,7 @@ impl Sessions {
                 (is_busy, since, *id)
             })
             .min()?;
-        let idle_at = since + CLIENT_IDLE_CROWDED_MAX;
+        let idle_at = since + CLIENT_IDLE_LOADED_MAX;
         if has_fewer || !is_busy && idle_at <= now {
             return Some(id);
         }
@@ -536,7 +536,7 @@ impl Sessions {
         closed
     }
 
-    /// Closes clients that have read nothing for [`CLIENT_STALL_MAX`], or for [`CLIENT_STALL_CROWDED_MAX`] while memory
+    /// Closes clients that have read nothing for [`CLIENT_STALL_MAX`], or for [`CLIENT_STALL_LOADED_MAX`] while memory
     /// is short, slowest first. Also closes clients that have not logged in within [`LOGIN_TIMEOUT`].
     pub fn close_stalled(&mut self, now: Now, effects: &mut Effects) -> Vec<(ConnectionId, CloseReason)> {
         let mut closed = Vec::new();
@@ -555,7 +555,7 @@ impl Sessions {
         let is_limited = |(_, id): &(Monotonic, ConnectionId)| self.unsent.is_limited(self.connections[id].user());
         let crowded = if self.unsent.is_under_pressure() { self.stalls.iter().find(is_limited) } else { None };
         let any = self.stalls.first().map(|(since, id)| (since + CLIENT_STALL_MAX, id));
-        crowded.map(|(since, id)| (since + CLIENT_STALL_CROWDED_MAX, id)).into_iter().chain(any).min()
+        crowded.map(|(since, id)| (since + CLIENT_STALL_LOADED_MAX, id)).into_iter().chain(any).min()
     }
 
     /// When [`Self::close_stalled`] has work, or a request that waits for a quota or its user's turn is due.

@@ -11,34 +11,34 @@ use std::{
 };
 
 use crate::{
+    fair_limits::FairLimits,
     ids::{ConnectionId, UserId},
     limits::{RESPONSE_RESERVE_BYTES, USER_TURN},
-    shares::Shares,
     time::Monotonic,
 };
 
 /// The memory of responses not yet written to sockets, by user.
 #[derive(Debug)]
 pub struct UnsentBytes {
-    shares: Shares,
+    limits: FairLimits,
     budget: usize,
 }
 
 impl UnsentBytes {
     pub(super) fn new(budget: usize) -> Self {
-        Self { shares: Shares::default(), budget }
+        Self { limits: FairLimits::default(), budget }
     }
 
     pub fn total(&self) -> usize {
-        self.shares.total()
+        self.limits.total()
     }
 
     /// The response memory in use, as counted against this user. The user's own bytes count twice, which limits it to
     /// half the budget. If the heaviest user overshoots its half, the excess is not counted against other users.
     pub fn counted_for(&self, user: Option<UserId>) -> usize {
         let half = self.budget / 2;
-        let own = self.shares.of(user);
-        let largest = if self.total() - own > half { self.shares.largest() } else { 0 };
+        let own = self.limits.of(user);
+        let largest = if self.total() - own > half { self.limits.largest() } else { 0 };
         self.total() + own - if largest > own { largest.saturating_sub(half) } else { 0 }
     }
 
@@ -49,7 +49,7 @@ impl UnsentBytes {
 
     /// Whether the user alone holds all the memory. Then even its Produce requests wait: their responses can be large.
     pub(super) fn holds_whole_budget(&self, user: Option<UserId>) -> bool {
-        self.shares.of(user) >= self.budget
+        self.limits.of(user) >= self.budget
     }
 
     /// Whether the user gets only small responses.
@@ -59,11 +59,11 @@ impl UnsentBytes {
 
     /// Whether any user may be limited to small responses.
     pub(super) fn is_under_pressure(&self) -> bool {
-        2 * self.total() >= self.budget && self.total() + self.shares.largest() >= self.budget
+        2 * self.total() >= self.budget && self.total() + self.limits.largest() >= self.budget
     }
 
     pub(super) fn resize(&mut self, user: Option<UserId>, before: usize, after: usize) {
-        self.shares.resize(user, before, after);
+        self.limits.resize(user, before, after);
     }
 }
 

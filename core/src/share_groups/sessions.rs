@@ -16,9 +16,9 @@ use crate::{
     codec::Codec,
     config::NodeConfig,
     coordinator::group::names::{GroupName, MemberId},
+    fair_limits::FairLimits,
     ids::{ConnectionId, GroupId, PartitionIndex, RequestId, TopicId, UserId, Waiter},
     partition::share::Holder,
-    shares::Shares,
     time::Now,
 };
 
@@ -38,8 +38,8 @@ pub(crate) struct Sessions {
     by_connection: BTreeMap<ConnectionId, BTreeSet<Member>>,
     /// Closed connections that may still have sessions.
     disconnected: Vec<ConnectionId>,
-    counts: Shares,
-    places: Shares,
+    counts: FairLimits,
+    places: FairLimits,
     last_holder: u64,
 }
 

@@ -34,7 +34,7 @@ use crate::{
         wal::WalConfig,
     },
     process::cluster_survives_loss,
-    rng::Stream,
+    rng::Rng,
     storage::{CheckpointStart, OpeningLogs},
     time::{Monotonic, Now},
 };
@@ -107,7 +107,7 @@ struct RecoveryAttempt {
 
 impl Startup {
     pub(crate) fn new(config: NodeConfig, logger: Logger) -> Self {
-        let mut random = Stream::new(config.seed, config.node, "identity", 0);
+        let mut random = Rng::new(config.seed, config.node, "identity", 0);
         let keeper = IdentityKeeper::start(config.node, config.newest_level, &mut random);
         Self {
             config,
@@ -352,7 +352,7 @@ impl Startup {
         checkpoints: CheckpointStart,
     ) -> Start {
         let NodeConfig { node, newest_level, .. } = self.config;
-        let unused = IdentityKeeper::start(node, newest_level, &mut Stream::new(0, node, "unused", 0));
+        let unused = IdentityKeeper::start(node, newest_level, &mut Rng::new(0, node, "unused", 0));
         let Replayed { wal, replicas, destroyed, writer } = replayed;
         self.keeper.set_trust(DirectoryState::Sound);
         info!(self.logger, "recovered"; "groups" => replicas.len());

@@ -23,7 +23,7 @@ use crate::{
     },
     replicas::{ApplyFailure, Machine, Partition, QuarantineState, ReplayFailure, Replica, State, entry_of},
     replication::group::{Group, InlineEntry, Payload},
-    rng::Stream,
+    rng::Rng,
     storage::{HasLog, LogWriter},
     time::{Monotonic, Now, earliest},
 };
@@ -165,7 +165,7 @@ impl Replaying {
         let mut replicas = BTreeMap::new();
         for (id, (mut found, machine)) in self.groups {
             let (transferred, hold) = (found.transferred(), found.hold.take());
-            let timeouts = Stream::new(config.seed, config.node, "election", id.0);
+            let timeouts = Rng::new(config.seed, config.node, "election", id.0);
             let group = Group::new(found.start, timeouts, logger).map_err(|error| Exit::Damaged {
                 file: "wal".to_owned(),
                 offset: 0,

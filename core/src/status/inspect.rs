@@ -40,7 +40,7 @@ pub struct Inspection {
     /// Groups that are stalled because, as far as this node knows, every replica has lost an entry.
     pub lost: Vec<GroupId>,
     /// Replicas that were discarded because their history differed.
-    pub given_up: Vec<crate::io::GivenUp>,
+    pub given_up: Vec<crate::io::DiscardedReplica>,
     /// Groups that have stopped because no majority shares a history.
     pub conflicting: Vec<GroupId>,
     /// The number of groups with unrepaired damage.

@@ -159,18 +159,18 @@ impl CompactedCopies {
         else {
             return self.end_copy(host, queues, group);
         };
-        let ask = match copy.source {
+        let body = match copy.source {
             Some((source, offer)) if log.is_compacting() => {
                 // The next position is unknown while the copy waits for the disk.
                 copy.waits_for_disk = log.copied().is_none();
-                let Some(place) = log.copied() else { return };
+                let Some(position) = log.copied() else { return };
                 if is_move && budget.ready_at() > now.monotonic {
                     copy.throttled_until = budget.ready_at();
                     return;
                 }
                 let bytes_max =
                     if is_move { budget.response_bytes(copies) } else { TRANSFER_RESPONSE_BYTES_MAX } as u32;
-                Some((source, RequestKind::Bytes { file: offer.number, place, bytes_max }))
+                Some((source, RequestKind::Bytes { file: offer.number, position, bytes_max }))
             }
             // The log abandoned the file, perhaps because the disk was full.
             Some(_) => {
@@ -184,9 +184,9 @@ impl CompactedCopies {
             }
             None => None,
         };
-        match ask {
-            Some((to, ask)) => {
-                if !self.send_request(host, now, group, to, ask) {
+        match body {
+            Some((to, body)) => {
+                if !self.send_request(host, now, group, to, body) {
                     self.copies.get_mut(&group).expect("the group has a copy in progress").try_next_member();
                 }
             }
@@ -217,11 +217,18 @@ impl CompactedCopies {
         host.replicas.log_mut(group).expect("only partitions copy compacted files").forget_compacted_damage();
     }
 
-    fn send_request(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, to: ReplicaId, ask: RequestKind) -> bool {
+    fn send_request(
+        &mut self,
+        host: &mut Host<'_>,
+        now: Now,
+        group: GroupId,
+        to: ReplicaId,
+        body: RequestKind,
+    ) -> bool {
         let replica = &host.replicas[&group];
         self.last_number += 1;
         let number = self.last_number;
-        let request = PeerRequest { group, from: replica.group.replica(), to, number, ask };
+        let request = PeerRequest { group, from: replica.group.replica(), to, number, body };
         let node = replica.node_of(to);
         let copy = self.copies.get_mut(&group).expect("the group has a copy in progress");
         if host.network.try_request(now, node, PeerMessage::CompactedRequest, request.encode()) {
@@ -276,7 +283,7 @@ impl CompactedCopies {
                     budget.spend(now.monotonic, bytes.len());
                 } else {
                     let left =
-                        copy.source.zip(log.copied()).map_or(0, |((_, offer), place)| offer.file_bytes() - place);
+                        copy.source.zip(log.copied()).map_or(0, |((_, offer), position)| offer.file_bytes() - position);
                     copy.throttle.fetched(now.monotonic, bytes.len(), left);
                     copy.request_at = copy.throttle.ready_at();
                 }
@@ -320,7 +327,7 @@ impl CompactedCopies {
         let Some(replica) = replica.filter(|it| it.group.membership().contains(request.from)) else { return };
         let is_move = is_moving(host.image, replica, request.from);
         let Some(partition) = host.replicas.partition_mut(request.group) else { return };
-        let reply = match request.ask {
+        let reply = match request.body {
             RequestKind::Before(before) => match partition.log.offer(before) {
                 _ if partition.state.log_start() >= before => Reply::Deleted,
                 Some(offer) if partition.log.missing_before().is_none() => Reply::Offer(offer),
@@ -328,9 +335,9 @@ impl CompactedCopies {
             },
             RequestKind::Bytes { .. } if self.reads.len() >= TRANSFER_READS_MAX => Reply::Busy,
             RequestKind::Bytes { .. } if is_move && budget.refuses(now.monotonic) => Reply::Busy,
-            RequestKind::Bytes { file, place, bytes_max } => {
+            RequestKind::Bytes { file, position, bytes_max } => {
                 let limit = if is_move { budget.response_bytes(1) } else { TRANSFER_RESPONSE_BYTES_MAX };
-                match partition.log.plan_offered(now.monotonic, file, place, limit.min(bytes_max as usize)) {
+                match partition.log.plan_offered(now.monotonic, file, position, limit.min(bytes_max as usize)) {
                     Some(plan) => {
                         if is_move {
                             budget.spend(now.monotonic, plan.bytes());

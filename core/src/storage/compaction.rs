@@ -21,7 +21,7 @@ use crate::{
     metadata::{MetadataImage, TopicConfigs},
     partition::PartitionCommand,
     replicas::{Machine, Partition, Replica, Replicas},
-    rng::Stream,
+    rng::Rng,
     time::{Monotonic, Now, Wall, earliest},
 };
 
@@ -47,7 +47,7 @@ pub(super) struct Compactions {
     begin_at: Monotonic,
     /// No step begins before this time.
     step_at: Monotonic,
-    secrets: Stream,
+    secrets: Rng,
     /// The number of passes completed since the start.
     pub(super) done: u64,
 }
@@ -71,7 +71,7 @@ enum State {
 }
 
 impl Compactions {
-    pub(super) fn new(now: Monotonic, config: &NodeConfig, secrets: Stream) -> Self {
+    pub(super) fn new(now: Monotonic, config: &NodeConfig, secrets: Rng) -> Self {
         Self {
             threads: config.resources.compaction_threads,
             throttle: config.compaction_bytes_per_second,

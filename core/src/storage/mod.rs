@@ -89,7 +89,7 @@ use crate::{
         segment_repair::{PeerRequest, PeerResponse},
         transfer::{self, message::LogEnd},
     },
-    rng::Stream,
+    rng::Rng,
     time::{Monotonic, Now},
     waits::ReadOutcome,
 };
@@ -190,7 +190,7 @@ impl Storage {
         replicas: &Replicas,
         writer: LogWriter,
         checkpoints: CheckpointStart,
-        random: Stream,
+        random: Rng,
     ) -> Self {
         let is_damaged = |replica: &Replica| replica.partition().is_some_and(|partition| partition.log.is_damaged());
         let damaged = replicas.iter().filter(|(_, replica)| is_damaged(replica)).map(|(group, _)| *group).collect();

@@ -76,7 +76,7 @@ mod tests {
     use crate::{
         ids::{Offset, ReplicaId},
         io::{DiskAction, DiskOutput},
-        limits::SEGMENT_PROVE_CHUNKS,
+        limits::SEGMENT_PENDING_CHECKSUMS_MAX,
         log::segment::LogSettings,
     };
 
@@ -92,7 +92,7 @@ mod tests {
                 start: Offset(0),
                 segment_bytes,
                 segment_ms,
-                prove_chunks: SEGMENT_PROVE_CHUNKS,
+                prove_chunks: SEGMENT_PENDING_CHECKSUMS_MAX,
             };
             opening.add(group, LogRecovery::without_image(settings));
         }

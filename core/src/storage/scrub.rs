@@ -24,7 +24,7 @@ use crate::{
         segment::{PartitionLog, ScrubCursor, ScrubPlan, ScrubPosition, Scrubbed, SegmentDigest},
     },
     network::PeerMessage,
-    replication::segment_repair::{PeerRequest, RangeAsk, Reply, RequestKind},
+    replication::segment_repair::{PeerRequest, RangeRequest, Reply, RequestKind},
     time::{Monotonic, Now},
 };
 
@@ -275,7 +275,7 @@ impl Scrub {
                 from: own,
                 to,
                 number,
-                ask: RangeAsk { position, bytes, kind: RequestKind::Digest },
+                body: RangeRequest { position, bytes, kind: RequestKind::Digest },
             };
             if host.network.try_request(now, replica.node_of(to), PeerMessage::SegmentRequest, request.encode()) {
                 pending.push(to);
@@ -299,7 +299,7 @@ impl Scrub {
             Reply::Digest(crc) => {
                 comparison.responses.insert(from, *crc);
             }
-            Reply::Bytes(_) | Reply::Unavailable | Reply::Busy | Reply::Begins { .. } => {}
+            Reply::Bytes(_) | Reply::Unavailable | Reply::Busy | Reply::LogStart { .. } => {}
         }
     }
 

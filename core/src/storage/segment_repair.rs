@@ -30,7 +30,7 @@ use crate::{
     },
     network::PeerMessage,
     replicas::{Partition, Replicas},
-    replication::segment_repair::{PeerRequest, PeerResponse, RangeAsk, Reply, RequestKind},
+    replication::segment_repair::{PeerRequest, PeerResponse, RangeRequest, Reply, RequestKind},
     time::{Monotonic, Now},
 };
 
@@ -359,7 +359,7 @@ impl SegmentRepairs {
                 from: own,
                 to,
                 number,
-                ask: RangeAsk {
+                body: RangeRequest {
                     position: fetching.range.position + fetching.received_bytes as u64,
                     bytes: (fetching.range.bytes - fetching.received_bytes) as u64,
                     kind: if fetching.accepts_unverified { RequestKind::UnverifiedBytes } else { RequestKind::Bytes },
@@ -478,11 +478,11 @@ impl SegmentRepairs {
                     Some(PendingRequest { replica: response.from, number: response.number, until, is_busy: true });
                 return;
             }
-            reply @ (Reply::Digest(_) | Reply::Unavailable | Reply::Busy | Reply::Begins { .. }) => {
+            reply @ (Reply::Digest(_) | Reply::Unavailable | Reply::Busy | Reply::LogStart { .. }) => {
                 if reply == Reply::Unavailable {
                     fetching.lacking.insert(response.from);
                 }
-                if let Reply::Begins { offset, position } = reply {
+                if let Reply::LogStart { offset, position } = reply {
                     fetching.lacking.insert(response.from);
                     fetching.begin = Some((offset, position));
                 }
@@ -548,11 +548,11 @@ impl SegmentRepairs {
         }
         let is_member = membership.contains(request.from);
         let Some(log) = host.replicas.log_mut(request.group).filter(|_| is_member) else { return };
-        let ((offset, position), range) = (log.served_from(), &request.ask);
+        let ((offset, position), range) = (log.served_from(), &request.body);
         let reply = match range.kind {
             RequestKind::Digest => log.digest(range.position, range.bytes).map_or(Reply::Unavailable, Reply::Digest),
             RequestKind::Bytes | RequestKind::UnverifiedBytes if range.position < position => {
-                Reply::Begins { offset, position }
+                Reply::LogStart { offset, position }
             }
             RequestKind::Bytes | RequestKind::UnverifiedBytes => {
                 let mode = if range.kind == RequestKind::Bytes { ServeMode::Verified } else { ServeMode::Unverified };

@@ -88,7 +88,12 @@ struct Pass {
 impl Pass {
     fn response(&self) -> Option<Message> {
         let Message { from, to, .. } = self.request;
-        (self.is_over && !self.must_repeat).then_some(Message { from: to, to: from, ask: Kind::Intact, ..self.request })
+        (self.is_over && !self.must_repeat).then_some(Message {
+            from: to,
+            to: from,
+            body: Kind::Intact,
+            ..self.request
+        })
     }
 }
 
@@ -148,7 +153,7 @@ impl Verifications {
                 from,
                 to,
                 number,
-                ask: Kind::Verify,
+                body: Kind::Verify,
             }));
             true
         });
@@ -170,7 +175,7 @@ impl Verifications {
         (awaited.number, awaited.needed_at) = (number, now);
         for &to in replicas {
             awaited.responses.entry(to).or_insert_with(|| {
-                self.outbox.push(Message { group, from: leader, to, number, ask: Kind::Verify });
+                self.outbox.push(Message { group, from: leader, to, number, body: Kind::Verify });
                 None
             });
         }
@@ -187,7 +192,7 @@ impl Verifications {
     ) {
         let replica = host.addressee(from, message.group, message.from, message.to);
         let Some(partition) = replica.and_then(|replica| replica.partition()) else { return };
-        match message.ask {
+        match message.body {
             Kind::Verify => self.on_request(now, message, &partition.log),
             Kind::Intact => {
                 let awaited = self.awaited.get_mut(&message.group);

@@ -6,7 +6,7 @@ use kauri_client::{
     Error,
     error::{OffsetError, PartitionError, ProduceFailure, SendError},
 };
-use kauri_core::{config::Endpoint, io::Exit, recover::TakeBackError};
+use kauri_core::{config::Endpoint, disaster_recovery::TakeBackError, io::Exit};
 
 use super::{
     access::AccessFlagError, acl::RulesError, backup::LocationError, cluster::origin, lines::LineError,

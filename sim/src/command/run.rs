@@ -129,7 +129,7 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
     }
     let unreached = if options.reach_all { summary.unreached() } else { Vec::new() };
     for mark in &unreached {
-        eprintln!("no run came to this: {} ({})", mark.says(), mark.name());
+        eprintln!("no run came to this: {} ({})", mark.description(), mark.name());
     }
     if summary.failures > 0 || !unreached.is_empty() { Err(Failed::Verdict) } else { Ok(()) }
 }

@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_core::{
+    disaster_recovery::{self, Directory, Plan, plan::Verdict},
     ids::{GroupId, ReplicaId},
     io::{DiskAction, FileName},
     log::identity::Identity,
-    recover::{self, Directory, Plan, plan::Verdict},
 };
 
 use crate::{
@@ -147,8 +147,8 @@ impl<C: Core> World<C> {
             .zip(identities)
             .map(|(number, identity)| Directory::read(identity, number, &mut disks, &logger))
             .collect();
-        let plan = Plan::new(&directories).map_err(|unfit| unfit.to_string())?;
-        let done = recover::carry_out(&plan, &directories, &mut disks, wall, &logger)
+        let plan = Plan::new(&directories).map_err(|conflict| conflict.to_string())?;
+        let done = disaster_recovery::carry_out(&plan, &directories, &mut disks, wall, &logger)
             .map_err(|(number, exit)| format!("node {}: {exit}", left[number]))?;
         for directory in &plan.directories {
             let damage = directory.cut.as_ref().map(|cut| &cut.reason);
@@ -166,12 +166,12 @@ impl<C: Core> World<C> {
         for group in &plan.groups {
             self.note(None, || format!("recover: group {}: {:?}", group.group, group.verdict));
             match &group.verdict {
-                Verdict::Sound => {}
+                Verdict::Healthy => {}
                 Verdict::NoCopy => return Err(format!("nothing is left of group {}", group.group)),
-                Verdict::Alone(alone) => {
+                Verdict::SoleVoter(sole) => {
                     for member in &group.members {
                         if let Some(copy) = &member.copy
-                            && alone.given_up.contains(&copy.directory)
+                            && sole.given_up.contains(&copy.directory)
                         {
                             let given_up = self.disaster_recovery.given_up.entry(left[copy.directory]).or_default();
                             given_up.insert((group.group, member.replica));

@@ -81,7 +81,7 @@ impl<C: Core> World<C> {
             let length = u32::from_be_bytes(rest[1..SECTION_HEADER_BYTES].try_into().expect("the slice has 4 bytes"));
             let bytes;
             (bytes, rest) = rest.split_at(SECTION_HEADER_BYTES + length as usize);
-            let hit = section.spoken().and_then(|spoken| Some((self.count_message(sender, node, &spoken)?, spoken)));
+            let hit = section.summary().and_then(|spoken| Some((self.count_message(sender, node, &spoken)?, spoken)));
             let Some((entry, spoken)) = hit else {
                 kept.push(bytes);
                 continue;

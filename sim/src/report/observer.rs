@@ -70,7 +70,7 @@ impl<C: Core> World<C> {
         let sent = self.watch.sent.remove(&name(&frame.header));
         let from = (0..self.nodes.len()).find(|from| node_id(*from) == frame.header.from);
         let from = from.expect("the sender is a node of the plan");
-        for spoken in frame.sections().map_while(Result::ok).filter_map(|section| section.spoken()) {
+        for spoken in frame.sections().map_while(Result::ok).filter_map(|section| section.summary()) {
             self.trace.event(now, Kind::Message, || Event::Message { from, to: node, sent, spoken });
         }
     }

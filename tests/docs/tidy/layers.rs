@@ -5,7 +5,7 @@ use super::files::File;
 /// The layers, highest first. A module may use modules of lower layers. Only modules outside core/src may also use
 /// others of the same layer, because within core/src that would allow dependency cycles.
 const LAYERS: &[&[&str]] = &[
-    &["shard", "recover"],
+    &["shard", "disaster_recovery"],
     &["api", "startup"],
     &["status"],
     &["broker"],
@@ -21,7 +21,7 @@ const LAYERS: &[&[&str]] = &[
     &["command"],
     &["codec"],
     &["log"],
-    &["config", "io", "limits", "marks", "metrics", "resources", "rng", "security", "shares", "time", "ids"],
+    &["config", "io", "limits", "marks", "metrics", "resources", "rng", "security", "fair_limits", "time", "ids"],
 ];
 
 /// `path: uses module`, for each use of a module of a higher layer.

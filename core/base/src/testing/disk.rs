@@ -11,7 +11,7 @@ use super::noise;
 use crate::{
     ids::{BootNumber, OperationId},
     io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, FileName, PreviousFiles},
-    rng::Stream,
+    rng::Rng,
 };
 
 const SECTOR: usize = 512;
@@ -67,9 +67,9 @@ pub struct Disk {
     pub bad_sector: Option<(FileName, usize)>,
     /// This byte cannot be read until it is overwritten.
     pub unreadable: Option<(FileName, usize)>,
-    /// This byte is read wrongly once, after `sound_reads` correct reads.
+    /// This byte is read wrongly once, after `intact_reads` correct reads.
     pub misread: Option<(FileName, usize)>,
-    pub sound_reads: usize,
+    pub intact_reads: usize,
     /// The operations of [`Disk::step`] and [`Disk::read`].
     pub trace: Vec<DiskAction>,
     /// The directories in `previous/`.
@@ -130,13 +130,13 @@ impl Disk {
     }
 
     /// Executes a random queued operation.
-    pub fn step(&mut self, rng: &mut Stream) -> (OperationId, Result<DiskOutput, DiskError>) {
+    pub fn step(&mut self, rng: &mut Rng) -> (OperationId, Result<DiskOutput, DiskError>) {
         let (operation, issued) = self.queue.swap_remove(rng.below(self.queue.len() as u64) as usize);
         self.trace.push(operation.action.clone());
         (operation.id, self.execute(operation.action, issued))
     }
 
-    pub fn try_step(&mut self, rng: &mut Stream) -> Option<(OperationId, Result<DiskOutput, DiskError>)> {
+    pub fn try_step(&mut self, rng: &mut Rng) -> Option<(OperationId, Result<DiskOutput, DiskError>)> {
         (!self.queue.is_empty()).then(|| self.step(rng))
     }
 
@@ -263,8 +263,8 @@ impl Disk {
         }
         let mut bytes = content[from..to].to_vec();
         if touches(self.misread, 1) {
-            if self.sound_reads > 0 {
-                self.sound_reads -= 1;
+            if self.intact_reads > 0 {
+                self.intact_reads -= 1;
             } else if let Some((_, byte)) = self.misread.take() {
                 bytes[byte - from] ^= 1;
             }
@@ -309,7 +309,7 @@ impl Disk {
     }
 
     /// Executes a random prefix of a write, as if the process were killed during it.
-    pub fn interrupt(&mut self, action: &DiskAction, rng: &mut Stream) {
+    pub fn interrupt(&mut self, action: &DiskAction, rng: &mut Rng) {
         if let DiskAction::Write { file, offset, ref slices } = *action {
             let mut bytes = slices.concat();
             bytes.truncate(rng.below(bytes.len() as u64 + 1) as usize);
@@ -317,7 +317,7 @@ impl Disk {
         }
     }
 
-    pub fn crash(&mut self, crash: Crash, rng: &mut Stream) {
+    pub fn crash(&mut self, crash: Crash, rng: &mut Rng) {
         if crash == Crash::Process {
             while !self.queue.is_empty() && rng.below(4) > 0 {
                 self.step(rng).1.ok();
@@ -415,7 +415,7 @@ impl PartialEq for Disk {
 
 impl Crash {
     /// Whether an atomic change made at `time` survives the crash. `Prefix` keeps the changes up to `moment`.
-    fn keeps(self, time: u64, moment: u64, rng: &mut Stream) -> bool {
+    fn keeps(self, time: u64, moment: u64, rng: &mut Rng) -> bool {
         match self {
             Self::Process => true,
             Self::Nothing | Self::FilePrefix | Self::Blocks => false,
@@ -444,7 +444,7 @@ impl Inode {
         self.unsynced.push(change);
     }
 
-    fn crash(&mut self, crash: Crash, moment: u64, rng: &mut Stream) {
+    fn crash(&mut self, crash: Crash, moment: u64, rng: &mut Rng) {
         let prefix = rng.below(self.unsynced.len() as u64 + 1) as usize;
         for change in self.unsynced.iter().rev() {
             let content = Arc::make_mut(&mut self.content);
@@ -477,7 +477,7 @@ impl Change {
     }
 }
 
-fn tear(content: &mut Vec<u8>, mut offset: usize, mut bytes: &[u8], crash: Crash, rng: &mut Stream) {
+fn tear(content: &mut Vec<u8>, mut offset: usize, mut bytes: &[u8], crash: Crash, rng: &mut Rng) {
     while !bytes.is_empty() {
         let (sector, rest) = bytes.split_at(bytes.len().min(SECTOR - offset % SECTOR));
         match (crash, rng.below(5)) {

@@ -7,7 +7,7 @@ pub mod disk;
 
 use std::sync::LazyLock;
 
-use crate::{ids::NodeId, rng::Stream};
+use crate::{ids::NodeId, rng::Rng};
 
 /// The step between the test cases that are run: `sampled`, or 1 in an exhaustive run.
 pub fn stride(sampled: usize) -> usize {
@@ -25,9 +25,9 @@ pub fn cases(full: u32) -> u32 {
 }
 
 /// Random bytes. They are copied from a pool, because drawing each one is slow without optimisation.
-pub fn noise(rng: &mut Stream, length: usize) -> Vec<u8> {
+pub fn noise(rng: &mut Rng, length: usize) -> Vec<u8> {
     static POOL: LazyLock<Vec<u8>> = LazyLock::new(|| {
-        let mut rng = Stream::new(0, NodeId(0), "noise", 0);
+        let mut rng = Rng::new(0, NodeId(0), "noise", 0);
         (0..1 << 14).map(|_| rng.bytes16()).collect::<Vec<_>>().into_flattened()
     });
     let mut bytes = Vec::with_capacity(length);

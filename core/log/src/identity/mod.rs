@@ -21,7 +21,7 @@ use kauri_base::{
         OperationIds, PreviousFiles,
     },
     limits::SECTOR_BYTES,
-    rng::Stream,
+    rng::Rng,
 };
 
 use super::{
@@ -183,7 +183,7 @@ enum Step {
 impl IdentityKeeper {
     /// `random` generates the id and WAL key of a new data directory, and must differ between starts. A directory with
     /// a feature level above `newest_level` is refused.
-    pub fn start(node: NodeId, newest_level: FeatureLevel, random: &mut Stream) -> Self {
+    pub fn start(node: NodeId, newest_level: FeatureLevel, random: &mut Rng) -> Self {
         let fresh = Fresh { directory: DirectoryId(Uuid(random.bytes16())), wal_key: WalKey(random.next_u64()) };
         let (step, window) = (Step::Read, window());
         Self { node, newest_level, fresh, durable: None, wanted: None, step, operation: None, window }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kauri_base::{
     ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, FileSequence, NodeId, Uuid},
     io::{Effects, Exit, FileName, OperationIds},
-    rng::Stream,
+    rng::Rng,
     testing::{
         disk::{Crash, Disk},
         sample,
@@ -29,8 +29,7 @@ struct Start {
 
 impl Start {
     fn new(node: NodeId, number: u64, operations_left: u64) -> Self {
-        let keeper =
-            IdentityKeeper::start(node, FeatureLevel::ARTIFICIAL, &mut Stream::new(1, node, "identity", number));
+        let keeper = IdentityKeeper::start(node, FeatureLevel::ARTIFICIAL, &mut Rng::new(1, node, "identity", number));
         Self { keeper, ids: OperationIds::default(), operations_left }
     }
 
@@ -63,7 +62,7 @@ fn every_start_is_counted_and_the_directory_keeps_its_id() {
     let first = started(&mut disk, 1).identity().cloned().unwrap();
     assert_eq!((first.node, first.boot, first.cluster), (NODE, BootNumber(1), None));
     for boot in 2..5 {
-        disk.crash(Crash::Nothing, &mut Stream::new(1, NODE, "power", 0));
+        disk.crash(Crash::Nothing, &mut Rng::new(1, NODE, "power", 0));
         let again = started(&mut disk, boot).identity().cloned().unwrap();
         assert_eq!(again, Identity { boot: BootNumber(boot), ..first.clone() });
     }
@@ -75,7 +74,7 @@ fn a_crash_at_every_operation_leaves_the_old_identity_or_the_new_one() {
     for mode in MODES {
         for seed in sample(0..20, 7) {
             for operations in 0..18 {
-                let mut random = Stream::new(seed, NODE, "power", operations);
+                let mut random = Rng::new(seed, NODE, "power", operations);
                 let mut disk = Disk::default();
                 let before = started(&mut disk, 1).identity().cloned().unwrap();
                 let mut start = Start::new(NODE, 2, operations);
@@ -106,7 +105,7 @@ fn the_identity_is_hidden_until_the_boot_number_is_durable() {
         let mut start = Start::new(NODE, 2, operations);
         let is_over = start.settle(&mut disk).unwrap().is_ok();
         let is_known = start.keeper.identity().is_some();
-        disk.crash(Crash::Nothing, &mut Stream::new(1, NODE, "power", 0));
+        disk.crash(Crash::Nothing, &mut Rng::new(1, NODE, "power", 0));
         let next = started(&mut disk, 3).identity().cloned().unwrap();
         assert!(!is_known || next.boot == BootNumber(3), "after {operations} operations");
         if is_over {

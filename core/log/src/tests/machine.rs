@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, LogIndex, NodeId, Offset, ReplicaId, Term, WriteNumber},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
-    rng::Stream,
+    rng::Rng,
     testing::{
         disk::{Crash, Disk},
         noise,
@@ -30,7 +30,7 @@ pub(super) struct Machine {
     /// The WAL bases of the last two committed checkpoints, oldest first.
     pub(super) kept: Vec<Base>,
     pub(super) disk: Disk,
-    pub(super) random: Stream,
+    pub(super) random: Rng,
     /// The appended records that may have survived, by write.
     pub(super) history: BTreeMap<WriteNumber, Vec<WalRecord>>,
     /// The highest write that was ever reported durable.
@@ -78,7 +78,7 @@ impl Pending {
         self.disk.append(&mut effects.disk);
     }
 
-    fn next(&mut self, random: &mut Stream) -> Option<DiskOperation> {
+    fn next(&mut self, random: &mut Rng) -> Option<DiskOperation> {
         let take_wal = !self.wal.is_empty() && (self.disk.is_empty() || random.below(2) == 0);
         if take_wal {
             return self.wal.pop_front();
@@ -96,7 +96,7 @@ impl Machine {
         Self {
             kept: Vec::new(),
             disk: Disk::default(),
-            random: Stream::new(seed, NodeId(1), "machine", 0),
+            random: Rng::new(seed, NodeId(1), "machine", 0),
             history: BTreeMap::new(),
             durable: WriteNumber(0),
             operations_left: None,
@@ -383,11 +383,11 @@ impl Machine {
     }
 }
 
-pub(super) fn random_bytes(random: &mut Stream, length: u64) -> Bytes {
+pub(super) fn random_bytes(random: &mut Rng, length: u64) -> Bytes {
     noise(random, length as usize).into()
 }
 
-pub(super) fn random_record(random: &mut Stream) -> WalRecord {
+pub(super) fn random_record(random: &mut Rng) -> WalRecord {
     let group = GroupId(random.below(5));
     let replica = ReplicaId(1 + random.below(3));
     let index = LogIndex(2 + random.below(100));

@@ -24,7 +24,7 @@ use kauri_base::{
     codec::{self, Codec, CodecError, Decoder, Encode},
     config::NodeConfig,
     ids::{ClusterId, DirectoryId, GroupId, MachineKind, NodeId, ReplicaId, Term, Uuid},
-    rng::Stream,
+    rng::Rng,
     time::{Monotonic, Now},
 };
 use kauri_log::identity::Identity;
@@ -87,7 +87,7 @@ pub struct Formation {
     /// On the node that created the formation record: the nodes that have not confirmed it yet. Not persisted.
     unconfirmed: BTreeSet<NodeId>,
     state: State,
-    id_rng: Stream,
+    id_rng: Rng,
     steps: Vec<Step>,
 }
 
@@ -178,7 +178,7 @@ impl Formation {
     /// # Errors
     ///
     /// Fails if the stored formation record is damaged or from a newer build.
-    pub fn new(now: Now, config: &NodeConfig, identity: &Identity, id_rng: Stream) -> Result<Self, CodecError> {
+    pub fn new(now: Now, config: &NodeConfig, identity: &Identity, id_rng: Rng) -> Result<Self, CodecError> {
         let state = match identity.cluster {
             None => State::Empty {
                 responses: BTreeMap::new(),

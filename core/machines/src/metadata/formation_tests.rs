@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use kauri_base::{
     config::{Endpoint, PeerConfig},
     ids::BootNumber,
+    rng::Rng,
 };
 use kauri_log::{identity::DirectoryState, wal::WalKey};
 use proptest::prelude::*;
@@ -55,7 +56,7 @@ fn identity(node: i32, directory: u8) -> Identity {
 
 fn start(config: &NodeConfig, identity: &Identity, now: Now) -> Formation {
     let seed = u64::from(identity.directory.0.0[0]);
-    Formation::new(now, config, identity, Stream::new(seed, config.node, "formation", identity.boot.0)).unwrap()
+    Formation::new(now, config, identity, Rng::new(seed, config.node, "formation", identity.boot.0)).unwrap()
 }
 
 impl World {

@@ -11,8 +11,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use kauri_base::{
     codec::{Codec, CodecError, Decoder, Encode},
     config::ConfigKind::{self, Boolean, Choice, Int, Text},
+    fair_limits::FairLimits,
     ids::UserId,
-    shares::Shares,
 };
 
 use super::{
@@ -236,7 +236,7 @@ impl Configured {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct GroupConfigs {
     groups: BTreeMap<Arc<str>, Arc<Configured>>,
-    bytes: Shares,
+    bytes: FairLimits,
 }
 
 impl GroupConfigs {

@@ -11,7 +11,7 @@ use kauri_base::ids::{
     AssignmentNumber, ClusterId, DirectoryId, FeatureLevel, GroupId, ImageVersion, NodeId, PartitionIndex, ReplicaId,
     TopicId, UserId,
 };
-use kauri_base::{codec::Codec, limits::CONFIG_TEXT_BYTES_MAX, shares::Shares, time::Wall};
+use kauri_base::{codec::Codec, fair_limits::FairLimits, limits::CONFIG_TEXT_BYTES_MAX, time::Wall};
 
 use super::{
     creation::{GroupCreation, GroupMember},
@@ -61,10 +61,10 @@ pub(super) struct Topics {
     /// The replicas that those were created with.
     replica_count: usize,
     /// The total [`Footprint`] of each owner's topics, here and in the next two fields.
-    bytes: Shares,
-    text_bytes: Shares,
+    bytes: FairLimits,
+    text_bytes: FairLimits,
     /// The number of partitions of each owner. Topics without an owner are not counted.
-    partitions: Shares,
+    partitions: FairLimits,
 }
 
 /// The partition budget of all users, per node. Three nodes on two processors stayed responsive with 30,000 partitions,

@@ -19,7 +19,7 @@ use super::{MetadataImage, Node, NodeIntent, Partition, Refusal, commands::Speci
 
 /// The requested partition count and replication factor, or an explicit assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Demand(Kind, Specified);
+pub struct PlacementRequest(Kind, Specified);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Kind {
@@ -27,7 +27,7 @@ enum Kind {
     Assigned(Vec<Vec<NodeId>>),
 }
 
-impl Demand {
+impl PlacementRequest {
     pub fn numbers(partitions: i32, replication_factor: i16) -> Self {
         Self(Kind::Numbers { partitions, replication_factor }, Specified::Factor)
     }
@@ -67,7 +67,7 @@ impl Demand {
 
 /// The nodes of each partition's replicas, the preferred leader first. `spread` seeds the tie-breaking; different
 /// values give different placements of the same quality.
-pub fn place(image: &MetadataImage, demand: &Demand, spread: u64) -> Result<Vec<Vec<NodeId>>, Refusal> {
+pub fn place(image: &MetadataImage, demand: &PlacementRequest, spread: u64) -> Result<Vec<Vec<NodeId>>, Refusal> {
     Placer::new(image).place(demand, spread)
 }
 
@@ -97,7 +97,7 @@ impl Placer {
     }
 
     /// See [`place`].
-    pub fn place(&mut self, demand: &Demand, spread: u64) -> Result<Vec<Vec<NodeId>>, Refusal> {
+    pub fn place(&mut self, demand: &PlacementRequest, spread: u64) -> Result<Vec<Vec<NodeId>>, Refusal> {
         self.place_additional(&[], demand, spread)
     }
 
@@ -105,7 +105,7 @@ impl Placer {
     pub fn place_additional(
         &mut self,
         existing: &[Partition],
-        demand: &Demand,
+        demand: &PlacementRequest,
         spread: u64,
     ) -> Result<Vec<Vec<NodeId>>, Refusal> {
         let assignment = assign(&self.image, &self.loads, existing, demand, spread)?;
@@ -118,7 +118,7 @@ fn assign(
     image: &MetadataImage,
     loads: &BTreeMap<NodeId, (usize, usize)>,
     existing: &[Partition],
-    demand: &Demand,
+    demand: &PlacementRequest,
     spread: u64,
 ) -> Result<Vec<Vec<NodeId>>, Refusal> {
     match &demand.0 {

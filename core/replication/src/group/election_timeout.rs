@@ -4,18 +4,18 @@
 //! overwritten after every call with one from our seeded generator, drawn anew under the same condition, so that a run
 //! is reproducible. raft-rs reads the value only at the start of a tick, before it could draw again.
 
-use kauri_base::{limits::ELECTION_TICKS, rng::Stream};
+use kauri_base::{limits::ELECTION_TICKS, rng::Rng};
 use raft::StateRole;
 
 #[derive(Debug)]
 pub(super) struct ElectionTimeout {
-    stream: Stream,
+    stream: Rng,
     seen: Option<(u64, StateRole, u64)>,
     ticks: usize,
 }
 
 impl ElectionTimeout {
-    pub(super) fn new(stream: Stream) -> Self {
+    pub(super) fn new(stream: Rng) -> Self {
         Self { stream, seen: None, ticks: ELECTION_TICKS }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use kauri_base::{
     ids::{GroupId, LogIndex, ReplicaId, Term, WriteNumber},
     limits,
-    rng::Stream,
+    rng::Rng,
 };
 use kauri_log::record::{EntryLocation, WalRecord};
 use raft::{
@@ -67,7 +67,7 @@ pub struct Group {
 
 impl Group {
     /// Starts a replica as a follower. A single voter becomes leader at its first tick or by [`Group::campaign`].
-    pub fn new(start: GroupStart, timeouts: Stream, logger: &Logger) -> Result<Self, StartError> {
+    pub fn new(start: GroupStart, timeouts: Rng, logger: &Logger) -> Result<Self, StartError> {
         start.check()?;
         // raft-rs logs its internals at info level. Drop everything below warning unless trace logging is enabled.
         let is_tracing = logger.is_trace_enabled();

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, LogIndex, ReplicaId},
-    rng::Stream,
+    rng::Rng,
 };
 use kauri_log::record::EntryKind;
 use raft::prelude::EntryType;
@@ -40,7 +40,7 @@ impl Membership {
             fetched: None,
         };
         let silent = Logger::root(slog::Discard, slog::o!());
-        let timeouts = Stream::new(0, kauri_base::ids::NodeId(0), "foresight", 0);
+        let timeouts = Rng::new(0, kauri_base::ids::NodeId(0), "foresight", 0);
         let Ok(mut group) = Group::new(start, timeouts, &silent) else { return self.clone() };
         let mut membership = self.clone();
         for (kind, data) in changes {

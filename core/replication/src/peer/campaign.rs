@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use kauri_base::{ids::ReplicaId, rng::Stream, time::Monotonic};
+use kauri_base::{ids::ReplicaId, rng::Rng, time::Monotonic};
 
 /// Replicas that have lost their leader campaign in rank order, at this interval.
 const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(200);
@@ -68,14 +68,14 @@ struct Rank {
 
 impl Campaign {
     /// Starts a schedule when the leader is lost.
-    pub fn new(now: Monotonic, voter_status: &VoterStatus<'_>, jitter: &mut Stream) -> Self {
+    pub fn new(now: Monotonic, voter_status: &VoterStatus<'_>, jitter: &mut Rng) -> Self {
         let own_rank = Rank::of(voter_status);
         let next = own_rank.map(|own_rank| own_rank.first_slot(now, jitter));
         Self { own_rank, electable: voter_status.electable, next, attempts: 0, running: false }
     }
 
     /// Adapts the schedule to the current view of the voters.
-    pub fn reschedule(&mut self, now: Monotonic, voter_status: &VoterStatus<'_>, jitter: &mut Stream) {
+    pub fn reschedule(&mut self, now: Monotonic, voter_status: &VoterStatus<'_>, jitter: &mut Rng) {
         let own_rank = Rank::of(voter_status);
         let was_electable = std::mem::replace(&mut self.electable, voter_status.electable);
         if own_rank != self.own_rank || voter_status.electable && !was_electable {
@@ -87,7 +87,7 @@ impl Campaign {
     }
 
     /// Whether to campaign now.
-    pub fn poll(&mut self, now: Monotonic, voter_status: &VoterStatus<'_>, jitter: &mut Stream) -> bool {
+    pub fn poll(&mut self, now: Monotonic, voter_status: &VoterStatus<'_>, jitter: &mut Rng) -> bool {
         self.reschedule(now, voter_status, jitter);
         let (Some(own_rank), Some(next)) = (self.own_rank, self.next) else { return false };
         if next > now {
@@ -133,16 +133,16 @@ impl Rank {
         own_rank.map(|rank| Self { rank, of: up })
     }
 
-    fn first_slot(self, now: Monotonic, jitter: &mut Stream) -> Monotonic {
+    fn first_slot(self, now: Monotonic, jitter: &mut Rng) -> Monotonic {
         if self.rank == 0 { now } else { now + CAMPAIGN_INTERVAL * self.rank + random(jitter) }
     }
 
-    fn next_slot(self, now: Monotonic, doublings: u32, jitter: &mut Stream) -> Monotonic {
+    fn next_slot(self, now: Monotonic, doublings: u32, jitter: &mut Rng) -> Monotonic {
         now + (CAMPAIGN_INTERVAL * self.of + random(jitter)) * (1 << doublings)
     }
 }
 
-fn random(jitter: &mut Stream) -> Duration {
+fn random(jitter: &mut Rng) -> Duration {
     Duration::from_nanos(jitter.below(JITTER.as_nanos() as u64))
 }
 
@@ -156,8 +156,8 @@ mod tests {
         Monotonic(milliseconds * 1_000_000)
     }
 
-    fn stream(node: i32) -> Stream {
-        Stream::new(7, NodeId(node), "campaign", 1)
+    fn stream(node: i32) -> Rng {
+        Rng::new(7, NodeId(node), "campaign", 1)
     }
 
     const R1: ReplicaId = ReplicaId(1);

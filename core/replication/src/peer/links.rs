@@ -10,7 +10,7 @@ use std::time::Duration;
 use kauri_base::{
     ids::{BootNumber, LinkId, NodeId},
     limits,
-    rng::Stream,
+    rng::Rng,
     time::{Monotonic, earliest},
 };
 
@@ -117,7 +117,7 @@ impl Outgoing {
     }
 
     /// Handles a lost link or a failed dial. Redials at once if the link had worked, else with exponential backoff.
-    pub(super) fn lost(&mut self, now: Monotonic, jitter: &mut Stream) {
+    pub(super) fn lost(&mut self, now: Monotonic, jitter: &mut Rng) {
         let pause = match self.failures {
             0 => Duration::ZERO,
             failures => {

@@ -24,7 +24,7 @@ use kauri_base::{
     ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, GroupId, LinkId, NodeId, WriteNumber},
     io::{Effects, Input, PeerDial, PeerSend, Urgency},
     limits,
-    rng::Stream,
+    rng::Rng,
     time::{Monotonic, Now, Timeouts, Wall, earliest},
 };
 use raft::prelude::{Message, MessageType};
@@ -146,7 +146,7 @@ pub struct Peers {
     /// Links that peers dialled.
     incoming: BTreeMap<LinkId, Incoming>,
     ids: LinkIds,
-    jitter: Stream,
+    jitter: Rng,
     backlog: Backlog,
     closes: Vec<LinkId>,
     /// The last wall time that a majority agreed on, with the local monotonic time then.
@@ -222,7 +222,7 @@ impl Peer {
 
 impl Peers {
     /// `durable` is the end of this node's recovered WAL. `jitter` is a random stream that nothing else uses.
-    pub fn new(own: Identity, durable: WriteNumber, mut jitter: Stream) -> Self {
+    pub fn new(own: Identity, durable: WriteNumber, mut jitter: Rng) -> Self {
         Self {
             detector: Detector::new(own.boot),
             own,

@@ -148,7 +148,7 @@ impl SectionKind {
 
 impl Section {
     /// Summarizes a Raft message; `None` for other sections.
-    pub fn spoken(&self) -> Option<MessageSummary> {
+    pub fn summary(&self) -> Option<MessageSummary> {
         let Self::Raft(envelope, message) = self else { return None };
         let ends = message.entries.first().zip(message.entries.last());
         Some(MessageSummary {

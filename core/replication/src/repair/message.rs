@@ -98,7 +98,7 @@ mod tests {
 
     fn request_of() -> PeerRequest {
         let entry = FaultyEntry { index: LogIndex(5), term: Term(6), crc: 7 };
-        PeerRequest { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(3), number: 4, ask: entry }
+        PeerRequest { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(3), number: 4, body: entry }
     }
 
     fn response_of(reply: Reply) -> PeerResponse {
@@ -137,7 +137,7 @@ mod tests {
             assert!(PeerRequest::decode(&bytes[..end]).is_err());
         }
         assert!(PeerRequest::decode(&[&bytes[..], &[0]].concat()).is_err());
-        let nowhere = PeerRequest { ask: FaultyEntry { index: LogIndex(0), ..request_of().ask }, ..request_of() };
+        let nowhere = PeerRequest { body: FaultyEntry { index: LogIndex(0), ..request_of().body }, ..request_of() };
         assert!(PeerRequest::decode(&nowhere.encode()).is_err());
         let long = Payload { context: Bytes::new(), data: Bytes::from(vec![0; RAFT_ENTRY_BYTES_MAX + 1]) };
         assert!(PeerResponse::decode(&response_of(Reply::Payload(long)).encode().concat().into()).is_err());

@@ -108,7 +108,7 @@ impl PayloadSearch {
         *number += 1;
         self.last = to;
         self.open = Some(InFlight { number: *number, to, until: now + REPAIR_RESPONSE_TIMEOUT });
-        Next::Request(PeerRequest { group, from: replica, to, number: *number, ask: entry })
+        Next::Request(PeerRequest { group, from: replica, to, number: *number, body: entry })
     }
 
     fn end_round(&mut self, now: Monotonic) -> Next {

@@ -192,8 +192,8 @@ impl Receiver {
             return None;
         }
         let leader = local.source?;
-        let mut ask = self.next_request(local)?;
-        let at = match ask {
+        let mut body = self.next_request(local)?;
+        let at = match body {
             RequestKind::Batches { .. } | RequestKind::Image { .. } => self.pause_until.max(self.throttle.ready_at()),
             RequestKind::Snapshot | RequestKind::Installed { .. } | RequestKind::GaveUp => self.pause_until,
         };
@@ -201,11 +201,11 @@ impl Receiver {
             self.wake = Some(at);
             return None;
         }
-        let is_behind = matches!((&self.stage, ask), (Stage::Behind, RequestKind::Batches { .. }));
+        let is_behind = matches!((&self.stage, body), (Stage::Behind, RequestKind::Batches { .. }));
         let follower = local.moving.and_then(|moving| moving.follower).filter(|_| is_behind);
         let source = follower.map_or(Source::Leader, |_| self.choice.next(now));
         let to = follower.filter(|_| source == Source::Follower).unwrap_or(leader);
-        if let (RequestKind::Batches { bytes_max, .. }, Some(moving)) = (&mut ask, local.moving) {
+        if let (RequestKind::Batches { bytes_max, .. }, Some(moving)) = (&mut body, local.moving) {
             let most =
                 if source == Source::Keepalive { TRANSFER_RESPONSE_BYTES_MIN } else { moving.response_bytes_max };
             *bytes_max = self.response_limit.min(most) as u32;
@@ -213,7 +213,7 @@ impl Receiver {
         *number += 1;
         self.open = Some(InFlight { number: *number, to, at: now, source, is_move: local.moving.is_some() });
         self.wake = Some(now + TRANSFER_RESPONSE_TIMEOUT);
-        Some(PeerRequest { group: self.group, from: self.replica, to, number: *number, ask })
+        Some(PeerRequest { group: self.group, from: self.replica, to, number: *number, body })
     }
 
     /// Drops a request that has timed out or went to a former leader.
@@ -531,7 +531,7 @@ impl Receiver {
     /// The request that tells the leader that this transfer is abandoned.
     pub fn give_up(&self, to: ReplicaId, number: &mut u64) -> PeerRequest {
         *number += 1;
-        PeerRequest { group: self.group, from: self.replica, to, number: *number, ask: RequestKind::GaveUp }
+        PeerRequest { group: self.group, from: self.replica, to, number: *number, body: RequestKind::GaveUp }
     }
 
     /// When to poll if nothing else happens. Set by [`Receiver::poll`].

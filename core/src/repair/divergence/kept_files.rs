@@ -10,8 +10,8 @@ use bytes::Bytes;
 use crate::{
     ids::OperationId,
     io::{
-        Directory, DiskAction, DiskError, DiskOperation, DiskOutput, DiskResult, Effects, Exit, FileName, GivenUp,
-        Issuer, OperationIds, PreviousFiles,
+        Directory, DiscardedReplica, DiskAction, DiskError, DiskOperation, DiskOutput, DiskResult, Effects, Exit,
+        FileName, Issuer, OperationIds, PreviousFiles,
     },
     time::Monotonic,
 };
@@ -22,16 +22,16 @@ const PAUSE: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(in crate::repair) struct KeptFiles {
     /// The replicas in the directory; `None` before the first listing.
-    kept: Option<Vec<GivenUp>>,
+    kept: Option<Vec<DiscardedReplica>>,
     /// The replica whose files are being preserved, and the remaining disk actions.
-    keeping: Option<(GivenUp, VecDeque<DiskAction>)>,
+    keeping: Option<(DiscardedReplica, VecDeque<DiskAction>)>,
     operation: Option<OperationId>,
     list_at: Monotonic,
     retry_at: Monotonic,
 }
 
 impl KeptFiles {
-    pub(super) fn list(&self) -> &[GivenUp] {
+    pub(super) fn list(&self) -> &[DiscardedReplica] {
         self.kept.as_deref().unwrap_or_default()
     }
 
@@ -40,7 +40,7 @@ impl KeptFiles {
     }
 
     /// Starts preserving a replica whose segments are flushed. Must be called only while idle.
-    pub(super) fn keep(&mut self, given_up: GivenUp, rest: Bytes) {
+    pub(super) fn keep(&mut self, given_up: DiscardedReplica, rest: Bytes) {
         let file = FileName::Diverged(given_up);
         let actions = [
             DiskAction::Previous(PreviousFiles::KeepDiverged { group: given_up.group, replica: given_up.replica }),
@@ -52,7 +52,7 @@ impl KeptFiles {
     }
 
     /// The replica whose files have just become durable.
-    pub(super) fn take_finished(&mut self) -> Option<GivenUp> {
+    pub(super) fn take_finished(&mut self) -> Option<DiscardedReplica> {
         let (given_up, _) = self.keeping.take_if(|(_, actions)| actions.is_empty())?;
         let kept = self.kept.get_or_insert_default();
         if !kept.contains(&given_up) {

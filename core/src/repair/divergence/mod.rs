@@ -21,7 +21,7 @@ use super::{Host, Repair};
 use crate::{
     command::CommandHeader,
     ids::{GroupId, LogIndex, NodeId, PartitionIndex},
-    io::{Directory, Effects, Exit, GivenUp},
+    io::{Directory, DiscardedReplica, Effects, Exit},
     limits::REASSIGNMENTS_MAX,
     metadata::{
         MetadataImage, Topic,
@@ -42,7 +42,7 @@ const STOPPED_AFTER: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(crate) struct Divergences {
     /// Replicas that have stopped and are not removed yet.
-    pub(super) leaving: BTreeMap<GroupId, GivenUp>,
+    pub(super) leaving: BTreeMap<GroupId, DiscardedReplica>,
     pub(super) files: KeptFiles,
     /// Groups in which no history has a majority, and since when. `None` once the conflict has been reported.
     conflicts: BTreeMap<GroupId, Option<Monotonic>>,
@@ -50,7 +50,7 @@ pub(crate) struct Divergences {
 
 impl Divergences {
     /// The replicas whose files are in `diverged/`, or on their way there.
-    pub(crate) fn given_up(&self) -> impl Iterator<Item = &GivenUp> {
+    pub(crate) fn given_up(&self) -> impl Iterator<Item = &DiscardedReplica> {
         let kept = self.files.list();
         kept.iter().chain(self.leaving.values().filter(|leaving| !kept.contains(leaving)))
     }
@@ -98,7 +98,10 @@ impl Divergences {
 }
 
 /// The partition that a replica belonged to, unless it is gone or its group id was reused.
-pub(crate) fn partition_of<'a>(image: &'a MetadataImage, given_up: &GivenUp) -> Option<(&'a Topic, PartitionIndex)> {
+pub(crate) fn partition_of<'a>(
+    image: &'a MetadataImage,
+    given_up: &DiscardedReplica,
+) -> Option<(&'a Topic, PartitionIndex)> {
     let (topic, index) = image.topic_of_group(given_up.group)?;
     topic.partition(index)?.created_with().iter().any(|first| first.id <= given_up.replica).then_some((&**topic, index))
 }
@@ -114,7 +117,7 @@ fn unapplied_batches(replica: &Replica) -> impl Iterator<Item = BatchView> {
     entries.flatten()
 }
 
-fn name_of(image: &MetadataImage, given_up: &GivenUp) -> String {
+fn name_of(image: &MetadataImage, given_up: &DiscardedReplica) -> String {
     match partition_of(image, given_up) {
         Some((topic, index)) => format!("{}-{index}", topic.name),
         None if given_up.group == GroupId::METADATA => "metadata".to_owned(),
@@ -202,7 +205,7 @@ impl Repair {
             }
             None => ("entries", replica.group.applied().next().0),
         };
-        let given_up = GivenUp { group: id, replica: replica.group.replica(), from: fork.min(to), to };
+        let given_up = DiscardedReplica { group: id, replica: replica.group.replica(), from: fork.min(to), to };
         let range = if fork < to { format!("{unit} {fork} to {}", to - 1) } else { format!("no {unit}") };
         error!(host.logger, "a replica has diverged and is given up; its files are kept";
             "partition" => name_of(host.cluster.image(), &given_up), "given_up" => range, "why" => why, "group" => id.0,

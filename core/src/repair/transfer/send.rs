@@ -65,7 +65,7 @@ impl Repair {
             // Check the requester against the metadata: this follower may not have applied the change that adds it yet.
             let is_intact =
                 !replica.suspended && replica.group.is_history_confirmed() && !self.is_receiving(request.group);
-            if let RequestKind::Batches { from: offset, upper, bytes_max } = request.ask
+            if let RequestKind::Batches { from: offset, upper, bytes_max } = request.body
                 && is_intact
                 && self.is_for_move(host, request.group, request.from)
             {
@@ -94,7 +94,7 @@ impl Repair {
     fn reply(&mut self, host: &mut Host<'_>, now: Monotonic, node: NodeId, request: &PeerRequest) -> Option<Reply> {
         let (id, requester) = (request.group, request.from);
         let sender = self.transfers.senders.entry(id).or_default();
-        match request.ask {
+        match request.body {
             RequestKind::Batches { from, upper, bytes_max } => {
                 sender.on_request(now, requester);
                 self.batches_for(host, now, node, request, from..upper, bytes_max)

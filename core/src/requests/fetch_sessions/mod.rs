@@ -22,7 +22,7 @@ use crate::{
     ids::{GroupId, PartitionIndex},
     metadata::MetadataImage,
     resources::Resources,
-    rng::Stream,
+    rng::Rng,
     time::Monotonic,
 };
 
@@ -159,7 +159,7 @@ struct CachedPartition {
 }
 
 impl FetchSessions {
-    pub(crate) fn new(resources: &Resources, random: &mut Stream) -> Self {
+    pub(crate) fn new(resources: &Resources, random: &mut Rng) -> Self {
         let last_id = i32::try_from(random.below(1 << 31)).expect("a number below 2^31 fits an i32");
         let partitions = resources.fetch_session_partitions;
         Self {
@@ -421,7 +421,7 @@ mod tests {
 
     /// The session cache of a process that has just started.
     fn started(seed: u64) -> FetchSessions {
-        FetchSessions::new(&Resources::REFERENCE, &mut Stream::new(seed, NodeId(1), "fetch sessions", 1))
+        FetchSessions::new(&Resources::REFERENCE, &mut Rng::new(seed, NodeId(1), "fetch sessions", 1))
     }
 
     fn sessions() -> FetchSessions {

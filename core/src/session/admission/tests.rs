@@ -1,7 +1,7 @@
 //! Admission at production sizes, with senders that only count bytes.
 
 use super::*;
-use crate::{ids::NodeId, limits::PRODUCE_FRAME_BYTES_MAX, resources::Resources, rng::Stream};
+use crate::{ids::NodeId, limits::PRODUCE_FRAME_BYTES_MAX, resources::Resources, rng::Rng};
 
 const MIB: usize = 1 << 20;
 const BUDGET: usize = Resources::REQUEST_BYTES_MIN;
@@ -112,7 +112,7 @@ impl Node {
 #[test]
 fn frames_of_any_size_complete_and_release_their_memory() {
     for seed in 0..10 {
-        let mut random = Stream::new(seed, NodeId(1), "senders", 1);
+        let mut random = Rng::new(seed, NodeId(1), "senders", 1);
         let mut node = Node::new((0..16).map(|_| Sender {
             scope: [None, Some(Scope::User(UserId(1))), Some(Scope::User(UserId(2)))][random.below(3) as usize],
             frames: 3,

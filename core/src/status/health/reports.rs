@@ -14,7 +14,7 @@ use super::Assignment;
 use crate::{
     broker::Broker,
     ids::{GroupId, LeaderEpoch, MachineKind, ReplicaId},
-    io::{Directory, GivenUp},
+    io::{Directory, DiscardedReplica},
     repair::partition_of,
     replicas::in_sync,
     replication::group::Role,
@@ -63,7 +63,7 @@ fn signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-fn discarded_report(broker: &Broker, given_up: &GivenUp) -> GivenUpReport {
+fn discarded_report(broker: &Broker, given_up: &DiscardedReplica) -> GivenUpReport {
     let (topic, partition_index, has_records) = match partition_of(broker.cluster.image(), given_up) {
         Some((topic, index)) => (Some(topic.name.as_str()), index.0, topic.machine == MachineKind::PARTITION),
         None if given_up.group == GroupId::METADATA => (Some(METADATA_TOPIC), 0, false),

@@ -1,6 +1,7 @@
 //! `kauri recover`: continues from the remaining replicas after a majority of disks is permanently lost.
 //!
-//! Reports which data is kept and lost, and changes nothing without `--yes`. [`kauri_core::recover`] makes the plan.
+//! Reports which data is kept and lost, and changes nothing without `--yes`.
+//! [`kauri_core::disaster_recovery`] makes the plan.
 //! This module finds, locks and reads the directories, and prints the report.
 
 mod new_id;
@@ -13,9 +14,9 @@ use std::{
 
 use clap::Args;
 use kauri_core::{
+    disaster_recovery::{Directory, Plan, carry_out, take_back},
     io::DiskAction,
     log::identity::Identity,
-    recover::{Directory, Plan, carry_out, take_back},
 };
 use slog::{Discard, Logger, o};
 
@@ -87,7 +88,7 @@ impl Recover {
             return Ok(());
         }
         let plan = if self.restored { Plan::restored(&directories) } else { Plan::new(&directories) };
-        let plan = plan.map_err(|unfit| report::unfit(&unfit, &paths))?;
+        let plan = plan.map_err(|conflict| report::conflict(&conflict, &paths))?;
         let is_needed = plan.is_needed();
         let outcomes = if self.yes && is_needed {
             if !self.json {

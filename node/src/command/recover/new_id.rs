@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use kauri_core::{
+    disaster_recovery::{SetClusterIdError, set_cluster_id},
     ids::{ClusterId, Uuid},
-    recover::{SetClusterIdError, set_cluster_id},
 };
 use serde_json::json;
 

@@ -7,11 +7,11 @@ use std::{
 };
 
 use kauri_core::{
-    ids::{GroupId, LogIndex, ReplicaId},
-    recover::{
-        Plan, RebuildError, Rebuilt, Unfit,
-        plan::{Alone, CopyFinding, GroupPlan, Member, Verdict},
+    disaster_recovery::{
+        DirectoryConflict, Plan, RebuildError, Rebuilt,
+        plan::{CopyFinding, GroupPlan, Member, SoleVoter, Verdict},
     },
+    ids::{GroupId, LogIndex, ReplicaId},
 };
 use serde_json::{Value, json};
 
@@ -22,11 +22,13 @@ pub(super) type Outcomes = BTreeMap<GroupId, Result<Rebuilt, RebuildError>>;
 /// How many groups or ranges one sentence lists.
 const NAMES_MAX: usize = 10;
 
-pub(super) fn unfit(unfit: &Unfit, paths: &[&Path]) -> Failure {
+pub(super) fn conflict(conflict: &DirectoryConflict, paths: &[&Path]) -> Failure {
     let path = |number: usize| paths[number].to_owned();
-    match *unfit {
-        Unfit::Twice { first, second } => Failure::SameDirectory { first: path(first), second: path(second) },
-        Unfit::Clusters { first, second, .. } => {
+    match *conflict {
+        DirectoryConflict::Twice { first, second } => {
+            Failure::SameDirectory { first: path(first), second: path(second) }
+        }
+        DirectoryConflict::Clusters { first, second, .. } => {
             Failure::DirectoriesOfClusters { first: path(first), second: path(second) }
         }
     }
@@ -60,7 +62,7 @@ fn write_text(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
         }
         writeln!(out)?;
     }
-    let sound = plan.groups.iter().filter(|group| group.verdict == Verdict::Sound).count();
+    let sound = plan.groups.iter().filter(|group| group.verdict == Verdict::Healthy).count();
     if plan.is_restore() {
         writeln!(out, "These directories were restored from snapshots: every group continues from its newest copy.")?;
     } else {
@@ -68,14 +70,14 @@ fn write_text(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
     }
     for group in &plan.groups {
         match &group.verdict {
-            Verdict::Sound => {}
+            Verdict::Healthy => {}
             Verdict::NoCopy => {
                 write_members(plan, group, paths, out)?;
                 writeln!(out, "  LOST: these directories hold no usable copy")?;
             }
-            Verdict::Alone(alone) => {
+            Verdict::SoleVoter(sole) => {
                 write_members(plan, group, paths, out)?;
-                write_alone(plan, group, alone, paths, out)?;
+                write_sole_voter(plan, group, sole, paths, out)?;
             }
         }
     }
@@ -111,10 +113,10 @@ fn write_held(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
 }
 
 fn write_next(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Result {
-    let hosts: BTreeSet<usize> = plan.alone().map(|(_, alone)| alone.directory).collect();
+    let hosts: BTreeSet<usize> = plan.sole_voters().map(|(_, sole)| sole.directory).collect();
     // After a restore, the nodes replace given-up copies of partitions by themselves.
-    let by_hand = plan.alone().filter(|(group, _)| !plan.is_restore() || *group == GroupId::METADATA);
-    let given_up: BTreeSet<usize> = by_hand.flat_map(|(_, alone)| alone.given_up.iter().copied()).collect();
+    let by_hand = plan.sole_voters().filter(|(group, _)| !plan.is_restore() || *group == GroupId::METADATA);
+    let given_up: BTreeSet<usize> = by_hand.flat_map(|(_, sole)| sole.given_up.iter().copied()).collect();
     let list = |numbers: &BTreeSet<usize>| {
         let all = numbers
             .iter()
@@ -193,17 +195,23 @@ fn write_members(plan: &Plan, group: &GroupPlan, paths: &[&Path], out: &mut Stri
     Ok(())
 }
 
-fn write_alone(plan: &Plan, group: &GroupPlan, alone: &Alone, paths: &[&Path], out: &mut String) -> std::fmt::Result {
-    let end = alone.end.0;
+fn write_sole_voter(
+    plan: &Plan,
+    group: &GroupPlan,
+    sole: &SoleVoter,
+    paths: &[&Path],
+    out: &mut String,
+) -> std::fmt::Result {
+    let end = sole.end.0;
     let whole: Vec<&Member> = group.members.iter().filter(|member| member.votes).collect();
     let sound = whole.iter().filter(|member| member.copy.as_ref().is_some_and(|copy| copy.lost.is_empty())).count();
     writeln!(
         out,
         "  {sound} of {} voters are usable. {} goes on alone, in {}, in term {}.",
         whole.len(),
-        capital(&replica(plan, group.group, alone.replica)),
-        paths[alone.directory].display(),
-        alone.term
+        capital(&replica(plan, group.group, sole.replica)),
+        paths[sole.directory].display(),
+        sole.term
     )?;
     write!(out, "  kept: every entry up to {end}")?;
     let offsets = plan.offsets(group.group);
@@ -214,26 +222,26 @@ fn write_alone(plan: &Plan, group: &GroupPlan, alone: &Alone, paths: &[&Path], o
         Some(_) => writeln!(out, ", in which there is no record")?,
         None => writeln!(out)?,
     }
-    for number in &alone.followers {
+    for number in &sole.followers {
         writeln!(out, "  {} keeps its copy, and gets what that lacks", paths[*number].display())?;
     }
-    for number in alone.given_up.iter().filter(|_| plan.is_restore()) {
+    for number in sole.given_up.iter().filter(|_| plan.is_restore()) {
         writeln!(out, "  GIVEN UP: the copy in {} cannot catch up, and will be deleted", paths[*number].display())?;
     }
-    for number in &alone.diverged {
+    for number in &sole.diverged {
         writeln!(out, "  DIVERGED: {} has other entries; its node keeps them in diverged/", paths[*number].display())?;
     }
-    if !alone.fills.is_empty() {
-        let indexes: Vec<LogIndex> = alone.fills.keys().copied().collect();
+    if !sole.fills.is_empty() {
+        let indexes: Vec<LogIndex> = sole.fills.keys().copied().collect();
         let from: BTreeSet<String> =
-            alone.fills.values().map(|(number, _)| paths[*number].display().to_string()).collect();
+            sole.fills.values().map(|(number, _)| paths[*number].display().to_string()).collect();
         let from: Vec<String> = from.into_iter().collect();
         writeln!(out, "  filled from {}: {}", from.join(", "), ranges(&indexes))?;
     }
     if group.commit > end {
         writeln!(out, "  LOST: entries {} to {}, which were committed", end.next(), group.commit)?;
     }
-    if let Some((first, last)) = alone.dropped {
+    if let Some((first, last)) = sole.dropped {
         writeln!(
             out,
             "  given up: entries {first} to {last} of this copy, with {} records beside those whose payload is damaged: \
@@ -241,7 +249,7 @@ fn write_alone(plan: &Plan, group: &GroupPlan, alone: &Alone, paths: &[&Path], o
             offsets.map_or(0, |offsets| offsets.given_up)
         )?;
     }
-    match (alone.all_here, alone.dropped.is_some() || group.commit > end) {
+    match (sole.has_all_copies, sole.dropped.is_some() || group.commit > end) {
         _ if plan.is_restore() => {
             writeln!(out, "  MAY BE LOST: whatever was acknowledged after the snapshot of this copy")?;
         }
@@ -307,26 +315,26 @@ pub(super) fn json(plan: &Plan, paths: &[&Path], outcomes: Option<&Outcomes>) ->
             object["partition"] = name.partition.0.into();
         }
         object["verdict"] = match &group.verdict {
-            Verdict::Sound => "sound".into(),
+            Verdict::Healthy => "sound".into(),
             Verdict::NoCopy => "lost".into(),
-            Verdict::Alone(_) => "goes on alone".into(),
+            Verdict::SoleVoter(_) => "goes on alone".into(),
         };
-        if let Verdict::Alone(alone) = &group.verdict {
+        if let Verdict::SoleVoter(sole) = &group.verdict {
             object["alone"] = json!({
-                "path": path(alone.directory),
-                "replica": alone.replica.0,
-                "term": alone.term.0,
-                "last_kept": alone.end.0.0,
+                "path": path(sole.directory),
+                "replica": sole.replica.0,
+                "term": sole.term.0,
+                "last_kept": sole.end.0.0,
                 "next_offset": plan.offsets(group.group).map(|offsets| offsets.end.0),
                 "records_given_up": plan.offsets(group.group).map(|offsets| offsets.given_up),
-                "committed_lost": (group.commit > alone.end.0).then(|| json!([alone.end.0.0 + 1, group.commit.0])),
-                "given_up": alone.dropped.map(|(first, last)| json!([first.0, last.0])),
-                "more_may_be_lost": !alone.all_here || plan.is_restore(),
-                "filled": alone.fills.iter().map(|(index, (number, _))| json!({"index": index.0, "path": path(*number)}))
+                "committed_lost": (group.commit > sole.end.0).then(|| json!([sole.end.0.0 + 1, group.commit.0])),
+                "given_up": sole.dropped.map(|(first, last)| json!([first.0, last.0])),
+                "more_may_be_lost": !sole.has_all_copies || plan.is_restore(),
+                "filled": sole.fills.iter().map(|(index, (number, _))| json!({"index": index.0, "path": path(*number)}))
                     .collect::<Vec<Value>>(),
-                "copies_that_follow": alone.followers.iter().map(|number| path(*number)).collect::<Vec<_>>(),
-                "copies_diverged": alone.diverged.iter().map(|number| path(*number)).collect::<Vec<_>>(),
-                "copies_given_up": alone.given_up.iter().map(|number| path(*number)).collect::<Vec<_>>(),
+                "copies_that_follow": sole.followers.iter().map(|number| path(*number)).collect::<Vec<_>>(),
+                "copies_diverged": sole.diverged.iter().map(|number| path(*number)).collect::<Vec<_>>(),
+                "copies_given_up": sole.given_up.iter().map(|number| path(*number)).collect::<Vec<_>>(),
             });
         }
         object

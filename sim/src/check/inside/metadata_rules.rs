@@ -17,7 +17,7 @@ use kauri_core::{
         MetadataDelta, MetadataImage, MoveCause, Node, NodeIntent, Partition, Topic,
         balancer::{self, Traffic},
         outage::{self, Outage},
-        placement::{Demand, place},
+        placement::{PlacementRequest, place},
         voters::choose_voters,
     },
     time::Wall,
@@ -96,7 +96,7 @@ fn placement_is_even(image: &MetadataImage, rng: &mut Rng) -> Result<(), String>
         return Ok(());
     }
     let (partitions, factor) = (1 + rng.index(16), 1 + rng.index(open.len().min(REPLICAS_MAX)));
-    let placed = place(image, &Demand::numbers(partitions as i32, factor as i16), rng.next_u64());
+    let placed = place(image, &PlacementRequest::numbers(partitions as i32, factor as i16), rng.next_u64());
     let placed = placed.map_err(|refusal| format!("{factor} replicas do not fit on the nodes {open:?}: {refusal}"))?;
     let is_spread = |nodes: &Vec<NodeId>| {
         open.iter().filter(|node| nodes.contains(node)).count() == factor

@@ -66,7 +66,7 @@ impl World {
     }
 
     /// Takes the next response, if it has arrived.
-    pub(super) fn answer<R: RequestMessage>(&mut self, connection: ConnectionId) -> Option<R::Response> {
+    pub(super) fn response<R: RequestMessage>(&mut self, connection: ConnectionId) -> Option<R::Response> {
         let client = self.clients.get_mut(&connection).unwrap();
         if client.received.is_empty() {
             return None;
@@ -90,7 +90,7 @@ impl World {
             assert!(!client.closed, "the connection is open");
             !client.received.is_empty()
         });
-        self.answer::<R>(connection).unwrap()
+        self.response::<R>(connection).unwrap()
     }
 
     pub(super) fn call<R: RequestMessage>(

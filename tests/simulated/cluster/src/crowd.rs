@@ -9,7 +9,7 @@ use super::{client, world::World};
 use kauri_core::{
     ids::{ConnectionId, NodeId},
     io::{CreditReport, Input},
-    limits::CLIENT_IDLE_CROWDED_MAX,
+    limits::CLIENT_IDLE_LOADED_MAX,
 };
 
 const CLIENTS_MAX: usize = 500;
@@ -53,7 +53,7 @@ fn one_address_cannot_lock_out_other_clients() {
 
     // The first address can connect again once its older connections are idle.
     let active = taken[0];
-    world.run_for(CLIENT_IDLE_CROWDED_MAX);
+    world.run_for(CLIENT_IDLE_LOADED_MAX);
     world.call(active, &MetadataRequest::default(), 12);
     let late = world.connect_from(NODE, MANY);
     world.call(late, &MetadataRequest::default(), 12);

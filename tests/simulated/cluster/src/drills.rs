@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use kauri_core::{
     config::PeerConfig,
+    disaster_recovery::{SetClusterIdError, set_cluster_id},
     ids::{ClusterId, GroupId, NodeId, Uuid},
     io::FileName,
     log::identity::Identity,
-    recover::{SetClusterIdError, set_cluster_id},
 };
 use kauri_protocol::error::ErrorCode;
 

@@ -104,14 +104,14 @@ fn partition_is_not_advertised_before_it_accepts_records() {
         assert!(nodes.iter().all(|node| is_truly_led(world, *node)));
         world.has_response(connection)
     });
-    world.answer::<CreateTopicsRequest>(connection).unwrap();
+    world.response::<CreateTopicsRequest>(connection).unwrap();
     assert!((1..=3).all(|group| world.leader(GroupId(group)).is_some()));
     world.send(connection, &more_partitions_request(&[(TOPIC, 6)]), 3);
     world.step_until("there are more partitions", |world| {
         assert!(nodes.iter().all(|node| is_truly_led(world, *node)));
         world.has_response(connection)
     });
-    world.answer::<CreatePartitionsRequest>(connection).unwrap();
+    world.response::<CreatePartitionsRequest>(connection).unwrap();
     assert_eq!(world.metadata(nodes[0], &[TOPIC]).topics[0].partitions.len(), 6);
 
     // Once advertised, partitions stay in Metadata responses even if they lose their leaders.

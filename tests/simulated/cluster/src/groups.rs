@@ -505,7 +505,7 @@ fn one_group_cannot_fill_its_coordinator_with_members_or_with_unused_ids() {
     };
     let connection = world.connect(node);
     let mut request_id = || world.call(connection, &request(Str::default(), 0), 9);
-    let ids: Vec<Str> = (0..kauri_core::limits::GROUP_IDS_GIVEN_MAX).map(|_| request_id().member_id).collect();
+    let ids: Vec<Str> = (0..kauri_core::limits::PENDING_MEMBER_IDS_MAX).map(|_| request_id().member_id).collect();
     assert_eq!(request_id().error_code, ErrorCode::GroupMaxSizeReached);
     let other = world.connect(node);
     assert_eq!(join(&mut world, other, &Str::default()).error_code, ErrorCode::MemberIdRequired);

@@ -47,7 +47,7 @@ use super::{
     reassignments::{nodes_request, reassign_request},
     world::World,
 };
-use kauri_core::{ids::NodeId, io::Input, limits::CLIENT_STALL_CROWDED_MAX, rng::Stream};
+use kauri_core::{ids::NodeId, io::Input, limits::CLIENT_STALL_LOADED_MAX, rng::Rng};
 
 /// Appends the request's frame in every version that can encode it.
 fn all<R: RequestMessage>(request: &R, frames: &mut Vec<Bytes>) {
@@ -301,7 +301,7 @@ fn secured_node_survives_mutated_frames_from_an_administrator() {
 fn survives_random_frames(mut world: World) {
     let node = world.create_topic(1);
     let frames = frames();
-    let mut random = Stream::new(11, NodeId(0), "hostile", 0);
+    let mut random = Rng::new(11, NodeId(0), "hostile", 0);
     for round in 0..6000 {
         let mut frame = frames[random.below(frames.len() as u64) as usize].to_vec();
         match round % 4 {
@@ -389,7 +389,7 @@ fn trickling_reader_does_not_block_other_clients() {
     world.send(other, &MetadataRequest::default(), 12);
     world.settle();
     assert!(!world.has_response(other), "the responses take all memory");
-    for _ in 0..CLIENT_STALL_CROWDED_MAX.as_secs() + 1 {
+    for _ in 0..CLIENT_STALL_LOADED_MAX.as_secs() + 1 {
         world.input(NodeId(1), Input::ClientWritten { connection: slow, bytes: 1 });
         world.run_for(std::time::Duration::from_secs(1));
     }

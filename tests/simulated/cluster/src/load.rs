@@ -13,7 +13,7 @@ use kauri_core::{
     ids::{GroupId, NodeId},
     io::{FileName, SegmentFile},
     limits::{
-        CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX, FETCH_BYTES_MAX, RESPONSE_RESERVE_BYTES, SEGMENT_SYNCS_PER_SECOND,
+        CLIENT_STALL_LOADED_MAX, CLIENT_STALL_MAX, FETCH_BYTES_MAX, RESPONSE_RESERVE_BYTES, SEGMENT_SYNCS_PER_SECOND,
         SEGMENTS_UNSYNCED_OWN, SEGMENTS_UNSYNCED_SHARED, SHARD_PROPOSED_BYTES_MAX,
     },
     resources::Resources,
@@ -230,8 +230,8 @@ fn stalled_readers_hold_bounded_memory_and_are_disconnected() {
     assert_eq!(values_of(&world.fetch(connection, 1)), ["small"], "small responses have a reserve");
     world.send(connection, &fetch_request(0, 30_000, 1), 12);
     let waited = world.run_until("who reads is served", |world| world.has_response(connection));
-    assert!(waited <= CLIENT_STALL_CROWDED_MAX, "{waited:?}");
-    assert_eq!(values_of(&only_data(world.answer::<FetchRequest>(connection).unwrap()))[0].len(), BATCH);
+    assert!(waited <= CLIENT_STALL_LOADED_MAX, "{waited:?}");
+    assert_eq!(values_of(&only_data(world.response::<FetchRequest>(connection).unwrap()))[0].len(), BATCH);
     assert!(stuck.iter().any(|connection| !world.clients[connection].closed), "no more are closed than is needed");
     world.run_for(CLIENT_STALL_MAX);
     assert!(stuck.iter().all(|connection| world.clients[connection].closed));

@@ -124,13 +124,13 @@ impl World {
     pub(super) fn handshake(&mut self, connection: ConnectionId, mechanism: &str) -> SaslHandshakeResponse {
         self.send(connection, &SaslHandshakeRequest { mechanism: mechanism.into() }, 1);
         self.run_until("there is a response", |world| world.has_response(connection));
-        self.answer::<SaslHandshakeRequest>(connection).unwrap()
+        self.response::<SaslHandshakeRequest>(connection).unwrap()
     }
 
     fn authenticate(&mut self, connection: ConnectionId, message: impl Into<Bytes>) -> SaslAuthenticateResponse {
         self.send(connection, &SaslAuthenticateRequest { auth_bytes: message.into() }, 2);
         self.run_until("there is a response", |world| world.has_response(connection));
-        self.answer::<SaslAuthenticateRequest>(connection).unwrap()
+        self.response::<SaslAuthenticateRequest>(connection).unwrap()
     }
 
     /// Runs the SASL exchange and returns its last response. For OAUTHBEARER, `password` is the token.
@@ -180,7 +180,7 @@ impl World {
             self.send(connection, &MetadataRequest { topics: Some(Vec::new()), ..Default::default() }, 12);
         }
         self.run_until("the node reacts", |world| world.has_response(connection) || world.clients[&connection].closed);
-        self.answer::<MetadataRequest>(connection).is_some()
+        self.response::<MetadataRequest>(connection).is_some()
     }
 }
 
@@ -222,7 +222,7 @@ fn unauthenticated_client_gets_only_api_versions_for_ten_seconds() {
     world.send(impatient, &SaslAuthenticateRequest { auth_bytes: Bytes::from_static(b"\0a\0b") }, 2);
     world.send(impatient, &MetadataRequest::default(), 12);
     world.run_until("it is closed", |world| world.clients[&impatient].closed);
-    assert!(world.answer::<SaslAuthenticateRequest>(impatient).is_some() && !world.has_response(impatient));
+    assert!(world.response::<SaslAuthenticateRequest>(impatient).is_some() && !world.has_response(impatient));
 
     assert!(world.run_until("it is closed", |world| world.clients[&silent].closed) <= LOGIN_TIMEOUT);
     world.assert_nothing_waits();

@@ -7,10 +7,10 @@ use slog::{Discard, Logger, o};
 
 use super::{client::*, disk::Disk, world::World};
 use kauri_core::{
+    disaster_recovery::{Directory, TakeBackError, take_back},
     ids::{FileSequence, GroupId, NodeId},
     io::{DiskError, Exit, FileName},
     log::identity::{DirectoryState, Identity},
-    recover::{Directory, TakeBackError, take_back},
 };
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -246,7 +246,7 @@ fn damage_that_is_found_late_takes_three_starts() {
         let is_found_late = |reads: usize| {
             let node = world.nodes.get_mut(&victim).unwrap();
             node.disk = intact.clone();
-            (node.disk.misread, node.disk.sound_reads) = (Some((FIRST_FILE, 20)), reads);
+            (node.disk.misread, node.disk.intact_reads) = (Some((FIRST_FILE, 20)), reads);
             world.start(victim);
             world.run_for(Duration::from_secs(1));
             world.kill(victim);

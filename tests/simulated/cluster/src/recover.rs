@@ -9,13 +9,13 @@ use slog::{Discard, Logger, o};
 use super::{client::*, disk::Disk, world::World};
 use kauri_core::{
     config::NodeConfig,
+    disaster_recovery::{
+        Directory, Plan, carry_out,
+        plan::{CopyFinding, SoleVoter, Verdict},
+    },
     ids::{GroupId, NodeId, Offset},
     io::{DiskAction, DiskError, DiskOutput, Exit, FileName},
     log::identity::Identity,
-    recover::{
-        Directory, Plan, carry_out,
-        plan::{Alone, CopyFinding, Verdict},
-    },
 };
 
 pub(super) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -63,7 +63,7 @@ pub(super) fn carry_out_plan(
     };
     let done = carry_out(plan, directories, &mut disks, now, &Logger::root(Discard, o!()));
     let done = done.map_err(|(_, exit)| exit)?;
-    assert_eq!(done.len(), plan.alone().count());
+    assert_eq!(done.len(), plan.sole_voters().count());
     for (group, outcome) in done {
         if let Err(reason) = outcome {
             // An injected disk error may fail a single group instead of the whole recovery, if it hits a payload read.
@@ -74,8 +74,8 @@ pub(super) fn carry_out_plan(
     Ok(operations)
 }
 
-fn alone(plan: &Plan) -> BTreeMap<GroupId, Alone> {
-    plan.alone().map(|(group, alone)| (group, alone.clone())).collect()
+fn sole_voters(plan: &Plan) -> BTreeMap<GroupId, SoleVoter> {
+    plan.sole_voters().map(|(group, sole)| (group, sole.clone())).collect()
 }
 
 impl World {
@@ -118,14 +118,14 @@ fn sole_surviving_disk_recovers_and_refills_the_others() {
         others.iter().for_each(|node| drop(world.lose_disk(*node)));
 
         let (_, before) = plan(&mut world, &[survivor]);
-        assert_eq!(alone(&before).keys().copied().collect::<Vec<_>>(), [GroupId::METADATA, GROUP]);
+        assert_eq!(sole_voters(&before).keys().copied().collect::<Vec<_>>(), [GroupId::METADATA, GROUP]);
         assert_eq!(before.name(GROUP).unwrap().to_string(), "story-0");
-        for alone in alone(&before).values() {
-            assert_eq!((alone.dropped, alone.all_here, alone.removed.len()), (None, false, 2));
+        for sole in sole_voters(&before).values() {
+            assert_eq!((sole.dropped, sole.has_all_copies, sole.removed.len()), (None, false, 2));
         }
         recover(&mut world, &[survivor], usize::MAX).unwrap();
         let (_, after) = plan(&mut world, &[survivor]);
-        assert!(after.groups.iter().all(|group| group.verdict == Verdict::Sound), "{:?}", after.groups);
+        assert!(after.groups.iter().all(|group| group.verdict == Verdict::Healthy), "{:?}", after.groups);
 
         NODES.into_iter().for_each(|node| world.start(node));
         assert_eq!(world.run_until_led(GROUP), survivor, "only the survivor has data");
@@ -168,11 +168,11 @@ fn recovery_combines_two_damaged_disks() {
         }
     }
     let (_, before) = plan(&mut world, &left);
-    let found = alone(&before);
+    let found = sole_voters(&before);
     assert_eq!((found[&GROUP].fills.len(), found[&GROUP].dropped), (3, None));
     assert_eq!(before.offsets(GROUP).unwrap().end, Offset(8));
     recover(&mut world, &left, usize::MAX).unwrap();
-    assert_eq!(plan(&mut world, &left).1.alone().count(), 0);
+    assert_eq!(plan(&mut world, &left).1.sole_voters().count(), 0);
 
     // The second survivor keeps its replica id and its data, and fetches the rest.
     let host = left[found[&GROUP].directory];
@@ -200,19 +200,19 @@ fn an_entry_that_all_disks_lost_ends_the_log() {
         world.damage_payload(node, position);
     }
     let (_, before) = plan(&mut world, &NODES);
-    let found = alone(&before);
+    let found = sole_voters(&before);
     assert_eq!(found.keys().copied().collect::<Vec<_>>(), [GROUP], "the metadata is intact");
-    let alone = &found[&GROUP];
-    assert_eq!((alone.end.0.next(), alone.dropped.unwrap().0, alone.all_here), (lost, lost, true));
+    let sole = &found[&GROUP];
+    assert_eq!((sole.end.0.next(), sole.dropped.unwrap().0, sole.has_all_copies), (lost, lost, true));
     assert_eq!(before.groups[1].group, GROUP);
     assert!(before.groups[1].commit > lost, "later entries were committed");
     let offsets = before.offsets(GROUP).unwrap();
     assert_eq!((offsets.end, offsets.given_up), (Offset(2), 1), "d is given up because c is lost");
     recover(&mut world, &NODES, usize::MAX).unwrap();
-    assert_eq!(plan(&mut world, &NODES).1.alone().count(), 0);
+    assert_eq!(plan(&mut world, &NODES).1.sole_voters().count(), 0);
 
     NODES.into_iter().for_each(|node| world.start(node));
-    let host = NODES[alone.directory];
+    let host = NODES[sole.directory];
     assert_eq!(world.run_until_led(GROUP), host);
     let expected = ["a", "b"];
     assert_eq!(world.read_all(), expected, "records before the lost entry survive");
@@ -252,10 +252,10 @@ fn old_disk_returning_after_recovery_is_ignored() {
 fn recovery_does_nothing_while_a_majority_survives() {
     let mut world = World::stopped_with_records(&["a"]);
     let (_, all) = plan(&mut world, &NODES);
-    assert!(all.groups.iter().all(|group| group.verdict == Verdict::Sound));
+    assert!(all.groups.iter().all(|group| group.verdict == Verdict::Healthy));
     world.lose_disk(NodeId(2));
     let (_, two) = plan(&mut world, &[NodeId(1), NodeId(3)]);
-    assert_eq!(two.alone().count(), 0);
+    assert_eq!(two.sole_voters().count(), 0);
     assert_eq!(two.groups.len(), 2);
 }
 
@@ -274,7 +274,7 @@ fn recovery_can_be_rerun_after_a_crash_at_any_operation() {
         assert!(recover(&mut world, &[survivor], moment).is_err(), "after {moment} operations");
         recover(&mut world, &[survivor], usize::MAX).unwrap();
         let (_, after) = plan(&mut world, &[survivor]);
-        assert_eq!(after.alone().count(), 0, "after {moment} operations");
+        assert_eq!(after.sole_voters().count(), 0, "after {moment} operations");
     }
     NODES.into_iter().for_each(|node| world.start(node));
     world.run_until_led(GROUP);
@@ -313,14 +313,14 @@ fn wal_rejected_at_startup_is_salvaged_up_to_the_damage() {
     assert_eq!(before.offsets(GROUP).unwrap().end, Offset(4));
     let operations = recover(&mut world, &[survivor], usize::MAX).unwrap();
     let (_, after) = plan(&mut world, &[survivor]);
-    assert_eq!((after.alone().count(), &after.directories[0].cut), (0, &None));
+    assert_eq!((after.sole_voters().count(), &after.directories[0].cut), (0, &None));
 
     // After a crash at any operation, rerunning the recovery gives the same result.
     for moment in 0..operations {
         world.nodes.get_mut(&survivor).unwrap().disk = damaged.clone();
         assert!(recover(&mut world, &[survivor], moment).is_err(), "after {moment} operations");
         recover(&mut world, &[survivor], usize::MAX).unwrap();
-        assert_eq!(plan(&mut world, &[survivor]).1.alone().count(), 0, "after {moment} operations");
+        assert_eq!(plan(&mut world, &[survivor]).1.sole_voters().count(), 0, "after {moment} operations");
     }
     NODES.into_iter().for_each(|node| world.start(node));
     world.run_until_led(GROUP);
@@ -334,13 +334,13 @@ fn damaged_wal_is_ignored_while_a_majority_is_intact() {
     world.damage_log_at_record(NodeId(3), 1);
     let (_, three) = plan(&mut world, &NODES);
     assert!(three.directories[2].cut.is_some());
-    assert!(three.groups.iter().all(|group| group.verdict == Verdict::Sound));
+    assert!(three.groups.iter().all(|group| group.verdict == Verdict::Healthy));
     // Recovery continues from the one intact disk, and distrusts the damaged disk's votes and acknowledgements.
     let (_, two) = plan(&mut world, &[NodeId(2), NodeId(3)]);
-    for alone in alone(&two).values() {
-        assert_eq!((alone.directory, &alone.given_up, &alone.followers), (0, &vec![1], &Vec::new()));
+    for sole in sole_voters(&two).values() {
+        assert_eq!((sole.directory, &sole.given_up, &sole.followers), (0, &vec![1], &Vec::new()));
     }
-    assert_eq!(two.alone().count(), 2);
+    assert_eq!(two.sole_voters().count(), 2);
 }
 
 /// All replicas failed to apply an entry. The cause has since gone away, but the build is unchanged.
@@ -369,7 +369,7 @@ fn recover_makes_quarantined_replicas_retry_without_skipping() {
     let mut held: Vec<_> = before.held.iter().map(|held| (held.group, held.directory, held.is_paused)).collect();
     held.sort_unstable();
     assert_eq!(held, [(GROUP, 0, true), (GROUP, 1, true), (GROUP, 2, true)]);
-    assert!(before.is_needed() && before.alone().next().is_none());
+    assert!(before.is_needed() && before.sole_voters().next().is_none());
     recover(&mut world, &NODES, usize::MAX).unwrap();
     assert!(!plan(&mut world, &NODES).1.is_needed());
     NODES.into_iter().for_each(|node| world.start(node));

@@ -43,12 +43,12 @@ fn a_fetch_that_waits_is_answered_as_soon_as_there_are_records() {
     assert!(!world.has_response(reader));
     assert_eq!(world.produce(writer, batch(&["news"])).error_code, ErrorCode::None);
     assert!(world.has_response(reader), "the fetch completes at once");
-    assert_eq!(values_of(&only_data(world.answer::<FetchRequest>(reader).unwrap())), ["news"]);
+    assert_eq!(values_of(&only_data(world.response::<FetchRequest>(reader).unwrap())), ["news"]);
 
     world.send(reader, &fetch_request(1, 500, 1), 12);
     let waited = world.run_until("it is answered", |world| world.has_response(reader));
     assert_eq!(waited, Duration::from_millis(500), "the fetch waits exactly max_wait_ms");
-    assert!(values_of(&only_data(world.answer::<FetchRequest>(reader).unwrap())).is_empty());
+    assert!(values_of(&only_data(world.response::<FetchRequest>(reader).unwrap())).is_empty());
     world.assert_nothing_waits();
 }
 
@@ -326,7 +326,7 @@ fn topic_deletion_completes_waiting_requests() {
     assert_eq!(world.call(admin, &delete_request(), 6).responses[0].error_code, ErrorCode::None);
     world.settle();
     assert!(world.has_response(reader), "the waiting fetch completes at once");
-    let data = only_data(world.answer::<FetchRequest>(reader).unwrap());
+    let data = only_data(world.response::<FetchRequest>(reader).unwrap());
     assert_eq!(data.error_code, ErrorCode::UnknownTopicOrPartition);
 
     // Recreating the name yields a new, empty topic.
@@ -359,11 +359,11 @@ fn pending_requests_fail_when_leadership_moves() {
     let connection = world.connect(other);
     assert_eq!(world.produce(connection, batch(&["kept"])).base_offset, 0);
     world.run_for(A_WHILE);
-    let produced = only_part(world.answer::<ProduceRequest>(writer).expect("a response arrived"));
+    let produced = only_part(world.response::<ProduceRequest>(writer).expect("a response arrived"));
     assert!(matches!(produced.error_code, ErrorCode::NotLeaderOrFollower | ErrorCode::RequestTimedOut));
-    let fetched = only_data(world.answer::<FetchRequest>(reader).expect("a response arrived"));
+    let fetched = only_data(world.response::<FetchRequest>(reader).expect("a response arrived"));
     assert_eq!(fetched.error_code, ErrorCode::NotLeaderOrFollower);
-    let listed = world.answer::<ListOffsetsRequest>(requester).expect("a response arrived");
+    let listed = world.response::<ListOffsetsRequest>(requester).expect("a response arrived");
     assert_ne!(listed.topics[0].partitions[0].error_code, ErrorCode::None);
     world.cuts.clear();
     world.run_for(A_WHILE);
@@ -468,7 +468,7 @@ fn deleted_topic_completes_only_the_first_fetch_early() {
     delete.topics[0].name = Some(Str::from("gone"));
     assert_eq!(world.call(admin, &delete, 6).responses[0].error_code, ErrorCode::None);
     assert!(world.has_response(reader), "a new error completes the fetch");
-    world.answer::<FetchRequest>(reader).unwrap();
+    world.response::<FetchRequest>(reader).unwrap();
     for epoch in 2..5 {
         let result = timed(&mut world, reader, &fetch_with("gone", session, epoch, 500));
         assert_eq!(result, (500, session, vec![gone.clone()]));
@@ -480,7 +480,7 @@ fn deleted_topic_completes_only_the_first_fetch_early() {
     assert!(!world.has_response(reader));
     assert_eq!(world.produce(admin, batch(&["a"])).error_code, ErrorCode::None);
     world.settle();
-    assert!(world.answer::<FetchRequest>(reader).unwrap().responses.iter().any(|topic| topic.topic == TOPIC));
+    assert!(world.response::<FetchRequest>(reader).unwrap().responses.iter().any(|topic| topic.topic == TOPIC));
     let mut behind = fetch_with("gone", session, 6, 60_000);
     behind.topics = fetch_request(1, 0, 1).topics;
     world.send(reader, &behind, 12);
@@ -493,9 +493,9 @@ fn deleted_topic_completes_only_the_first_fetch_early() {
     produce.topic_data[0].name = Str::from("gone");
     world.call(writer, &produce, 9);
     world.settle();
-    let answer = world.answer::<FetchRequest>(reader).expect("the waiting fetch gets the new topic's records");
-    assert_eq!((answer.responses[0].topic.as_str(), answer.responses.len()), ("gone", 1));
-    assert!(answer.responses[0].partitions[0].records.as_ref().is_some_and(|records| !records.is_empty()));
+    let response = world.response::<FetchRequest>(reader).expect("the waiting fetch gets the new topic's records");
+    assert_eq!((response.responses[0].topic.as_str(), response.responses.len()), ("gone", 1));
+    assert!(response.responses[0].partitions[0].records.as_ref().is_some_and(|records| !records.is_empty()));
     world.assert_nothing_waits();
 }
 

@@ -111,7 +111,7 @@ fn incoming_writes_do_not_delay_a_shutdown() {
         if world.clients[&writer].in_flight.len() < 50 {
             world.send(writer, &produce_request(-1, batch(&["more"])), 9);
         }
-        while world.answer::<ProduceRequest>(writer).is_some() {}
+        while world.response::<ProduceRequest>(writer).is_some() {}
         world.step(stopped);
         turns += 1;
         assert!(turns < 2_000, "the shutdown does not complete");

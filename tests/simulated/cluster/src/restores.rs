@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use kauri_core::{
+    disaster_recovery::Plan,
     ids::{GroupId, NodeId, Offset},
-    recover::Plan,
 };
 use kauri_protocol::{error::ErrorCode, messages::init_producer_id::InitProducerIdRequest};
 
@@ -118,7 +118,7 @@ fn diverged_copy_is_replaced() {
     let third = snapshot(&mut world, NODES[2]);
     restore(&mut world, &[first, common[1].clone(), third]);
     let (_, before) = plan(&mut world, &NODES);
-    assert!(before.alone().take(2).all(|(_, alone)| alone.diverged == [0]), "{before:?}");
+    assert!(before.sole_voters().take(2).all(|(_, sole)| sole.diverged == [0]), "{before:?}");
     recover(&mut world, &NODES, usize::MAX).unwrap();
     assert_continues_from_node_3(&mut world, &["kept"]);
     assert!(world.metric(NODES[0], "kauri_diverged_replicas") >= 2);

@@ -39,7 +39,7 @@ fn a_burst_larger_than_the_wal_is_slowed_down_and_written() {
     let mut offsets: Vec<i64> = connections
         .iter()
         .map(|connection| {
-            let response = world.answer::<ProduceRequest>(*connection).expect("a response arrived");
+            let response = world.response::<ProduceRequest>(*connection).expect("a response arrived");
             let partition = only_part(response);
             assert_eq!(partition.error_code, ErrorCode::None);
             partition.base_offset

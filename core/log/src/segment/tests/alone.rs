@@ -1,5 +1,6 @@
 //! A single replica must recover from every power loss without help from a peer.
 
+use kauri_base::rng::Rng;
 use proptest::prelude::*;
 
 use super::{
@@ -198,7 +199,7 @@ struct Scenario {
     /// The trim records, of which the first `durable` are synced.
     begins: Vec<(Offset, u64)>,
     durable: usize,
-    random: Stream,
+    random: Rng,
 }
 
 impl Scenario {

@@ -24,7 +24,7 @@ use kauri_base::{
         SegmentFile,
     },
     limits::*,
-    rng::Stream,
+    rng::Rng,
     testing::{
         cases,
         disk::{Crash, Disk},
@@ -59,12 +59,12 @@ fn checksum_file(base: i64) -> FileName {
     FileName::Segment { group: GROUP, base: Offset(base), kind: SegmentFile::Checksums }
 }
 
-fn rng(seed: u64) -> Stream {
-    Stream::new(seed, NodeId(0), "segment test", 0)
+fn rng(seed: u64) -> Rng {
+    Rng::new(seed, NodeId(0), "segment test", 0)
 }
 
 /// A batch of exactly `bytes` bytes. The body is noise, declared as compressed.
-fn batch(base_offset: Offset, records: u32, bytes: usize, max_timestamp: i64, rng: &mut Stream) -> AppliedBatch {
+fn batch(base_offset: Offset, records: u32, bytes: usize, max_timestamp: i64, rng: &mut Rng) -> AppliedBatch {
     let header = records::BatchHeader {
         base_offset: base_offset.0,
         batch_bytes: bytes,
@@ -123,7 +123,7 @@ fn bytes_of(batches: &Batches) -> Vec<u8> {
 /// A log, its disk, and the operations between them.
 struct World {
     disk: Disk,
-    rng: Stream,
+    rng: Rng,
     ids: OperationIds,
     effects: Effects,
     log: PartitionLog,

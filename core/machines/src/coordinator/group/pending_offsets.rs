@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 
 use kauri_base::{
     codec::{Codec, CodecError, Decoder},
+    fair_limits::FairLimits,
     ids::UserId,
     limits::{GROUPS_BYTES_MAX, OPEN_TRANSACTIONS_MAX, PRODUCER_ID_EXPIRATION},
-    shares::Shares,
     time::Wall,
 };
 use kauri_protocol::ErrorCode;
@@ -27,7 +27,7 @@ pub struct PendingOffsets {
     /// The encoded size of the offsets.
     bytes: usize,
     /// Each user's bytes, plus [`TRANSACTION_WEIGHT`] per transaction.
-    weights: Shares,
+    weights: FairLimits,
 }
 
 record! {

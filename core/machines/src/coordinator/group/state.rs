@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use kauri_base::{
     codec::{Codec, CodecError, Decoder},
+    fair_limits::FairLimits,
     ids::{FeatureLevel, GroupId, PartitionIndex, UserId},
     limits::{GROUPS_BYTES_HARD_MAX, GROUPS_BYTES_MAX},
-    shares::Shares,
     time::Wall,
 };
 use kauri_replication::command::{Entry, StateMachine};
@@ -33,9 +33,9 @@ pub struct GroupsState {
     /// not expire early. A fast clock only delays expiry.
     time: Wall,
     /// The encoded size of the groups, by owner.
-    bytes: Shares,
+    bytes: FairLimits,
     /// Their estimated memory, by owner.
-    memory: Shares,
+    memory: FairLimits,
     /// The members of all groups whose heartbeat interval the coordinator chooses.
     managed_members: usize,
     pub(super) pending: PendingOffsets,
@@ -102,7 +102,7 @@ impl GroupsState {
         self.managed_members
     }
 
-    pub(super) fn memory(&self) -> &Shares {
+    pub(super) fn memory(&self) -> &FairLimits {
         &self.memory
     }
 

@@ -13,7 +13,7 @@ use std::{
 
 use kauri_base::{
     ids::{ConnectionId, Term, UserId},
-    limits::GROUP_IDS_GIVEN_MAX,
+    limits::PENDING_MEMBER_IDS_MAX,
     time::{Monotonic, earliest},
 };
 
@@ -185,7 +185,7 @@ impl Timers {
         member: MemberId,
         time: Duration,
     ) -> bool {
-        while self.pending_ids().map(|(.., weight)| weight).sum::<usize>() >= GROUP_IDS_GIVEN_MAX {
+        while self.pending_ids().map(|(.., weight)| weight).sum::<usize>() >= PENDING_MEMBER_IDS_MAX {
             let Some(evicted) = self.eviction_candidate(user, group) else { return false };
             // The client of the evicted id requests a new one.
             let mut timer = self.take(&evicted).expect("a group with pending member ids has a timer");

@@ -1,14 +1,14 @@
 //! The transactional ids of one partition of `__transaction_state`.
 //!
 //! Invariant: the snapshot stays within [`TRANSACTIONS_BYTES_MAX`], and new ids cannot use up the room that existing
-//! ids need. Neither can one user use up the room of the others: see [`Shares`].
+//! ids need. Neither can one user use up the room of the others: see [`FairLimits`].
 
 use std::{collections::BTreeMap, time::Duration};
 
 use kauri_base::{
     codec::{Codec, CodecError, Decoder},
+    fair_limits::FairLimits,
     ids::{FeatureLevel, LeaderEpoch, ProducerId, UserId},
-    shares::Shares,
     time::Wall,
 };
 use kauri_replication::command::{ApplyOutput, Entry, Response, StateMachine, WaiterToken};
@@ -25,7 +25,7 @@ pub struct TransactionsState {
     ids: BTreeMap<TransactionalId, Transaction>,
     /// The latest timestamp of any entry. A leader with a slow clock must not make ids look old to the next one.
     time: Wall,
-    bytes: Shares,
+    bytes: FairLimits,
 }
 
 /// Work for the leader on one transactional id.
@@ -181,7 +181,7 @@ impl StateMachine for TransactionsState {
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
-        let mut state = Self { level, ids: from.read()?, time: from.read()?, bytes: Shares::default() };
+        let mut state = Self { level, ids: from.read()?, time: from.read()?, bytes: FairLimits::default() };
         state.bytes = state.ids.keys().map(|id| state.size_of(id)).collect();
         Ok(state)
     }

@@ -60,7 +60,7 @@ fn add_topic(image: &mut MetadataImage, number: u8, assignment: &[Vec<NodeId>]) 
 }
 
 fn numbers(image: &MetadataImage, partitions: i32, factor: i16) -> Result<Vec<Vec<NodeId>>, Refusal> {
-    place(image, &Demand::numbers(partitions, factor), 0)
+    place(image, &PlacementRequest::numbers(partitions, factor), 0)
 }
 
 /// The difference between the most and the fewest occurrences of any node in `placed`.
@@ -141,11 +141,11 @@ fn a_cordon_that_prevents_a_topic_is_named() {
 #[test]
 fn an_assignment_of_the_client_is_taken_as_it_is() {
     let image = cluster(&["", "", ""]);
-    let demand = Demand::assigned([&[3, 1][..], &[2, 3]]);
+    let demand = PlacementRequest::assigned([&[3, 1][..], &[2, 3]]);
     assert_eq!((demand.partitions(), demand.replication_factor()), (2, 2));
     assert_eq!(place(&image, &demand, 7), Ok(vec![vec![NodeId(3), NodeId(1)], vec![NodeId(2), NodeId(3)]]));
-    assert_eq!(place(&image, &Demand::assigned([&[4][..]]), 7), Err(Refusal::InvalidReplicaAssignment));
-    assert_eq!(Demand::assigned([]).replication_factor(), 0);
+    assert_eq!(place(&image, &PlacementRequest::assigned([&[4][..]]), 7), Err(Refusal::InvalidReplicaAssignment));
+    assert_eq!(PlacementRequest::assigned([]).replication_factor(), 0);
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn check_even(nodes: usize, racks: usize, topics: Vec<(i32, i16, u64)>) -> Resul
     let mut image = cluster(&names);
     let mut all = Vec::new();
     for ((partitions, factor, spread), number) in topics.into_iter().zip(1..) {
-        let demand = Demand::numbers(partitions, factor.min(nodes as i16));
+        let demand = PlacementRequest::numbers(partitions, factor.min(nodes as i16));
         let placed = place(&image, &demand, spread).unwrap();
         prop_assert_eq!(&placed, &place(&image, &demand, spread).unwrap(), "deterministic");
         prop_assert_eq!(placed.len(), partitions as usize);

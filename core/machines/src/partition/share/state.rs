@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use kauri_base::{
     codec::{Codec, CodecError, Decoder},
+    fair_limits::FairLimits,
     ids::{ImageVersion, Offset, UserId},
-    shares::Shares,
     time::Wall,
 };
 
@@ -216,8 +216,8 @@ pub struct ShareStates {
     /// The highest epoch of any `Drop`. It fences late resets of all groups without a state, so none needs a tombstone.
     dropped: StateEpoch,
     /// The number of groups, by owner.
-    counts: Shares,
-    bytes: Shares,
+    counts: FairLimits,
+    bytes: FairLimits,
 }
 
 impl ShareStates {

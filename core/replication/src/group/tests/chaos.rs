@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kauri_base::{
     ids::{AssignmentNumber, LogIndex, NodeId, ReplicaId, Term},
-    rng::Stream,
+    rng::Rng,
     testing::{sample, stride},
 };
 use prost::Message as _;
@@ -37,7 +37,7 @@ struct World {
     /// Pending events, keyed by due time and then by event number.
     events: BTreeMap<(u64, u64), Event>,
     next_event: u64,
-    random: Stream,
+    random: Rng,
     members: BTreeMap<u64, Member>,
     boots: BTreeMap<u64, u64>,
     syncing: BTreeSet<u64>,
@@ -71,7 +71,7 @@ impl World {
             now: 0,
             events: BTreeMap::new(),
             next_event: 0,
-            random: Stream::new(seed, NodeId(0), "chaos", 0),
+            random: Rng::new(seed, NodeId(0), "chaos", 0),
             members,
             boots: (1..=3).map(|id| (id, 0)).collect(),
             syncing: BTreeSet::new(),

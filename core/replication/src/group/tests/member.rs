@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, LogIndex, NodeId, ReplicaId, Term},
-    rng::Stream,
+    rng::Rng,
     time::Wall,
 };
 use kauri_log::read::EntryRead;
@@ -160,7 +160,7 @@ impl Member {
     fn start_from(&mut self, start: GroupStart, state: State) {
         self.boots += 1;
         // A real node also restarts its random stream at each boot.
-        let stream = Stream::new(self.seed, NodeId(self.id.0 as i32), "election", GROUP.0);
+        let stream = Rng::new(self.seed, NodeId(self.id.0 as i32), "election", GROUP.0);
         let logger = Logger::root(Discard, slog::o!());
         self.group = Some(Group::new(start, stream, &logger).expect("the recovered state is consistent"));
         self.state = state;

@@ -205,7 +205,7 @@ fn start(hard_state: HardState, applied: u64, entries: &[(u64, u64)]) -> Result<
         applied: LogIndex(applied),
         ..GroupStart::created(GROUP, ReplicaId(1), membership)
     };
-    let stream = kauri_base::rng::Stream::new(1, kauri_base::ids::NodeId(1), "election", 1);
+    let stream = kauri_base::rng::Rng::new(1, kauri_base::ids::NodeId(1), "election", 1);
     let logger = slog::Logger::root(slog::Discard, slog::o!());
     let group = super::super::Group::new(start, stream, &logger)?;
     assert!(group.commit_index() >= group.applied());

@@ -7,7 +7,7 @@ use kauri_base::{
     ids::{BootNumber, ClusterId, DirectoryId, LinkId, NodeId, Uuid, WriteNumber},
     io::{Effects, Input},
     limits,
-    rng::Stream,
+    rng::Rng,
     time::{Monotonic, Now, Wall},
 };
 
@@ -37,7 +37,7 @@ impl Listener {
 
     fn of(identity: Identity) -> Self {
         let now = Now { monotonic: at(1000), wall: Wall(0) };
-        let mut peers = Peers::new(identity, WriteNumber(10), Stream::new(1, A, "dial", 0));
+        let mut peers = Peers::new(identity, WriteNumber(10), Rng::new(1, A, "dial", 0));
         peers.set_peers(now, &addresses(&[A, B, C]));
         let mut listener = Self { peers, now, events: Vec::new(), closes: Vec::new() };
         listener.input(Input::LinkAccepted { link: LINK });
@@ -376,7 +376,7 @@ fn nodes_of_different_clusters_back_off() {
 fn the_first_frame_holds_only_the_hello() {
     let mut listener = Listener::new();
     let mut effects = Effects::default();
-    let mut peers = Peers::new(identity(A, 1), WriteNumber(1), Stream::new(1, A, "dial", 0));
+    let mut peers = Peers::new(identity(A, 1), WriteNumber(1), Rng::new(1, A, "dial", 0));
     peers.set_peers(listener.now, &addresses(&[A, B]));
     peers.poll(listener.now, 0, &mut effects, &mut listener.events);
     let links: Vec<LinkId> = effects.peer_dials.drain(..).map(|dial| dial.link).collect();
@@ -399,7 +399,7 @@ fn the_first_frame_holds_only_the_hello() {
 fn frames_on_a_link_that_we_dialled_close_it() {
     let mut listener = Listener::new();
     let mut effects = Effects::default();
-    let mut peers = Peers::new(identity(A, 1), WriteNumber(1), Stream::new(1, A, "dial", 0));
+    let mut peers = Peers::new(identity(A, 1), WriteNumber(1), Rng::new(1, A, "dial", 0));
     peers.set_peers(listener.now, &addresses(&[A, B]));
     peers.poll(listener.now, 0, &mut effects, &mut listener.events);
     let link = effects.peer_dials[0].link;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use kauri_base::{
     ids::{BootNumber, ClusterId, DirectoryId, GroupId, LinkId, NodeId, ReplicaId, Uuid, WriteNumber},
     io::{Effects, Input},
-    rng::Stream,
+    rng::Rng,
     time::{Monotonic, Now, Wall},
 };
 use raft::prelude::{Entry, Message, MessageType};
@@ -91,7 +91,7 @@ pub(super) struct World {
     pub(super) lost: u64,
     pub(super) repeated: u64,
     pub(super) reset: u64,
-    rng: Stream,
+    rng: Rng,
 }
 
 pub(super) fn at(milliseconds: u64) -> Monotonic {
@@ -149,7 +149,7 @@ impl World {
             lost: 0,
             repeated: 0,
             reset: 0,
-            rng: Stream::new(seed, NodeId(0), "world", 0),
+            rng: Rng::new(seed, NodeId(0), "world", 0),
         }
     }
 
@@ -159,7 +159,7 @@ impl World {
 
     pub(super) fn start_with(&mut self, identity: Identity, peers: &[NodeId], durable: WriteNumber) {
         let id = identity.node;
-        let jitter = Stream::new(1, id, "dial", identity.boot.0);
+        let jitter = Rng::new(1, id, "dial", identity.boot.0);
         let mut node = Node {
             peers: Peers::new(identity.clone(), durable, jitter),
             identity,

@@ -10,8 +10,8 @@ const ORIGIN: BatchOrigin =
     BatchOrigin { index: LogIndex(1), term: Term(2), hash: 3, milestone: 4, sender_term: Term(5) };
 const END: LogEnd = LogEnd { next_offset: Offset(0x0304), bytes: 0x0506 };
 
-fn request_of(ask: RequestKind) -> PeerRequest {
-    PeerRequest { group: GroupId(0xa1), from: ReplicaId(0xb2), to: ReplicaId(0xc3), number: 0xd4, ask }
+fn request_of(body: RequestKind) -> PeerRequest {
+    PeerRequest { group: GroupId(0xa1), from: ReplicaId(0xb2), to: ReplicaId(0xc3), number: 0xd4, body }
 }
 
 fn response_of(reply: Reply) -> PeerResponse {

@@ -73,9 +73,9 @@ impl Pair {
         Some(request)
     }
 
-    fn reply(&mut self, ask: RequestKind) -> Reply {
+    fn reply(&mut self, body: RequestKind) -> Reply {
         let end = LogEnd { next_offset: Offset(self.end as i64), bytes: self.end * MIB };
-        match ask {
+        match body {
             RequestKind::Batches { from, upper, .. } => {
                 let is_available = from < end.next_offset.min(upper);
                 let batches = is_available.then(|| Bytes::from(vec![0; MIB as usize])).into_iter().collect();
@@ -130,7 +130,7 @@ impl Pair {
     fn step(&mut self) {
         match self.next_request() {
             Some(request) => {
-                let reply = self.reply(request.ask);
+                let reply = self.reply(request.body);
                 assert!(self.deliver(&request, reply).is_some(), "the response matches the request");
             }
             None => {
@@ -160,7 +160,7 @@ impl Pair {
         let mut names: Vec<_> = self
             .sent
             .iter()
-            .map(|request| match request.ask {
+            .map(|request| match request.body {
                 RequestKind::Batches { .. } => "batches",
                 RequestKind::Snapshot => "snapshot",
                 RequestKind::Image { .. } => "image",
@@ -184,7 +184,7 @@ fn a_transfer_fetches_batches_then_the_snapshot_then_the_rest() {
     assert_eq!(pair.order(), ["batches", "snapshot", "image", "batches"]);
     assert_eq!(pair.local.log.unwrap().next_offset, Offset(20));
     assert_eq!(
-        pair.sent.iter().filter(|sent| matches!(sent.ask, RequestKind::Batches { .. })).count(),
+        pair.sent.iter().filter(|sent| matches!(sent.body, RequestKind::Batches { .. })).count(),
         20,
         "no batch is requested twice"
     );
@@ -218,11 +218,12 @@ fn a_lost_response_is_retried_and_a_late_one_ignored() {
     assert_eq!(pair.next_request(), None, "one request is in flight at a time");
     pair.now = pair.now + TRANSFER_RESPONSE_TIMEOUT;
     let again = pair.next_request().unwrap();
-    let (RequestKind::Batches { from, .. }, RequestKind::Batches { from: first, .. }) = (&again.ask, &lost.ask) else {
+    let (RequestKind::Batches { from, .. }, RequestKind::Batches { from: first, .. }) = (&again.body, &lost.body)
+    else {
         panic!("{again:?} after {lost:?}")
     };
     assert_eq!(from, first);
-    let reply = pair.reply(lost.ask);
+    let reply = pair.reply(lost.body);
     assert_eq!(pair.deliver(&lost, reply.clone()), None, "a late response is ignored");
     assert!(pair.deliver(&again, reply.clone()).is_some());
     assert_eq!(pair.deliver(&again, reply), None, "a duplicate response is ignored");
@@ -232,7 +233,7 @@ fn a_lost_response_is_retried_and_a_late_one_ignored() {
 fn a_batch_that_is_too_large_to_arrive_in_time_is_taken_once() {
     let mut pair = Pair::new(200, b"");
     let slow = pair.next_request().unwrap();
-    let Reply::Batches { from, end, .. } = pair.reply(slow.ask) else { panic!("{slow:?}") };
+    let Reply::Batches { from, end, .. } = pair.reply(slow.body) else { panic!("{slow:?}") };
     let reply =
         Reply::Batches { from, end, origin: BatchOrigin::default(), batches: vec![Bytes::from(vec![0; 50 << 20])] };
     for _ in 0..3 {
@@ -249,7 +250,7 @@ fn a_batch_that_is_too_large_to_arrive_in_time_is_taken_once() {
 #[test]
 fn timeouts_shrink_the_response_size() {
     let mut pair = Pair::new(2000, b"");
-    let size = |request: &PeerRequest| match request.ask {
+    let size = |request: &PeerRequest| match request.body {
         RequestKind::Batches { bytes_max, .. } | RequestKind::Image { bytes_max, .. } => bytes_max as usize,
         RequestKind::Snapshot | RequestKind::Installed { .. } | RequestKind::GaveUp => {
             panic!("{request:?} has no size")
@@ -291,10 +292,10 @@ fn a_transfer_resumes_with_a_new_leader() {
     pair.local.source = Some(ReplicaId(2));
     let next = pair.next_request().unwrap();
     let onwards = RequestKind::Batches { from: reached, upper: Offset(i64::MAX), bytes_max: MIB as u32 };
-    assert_eq!((next.to, next.ask), (ReplicaId(2), onwards));
-    let reply = pair.reply(open.ask);
+    assert_eq!((next.to, next.body), (ReplicaId(2), onwards));
+    let reply = pair.reply(open.body);
     assert_eq!(pair.deliver(&open, reply), None, "a former leader's response is ignored");
-    let reply = pair.reply(next.ask);
+    let reply = pair.reply(next.body);
     pair.deliver(&next, reply);
 
     // The first leader is re-elected during the image transfer, so the second leader's snapshot is dropped.
@@ -336,7 +337,7 @@ fn a_corrupt_image_is_fetched_again() {
             None => pair.now = pair.receiver.next_deadline().unwrap(),
         }
     };
-    let RequestKind::Image { snapshot, offset, .. } = request.ask else { panic!("expected a request for the image") };
+    let RequestKind::Image { snapshot, offset, .. } = request.body else { panic!("expected a request for the image") };
     pair.deliver(&request, Reply::Image { snapshot, offset, bytes: Bytes::from_static(b"oooo") });
     pair.run_until_complete();
     assert_eq!(pair.snapshots, 2);
@@ -388,7 +389,7 @@ fn a_stale_snapshot_or_one_without_this_member_is_ignored() {
     while stranger.order().last() != Some(&"snapshot") {
         stranger.step();
         if let Some(request) = stranger.next_request()
-            && request.ask == RequestKind::Snapshot
+            && request.body == RequestKind::Snapshot
         {
             let mut head = stranger.head(LogIndex(200));
             head.membership = Membership::new([ReplicaId(1)], []);
@@ -430,7 +431,7 @@ fn stalled_transfers_and_unacknowledged_reports_time_out() {
     pair.next_request();
     pair.now = pair.now + TRANSFER_STALL_TIMEOUT;
     assert_eq!(pair.status(), TransferStatus::Stuck);
-    assert_eq!(pair.receiver.give_up(ReplicaId(1), &mut pair.numbers).ask, RequestKind::GaveUp);
+    assert_eq!(pair.receiver.give_up(ReplicaId(1), &mut pair.numbers).body, RequestKind::GaveUp);
 
     let mut pair = Pair::new(1, b"");
     pair.run_until_complete();
@@ -492,12 +493,12 @@ proptest! {
             };
             match event {
                 Event::PeerResponse => {
-                    let reply = pair.reply(request.ask);
+                    let reply = pair.reply(request.body);
                     pair.deliver(&request, reply);
                 }
                 Event::Lose | Event::Wait => pair.now = pair.now + TRANSFER_RESPONSE_TIMEOUT,
                 Event::Twice => {
-                    let reply = pair.reply(request.ask);
+                    let reply = pair.reply(request.body);
                     pair.deliver(&request, reply.clone());
                     prop_assert_eq!(pair.deliver(&request, reply), None);
                 }

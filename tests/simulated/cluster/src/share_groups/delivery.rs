@@ -79,14 +79,14 @@ fn planned_transfer_waits_for_acknowledgements_and_redelivers_nothing() {
     world.run_for(Duration::from_millis(100));
     world.input(leader, Input::Shutdown);
     world.run_for(Duration::from_millis(100));
-    assert_eq!(acquired(&world.answer::<ShareFetchRequest>(session.connection).expect("the fetch has ended")), []);
+    assert_eq!(acquired(&world.response::<ShareFetchRequest>(session.connection).expect("the fetch has ended")), []);
     write(&mut world, 2);
     assert_eq!(session.fetch(&mut world, 500), [], "nothing more is acquired");
     world.run_for(Duration::from_secs(1));
     session.send(&mut world, &[(0, 4, ACCEPT)]);
     let waited = world.run_until("another node leads", |world| world.leader(GROUP).is_some_and(|it| it != leader));
     assert!(waited < Duration::from_millis(200), "{waited:?}");
-    let confirmed = world.answer::<ShareAcknowledgeRequest>(session.connection).expect("it was sent before the exit");
+    let confirmed = world.response::<ShareAcknowledgeRequest>(session.connection).expect("it was sent before the exit");
     assert_eq!(confirmed.responses[0].partitions[0].error_code, ErrorCode::None);
     assert_eq!(Session::new(&mut world).fetch(&mut world, 500), [(5, 6, 1)]);
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kauri_core::{
     ids::{NodeId, Offset},
     partition::share::{Ranges, Span},
-    rng::Stream,
+    rng::Rng,
 };
 
 use super::{NAME, coordinate, heartbeat_request, prepared, small};
@@ -13,7 +13,7 @@ use crate::world::World;
 
 #[test]
 fn ranges_behave_as_a_map_of_single_offsets() {
-    let mut random = Stream::new(1, NodeId(0), "ranges", 0);
+    let mut random = Rng::new(1, NodeId(0), "ranges", 0);
     let (mut ranges, mut model) = (Ranges::default(), BTreeMap::new());
     for _ in 0..5_000 {
         let mut span = || Span::ALL.since(Offset(random.below(40) as i64)).take(random.below(12));

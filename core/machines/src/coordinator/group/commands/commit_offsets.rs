@@ -2,7 +2,7 @@
 
 use kauri_protocol::messages::offset_commit::MIRROR_GENERATION;
 
-use super::{ApplyContext, Verdict};
+use super::{ApplyContext, CommandResult};
 use crate::coordinator::group::{
     any_group::{Group, Kind},
     classic::Phase,
@@ -24,7 +24,7 @@ record! {
 }
 
 impl CommitOffsets {
-    pub(super) fn apply(self, group: &mut Group, at: ApplyContext) -> Verdict {
+    pub(super) fn apply(self, group: &mut Group, at: ApplyContext) -> CommandResult {
         self.check(group)?;
         if let Kind::Classic(group) = &mut group.kind
             && let Some(member) = self.member.as_ref().and_then(|member| group.members.get_mut(member))

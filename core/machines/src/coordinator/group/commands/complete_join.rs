@@ -1,6 +1,6 @@
 //! Ends the join phase, because all members have joined or the rebalance timeout has passed.
 
-use super::Verdict;
+use super::CommandResult;
 use crate::coordinator::group::{
     classic::{ClassicGroup, Phase},
     reply::{GroupReply, Replies},
@@ -15,7 +15,7 @@ record! {
 }
 
 impl CompleteJoin {
-    pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Replies) -> Verdict {
+    pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Replies) -> CommandResult {
         if group.phase == Phase::PreparingRebalance && group.generation == self.generation {
             group.complete_join(out);
         }

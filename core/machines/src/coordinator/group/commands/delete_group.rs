@@ -1,6 +1,6 @@
 //! An administrator deletes a group that has no members, with its offsets.
 
-use super::{ApplyContext, Verdict};
+use super::{ApplyContext, CommandResult};
 use crate::coordinator::group::{
     names::GroupName,
     reply::{GroupReply, Refusal, Replies},
@@ -12,7 +12,7 @@ record! {
     pub struct DeleteGroup;
 }
 
-pub(super) fn apply(state: &mut GroupsState, name: &GroupName, at: ApplyContext, out: &mut Replies) -> Verdict {
+pub(super) fn apply(state: &mut GroupsState, name: &GroupName, at: ApplyContext, out: &mut Replies) -> CommandResult {
     let group = state.group_mut(name).ok_or(Refusal::GroupNotFound)?;
     if group.member_count() > 0 {
         return Err(Refusal::NotEmpty);

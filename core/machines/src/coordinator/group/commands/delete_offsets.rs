@@ -2,7 +2,7 @@
 
 use kauri_base::ids::PartitionIndex;
 
-use super::Verdict;
+use super::CommandResult;
 use crate::coordinator::group::{
     any_group::Group,
     reply::{GroupReply, Refusal},
@@ -17,7 +17,7 @@ record! {
 }
 
 impl DeleteOffsets {
-    pub(super) fn apply(self, group: &mut Group) -> Verdict {
+    pub(super) fn apply(self, group: &mut Group) -> CommandResult {
         if group.member_count() > 0 && group.protocol_type() != CONSUMER {
             return Err(Refusal::NotEmpty);
         }

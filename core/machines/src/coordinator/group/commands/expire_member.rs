@@ -2,7 +2,7 @@
 
 use kauri_base::ids::LogIndex;
 
-use super::Verdict;
+use super::CommandResult;
 use crate::coordinator::group::{
     any_group::Group,
     names::MemberId,
@@ -19,7 +19,7 @@ record! {
 }
 
 impl ExpireMember {
-    pub(super) fn apply(self, group: &mut Group, out: &mut Replies) -> Verdict {
+    pub(super) fn apply(self, group: &mut Group, out: &mut Replies) -> CommandResult {
         let classic = group.classic().and_then(|group| group.members.get(&self.member)).map(|member| member.active);
         let managed = group.managed().and_then(|group| group.members().get(&self.member)).map(|member| member.active);
         if classic.or(managed).is_some_and(|active| active <= self.active) {

@@ -2,7 +2,7 @@
 
 use kauri_base::ids::{LogIndex, PartitionIndex};
 
-use super::Verdict;
+use super::CommandResult;
 use crate::coordinator::group::{
     any_group::Group, classic::Phase, names::GroupName, reply::GroupReply, state::GroupsState,
 };
@@ -32,7 +32,7 @@ record! {
 }
 
 impl ExpireOffsets {
-    pub(super) fn apply(mut self, state: &mut GroupsState, group: &GroupName) -> Verdict {
+    pub(super) fn apply(mut self, state: &mut GroupsState, group: &GroupName) -> CommandResult {
         // Keep offsets that an open transaction would overwrite: if it aborts, the consumer resumes from them.
         let pending = state.pending.of(group);
         self.seen.retain(|seen| pending.iter().all(|offsets| offsets.get(&seen.topic, seen.partition).is_none()));

@@ -1,6 +1,6 @@
 //! Removes members that sent no SyncGroup request within the rebalance timeout.
 
-use super::Verdict;
+use super::CommandResult;
 use crate::coordinator::group::{
     classic::{ClassicGroup, Phase},
     member::RebalanceStep,
@@ -16,7 +16,7 @@ record! {
 }
 
 impl ExpireSync {
-    pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Replies) -> Verdict {
+    pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Replies) -> CommandResult {
         let is_formed = matches!(group.phase, Phase::CompletingRebalance | Phase::Stable);
         if is_formed && group.generation == self.generation {
             let silent = group.members.iter().filter(|(_, member)| member.step == RebalanceStep::AwaitingSync);

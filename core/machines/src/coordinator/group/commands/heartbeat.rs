@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use kauri_base::{ids::LogIndex, limits::GROUP_MEMBERS_BYTES_MAX};
 use kauri_protocol::messages::consumer_group_heartbeat::{JOIN_EPOCH, LEAVE_EPOCH, STATIC_LEAVE_EPOCH};
 
-use super::{ApplyContext, Verdict};
+use super::{ApplyContext, CommandResult};
 pub use crate::coordinator::group::managed::migration::TopicIds;
 use crate::coordinator::group::{
     any_group::{Group, GroupType, Kind},
@@ -160,7 +160,7 @@ impl Heartbeat {
         name: &GroupName,
         at: ApplyContext,
         out: &mut Replies,
-    ) -> Verdict {
+    ) -> CommandResult {
         let known = state.get(name);
         let converted = self.convert(known, at.index)?;
         let group =

@@ -1,6 +1,6 @@
 //! A member enters the group, or joins its next generation.
 
-use super::{ApplyContext, Verdict};
+use super::{ApplyContext, CommandResult};
 use crate::coordinator::group::{
     any_group::{Group, Kind},
     classic::{ClassicGroup, Phase},
@@ -37,7 +37,7 @@ impl Join {
         copies * self.profile.bytes().saturating_sub(known.map_or(0, Profile::bytes))
     }
 
-    pub(super) fn apply(self, group: &mut Group, at: ApplyContext, out: &mut Replies) -> Verdict {
+    pub(super) fn apply(self, group: &mut Group, at: ApplyContext, out: &mut Replies) -> CommandResult {
         let mut classic = match &mut group.kind {
             Kind::Classic(classic) => return self.join_classic(classic, at, out),
             Kind::Share(_) => return Err(Refusal::InconsistentProtocol),
@@ -105,7 +105,7 @@ impl Join {
         Ok(None)
     }
 
-    fn join_classic(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
+    fn join_classic(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> CommandResult {
         if !group.has_room_for(&self.member, self.members_max) {
             if group.members.contains_key(&self.member) {
                 group.remove(&self.member, out);
@@ -143,7 +143,13 @@ impl Join {
     }
 
     /// Replaces and fences a restarted static member's old id. A stable group rebalances only if its protocol changes.
-    fn replace(self, before: &MemberId, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
+    fn replace(
+        self,
+        before: &MemberId,
+        group: &mut ClassicGroup,
+        at: ApplyContext,
+        out: &mut Replies,
+    ) -> CommandResult {
         let old = group.members.remove(before).expect("the replaced static member is in the group");
         if let Some(waiter) = old.waiter() {
             waiter.respond(Err(Refusal::FencedInstance), out);
@@ -170,7 +176,7 @@ impl Join {
         Ok(None)
     }
 
-    fn rejoin(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
+    fn rejoin(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> CommandResult {
         let leads = group.leader.as_ref() == Some(&self.member);
         let member = group.members.get_mut(&self.member).expect("a rejoining member is in the group");
         member.active = at.index;

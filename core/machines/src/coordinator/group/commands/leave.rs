@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Verdict;
+use super::CommandResult;
 use crate::coordinator::group::{
     any_group::Group,
     names::{InstanceId, MemberId},
@@ -24,7 +24,7 @@ record! {
 }
 
 impl Leave {
-    pub(super) fn apply(self, group: &mut Group, out: &mut Replies) -> Verdict {
+    pub(super) fn apply(self, group: &mut Group, out: &mut Replies) -> CommandResult {
         // A classic group searches its members for an instance id, which is too slow for each entry of a long list.
         let sessions = if self.members.iter().any(|it| it.instance.is_some()) { group.sessions() } else { Vec::new() };
         let instances = sessions.iter().filter_map(|it| Some((it.profile.instance.clone()?, it.id.clone())));

@@ -94,7 +94,7 @@ pub(super) struct ApplyContext {
 }
 
 /// The immediate response; `Ok(None)` if the response is sent separately, perhaps by a later command.
-type Verdict = Result<Option<GroupReply>, Refusal>;
+type CommandResult = Result<Option<GroupReply>, Refusal>;
 
 /// In an encoded command, this tag means that a user id precedes the action. No [`Action`] may use it.
 const USER_TAG: u8 = 13;
@@ -204,12 +204,20 @@ fn has_room(state: &GroupsState, name: &GroupName, user: Option<UserId>, action:
 }
 
 /// Applies a command to an existing group. Fails with `UnknownMember` if there is none.
-fn on_group(state: &mut GroupsState, name: &GroupName, apply: impl FnOnce(&mut Group) -> Verdict) -> Verdict {
+fn on_group(
+    state: &mut GroupsState,
+    name: &GroupName,
+    apply: impl FnOnce(&mut Group) -> CommandResult,
+) -> CommandResult {
     state.group_mut(name).map_or(Err(Refusal::UnknownMember), apply)
 }
 
 /// Like [`on_group`], for a timer of the classic protocol. The group may have changed its type since that fired.
-fn on_classic(state: &mut GroupsState, name: &GroupName, apply: impl FnOnce(&mut ClassicGroup) -> Verdict) -> Verdict {
+fn on_classic(
+    state: &mut GroupsState,
+    name: &GroupName,
+    apply: impl FnOnce(&mut ClassicGroup) -> CommandResult,
+) -> CommandResult {
     on_group(state, name, |group| {
         if let Kind::Classic(group) = &mut group.kind { apply(group) } else { Err(Refusal::OtherType) }
     })

@@ -1,6 +1,6 @@
 //! Replicates the time since each member's last heartbeat, for the coordinator after a failover.
 
-use super::Verdict;
+use super::CommandResult;
 use crate::coordinator::group::{
     any_group::{Group, Kind},
     names::MemberId,
@@ -16,7 +16,7 @@ record! {
 }
 
 impl RecordSilence {
-    pub(super) fn apply(self, group: &mut Group) -> Verdict {
+    pub(super) fn apply(self, group: &mut Group) -> CommandResult {
         for (id, silent_ms) in self.members {
             if let Some(group) = group.managed_mut() {
                 group.record_silence(&id, silent_ms);

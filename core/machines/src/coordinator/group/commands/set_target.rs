@@ -5,7 +5,7 @@ use kauri_base::{
     limits::{GROUP_MEMBERS_BYTES_MAX, SMALL_FRAME_BYTES_MAX},
 };
 
-use super::{ApplyContext, Verdict};
+use super::{ApplyContext, CommandResult};
 use crate::coordinator::group::{
     any_group::Group,
     managed::{Topics, member::Partitions},
@@ -40,14 +40,14 @@ impl SetTarget {
         state.members_may_grow(name, None, growth, GROUP_MEMBERS_BYTES_MAX + SMALL_FRAME_BYTES_MAX)
     }
 
-    pub(super) fn apply(self, group: &mut Group, at: ApplyContext, out: &mut Replies) -> Verdict {
+    pub(super) fn apply(self, group: &mut Group, at: ApplyContext, out: &mut Replies) -> CommandResult {
         group.managed_mut().ok_or(Refusal::OtherType)?.set_target(self, at.index, out);
         Ok(Some(GroupReply::Done))
     }
 }
 
 impl RespondToJoins {
-    pub(super) fn apply(self, group: &mut Group, out: &mut Replies) -> Verdict {
+    pub(super) fn apply(self, group: &mut Group, out: &mut Replies) -> CommandResult {
         group.managed_mut().ok_or(Refusal::OtherType)?.respond_to_joins(i32::MAX, out);
         Ok(Some(GroupReply::Done))
     }

@@ -5,7 +5,7 @@ use kauri_base::{
     limits::GROUP_MEMBERS_BYTES_MAX,
 };
 
-use super::{ApplyContext, Verdict};
+use super::{ApplyContext, CommandResult};
 use crate::{
     coordinator::group::{
         any_group::{Group, Kind},
@@ -39,7 +39,7 @@ impl ShareChange {
         name: &GroupName,
         at: ApplyContext,
         out: &mut Replies,
-    ) -> Verdict {
+    ) -> CommandResult {
         let known = state.get(name).map(|group| group.share().ok_or(Refusal::OtherType)).transpose()?;
         let has_members = state.get(name).is_some_and(|group| group.member_count() > 0);
         let growth = match &self {

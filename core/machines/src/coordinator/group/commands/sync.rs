@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{ApplyContext, Verdict};
+use super::{ApplyContext, CommandResult};
 use crate::coordinator::group::{
     any_group::{Group, Kind},
     classic::{ClassicGroup, Phase},
@@ -26,7 +26,7 @@ record! {
 }
 
 impl Sync {
-    pub(super) fn apply(self, group: &mut Group, at: ApplyContext, out: &mut Replies) -> Verdict {
+    pub(super) fn apply(self, group: &mut Group, at: ApplyContext, out: &mut Replies) -> CommandResult {
         match &mut group.kind {
             Kind::Classic(group) => self.sync_classic(group, at, out),
             Kind::Share(_) => Err(Refusal::UnknownMember),
@@ -40,7 +40,7 @@ impl Sync {
         }
     }
 
-    fn sync_classic(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
+    fn sync_classic(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> CommandResult {
         group.check_generation(self.generation, &self.member, self.instance.as_ref())?;
         let differs = |claimed: &Option<Box<str>>, actual: Option<&str>| {
             claimed.as_deref().is_some_and(|claimed| Some(claimed) != actual)

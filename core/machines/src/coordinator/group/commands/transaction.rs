@@ -3,7 +3,7 @@
 use kauri_base::time::Wall;
 use kauri_replication::command::TransactionTag;
 
-use super::{ApplyContext, CommitOffsets, Verdict};
+use super::{ApplyContext, CommandResult, CommitOffsets};
 use crate::{
     coordinator::group::{
         names::GroupName,
@@ -25,7 +25,7 @@ record! {
 }
 
 impl CommitInTransaction {
-    pub(super) fn apply(self, state: &mut GroupsState, name: &GroupName, at: ApplyContext) -> Verdict {
+    pub(super) fn apply(self, state: &mut GroupsState, name: &GroupName, at: ApplyContext) -> CommandResult {
         let Self { producer, tag, commit } = self;
         let transaction = OpenTransaction { producer, tag, since: at.now, written: () };
         state.pending.check(&transaction, at.user, name.as_str().len() + Offsets::bytes_of(&commit.topics))?;

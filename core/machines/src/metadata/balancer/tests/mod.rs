@@ -14,7 +14,7 @@ use crate::metadata::{
         AddPartitions, CreateTopic, FormCluster, JoinNode, MoveReport, Reassign, RegisterNode, RemoveNode, ReportMoves,
         SetNodeIntent, SetNodeLiveness, SetVoters, Specified,
     },
-    placement::{Demand, place},
+    placement::{PlacementRequest, place},
     voters::choose_voters,
 };
 
@@ -78,7 +78,7 @@ impl Cluster {
         self.apply(MetadataCommand::JoinNode(JoinNode(registration(node, rack)))).unwrap();
     }
 
-    fn create(&mut self, demand: &Demand) {
+    fn create(&mut self, demand: &PlacementRequest) {
         let number = self.image().topics().len() as u16 + 1;
         let mut id = [1; 16];
         id[..2].copy_from_slice(&number.to_be_bytes());
@@ -186,7 +186,7 @@ impl Cluster {
 fn new_nodes_get_their_share_and_nothing_is_copied_twice() {
     for (topics, partitions) in [(1, 300), (300, 1), (20, 15)] {
         let mut cluster = Cluster::new(&[""; 3]);
-        (0..topics).for_each(|_| cluster.create(&Demand::numbers(partitions, 3)));
+        (0..topics).for_each(|_| cluster.create(&PlacementRequest::numbers(partitions, 3)));
         assert_eq!(cluster.plan(), Plan::default());
         cluster.join("");
         cluster.settle();
@@ -202,7 +202,7 @@ fn new_nodes_get_their_share_and_nothing_is_copied_twice() {
 #[test]
 fn only_removals_start_moves_outside_of_auto_mode() {
     let mut cluster = Cluster::new(&[""; 3]);
-    cluster.create(&Demand::numbers(8, 3));
+    cluster.create(&PlacementRequest::numbers(8, 3));
     cluster.join("");
     cluster.mode = BalanceMode::Suggest;
     assert_eq!((cluster.plan().moves.len(), cluster.start_moves()), (6, 0));
@@ -223,7 +223,7 @@ fn only_removals_start_moves_outside_of_auto_mode() {
 #[test]
 fn a_partition_loses_replicas_only_with_consent() {
     let mut cluster = Cluster::new(&[""; 4]);
-    cluster.create(&Demand::numbers(8, 3));
+    cluster.create(&PlacementRequest::numbers(8, 3));
     let refused = Refusal::TooFewNodes { topic: "t1".to_owned(), replicas: 3, nodes: 1 };
     assert_eq!(cluster.set_intent(&[1, 2, 3], NodeIntent::Leaving, false), Err(refused));
     cluster.set_intent(&[4], NodeIntent::Cordoned, false).unwrap();
@@ -244,9 +244,9 @@ fn a_partition_regains_the_replicas_that_a_removal_took() {
     for mode in [BalanceMode::Auto, BalanceMode::Off] {
         let mut cluster = Cluster::new(&[""; 3]);
         cluster.mode = mode;
-        cluster.create(&Demand::numbers(1, 3));
-        cluster.create(&Demand::assigned([&[3, 2, 1][..]]));
-        cluster.create(&Demand::assigned([&[1, 2][..]]));
+        cluster.create(&PlacementRequest::numbers(1, 3));
+        cluster.create(&PlacementRequest::assigned([&[3, 2, 1][..]]));
+        cluster.create(&PlacementRequest::assigned([&[1, 2][..]]));
 
         cluster.set_intent(&[2, 3], NodeIntent::Leaving, true).unwrap();
         cluster.start_moves();
@@ -280,7 +280,7 @@ fn a_partition_regains_the_replicas_that_a_removal_took() {
 #[test]
 fn voters_stay_while_any_leaving_node_has_replicas_and_the_last_one_is_not_in_maintenance() {
     let mut cluster = Cluster::new(&[""; 4]);
-    cluster.create(&Demand::assigned([&[2][..]]));
+    cluster.create(&PlacementRequest::assigned([&[2][..]]));
     let choose = |cluster: &mut Cluster| {
         let voters = choose_voters(cluster.image(), |_| false);
         cluster.apply(MetadataCommand::SetVoters(SetVoters(voters.clone()))).unwrap();
@@ -297,14 +297,18 @@ fn voters_stay_while_any_leaving_node_has_replicas_and_the_last_one_is_not_in_ma
 #[test]
 fn only_topics_without_a_factor_grow_and_pinned_ones_stay() {
     let mut cluster = Cluster::new(&[""]);
-    for demand in [Demand::default_factor(3, 1), Demand::numbers(3, 1), Demand::assigned([&[1][..], &[1], &[1]])] {
+    for demand in [
+        PlacementRequest::default_factor(3, 1),
+        PlacementRequest::numbers(3, 1),
+        PlacementRequest::assigned([&[1][..], &[1], &[1]]),
+    ] {
         cluster.create(&demand);
     }
     assert_eq!(
         cluster.image().topics().map(|topic| topic.partitions[0].is_pinned).collect::<Vec<_>>(),
         [false, false, true]
     );
-    assert_eq!(Demand::default_factor(3, 1).chosen(), Specified::Nothing);
+    assert_eq!(PlacementRequest::default_factor(3, 1).chosen(), Specified::Nothing);
     cluster.join("");
     assert_eq!(choose_voters(cluster.image(), |_| false), ids(&[1]));
     cluster.join("");
@@ -319,7 +323,7 @@ fn only_topics_without_a_factor_grow_and_pinned_ones_stay() {
 fn a_dead_node_is_replaced_unless_many_are_away_or_it_is_in_maintenance() {
     let repairs = |prepare: fn(&mut Cluster), down_for| {
         let mut cluster = Cluster::new(&[""; 5]);
-        cluster.create(&Demand::numbers(10, 3));
+        cluster.create(&PlacementRequest::numbers(10, 3));
         cluster.stop(5);
         prepare(&mut cluster);
         cluster.down_for = down_for;
@@ -333,7 +337,7 @@ fn a_dead_node_is_replaced_unless_many_are_away_or_it_is_in_maintenance() {
 #[test]
 fn a_move_to_a_node_that_stays_down_is_cancelled() {
     let mut cluster = Cluster::new(&[""; 3]);
-    cluster.create(&Demand::numbers(4, 3));
+    cluster.create(&PlacementRequest::numbers(4, 3));
     cluster.join("");
     assert_eq!(cluster.start_moves(), 3);
     cluster.stop(4);
@@ -346,7 +350,7 @@ fn a_move_to_a_node_that_stays_down_is_cancelled() {
 #[test]
 fn no_node_is_planned_beyond_its_disk_and_few_large_moves_run_at_once() {
     let mut cluster = Cluster::new(&[""; 3]);
-    cluster.create(&Demand::numbers(20, 3));
+    cluster.create(&PlacementRequest::numbers(20, 3));
     cluster.join("");
     cluster.partition_bytes = GIB;
     cluster.disks = ids(&[1, 2, 3]).into_iter().map(|node| (node, 100 * GIB)).chain([(NodeId(4), 12 * GIB)]).collect();
@@ -360,7 +364,7 @@ fn no_node_is_planned_beyond_its_disk_and_few_large_moves_run_at_once() {
 #[test]
 fn a_removal_does_not_wait_for_moves_that_balance() {
     let mut cluster = Cluster::new(&[""; 3]);
-    cluster.create(&Demand::numbers(100, 3));
+    cluster.create(&PlacementRequest::numbers(100, 3));
     cluster.join("");
     cluster.partition_bytes = 2 * LARGE_BYTES;
     assert_eq!((cluster.start_moves(), cluster.start_moves()), (16, 0));
@@ -371,7 +375,7 @@ fn a_removal_does_not_wait_for_moves_that_balance() {
 #[test]
 fn a_small_disk_is_relieved_and_counts_do_not_fill_it_again() {
     let mut cluster = Cluster::new(&[""; 3]);
-    cluster.create(&Demand::numbers(90, 1));
+    cluster.create(&PlacementRequest::numbers(90, 1));
     cluster.partition_bytes = GIB;
     cluster.disks = [(1, 33), (2, 100), (3, 100)].map(|(node, size)| (NodeId(node), size * GIB)).into();
     cluster.settle();
@@ -395,7 +399,7 @@ proptest! {
         let rack = |node: usize| if racks == 0 { "" } else { ["a", "b", "c"][node * node % 5 % racks] };
         let mut cluster = Cluster::new(&(0..before).map(rack).collect::<Vec<_>>());
         for (partitions, factor) in topics {
-            cluster.create(&Demand::numbers(partitions, factor.min(before as i16)));
+            cluster.create(&PlacementRequest::numbers(partitions, factor.min(before as i16)));
         }
         (before..before + after).for_each(|node| cluster.join(rack(node)));
         cluster.settle();

@@ -7,7 +7,7 @@ use super::*;
 #[test]
 fn moves_of_medium_size_run_together() {
     let mut cluster = Cluster::new(&[""; 3]);
-    cluster.create(&Demand::numbers(300, 3));
+    cluster.create(&PlacementRequest::numbers(300, 3));
     cluster.join("");
     cluster.partition_bytes = 50 * MIB;
     assert_eq!((cluster.start_moves(), cluster.start_moves()), (10, 0));
@@ -19,7 +19,7 @@ fn a_fourth_node_evens_disk_usage_to_within_five_points() {
     for (topics, partitions) in sample([(1, 300), (300, 1), (150, 2), (100, 3), (75, 4), (50, 6), (20, 15)], 3) {
         for seed in sample(0..12u64, 12) {
             let mut cluster = Cluster::new(&[""; 3]);
-            (0..topics).for_each(|_| cluster.create(&Demand::numbers(partitions, 3)));
+            (0..topics).for_each(|_| cluster.create(&PlacementRequest::numbers(partitions, 3)));
             let mut groups: Vec<GroupId> = cluster.image().partitions().map(|partition| partition.group).collect();
             match seed {
                 0 => {}
@@ -45,7 +45,7 @@ fn a_fourth_node_evens_disk_usage_to_within_five_points() {
 /// Three nodes whose disks are `percent` full, with 300 partitions of different sizes, and an empty fourth node.
 fn grown(percent: u64) -> Cluster {
     let mut cluster = Cluster::new(&[""; 3]);
-    cluster.create(&Demand::numbers(300, 3));
+    cluster.create(&PlacementRequest::numbers(300, 3));
     cluster.sizes =
         cluster.image().partitions().zip(4..).map(|(partition, rank)| (partition.group, GIB / rank)).collect();
     let disk = cluster.sizes.values().sum::<u64>() * 100 / percent;
@@ -58,7 +58,7 @@ fn grown(percent: u64) -> Cluster {
 fn a_disk_that_cannot_be_relieved_does_not_change_the_plan_for_the_others() {
     let mut cluster = grown(70);
     cluster.join("");
-    cluster.create(&Demand::assigned([&[5][..]]));
+    cluster.create(&PlacementRequest::assigned([&[5][..]]));
     cluster.partition_bytes = GIB;
     cluster.disks.insert(NodeId(5), GIB);
     cluster.set_intent(&[5], NodeIntent::Cordoned, false).unwrap();

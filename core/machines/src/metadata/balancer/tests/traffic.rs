@@ -16,7 +16,7 @@ impl Cluster {
     /// Each node leads six partitions, and only those of node 1 have traffic.
     fn skewed(racks: &[&str], factor: i16, rates: &Rates) -> Self {
         let mut cluster = Self::new(racks);
-        cluster.create(&Demand::numbers(6 * racks.len() as i32, factor));
+        cluster.create(&PlacementRequest::numbers(6 * racks.len() as i32, factor));
         cluster.set_traffic(|partition| (partition.replicas[0].node == NodeId(1)).then(|| rates.clone()));
         cluster
     }
@@ -62,7 +62,7 @@ fn replicas_move_where_leaders_cannot() {
 #[test]
 fn small_partitions_move_unless_their_traffic_is_negligible() {
     let mut cluster = Cluster::new(&[""; 3]);
-    cluster.create(&Demand::numbers(3000, 3));
+    cluster.create(&PlacementRequest::numbers(3000, 3));
     let is_on_first = |partition: &Partition| partition.replicas[0].node == NodeId(1);
     cluster.set_traffic(|it| is_on_first(it).then(|| Rates { produced: 100, ..Rates::default() }));
     cluster.traffic.partitions.first_entry().unwrap().insert(produced(100));
@@ -100,7 +100,7 @@ fn consumers_in_a_rack_do_not_follow_the_leader() {
 #[test]
 fn a_small_node_gets_less_and_is_not_filled_again_at_night() {
     let mut cluster = Cluster::new(&[""; 3]);
-    cluster.create(&Demand::numbers(30, 1));
+    cluster.create(&PlacementRequest::numbers(30, 1));
     cluster.set_capacity(3, "", 50);
     cluster.set_traffic(|_| Some(produced(10)));
     cluster.settle();
@@ -137,7 +137,7 @@ proptest! {
         let racks: Vec<&str> = (0..capacities.len()).map(|node| if has_racks { ["a", "b", "c"][node % 3] } else { "" }).collect();
         let mut cluster = Cluster::new(&racks);
         (1..).zip(racks.iter().zip(&capacities)).for_each(|(node, (rack, capacity))| cluster.set_capacity(node, rack, *capacity));
-        topics.iter().for_each(|(partitions, factor)| cluster.create(&Demand::numbers(*partitions, *factor)));
+        topics.iter().for_each(|(partitions, factor)| cluster.create(&PlacementRequest::numbers(*partitions, *factor)));
         cluster.settle();
         cluster.set_traffic(|partition| {
             let (written, readers) = rates[partition.group.0 as usize % rates.len()];

@@ -19,15 +19,15 @@ fn complete_move(follower: impl Fn(Reply) -> Option<Reply>) -> (Duration, usize)
         let request = pair.next_request();
         pair.now = pair.now + ROUND_TRIP;
         let Some(request) = request else { continue };
-        let mut reply = Some(pair.reply(request.ask));
+        let mut reply = Some(pair.reply(request.body));
         if request.to == FOLLOWER {
-            assert!(matches!(request.ask, RequestKind::Batches { .. }));
+            assert!(matches!(request.body, RequestKind::Batches { .. }));
             reply = reply.and_then(&follower);
         } else {
             last_leader_request = pair.now;
             let missing = BATCHES * MIB - pair.local.log.unwrap().bytes;
             assert!(
-                request.ask != RequestKind::Snapshot || missing <= TRANSFER_DELTA_BYTES_MAX,
+                request.body != RequestKind::Snapshot || missing <= TRANSFER_DELTA_BYTES_MAX,
                 "a snapshot pins the WAL"
             );
         }
@@ -81,7 +81,7 @@ fn a_follower_is_not_asked_for_batches_that_the_leader_has_deleted() {
         let Some(request) = pair.next_request() else { continue };
         if request.to == FOLLOWER {
             assert_eq!(follower_requests, 0, "the follower gets no request for deleted batches");
-            let reply = pair.reply(request.ask);
+            let reply = pair.reply(request.body);
             pair.deliver(&request, reply);
         } else {
             assert_eq!(
