@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use kauri_protocol::api::ApiKey;
+use kauri_protocol::api::{ApiKey, CarriesRecords};
 use slog::Logger;
 
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
         Kind::{Counter, Gauge},
         Requests,
     },
-    session::{Reply, RequestContext, Sessions},
+    session::{CloseReason, Reply, RequestContext, Sessions},
     startup::Startup,
     status::{self, AwaitedMarker, Depth, Inspection, MachineState, NotReady, PlacementCounts, Readiness},
     time::{Monotonic, Now, earliest},
@@ -255,8 +255,13 @@ impl Shard {
                     broker.response_budget.remove(request);
                     broker.waits.discard_events(request);
                 }
-                let progress =
-                    pending(broker, now, &context, if is_confirmed { Event::MetadataConfirmed } else { event });
+                // Many requests may also time out together. Those with records keep to the budget themselves.
+                let is_late = matches!(event, Event::Deadline) && context.api.api().records == CarriesRecords::No;
+                let progress = if is_late && broker.response_budget.is_exhausted() {
+                    Progress::Done(Reply::Close(CloseReason::TooLarge))
+                } else {
+                    pending(broker, now, &context, if is_confirmed { Event::MetadataConfirmed } else { event })
+                };
                 self.requests.extend(settle(&mut self.sessions, &mut self.measured, broker, now, context, progress));
             }
             while broker.accepts_requests()
