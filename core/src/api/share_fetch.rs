@@ -44,8 +44,10 @@ use crate::{
 };
 
 /// The longest wait of a fetch that has a repeated error to report, or whose client should send its acknowledgements
-/// because a leadership is about to move. Responding at once would make the client spin.
+/// because of a leader transfer or a claim. Responding at once would make the client spin.
 const SHORT_WAIT: Duration = Duration::from_millis(50);
+/// The shortest wait of a fetch that starts a claim. A client that never waits would otherwise miss every grant.
+const CLAIM_WAIT: Duration = Duration::from_millis(200);
 /// The most that is decompressed of a compacted batch to find its gaps. Beyond it the client acknowledges them.
 const SPARSE_BYTES_MAX: usize = 1 << 20;
 /// A fetch that has decoded this much of compacted batches responds with what it has.
@@ -155,7 +157,7 @@ pub(super) fn start(
         member,
         settlement,
         phase: Phase::Settling,
-        demand: Demand { holder, records, is_exact, has_records: false, selection: Selection::None },
+        demand: Demand { holder, records, is_exact, has_records: false, selection: Selection::Ordinary },
         places: if records == 0 || request.max_bytes <= 0 { Vec::new() } else { places },
         lists_all: epoch == OPEN_SESSION_EPOCH,
         parts: BTreeMap::new(),
@@ -274,7 +276,9 @@ impl Pending {
                 return self.end_pass(broker, now, context);
             }
             match self.plan_read(broker, now, context, (&settings, is_committed)) {
-                Ok(Some(reading)) if !is_waiting_for_bytes => self.read(broker, now, context, reading),
+                Ok(Some(reading)) if !is_waiting_for_bytes || self.demand.selection == Selection::Suspect => {
+                    self.read(broker, now, context, reading)
+                }
                 Ok(_) => self.next_place(),
                 Err(error) => self.fail(error),
             }
@@ -326,6 +330,7 @@ impl Pending {
             });
         let (read, has_suspect) = next.ok_or(ErrorCode::NotLeaderOrFollower)?;
         if has_suspect && broker.share_groups.claim(host!(broker, share_groups), now, &self.member, &key) {
+            self.deadline = self.deadline.max(context.started + CLAIM_WAIT);
             return self.plan_read(broker, now, context, (settings, is_committed));
         }
         let Some((from, wanted)) = read else { return Ok(None) };
@@ -505,7 +510,8 @@ impl Pending {
     fn end_pass(mut self, broker: &mut Broker, now: Now, context: &RequestContext) -> Progress {
         let has_error = self.parts.values().any(|part| part.error.is_some());
         let is_repeated = broker.share_groups.sessions().get(&self.member).is_some_and(|session| session.has_failed);
-        if has_error || self.pass.is_brief {
+        let is_claimed = self.demand.selection == Selection::None;
+        if has_error || self.pass.is_brief || is_claimed && broker.share_groups.member_holds_records(&self.member) {
             self.deadline = self.deadline.min(context.started + SHORT_WAIT);
         }
         if self.demand.has_records

@@ -113,7 +113,7 @@ impl Claims {
 
 impl ShareGroups {
     /// Starts a claim for the suspects of `key`, unless the member has one or is in a pause. Returns whether it did.
-    pub(crate) fn claim(&mut self, host: &Host<'_>, now: Now, member: &Member, key: &Key) -> bool {
+    pub(crate) fn claim(&mut self, host: &mut Host<'_>, now: Now, member: &Member, key: &Key) -> bool {
         let session = self.sessions.get(member).filter(|session| !self.claims.members.contains_key(&session.hash));
         let Some(session) = session else { return false };
         let lock_duration = host.cluster.image().group_config(key.1.as_str()).lock_duration();
@@ -133,7 +133,7 @@ impl ShareGroups {
     }
 
     /// The records that a member may acquire now. Its waiting fetch is woken when that changes.
-    pub(crate) fn selection(&mut self, host: &Host<'_>, now: Now, member: &Member) -> Selection {
+    pub(crate) fn selection(&mut self, host: &mut Host<'_>, now: Now, member: &Member) -> Selection {
         let hash = self.sessions.get(member).map(|session| session.hash);
         hash.map_or(Selection::None, |hash| self.advance_member(host, now.monotonic, hash))
     }
@@ -161,9 +161,8 @@ impl ShareGroups {
 
     pub(super) fn advance_claims(&mut self, host: &mut Host<'_>, now: Monotonic) {
         while let Some(&(_, member)) = self.claims.timers.first().filter(|(at, _)| *at <= now) {
-            if self.advance_member(host, now, member) != Selection::None
-                && let Some((_, session)) = self.sessions.by_hash(member)
-            {
+            self.advance_member(host, now, member);
+            if let Some((_, session)) = self.sessions.by_hash(member) {
                 host.waits.wake_request(session.fetch());
             }
         }

@@ -213,6 +213,10 @@ impl ShareGroups {
         &mut self.sessions
     }
 
+    pub(crate) fn member_holds_records(&mut self, member: &Member) -> bool {
+        self.sessions.get(member).map(|session| session.hash).is_some_and(|hash| self.holds_records(hash))
+    }
+
     pub(super) fn holds_records(&mut self, member: MemberHash) -> bool {
         let Some(((group, _), session)) = self.sessions.by_hash(member) else { return false };
         // Forgetting the partitions without locks keeps repeated calls cheap.

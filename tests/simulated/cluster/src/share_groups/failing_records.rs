@@ -165,6 +165,22 @@ fn a_claim_ends_if_the_member_stays_busy_or_the_claiming_node_dies() {
     }
 }
 
+#[test]
+fn a_fetch_gets_a_suspect_without_a_wait_and_below_its_minimum_of_bytes() {
+    let mut world = queue(3, &[("share.delivery.count.limit", "2")], &[5]);
+    let mut crashed = Session::new(&mut world);
+    crashed.fetch(&mut world, 500);
+    world.close(crashed.connection);
+    let mut session = Session::new(&mut world);
+    assert_eq!(session.fetch(&mut world, 500), [(0, 0, 2)]);
+    session.acknowledge(&mut world, &[(0, 0, ACCEPT)]);
+    let (request, began) = (ShareFetchRequest { min_bytes: 1 << 20, ..session.next_fetch(500, 5_000) }, world.now);
+    assert_eq!(acquired(&world.call(session.connection, &request, 2)), [(1, 1, 2)]);
+    // The client cannot acknowledge while this fetch waits.
+    assert_eq!(session.wait_for(&mut world, 500, 5_000), []);
+    assert!(world.now.since(began) < Duration::from_millis(100));
+}
+
 /// Three nodes, each the leader of one topic with four batches of five records.
 fn spread_queue(attempts: u16) -> (World, Vec<(Uuid, NodeId)>) {
     let mut world = queue(3, &[("share.delivery.count.limit", &attempts.to_string())], &[]);
