@@ -468,7 +468,7 @@ impl Sessions {
                 None => {}
                 Some(_) if self.work.waits_until(now.monotonic, user).is_some() => self.await_turn.push(user, id),
                 Some(Budget::Proposals) if self.unsent.holds_whole_budget(user) => {
-                    self.await_response_room.push(user, id)
+                    self.await_response_room.push(user, id);
                 }
                 Some(Budget::Proposals) if !has_proposal_room => {
                     self.await_proposal_room.insert(id);

@@ -394,9 +394,9 @@ impl SegmentRepairs {
             fetching.tried.clear();
             fetching.drop_received();
             return if fetching.range.copies.is_empty() {
-                self.salvage(host, queues)
+                self.salvage(host, queues);
             } else {
-                self.request_next(host, queues, now)
+                self.request_next(host, queues, now);
             };
         }
         // Trust one unconfirmed copy if no other member has any: a lagging member may need this repair to catch up.

@@ -350,7 +350,7 @@ fn hostile_lengths_end_their_connection_and_no_other() {
     for bytes in [too_large.to_be_bytes().to_vec(), u32::MAX.to_be_bytes().to_vec(), metadata] {
         let mut bad = fixture.connect();
         bad.write_all(&bytes).unwrap();
-        assert_eq!(bad.read(&mut [0; 10]).unwrap_or(0), 0, "{bytes:?} was not answered");
+        assert_eq!(bad.read(&mut [0; 10]).unwrap_or(0), 0, "{bytes:?} must end the connection without a response");
         good.write_all(&framed(&request(4, 1))).unwrap();
         assert_eq!(read_frame(&mut good).unwrap(), request(4, 1));
     }

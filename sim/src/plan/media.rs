@@ -357,7 +357,10 @@ mod tests {
                 let first = &plan.workload.producers[0];
                 let sent = |at: Span| at.0 / first.pause.0 * first.records;
                 let (begin, end) = (sent(*at) * 8 / 10, sent(*at) + 300);
-                assert!((begin..end).contains(&u64::from(*number)), "at {at}, the first producer is not at {number}");
+                assert!(
+                    (begin..end).contains(&u64::from(*number)),
+                    "at {at}, poison record {number} is outside the range of the first producer"
+                );
                 assert!(*at + *lasting < plan.chaos && nodes.iter().all(|node| *node < plan.nodes.len()));
             }
             assert_eq!(plan.budget, DiskBudget::default(), "no disk loses anything");

@@ -284,7 +284,7 @@ impl Client for Operator {
             }
             match context {
                 RequestKind::Metadata => {
-                    self.metadata_at = Some(now + if self.has_topics { POLL_INTERVAL } else { RETRY })
+                    self.metadata_at = Some(now + if self.has_topics { POLL_INTERVAL } else { RETRY });
                 }
                 RequestKind::Intent => self.intent_at = Some(now + RETRY),
                 RequestKind::Reassign

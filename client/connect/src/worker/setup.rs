@@ -21,6 +21,9 @@ impl Setup {
     }
 
     /// Lets `${file:..}` and connectors read below this directory, which must exist.
+    ///
+    /// # Errors
+    /// Fails if the path cannot be resolved.
     pub fn allow_path(&mut self, directory: &Path) -> std::io::Result<()> {
         self.access.allow(directory)
     }

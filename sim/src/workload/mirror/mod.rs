@@ -381,9 +381,9 @@ impl Client for MirrorClient {
         self.processes.iter_mut().for_each(|process| process.poll(at, effects));
         for (fails, problem) in state.borrow_mut().reports.drain(..) {
             if fails {
-                history.refuse(format!("{name}: {problem}"))
+                history.refuse(format!("{name}: {problem}"));
             } else {
-                history.note(|| format!("{name}: {problem}"))
+                history.note(|| format!("{name}: {problem}"));
             }
         }
     }

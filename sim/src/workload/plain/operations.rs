@@ -34,7 +34,7 @@ impl AsyncKafka {
                 ErrorCode::None | ErrorCode::TopicAlreadyExists => return Ok(()),
                 // Too few nodes may be up.
                 error if error.is_retriable() || error == ErrorCode::InvalidReplicationFactor => {
-                    self.back_off(Some(error))
+                    self.back_off(Some(error));
                 }
                 error => return Err(self.unexpected(error)),
             }

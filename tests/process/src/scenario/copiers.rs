@@ -154,7 +154,10 @@ fn check(written: u64, output: &[Vec<u64>]) {
     output.iter().for_each(|value| counts.entry(value[0] % COUNTERS).or_default().extend(value.get(1)));
     for (counter, mut counts) in counts {
         counts.sort_unstable();
-        assert!((1..).zip(&counts).all(|(expected, count)| expected == *count), "counter {counter} is not exact");
+        assert!(
+            (1..).zip(&counts).all(|(expected, count)| expected == *count),
+            "counter {counter} has skipped or repeated a value"
+        );
     }
 }
 

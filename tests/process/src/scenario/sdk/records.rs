@@ -55,7 +55,10 @@ pub(super) async fn compressions(bootstrap: &str) -> Result<()> {
     for (name, compression) in all {
         let writer = Client::builder(bootstrap).compression(compression).connect().await?;
         writer.send_all("as-sent", &values).await?;
-        assert!(texts(&mut as_sent, values.len()).await? == values, "{name}, as it was sent");
+        assert!(
+            texts(&mut as_sent, values.len()).await? == values,
+            "records compressed with {name} must arrive unchanged"
+        );
         writer.close().await?;
 
         reader.admin().create_topic(NewTopic::new(name).config("compression.type", name)).await?;
