@@ -34,7 +34,6 @@ fn a_fresh_wal_is_empty_and_usable() {
     machine.work(&mut process, 20).unwrap();
     machine.settle(&mut process).unwrap();
     assert_eq!(process.wal.queued_bytes(), 0);
-    assert_eq!(process.wal.oldest_waiting_since(), None);
     machine.start_and_check().unwrap();
 }
 

@@ -384,11 +384,6 @@ impl Wal {
         self.durable
     }
 
-    /// When the oldest unsynced write was queued.
-    pub fn oldest_waiting_since(&self) -> Option<Monotonic> {
-        self.in_flight.as_ref().map_or_else(|| self.queue.front().and_then(|next| next.since), |write| write.since)
-    }
-
     /// How long writes took, from their first record until they were durable.
     pub fn times(&self) -> &Histogram {
         &self.times

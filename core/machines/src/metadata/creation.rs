@@ -60,11 +60,6 @@ impl GroupCreation {
         self.members.iter().map(|member| member.replica).min().unwrap_or_default()
     }
 
-    /// The replica that should lead when all replicas are healthy.
-    pub fn preferred_leader(&self) -> Option<ReplicaId> {
-        self.members.iter().find(|member| member.voter).map(|member| member.replica)
-    }
-
     pub fn encode(&self) -> Vec<u8> {
         self.to_versioned(VERSION)
     }
@@ -123,7 +118,6 @@ mod tests {
         assert_eq!(creation.replica_on(NodeId(1), directory), Some(ReplicaId(11)));
         assert_eq!(creation.replica_on(NodeId(1), DirectoryId(Uuid([8; 16]))), None, "the directory was replaced");
         assert_eq!(creation.replica_on(NodeId(2), directory), None);
-        assert_eq!(creation.preferred_leader(), Some(ReplicaId(11)), "learners do not lead");
     }
 
     #[test]

@@ -318,10 +318,6 @@ impl RaftSection {
         self.payload_bytes + self.message.snapshot.as_ref().map_or(0, |snapshot| snapshot.data.len())
     }
 
-    pub fn envelope(&self) -> &Envelope {
-        &self.envelope
-    }
-
     fn body_bytes(&self) -> usize {
         RAFT_FIXED_BYTES + 4 * self.payloads.len() + self.message_bytes + self.payload_bytes
     }
