@@ -58,6 +58,15 @@ fn finish(world: &mut World, producer: &mut Producer) -> Results {
     results
 }
 
+/// A producer that has delivered the value 0 to partition 0.
+fn after_first_record() -> (World, Producer) {
+    let mut world = world();
+    let mut producer = Producer::new(cluster_config(), config());
+    send(&world, &mut producer, 0, 0);
+    finish(&mut world, &mut producer);
+    (world, producer)
+}
+
 fn values(world: &mut World, partition: i32) -> Vec<u64> {
     let records = world.brokers.partition("t", partition).records();
     records.iter().map(|record| u64::from_be_bytes(record.value.as_deref().unwrap().try_into().unwrap())).collect()
@@ -197,10 +206,7 @@ fn a_moved_leader_is_found_by_its_hint_or_by_metadata() {
 
 #[test]
 fn a_leader_on_a_broker_that_was_not_known_is_found_by_its_hint() {
-    let mut world = world();
-    let mut producer = Producer::new(cluster_config(), config());
-    send(&world, &mut producer, 0, 0);
-    finish(&mut world, &mut producer);
+    let (mut world, mut producer) = after_first_record();
     world.brokers.nodes.push(4);
     world.nodes.insert(4, Default::default());
     world.brokers.partition("t", 0).move_to(4);
@@ -269,10 +275,7 @@ fn a_silent_broker_is_given_up_after_the_request_timeout() {
 
 #[test]
 fn retriable_errors_are_retried_in_order() {
-    let mut world = world();
-    let mut producer = Producer::new(cluster_config(), config());
-    send(&world, &mut producer, 0, 0);
-    finish(&mut world, &mut producer);
+    let (mut world, mut producer) = after_first_record();
     let errors = [
         InjectedError::BeforeAppend(ErrorCode::NotEnoughReplicas),
         InjectedError::AfterAppend(ErrorCode::NotEnoughReplicasAfterAppend),
@@ -293,10 +296,7 @@ fn retriable_errors_are_retried_in_order() {
 
 #[test]
 fn a_refused_batch_does_not_fail_later_batches() {
-    let mut world = world();
-    let mut producer = Producer::new(cluster_config(), config());
-    send(&world, &mut producer, 0, 0);
-    finish(&mut world, &mut producer);
+    let (mut world, mut producer) = after_first_record();
     world.brokers.inject_error("t", 0, InjectedError::BeforeAppend(ErrorCode::MessageTooLarge));
     let refused = send(&world, &mut producer, 0, 1);
     for value in 2..12 {
@@ -313,10 +313,7 @@ fn a_refused_batch_does_not_fail_later_batches() {
 
 #[test]
 fn a_refused_last_batch_leaves_no_sequence_gap() {
-    let mut world = world();
-    let mut producer = Producer::new(cluster_config(), config());
-    send(&world, &mut producer, 0, 0);
-    finish(&mut world, &mut producer);
+    let (mut world, mut producer) = after_first_record();
     let next_id = world.brokers.next_producer_id;
     world.brokers.inject_error("t", 0, InjectedError::BeforeAppend(ErrorCode::InvalidRecord));
     send(&world, &mut producer, 0, 1);
@@ -329,10 +326,7 @@ fn a_refused_last_batch_leaves_no_sequence_gap() {
 
 #[test]
 fn a_lost_sequence_fails_uncertain_batches_and_raises_the_epoch() {
-    let mut world = world();
-    let mut producer = Producer::new(cluster_config(), config());
-    send(&world, &mut producer, 0, 0);
-    finish(&mut world, &mut producer);
+    let (mut world, mut producer) = after_first_record();
     let next_id = world.brokers.next_producer_id;
     // The first attempt is written but not acknowledged; then the broker reports an unknown producer id.
     world.brokers.inject_error("t", 0, InjectedError::AfterAppend(ErrorCode::RequestTimedOut));
@@ -361,10 +355,7 @@ fn a_lost_sequence_fails_uncertain_batches_and_raises_the_epoch() {
 
 #[test]
 fn a_lost_sequence_resends_batches_that_were_not_written() {
-    let mut world = world();
-    let mut producer = Producer::new(cluster_config(), config());
-    send(&world, &mut producer, 0, 0);
-    finish(&mut world, &mut producer);
+    let (mut world, mut producer) = after_first_record();
     for error in [ErrorCode::InvalidProducerEpoch, ErrorCode::OutOfOrderSequenceNumber, ErrorCode::UnknownProducerId] {
         let first = world.brokers.partition("t", 0).end() as u64;
         world.brokers.inject_error("t", 0, InjectedError::BeforeAppend(error));
@@ -435,10 +426,7 @@ fn a_topic_created_in_time_gets_its_records() {
 /// A topic that has existed may be created again.
 #[test]
 fn records_for_a_topic_that_was_deleted_wait_for_it() {
-    let mut world = world();
-    let mut producer = Producer::new(cluster_config(), config());
-    send(&world, &mut producer, 0, 0);
-    finish(&mut world, &mut producer);
+    let (mut world, mut producer) = after_first_record();
     world.brokers.topics.clear();
     let id = send(&world, &mut producer, 0, 1);
     world.run(&mut producer, Duration::from_secs(20));
@@ -500,10 +488,7 @@ fn a_partition_that_the_topic_does_not_have_is_refused_soon() {
 
 #[test]
 fn one_outdated_response_after_an_outage_does_not_refuse_a_new_partition() {
-    let mut world = world();
-    let mut producer = Producer::new(cluster_config(), config());
-    send(&world, &mut producer, 0, 0);
-    finish(&mut world, &mut producer);
+    let (mut world, mut producer) = after_first_record();
     let old = world.brokers.metadata(&["t".into()]);
     (1..=3).for_each(|node| world.down(node));
     world.brokers.create("t", 4);
@@ -583,10 +568,7 @@ fn memory_is_bounded_and_freed_with_the_results() {
 
 #[test]
 fn sequence_numbers_are_consecutive() {
-    let mut world = world();
-    let mut producer = Producer::new(cluster_config(), config());
-    send(&world, &mut producer, 0, 0);
-    finish(&mut world, &mut producer);
+    let (mut world, mut producer) = after_first_record();
     world.keep_requests = true;
     for value in 1..10 {
         send(&world, &mut producer, 0, value);
@@ -661,10 +643,7 @@ fn a_producer_id_comes_from_another_broker_if_the_first_is_isolated() {
 
 #[test]
 fn an_abort_gives_every_record_a_result() {
-    let mut world = world();
-    let mut producer = Producer::new(cluster_config(), config());
-    send(&world, &mut producer, 0, 0);
-    finish(&mut world, &mut producer);
+    let (mut world, mut producer) = after_first_record();
     let in_flight = send(&world, &mut producer, 0, 1);
     world.settle(&mut producer);
     let record = ProducerRecord { topic: "unknown", value: Some(b"v"), ..ProducerRecord::default() };

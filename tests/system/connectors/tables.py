@@ -9,6 +9,7 @@ import uuid
 
 from harness import PASSWORD, until
 from harness.servers import Postgres
+from workers import Topics
 
 PLAIN = {"key_converter_schemas_enable": "false", "value_converter_schemas_enable": "false"}
 
@@ -218,3 +219,20 @@ def certificate(directory):
     signed = ["-CA", directory / "authority.pem", "-CAkey", directory / "authority.key"]
     request("server", *signed, "-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE")
     return directory / "authority.pem", directory / "server.pem", directory / "server.key"
+
+
+def follow_through_kills(cluster, database, worker, orders, topic, expected):
+    """Each further change reaches `orders_copy`, and comes once after the `expected` records of `topic`."""
+    expected += orders.change(1000)
+    orders.add_column("orders_copy")
+    expected += orders.change(500)
+    database.kill()
+    database.start()
+    expected += orders.change(1000)
+    worker.kill()
+    expected += orders.change(500)
+    worker.start()
+    database.sql("INSERT INTO orders (id) VALUES (-100)")
+    until_copied(database, "orders", "orders_copy")
+    last_key, _ = Topics(cluster, topic).take(expected + 1)[-1]
+    assert last_key["payload"] == {"id": -100}, f"records are missing or repeated: number {expected + 1} is {last_key}"

@@ -7,7 +7,7 @@ import pytest
 
 from harness import until
 from harness.servers import MySql
-from tables import PLAIN, Orders, assert_refused, certificate, duration, restart_without_offsets, stop, summary, until_copied, until_failed
+from tables import PLAIN, Orders, assert_refused, certificate, duration, follow_through_kills, restart_without_offsets, stop, summary, until_copied, until_failed
 from workers import Topics, Worker, documented
 
 pytestmark = pytest.mark.full
@@ -50,20 +50,7 @@ def test_a_table_follows_another(cluster, database, worker):
     worker.create("store", documented("store", url=database.url))
     worker.create("copy", documented("copy", url=database.url, topics="store.shop.orders"))
     until_copied(database, "orders", "orders_copy")
-
-    expected += orders.change(1000)
-    orders.add_column("orders_copy")
-    expected += orders.change(500)
-    database.kill()
-    database.start()
-    expected += orders.change(1000)
-    worker.kill()
-    expected += orders.change(500)
-    worker.start()
-    database.sql("INSERT INTO orders (id) VALUES (-100)")
-    until_copied(database, "orders", "orders_copy")
-    last_key, _ = Topics(cluster, "store.shop.orders").take(expected + 1)[-1]
-    assert last_key["payload"] == {"id": -100}, f"records are missing or repeated: number {expected + 1} is {last_key}"
+    follow_through_kills(cluster, database, worker, orders, "store.shop.orders", expected)
 
 
 def test_rare_values_are_the_same_in_the_snapshot_and_in_the_log(cluster, database, worker):

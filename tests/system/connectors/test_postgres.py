@@ -7,7 +7,7 @@ import pytest
 
 from harness import until
 from harness.servers import Postgres
-from tables import PLAIN, Orders, assert_refused, certificate, restart_without_offsets, stop, summary, until_copied, until_failed
+from tables import PLAIN, Orders, assert_refused, certificate, follow_through_kills, restart_without_offsets, stop, summary, until_copied, until_failed
 from workers import Topics, Worker, documented
 
 UNAVAILABLE = "__debezium_unavailable_value"
@@ -49,20 +49,7 @@ def test_a_table_follows_another(cluster, database, worker):
     worker.create("shop", documented("shop", url=database.url))
     worker.create("copy", documented("copy", url=database.url))
     until_copied(database, "orders", "orders_copy")
-
-    expected += orders.change(1000)
-    orders.add_column("orders_copy")
-    expected += orders.change(500)
-    database.kill()
-    database.start()
-    expected += orders.change(1000)
-    worker.kill()
-    expected += orders.change(500)
-    worker.start()
-    database.sql("INSERT INTO orders (id) VALUES (-100)")
-    until_copied(database, "orders", "orders_copy")
-    last_key, _ = Topics(cluster, "shop.public.orders").take(expected + 1)[-1]
-    assert last_key["payload"] == {"id": -100}, f"records are missing or repeated: number {expected + 1} is {last_key}"
+    follow_through_kills(cluster, database, worker, orders, "shop.public.orders", expected)
 
 
 def test_changes_come_in_the_order_of_commits(cluster, database, worker):

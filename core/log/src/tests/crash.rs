@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// `None` if the process crashed. Panics if it exited with an error.
-fn ended<T>(result: Result<T, End>) -> Option<T> {
+pub(super) fn ended<T>(result: Result<T, End>) -> Option<T> {
     match result {
         Ok(value) => Some(value),
         Err(End::Crashed) => None,

@@ -10,6 +10,7 @@ use kauri_base::{
 
 use super::{
     MODES,
+    crash::ended,
     machine::{CONFIG, End, FILE_BYTES, Machine, Process},
 };
 use crate::{
@@ -17,15 +18,6 @@ use crate::{
     recovery::{Base, Recovery},
     wal::{Fill, format::Header},
 };
-
-/// `None` if the process crashed. Panics if it exited with an error.
-fn ended<T>(result: Result<T, End>) -> Option<T> {
-    match result {
-        Ok(value) => Some(value),
-        Err(End::Crashed) => None,
-        Err(End::Exit(exit)) => panic!("{exit}"),
-    }
-}
 
 fn entry(index: u64, length: u64) -> WalRecord {
     WalRecord::Entry(EntryRecord {

@@ -7,6 +7,7 @@ use super::{
     crash::{run_until, workload},
     repair::intact,
     restoring::{append_rest, image},
+    trimming::{Checkpoint, Command},
     *,
 };
 
@@ -174,20 +175,6 @@ proptest! {
         append_rest(&mut world, &batches);
         world.check_single_replica(&batches);
     }
-}
-
-/// A command that WAL replay repeats.
-#[derive(Clone, Copy, Debug)]
-enum Command {
-    Append(usize),
-    /// All records before a batch are deleted.
-    Start(usize),
-}
-
-struct Checkpoint {
-    image: LogImage,
-    commands: usize,
-    begins: usize,
 }
 
 /// A single replica under checkpoints, deletions, full disks, transfers, partial repairs, kills and power losses.

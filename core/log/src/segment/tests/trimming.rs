@@ -6,17 +6,17 @@ const SEGMENT_BYTES: u64 = 100 * KIB as u64;
 
 /// A command that WAL replay repeats.
 #[derive(Clone, Copy, Debug)]
-enum Command {
+pub(super) enum Command {
     Append(usize),
     /// The log starts with this batch.
     Start(usize),
 }
 
 /// A checkpoint: its log image, and how many commands and trim records it covers.
-struct Checkpoint {
-    image: LogImage,
-    commands: usize,
-    begins: usize,
+pub(super) struct Checkpoint {
+    pub(super) image: LogImage,
+    pub(super) commands: usize,
+    pub(super) begins: usize,
 }
 
 struct Node {
