@@ -128,7 +128,7 @@ mod tests {
         kauri.send(TOPIC, "7").key("apples").partition(0).await?;
 
         let mut loading = std::pin::pin!(Table::load(&kauri));
-        assert!(timeout(Duration::from_millis(500), &mut loading).await.is_err(), "it is ready without the apples");
+        assert!(timeout(Duration::from_millis(500), &mut loading).await.is_err(), "the table is ready too early");
         transaction.abort().await?;
         assert_eq!(timeout(WAIT_MAX, loading).await??.rows, [("apples".into(), "7".into())].into());
         Ok(())

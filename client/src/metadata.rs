@@ -176,10 +176,10 @@ mod tests {
         metadata.update(response(id, 1, 5));
         assert_eq!(metadata.leader("t", 0), Some(2));
         assert!(metadata.learn_leader("t", 0, 1, 7));
-        assert!(!metadata.learn_leader("t", 0, 2, 7), "not newer");
+        assert!(!metadata.learn_leader("t", 0, 2, 7), "a leader without a newer leader epoch is ignored");
         metadata.update(response(id, 2, 6));
         assert_eq!(metadata.leader("t", 0), Some(1));
         metadata.update(response(Uuid([2; 16]), 2, 0));
-        assert_eq!(metadata.leader("t", 0), Some(2), "a topic created again starts over");
+        assert_eq!(metadata.leader("t", 0), Some(2), "a recreated topic resets the leader epoch");
     }
 }

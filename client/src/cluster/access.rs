@@ -102,7 +102,7 @@ impl Cluster {
     pub(super) fn continue_login(&mut self, now: Now, id: ConnectionId, response: Response) {
         let exchange = self.links.get_mut(&id).and_then(|link| link.exchange.take());
         let (Some(authenticator), Some(exchange)) = (&mut self.authenticator, exchange) else {
-            unreachable!("only a login sends SASL requests without a call")
+            unreachable!("a SASL response without a registered call belongs to a login in progress")
         };
         match authenticator.advance(exchange, response) {
             Ok(step) => self.apply_login_step(now, id, step),
@@ -124,7 +124,7 @@ impl Cluster {
                     self.control_frames.push((id, frame));
                 }
                 Err(_) => {
-                    let error = self.authenticator.as_ref().expect("SASL requires a login").not_offered(Vec::new());
+                    let error = self.authenticator.as_ref().expect("SASL is configured").not_offered(Vec::new());
                     self.closes.push(id);
                     self.reject(now, id, error);
                 }

@@ -117,7 +117,7 @@ mod tests {
         state.give_up(first);
         assert_eq!(state.current(), Some(last));
         state.give_up(first);
-        assert_eq!(state.current(), Some(last), "another partition has not noticed yet");
+        assert_eq!(state.current(), Some(last), "giving up an old producer epoch keeps the current one");
         state.give_up(last);
         assert!(state.is_missing());
     }

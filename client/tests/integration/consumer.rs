@@ -198,15 +198,15 @@ fn a_session_sends_changes_only_and_survives_its_loss() {
         requests.map(|fetch| (fetch.session_epoch, named(fetch))).collect()
     };
     world.run(&mut consumer, Duration::from_millis(1700));
-    assert_eq!(fetches(&world), [(0, 3), (1, 0), (2, 0), (3, 0)], "nothing changed");
+    assert_eq!(fetches(&world), [(0, 3), (1, 0), (2, 0), (3, 0)], "incremental fetches omit unchanged partitions");
     fill(&mut world, 1, 1, 1);
     read(&mut world, &mut consumer, 1);
     world.run(&mut consumer, Duration::from_millis(100));
-    assert_eq!(fetches(&world).last(), Some(&(4, 1)), "one partition has another position");
+    assert_eq!(fetches(&world).last(), Some(&(4, 1)), "the fetch lists only the partition that advanced");
     world.brokers.end_sessions();
     fill(&mut world, 2, 1, 1);
     read(&mut world, &mut consumer, 1);
-    assert!(fetches(&world).contains(&(0, 3)), "a new session names all");
+    assert!(fetches(&world).contains(&(0, 3)), "a new fetch session lists all partitions");
 }
 
 #[test]
@@ -293,7 +293,7 @@ fn a_paused_partition_is_silent_and_loses_nothing() {
     assert!(consumer.resume("t", 0));
     let rest = read(&mut world, &mut consumer, 10 - before);
     assert_eq!(rest[&0], (before as i64..10).collect::<Vec<i64>>());
-    assert!(!consumer.pause("t", 7), "not assigned");
+    assert!(!consumer.pause("t", 7), "an unassigned partition cannot be paused");
 }
 
 #[test]
@@ -351,7 +351,7 @@ fn a_damaged_batch_stops_its_partition_only() {
     assert_eq!(offsets, BTreeMap::from([(0, vec![0, 1]), (1, vec![0, 1, 2, 3, 4, 5])]));
     assert!(matches!(expect_error(&mut world, &mut consumer), ConsumeError::Damaged { offset: 2, .. }));
     assert_eq!(consumer.position("t", 0), Some(2));
-    assert!(consumer.seek("t", 0, Start::Offset(4)), "the user may go past it");
+    assert!(consumer.seek("t", 0, Start::Offset(4)), "the consumer can seek past a damaged batch");
     assert_eq!(read(&mut world, &mut consumer, 2)[&0], [4, 5]);
 }
 

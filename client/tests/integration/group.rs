@@ -107,7 +107,7 @@ fn only_processed_records_are_committed() {
         while next.next_record().is_some() {
             rest += 1;
         }
-        assert_eq!(rest, 4, "the next member goes on there");
+        assert_eq!(rest, 4, "the next member resumes at the committed offset");
     }
 }
 
@@ -144,7 +144,7 @@ fn revocation_waits_for_the_application() {
             world.brokers.group.as_ref().unwrap().joins > joins
         });
         world.run(&mut member, 2 * SECOND);
-        assert_eq!(committed(&mut world), 4, "{assignor:?}: everything that was given out is processed now");
+        assert_eq!(committed(&mut world), 4, "{assignor:?}: all delivered records are committed");
     }
 }
 
@@ -238,7 +238,7 @@ fn a_stalled_application_loses_its_partitions() {
         world.run(&mut member, 20 * SECOND);
         assert!(group(&mut world).left);
         let commit = member.commit(world.now, SECOND);
-        assert_eq!(result(&mut world, &mut member, commit), Err(CommitError::Lost), "others have its partitions");
+        assert_eq!(result(&mut world, &mut member, commit), Err(CommitError::Lost), "a departed member can't commit");
         let mut rebalance = None;
         while let Some(next) = member.next_rebalance() {
             rebalance = Some(next);

@@ -102,7 +102,7 @@ fn a_missing_topic_is_created_or_is_an_error_at_once() {
         assert_eq!((error.kind(), error.may_have_succeeded()), (ErrorKind::NotFound, false));
         assert_eq!(kauri.subscribe("t").partitions([2]).await.unwrap_err().kind(), ErrorKind::NotFound);
         assert!(harness.elapsed() < 3 * SECOND);
-        kauri.flush().await.expect("the failure was awaited");
+        kauri.flush().await.expect("flush does not repeat an error that send returned");
 
         harness.world().brokers.auto_create = Some(1);
         let careful = harness.connect(|builder| builder.create_topics(false)).await;
@@ -230,7 +230,7 @@ fn a_failure_is_reported_if_its_future_is_dropped_after_it_happened() {
         drop((one, all));
         assert!(matches!(kauri.flush().await, Err(Error::Flush { failed: 3, .. })));
         kauri.send_all("missing", ["d", "e"]).await.unwrap_err();
-        kauri.flush().await.expect("the failures were awaited");
+        kauri.flush().await.expect("flush does not repeat errors that send_all returned");
     });
 }
 

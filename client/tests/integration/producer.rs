@@ -342,7 +342,7 @@ fn a_lost_sequence_fails_uncertain_batches_and_raises_the_epoch() {
     send(&world, &mut producer, 0, 3);
     finish(&mut world, &mut producer);
     assert_eq!(values(&mut world, 0), [0, 1, 2, 3]);
-    assert_eq!(world.brokers.next_producer_id, next_id, "the same id");
+    assert_eq!(world.brokers.next_producer_id, next_id, "the producer requests no new producer id");
     let log = &world.brokers.partition("t", 0).log;
     let producers: Vec<_> =
         log.iter().map(|stored| BatchView::new(stored.bytes.clone()).unwrap().header().producer).collect();
@@ -388,7 +388,7 @@ fn a_delivery_timeout_reports_whether_the_record_may_be_written() {
     assert_eq!(outcome(&results[&unsent]), Some(Outcome::NotWritten));
     world.up(1);
     send(&world, &mut producer, 0, 3);
-    assert!(finish(&mut world, &mut producer).values().all(Result::is_ok), "the gap was closed");
+    assert!(finish(&mut world, &mut producer).values().all(Result::is_ok), "no sequence gap fails a later record");
     assert_eq!(values(&mut world, 0), [0, 1, 3]);
 }
 
@@ -603,7 +603,7 @@ fn with_acks_0_records_complete_when_sent() {
     assert!(results.values().all(|result| result.as_ref().unwrap().offset.is_none()));
     world.run(&mut producer, Duration::from_secs(1));
     assert_eq!(values(&mut world, 0), (0..20).collect::<Vec<u64>>());
-    assert_eq!(world.brokers.next_producer_id, 100, "no identity is needed");
+    assert_eq!(world.brokers.next_producer_id, 100, "the producer requests no producer id");
 }
 
 #[test]
@@ -629,7 +629,7 @@ fn a_fatal_init_producer_id_error_fails_waiting_records() {
     let results = finish(&mut world, &mut producer);
     assert_eq!(outcome(&results[&id]), Some(Outcome::NotWritten));
     let id = send(&world, &mut producer, 0, 1);
-    assert!(finish(&mut world, &mut producer)[&id].is_ok(), "the next record asks again");
+    assert!(finish(&mut world, &mut producer)[&id].is_ok(), "the record after the failed one succeeds");
 }
 
 #[test]

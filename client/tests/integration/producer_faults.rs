@@ -160,11 +160,11 @@ fn check(world: &mut World, sent: &Sent) {
             let offsets = found.remove(id).unwrap_or_default();
             match sent.results[id] {
                 Ok(offset) => {
-                    assert_eq!(offsets, [offset], "{id:?} is acknowledged");
-                    assert!(offset > last, "{id:?} is behind a later record");
+                    assert_eq!(offsets, [offset], "{id:?} is stored once, at its acknowledged offset");
+                    assert!(offset > last, "{id:?} is stored out of send order");
                     last = offset;
                 }
-                Err(Outcome::NotWritten) => assert!(offsets.is_empty(), "{id:?} is said not to be written"),
+                Err(Outcome::NotWritten) => assert!(offsets.is_empty(), "{id:?} is stored despite NotWritten"),
                 Err(Outcome::Unknown) => assert!(offsets.len() <= 1, "{id:?} is written twice"),
             }
         }

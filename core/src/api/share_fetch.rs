@@ -205,7 +205,7 @@ fn enter_session(
         .iter()
         .flat_map(|topic| topic.partitions.iter().map(|index| (TopicId(topic.topic_id), PartitionIndex(*index))));
     sessions.begin_fetch(&broker.config, (&member, context.id), &added, forgotten)?;
-    let session = sessions.get(&member).expect("it was just used");
+    let session = sessions.get(&member).expect("the share session exists after begin_fetch");
     let (holder, places) = (session.holder(), session.places());
     Ok((member, holder, places))
 }
@@ -230,7 +230,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
             match outcome {
                 ReadOutcome::Records(batches) => pending.on_batches(broker, now, context, reading, batches),
                 ReadOutcome::Failed(error) => pending.fail(error),
-                ReadOutcome::Found(_) => unreachable!("a fetch does not search"),
+                ReadOutcome::Found(_) => unreachable!("a share fetch starts no timestamp search"),
             }
             return pending.continue_pass(broker, now, context);
         }
@@ -239,7 +239,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
             pending.list_aborted(broker, now, context, reading, batches, listing);
             return pending.continue_pass(broker, now, context);
         }
-        (Event::Settled { .. } | Event::Read { .. }, _) => unreachable!("a fetch settles first, and then reads"),
+        (Event::Settled { .. } | Event::Read { .. }, _) => unreachable!("a share fetch acknowledges before it reads"),
     }
     wait(pending, resume)
 }

@@ -170,7 +170,7 @@ fn the_newest_membership_counts() {
     moved.removed = ids(&[2, 3]);
     let (old, third) = (start(2, &[1, 1], &[], 3), start(3, &[1, 1], &[], 3));
     let plan = decide(GROUP, &[copy(0, &old), copy(1, &third), copy(2, &moved)]);
-    assert_eq!(sole(&plan).replica, ReplicaId(9), "two of the old voters are no majority any more");
+    assert_eq!(sole(&plan).replica, ReplicaId(9), "two voters of an outdated membership are not a quorum");
     assert_eq!(sole(&plan).removed, ids(&[1, 2, 3, 8]));
     // A joint membership needs a majority of both halves.
     moved.membership = Membership { voters_outgoing: ids(&[1, 2, 3]), ..voters(&[3, 8, 9]) };

@@ -127,7 +127,7 @@ mod tests {
         let mut backpressure = Backpressure::new(Monotonic(0), false);
         backpressure.begin_proposing(Fill(0), [SHARD_PROPOSED_BYTES_MAX].into_iter());
         assert_eq!(backpressure.group_budget(Fill(0), u64::MAX, 0), GROUP_PROPOSED_BYTES_MAX);
-        assert_eq!(backpressure.group_budget(Fill(0), 100, 20), 120, "no more than the WAL has room for");
+        assert_eq!(backpressure.group_budget(Fill(0), 100, 20), 120, "free WAL space limits a group's budget");
 
         let (fill, shared) = (Fill(960), SHARD_PROPOSED_BYTES_MAX / WAL_THROTTLE_DIVISOR_MAX);
         backpressure.begin_proposing(fill, [shared - 1000, 10].into_iter());

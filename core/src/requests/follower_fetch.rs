@@ -436,6 +436,6 @@ mod tests {
         let waiting = (2..100).filter(|offset| followed.may_wait(later, None, Offset(*offset), Offset(0))).count();
         assert_eq!((waiting, followed.awaited[&None].len()), (AWAITED_MAX - 1, AWAITED_MAX));
         assert!(followed.may_wait(later, Some(UserId(1)), Offset(1000), Offset(0)), "the limit applies per user");
-        assert!(followed.may_wait(later, None, Offset(100), Offset(99)), "applied offsets make room");
+        assert!(followed.may_wait(later, None, Offset(100), Offset(99)), "applied offsets free their wait slots");
     }
 }

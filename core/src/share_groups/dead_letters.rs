@@ -102,7 +102,7 @@ impl ShareGroups {
             if let Some((key, read, outcome)) = self.dead_letters.read.pop_front() {
                 self.letters_read(host, now, key, read, outcome);
             } else {
-                let (_, key) = self.dead_letters.due.pop_first().expect("it has set the deadline");
+                let (_, key) = self.dead_letters.due.pop_first().expect("the dead letter deadline queue is not empty");
                 self.start_letters(host, now, key);
             }
         }
@@ -115,7 +115,7 @@ impl ShareGroups {
             return;
         };
         self.dead_letters.jobs.insert(key.clone(), None);
-        let (image, log) = (host.cluster.image(), host.replicas.partition_state(key.0).expect("it has the state"));
+        let (image, log) = (host.cluster.image(), host.replicas.partition_state(key.0).expect("the partition is here"));
         if image.group_config(key.1.as_str()).dead_letter_topic().is_none() && image.version() >= state.letters_seen() {
             warn!(host.logger_of(&key), "pending dead letters are discarded: their group names no topic any more";
                 "letters" => state.letters().offsets(), "first_offset" => first.start.0);

@@ -144,7 +144,7 @@ impl ShareGroups {
 
     pub(super) fn expire_locks(&mut self, host: &mut Host<'_>, now: Now) {
         while self.timers.first().is_some_and(|(at, _)| *at <= now.monotonic) {
-            let (at, key) = self.timers.pop_first().expect("it was just looked at");
+            let (at, key) = self.timers.pop_first().expect("the queue of lock timers is not empty");
             if self.delivery(&key).and_then(|delivery| delivery.timer.take_if(|timer| *timer == at)).is_none() {
                 continue;
             }
@@ -178,7 +178,7 @@ impl ShareGroups {
             let locks = Locks::new(state, now.monotonic, image.group_config(key.1.as_str()));
             Delivery { locks, timer: None, is_read: false, is_awaited: false, record_bytes: RECORD_BYTES_GUESS }
         });
-        assert_eq!(delivery.locks.epoch(), state.epoch(), "a reset voids the locks when it is applied");
+        assert_eq!(delivery.locks.epoch(), state.epoch(), "record locks have the share partition's state epoch");
         delivery.locks.follow_start(state.start());
         let mut changes = Changes::new();
         let result = work(delivery, state, &mut changes);

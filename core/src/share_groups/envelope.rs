@@ -159,7 +159,7 @@ impl<'a> Envelope<'a> {
     pub(super) fn close(self) -> (Option<Bytes>, Contents) {
         let Self { batch, offsets, .. } = self;
         let contents = Contents { offsets, letters: batch.record_count().unsigned_abs().into(), bytes: batch.len() };
-        ((!batch.is_empty()).then(|| batch.build(NO_PRODUCER).expect("the size was checked")), contents)
+        ((!batch.is_empty()).then(|| batch.build(NO_PRODUCER).expect("the dead letters fit into a batch")), contents)
     }
 
     /// Returns false if the batch is full.
@@ -211,7 +211,7 @@ impl<'a> Envelope<'a> {
             Some((record, _)) => self.batch.append_copy(self.timestamp, record, &errors),
             None => self.batch.append(self.timestamp, None, None, &errors),
         }
-        .expect("the size was checked");
+        .expect("the dead letter was checked to fit into its batch");
         true
     }
 }

@@ -179,7 +179,7 @@ impl ShareGroups {
         self.expire_locks(host, now);
         self.advance_claims(host, now.monotonic);
         for (waiter, outcome) in std::mem::take(&mut self.finished_reads) {
-            match self.reads.remove(&waiter.request.sequence).expect("a read ends once") {
+            match self.reads.remove(&waiter.request.sequence).expect("a share group's read completes only once") {
                 Reading::Start { partition, command, node, call } => {
                     self.start_found(host, partition, command, (node, call), &outcome);
                 }
@@ -241,11 +241,11 @@ impl ShareGroups {
 
     /// Handles the entry of a [`ProposalOrigin::ShareGroups`] that was just applied.
     pub(crate) fn on_applied(&mut self, host: &mut Host<'_>, now: Now, number: u64, result: Result<(), ErrorCode>) {
-        let (partition, commands) = match self.proposed.remove(&number).expect("a proposal ends once") {
+        let (partition, commands) = match self.proposed.remove(&number).expect("an applied proposal is still tracked") {
             Proposed::Commands(partition, commands) => (partition, commands),
             Proposed::Letters(node, call) => return self.respond(node, call, result.map(|()| Reply::Stored)),
         };
-        let states = host.replicas.partition_state(partition).expect("it has applied the entry").shares();
+        let states = host.replicas.partition_state(partition).expect("the applying partition is hosted here").shares();
         if let Some(groups) = self.deliveries.get_mut(&partition) {
             // A reset or drop voids the locks at once.
             groups.retain(|group, delivery| states.get(group).is_some_and(|it| it.epoch() == delivery.locks.epoch()));
@@ -272,7 +272,7 @@ impl ShareGroups {
     }
 
     pub(crate) fn on_proposal_failed(&mut self, waits: &mut Waits, number: u64) {
-        let proposed = self.proposed.remove(&number).expect("a proposal ends once");
+        let proposed = self.proposed.remove(&number).expect("a failed proposal is still tracked");
         self.fail(waits, proposed);
     }
 
@@ -296,7 +296,7 @@ impl ShareGroups {
 
     pub(crate) fn assert_invariants(&self, replicas: &Replicas) {
         for partition in self.deliveries.keys().chain(self.drains.keys()) {
-            assert!(replicas.may_lead(*partition), "group {partition} has record locks, and is not led here");
+            assert!(replicas.may_lead(*partition), "group {partition} has record locks, so it must be led here");
         }
     }
 

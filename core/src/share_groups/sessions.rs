@@ -133,7 +133,7 @@ impl Sessions {
         added: &[Place],
         forgotten: impl Iterator<Item = Place>,
     ) -> Result<(), ErrorCode> {
-        let session = self.by_member.get_mut(member).expect("the caller opened or advanced it");
+        let session = self.by_member.get_mut(member).expect("a share session is opened before its fetch begins");
         let before = session.places.len();
         let growth = added.iter().filter(|place| !session.places.contains(place)).count();
         if growth > 0 && !self.places.has_room(session.owner, growth, config.resources.fetch_session_partitions) {

@@ -73,14 +73,14 @@ mod tests {
         let mut run = Run::of(0, read(5, 1, 4096, 100));
         assert!(run.extend(1, read(6, 1, 4196, 100)));
         assert!(run.extend(2, read(7, 1, 4296 + GAP_BYTES_MAX, 100)));
-        assert!(!run.extend(3, read(8, 2, 30_000, 100)), "another file");
-        assert!(!run.extend(3, read(8, 1, 100, 100)), "an entry that was written before");
-        assert!(!run.extend(3, read(8, 1, 30_000, RUN_BYTES_MAX as u32)), "too many bytes");
+        assert!(!run.extend(3, read(8, 2, 30_000, 100)), "a read of another file is not merged");
+        assert!(!run.extend(3, read(8, 1, 100, 100)), "a read at an earlier position is not merged");
+        assert!(!run.extend(3, read(8, 1, 30_000, RUN_BYTES_MAX as u32)), "a merged read stays within RUN_BYTES_MAX");
         let DiskAction::Read { offset: 4096, length, .. } = run.action() else { panic!("{run:?}") };
         let bytes = Bytes::from((0..length).map(|at| at as u8).collect::<Vec<_>>());
         let second = run.slice(&bytes, &run.entries[1].1);
         assert_eq!(second, bytes.slice(100..200));
-        assert_ne!(second.as_ptr(), bytes[100..].as_ptr(), "a small one is copied");
+        assert_ne!(second.as_ptr(), bytes[100..].as_ptr(), "a small entry is copied out of the merged read");
         assert_eq!(run.slice(&bytes.slice(..150), &run.entries[1].1).len(), 50);
     }
 }

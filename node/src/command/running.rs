@@ -100,7 +100,7 @@ impl Running {
                 Ok(None) => {}
                 // Outside of the runtime, because a node owns runtimes of its own.
                 Ok(Some(Event::Switch(switch))) => {
-                    (switches.as_mut().expect("a switch event implies switches").apply_switch)(&mut self, switch);
+                    (switches.as_mut().expect("a switch event has a handler").apply_switch)(&mut self, switch);
                 }
                 Ok(Some(Event::Signal)) => {
                     info!(self.logger, "asked to stop");

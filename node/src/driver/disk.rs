@@ -571,7 +571,7 @@ mod tests {
     fn slices_are_written_one_after_the_other() {
         let disk = Fixture::new();
         disk.write(WAL, 3, &[b"one", b"", b"two"]);
-        assert_eq!(disk.read(WAL, 0, 100).unwrap(), &b"\0\0\0onetwo"[..], "fewer bytes only at the end of the file");
+        assert_eq!(disk.read(WAL, 0, 100).unwrap(), &b"\0\0\0onetwo"[..], "a read is short only at the end of a file");
         assert_eq!(disk.read(WAL, 4, 3).unwrap(), &b"net"[..]);
         assert_eq!(disk.read(WAL, 9, 3).unwrap(), &b""[..]);
         assert_eq!(disk.read(WAL, u64::MAX, 3).unwrap(), &b""[..]);

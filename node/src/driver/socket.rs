@@ -231,7 +231,7 @@ fn enqueue(queue: &mut VecDeque<Bytes>, slices: Vec<Bytes>) {
 
 fn consume(queue: &mut VecDeque<Bytes>, mut bytes: usize) {
     while bytes > 0 {
-        let front = queue.front_mut().expect("a socket takes no more than it was offered");
+        let front = queue.front_mut().expect("a socket writes at most the queued bytes");
         if front.len() > bytes {
             front.advance(bytes);
             return;

@@ -86,7 +86,7 @@ impl ClusterKey {
     pub fn admin_certificate_pem(&self) -> (String, Secret) {
         let (certificate, key) = self
             .sign(ADMIN, Vec::new(), vec![ExtendedKeyUsagePurpose::ClientAuth])
-            .expect("no host name can be invalid");
+            .expect("an empty list of host names is valid");
         (certificate.pem(), Secret::new(key.serialize_pem()))
     }
 
@@ -135,7 +135,7 @@ fn parameters(subject: &str, names: Vec<String>) -> Result<CertificateParams, rc
 fn authority(key: &Secret) -> CertifiedIssuer<'static, AuthorityKey> {
     let name: String = key.derive("ca name", &[]).expose()[..4].iter().map(|byte| format!("{byte:02x}")).collect();
     let mut parameters =
-        parameters(&format!("Kauri cluster CA {name}"), Vec::new()).expect("no host name can be invalid");
+        parameters(&format!("Kauri cluster CA {name}"), Vec::new()).expect("an empty list of host names is valid");
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     CertifiedIssuer::self_signed(parameters, AuthorityKey::derive(key)).expect("the CA's parameters are valid")

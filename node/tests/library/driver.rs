@@ -276,8 +276,8 @@ fn a_close_waits_for_a_slow_reader_to_get_the_last_response() {
         written += bytes;
     }
     fixture.abandon();
-    assert_eq!(written, RESPONSE, "each byte was reported, before the end of the connection");
-    assert_eq!(reports.try_recv(), Err(mpsc::TryRecvError::Disconnected), "the end was reported once");
+    assert_eq!(written, RESPONSE, "all written bytes are reported before the connection closes");
+    assert_eq!(reports.try_recv(), Err(mpsc::TryRecvError::Disconnected), "the disconnect is reported only once");
 }
 
 #[test]
@@ -306,7 +306,7 @@ fn an_abort_resets_a_stalled_connection_even_after_a_close() {
         other.write_all(&framed(&request(4, 1))).unwrap();
         reports.recv().unwrap();
         let mut left = Vec::new();
-        assert!(client.read_to_end(&mut left).is_err(), "reset");
+        assert!(client.read_to_end(&mut left).is_err(), "the client's connection is reset");
         assert!(left.len() < RESPONSE);
         drop(other);
         fixture.abandon();
@@ -490,7 +490,7 @@ fn a_graceful_shutdown_waits_for_the_core_and_releases_all_resources() {
     let (clients, peers) = (fixture.clients, fixture.peers);
     let (end, directory) = fixture.end();
     assert_eq!(end, NodeEnd::Exit(Exit::Stopped));
-    assert_eq!(client.read(&mut [0; 10]).unwrap_or(0), 0, "the client's connection is over");
+    assert_eq!(client.read(&mut [0; 10]).unwrap_or(0), 0, "the client's connection is closed");
     assert_eq!(std::fs::read(directory.path().join(file.path())).unwrap(), b"the end");
     DataDirectory::open(directory.path()).expect("nobody holds the data directory");
     TcpListener::bind(clients).expect("nobody listens for clients");
@@ -534,8 +534,8 @@ impl Core for Ticking {
     }
 
     fn poll(&mut self, now: Now, effects: &mut Effects) {
-        assert!(now.wall.0 > 1_700_000_000_000, "milliseconds since 1970");
-        assert!(now.monotonic >= self.deadline, "not before the deadline");
+        assert!(now.wall.0 > 1_700_000_000_000, "wall time is in milliseconds since the Unix epoch");
+        assert!(now.monotonic >= self.deadline, "the driver does not poll before the deadline");
         self.deadline = now.monotonic + Duration::from_millis(2);
         match self.left {
             2 => effects.notices.push(Notice::Recovered),

@@ -326,7 +326,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
     assert_eq!(settings.config.listeners[0].listen.port, 2);
     assert_eq!(settings.log_level, Level::Error);
     assert_eq!(settings.config.peers, [peer(2, "alone:1", true)], "a list is replaced as a whole");
-    assert_eq!(settings.config.replication_factor(), 1, "there are no more nodes");
+    assert_eq!(settings.config.replication_factor(), 1, "a single node has a replication factor of 1");
 }
 
 #[test]

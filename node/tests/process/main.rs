@@ -92,7 +92,7 @@ fn is_served(address: &str) {
     stream.write_all(&request).unwrap();
     let mut head = [0; 10];
     stream.read_exact(&mut head).unwrap();
-    assert_eq!(head[4..], [0, 0, 0, 7, 0, 0], "the correlation id, and no error");
+    assert_eq!(head[4..], [0, 0, 0, 7, 0, 0], "the response has the request's correlation id and no error");
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn topics_records_and_benchmarks_from_the_command_line() {
     let lines = kauri("", &["consume", "orders", "--exit", "--json"]);
     kauri(&lines, &["produce", "orders", "--json"]);
     let copied = kauri("", &["consume", "orders", "--offset", "1", "--partition", "1", "--count", "1", "--json"]);
-    assert_eq!(copied, lines.replace("\"offset\":0", "\"offset\":1"), "what is printed can be written again");
+    assert_eq!(copied, lines.replace("\"offset\":0", "\"offset\":1"), "produce accepts the JSON that consume prints");
 
     let large = "x".repeat(2_000_000);
     let produce = ["produce", "orders", "--bootstrap", bootstrap];
@@ -257,7 +257,7 @@ fn topics_records_and_benchmarks_from_the_command_line() {
     assert!(sentence.contains("the topic has 5 partitions already"), "{sentence}");
     let refused = output(&["topic", "delete-records", "orders", "--all", "--bootstrap", bootstrap]);
     assert_eq!(refused.status.code(), Some(3));
-    assert_eq!(String::from_utf8(refused.stdout).unwrap(), "partition 1  offsets 0 to 1  of 2\n", "the preview");
+    assert_eq!(String::from_utf8(refused.stdout).unwrap(), "partition 1  offsets 0 to 1  of 2\n", "a preview is shown");
     assert!(String::from_utf8(refused.stderr).unwrap().contains("nothing was deleted"));
     let plan = kauri("", &["topic", "delete-records", "orders", "--before", "1", "--yes"]);
     assert_eq!(plan, "partition 1  offsets 0 to 0  of 2\n");
@@ -360,7 +360,7 @@ fn recovery_changes_nothing_without_yes() {
         assert_eq!(status.code(), Some(code), "{}", String::from_utf8_lossy(&stderr));
         String::from_utf8(stdout).unwrap()
     };
-    assert!(output_of(&["--data-dir", data], 0).ends_with("There is nothing to do.\n"), "the whole cluster is here");
+    assert!(output_of(&["--data-dir", data], 0).ends_with("There is nothing to do.\n"), "no group needs recovery");
     assert!(output_of(&["--data-dir", &node(1), "--data-dir", &node(3)], 0).ends_with("There is nothing to do.\n"));
 
     let text = output_of(&["--data-dir", &node(2)], 3);

@@ -154,7 +154,7 @@ mod tests {
 
         let mut history = builder.read(FINAL_READER, 0, &[(1, 1)], 1).history;
         history.reach_end(P, Offset(1), Instant(9));
-        assert_eq!((check_reread(&history), unread(&history)), (Ok(()), [(P, 1)].into()), "the end may be stale");
+        assert_eq!((check_reread(&history), unread(&history)), (Ok(()), [(P, 1)].into()), "end offsets may be stale");
         history.reach_end(P, Offset(1), Instant(9) + STALE_MAX);
         assert!(check_reread(&history).is_err());
     }

@@ -140,6 +140,6 @@ mod tests {
         let is_deleted = |_, _, before: Option<Offset>| before.is_some_and(|before| before <= Offset(11));
         assert_eq!(check([(0, &whole), (1, &intact)].into_iter(), &is_deleted), Ok(()));
         assert!(check([(0, &whole), (1, &intact)].into_iter(), &|_, _, _| false).is_err(), "no record is deleted");
-        assert!(check([(0, &whole), (1, &damaged)].into_iter(), &is_deleted).is_err(), "the rest is compared");
+        assert!(check([(0, &whole), (1, &damaged)].into_iter(), &is_deleted).is_err(), "undeleted bytes must match");
     }
 }

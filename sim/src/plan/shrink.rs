@@ -204,7 +204,7 @@ mod tests {
         let Failing { plan, failure } = shrunk(1, &|| true);
         assert_eq!(jumps(&plan), [17, 71]);
         assert_eq!((plan.nodes.len(), plan.partitions(), plan.clients()), (2, 1, 3));
-        assert_eq!((plan.chaos, plan.heal), (Span::seconds(41), Span::seconds(60)), "time to heal remains");
+        assert_eq!((plan.chaos, plan.heal), (Span::seconds(41), Span::seconds(60)), "shrinking keeps the heal time");
         assert_eq!(failure.checker, "order");
     }
 

@@ -19,5 +19,5 @@ fn main() -> io::Result<()> {
         assert!(!code.is_empty(), "{page} has no Rust block");
         modules += &format!("mod {module} {{\n{code}}}\n");
     }
-    fs::write(Path::new(&env::var_os("OUT_DIR").expect("Cargo sets it")).join("pages.rs"), modules)
+    fs::write(Path::new(&env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR")).join("pages.rs"), modules)
 }

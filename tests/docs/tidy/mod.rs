@@ -102,7 +102,7 @@ fn broker_has_one_impl_block_and_no_child_modules() {
     let core: Vec<File> = rust_files().into_iter().filter(|file| file.is_below("core/src")).collect();
     let blocks = lines_with(&core, &[("impl Broker {", "a method of an owner"), (" for Broker {", "an owner")]);
     assert!(matches!(&blocks[..], [only] if only.starts_with("core/src/broker.rs:")), "{blocks:#?}");
-    assert!(!core.iter().any(|file| file.is_below("core/src/broker")), "owners are siblings of broker.rs");
+    assert!(!core.iter().any(|file| file.is_below("core/src/broker")), "core/src/broker/ must have no files");
 }
 
 #[test]
@@ -199,6 +199,6 @@ fn generated_pages_are_up_to_date() {
     let files = repository();
     for Page { path, make } in tables::PAGES {
         let page = files.iter().find(|file| file.is_below(path)).map(|file| file.text.as_str());
-        assert_eq!(page, Some(&*make()), "cargo run -p kauri-tests -- docs writes {path} anew");
+        assert_eq!(page, Some(&*make()), "{path} is stale; run `cargo run -p kauri-tests -- docs`");
     }
 }

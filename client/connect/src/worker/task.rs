@@ -120,7 +120,7 @@ impl Task {
 
     /// The settings with the values that their references have now.
     pub(super) fn fresh_settings(&self) -> Result<Settings> {
-        Ok(self.worker.setup().resolve(self.config.as_ref().expect("a paused task runs nothing"))?.settings)
+        Ok(self.worker.setup().resolve(self.config.as_ref().expect("a running task has a configuration"))?.settings)
     }
 
     pub(super) fn stop(&self) {

@@ -126,7 +126,7 @@ fn the_claim_of_the_newer_generation_wins() {
     assert_eq!(
         text(&assign(Assignor::CooperativeSticky, group, &all)),
         "a: t1 | b: ",
-        "the older claimant still reads it"
+        "t1 is assigned, but t0 is withheld until the member of the older generation revokes it"
     );
 }
 
@@ -217,12 +217,12 @@ proptest! {
         members = next(members, &shares, 1);
         members.push(Member { id: "new".into(), topics: partitions.keys().cloned().collect(), generation: -1, ..Member::default() });
         for generation in 2.. {
-            prop_assert!(generation < 5, "still moving");
+            prop_assert!(generation < 5, "the assignment does not converge within three rebalances");
             let more = assign(Assignor::CooperativeSticky, members.clone(), &partitions);
             for member in &members {
                 let taken = more[&member.id].difference(&member.owned);
                 for partition in taken {
-                    prop_assert!(members.iter().all(|other| !other.owned.contains(partition)), "it is taken from its owner");
+                    prop_assert!(members.iter().all(|other| !other.owned.contains(partition)), "partition has owner");
                 }
             }
             let has_converged = more == shares;

@@ -170,7 +170,7 @@ mod tests {
         let topic = TopicLayout { id: [1; 16], partitions: 1, tombstone_retention_ms: 1000 };
         let checkpoint = Checkpoint { topic_id: topic.id, position: 50, current_at: 5000 };
         assert!(is_usable(checkpoint, topic, 0..=90, 6000));
-        assert!(is_usable(checkpoint, topic, 0..=51, 9000), "old, but nothing was written since");
+        assert!(is_usable(checkpoint, topic, 0..=51, 9000), "an old checkpoint is usable if nothing follows it");
         assert!(!is_usable(checkpoint, topic, 0..=90, 6001));
         assert!(!is_usable(checkpoint, topic, 0..=49, 5000));
         assert!(!is_usable(checkpoint, topic, 51..=90, 5000));

@@ -52,7 +52,7 @@ impl<K: Clone + 'static, V: 'static> Stream<K, V> {
         stores: (Store<KC, impl Codec<Item = V>>, Store<KC, impl Codec<Item = W>>),
         joiner: impl Fn(&V, &W) -> R + Send + Sync + 'static,
     ) -> Stream<K, R> {
-        let joiner = move |left: &V, right: Option<&W>| joiner(left, right.expect("an inner join has only pairs"));
+        let joiner = move |left: &V, right: Option<&W>| joiner(left, right.expect("an inner join has a right value"));
         self.join_streams(other, within, stores, false, joiner)
     }
 

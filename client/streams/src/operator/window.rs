@@ -318,7 +318,7 @@ impl<K: 'static, A: 'static> Windows<K, A, NoDeletes> {
     /// The new aggregate of each window that a record changes, by ascending start.
     pub fn updates(self) -> Stream<Windowed<K>, A, Rekeyed> {
         self.updates.then("updates", |state, record, next| {
-            next.send(state, record.map(|key, value| (key, value.expect("only sessions are retracted"))))
+            next.send(state, record.map(|key, value| (key, value.expect("only session windows emit deletions"))))
         })
     }
 }

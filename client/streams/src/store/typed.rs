@@ -40,7 +40,7 @@ impl KeyRange {
 
     /// The least key that is greater than all keys with this prefix.
     pub(crate) fn end_of_prefix(prefix: &[u8]) -> Vec<u8> {
-        let last = prefix.iter().rposition(|byte| *byte < u8::MAX).expect("a prefix begins with a tag");
+        let last = prefix.iter().rposition(|byte| *byte < u8::MAX).expect("a key prefix has a tag byte below 0xff");
         [&prefix[..last], &[prefix[last] + 1]].concat()
     }
 }

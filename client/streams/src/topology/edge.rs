@@ -48,7 +48,7 @@ impl<K, V> Edge<K, V> {
     pub(crate) fn send(&self, state: &mut State, record: Record<K, V>) -> Result<()> {
         let Some(mut link) = self.first.get() else { return Ok(()) };
         while let Some(next) = link.next.get() {
-            (link.operator)(state, self.copier.get().expect("only a cloned stream branches")(&record))?;
+            (link.operator)(state, self.copier.get().expect("a stream with branches can copy records")(&record))?;
             link = next;
         }
         (link.operator)(state, record)

@@ -138,7 +138,7 @@ fn whatever_an_operator_drops_is_counted() {
         .at(0)
         .send(IN, "k", 3);
     assert_eq!(values(test.receive(OUT)), [11]);
-    assert_eq!(values(test.receive(Topic::<String, u64>::new("late"))), [2, 3], "2 has missed one of its windows");
+    assert_eq!(values(test.receive(Topic::<String, u64>::new("late"))), [2, 3], "record 2 is late for one window");
     let metrics = test.metrics();
     assert_eq!((metrics.skipped, metrics.unmatched, metrics.late), (2, 2, 2));
 }

@@ -24,7 +24,7 @@ fn mix(one: impl Into<Option<u64>>, other: impl Into<Option<u64>>) -> u64 {
 }
 
 fn pair(left: impl Into<Option<u64>>, right: impl Into<Option<u64>>) -> u64 {
-    left.into().expect("null is not joined") * 1000 + right.into().unwrap_or(0)
+    left.into().expect("the left value of a join is never null") * 1000 + right.into().unwrap_or(0)
 }
 
 fn out<V: Into<Option<u64>> + 'static, P>(results: Stream<String, V, P>) {

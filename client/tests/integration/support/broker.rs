@@ -380,7 +380,7 @@ impl Brokers {
             }
             other => match &mut self.group {
                 Some(group) => return group.respond(node, &other),
-                None => panic!("the client has no use for {:?}", other.api_key()),
+                None => panic!("the fake broker does not handle {:?}", other.api_key()),
             },
         })
     }

@@ -76,9 +76,9 @@ impl Gate {
             }
             other => {
                 let Some(Session::LoggedIn(since)) = self.sessions.get(&id) else {
-                    panic!("{other:?} without a login")
+                    panic!("the client sent {other:?} before authenticating")
                 };
-                assert!(self.lifetime.is_none_or(|lifetime| now.since(*since) < lifetime), "the session is over");
+                assert!(self.lifetime.is_none_or(|lifetime| now.since(*since) < lifetime), "SASL session expired");
                 let Request::FindCoordinator(request) = other else { return None };
                 let key = request.coordinator_keys[0].clone();
                 let coordinators = vec![Coordinator { key, error_code: self.coordinator_error?, ..Default::default() }];
@@ -89,9 +89,9 @@ impl Gate {
 
     fn authenticate(&mut self, id: ConnectionId, now: Monotonic, message: &Bytes) -> Option<(Session, String)> {
         let (password, logged_in) = (Secret::new(PASSWORD), Session::LoggedIn(now));
-        match self.sessions.remove(&id).expect("a handshake comes first") {
+        match self.sessions.remove(&id).expect("SaslHandshake precedes SaslAuthenticate") {
             Session::Chosen(Mechanism::Scram(hash)) => {
-                assert!(self.first_messages.insert(message.clone()), "a nonce is used again");
+                assert!(self.first_messages.insert(message.clone()), "the client reused a SCRAM nonce");
                 let (message, challenge) = ClientFirst::parse(message)?.challenge(hash, SALT, 4096, "server");
                 Some((Session::Challenged(challenge), message))
             }
@@ -111,7 +111,7 @@ impl Gate {
                 Some((Session::TokenRefused, r#"{"status":"invalid_token"}"#.to_owned()))
             }
             Session::TokenRefused => None,
-            Session::LoggedIn(_) => panic!("a handshake comes first"),
+            Session::LoggedIn(_) => panic!("the client reauthenticated without a SaslHandshake"),
         }
     }
 }

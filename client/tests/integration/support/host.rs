@@ -150,7 +150,7 @@ pub fn run(world: World, application: impl AsyncFnOnce(&Harness)) -> World {
     {
         let (mut world, mut alarms) = (harness.world(), harness.alarms.borrow_mut());
         if !drivers.have_work() && !flag.0.load(Ordering::Relaxed) {
-            assert!(world.now.monotonic < end, "the application waits for ever");
+            assert!(world.now.monotonic < end, "the application is still blocked at the test's deadline");
             let limit = alarms.iter().copied().min().unwrap_or(end).max(world.now.monotonic);
             world.step(&mut drivers, limit);
             if alarms.extract_if(.., |at| *at <= world.now.monotonic).count() > 0 {

@@ -247,7 +247,7 @@ impl World {
         while !done(machine, self) {
             self.settle(machine);
             let more = self.step(machine, limit);
-            assert!(more, "not done after {duration:?}");
+            assert!(more, "the awaited condition does not hold after {duration:?}");
             steps += 1;
             assert!(steps < 1_000_000, "the state machine keeps asking for polls without progress");
         }

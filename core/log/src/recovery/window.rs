@@ -127,7 +127,7 @@ mod tests {
         let around = window.bytes(FILE, 3 * block - 1, SECTOR_BYTES + 2).unwrap();
         let sevens = around.iter().filter(|byte| **byte == 7).count();
         assert_eq!((sevens, around[0], around[SECTOR_BYTES + 1]), (2, 7, 7), "the bad sector reads as zeros");
-        assert_eq!(window.bytes(FILE, 8 * block - 10, 50).unwrap().len(), 10, "the file ends");
+        assert_eq!(window.bytes(FILE, 8 * block - 10, 50).unwrap().len(), 10, "a read stops at the end of the file");
 
         let readable = window.readable_bytes(FILE, 3 * block - 100, 100);
         assert_eq!(readable, Ok(Some(Bytes::from(vec![7; 100]))));

@@ -174,7 +174,7 @@ mod tests {
                 })
                 .collect();
             let writes = writes_due(&unwritten, 0, BUDGET, false, now);
-            assert_eq!(writes.at_once, 4, "a full write is worth its sync");
+            assert_eq!(writes.at_once, 4, "a log with a full-size write is flushed at once");
             // The disk completes one flush at a time.
             let first = writes.groups[0].0;
             tails.insert(first, (full + look as u64, now));

@@ -139,7 +139,7 @@ fn records_of_one_append_stay_together() {
     let large = vec![entry(1, 70_000), entry(2, 9 << 20), entry(3, 10)];
     let number = machine.append(&mut process, large);
     let next = machine.append(&mut process, vec![entry(4, 10)]);
-    assert_eq!(next.0, number.0 + 1, "a write that is full takes no more");
+    assert_eq!(next.0, number.0 + 1, "a record after a full WAL write starts a new write");
     let shared = machine.append(&mut process, vec![entry(5, 10)]);
     assert_eq!(shared, next);
     machine.settle(&mut process).unwrap();
@@ -159,11 +159,11 @@ fn a_mark_follows_the_last_write_and_nothing_follows_a_mark() {
     machine.turn(&mut process).unwrap();
     while machine.complete_one(&mut process).unwrap() {}
     assert_eq!(process.wal.durable(), number);
-    let deadline = process.wal.next_deadline().expect("the mark is due");
+    let deadline = process.wal.next_deadline().expect("the WAL has a deadline for writing its mark");
     assert_eq!(deadline, machine.now() + WAL_MARK_DELAY);
     machine.wait_until(deadline);
     machine.settle(&mut process).unwrap();
-    assert_eq!(process.wal.durable().0, number.0 + 1, "the mark is a write of its own");
+    assert_eq!(process.wal.durable().0, number.0 + 1, "the WAL writes its mark in a separate write");
     assert_eq!(process.wal.next_deadline(), None);
 }
 
@@ -249,7 +249,7 @@ fn a_full_disk_is_reported_and_survived() {
     let (index, durable) = reported_at.expect("the disk is full");
     assert!(process.wal.is_full());
     assert!(process.wal.durable().0 > durable.0 + 5, "what is queued at {index} still fits");
-    assert!(process.wal.queued_bytes() > 0, "then the file made ahead is full, too");
+    assert!(process.wal.queued_bytes() > 0, "records stay queued once the preallocated WAL file is full");
     assert!(!process.events.contains(&WalEvent::Room));
     machine.disk.capacity = None;
     machine.settle(&mut process).unwrap();
@@ -328,7 +328,7 @@ fn write_numbers_never_decrease() {
     }
     let record = random_record(&mut machine.random);
     let mut process = machine.start_and_check().unwrap();
-    assert_eq!(process.wal.append([]), process.wal.durable(), "nothing appended, nothing to wait for");
+    assert_eq!(process.wal.append([]), process.wal.durable(), "an empty append is durable at once");
     machine.append(&mut process, vec![record]);
 }
 

@@ -128,14 +128,14 @@ fn a_flipped_bit_is_reported_where_it_is_or_has_no_effect() {
                 Outcome::ReportedElsewhere(other) => {
                     panic!("bit {bit} of byte {byte} of {} is damaged, not {other}", file.path())
                 }
-                Outcome::Silent => panic!("bit {bit} of byte {byte} of {} cost records silently", file.path()),
+                Outcome::Silent => panic!("flipping bit {bit} of byte {byte} of {} lost records silently", file.path()),
             }
         });
         assert!(
             reported * weight > 100 && entries * weight > 20,
-            "{reported} reported, {entries} entries among others"
+            "too few bit flips were detected: {reported} as WAL damage, {entries} as damaged entries"
         );
-        assert!(harmless * weight > 100, "{harmless} harmless");
+        assert!(harmless * weight > 100, "only {harmless} bit flips were harmless");
     }
 }
 
@@ -151,7 +151,7 @@ fn a_bad_sector_loses_only_payloads_or_fails_startup() {
             damaged.disk.bad_sector = Some((file, byte));
             match damaged.start() {
                 Ok((_, records)) => {
-                    assert_eq!(records.len(), expected.len(), "byte {byte} of {} costs records", file.path());
+                    assert_eq!(records.len(), expected.len(), "damage at byte {byte} of {} loses records", file.path());
                     let differing =
                         records.iter().zip(&expected).filter(|(found, expected)| found.record != **expected);
                     let lost = differing.inspect(|(found, _)| assert_eq!(found.payload, PayloadState::Damaged)).count();
@@ -170,8 +170,8 @@ fn a_bad_sector_loses_only_payloads_or_fails_startup() {
             }
         }
     }
-    assert!(whole.min(entries) * stride(11) > 20, "{whole} whole, {entries} with lost payloads");
-    assert!(0 < ended && ended < whole, "{ended} ended");
+    assert!(whole.min(entries) * stride(11) > 20, "too few recoveries: {whole} complete, {entries} with lost payloads");
+    assert!(0 < ended && ended < whole, "damage stopped {ended} recoveries: expected some, but a minority");
 }
 
 #[test]
@@ -192,11 +192,11 @@ fn truncation_is_damage_unless_the_bytes_were_unused() {
                     assert_eq!(named, file.path());
                     reported += 1;
                 }
-                Err(_) => panic!("damage is reported as damage"),
+                Err(_) => panic!("recovery failed with an error other than `Exit::Damaged`"),
             }
         }
     }
-    assert!(reported > 10 && harmless > 10, "{reported} reported, {harmless} harmless");
+    assert!(reported > 10 && harmless > 10, "too few cases of damage: {reported} reported, {harmless} harmless");
 }
 
 #[test]
@@ -238,6 +238,6 @@ fn a_torn_first_write_proves_that_the_previous_file_was_synced() {
         Err(End::Exit(Exit::Damaged { file, offset, .. })) => {
             assert_eq!((file, offset), (files[0].path(), damaged as u64 - 10));
         }
-        _ => panic!("the write before the torn one was dropped with it"),
+        _ => panic!("recovery did not report the damaged write before the torn write"),
     }
 }

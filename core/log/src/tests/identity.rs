@@ -38,7 +38,7 @@ impl Start {
             let mut effects = Effects::default();
             self.keeper.poll(&mut effects, &mut self.ids);
             let Some(operation) = effects.disk.pop() else { return Ok(Ok(())) };
-            assert!(effects.is_empty(), "one operation after the other");
+            assert!(effects.is_empty(), "the identity keeper issues one disk operation at a time");
             if self.operations_left == 0 {
                 return Ok(Err(Crashed));
             }
@@ -88,7 +88,7 @@ fn a_crash_at_every_operation_leaves_the_old_identity_or_the_new_one() {
                 let after = started(&mut disk, 3).identity().cloned().unwrap();
                 assert_eq!((after.directory, after.wal_key), (before.directory, before.wal_key));
                 assert!(after.boot > before.boot);
-                assert!(!counted || after.boot == BootNumber(3), "a start that was counted stays counted");
+                assert!(!counted || after.boot == BootNumber(3), "a persisted boot number survives a crash");
                 assert!(!formed || after.cluster == Some(cluster));
                 assert_eq!(after.cluster.is_some(), !after.formation.is_empty());
             }
@@ -179,7 +179,7 @@ fn data_without_identity_is_refused() {
     let mut disk = Disk::default();
     disk.put(FileName::Wal(FileSequence(7)), vec![0; 4096]);
     let Err(Exit::Refused(message)) = Start::new(NODE, 1, u64::MAX).settle(&mut disk) else {
-        panic!("someone's WAL got a new identity")
+        panic!("a directory with a WAL but no identity file was accepted")
     };
     assert!(message.contains("wal/0000000000000007.wal"), "{message}");
 }

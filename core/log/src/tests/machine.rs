@@ -151,7 +151,7 @@ impl Machine {
             }
             let operation = pending.next(&mut self.random).expect("recovery waits for an operation");
             let result = self.carry_out(&operation)?;
-            assert!(recovery.handle(operation.id, &result)?, "the operation is recovery's");
+            assert!(recovery.handle(operation.id, &result)?, "recovery accepts the result of its own operation");
         }
     }
 
@@ -170,9 +170,9 @@ impl Machine {
                 Progress::Done => break,
                 Progress::Waiting => {}
             }
-            let operation = pending.next(&mut self.random).expect("the opening waits for an operation");
+            let operation = pending.next(&mut self.random).expect("opening the WAL has a pending operation");
             let result = self.carry_out(&operation)?;
-            assert!(opening.handle(self.now, operation.id, &result)?, "the operation is the opening's");
+            assert!(opening.handle(self.now, operation.id, &result)?, "opening the WAL accepts its operation's result");
         }
         let recovered = opening.finish();
         assert_eq!(
@@ -183,7 +183,7 @@ impl Machine {
         let mut process = Process { wal: recovered.wal, checkpoint: None, ids, pending, events: Vec::new() };
         let replayed = self.replay(Replay::new(recovered.replay), &mut process)?;
         let entries: Vec<_> = records.iter().filter(|found| found.location.is_some()).cloned().collect();
-        assert_eq!(replayed, entries, "the second pass yields the entries of the first");
+        assert_eq!(replayed, entries, "replay returns the same entries as recovery");
         Ok((process, records))
     }
 
@@ -247,7 +247,7 @@ impl Machine {
             }
             at += written.len();
         }
-        assert_eq!(at, records.len(), "what was recovered is a beginning of what was written");
+        assert_eq!(at, records.len(), "the recovered records are a prefix of the written records");
         self.history.append(&mut found);
     }
 

@@ -224,14 +224,14 @@ fn only_the_records_of_a_small_run_are_rewritten() {
         let (mut next, records) = machine.start().unwrap();
         machine.check(&records);
         let kept = records.iter().filter(|found| matches!(found.record, WalRecord::Entry(_))).count();
-        assert!(kept >= start - 1, "every entry is there");
+        assert!(kept >= start - 1, "the entries of all earlier starts are recovered");
         numbers.push(next.wal.durable());
         machine.durable = next.wal.durable();
         machine.append(&mut next, vec![entry(start as u64, 100)]);
         machine.settle(&mut next).unwrap();
     }
-    assert!(numbers.is_sorted_by(|before, after| before < after), "numbers of writes only grow");
-    assert!(!machine.wal_files().contains(&FileName::Wal(first)), "its file was used again");
+    assert!(numbers.is_sorted_by(|before, after| before < after), "WAL write numbers strictly increase");
+    assert!(!machine.wal_files().contains(&FileName::Wal(first)), "the first WAL file was recycled");
     // A run that wrote a quarter of a file is not rewritten.
     let mut process = machine.start_and_check().unwrap();
     machine.append(&mut process, vec![entry(100, FILE_BYTES / 4)]);
@@ -303,11 +303,11 @@ fn only_files_from_the_base_on_are_required() {
         machine.disk.run(DiskAction::Remove { file }).unwrap();
         match machine.start() {
             Ok((_, records)) => {
-                assert!(sequence < base.file || sequence > last, "{sequence} is needed from {} on", base.file);
+                assert!(sequence < base.file || sequence > last, "lost file {sequence} undetected, base {}", base.file);
                 machine.check(&records);
             }
             Err(End::Exit(Exit::Damaged { .. })) => {
-                assert!((base.file..=last).contains(&sequence), "{sequence} is not needed");
+                assert!((base.file..=last).contains(&sequence), "recovery failed without unneeded WAL file {sequence}");
                 missed += 1;
             }
             Err(end) => panic!("{end:?}"),
@@ -388,7 +388,7 @@ fn a_damaged_header_or_directory_is_restored_from_the_next_write() {
             }
         }
     }
-    assert!(restored > 60, "{restored} restored");
+    assert!(restored > 60, "only {restored} damaged WALs were restored");
 }
 
 #[test]

@@ -146,7 +146,7 @@ mod tests {
         assert_eq!(pool.take(), None);
         pool.add(good, FILE_BYTES);
         assert_eq!(pool.take(), Some(good));
-        assert_eq!(pool.bytes(), 3 * FILE_BYTES, "files count until they are removed");
+        assert_eq!(pool.bytes(), 3 * FILE_BYTES, "WAL files count toward the pool's size until they are removed");
 
         let (mut effects, mut ids) = (Effects::default(), OperationIds::default());
         while pool.is_removing() {

@@ -541,7 +541,7 @@ mod tests {
                 prop_assert_eq!(deleted.contains(GroupId(group)), all.contains(&group));
             }
             let runs = all.iter().filter(|group| !all.contains(&(**group - 1))).count();
-            prop_assert_eq!(deleted.0.len(), runs, "ranges that touch are one");
+            prop_assert_eq!(deleted.0.len(), runs, "adjacent ranges of deleted groups are merged");
         }
 
         #[test]

@@ -453,6 +453,6 @@ mod tests {
             ("delete", ConfigSource::Default, DescribedType::List)
         );
         assert_eq!(find("message.downconversion.enable").map(|config| config.source), Some(ConfigSource::Topic));
-        assert_eq!(find("message.format.version"), None, "removed by Kafka, and not set here");
+        assert_eq!(find("message.format.version"), None, "a key that Kafka removed is listed only if it is set");
     }
 }

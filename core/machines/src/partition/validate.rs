@@ -286,7 +286,7 @@ mod tests {
             assert_eq!(lying(fewer), Some(ErrorCode::InvalidRecord), "{compression}: fewer records than counted");
         }
         let beyond = forged(stamped(Compression::None, &[NOW.0; 3], |_| true), |bytes| bytes[61] = 200);
-        assert_eq!(check(beyond, 11), Some(ErrorCode::InvalidRecord), "a length beyond the batch");
+        assert_eq!(check(beyond, 11), Some(ErrorCode::InvalidRecord), "a record length beyond the batch is rejected");
         let beyond = forged(plain(), |bytes| bytes[57] = 0x7f);
         assert_eq!(check(beyond, 11), Some(ErrorCode::InvalidRecord), "a count beyond the batch is not retriable");
     }
@@ -351,7 +351,7 @@ mod tests {
             assert!(left < LIMIT / 8, "{compression}: decompression uses the budget, {left} bytes are left");
             let mut left = 9 * LIMIT;
             validate(batch, 11, rules, NOW, &mut left).unwrap();
-            assert!((LIMIT - 100..LIMIT).contains(&left), "{compression}: {left} are left");
+            assert!((LIMIT - 100..LIMIT).contains(&left), "{compression}: unexpected remaining budget of {left} bytes");
         }
     }
 
@@ -378,7 +378,7 @@ mod tests {
         assert_eq!(
             check(batch(Compression::Gzip, Producer::default(), NOW.0)),
             Some(ErrorCode::InvalidRecord),
-            "no key"
+            "a compacted topic rejects a record without a key"
         );
         // Invalid gzip with a valid checksum: a retry would send the same bytes, so the error must not be retriable.
         bytes = forged(bytes, |bytes| bytes[61..].fill(0));
@@ -394,8 +394,8 @@ mod tests {
         };
         assert_eq!(with(Vec::clear), Some(ErrorCode::InvalidRecord));
         assert_eq!(with(|b| b.truncate(70)), Some(ErrorCode::InvalidRecord));
-        assert_eq!(with(|b| b.extend(plain())), Some(ErrorCode::InvalidRecord), "two batches");
-        assert_eq!(with(|b| b[16] = 1), Some(ErrorCode::InvalidRecord), "an old format");
+        assert_eq!(with(|b| b.extend(plain())), Some(ErrorCode::InvalidRecord), "a second batch is rejected");
+        assert_eq!(with(|b| b[16] = 1), Some(ErrorCode::InvalidRecord), "record format v1 is rejected");
         assert_eq!(with(|b| *b.last_mut().unwrap() ^= 1), Some(ErrorCode::CorruptMessage));
         assert_eq!(with(|b| b[57] = 0x7f), Some(ErrorCode::CorruptMessage), "a corrupt count fails the checksum");
         assert_eq!(check(vec![0; 2000], 11), Some(ErrorCode::InvalidRecord));

@@ -101,7 +101,7 @@ fn a_well_formed_frame_of_tiny_elements_is_over_budget() {
     let metadata = API_TABLE.iter().find(|api| api.name == "Metadata").unwrap();
     let Outcome { result, peak } = decode(metadata, Direction::Request, 9, &frame);
     assert!(matches!(result, Err(DecodeError::OverBudget { .. })), "{result:?}");
-    assert!(peak < 1024, "refused before anything was allocated");
+    assert!(peak < 1024, "an over-budget request is refused before memory is allocated");
 }
 
 #[test]

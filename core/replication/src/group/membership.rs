@@ -152,7 +152,7 @@ mod tests {
         assert_eq!(
             Membership::decode(&[1, 0, 0, 0, 0, 0, 0, 0, 7, 0x0a, 2, 7, 7]),
             contradiction,
-            "twice the same voter"
+            "a membership with a duplicate voter is rejected"
         );
         assert_eq!(Membership::decode(&[]), Err(MembershipDecodeError::Malformed));
         assert_eq!(Membership::decode(&[1, 0, 0, 0, 0, 0, 0, 0, 7, 0x0a, 200]), Err(MembershipDecodeError::Malformed));

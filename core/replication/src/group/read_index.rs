@@ -111,7 +111,7 @@ mod tests {
         reads.join(ReadToken(2)).unwrap();
         assert_eq!(reads.start_round(), Some(1));
         reads.join(ReadToken(3)).unwrap();
-        assert_eq!(reads.start_round(), None, "one round at a time");
+        assert_eq!(reads.start_round(), None, "only one read index round is in flight at a time");
 
         reads.confirm(1, LogIndex(10));
         reads.poll(LogIndex(9), &mut out);
@@ -123,7 +123,7 @@ mod tests {
         reads.confirm(1, LogIndex(11));
         out.clear();
         reads.poll(LogIndex(20), &mut out);
-        assert!(out.is_empty(), "an old round confirms nothing that joined later");
+        assert!(out.is_empty(), "a read index round confirms no read that arrived after it started");
         reads.confirm(2, LogIndex(12));
         reads.poll(LogIndex(20), &mut out);
         assert_eq!(out.reads_ready, [(ReadToken(3), LogIndex(12))]);

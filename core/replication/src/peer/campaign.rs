@@ -213,7 +213,7 @@ mod tests {
         assert!(wait < 1300);
         assert!(majority_up([R1, R2, R3], |replica| replica != R1));
         assert!(!majority_up([R1, R2, R3], |replica| replica == R2));
-        assert!(!majority_up([R1, R2], |replica| replica == R2), "half is no majority");
+        assert!(!majority_up([R1, R2], |replica| replica == R2), "half of the voters are not a majority");
         assert!(majority_up([], |_| false));
     }
 

@@ -128,7 +128,7 @@ mod tests {
         assert_eq!(agreed(vec![0], 1), Some(0));
         assert_eq!(agreed(vec![0, 40, year], 3), Some(40));
         assert_eq!(agreed(vec![0, 40], 3), Some(20));
-        assert_eq!(agreed(vec![0, year], 3), None, "two clocks that differ are no majority");
+        assert_eq!(agreed(vec![0, year], 3), None, "two clocks that disagree yield no agreed time");
         assert_eq!(agreed(vec![0], 3), None);
         assert_eq!(agreed(vec![0, 0, year], 5), None);
         assert_eq!(agreed(vec![0, 0, 0, year], 5), Some(0));

@@ -175,7 +175,7 @@ mod tests {
         assert_eq!(sender.ended(FOLLOWER, Ended::Failed), Some(Ended::Failed));
         assert_eq!(sender.ended(FOLLOWER, Ended::Failed), None, "a duplicate report is ignored");
         let installed = Ended::Installed(SnapshotPosition { index: LogIndex(9), term: Term(2) });
-        assert_eq!(sender.ended(FOLLOWER, installed), Some(installed), "fetched from an earlier leader");
+        assert_eq!(sender.ended(FOLLOWER, installed), Some(installed), "an earlier leader's snapshot is reported too");
     }
 
     #[test]

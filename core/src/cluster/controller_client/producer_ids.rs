@@ -92,9 +92,9 @@ mod tests {
         assert_eq!(ids.take(), None);
         let now = Monotonic(1);
         assert!(ids.should_request(now));
-        assert!(!ids.should_request(now), "one block at a time");
+        assert!(!ids.should_request(now), "only one producer id block is requested at a time");
         ids.failed(now);
-        assert!(!ids.should_request(now), "a failure is not repeated at once");
+        assert!(!ids.should_request(now), "a failed request for producer ids is not retried at once");
         let now = now + RETRY;
         assert!(ids.should_request(now));
         ids.arrived(now, ProducerId(5000), BLOCK);

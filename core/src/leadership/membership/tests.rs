@@ -163,6 +163,6 @@ proptest! {
                 }
             }
         }
-        prop_assert!(false, "it does not end: {:?}", case.membership);
+        prop_assert!(false, "membership changes do not converge: {:?}", case.membership);
     }
 }

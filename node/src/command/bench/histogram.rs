@@ -58,7 +58,7 @@ mod tests {
             let rank = (latencies.len() as u64 * per_mille).div_ceil(1000);
             let exact = u128::from(latencies[usize::try_from(rank).unwrap() - 1]);
             let reported = histogram.percentile(per_mille).as_micros();
-            prop_assert!(reported >= exact && reported <= exact + exact / 64 + 1, "{reported} for {exact}");
+            prop_assert!(reported >= exact && reported <= exact + exact / 64 + 1, "got {reported}, expected {exact}");
             prop_assert_eq!(histogram.max().as_micros(), u128::from(*latencies.last().unwrap()));
         }
     }

@@ -37,14 +37,14 @@ pub(super) fn conflict(conflict: &DirectoryConflict, paths: &[&Path]) -> Failure
 /// The findings and the plan, as text.
 pub(super) fn text(plan: &Plan, paths: &[&Path]) -> String {
     let mut out = String::new();
-    write_text(plan, paths, &mut out).expect("a string takes everything");
+    write_text(plan, paths, &mut out).expect("writing to a String cannot fail");
     out
 }
 
 /// The operator's next steps after the recovery.
 pub(super) fn next(plan: &Plan, paths: &[&Path]) -> String {
     let mut out = String::new();
-    write_next(plan, paths, &mut out).expect("a string takes everything");
+    write_next(plan, paths, &mut out).expect("writing to a String cannot fail");
     out
 }
 

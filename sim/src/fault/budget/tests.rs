@@ -277,7 +277,7 @@ fn one_of_three_disks_may_be_wiped_and_a_second_loses_groups() {
 
     let mut over = DamageBudget::new(DiskBudget { disks: 1, over: true });
     over.charge_node(&durable_bytes(&disks), 1, "its disk is empty").unwrap();
-    assert!(over.lost_groups().is_empty(), "a majority is left");
+    assert!(over.lost_groups().is_empty(), "every group keeps a majority of its replicas");
     over.charge_node(&durable_bytes(&disks), 2, "its disk is empty").unwrap();
     assert!(over.lost_groups().contains_key(&GroupId::METADATA) && over.lost_groups().len() >= 12);
 }

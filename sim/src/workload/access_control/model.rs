@@ -217,6 +217,6 @@ mod tests {
         model.begin(&Change { adds: rule(Permission::Deny, Operation::Read, "o"), removes: None });
         model.acknowledge(0, Instant(7));
         assert_eq!(may(&model, 0, 8, Operation::Read), Certainty::No);
-        assert_eq!(may(&model, 0, 8, Operation::Describe), Certainty::Yes, "a rule that denies implies nothing");
+        assert_eq!(may(&model, 0, 8, Operation::Describe), Certainty::Yes, "denying Read does not deny Describe");
     }
 }

@@ -186,7 +186,7 @@ fn a_reset_truncates_streams_and_closes_both_ends() {
         net.network.reset(A, B, &mut net.schedule, &mut net.fault_effects);
         net.run(Span::seconds(1));
         let received = net.received(b);
-        assert_eq!(received.len() % 50, 0, "whole frames only");
+        assert_eq!(received.len() % 50, 0, "the receiver gets only whole frames");
         assert!(received.is_sorted());
         assert_eq!(net.downs.len(), 2);
         assert!(net.downs.contains(&a) && net.downs.contains(&b));

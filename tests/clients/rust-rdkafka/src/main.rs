@@ -20,8 +20,8 @@ const PARTITIONS: i32 = 3;
 const RECORDS: usize = 60;
 /// The first timestamp: one hour ago, because retention may delete older records.
 static START_MS: LazyLock<i64> = LazyLock::new(|| {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("it is later than 1970");
-    i64::try_from(now.as_millis()).expect("a date") - 3_600_000
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("the system clock is after 1970");
+    i64::try_from(now.as_millis()).expect("the time in milliseconds fits an i64") - 3_600_000
 });
 const STEP_MS: i64 = 1_000;
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -83,12 +83,12 @@ fn records(number: usize, partition: i32) -> Vec<Record> {
 #[tokio::main]
 async fn main() {
     let bootstrap = std::env::var("KAURI_BOOTSTRAP").expect("KAURI_BOOTSTRAP has the addresses of a cluster");
-    let started = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("it is after 1970");
+    let started = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("the system clock is after 1970");
     let topic = format!("rdkafka-{}", started.as_nanos());
-    let admin: AdminClient<DefaultClientContext> = config(&bootstrap).create().expect("an admin client");
+    let admin: AdminClient<DefaultClientContext> = config(&bootstrap).create().expect("the admin config is valid");
     let options = AdminOptions::new().request_timeout(Some(WAIT_MAX));
     let new_topic = NewTopic::new(&topic, PARTITIONS, TopicReplication::Fixed(3));
-    let created = admin.create_topics([&new_topic], &options).await.expect("an answer");
+    let created = admin.create_topics([&new_topic], &options).await.expect("CreateTopics gets a response");
     assert_eq!(created, [Ok(topic.clone())]);
 
     for number in 0..WAYS.len() {
@@ -114,23 +114,23 @@ async fn main() {
         let mut times = TopicPartitionList::new();
         for partition in 0..PARTITIONS {
             let time = Offset::Offset(*START_MS + wanted * STEP_MS - STEP_MS / 2);
-            times.add_partition_offset(&topic, partition, time).expect("a time");
+            times.add_partition_offset(&topic, partition, time).expect("the timestamp to look up is valid");
         }
-        for found in consumer.offsets_for_times(times, WAIT_MAX).expect("offsets of times").elements() {
+        for found in consumer.offsets_for_times(times, WAIT_MAX).expect("ListOffsets by time succeeds").elements() {
             assert_eq!(found.offset(), Offset::Offset(wanted));
         }
     }
-    assert_eq!(consumer.fetch_watermarks(&topic, 2, WAIT_MAX).expect("watermarks"), (0, total));
+    assert_eq!(consumer.fetch_watermarks(&topic, 2, WAIT_MAX).expect("watermarks can be fetched"), (0, total));
 
     let metadata = consumer.fetch_metadata(Some(&topic), WAIT_MAX).expect("metadata");
     assert_eq!(metadata.brokers().len(), 3);
     let described = &metadata.topics()[0];
     assert_eq!(described.partitions().len(), PARTITIONS as usize);
     assert!(described.partitions().iter().all(|partition| partition.replicas().len() == 3));
-    let configs = admin.describe_configs([&ResourceSpecifier::Topic(&topic)], &options).await.expect("an answer");
+    let configs = admin.describe_configs([&ResourceSpecifier::Topic(&topic)], &options).await.expect("configs load");
     assert!(configs[0].as_ref().expect("configs").get("max.message.bytes").is_some());
 
-    assert_eq!(admin.delete_topics(&[&topic], &options).await.expect("an answer"), [Ok(topic.clone())]);
+    assert_eq!(admin.delete_topics(&[&topic], &options).await.expect("DeleteTopics completes"), [Ok(topic.clone())]);
     let start = Instant::now();
     while consumer.fetch_metadata(None, WAIT_MAX).expect("metadata").topics().iter().any(|found| found.name() == topic)
     {
@@ -158,7 +158,7 @@ async fn produce(bootstrap: &str, topic: &str, number: usize) {
         .set("linger.ms", "20")
         .set("batch.num.messages", "25")
         .create()
-        .expect("a producer");
+        .expect("the producer configuration is valid");
     let mut sent = Vec::new();
     for partition in 0..PARTITIONS {
         for record in records(number, partition) {
@@ -173,12 +173,12 @@ async fn produce(bootstrap: &str, topic: &str, number: usize) {
                 timestamp: Some(record.timestamp),
                 headers: Some(headers),
             };
-            sent.push(producer.send_result(message).map_err(|(error, _)| error).expect("room in the queue"));
+            sent.push(producer.send_result(message).map_err(|(error, _)| error).expect("the send queue has room"));
         }
     }
-    producer.flush(Timeout::After(WAIT_MAX)).expect("everything is delivered");
+    producer.flush(Timeout::After(WAIT_MAX)).expect("the producer flushes in time");
     for delivery in sent {
-        delivery.await.expect("an outcome").map_err(|(error, _)| error).expect(way.name);
+        delivery.await.expect("each record gets a delivery report").map_err(|(error, _)| error).expect(way.name);
     }
 }
 
@@ -189,17 +189,17 @@ fn consumer(bootstrap: &str) -> BaseConsumer {
         .set("enable.auto.commit", "false")
         .set("enable.partition.eof", "true")
         .create()
-        .expect("a consumer")
+        .expect("the consumer configuration is valid")
 }
 
 fn read(bootstrap: &str, topic: &str, partition: i32, from: Offset) -> Vec<(i64, Record)> {
     let consumer = consumer(bootstrap);
     let mut assignment = TopicPartitionList::new();
-    assignment.add_partition_offset(topic, partition, from).expect("an offset");
-    consumer.assign(&assignment).expect("an assignment");
+    assignment.add_partition_offset(topic, partition, from).expect("the start offset is valid");
+    consumer.assign(&assignment).expect("the partition can be assigned");
     let mut found = Vec::new();
     loop {
-        match consumer.poll(WAIT_MAX).expect("a message in time") {
+        match consumer.poll(WAIT_MAX).expect("poll returns before its timeout") {
             Ok(message) => found.push((message.offset(), record(&message))),
             Err(KafkaError::PartitionEOF(_)) => return found,
             Err(error) => panic!("{error}"),
@@ -215,6 +215,6 @@ fn record(message: &BorrowedMessage<'_>) -> Record {
         key: message.key().map(<[u8]>::to_vec),
         value: message.payload().map(<[u8]>::to_vec),
         headers: headers.unwrap_or_default(),
-        timestamp: message.timestamp().to_millis().expect("a timestamp"),
+        timestamp: message.timestamp().to_millis().expect("every record has a timestamp"),
     }
 }

@@ -349,7 +349,7 @@ impl Filesystem for PowerFs {
         drop(state);
         let written = written.and_then(|synchronous| if synchronous { self.sync_handle(handle) } else { Ok(()) });
         match written {
-            Ok(()) => reply.written(u32::try_from(data.len()).expect("the kernel counts in 32 bits")),
+            Ok(()) => reply.written(u32::try_from(data.len()).expect("the length of a FUSE write fits a u32")),
             Err(error) => reply.error(errno(error)),
         }
     }

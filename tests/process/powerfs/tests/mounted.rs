@@ -87,7 +87,7 @@ impl Drop for Mount {
     fn drop(&mut self) {
         drop(self.process.stdin.take());
         self.process.wait().unwrap();
-        assert_eq!(names(&self.path), [""; 0], "what is mounted no more is not seen");
+        assert_eq!(names(&self.path), [""; 0], "the mount point is empty after unmounting");
         assert!(self.directory.path().exists());
     }
 }
@@ -108,7 +108,7 @@ fn only_synced_bytes_survive_a_power_cut() {
         sync(&file).unwrap();
         file.write_all(b", not synced").unwrap();
         file.write_all_at(b"SYNC", 0).unwrap();
-        assert_eq!(mount.read(name), b"SYNCed, not synced", "it is there as long as there is power");
+        assert_eq!(mount.read(name), b"SYNCed, not synced", "unsynced data is readable before the power cut");
     }
     mount.sync_root();
     mount.cut();
@@ -295,7 +295,7 @@ fn old_data_is_written_back_if_asked_for() {
     mount.file("file").write_all(b"data").unwrap();
     let start = Instant::now();
     while mount.command("status") != "file_changes=0 bytes=0 entry_changes=0" {
-        assert!(start.elapsed() < WAIT_MAX, "nothing is written back");
+        assert!(start.elapsed() < WAIT_MAX, "timed out waiting for writeback");
         std::thread::yield_now();
     }
     mount.cut();
@@ -310,7 +310,7 @@ fn directories_are_listed_whole() {
     assert_eq!(mount.names(), expected);
     mount.file("a name of some length 0000").sync_all().unwrap();
     mount.cut();
-    assert_eq!(mount.names(), expected, "like ext4, any sync makes all names last");
+    assert_eq!(mount.names(), expected, "as in ext4, any sync makes all directory entries durable");
 }
 
 #[test]

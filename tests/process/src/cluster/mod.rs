@@ -149,7 +149,7 @@ impl Cluster {
 
     /// Waits until every node knows all nodes.
     pub fn wait_until_ready(&mut self) {
-        assert!(self.becomes_ready(), "a port that a node had before is taken");
+        assert!(self.becomes_ready(), "another process took the port of a restarted node");
     }
 
     fn serves(&self) -> bool {
@@ -281,7 +281,7 @@ mod tests {
             let mut cluster =
                 Cluster::start_on(1, &Setup::default(), || proposals.next().unwrap_or_else(|| free_ports(2)));
             assert_ne!(cluster.nodes[0].address, held.local_addr().expect("the socket is bound").to_string());
-            assert!(proposals.next().is_none(), "the ports that were taken were tried");
+            assert!(proposals.next().is_none(), "the cluster tried the occupied ports first");
             cluster.assert_all_running();
         }
     }

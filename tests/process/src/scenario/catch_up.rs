@@ -71,7 +71,7 @@ pub(super) fn run(extent: Extent) {
         let _ending = SetOnDrop(&done);
         catch_up(&mut cluster, &topics, bytes);
         let terms_after = until("terms", TIMEOUT, || self::terms(&cluster, &topics));
-        assert_eq!(terms_after, terms, "leader epochs of the groups that were written");
+        assert_eq!(terms_after, terms, "the catch-up changes no leader epoch");
         println!("no election in the groups that were written: terms {:?}", terms.values().collect::<Vec<_>>());
     });
     for (node, largest) in cluster.nodes.iter().zip(&largest) {

@@ -78,7 +78,7 @@ pub(super) fn run(extent: Extent) {
     let left: Vec<String> = left.iter().map(|bytes| format!("{:.1}", *bytes as f64 / 1e6)).collect();
     let written = records as f64 * VALUE_BYTES as f64 / 1e6;
     println!("{:.1} s later the nodes hold {} MB of {written:.0} MB", began.elapsed().as_secs_f64(), left.join(", "));
-    assert_eq!(read(&bootstrap, keys), *table.lock().expect("no thread panics"), "the table is what was written");
+    assert_eq!(read(&bootstrap, keys), *table.lock().expect("no thread panics"), "each key has its latest value");
     cluster.assert_all_running();
 }
 
@@ -96,10 +96,10 @@ fn write(bootstrap: &str, records: u64, table: &Mutex<Vec<u64>>) -> Vec<Duration
             number += 1;
             let mut value = [0; VALUE_BYTES];
             value[..8].copy_from_slice(&number.to_le_bytes());
-            builder.append(0, Some(&key.to_le_bytes()), Some(&value), &[]).expect("a small batch");
+            builder.append(0, Some(&key.to_le_bytes()), Some(&value), &[]).expect("the record fits in the batch");
             written.push((key, number));
         }
-        let batch = builder.build(NO_PRODUCER).expect("a small batch");
+        let batch = builder.build(NO_PRODUCER).expect("the batch can be built");
         let began = Instant::now();
         client.produce(TOPIC, 0, &batch);
         let took = began.elapsed();
@@ -117,13 +117,13 @@ fn read(bootstrap: &str, keys: usize) -> Vec<u64> {
     let (mut table, mut next) = (vec![0; keys], 0);
     while next < end {
         for batch in Batches::new(client.fetch(TOPIC, 0, next, 4 << 20)) {
-            let batch = batch.expect("whole batches");
+            let batch = batch.expect("a broker sends whole batches");
             batch.validate_crc().expect("the batch's checksum is valid");
             next = batch.header().next_offset();
             for record in batch.records(1 << 20).expect("the batch's records are readable") {
                 let record = record.expect("the record is well-formed");
                 let number = |bytes: Option<&[u8]>| {
-                    u64::from_le_bytes(*bytes.and_then(|bytes| bytes.first_chunk()).expect("eight bytes"))
+                    u64::from_le_bytes(*bytes.and_then(|bytes| bytes.first_chunk()).expect("the field holds a u64"))
                 };
                 table[number(record.key.as_deref()) as usize] = number(record.value.as_deref());
             }

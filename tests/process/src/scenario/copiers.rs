@@ -149,7 +149,7 @@ fn check(written: u64, output: &[Vec<u64>]) {
     let mut numbers: Vec<u64> = output.iter().map(|value| value[0]).collect();
     numbers.sort_unstable();
     let wrong = (0..).zip(&numbers).find(|(expected, number)| expected != *number);
-    assert_eq!((wrong, numbers.len() as u64), (None, written), "(expected, found), and the number of records");
+    assert_eq!((wrong, numbers.len() as u64), (None, written), "each input number is copied exactly once");
     let mut counts: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
     output.iter().for_each(|value| counts.entry(value[0] % COUNTERS).or_default().extend(value.get(1)));
     for (counter, mut counts) in counts {

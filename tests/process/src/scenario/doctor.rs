@@ -19,7 +19,7 @@ pub(super) fn run() {
     await_finding(&cluster, 0, "3 partitions on 3 nodes can be written");
 
     cluster.nodes[1..].iter().for_each(crate::cluster::Node::pause);
-    assert_eq!(run_doctor(&cluster).status.code(), Some(1), "a leader has not noticed yet that its followers hang");
+    assert_eq!(run_doctor(&cluster).status.code(), Some(1), "kauri doctor exits with 1 when the followers hang");
     cluster.nodes[1..].iter().for_each(crate::cluster::Node::resume);
     await_finding(&cluster, 0, "3 partitions on 3 nodes can be written");
 

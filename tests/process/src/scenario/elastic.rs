@@ -194,7 +194,7 @@ fn grow_drain_and_shrink(idle_partitions: i32) {
     kauri(&cluster, "balance --watch", 0);
     let replicas: Vec<u64> = balance(&cluster).nodes.values().map(|node| node.replicas).collect();
     let even = 3 * u64::from((PARTITIONS + idle_partitions).unsigned_abs()) / 4;
-    assert_eq!(replicas, [even; 4], "replicas of each node");
+    assert_eq!(replicas, [even; 4], "replicas are spread evenly over the nodes");
     println!("a fourth node joined: {replicas:?} replicas after {} ms", started.elapsed().as_millis());
 
     let leader = client.leader_id(TOPIC, 0);

@@ -83,7 +83,7 @@ pub(super) fn run(extent: Extent) {
             assert!(count_log_lines(node, IS_WHOLE) > logged, "node {id} lost something and repaired nothing");
             assert_eq!(count_log_lines(node, SWITCHED), 0, "node {id} needed a snapshot");
         }
-        let [first, second] = flipped[..] else { panic!("two nodes were damaged") };
+        let [first, second] = flipped[..] else { panic!("the test must damage exactly two nodes") };
         println!("round {round}: {first} and {second} payloads flipped on two nodes, {} records read", written.len());
     }
     for round in 0..rounds_of_segments {

@@ -106,7 +106,7 @@ fn lose_a_follower(commands: &[String], is_killed: bool) {
         cluster.nodes[NODES - 1].kill();
         "killed"
     } else {
-        assert!(cluster.nodes[NODES - 1].terminate().success(), "the last node stops");
+        assert!(cluster.nodes[NODES - 1].terminate().success(), "the last node exits cleanly on SIGTERM");
         "stopped"
     };
     await_consumers(write(&mut Client::new(&bootstrap, TIMEOUT)));

@@ -144,7 +144,7 @@ async fn work_on(
             state.generation = generation.unwrap_or(state.generation);
         }
         let Ok(record) = next else { continue };
-        let record = record.expect("the client is open").expect("nothing is wrong with the partitions");
+        let record = record.expect("the client is open").expect("the consumer reports no partition error");
         *work.records().entry((record.partition, record.offset)).or_default() += 1;
         if record.offset % COMMIT_EVERY == 0 {
             let begun = Instant::now();
@@ -153,5 +153,5 @@ async fn work_on(
             }
         }
     }
-    consumer.close().await.expect("it has nothing to commit");
+    consumer.close().await.expect("the consumer closes without an error");
 }

@@ -148,7 +148,7 @@ fn run_normal_client(bootstrap: &str, over: &AtomicBool, slowest_ms: &AtomicU64)
         let offset = client.produce(TOPIC, partition, &batch);
         let found = client.fetch(TOPIC, partition, offset, 1 << 20);
         // Skip the first 16 bytes, where the broker sets the base offset and leader epoch.
-        assert_eq!(found.get(16..batch.len()), batch.get(16..), "what was written is read");
+        assert_eq!(found.get(16..batch.len()), batch.get(16..), "the fetched batch equals the produced batch");
         let elapsed = start.elapsed();
         slowest_ms.fetch_max(elapsed.as_millis() as u64, Ordering::Relaxed);
         served.slowest = served.slowest.max(elapsed);
@@ -172,7 +172,7 @@ fn drain(stream: &mut TcpStream) -> bool {
 /// A frame with its length in front.
 fn frame(parts: &[&[u8]]) -> Vec<u8> {
     let body = parts.concat();
-    let mut frame = u32::try_from(body.len()).expect("a small frame").to_be_bytes().to_vec();
+    let mut frame = u32::try_from(body.len()).expect("the frame's length fits a u32").to_be_bytes().to_vec();
     frame.extend_from_slice(&body);
     frame
 }
@@ -231,7 +231,7 @@ fn lengths(target: &Target, scale: usize) {
             let mut stream = target.open();
             drop(stream.write_all(&bytes));
             drop(stream.shutdown(Shutdown::Write));
-            assert!(drain(&mut stream), "length {length} stays open");
+            assert!(drain(&mut stream), "the connection stays open after a frame of length {length}");
         }
         // A 64 MiB Metadata request is rejected by its header, without waiting for the body.
         let mut bytes = (64i32 << 20).to_be_bytes().to_vec();
@@ -253,7 +253,7 @@ fn truncated(target: &Target, scale: usize) {
             for length in 0..whole.len() {
                 // Bytes are missing, then the connection ends.
                 let mut stream = target.open();
-                stream.write_all(&whole[..length]).expect("a node reads what may become a frame");
+                stream.write_all(&whole[..length]).expect("the node accepts a partial frame");
                 drop(stream.shutdown(Shutdown::Write));
                 assert!(drain(&mut stream), "half a frame keeps a connection open");
             }
@@ -333,8 +333,8 @@ fn bombs(target: &Target, scale: usize) {
         let bomb = |mebibytes: usize| {
             let zeros = vec![0; mebibytes << 20];
             let mut builder = BatchBuilder::new(compression);
-            builder.append(time * 10, None, Some(&zeros), &[]).expect("less than 2 GiB");
-            builder.append(time * 10 + 5, None, Some(b"behind it"), &[]).expect("less than 2 GiB");
+            builder.append(time * 10, None, Some(&zeros), &[]).expect("the record is below 2 GiB");
+            builder.append(time * 10 + 5, None, Some(b"behind it"), &[]).expect("the record is below 2 GiB");
             drop(zeros);
             let batch = builder.build(NO_PRODUCER).expect("the compressed batch fits");
             assert!(batch.len() < 1 << 20, "the {compression:?} batch has {} bytes", batch.len());

@@ -52,7 +52,7 @@ pub(super) fn run() {
     assert!(sum(&cluster, "kauri_wal_write_seconds_count", &[]) >= 10.0);
     // Leaders may move between the scrapes of two nodes, so poll until the sums settle.
     let all = read(&cluster.nodes[1], "kauri_replicas", &[]);
-    assert!(all >= 3.0, "{all} replicas on a node that has one of each partition, and of the metadata");
+    assert!(all >= 3.0, "kauri_replicas is {all}, expected at least 3: two partitions and the metadata");
     await_sums("all partitions led, and in sync", &cluster.nodes, [all, 0.0, 0.0]);
 
     cluster.nodes[0].kill();
@@ -84,7 +84,7 @@ fn check(text: &str) {
         .stdin(Stdio::piped())
         .spawn()
         .expect("promtool can be run: it is in Debian's package prometheus");
-    promtool.stdin.take().expect("stdin is piped").write_all(text.as_bytes()).expect("promtool reads");
+    promtool.stdin.take().expect("stdin is piped").write_all(text.as_bytes()).expect("promtool reads its input");
     assert!(promtool.wait().expect("a child can be waited for").success(), "promtool complains about\n{text}");
 }
 

@@ -33,7 +33,7 @@ pub(super) fn run(kills: usize, commands: &[String]) {
         killed.into_iter().for_each(|node| cluster.node(node).kill());
         let group = observer.until_shared_by(commands.len(), partitions, &mut members);
         let classic = group.members.iter().filter(|member| member.is_classic).count();
-        assert_eq!(classic, commands.len().abs_diff(step + 1), "members with the classic protocol");
+        assert_eq!(classic, commands.len().abs_diff(step + 1), "wrong number of members with the classic protocol");
         assert_eq!(group.group_type == GroupType::Classic, classic == commands.len(), "{group:?}");
         work.until_all_progress(partitions);
         killed.into_iter().for_each(|node| cluster.node(node).start());
@@ -42,6 +42,6 @@ pub(super) fn run(kills: usize, commands: &[String]) {
         println!("a {} group with {classic} classic members of {}{note}", group.group_type, commands.len());
     }
     observer.until_all_is_committed(&cluster, feed, &work, members, partitions);
-    assert_eq!(work.losses(), 0, "times that a member lost its partitions");
+    assert_eq!(work.losses(), 0, "no member loses its partitions during the migration");
     cluster.assert_all_running();
 }

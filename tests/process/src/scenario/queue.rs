@@ -190,7 +190,7 @@ impl Observer {
             let mut letters = kauri.subscribe(DEAD_LETTERS).await.expect("the topic exists");
             let mut ids = BTreeSet::new();
             while let Some(letter) = letters.next_until(&ends).await.expect("the topic can be read") {
-                let header = |name| letter.header(&format!("__dlq.errors.{name}")).expect("a letter names its record");
+                let header = |name| letter.header(&format!("__dlq.errors.{name}")).expect("the DLQ header exists");
                 let text = ["partition", "offset"].map(|name| String::from_utf8_lossy(&header(name)).into_owned());
                 ids.extend(numbers(&text.join(" ")));
             }

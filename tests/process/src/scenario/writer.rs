@@ -112,10 +112,10 @@ impl Writer {
         let text = fs::read_to_string(&self.acknowledgements).expect("the acknowledgements file exists");
         let mut records: BTreeMap<i32, Vec<(u64, i64)>> = BTreeMap::new();
         for line in text.lines() {
-            let words: Vec<i64> = line.split(' ').map(|word| word.parse().expect("a number")).collect();
+            let words: Vec<i64> = line.split(' ').map(|word| word.parse().expect("ack fields are numbers")).collect();
             let [partition, number, offset] = words[..] else { panic!("an acknowledgement is three numbers: {line}") };
-            let partition = i32::try_from(partition).expect("a partition");
-            records.entry(partition).or_default().push((u64::try_from(number).expect("a number"), offset));
+            let partition = i32::try_from(partition).expect("a partition index fits an i32");
+            records.entry(partition).or_default().push((u64::try_from(number).expect("record number >= 0"), offset));
         }
         Acknowledged { records }
     }
@@ -139,7 +139,7 @@ impl Writer {
         let report = line.trim_end().strip_prefix("report ").unwrap_or_else(|| panic!("the writer ended: {line}"));
         let number = |text: &str| text.parse().expect("reports are numbers");
         let partition = |text: &str| {
-            let (acknowledged, gap) = text.split_once(':').expect("a partition is two numbers");
+            let (acknowledged, gap) = text.split_once(':').expect("a partition's report is ACKNOWLEDGED:GAP");
             Progress { acknowledged: number(acknowledged), longest_gap: Duration::from_millis(number(gap)) }
         };
         report.split(' ').map(partition).collect()
@@ -167,8 +167,8 @@ impl Acknowledged {
 fn numbers(client: &mut Client, topic: &str, partition: i32) -> Vec<u64> {
     let number = |text: String| {
         let mut words = text.split(' ');
-        assert_eq!(words.next(), Some(partition.to_string().as_str()), "a record is where it was sent to");
-        words.next().expect("values have two numbers").parse().expect("a number")
+        assert_eq!(words.next(), Some(partition.to_string().as_str()), "a record is in the partition it was sent to");
+        words.next().expect("values have two numbers").parse().expect("a value's second word is a number")
     };
     values(client, topic, partition).into_iter().map(number).collect()
 }

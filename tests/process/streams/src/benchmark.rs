@@ -91,5 +91,5 @@ pub(crate) fn run(Options { java, records }: &Options) {
     let (speed, memory) = (ours.0 / theirs.0, ours.1 / theirs.1);
     println!("median records per CPU second: {:.0} against {:.0}, {speed:.2} times", ours.0, theirs.0);
     println!("peak memory: {} MiB against {} MiB, {memory:.2} times", ours.1, theirs.1);
-    assert!(speed >= 2.0 && memory <= 0.25, "the goal is twice the records and a quarter of the memory");
+    assert!(speed >= 2.0 && memory <= 0.25, "the goal of twice the throughput in a quarter of the memory is missed");
 }

@@ -97,7 +97,7 @@ fn count_exactly(bootstrap: &str, rounds: usize, mut set_running: impl FnMut(i32
     let counts = app.read_counts(total, true);
     for value in 0..VALUES {
         let expected = total / VALUES + u64::from(value < total % VALUES);
-        assert_eq!(counts[value.to_string().as_bytes()], expected, "the count of {value}");
+        assert_eq!(counts[value.to_string().as_bytes()], expected, "the count of {value} is wrong");
     }
     assert!(instances.iter_mut().all(|instance| instance.ended().is_none()), "an instance has stopped");
     println!("{total} records were counted exactly");
@@ -114,12 +114,12 @@ fn restart_and_rebuild(bootstrap: &str, keys: u64) {
         total += keys;
         assert!(app.read_counts(total, true).values().all(|count| *count == round));
         let metrics = app.until_metrics(0, |metrics| metrics["tasks"] == PARTITIONS && metrics["lag"] == 0);
-        let (restored, changelog) = (metrics["restored"].as_u64().expect("it is a number"), total - keys);
+        let (restored, changelog) = (metrics["restored"].as_u64().expect("`restored` is a number"), total - keys);
         println!(
             "{what}: {restored} of {changelog} changelog records were read, {} MiB",
             instance.memory_bytes("VmHWM") >> 20
         );
-        assert!(if round == 3 { restored >= keys } else { restored * 20 < keys }, "too few or too many");
+        assert!(if round == 3 { restored >= keys } else { restored * 20 < keys }, "wrong number of restored records");
         instance.kill();
         if round == 2 {
             assert!(damage_tables(&app.state(0)) > 0, "there is no table yet; use more keys");
@@ -131,14 +131,14 @@ fn restart_and_rebuild(bootstrap: &str, keys: u64) {
 /// Inverts bytes among the data of each table, which is noticed only when such a block is read.
 fn damage_tables(path: &Path) -> usize {
     if let Ok(entries) = fs::read_dir(path) {
-        return entries.map(|entry| damage_tables(&entry.expect("it can be listed").path())).sum();
+        return entries.map(|entry| damage_tables(&entry.expect("the state directory can be listed").path())).sum();
     }
     if !path.parent().is_some_and(|directory| directory.ends_with("1/tables")) {
         return 0;
     }
-    let mut bytes = fs::read(path).expect("it can be read");
+    let mut bytes = fs::read(path).expect("the table file can be read");
     let third = bytes.len() / 3;
     bytes.iter_mut().skip(third).step_by(4096).take(20).for_each(|byte| *byte = !*byte);
-    fs::write(path, bytes).expect("it can be written");
+    fs::write(path, bytes).expect("the table file can be written");
     1
 }

@@ -28,7 +28,7 @@ impl Application {
         let (kauri, output) = runtime.block_on(async {
             let kauri = kauri_client::connect(&bootstrap).await.expect("the cluster runs");
             for topic in [format!("{name}-in"), format!("{name}-out")] {
-                kauri.admin().ensure_topic(NewTopic::new(&topic).partitions(partitions)).await.expect("it is created");
+                kauri.admin().ensure_topic(NewTopic::new(&topic).partitions(partitions)).await.expect("topic exists");
             }
             let output = kauri.subscribe(&format!("{name}-out")).await.expect("the topic exists");
             (kauri, output)
@@ -60,7 +60,7 @@ impl Application {
         is_so: impl Fn(&serde_json::Value) -> bool,
     ) -> serde_json::Value {
         until("a change of the metrics", WAIT_MAX, || {
-            let log = fs::read_to_string(self.state(instance).with_extension("log")).expect("it was created");
+            let log = fs::read_to_string(self.state(instance).with_extension("log")).expect("the instance has a log");
             assert!(!log.contains("Error: "), "instance {instance} has stopped: {}", log.lines().last().unwrap_or(""));
             log.lines().rev().find_map(|line| serde_json::from_str(line).ok()).filter(&is_so)
         })

@@ -40,7 +40,7 @@ async fn send(kauri: &Client, keys: impl IntoIterator<Item = u32>) {
 }
 
 async fn within<T>(future: impl Future<Output = T>) -> T {
-    timeout(WAIT_MAX, future).await.expect("it happens in time")
+    timeout(WAIT_MAX, future).await.expect("the future completes within WAIT_MAX")
 }
 
 async fn until(mut is_so: impl AsyncFnMut() -> bool) {

@@ -187,7 +187,7 @@ fn heartbeats_follow_the_election_timeout() {
             .count()
     };
     let (usual, fast) = (heartbeats(""), heartbeats("election_timeout=1s"));
-    assert!((4 * usual..=6 * usual).contains(&fast), "{usual} and {fast}");
+    assert!((4 * usual..=6 * usual).contains(&fast), "expected about 5 times {usual} heartbeats, got {fast}");
 }
 
 #[test]

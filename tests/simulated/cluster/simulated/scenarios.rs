@@ -38,7 +38,7 @@ fn nodes_cut_off_from_the_leader_do_not_depose_it() {
     let (outcome, events) = scenario("bridge.plan");
     assert!(outcome.fault_effects.of(FaultEffect::Partition) > 0);
     let before = terms(&events, Span::seconds(20));
-    assert_eq!(before.len(), 4, "three partitions and the metadata");
+    assert_eq!(before.len(), 4, "the Raft groups are three partitions and the metadata");
     assert_eq!(terms(&events, Span::seconds(40)), before);
 }
 

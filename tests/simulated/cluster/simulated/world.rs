@@ -75,7 +75,7 @@ fn frame(number: u64) -> Vec<Bytes> {
 }
 
 fn number(frame: &[u8]) -> u64 {
-    u64::from_be_bytes(frame[10..18].try_into().expect("eight bytes"))
+    u64::from_be_bytes(frame[10..18].try_into().expect("the slice has 8 bytes"))
 }
 
 /// Returns the largest number in the file, and its slot.
@@ -356,7 +356,7 @@ fn run_with<const SYNCS: bool>(
 /// Counts how often a disk has a smaller number than its node acknowledged, at a start or at the end.
 fn losses<const SYNCS: bool>(seed: u64) -> usize {
     ACKNOWLEDGED.take();
-    let (_, _, history, world) = run::<SYNCS>(seed).expect("the toy does not fail");
+    let (_, _, history, world) = run::<SYNCS>(seed).expect("the run with the toy node succeeds");
     let mut acked: BTreeMap<u32, u32> = BTreeMap::new();
     for (send, _) in history.acknowledged() {
         let largest = acked.entry(send.partition.0).or_default();

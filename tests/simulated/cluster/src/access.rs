@@ -249,7 +249,7 @@ fn byte_quota_throttles_only_its_user_across_connections() {
     let [first, second, other] = ["bob", "bob", "eve"].map(|user| world.connect_as(NODE, user));
     let (request, start) = (produce_request(-1, batch_of_bytes(150_000, 1)), world.now);
     let throttle = world.call(first, &request, 9).throttle_time_ms;
-    assert!((5000..5100).contains(&throttle), "ten seconds of the rate are free: {throttle}");
+    assert!((5000..5100).contains(&throttle), "the quota allows a burst of 10 s; throttled for {throttle} ms");
     assert_eq!(world.call(other, &request, 9).throttle_time_ms, 0);
     assert!(world.is_served(first) && world.fetch(first, 0).error_code == ErrorCode::None);
     world.set_quota("mallory", "producer_byte_rate", Some(1.0));
@@ -267,7 +267,7 @@ fn byte_quota_throttles_only_its_user_across_connections() {
     world.set_quota("eve", "consumer_byte_rate", Some(10_000.0));
     let fetched = world.call(other, &fetch_request(0, 0, 0), 12);
     assert!((5000..5100).contains(&fetched.throttle_time_ms));
-    assert_eq!(values_of(&only_data(fetched)).len(), 1, "a response has a second of the rate, or one batch");
+    assert_eq!(values_of(&only_data(fetched)).len(), 1, "a response holds one second of quota, or one batch");
     world.assert_nothing_waits();
 }
 
@@ -299,7 +299,7 @@ fn quotas_of_request_time_and_of_connections_delay_requests() {
     world.set_quota("slow", "request_percentage", None);
     world.set_quota("slow", "no_such_quota", None);
     world.set_quota("slow", "request_percentage", Some(0.0001));
-    assert_eq!(seconds_for_20(&mut world, "slow"), 19, "each but the first waits for a second");
+    assert_eq!(seconds_for_20(&mut world, "slow"), 19, "each request after the first is throttled for 1 s");
     assert_eq!(seconds_for_20(&mut world, "other"), 0);
 
     let connection = world.connect(NODE);
@@ -307,5 +307,5 @@ fn quotas_of_request_time_and_of_connections_delay_requests() {
     assert_eq!(world.call(connection, &request, 1).entries[0].error_code, ErrorCode::InvalidRequest);
     request.entries[0].entity[0].entity_type = "ip".into();
     assert_eq!(world.call(connection, &request, 1).entries[0].error_code, ErrorCode::None);
-    assert_eq!(seconds_for_20(&mut world, "other"), 9, "a burst of ten, and one that overdraws it");
+    assert_eq!(seconds_for_20(&mut world, "other"), 9, "the quota allows a burst of 11, then one per second");
 }

@@ -123,7 +123,7 @@ fn partitions_that_are_always_due_do_not_starve_a_newer_one() {
         world.run_for(SECOND);
     }
     assert_eq!(compacted(&world, 2), 4);
-    assert!(world.metric(NODE, BACKLOG) > 0, "the others are still busy");
+    assert!(world.metric(NODE, BACKLOG) > 0, "other partitions still await compaction");
 }
 
 #[test]

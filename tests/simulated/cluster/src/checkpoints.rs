@@ -198,7 +198,7 @@ fn files_of_a_deleted_topic_are_removed_after_a_crash_at_any_point() {
         let files = world.nodes[&node].disk.files();
         files.filter(|file| matches!(file, FileName::Segment { .. })).count()
     };
-    assert!(segments(&world) >= PARTITIONS as usize, "{} files", segments(&world));
+    assert!(segments(&world) >= PARTITIONS as usize, "only {} segment files exist", segments(&world));
 
     world.send(connection, &delete_request(), 6);
     let mut disks = Vec::new();
@@ -247,6 +247,6 @@ fn node_exits_without_an_intact_checkpoint() {
     for number in checkpoints(&disk) {
         disk.flip(FileName::Checkpoint(number), 100);
     }
-    let exit = world.recovered(node, disk).expect_err("nothing leads to the state");
+    let exit = world.recovered(node, disk).expect_err("recovery fails when all checkpoints are damaged");
     assert!(matches!(exit, Exit::Damaged { .. }), "{exit}");
 }

@@ -51,7 +51,7 @@ impl World {
             let connection = self.connect(leader);
             let data = self.fetch(connection, from);
             self.close(connection);
-            assert_eq!(data.error_code, ErrorCode::None, "at {from}");
+            assert_eq!(data.error_code, ErrorCode::None, "the fetch at offset {from} failed");
             let records: Bytes = data.records.unwrap_or_default().to_bytes();
             for batch in Batches::new(records) {
                 let batch = batch.unwrap();

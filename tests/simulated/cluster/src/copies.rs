@@ -80,7 +80,7 @@ fn copies<'a>(slices: impl IntoIterator<Item = &'a Bytes>) -> BTreeSet<usize> {
 fn a_small_batch_is_copied_once_for_all_readers() {
     let BatchBuffers { frame, seen, .. } = produce_and_fetch(1000, &[]);
     assert_eq!(copies(&seen.wal), copies([&frame]));
-    assert_eq!(copies(&seen.peers).len(), 2, "one copy for each follower");
+    assert_eq!(copies(&seen.peers).len(), 2, "the batch is copied once for each follower");
     let read = copies(&seen.clients);
     assert_eq!(read.len(), 1, "two responses share one copy");
     assert!(read.is_disjoint(&copies(&seen.wal)));
@@ -93,5 +93,5 @@ fn a_small_batch_in_a_larger_frame_is_copied_twice_at_most() {
     let (received, written, read) = (copies([&frame]), copies(&seen.wal), copies(&seen.clients));
     assert_eq!((received.len(), written.len(), read.len()), (1, 1, 1), "two responses share one copy");
     assert!(received.is_disjoint(&written) && written.is_disjoint(&read) && received.is_disjoint(&read));
-    assert_eq!(copies(&seen.peers).len(), 2, "one copy for each follower");
+    assert_eq!(copies(&seen.peers).len(), 2, "each follower gets one copy");
 }

@@ -68,7 +68,7 @@ fn brokers(world: &mut World, machine: i32) -> Vec<i32> {
 /// Produces to the leader that `machine` reports.
 fn write(world: &mut World, machine: i32, value: &str) {
     let leader = world.metadata(NodeId(machine), &[TOPIC]).topics[0].partitions[0].leader_id;
-    let leader = brokers(world, machine).into_iter().find(|machine| machine % 10 == leader).expect("a leader");
+    let leader = brokers(world, machine).into_iter().find(|machine| machine % 10 == leader).expect("a leader exists");
     let connection = world.connect(NodeId(leader));
     assert_eq!(world.produce(connection, batch(&[value])).error_code, ErrorCode::None);
 }
@@ -191,7 +191,7 @@ fn a_copy_with_a_new_id_is_a_cluster_of_its_own() {
     let id = ClusterId(Uuid([7; 16]));
     let mixed = [identity(&world, 11), identity(&World::formed(1), 1)];
     assert_eq!(
-        set_cluster_id(&mixed, id, &mut |_, _| panic!("no disk is touched")),
+        set_cluster_id(&mixed, id, &mut |_, _| panic!("set_cluster_id must not write to disks of mixed clusters")),
         Err(SetClusterIdError::OtherCluster(1))
     );
     // Simulate an interrupted first attempt, which sets a new cluster id in only two data directories.

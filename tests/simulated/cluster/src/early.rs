@@ -98,7 +98,7 @@ fn deposed_controller_never_reports_unknown_topics() {
     let connection = world.connect(others[0]);
     let created = world.call(connection, &create_request(&[LATER], 1, 3), 7);
     assert_eq!(created.topics[0].error_code, ErrorCode::None);
-    assert_eq!(world.groups(replaced)[&GroupId::METADATA].role, Role::Leader, "the deposed leader is unaware");
+    assert_eq!(world.groups(replaced)[&GroupId::METADATA].role, Role::Leader, "the deposed leader acts as leader");
     assert_eq!(world.errors(replaced, &[LATER]), [ErrorCode::LeaderNotAvailable]);
     assert_eq!(world.errors(others[1], &[LATER, "never"]), [ErrorCode::None, ErrorCode::UnknownTopicOrPartition]);
 

@@ -298,7 +298,7 @@ fn a_successor_gets_the_replicas_of_its_node_and_no_others_move() {
     assert_eq!(replace(3, 7), ErrorCode::PolicyViolation);
     world.restart_running();
     world.run_for(Duration::from_secs(30));
-    assert_eq!(world.image().node(NodeId(4)).unwrap().intent, NodeIntent::Active, "its successor has not joined");
+    assert_eq!(world.image().node(NodeId(4)).unwrap().intent, NodeIntent::Active, "node 4 awaits its successor");
     world.join(NodeId(7));
     world.run_until_removed(&[4]);
     world.run_for(Duration::from_secs(30));
@@ -443,5 +443,5 @@ fn a_stop_is_safe_only_while_the_other_voters_run_and_stay() {
     assert_eq!(world.check_stop(1, &[2]), safe);
 
     world.set_intent(&[3], NodeIntent::Leaving);
-    assert!(lost(world.check_stop(1, &[2])).1, "two replicas are about to be left");
+    assert!(lost(world.check_stop(1, &[2])).1, "the stop check does not count on the leaving node's replica");
 }

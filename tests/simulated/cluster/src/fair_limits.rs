@@ -144,7 +144,7 @@ fn a_user_with_many_groups_does_not_fill_the_coordinator() {
     groups.iter().for_each(|group| assert_eq!(fixture.commit(fixture.eve, group, 0), ErrorCode::None));
     let grown =
         groups.iter().filter(|group| fixture.commit(fixture.eve, group, OFFSET_METADATA_BYTES_MAX) == ErrorCode::None);
-    assert_eq!((grown.count() * group_bytes) >> 20, 17, "three quarters of 24 MiB");
+    assert_eq!((grown.count() * group_bytes) >> 20, 17, "one user's offsets get at most 3/4 of 24 MiB");
     fixture.restart();
     assert_eq!(fixture.commit(fixture.eve, "eve-more", 0), ErrorCode::InvalidCommitOffsetSize);
     assert_eq!(fixture.commit(fixture.eve, &groups[0], OFFSET_METADATA_BYTES_MAX), ErrorCode::None);
@@ -173,7 +173,7 @@ fn open_transactions_of_one_user_hold_up_no_offsets_of_another() {
     let mut fixture = Fixture::new();
     let open =
         (0..20).take_while(|number| fixture.send_offsets(fixture.eve, &format!("eve-{number}")) == ErrorCode::None);
-    assert_eq!(open.count(), 7, "half of 3 MiB");
+    assert_eq!(open.count(), 7, "one user's transactional offsets get at most half of 3 MiB");
     assert_eq!(fixture.send_offsets(fixture.bob, "bob"), ErrorCode::None);
 }
 
@@ -191,7 +191,7 @@ fn a_user_with_many_transactional_ids_does_not_fill_the_coordinator() {
         errors.extend((0..500).map(|_| fixture.world.wait::<InitProducerIdRequest>(fixture.eve).error_code));
     }
     let taken = errors.iter().filter(|error| **error == ErrorCode::None).count();
-    assert!((7000..7500).contains(&taken), "half of 16 MiB: {taken}");
+    assert!((7000..7500).contains(&taken), "one user gets at most half of 16 MiB; {taken} requests succeeded");
     fixture.restart();
     assert_eq!(fixture.init(fixture.eve, Some("more")), Err(ErrorCode::PolicyViolation));
     assert!(fixture.init(fixture.eve, Some(&id(0))).is_ok() && fixture.init(fixture.bob, Some("bob")).is_ok());
@@ -210,7 +210,7 @@ fn the_configurations_of_one_user_do_not_fill_the_metadata() {
     };
     let eve = fixture.eve;
     let created = (0..600).take_while(|number| create(&mut fixture, eve, &format!("eve-{number}")) == ErrorCode::None);
-    assert_eq!(created.count(), 256, "half of 4 MiB");
+    assert_eq!(created.count(), 256, "one user gets at most half of the 4 MiB limit");
     fixture.restart();
     let Fixture { eve, bob, .. } = fixture;
     assert_eq!(create(&mut fixture, eve, "eve"), ErrorCode::PolicyViolation);
@@ -275,8 +275,8 @@ fn a_user_who_reads_no_response_delays_no_other_user() {
         }
         fixture.world.run_for(Duration::from_millis(1));
         let start = fixture.world.now;
-        assert!(!values_of(&fixture.world.fetch(fixture.bob, 0)).is_empty(), "after {number} connections");
-        assert!(fixture.world.now.since(start) < Duration::from_millis(100), "after {number} connections");
+        assert!(!values_of(&fixture.world.fetch(fixture.bob, 0)).is_empty(), "no records after {number} connections");
+        assert!(fixture.world.now.since(start) < Duration::from_millis(100), "slow fetch after {number} connections");
     }
 }
 

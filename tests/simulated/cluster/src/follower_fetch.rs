@@ -168,7 +168,7 @@ fn commits_reach_a_follower_at_once_while_it_has_consumers() {
     // The group hibernates during the poll, so the leader sends the follower no messages.
     let connection = fixture.poll(2);
     fixture.world.run_for(45 * SECOND);
-    assert_eq!(fixture.world.inspect(fixture.follower).active_groups, 1, "only metadata is awake");
+    assert_eq!(fixture.world.inspect(fixture.follower).active_groups, 1, "only the metadata group is active");
     fixture.produce(batch(&["c"]));
     let (data, took) = fixture.wait(connection);
     assert_eq!((values_of(&data), took), (vec!["c".to_owned()], Duration::ZERO));

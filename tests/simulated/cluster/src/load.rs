@@ -147,8 +147,8 @@ fn timestamps_roll_a_bounded_number_of_segments_per_node() {
         let is_segment = |file: &FileName| matches!(file, FileName::Segment { kind: SegmentFile::Log, .. });
         let segments = world.nodes[&node].disk.files().filter(is_segment).count();
         let own = PARTITIONS * SEGMENTS_UNSYNCED_OWN;
-        assert!((own..=own + SEGMENTS_UNSYNCED_SHARED).contains(&segments), "{segments} segments");
-        assert!(restarts || segments == own + SEGMENTS_UNSYNCED_SHARED, "{segments} segments");
+        assert!((own..=own + SEGMENTS_UNSYNCED_SHARED).contains(&segments), "unexpected segment count {segments}");
+        assert!(restarts || segments == own + SEGMENTS_UNSYNCED_SHARED, "unexpected segment count {segments}");
     }
 }
 
@@ -199,7 +199,7 @@ fn fetch_from_disk_fills_the_requested_byte_limits() {
         let response = only_data(world.call::<FetchRequest>(connection, &request, 12));
         let bytes = response.records.unwrap().len();
         let limit = FETCH_BYTES_MAX.min(partition_max as usize).min(max as usize);
-        assert!((limit - BATCH - 1000..=limit).contains(&bytes), "{bytes} of {limit} bytes");
+        assert!((limit - BATCH - 1000..=limit).contains(&bytes), "the fetch returned {bytes} bytes, limit {limit}");
     }
     world.assert_nothing_waits();
 }
@@ -223,7 +223,7 @@ fn stalled_readers_hold_bounded_memory_and_are_disconnected() {
     assert!(held.iter().filter(|held| **held > BATCH).count() > 15, "many readers get memory: {held:?}");
     assert!(held.iter().all(|held| *held < FETCH_BYTES_MAX + BATCH));
     let sum: usize = held.iter().sum();
-    assert!(sum < Resources::REFERENCE.response_bytes + RESPONSE_RESERVE_BYTES + BATCH, "{sum} bytes");
+    assert!(sum < Resources::REFERENCE.response_bytes + RESPONSE_RESERVE_BYTES + BATCH, "responses hold {sum} bytes");
     assert!(sum > Resources::REFERENCE.response_bytes * 3 / 4, "responses hold only {sum} bytes");
 
     let connection = world.connect(node);
@@ -232,7 +232,7 @@ fn stalled_readers_hold_bounded_memory_and_are_disconnected() {
     let waited = world.run_until("who reads is served", |world| world.has_response(connection));
     assert!(waited <= CLIENT_STALL_LOADED_MAX, "{waited:?}");
     assert_eq!(values_of(&only_data(world.response::<FetchRequest>(connection).unwrap()))[0].len(), BATCH);
-    assert!(stuck.iter().any(|connection| !world.clients[connection].closed), "no more are closed than is needed");
+    assert!(stuck.iter().any(|connection| !world.clients[connection].closed), "some stalled connections stay open");
     world.run_for(CLIENT_STALL_MAX);
     assert!(stuck.iter().all(|connection| world.clients[connection].closed));
     assert!(!world.clients[&connection].closed);

@@ -86,7 +86,7 @@ fn directory_reset_resumes_after_a_crash_at_any_step() {
         world.kill(victim);
         world.start(victim);
         world.run_until_filled(victim);
-        assert_eq!(world.read_all(), ["a"], "after {moment} steps");
+        assert_eq!(world.read_all(), ["a"], "records differ after an interruption at step {moment}");
     }
 }
 
@@ -141,7 +141,7 @@ fn nodes_that_all_lost_their_logs_form_no_other_cluster() {
     assert_eq!(world.leader(GroupId::METADATA), None, "the nodes wait for the operator");
     for node in NODES {
         assert_eq!(world.identity(node).cluster, before.cluster);
-        assert!(world.has_set_aside(node, FIRST_FILE), "node {node} keeps what it has");
+        assert!(world.has_set_aside(node, FIRST_FILE), "node {node} sets its old WAL file aside");
     }
 }
 
@@ -199,7 +199,7 @@ fn interrupted_restore_of_set_aside_files_can_be_repeated() {
         assert!(attempt(&mut disk, operations).is_err());
         let identity = attempt(&mut disk, u32::MAX).unwrap();
         assert_eq!((identity.directory, identity.moving), (before.directory, None));
-        assert!(disk.bytes(FIRST_FILE) == log, "after {operations} operations");
+        assert!(disk.bytes(FIRST_FILE) == log, "the WAL differs after a crash at operation {operations}");
     }
 }
 

@@ -36,11 +36,11 @@ fn a_leader_that_is_cut_off_sends_its_clients_to_the_new_one() {
         let refused = only_part(world.wait::<ProduceRequest>(producer));
         assert_eq!(refused.error_code, ErrorCode::NotLeaderOrFollower, "{how}");
         let responded = world.now.since(begun);
-        assert!(responded < Duration::from_secs(2), "{how}: after {responded:?}");
+        assert!(responded < Duration::from_secs(2), "{how}: the error response took {responded:?}");
 
         world.run_until("another one leads", |world| world.leader(GROUP).is_some_and(|leader| leader != old));
         let led = world.now.since(begun);
-        assert!(led < Duration::from_secs(2), "{how}: after {led:?}");
+        assert!(led < Duration::from_secs(2), "{how}: electing a new leader took {led:?}");
         assert_ne!(world.groups(old)[&GROUP].role, Role::Leader, "{how}");
         let named = world.metadata(old, &[TOPIC]).topics[0].partitions[0].leader_id;
         assert_ne!(named, old.0, "{how}: the old leader no longer advertises itself");
@@ -65,11 +65,11 @@ fn leaders_are_reelected_promptly_when_links_return() {
         world.run_until_led(GROUP);
         ids.iter().for_each(|node| world.isolate(*node));
         world.run_for(Duration::from_secs(seconds));
-        assert_eq!(world.leader(GROUP), None, "after {seconds} s without links");
+        assert_eq!(world.leader(GROUP), None, "a leader remains after {seconds} s of isolation");
         world.cuts.clear();
         let back = world.run_until("the partition is led again", |world| world.leader(GROUP).is_some());
         // Allow time to redial the links.
-        assert!(back < Duration::from_secs(4), "{back:?} after {seconds} s");
+        assert!(back < Duration::from_secs(4), "the election took {back:?} after {seconds} s of isolation");
         world.run_for(Duration::from_secs(60));
     }
 }

@@ -486,7 +486,7 @@ fn a_live_group_is_upgraded_and_downgraded_without_losing_partitions() {
     member.clone().leave(&mut world, LEAVE_EPOCH);
     assert_eq!(listed(&mut world), "classic PreparingRebalance");
     assert_eq!(member.beat(&mut world).error_code, ErrorCode::UnknownMemberId);
-    assert_eq!(classic.beat(&mut world), ErrorCode::RebalanceInProgress, "its generation is still valid");
+    assert_eq!(classic.beat(&mut world), ErrorCode::RebalanceInProgress, "the classic member's generation is valid");
     assert_eq!(commit(&mut world, classic.connection, &classic.id, classic.generation, 0), ErrorCode::None);
     assert_eq!(classic.join(&mut world).leader, classic.id);
 }

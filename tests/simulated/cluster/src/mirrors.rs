@@ -253,7 +253,7 @@ fn batches_captured_from_kafka_keep_their_bytes() {
         mirror.import(0, &batches);
         assert_eq!(mirror.read(0, 1), batches, "{}", topic.topic);
         mirror.restart();
-        assert_eq!(mirror.read(0, 1 << 20), batches, "{} after a restart", topic.topic);
+        assert_eq!(mirror.read(0, 1 << 20), batches, "batches of {} differ after a restart", topic.topic);
     }
 }
 
@@ -268,8 +268,8 @@ fn batches_keep_offsets_and_bytes_in_memory_and_on_disk() {
         assert_eq!(mirror.import(12, &batches[3..]), 5_000_001_001);
         for (position, seconds) in [("memory", 0), ("the replayed log", 60), ("segments", 0)] {
             for bytes_max in [1, 200, 1 << 20] {
-                assert_eq!(mirror.read(0, bytes_max), batches, "from {position}, {bytes_max} bytes at a time");
-                assert_eq!(mirror.read(3_000_000_000, bytes_max), batches[7..], "from a gap in {position}");
+                assert_eq!(mirror.read(0, bytes_max), batches, "wrong read from {position}, max {bytes_max} bytes");
+                assert_eq!(mirror.read(3_000_000_000, bytes_max), batches[7..], "wrong read at a gap in {position}");
             }
             assert_eq!(mirror.position(), (0, 5_000_001_001, SOURCE_EPOCH));
             let leader = mirror.world.run_until_led(GROUP);
@@ -305,7 +305,7 @@ fn retries_and_racing_importers_store_nothing_twice() {
     }
     let ahead = mirror.send(ImportPartition { log_start_offset: 5, ..part(12, &[at(12, 2)]) });
     assert_eq!((ahead.error_code, ahead.log_start_offset, ahead.end_offset), (ErrorCode::None, 0, 11));
-    assert_eq!(ahead.synced_ms, 30, "the latest of the imports that were applied");
+    assert_eq!(ahead.synced_ms, 30, "synced_ms comes from the last applied import");
     assert_eq!(mirror.read(0, 1 << 20), batches);
 }
 
@@ -340,7 +340,7 @@ fn a_gap_of_any_length_takes_one_segment_and_many_gaps_must_wait() {
     let batches = [at(0, 1), at(FAR, 1)];
     let mut end = mirror.import(0, &batches);
     mirror.world.run_for(Duration::from_secs(60));
-    assert_eq!(mirror.segment_files(NODE).len(), 6, "three segments with their checksums");
+    assert_eq!(mirror.segment_files(NODE).len(), 6, "three segments and their checksum files exist");
     mirror.restart();
     assert_eq!((mirror.read(0, 1), mirror.read(FAR / 2, 1)), (batches.to_vec(), batches[1..].to_vec()));
 
@@ -396,7 +396,7 @@ fn no_position_of_a_consumer_looks_truncated() {
     assert!(new.partition_leader_epoch >= SOURCE_EPOCH + 100_000);
     for (requested, epoch, end) in [(2, 2, 10), (3, 3, 20), (5, 3, 20), (7, 7, 42), (SOURCE_EPOCH, 7, 42)] {
         let found = mirror.world.epoch_end(NODE, -1, requested);
-        assert_eq!((found.leader_epoch, found.end_offset), (epoch, end), "epoch {requested}");
+        assert_eq!((found.leader_epoch, found.end_offset), (epoch, end), "wrong end of leader epoch {requested}");
     }
 }
 
@@ -439,7 +439,7 @@ fn repair_and_rescue_work_over_fillers() {
         for (batch, offset) in batches.iter().zip((0..).step_by(10)).skip(1) {
             let is_lost = (nodes, offset) == (1, 170);
             let expected = if is_lost { Err(ErrorCode::KafkaStorageError) } else { Ok(vec![batch.clone()]) };
-            assert_eq!(mirror.fetch(offset - 5, 1), expected, "before {offset} with {nodes} nodes");
+            assert_eq!(mirror.fetch(offset - 5, 1), expected, "wrong fetch before offset {offset}, {nodes} nodes");
         }
     }
 }

@@ -61,7 +61,7 @@ fn idle_producer_expires_and_resumes_its_sequence() {
     assert_eq!(world.producers(leader, 1), [[7, 8]]);
     world.run_for(Duration::from_secs(20));
     assert_eq!(world.producers(leader, 1), [[8]]);
-    assert_eq!(world.groups(leader)[&GROUP].last.0, before.0 + 1, "one command, and none where nothing is due");
+    assert_eq!(world.groups(leader)[&GROUP].last.0, before.0 + 1, "producer expiry appends exactly one entry");
     world.run_until_equal(GROUP);
     for sequence in [1, 2] {
         assert_eq!(world.send_as(connection, 7, sequence).base_offset, 5 + i64::from(sequence));
@@ -90,7 +90,7 @@ fn no_producer_is_forgotten_because_a_clock_is_wrong() {
     assert_eq!(world.send_as(connection, 7, 0).base_offset, 0);
     world.ahead.clear();
     world.run_for(Duration::from_secs(10));
-    assert!(world.producers(leader, 1)[0].is_empty(), "a minute is over by all clocks");
+    assert!(world.producers(leader, 1)[0].is_empty(), "the producer expires after a minute on all clocks");
 }
 
 /// The producer wrote to all partitions, so it is due to expire in all of them at once.

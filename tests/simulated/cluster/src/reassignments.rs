@@ -250,7 +250,7 @@ fn a_replica_in_the_new_nodes_rack_serves_a_move_and_otherwise_a_follower() {
         await_moves(&mut world);
         let served = |node: &i32| world.metric(NodeId(*node), "kauri_move_served_bytes_total");
         let fetched = world.metric(NodeId(new), "kauri_moved_bytes_total");
-        assert!(fetched >= 5_000_000 && servers.iter().map(served).sum::<u64>() >= fetched, "to node {new}");
+        assert!(fetched >= 5_000_000 && servers.iter().map(served).sum::<u64>() >= fetched, "node {new} lacks bytes");
     }
 }
 

@@ -271,10 +271,10 @@ fn recovery_can_be_rerun_after_a_crash_at_any_operation() {
     for moment in 0..operations {
         NODES.into_iter().for_each(|node| drop(world.lose_disk(node)));
         world.nodes.get_mut(&survivor).unwrap().disk = disk.clone();
-        assert!(recover(&mut world, &[survivor], moment).is_err(), "after {moment} operations");
+        assert!(recover(&mut world, &[survivor], moment).is_err(), "recovery must fail at operation {moment}");
         recover(&mut world, &[survivor], usize::MAX).unwrap();
         let (_, after) = plan(&mut world, &[survivor]);
-        assert_eq!(after.sole_voters().count(), 0, "after {moment} operations");
+        assert_eq!(after.sole_voters().count(), 0, "sole voters remain after a crash at operation {moment}");
     }
     NODES.into_iter().for_each(|node| world.start(node));
     world.run_until_led(GROUP);
@@ -318,9 +318,9 @@ fn wal_rejected_at_startup_is_salvaged_up_to_the_damage() {
     // After a crash at any operation, rerunning the recovery gives the same result.
     for moment in 0..operations {
         world.nodes.get_mut(&survivor).unwrap().disk = damaged.clone();
-        assert!(recover(&mut world, &[survivor], moment).is_err(), "after {moment} operations");
+        assert!(recover(&mut world, &[survivor], moment).is_err(), "recovery must fail at operation {moment}");
         recover(&mut world, &[survivor], usize::MAX).unwrap();
-        assert_eq!(plan(&mut world, &[survivor]).1.sole_voters().count(), 0, "after {moment} operations");
+        assert_eq!(plan(&mut world, &[survivor]).1.sole_voters().count(), 0, "sole voter left by crash at {moment}");
     }
     NODES.into_iter().for_each(|node| world.start(node));
     world.run_until_led(GROUP);

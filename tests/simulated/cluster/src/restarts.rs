@@ -118,7 +118,7 @@ fn incoming_writes_do_not_delay_a_shutdown() {
     }
     assert_eq!(world.nodes[&stopped].exit, Some(Exit::Stopped));
     let after = world.recovered(stopped, world.nodes[&stopped].disk.clone()).expect("recovery succeeds");
-    assert!(after.checkpoint > before, "{:?} follows {before:?}", after.checkpoint);
+    assert!(after.checkpoint > before, "checkpoint {:?} is not newer than {before:?}", after.checkpoint);
 }
 
 /// A leader that is shut down before it starts serving still hands over leadership.

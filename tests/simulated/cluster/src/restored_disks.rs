@@ -63,7 +63,7 @@ fn rejoin(world: &mut World, end: u64, expected: &[&str]) {
     assert_eq!(given_up(world, NEWEST, GROUP), [(1, end)]);
     assert!(NODES[..2].iter().all(|node| world.inspect(*node).given_up.is_empty()));
     let kept = &world.nodes[&NEWEST].disk.diverged;
-    assert!(kept.iter().any(|file| file.windows(6).any(|bytes| bytes == b"lost-1")), "its records are kept");
+    assert!(kept.iter().any(|file| file.windows(6).any(|bytes| bytes == b"lost-1")), "the diverged records are kept");
     world.kill(NODES[0]);
     assert_eq!(world.read_all(), expected);
 }
@@ -242,7 +242,7 @@ fn producer_ids_issued_after_the_backup_are_not_reused() {
         lost = ids(world, &NODES);
     });
     let new = ids(&mut world, &NODES[..2]);
-    assert!(new.iter().min() > lost.iter().max(), "{new:?} after {lost:?}");
+    assert!(new.iter().min() > lost.iter().max(), "new ids {new:?} must exceed the lost ids {lost:?}");
 }
 
 #[test]

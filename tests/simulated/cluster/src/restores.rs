@@ -50,7 +50,7 @@ fn staggered() -> (World, [Disk; 3]) {
 fn assert_continues_from_node_3(world: &mut World, records: &[&str]) {
     NODES[..2].iter().for_each(|node| world.start(*node));
     world.run_for(Duration::from_secs(5));
-    assert_eq!(world.leader(GROUP), None, "the older copies elect nobody");
+    assert_eq!(world.leader(GROUP), None, "the nodes restored from older copies elect no leader");
     world.start(NODES[2]);
     write(world, "after");
     world.run_until_three_vote(GroupId::METADATA);

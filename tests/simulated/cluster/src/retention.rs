@@ -118,7 +118,7 @@ fn log_start_offset_survives_a_crash_during_deletion() {
         world.isolate(leader);
         world.start(leader);
         world.run_for(Duration::from_millis(500));
-        assert_eq!(world.groups(leader)[&GROUP].log_start.0, round, "the log start on node {leader}");
+        assert_eq!(world.groups(leader)[&GROUP].log_start.0, round, "wrong log start offset on node {leader}");
         world.cuts.clear();
         world.run_until_equal(GROUP);
     }

@@ -38,7 +38,7 @@ fn written(config: fn(&mut NodeConfig)) -> World {
     world.close(connection);
     world.run_for(Duration::from_secs(50));
     for node in [1, 2, 3] {
-        assert!(logs(&world, NodeId(node)).len() >= 3, "several segments");
+        assert!(logs(&world, NodeId(node)).len() >= 3, "each node has at least three segments");
     }
     world
 }
@@ -202,7 +202,7 @@ fn two_unreadable_sectors(one: usize, other: usize) {
     }
     world.run_for(Duration::from_secs(20));
     for node in [1, 2].map(NodeId) {
-        assert_eq!(world.nodes[&node].disk.unreadable, None, "written again on node {node}");
+        assert_eq!(world.nodes[&node].disk.unreadable, None, "node {node} rewrites the unreadable data");
         assert_eq!(world.inspect(node).damaged, 0);
         verify(&world, node);
     }
@@ -306,7 +306,7 @@ fn first_scrub_round_after_a_restart_covers_all_partitions() {
         world.flip(victim, 0, 100_000 * (start + 1));
         world.run_until("the first round is over", |world| world.inspect(victim).scrub.rounds == 1);
         world.run_until("everything is repaired", |world| world.inspect(victim).repairs.repaired == 1);
-        assert_eq!(world.inspect(victim).scrub.rounds, 1, "start {start}");
+        assert_eq!(world.inspect(victim).scrub.rounds, 1, "one scrub round finds the damage (start {start})");
     }
 }
 

@@ -34,7 +34,7 @@ fn new_topic_has_leaders_when_creation_returns() {
         let metadata = world.metadata(node, &[&name]);
         for partition in &metadata.topics[0].partitions {
             assert_eq!(partition.error_code, ErrorCode::None);
-            assert_eq!(partition.leader_id, partition.replica_nodes[0], "the preferred leader, from the first moment");
+            assert_eq!(partition.leader_id, partition.replica_nodes[0], "the preferred replica leads from the start");
         }
     }
     world.assert_nothing_waits();
@@ -200,7 +200,7 @@ fn topic_creation_waits_for_founders_to_register() {
     assert_eq!(refused.topics[0].error_code, ErrorCode::InvalidReplicationFactor, "the wait has timed out");
     world.send(connection, &create_request(&[TOPIC], 1, 3), 7);
     let impossible = world.create_topics(NodeId(1), &["other"], 1, 4);
-    assert_eq!(impossible.topics[0].error_code, ErrorCode::InvalidReplicationFactor, "there will never be four");
+    assert_eq!(impossible.topics[0].error_code, ErrorCode::InvalidReplicationFactor, "four replicas need four nodes");
     world.run_for(Duration::from_secs(1));
     assert!(!world.has_response(connection));
     world.start(NodeId(3));
@@ -527,7 +527,7 @@ fn config_values_cannot_make_the_metadata_too_large_for_a_snapshot() {
     }
     assert_eq!(created, CONFIG_TEXT_BYTES_MAX / (TEXTS.len() * VALUE_BYTES));
     assert_eq!(change(&mut world, node, &[(TEXTS[0], 0, Some("*"))]), ErrorCode::PolicyViolation);
-    assert_eq!(change(&mut world, node, &[(LARGEST, 0, Some("10"))]), ErrorCode::None, "numbers are not limited");
+    assert_eq!(change(&mut world, node, &[(LARGEST, 0, Some("10"))]), ErrorCode::None, "numeric configs are exempt");
     let deletion =
         DeleteTopicsRequest { topic_names: vec![Str::from("0-0")], timeout_ms: 30_000, ..Default::default() };
     assert_eq!(world.call(connection, &deletion, 5).responses[0].error_code, ErrorCode::None);

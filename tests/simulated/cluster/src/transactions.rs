@@ -351,7 +351,7 @@ fn a_deleted_topic_does_not_hold_a_transaction_up() {
     assert_eq!(
         (fixture.committed(), fixture.fetch(0).high_watermark),
         (stable(&["b"]), 2),
-        "the old marker is not here"
+        "the log has no marker of the earlier transaction"
     );
 }
 
@@ -381,10 +381,10 @@ fn aborted_transactions_are_listed_from_the_log_after_they_have_left_the_state()
     }
     fixture.write(12, 0, "open");
     assert_eq!(fixture.fetch(0).aborted_transactions.unwrap().len(), count);
-    assert_eq!(fixture.fetch(21).aborted_transactions.unwrap()[0].first_offset, 20, "its marker is the first batch");
+    assert_eq!(fixture.fetch(21).aborted_transactions.unwrap()[0].first_offset, 20, "the abort at 21 is listed");
     let end = fixture.fetch(0).high_watermark;
     assert_eq!(fixture.world.delete_records(fixture.connection, end), Ok(end));
-    assert_eq!(fixture.fetch(end).last_stable_offset, end, "never below the log start");
+    assert_eq!(fixture.fetch(end).last_stable_offset, end, "the last stable offset is never below the log start");
 }
 
 #[test]
@@ -508,7 +508,7 @@ fn an_offset_does_not_expire_while_a_transaction_has_another_one_pending() {
     fixture.world.run_for(Duration::from_secs(22));
     assert_eq!(fixture.end(5, false), ErrorCode::None);
     fixture.world.run_for(Duration::from_millis(100));
-    assert_eq!(fixture.stable_offset(), (ErrorCode::None, 1), "the input is read again from here");
+    assert_eq!(fixture.stable_offset(), (ErrorCode::None, 1), "an abort keeps the previous committed offset");
     fixture.world.run_for(Duration::from_secs(10));
     assert_eq!(fixture.stable_offset(), (ErrorCode::None, -1), "the offset has expired");
 }
@@ -537,7 +537,7 @@ fn transaction_timeout_keeps_running_across_coordinator_restarts() {
     for value in ["a", "b"] {
         assert_eq!(fixture.write(12, 0, value), ErrorCode::None);
         (0..4).for_each(|_| fixture.restart_node());
-        assert!(!fixture.committed().1, "28 of 30 s have passed");
+        assert!(!fixture.committed().1, "the transaction is still open 28 s into its 30 s timeout");
         (0..2).for_each(|_| fixture.restart_node());
         assert_eq!(fixture.committed(), stable(&[]));
         assert_eq!(fixture.end(5, false), ErrorCode::None);

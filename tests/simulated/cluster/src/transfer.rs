@@ -310,7 +310,7 @@ fn entries_after_a_snapshot_install_survive_restarts() {
         world.start(laggard);
         world.run_until("it started", |world| world.groups(laggard).contains_key(&GROUP));
         let after = world.groups(laggard)[&GROUP].clone();
-        assert!(after.term >= before.term && after.last >= before.last, "{after:?} after {before:?}");
+        assert!(after.term >= before.term && after.last >= before.last, "Raft state {after:?} is behind {before:?}");
         world.kill(laggard);
     }
     world.nodes.get_mut(&laggard).unwrap().disk.has_no_room_for_checkpoints = false;

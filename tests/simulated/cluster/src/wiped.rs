@@ -63,7 +63,7 @@ fn wiped_follower_is_refilled_under_a_new_replica_id_without_an_election() {
     world.run_until_refilled(GroupId::METADATA, 3);
     world.run_until_refilled(GROUP, 3);
     let after = [GROUP, GroupId::METADATA].map(|group| world.replica(victim, group).unwrap());
-    assert!(after[0] > ids[0] && after[1] > ids[1], "{after:?} after {ids:?}");
+    assert!(after[0] > ids[0] && after[1] > ids[1], "new replica ids {after:?} must exceed {ids:?}");
     assert_eq!((world.terms(GROUP), world.terms(GroupId::METADATA)), before, "no election happened");
     assert_eq!(world.produce(connection, batch(&["c"])).error_code, ErrorCode::None);
     world.run_until_equal(GROUP);

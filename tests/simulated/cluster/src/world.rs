@@ -579,7 +579,7 @@ impl World {
         self.run_for(Duration::from_secs(1));
         for node in self.nodes.values() {
             let Some(inspection) = node.shard.as_ref().and_then(|shard| shard.inspect(Depth::Deep)) else { continue };
-            assert_eq!(inspection.outstanding, Default::default(), "on node {}", inspection.node);
+            assert_eq!(inspection.outstanding, Default::default(), "node {} has outstanding work", inspection.node);
         }
     }
 }

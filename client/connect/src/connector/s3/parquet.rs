@@ -135,7 +135,7 @@ fn write(fields: Vec<TypePtr>, mut columns: [Column<'_>; 5]) -> Result<Vec<u8>> 
                 let arrays: Vec<FixedLenByteArray> = leaf.arrays.iter().cloned().map(Into::into).collect();
                 writer.write_batch(&arrays, defined, repeated)
             }
-            ColumnWriter::Int96ColumnWriter(_) => unreachable!("no schema becomes INT96"),
+            ColumnWriter::Int96ColumnWriter(_) => unreachable!("the sink never creates an INT96 column"),
         }?;
         column.close()?;
     }

@@ -160,8 +160,8 @@ mod tests {
         let bytes = HEAD.data_bytes + tail.len() as u64;
         assert_eq!(decode_head(GroupId(9), &tail, bytes), Some(HEAD));
         assert_eq!(decode_index(HEAD, &tail), Some(chunks()));
-        assert_eq!(decode_head(GroupId(8), &tail, bytes), None, "of another group");
-        assert_eq!(decode_head(GroupId(9), &tail, bytes - 1), None, "a part of a file");
+        assert_eq!(decode_head(GroupId(8), &tail, bytes), None, "another group's file is rejected");
+        assert_eq!(decode_head(GroupId(9), &tail, bytes - 1), None, "a truncated file is rejected");
         assert_eq!(decode_head(GroupId(9), &tail[..20], bytes), None);
         for at in 0..tail.len() {
             let mut damaged = tail.to_vec();

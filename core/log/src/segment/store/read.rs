@@ -254,7 +254,7 @@ impl ReadPlan {
                     return Ok(self.short(at, header.bytes, next));
                 }
                 let mut selection = Selection::new(ReadLimits::one_batch(upper));
-                assert!(selection.wants(&header), "one batch below the upper bound is always wanted");
+                assert!(selection.wants(&header), "a read always selects its first batch below the upper bound");
                 selection.take(bytes.slice(at..at + header.bytes));
                 selection.hold(bytes.len());
                 return Ok(Scan::Found(selection.finish()));

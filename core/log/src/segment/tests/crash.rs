@@ -61,11 +61,11 @@ pub(super) fn read_healed(world: &mut World) -> Vec<u8> {
 /// Checks that the log holds exactly `batches`, before and after a flush.
 pub(super) fn check_whole(world: &mut World, batches: &[AppliedBatch]) {
     let reference = concatenated(batches);
-    assert_eq!(read_healed(world), reference, "before it is written");
+    assert_eq!(read_healed(world), reference, "the log returns all batches before the flush");
     world.flush();
     world.log.release(0);
     assert_eq!(world.log.memory_bytes(), 0);
-    assert_eq!(world.read_all().expect("no damage"), reference, "from disk");
+    assert_eq!(world.read_all().expect("no damage"), reference, "the log returns all batches from disk");
     let on_disk: Vec<u8> = world.log.files().map(|(file, _)| world.disk.content(file)).collect::<Vec<_>>().concat();
     assert_eq!(on_disk, reference, "the files hold exactly the log's bytes");
     assert_eq!(world.log.content().crc, crc32c::crc32c(&reference));
@@ -142,7 +142,7 @@ fn checksummed_bytes_are_not_rewritten() {
     world.append_all(&batches);
     world.flush();
     let proven: u64 = world.log.files().map(|(_, bytes)| bytes).sum();
-    assert!(world.log.bytes() - proven < CHUNK, "all but the last unfinished chunk is proven");
+    assert!(world.log.bytes() - proven < CHUNK, "checksums cover all but the last unfinished chunk");
     world.disk.crash(Crash::Nothing, &mut rng(1));
     let mut world = World::start(world.disk, SEGMENT_BYTES, 2).expect("no damage");
     world.disk.trace.clear();

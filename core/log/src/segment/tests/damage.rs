@@ -49,7 +49,7 @@ fn the_unfinished_chunk_is_verified_too() {
     let (mut world, batches) = written();
     world.log.release(0);
     let base = second_base(&batches);
-    world.disk.corrupt(log_file(base), |bytes| *bytes.last_mut().expect("not empty") ^= 1);
+    world.disk.corrupt(log_file(base), |bytes| *bytes.last_mut().expect("the file has bytes") ^= 1);
     let damage = Damage { file: log_file(base), offset: 2 * CHUNK, bytes: CHUNK, kind: DamageKind::ChunkChecksum };
     let read = world.read_from(batches[8].base_offset);
     assert_eq!(world.read(read), Err(ReadError::Damaged(damage)));
@@ -101,7 +101,7 @@ fn a_closed_segment_ends_where_it_was_closed() {
     world.append_all(&batches[..5]);
     let mut other = batches[5].clone();
     let mut body = other.body.to_vec();
-    *body.last_mut().expect("not empty") ^= 1;
+    *body.last_mut().expect("the file has bytes") ^= 1;
     other.body = body.into();
     let damage = world.log.append(Monotonic(0), other).expect_err("the stored batch differs");
     assert_eq!(damage, Damage::chunk(log_file(0), 4, DamageKind::ChunkRegenerated));

@@ -38,7 +38,7 @@ impl World {
             let read = Read { max_bytes: 100_000, ..self.read_from(from) };
             let result = self.log.read_kept(read);
             let batches = self.finish(result).expect("no damage").expect("more batches follow");
-            other.log.append_ahead(Monotonic(0), &bytes_of(&batches).into()).expect("each can be verified");
+            other.log.append_ahead(Monotonic(0), &bytes_of(&batches).into()).expect("the copied batches are valid");
             other.flush();
         }
         other
@@ -56,7 +56,7 @@ impl World {
                     self.log.complete_rebuild(plan, result);
                     continue;
                 }
-                RepairStep::LoadChecksums(_) => panic!("the start has read the checksum file"),
+                RepairStep::LoadChecksums(_) => panic!("recovery has already loaded the checksum file"),
                 RepairStep::Nothing => break,
             };
             let result = self.disk.read(plan.action());
@@ -100,7 +100,7 @@ fn records_after_a_discarded_prefix_are_readable() {
 
         let reference = concatenated(&batches);
         world.repair_from(&reference, (batches[begin].base_offset, position(begin) as u64));
-        assert_eq!(world.log.content(), content, "all checksums are what they were");
+        assert_eq!(world.log.content(), content, "the repair restores the original checksums");
         assert_eq!(world.read_all().expect("no damage"), reference[position(start)..position(written.len())]);
         let Serving::NeedsDisk(plan) = world.log.serve(hit as u64, 1, ServeMode::Verified) else {
             panic!("expected a disk read")
@@ -113,7 +113,7 @@ fn records_after_a_discarded_prefix_are_readable() {
 
         let mut other = world.transfer(seed);
         let (_, begins) = other.log.begins();
-        assert!(begins <= position(start) as u64, "everything that can be read is there");
+        assert!(begins <= position(start) as u64, "the transfer copies every readable batch");
         assert_eq!(other.read_kept(), reference[begins as usize..position(written.len())], "served bytes match");
 
         let image = image(&mut world.log);

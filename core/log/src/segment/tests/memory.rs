@@ -70,7 +70,7 @@ fn an_idle_partition_costs_little_and_a_busy_one_gets_larger_chunks() {
     assert!((chunks..chunks + 1_000).contains(&world.log.memory_bytes()));
     world.flush();
     world.log.release(0);
-    assert_eq!(world.log.memory_bytes(), 0, "freed when written");
+    assert_eq!(world.log.memory_bytes(), 0, "flushed batches are freed from memory");
 }
 
 #[test]

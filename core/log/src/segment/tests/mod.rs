@@ -187,7 +187,7 @@ impl World {
     /// Reads, from memory or disk, waiting for the disk.
     fn read(&mut self, read: Read) -> Result<Batches, ReadError> {
         let result = self.log.read(read);
-        Ok(self.finish(result)?.expect("something is below the upper bound"))
+        Ok(self.finish(result)?.expect("a batch exists below the read's upper bound"))
     }
 
     fn finish(&mut self, mut result: ReadResult) -> Result<Option<Batches>, ReadError> {

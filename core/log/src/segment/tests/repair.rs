@@ -246,7 +246,7 @@ fn a_transient_read_error_needs_only_a_reread() {
     let wrong = Ok(DiskOutput::Read(Bytes::from(vec![1; plan.bytes()])));
     assert!(world.log.complete_read(plan, wrong).is_err());
     assert!(matches!(world.log.read(read), ReadResult::Damaged));
-    assert_eq!(world.repair(|_| panic!("nothing is lost")), 0);
+    assert_eq!(world.repair(|_| panic!("an intact chunk needs no copy from another replica")), 0);
     assert_eq!(world.read_all().expect("no damage"), concatenated(&batches));
 }
 

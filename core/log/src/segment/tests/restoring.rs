@@ -316,13 +316,13 @@ fn checksums_in_an_image_count_like_a_checksum_file() {
     world.log = PartitionLog::new(lazy);
     world.append_all(&batches);
     world.flush();
-    assert_eq!(world.log.files().map(|(_, proven)| proven).sum::<u64>(), 0, "no entry was worth a write");
+    assert_eq!(world.log.files().map(|(_, proven)| proven).sum::<u64>(), 0, "no checksum entry is written yet");
     let syncs = world.disk.trace.iter().filter(|action| matches!(action, DiskAction::Sync { .. })).count();
-    assert_eq!(syncs, 2, "the two new files");
+    assert_eq!(syncs, 2, "only the two new files are synced");
     let image = image(&mut world.log);
     world.disk.crash(Crash::Nothing, &mut rng(1));
     let mut restored = World::restore(world.disk, 1 << 30, image, 1).expect("no damage");
-    assert_eq!(restored.log.unsynced_bytes(), 0, "all of it is on disk");
+    assert_eq!(restored.log.unsynced_bytes(), 0, "the restored log has no unsynced bytes");
     check_whole(&mut restored, &batches);
 }
 

@@ -162,7 +162,7 @@ fn retained_batches_survive_many_restarts() {
         node.world.flush();
         assert_eq!(node.world.log.kept_bytes(), 0, "seed {seed}");
         assert_eq!(node.world.disk.files().next(), None, "seed {seed}");
-        assert_eq!(node.world.log.bytes(), concatenated(&node.batches).len() as u64, "positions continue");
+        assert_eq!(node.world.log.bytes(), concatenated(&node.batches).len() as u64, "trimming keeps the end position");
     }
 }
 
@@ -181,7 +181,7 @@ fn a_restart_keeps_the_segments_after_trimmed_ones() {
     let files: Vec<_> = node.world.disk.files().collect();
     node.restart(Crash::Nothing, false);
     node.check();
-    assert!(node.world.log.unwritten_bytes() < CHUNK_BYTES as u64, "nothing proves the end of the last segment");
+    assert!(node.world.log.unwritten_bytes() < CHUNK_BYTES as u64, "at most the last partial chunk is rewritten");
     // The crash brought back files whose removal was unsynced, so trim again.
     node.trim();
     node.sync();
@@ -292,7 +292,7 @@ fn retention_takes_whole_segments_from_the_front() {
     let all: u64 = segments.iter().map(|(_, bytes, _)| bytes).sum();
     assert_eq!(keep(None, Some(all)), Offset(0));
     assert_eq!(keep(None, Some(all - segments[0].1)), segments[1].0);
-    assert_eq!(keep(None, Some(all - segments[0].1 + 1)), Offset(0), "less would be left than is to be kept");
+    assert_eq!(keep(None, Some(all - segments[0].1 + 1)), Offset(0), "retention keeps at least the configured bytes");
     assert_eq!(keep(None, Some(0)), log.next_offset());
     // Bytes below the log start offset do not count.
     let (second, rest) = (segments[1].0, all - segments[0].1);

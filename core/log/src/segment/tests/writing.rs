@@ -44,7 +44,7 @@ fn replicas_with_other_segment_sizes_have_equal_contents() {
     for batch in &batches {
         bytes.extend(whole(batch));
         for content in &mut contents {
-            let content = content.next().expect("one for each batch");
+            let content = content.next().expect("each batch has a content checksum");
             assert_eq!((content.bytes, content.crc), (bytes.len() as u64, crc32c::crc32c(&bytes)));
         }
     }
@@ -74,7 +74,7 @@ fn nothing_is_written_without_a_budget_and_no_more_than_it_allows() {
     assert_eq!(world.disk.pending(), 0);
     assert_eq!(world.log.dirty_since(), Some(Monotonic(0)));
     let written = world.log.poll(200 * KIB, &mut world.effects, &mut world.ids);
-    assert_eq!(written, 3 * CHUNK, "whole chunks");
+    assert_eq!(written, 3 * CHUNK, "only whole chunks are written");
     assert_eq!(world.log.unwritten_bytes(), 300 * KIB as u64 - written);
     assert_eq!(world.log.unsynced_bytes(), 300 * KIB as u64, "a write is not a sync");
     let again = world.log.poll(200 * KIB, &mut world.effects, &mut world.ids);

@@ -135,7 +135,7 @@ fn the_last_epoch_ends_with_a_marker_that_fences_it_and_a_new_producer_id() {
     let next = Ok(Reply::Producer(ProducerIdentity::new(log.spare().0, 0)));
     assert_eq!([log.end(2, last, true), log.end(2, last, true)], [next; 2]);
     assert!(matches!(log.known().phase, Phase::Ending(marker) if marker.producer == producer(i16::MAX)));
-    assert_eq!(log.resolve(1), Reply::Done, "the marker is on its way");
+    assert_eq!(log.resolve(1), Reply::Done, "resolving succeeds while the transaction marker is pending");
     log.complete();
     assert_eq!(log.join(last), Err(Refusal::Fenced));
 }

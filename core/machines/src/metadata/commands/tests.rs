@@ -25,7 +25,7 @@ fn check(command: MetadataCommand, kind: u8, golden: &[&[u8]]) {
     assert_eq!(&command.encode()[..], &golden[..]);
     assert_eq!(MetadataCommand::decode(kind, &golden).as_ref(), Ok(&command));
     for end in 0..golden.len() {
-        assert!(MetadataCommand::decode(kind, &golden[..end]).is_err(), "no prefix is a command");
+        assert!(MetadataCommand::decode(kind, &golden[..end]).is_err(), "a truncated command is rejected");
     }
     let longer = [&golden[..], &[0]].concat();
     assert_eq!(MetadataCommand::decode(kind, &longer), Err(CodecError::Trailing(1)));
@@ -230,7 +230,7 @@ proptest! {
     #[test]
     fn hostile_bytes_are_errors(kind: u8, bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         if let Ok(command) = MetadataCommand::decode(kind, &bytes) {
-            prop_assert_eq!(&command.encode()[..], &bytes[..], "what decodes has one encoding");
+            prop_assert_eq!(&command.encode()[..], &bytes[..], "a decoded command encodes to the same bytes");
         }
         let _ = MetadataResponse::decode(&bytes);
     }

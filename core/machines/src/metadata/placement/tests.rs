@@ -175,7 +175,7 @@ fn a_node_that_comes_back_empty_gets_its_share_and_no_more() {
 fn replica_sets_vary_between_partitions() {
     let image = cluster(&[""; 6]);
     let pairs: BTreeSet<Vec<NodeId>> = numbers(&image, 60, 2).unwrap().into_iter().collect();
-    assert!(pairs.len() > 12, "when a node dies, its leaderships go to many: {pairs:?}");
+    assert!(pairs.len() > 12, "a failed node's leaderships spread over many nodes: {pairs:?}");
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn check_even(nodes: usize, racks: usize, topics: Vec<(i32, i16, u64)>) -> Resul
     for ((partitions, factor, spread), number) in topics.into_iter().zip(1..) {
         let demand = PlacementRequest::numbers(partitions, factor.min(nodes as i16));
         let placed = place(&image, &demand, spread).unwrap();
-        prop_assert_eq!(&placed, &place(&image, &demand, spread).unwrap(), "deterministic");
+        prop_assert_eq!(&placed, &place(&image, &demand, spread).unwrap(), "placement is deterministic");
         prop_assert_eq!(placed.len(), partitions as usize);
         for nodes in &placed {
             prop_assert_eq!(nodes.len(), usize::from(demand.replication_factor() as u16));
@@ -216,9 +216,9 @@ fn check_even(nodes: usize, racks: usize, topics: Vec<(i32, i16, u64)>) -> Resul
         // Totals over all topics may be less even: racks restrict placement, and a partition's only replica must lead.
         if equal {
             let allowed = if racks == 0 { 1 } else { 2 };
-            prop_assert!(unevenness(&image, all.iter().flatten()) <= allowed, "over all topics");
+            prop_assert!(unevenness(&image, all.iter().flatten()) <= allowed, "replicas are balanced over all topics");
             if all.iter().all(|nodes| nodes.len() > 1) {
-                prop_assert!(unevenness(&image, all.iter().map(|nodes| &nodes[0])) <= 2, "over all topics");
+                prop_assert!(unevenness(&image, all.iter().map(|nodes| &nodes[0])) <= 2, "leaders are evenly spread");
             }
         }
     }

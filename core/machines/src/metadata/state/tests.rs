@@ -209,7 +209,7 @@ fn a_wiped_node_gets_new_replicas_and_its_old_directory_never_comes_back() {
     assert_eq!(
         outcome,
         MetadataOutcome::NodeRegistered { replica: ReplicaId(10), members: image.metadata_members() },
-        "three replicas of group 0 and six of the topic came before"
+        "the new replica id follows the three ids of group 0 and the six of the topic"
     );
     assert!(image.is_live(NodeId(2)), "a new directory restarts its boot numbers");
     assert_eq!(image.node(NodeId(2)).unwrap().directory, directory(12));
@@ -303,7 +303,7 @@ fn group_and_replica_ids_are_never_reused() {
     assert_eq!(topic.id, topic_id(2), "a recreated topic has a new id");
     assert_eq!(topic.partitions[0].group, GroupId(3));
     let ids: Vec<u64> = topic.partitions[0].replicas.iter().map(|replica| replica.id.0).collect();
-    assert_eq!(ids, [8, 9], "three replicas of group 0 and four of the deleted topic came before");
+    assert_eq!(ids, [8, 9], "new replica ids follow the three ids of group 0 and the four of the deleted topic");
     assert_eq!(image.topic_of_group(GroupId(3)).unwrap().1, PartitionIndex(0));
     assert!(image.topic_of_group(GroupId(1)).is_none());
     assert!(image.is_deleted(GroupId(1)) && image.is_deleted(GroupId(2)));
@@ -412,7 +412,7 @@ fn a_topic_gets_more_partitions_and_keeps_those_it_has() {
     assert_eq!(partitions, expected);
     let delta = image.changes_since(&before);
     let hosted: Vec<u64> = delta.creations(NodeId(3), directory(3)).map(|(creation, _)| creation.group.0).collect();
-    assert_eq!(hosted, [2, 4], "the caller skips what it hosts already");
+    assert_eq!(hosted, [2, 4], "creations include groups that the node already hosts");
     let mut bytes = Vec::new();
     replica.state.encode_image(&mut bytes);
     assert_eq!(MetadataState::restore_image(&bytes).as_ref(), Ok(&replica.state));

@@ -170,7 +170,7 @@ impl Cluster {
     /// The data of everything `id` applied since its start.
     pub(super) fn applied(&self, id: u64) -> Vec<String> {
         let applied = &self.members[&id].applied;
-        applied.iter().map(|entry| String::from_utf8(entry.data.to_vec()).expect("text")).collect()
+        applied.iter().map(|entry| String::from_utf8(entry.data.to_vec()).expect("test entries are UTF-8")).collect()
     }
 
     pub(super) fn state(&self, id: u64) -> State {

@@ -98,7 +98,7 @@ fn a_commit_counts_intact_copies() {
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
     assert_eq!(cluster.applied(2), ["a", "b", "c"]);
     cluster.restart(2, &[]);
-    assert!(!cluster.group(2).is_faulty(), "the repair is on its disk");
+    assert!(!cluster.group(2).is_faulty(), "the repaired entry survives a restart");
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
     assert_eq!(cluster.applied(2), ["a", "b", "c"]);
 }
@@ -193,7 +193,7 @@ fn repair_accepts_only_the_matching_payload() {
     let whole = cluster.copy(3, entry.index, entry.term, entry.crc).unwrap();
     let (context, data) = command("x");
     let other = Payload { context, data };
-    assert_eq!(cluster.group(2).repair(entry.index, entry.term, other), None, "another payload of the same length");
+    assert_eq!(cluster.group(2).repair(entry.index, entry.term, other), None, "a wrong same-length payload is refused");
     assert_eq!(cluster.group(2).repair(entry.index, Term(entry.term.0 + 1), whole.clone()), None);
     assert_eq!(cluster.group(2).repair(LogIndex(FIRST.0 + 1), entry.term, whole.clone()), None, "the entry is intact");
     assert_eq!(cluster.group(3).copy_of(entry.index, Term(entry.term.0 + 1), entry.crc), Copy::Absent);

@@ -34,7 +34,7 @@ fn an_uncommitted_entry_with_equal_index_and_term_is_detected() {
     assert_eq!(cluster.applied(3), [""; 0]);
     assert!(!cluster.group(3).is_history_confirmed());
     assert_eq!(cluster.group(1).outvoted(|_| true), [ReplicaId(3)]);
-    assert_eq!(cluster.group(1).outvoted(|voter| voter != ReplicaId(2)), [], "one against one is no majority");
+    assert_eq!(cluster.group(1).outvoted(|voter| voter != ReplicaId(2)), [], "one voter cannot outvote another");
 }
 
 #[test]

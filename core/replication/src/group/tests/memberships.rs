@@ -65,7 +65,7 @@ fn several_replicas_are_swapped_in_one_joint_change() {
     cluster.change(1, &swap);
     assert_eq!(cluster.membership(1), Membership::new(ids(&[1, 4, 5]), []));
     let reported: Vec<_> = cluster.member(1).memberships.iter().map(|change| change.membership.is_joint()).collect();
-    assert_eq!(reported, [false, false, true, false], "two learners, the joint membership and its end");
+    assert_eq!(reported, [false, false, true, false], "two learners are added, then joint consensus starts and ends");
     assert_eq!(cluster.group(1).removed(), &ids(&[2, 3]));
     // The members ignore messages of a removed replica.
     let strangers = cluster.refused.len();

@@ -218,8 +218,8 @@ fn small_entries_do_not_hold_on_to_the_frame_they_came_in() {
     let applied = &cluster.member(2).applied;
     let [.., small, large] = applied.as_slice() else { panic!("both entries are applied") };
     assert_eq!((small.data.len(), large.data.len()), (100, limits::BATCH_SHARED_BYTES_MIN));
-    assert!(!within.contains(&small.data.as_ptr()), "copied");
-    assert!(within.contains(&large.data.as_ptr()), "shared");
+    assert!(!within.contains(&small.data.as_ptr()), "a small payload is copied out of its frame");
+    assert!(within.contains(&large.data.as_ptr()), "a large payload shares its frame's buffer");
 }
 
 #[test]

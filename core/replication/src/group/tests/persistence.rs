@@ -62,7 +62,7 @@ fn a_durable_leader_sends_entries_before_they_are_durable() {
     cluster.slow_disks.insert(1);
     let (_, index) = cluster.propose(1, "a");
     cluster.settle();
-    assert_eq!(cluster.group(1).commit_index(), index, "the disks of the other two suffice");
+    assert_eq!(cluster.group(1).commit_index(), index, "two durable followers commit without the leader's disk");
     assert!(cluster.applied(1).is_empty(), "only locally durable entries are applied");
     cluster.member(1).sync_all();
     assert_eq!(cluster.applied(1), ["a"]);
@@ -273,7 +273,7 @@ fn the_commit_index_is_written_only_with_entries() {
     assert_eq!(member.group().commit_record(), None);
     member.sync_all();
     assert_eq!(member.group().commit_index(), LogIndex(2));
-    assert_eq!(member.disk.unsynced(), 0, "a commit index alone is not worth a write");
+    assert_eq!(member.disk.unsynced(), 0, "a new commit index alone causes no WAL write");
 
     member.group().propose(vec![command("a")]).unwrap();
     member.pump();
@@ -288,5 +288,5 @@ fn the_commit_index_is_written_only_with_entries() {
     assert_eq!(member.group().commit_index(), LogIndex(4));
     let record = member.group().commit_record();
     assert!(matches!(record, Some(WalRecord::HardState { commit: LogIndex(4), .. })), "a commit record is available");
-    assert_eq!(member.group().commit_record(), None, "once");
+    assert_eq!(member.group().commit_record(), None, "a commit record is returned only once");
 }

@@ -60,7 +60,7 @@ fn applying_entries_frees_the_proposal_budget() {
             taken += 1;
             cluster.settle();
         }
-        assert_eq!(taken, budget - 1, "headers count too");
+        assert_eq!(taken, budget - 1, "command headers count toward the proposal budget");
         assert_eq!(cluster.group(1).propose(vec![command(batch.clone())]), Err(ProposeError::Busy));
         cluster.member(1).holds_apply = false;
         cluster.settle();
@@ -212,8 +212,8 @@ fn lag_is_counted_in_entries_and_bytes() {
     }
     let group = cluster.group(1);
     assert!(group.lags_at_most(before, 8, 9 << 20));
-    assert!(!group.lags_at_most(before, 7, 9 << 20), "too many entries");
-    assert!(!group.lags_at_most(before, 1000, 7 << 20), "few entries may be many bytes");
+    assert!(!group.lags_at_most(before, 7, 9 << 20), "the lag exceeds the entry limit");
+    assert!(!group.lags_at_most(before, 1000, 7 << 20), "the lag exceeds the byte limit");
     assert!(group.lags_at_most(LogIndex(before.0 + 4), 1000, 5 << 20));
     assert!(group.lags_at_most(group.last_index(), 0, 0));
 }

@@ -177,7 +177,7 @@ fn a_pair_is_up_only_if_both_directions_are() {
     let (a, b) = (world.down_after(A, B, since), world.down_after(B, A, since));
     assert!(milliseconds(a) <= 700 && milliseconds(b) <= 600, "{a:?} {b:?}");
     world.run_for(10_000);
-    assert!(!world.is_up(A, B) && !world.is_up(B, A), "one direction is not enough to come back");
+    assert!(!world.is_up(A, B) && !world.is_up(B, A), "peers stay down while only one direction works");
     world.cut.clear();
     world.run_for(300);
     assert!(world.is_up(A, B) && world.is_up(B, A));
@@ -189,7 +189,7 @@ fn a_partial_partition_affects_only_the_cut_pair() {
     world.run_for(1000);
     world.cut_both(A, C);
     world.run_for(5000);
-    assert!(!world.is_up(A, C) && !world.is_up(C, A), "B's view of either does not count");
+    assert!(!world.is_up(A, C) && !world.is_up(C, A), "A and C mark each other down although both reach B");
     assert!(world.is_up(A, B) && world.is_up(B, A) && world.is_up(B, C) && world.is_up(C, B));
     assert_eq!(world.changes(B).len(), 2, "B sees both peers come up and stay up");
 }
@@ -453,7 +453,7 @@ fn a_long_hold_time_does_not_extend_liveness() {
     for turn in 60..100 {
         changes.extend(detector.poll(at(turn * 10)).map(|liveness| (turn * 10, liveness)));
     }
-    assert_eq!(changes, [(810, LivenessChange::Down(B))], "500 ms after the ping that arrived, and one interval");
+    assert_eq!(changes, [(810, LivenessChange::Down(B))], "B is down 500 ms plus one interval after its last ping");
 }
 
 #[test]

@@ -48,7 +48,7 @@ fn a_killed_process_is_down_within_milliseconds() {
     world.run_for(1000);
     for node in [A, C] {
         let noticed = down_after(&mut world, node, B, since);
-        assert!(noticed <= 10, "{noticed} ms");
+        assert!(noticed <= 10, "the peer was marked down after {noticed} ms");
     }
     assert!(world.is_up(A, C) && world.is_up(C, A));
 }
@@ -60,7 +60,7 @@ fn a_process_whose_connections_were_reset_is_down_within_300_milliseconds() {
     world.kill(B, KillMode::Reset);
     world.run_for(1000);
     let noticed = down_after(&mut world, A, B, since);
-    assert!((150..=300).contains(&noticed), "{noticed} ms");
+    assert!((150..=300).contains(&noticed), "the peer was marked down after {noticed} ms");
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn a_host_that_fell_silent_is_down_within_600_milliseconds() {
     world.kill(B, KillMode::Silent);
     world.run_for(1000);
     let noticed = down_after(&mut world, A, B, since);
-    assert!((400..=600).contains(&noticed), "{noticed} ms");
+    assert!((400..=600).contains(&noticed), "the peer was marked down after {noticed} ms");
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn a_one_way_cut_is_down_on_both_sides_and_heals() {
     world.run_for(5000);
     for (node, other) in [(A, B), (B, A)] {
         let noticed = down_after(&mut world, node, other, since);
-        assert!(noticed <= 700, "{node}: {noticed} ms");
+        assert!(noticed <= 700, "{node} marked its peer down after {noticed} ms");
         assert!(!world.is_up(node, other));
     }
     assert!(world.is_up(A, C) && world.is_up(C, B), "other pairs stay up");

@@ -202,7 +202,7 @@ fn the_median_of_the_clocks_needs_a_majority() {
     assert!(offset(&world, B).unwrap().abs() <= 2, "A's clock does not affect B's offset");
     world.kill(C, KillMode::Refused);
     world.run_for(300);
-    assert_eq!(offset(&world, B), None, "two clocks that differ are no majority");
+    assert_eq!(offset(&world, B), None, "two clocks that disagree yield no agreed time");
     world.kill(A, KillMode::Refused);
     world.run_for(300);
     assert_eq!(offset(&world, B), None);

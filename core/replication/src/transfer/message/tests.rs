@@ -129,7 +129,7 @@ fn the_payload_of_a_response_is_not_copied() {
     assert_eq!(parts.last().map(|part| part.as_ptr()), Some(payload.as_ptr()));
     let whole = Bytes::from(parts.concat());
     let Ok(PeerResponse { reply: Reply::Batches { batches, .. }, .. }) = PeerResponse::decode(&whole) else {
-        panic!("batches")
+        panic!("expected a Batches response")
     };
     assert_eq!(batches[0].as_ptr(), whole[whole.len() - 100..].as_ptr());
 }

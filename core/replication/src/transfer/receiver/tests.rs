@@ -220,7 +220,7 @@ fn a_lost_response_is_retried_and_a_late_one_ignored() {
     let again = pair.next_request().unwrap();
     let (RequestKind::Batches { from, .. }, RequestKind::Batches { from: first, .. }) = (&again.body, &lost.body)
     else {
-        panic!("{again:?} after {lost:?}")
+        panic!("expected two Batches requests, got {again:?} after {lost:?}")
     };
     assert_eq!(from, first);
     let reply = pair.reply(lost.body);
@@ -360,7 +360,7 @@ fn nothing_is_fetched_while_there_is_no_room_or_faster_than_allowed() {
     }
     let fetched = pair.local.log.unwrap().bytes;
     let allowed = TRANSFER_RATE_MIN * pair.now.since(start).as_millis() as u64 / 1000 + MIB;
-    assert!(fetched >= 19 * MIB && fetched <= allowed, "{fetched} of {allowed}");
+    assert!(fetched >= 19 * MIB && fetched <= allowed, "fetched {fetched} bytes, the throttle allows {allowed}");
 }
 
 /// The stored batches came from a former leader that had applied more. The new leader needs this replica in its quorum

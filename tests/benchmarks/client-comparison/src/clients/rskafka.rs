@@ -34,8 +34,8 @@ async fn partitions(bootstrap: &str, topic: &str) -> Result<Vec<Arc<PartitionCli
 
 /// Reads the clock for each record, as the other clients do.
 fn record(value: &[u8]) -> Record {
-    let now = std::time::UNIX_EPOCH.elapsed().expect("it is after 1970");
-    let timestamp = DateTime::from_timestamp_millis(now.as_millis() as i64).expect("it is a date");
+    let now = std::time::UNIX_EPOCH.elapsed().expect("the system clock is after 1970");
+    let timestamp = DateTime::from_timestamp_millis(now.as_millis() as i64).expect("the time fits a DateTime");
     Record { key: None, value: Some(value.to_vec()), headers: BTreeMap::new(), timestamp }
 }
 

@@ -155,7 +155,7 @@ impl Content {
         let mut bytes = vec![0; count as usize];
         let solid = self.solid.clamp(offset, end);
         if solid > offset {
-            let backing = self.backing.as_ref().expect("whoever reads has opened the backing file");
+            let backing = self.backing.as_ref().expect("the backing file is opened before a read");
             backing.read_exact_at(&mut bytes[..(solid - offset) as usize], offset)?;
         }
         // The last extent that begins before the range may reach into it.
@@ -176,7 +176,7 @@ impl Content {
         if self.changes.is_empty() {
             return Ok(());
         }
-        let backing = self.backing.as_ref().expect("whoever syncs changes has opened the backing file");
+        let backing = self.backing.as_ref().expect("the backing file is opened before a sync");
         for (_, change) in &self.changes {
             change.make(backing, Reach::Whole)?;
         }
@@ -209,7 +209,7 @@ impl Content {
             }
         }
         while let Some((&start, _)) = self.extents.range(range.clone()).next() {
-            let extent = self.extents.remove(&start).expect("it was just found");
+            let extent = self.extents.remove(&start).expect("the extent found in the range exists");
             if start + extent.len() as u64 > range.end {
                 self.extents.insert(range.end, extent.slice((range.end - start) as usize..));
             }
@@ -280,7 +280,7 @@ mod tests {
                 assert_eq!(pair.content.read(from, length).unwrap(), pair.plain[from_plain..to_plain], "seed {seed}");
             }
             assert_eq!(pair.content.length(), pair.plain.len() as u64);
-            assert_eq!(pair.backing(), before, "nothing arrives before a sync");
+            assert_eq!(pair.backing(), before, "the backing file is unchanged before a sync");
             pair.content.sync().unwrap();
             assert_eq!(pair.backing(), pair.plain, "seed {seed}");
             assert_eq!(pair.content.read(0, usize::MAX).unwrap(), pair.plain);
@@ -307,7 +307,7 @@ mod tests {
                 assert!(sector.iter().all(|byte| *byte == sector[0]), "a sector is written wholly or not at all");
             }
         }
-        assert!(kinds.iter().all(|count| *count > 15), "nothing, everything and something: {kinds:?}");
+        assert!(kinds.iter().all(|count| *count > 15), "lost, complete and partial writes all occur: {kinds:?}");
     }
 
     #[test]

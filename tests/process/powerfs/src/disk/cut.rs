@@ -118,7 +118,7 @@ impl Disk {
     fn make_in_file(&mut self, id: NodeId, change: &Change, reach: Reach<'_>) -> Result<bool, DiskError> {
         self.give_home(id)?;
         self.open_backing(id)?;
-        let backing = self.content(id)?.backing.as_ref().expect("a node with a home has a backing file");
+        let backing = self.content(id)?.backing.as_ref().expect("open_backing has opened the backing file");
         Ok(change.make(backing, reach)?)
     }
 }

@@ -169,11 +169,11 @@ impl Disk {
 
     fn note(&mut self, change: EntryChange) {
         for node in change.nodes() {
-            self.nodes.get_mut(&node).expect("changes name nodes that exist").named += 1;
+            self.nodes.get_mut(&node).expect("a directory change refers to existing inodes").named += 1;
         }
         let sequence = self.sequence();
         for place in change.places() {
-            let directory = self.nodes.get_mut(&place.directory).expect("changes name nodes that exist");
+            let directory = self.nodes.get_mut(&place.directory).expect("the changed directory exists");
             directory.modified = SystemTime::now();
         }
         self.entry_changes.push((sequence, change));
@@ -204,7 +204,7 @@ impl Disk {
         let mut changes = Vec::new();
         let mut taken = taken.into_iter();
         self.entry_changes.retain(|(_, change)| {
-            let taken = taken.next().expect("one for each change");
+            let taken = taken.next().expect("`taken` has a flag for each directory change");
             if taken {
                 changes.push(change.clone());
             }
@@ -235,8 +235,8 @@ impl Disk {
         }
         for change in &changes {
             for node in change.nodes() {
-                let named = &mut self.nodes.get_mut(&node).expect("a node that is named is kept").named;
-                *named = named.checked_sub(1).expect("every name was counted");
+                let named = &mut self.nodes.get_mut(&node).expect("an inode with pending changes exists").named;
+                *named = named.checked_sub(1).expect("an inode counts each change that refers to it");
             }
         }
         changes.iter().flat_map(EntryChange::nodes).try_for_each(|node| self.collect(node))

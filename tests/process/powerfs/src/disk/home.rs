@@ -93,7 +93,7 @@ impl Disk {
             match &node.kind {
                 Kind::File(_) => fs::remove_file(self.limbo(id))?,
                 Kind::Directory { durable, .. } => {
-                    assert!(durable.is_empty(), "what lay in a removed directory went before it");
+                    assert!(durable.is_empty(), "a directory is empty before it is removed");
                     fs::remove_dir(self.limbo(id))?;
                 }
             }
@@ -132,7 +132,7 @@ impl Disk {
                 }
                 Home::Root => break self.backing.clone(),
                 Home::Limbo => break self.limbo(at),
-                Home::Nowhere => panic!("node {} has no home", at.0),
+                Home::Nowhere => panic!("inode {} has no path in the backing directory", at.0),
             }
         };
         path.extend(names.into_iter().rev());

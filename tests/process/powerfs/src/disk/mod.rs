@@ -388,7 +388,7 @@ impl Disk {
     // --- Who holds what -------------------------------------------------------------------------------------------
 
     pub(crate) fn retain(&mut self, id: NodeId) {
-        self.nodes.get_mut(&id).expect("whoever uses a node has just found it").uses += 1;
+        self.nodes.get_mut(&id).expect("the inode to retain exists").uses += 1;
     }
 
     /// Drops `uses` references to an inode. Ignores ids from before a power cut.
@@ -398,7 +398,7 @@ impl Disk {
             return Ok(());
         }
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
-        node.uses = node.uses.checked_sub(uses).expect("nobody gives back what he did not take");
+        node.uses = node.uses.checked_sub(uses).expect("an inode is not released more often than retained");
         if node.uses == 0
             && let Kind::File(content) = &mut node.kind
         {

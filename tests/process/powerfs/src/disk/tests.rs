@@ -50,11 +50,11 @@ impl Fixture {
     /// Cuts the power and returns the surviving contents by path. Directory paths end with a slash.
     fn cut(&mut self, keep: Keep, seed: u64) -> BTreeMap<String, Vec<u8>> {
         self.disk.cut(keep, seed).unwrap();
-        assert!(matches!(self.disk.attributes(ROOT), Err(DiskError::Gone)), "there is no power");
+        assert!(matches!(self.disk.attributes(ROOT), Err(DiskError::Gone)), "the disk is offline after a power cut");
         self.disk.switch_on();
         assert_eq!(self.disk.unsynced(), Unsynced::default());
         let found = self.tree();
-        assert_eq!(found, on_disk(self.directory.path()), "the backing directory holds the same");
+        assert_eq!(found, on_disk(self.directory.path()), "the backing directory matches the file system");
         found
     }
 
@@ -125,7 +125,7 @@ fn synced_subtree_survives_once_its_parent_is_synced() {
     let two = fixture.directory(one, "two");
     let file = fixture.file(two, "file", b"data");
     fixture.sync(&[file, two, one]);
-    assert_eq!(on_disk(fixture.directory.path()), tree([]), "nobody can find it yet");
+    assert_eq!(on_disk(fixture.directory.path()), tree([]), "a file is not durable until its whole path is synced");
     fixture.sync(&[ROOT]);
     assert_eq!(fixture.after_cut(), tree([("one/", b""), ("one/two/", b""), ("one/two/file", b"data")]));
 }
@@ -203,7 +203,7 @@ fn removed_file_stays_usable_while_open() {
     assert_eq!(fixture.disk.read(file, 0, 100).unwrap(), b"data and more");
     fixture.disk.release(file, 1).unwrap();
     assert!(matches!(fixture.disk.read(file, 0, 1), Err(DiskError::Gone)));
-    assert_eq!(std::fs::read_dir(fixture.directory.path().join(LIMBO)).unwrap().count(), 0, "nothing is left of it");
+    assert_eq!(std::fs::read_dir(fixture.directory.path().join(LIMBO)).unwrap().count(), 0, "the file is deleted");
 }
 
 #[test]

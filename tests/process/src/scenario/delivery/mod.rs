@@ -138,7 +138,7 @@ pub(super) fn run(options: &Options) {
     }
     println!("\n{rounds} rounds in {} s: {done}\n", began.elapsed().as_secs());
     table(options, &totals);
-    assert_eq!(findings, 0, "see the lines with FOUND");
+    assert_eq!(findings, 0, "delivery checks failed; see the output lines with FOUND");
 }
 
 fn table(options: &Options, totals: &[Verdict]) {

@@ -10,13 +10,13 @@ pub(super) async fn topics(bootstrap: &str) -> Result<()> {
     let client = with_topic(bootstrap, TOPIC, 2).await?;
     let admin = client.admin();
     assert_eq!(admin.describe_cluster().await?.nodes.into_keys().collect::<Vec<_>>(), [1, 2, 3]);
-    assert_eq!(admin.create_topic(TOPIC).await.expect_err("it exists").kind(), ErrorKind::AlreadyExists);
+    assert_eq!(admin.create_topic(TOPIC).await.expect_err("the topic exists").kind(), ErrorKind::AlreadyExists);
     admin.ensure_topic(TOPIC).await?;
     for (topic, code) in [
         (NewTopic::new("wrong").replication_factor(4), ErrorCode::InvalidReplicationFactor),
         (NewTopic::new("wrong").config("no.such.key", "1"), ErrorCode::InvalidConfig),
     ] {
-        assert_eq!(admin.create_topic(topic).await.expect_err("it is wrong").code(), Some(code));
+        assert_eq!(admin.create_topic(topic).await.expect_err("the new topic is invalid").code(), Some(code));
     }
 
     let is_listed = async || Ok(admin.list_topics().await?.iter().any(|name| name == TOPIC));
@@ -42,7 +42,7 @@ pub(super) async fn topics(bootstrap: &str) -> Result<()> {
 
     admin.delete_topic(TOPIC).await?;
     await_value(false, is_listed).await;
-    assert_eq!(admin.delete_topic("never-created").await.expect_err("it is missing").kind(), ErrorKind::NotFound);
+    assert_eq!(admin.delete_topic("never-created").await.expect_err("no such topic").kind(), ErrorKind::NotFound);
     // The producer still holds the deleted topic's id and sequence numbers.
     admin.create_topic(NewTopic::new(TOPIC).partitions(2)).await?;
     assert_eq!(client.send(TOPIC, "again").partition(1).await?.offset, Some(0));

@@ -76,7 +76,7 @@ pub(super) async fn regular_expressions(bootstrap: &str) -> Result<()> {
     let unknown = subscribe(&client, "logs.a").server_assignor("unknown");
     for (member, code) in [(malformed, ErrorCode::InvalidRegularExpression), (unknown, ErrorCode::UnsupportedAssignor)]
     {
-        let error = next(&mut member.await?).await.expect_err("the broker refuses it");
+        let error = next(&mut member.await?).await.expect_err("the broker refuses the member's settings");
         assert_eq!((error.kind(), error.code()), (ErrorKind::Config, Some(code)));
     }
     client.close().await
@@ -121,7 +121,7 @@ pub(super) async fn transactions(bootstrap: &str) -> Result<()> {
     let event = timeout(STEP_TIMEOUT, records.next_event()).await.expect("the group rebalances");
     assert!(matches!(event, Some(Ok(Event::Rebalance(Rebalance::Revoking(_))))), "{event:?}");
     transaction.send("reread-copies", next(&mut records).await?.bytes()).await?;
-    assert_eq!(transaction.commit().await.expect_err("it has the record twice").kind(), ErrorKind::Aborted);
+    assert_eq!(transaction.commit().await.expect_err("a record was copied twice").kind(), ErrorKind::Aborted);
     records.close().await?;
 
     client.send(NAME, "b").await?;

@@ -22,7 +22,7 @@ pub(super) async fn commits(bootstrap: &str) -> Result<()> {
     assert_eq!((group.state.as_str(), group.members.len()), ("Stable", 1));
     assert_eq!(group.members[0].assignment, BTreeSet::from([(NAME.into(), 0)]));
     assert!(admin.list_groups().await?.iter().any(|listed| listed.group == NAME));
-    assert_eq!(admin.delete_group(NAME).await.expect_err("it has a member").code(), Some(ErrorCode::NonEmptyGroup));
+    assert_eq!(admin.delete_group(NAME).await.expect_err("group is in use").code(), Some(ErrorCode::NonEmptyGroup));
     records.close().await?;
     assert_eq!(committed().await?, Some(3));
 
@@ -41,7 +41,7 @@ pub(super) async fn commits(bootstrap: &str) -> Result<()> {
 
     admin.delete_group(NAME).await?;
     await_value(None, committed).await;
-    assert_eq!(admin.describe_group(NAME).await.expect_err("it is deleted").kind(), ErrorKind::NotFound);
+    assert_eq!(admin.describe_group(NAME).await.expect_err("the group is deleted").kind(), ErrorKind::NotFound);
     client.close().await
 }
 
@@ -114,12 +114,12 @@ pub(super) async fn static_members(bootstrap: &str) -> Result<()> {
     let (fenced, ()) = tokio::join!(next(&mut old), async {
         let joined = async {
             while new.assignment().is_empty() {
-                assert!(timeout(Duration::from_millis(10), new.next()).await.is_err(), "all is committed");
+                assert!(timeout(Duration::from_millis(10), new.next()).await.is_err(), "no record is redelivered");
             }
         };
         timeout(STEP_TIMEOUT, joined).await.expect("the new process gets the partition");
     });
-    assert_eq!(fenced.expect_err("another process has its id").kind(), ErrorKind::Fenced);
+    assert_eq!(fenced.expect_err("a new member took over the instance id").kind(), ErrorKind::Fenced);
     client.send(NAME, "second").await?;
     assert_eq!(next(&mut new).await?.text()?, "second");
     assert_eq!(new.membership().map(|(_, generation)| generation), generation, "the group did not rebalance");

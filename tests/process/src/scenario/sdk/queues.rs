@@ -25,7 +25,7 @@ async fn with_queue(bootstrap: &str, name: &str, partitions: i32, lock_ms: &str)
 }
 
 async fn next(jobs: &mut Queue) -> Result<Job> {
-    timeout(STEP_TIMEOUT, jobs.next()).await.expect("a job comes").expect("the queue is open")
+    timeout(STEP_TIMEOUT, jobs.next()).await.expect("a job arrives in time").expect("the queue is open")
 }
 
 /// The next job, which must have this value and delivery count.
@@ -65,7 +65,7 @@ pub(super) async fn acknowledgements(bootstrap: &str) -> Result<()> {
     assert_eq!((group.group_type, group.members.len()), (GroupType::Share, 1));
     assert_eq!(group.members[0].assignment, BTreeSet::from_iter(jobs.assignment()));
     assert!(admin.list_groups().await?.iter().any(|it| it.group == NAME && it.group_type == GroupType::Share));
-    let error = admin.set_share_group_offsets(NAME, [(NAME, 0, 0)]).await.expect_err("it has a member");
+    let error = admin.set_share_group_offsets(NAME, [(NAME, 0, 0)]).await.expect_err("the share group has a member");
     assert_eq!(error.code(), Some(ErrorCode::NonEmptyGroup));
     jobs.close().await?;
     assert_eq!(held.accept().await, Err(Error::Closed));
@@ -86,7 +86,7 @@ pub(super) async fn acknowledgements(bootstrap: &str) -> Result<()> {
     admin.delete_share_group_offsets(NAME, [NAME]).await?;
     await_value(None::<ShareOffset>, async || Ok(admin.share_group_offsets(NAME).await?.into_values().next())).await;
     admin.delete_group(NAME).await?;
-    assert_eq!(admin.describe_group(NAME).await.expect_err("it is deleted").kind(), ErrorKind::NotFound);
+    assert_eq!(admin.describe_group(NAME).await.expect_err("the group is deleted").kind(), ErrorKind::NotFound);
     client.close().await
 }
 
@@ -155,7 +155,7 @@ pub(super) async fn workers(bootstrap: &str) -> Result<()> {
     client.send_all(NAME, (0..JOBS).map(job)).await?;
     let mut seen = BTreeSet::new();
     while seen.len() < JOBS {
-        let value = timeout(STEP_TIMEOUT, results.recv()).await.expect("a job comes").expect("the channel is open");
+        let value = timeout(STEP_TIMEOUT, results.recv()).await.expect("a job arrives").expect("the channel is open");
         assert!(seen.insert(value.clone()), "job {value} came twice");
     }
     await_value(Some(0), async || lag(&client, NAME).await).await;

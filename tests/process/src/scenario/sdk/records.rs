@@ -63,7 +63,7 @@ pub(super) async fn compressions(bootstrap: &str) -> Result<()> {
 
         reader.admin().create_topic(NewTopic::new(name).config("compression.type", name)).await?;
         reader.send_all(name, &values).await?;
-        assert!(texts(&mut reader.subscribe(name).await?, values.len()).await? == values, "{name}, by the topic");
+        assert!(texts(&mut reader.subscribe(name).await?, values.len()).await? == values, "{name} topic data differ");
     }
     reader.close().await
 }
@@ -88,7 +88,7 @@ pub(super) async fn positions(bootstrap: &str) -> Result<()> {
     assert_eq!(client.admin().delete_records(TOPIC, 0, 5).await?, 5);
     for offset in [2, 1000] {
         let mut records = client.subscribe(TOPIC).start(Start::Offset(offset)).await?;
-        assert_eq!(next(&mut records).await.expect_err("it is not in the log").kind(), ErrorKind::OutOfRange);
+        assert_eq!(next(&mut records).await.expect_err("the offset is out of range").kind(), ErrorKind::OutOfRange);
     }
     let mut records = client.subscribe(TOPIC).start(Start::Offset(2)).reset(OffsetReset::Earliest).await?;
     assert_eq!(next(&mut records).await?.offset, 5);
@@ -107,13 +107,13 @@ pub(super) async fn refusals(bootstrap: &str) -> Result<()> {
     let table = NewTopic::new("table").config("cleanup.policy", "compact").config("max.message.bytes", "2000");
     client.admin().create_topic(table).await?;
     client.send("table", "before").key("a").await?;
-    let too_large = client.send("table", vec![0; 3000]).key("b").await.expect_err("the topic has a limit");
+    let too_large = client.send("table", vec![0; 3000]).key("b").await.expect_err("the record is too large");
     let keyless = client.send("table", "no key").await.expect_err("a compacted topic needs keys");
     for (error, code) in [(too_large, ErrorCode::MessageTooLarge), (keyless, ErrorCode::InvalidRecord)] {
         assert_eq!((error.code(), error.may_have_succeeded()), (Some(code), false), "{error}");
     }
-    assert_eq!(client.send("table", "after").key("c").await?.offset, Some(1), "the producer goes on");
-    let error = client.send("table", "value").key("d").partition(1).await.expect_err("it has one partition");
+    assert_eq!(client.send("table", "after").key("c").await?.offset, Some(1), "a send succeeds after the errors");
+    let error = client.send("table", "value").key("d").partition(1).await.expect_err("partition 1 does not exist");
     assert_eq!(error.kind(), ErrorKind::NotFound, "{error}");
     client.close().await
 }

@@ -51,7 +51,7 @@ pub(super) async fn fencing(bootstrap: &str) -> Result<()> {
     next(&mut client.subscribe(NAME).read_uncommitted().await?).await?;
 
     let mut new = client.transactions(NAME).await?;
-    let error = open.commit().await.expect_err("another producer has its id");
+    let error = open.commit().await.expect_err("a new producer took over the transactional id");
     assert_eq!(error.kind(), ErrorKind::Fenced, "{error}");
     let mut transaction = new.begin().await?;
     transaction.send(NAME, "of the new one").await?;

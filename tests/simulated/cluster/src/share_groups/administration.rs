@@ -155,7 +155,7 @@ fn consumer_needs_read_on_group_and_topic_and_gets_half_of_the_sessions() {
     assert_eq!(open(&mut world), ErrorCode::TopicAuthorizationFailed);
     world.grant(&[allow("worker", Operation::Read, Resource::Topic, TOPIC)]);
     assert_eq!([open(&mut world), open(&mut world)], [ErrorCode::None, ErrorCode::ShareSessionLimitReached]);
-    assert_eq!(Session::new(&mut world).fetch(&mut world, 1), [], "others still get a session");
+    assert_eq!(Session::new(&mut world).fetch(&mut world, 1), [], "other users still get a share session");
 }
 
 #[test]

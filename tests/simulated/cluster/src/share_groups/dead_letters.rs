@@ -131,7 +131,7 @@ fn one_compressed_batch_gives_many_batches_of_letters() {
     session.fetch(&mut world, 500);
     for first in [500, 0] {
         session.acknowledge(&mut world, &[(first, first + 499, REJECT)]);
-        assert!(wait_for_letters(&mut world) < Duration::from_millis(30), "the batch is not decompressed for each");
+        assert!(wait_for_letters(&mut world) < Duration::from_millis(30), "rejected records share one decompression");
     }
     let expected = (500..1_000).chain(0..500).map(|offset| (offset, Some(offset as usize)));
     assert!(read_letters(&mut world).iter().map(summary).eq(expected));

@@ -86,7 +86,7 @@ fn planned_transfer_waits_for_acknowledgements_and_redelivers_nothing() {
     session.send(&mut world, &[(0, 4, ACCEPT)]);
     let waited = world.run_until("another node leads", |world| world.leader(GROUP).is_some_and(|it| it != leader));
     assert!(waited < Duration::from_millis(200), "{waited:?}");
-    let confirmed = world.response::<ShareAcknowledgeRequest>(session.connection).expect("it was sent before the exit");
+    let confirmed = world.response::<ShareAcknowledgeRequest>(session.connection).expect("the old leader responded");
     assert_eq!(confirmed.responses[0].partitions[0].error_code, ErrorCode::None);
     assert_eq!(Session::new(&mut world).fetch(&mut world, 500), [(5, 6, 1)]);
 }
@@ -107,14 +107,14 @@ fn unacknowledged_record_does_not_stall_its_partition() {
     let mut world = queue(1, &[("share.partition.max.record.locks", "100")], &[50; 6]);
     let mut session = Session::new(&mut world);
     assert_eq!(session.fetch(&mut world, 500), [(0, 99, 1)]);
-    assert_eq!(session.fetch(&mut world, 500), [], "the limit of locks holds");
+    assert_eq!(session.fetch(&mut world, 500), [], "no record is acquired beyond the lock limit");
     session.acknowledge(&mut world, &[(1, 99, ACCEPT)]);
     for first in [100, 200] {
         assert_eq!(session.fetch(&mut world, 500), [(first, first + 99, 1)]);
         session.acknowledge(&mut world, &[(first, first + 99, ACCEPT)]);
     }
     assert_eq!(start_and_lag(&mut world), (0, 1));
-    assert_eq!(Session::new(&mut world).wait_for(&mut world, 500, 40_000), [(0, 0, 2)], "its lock expires");
+    assert_eq!(Session::new(&mut world).wait_for(&mut world, 500, 40_000), [(0, 0, 2)], "the record's lock expires");
 }
 
 #[test]

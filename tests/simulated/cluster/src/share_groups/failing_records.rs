@@ -88,7 +88,7 @@ fn many_delays_end_at_most_a_sixteenth_late() {
     while next < 200 {
         let (first, last, _) = session.wait_for(&mut world, 500, 30_000)[0];
         let waited = |offset: i64| world.now.since(began + step * offset as u32).as_millis();
-        assert!(first == next && waited(last) >= 20_000 && waited(first) <= 21_250, "{first} to {last}");
+        assert!(first == next && waited(last) >= 20_000 && waited(first) <= 21_250, "{first}..={last} is mistimed");
         next = last + 1;
     }
 }
@@ -117,7 +117,7 @@ fn poison_record_takes_no_other_with_it() {
                 done += last + 1 - first;
             }
         }
-        assert_eq!(done, 19, "with {limit} attempts");
+        assert_eq!(done, 19, "wrong number of processed records with a limit of {limit} attempts");
     }
 }
 
@@ -143,7 +143,7 @@ fn poison_records_take_none_of_other_nodes_with_them() {
                 }
             }
         }
-        assert_eq!(done, 3 * 18, "with {limit} attempts");
+        assert_eq!(done, 3 * 18, "wrong number of processed records with a limit of {limit} attempts");
     }
 }
 

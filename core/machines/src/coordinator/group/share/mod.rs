@@ -217,7 +217,7 @@ impl ShareGroup {
             match reply {
                 StateReply::Applied if change == StateChange::Drop => {}
                 StateReply::Applied => {
-                    self.slot_mut(partition).expect("it was just found").1 = Some(epoch);
+                    self.slot_mut(partition).expect("the share partition's slot was just found").1 = Some(epoch);
                     has_changed = true;
                 }
                 StateReply::Passed(passed) => {

@@ -80,7 +80,7 @@ impl Orders {
     ) -> usize {
         let (now, mut nanos) = (context.now.monotonic, 0);
         while nanos < TURN_NANOS && self.next_deadline().is_some_and(|due| due <= now) {
-            let (_, name) = self.due.pop_first().expect("it was just seen");
+            let (_, name) = self.due.pop_first().expect("the deadline queue is not empty");
             let Some((owner, group)) = state.get(&name).and_then(|group| Some((group.owner, group.share()?))) else {
                 self.groups.remove(&name);
                 continue;

@@ -83,11 +83,11 @@ fn nothing_moves_for_a_small_gain() {
         cluster.set_traffic(|it| Some(produced(if it.is_on(NodeId(1)) { first } else { others })));
     }
     assert!(moves(|it| ratio(it, 150, 100)) > 0);
-    assert_eq!(moves(|it| ratio(it, 140, 100)), 0, "less than a quarter above the mean");
-    assert_eq!(moves(|it| ratio(it, 1, 0)), 0, "below the floor");
-    assert_eq!(moves(|it| it.traffic.is_complete = false), 0, "not measured for long enough");
-    assert_eq!(moves(|it| it.partition_bytes = 15_000 * GIB), 0, "too much to copy");
-    assert_eq!(moves(|it| (0..5).for_each(|_| drop(it.traffic.partitions.pop_last()))), 0, "one busy partition");
+    assert_eq!(moves(|it| ratio(it, 140, 100)), 0, "traffic less than 25% above the mean causes no move");
+    assert_eq!(moves(|it| ratio(it, 1, 0)), 0, "traffic below the minimum rate causes no move");
+    assert_eq!(moves(|it| it.traffic.is_complete = false), 0, "incomplete traffic measurements cause no move");
+    assert_eq!(moves(|it| it.partition_bytes = 15_000 * GIB), 0, "partitions too large to copy are not moved");
+    assert_eq!(moves(|it| (0..5).for_each(|_| drop(it.traffic.partitions.pop_last()))), 0, "one hot partition stays");
 }
 
 #[test]
