@@ -114,6 +114,7 @@ impl Plan {
         plan.workload.config_changes.clear();
         // Their checks rely on the simulator's settings for compaction.
         plan.workload.mirrors.clear();
+        plan.workload.applications.clear();
         // Real runs are few, so give each a consumer group, borrowed from another seed if necessary. Search in steps of
         // 1,000 seeds, so that neighbouring seeds do not borrow the same group.
         let mut groups = (seed..).step_by(1_000).map(|seed| MemberPlan::draw(seed, shared));

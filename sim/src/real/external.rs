@@ -54,7 +54,8 @@ impl ExternalCluster {
         for topic in &mut plan.workload.topics {
             topic.name += suffix;
         }
-        let Workload { topic_lifecycle, retention, hostiles, config_changes, mirrors, .. } = &mut plan.workload;
+        let Workload { topic_lifecycle, retention, hostiles, config_changes, mirrors, applications, .. } =
+            &mut plan.workload;
         // Kafka checks retention only every five minutes, which is longer than a run.
         retention.iter_mut().for_each(|line| line.dated = Dated::Never);
         let mut left_out = Vec::new();
@@ -73,6 +74,9 @@ impl ExternalCluster {
         // Only Kauri has mirror topics.
         if !std::mem::take(mirrors).is_empty() {
             left_out.push("mirror");
+        }
+        if !std::mem::take(applications).is_empty() {
+            left_out.push("applications");
         }
         Ok(left_out)
     }

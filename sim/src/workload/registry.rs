@@ -175,6 +175,8 @@ workloads! {
     config_changes: config_changes::ConfigChangesPlan,
     /// Topics with their producers, which are mirrored or backed up within the cluster.
     mirrors: mirror::MirrorPlan,
+    /// A source, a pipeline and a queue, which go on in restored backups.
+    applications: mirror::ApplicationsPlan,
 }
 
 impl Workload {

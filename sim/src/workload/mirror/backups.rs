@@ -4,7 +4,7 @@
 //! committed before its run began, and has the group's offsets, none of them ahead of the records. A restore gives
 //! exactly that, and passes the ledger's checks.
 
-use std::{future::pending, time::Duration};
+use std::{collections::BTreeSet, future::pending, time::Duration};
 
 use kauri_mirror::{
     Destination, Source, SourceOptions,
@@ -13,13 +13,14 @@ use kauri_mirror::{
 
 use super::{
     Attempt, Program, Role,
+    applications::JobId,
     ledger::Offsets,
     link::Link,
     store::{Connection, LATE_MAX},
 };
 use crate::time::Span;
 
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 const BACKUP_RETENTION: Duration = Duration::from_secs(20);
 
 /// What a run must hold.
@@ -30,6 +31,7 @@ pub(super) struct ExpectedBackup {
     ends: Offsets,
     /// The group's acknowledged offsets. A late commit may lower them.
     offsets: Offsets,
+    pub(super) accepted: BTreeSet<JobId>,
 }
 
 impl Program {
@@ -49,7 +51,8 @@ impl Program {
                     repository.unlock(run).await?;
                 }
             }
-            self.or_crash(Span::seconds(10), self.create(repository, &source)).await?;
+            let uptime = Span::seconds(if self.common.has_applications { 40 } else { 10 });
+            self.or_crash(uptime, self.create(repository, &source)).await?;
         }
         if self.role == Role::Backup(0) {
             self.await_others(|role| matches!(role, Role::Writer(_) | Role::Operator)).await;
@@ -63,7 +66,7 @@ impl Program {
             topics: self.pattern(""),
             skips_security: true,
             is_full: self.one_in(10),
-            keep: Some(BACKUP_RETENTION),
+            keep: (!self.common.has_applications).then_some(BACKUP_RETENTION),
             object_bytes: if self.one_in(2) { 4_000 } else { 40_000 },
             page_objects: 3,
             checkpoint_interval: Duration::from_millis(300),
@@ -71,7 +74,8 @@ impl Program {
         };
         let id = self.state().runs.len() as u64;
         let offsets = self.state().committed.clone();
-        let expectation = ExpectedBackup { owner: self.role, ends: self.committed_ends(), offsets };
+        let accepted = self.state().accepted.clone();
+        let expectation = ExpectedBackup { owner: self.role, ends: self.committed_ends(), offsets, accepted };
         self.state().runs.push(expectation);
         let interrupt = async {
             if self.one_in(10) { self.runtime.sleep(self.random_span(Span::seconds(1))).await } else { pending().await }
@@ -138,7 +142,7 @@ impl Program {
             let backup = begun.or_else(any).ok_or("there is no backup")?;
             self.state().restoring = Some(backup);
             let prefix = format!("mirror-restore-{}-{}-", self.state().restores, backup.id);
-            self.or_crash(Span::seconds(3), self.restore(link, repository, backup, &prefix)).await?;
+            self.or_crash(Span::seconds(3), self.test_restore(link, repository, backup, &prefix)).await?;
             if is_last {
                 return Ok(());
             }
@@ -150,18 +154,29 @@ impl Program {
         }
     }
 
-    async fn restore(&self, link: &mut Link, repository: Repository<'_>, backup: Run, prefix: &str) -> Attempt {
+    /// Returns the ends and the group's offsets in the backup.
+    pub(super) async fn restore(
+        &self,
+        link: &Link,
+        repository: Repository<'_>,
+        backup: Run,
+        prefix: &str,
+    ) -> Attempt<(Offsets, Offsets)> {
         let (at_ms, destination) = (Some(backup.started_ms), Destination::new(&link.client));
         let options = RestoreOptions { at_ms, prefix: prefix.to_owned(), skips_security: true, ..Default::default() };
         // It is another one if this one has just expired.
         let plan = repository.plan(&destination, &options).await?;
-        let (ends, offsets) = self.contents(repository, plan.backup).await?;
+        let contents = self.contents(repository, plan.backup).await?;
         match repository.restore(&destination, &plan, &|event| self.report_event(event)).await {
             Err(error @ Error::NotRestored(_)) if error.to_string().contains("has stopped") => {
                 self.fail(error.to_string())
             }
-            result => Ok(result?),
-        }?;
+            result => Ok(result.map(|_| contents)?),
+        }
+    }
+
+    async fn test_restore(&self, link: &mut Link, repository: Repository<'_>, backup: Run, prefix: &str) -> Attempt {
+        let (ends, offsets) = self.restore(link, repository, backup, prefix).await?;
         let restored = link.group_offsets(prefix, &self.common.group).await?;
         for (log, &end) in &ends {
             self.check_log(link, "", log, 0, false).await?;
@@ -175,7 +190,7 @@ impl Program {
         Ok(())
     }
 
-    fn expectation(&self, run: Run) -> ExpectedBackup {
+    pub(super) fn expectation(&self, run: Run) -> ExpectedBackup {
         self.state().runs[run.id as usize].clone()
     }
 

@@ -1,10 +1,11 @@
 //! Copies that keep offsets: `kauri-mirror` mirrors two topics to other names in the same cluster, or backs them up
-//! and restores them there.
+//! and restores them there. The workload [`applications`] has the same backups, with other writers and another judge.
 //!
 //! Owns the plan line and the processes, which share one [`Ledger`]. Invariant: an error of an attempt is a setback,
 //! after which its process begins again. Only a broken invariant fails the run at once; a lasting setback fails it when
 //! the time to heal is over.
 
+mod applications;
 mod backups;
 mod ledger;
 mod link;
@@ -21,11 +22,12 @@ use std::{
 };
 
 use kauri_client::{Builder, ClusterConfig};
-use kauri_core::limits::OFFSETS_RETENTION;
 use kauri_mirror::{Pattern, backup::Run};
 use kauri_protocol::Str;
 
+pub use self::applications::ApplicationsPlan;
 use self::{
+    applications::{Application, JobId, keeps_offsets},
     backups::ExpectedBackup,
     ledger::{COMPACTED, Ledger, Log, Offsets},
     link::Link,
@@ -113,7 +115,17 @@ impl ClientPlan for MirrorPlan {
     }
 
     fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
-        let (name, mut rng) = (format!("mirror-{number}{suffix}"), Rng::new(plan.seed, "mirror", number, 0));
+        self.start(plan, number, suffix, false)
+    }
+}
+
+impl MirrorPlan {
+    fn start(&self, plan: &Plan, number: usize, suffix: &str, has_applications: bool) -> Box<dyn Client> {
+        let (word, randomness) = match has_applications {
+            true => ("applications", "randomness of applications"),
+            false => ("mirror", "randomness of mirrors"),
+        };
+        let (name, mut rng) = (format!("{word}-{number}{suffix}"), Rng::new(plan.seed, word, number, 0));
         let mut cluster = ClusterConfigs::of(plan).draw(&mut rng, &name);
         if !plan.configuration.default_timeouts {
             cluster.request_timeout = cluster.request_timeout.min(Duration::from_secs(5));
@@ -122,6 +134,7 @@ impl ClientPlan for MirrorPlan {
         let may_drop_tombstones = may_be_stale || time.may_leap(duration(DAY));
         let common = Rc::new(Shared {
             line: self.clone(),
+            has_applications,
             topics: ["events", COMPACTED].map(|topic| format!("{name}-{topic}").into()),
             group: format!("{name}-group"),
             moving_group: format!("{name}-moving"),
@@ -130,7 +143,7 @@ impl ClientPlan for MirrorPlan {
             default_timeouts: plan.configuration.default_timeouts,
             replicas: plan.replication_factor(),
             chaos_end: Instant::default() + plan.chaos,
-            keeps_offsets: plan.configuration.offsets_expire.is_none() && !time.may_leap(OFFSETS_RETENTION),
+            keeps_offsets: keeps_offsets(plan),
             may_be_stale,
             may_drop_tombstones,
             may_drop_tombstones_early: may_drop_tombstones && !time.is_exact(),
@@ -139,14 +152,18 @@ impl ClientPlan for MirrorPlan {
             state: RefCell::default(),
         });
         let writers = [Writer::Plain, Writer::Idempotent, Writer::Transactional(0), Writer::Transactional(1)];
+        let writers = match has_applications {
+            true => [Application::Source, Application::Pipeline, Application::Worker].map(Role::Application).to_vec(),
+            false => writers.map(Role::Writer).to_vec(),
+        };
         let copiers = match self.backups {
             true => vec![Role::Backup(0), Role::Backup(1), Role::Inspector],
             false => vec![Role::Mirror(0), Role::Mirror(1), Role::Promoter, Role::Inspector],
         };
-        let roles = writers.map(Role::Writer).into_iter().chain([Role::Operator]).chain(copiers);
+        let roles = writers.into_iter().chain([Role::Operator]).chain(copiers);
         let process = |(process, role)| {
             common.state.borrow_mut().running.insert(role, String::new());
-            let random = Rng::new(plan.seed, "randomness of mirrors", number, process as usize);
+            let random = Rng::new(plan.seed, randomness, number, process as usize);
             let common = Rc::clone(&common);
             Process::new(process, random, move |runtime| Program { common: Rc::clone(&common), runtime, role }.main())
         };
@@ -161,6 +178,8 @@ struct MirrorClient {
 
 struct Shared {
     line: MirrorPlan,
+    /// Applications replace the writers, with topics and groups of their own.
+    has_applications: bool,
     name: String,
     /// An ordinary topic, which gets a second partition, and a compacted one. Both are trimmed.
     topics: [Str; 2],
@@ -213,11 +232,16 @@ struct State {
     /// The backup that is being restored, and how many were before.
     restoring: Option<Run>,
     restores: u32,
+    /// The original jobs whose acceptance was confirmed.
+    accepted: BTreeSet<JobId>,
+    /// The backups in which the applications were exact.
+    judged: BTreeSet<Run>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Role {
     Writer(Writer),
+    Application(Application),
     Operator,
     Mirror(u8),
     Promoter,
@@ -258,10 +282,13 @@ impl Program {
     async fn attempt(&self, link: &mut Link) -> Attempt {
         match self.role {
             Role::Writer(writer) => self.write(link, writer).await,
+            Role::Application(application) => self.run_application(link, application).await,
+            Role::Operator if self.common.has_applications => self.set_up_applications(link).await,
             Role::Operator => self.operate(link).await,
             Role::Mirror(_) => self.run_mirror(link).await,
             Role::Promoter => self.promote(link).await,
             Role::Backup(_) => self.back_up(link).await,
+            Role::Inspector if self.common.has_applications => self.test_applications(link).await,
             Role::Inspector if self.common.line.backups => self.test_restores(link).await,
             Role::Inspector => self.inspect(link).await,
         }

@@ -74,15 +74,18 @@ impl Connection<'_> {
         }
         let is_down = now < program.state().bucket.down_until;
         let fails = is_down || program.one_in(30);
-        let latency =
-            program.random_span(Span::milliseconds(if program.one_in(20) { 1_000 } else { 20 })).min(LATE_MAX);
+        // Applications purge and compact their topics while a backup uploads others.
+        let has_applications = program.common.has_applications;
+        let is_slow = has_applications && matches!(write, Some((name, Some(_))) if name.starts_with("data/"));
+        let mean = Span::milliseconds(if is_slow || program.one_in(20) { 1_000 } else { 20 });
+        let latency = program.random_span(mean).min(if is_slow { Span::seconds(2) } else { LATE_MAX });
         if let Some((name, bytes)) = write.filter(|_| !fails || !is_down && program.below(3) > 0) {
             let delay = if fails { Span(program.below(LATE_MAX.0)) } else { latency };
             program.state().bucket.pending.push((now + delay, name.to_owned(), bytes));
         }
         self.admin.sleep(duration(latency)).await;
         let now = program.state().now;
-        if program.state().bucket.apply_due_writes(now) {
+        if program.state().bucket.apply_due_writes(now) && !has_applications {
             let snapshot = Some(program.state().bucket.clone());
             program.check_backups(&Self { snapshot, ..*self }).await;
         }
