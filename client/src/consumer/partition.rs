@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kauri_protocol::{
     Uuid,
     messages::fetch::{AbortedTransaction, FetchPartitionData},
-    records::{BatchError, BatchView, Batches},
+    records::{BatchError, BatchView, FetchedBatches},
 };
 
 use super::{
@@ -38,7 +38,7 @@ pub(super) enum State {
 /// The whole batches of one partition from one fetch response.
 #[derive(Debug)]
 struct Chunk {
-    batches: Batches,
+    batches: FetchedBatches,
     bytes: usize,
     aborted: AbortedFilter,
     /// The decoding error that follows the valid batches.
@@ -213,13 +213,13 @@ impl Partition {
             return Ok(false);
         }
         let before = self.fetch_offset;
-        let mut walk = Batches::new(bytes.clone());
+        let mut walk = FetchedBatches::new(bytes.clone());
         let mut end = None;
         let mut any = false;
         for batch in walk.by_ref() {
             match batch {
                 Ok(batch) => {
-                    self.fetch_offset = self.fetch_offset.max(batch.header().next_offset());
+                    self.fetch_offset = self.fetch_offset.max(batch.next_offset());
                     any = true;
                 }
                 Err(error) => end = Some(error),
@@ -235,7 +235,7 @@ impl Partition {
         let length = bytes.len() - walk.remaining();
         self.buffered_bytes += length;
         self.chunks.push_back(Chunk {
-            batches: Batches::new(bytes.slice(..length)),
+            batches: FetchedBatches::new(bytes.slice(..length)),
             bytes: length,
             aborted: AbortedFilter::new(aborted),
             end,
@@ -260,9 +260,13 @@ impl Partition {
                 };
             };
             let batch = batch.expect("the batch headers of a chunk were validated on arrival");
-            if batch.header().last_offset() < position {
+            if batch.next_offset() <= position {
                 continue;
             }
+            let batch = match batch.into_view(config.batch_bytes_max) {
+                Ok(batch) => batch,
+                Err(error) => return Next::Failed(ConsumeError::Damaged { offset: position, error }),
+            };
             match chunk.open(&batch, position, partition, self.topic_id, config) {
                 Ok(Some(consumed)) => return Next::Batch(consumed),
                 Ok(None) => self.position = Some(batch.header().next_offset()),

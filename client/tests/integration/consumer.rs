@@ -356,6 +356,19 @@ fn a_damaged_batch_stops_its_partition_only() {
 }
 
 #[test]
+fn a_message_of_format_0_is_read_between_batches() {
+    let mut world = world();
+    fill(&mut world, 0, 3, 1);
+    // The offset; length and checksum; magic and attributes; no key; the value with its length.
+    let one = &1u64.to_be_bytes()[..];
+    let message = [one, b"\0\0\0\x16\xb8\x80\xe9\x69", &[0, 0], &[0xff; 4], &[0, 0, 0, 8], one];
+    world.brokers.partition("t", 0).log[1].bytes = message.concat().into();
+    let mut consumer = consumer(ConsumerConfig::default());
+    consumer.assign("t", 0, Start::Earliest);
+    assert_eq!(read(&mut world, &mut consumer, 3)[&0], [0, 1, 2]);
+}
+
+#[test]
 fn a_batch_over_the_decompression_limit_is_refused() {
     let mut world = world();
     let mut builder = BatchBuilder::new(Compression::Gzip);

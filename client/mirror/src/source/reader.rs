@@ -9,13 +9,15 @@ use kauri_client::sans_io::AbortedFilter;
 use kauri_protocol::{
     error::ErrorCode,
     messages::fetch::FetchPartitionData,
-    records::{BatchError, BatchHeader, BatchView, Batches},
+    records::{BatchView, FetchedBatches},
 };
 
 use crate::{Chunk, Position, Stop, Topic, link::LeaderState};
 
 /// A marker has one small record. Those of Kauri may also carry a page of aborted transactions.
 const MARKER_BYTES_MAX: usize = 16 << 20;
+/// A compressed message of format 0 or 1 may hold as much as an imported batch.
+const WRAPPER_BYTES_MAX: usize = 128 << 20;
 /// An idle partition stores its [`Position::synced_ms`] this many times within `delete.retention.ms`.
 const SYNCS_PER_RETENTION: i64 = 10;
 const SYNC_INTERVAL_MS_MIN: i64 = 1000;
@@ -141,6 +143,8 @@ impl Reader {
     /// Takes the response to OffsetForLeaderEpoch: the latest epoch at or below the asked one, and its end or -1.
     pub(super) fn check(&mut self, found_epoch: i32, epoch_end: i64) {
         let Position { end, last_epoch, synced_ms, .. } = self.position;
+        // A log of format 0 or 1 has no epochs. A new leader tells no high watermark below an earlier one (KIP-207).
+        let epoch_end = if epoch_end < 0 { self.ends.high_watermark } else { epoch_end };
         let lacks_epoch = (0..last_epoch).contains(&found_epoch) && end > self.ends.log_start;
         if (0..end).contains(&epoch_end) {
             let reason = format!("the source was truncated to offset {epoch_end}, and the copy ends at {end}");
@@ -206,8 +210,7 @@ impl Reader {
         may_miss_tombstones: bool,
         batches: &mut Vec<BatchView>,
     ) -> Result<(), Stop> {
-        let mut walk = Batches::new(bytes.clone());
-        for batch in walk.by_ref() {
+        for batch in FetchedBatches::new(bytes).converted(WRAPPER_BYTES_MAX) {
             let batch = batch.and_then(|batch| batch.validate_crc().map(|()| batch));
             let batch = batch.map_err(|error| self.damaged(error))?;
             let is_aborted = aborted.hides(&batch, MARKER_BYTES_MAX).map_err(|error| self.damaged(error))?;
@@ -228,11 +231,7 @@ impl Reader {
                 batches.push(batch);
             }
         }
-        // A response may end inside of a batch. A whole message of an older format can be as short.
-        match BatchHeader::parse(&bytes[bytes.len() - walk.remaining()..]) {
-            Err(error @ BatchError::UnsupportedMagic { .. }) => Err(self.damaged(error)),
-            Ok(_) | Err(_) => Ok(()),
-        }
+        Ok(())
     }
 
     fn reach_goal(&mut self, sent_ms: i64) {
@@ -254,7 +253,7 @@ impl Reader {
 pub(crate) mod tests {
     use kauri_protocol::{
         messages::{FetchResponse, Message, alter_mirror::SourceConfig, fetch::AbortedTransaction},
-        records::{BatchBuilder, BatchKind, Compression, Producer},
+        records::{BatchBuilder, BatchKind, Batches, Compression, Producer},
         wire::{self, Uuid},
     };
 
@@ -361,9 +360,9 @@ pub(crate) mod tests {
     fn a_bad_batch_stops_the_partition_after_the_good_ones() {
         let mut flipped = plain(12, 1).bytes().to_vec();
         *flipped.last_mut().unwrap() ^= 1;
-        let mut old_format = flipped[..30].to_vec();
-        old_format[16] = 1;
-        for bad in [flipped, old_format] {
+        let mut unknown_format = flipped[..30].to_vec();
+        unknown_format[16] = 3;
+        for bad in [flipped, unknown_format] {
             let mut reader = reader(10);
             let chunk = reader.accept(response(0..20, &[plain(10, 2).bytes(), &bad]), 1, 1).unwrap();
             assert_eq!((chunk.after.end, reader.stop()), (12, None));
@@ -407,6 +406,7 @@ pub(crate) mod tests {
         };
         assert!(!has_diverged(reader(10), 3, 10) && !has_diverged(reader(10), -1, -1));
         assert!(has_diverged(reader(10), 3, 9), "truncated, and written again in a later epoch");
+        assert!(has_diverged(reader(51), -1, -1), "truncated, in a log without epochs");
         assert!(has_diverged(reader(10), 2, 30), "its records there are of an earlier epoch");
         assert!(has_diverged(Reader { link: LeaderState::Leader { node: 1, epoch: 2 }, ..reader(10) }, -1, -1));
 

@@ -24,6 +24,8 @@ pub struct BatchBuilder {
     /// Room for the header, then the records, so that an uncompressed batch is built in place.
     bytes: Vec<u8>,
     count: i32,
+    /// The offsets that have no record.
+    skipped: i32,
     base_timestamp: i64,
     max_timestamp: i64,
 }
@@ -36,7 +38,15 @@ impl BatchBuilder {
 
     #[must_use]
     pub fn with_kind(compression: Compression, kind: BatchKind) -> Self {
-        Self { compression, kind, bytes: vec![0; HEADER_BYTES], count: 0, base_timestamp: -1, max_timestamp: -1 }
+        Self {
+            compression,
+            kind,
+            bytes: vec![0; HEADER_BYTES],
+            count: 0,
+            skipped: 0,
+            base_timestamp: -1,
+            max_timestamp: -1,
+        }
     }
 
     /// Appends a record and returns its offset delta. `timestamp` is in Unix milliseconds. An error appends nothing.
@@ -61,6 +71,11 @@ impl BatchBuilder {
         self.put(timestamp, record.key.as_deref(), record.value.as_deref(), own, headers)
     }
 
+    /// Leaves a gap, as compaction does. A record must follow, and gets this offset delta.
+    pub(super) fn skip_to(&mut self, offset_delta: i32) {
+        self.skipped = offset_delta - self.count;
+    }
+
     /// `encoded` is the count and the bytes of headers that precede `headers`.
     fn put(
         &mut self,
@@ -73,7 +88,7 @@ impl BatchBuilder {
         let base = if self.count == 0 { timestamp } else { self.base_timestamp };
         let timestamp_delta =
             timestamp.checked_sub(base).ok_or(BatchError::InvalidTimestamp { base, delta: timestamp })?;
-        let offset_delta = self.count;
+        let offset_delta = self.count + self.skipped;
         let length = record_bytes(timestamp_delta, offset_delta, key, value, encoded, headers);
         // Compression may enlarge incompressible data slightly, so `build` checks again.
         if i32::try_from(self.len() + length + 5).is_err() {
@@ -155,7 +170,7 @@ impl BatchBuilder {
             partition_leader_epoch: -1,
             checksum: 0,
             attributes: attributes.with_compression(self.compression),
-            last_offset_delta: self.count - 1,
+            last_offset_delta: self.count - 1 + self.skipped,
             base_timestamp: self.base_timestamp,
             max_timestamp: self.max_timestamp,
             producer,

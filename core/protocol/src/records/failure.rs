@@ -13,6 +13,8 @@ pub enum BatchError {
     TrailingBytes { count: usize },
     #[error("magic {magic} is not supported, only 2 is")]
     UnsupportedMagic { magic: i8 },
+    #[error("a message of format 0 or 1 is malformed: {0}")]
+    InvalidMessage(&'static str),
     #[error("a batch length of {length} is not valid")]
     InvalidLength { length: i32 },
     #[error("a last offset delta of {delta} is not valid at base offset {base_offset}")]

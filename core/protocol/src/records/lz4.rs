@@ -41,6 +41,16 @@ fn take_u32(rest: &mut &[u8]) -> Option<u32> {
     take(rest).map(u32::from_le_bytes)
 }
 
+/// Corrects the checksum of the frame's header, which Kafka computed wrongly in message format 0 (KIP-57).
+pub(super) fn with_header_checksum(frame: &[u8]) -> Vec<u8> {
+    let mut frame = frame.to_vec();
+    let at = if frame.get(4).is_some_and(|flags| flags & CONTENT_SIZE != 0) { 14 } else { 6 };
+    if at < frame.len() {
+        frame[at] = XxHash32::oneshot(0, &frame[4..at]).to_le_bytes()[1];
+    }
+    frame
+}
+
 impl<'a> FrameReader<'a> {
     /// `None`: the header is malformed.
     pub(super) fn new(mut rest: &'a [u8]) -> Option<Self> {

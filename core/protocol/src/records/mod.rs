@@ -1,4 +1,5 @@
-//! Record batches of Kafka's format 2 (KIP-98), the only format of Kauri's log and of its wire.
+//! Record batches of Kafka's format 2 (KIP-98), the only format of Kauri's log and of its wire. Clients read the
+//! older formats of Apache Kafka through [`FetchedBatches`].
 //!
 //! A batch is accessed through its 61-byte header ([`BatchView`]); its records are decoded only by clients, validation
 //! and compaction. The broker assigns offset, epoch and append time by rewriting only the header.
@@ -11,6 +12,7 @@ mod builder;
 mod compression;
 mod failure;
 mod header;
+mod legacy;
 #[cfg(feature = "compression")]
 mod lz4;
 mod record;
@@ -25,6 +27,7 @@ pub use builder::{BatchBuilder, BatchKind};
 pub use compression::Compression;
 pub use failure::BatchError;
 pub use header::{Attributes, BatchHeader, CHECKSUM_START, HEADER_BYTES, NO_PRODUCER, Producer, TimestampType};
+pub use legacy::{FetchedBatch, FetchedBatches};
 pub use record::{Header, Headers, Record, RecordIter};
 pub use retain::{Keyed, Retained};
 pub use validation::RecordSummary;
