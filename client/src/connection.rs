@@ -63,6 +63,8 @@ pub(crate) struct Connection {
     waiting: VecDeque<Waiting>,
     /// The broker's API versions, once the handshake is complete.
     versions: Option<BTreeMap<ApiKey, Versions>>,
+    /// Whether the current fetch session has a topic without an id.
+    fetches_by_name: bool,
 }
 
 #[derive(Debug)]
@@ -86,17 +88,18 @@ pub(crate) enum Received {
     Response(CallId, Response),
 }
 
-pub(crate) fn api_versions_request() -> Request {
-    Request::ApiVersions(ApiVersionsRequest {
+pub(crate) fn api_versions_request() -> ApiVersionsRequest {
+    ApiVersionsRequest {
         client_software_name: Str::from("kauri-client"),
         client_software_version: Str::from(env!("CARGO_PKG_VERSION")),
         ..Default::default()
-    })
+    }
 }
 
-/// The newest version that can express a request. Offsets name their topics by id only if the caller knows all ids.
-fn version_max(request: &Request) -> i16 {
+/// The newest version that can express a request. It names its topics by id only if the caller knows all ids.
+fn version_max(request: &Request, fetches_by_name: bool) -> i16 {
     match request {
+        Request::Fetch(_) if fetches_by_name => 12,
         Request::OffsetCommit(request) if request.topics.iter().any(|topic| topic.topic_id == Uuid::ZERO) => 9,
         Request::TxnOffsetCommit(request) if request.topics.iter().any(|topic| topic.topic_id == Uuid::ZERO) => 5,
         Request::OffsetFetch(request) => match request.groups.first().and_then(|group| group.topics.as_ref()) {
@@ -134,7 +137,7 @@ fn older_form(request: &Request, version: i16) -> Option<Request> {
 
 impl Connection {
     pub(crate) fn new(client_id: Str) -> Self {
-        Self { client_id, next_correlation: 0, waiting: VecDeque::new(), versions: None }
+        Self { client_id, next_correlation: 0, waiting: VecDeque::new(), versions: None, fetches_by_name: false }
     }
 
     /// The first frame of the connection.
@@ -144,7 +147,7 @@ impl Connection {
     }
 
     fn versions_frame_in(&mut self, version: i16) -> Vec<Bytes> {
-        self.encode(&api_versions_request(), version, None).expect("ApiVersions can be encoded in every version")
+        self.encode(&api_versions_request().into(), version, None).expect("ApiVersions can be encoded in every version")
     }
 
     pub(crate) fn is_ready(&self) -> bool {
@@ -189,7 +192,14 @@ impl Connection {
         expects_response: bool,
     ) -> Result<Vec<Bytes>, RequestError> {
         let api = request.api_key();
-        let version = self.version(api).ok_or(RequestError::Unsupported(api))?.min(version_max(request));
+        if let Request::Fetch(fetch) = request {
+            // An incremental fetch may list no topic, and must still have the form of its session.
+            self.fetches_by_name &= fetch.session_epoch > 0;
+            self.fetches_by_name |= fetch.topics.iter().any(|topic| topic.topic_id.is_zero())
+                || fetch.forgotten_topics_data.iter().any(|topic| topic.topic_id.is_zero());
+        }
+        let newest = version_max(request, self.fetches_by_name);
+        let version = self.version(api).ok_or(RequestError::Unsupported(api))?.min(newest);
         let older = older_form(request, version);
         let request = older.as_ref().unwrap_or(request);
         let frame = self
@@ -298,7 +308,9 @@ impl Connection {
 
 #[cfg(test)]
 mod tests {
-    use kauri_protocol::messages::{delete_topics::DeleteTopicState, leave_group::MemberIdentity};
+    use kauri_protocol::messages::{
+        FetchRequest, delete_topics::DeleteTopicState, fetch::FetchTopic, leave_group::MemberIdentity,
+    };
 
     use super::*;
 
@@ -320,6 +332,20 @@ mod tests {
                 let frame = connection.send(CallId(0), &request, true).unwrap().concat();
                 assert!(frame.windows(6).any(|bytes| bytes == b"needle"), "{api} version {max}");
             }
+        }
+    }
+
+    #[test]
+    fn a_fetch_session_uses_names_if_a_topic_has_no_id() {
+        let mut connection = Connection::new(Str::default());
+        connection.versions = Some([(ApiKey::Fetch, Versions { min: 0, max: 15 })].into());
+        for (session_epoch, ids, version) in
+            [(0, &[1, 0][..], 12), (1, &[], 12), (2, &[1], 12), (0, &[1], 15), (1, &[], 15)]
+        {
+            let topics = ids.iter().map(|id| FetchTopic { topic_id: Uuid([*id; 16]), ..Default::default() }).collect();
+            let request = FetchRequest { session_epoch, topics, ..Default::default() };
+            connection.send(CallId(0), &request.into(), true).unwrap();
+            assert_eq!(connection.waiting.back().unwrap().version, version);
         }
     }
 }

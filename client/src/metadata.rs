@@ -1,7 +1,8 @@
 //! The client's metadata cache: brokers, topics and leaders.
 //!
 //! Invariant: a partition's leader never goes back to a lower leader epoch (KIP-320), even if a broker responds with
-//! stale metadata; a topic that was created again under the same name starts over.
+//! stale metadata; a topic that was created again under the same name starts over. Without topic ids these two cases
+//! look alike, and the last response counts: brokers refuse a stale epoch, but a deleted topic's would stay for ever.
 
 use std::collections::BTreeMap;
 
@@ -115,7 +116,7 @@ impl Metadata {
         self.controller = Some(response.controller_id).filter(|id| *id >= 0);
         for topic in response.topics {
             let Some(name) = topic.name.as_ref().map(Str::detached) else { continue };
-            let before = self.topics.remove(&name).filter(|before| before.id == topic.topic_id);
+            let before = self.topics.remove(&name).filter(|before| before.id == topic.topic_id && !before.id.is_zero());
             self.topics.insert(name, Topic::new(topic, before));
         }
     }
@@ -181,5 +182,8 @@ mod tests {
         assert_eq!(metadata.leader("t", 0), Some(1));
         metadata.update(response(Uuid([2; 16]), 2, 0));
         assert_eq!(metadata.leader("t", 0), Some(2), "a recreated topic resets the leader epoch");
+        metadata.update(response(Uuid::ZERO, 2, 6));
+        metadata.update(response(Uuid::ZERO, 1, 0));
+        assert_eq!(metadata.leader("t", 0), Some(1), "so does one without an id");
     }
 }

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use kauri_protocol::{
+    api::ApiKey,
     messages::{DescribeTransactionsRequest, InitProducerIdRequest, ListTransactionsRequest},
     wire::Str,
 };
@@ -12,7 +13,7 @@ use super::{
     call::{check, only},
     dispatcher::Route,
 };
-use crate::Result;
+use crate::{Result, connection::api_versions_request, producer::END_TXN_VERSION_MIN};
 
 /// A transactional id, as listed by its coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,6 +48,19 @@ pub struct TransactionDescription {
 }
 
 impl Admin {
+    /// Whether a broker has what [`Transactions`](crate::Transactions) need: it is Kauri, or Apache Kafka 4.0 or newer.
+    ///
+    /// # Errors
+    /// Only the [common errors](Admin#errors). It needs no permission.
+    pub async fn supports_transactions(&self) -> Result<bool> {
+        self.call(Route::Any, api_versions_request(), |response| {
+            check(response.error_code, None)?;
+            let end_txn = response.api_keys.iter().find(|it| it.api_key == i16::from(ApiKey::EndTxn));
+            Ok(end_txn.is_some_and(|it| it.max_version >= END_TXN_VERSION_MIN))
+        })
+        .await
+    }
+
     /// The transactional ids that one broker coordinates. If `states` is not empty, only ids in these states.
     ///
     /// # Errors

@@ -115,7 +115,7 @@ impl Cluster {
         }
         self.refresh.wanted |= matches!(link.endpoint, Endpoint::Node(_));
         if link.accepts_calls(now.monotonic) {
-            let frame = link.connection.send(CallId(self.next_call), &api_versions_request(), true);
+            let frame = link.connection.send(CallId(self.next_call), &api_versions_request().into(), true);
             self.next_call += 1;
             self.control_frames.extend(frame.ok().map(|frame| (id, frame)));
         }

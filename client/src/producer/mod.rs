@@ -29,7 +29,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-pub(crate) use self::config::IN_FLIGHT_LIMIT;
+pub(crate) use self::{config::IN_FLIGHT_LIMIT, transaction::END_TXN_VERSION_MIN};
 pub use self::{
     config::{Acks, ProducerConfig},
     partitioner::partition_of_key,

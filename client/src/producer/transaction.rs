@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// The first version of EndTxn that gives the next transaction its own epoch.
-const END_TXN_VERSION_MIN: i16 = 5;
+pub(crate) const END_TXN_VERSION_MIN: i16 = 5;
 /// The timeout of coordinator requests. They take a few Raft commits, so a silent coordinator was likely replaced.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 

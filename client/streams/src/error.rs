@@ -20,6 +20,9 @@ pub enum Error {
     /// The topics or the consumer group in the cluster do not fit the topology.
     #[error("{0}")]
     Topics(String),
+    /// The cluster lacks the transactions of KIP-890.
+    #[error("the broker is too old: the transactions of Kauri Streams need Kauri, or Apache Kafka 4.0 or newer")]
+    BrokerTooOld,
     /// An input record is malformed, or its processing has failed. Nothing of it has taken effect, and the next start
     /// reads it again.
     #[error("cannot process offset {offset} in partition {partition} of topic {topic}: {reason}")]

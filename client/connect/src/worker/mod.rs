@@ -83,6 +83,11 @@ impl Worker {
         let cluster = cluster.client_id(name).record_bytes_max(SEND_BUFFER_BYTES / 2);
         let cluster = cluster.producer_config(|producer| producer.buffer_bytes = SEND_BUFFER_BYTES);
         let client = cluster.connect().await.map_err(cluster_error)?;
+        if !client.admin().supports_transactions().await.map_err(cluster_error)? {
+            return Err(Error::fatal(
+                "the broker is too old: the transactions of Kauri Connect need Kauri, or Apache Kafka 4.0 or newer",
+            ));
+        }
         let open = |table: &str| Table::open(&client, format!("{group}-{table}"));
         let (offsets, is_standalone) = (open("offsets").await?, own.is_some());
         let (configs, statuses, members) = match is_standalone {

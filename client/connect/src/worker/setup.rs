@@ -47,7 +47,7 @@ impl Setup {
     /// Connects a worker that shares the connectors of `group` with others. Each needs its own `name`.
     ///
     /// # Errors
-    /// Fails if the cluster cannot be reached, or the group's topics cannot be created or read.
+    /// Fails if the cluster cannot be reached or is too old, or the group's topics cannot be created or read.
     pub async fn distributed(self, cluster: Builder, group: &str, name: &str) -> Result<Worker> {
         Worker::connect(self, cluster, group, name, None).await
     }

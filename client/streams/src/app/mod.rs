@@ -140,6 +140,7 @@ impl App {
     /// # Errors
     /// [`Error::Config`] for a wrong topology or setting, [`Error::Topics`] if an input is missing or the topics do not
     /// fit, [`Error::Storage`] if the state directory cannot be used, and [`Error::Client`] if the cluster refuses.
+    /// [`Error::BrokerTooOld`] comes before any change to the cluster.
     pub async fn start(self, kauri: &Client) -> Result<Running> {
         let Self { graph, open_storage, settings } = self;
         let graph = graph?;
@@ -150,6 +151,9 @@ impl App {
             return Err(Error::Config("`commit_interval` may be half of `transaction_timeout` at most".to_owned()));
         }
         let storage = open_storage(&graph.app)?;
+        if !kauri.admin().supports_transactions().await? {
+            return Err(Error::BrokerTooOld);
+        }
         let layout = Arc::new(Layout::prepare(kauri, &graph).await?);
         let instance = Instance::new(kauri.clone(), graph, settings, storage);
         let mut supervisor = JoinSet::new();
