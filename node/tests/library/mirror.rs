@@ -128,13 +128,17 @@ async fn a_migration_keeps_offsets_configurations_and_the_positions_of_groups() 
 }
 
 #[tokio::test]
-async fn conflicts_are_named_before_anything_changes() {
+async fn conflicts_are_named_and_stop_no_other_topic() {
     let pair = Pair::start().await;
-    pair.source.admin().create_topic("free").await.unwrap();
     pair.destination.admin().create_topic(TOPIC).await.unwrap();
     let error = pair.run().await.unwrap_err().to_string();
-    assert!(error.contains("topic orders exists here") && !error.contains("free"), "{error}");
-    assert_eq!(pair.destination.admin().list_topics().await.unwrap(), [TOPIC]);
+    assert!(error.contains("topic orders exists here"), "{error}");
+
+    pair.source.admin().create_topic(NewTopic::new("free").partitions(1)).await.unwrap();
+    pair.source.send("free", "a").await.unwrap();
+    pair.catch_up().await;
+    assert!(pair.warnings.borrow().iter().any(|it| it.contains("topic orders exists here")));
+    assert!(matches!(&pair.differences().await[..], [only] if only.contains("no mirror")));
 
     let error = Mirror::new(&pair.source, &pair.source, Options::default()).run(|_| {}).await.unwrap_err();
     assert!(error.to_string().contains("the same cluster"), "{error}");

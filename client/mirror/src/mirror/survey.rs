@@ -51,13 +51,16 @@ impl<T> Memory<T> {
 pub(super) type SentGroup = Vec<(TopicPartition, i64)>;
 
 impl Mirror {
-    /// Fails with [`Error::Conflicts`] if a mirror cannot be started. Changes nothing.
+    /// Fails with [`Error::Conflicts`] if a mirror cannot be started. Changes nothing. A topic's conflict counts
+    /// only if all topics have one: it stops no other, and is a warning of the running mirror.
     pub async fn check(&self) -> Result<()> {
         let mut conflicts = Vec::new();
         for pair in self.pairs().await? {
-            if let DestinationState::Conflict(conflict) = pair.prepared.state {
-                conflicts.push(conflict);
-            }
+            let DestinationState::Conflict(conflict) = pair.prepared.state else {
+                conflicts.clear();
+                break;
+            };
+            conflicts.push(conflict);
         }
         if !self.options.skips_security {
             conflicts.extend(self.source.security().await?.conflict(&self.destination.security().await?));
@@ -107,6 +110,11 @@ impl Mirror {
         let active = mirrors.values().filter(|mirror| mirror.state != PROMOTED);
         let deleted = active.filter_map(|mirror| self.selected(&mirror.name)).filter(|name| !names.contains(*name));
         survey.warnings.extend(deleted.map(|name| format!("topic {name} is not at the source; its mirror stays")));
+        if survey.mirrors.values().any(|(topic, _)| topic.id.is_zero()) {
+            let warning = "the source's topics have no ids, so one that is deleted and created again may go unnoticed; \
+                           run `kauri mirror verify` before the promotion";
+            survey.warnings.push(warning.to_owned());
+        }
         if names.is_empty() {
             let pattern = &self.options.topics;
             survey
