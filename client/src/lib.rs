@@ -115,5 +115,5 @@ pub use self::{
         transaction::{StartTransactions, Transaction, TransactionSending, Transactions},
     },
     producer::{Acks, Delivered, ProducerConfig, partition_of_key},
-    security::{ClientCertificate, Hash, Login, Mechanism, Secret, Tls, TokenSource},
+    security::{ClientCertificate, Hash, Login, Mechanism, Secret, Tls, TokenSource, Verification},
 };

@@ -3,7 +3,7 @@
 //! This is configuration only: the driver speaks TLS, and [`Cluster`](crate::cluster::Cluster) logs in. Invariant: no
 //! password, key or token appears in `Debug` output or in an error.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, str::FromStr, sync::Arc};
 
 pub use kauri_protocol::sasl::{Mechanism, Secret, scram::Hash};
 
@@ -16,6 +16,43 @@ pub struct Tls {
     pub certificate: Option<ClientCertificate>,
     /// The name that certificates of brokers must have, instead of the host that was dialled.
     pub server_name: Option<String>,
+    /// Which certificates of brokers are accepted.
+    pub verification: Verification,
+}
+
+/// The rules for a broker's certificate. Under all of them it must be current and lead to a trusted certificate, and
+/// the broker must have its key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Verification {
+    /// Those of browsers: X.509 version 3, with the host among its alternative names.
+    #[default]
+    Strict,
+    /// Those of Java and librdkafka: also version 1, the host in the common name, and an authority's own certificate.
+    Compatible,
+    /// As `Compatible`, whatever host it names. Anyone with a server's certificate from the same authority can then
+    /// pose as a broker, so this needs [`Tls::ca_pem`].
+    AnyHost,
+}
+
+impl Verification {
+    /// The word for it in flags and variables.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Strict => "strict",
+            Self::Compatible => "compatible",
+            Self::AnyHost => "any-host",
+        }
+    }
+}
+
+impl FromStr for Verification {
+    type Err = &'static str;
+
+    fn from_str(name: &str) -> Result<Self, Self::Err> {
+        let all = [Self::Strict, Self::Compatible, Self::AnyHost];
+        all.into_iter().find(|it| it.name() == name).ok_or("must be strict, compatible or any-host")
+    }
 }
 
 /// A client certificate for mutual TLS. It needs no [`Login`].

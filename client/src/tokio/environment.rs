@@ -6,7 +6,7 @@ use std::{env, fs};
 
 use crate::{
     Builder, Client, Error, Result,
-    security::{ClientCertificate, Hash, Login, Secret, Tls, TokenSource},
+    security::{ClientCertificate, Hash, Login, Secret, Tls, TokenSource, Verification},
 };
 
 impl Builder {
@@ -18,6 +18,7 @@ impl Builder {
     /// | `KAURI_SDK_CLIENT_ID`, `KAURI_SDK_RACK` | see [`Builder::client_id`] and [`Builder::rack`] |
     /// | `KAURI_SDK_TLS` | `true` or `false`; the default is `true` if any variable below is set |
     /// | `KAURI_SDK_CA` | a PEM file of certificate authorities, instead of the system's |
+    /// | `KAURI_SDK_TLS_VERIFY` | `strict` (the default), `compatible` or `any-host`: see [`Verification`] |
     /// | `KAURI_SDK_CERTIFICATE`, `KAURI_SDK_CERTIFICATE_KEY` | PEM files of the client's certificate |
     /// | `KAURI_SDK_USER`, with `KAURI_SDK_PASSWORD` or `KAURI_SDK_PASSWORD_FILE` | a login |
     /// | `KAURI_SDK_MECHANISM` | `scram-sha-256` (the default), `scram-sha-512` or `plain` |
@@ -49,10 +50,13 @@ fn from_variables(variable: Variables<'_>) -> Result<Builder> {
         (None, None) => None,
         _ => return wrong("set both KAURI_SDK_CERTIFICATE and KAURI_SDK_CERTIFICATE_KEY, or neither"),
     };
-    let tls = Tls { ca_pem: file(variable, "KAURI_SDK_CA")?, certificate, server_name: None };
+    let rules = variable("KAURI_SDK_TLS_VERIFY")?.map(|name| name.parse::<Verification>()).transpose();
+    let rules = rules.map_err(|why| Error::Config(format!("KAURI_SDK_TLS_VERIFY {why}")))?;
+    let verification = rules.unwrap_or_default();
+    let tls = Tls { ca_pem: file(variable, "KAURI_SDK_CA")?, certificate, server_name: None, verification };
     let (login, has_files) = (login(variable)?, tls.ca_pem.is_some() || tls.certificate.is_some());
     let uses_tls = match variable("KAURI_SDK_TLS")?.as_deref() {
-        None => has_files || login.is_some(),
+        None => has_files || rules.is_some() || login.is_some(),
         Some("true" | "1") => true,
         Some("false" | "0") if has_files => {
             return wrong("KAURI_SDK_TLS is false; unset KAURI_SDK_CA and KAURI_SDK_CERTIFICATE");
@@ -135,9 +139,14 @@ mod tests {
 
     #[test]
     fn an_error_names_the_variable_and_no_secret() {
-        for variable in
-            ["KAURI_SDK_USER", "KAURI_SDK_PASSWORD", "KAURI_SDK_TLS", "KAURI_SDK_CA", "KAURI_SDK_TOKEN_FILE"]
-        {
+        for variable in [
+            "KAURI_SDK_USER",
+            "KAURI_SDK_PASSWORD",
+            "KAURI_SDK_TLS",
+            "KAURI_SDK_TLS_VERIFY",
+            "KAURI_SDK_CA",
+            "KAURI_SDK_TOKEN_FILE",
+        ] {
             let value = if variable == "KAURI_SDK_PASSWORD" { "hunter2" } else { "nowhere" };
             let message = config(&[(variable, value)]).unwrap_err().to_string();
             assert!(message.contains(variable) && !message.contains("hunter2"), "{message}");

@@ -8,6 +8,8 @@ pub(crate) mod simulated;
 mod socket;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
 mod tls;
+#[cfg(feature = "tls")]
+mod verifier;
 
 use std::{future::poll_fn, sync::Arc};
 

@@ -10,12 +10,14 @@ use tokio_rustls::{
     TlsConnector,
     client::TlsStream,
     rustls::{
-        self, ClientConfig, RootCertStore,
+        self, CertificateError, ClientConfig, RootCertStore,
         pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
+        sign::{CertifiedKey, SingleCertAndKey},
     },
 };
 
-use crate::security::{AccessError, Tls};
+use super::verifier::{Certificate, Verifier};
+use crate::security::{AccessError, Tls, Verification};
 
 #[derive(Clone, Debug)]
 pub(super) struct Connector {
@@ -27,10 +29,17 @@ impl Connector {
     pub(super) fn new(tls: &Tls) -> Result<Self, AccessError> {
         #[allow(deprecated, reason = "ring has no post-quantum key exchange, but it needs only a C compiler")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider)
+        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
-            .map_err(|error| unusable("protocol versions", error))?
-            .with_root_certificates(roots(tls)?);
+            .map_err(|error| unusable("protocol versions", error))?;
+        let (roots, trusted) = roots(tls)?;
+        let builder = match tls.verification {
+            Verification::Strict => builder.with_root_certificates(roots),
+            lenient => {
+                let verifier = Verifier::new(roots, &trusted, lenient, provider.signature_verification_algorithms);
+                builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier))
+            }
+        };
         let config = match &tls.certificate {
             None => builder.with_no_client_auth(),
             Some(own) => {
@@ -38,7 +47,15 @@ impl Connector {
                 // Discard the parser's error, because it may quote the private key.
                 let key = PrivateKeyDer::from_pem_slice(own.key_pem.expose())
                     .map_err(|_| unusable("the client certificate's key", "no unencrypted private key in PEM"))?;
-                builder.with_client_auth_cert(chain, key).map_err(|error| unusable("the client certificate", error))?
+                let refuse = |error| unusable("the client certificate", error);
+                let own = CertifiedKey::new(chain, provider.key_provider.load_private_key(key).map_err(refuse)?);
+                // rustls parses no certificate of version 1. Whether that is acceptable is the broker's decision.
+                if !Certificate::parse(&own.cert[0])
+                    .is_ok_and(|it| own.key.public_key().is_some_and(|key| *key == *it.key))
+                {
+                    own.keys_match().map_err(refuse)?;
+                }
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own)))
             }
         };
         Ok(Self { config: Arc::new(config), server_name: tls.server_name.as_deref().map(server_name).transpose()? })
@@ -54,6 +71,12 @@ impl Connector {
 /// The rejection behind an error, if it is one. In TLS 1.3 a refused client certificate shows only at the first read.
 pub(super) fn rejection(error: &io::Error) -> Option<AccessError> {
     match error.get_ref()?.downcast_ref()? {
+        rustls::Error::Other(other) => other.0.downcast_ref().cloned(),
+        error @ rustls::Error::InvalidCertificate(
+            CertificateError::Other(_) | CertificateError::NotValidForNameContext { .. },
+        ) => Some(AccessError::BrokerNotTrusted(format!(
+            "{error}; if Java accepts it, set --tls-verify or KAURI_SDK_TLS_VERIFY to compatible or any-host"
+        ))),
         error @ (rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented) => {
             Some(AccessError::BrokerNotTrusted(error.to_string()))
         }
@@ -68,19 +91,21 @@ pub(super) fn rejection(error: &io::Error) -> Option<AccessError> {
     }
 }
 
-fn roots(tls: &Tls) -> Result<RootCertStore, AccessError> {
+fn roots(tls: &Tls) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), AccessError> {
     let (what, mut roots) = ("the certificate authorities", RootCertStore::empty());
-    match &tls.ca_pem {
-        Some(pem) => {
-            for certificate in certificates(what, pem)? {
-                roots.add(certificate).map_err(|error| unusable(what, error))?;
-            }
+    let trusted = match &tls.ca_pem {
+        Some(pem) => certificates(what, pem)?,
+        None if tls.verification == Verification::AnyHost => {
+            return Err(unusable(what, "with any-host, those of the system would let anyone in; name the cluster's"));
         }
-        None => {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        None => rustls_native_certs::load_native_certs().certs,
+    };
+    for certificate in &trusted {
+        if let (Err(error), Some(_)) = (roots.add(certificate.clone()), &tls.ca_pem) {
+            return Err(unusable(what, error));
         }
     }
-    if roots.is_empty() { Err(unusable(what, "this system has none; name one")) } else { Ok(roots) }
+    if roots.is_empty() { Err(unusable(what, "this system has none; name one")) } else { Ok((roots, trusted)) }
 }
 
 fn certificates(what: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, AccessError> {

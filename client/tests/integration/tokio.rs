@@ -307,7 +307,12 @@ mod tls {
             }
         });
         let ca_pem = Some(broker.cert.pem().into_bytes());
-        let tls = Some(Tls { ca_pem, certificate: present(&client), server_name: Some("broker".to_owned()) });
+        let tls = Some(Tls {
+            ca_pem,
+            certificate: present(&client),
+            server_name: Some("broker".to_owned()),
+            ..Tls::default()
+        });
         let mut config = ClusterConfig::new(vec![("127.0.0.1".to_owned(), port)], "test");
         config.tls = tls;
         config

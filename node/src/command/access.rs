@@ -12,7 +12,7 @@ use std::{
 
 use clap::{Args, ValueEnum};
 use kauri_client::{
-    ClientCertificate, Error, ErrorKind, Hash, Login, Secret, Tls, TokenSource,
+    ClientCertificate, Error, ErrorKind, Hash, Login, Secret, Tls, TokenSource, Verification,
     error::{
         AccessError, AdminError, ConsumeError, FailureReason, OffsetError, PartitionError, ProduceFailure, RequestError,
     },
@@ -67,6 +67,10 @@ pub(super) struct Access {
     /// Trust these certificate authorities (PEM) instead of the system's
     #[arg(long, value_name = "FILE", help_heading = HEADING)]
     ca: Option<PathBuf>,
+    /// Rules for the broker's certificate: strict; compatible, as in Java and librdkafka; or any-host, which also
+    /// ignores its host names and needs --ca [default: strict]
+    #[arg(long, value_name = "RULES", conflicts_with_all = ["cluster_key", "plaintext"], help_heading = HEADING)]
+    tls_verify: Option<Verification>,
     /// Present this client certificate (PEM)
     #[arg(long, value_name = "FILE", requires = "certificate_key", help_heading = HEADING)]
     certificate: Option<PathBuf>,
@@ -115,6 +119,7 @@ impl Access {
                     ca_pem: Some(key.ca_pem().into_bytes()),
                     certificate: Some(ClientCertificate { chain_pem: chain.into_bytes(), key_pem }),
                     server_name: Some(ADMIN_SERVER_NAME.to_owned()),
+                    verification: Verification::Strict,
                 };
                 let listen = self.cluster_key.is_none().then(first_listener).flatten();
                 Credentials { tls: Some(tls), login: None, node: listen.map(connect_address) }
@@ -138,7 +143,8 @@ impl Access {
             return profile;
         }
         let ca = profile.ca.filter(|_| self.cluster_key.is_none() && !self.plaintext);
-        Self { ca: self.ca.clone().or(ca), ..self.clone() }
+        let tls_verify = self.tls_verify.or(profile.tls_verify.filter(|_| ca.is_some() && self.ca.is_none()));
+        Self { ca: self.ca.clone().or(ca), tls_verify, ..self.clone() }
     }
 
     /// Also names the cluster key that would be found.
@@ -151,6 +157,7 @@ impl Access {
         let Self {
             tls,
             ca,
+            tls_verify,
             certificate,
             certificate_key,
             user,
@@ -164,6 +171,7 @@ impl Access {
         let entries = [
             ("tls", tls.then_some(true.into())),
             ("ca", file(ca)),
+            ("tls_verify", tls_verify.map(|it| it.name().into())),
             ("certificate", file(certificate)),
             ("certificate_key", file(certificate_key)),
             ("user", user.as_deref().map(Value::from)),
@@ -182,7 +190,7 @@ impl Access {
 
     fn requires_tls(&self) -> bool {
         let files = [&self.ca, &self.certificate, &self.password_file, &self.token_file];
-        self.tls || self.user.is_some() || files.iter().any(|file| file.is_some())
+        self.tls || self.tls_verify.is_some() || self.user.is_some() || files.iter().any(|file| file.is_some())
     }
 
     fn key_path(&self) -> Option<PathBuf> {
@@ -202,7 +210,12 @@ impl Access {
             }
             _ => None,
         };
-        Ok(Tls { ca_pem: self.ca.as_deref().map(|ca| read("--ca", ca)).transpose()?, certificate, server_name: None })
+        Ok(Tls {
+            ca_pem: self.ca.as_deref().map(|ca| read("--ca", ca)).transpose()?,
+            certificate,
+            server_name: None,
+            verification: self.tls_verify.unwrap_or_default(),
+        })
     }
 
     fn login(&self) -> Result<Option<Login>, Failure> {

@@ -1,5 +1,6 @@
 //! `kauri mirror`: copies topics from another cluster with their offsets, and ends that with a cut-over.
 
+mod key_store;
 mod properties;
 mod running;
 mod status;

@@ -4,9 +4,10 @@
 
 use std::{collections::BTreeMap, fs, io, path::Path};
 
-use kauri_client::{ClientCertificate, Hash, Login, Secret, Tls, error::AccessError};
+use kauri_client::{ClientCertificate, Hash, Login, Secret, Tls, Verification, error::AccessError};
 use regex_lite::Regex;
 
+use super::key_store::{self, Store, StoreError};
 use crate::command::{access::Credentials, failure::Failure};
 
 #[derive(Debug, thiserror::Error)]
@@ -19,10 +20,8 @@ pub(crate) enum PropertiesError {
     Value { key: &'static str, value: String, allowed: &'static str },
     #[error("a login needs username and password in sasl.jaas.config, or sasl.username and sasl.password")]
     NoLogin,
-    #[error(
-        "{0} is no PEM file; convert JKS to PKCS12 with `keytool -importkeystore`, and that with `openssl pkcs12 -nodes`"
-    )]
-    NoPem(&'static str),
+    #[error("{key} cannot be used: {error}")]
+    Store { key: &'static str, error: StoreError },
     #[error("a client certificate needs both the certificate and its key")]
     HalfCertificate,
     #[error("{0}")]
@@ -74,35 +73,64 @@ impl Properties {
         Ok(Credentials { tls, login: has_login.then(|| self.login()).transpose()?, node: None })
     }
 
+    /// The file is that of a Java or librdkafka client, so their rules for certificates apply.
     fn tls(&self) -> Result<Tls, PropertiesError> {
-        let ca_pem =
-            self.pem(["ssl.truststore.certificates", "ssl.ca.pem"], ["ssl.truststore.location", "ssl.ca.location"])?;
-        let chain = self.pem(
-            ["ssl.keystore.certificate.chain", "ssl.certificate.pem"],
-            ["ssl.keystore.location", "ssl.certificate.location"],
-        )?;
-        let key = self.pem(["ssl.keystore.key", "ssl.key.pem"], ["ssl.keystore.location", "ssl.key.location"])?;
-        let certificate = match (chain, key) {
-            (Some(chain_pem), Some(key)) => Some(ClientCertificate { chain_pem, key_pem: Secret::new(key) }),
-            (None, None) => None,
-            _ => return Err(PropertiesError::HalfCertificate),
+        let trusted = self
+            .content(["ssl.truststore.certificates", "ssl.ca.pem"], ["ssl.truststore.location", "ssl.ca.location"])?;
+        let ca_pem = match trusted {
+            Some((key, bytes)) if !is_pem(&bytes) => {
+                let store = Store::read(&bytes, self.get("ssl.truststore.password"));
+                Some(store.map_err(|error| PropertiesError::Store { key, error })?.trusted_pem())
+            }
+            pem => pem.map(|(_, bytes)| bytes),
         };
-        let tls = Tls { ca_pem, certificate, server_name: None };
+        let key = "ssl.endpoint.identification.algorithm";
+        let verification = match self.0.get(key).map(|value| value.to_ascii_lowercase()).as_deref() {
+            // The system's authorities sign for anyone, so with them only the host name authenticates a broker.
+            Some("" | "none") if ca_pem.is_some() => Verification::AnyHost,
+            None | Some("" | "none" | "https") => Verification::Compatible,
+            Some(other) => return Err(invalid(key, other, "https, none, or empty")),
+        };
+        let tls = Tls { ca_pem, certificate: self.client_certificate()?, server_name: None, verification };
         tls.check().map_err(PropertiesError::Tls)?;
         Ok(tls)
     }
 
-    /// The PEM text that one of the `inline` keys holds, or that is in the file of one of the `files` keys.
-    fn pem(&self, inline: [&str; 2], files: [&'static str; 2]) -> Result<Option<Vec<u8>>, PropertiesError> {
-        if let Some(text) = inline.into_iter().find_map(|key| self.get(key)) {
+    fn client_certificate(&self) -> Result<Option<ClientCertificate>, PropertiesError> {
+        let chain = self.content(
+            ["ssl.keystore.certificate.chain", "ssl.certificate.pem"],
+            ["ssl.keystore.location", "ssl.certificate.location"],
+        )?;
+        let private =
+            self.content(["ssl.keystore.key", "ssl.key.pem"], ["ssl.keystore.location", "ssl.key.location"])?;
+        let ((_, chain), (key, private)) = match (chain, private) {
+            (None, None) => return Ok(None),
+            (chain, private) => chain.zip(private).ok_or(PropertiesError::HalfCertificate)?,
+        };
+        let password = self.get("ssl.keystore.password");
+        let key_password = self.get("ssl.key.password").or(password).unwrap_or_default();
+        let certificate = if is_pem(&private) {
+            key_store::from_pem(chain, private, key_password).map(Some)
+        } else {
+            Store::read(&private, password).and_then(|store| store.client_certificate(key_password))
+        };
+        certificate.map_err(|error| PropertiesError::Store { key, error })
+    }
+
+    /// One of the `inline` keys with its PEM text, or one of the `files` keys with the bytes of its file.
+    fn content(
+        &self,
+        inline: [&'static str; 2],
+        files: [&'static str; 2],
+    ) -> Result<Option<(&'static str, Vec<u8>)>, PropertiesError> {
+        let first = |keys: [&'static str; 2]| keys.into_iter().find_map(|key| Some((key, self.get(key)?)));
+        if let Some((key, text)) = first(inline) {
             // Continued lines have lost the line breaks that PEM needs around its boundaries.
             let boundary = Regex::new("-----(BEGIN|END) [A-Z ]+-----").expect("the PEM pattern is a valid regex");
-            return Ok(Some(boundary.replace_all(text, "\n$0\n").into_owned().into_bytes()));
+            return Ok(Some((key, boundary.replace_all(text, "\n$0\n").into_owned().into_bytes())));
         }
-        let Some((key, path)) = files.into_iter().find_map(|key| Some((key, self.get(key)?))) else { return Ok(None) };
-        let bytes = fs::read(path).map_err(|error| PropertiesError::File { key, error })?;
-        let is_pem = str::from_utf8(&bytes).is_ok_and(|text| text.contains("-----BEGIN "));
-        if is_pem { Ok(Some(bytes)) } else { Err(PropertiesError::NoPem(key)) }
+        let Some((key, path)) = first(files) else { return Ok(None) };
+        Ok(Some((key, fs::read(path).map_err(|error| PropertiesError::File { key, error })?)))
     }
 
     fn login(&self) -> Result<Login, PropertiesError> {
@@ -128,6 +156,10 @@ impl Properties {
         let found = option.captures_iter(self.get("sasl.jaas.config")?).find(|found| &found[1] == name)?;
         Some(unescape(found.iter().skip(2).flatten().next()?.as_str()))
     }
+}
+
+fn is_pem(bytes: &[u8]) -> bool {
+    str::from_utf8(bytes).is_ok_and(|text| text.contains("-----BEGIN "))
 }
 
 fn invalid(key: &'static str, value: &str, allowed: &'static str) -> PropertiesError {
@@ -187,5 +219,18 @@ mod tests {
             let error = Properties::parse(&format!("sasl.password=hunter2\n{text}")).credentials().unwrap_err();
             assert!(error.to_string().contains(key) && !error.to_string().contains("hunter2"), "{error}");
         }
+    }
+
+    #[test]
+    fn stores_are_read_and_host_names_are_checked_unless_that_is_turned_off() {
+        let store = concat!(env!("CARGO_MANIFEST_DIR"), "/src/command/mirror/key_store/samples/java.jks");
+        let text = format!(
+            "ssl.truststore.location={store}\nssl.keystore.location={store}\n\
+             ssl.keystore.password=secret\nssl.key.password=key-secret\n"
+        );
+        let tls = |more: &str| Properties::parse(&format!("{text}{more}")).tls().unwrap();
+        assert!(tls("").certificate.is_some());
+        assert_eq!(tls("").verification, Verification::Compatible);
+        assert_eq!(tls("ssl.endpoint.identification.algorithm=").verification, Verification::AnyHost);
     }
 }
