@@ -159,8 +159,8 @@ macro_rules! with_api_table {
                 import::{ImportRequest, ImportResponse};
             ExportUsers = 21008, supported 0..=0, advertised from 0, flexible from 0, records No,
                 export_users::{ExportUsersRequest, ExportUsersResponse};
-            ImportUsers = 21009, supported 0..=0, advertised from 0, flexible from 0, records No,
-                import_users::{ImportUsersRequest, ImportUsersResponse};
+            ImportSecurity = 21009, supported 0..=0, advertised from 0, flexible from 0, records No,
+                import_security::{ImportSecurityRequest, ImportSecurityResponse};
         }
     };
 }

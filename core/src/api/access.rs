@@ -165,7 +165,7 @@ impl Access<'_> {
                     | ApiKey::DeleteAcls
                     | ApiKey::AlterUserScramCredentials
                     | ApiKey::ExportUsers
-                    | ApiKey::ImportUsers
+                    | ApiKey::ImportSecurity
             )
     }
 

@@ -125,7 +125,7 @@ fn authorize(broker: &Broker, context: &RequestContext, operation: Operation) ->
     access(broker, context).cluster(operation).map_err(|code| (code, code.message()))
 }
 
-fn parse(creation: &AclCreation) -> Result<Acl, Invalid> {
+pub(super) fn parse(creation: &AclCreation) -> Result<Acl, Invalid> {
     let invalid = |message| (ErrorCode::InvalidRequest, message);
     let unknown = invalid("an ACL names one resource type, pattern type, operation and permission");
     let fits = |name: &&str| (1..=SECURITY_NAME_BYTES_MAX).contains(&name.len());

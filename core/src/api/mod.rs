@@ -40,6 +40,7 @@ mod find_coordinator;
 mod groups;
 mod heartbeat;
 mod import;
+mod import_security;
 mod init_producer_id;
 mod join_group;
 mod leave_group;

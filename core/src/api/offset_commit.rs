@@ -1,6 +1,7 @@
 //! OffsetCommit: stores the offsets of a group member or standalone consumer. Responds once a majority has synced them.
 //!
-//! With [`MIRROR_GENERATION`], a mirror copies offsets. It needs Alter on the cluster, and only mirror topics change.
+//! With [`MIRROR_GENERATION`] or [`REWIND_GENERATION`], a mirror copies offsets. It needs Alter on the cluster, and
+//! only mirror topics change.
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -8,7 +9,7 @@ use kauri_protocol::{
         OffsetCommitRequest, OffsetCommitResponse,
         offset_commit::{
             MIRROR_GENERATION, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponsePartition,
-            OffsetCommitResponseTopic,
+            OffsetCommitResponseTopic, REWIND_GENERATION,
         },
     },
 };
@@ -35,7 +36,7 @@ use crate::{
 const MEMBER_EPOCH_FROM: i16 = 9;
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: OffsetCommitRequest) -> Progress {
-    if request.generation_id_or_member_epoch == MIRROR_GENERATION {
+    if matches!(request.generation_id_or_member_epoch, MIRROR_GENERATION | REWIND_GENERATION) {
         return match access(broker, context).cluster(Operation::Alter) {
             // Stale metadata would drop the offsets of a new mirror, and take those of a promoted one.
             Ok(()) => confirmed(broker, now, context, request, |broker, now, context, request, ready| {

@@ -175,7 +175,7 @@ pub(super) fn alter(
     if request.validate_only { done(context, &response) } else { submit(broker, now, context, changes, response) }
 }
 
-fn parse(entry: &QuotaAlteration) -> Result<Vec<Change>, Invalid> {
+pub(super) fn parse(entry: &QuotaAlteration) -> Result<Vec<Change>, Invalid> {
     const KEYS: &str = "name each quota at most once: connection_creation_rate for an ip, and otherwise \
                         producer_byte_rate, consumer_byte_rate, request_percentage or controller_mutation_rate";
     let invalid = |message| (ErrorCode::InvalidRequest, message);

@@ -152,6 +152,7 @@ fn finish<R: Results>(context: &RequestContext, mut response: R, error: ErrorCod
 
 fn audit(broker: &Broker, context: &RequestContext, change: &Change) {
     let (operation, resource, rule) = match change {
+        Change::Origin { .. } => return,
         Change::AddAcl(acl) => ("AddAcl", format!("User:{}", acl.user), acl.to_string()),
         Change::RemoveAcl(acl) => ("RemoveAcl", format!("User:{}", acl.user), acl.to_string()),
         Change::Credential { user, hash, credential } => (

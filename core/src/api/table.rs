@@ -125,7 +125,7 @@ table! {
     DescribeMirrors: mirrors::describe, [Describe Cluster], Responses, Search, Drop;
     Import: import::start, [Alter Cluster], Proposals, Light, Drop;
     ExportUsers: users::export, [Alter Cluster], Responses, Search, Drop;
-    ImportUsers: users::import, [Alter Cluster], Responses, AllSecurity, Drop;
+    ImportSecurity: import_security::start, [Alter Cluster, AlterConfigs Cluster], Responses, AllSecurity, Drop;
 }
 
 #[cfg(test)]

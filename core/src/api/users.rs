@@ -2,8 +2,8 @@
 //!
 //! Unlike Kafka 4.4, one request may change both mechanisms of a user. All changes of one user are made, or none.
 //!
-//! ExportUsers and ImportUsers copy the stored credentials between clusters. They allow guessing passwords and posing
-//! as the server, so both need a super user.
+//! ExportUsers reveals the stored credentials, for ImportSecurity. They allow guessing passwords and posing as the
+//! server, so both need a super user.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +11,7 @@ use kauri_protocol::{
     error::ErrorCode,
     messages::{
         AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, DescribeUserScramCredentialsRequest,
-        DescribeUserScramCredentialsResponse, ExportUsersRequest, ExportUsersResponse, ImportUsersRequest,
-        ImportUsersResponse,
+        DescribeUserScramCredentialsResponse, ExportUsersRequest, ExportUsersResponse,
         alter_user_scram_credentials::{AlterUserScramCredentialsResult, ScramCredentialUpsertion},
         describe_user_scram_credentials::{CredentialInfo, DescribeUserScramCredentialsResult},
         export_users::StoredCredential,
@@ -26,16 +25,13 @@ use kauri_protocol::{
 
 use super::{
     Operation, Progress, RequestContext, access, done,
-    security_changes::{Continuation, Invalid, Results, confirmed, result_of, submit, submit_as},
+    security_changes::{Continuation, Invalid, Results, confirmed, result_of, submit},
 };
 use crate::{
     broker::Broker,
     ids::ImageVersion,
     limits::SECURITY_NAME_BYTES_MAX,
-    metadata::{
-        MetadataCommand,
-        security::{Change, Credential},
-    },
+    metadata::security::{Change, Credential},
     session::is_user_name,
     time::Now,
 };
@@ -109,22 +105,6 @@ pub(super) fn export(broker: &mut Broker, now: Now, context: &RequestContext, re
     })
 }
 
-pub(super) fn import(broker: &mut Broker, now: Now, context: &RequestContext, request: ImportUsersRequest) -> Progress {
-    if broker.config.security.is_none() && request.credentials.is_empty() {
-        return done(context, &ImportUsersResponse::default());
-    }
-    let authorized = access(broker, context).super_user();
-    require_secure(broker, now, context, (authorized, request), |broker, now, context, request, ready| {
-        let changes = ready.and_then(|()| request.credentials.iter().map(parse_stored).collect::<Result<Vec<_>, _>>());
-        let (error_code, error_message) = result_of(&changes);
-        let (mut changes, users) = (changes.unwrap_or_default(), broker.image().security().users());
-        // Apply checks this again. Here it spares the log and the audit the repetitions of a mirror.
-        changes.retain(|change| matches!(change, Change::Credential { user, .. } if !users.contains_key(user)));
-        let response = ImportUsersResponse { error_code, error_message, ..Default::default() };
-        submit_as(broker, now, context, (MetadataCommand::ImportUsers, changes), response)
-    })
-}
-
 /// Calls `next` after a linearizable metadata read, or at once with the reason why credentials may not be sent here.
 fn require_secure<R: Send + 'static>(
     broker: &mut Broker,
@@ -133,17 +113,26 @@ fn require_secure<R: Send + 'static>(
     (authorized, request): (Result<(), ErrorCode>, R),
     next: Continuation<R>,
 ) -> Progress {
-    let refusal = match authorized {
-        Err(code) => (code, code.message()),
-        Ok(()) if broker.config.security.is_none() => {
-            (ErrorCode::SecurityDisabled, "this cluster has no users: give its nodes a cluster_key")
-        }
-        Ok(()) if !context.client.is_tls => {
-            (ErrorCode::UnacceptableCredential, "connect with TLS: credentials must not cross the network in plaintext")
-        }
-        Ok(()) => return confirmed(broker, now, context, request, next),
-    };
-    next(broker, now, context, request, Err(refusal))
+    match check_secure(broker, context, authorized) {
+        Ok(()) => confirmed(broker, now, context, request, next),
+        refused => next(broker, now, context, request, refused),
+    }
+}
+
+/// Whether credentials may be sent on this connection.
+pub(super) fn check_secure(
+    broker: &Broker,
+    context: &RequestContext,
+    authorized: Result<(), ErrorCode>,
+) -> Result<(), Invalid> {
+    authorized.map_err(|code| (code, code.message()))?;
+    if broker.config.security.is_none() {
+        Err((ErrorCode::SecurityDisabled, "this cluster has no users: give its nodes a cluster_key"))
+    } else if !context.client.is_tls {
+        Err(unacceptable("connect with TLS: credentials must not cross the network in plaintext"))
+    } else {
+        Ok(())
+    }
 }
 
 fn change(
@@ -195,7 +184,7 @@ fn parse(
     Ok((hash, Some(credential(*iterations, salt, Keys::new(hash, &Secret::new(&salted_password[..])))?)))
 }
 
-fn parse_stored(stored: &StoredCredential) -> Result<Change, Invalid> {
+pub(super) fn parse_stored(stored: &StoredCredential) -> Result<Change, Invalid> {
     let hash = parse_names(&stored.user, stored.mechanism)?;
     if [stored.stored_key.len(), stored.server_key.len()] != [hash.bytes(); 2] {
         return Err(unacceptable("a key is as long as a hash"));
@@ -223,12 +212,6 @@ fn credential(iterations: i32, salt: &[u8], keys: Keys) -> Result<Credential, In
 
 fn unacceptable(message: &'static str) -> Invalid {
     (ErrorCode::UnacceptableCredential, message)
-}
-
-impl Results for ImportUsersResponse {
-    fn results(&mut self) -> impl Iterator<Item = (&mut ErrorCode, &mut Option<Str>)> {
-        std::iter::once((&mut self.error_code, &mut self.error_message))
-    }
 }
 
 impl Results for AlterUserScramCredentialsResponse {

@@ -200,7 +200,7 @@ macro_rules! each_request {
             | ApiKey::DescribeMirrors
             | ApiKey::Import
             | ApiKey::ExportUsers
-            | ApiKey::ImportUsers => {
+            | ApiKey::ImportSecurity => {
                 unreachable!("the oracle has no Kauri-specific APIs")
             }
         }
@@ -280,7 +280,7 @@ macro_rules! each_response {
             | ApiKey::DescribeMirrors
             | ApiKey::Import
             | ApiKey::ExportUsers
-            | ApiKey::ImportUsers => {
+            | ApiKey::ImportSecurity => {
                 unreachable!("the oracle has no Kauri-specific APIs")
             }
         }

@@ -50,7 +50,7 @@ pub mod fetch;
 pub mod find_coordinator;
 pub mod heartbeat;
 pub mod import;
-pub mod import_users;
+pub mod import_security;
 pub mod incremental_alter_configs;
 pub mod init_producer_id;
 pub mod join_group;

@@ -4,8 +4,11 @@ use crate::error::ErrorCode;
 use crate::wire::{Str, Uuid};
 
 /// Kauri's own generation, with which a mirror copies offsets into a group without members. The coordinator ignores
-/// each offset that is not above the committed one, and those of topics that are no mirrors.
+/// each offset that is not above the committed one and the last copied one, and those of topics that are no mirrors.
 pub const MIRROR_GENERATION: i32 = -21000;
+/// As [`MIRROR_GENERATION`], for offsets that are lower at the source, or deleted there (-1). Only copies follow them.
+/// POLICY_VIOLATION says that the source has reset an offset from which the group has continued here.
+pub const REWIND_GENERATION: i32 = -21001;
 
 message! {
     OffsetCommit request -> OffsetCommitResponse

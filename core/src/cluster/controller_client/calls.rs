@@ -304,7 +304,7 @@ fn fits(command: &MetadataCommand, outcome: &MetadataOutcome) -> bool {
             | MetadataCommand::AlterBrokerConfigs(_)
             | MetadataCommand::AlterGroupConfigs(_)
             | MetadataCommand::AlterSecurity(_)
-            | MetadataCommand::ImportUsers(_),
+            | MetadataCommand::ImportSecurity(_),
             MetadataOutcome::ConfigsAltered,
         ) => true,
         (

@@ -13,11 +13,11 @@ use kauri_protocol::{
         DescribeConfigsRequest, DescribeGroupsRequest, DescribeLogDirsRequest, DescribeMirrorsRequest,
         DescribeQuorumRequest, DescribeReplicasRequest, DescribeTopicPartitionsRequest,
         DescribeUserScramCredentialsRequest, ElectLeadersRequest, ExportUsersRequest, FindCoordinatorRequest,
-        HeartbeatRequest, ImportUsersRequest, IncrementalAlterConfigsRequest, InitProducerIdRequest, JoinGroupRequest,
-        LeaveGroupRequest, ListConfigResourcesRequest, ListGroupsRequest, ListPartitionReassignmentsRequest,
-        MetadataRequest, OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest, OffsetForLeaderEpochRequest,
-        RequestMessage, SaslAuthenticateRequest, SaslHandshakeRequest, SyncGroupRequest, UnpinPartitionsRequest,
-        UnregisterBrokerRequest, UpdateFeaturesRequest,
+        HeartbeatRequest, ImportSecurityRequest, IncrementalAlterConfigsRequest, InitProducerIdRequest,
+        JoinGroupRequest, LeaveGroupRequest, ListConfigResourcesRequest, ListGroupsRequest,
+        ListPartitionReassignmentsRequest, MetadataRequest, OffsetCommitRequest, OffsetDeleteRequest,
+        OffsetFetchRequest, OffsetForLeaderEpochRequest, RequestMessage, SaslAuthenticateRequest, SaslHandshakeRequest,
+        SyncGroupRequest, UnpinPartitionsRequest, UnregisterBrokerRequest, UpdateFeaturesRequest,
         alter_configs::{AlterConfigsResource, AlterableConfig},
         alter_mirror::AlterMirrorTopic,
         create_acls::AclCreation,
@@ -177,7 +177,7 @@ fn frames_of_mirrors(frames: &mut Vec<Bytes>) {
         all(&ExportUsersRequest { users: names }, frames);
     }
     for credentials in [Vec::new(), vec![Default::default()]] {
-        all(&ImportUsersRequest { credentials }, frames);
+        all(&ImportSecurityRequest { credentials, ..Default::default() }, frames);
     }
 }
 

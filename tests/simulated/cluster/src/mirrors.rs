@@ -8,11 +8,13 @@ use kauri_protocol::{
     error::ErrorCode,
     messages::{
         AlterMirrorRequest, DescribeMirrorsRequest, ExportUsersRequest, FetchRequest, FetchResponse,
-        FindCoordinatorRequest, ImportRequest, ImportUsersRequest, Message, OffsetCommitRequest, ProduceRequest,
+        FindCoordinatorRequest, ImportRequest, ImportSecurityRequest, Message, OffsetCommitRequest, ProduceRequest,
         alter_mirror::{AlterMirrorResult, AlterMirrorTopic, MIRRORING, PROMOTED, PROMOTING, SourceConfig},
+        alter_user_scram_credentials::ScramCredentialDeletion,
         import::{ImportPartition, ImportPartitionResponse, ImportTopic},
+        import_security::{KEPT, REFUSED, REMOVED, REMOVED_HERE},
         list_offsets::{EARLIEST_TIMESTAMP, MAX_TIMESTAMP},
-        offset_commit::{MIRROR_GENERATION, OffsetCommitRequestPartition, OffsetCommitRequestTopic},
+        offset_commit::{MIRROR_GENERATION, OffsetCommitRequestPartition, OffsetCommitRequestTopic, REWIND_GENERATION},
     },
     records::{
         Attributes, BatchBuilder, BatchHeader, BatchKind, BatchView, Batches, CHECKSUM_START, Compression,
@@ -645,6 +647,31 @@ fn copied_offsets_only_move_a_group_forward() {
 }
 
 #[test]
+fn resets_at_the_source_change_only_copies_and_resets_here_last() {
+    let mut mirror = Mirror::new(1, &[]);
+    groups::coordinator(&mut mirror.world);
+    let (connection, own, ok) = (mirror.connect(), -1, ErrorCode::None);
+    for (generation_id_or_member_epoch, offset, expected) in [
+        (MIRROR_GENERATION, 100, (ok, 100)),
+        (REWIND_GENERATION, 20, (ok, 20)),
+        (REWIND_GENERATION, 30, (ok, 20)),
+        (REWIND_GENERATION, -1, (ok, -1)),
+        (MIRROR_GENERATION, 50, (ok, 50)),
+        (own, 70, (ok, 70)),
+        (REWIND_GENERATION, 60, (ok, 70)),
+        (REWIND_GENERATION, -1, (ok, 70)),
+        (REWIND_GENERATION, 55, (ErrorCode::PolicyViolation, 70)),
+        (own, 10, (ok, 10)),
+        (MIRROR_GENERATION, 60, (ok, 10)),
+        (MIRROR_GENERATION, 61, (ok, 61)),
+    ] {
+        let request = OffsetCommitRequest { generation_id_or_member_epoch, ..copy_request(TOPIC, offset, "") };
+        let error = mirror.world.call(connection, &request, 9).topics[0].partitions[0].error_code;
+        assert_eq!((error, groups::committed(&mut mirror.world, connection)), expected, "{request:?}");
+    }
+}
+
+#[test]
 fn a_mirror_needs_alter_on_the_cluster_and_nothing_else() {
     let mut mirror = Mirror::within(World::secured(1, secure), &[]);
     groups::coordinator(&mut mirror.world);
@@ -674,12 +701,17 @@ fn only_a_super_user_copies_users_and_existing_ones_keep_their_passwords() {
     }
     source.grant(&[allow("operator", Operation::All, Resource::Cluster, CLUSTER_NAME)]);
     let everybody = ExportUsersRequest { users: None };
-    let import = ImportUsersRequest { credentials: source.call(administrator, &everybody, 0).credentials };
+    let credentials = source.call(administrator, &everybody, 0).credentials;
+    let import = ImportSecurityRequest { source_cluster_id: "old".into(), credentials, ..Default::default() };
     assert_eq!(import.credentials.len(), 4);
     for connection in [source.connect_as(NODE, "operator"), source.connect_by(NODE, Transport::Tls { user: None })] {
         let refused = source.call(connection, &everybody, 0);
         assert_eq!((refused.error_code, refused.credentials), (ErrorCode::ClusterAuthorizationFailed, Vec::new()));
-        assert_eq!(source.call(connection, &import, 0).error_code, ErrorCode::ClusterAuthorizationFailed);
+        let mut forged = import.clone();
+        forged.credentials[0].user = "eve".into();
+        let response = source.call(connection, &forged, 0);
+        assert!(response.error_code == ErrorCode::ClusterAuthorizationFailed || response.notes[0].kind == REFUSED);
+        assert_eq!(source.call(administrator, &everybody, 0).credentials, import.credentials);
     }
 
     let mut world = World::secured(1, secure);
@@ -689,7 +721,7 @@ fn only_a_super_user_copies_users_and_existing_ones_keep_their_passwords() {
     world.call(administrator, &own, 0);
     let mut short = import.clone();
     short.credentials[1].server_key.truncate(5);
-    assert_eq!(world.call(administrator, &short, 0).error_code, ErrorCode::UnacceptableCredential);
+    assert_eq!(world.call(administrator, &short, 0).notes[0].kind, REFUSED);
     assert_eq!(world.call(administrator, &everybody, 0).credentials.len(), 1);
     assert_eq!(world.call(administrator, &import, 0).error_code, ErrorCode::None);
     let [first, second] = Hash::ALL.map(Mechanism::Scram);
@@ -701,4 +733,33 @@ fn only_a_super_user_copies_users_and_existing_ones_keep_their_passwords() {
     ] {
         assert_eq!(world.can_log_in(NODE, mechanism, user, password), is_accepted, "{user} with {mechanism:?}");
     }
+}
+
+#[test]
+fn copied_users_follow_their_source_and_stay_removed_on_either_side() {
+    let (mut source, mut world) = (World::secured(1, secure), World::secured(1, secure));
+    let (there, here) = (source.connect(NODE), world.connect(NODE));
+    let mut import = |world: &mut World, cluster: &str, users: &[&str], password: &str| {
+        users.iter().for_each(|user| drop(source.call(there, &password_request(user, password), 0)));
+        let users = Some(users.iter().map(|user| (*user).into()).collect());
+        let credentials = source.call(there, &ExportUsersRequest { users }, 0).credentials;
+        let request = ImportSecurityRequest { source_cluster_id: cluster.into(), credentials, ..Default::default() };
+        let notes: Vec<i8> = world.call(here, &request, 0).notes.iter().map(|it| it.kind).collect();
+        let logs_in = |user| world.can_log_in(NODE, Mechanism::Scram(Hash::ALL[0]), user, password);
+        (["ann", "bob", "cy"].map(logs_in), notes)
+    };
+    let all = ["ann", "bob", "cy"];
+    assert_eq!(import(&mut world, "old", &all, "first"), ([true; 3], vec![]));
+    let deletions = Hash::ALL.map(|hash| ScramCredentialDeletion { name: "bob".into(), mechanism: hash as i8 });
+    let mut changes = password_request("cy", "her own");
+    changes.deletions = deletions.to_vec();
+    world.call(here, &changes, 0);
+    assert_eq!(import(&mut world, "old", &all, "second"), ([true, false, false], vec![REMOVED_HERE]));
+    // Neither a restore nor another source changes or removes the copies.
+    for other in ["", "other"] {
+        assert_eq!(import(&mut world, other, &all, "third"), ([false; 3], vec![REMOVED_HERE]));
+        assert_eq!(import(&mut world, other, &[], "second"), ([true, false, false], vec![]));
+    }
+    assert_eq!(import(&mut world, "old", &[], "second"), ([false; 3], vec![KEPT, REMOVED]));
+    assert_eq!(import(&mut world, "old", &all, "fourth"), ([true, false, false], vec![REMOVED_HERE]));
 }

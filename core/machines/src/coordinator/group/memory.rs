@@ -19,7 +19,7 @@ const GROUP_BYTES: usize = 1 << 10;
 const FIRST_MEMBER_BYTES: usize = 4 << 10;
 const MANAGED_MEMBER_BYTES: usize = 1 << 10;
 const NAME_BYTES: usize = 48;
-const OFFSETS_OF_TOPIC_BYTES: usize = 768;
+const OFFSETS_OF_TOPIC_BYTES: usize = 944;
 /// A target takes more room in its group than in its command.
 const PER_PROPOSED_BYTE: usize = 8;
 

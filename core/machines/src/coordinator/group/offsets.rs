@@ -29,6 +29,10 @@ record! {
         /// The log index of the commit. An expiry that names another index is ignored.
         pub committed: LogIndex,
         pub at: Wall,
+        /// The source's offset as a mirror last reported it, or -1. Other commits keep it.
+        pub at_source: Offset,
+        /// A mirror made this commit.
+        pub is_copy: bool,
     }
 }
 
@@ -93,12 +97,17 @@ impl Offsets {
             + positions.map(|(_, position)| OFFSET_BYTES_MIN + position.optional_bytes()).sum::<usize>()
     }
 
-    pub(super) fn commit(&mut self, topic: Box<str>, partition: PartitionIndex, committed: Committed) {
+    pub(super) fn commit(&mut self, topic: Box<str>, partition: PartitionIndex, mut committed: Committed) {
         self.bytes += OFFSET_BYTES_MIN + committed.position.optional_bytes();
         let topic_bytes = topic_bytes(&topic);
         let partitions = self.by_topic.entry(topic).or_default();
         if partitions.is_empty() {
             self.bytes += topic_bytes;
+        }
+        if !committed.is_copy
+            && let Some(before) = partitions.get(&partition).filter(|it| it.position.log == committed.position.log)
+        {
+            committed.at_source = committed.at_source.max(before.at_source);
         }
         if let Some(before) = partitions.insert(partition, committed) {
             self.bytes -= OFFSET_BYTES_MIN + before.position.optional_bytes();

@@ -80,6 +80,8 @@ pub enum Refusal {
     UnreleasedInstance,
     #[error("the group has another type")]
     OtherType,
+    #[error("the source of a mirror has reset an offset from which the group has continued here")]
+    ResetAtSource,
     #[error("the classic group has another protocol type, or an assignor with user data")]
     CannotUpgrade,
     #[error("the group has changed meanwhile: try again")]
@@ -117,6 +119,7 @@ impl Refusal {
             Self::GroupFull => ErrorCode::GroupMaxSizeReached,
             Self::OffsetsFull => ErrorCode::InvalidCommitOffsetSize,
             Self::GroupNotFound | Self::OtherType | Self::CannotUpgrade => ErrorCode::GroupIdNotFound,
+            Self::ResetAtSource => ErrorCode::PolicyViolation,
             Self::NotEmpty => ErrorCode::NonEmptyGroup,
             Self::Subscribed => ErrorCode::GroupSubscribedToTopic,
             Self::Transaction(error) => error,

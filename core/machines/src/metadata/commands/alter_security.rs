@@ -12,13 +12,12 @@ record! {
 }
 
 impl AlterSecurity {
-    pub(super) fn apply_to_new_users(
+    pub(super) fn apply_import(
         mut self,
         state: &mut MetadataState,
         version: ImageVersion,
     ) -> Result<MetadataOutcome, Refusal> {
-        let users = state.image.security.users();
-        self.0.retain(|change| matches!(change, Change::Credential { user, .. } if !users.contains_key(user)));
+        self.0.retain(|change| state.image.security.admits_import(change));
         self.apply(state, version)
     }
 

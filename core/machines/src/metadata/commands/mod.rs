@@ -79,8 +79,8 @@ record! {
         SetSuccessor(SetSuccessor) = 19,
         AlterGroupConfigs(AlterGroupConfigs) = 20,
         AlterMirror(AlterMirror) = 21,
-        /// Sets credentials, except those of users that exist.
-        ImportUsers(AlterSecurity) = 22,
+        /// Skips the entries that were created, changed or removed here.
+        ImportSecurity(AlterSecurity) = 22,
     }
 
     /// The result of a successful command.
@@ -154,7 +154,7 @@ impl MetadataCommand {
             Self::AddPartitions(command) => command.apply(state, version),
             Self::AlterSecurity(command) => command.apply(state, version),
             Self::AlterMirror(command) => command.apply(state, version),
-            Self::ImportUsers(command) => command.apply_to_new_users(state, version),
+            Self::ImportSecurity(command) => command.apply_import(state, version),
             Self::JoinNode(command) => command.apply(state, version),
             Self::SetNodeIntent(command) => command.apply(state, version),
             Self::SetVoters(command) => command.apply(state, version),

@@ -197,7 +197,7 @@ fn golden_bytes_of_mirrors() {
         21,
         &[&[0, 1, b't', 0, 1, b'c'], &[4; 16], &[5; 16], &[1, 2], &partitions, &[0, 0, 0, 7, 0]],
     );
-    check(MetadataCommand::ImportUsers(AlterSecurity(Vec::new())), 22, &[&[0; 4]]);
+    check(MetadataCommand::ImportSecurity(AlterSecurity(Vec::new())), 22, &[&[0; 4]]);
 }
 
 #[test]

@@ -13,7 +13,7 @@ use std::{
 
 use ipnet::IpNet;
 use kauri_base::{
-    codec::{CodecError, Decoder, Encode},
+    codec::{Codec, CodecError, Decoder, Encode},
     security::{ADMIN, SecurityConfig},
 };
 use kauri_protocol::acl::{Operation, Pattern, Permission, Resource, SUPER_USERS_NAME, WILDCARD};
@@ -121,13 +121,17 @@ impl Acl {
         (self.resource, self.permission) == (Resource::Topic, Permission::Allow)
             && matches!(self.operation, Operation::Write | Operation::All)
     }
+}
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+impl Codec for Acl {
+    const BYTES_MIN: usize = 10;
+
+    fn encode(&self, out: &mut Vec<u8>) {
         out.put(&[self.resource as u8, self.pattern as u8, self.operation as u8, self.permission as u8]);
         [&self.name, &self.user, &self.host.text].into_iter().for_each(|text| out.put_text(text));
     }
 
-    pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
+    fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         Ok(Self {
             resource: code(from, Resource::from_code)?,
             pattern: code(from, Pattern::from_code)?,
@@ -150,6 +154,11 @@ impl fmt::Display for Acl {
 impl Acls {
     pub(super) fn len(&self) -> usize {
         self.len
+    }
+
+    pub(super) fn contains(&self, acl: &Acl) -> bool {
+        let by_user = self.rules.get(&(acl.resource, acl.pattern)).and_then(|by_name| by_name.get(&acl.name));
+        by_user.and_then(|by_user| by_user.get(&acl.user)).is_some_and(|entries| entries.contains(&acl.entry()))
     }
 
     /// Ordered by resource.

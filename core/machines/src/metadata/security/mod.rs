@@ -5,6 +5,7 @@
 
 mod acls;
 mod author;
+mod imports;
 mod quotas;
 #[cfg(test)]
 mod tests;
@@ -24,6 +25,7 @@ use kauri_protocol::sasl::{
 pub use self::{
     acls::{Acl, Acls, Decision, Host, Subject},
     author::Author,
+    imports::{EntryKey, ImportPlan, Origin, SourceEntries},
     quotas::{Entity, Name, Quota, QuotaKey, Quotas},
 };
 use super::refusal::Refusal;
@@ -34,6 +36,7 @@ pub struct SecurityState {
     acls: Arc<Acls>,
     users: Arc<BTreeMap<Arc<str>, User>>,
     quotas: Arc<Quotas>,
+    origins: Arc<BTreeMap<EntryKey, Origin>>,
     bytes: usize,
 }
 
@@ -66,12 +69,17 @@ pub enum Change {
         key: QuotaKey,
         quota: Option<Quota>,
     },
+    /// Records or, with `None`, forgets that an entry was imported. Any other change of the entry marks it as local.
+    Origin {
+        key: EntryKey,
+        origin: Option<Origin>,
+    },
 }
 
 impl SecurityState {
-    /// The number of ACLs, users and entities with quotas.
+    /// The number of ACLs, users, entities with quotas, and origins of imported entries.
     pub fn entries(&self) -> usize {
-        self.acls.len() + self.users.len() + self.quotas.len()
+        self.acls.len() + self.users.len() + self.quotas.len() + self.origins.len()
     }
 
     /// Their estimated memory.
@@ -109,7 +117,7 @@ impl SecurityState {
     pub(super) fn after(&self, changes: Vec<Change>, version: ImageVersion) -> Result<Self, Refusal> {
         let mut state = self.clone();
         changes.into_iter().for_each(|change| state.apply(change, version));
-        let entries = state.acls.len().max(state.users.len()).max(state.quotas.len());
+        let entries = state.acls.len().max(state.users.len()).max(state.quotas.len()).max(state.origins.len() / 3);
         if entries > SECURITY_ENTRIES_MAX || state.bytes > SECURITY_BYTES_MAX {
             Err(Refusal::SecurityFull)
         } else {
@@ -119,6 +127,11 @@ impl SecurityState {
 
     fn apply(&mut self, change: Change, version: ImageVersion) {
         let added = change.bytes();
+        if !self.origins.is_empty()
+            && let Some(origin) = Arc::make_mut(&mut self.origins).get_mut(&change.key())
+        {
+            origin.is_local = true;
+        }
         let replaced = match change {
             Change::AddAcl(acl) => (!Arc::make_mut(&mut self.acls).insert(&acl)).then_some(Change::AddAcl(acl)),
             Change::RemoveAcl(acl) => Arc::make_mut(&mut self.acls).remove(&acl).then_some(Change::AddAcl(acl)),
@@ -137,6 +150,12 @@ impl SecurityState {
                 let quota = Arc::make_mut(&mut self.quotas).set(&entity, key, quota);
                 Some(Change::Quota { entity, key, quota })
             }
+            Change::Origin { key, origin } => {
+                let origins = Arc::make_mut(&mut self.origins);
+                let before = origins.remove(&key);
+                origins.extend(origin.map(|origin| (key.clone(), origin)));
+                Some(Change::Origin { key, origin: before })
+            }
         };
         self.bytes = self.bytes + added - replaced.map_or(0, |replaced| replaced.bytes());
     }
@@ -153,7 +172,10 @@ impl SecurityState {
         let quotas = self.quotas.iter().flat_map(|(entity, own)| {
             own.iter().map(|(key, it)| Change::Quota { entity: entity.clone(), key: *key, quota: Some(*it) })
         });
-        let changes: Vec<Change> = self.acls.iter().map(Change::AddAcl).chain(credentials).chain(quotas).collect();
+        let origins =
+            self.origins.iter().map(|(key, it)| Change::Origin { key: key.clone(), origin: Some(it.clone()) });
+        let changes: Vec<Change> =
+            self.acls.iter().map(Change::AddAcl).chain(credentials).chain(quotas).chain(origins).collect();
         changes.encode(out);
     }
 
@@ -173,8 +195,13 @@ impl Change {
     /// The bytes that the change adds to an image.
     fn bytes(&self) -> usize {
         match self {
-            Self::RemoveAcl(_) | Self::Credential { credential: None, .. } | Self::Quota { quota: None, .. } => 0,
-            Self::AddAcl(_) | Self::Credential { .. } | Self::Quota { .. } => self.to_bytes().len(),
+            Self::RemoveAcl(_)
+            | Self::Credential { credential: None, .. }
+            | Self::Quota { quota: None, .. }
+            | Self::Origin { origin: None, .. } => 0,
+            Self::AddAcl(_) | Self::Credential { .. } | Self::Quota { .. } | Self::Origin { .. } => {
+                self.to_bytes().len()
+            }
         }
     }
 }
@@ -206,6 +233,11 @@ impl Codec for Change {
                 entity.encode(out);
                 quota.encode(out);
             }
+            Self::Origin { key, origin } => {
+                out.put_u8(5);
+                key.encode(out);
+                origin.encode(out);
+            }
         }
     }
 
@@ -225,6 +257,7 @@ impl Codec for Change {
                 Self::Credential { user, hash, credential }
             }
             4 => Self::Quota { key: from.read()?, entity: from.read()?, quota: from.read()? },
+            5 => Self::Origin { key: from.read()?, origin: from.read()? },
             _ => return Err(CodecError::Value("the kind of a security change")),
         })
     }

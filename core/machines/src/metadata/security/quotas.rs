@@ -122,6 +122,10 @@ impl Quotas {
         })
     }
 
+    pub(super) fn get(&self, entity: &Entity, key: QuotaKey) -> Option<Quota> {
+        self.0.get(entity)?.get(&key).copied()
+    }
+
     /// Returns the previous quota.
     pub(super) fn set(&mut self, entity: &Entity, key: QuotaKey, quota: Option<Quota>) -> Option<Quota> {
         let own = self.0.entry(entity.clone()).or_default();
