@@ -33,6 +33,7 @@ use crate::{
 
 const USER: &str = "user";
 const CLIENT_ID: &str = "client-id";
+const ADDRESS: &str = "ip";
 
 /// An access rule.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -165,22 +166,24 @@ impl ScramCredential {
 /// The mechanisms of each user, with their iterations.
 pub type Users = BTreeMap<Str, BTreeMap<Hash, i32>>;
 
-/// The user or the client id of a quota.
+/// The user, client id or address of a quota.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum QuotaName {
-    /// Every user or client id without a quota of its own.
+    /// Every user, client id or address without a quota of its own.
     Default,
-    /// One client id, or one user name without `User:`.
+    /// One client id, one IP address, or one user name without `User:`.
     Named(Str),
 }
 
-/// The entity that a quota limits: a user, a client id, or a client id of a user.
+/// The entity that a quota limits: a user, a client id, a client id of a user, or an IP address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QuotaTarget {
     /// `None` for a quota that applies to the client id, whoever uses it.
     pub user: Option<QuotaName>,
     /// `None` for a quota that all client ids of the user share.
     pub client: Option<QuotaName>,
+    /// For `connection_creation_rate`, and never together with a user or a client id.
+    pub address: Option<QuotaName>,
 }
 
 /// The limits of each target, by keys such as `producer_byte_rate`.
@@ -195,10 +198,10 @@ impl QuotaTarget {
             };
             Some(QuotaEntity { entity_type: kind.into(), entity_name })
         };
-        [(USER, self.user), (CLIENT_ID, self.client)].into_iter().filter_map(entity).collect()
+        [(USER, self.user), (CLIENT_ID, self.client), (ADDRESS, self.address)].into_iter().filter_map(entity).collect()
     }
 
-    /// `None` for entity types other than user and client id, such as Kafka's quotas by IP address.
+    /// `None` for entity types that this client does not know.
     fn decode(entities: &[QuotaEntity]) -> Option<Self> {
         let mut target = Self::default();
         for entity in entities {
@@ -206,6 +209,7 @@ impl QuotaTarget {
             match entity.entity_type.as_str() {
                 USER => target.user = Some(name),
                 CLIENT_ID => target.client = Some(name),
+                ADDRESS => target.address = Some(name),
                 _ => return None,
             }
         }
@@ -361,7 +365,7 @@ impl Admin {
         .await
     }
 
-    /// The quotas of all users and client ids.
+    /// The quotas of all users, client ids and addresses.
     ///
     /// # Errors
     /// `AccessDenied` without `DescribeConfigs` on the cluster.

@@ -1,4 +1,4 @@
-//! `kauri quota`: limits for users and client ids.
+//! `kauri quota`: limits for users, client ids and addresses.
 //!
 //! Invariant: a command changes only the limits that it names; `remove` without flags removes all.
 
@@ -15,7 +15,8 @@ use super::{
 };
 
 /// Kafka's quota keys, in the order of the flags.
-const KEYS: [&str; 3] = ["producer_byte_rate", "consumer_byte_rate", "controller_mutation_rate"];
+const KEYS: [&str; 4] =
+    ["producer_byte_rate", "consumer_byte_rate", "controller_mutation_rate", "connection_creation_rate"];
 
 /// Limits how fast users and clients may write, read and create partitions
 #[derive(Debug, Args)]
@@ -50,6 +51,12 @@ struct Target {
     /// Each client id that has no quota of its own
     #[arg(long)]
     default_client: bool,
+    /// The IP address, for --connections
+    #[arg(long, value_name = "IP", conflicts_with_all = ["name", "default_user", "client", "default_client", "default_address"])]
+    address: Option<String>,
+    /// Each address that has no quota of its own
+    #[arg(long, conflicts_with_all = ["name", "default_user", "client", "default_client"])]
+    default_address: bool,
 }
 
 /// Sets limits, and leaves other limits unchanged
@@ -59,7 +66,7 @@ struct Target {
                         kauri quota set --default-user --mutations 10\n  \
                         kauri quota set bob --client backfill --consume-bytes 100000")]
 #[command(mut_group("Target", |group| group.required(true)))]
-#[command(group(ArgGroup::new("limits").required(true).multiple(true).args(["produce_bytes", "consume_bytes", "mutations"])))]
+#[command(group(ArgGroup::new("limits").required(true).multiple(true).args(["produce_bytes", "consume_bytes", "mutations", "connections"])))]
 struct Set {
     #[command(flatten)]
     target: Target,
@@ -72,6 +79,9 @@ struct Set {
     /// Partitions per second that may be created or deleted
     #[arg(long, value_name = "N", value_parser = rate)]
     mutations: Option<f64>,
+    /// Connections per second that an address may open to each node
+    #[arg(long, value_name = "N", value_parser = rate)]
+    connections: Option<f64>,
     #[command(flatten)]
     cluster: Cluster,
 }
@@ -92,11 +102,14 @@ struct Remove {
     /// The limit for creating and deleting partitions
     #[arg(long)]
     mutations: bool,
+    /// The limit for new connections
+    #[arg(long)]
+    connections: bool,
     #[command(flatten)]
     cluster: Cluster,
 }
 
-/// Lists quotas: all, or those that name this user or client id
+/// Lists quotas: all, or those that name this user, client id or address
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  kauri quota list\n  kauri quota list bob --json")]
 struct List {
@@ -127,13 +140,22 @@ impl Target {
             name.map(|name| QuotaName::Named(name.into())).or(is_default.then_some(QuotaName::Default))
         };
         let user = self.name.as_deref().map(|user| user.strip_prefix(USER_PREFIX).unwrap_or(user));
-        QuotaTarget { user: name(user, self.default_user), client: name(self.client.as_deref(), self.default_client) }
+        QuotaTarget {
+            user: name(user, self.default_user),
+            client: name(self.client.as_deref(), self.default_client),
+            address: name(self.address.as_deref(), self.default_address),
+        }
     }
 }
 
 impl Set {
     async fn run(self) -> Result<(), Failure> {
-        let limits = [self.produce_bytes.map(|it| it as f64), self.consume_bytes.map(|it| it as f64), self.mutations];
+        let limits = [
+            self.produce_bytes.map(|it| it as f64),
+            self.consume_bytes.map(|it| it as f64),
+            self.mutations,
+            self.connections,
+        ];
         let changes: Vec<_> = KEYS.into_iter().zip(limits).filter(|(_, limit)| limit.is_some()).collect();
         let (target, entity) = (self.target.build(), text(&self.target.build()));
         let altered = self.cluster.admin()?.alter_quotas(target, changes).await;
@@ -147,7 +169,7 @@ impl Remove {
     async fn run(self) -> Result<(), Failure> {
         let (admin, target) = (self.cluster.admin()?, self.target.build());
         let entity = text(&target);
-        let flags = KEYS.into_iter().zip([self.produce_bytes, self.consume_bytes, self.mutations]);
+        let flags = KEYS.into_iter().zip([self.produce_bytes, self.consume_bytes, self.mutations, self.connections]);
         let named: Vec<&str> = flags.filter_map(|(key, is_named)| is_named.then_some(key)).collect();
         let mut all = admin.describe_quotas().await.map_err(failed("quotas could not be listed"))?;
         let mut limits = all.remove(&target).unwrap_or_default();
@@ -165,8 +187,9 @@ impl Remove {
 impl List {
     async fn run(self) -> Result<(), Failure> {
         let mut all = self.cluster.admin()?.describe_quotas().await.map_err(failed("quotas could not be listed"))?;
-        let QuotaTarget { user, client } = self.target.build();
+        let QuotaTarget { user, client, address } = self.target.build();
         all.retain(|it, _| (user.is_none() || it.user == user) && (client.is_none() || it.client == client));
+        all.retain(|it, _| address.is_none() || it.address == address);
         if self.json {
             let objects = all.iter().map(|(target, limits)| {
                 let is_default = |name: &Option<QuotaName>| *name == Some(QuotaName::Default);
@@ -175,6 +198,8 @@ impl List {
                     "default_user": is_default(&target.user),
                     "client": named(target.client.as_ref()),
                     "default_client": is_default(&target.client),
+                    "address": named(target.address.as_ref()),
+                    "default_address": is_default(&target.address),
                     "limits": limits.iter().map(|(key, limit)| (key.to_string(), *limit)).collect::<Value>(),
                 })
             });
@@ -200,11 +225,13 @@ fn named(name: Option<&QuotaName>) -> Option<&str> {
 }
 
 fn text(target: &QuotaTarget) -> String {
-    let parts = [("user", &target.user), ("client", &target.client)].into_iter().filter_map(|(kind, name)| {
-        Some(match name.as_ref()? {
-            QuotaName::Default => format!("default {kind}"),
-            QuotaName::Named(name) => format!("{kind} {name}"),
-        })
-    });
+    let parts = [("user", &target.user), ("client", &target.client), ("address", &target.address)]
+        .into_iter()
+        .filter_map(|(kind, name)| {
+            Some(match name.as_ref()? {
+                QuotaName::Default => format!("default {kind}"),
+                QuotaName::Named(name) => format!("{kind} {name}"),
+            })
+        });
     parts.collect::<Vec<_>>().join(", ")
 }
