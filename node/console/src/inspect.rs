@@ -13,7 +13,13 @@ use kauri_client::{
     Admin, Error,
     admin::{ClusterDescription, TransactionDescription},
     error::AdminError,
+    sans_io::RawAdmin,
 };
+use kauri_protocol::messages::{
+    DescribeMirrorsRequest,
+    alter_mirror::{MIRRORING, PROMOTED},
+};
+use serde::Serialize;
 use tokio::time::sleep;
 
 /// How long a view waits for each node.
@@ -26,6 +32,31 @@ const TRANSACTIONS_TOPIC: &str = "__transaction_state";
 const DESCRIBING_MAX: usize = 64;
 /// The memory for the descriptions of transactions. The oldest one may exceed it.
 const TRANSACTIONS_BYTES_MAX: usize = 8 << 20;
+
+/// The state of a topic that takes no writes of producers yet.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Mirror {
+    /// `mirroring`, `promoting` or `restoring`.
+    pub state: &'static str,
+    /// The id of a cluster, or `backup:` and that of a backup.
+    pub source: String,
+}
+
+/// The mirror topics that are not promoted, by name: one topic, or all.
+pub async fn mirrors(admin: &Admin, topic: Option<&str>) -> Result<BTreeMap<String, Mirror>, Error> {
+    let request = DescribeMirrorsRequest { topics: topic.map(|topic| vec![topic.into()]) };
+    let described =
+        admin.request(None, request, |it| if it.error_code.is_ok() { Ok(it.topics) } else { Err(it.error_code) });
+    let mirrors = described.await?.into_iter().filter(|it| it.state != PROMOTED).map(|it| {
+        let state = match it.state {
+            _ if it.source_cluster_id.starts_with("backup:") => "restoring",
+            MIRRORING => "mirroring",
+            _ => "promoting",
+        };
+        (it.name.into(), Mirror { state, source: it.source_cluster_id.into() })
+    });
+    Ok(mirrors.collect())
+}
 
 /// Runs a listing on every node, each within `timeout`, and merges the sorted results. Also returns the unresponsive
 /// nodes that may hold missing entries: the leaders of the coordinator topic `topic`, and the replicas of its

@@ -61,6 +61,8 @@ pub struct Diagnosis {
     pub partitions: usize,
     /// How many of them cannot be written.
     pub stopped: usize,
+    /// How many partitions take only imports.
+    pub mirrored: usize,
     pub metadata_stopped: bool,
     /// Worst first.
     pub findings: Vec<Finding>,

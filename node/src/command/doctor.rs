@@ -52,7 +52,7 @@ const OLD_TRANSACTION: Duration = Duration::from_secs(10);
                         kauri doctor --bootstrap one.example.com:9092\n  \
                         kauri doctor orders\n  \
                         kauri doctor --json\n\n\
-                        Exit code: 0 if everything can be written, 1 if something cannot.")]
+                        Exit code: 0 if everything can be written, 1 if something cannot. A mirror topic that takes imports counts as writable.")]
 pub(super) struct Doctor {
     /// Only this topic
     topic: Option<String>,
@@ -85,7 +85,7 @@ impl Doctor {
         let (text, nodes) =
             (examined.findings.iter().map(Finding::text).collect::<String>(), examined.seen.nodes.len());
         let diagnosis = examined.diagnosis();
-        let Diagnosis { partitions: all, stopped, metadata_stopped, .. } = diagnosis;
+        let Diagnosis { partitions: all, stopped, mirrored, metadata_stopped, .. } = diagnosis;
         if self.json {
             say(&format!("{:#}\n", json!(diagnosis)))?;
         } else {
@@ -95,6 +95,8 @@ impl Doctor {
             }
             if stopped > 0 {
                 say(&format!("{stopped} of {all} partitions cannot be written\n"))?;
+            } else if mirrored > 0 {
+                say(&format!("{mirrored} of {all} partitions are mirrors, which take no writes of producers\n"))?;
             } else if !metadata_stopped {
                 say(&format!("{all} partitions on {nodes} nodes can be written\n"))?;
             }
@@ -135,9 +137,11 @@ impl Examined {
         let stopping = self.findings.iter().filter(|finding| finding.cause.stops());
         let mut stopped: BTreeSet<&TopicPartition> = stopping.flat_map(|finding| &finding.partitions).collect();
         let metadata_stopped = stopped.remove(&metadata_partition());
+        let mirrors = self.findings.iter().filter(|finding| matches!(finding.cause, Cause::Mirror(_)));
         Diagnosis {
             partitions: self.seen.partitions.len() - 1,
             stopped: stopped.len(),
+            mirrored: mirrors.map(|finding| finding.partitions.len()).sum(),
             metadata_stopped,
             findings: self.findings.into_iter().map(Finding::into_report).collect(),
             balance: self.balance,
@@ -158,6 +162,12 @@ impl Examiner {
         findings.extend(balance.iter().flat_map(|balance| seen.findings_of(balance)));
         findings
             .extend(transactions.into_iter().flat_map(|running| running.oldest).filter_map(|it| seen.finding_of(&it)));
+        // Without a controller, the request would only wait for its timeout.
+        if balance.is_some() {
+            findings.extend(
+                seen.mirror_findings(&inspect::mirrors(&nodes, self.topic.as_deref()).await.unwrap_or_default()),
+            );
+        }
         Ok(Examined { seen, findings, balance })
     }
 
@@ -326,6 +336,8 @@ enum Cause {
     MarkersMissing { id: String, age: Duration },
     /// The partition is writable, but its move does not advance.
     MoveBlocked { obstacle: String },
+    /// The partition takes imports, and no writes of producers.
+    Mirror(inspect::Mirror),
     /// A node has been down for a long time.
     NodeDown { node: i32, time: Duration },
     /// A node is down, and another node has its peer address.
@@ -371,6 +383,7 @@ impl Cause {
             Self::OpenTransaction { .. } => "open-transaction",
             Self::MarkersMissing { .. } => "markers-missing",
             Self::MoveBlocked { .. } => "move-blocked",
+            Self::Mirror(mirror) => mirror.state,
             Self::NodeDown { .. } => "node-down",
             Self::AddressTaken { .. } => "peer-address-taken",
             Self::InMaintenance { .. } => "node-in-maintenance",
@@ -399,6 +412,12 @@ impl Cause {
                 format!("rack {rack} has at least half of their voters, so its loss would stop them")
             }
             Self::MoveBlocked { obstacle } => obstacle.clone(),
+            Self::Mirror(mirror) => {
+                format!(
+                    "they are a mirror of {}, and take no writes until they are promoted",
+                    super::one_line(&mirror.source)
+                )
+            }
             Self::NodeDown { node, time } => format!("node {node} is down for at least {}", span(*time)),
             Self::AddressTaken { node, by, address } => {
                 format!("node {node} is down, and node {by} has its peer address {address}")
@@ -484,6 +503,11 @@ impl Cause {
             Self::MoveBlocked { .. } => {
                 "remove the obstacle; `kauri topic reassign TOPIC --cancel` cancels a move, and `kauri node activate` a removal"
             }
+            Self::Mirror(mirror) => match mirror.state {
+                "restoring" => "wait for `kauri restore`; if it has ended, run it again, or delete the topic",
+                "promoting" => "producers wait; if no `kauri mirror promote` runs, run it again, or give it --cancel",
+                _ => "`kauri mirror status` shows the lag, and `kauri mirror promote` ends the migration",
+            },
             Self::NodeDown { .. } => "start it, or remove it with `kauri node remove NODE`",
             Self::AddressTaken { .. } => {
                 "start the old node at another address, or run `kauri node replace OLD --with NEW`"
@@ -573,6 +597,14 @@ impl ClusterView {
         let keys = found.partitions.iter().map(|(topic, index)| (topic.to_string(), *index));
         let partitions: Vec<_> = keys.filter(|key| self.partitions.contains_key(key)).collect();
         (!partitions.is_empty()).then_some(Finding { cause, partitions })
+    }
+
+    fn mirror_findings(&self, mirrors: &BTreeMap<String, inspect::Mirror>) -> Vec<Finding> {
+        let mut found: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (mirror, key) in self.partitions.keys().filter_map(|key| Some((mirrors.get(&key.0)?, key))) {
+            found.entry(mirror).or_default().push(key.clone());
+        }
+        found.into_iter().map(|(it, partitions)| Finding { cause: Cause::Mirror(it.clone()), partitions }).collect()
     }
 
     fn responds(&self, node: i32) -> bool {

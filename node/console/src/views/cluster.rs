@@ -166,6 +166,9 @@ pub(super) fn diagnosis(doctor: Option<&Diagnosis>) -> Markup {
         Diagnosis { metadata_stopped: true, .. } => {
             (Tone::Bad, "The metadata cannot be written: topics cannot change, and new producers may get no id.".into())
         }
+        Diagnosis { mirrored: 1.., .. } => {
+            (Tone::Warning, format!("Mirror topics take no writes of producers: {} of {all}.", number(doctor.mirrored)))
+        }
         _ if doctor.findings.is_empty() => {
             (Tone::Good, "Every partition can be written, and all replicas are in sync.".into())
         }

@@ -14,7 +14,7 @@ use super::{CHANGE_TIMEOUT, done};
 use crate::{
     format::{known, number, size},
     html::{Page, Tone, badge, empty, search, table, topic_path, with_code},
-    inspect::{NODE_TIMEOUT, query_nodes},
+    inspect::{Mirror, NODE_TIMEOUT, mirrors, query_nodes},
     visit::{ListQuery, Missing, Paged, Reply, Visit},
 };
 
@@ -28,6 +28,7 @@ struct Topics {
 struct Topic {
     name: String,
     internal: bool,
+    mirror: Option<Mirror>,
     partitions: usize,
     replication_factor: usize,
     /// Of the largest replica of each partition.
@@ -46,20 +47,25 @@ pub(super) async fn show(visit: Visit) -> Reply {
     let (admin, query, options) = (visit.admin()?, visit.query::<ListQuery>()?, visit.query::<Options>()?);
     let cluster = admin.describe_cluster().await?;
     let request = |admin: Admin, node| async move { admin.describe_log_dirs(node).await };
-    let (all, disks) =
-        tokio::join!(admin.describe_all_topics(), query_nodes(admin.clone().timeout(NODE_TIMEOUT), &cluster, request));
-    let mut missing = Missing::default();
+    let (quick, mut missing) = (admin.clone().timeout(NODE_TIMEOUT), Missing::default());
+    let (all, disks) = tokio::join!(admin.describe_all_topics(), query_nodes(quick.clone(), &cluster, request));
     let disks = missing.optional("The sizes", disks);
+    // They need the same permission as the sizes. The request comes last, because it may wait for a controller.
+    let mirrors = if disks.is_some() { mirrors(&quick, None).await } else { Ok(BTreeMap::new()) };
+    let mut mirrors = missing.optional("The states of mirrors", mirrors).unwrap_or_default();
     let mut all: Vec<TopicDescription> = all?.into_values().flatten().collect();
     let items = all.iter().flat_map(|topic| topic.partitions.values()).map(|it| 1 + it.replicas.len() / 2).sum();
     all.retain(|topic| query.matches(&topic.name) && (options.internal || !topic.is_internal));
     let shown = query.page_of(all);
-    let topics = query.paged(shown.total, shown.items.iter().map(|it| topic(it, disks.as_ref())).collect());
+    let topics = query.paged(
+        shown.total,
+        shown.items.iter().map(|it| topic(it, mirrors.remove(it.name.as_str()), disks.as_ref())).collect(),
+    );
     visit.show(&Topics { topics, missing }, |view, visit| page(view, visit, &query.filter, &options).live(items))
 }
 
 /// `disks` has the nodes that respond. Without a majority, the metadata goes on naming the others as leaders.
-fn topic(topic: &TopicDescription, disks: Option<&BTreeMap<i32, Vec<LogDirectory>>>) -> Topic {
+fn topic(topic: &TopicDescription, mirror: Option<Mirror>, disks: Option<&BTreeMap<i32, Vec<LogDirectory>>>) -> Topic {
     let responds = |node: &i32| disks.is_none_or(|disks| disks.contains_key(node));
     let (led, leaderless): (Vec<_>, Vec<_>) =
         topic.partitions.values().partition(|it| it.leader.as_ref().is_some_and(responds));
@@ -71,6 +77,7 @@ fn topic(topic: &TopicDescription, disks: Option<&BTreeMap<i32, Vec<LogDirectory
     Topic {
         name: topic.name.to_string(),
         internal: topic.is_internal,
+        mirror,
         partitions: topic.partitions.len(),
         replication_factor: topic.partitions.values().map(|it| it.replicas.len()).min().unwrap_or(0),
         bytes: disks.map(bytes),
@@ -133,6 +140,7 @@ fn row(topic: &Topic) -> Markup {
         tr id={ "topic-" (topic.name) } {
             th scope="row" { a href=(path) { (topic.name) } @if topic.internal { " " (badge(Tone::Plain, "internal")) } }
             td {
+                @if let Some(mirror) = &topic.mirror { (badge(Tone::Warning, mirror.state)) " " }
                 @if topic.leaderless > 0 { (badge(Tone::Bad, &format!("{} without a leader", number(topic.leaderless)))) " " }
                 @if topic.under_replicated > 0 { (badge(Tone::Warning, &format!("{} under-replicated", number(topic.under_replicated)))) }
                 @if topic.leaderless + topic.under_replicated == 0 { (badge(Tone::Good, "in sync")) }

@@ -40,8 +40,10 @@ pub(super) fn load_views(node: &Rc<RefCell<Node>>, port: &net::TcpListener) -> V
             security: None,
             // The doctor belongs to the `kauri` command, and reads only the states of replicas.
             doctor: |_, _| {
-                let (partitions, stopped, metadata_stopped, findings, balance) = Default::default();
-                Box::pin(async move { Ok(Diagnosis { partitions, stopped, metadata_stopped, findings, balance }) })
+                let (partitions, stopped, mirrored, metadata_stopped, findings, balance) = Default::default();
+                Box::pin(
+                    async move { Ok(Diagnosis { partitions, stopped, mirrored, metadata_stopped, findings, balance }) },
+                )
             },
             dev: None,
         };
