@@ -2,13 +2,17 @@
 //!
 //! The two clusters compact at different times. So in a compacted topic a batch may differ, if the records that both
 //! have are equal, and the copy lacks only tombstones and records whose key comes again.
+//!
+//! Invariant: memory does not grow with a partition. If the copy lacks too many keys at once, the partition is read
+//! again for each range of their hashes.
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    ops::RangeInclusive,
     sync::Arc,
 };
 
-use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use kauri_protocol::{
     records::{BatchView, Record},
@@ -21,6 +25,8 @@ use crate::{Error, Position, Reader, Result, Source, Topic, source::PARTITION_BY
 const PARTITIONS_AT_ONCE: usize = 4;
 /// The limit for the uncompressed records of one batch.
 const RECORDS_BYTES_MAX: usize = 256 << 20;
+/// The keys that one partition remembers. They take about 20 MiB.
+const LACKING_KEYS_MAX: usize = 500_000;
 /// A batch is compared from here on. Before it are the offset, the length and the leader epoch.
 const AFTER_EPOCH: usize = 16;
 
@@ -67,11 +73,23 @@ struct Comparison {
     is_compacted: bool,
     /// The highest leader epoch so far. The broker raises an epoch that goes backwards.
     epoch: i32,
-    /// The keys whose last record so far the copy lacks, with its offset.
-    lacking: BTreeMap<Bytes, i64>,
+    /// The hashes of the keys whose last record so far the copy lacks, with its offset.
+    lacking: BTreeMap<u128, i64>,
+    lacking_max: usize,
+    /// The hashes that this pass checks. The range shrinks whenever `lacking` is full.
+    hashes: RangeInclusive<u128>,
 }
 
 impl Comparison {
+    fn new(is_compacted: bool, lacking_max: usize, first_hash: u128) -> Self {
+        Self { is_compacted, epoch: -1, lacking: BTreeMap::new(), lacking_max, hashes: first_hash..=u128::MAX }
+    }
+
+    /// The comparison of the keys that this one had no room for.
+    fn next_pass(&self) -> Option<Self> {
+        Some(Self::new(self.is_compacted, self.lacking_max, self.hashes.end().checked_add(1)?))
+    }
+
     /// Takes the batches that the two sides have at one base offset.
     fn take(&mut self, source: Option<&BatchView>, copy: Option<&BatchView>) -> Result<(), String> {
         let header = source.or(copy).expect("the source or the copy has a batch left to compare").header();
@@ -88,38 +106,57 @@ impl Comparison {
         match (source, copy) {
             _ if is_equal && self.lacking.is_empty() => Ok(()),
             _ if self.is_compacted && header.attributes.is_control() => Ok(()),
-            _ if self.is_compacted => self.take_records(records(source)?, records(copy)?),
+            _ if self.is_compacted => self.take_records(source, copy),
             (Some(_), Some(_)) => Err(format!("the batch at offset {offset} has other bytes")),
             (Some(_), None) => Err(format!("the copy lacks the batch at offset {offset}")),
             (None, _) => Err(format!("the source has no committed batch at offset {offset}")),
         }
     }
 
-    fn take_records(&mut self, source: BTreeMap<i64, Record>, mut copy: BTreeMap<i64, Record>) -> Result<(), String> {
-        for (offset, record) in &source {
-            match (copy.get(offset), &record.key) {
-                (Some(copied), _) if copied != record => return Err(format!("the record at offset {offset} differs")),
-                (None, None) => return Err(format!("the copy lacks the record at offset {offset}")),
-                (None, Some(key)) if record.value.is_some() => {
-                    self.lacking.insert(Bytes::copy_from_slice(key), *offset);
+    fn take_records(&mut self, source: Option<&BatchView>, copy: Option<&BatchView>) -> Result<(), String> {
+        let (mut source, mut copy) = (records(source)?, records(copy)?);
+        let (mut theirs, mut ours) = (source.next().transpose()?, copy.next().transpose()?);
+        while let Some(offset) = theirs.iter().chain(&ours).map(|record| record.offset).min() {
+            match (theirs.take_if(|it| it.offset == offset), ours.take_if(|it| it.offset == offset)) {
+                (Some(record), Some(copied)) if record != copied => {
+                    return Err(format!("the record at offset {offset} differs"));
                 }
-                _ => {}
+                (Some(Record { key: None, .. }), None) => {
+                    return Err(format!("the copy lacks the record at offset {offset}"));
+                }
+                (Some(Record { key: Some(key), value: Some(_), .. }), None) => self.lack(hash(&key), offset),
+                (record, copied) => {
+                    if let Some(key) = record.or(copied).and_then(|it| it.key) {
+                        self.lacking.remove(&hash(&key));
+                    }
+                }
             }
-        }
-        copy.extend(source);
-        for (offset, key) in copy.iter().filter_map(|(offset, record)| Some((offset, record.key.as_ref()?))) {
-            if self.lacking.get(key).is_some_and(|lacked| lacked < offset) {
-                self.lacking.remove(key);
-            }
+            theirs = theirs.map(Ok).or_else(|| source.next()).transpose()?;
+            ours = ours.map(Ok).or_else(|| copy.next()).transpose()?;
         }
         Ok(())
     }
+
+    fn lack(&mut self, hash: u128, offset: i64) {
+        self.lacking.extend(self.hashes.contains(&hash).then_some((hash, offset)));
+        if self.lacking.len() > self.lacking_max
+            && let Some((last, _)) = self.lacking.pop_last()
+        {
+            self.hashes = *self.hashes.start()..=last - 1;
+        }
+    }
 }
 
-fn records(batch: Option<&BatchView>) -> Result<BTreeMap<i64, Record>, String> {
-    let Some(batch) = batch else { return Ok(BTreeMap::new()) };
-    let records = batch.records(RECORDS_BYTES_MAX).and_then(|all| all.map(|it| it.map(|it| (it.offset, it))).collect());
-    records.map_err(|error| format!("the batch at offset {} cannot be read: {error}", batch.header().base_offset))
+fn hash(key: &[u8]) -> u128 {
+    let half = |seed: u8| u128::from(BuildHasherDefault::<DefaultHasher>::default().hash_one((seed, key)));
+    (half(0) << 64) | half(1)
+}
+
+fn records(batch: Option<&BatchView>) -> Result<impl Iterator<Item = Result<Record, String>>, String> {
+    let offset = batch.map_or(0, |batch| batch.header().base_offset);
+    let malformed = move |error| format!("the batch at offset {offset} cannot be read: {error}");
+    let records = batch.map(|batch| batch.records(RECORDS_BYTES_MAX)).transpose().map_err(malformed)?;
+    Ok(records.into_iter().flatten().map(move |record| record.map_err(malformed)))
 }
 
 impl Mirror {
@@ -167,23 +204,30 @@ impl Mirror {
             let reader = Source::reader(source, topic, partition, Position::default()).allowing_stale();
             Side { source, reader, batches: VecDeque::new() }
         };
-        let compared = match checked.stop() {
-            Some(stop) => Ok(Err(stop.to_string())),
-            None => compare(side(&self.source, topic), side(&self.copy, copy), &mut verified).await,
-        };
-        verified.difference = match compared {
-            Ok(compared) => compared.err(),
-            Err(Error::Stopped { stop, .. }) => Some(stop.to_string()),
-            Err(error) => return Err(error),
-        };
+        verified.difference = checked.stop().map(ToString::to_string);
+        let mut pass = Some(Comparison::new(topic.has_policy("compact"), LACKING_KEYS_MAX, 0));
+        while let Some(mut comparison) = pass.filter(|_| verified.difference.is_none()) {
+            (verified.batches, verified.bytes) = (0, 0);
+            let compared =
+                compare(side(&self.source, topic), side(&self.copy, copy), &mut comparison, &mut verified).await;
+            verified.difference = match compared {
+                Ok(compared) => compared.err(),
+                Err(Error::Stopped { stop, .. }) => Some(stop.to_string()),
+                Err(error) => return Err(error),
+            };
+            pass = comparison.next_pass();
+        }
         Ok(verified)
     }
 }
 
 /// Returns the first difference as the inner error.
-async fn compare(mut source: Side<'_>, mut copy: Side<'_>, verified: &mut Verified) -> Result<Result<(), String>> {
-    let is_compacted = source.reader.topic().has_policy("compact");
-    let mut comparison = Comparison { is_compacted, epoch: -1, lacking: BTreeMap::new() };
+async fn compare(
+    mut source: Side<'_>,
+    mut copy: Side<'_>,
+    comparison: &mut Comparison,
+    verified: &mut Verified,
+) -> Result<Result<(), String>> {
     loop {
         // The record that replaced a lacking one may have been copied after the comparison began.
         let end = if comparison.lacking.is_empty() { verified.end } else { i64::MAX };
@@ -205,14 +249,14 @@ async fn compare(mut source: Side<'_>, mut copy: Side<'_>, verified: &mut Verifi
         } else {
             // Only the keys matter here.
             let batches = [theirs, ours].into_iter().flatten().filter(|it| !it.header().attributes.is_control());
-            batches.into_iter().try_for_each(|it| comparison.take_records(BTreeMap::new(), records(Some(&it))?))
+            batches.into_iter().try_for_each(|it| comparison.take_records(None, Some(&it)))
         };
         if taken.is_err() {
             return Ok(taken);
         }
     }
     let log_start = source.reader.ends().log_start.max(copy.reader.ends().log_start);
-    let lacked = comparison.lacking.into_values().filter(|offset| *offset >= log_start).min();
+    let lacked = comparison.lacking.values().copied().filter(|offset| *offset >= log_start).min();
     Ok(lacked.map_or(Ok(()), |offset| Err(format!("the copy lacks the record at offset {offset}"))))
 }
 
@@ -223,14 +267,20 @@ mod tests {
     use super::*;
     use crate::source::test_batch;
 
-    /// Compares compacted logs with one record at each offset. `-` is a removed one.
+    /// Compares compacted logs with one record at each offset. `-` is a removed one. It has room for one key.
     fn compare(source: &str, copy: &str) -> Result<Vec<i64>, String> {
-        let mut comparison = Comparison { is_compacted: true, epoch: -1, lacking: BTreeMap::new() };
-        for (offset, (source, copy)) in (0..).zip(source.split(' ').zip(copy.split(' '))) {
-            let batch = |record| (record != "-").then(|| test_batch(BatchKind::Plain, offset, &[record]));
-            comparison.take(batch(source).as_ref(), batch(copy).as_ref())?;
+        let (mut pass, mut lacking) = (Some(Comparison::new(true, 1, 0)), Vec::new());
+        while let Some(mut comparison) = pass {
+            for (offset, (source, copy)) in (0..).zip(source.split(' ').zip(copy.split(' '))) {
+                let batch = |record| (record != "-").then(|| test_batch(BatchKind::Plain, offset, &[record]));
+                comparison.take(batch(source).as_ref(), batch(copy).as_ref())?;
+                assert!(comparison.lacking.len() <= 1);
+            }
+            pass = comparison.next_pass();
+            lacking.extend(comparison.lacking.into_values());
         }
-        Ok(comparison.lacking.into_values().collect())
+        lacking.sort_unstable();
+        Ok(lacking)
     }
 
     #[test]
@@ -238,6 +288,7 @@ mod tests {
         assert_eq!(compare("a=1 b=1 a=2 b", "- - a=2 -"), Ok(vec![]));
         assert_eq!(compare("- b=1 a=2", "a=1 b=1 a=2"), Ok(vec![]));
         assert_eq!(compare("a=1 b=1 a=2", "a=1 b=1 -"), Ok(vec![2]));
+        assert_eq!(compare("a=1 b=1 c=1 d=1 e=1 b=2 d", "- - - - - b=2 -"), Ok(vec![0, 2, 4]));
         assert_eq!(compare("a=1 b=1", "a=1 b=2"), Err("the record at offset 1 differs".to_owned()));
     }
 }
