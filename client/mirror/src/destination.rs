@@ -1,7 +1,7 @@
 //! The Kauri cluster that is copied into: its mirror topics, their batches, and the offsets of its groups.
 //!
 //! Invariant: every request is safe to repeat, and safe beside another copy of the same source. The broker takes an
-//! import only at the end of the log, and a group's offset only if it moves forwards.
+//! import only at the end of the log, and never lowers an offset that a group has committed here.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,6 +17,7 @@ use kauri_protocol::{
         alter_mirror::{AlterMirrorResult, AlterMirrorTopic, PROMOTED},
         describe_mirrors::DescribedMirror,
         import::{ImportPartition, ImportPartitionResponse, ImportTopic},
+        import_security::{REFUSED, SecurityNote},
         offset_commit::{MIRROR_GENERATION, OffsetCommitRequestPartition, OffsetCommitRequestTopic},
     },
     wire::{Str, Uuid},
@@ -141,7 +142,7 @@ impl Destination {
             source_topic_id: topic.id,
             partitions: topic.partitions,
             leader_epoch: topic.leader_epoch,
-            configs: Some(topic.configs.clone()),
+            configs: Some(topic.translated_configs()),
             ..Default::default()
         };
         let mut results = self.alter(topics.iter().map(change).collect(), validate_only).await?;
@@ -303,15 +304,19 @@ impl Destination {
     /// out. Returns the groups that were not changed, because they have members here.
     pub async fn commit(&self, groups: &Groups, ends: &BTreeMap<TopicPartition, i64>) -> Result<Vec<Str>> {
         let commits = groups.iter().map(|(group, offsets)| async move {
-            self.commit_group(group, offsets, ends).await.map(|has_members| has_members.then(|| group.clone()))
+            self.commit_group(MIRROR_GENERATION, group, offsets, ends)
+                .await
+                .map(|is_refused| is_refused.then(|| group.clone()))
         });
         let results: Vec<_> = stream::iter(commits).buffered(GROUPS_AT_ONCE).collect().await;
         let moved: kauri_client::Result<_> = results.into_iter().filter_map(Result::transpose).collect();
         moved.map_err(Error::destination("writing the offsets of groups"))
     }
 
-    async fn commit_group(
+    /// Returns whether the group has refused, because it is used here.
+    pub(crate) async fn commit_group(
         &self,
+        generation: i32,
         group: &Str,
         offsets: &GroupOffsets,
         ends: &BTreeMap<TopicPartition, i64>,
@@ -329,7 +334,7 @@ impl Destination {
         });
         let request = OffsetCommitRequest {
             group_id: group.clone(),
-            generation_id_or_member_epoch: MIRROR_GENERATION,
+            generation_id_or_member_epoch: generation,
             topics: topics.collect(),
             ..Default::default()
         };
@@ -346,6 +351,7 @@ impl Destination {
                     | ErrorCode::IllegalGeneration
                     | ErrorCode::StaleMemberEpoch
                     | ErrorCode::RebalanceInProgress
+                    | ErrorCode::PolicyViolation
                     | ErrorCode::GroupIdNotFound,
                 ) => Ok(true),
                 Some(error) => Err(error),
@@ -359,10 +365,20 @@ impl Destination {
         read.map_err(Error::destination("reading ACLs, quotas and users (--no-acls skips them)"))
     }
 
-    /// Adds the ACLs, quotas and users that the destination lacks. Returns the messages of its refusals.
+    /// Adds the ACLs, quotas and users that the destination never had. Returns the messages of its refusals.
     pub async fn add_security(&self, source: &Security) -> Result<Vec<String>> {
-        let added = source.add_to(&self.admin, &self.security().await?).await;
-        added.map_err(Error::destination("adding ACLs, quotas and users"))
+        let notes = self.import_security(source, Str::default(), false).await?;
+        Ok(notes.into_iter().filter(|note| note.kind == REFUSED).map(|note| note.message.into()).collect())
+    }
+
+    pub(crate) async fn import_security(
+        &self,
+        source: &Security,
+        cluster_id: Str,
+        validate_only: bool,
+    ) -> Result<Vec<SecurityNote>> {
+        let imported = source.import(&self.admin, cluster_id, validate_only).await;
+        imported.map_err(Error::destination("copying ACLs, quotas and users (--no-acls skips them)"))
     }
 
     fn deadline(&self) -> Monotonic {

@@ -14,6 +14,9 @@ pub enum Error {
     /// One sentence for each conflict.
     #[error("nothing was changed:\n  {}", .0.join("\n  "))]
     Conflicts(Vec<String>),
+    /// One sentence for each thing that applications would find changed after a promotion.
+    #[error("nothing was promoted; remove these differences, or give --accept-differences:\n  {}", .0.join("\n  "))]
+    Differences(Vec<String>),
     /// Holds the pattern.
     #[error("the source has no topic that this login sees and whose whole name matches the regular expression {0}")]
     NoTopics(String),
@@ -62,6 +65,7 @@ impl Error {
             Self::Source { error, .. } | Self::Destination { error, .. } => error.is_retriable(),
             Self::Unavailable { .. } => true,
             Self::Conflicts(_)
+            | Self::Differences(_)
             | Self::NoTopics(_)
             | Self::Stopped { .. }
             | Self::NotPromoted(_)

@@ -48,14 +48,20 @@ pub(crate) async fn read(
     is_topic: impl Fn(&str) -> bool,
     waits: bool,
 ) -> (Groups, Option<kauri_client::Error>) {
-    let mut listed = Vec::new();
-    let failure = if waits { list_all(admin, &mut listed).await } else { list_once(admin, &mut listed).await }.err();
+    let (listed, failure) = list(admin, waits).await;
     let listed = listed.into_iter().filter(|it| it.group_type != GroupType::Share && is_group(&it.group));
     let mut groups: Groups = listed.map(|it| (it.group, GroupOffsets::new())).collect();
     let fetches = groups.iter_mut().map(|(group, offsets)| fetch(admin, group, &is_topic, waits, offsets));
     let results: Vec<_> = stream::iter(fetches).buffer_unordered(GROUPS_AT_ONCE).collect().await;
     groups.retain(|_, offsets| !offsets.is_empty());
     (groups, failure.or(results.into_iter().find_map(Result::err)))
+}
+
+/// The groups of all types, and the first failure if any may be missing. `waits` for coordinators that are being elected.
+pub(crate) async fn list(admin: &Admin, waits: bool) -> (Vec<GroupListing>, Option<kauri_client::Error>) {
+    let mut listed = Vec::new();
+    let failure = if waits { list_all(admin, &mut listed).await } else { list_once(admin, &mut listed).await }.err();
+    (listed, failure)
 }
 
 /// Asks each node once. One that is down does not delay the groups of the others.
@@ -114,7 +120,7 @@ async fn list_led(admin: &Admin, node: i32) -> kauri_client::Result<(Vec<i32>, V
 }
 
 /// Collects the partitions over all attempts: a busy group may never have all of them stable at once.
-async fn fetch(
+pub(crate) async fn fetch(
     admin: &Admin,
     group: &Str,
     is_topic: impl Fn(&str) -> bool,

@@ -11,21 +11,25 @@
 pub mod backup;
 mod destination;
 mod error;
+mod group_configs;
 mod groups;
 mod link;
 pub mod mirror;
 mod position;
 mod security;
+mod share_groups;
 mod source;
 mod topic;
 
 pub use self::{
     destination::{Destination, DestinationState, Prepared, Writer, mirrors_of},
     error::{Error, Result, Stop},
+    group_configs::GroupConfigs,
     groups::{Committed, GroupOffsets, Groups},
     mirror::Mirror,
     position::{Chunk, Position},
     security::{Difference, Security},
+    share_groups::ShareOffsets,
     source::{Ends, Reader, Source, SourceOptions},
     topic::{Pattern, Topic, TopicPartition},
 };

@@ -1,6 +1,7 @@
 //! The ACLs, quotas and users of a cluster, and what one cluster lacks of another's.
 //!
-//! Invariant: a copy only adds. It never removes or replaces an entry, so it cannot undo what an operator did here.
+//! Invariant: the destination decides what an import changes. It knows which entries are copies, so no import undoes
+//! what an operator did there.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,8 +14,16 @@ use kauri_client::{
     sans_io::RawAdmin,
 };
 use kauri_protocol::{
+    acl::{Operation, Permission, Resource, SUPER_USERS_NAME},
     error::ErrorCode,
-    messages::{ExportUsersRequest, ImportUsersRequest, export_users::StoredCredential},
+    messages::{
+        ExportUsersRequest, ImportSecurityRequest,
+        alter_client_quotas::{QuotaAlteration, QuotaOperation},
+        create_acls::AclCreation,
+        describe_client_quotas::QuotaEntity,
+        export_users::StoredCredential,
+        import_security::{REFUSED, SecurityNote},
+    },
     wire::Str,
 };
 
@@ -99,39 +108,75 @@ impl Security {
         found
     }
 
-    /// Adds what `at_destination`, the state of `admin`'s cluster, lacks. Returns the messages of its refusals.
-    pub(crate) async fn add_to(&self, admin: &Admin, at_destination: &Self) -> kauri_client::Result<Vec<String>> {
-        let (mut acls, mut credentials, mut results) = (Vec::new(), Vec::new(), Vec::new());
-        for difference in self.differences(at_destination) {
-            match &difference {
-                Difference::MissingAcl(acl) => acls.push(acl.clone()),
-                Difference::MissingUser { name, .. } => credentials.extend_from_slice(&self.users[name]),
-                Difference::Quota { target, key, source, at_destination: None } => {
-                    let result = admin.alter_quotas(target.clone(), [(key.as_str(), Some(*source))]).await;
-                    results.push(("a quota", result.map(drop)));
-                }
-                Difference::ExtraAcl(_) | Difference::Quota { .. } | Difference::OtherPassword(_) => {}
+    /// Sentences that name who gains a login or control of the cluster if this state is added to `here`.
+    pub(crate) fn new_access(&self, here: &Self) -> Vec<String> {
+        let is_new =
+            |user: &str| self.users.get(user).is_some_and(|it| !it.is_empty()) && !here.users.contains_key(user);
+        let (mut supers, mut administrators) = (BTreeSet::new(), BTreeSet::new());
+        for acl in self.acls.union(&here.acls) {
+            let user = acl.principal.strip_prefix("User:").unwrap_or(&acl.principal);
+            let controls = (acl.resource, acl.permission) == (Resource::Cluster, Permission::Allow)
+                && matches!(acl.operation, Operation::All | Operation::Alter);
+            if controls && (is_new(user) || !here.acls.contains(acl)) {
+                let users = if acl.name == SUPER_USERS_NAME { &mut supers } else { &mut administrators };
+                users.insert(user);
             }
         }
-        if !acls.is_empty() {
-            results.push(("an ACL", admin.create_acls(acls).await.map(drop)));
-        }
-        if !credentials.is_empty() {
-            let imported = admin.request(None, ImportUsersRequest { credentials }, |response| {
-                if response.error_code.is_ok() { Ok(()) } else { Err(response.error_code) }
-            });
-            results.push(("a user", imported.await));
-        }
-        let mut refusals = Vec::new();
-        for (what, result) in results {
-            match result {
-                Ok(()) => {}
-                Err(error) if error.is_retriable() => return Err(error),
-                Err(error) => refusals.push(format!("the destination refused {what}: {}", reason(&error))),
+        // The configuration of the nodes may make any of them a super user.
+        let users = self.users.keys().map(Str::as_str).filter(|user| is_new(user)).collect();
+        let lists =
+            [("super users", supers), ("users who may change ACLs and users", administrators), ("logins", users)];
+        let lists = lists.into_iter().filter(|(_, users)| !users.is_empty());
+        let sentences = lists.map(|(what, users)| {
+            // A forged name must not control the terminal.
+            let names: Vec<_> = users.iter().map(|user| user.escape_debug().to_string()).collect();
+            format!("the backup adds {what}: {}", names.join(", "))
+        });
+        sentences.collect()
+    }
+
+    /// Sends this state to `admin`'s cluster. See ImportSecurity for the arguments.
+    pub(crate) async fn import(
+        &self,
+        admin: &Admin,
+        source_cluster_id: Str,
+        validate_only: bool,
+    ) -> kauri_client::Result<Vec<SecurityNote>> {
+        let acls = self.acls.iter().cloned().map(|acl| AclCreation {
+            resource_type: acl.resource as i8,
+            resource_name: acl.name,
+            resource_pattern_type: acl.pattern as i8,
+            principal: acl.principal,
+            host: acl.host,
+            operation: acl.operation as i8,
+            permission_type: acl.permission as i8,
+        });
+        // One for each key, so that a refused limit holds back no other.
+        let quotas = self.quotas.iter().flat_map(|(target, limits)| {
+            limits.iter().map(move |(key, &value)| QuotaAlteration {
+                entity: entities(target).collect(),
+                ops: vec![QuotaOperation { key: key.clone(), value, remove: false }],
+            })
+        });
+        // The name of the list counts, because that is the one that the operator was shown.
+        let credentials = self.users.iter().flat_map(|(user, own)| own.iter().filter(move |it| it.user == *user));
+        let request = ImportSecurityRequest {
+            source_cluster_id,
+            acls: self.is_enabled.then(|| acls.collect()),
+            quotas: quotas.collect(),
+            users: self.users.keys().cloned().collect(),
+            credentials: credentials.cloned().collect(),
+            validate_only,
+        };
+        let imported =
+            admin.request(None, request, |it| if it.error_code.is_ok() { Ok(it.notes) } else { Err(it.error_code) });
+        match imported.await {
+            Err(error) if error.kind() == ErrorKind::AccessDenied => {
+                let message = format!("the destination refused ACLs, quotas and users: {}", reason(&error)).into();
+                Ok(Vec::from_iter((*self != Self::default()).then_some(SecurityNote { kind: REFUSED, message })))
             }
+            imported => imported,
         }
-        refusals.dedup();
-        Ok(refusals)
     }
 }
 
@@ -175,10 +220,35 @@ fn acl_text(Acl { principal, resource, name, pattern, operation, permission, hos
     format!("{permission:?} {principal} {operation:?} on {resource:?} {name} ({pattern:?}) from {host}")
 }
 
+fn entities(target: &QuotaTarget) -> impl Iterator<Item = QuotaEntity> {
+    let parts = [("user", &target.user), ("client-id", &target.client), ("ip", &target.address)];
+    parts.into_iter().filter_map(|(kind, name)| {
+        let entity_name = if let QuotaName::Named(name) = name.as_ref()? { Some(name.clone()) } else { None };
+        Some(QuotaEntity { entity_type: kind.into(), entity_name })
+    })
+}
+
 fn target_text(target: &QuotaTarget) -> String {
-    let part = |(kind, name): (&str, &Option<QuotaName>)| match name.as_ref()? {
-        QuotaName::Default => Some(format!("the default {kind}")),
-        QuotaName::Named(name) => Some(format!("{kind} {name}")),
+    let part = |QuotaEntity { entity_type: kind, entity_name }| {
+        entity_name.map_or_else(|| format!("the default {kind}"), |name| format!("{kind} {name}"))
     };
-    [("user", &target.user), ("client", &target.client)].into_iter().filter_map(part).collect::<Vec<_>>().join(" with ")
+    entities(target).map(part).collect::<Vec<_>>().join(" with ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn everyone_who_gains_control_of_the_cluster_is_named() {
+        let here = Security { acls: ["User:old", "User:dormant"].map(Acl::super_user).into(), ..Security::default() };
+        let alter = Acl::allow("User:*", Operation::Alter, Resource::Cluster, "kafka-cluster");
+        let backup = Security {
+            acls: [Acl::super_user("User:old"), Acl::super_user("User:new\r"), alter].into(),
+            users: [("dormant".into(), vec![StoredCredential::default()])].into(),
+            ..Security::default()
+        };
+        let expected = ["super users: dormant, new\\r", "users who may change ACLs and users: *", "logins: dormant"];
+        assert_eq!(backup.new_access(&here), expected.map(|it| format!("the backup adds {it}")));
+    }
 }

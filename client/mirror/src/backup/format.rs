@@ -145,7 +145,7 @@ structures! {
     Committed { offset, leader_epoch, metadata }
     Security { is_enabled, acls, quotas, users }
     Acl { principal, resource, name, pattern, operation, permission, host }
-    QuotaTarget { user, client }
+    QuotaTarget { user, client, address }
     StoredCredential { user, mechanism, iterations, salt, stored_key, server_key }
 }
 

@@ -142,6 +142,9 @@ impl Repository<'_> {
         if options.selection == Selection::All && catalog.pattern != ".*" {
             warnings.push(format!("this backup has only the topics that match {}", catalog.pattern));
         }
+        if options.selection != Selection::All {
+            warnings.extend(self.earlier_topics(backup, &topics).await?);
+        }
         for PlannedTopic { copy: TopicCopy { topic, .. }, .. } in &mut topics {
             topic.cluster_id = format!("{SOURCE_PREFIX}{backup}").into();
             let limits =
@@ -193,6 +196,8 @@ impl Repository<'_> {
         let security = catalog.security.filter(|_| wants_security);
         if let Some(security) = &security {
             check_security(security, &destination.security().await?, &mut conflicts, &mut warnings);
+            let notes = destination.import_security(security, Str::default(), true).await?;
+            warnings.extend(notes.into_iter().map(|note| String::from(note.message)));
         }
         if !conflicts.is_empty() {
             return Err(crate::Error::Conflicts(conflicts).into());
@@ -200,6 +205,38 @@ impl Repository<'_> {
         let has_groups = !options.skips_groups && !matches!(options.selection, Selection::Renamed { .. });
         let groups = if has_groups { select_groups(catalog.groups, &topics, options) } else { Groups::new() };
         Ok(Plan { backup, topics, groups, security, warnings })
+    }
+
+    /// A sentence for each other topic of these names in the backups before this one.
+    async fn earlier_topics(&self, chosen: Run, topics: &[PlannedTopic]) -> Result<Vec<String>> {
+        let mut later: BTreeMap<_, _> = topics.iter().map(|it| (&it.copy.topic.name, it.copy.clone())).collect();
+        let mut warnings = Vec::new();
+        for backup in self.backups().await?.into_iter().rev().filter(|backup| *backup < chosen) {
+            let catalog = match self.backup(backup).await {
+                // It could not be restored either.
+                Err(Error::Unreadable { .. }) => continue,
+                catalog => catalog?,
+            };
+            for copy in catalog.topics {
+                let Some(next) = later.get_mut(&copy.topic.name) else { continue };
+                // Without topic ids, only offsets that go back show a new topic.
+                let has_shrunk = copy.partitions.len() > next.partitions.len()
+                    || copy
+                        .partitions
+                        .iter()
+                        .zip(&next.partitions)
+                        .any(|(old, new)| old.position.end > new.position.end);
+                if copy.topic.id != next.topic.id || copy.topic.id.is_zero() && has_shrunk {
+                    let (name, bytes, time) = (&copy.topic.name, copy.bytes(), backup.started_ms);
+                    warnings.push(format!(
+                        "topic {name} was deleted and created again; --backup {time} restores an earlier topic of this \
+                         name, with {bytes} bytes"
+                    ));
+                }
+                *next = copy;
+            }
+        }
+        Ok(warnings)
     }
 
     /// A backup, its catalog without the topics, and the selected ones.
@@ -455,6 +492,7 @@ fn check_security(backup: &Security, here: &Security, conflicts: &mut Vec<String
         let advice = "give its nodes a cluster_key, or give --no-acls";
         conflicts.push(format!("the backup has ACLs or users, and this cluster has no security: {advice}"));
     }
+    warnings.extend(backup.new_access(here));
     let stays = |difference: &Difference| {
         matches!(
             difference,

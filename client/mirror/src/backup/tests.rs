@@ -65,7 +65,8 @@ fn catalog(pattern: &str, name: &str, offsets: &[i64]) -> Catalog {
 
 fn full_catalog() -> Catalog {
     let committed = Committed { offset: 3, leader_epoch: 1, metadata: "m".into() };
-    let target = QuotaTarget { user: Some(QuotaName::Named("bob".into())), client: Some(QuotaName::Default) };
+    let target =
+        QuotaTarget { user: Some(QuotaName::Named("bob".into())), client: Some(QuotaName::Default), address: None };
     let (user, salt, stored_key, server_key) = ("bob".into(), "s".into(), "k".into(), "v".into());
     let credential = StoredCredential { user, mechanism: 1, iterations: 4096, salt, stored_key, server_key };
     let security = Security {

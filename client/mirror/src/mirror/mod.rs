@@ -2,26 +2,29 @@
 //!
 //! Each operation works from what the two clusters say, so it needs no contact with a running mirror.
 
+mod delay;
+mod offsets;
 mod promote;
 mod run;
+mod settings;
 mod status;
 mod survey;
 mod verify;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use kauri_client::Client;
 use kauri_protocol::{messages::describe_mirrors::DescribedMirror, wire::Str};
 
 pub use self::{
-    promote::{Promotion, Step, cancel_promotion, force_promotion, matching_mirrors},
+    promote::{FORCED_PROMOTION_RISKS, Promotion, Step, cancel_promotion, force_promotion, matching_mirrors},
     run::{Event, PartitionProgress},
     status::{GroupStatus, PartitionStatus, Status, TopicState, TopicStatus},
     verify::Verified,
 };
 use crate::{
-    Destination, DestinationState, Error, Groups, Pattern, Position, Prepared, Reader, Result, Source, SourceOptions,
-    Topic, Writer, groups, link::LeaderState,
+    Destination, DestinationState, Error, Pattern, Position, Prepared, Reader, Result, Source, SourceOptions, Topic,
+    Writer, link::LeaderState,
 };
 
 /// What is mirrored.
@@ -30,6 +33,11 @@ pub struct Options {
     /// Selects by the names at the source.
     pub topics: Pattern,
     pub groups: Pattern,
+    /// The topics in which applications store their positions. They are copied after the others. `None` selects the
+    /// compacted ones.
+    pub position_topics: Option<Pattern>,
+    /// A promotion only warns about what would be [`Error::Differences`].
+    pub accepts_differences: bool,
     /// Leaves ACLs, quotas and users out.
     pub skips_security: bool,
     /// Precedes the names of topics and groups at the destination. With one, both sides may be the same cluster.
@@ -51,6 +59,30 @@ pub struct Mirror {
 struct Pair {
     topic: Arc<Topic>,
     prepared: Prepared,
+}
+
+/// Sentences about what a copy of offsets or settings has left undone.
+#[derive(Default)]
+struct Report {
+    /// A promotion waits until they are gone.
+    obstacles: Vec<String>,
+    /// A promotion needs the operator's consent.
+    differences: Vec<String>,
+    warnings: Vec<String>,
+}
+
+impl Report {
+    fn and(mut self, other: Self) -> Self {
+        self.obstacles.extend(other.obstacles);
+        self.differences.extend(other.differences);
+        self.warnings.extend(other.warnings);
+        self
+    }
+
+    /// All sentences of a report, or its failure.
+    fn sentences(result: Result<Self>) -> Vec<String> {
+        result.map_or_else(|error| vec![error.to_string()], |it| [it.obstacles, it.differences, it.warnings].concat())
+    }
 }
 
 impl Pair {
@@ -77,6 +109,11 @@ impl Mirror {
     /// The name at the source, if a mirror of this name is selected.
     fn selected<'a>(&self, name: &'a str) -> Option<&'a str> {
         name.strip_prefix(&self.options.prefix).filter(|name| self.options.topics.matches(name))
+    }
+
+    /// As [`Mirror::selected`], for a group.
+    fn selected_group<'a>(&self, name: &'a str) -> Option<&'a str> {
+        name.strip_prefix(&self.options.prefix).filter(|name| self.options.groups.matches(name))
     }
 
     async fn check_clusters_differ(&self) -> Result<()> {
@@ -135,29 +172,6 @@ impl Mirror {
             }
         }
         Ok(readers)
-    }
-
-    /// Lowers the offsets that lie past the source's end, as their copies are. Otherwise those would never be equal.
-    fn limit_to_source(&self, groups: &mut Groups, readers: &[Reader]) {
-        let opened = readers.iter().filter(|reader| reader.link.node().is_some());
-        let ends: BTreeMap<_, _> =
-            opened.map(|it| ((self.destination_name(&it.topic().name), it.partition()), it.ends())).collect();
-        for (key, committed) in groups.values_mut().flatten() {
-            committed.offset = ends.get(key).map_or(committed.offset, |ends| committed.offset.min(ends.high_watermark));
-        }
-    }
-
-    /// The offsets that the source's groups have committed in these topics, under their names at the destination. Also
-    /// returns the first failure if any group may be missing. See [`groups::read`] for `waits`.
-    async fn source_groups(&self, is_topic: impl Fn(&str) -> bool, waits: bool) -> (Groups, Option<Error>) {
-        let is_group = |group: &str| self.options.groups.matches(group);
-        let (groups, failure) = groups::read(self.source.admin(), is_group, is_topic, waits).await;
-        let renamed = groups.into_iter().map(|(group, offsets)| {
-            let offsets =
-                offsets.into_iter().map(|((topic, partition), it)| ((self.destination_name(&topic), partition), it));
-            (self.destination_name(&group), offsets.collect())
-        });
-        (renamed.collect(), failure.map(Error::source("reading the offsets of groups")))
     }
 }
 

@@ -17,10 +17,22 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Mirror, Pair, partition_label, status::compare};
-use crate::{Destination, DestinationState, Error, Groups, Pattern, Reader, Result, Stop, TopicPartition, groups};
+use super::{Mirror, Pair, Report, Status, partition_label};
+use crate::{Destination, DestinationState, Difference, Error, Pattern, Reader, Result, Stop, TopicPartition};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// What [`force_promotion`] cannot guarantee.
+pub const FORCED_PROMOTION_RISKS: [&str; 5] = [
+    "records that were not copied are lost, and the last transactions may be partial",
+    "offsets of groups and position topics are older than the other records, so applications repeat work and counts may \
+     be too high; a group whose offsets were never copied starts by its reset policy",
+    "an application may skip records if it keeps its position elsewhere than in a group or a position topic, if it \
+     writes both its position and its records to position topics, or if a partition had stopped or was not in the same mirror",
+    "records that the source has deleted or compacted away cannot be processed again, as in the repartition topics and \
+     changelogs of streams",
+    "the source's last changes of users, ACLs and configurations may be missing; check `kauri user list` and `kauri acl list`",
+];
 
 #[derive(Clone, Copy, Debug)]
 pub struct Promotion {
@@ -33,6 +45,8 @@ pub struct Promotion {
 /// How far a promotion is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step<'a> {
+    /// A sentence about something that differs here. It comes before the topics take writes.
+    Warning(&'a str),
     /// Producers may move now. They wait at the destination.
     Promoting,
     /// A sentence about the first obstacle.
@@ -49,22 +63,40 @@ impl Mirror {
     /// mirror must be running.
     ///
     /// # Errors
-    /// [`Error::Conflicts`] before any change. [`Error::NotPromoted`] after the timeout: the topics are mirroring
+    /// [`Error::Conflicts`] before any change, and [`Error::Differences`] before producers move.
+    /// [`Error::NotPromoted`] after the timeout: the topics are mirroring
     /// again. [`Error::LeftBehind`] if the source grew after the promotion. After other errors, run it again.
     pub async fn promote(&self, promotion: Promotion, mut on_progress: impl FnMut(Step<'_>)) -> Result<Vec<Str>> {
         let clock = self.source.admin();
-        let deadline = clock.now().monotonic + promotion.timeout;
         let pairs = self.pairs().await?;
         let mirrors = self.promotable(&pairs).await?;
         let names: BTreeSet<Str> = pairs.iter().map(|pair| pair.topic.name.clone()).collect();
         let open: Vec<_> = mirrors.iter().filter(|mirror| mirror.state != PROMOTED).cloned().collect();
         if !open.is_empty() {
+            let mut warned = BTreeSet::new();
+            let mut warn = |warnings: Vec<String>, on_progress: &mut dyn FnMut(Step<'_>)| {
+                warnings
+                    .iter()
+                    .filter(|it| warned.insert(String::clone(it)))
+                    .for_each(|it| on_progress(Step::Warning(it)));
+            };
+            let is_open = |pair: &Pair| pair.mirror().is_some_and(|mirror| mirror.state != PROMOTED);
+            let report = self.copy_rest(&pairs.into_iter().filter(is_open).collect::<Vec<_>>(), false).await?;
+            warn(report.warnings, &mut on_progress);
+            if !report.differences.is_empty() {
+                return Err(Error::Differences(report.differences));
+            }
+            warn(warnings(self.status().await?), &mut on_progress);
+            let deadline = clock.now().monotonic + promotion.timeout;
             self.destination.set_state(&open, PROMOTING).await?;
             on_progress(Step::Promoting);
             let mut watermarks = Watermarks::new();
             loop {
                 let obstacles = match self.try_to_finish(&open, promotion.quiet, &mut watermarks).await {
-                    Ok(obstacles) => obstacles,
+                    Ok(report) => {
+                        warn(report.warnings, &mut on_progress);
+                        [report.obstacles, report.differences].concat()
+                    }
                     Err(error) if error.is_retriable() => vec![error.to_string()],
                     Err(error) => return Err(error),
                 };
@@ -119,7 +151,7 @@ impl Mirror {
         open: &[DescribedMirror],
         quiet: Duration,
         watermarks: &mut Watermarks,
-    ) -> Result<Vec<String>> {
+    ) -> Result<Report> {
         let open: BTreeSet<&Str> = open.iter().map(|mirror| &mirror.name).collect();
         let mut topics = self.source.current_topics(&self.options.topics).await?;
         topics.retain(|topic| open.contains(&self.destination_name(&topic.name)));
@@ -128,11 +160,10 @@ impl Mirror {
         let readers = self.readers(&pairs).await?;
         let now = self.source.admin().now().monotonic;
         let mut obstacles: Vec<_> = pairs.iter().filter_map(|pair| pair.prepared.postponed.clone()).collect();
-        let mut ends = BTreeMap::new();
         for reader in &readers {
             let (key, end) =
                 ((self.destination_name(&reader.topic().name), reader.partition()), reader.ends().high_watermark);
-            let seen = watermarks.entry(key.clone()).or_insert((end, now));
+            let seen = watermarks.entry(key).or_insert((end, now));
             if seen.0 != end {
                 *seen = (end, now);
             }
@@ -143,41 +174,52 @@ impl Mirror {
                 obstacles.push(format!("{} has not been quiet at the source for {seconds} s", partition_label(reader)));
             } else if let Some(uncopied) = uncopied(reader) {
                 let cause = self.source.open_transaction(reader).await;
-                let cause = cause.as_deref().unwrap_or("see whether `kauri mirror run` is running");
+                let cause = cause.as_deref().unwrap_or("see whether `kauri mirror run` is running, and its warnings");
                 obstacles.push(format!("{uncopied} are not copied: {cause}"));
             }
-            ends.insert(key, reader.position().end);
         }
         if obstacles.is_empty() {
-            let (mut groups, failure) =
-                self.source_groups(|topic| open.contains(&self.destination_name(topic)), true).await;
-            failure.map_or(Ok(()), Err)?;
-            let moved = self.destination.commit(&groups, &ends).await?;
-            self.limit_to_source(&mut groups, &readers);
-            obstacles = self.moved_too_early(&moved, &groups).await;
-            self.copy_security().await?;
+            self.copy_rest(&pairs, true).await
+        } else {
+            Ok(Report { obstacles, ..Report::default() })
         }
-        Ok(obstacles)
     }
 
-    /// Names the groups with members here whose offsets are behind the source's. After a promotion they would process
-    /// records again, also if they use transactions.
-    async fn moved_too_early(&self, moved: &[Str], source: &Groups) -> Vec<String> {
-        if moved.is_empty() {
-            return Vec::new();
+    /// Copies all but batches. Offsets move forwards only at the end, when no record that precedes them is missing.
+    async fn copy_rest(&self, pairs: &[Pair], is_last: bool) -> Result<Report> {
+        let security = self.copy_security(self.source_security().await?.as_ref(), false).await?;
+        let mut report = security.and(match self.copy_group_configs(false).await {
+            Err(error) if !error.is_retriable() => Report { differences: vec![error.to_string()], ..Report::default() },
+            report => report?,
+        });
+        let topics = pairs.iter().map(|pair| pair.topic.name.clone()).collect();
+        let (mut groups, failure) = self.group_pairs(&topics, is_last).await;
+        failure.filter(|error| is_last || !error.is_retriable()).map_or(Ok(()), Err)?;
+        let readers = self.readers(pairs).await?;
+        let bounds = self.bound(&mut groups, &readers);
+        report.obstacles.extend(readers.iter().filter_map(uncopied).map(|it| format!("{it} are not copied")));
+        let due = if is_last && report.obstacles.is_empty() { &groups } else { &BTreeMap::new() };
+        report = report.and(self.copy_offsets(&groups, due, &bounds).await?);
+        if self.options.accepts_differences {
+            report.warnings.append(&mut report.differences);
         }
-        // A group that cannot be read counts as behind, and the failure of another one does not matter.
-        let is_moved = |group: &str| moved.iter().any(|it| it.as_str() == group);
-        let (here, _) = groups::read(self.destination.admin(), is_moved, |_| true, false).await;
-        let behind = moved.iter().filter(|group| compare(group, &source[*group], here.get(*group)).behind > 0);
-        let sentence =
-            |group| format!("group {group} has members here, and older offsets than at the source; stop its members");
-        behind.map(sentence).collect()
+        Ok(report)
     }
 }
 
-/// Promotes the matching mirrors as they are, without their source, and returns their names. Their last transactions
-/// may be partial, and the offsets of their groups old.
+/// What an operator should know of a status before the promotion.
+fn warnings(Status { topics, groups, security, mut warnings }: Status) -> Vec<String> {
+    let skipped = topics.iter().flat_map(|topic| &topic.skipped_configs);
+    warnings.extend(skipped.map(|key| format!("configuration {key} is not copied")));
+    let ahead = groups.iter().filter(|group| group.ahead > 0).map(|group| &group.name);
+    warnings
+        .extend(ahead.map(|it| format!("group {it} has run here, and keeps offsets that are ahead of the source's")));
+    warnings.extend(security.iter().filter(|it| !matches!(it, Difference::ExtraAcl(_))).map(ToString::to_string));
+    warnings
+}
+
+/// Promotes the matching mirrors as they are, without their source, and returns their names. Tell the operator the
+/// [`FORCED_PROMOTION_RISKS`].
 pub async fn force_promotion(destination: &Destination, topics: &Pattern) -> Result<Vec<Str>> {
     let mirrors = matching_mirrors(destination, topics).await?;
     destination.set_state(&mirrors, PROMOTED).await?;

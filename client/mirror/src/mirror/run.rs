@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    rc::Rc,
     sync::Arc,
     time::Duration,
 };
@@ -18,11 +19,14 @@ use kauri_client::sans_io::{Monotonic, RawAdmin};
 use kauri_protocol::wire::{Str, Uuid};
 
 use super::{
-    Mirror, Pair, partition_label,
-    survey::{Memory, SentGroup, Survey},
+    Mirror, Pair, Report,
+    delay::{Delay, KnownTopics, Progress},
+    offsets::GroupPairs,
+    partition_label,
+    survey::{Memory, Survey},
 };
 use crate::{
-    Chunk, Ends, Position, Reader, Result, Stop, Topic, TopicPartition, Writer,
+    Chunk, Ends, Position, Reader, Result, Security, Stop, Topic, TopicPartition, Writer,
     link::{LeaderState, RETRY_PAUSE},
     source::PARTITION_BYTES_MAX,
 };
@@ -85,11 +89,18 @@ struct Followed {
     topic: Arc<Topic>,
     mirror_id: Uuid,
     partitions: i32,
+    /// In a position topic, the offset up to which each partition may be copied.
+    released: BTreeMap<i32, i64>,
 }
+
+/// The generation and the last stable offset of partitions of position topics.
+type StableEnds = Vec<(TopicPartition, u64, i64)>;
 
 enum Done {
     Survey(Memory<Pair>, Result<Survey>),
-    Groups(Memory<SentGroup>, Vec<String>),
+    Settings(Memory<Security>, Vec<String>),
+    Groups(Delay<GroupPairs>, Vec<String>),
+    Positions(Delay<StableEnds>, Result<Option<StableEnds>>),
     Opening(Vec<Partition>),
     Step { node: i32, partitions: Vec<Partition>, bytes: u64 },
     Tick,
@@ -98,7 +109,9 @@ enum Done {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {
     Topics,
+    Settings,
     Groups,
+    Positions,
     Partitions,
 }
 
@@ -108,11 +121,14 @@ struct Run<'a, F> {
     jobs: FuturesUnordered<LocalBoxFuture<'a, Done>>,
     followed: BTreeMap<Str, Followed>,
     generations: u64,
-    progress: BTreeMap<TopicPartition, PartitionProgress>,
+    known: Rc<KnownTopics>,
+    progress: &'a Progress,
     bytes: u64,
     /// Partitions that wait to be opened, and whether a job is opening others.
     lost: Vec<Partition>,
     is_opening: bool,
+    /// Partitions of position topics whose next batch waits for the copies of other topics.
+    delayed: Vec<Partition>,
     /// By source leader: the partitions that wait for the lane's next step, and whether a step is under way.
     lanes: BTreeMap<i32, (Vec<Partition>, bool)>,
     /// The current warnings.
@@ -126,13 +142,16 @@ impl Mirror {
     /// # Errors
     /// Only before the first change: [`Error::Conflicts`](crate::Error::Conflicts), or a refused login or request.
     pub async fn run(&self, on_progress: impl FnMut(Event<'_>)) -> Result<()> {
+        let progress = Progress::default();
         let mut run = Run {
             mirror: self,
             on_progress,
             jobs: FuturesUnordered::new(),
             followed: BTreeMap::new(),
             generations: 0,
-            progress: BTreeMap::new(),
+            known: Rc::default(),
+            progress: &progress,
+            delayed: Vec::new(),
             bytes: 0,
             lost: Vec::new(),
             is_opening: false,
@@ -166,12 +185,17 @@ impl Mirror {
     /// Imports the chunks of a lane, and meanwhile fetches the next ones.
     async fn step(&self, node: i32, mut partitions: Vec<Partition>, bytes_max: usize) -> Done {
         let (mut readers, mut writes, mut fetched_bytes) = (Vec::new(), Vec::new(), 0);
+        // Delayed partitions only import.
+        partitions.sort_by_key(|it| it.reader.is_delayed);
         for Partition { reader, writer, chunk, .. } in &mut partitions {
-            readers.push(reader);
+            readers.extend(Some(reader).filter(|it| !it.is_delayed));
             fetched_bytes += chunk.as_ref().map_or(0, Chunk::bytes);
             writes.extend(chunk.as_ref().map(|chunk| (writer, Some(chunk))));
         }
         let fetch = async {
+            if readers.is_empty() {
+                return Vec::new();
+            }
             if fetched_bytes < SMALL_FETCH_BYTES {
                 self.source.admin().sleep(SMALL_FETCH_PAUSE).await;
             }
@@ -179,7 +203,7 @@ impl Mirror {
         };
         let (fetched, ()) = join(fetch, self.destination.import(writes)).await;
         let mut bytes = 0;
-        for (partition, next) in partitions.iter_mut().zip(fetched) {
+        for (partition, next) in partitions.iter_mut().zip(fetched.into_iter().chain(std::iter::repeat(None))) {
             partition.has_succeeded = next.is_none() || partition.chunk.is_some();
             let Some(sent) = std::mem::replace(&mut partition.chunk, next) else { continue };
             if partition.writer.link.node().is_some() && partition.writer.position().end == sent.after.end {
@@ -199,10 +223,10 @@ impl Mirror {
 impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
     async fn run(mut self) -> Result<()> {
         self.start_survey(Duration::ZERO, Memory::NEW);
-        self.start_groups(Memory::NEW);
+        self.start_settings(Duration::ZERO, Memory::NEW);
         self.start(PROGRESS_INTERVAL, async { Done::Tick });
-        // The offsets of groups wait for the next tick, which knows the current ends.
-        let mut due_groups = None;
+        // These jobs begin at a tick, with the topics that are known by then.
+        let (mut due_groups, mut due_positions) = (Some((self.now(), Delay::NEW)), Some(Delay::NEW));
         loop {
             match self.jobs.next().await.expect("a survey is always under way") {
                 Done::Survey(_, Ok(survey)) if survey.is_finished => return Ok(()),
@@ -214,9 +238,19 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
                     }
                     self.start_survey(SURVEY_INTERVAL, memory);
                 }
-                Done::Groups(memory, warnings) => {
+                Done::Settings(memory, warnings) => {
+                    self.warn(Subject::Settings, warnings);
+                    self.start_settings(SURVEY_INTERVAL, memory);
+                }
+                Done::Positions(delay, released) => {
+                    let warning = delay.warning("position topics", self.progress, self.mirror.source.admin());
+                    self.warn(Subject::Positions, released.as_ref().err().map(ToString::to_string).or(warning));
+                    self.release(released.ok().flatten().unwrap_or_default());
+                    due_positions = Some(delay);
+                }
+                Done::Groups(delay, warnings) => {
                     self.warn(Subject::Groups, warnings);
-                    due_groups = Some((self.now() + (SURVEY_INTERVAL - PROGRESS_INTERVAL), memory));
+                    due_groups = Some((self.now() + (SURVEY_INTERVAL - PROGRESS_INTERVAL), delay));
                 }
                 Done::Opening(partitions) => {
                     self.is_opening = false;
@@ -228,8 +262,11 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
                     partitions.into_iter().for_each(|partition| self.route(partition));
                 }
                 Done::Tick => {
-                    if let Some((_, memory)) = due_groups.take_if(|(at, _)| *at <= self.now()) {
-                        self.start_groups(memory);
+                    if let Some((_, delay)) = due_groups.take_if(|(at, _)| *at <= self.now()) {
+                        self.start_groups(delay);
+                    }
+                    if let Some(delay) = due_positions.take_if(|_| !self.delayed.is_empty()) {
+                        self.start_positions(delay);
                     }
                     self.report();
                     self.start(PROGRESS_INTERVAL, async { Done::Tick });
@@ -256,17 +293,46 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
         });
     }
 
-    fn start_groups(&self, mut memory: Memory<SentGroup>) {
+    fn start_settings(&self, delay: Duration, mut memory: Memory<Security>) {
         let mirror = self.mirror;
-        // After a truncation of the source, its offsets name other records.
-        let copied = self.progress.iter().filter(|(_, it)| !matches!(it.stop, Some(Stop::Diverged(_))));
-        let ends = copied
-            .map(|((topic, partition), it)| ((mirror.destination_name(topic), *partition), it.copy.end))
-            .collect();
-        self.start(Duration::ZERO, async move {
-            let warnings = mirror.copy_groups_and_security(ends, &mut memory).await;
-            Done::Groups(memory, warnings)
+        self.start(delay, async move {
+            let reports = [mirror.survey_security(&mut memory).await, mirror.copy_group_configs(false).await];
+            Done::Settings(memory, reports.map(Report::sentences).concat())
         });
+    }
+
+    fn start_groups(&self, mut delay: Delay<GroupPairs>) {
+        let (mirror, known, progress) = (self.mirror, Rc::clone(&self.known), self.progress);
+        self.start(Duration::ZERO, async move {
+            let report = mirror.survey_offsets(&known, progress, &mut delay).await;
+            Done::Groups(delay, Report::sentences(report))
+        });
+    }
+
+    fn start_positions(&self, mut delay: Delay<StableEnds>) {
+        let (mirror, known, progress) = (self.mirror, Rc::clone(&self.known), self.progress);
+        // Not the high watermarks: an open transaction may still write the records that its positions describe.
+        let ends = self.delayed.iter().map(|Partition { generation, reader, .. }| {
+            ((reader.topic().name.clone(), reader.partition()), *generation, reader.ends().stable)
+        });
+        let ends: StableEnds = ends.collect();
+        self.start(Duration::ZERO, async move {
+            let released = match mirror.current_ends(&known, |topic| !mirror.holds_positions(topic)).await {
+                Ok(readers) => Ok(delay.release(ends, &readers, progress, mirror.source.admin()).await),
+                Err(error) => Err(error),
+            };
+            Done::Positions(delay, released)
+        });
+    }
+
+    /// Lets position topics go on up to these ends.
+    fn release(&mut self, ends: StableEnds) {
+        for ((topic, partition), generation, end) in ends {
+            if let Some(followed) = self.followed.get_mut(&topic).filter(|it| it.generation == generation) {
+                followed.released.insert(partition, end);
+            }
+        }
+        std::mem::take(&mut self.delayed).into_iter().for_each(|partition| self.route(partition));
     }
 
     fn start_waiting(&mut self) {
@@ -288,11 +354,15 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
         self.followed.retain(|name, followed| {
             survey.mirrors.get(name).is_some_and(|(_, mirror)| mirror.topic_id == followed.mirror_id)
         });
-        self.progress.retain(|(name, _), _| self.followed.contains_key(name));
+        let copied = survey.mirrors.iter().map(|(name, (topic, _))| (name.clone(), Arc::clone(topic))).collect();
+        let left_out = survey.names.into_iter().filter(|name| !survey.mirrors.contains_key(name)).collect();
+        self.known = Rc::new(KnownTopics { copied, left_out });
+        self.progress.borrow_mut().retain(|(name, _), _| self.followed.contains_key(name));
         for (name, (topic, mirror)) in survey.mirrors {
             self.generations += 1;
             let (generation, mirror_id) = (self.generations, mirror.topic_id);
-            let new = Followed { generation, topic: Arc::clone(&topic), mirror_id, partitions: 0 };
+            let new =
+                Followed { generation, topic: Arc::clone(&topic), mirror_id, partitions: 0, released: BTreeMap::new() };
             let followed = self.followed.entry(name).or_insert(new);
             for partition in followed.partitions..topic.partitions.min(mirror.partitions) {
                 let reader = self.mirror.source.reader(&topic, partition, Position::default());
@@ -304,7 +374,9 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
         }
         for topic in survey.diverged {
             let progress = PartitionProgress { stop: Some(Stop::replaced()), ..PartitionProgress::default() };
-            self.progress.extend((0..topic.partitions).map(|index| ((topic.name.clone(), index), progress.clone())));
+            self.progress
+                .borrow_mut()
+                .extend((0..topic.partitions).map(|index| ((topic.name.clone(), index), progress.clone())));
         }
         self.warn(Subject::Topics, survey.warnings);
     }
@@ -316,8 +388,11 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
         let name = reader.topic().name.clone();
         let Some(followed) = self.followed.get(&name).filter(|it| it.generation == *generation) else { return };
         reader.update(&followed.topic);
-        let now = self.now();
-        let progress = self.progress.entry((name, reader.partition())).or_default();
+        let released = followed.released.get(&reader.partition()).copied().unwrap_or(0);
+        let released = if self.mirror.holds_positions(&followed.topic) { released } else { i64::MAX };
+        reader.is_delayed &= std::mem::replace(&mut reader.delayed_from, released) == released;
+        let (now, mut all) = (self.now(), self.progress.borrow_mut());
+        let progress = all.entry((name, reader.partition())).or_default();
         (progress.copy, progress.source) = (writer.position(), reader.ends());
         match (&writer.link, &reader.link) {
             (LeaderState::Stopped(stop), _) | (_, LeaderState::Stopped(stop)) => {
@@ -331,7 +406,11 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
                         format!("{label}: the source deleted offsets {first} to {last} before they were copied");
                     (self.on_progress)(Event::Warning(&warning));
                 }
-                self.lanes.entry(node).or_default().0.push(partition);
+                if partition.reader.is_delayed && partition.chunk.is_none() {
+                    self.delayed.push(partition);
+                } else {
+                    self.lanes.entry(node).or_default().0.push(partition);
+                }
             }
             (LeaderState::Lost(failure), _) | (_, LeaderState::Lost(failure)) => {
                 let side = if writer.link.is_lost() { "destination" } else { "source" };
@@ -343,8 +422,8 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
     }
 
     fn report(&mut self) {
-        let now = self.now();
-        let warnings = self.progress.iter().filter_map(|((topic, partition), it)| match (&it.stop, &it.failure) {
+        let (now, progress) = (self.now(), self.progress.borrow());
+        let warnings = progress.iter().filter_map(|((topic, partition), it)| match (&it.stop, &it.failure) {
             (Some(Stop::Promoted), _) => None,
             (Some(stop), _) => Some(format!("partition {partition} of topic {topic} has stopped: {stop}")),
             // Without the partition, so that an outage causes one warning for each topic.
@@ -354,7 +433,7 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
             _ => None,
         });
         self.warn(Subject::Partitions, warnings.collect::<Vec<_>>());
-        (self.on_progress)(Event::Progress { bytes: self.bytes, partitions: &self.progress });
+        (self.on_progress)(Event::Progress { bytes: self.bytes, partitions: &progress });
     }
 
     /// Replaces the current warnings about a subject, and tells the new ones.

@@ -1,6 +1,6 @@
 //! Compares the two clusters once: the lag of partitions, the offsets of groups, and ACLs. Changes nothing.
 
-use std::{cmp::Ordering, collections::BTreeSet};
+use std::collections::BTreeSet;
 
 use futures_util::{StreamExt, stream};
 use kauri_protocol::{
@@ -8,8 +8,8 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Mirror, Pair};
-use crate::{DestinationState, Difference, Ends, Error, GroupOffsets, Reader, Result, Stop, groups, link::LeaderState};
+use super::{Mirror, Pair, Report};
+use crate::{DestinationState, Difference, Ends, Error, Reader, Result, Stop, link::LeaderState};
 
 /// How many partitions are examined at once, and how many bytes of each.
 const PROBES_AT_ONCE: usize = 8;
@@ -20,7 +20,7 @@ pub struct Status {
     pub topics: Vec<TopicStatus>,
     pub groups: Vec<GroupStatus>,
     pub security: Vec<Difference>,
-    /// Why some groups may be missing, or a mirror lacks partitions.
+    /// Why some groups may be missing, why a mirror lacks partitions, and which settings differ.
     pub warnings: Vec<String>,
 }
 
@@ -64,6 +64,7 @@ pub struct PartitionStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupStatus {
     pub name: Str,
+    pub is_share: bool,
     pub equal: usize,
     /// Or missing.
     pub behind: usize,
@@ -105,16 +106,10 @@ impl PartitionStatus {
 impl Mirror {
     pub async fn status(&self) -> Result<Status> {
         let pairs = self.pairs().await?;
-        let names: BTreeSet<&str> = pairs.iter().map(|pair| pair.topic.name.as_str()).collect();
-        // In this order, so that a running group never seems to be ahead here, or past the source's end.
-        let is_copied =
-            |group: &str| group.strip_prefix(&self.options.prefix).is_some_and(|it| self.options.groups.matches(it));
-        let (at_destination, destination_failure) =
-            groups::read(self.destination.admin(), is_copied, |_| true, false).await;
-        let destination_failure = destination_failure.map(Error::destination("reading the offsets of groups"));
-        let (mut source, failure) = self.source_groups(|topic| names.contains(topic), false).await;
+        let names: BTreeSet<Str> = pairs.iter().map(|pair| pair.topic.name.clone()).collect();
+        let (mut groups, failure) = self.group_pairs(&names, false).await;
         let mut readers = self.try_readers(&pairs).await?;
-        self.limit_to_source(&mut source, &readers);
+        self.bound(&mut groups, &readers);
         let probes = stream::iter(&mut readers).map(|reader| self.probe(reader)).buffered(PROBES_AT_ONCE);
         let mut partitions = probes.collect::<Vec<_>>().await.into_iter();
         let mut status = Status::default();
@@ -128,7 +123,7 @@ impl Mirror {
             });
         }
         for mirror in self.destination.mirrors().await?.values().filter(|mirror| mirror.state != PROMOTED) {
-            if let Some(name) = self.selected(&mirror.name).filter(|name| !names.contains(name)) {
+            if let Some(name) = self.selected(&mirror.name).filter(|name| !names.contains(*name)) {
                 let (name, state) = (name.into(), TopicState::Deleted);
                 status.topics.push(TopicStatus { name, state, partitions: Vec::new(), skipped_configs: Vec::new() });
             }
@@ -137,10 +132,13 @@ impl Mirror {
         if status.topics.is_empty() {
             return Err(Error::NoTopics(self.options.topics.to_string()));
         }
-        status.warnings.extend(failure.iter().chain(&destination_failure).map(Error::to_string));
-        status.groups.extend(source.iter().map(|(name, offsets)| compare(name, offsets, at_destination.get(name))));
-        if !self.options.skips_security {
-            status.security = self.source.security().await?.differences(&self.destination.security().await?);
+        status.warnings.extend(failure.iter().map(Error::to_string));
+        status.groups.extend(groups.iter().filter_map(|(key, pair)| pair.status(key)));
+        status.warnings.extend(Report::sentences(self.copy_group_configs(true).await));
+        status.warnings.extend(self.other_defaults().await.unwrap_or_else(|error| vec![error.to_string()]));
+        if let Some(source) = self.source_security().await? {
+            status.security = source.1.differences(&self.destination.security().await?);
+            status.warnings.extend(Report::sentences(self.copy_security(Some(&source), true).await));
         }
         Ok(status)
     }
@@ -158,17 +156,4 @@ impl Mirror {
         let failure = if let LeaderState::Lost(failure) = &reader.link { Some(failure.clone()) } else { None };
         PartitionStatus { partition, source, end, stop: reader.stop().cloned(), failure, transaction }
     }
-}
-
-pub(super) fn compare(name: &Str, source: &GroupOffsets, at_destination: Option<&GroupOffsets>) -> GroupStatus {
-    let mut status = GroupStatus { name: name.clone(), ..GroupStatus::default() };
-    for (key, committed) in source {
-        let at_destination = at_destination.and_then(|offsets| offsets.get(key)).map(|it| it.offset);
-        match at_destination.cmp(&Some(committed.offset)) {
-            Ordering::Less => status.behind += 1,
-            Ordering::Equal => status.equal += 1,
-            Ordering::Greater => status.ahead += 1,
-        }
-    }
-    status
 }

@@ -9,12 +9,19 @@ use std::{
 };
 
 use kauri_protocol::{
-    messages::{alter_mirror::PROMOTED, describe_mirrors::DescribedMirror},
+    messages::{
+        alter_mirror::{MIRRORING, PROMOTED},
+        describe_mirrors::DescribedMirror,
+    },
     wire::Str,
 };
 
-use super::{Mirror, Pair};
-use crate::{DestinationState, Error, Groups, Result, Topic, TopicPartition};
+use super::{
+    Mirror, Pair, Report,
+    delay::{Delay, KnownTopics, Progress},
+    offsets::GroupPairs,
+};
+use crate::{DestinationState, Error, Result, Security, Stop, Topic};
 
 /// After this many rounds, everything is sent again.
 const ROUNDS_REMEMBERED: u32 = 12;
@@ -24,13 +31,15 @@ const ROUNDS_REMEMBERED: u32 = 12;
 pub(super) struct Survey {
     /// The topics that take imports, by their name at the source.
     pub(super) mirrors: BTreeMap<Str, (Arc<Topic>, DescribedMirror)>,
+    /// The names of all selected topics.
+    pub(super) names: BTreeSet<Str>,
     pub(super) diverged: Vec<Arc<Topic>>,
     /// Whether there are selected topics, and all are promoted.
     pub(super) is_finished: bool,
     pub(super) warnings: Vec<String>,
 }
 
-/// A cache of what was sent to the destination, by topic or group name.
+/// A cache of what was sent to the destination, by topic name or cluster id.
 pub(super) struct Memory<T> {
     rounds: u32,
     sent: BTreeMap<Str, T>,
@@ -46,9 +55,6 @@ impl<T> Memory<T> {
         }
     }
 }
-
-/// The offsets of a group, with the ends that limited them.
-pub(super) type SentGroup = Vec<(TopicPartition, i64)>;
 
 impl Mirror {
     /// Fails with [`Error::Conflicts`] if a mirror cannot be started. Changes nothing. A topic's conflict counts
@@ -121,47 +127,45 @@ impl Mirror {
                 .warnings
                 .push(format!("the source has no topic yet that matches {pattern} and that this login sees"));
         }
-        Ok(survey)
+        Ok(Survey { names, ..survey })
     }
 
-    /// Copies the offsets of groups, up to `ends`, and then ACLs, quotas and users. Returns warnings.
-    pub(super) async fn copy_groups_and_security(
+    /// Copies the offsets of groups, once the records that precede them are copied.
+    pub(super) async fn survey_offsets(
         &self,
-        ends: BTreeMap<TopicPartition, i64>,
-        memory: &mut Memory<SentGroup>,
-    ) -> Vec<String> {
-        memory.begin_round();
-        let topics: BTreeSet<&Str> = ends.keys().map(|(topic, _)| topic).collect();
-        let is_mirrored = |topic: &str| topics.contains(&self.destination_name(topic));
-        let (mut groups, failure) = self.source_groups(is_mirrored, false).await;
-        let limited = |groups: &Groups, group: &Str| -> SentGroup {
-            let offsets = groups[group].iter();
-            offsets.filter_map(|(key, it)| Some((key.clone(), it.offset.min(*ends.get(key)?)))).collect()
-        };
-        let mut sent: BTreeMap<_, _> = groups.keys().map(|group| (group.clone(), limited(&groups, group))).collect();
-        groups.retain(|group, _| memory.sent.get(group) != sent.get(group));
-        let mut warnings: Vec<String> = failure.iter().map(Error::to_string).collect();
-        match self.destination.commit(&groups, &ends).await {
-            Ok(moved) => {
-                // A group with members gets another attempt in each round, because they may leave.
-                sent.retain(|group, _| !moved.contains(group));
-                memory.sent = sent;
-                warnings
-                    .extend(moved.iter().map(|group| format!("group {group} has members here, and keeps its offsets")));
-            }
-            Err(error) => warnings.push(error.to_string()),
+        known: &KnownTopics,
+        progress: &Progress,
+        delay: &mut Delay<GroupPairs>,
+    ) -> Result<Report> {
+        let (mut groups, failure) = self.group_pairs(&known.copied.keys().cloned().collect(), false).await;
+        let mut report = Report { warnings: failure.iter().map(Error::to_string).collect(), ..Report::default() };
+        if groups.is_empty() {
+            return Ok(report);
         }
-        match self.copy_security().await {
-            Ok(refusals) => warnings.extend(refusals),
-            Err(error) => warnings.push(error.to_string()),
-        }
-        warnings
+        let (clock, readers) = (self.source.admin(), self.current_ends(known, |_| true).await?);
+        let mut bounds = self.bound(&mut groups, &readers);
+        let due = delay.release(groups.clone(), &readers, progress, clock).await.unwrap_or_default();
+        report.warnings.extend(delay.warning("the offsets of groups", progress, clock));
+        let mirrors = self.destination.mirrors().await?;
+        bounds.copies.retain(|(topic, partition), end| {
+            let progress = progress.borrow();
+            let copy = self.selected(topic).and_then(|name| progress.get(&(name.into(), *partition)));
+            // After a truncation of the source, its offsets name other records.
+            let Some(copy) = copy.filter(|it| !matches!(it.stop, Some(Stop::Diverged(_)))) else { return false };
+            *end = copy.copy.end;
+            // A promotion copies newer offsets.
+            mirrors.get(topic).is_some_and(|mirror| mirror.state == MIRRORING)
+        });
+        Ok(report.and(self.copy_offsets(&groups, &due, &bounds).await?))
     }
 
-    pub(super) async fn copy_security(&self) -> Result<Vec<String>> {
-        if self.options.skips_security {
-            return Ok(Vec::new());
-        }
-        self.destination.add_security(&self.source.security().await?).await
+    /// Copies ACLs, quotas and users, unless the destination has taken the same ones without a remark.
+    pub(super) async fn survey_security(&self, memory: &mut Memory<Security>) -> Result<Report> {
+        memory.begin_round();
+        let source = self.source_security().await?.filter(|(id, security)| memory.sent.get(id) != Some(security));
+        memory.sent.retain(|_, _| source.is_none());
+        let report = self.copy_security(source.as_ref(), false).await?;
+        memory.sent.extend(source.filter(|_| report.differences.is_empty() && report.warnings.is_empty()));
+        Ok(report)
     }
 }

@@ -55,6 +55,9 @@ pub struct Reader {
     /// A last stable offset and its time. Reaching it makes the copy complete as of that time.
     goal: Option<(i64, i64)>,
     deleted_before_copy: Option<Range<i64>>,
+    /// A batch that begins at or after this offset is not taken yet, and whether the last response had one.
+    pub(crate) delayed_from: i64,
+    pub(crate) is_delayed: bool,
 }
 
 impl Reader {
@@ -71,6 +74,8 @@ impl Reader {
             synced_ms,
             goal: None,
             deleted_before_copy: None,
+            delayed_from: i64::MAX,
+            is_delayed: false,
         }
     }
 
@@ -217,6 +222,10 @@ impl Reader {
             let (header, end) = (*batch.header(), self.position.end);
             if header.next_offset() <= self.next {
                 continue;
+            }
+            if header.base_offset >= self.delayed_from {
+                self.is_delayed = true;
+                return Ok(());
             }
             if may_miss_tombstones && (header.base_offset > self.next || !header.is_dense()) {
                 return Err(Stop::Stale { offset: self.next });

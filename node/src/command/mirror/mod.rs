@@ -12,7 +12,7 @@ use kauri_client::{Builder, Client, Str};
 use kauri_core::config::{Endpoint, parse_size};
 use kauri_mirror::{
     Destination, Mirror, Pattern, SourceOptions,
-    mirror::{Options, Promotion, Step, cancel_promotion, force_promotion, matching_mirrors},
+    mirror::{FORCED_PROMOTION_RISKS, Options, Promotion, Step, cancel_promotion, force_promotion, matching_mirrors},
 };
 use kauri_protocol::messages::alter_mirror::PROMOTED;
 use serde_json::{Value, json};
@@ -22,7 +22,8 @@ use super::{
     access::Credentials,
     cluster::{Cluster, block_on, cluster_config},
     failure::Failure,
-    moves::{count, size},
+    moves::{count, note, size},
+    one_line,
     profile::Profile,
     progress::ProgressLine,
     running::Signals,
@@ -84,7 +85,7 @@ struct ClusterFlags {
 // What is copied beside topics.
 #[derive(Debug, Default, Args)]
 struct CopyFlags {
-    /// Only the offsets of groups whose whole name matches [default: all]
+    /// Only the offsets and configurations of groups whose whole name matches [default: all]
     #[arg(long, value_name = "REGEX")]
     groups: Option<Pattern>,
     /// Leave out ACLs, quotas and users
@@ -102,6 +103,10 @@ struct CopyFlags {
 struct Run {
     #[command(flatten)]
     copy_flags: CopyFlags,
+    /// Topics in which applications store their positions. They are copied after the others, so that nothing is skipped
+    /// after `promote --force` [default: the compacted ones]
+    #[arg(long, value_name = "REGEX")]
+    position_topics: Option<Pattern>,
     /// Read at most this much from the source, such as 50MB
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     bytes_per_second: Option<NonZeroU64>,
@@ -159,6 +164,9 @@ struct Promote {
     /// How long the source must not grow
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = time::seconds)]
     quiet: Duration,
+    /// Only warn about groups, configurations and access that differ from the source and cannot be copied
+    #[arg(long)]
+    accept_differences: bool,
     /// Promote at once, without the source. Records that are not copied are lost, and the last transactions may be partial
     #[arg(long)]
     force: bool,
@@ -178,7 +186,7 @@ impl MirrorCommand {
             match self.action {
                 Action::Run(run) => run.run().await,
                 Action::Status(Status { copy_flags, clusters }) => {
-                    status::show(&clusters.mirror(copy_flags, SourceOptions::default())?.status().await?, clusters.json)
+                    status::show(&clusters.mirror(copy_flags, Options::default())?.status().await?, clusters.json)
                 }
                 Action::Verify(verify) => verify.run().await,
                 Action::Promote(promote) => promote.run().await,
@@ -209,13 +217,12 @@ impl ClusterFlags {
         Ok(builder.timeout(self.cluster.timeout().min(REQUEST_TIMEOUT)).connect_lazy()?)
     }
 
-    fn mirror(&self, copy_flags: CopyFlags, source: SourceOptions) -> Result<Mirror, Failure> {
+    fn mirror(&self, copy_flags: CopyFlags, options: Options) -> Result<Mirror, Failure> {
         let options = Options {
             topics: self.topics.clone().unwrap_or_default(),
             groups: copy_flags.groups.unwrap_or_default(),
             skips_security: copy_flags.no_acls,
-            prefix: String::new(),
-            source,
+            ..options
         };
         Ok(Mirror::new(&self.source()?, &self.destination()?, options))
     }
@@ -223,7 +230,8 @@ impl ClusterFlags {
 
 impl Run {
     async fn run(self) -> Result<(), Failure> {
-        let options = SourceOptions { bytes_per_second: self.bytes_per_second, allows_stale: self.allow_stale };
+        let source = SourceOptions { bytes_per_second: self.bytes_per_second, allows_stale: self.allow_stale };
+        let options = Options { source, position_topics: self.position_topics, ..Options::default() };
         let mirror = self.clusters.mirror(self.copy_flags, options)?;
         if self.dry_run {
             mirror.check().await?;
@@ -235,7 +243,7 @@ impl Run {
 
 impl Verify {
     async fn run(self) -> Result<(), Failure> {
-        let mirror = self.clusters.mirror(CopyFlags::default(), SourceOptions::default())?;
+        let mirror = self.clusters.mirror(CopyFlags::default(), Options::default())?;
         let (mut line, mut results, mut bytes) = (ProgressLine::new(), Vec::new(), 0);
         let verifying = mirror.verify(|verified, all| {
             bytes += verified.bytes;
@@ -273,11 +281,21 @@ impl Verify {
 impl Promote {
     async fn run(self) -> Result<(), Failure> {
         let (is_json, state) = (self.clusters.json, if self.cancel { "mirroring" } else { "promoted" });
-        let topics = if self.force || self.cancel { self.without_source().await? } else { self.with_source().await? };
+        let mut warnings = Vec::from_iter(FORCED_PROMOTION_RISKS.into_iter().filter(|_| self.force).map(str::to_owned));
+        warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
+        let topics = if self.force || self.cancel {
+            self.without_source().await?
+        } else {
+            self.with_source(&mut warnings).await?
+        };
         let names: Vec<&str> = topics.iter().map(|name| name.as_str()).collect();
         let list =
             if names.is_empty() { "none, because all are promoted already".to_owned() } else { names.join(", ") };
-        say(&if is_json { format!("{}\n", json!({ state: names })) } else { format!("{state}: {list}\n") })
+        say(&if is_json {
+            format!("{}\n", json!({ state: names, "warnings": warnings }))
+        } else {
+            format!("{state}: {list}\n")
+        })
     }
 
     async fn without_source(self) -> Result<Vec<Str>, Failure> {
@@ -297,14 +315,19 @@ impl Promote {
         }
     }
 
-    async fn with_source(self) -> Result<Vec<Str>, Failure> {
+    async fn with_source(self, warnings: &mut Vec<String>) -> Result<Vec<Str>, Failure> {
         let promotion = Promotion { quiet: self.quiet, timeout: self.clusters.cluster.timeout() };
         if promotion.quiet >= promotion.timeout {
             return Err(Failure::QuietTooLong);
         }
-        let mirror = self.clusters.mirror(self.copy_flags, SourceOptions::default())?;
+        let options = Options { accepts_differences: self.accept_differences, ..Options::default() };
+        let mirror = self.clusters.mirror(self.copy_flags, options)?;
         let (mut line, mut signals) = (ProgressLine::new(), Signals::new().map_err(Failure::System)?);
         let on_step = |step: Step<'_>| match step {
+            Step::Warning(warning) => {
+                line.note(&format!("warning: {}", one_line(warning)));
+                warnings.push(warning.to_owned());
+            }
             Step::Promoting => line.note("restart the producers against this cluster now; they wait for the promotion"),
             Step::Waiting(obstacle) => line.show(&format!("waiting: {obstacle}")),
             Step::Promoted => line.note("the topics take writes; checking that the source stays quiet"),

@@ -24,7 +24,7 @@ fn lag(topic: &TopicStatus) -> i64 {
     topic.partitions.iter().map(PartitionStatus::lag).fold(0, i64::saturating_add)
 }
 
-/// A group that is ahead in any partition has moved here.
+/// A group that is ahead in any partition has moved here, or its reset at the source is not copied yet.
 fn group_state(group: &GroupStatus) -> &'static str {
     match (group.ahead, group.behind) {
         (1.., _) => "ahead",
@@ -105,11 +105,15 @@ fn to_json(status: &Status) -> Value {
         })
     });
     let groups = status.groups.iter().map(|it| {
-        json!({ "group": it.name.as_str(), "offsets": group_state(it), "equal": it.equal, "behind": it.behind, "ahead": it.ahead })
+        json!({
+            "group": it.name.as_str(), "share": it.is_share, "offsets": group_state(it),
+            "equal": it.equal, "behind": it.behind, "ahead": it.ahead,
+        })
     });
     json!({
         "topics": topics.collect::<Value>(),
         "groups": groups.collect::<Value>(),
+        "warnings": status.warnings,
         "security": status.security.iter().map(ToString::to_string).collect::<Value>(),
     })
 }

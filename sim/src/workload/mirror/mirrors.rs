@@ -1,8 +1,8 @@
 //! Two processes that run the same mirror, one that promotes it, and one that inspects the copy.
 //!
 //! Beyond the ledger's invariants: no partition stops without a cause, `status` and `verify` raise no false alarm, and
-//! the offsets of groups never go back or pass the copy's end. After the chaos the copy catches up with its source or,
-//! if it was promoted without force, has all that the source had before.
+//! no offset of a group passes the copy's end, or goes back once it is committed there. After the chaos the copy
+//! catches up with its source or, if it was promoted without force, has all that the source had before.
 
 use std::{pin::pin, time::Duration};
 
@@ -26,10 +26,11 @@ impl Program {
         let options = mirror::Options {
             topics: self.pattern(""),
             groups: self.pattern(""),
-            // Both sides are one cluster, so it would restore what `access_control` removes.
+            // Both sides are one cluster.
             skips_security: true,
             prefix: MIRROR.to_owned(),
             source: SourceOptions { allows_stale: self.state().allows_stale, ..SourceOptions::default() },
+            ..mirror::Options::default()
         };
         Mirror::new(&link.client, &link.client, options)
     }
@@ -130,7 +131,8 @@ impl Program {
             there =
                 required.into_iter().filter_map(|(log, it)| Some((log.clone(), it.min(*there.get(&log)?)))).collect();
         }
-        if self.common.keeps_offsets && there.iter().any(|(log, offset)| here.get(log) < Some(offset)) {
+        let is_behind = there.iter().any(|(log, offset)| here.get(log) < Some(offset));
+        if self.common.keeps_offsets && (is_behind || !is_promoted && here != there) {
             return Err(format!("the group needs the offsets {there:?}, and its copy has {here:?}").into());
         }
         Ok(())
@@ -141,7 +143,6 @@ impl Program {
         // Before the scans, because the ends only grow.
         let offsets = link.group_offsets(MIRROR, &common.group).await?;
         let moved = link.group_offsets(MIRROR, &common.moving_group).await?;
-        self.check_forward(&common.group, &offsets);
         self.check_forward(&common.moving_group, &moved);
         let logs = self.state().logs.clone();
         let required = self.state().required.clone().filter(|_| is_last);
