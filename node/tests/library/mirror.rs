@@ -5,7 +5,7 @@ use std::{cell::RefCell, time::Duration};
 use kauri::testing::Cluster;
 use kauri_client::{
     Client, ErrorCode, NewTopic,
-    admin::{NodeChange, NodeIntent},
+    admin::{ConfigResource, NodeChange, NodeIntent, QuotaName, QuotaTarget},
     connect,
 };
 use kauri_mirror::{
@@ -107,6 +107,10 @@ async fn a_migration_keeps_offsets_configurations_and_the_positions_of_groups() 
     pair.source.admin().set_group_offsets("billing", [(TOPIC, 0, 2)]).await.unwrap();
     pair.source.admin().set_group_offsets("past-the-end", [(TOPIC, 0, 5000)]).await.unwrap();
     pair.catch_up().await;
+    assert_eq!(
+        kauri_console::inspect::mirrors(&pair.destination.admin(), None).await.unwrap()[TOPIC].state,
+        "mirroring"
+    );
     let refused = pair.destination.send(TOPIC, "too early").await.unwrap_err();
     assert_eq!(refused.code(), Some(ErrorCode::PolicyViolation));
 
@@ -243,4 +247,93 @@ async fn verify_finds_a_batch_that_the_copy_lacks() {
     chunk.batches.remove(1);
     destination.write(&mut Writer::new(mirror, 0), &chunk).await.unwrap();
     assert_eq!(pair.differences().await, ["the copy lacks the batch at offset 1"]);
+}
+
+#[tokio::test]
+async fn resets_and_deletions_of_offsets_are_copied_or_stop_the_promotion() {
+    let pair = Pair::start().await;
+    let (there, here) = (pair.source.admin(), pair.destination.admin());
+    let groups = ["deleted", "moved", "reset", "tried"];
+    for group in groups {
+        there.set_group_offsets(group, [(TOPIC, 0, 2)]).await.unwrap();
+    }
+    pair.run_until(|status| status.groups.iter().all(|group| group.equal == 1)).await;
+    for group in ["moved", "tried"] {
+        here.set_group_offsets(group, [(TOPIC, 0, 3)]).await.unwrap();
+    }
+    for (deleted, reset) in [("deleted", "reset"), ("moved", "tried")] {
+        there.delete_group(deleted).await.unwrap();
+        there.set_group_offsets(reset, [(TOPIC, 0, 1)]).await.unwrap();
+    }
+    let error = pair.mirror.promote(QUICK, |step| assert_ne!(step, Step::Promoting)).await.unwrap_err();
+    assert!(matches!(&error, Error::Differences(it) if it.len() == 1 && it[0].contains("tried was reset")), "{error}");
+
+    let options = Options { accepts_differences: true, ..Options::default() };
+    Mirror::new(&pair.source, &pair.destination, options).promote(QUICK, |_| {}).await.unwrap();
+    for (group, expected) in groups.into_iter().zip([None, Some(3), Some(1), Some(3)]) {
+        assert_eq!(here.group_offsets(group).await.unwrap().into_values().next(), expected, "{group}");
+    }
+}
+
+#[tokio::test]
+async fn queues_and_quotas_move_and_other_defaults_are_named() {
+    let pair = Pair::start().await;
+    let (there, here) = (pair.source.admin(), pair.destination.admin());
+    let address = QuotaTarget { address: Some(QuotaName::Named("192.0.2.1".into())), ..QuotaTarget::default() };
+    there.alter_quotas(address, [("connection_creation_rate", Some(10.0))]).await.unwrap();
+    there.alter_configs(ConfigResource::AllBrokers, [("group.share.delivery.count.limit", Some("7"))]).await.unwrap();
+    there.set_group_config("unborn", "share.auto.offset.reset", Some("earliest")).await.unwrap();
+    for group in ["moved", "waiting"] {
+        there.set_share_group_offsets(group, [(TOPIC, 0, 2)]).await.unwrap();
+    }
+    pair.run_until(|status| status.groups.iter().filter(|group| group.is_share && group.equal == 1).count() == 2).await;
+    let mut worker = pair.destination.queue(TOPIC, "moved").await.unwrap();
+    let job = worker.next().await.unwrap().unwrap();
+    assert_eq!(job.offset, 2);
+    job.accept().await.unwrap();
+    worker.close().await.unwrap();
+    there.set_share_group_offsets("waiting", [(TOPIC, 0, 1)]).await.unwrap();
+
+    let mut steps = String::new();
+    pair.mirror.promote(QUICK, |step| steps += &format!("{step:?}")).await.unwrap();
+    let (before, _) = steps.split_once("Promoting").unwrap();
+    assert!(before.contains("count.limit=7 at the source, and 5 here") && before.contains("moved has run"), "{steps}");
+    let (copy, all) = (Source::new(&pair.destination, SourceOptions::default()), Pattern::default());
+    let starts = copy.share_offsets(&all, &[TOPIC.into()].into()).await.unwrap();
+    assert_eq!(["moved", "waiting"].map(|group| starts[group][&(TOPIC.into(), 0)]), [3, 1]);
+    assert_eq!(copy.group_configs(&all).await.unwrap()["unborn"]["share.auto.offset.reset"], "earliest");
+    assert_eq!(here.describe_quotas().await.unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn offsets_and_positions_never_overtake_the_records_of_other_topics() {
+    let pair = Pair::start().await;
+    let there = pair.source.admin();
+    there.create_topic(NewTopic::new("positions").partitions(1).config("cleanup.policy", "compact")).await.unwrap();
+    there.create_topic(NewTopic::new("results").partitions(1)).await.unwrap();
+    // The transaction keeps a later result from being copied.
+    let mut transactions = pair.source.transactions("t").await.unwrap();
+    let mut open = transactions.begin().await.unwrap();
+    open.send("results", "open").await.unwrap();
+    pair.run_until(|status| status.topics[2].partitions[0].transaction.is_some()).await;
+    pair.source.send("results", "of all orders").await.unwrap();
+    pair.source.send("positions", "3").key("relay").await.unwrap();
+    there.set_group_offsets("relay", [(TOPIC, 0, 3)]).await.unwrap();
+
+    let here = pair.destination.admin();
+    let first_offset = async {
+        loop {
+            match here.group_offsets("relay").await.unwrap().into_values().next() {
+                Some(offset) => break offset,
+                None => sleep(Duration::from_millis(100)).await,
+            }
+        }
+    };
+    tokio::select! {
+        result = pair.run() => panic!("the mirror ended: {result:?}"),
+        offset = first_offset => assert_eq!(offset, 0),
+    }
+    assert_eq!(here.offsets("positions").await.unwrap()[&0], 0..0);
+    open.abort().await.unwrap();
+    pair.run_until(|status| status.topics[1].partitions[0].end == 1 && status.groups[0].equal == 1).await;
 }

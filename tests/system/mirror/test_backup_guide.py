@@ -41,6 +41,7 @@ def drill(page, live, rehearsal):
     assert before == (live.kauri("group describe billing --json"), live.kauri("topic list"))
     passed("a drill under another name has the records of the backup, and changes no group")
 
+    rehearsal.kauri(f"restore {PROD} --dry-run", prints="adds logins: billing")
     print(run(*page.block("--profile drill"), prints="2 topics"))
     login = ["--bootstrap", rehearsal.login_bootstrap, "--ca", rehearsal.ca, "--user", "billing"]
     login += ["--password-file", secret("billing.password", PASSWORD)]
@@ -62,6 +63,7 @@ def deleted_topic(page, live, saved):
     member.until_output("paid")
     run(*command, code=1, prints="group billing has members")
     live.kauri("produce orders", stdin="early\n", code=1)
+    live.kauri("doctor", prints="restoring: orders-0")
     member.stop()
     run(*command)
     assert read(live, "orders") == saved and len(read(live, "orders", "--group billing")) == 500
@@ -114,6 +116,12 @@ def retention(live):
     assert not json.loads(run(*restore, "--no-retention", "--json"))["warnings"]
     live.kauri("topic describe kept --json", prints='"retention.ms": "-1"')
     passed("a dry run warns of retention, and --no-retention turns it off")
+
+    # Topic orders was deleted and restored since the first backup, so it has another id.
+    printed = run("kauri", "restore", PROD, "--topic", "orders", "--as", "earlier", "--dry-run", "--json")
+    earlier = re.search(r"--backup (\d+) restores an earlier topic", printed)[1]
+    run("kauri", "restore", PROD, "--topic", "orders", "--as", "earlier", "--dry-run", "--json", "--backup", earlier, prints=earlier)
+    passed("a restore names the backup that has an earlier topic of the name")
 
 
 def test_backup_guide():

@@ -31,6 +31,8 @@ def prepare(page, source, destination):
     for user in "mirror", "billing":
         source.add_user(user)
     source.kauri("acl allow billing --consume orders --group billing")
+    source.kauri("quota set --address 192.0.2.1 --connections 10")
+    source.kauri("group configure mailers --set share.auto.offset.reset=earliest")
     secret("client.properties", client_properties(source, "mirror"))
     secret("admin.properties", "")
     secret("billing.password", PASSWORD)
@@ -70,6 +72,9 @@ def migrate(page, source, destination):
     run(*page.block("mirror status"), prints=r"(?s)orders +mirroring +3 +0.*billing +equal.*kauri user add billing")
     run(*page.block("kauri user add billing"))
     run(*page.block("mirror verify"), prints="equal: 4 partitions")
+    destination.kauri("quota list", prints="192.0.2.1")
+    destination.kauri("doctor", prints="mirroring: orders-0")
+    mirror.until("the group is configured", lambda status: not any("mailers" in it for it in status["warnings"]))
     passed("after kill -9 of the mirror, all is copied")
 
     run(*page.block("--groups billing"), prints="billing +equal")

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::{StreamExt, future::join, stream};
+use futures_util::{StreamExt, TryStreamExt, future::join, stream};
 use kauri_client::{Admin, ErrorKind, admin::GroupType};
 use kauri_protocol::{
     messages::offset_commit::{MIRROR_GENERATION, REWIND_GENERATION},
@@ -167,6 +167,18 @@ impl Mirror {
         });
         let reports: Vec<Result<Report>> = stream::iter(copies).buffered(GROUPS_AT_ONCE).collect().await;
         reports.into_iter().try_fold(Report::default(), |all, report| Ok(all.and(report?)))
+    }
+
+    /// After a copy of all offsets, names the consumer groups whose coordinator has kept lower ones.
+    pub(super) async fn still_behind(&self, groups: GroupPairs) -> Result<Vec<String>> {
+        let is_behind = |key: &GroupKey, pair: &GroupPair| !key.1 && pair.status(key).is_some_and(|it| it.behind > 0);
+        let checks = groups.into_iter().filter(|(key, pair)| is_behind(key, pair)).map(|(key, mut pair)| async move {
+            pair.here = fetch(self.destination.admin(), &key, |_| true, false).await?;
+            let sentence =
+                format!("group {} keeps its own offsets here, and repeats records that it read at the source", key.0);
+            Ok::<_, kauri_client::Error>(Vec::from_iter(is_behind(&key, &pair).then_some(sentence)))
+        });
+        stream::iter(checks).buffered(GROUPS_AT_ONCE).try_concat().await.map_err(Error::destination(READING))
     }
 
     /// The broker cannot tell copied start offsets from others, so the group's epoch decides.

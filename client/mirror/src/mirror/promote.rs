@@ -200,6 +200,9 @@ impl Mirror {
         report.obstacles.extend(readers.iter().filter_map(uncopied).map(|it| format!("{it} are not copied")));
         let due = if is_last && report.obstacles.is_empty() { &groups } else { &BTreeMap::new() };
         report = report.and(self.copy_offsets(&groups, due, &bounds).await?);
+        if is_last && report.obstacles.is_empty() {
+            report.warnings.extend(self.still_behind(groups).await?);
+        }
         if self.options.accepts_differences {
             report.warnings.append(&mut report.differences);
         }
