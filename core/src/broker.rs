@@ -16,6 +16,7 @@ use crate::{
     config::NodeConfig,
     controller::Controller,
     coordinators::Coordinators,
+    cuts::Cuts,
     ids::{GroupId, NodeId, OperationId, ReplicaId, RequestId, Waiter, WriteNumber},
     io::{DiskResult, Effects, Exit, Input, Issuer, OperationIds, Urgency},
     leadership::Leadership,
@@ -71,6 +72,7 @@ pub struct Broker {
     pub(crate) controller: Controller,
     pub(crate) coordinators: Coordinators,
     pub(crate) share_groups: ShareGroups,
+    pub(crate) cuts: Cuts,
     pub repair: Repair,
     pub(crate) clients: Clients,
     pub(crate) security: Security,
@@ -107,6 +109,9 @@ macro_rules! host {
     };
     ($broker:ident, share_groups) => {
         host!($broker, share_groups reads [config, logger, network, cluster] calls [waits, replicas])
+    };
+    ($broker:ident, cuts) => {
+        host!($broker, cuts reads [config, logger, storage] calls [replicas])
     };
     ($broker:ident, repair) => {
         host!($broker, repair reads [config, logger] calls [ids, waits, network, process, replicas, storage, cluster])
@@ -147,6 +152,7 @@ impl Broker {
             controller: Controller::default(),
             coordinators: Coordinators::new(now, &config, incarnation),
             share_groups: ShareGroups::new(config.node, incarnation),
+            cuts: Cuts::default(),
             repair: Repair::default(),
             clients: Clients::default(),
             security: Security::new(&config, boot, logger.clone()),
@@ -246,8 +252,10 @@ impl Broker {
         }
         if self.replicas.tick_if_due(&mut self.network, now) {
             self.repair.expire_transfers(host!(self, repair), now.monotonic);
+            self.cuts.tick(host!(self, cuts), now.monotonic);
             self.run_periodic_tasks(now);
         }
+        self.cuts.poll(&mut self.replicas, now.monotonic);
         self.create_replicas(now);
         self.with_storage(|storage, host| storage.check_retention(host, now));
         self.coordinators.expire_producers(host!(self, coordinators), now);
@@ -339,6 +347,7 @@ impl Broker {
             self.cluster.next_deadline(),
             self.coordinators.next_deadline(),
             self.share_groups.next_deadline(),
+            self.cuts.next_deadline(),
             self.repair.next_deadline(&self.replicas, &self.storage),
         ];
         // Leftover work needs another turn at once.
@@ -583,7 +592,8 @@ impl Broker {
                 self.cluster.announce_leader(host!(self, cluster), now, id);
                 self.waits.wake(id);
                 self.coordinators.begin_coordinating(host!(self, coordinators), now, id);
-                self.share_groups.begin_leading(&self.replicas, now, id);
+                self.share_groups.resume_letters(&self.replicas, now, id);
+                self.cuts.watch_holds(&self.replicas, now.monotonic, id);
             }
             for (token, _) in out.reads_ready.drain(..) {
                 self.finish_read(id, token, true);
@@ -651,13 +661,18 @@ impl Broker {
                         Some(ProposalOrigin::Forwarded { node, call }) => {
                             self.controller.respond(node, call, Forwarded::Applied(response.response));
                         }
+                        Some(ProposalOrigin::Cut(cut)) => {
+                            self.cuts.on_applied(&self.replicas, now.monotonic, cut, id, entry.term)
+                        }
                         Some(ProposalOrigin::Liveness(node)) => self.cluster.liveness_settled(node),
                         _ => {}
                     }
                 }
             }
             Applied::Coordinator(out) => {
-                self.replicas.take_origin(id, entry.header.token, entry.term);
+                if let Some(ProposalOrigin::Cut(cut)) = self.replicas.take_origin(id, entry.header.token, entry.term) {
+                    self.cuts.on_applied(&self.replicas, now.monotonic, cut, id, entry.term);
+                }
                 self.coordinators.on_applied(&mut self.waits, now, id, out);
             }
             Applied::Partition(out) => {
@@ -677,6 +692,9 @@ impl Broker {
                                 number,
                                 response.response.map(drop),
                             );
+                        }
+                        Some(ProposalOrigin::Cut(cut)) => {
+                            self.cuts.on_applied(&self.replicas, now.monotonic, cut, id, entry.term)
                         }
                         Some(ProposalOrigin::Marker { node, call }) => {
                             self.coordinators.on_marker_result(node, call, Ok(()));
@@ -712,7 +730,7 @@ impl Broker {
     fn fail_proposal(&mut self, owner: ProposalOrigin, never_proposed: bool) {
         let result = if never_proposed { Forwarded::NotProposed } else { Forwarded::Lost };
         match owner {
-            ProposalOrigin::Nobody => {}
+            ProposalOrigin::Nobody | ProposalOrigin::Cut(_) => {}
             // Return a retriable error even if the batch may still commit: an idempotent producer's retry is
             // deduplicated.
             ProposalOrigin::Produce(waiter) => self.waits.notify(
@@ -923,6 +941,7 @@ impl Broker {
         self.controller.assert_invariants(&self.replicas);
         self.coordinators.assert_invariants(&self.replicas);
         self.share_groups.assert_invariants(&self.replicas);
+        self.cuts.assert_invariants(&self.replicas);
         self.repair.assert_invariants(&self.replicas);
     }
 

@@ -13,6 +13,7 @@ pub mod broker;
 mod cluster;
 mod controller;
 mod coordinators;
+mod cuts;
 pub mod disaster_recovery;
 mod leadership;
 mod network;

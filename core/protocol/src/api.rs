@@ -161,6 +161,8 @@ macro_rules! with_api_table {
                 export_users::{ExportUsersRequest, ExportUsersResponse};
             ImportSecurity = 21009, supported 0..=0, advertised from 0, flexible from 0, records No,
                 import_security::{ImportSecurityRequest, ImportSecurityResponse};
+            Cut = 21010, supported 0..=0, advertised from 0, flexible from 0, records No,
+                cut::{CutRequest, CutResponse};
         }
     };
 }

@@ -59,6 +59,11 @@ impl Access<'_> {
         !is_enforced
     }
 
+    /// As [`Self::cluster`], for the many requests that follow an audited one. Only a refusal is audited.
+    pub(super) fn cluster_quietly(self, operation: Operation) -> Result<(), ErrorCode> {
+        if self.may_on_cluster(operation) { Ok(()) } else { self.cluster(operation) }
+    }
+
     pub(super) fn topic(self, operation: Operation, name: &str) -> Result<(), ErrorCode> {
         self.check(operation, Resource::Topic, name, None).ok_or(ErrorCode::TopicAuthorizationFailed)
     }

@@ -14,6 +14,7 @@ use kauri_protocol::{
     error::ErrorCode,
     messages::{
         FetchRequest, FetchResponse,
+        cut::CUT_REPLICA,
         fetch::{FetchPartitionData, FetchableTopicResponse},
         leader::LeaderIdAndEpoch,
     },
@@ -31,6 +32,7 @@ use crate::{
     limits::{FETCH_BYTES_MAX, NODE_TEXT_BYTES_MAX, USER_TURN},
     log::segment::Read,
     metadata::security::QuotaKey,
+    partition::CutId,
     requests::{Failure, Position, Room, Route, Session, Target, TopicKey},
     storage::ReadStart,
     time::{Monotonic, Now},
@@ -59,6 +61,8 @@ struct Pending {
     bytes_min: usize,
     bytes_max: usize,
     read_committed: bool,
+    /// Set if a backup reads the records that a hold keeps.
+    cut: Option<CutId>,
     aborted: AbortedTransactions,
     deadline: Monotonic,
     /// When errors that the client has already received may be sent again.
@@ -116,6 +120,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
         bytes_min: usize::try_from(request.min_bytes).unwrap_or(0),
         bytes_max,
         read_committed: request.isolation_level == 1,
+        cut: (request.replica_state.replica_id == CUT_REPLICA).then_some(CutId(request.replica_state.replica_epoch)),
         aborted: AbortedTransactions::default(),
         deadline: now.monotonic + max_wait,
         repeat_at: now.monotonic + max_wait.min(REPEATED_FAILURE_PAUSE),
@@ -329,6 +334,11 @@ impl Pending {
                     &context.client.listener,
                 )
             });
+            let routed = routed.and_then(|(view, route)| {
+                let Some(cut) = self.cut else { return Ok((view, route)) };
+                access(broker, context).cluster_quietly(Operation::Alter)?;
+                Ok((views::view_at_cut(broker, view, cut, Offset(target.offset))?, route))
+            });
             self.routes.push(routed.as_ref().ok().map(|(_, route)| *route));
             match routed {
                 Err(refusal) => {
@@ -356,6 +366,10 @@ impl Pending {
                     let upper = if self.read_committed { view.last_stable_offset } else { view.high_watermark };
                     let read = Read { from: Offset(target.offset), upper, max_bytes: bytes_max, at_least_one: first };
                     let started = match route {
+                        // The log may still store deleted records, for a backup.
+                        Route::Leader | Route::Follower if (Offset(0)..view.log_start).contains(&read.from) => {
+                            ReadStart::OutOfRange
+                        }
                         Route::Leader | Route::Follower => {
                             broker.with_storage(|storage, host| storage.read(host, view.group, read, waiter))
                         }

@@ -8,6 +8,7 @@ use kauri_protocol::{
     error::ErrorCode,
     messages::{
         ImportRequest, ImportResponse,
+        cut::ShareProgress,
         import::{ImportPartition, ImportPartitionResponse, ImportTopicResponse},
     },
     wire::Str,
@@ -20,10 +21,16 @@ use super::{
 use crate::{
     broker::Broker,
     cluster::Refusal,
+    codec::Codec,
     command::ImportTag,
+    coordinator::group::names::GroupName,
     ids::{GroupId, LeaderEpoch, Offset, TopicId, Waiter},
+    limits::SHARE_NAME_BYTES_MAX,
     metadata::{Topic, security::QuotaKey},
-    partition::{AppendOutcome, Imported, PartitionCommand, check_import},
+    partition::{
+        AppendOutcome, Imported, PartitionCommand, check_import,
+        share::{IMPORTED_BYTES_MAX, ShareRanges},
+    },
     replicas::{Proposal, ProposalOrigin},
     session::Request,
     time::{Now, Wall},
@@ -109,6 +116,9 @@ fn begin(
     if topic.mirror.is_none() {
         return Err(Refusal::explained(ErrorCode::PolicyViolation, "the topic is no mirror"));
     }
+    if !requested.shares.is_empty() {
+        return import_shares(broker, topic, &requested, waiter);
+    }
     if requested.from_offset == POSITION {
         let group = views::fetch_view(broker, topic.name.as_str(), requested.partition, LeaderEpoch::UNKNOWN)?.group;
         broker.replicas.confirm(group, waiter)?;
@@ -139,9 +149,39 @@ fn begin(
     Ok(group)
 }
 
-fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
+fn import_shares(
+    broker: &mut Broker,
+    topic: &Topic,
+    requested: &ImportPartition,
+    waiter: Waiter,
+) -> Result<GroupId, Refusal> {
+    let group = append::group_to_append(broker, topic.name.as_str(), requested.partition)?;
+    if !topic.is_mirror() {
+        return Err(Refusal::explained(ErrorCode::PolicyViolation, "the topic is promoted"));
+    }
+    if requested.shares.iter().map(|it| it.group.len() + it.ranges.len()).sum::<usize>() > IMPORTED_BYTES_MAX {
+        return Err(Refusal::explained(ErrorCode::MessageTooLarge, "the states of the share groups are too large"));
+    }
+    let decode = |it: &ShareProgress| {
+        let is_name = (1..=SHARE_NAME_BYTES_MAX).contains(&it.group.len());
+        ShareRanges::from_bytes(&it.ranges).ok().filter(|_| is_name).map(|ranges| (GroupName::new(&it.group), ranges))
+    };
+    let groups = requested.shares.iter().map(decode).collect::<Option<_>>();
+    let groups =
+        groups.ok_or_else(|| Refusal::explained(ErrorCode::InvalidRecord, "a share group's state is malformed"))?;
+    let command = PartitionCommand::ImportShares { groups, seen: broker.image().version() };
+    broker.replicas.propose_to_partition(&broker.network, group, command, ProposalOrigin::Produce(waiter));
+    Ok(group)
+}
+
+fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
     match event {
-        Event::Appended { part, outcome } => pending.fill(part, outcome.map(|it| (it.log_start_offset, it.imported))),
+        Event::Appended { part, outcome } => {
+            // Imported states may have pending dead letters.
+            let group = pending.parts[part as usize].2.expect("only a started import is applied");
+            broker.share_groups.resume_letters(&broker.replicas, now, group);
+            pending.fill(part, outcome.map(|it| (it.log_start_offset, it.imported)));
+        }
         Event::Confirmed { part, result } => {
             let group = pending.parts[part as usize].2.expect("only a started import gets a confirmation");
             // Leadership may have changed since the confirmation, so check it again.

@@ -20,6 +20,7 @@ mod consumer_group_describe;
 mod consumer_group_heartbeat;
 mod create_partitions;
 mod create_topics;
+mod cut;
 mod delete_groups;
 mod delete_records;
 mod delete_topics;

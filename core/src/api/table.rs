@@ -56,7 +56,7 @@ macro_rules! table {
 
 table! {
     Produce: produce::start, [Write Topic, Write TransactionalId], Proposals, Light, Run;
-    Fetch: fetch::start, [Read Topic], Records, Light, Drop;
+    Fetch: fetch::start, [Read Topic, Alter Cluster], Records, Light, Drop;
     ListOffsets: list_offsets::start, [Describe Topic], Responses, Light, Drop;
     Metadata: metadata::start, [Describe Topic, Create Topic, Create Cluster], Responses, Search, Drop;
     OffsetCommit: offset_commit::start, [Read Group, Read Topic, Alter Cluster], Proposals, Light, Run;
@@ -126,6 +126,7 @@ table! {
     Import: import::start, [Alter Cluster], Proposals, Light, Drop;
     ExportUsers: users::export, [Alter Cluster], Responses, Search, Drop;
     ImportSecurity: import_security::start, [Alter Cluster, AlterConfigs Cluster], Responses, AllSecurity, Drop;
+    Cut: cut::start, [Alter Cluster, Describe Topic], Responses, AllPartitions, Drop;
 }
 
 #[cfg(test)]

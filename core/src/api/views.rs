@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use kauri_protocol::error::ErrorCode;
+use kauri_protocol::{error::ErrorCode, messages::cut::UNKNOWN_CUT};
 
 use crate::{
     broker::Broker,
@@ -15,7 +15,7 @@ use crate::{
         outage::{Facts, Outage},
         security::QuotaKey,
     },
-    partition::PartitionState,
+    partition::{CutId, PartitionState},
     requests::{Position, Room, Route},
     session::RequestContext,
     time::Now,
@@ -39,6 +39,17 @@ pub(super) fn unserved(broker: &Broker, topic: &str, index: i32, epoch: LeaderEp
 pub(super) fn fetch_view(broker: &Broker, topic: &str, index: i32, epoch: LeaderEpoch) -> Result<View, Refusal> {
     let group = broker.cluster.led_group(&broker.network, &broker.replicas, topic, index, epoch)?;
     broker.cluster.fetch_view_of(&broker.network, &broker.replicas, group, epoch)
+}
+
+/// The partition as it was at a cut, for a read from `offset` on. The reader itself skips undecided transactions.
+pub(super) fn view_at_cut(broker: &Broker, view: View, cut: CutId, offset: Offset) -> Result<View, ErrorCode> {
+    let state = state_of_view(broker, view).ok_or(UNKNOWN_CUT)?;
+    let hold = state.holds().get(cut).ok_or(UNKNOWN_CUT)?;
+    // A replica that is two compactions behind could serve a value now, and lack its tombstone later.
+    if offset.max(view.compacted) < state.compactions().newest().tombstones {
+        return Err(ErrorCode::OffsetNotAvailable);
+    }
+    Ok(View { log_start: hold.start, last_stable_offset: hold.end, high_watermark: hold.end, ..view })
 }
 
 /// The partition's state; `None` if its term or compacted offset has changed since `view` was taken.

@@ -66,6 +66,8 @@ pub struct Replicas {
     campaigns: Campaigns,
     early_votes: EarlyVotes,
     proposed_bytes: ProposedBytes,
+    /// For the moment of a cut, commands only queue.
+    are_proposals_paused: bool,
     last_read_token: u64,
     /// Leader transfers that wait for share groups to drain, with their targets.
     wanted_transfers: BTreeMap<GroupId, ReplicaId>,
@@ -107,6 +109,7 @@ impl Replicas {
             campaigns: Campaigns::new(jitter),
             early_votes: EarlyVotes::default(),
             proposed_bytes: ProposedBytes::default(),
+            are_proposals_paused: false,
             last_read_token: 0,
             wanted_transfers: BTreeMap::new(),
             backpressure: Backpressure::new(now.monotonic, wal.is_full()),

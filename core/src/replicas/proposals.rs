@@ -47,6 +47,11 @@ impl ProposalQueue {
         self.proposals.push_back(proposal);
     }
 
+    pub(super) fn push_front(&mut self, proposal: Proposal) {
+        self.bytes += proposal.data.len();
+        self.proposals.push_front(proposal);
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Proposal> {
         self.proposals.iter()
     }

@@ -180,7 +180,7 @@ impl Replicas {
         out: &mut GroupOutput,
     ) -> Option<Vec<ReplicaId>> {
         let replica = self.replicas.get(&id).filter(|replica| !replica.is_paused())?;
-        let proposes = replica.is_serving() && !replica.queue.is_empty();
+        let proposes = replica.is_serving() && !replica.queue.is_empty() && !self.are_proposals_paused;
         let lacks_room = proposes && (self.has_full_disk() || !self.majority_has_room(network, replica));
         // While a majority has disk space, send no client data to nodes with full disks: they would only drop it.
         let spares = replica.creation.topic.is_some() && self.majority_has_room(network, replica);
@@ -385,6 +385,6 @@ fn first_with_data(replica: &Replica, message: &RaftMessage) -> Option<usize> {
 /// Whether an entry holds client data. Deletions and membership changes are small, and accepted even on a full disk.
 fn holds_data(replica: &Replica, entry: &RaftEntry) -> bool {
     let header = CommandHeader::decode(&entry.context);
-    let is_small = header.is_ok_and(|header| !PartitionCommand::is_batch(header.kind) || entry.data.is_empty());
-    is_command(entry) && (replica.partition().is_none() || !is_small)
+    let is_small = header.is_ok_and(|header| !PartitionCommand::is_batch(header.kind));
+    is_command(entry) && !entry.data.is_empty() && (replica.partition().is_none() || !is_small)
 }

@@ -17,7 +17,7 @@ use crate::{
     ids::{FeatureLevel, ImageVersion, NodeId, ProducerId, ReplicaId, Term, Waiter},
     limits::GROUP_PROPOSED_BYTES_MAX,
     metadata::{GroupCreation, Topic},
-    partition::{PartitionCommand, RefusedBatches},
+    partition::{CutId, PartitionCommand, RefusedBatches},
     replication::{
         group::{Group, ProposeError, ReadToken},
         peer::campaign::Campaign,
@@ -92,6 +92,8 @@ pub(crate) enum ProposalOrigin {
     },
     /// Commands or dead letters of share groups, by the number that their owner gave them.
     ShareGroups(u64),
+    /// The entry that marks a consistent cut in this log.
+    Cut(CutId),
     /// A call that another node forwarded to us.
     Forwarded {
         node: NodeId,

@@ -131,6 +131,25 @@ impl Replicas {
         self.schedule.mark(group);
     }
 
+    /// Queues a small command ahead of all others. The caller [revisits](Self::revisit) the group when it suits.
+    pub(crate) fn queue_first(&mut self, group: GroupId, proposal: Proposal) {
+        self.replicas.get_mut(&group).expect("a led group is hosted here").queue.push_front(proposal);
+    }
+
+    /// Leaves all commands in their queues. Replication, apply and reads go on.
+    pub(crate) fn pause_proposals(&mut self) {
+        self.are_proposals_paused = true;
+    }
+
+    pub(crate) fn resume_proposals(&mut self) {
+        self.are_proposals_paused = false;
+        self.schedule.visit_active(&mut self.replicas, |_, replica| !replica.queue.is_empty());
+    }
+
+    pub(crate) fn are_proposals_paused(&self) -> bool {
+        self.are_proposals_paused
+    }
+
     pub(crate) fn propose_to_partition(
         &mut self,
         network: &Network,
@@ -173,6 +192,7 @@ impl Replicas {
                 | ProposalOrigin::Forwarded { .. }
                 | ProposalOrigin::Marker { .. }
                 | ProposalOrigin::ShareGroups(_)
+                | ProposalOrigin::Cut(_)
                 | ProposalOrigin::Coordinator(_) => true,
             });
             self.proposed_bytes.report(*group, replica.proposed_bytes());

@@ -222,8 +222,8 @@ impl ShareGroups {
         }
     }
 
-    /// Resumes the dead letters of a partition whose leader on this node has begun to serve.
-    pub(crate) fn begin_leading(&mut self, replicas: &Replicas, now: Now, partition: GroupId) {
+    /// Resumes the pending dead letters of a partition that this node leads.
+    pub(crate) fn resume_letters(&mut self, replicas: &Replicas, now: Now, partition: GroupId) {
         let groups = replicas.partition_state(partition).into_iter().flat_map(|state| state.shares().iter());
         for (group, _) in groups.filter(|(_, state)| !state.letters().is_empty()) {
             self.dead_letters.wake(now.monotonic, (partition, group.clone()));

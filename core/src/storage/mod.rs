@@ -493,7 +493,7 @@ impl Storage {
     /// Searches the committed records by timestamp. The waiter gets one event.
     pub(crate) fn search(&mut self, host: &mut Host<'_>, group: GroupId, query: TimeQuery, waiter: Waiter) {
         match host.replicas.get(&group).map(Replica::partition) {
-            Some(Some(partition)) => self.searches.start(&mut self.queues, &partition.log, query, waiter),
+            Some(Some(partition)) => self.searches.start(&mut self.queues, partition, query, waiter),
             Some(None) => self.queues.notify_read(waiter, ReadOutcome::Found(None)),
             None => self.queues.notify_read(waiter, ReadOutcome::Failed(ErrorCode::NotLeaderOrFollower)),
         }

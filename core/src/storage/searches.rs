@@ -18,7 +18,7 @@ use super::{FinishedRead, Host, Queues};
 use crate::{
     ids::{GroupId, LeaderEpoch, Offset, OperationId, RequestId, Waiter},
     io::{LogReader, OperationIds},
-    log::segment::{Batches, PartitionLog, ReadPlan, ReadResult},
+    log::segment::{Batches, ReadPlan, ReadResult},
     replicas::Partition,
     time::{Monotonic, Wall},
     waits::{Found, ReadOutcome},
@@ -82,10 +82,11 @@ impl Searches {
         if queue.len() == 1 { self.queued.remove(&request)?.pop_front() } else { queue.pop_front() }
     }
 
-    pub(super) fn start(&mut self, queues: &mut Queues, log: &PartitionLog, query: TimeQuery, waiter: Waiter) {
+    pub(super) fn start(&mut self, queues: &mut Queues, partition: &Partition, query: TimeQuery, waiter: Waiter) {
+        let (log, log_start) = (&partition.log, partition.state.log_start());
         let start = match query {
-            TimeQuery::AtLeast(at) => Some((at.0, log.log_start())),
-            TimeQuery::Max => log.max_timestamp(),
+            TimeQuery::AtLeast(at) => Some((at.0, log_start)),
+            TimeQuery::Max => log.max_timestamp(log_start).map(|(goal, from)| (goal, from.max(log_start))),
         };
         match start {
             Some((goal, from)) => self.push(Search { group: log.group(), waiter, from, goal }),

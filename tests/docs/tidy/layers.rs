@@ -9,7 +9,7 @@ const LAYERS: &[&[&str]] = &[
     &["api", "startup"],
     &["status"],
     &["broker"],
-    &["leadership", "controller", "coordinators", "share_groups", "repair", "requests"],
+    &["leadership", "controller", "coordinators", "share_groups", "cuts", "repair", "requests"],
     &["storage", "cluster"],
     &["replicas"],
     &["process"],

@@ -419,12 +419,13 @@ impl PartitionLog {
         self.search(from.max(self.log_start), Goal::Timestamp { timestamp, upper: upper.min(self.next_offset()) })
     }
 
-    /// The largest timestamp, and the base offset of the first batch that has it. If the log starts within a segment,
+    /// The largest timestamp, and the base offset of the first batch that has it. If `from` lies within a segment,
     /// that batch may already be deleted, and the timestamp is then only an upper bound.
-    pub fn max_timestamp(&self) -> Option<(i64, Offset)> {
-        let read_from = self.log_start.max(self.compacted.until());
+    pub fn max_timestamp(&self, from: Offset) -> Option<(i64, Offset)> {
+        let from = from.max(self.log_start);
+        let read_from = from.max(self.compacted.until());
         let kept = self.segments.iter().filter(|segment| segment.next_offset > read_from);
-        let compacted = self.compacted.max_timestamp(self.log_start);
+        let compacted = self.compacted.max_timestamp(from);
         compacted
             .into_iter()
             .chain(kept.filter_map(|segment| segment.max_timestamp))

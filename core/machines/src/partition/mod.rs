@@ -7,6 +7,7 @@
 mod aborted;
 mod compactions;
 mod epochs;
+mod holds;
 mod import;
 mod producers;
 mod refused;
@@ -18,6 +19,7 @@ mod write_times;
 pub use aborted::{Aborted, AbortedIndex};
 pub use compactions::Compactions;
 pub use epochs::LeaderEpochs;
+pub use holds::{CutId, Hold, Holds};
 pub use import::{Imported, SEGMENT_OFFSETS, check_import, validate_import};
 pub use producers::{KnownProducer, Producers, SequenceCheck};
 pub use refused::RefusedBatches;

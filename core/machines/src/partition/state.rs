@@ -16,11 +16,13 @@ use kauri_protocol::{
 use kauri_replication::command::{ApplyOutput, Entry, StateMachine};
 
 use super::{
-    Aborted, AbortedIndex, Compactions, Imported, LeaderEpochs, Producers, SequenceCheck, WriteTimes,
+    Aborted, AbortedIndex, Compactions, CutId, Hold, Holds, Imported, LeaderEpochs, Producers, SequenceCheck,
+    WriteTimes,
     aborted::marker_batch,
-    share::{ShareCommand, ShareStates, Span},
+    share::{ShareCommand, ShareRanges, ShareStates, Span},
 };
 use crate::{
+    coordinator::group::names::GroupName,
     metadata::{Topic, topic::MirrorState},
     participant::{Marker, OpenTransaction, ProducerIdentity, Transactions},
 };
@@ -49,6 +51,11 @@ record! {
         Share(Vec<ShareCommand>) = 7,
         /// Any number of batches of another log. The entry's header has the other fields of the import.
         Import(Bytes) = IMPORT,
+        /// Keeps the present records readable for a backup.
+        Hold(CutId) = 9,
+        Release(CutId) = 10,
+        /// Restores delivery states. `seen` is metadata that has the configurations of their groups.
+        ImportShares { groups: Vec<(GroupName, ShareRanges)>, seen: ImageVersion } = 11,
     }
 
     /// The topic settings that affect apply. They are replicated as a command, so all replicas agree on them.
@@ -88,6 +95,7 @@ pub struct PartitionState {
     aborted: AbortedIndex,
     write_times: WriteTimes,
     shares: ShareStates,
+    holds: Holds,
     imported: Imported,
 }
 
@@ -157,6 +165,20 @@ impl PartitionState {
 
     pub fn log_start(&self) -> Offset {
         self.log_start
+    }
+
+    /// Where the stored log begins. It is below the log start while a hold keeps deleted records.
+    pub fn kept_start(&self) -> Offset {
+        self.holds.iter().map(|hold| hold.start).fold(self.log_start, Offset::min)
+    }
+
+    pub fn holds(&self) -> &Holds {
+        &self.holds
+    }
+
+    /// Whether releasing the holds would free disk space.
+    pub fn holds_back_space(&self) -> bool {
+        self.kept_start() < self.log_start || self.holds.defers_compaction()
     }
 
     /// The offset after the last applied record, which is the high watermark on the leader.
@@ -336,12 +358,20 @@ impl PartitionState {
     fn advance_log_start(&mut self, to: Offset) {
         self.log_start = self.log_start.max(to);
         self.epochs.forget_before(self.log_start);
-        self.aborted.forget_before(self.log_start);
+        self.aborted.forget_before(self.kept_start());
         self.write_times.forget_before(self.log_start);
         self.shares.follow_log_start(self.log_start);
         if self.log_start >= self.imported.until {
             self.imported.last_epoch = LeaderEpoch::UNKNOWN;
         }
+    }
+
+    fn compact(&mut self, next: Compaction, now: Wall) {
+        self.compactions.decide(next, now);
+        // Record the write time for retention: compaction may leave a batch with only records that have no timestamp.
+        self.write_times.mark(self.next_offset, now);
+        // Do not trim up to `until`: each replica needs those aborted transactions to compact its own log.
+        self.aborted.forget_before(self.compactions.newest().tombstones);
     }
 
     /// Checks a batch with a producer id: its epoch, whether it is a duplicate, its transaction, its sequence.
@@ -471,13 +501,22 @@ impl StateMachine for PartitionState {
             }
             PartitionCommand::Compact(next) => {
                 if next.until <= self.compactable_end() {
-                    self.compactions.decide(next, entry.header.stamp);
-                    // Record the write time for retention: compaction may leave a batch with only records that have no
-                    // timestamp.
-                    self.write_times.mark(self.next_offset, entry.header.stamp);
-                    // Do not trim up to `until`: each replica needs those aborted transactions to compact its own log.
-                    self.aborted.forget_before(self.compactions.newest().tombstones);
+                    self.holds.admit(next).into_iter().for_each(|next| self.compact(next, entry.header.stamp));
                 }
+            }
+            PartitionCommand::Hold(cut) => {
+                self.holds.insert(Hold { cut, start: self.log_start, end: self.next_offset });
+                self.aborted.forget_before(self.kept_start());
+                out.respond(entry, Ok(self.outcome(self.next_offset, None)));
+            }
+            PartitionCommand::Release(cut) => {
+                self.holds.release(cut).into_iter().for_each(|next| self.compact(next, entry.header.stamp));
+                self.aborted.forget_before(self.kept_start());
+            }
+            PartitionCommand::ImportShares { groups, seen } => {
+                let log = Span::new(self.log_start, self.next_offset);
+                let result = groups.iter().try_for_each(|group| self.shares.import(group, seen, log));
+                out.respond(entry, result.map(|()| self.outcome(log.end, None)));
             }
             PartitionCommand::Share(commands) => {
                 let log = Span::new(self.log_start, self.next_offset);
@@ -508,6 +547,7 @@ impl StateMachine for PartitionState {
         self.write_times.encode(out);
         self.shares.encode(out);
         self.imported.encode(out);
+        self.holds.encode(out);
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
@@ -525,11 +565,12 @@ impl StateMachine for PartitionState {
             write_times: from.read()?,
             shares: from.read()?,
             imported: from.read()?,
+            holds: from.read()?,
         };
         state.find_first_unstable();
         let ends =
             [state.log_start, state.compactions.newest().until, state.last_stable_offset(), state.imported.until];
-        if state.log_start < Offset(0) || ends.iter().any(|end| *end > state.next_offset) {
+        if state.kept_start() < Offset(0) || ends.iter().any(|end| *end > state.next_offset) {
             return Err(CodecError::Value("the offsets of a partition"));
         }
         Ok(state)

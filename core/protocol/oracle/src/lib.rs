@@ -200,7 +200,8 @@ macro_rules! each_request {
             | ApiKey::DescribeMirrors
             | ApiKey::Import
             | ApiKey::ExportUsers
-            | ApiKey::ImportSecurity => {
+            | ApiKey::ImportSecurity
+            | ApiKey::Cut => {
                 unreachable!("the oracle has no Kauri-specific APIs")
             }
         }
@@ -280,7 +281,8 @@ macro_rules! each_response {
             | ApiKey::DescribeMirrors
             | ApiKey::Import
             | ApiKey::ExportUsers
-            | ApiKey::ImportSecurity => {
+            | ApiKey::ImportSecurity
+            | ApiKey::Cut => {
                 unreachable!("the oracle has no Kauri-specific APIs")
             }
         }

@@ -1,5 +1,6 @@
 //! Import (21007, Kauri's own): appends record batches to partitions of mirror topics, at the offsets that they carry.
 
+use super::cut::ShareProgress;
 use crate::error::ErrorCode;
 use crate::wire::{Records, Str, Uuid};
 
@@ -31,6 +32,8 @@ structure! {
         log_start_offset: i64 [0..] = -1,
         /// When the sender last knew that the copy lacks no tombstone, in milliseconds since 1970. The latest is kept.
         synced_ms: i64 [0..] = -1,
+        /// If there are any, the partition takes only their ranges. AlterShareGroupOffsets must have started the groups.
+        shares: Vec<ShareProgress> [0..],
     }
 }
 

@@ -8,10 +8,10 @@ use kauri_protocol::{
     header::request_frame,
     messages::{
         AlterConfigsRequest, ApiVersionsRequest, CheckStopRequest, ConsumerGroupDescribeRequest,
-        ConsumerGroupHeartbeatRequest, CreateAclsRequest, DeleteAclsRequest, DeleteGroupsRequest, DeleteTopicsRequest,
-        DescribeAclsRequest, DescribeBalanceRequest, DescribeClientQuotasRequest, DescribeClusterRequest,
-        DescribeConfigsRequest, DescribeGroupsRequest, DescribeLogDirsRequest, DescribeMirrorsRequest,
-        DescribeQuorumRequest, DescribeReplicasRequest, DescribeTopicPartitionsRequest,
+        ConsumerGroupHeartbeatRequest, CreateAclsRequest, CutRequest, DeleteAclsRequest, DeleteGroupsRequest,
+        DeleteTopicsRequest, DescribeAclsRequest, DescribeBalanceRequest, DescribeClientQuotasRequest,
+        DescribeClusterRequest, DescribeConfigsRequest, DescribeGroupsRequest, DescribeLogDirsRequest,
+        DescribeMirrorsRequest, DescribeQuorumRequest, DescribeReplicasRequest, DescribeTopicPartitionsRequest,
         DescribeUserScramCredentialsRequest, ElectLeadersRequest, ExportUsersRequest, FindCoordinatorRequest,
         HeartbeatRequest, ImportSecurityRequest, IncrementalAlterConfigsRequest, InitProducerIdRequest,
         JoinGroupRequest, LeaveGroupRequest, ListConfigResourcesRequest, ListGroupsRequest,
@@ -175,6 +175,9 @@ fn frames_of_mirrors(frames: &mut Vec<Bytes>) {
     for names in [None, Some(vec![Str::from("a"), Str::from("copy")])] {
         all(&DescribeMirrorsRequest { topics: names.clone() }, frames);
         all(&ExportUsersRequest { users: names }, frames);
+    }
+    for step in -1..6 {
+        all(&CutRequest { step, pause_ms: 1, copied: vec![-1, 0, 1], ..Default::default() }, frames);
     }
     for credentials in [Vec::new(), vec![Default::default()]] {
         all(&ImportSecurityRequest { credentials, ..Default::default() }, frames);

@@ -315,7 +315,7 @@ fn records_are_found_by_their_time_among_gaps() {
         });
         assert_eq!(found, wanted.map(|batch| batch.base_offset.plus(batch.records)), "{timestamp}");
     }
-    let (latest, _) = node.world.log.max_timestamp().unwrap();
+    let (latest, _) = node.world.log.max_timestamp(Offset(0)).unwrap();
     assert_eq!(latest, node.batches.last().unwrap().max_timestamp);
 }
 

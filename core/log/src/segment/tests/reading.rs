@@ -178,7 +178,7 @@ fn a_timestamp_is_found_in_memory_and_on_disk() {
     }
     let largest = batches.iter().map(|batch| batch.max_timestamp).max().expect("there are batches");
     let first = batches.iter().find(|batch| batch.max_timestamp == largest).expect("a batch has the largest timestamp");
-    assert_eq!(world.log.max_timestamp(), Some((largest, first.base_offset)));
+    assert_eq!(world.log.max_timestamp(Offset(0)), Some((largest, first.base_offset)));
 }
 
 #[test]

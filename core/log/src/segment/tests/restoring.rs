@@ -81,7 +81,7 @@ fn an_image_of_any_moment_restores_the_log() {
             disk.crash(CRASHES[count % CRASHES.len()], &mut rng(count as u64));
             let mut restored = World::restore(disk, SEGMENT_BYTES, image, seed).expect("no damage");
             check_same(&mut restored, &batches[..=count]);
-            assert_eq!(restored.log.max_timestamp(), world.log.max_timestamp());
+            assert_eq!(restored.log.max_timestamp(Offset(0)), world.log.max_timestamp(Offset(0)));
             restored.append_all(&batches[count + 1..]);
             assert_eq!(segment_metadata(&restored.log), segment_metadata(&original(&batches)));
             check_whole(&mut restored, &batches);
@@ -262,7 +262,7 @@ fn a_restoration_reads_only_one_checksum_file() {
         }
     }
     assert_eq!(restored.log.memory_bytes(), 0, "the restored log holds nothing in memory");
-    assert_eq!(restored.log.max_timestamp(), world.log.max_timestamp());
+    assert_eq!(restored.log.max_timestamp(Offset(0)), world.log.max_timestamp(Offset(0)));
     let known = |world: &World| world.log.segments().iter().filter(|segment| segment.is_loaded).count();
     assert_eq!(known(&restored), 1);
     let read = Read { max_bytes: 1, ..restored.read_from(batches[100].base_offset) };

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use kauri_base::{
     codec::{Codec, CodecError, Decoder},
     fair_limits::FairLimits,
-    ids::UserId,
+    ids::{ProducerId, UserId},
     limits::{GROUPS_BYTES_MAX, OPEN_TRANSACTIONS_MAX, PRODUCER_ID_EXPIRATION},
     time::Wall,
 };
@@ -54,6 +54,13 @@ impl PendingOffsets {
     /// A consumer group's pending offsets, for each open transaction.
     pub fn of<'a>(&'a self, group: &GroupName) -> Vec<&'a Offsets> {
         self.transactions.iter().filter_map(|open| open.written.groups.get(group)).collect()
+    }
+
+    /// All pending offsets, with the producer and the number of their transaction.
+    pub fn iter(&self) -> impl Iterator<Item = ((ProducerId, u64), &GroupName, &Offsets)> {
+        self.transactions.iter().flat_map(|open| {
+            open.written.groups.iter().map(|(group, offsets)| ((open.producer.id, open.tag.number), group, offsets))
+        })
     }
 
     pub fn bytes(&self) -> usize {

@@ -11,6 +11,6 @@ mod state;
 pub use locks::{Acknowledgement, Demand, Holder, Locks, Room, Selection, Settings};
 pub use ranges::{Ranges, Span};
 pub use state::{
-    Cause, Change, Changes, Letter, Lockable, ShareAction, ShareCommand, ShareState, ShareStates, Start, StateChange,
-    StateEpoch, StateReply,
+    Cause, Change, Changes, IMPORTED_BYTES_MAX, Letter, Lockable, ShareAction, ShareCommand, ShareRanges, ShareState,
+    ShareStates, Start, StateChange, StateEpoch, StateReply,
 };

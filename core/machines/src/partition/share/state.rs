@@ -6,12 +6,14 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use kauri_base::{
     codec::{Codec, CodecError, Decoder},
     fair_limits::FairLimits,
     ids::{ImageVersion, Offset, UserId},
     time::Wall,
 };
+use kauri_protocol::ErrorCode;
 
 use super::{Ranges, Span};
 use crate::coordinator::group::names::GroupName;
@@ -29,6 +31,8 @@ const LOCK_BYTES: usize = LOCK_RANGES * RANGE_BYTES;
 const STATE_BYTES: usize = 43;
 /// A group may always have this many ranges and locked records together, so that others cannot starve it.
 const RANGES_GRANTED: u64 = 100;
+/// The largest encoded size of the states, with the granted ranges of all groups.
+pub const IMPORTED_BYTES_MAX: usize = BYTES_MAX + GROUPS_MAX * RANGES_GRANTED as usize * LOCK_BYTES;
 /// The locks that first deliveries leave to redeliveries, which make a full state shrink again.
 const REDELIVERY_LOCKS: u64 = 1000;
 
@@ -108,6 +112,13 @@ record! {
         AwaitsLetter = 3,
     }
 
+    /// What a backup keeps of a [`ShareState`] besides its start. The encoding is a part of the format of backups.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct ShareRanges {
+        progress: Ranges<Progress>,
+        letters: Ranges<Letter>,
+    }
+
     /// The delivery state of one group.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct ShareState {
@@ -168,6 +179,12 @@ impl ShareState {
     /// The newest metadata by which a dead letter became due. Older metadata may lack the group's dead letter topic.
     pub fn letters_seen(&self) -> ImageVersion {
         self.letters_seen
+    }
+
+    /// The encoded [`ShareRanges`]. Empty if there are none.
+    pub fn export(&self) -> Bytes {
+        let ranges = ShareRanges { progress: self.progress.clone(), letters: self.letters.clone() };
+        if self.ranges() == 0 { Bytes::new() } else { ranges.to_bytes().into() }
     }
 
     pub(super) fn progress(&self) -> &Ranges<Progress> {
@@ -288,6 +305,30 @@ impl ShareStates {
             (ShareAction::Reset { .. } | ShareAction::Settle { .. }, _) => {}
         }
         self.count(&group, true);
+    }
+
+    /// Gives a group the ranges of a backup, unless it has progress of its own. `log` spans the partition's records.
+    pub(in crate::partition) fn import(
+        &mut self,
+        (group, ranges): &(GroupName, ShareRanges),
+        seen: ImageVersion,
+        log: Span,
+    ) -> Result<(), ErrorCode> {
+        let state = self.groups.get_mut(group).ok_or(ErrorCode::GroupIdNotFound)?;
+        if !state.progress.is_empty() {
+            return Ok(());
+        }
+        let mut imported = ShareState { letters_seen: seen, ..state.clone() };
+        ranges.progress.within(log).for_each(|(span, progress)| imported.progress.set(span, progress));
+        ranges.letters.within(Span::ALL.before(log.end)).for_each(|(span, letter)| imported.letters.set(span, letter));
+        imported.advance(log.start);
+        let (before, after) = (bytes_of(group, state), bytes_of(group, &imported));
+        if self.bytes.total() - before + after > IMPORTED_BYTES_MAX {
+            return Err(ErrorCode::MessageTooLarge);
+        }
+        self.bytes.resize(state.owner, before, after);
+        *state = imported;
+        Ok(())
     }
 
     /// Moves every start that the log start has passed.

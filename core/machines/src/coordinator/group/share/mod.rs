@@ -15,6 +15,7 @@ use kauri_base::{
     ids::{GroupId, LogIndex, Offset, PartitionIndex, TopicId, UserId},
     time::Wall,
 };
+use kauri_protocol::messages::cut::{CutOffset, CutShareTopic};
 
 use super::{
     managed::{ManagedGroup, member::Partition},
@@ -131,6 +132,25 @@ impl ShareGroup {
     /// The topics in which the group has or had state.
     pub fn topics(&self) -> impl Iterator<Item = TopicId> {
         self.topics.keys().copied()
+    }
+
+    /// What a backup must know besides the states in the partitions.
+    pub fn at_cut(&self, name: &GroupName) -> impl Iterator<Item = CutShareTopic> {
+        self.topics.iter().map(|(id, topic)| {
+            let mut row = CutShareTopic { group: name.as_str().into(), topic_id: id.0, ..Default::default() };
+            for (index, (log, confirmed)) in (0..).zip(&topic.partitions) {
+                let (change, log) = (self.pending.get(log).map(|pending| pending.change), log.0.cast_signed());
+                match change {
+                    Some(StateChange::Reset { start: Start::At(start), keeps: false }) => {
+                        row.resets.push(CutOffset { log, offset: start.0, ..Default::default() });
+                    }
+                    Some(StateChange::Drop) => row.is_dropped = true,
+                    _ if confirmed.is_none() && index < topic.first_count => row.unstarted.push(log),
+                    _ => {}
+                }
+            }
+            row
+        })
     }
 
     /// Whether recording this response would change anything.
