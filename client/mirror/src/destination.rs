@@ -15,6 +15,7 @@ use kauri_protocol::{
     messages::{
         AlterMirrorRequest, DescribeMirrorsRequest, ImportRequest, OffsetCommitRequest,
         alter_mirror::{AlterMirrorResult, AlterMirrorTopic, PROMOTED},
+        cut::ShareProgress,
         describe_mirrors::DescribedMirror,
         import::{ImportPartition, ImportPartitionResponse, ImportTopic},
         import_security::{REFUSED, SecurityNote},
@@ -252,6 +253,22 @@ impl Destination {
         }
     }
 
+    /// Gives share groups their finished records, failed deliveries and pending dead letters in a complete partition.
+    /// They must have their start offsets. Errors are as for [`Self::write`].
+    pub(crate) async fn write_shares(&self, writer: &mut Writer, shares: Vec<ShareProgress>) -> Result<()> {
+        let (deadline, import) = (self.deadline(), ImportPartition { shares, ..import_of(writer.partition, None) });
+        loop {
+            self.try_open(vec![writer]).await;
+            if let Some(node) = writer.link.node() {
+                self.import_at(node, vec![(writer, import.clone())]).await;
+            }
+            if writer.link.node().is_some() {
+                return Ok(());
+            }
+            writer.link.wait(&self.admin, deadline, &writer.topic, writer.partition).await?;
+        }
+    }
+
     /// One attempt to open those writers that have lost their leader.
     pub(crate) async fn try_open(&self, mut writers: Vec<&mut Writer>) {
         writers.retain(|writer| writer.link.is_lost());
@@ -278,13 +295,17 @@ impl Destination {
                 writer.link = LeaderState::Stopped(Stop::Refused(reason));
             }
         }
+        let writes = writes.into_iter().map(|(writer, chunk)| {
+            let import = import_of(writer.partition, chunk);
+            (writer, import)
+        });
         let leaders = group_by(writes, |(writer, _)| writer.link.node());
         join_all(leaders.into_iter().map(|(node, writes)| self.import_at(node, writes))).await;
     }
 
-    async fn import_at(&self, node: i32, writes: Vec<(&mut Writer, Option<&Chunk>)>) {
+    async fn import_at(&self, node: i32, writes: Vec<(&mut Writer, ImportPartition)>) {
         let topics = group_by(&writes, |(writer, _)| Some(writer.topic_id)).into_iter().map(|(topic_id, writes)| {
-            let partitions = writes.into_iter().map(|(writer, chunk)| import_of(writer.partition, *chunk));
+            let partitions = writes.into_iter().map(|(_, import)| import.clone());
             ImportTopic { topic_id, partitions: partitions.collect() }
         });
         let request = ImportRequest { timeout_ms: self.timeout_ms(), topics: topics.collect() };
@@ -420,6 +441,7 @@ fn import_of(partition: i32, chunk: Option<&Chunk>) -> ImportPartition {
         records: Some(batches.iter().map(|batch| batch.bytes().clone()).collect()),
         log_start_offset: after.log_start,
         synced_ms: after.synced_ms,
+        shares: Vec::new(),
     }
 }
 

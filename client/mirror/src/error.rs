@@ -54,6 +54,9 @@ pub enum Stop {
     Damaged { offset: i64, reason: String },
     #[error("refused: {0}")]
     Refused(String),
+    /// Only for a backup.
+    #[error("the cluster has ended the hold on its records, because a disk is nearly full or the backup was cut off")]
+    HoldLost,
     #[error("the topic is promoted")]
     Promoted,
 }
@@ -99,6 +102,7 @@ impl Stop {
             Self::Stale { .. } => "stale",
             Self::Damaged { .. } => "damaged",
             Self::Refused(_) => "refused",
+            Self::HoldLost => "released",
             Self::Promoted => "promoted",
         }
     }

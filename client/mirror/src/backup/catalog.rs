@@ -2,10 +2,10 @@
 //!
 //! Invariant: a catalog is whole. It names all objects that a restore needs, also those that earlier runs wrote.
 
-use kauri_protocol::wire::Str;
+use kauri_protocol::{messages::cut::ShareProgress, wire::Str};
 
 use super::names::DataName;
-use crate::{Groups, Pattern, Position, Security, Topic};
+use crate::{GroupConfigs, Groups, Pattern, Position, Security, Topic};
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Catalog {
@@ -18,8 +18,11 @@ pub struct Catalog {
     pub topics: Vec<TopicCopy>,
     /// As the source had them. One may be past the end of its copy, by aborted or deleted records only.
     pub groups: Groups,
+    pub group_configs: GroupConfigs,
     /// `None` if it was left out.
     pub security: Option<Security>,
+    /// Sentences on what the backup cannot guarantee. A consistent cut has none.
+    pub limits: Vec<Str>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -29,9 +32,15 @@ pub struct TopicCopy {
     pub partitions: Vec<PartitionCopy>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct PartitionCopy {
+    /// What a restore reaches.
     pub position: Position,
+    /// Where the next run goes on. The objects after it are the *tail*: they depend on transactions that were open.
+    pub(super) stable: Position,
+    /// The copy has no value that a tombstone before this offset had deleted, unless it also has that tombstone.
+    pub(super) tombstone_horizon: i64,
+    pub shares: Vec<ShareProgress>,
     /// Each lists objects. Those come before `objects`.
     pub(super) pages: Vec<Part>,
     pub(super) objects: Vec<Part>,
@@ -100,9 +109,15 @@ impl PartitionCopy {
         self.pages.iter().chain(&self.objects)
     }
 
+    /// What another run can build on.
+    pub(super) fn without_tail(&self) -> Self {
+        let objects = self.objects.iter().copied().filter(|object| object.end <= self.stable.end).collect();
+        Self { position: self.stable, objects, shares: Vec::new(), pages: self.pages.clone(), ..*self }
+    }
+
     /// Moves to a position, and forgets the parts that lie before its log start.
     pub(super) fn advance(&mut self, position: Position) {
-        self.position = position;
+        (self.position, self.stable) = (position, position);
         self.pages.retain(|page| page.end > position.log_start);
         self.objects.retain(|object| object.end > position.log_start);
     }

@@ -1,7 +1,7 @@
 //! One run of a backup: announces itself, copies what the last catalog lacks, and writes a new catalog.
 //!
-//! Invariant: the offsets of groups are read before the high watermarks, and every partition is copied up to its
-//! watermark. So a backup has every transaction that committed before it began, and no group is ahead of its records.
+//! Invariant: a backup of Kauri has exactly what was committed at one [`Cut`]. Without a cut, offsets and positions are
+//! read before the records that they describe, and the catalog says what may be repeated or lost.
 
 use std::{
     cell::{Cell, RefCell},
@@ -18,11 +18,17 @@ use futures_util::{
     stream,
 };
 use kauri_client::sans_io::Monotonic;
-use kauri_protocol::{records::BatchView, wire::Str};
+use kauri_protocol::{
+    messages::cut::ShareProgress,
+    records::{BatchBuilder, BatchKind, BatchView, Compression, Producer},
+    wire::Str,
+};
 
 use super::{
     Catalog, Defect, Error, Event, Expired, PartitionCopy, Repository, Result, Run, TopicCopy,
+    barrier::Barrier,
     catalog::Part,
+    cut::{Cut, PartitionCut},
     format::{self, Kind},
     names::{CatalogName, DataName, State},
     partition_label,
@@ -32,6 +38,8 @@ use crate::{Pattern, Position, Reader, Source, Stop, Topic, TopicPartition, link
 /// Each holds one object and one fetch in memory.
 const PARTITIONS_AT_ONCE: usize = 4;
 const FETCHES_PER_OBJECT: usize = 4;
+/// A run gives up when this many cuts have each lost a hold or a topic.
+const CUTS_MAX: usize = 10;
 const CLOCK_SKEW_MS_MAX: i64 = 60_000;
 
 #[derive(Clone, Debug)]
@@ -39,6 +47,8 @@ pub struct CreateOptions {
     pub topics: Pattern,
     /// Leaves ACLs, quotas and users out.
     pub skips_security: bool,
+    /// Reads Kauri as it reads Apache Kafka, without a consistent cut.
+    pub skips_cut: bool,
     /// Copies everything again, and so depends on no earlier object.
     pub is_full: bool,
     /// Older backups expire. `None` keeps all. It must be longer than a failed write can take to have its effect.
@@ -58,6 +68,7 @@ impl Default for CreateOptions {
         Self {
             topics: Pattern::default(),
             skips_security: false,
+            skips_cut: false,
             is_full: false,
             keep: None,
             object_bytes: 16 << 20,
@@ -82,6 +93,7 @@ struct Backup<'a> {
     source: &'a Source,
     options: &'a CreateOptions,
     on_progress: &'a dyn Fn(Event<'_>),
+    barrier: Barrier<'a>,
     run: Run,
     /// It names only what is stored.
     catalog: RefCell<Catalog>,
@@ -102,6 +114,16 @@ struct Progress {
     /// The last catalog whose write has begun, and the last whose write has succeeded.
     attempted: Option<CatalogName>,
     written: Option<CatalogName>,
+}
+
+/// How far a partition of the catalog's topic at `index` is copied.
+#[derive(Clone, Copy)]
+struct Goal<'a> {
+    index: usize,
+    /// Without one, up to the high watermark that the reader found when it was opened.
+    cut: Option<&'a PartitionCut>,
+    /// Until when an open transaction is awaited. A cut awaits none.
+    deadline: Monotonic,
 }
 
 /// The batches of the next object.
@@ -137,11 +159,13 @@ impl Repository<'_> {
         }
         self.put(&run.announcement(), format::seal(format::head(Kind::Announcement)).0).await?;
         let (catalog, progress) = Default::default();
-        let backup = Backup { repository: *self, source, options, on_progress, run, catalog, progress };
+        let barrier = Barrier::new(source.admin(), id);
+        let backup = Backup { repository: *self, source, barrier, options, on_progress, run, catalog, progress };
         let copied = match select(pin!(backup.copy()), pin!(interrupt)).await {
             Either::Left((result, _)) => result,
             Either::Right(_) => Err(Error::Interrupted),
         };
+        backup.barrier.release().await;
         let result = backup.finish(copied).await;
         // A catalog whose write has failed may still appear, so the announcement must go on protecting its objects.
         let Progress { attempted, written, .. } = backup.progress.get();
@@ -158,29 +182,113 @@ impl Backup<'_> {
     async fn copy(&self) -> Result<()> {
         let (source, pattern) = (self.source, &self.options.topics);
         let (cluster_id, topics) = (source.cluster_id().await?, source.current_topics(pattern).await?);
-        let copies = self.inherit(&cluster_id, &topics).await?;
-        let security = if self.options.skips_security { None } else { Some(source.security().await?) };
-        if security.as_ref().is_some_and(|security| security.users.values().any(Vec::is_empty)) {
-            self.warn("the backup has no passwords: only Kauri reveals them, and only to a super user over TLS");
-        }
+        // Before the cut, so that no inherited copy is ahead of it.
+        let topics = self.inherit(&cluster_id, &topics).await?;
         for name in source.unfinished_copies().await.iter().filter(|name| pattern.matches(name)) {
             self.warn(&format!("topic {name} is a mirror or an unfinished restore, and may lack records"));
         }
         if topics.is_empty() {
             self.warn(&format!("the cluster has no topic that matches {pattern} and that this login sees"));
         }
-        let pattern = pattern.to_string().into();
-        self.catalog.replace(Catalog { cluster_id, pattern, topics: copies, security, ..Catalog::default() });
-        let names: BTreeSet<Str> = topics.iter().map(|topic| topic.name.clone()).collect();
-        let groups = source.stable_groups(&Pattern::default(), &names).await?;
-        self.catalog.borrow_mut().groups = groups;
-        loop {
-            match self.copy_partitions().await {
+        self.catalog.replace(Catalog { cluster_id, pattern: pattern.to_string().into(), topics, ..Catalog::default() });
+        if self.options.skips_cut {
+            return self.copy_without_cut("--no-cut was given").await;
+        }
+        let mut problem = String::new();
+        for _ in 0..CUTS_MAX {
+            let cut = match self.barrier.take(pattern, self.repository.timeout).await? {
+                Ok(cut) => cut,
+                Err(why) => return self.copy_without_cut(why).await,
+            };
+            let Either::Left((result, _)) = select(pin!(self.copy_cut(&cut)), pin!(self.barrier.renew())).await;
+            problem = match result {
+                Err(Error::Cluster(error @ crate::Error::Stopped { stop: Stop::HoldLost, .. })) => error.to_string(),
                 Err(Error::NotBackedUp(_) | Error::Cluster(crate::Error::Unavailable { .. }))
-                    if self.forget_deleted_topics().await => {}
-                result => return result,
+                    if self.forget_deleted_topics().await =>
+                {
+                    "a topic was deleted before it was copied".to_owned()
+                }
+                Ok(false) => "a topic was deleted before it was copied".to_owned(),
+                result => return result.map(drop),
+            };
+            self.warn(&format!("the backup moves to a later moment: {problem}"));
+        }
+        Err(Error::NotBackedUp(vec![format!("{CUTS_MAX} cuts were lost, the last because {problem}")]))
+    }
+
+    /// Returns false if one of the cut's topics is gone already.
+    async fn copy_cut(&self, cut: &Cut) -> Result<bool> {
+        let mut topics = self.source.current_topics(&self.options.topics).await?;
+        topics.retain(|topic| cut.topics.get(&topic.name).is_some_and(|(id, _)| *id == topic.id));
+        if topics.len() < cut.topics.len() {
+            return Ok(false);
+        }
+        let earlier = std::mem::take(&mut self.catalog.borrow_mut().topics);
+        let mut earlier: BTreeMap<_, _> = earlier.into_iter().map(|it| (it.topic.id, it.partitions)).collect();
+        self.catalog.borrow_mut().topics.extend(topics.iter().map(|topic| {
+            let partitions = cut.topics[&topic.name].1.len().try_into().expect("a partition count fits into an i32");
+            continued(Topic { partitions, ..Topic::clone(topic) }, earlier.remove(&topic.id))
+        }));
+        self.read_settings().await?;
+        self.copy_partitions(Some(cut), |_| true).await?;
+        self.catalog.borrow_mut().groups.clone_from(&cut.groups);
+        for producer in &cut.hanging {
+            self.add_limit(format!(
+                "a transaction of producer {producer} was unknown to its coordinator, and may be partial"
+            ));
+        }
+        Ok(true)
+    }
+
+    /// Prefers repeats to losses: first offsets, then the topics that may hold positions, then all others.
+    async fn copy_without_cut(&self, why: &str) -> Result<()> {
+        self.add_limit(format!(
+            "this backup is no consistent cut, because {why}. Unless all clients were stopped, transactions may be \
+             partial, counts too high, and jobs repeated. Records may be skipped if they were deleted during the run, \
+             if they are in a compacted topic, or if their position is stored in a topic that is not compacted"
+        ));
+        self.read_settings().await?;
+        let names: BTreeSet<Str> = self.catalog.borrow().topics.iter().map(|it| it.topic.name.clone()).collect();
+        let groups = self.source.stable_groups(&Pattern::default(), &names).await?;
+        self.catalog.borrow_mut().groups = groups;
+        let share_offsets = self.source.share_offsets(&Pattern::default(), &names).await?;
+        for is_compacted in [true, false] {
+            loop {
+                match self.copy_partitions(None, |topic| topic.has_policy("compact") == is_compacted).await {
+                    Err(Error::NotBackedUp(_) | Error::Cluster(crate::Error::Unavailable { .. }))
+                        if self.forget_deleted_topics().await => {}
+                    result => break result?,
+                }
             }
         }
+        for TopicCopy { topic, partitions } in &mut self.catalog.borrow_mut().topics {
+            for (copy, partition) in partitions.iter_mut().zip(0..) {
+                copy.shares.extend(share_offsets.iter().filter_map(|(group, offsets)| {
+                    let start_offset = *offsets.get(&(topic.name.clone(), partition))?;
+                    Some(ShareProgress { group: group.clone(), start_offset, ..Default::default() })
+                }));
+            }
+        }
+        // The positions may describe records in a topic or partition that this run does not know.
+        for topic in self.source.current_topics(&self.options.topics).await? {
+            let is_same = |it: &TopicCopy| it.topic.name == topic.name && it.topic.partitions >= topic.partitions;
+            if !self.catalog.borrow().topics.iter().any(is_same) {
+                self.add_limit(format!("topic {} got partitions during the run, which this backup lacks", topic.name));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads ACLs, quotas, users and the configurations of groups.
+    async fn read_settings(&self) -> Result<()> {
+        let security = if self.options.skips_security { None } else { Some(self.source.security().await?) };
+        if security.as_ref().is_some_and(|security| security.users.values().any(Vec::is_empty)) {
+            self.warn("the backup has no passwords: only Kauri reveals them, and only to a super user over TLS");
+        }
+        let group_configs = self.source.group_configs(&Pattern::default()).await?;
+        let catalog = &mut *self.catalog.borrow_mut();
+        (catalog.security, catalog.group_configs) = (security, group_configs);
+        Ok(())
     }
 
     /// For each topic, the copy in the newest catalog that has it, or else an empty one.
@@ -212,21 +320,19 @@ impl Backup<'_> {
                 break;
             }
         }
-        let copy = |topic: &Arc<Topic>| {
-            let mut partitions: Vec<PartitionCopy> = found.remove(&topic.name).unwrap_or_default();
-            partitions.resize(topic.partitions.unsigned_abs() as usize, PartitionCopy::default());
-            TopicCopy { topic: Topic::clone(topic), partitions }
-        };
-        Ok(topics.iter().map(copy).collect())
+        Ok(topics.iter().map(|topic| continued(Topic::clone(topic), found.remove(&topic.name))).collect())
     }
 
-    /// Reads the high watermarks, and copies up to them.
-    async fn copy_partitions(&self) -> Result<()> {
-        let (mut readers, mut indexes) = (Vec::new(), Vec::new());
-        for (index, copy) in self.catalog.borrow().topics.iter().enumerate() {
-            let (topic, partitions) = (Arc::new(copy.topic.clone()), copy.partitions.iter().zip(0..));
-            readers.extend(partitions.map(|(copy, partition)| self.source.reader(&topic, partition, copy.position)));
-            indexes.resize(readers.len(), index);
+    /// Copies the selected topics up to the cut, or else up to their present high watermarks.
+    async fn copy_partitions(&self, cut: Option<&Cut>, is_selected: impl Fn(&Topic) -> bool) -> Result<()> {
+        let (mut readers, mut goals) = (Vec::new(), Vec::new());
+        for (index, copy) in self.catalog.borrow().topics.iter().enumerate().filter(|(_, it)| is_selected(&it.topic)) {
+            let topic = Arc::new(copy.topic.clone());
+            for (copy, partition) in copy.partitions.iter().zip(0_i32..) {
+                let cut = cut.map(|cut| &cut.topics[&topic.name].1[partition.unsigned_abs() as usize]);
+                readers.push(self.reader(&topic, partition, copy.position, cut));
+                goals.push((index, cut));
+            }
         }
         self.source.open(&mut readers).await?;
         let sizes = self.compacted_sizes(&readers).await;
@@ -235,14 +341,15 @@ impl Backup<'_> {
             (progress.partitions, progress.partitions_done) = (readers.len(), 0);
             progress.checkpoint_due = Some(now + self.options.checkpoint_interval);
         });
-        let copies = readers.into_iter().zip(indexes).map(|(reader, index)| {
+        let copies = readers.into_iter().zip(goals).map(|(reader, (index, cut))| {
             let size = sizes.get(&(reader.topic().name.clone(), reader.partition())).copied();
-            self.copy_partition(reader, index, size, now + self.repository.timeout)
+            self.copy_partition(reader, size, Goal { index, cut, deadline: now + self.repository.timeout })
         });
         let (mut copies, mut problems) = (stream::iter(copies).buffer_unordered(PARTITIONS_AT_ONCE), Vec::new());
         while let Some(result) = copies.next().await {
             match result {
                 Err(Error::NotBackedUp(problem)) => problems.extend(problem),
+                Err(error @ Error::Cluster(crate::Error::Stopped { stop: Stop::HoldLost, .. })) => return Err(error),
                 Err(Error::Cluster(error @ crate::Error::Stopped { .. })) => problems.push(error.to_string()),
                 result => result?,
             }
@@ -272,13 +379,23 @@ impl Backup<'_> {
         sizes
     }
 
-    /// Continues the copy of a partition of the topic at `index`, or else begins a new one. `size` is its compacted size.
-    async fn copy_partition(&self, reader: Reader, index: usize, size: Option<u64>, deadline: Monotonic) -> Result<()> {
+    fn reader(&self, topic: &Arc<Topic>, partition: i32, position: Position, cut: Option<&PartitionCut>) -> Reader {
+        let mut reader = self.source.reader(topic, partition, position);
+        reader.held = cut.map(|cut| cut.stable.clone());
+        reader
+    }
+
+    /// Continues the copy of a partition, or else begins a new one. `size` is its compacted size.
+    async fn copy_partition(&self, reader: Reader, size: Option<u64>, goal: Goal<'_>) -> Result<()> {
         let (topic, partition) = (Arc::clone(reader.topic()), reader.partition());
-        let copy = self.catalog.borrow().topics[index].partitions[partition.unsigned_abs() as usize].clone();
+        let copy = self.catalog.borrow().topics[goal.index].partitions[partition.unsigned_abs() as usize].clone();
         let is_new = copy.position.end == 0;
-        if size.is_none_or(|size| copy.bytes() < size.saturating_mul(2).max(self.options.object_bytes as u64)) {
-            match self.extend(reader, index, copy, deadline).await {
+        let is_stale =
+            goal.cut.is_some_and(|cut| cut.tombstone_horizon > copy.tombstone_horizon.max(copy.position.end));
+        let is_large =
+            size.is_some_and(|it| copy.bytes() >= it.saturating_mul(2).max(self.options.object_bytes as u64));
+        if is_new || !(is_stale || is_large) {
+            match self.extend(reader, copy, goal).await {
                 Err(Error::Cluster(crate::Error::Stopped {
                     stop: stop @ (Stop::Diverged(_) | Stop::Stale { .. }),
                     ..
@@ -289,66 +406,94 @@ impl Backup<'_> {
                 result => return result,
             }
         }
-        let mut readers = [self.source.reader(&topic, partition, Position::default())];
+        let mut readers = [self.reader(&topic, partition, Position::default(), goal.cut)];
         self.source.open(&mut readers).await?;
         let [reader] = readers;
-        self.extend(reader, index, PartitionCopy::default(), deadline).await
+        self.extend(reader, PartitionCopy::default(), goal).await
     }
 
-    /// Copies up to the high watermark that the reader found when it was opened.
-    async fn extend(
-        &self,
-        mut reader: Reader,
-        index: usize,
-        mut copy: PartitionCopy,
-        deadline: Monotonic,
-    ) -> Result<()> {
-        let (goal, partition) = (reader.ends().high_watermark, reader.partition());
-        let (label, is_compacted) =
-            (partition_label(&reader.topic().name, partition), reader.topic().has_policy("compact"));
-        let (fetch_bytes, mut buffer) = (self.options.object_bytes / FETCHES_PER_OBJECT, Buffer::new());
+    async fn extend(&self, mut reader: Reader, mut copy: PartitionCopy, goal: Goal<'_>) -> Result<()> {
+        let (end, mut buffer) = (reader.ends().high_watermark, Buffer::new());
+        let label = partition_label(&reader.topic().name, reader.partition());
+        // Without a hold, compaction may have removed a value before the end for a newer one after it.
+        let must_catch_up = goal.cut.is_none() && reader.topic().has_policy("compact");
+        copy.tombstone_horizon = goal.cut.map_or(0, |cut| cut.tombstone_horizon);
         loop {
-            let chunk = self.source.read(&mut reader, fetch_bytes).await?;
-            if !reader.is_caught_up() {
-                // More follows. Growing by doubling would copy the object, and take twice its memory.
-                buffer
-                    .bytes
-                    .reserve_exact((self.options.object_bytes + fetch_bytes).saturating_sub(buffer.bytes.len()));
-            }
-            chunk.into_iter().flat_map(|chunk| chunk.batches).for_each(|batch| buffer.push(&batch));
+            let is_full = self.read(&mut reader, &mut buffer).await?;
             if let Some(lost) = reader.take_deleted_before_copy() {
                 let (first, last) = (lost.start, lost.end - 1);
                 self.warn(&format!("{label}: offsets {first} to {last} were deleted before any backup had them"));
             }
-            // Compaction may have removed a value before the goal for a newer one after it.
-            let is_done = reader.next_offset() >= goal && (!is_compacted || reader.is_caught_up());
-            let is_held = !is_done && reader.is_caught_up();
-            let gives_up = is_held && self.repository.clock.now().monotonic >= deadline;
-            if is_done || gives_up || buffer.bytes.len() + fetch_bytes / 2 >= self.options.object_bytes {
-                self.store(std::mem::replace(&mut buffer, Buffer::new()), &mut copy, reader.position()).await?;
-                self.catalog.borrow_mut().topics[index].partitions[partition.unsigned_abs() as usize] = copy.clone();
+            let is_done = reader.next_offset() >= end && (!must_catch_up || reader.is_caught_up());
+            let is_blocked = !is_done && reader.is_caught_up();
+            let gives_up = is_blocked && self.repository.clock.now().monotonic >= goal.deadline;
+            if is_done || gives_up || is_full {
+                self.store(&mut buffer, &mut copy).await?;
+                self.advance(&mut copy, reader.position()).await?;
+                if let Some(cut) = goal.cut.filter(|_| is_done) {
+                    self.copy_tail(&mut reader, &mut copy, cut).await?;
+                    self.barrier.mark_copied(cut.log);
+                }
+                let partition = reader.partition().unsigned_abs() as usize;
+                self.catalog.borrow_mut().topics[goal.index].partitions[partition] = copy.clone();
                 self.save_if_due().await?;
             }
             if is_done {
                 return Ok(());
             } else if gives_up {
                 let cause = self.source.open_transaction(&reader).await;
-                let cause = cause.unwrap_or_else(|| format!("it does not reach offset {goal} again"));
+                let cause = cause.unwrap_or_else(|| format!("it does not reach offset {end} again"));
                 let advice = "give a longer --timeout, or see `kauri transaction list`";
                 return Err(Error::NotBackedUp(vec![format!("{label}: {cause}; {advice}")]));
-            } else if is_held {
+            } else if is_blocked {
                 self.repository.clock.sleep(RETRY_PAUSE).await;
             }
         }
     }
 
-    /// Writes the buffer as the next object of `copy`, which then has this position.
-    async fn store(&self, buffer: Buffer, copy: &mut PartitionCopy, position: Position) -> Result<()> {
-        if let Some(part) = buffer.part {
-            copy.objects.push(self.upload(part, format::seal(buffer.bytes)).await?);
+    /// Copies from the cut's stable offset to its end. Only this backup uses those objects.
+    async fn copy_tail(&self, reader: &mut Reader, copy: &mut PartitionCopy, cut: &PartitionCut) -> Result<()> {
+        let (log_start, mut buffer) = (cut.stable.offsets.start, Buffer::new());
+        reader.held.iter_mut().for_each(|held| held.offsets.end = cut.end);
+        while reader.next_offset() < cut.end {
+            if self.read(reader, &mut buffer).await? {
+                self.store(&mut buffer, copy).await?;
+            }
+        }
+        // Stored offsets may name the end, and a shorter log would give the offsets before it to new records.
+        if reader.position().end.max(log_start) < cut.end {
+            buffer.push(&abort_marker(cut.end - 1, reader.position().last_epoch, self.run.started_ms));
+        }
+        self.store(&mut buffer, copy).await?;
+        (copy.position, copy.shares) = (Position { log_start, end: cut.end, ..reader.position() }, cut.shares.clone());
+        Ok(())
+    }
+
+    /// Adds one fetch to the buffer. Returns whether that has the size of an object now.
+    async fn read(&self, reader: &mut Reader, buffer: &mut Buffer) -> Result<bool> {
+        let fetch_bytes = self.options.object_bytes / FETCHES_PER_OBJECT;
+        let chunk = self.source.read(reader, fetch_bytes).await?;
+        if !reader.is_caught_up() {
+            // More follows. Growing by doubling would copy the object, and take twice its memory.
+            buffer.bytes.reserve_exact((self.options.object_bytes + fetch_bytes).saturating_sub(buffer.bytes.len()));
+        }
+        chunk.into_iter().flat_map(|chunk| chunk.batches).for_each(|batch| buffer.push(&batch));
+        Ok(buffer.bytes.len() + fetch_bytes / 2 >= self.options.object_bytes)
+    }
+
+    /// Empties the buffer into the next object of `copy`.
+    async fn store(&self, buffer: &mut Buffer, copy: &mut PartitionCopy) -> Result<()> {
+        let Buffer { bytes, part } = std::mem::replace(buffer, Buffer::new());
+        if let Some(part) = part {
+            copy.objects.push(self.upload(part, format::seal(bytes)).await?);
             self.update(|progress| progress.batch_bytes += part.bytes);
             self.report();
         }
+        Ok(())
+    }
+
+    /// Lets later runs build on all objects of `copy`, which end at this position.
+    async fn advance(&self, copy: &mut PartitionCopy, position: Position) -> Result<()> {
         copy.advance(position);
         if copy.objects.len() >= self.options.page_objects.max(1) {
             let objects = std::mem::take(&mut copy.objects);
@@ -454,9 +599,31 @@ impl Backup<'_> {
         (self.on_progress)(Event::Progress { bytes, done, all });
     }
 
+    /// Warns now, and again at each restore.
+    fn add_limit(&self, limit: String) {
+        self.warn(&limit);
+        self.catalog.borrow_mut().limits.push(limit.into());
+    }
+
     fn warn(&self, warning: &str) {
         (self.on_progress)(Event::Warning(warning));
     }
+}
+
+/// The copy of a topic that goes on from `earlier` ones of its partitions.
+fn continued(topic: Topic, earlier: Option<Vec<PartitionCopy>>) -> TopicCopy {
+    let mut partitions: Vec<_> = earlier.iter().flatten().map(PartitionCopy::without_tail).collect();
+    partitions.resize(topic.partitions.unsigned_abs() as usize, PartitionCopy::default());
+    TopicCopy { topic, partitions }
+}
+
+/// A marker that ends no transaction, because no producer has its id. Consumers pass it and get no record.
+fn abort_marker(offset: i64, leader_epoch: i32, now_ms: i64) -> BatchView {
+    let mut builder = BatchBuilder::with_kind(Compression::None, BatchKind::TransactionMarker);
+    let producer = Producer { id: i64::MAX, epoch: 0, base_sequence: -1 };
+    let built = builder.append(now_ms, Some(&[0; 4]), Some(&[0; 6]), &[]).and_then(|_| builder.build(producer));
+    let placed = built.and_then(BatchView::new).map(|batch| batch.patched(offset, leader_epoch, None).to_bytes());
+    placed.and_then(BatchView::new).expect("a transaction marker forms a valid batch")
 }
 
 impl Buffer {

@@ -9,7 +9,7 @@ use kauri_client::admin::{Acl, QuotaName, QuotaTarget};
 use kauri_protocol::{
     acl::{Operation, Pattern, Permission, Resource},
     crc,
-    messages::{alter_mirror::SourceConfig, export_users::StoredCredential},
+    messages::{alter_mirror::SourceConfig, cut::ShareProgress, export_users::StoredCredential},
     records::{BatchView, Batches},
     wire::{Reader, Str, Uuid},
 };
@@ -18,7 +18,7 @@ use super::{Catalog, PartitionCopy, TopicCopy, catalog::Part, names::DataName};
 use crate::{Committed, Position, Security, Topic};
 
 const MAGIC: &[u8; 8] = b"KAURIBAK";
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 const HEAD_BYTES: usize = MAGIC.len() + 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,8 +36,10 @@ pub enum Defect {
     Missing,
     #[error("is damaged: {0}")]
     Damaged(&'static str),
-    #[error("has format version {0}, and this build knows only {VERSION}; use a newer `kauri`")]
-    Newer(u8),
+    #[error(
+        "has format version {0}, and this build knows only {VERSION}; use the `kauri` that wrote it, or another location"
+    )]
+    OtherVersion(u8),
 }
 
 const MALFORMED: Defect = Defect::Damaged("its content is malformed");
@@ -63,7 +65,7 @@ fn open(bytes: &Bytes, kind: Kind, expected: Option<u32>) -> Result<Bytes, Defec
         return Err(Defect::Damaged("its checksum does not match"));
     }
     match content[..HEAD_BYTES].strip_prefix(MAGIC) {
-        Some(&[version, _]) if version > VERSION => Err(Defect::Newer(version)),
+        Some(&[version, _]) if version != VERSION => Err(Defect::OtherVersion(version)),
         Some(head) if head == [VERSION, kind as u8] && expected.is_none_or(|expected| expected == checksum) => {
             Ok(bytes.slice(HEAD_BYTES..content.len()))
         }
@@ -106,7 +108,10 @@ pub(super) fn decode_catalog(bytes: &Bytes) -> Result<Catalog, Defect> {
     let catalog: Catalog = decode(open(bytes, Kind::Catalog, None)?)?;
     let is_consistent = |TopicCopy { topic, partitions }: &TopicCopy| {
         usize::try_from(topic.partitions) == Ok(partitions.len())
-            && partitions.iter().all(|it| (0..=it.position.end).contains(&it.position.log_start))
+            && partitions.iter().all(|it| {
+                [0, it.stable.log_start, it.stable.end, it.position.end].is_sorted()
+                    && (0..=it.position.end).contains(&it.position.log_start)
+            })
     };
     let is_sorted = catalog.topics.is_sorted_by(|one, next| one.topic.name < next.topic.name);
     if is_sorted && catalog.topics.iter().all(is_consistent) { Ok(catalog) } else { Err(MALFORMED) }
@@ -134,11 +139,12 @@ macro_rules! structures {
 }
 
 structures! {
-    Catalog { cluster_id, written_ms, pattern, topics, groups, security }
+    Catalog { cluster_id, written_ms, pattern, topics, groups, group_configs, security, limits }
     TopicCopy { topic, partitions }
     Topic { name, cluster_id, id, partitions, leader_epoch, configs }
     SourceConfig { name, value, is_override }
-    PartitionCopy { position, pages, objects }
+    PartitionCopy { position, stable, tombstone_horizon, shares, pages, objects }
+    ShareProgress { group, start_offset, ranges }
     Position { log_start, end, last_epoch, synced_ms }
     Part { name, checksum, start, end, bytes, oldest_ms, newest_ms }
     DataName { run, number }

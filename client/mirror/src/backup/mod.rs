@@ -5,8 +5,10 @@
 //!
 //! Invariant: a name in the store never gets other content, and a catalog is written after all that it names.
 
+mod barrier;
 mod catalog;
 mod create;
+mod cut;
 mod expiry;
 mod format;
 mod inventory;

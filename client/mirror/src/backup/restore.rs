@@ -25,8 +25,8 @@ use super::{
     repository::REQUESTS_AT_ONCE,
 };
 use crate::{
-    Chunk, Destination, DestinationState, Difference, Groups, Position, Security, Stop, Topic, Writer,
-    link::RETRY_PAUSE,
+    Chunk, Destination, DestinationState, Difference, GroupConfigs, Groups, Position, Security, ShareOffsets, Stop,
+    Topic, Writer, link::RETRY_PAUSE,
 };
 
 /// Precedes a backup's id where a mirror has the id of its source cluster.
@@ -73,6 +73,7 @@ pub struct Plan {
     pub topics: Vec<PlannedTopic>,
     /// Under the names at the destination.
     pub groups: Groups,
+    pub group_configs: GroupConfigs,
     pub security: Option<Security>,
     /// Sentences for the operator.
     pub warnings: Vec<String>,
@@ -145,6 +146,7 @@ impl Repository<'_> {
         if options.selection != Selection::All {
             warnings.extend(self.earlier_topics(backup, &topics).await?);
         }
+        warnings.extend(catalog.limits.iter().map(Str::to_string));
         for PlannedTopic { copy: TopicCopy { topic, .. }, .. } in &mut topics {
             topic.cluster_id = format!("{SOURCE_PREFIX}{backup}").into();
             let limits =
@@ -204,7 +206,18 @@ impl Repository<'_> {
         }
         let has_groups = !options.skips_groups && !matches!(options.selection, Selection::Renamed { .. });
         let groups = if has_groups { select_groups(catalog.groups, &topics, options) } else { Groups::new() };
-        Ok(Plan { backup, topics, groups, security, warnings })
+        let mut users: BTreeSet<Str> = groups.keys().cloned().collect();
+        for PlannedTopic { copy, stage, .. } in &mut topics {
+            for PartitionCopy { shares, .. } in &mut copy.partitions {
+                shares.retain(|_| has_groups && *stage != Stage::Promoted);
+                shares.iter_mut().for_each(|share| share.group = options.destination_name(&share.group));
+                users.extend(shares.iter().map(|share| share.group.clone()));
+            }
+        }
+        let is_whole = has_groups && options.selection == Selection::All && !has_begun;
+        let configs = catalog.group_configs.into_iter().map(|(group, it)| (options.destination_name(&group), it));
+        let group_configs = configs.filter(|(group, _)| is_whole || users.contains(group)).collect();
+        Ok(Plan { backup, topics, groups, group_configs, security, warnings })
     }
 
     /// A sentence for each other topic of these names in the backups before this one.
@@ -316,7 +329,8 @@ impl Repository<'_> {
             partitions: writers.len(),
             is_reading_ahead,
         };
-        let mut held = restore.import_all(writers.iter_mut().zip(copies).collect(), &mut problems).await?;
+        let mut held =
+            restore.import_all(writers.iter_mut().zip(copies.iter().copied()).collect(), &mut problems).await?;
         if !held.is_empty() && !self.backups().await?.contains(&plan.backup) {
             return Err(Error::Expired);
         }
@@ -327,6 +341,16 @@ impl Repository<'_> {
             held.extend(plan.groups[&group].keys().map(|(topic, _)| topic.clone()));
             problems.push(format!(
                 "group {group} has members, so its offsets cannot be restored; stop its consumers, or give --no-groups"
+            ));
+        }
+        // First, or the broker would discard the pending dead letters.
+        for refusal in destination.configure_groups(&plan.group_configs).await? {
+            on_progress(Event::Warning(&refusal));
+        }
+        for (group, topics) in restore.import_shares(writers.iter_mut().zip(copies).collect()).await? {
+            held.extend(topics.into_keys().map(|(topic, _)| topic));
+            problems.push(format!(
+                "share group {group} has members, so its progress cannot be restored; stop its workers, or give --no-groups"
             ));
         }
         mirrors.retain(|mirror| mirror.state != PROMOTED && !held.contains(&mirror.name));
@@ -368,6 +392,27 @@ impl Restore<'_> {
             }
         }
         Ok(stopped)
+    }
+
+    /// Restores the delivery states of share groups. Returns the groups that take none, because they are in use.
+    async fn import_shares(&self, partitions: Vec<(&mut Writer, &PartitionCopy)>) -> Result<ShareOffsets> {
+        let mut starts = ShareOffsets::new();
+        for (writer, copy) in &partitions {
+            for share in &copy.shares {
+                let partition = (writer.topic().clone(), writer.partition());
+                starts.entry(share.group.clone()).or_default().insert(partition, share.start_offset);
+            }
+        }
+        let in_use = self.destination.set_share_offsets(&starts).await?;
+        let imports = partitions.into_iter().filter_map(|(writer, copy)| {
+            let shares = copy.shares.iter().filter(|it| !it.ranges.is_empty() && !in_use.contains(&it.group));
+            let shares: Vec<_> = shares.cloned().collect();
+            if shares.is_empty() { None } else { Some(self.destination.write_shares(writer, shares)) }
+        });
+        let results: Vec<_> = stream::iter(imports).buffer_unordered(SMALL_PARTITIONS_AT_ONCE).collect().await;
+        results.into_iter().collect::<crate::Result<()>>()?;
+        starts.retain(|group, _| in_use.contains(group));
+        Ok(starts)
     }
 
     async fn import_partition(&self, writer: &mut Writer, copy: &PartitionCopy) -> Result<()> {

@@ -59,7 +59,10 @@ fn catalog(pattern: &str, name: &str, offsets: &[i64]) -> Catalog {
     let topic = Topic { name, cluster_id: "c".into(), id, partitions: 1, leader_epoch: 2, configs };
     let position = Position { log_start: offsets[0], end: offsets[offsets.len() - 1] + 1, last_epoch: 1, synced_ms: 9 };
     let objects = offsets.iter().map(|offset| object(*offset).0).collect();
-    let topics = vec![TopicCopy { topic, partitions: vec![PartitionCopy { position, pages: Vec::new(), objects }] }];
+    let topics = vec![TopicCopy {
+        topic,
+        partitions: vec![PartitionCopy { position, stable: position, objects, ..Default::default() }],
+    }];
     Catalog { cluster_id: "c".into(), pattern: pattern.into(), topics, ..Catalog::default() }
 }
 
@@ -116,8 +119,8 @@ fn other_content_and_newer_versions_are_refused() {
     assert_eq!(format::decode_object(&object(1).1, &object(2).0).err(), other);
     assert_eq!(format::decode_catalog(&object(1).1).err(), other);
     let mut newer = format::encode_catalog(&full_catalog()).to_vec();
-    newer[8] = 2;
-    assert_eq!(format::decode_catalog(&resealed(&newer).0), Err(Defect::Newer(2)));
+    newer[8] = 3;
+    assert_eq!(format::decode_catalog(&resealed(&newer).0), Err(Defect::OtherVersion(3)));
 }
 
 proptest! {

@@ -25,15 +25,17 @@ use kauri_protocol::{
         DescribeConfigsRequest, DescribeMirrorsRequest, DescribeProducersRequest, FetchRequest, ListOffsetsRequest,
         OffsetForLeaderEpochRequest,
         alter_mirror::{PROMOTED, SourceConfig},
+        cut::CUT_REPLICA,
         describe_configs::{DescribeConfigsResource, DescribeConfigsResult},
         describe_producers::DescribeProducersTopicRequest,
-        fetch::{FetchPartition, FetchTopic},
+        fetch::{FetchPartition, FetchTopic, ReplicaState},
         list_offsets::{EARLIEST_TIMESTAMP, LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsTopic},
         offset_for_leader_epoch::{OffsetForLeaderPartition, OffsetForLeaderTopic},
     },
     wire::{Str, Uuid},
 };
 
+pub(crate) use self::reader::Held;
 #[cfg(test)]
 pub(crate) use self::reader::tests::batch as test_batch;
 pub use self::reader::{Ends, Reader};
@@ -384,7 +386,11 @@ fn fetch_request(readers: &[&mut Reader], wait: Duration, bytes_max: usize) -> F
         let topic = readers[0].topic();
         FetchTopic { topic: topic.name.clone(), topic_id: topic.id, partitions: partitions.collect() }
     });
+    let held = readers.first().and_then(|reader| reader.held.as_ref());
     FetchRequest {
+        replica_state: held
+            .map(|it| ReplicaState { replica_id: CUT_REPLICA, replica_epoch: it.cut })
+            .unwrap_or_default(),
         max_wait_ms: wait.as_millis().try_into().unwrap_or(i32::MAX),
         min_bytes: 1,
         max_bytes: limit(bytes_max),

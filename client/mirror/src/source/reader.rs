@@ -8,7 +8,10 @@ use bytes::Bytes;
 use kauri_client::sans_io::AbortedFilter;
 use kauri_protocol::{
     error::ErrorCode,
-    messages::fetch::FetchPartitionData,
+    messages::{
+        cut::UNKNOWN_CUT,
+        fetch::{AbortedTransaction, FetchPartitionData},
+    },
     records::{BatchView, FetchedBatches},
 };
 
@@ -38,6 +41,16 @@ impl Ends {
     }
 }
 
+/// Records of a partition that Kauri holds for a consistent cut.
+#[derive(Clone, Debug)]
+pub(crate) struct Held {
+    pub(crate) cut: i64,
+    /// From the log start at the cut to where the reader stops.
+    pub(crate) offsets: Range<i64>,
+    /// The open transactions that had not committed at the cut.
+    pub(crate) absent: Vec<AbortedTransaction>,
+}
+
 /// Reads one partition of a [`Source`](crate::Source).
 #[derive(Debug)]
 pub struct Reader {
@@ -46,6 +59,7 @@ pub struct Reader {
     allows_stale: bool,
     pub(crate) link: LeaderState,
     pub(super) ends: Ends,
+    pub(crate) held: Option<Held>,
     /// The position after the last chunk.
     position: Position,
     /// The offset to fetch. It is past the position's end after aborted batches, or when the log start is.
@@ -73,6 +87,7 @@ impl Reader {
             next,
             synced_ms,
             goal: None,
+            held: None,
             deleted_before_copy: None,
             delayed_from: i64::MAX,
             is_delayed: false,
@@ -151,6 +166,10 @@ impl Reader {
         // A log of format 0 or 1 has no epochs. A new leader tells no high watermark below an earlier one (KIP-207).
         let epoch_end = if epoch_end < 0 { self.ends.high_watermark } else { epoch_end };
         let lacks_epoch = (0..last_epoch).contains(&found_epoch) && end > self.ends.log_start;
+        if let Some(Held { offsets, .. }) = &self.held {
+            self.ends = Ends { log_start: offsets.start, stable: offsets.end, high_watermark: offsets.end };
+        }
+        let epoch_end = self.held.as_ref().map(|it| it.offsets.end).filter(|held| *held < end).unwrap_or(epoch_end);
         if (0..end).contains(&epoch_end) {
             let reason = format!("the source was truncated to offset {epoch_end}, and the copy ends at {end}");
             self.link = LeaderState::Stopped(Stop::Diverged(reason));
@@ -171,6 +190,7 @@ impl Reader {
         if data.error_code.is_error() {
             self.link = match data.error_code {
                 ErrorCode::CorruptMessage => LeaderState::Stopped(self.damaged(data.error_code)),
+                UNKNOWN_CUT => LeaderState::Stopped(Stop::HoldLost),
                 error => LeaderState::Lost(error.to_string()),
             };
             return None;
@@ -183,9 +203,11 @@ impl Reader {
         if is_empty {
             self.synced_ms = sent_ms;
         }
-        let tombstone_ms = self.topic.tombstone_ms();
+        // A hold keeps the tombstones.
+        let tombstone_ms = self.topic.tombstone_ms().filter(|_| self.held.is_none());
         let is_behind = !is_empty && tombstone_ms.is_some_and(|kept| now_ms.saturating_sub(self.synced_ms) > kept);
-        let aborted = AbortedFilter::new(data.aborted_transactions.unwrap_or_default());
+        let absent = self.held.iter().flat_map(|held| held.absent.iter().cloned());
+        let aborted = AbortedFilter::new(data.aborted_transactions.into_iter().flatten().chain(absent).collect());
         let (mut batches, bytes) = (Vec::new(), data.records.unwrap_or_default().to_bytes());
         let taken = self.take(bytes, aborted, is_behind && !self.allows_stale, &mut batches);
         // The batches before a bad one are copied first. The next fetch begins with it.
@@ -227,6 +249,10 @@ impl Reader {
                 self.is_delayed = true;
                 return Ok(());
             }
+            if let Some(held) = self.held.as_ref().filter(|held| header.next_offset() > held.offsets.end) {
+                self.next = held.offsets.end;
+                return Ok(());
+            }
             if may_miss_tombstones && (header.base_offset > self.next || !header.is_dense()) {
                 return Err(Stop::Stale { offset: self.next });
             }
@@ -261,7 +287,7 @@ impl Reader {
 #[cfg(test)]
 pub(crate) mod tests {
     use kauri_protocol::{
-        messages::{FetchResponse, Message, alter_mirror::SourceConfig, fetch::AbortedTransaction},
+        messages::{FetchResponse, Message, alter_mirror::SourceConfig},
         records::{BatchBuilder, BatchKind, Batches, Compression, Producer},
         wire::{self, Uuid},
     };

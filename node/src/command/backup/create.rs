@@ -28,8 +28,9 @@ const FIRST_CONTACT: Duration = Duration::from_secs(20);
 /// Makes a backup. It uploads only what the last one lacks
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The cluster is only read. A run that fails or is killed leaves no backup, and the next one goes on from \
-                  there. --timeout also limits the wait for an open transaction.\n\n\
+    after_help = "A backup of Kauri is one moment of the whole cluster. Producers wait for one round trip, and the login \
+                  needs Alter on the cluster. A run that fails or is killed leaves no backup, and the next one goes on \
+                  from there.\n\n\
                   Examples:\n  kauri backup create /mnt/backups/prod\n  \
                   kauri backup create s3://backups/prod --every 5m --keep 7d\n  \
                   kauri backup create gs://backups/orders --topics 'orders.*' --no-acls",
@@ -54,7 +55,10 @@ pub(super) struct Create {
     /// Read at most this much from the cluster, such as 50MB
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     bytes_per_second: Option<NonZeroU64>,
-    /// Go on with compacted partitions that may have missed tombstones, so a restore may bring deleted keys back
+    /// Take no consistent cut, as with Apache Kafka. Applications may then repeat or skip records after a restore
+    #[arg(long)]
+    no_cut: bool,
+    /// Without a cut, go on with compacted partitions that may have missed tombstones, so deleted keys may come back
     #[arg(long)]
     allow_stale: bool,
     #[command(flatten)]
@@ -74,6 +78,7 @@ impl Create {
         let options = CreateOptions {
             topics: self.topics.clone().unwrap_or_default(),
             skips_security: self.no_acls,
+            skips_cut: self.no_cut,
             is_full: self.full,
             keep: self.keep,
             ..CreateOptions::default()
@@ -88,7 +93,9 @@ impl Create {
                 // A closed standard output must not end the backups.
                 Ok(created) => drop(self.report(&created)),
                 Err(Error::Interrupted) => return Ok(()),
-                Err(error @ (Error::OtherCluster { .. } | Error::Unreadable { defect: Defect::Newer(_), .. })) => {
+                Err(
+                    error @ (Error::OtherCluster { .. } | Error::Unreadable { defect: Defect::OtherVersion(_), .. }),
+                ) => {
                     return Err(error.into());
                 }
                 Err(error) => note(&format!("warning: this run has failed, and the next one tries again: {error}")),
