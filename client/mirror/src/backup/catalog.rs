@@ -2,6 +2,8 @@
 //!
 //! Invariant: a catalog is whole. It names all objects that a restore needs, also those that earlier runs wrote.
 
+use std::collections::BTreeSet;
+
 use kauri_protocol::{messages::cut::ShareProgress, wire::Str};
 
 use super::names::DataName;
@@ -72,6 +74,11 @@ impl Catalog {
         self.topics.iter().map(|copy| copy.partitions.len()).sum()
     }
 
+    /// The consumer groups and share groups that have offsets.
+    pub fn group_names(&self) -> BTreeSet<&Str> {
+        self.groups.keys().chain(self.topics.iter().flat_map(TopicCopy::share_groups)).collect()
+    }
+
     pub(super) fn has_topic(&self, name: &Str) -> bool {
         self.topics.binary_search_by(|copy| copy.topic.name.cmp(name)).is_ok()
     }
@@ -94,6 +101,10 @@ impl Catalog {
 }
 
 impl TopicCopy {
+    pub(super) fn share_groups(&self) -> impl Iterator<Item = &Str> {
+        self.partitions.iter().flat_map(|copy| &copy.shares).map(|share| &share.group)
+    }
+
     pub fn bytes(&self) -> u64 {
         self.partitions.iter().map(PartitionCopy::bytes).fold(0, u64::saturating_add)
     }

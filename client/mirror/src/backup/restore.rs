@@ -106,6 +106,13 @@ struct Restore<'a> {
     is_reading_ahead: Cell<bool>,
 }
 
+impl Plan {
+    /// The consumer groups and share groups that get offsets.
+    pub fn group_names(&self) -> BTreeSet<&Str> {
+        self.groups.keys().chain(self.topics.iter().flat_map(|it| it.copy.share_groups())).collect()
+    }
+}
+
 impl RestoreOptions {
     /// The selected topics of a catalog, with their names at the destination. `None` if it lacks one.
     fn select(&self, topics: Vec<TopicCopy>) -> Option<Vec<PlannedTopic>> {

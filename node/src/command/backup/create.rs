@@ -113,7 +113,7 @@ impl Create {
         json["uploaded_bytes"] = (*uploaded_bytes).into();
         json["deleted_backups"] = expired.backups.into();
         json["deleted_objects"] = expired.objects.into();
-        let (topics, groups) = (count(catalog.topics.len(), "topic"), count(catalog.groups.len(), "group"));
+        let (topics, groups) = (count(catalog.topics.len(), "topic"), count(catalog.group_names().len(), "group"));
         let (began, bytes, uploaded) = (time::date(backup.started_ms), size(catalog.bytes()), size(*uploaded_bytes));
         let mut text = format!("backup {began}: {topics}, {groups}, {bytes}; uploaded {uploaded}");
         if expired.backups + expired.objects > 0 {

@@ -298,8 +298,9 @@ fn describe(backup: Run, catalog: &Catalog) -> Value {
     });
     json!({
         "started_ms": backup.started_ms, "finished_ms": catalog.written_ms, "cluster_id": catalog.cluster_id.as_str(),
-        "selection": catalog.pattern.as_str(), "topics": topics.collect::<Value>(), "groups": catalog.groups.len(),
+        "selection": catalog.pattern.as_str(), "topics": topics.collect::<Value>(), "groups": catalog.group_names().len(),
         "bytes": catalog.bytes(), "has_acls": catalog.security.is_some(),
+        "limits": catalog.limits.iter().map(|limit| limit.as_str()).collect::<Value>(),
     })
 }
 

@@ -98,7 +98,7 @@ impl Restore {
 fn summary(plan: &Plan) -> String {
     let open = || plan.topics.iter().filter(|topic| topic.stage != Stage::Promoted);
     let bytes = size(open().map(|topic| topic.copy.bytes()).fold(0, u64::saturating_add));
-    let (topics, groups) = (count(open().count(), "topic"), count(plan.groups.len(), "group"));
+    let (topics, groups) = (count(open().count(), "topic"), count(plan.group_names().len(), "group"));
     let security = plan
         .security
         .as_ref()
@@ -111,7 +111,7 @@ fn describe(plan: &Plan, is_dry_run: bool) -> Value {
         let (partitions, bytes) = (it.copy.partitions.len(), it.copy.bytes());
         json!({ "name": it.name.as_str(), "partitions": partitions, "bytes": bytes, "before": stage(it.stage) })
     });
-    let groups: Vec<&str> = plan.groups.keys().map(|group| group.as_str()).collect();
+    let groups: Vec<&str> = plan.group_names().into_iter().map(|group| group.as_str()).collect();
     json!({
         "backup_ms": plan.backup.started_ms, "dry_run": is_dry_run, "topics": topics.collect::<Value>(),
         "groups": groups, "has_acls": plan.security.is_some(), "warnings": plan.warnings,

@@ -11,6 +11,7 @@ mod compatibility;
 mod copies;
 mod creations;
 mod crowd;
+mod cuts;
 mod damage;
 mod drills;
 mod dynamic_configs;

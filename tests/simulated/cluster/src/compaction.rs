@@ -15,7 +15,7 @@ use kauri_core::{
     ids::{NodeId, Offset},
 };
 
-const CONFIGS: [(&str, &str); 4] = [
+pub(super) const CONFIGS: [(&str, &str); 4] = [
     ("cleanup.policy", "compact"),
     // Each batch with a later timestamp starts a new segment.
     ("segment.ms", "1"),
@@ -23,7 +23,7 @@ const CONFIGS: [(&str, &str); 4] = [
     ("delete.retention.ms", "3000"),
 ];
 
-fn frequent_compaction(config: &mut NodeConfig) {
+pub(super) fn frequent_compaction(config: &mut NodeConfig) {
     config.compaction_check = Duration::from_secs(1);
     config.checkpoint_interval = Duration::from_secs(1);
 }
@@ -33,7 +33,7 @@ type Table = BTreeMap<String, Option<String>>;
 
 impl World {
     /// Produces a single-record batch.
-    fn put(&mut self, node: NodeId, time: i64, key: Option<&str>, value: Option<&str>) -> ErrorCode {
+    pub(super) fn put(&mut self, node: NodeId, time: i64, key: Option<&str>, value: Option<&str>) -> ErrorCode {
         let mut builder = BatchBuilder::new(Compression::Lz4);
         builder.append(time, key.map(str::as_bytes), value.map(str::as_bytes), &[]).unwrap();
         let connection = self.connect(node);
@@ -67,7 +67,7 @@ impl World {
         (offsets, table)
     }
 
-    fn run_until_compacted(&mut self, until: i64) {
+    pub(super) fn run_until_compacted(&mut self, until: i64) {
         let nodes: Vec<NodeId> =
             self.nodes.iter().filter(|(_, node)| node.shard.is_some()).map(|(id, _)| *id).collect();
         self.run_until("all replicas to compact", |world| {
