@@ -279,9 +279,9 @@ fn draw_workload(seed: u64, nodes: usize) -> Workload {
         let replicas = if rng.below(4) == 0 { rng.range(1, replicas_max) } else { replicas_max.min(3) };
         topics.push(TopicPlan {
             name: format!("topic-{}", topics.len()),
-            partitions: u32::try_from(count).expect("the partition count fits into u32"),
-            first: u32::try_from(first).expect("the partition count fits into u32"),
-            replicas: u32::try_from(replicas).expect("the partition count fits into u32"),
+            partitions: u32::try_from(count).expect("a small drawn number fits into u32"),
+            first: u32::try_from(first).expect("a small drawn number fits into u32"),
+            replicas: u32::try_from(replicas).expect("a small drawn number fits into u32"),
         });
     }
     let mut workload = Workload { topics, ..Workload::default() };
@@ -418,7 +418,7 @@ fn draw_fault(kind: Kind, rng: &mut Rng, sites: &Sites, left: Span) -> Option<Fa
                 count: if is_vote {
                     1
                 } else {
-                    u32::try_from(rng.range(1, 20)).expect("the partition count fits into u32")
+                    u32::try_from(rng.range(1, 20)).expect("a small drawn number fits into u32")
                 },
                 kind: if rng.below(4) == 0 { CrashKind::Process } else { CrashKind::Power },
                 down: short,

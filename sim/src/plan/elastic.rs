@@ -199,7 +199,7 @@ impl Plan {
             node.joins = (number >= shape.founders).then(|| rng.span(Span::ZERO, latest));
         }
         for topic in &mut self.workload.topics {
-            let founders = u32::try_from(shape.founders).expect("the partition count fits into u32");
+            let founders = u32::try_from(shape.founders).expect("a small drawn number fits into u32");
             topic.replicas = if shape.has_damage { 3 } else { topic.replicas.min(founders) };
         }
         self.budget.disks = self.budget.disks.min(1);

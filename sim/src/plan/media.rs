@@ -214,7 +214,7 @@ impl Plan {
     /// Draws one late bit rot fault per node.
     fn draw_late_rot(&self, rng: &mut Rng) -> Vec<TimedFault> {
         let draw = |node| {
-            let bits = u32::try_from(rng.range(1, 3)).expect("the partition count fits into u32");
+            let bits = u32::try_from(rng.range(1, 3)).expect("a small drawn number fits into u32");
             let fault = DiskFault::BitRot { place: DiskRegion::LastChunk, bits, draw: rng.next_u64() };
             TimedFault { at: CHAOS - rng.span(LAST_END, Span::seconds(3)), fault: Fault::Disk { node, fault } }
         };
@@ -235,7 +235,7 @@ fn draw_fork(rng: &mut Rng, nodes: usize, at: Span) -> Vec<TimedFault> {
     let lasting = rng.span(Span::seconds(2), Span::seconds(6));
     let crashed = if rng.coin() { vec![node] } else { others };
     let damaged = *rng.pick(&crashed);
-    let bits = u32::try_from(rng.range(4, 12)).expect("the partition count fits into u32");
+    let bits = u32::try_from(rng.range(4, 12)).expect("a small drawn number fits into u32");
     let rot = DiskFault::BitRot { place: DiskRegion::Forks, bits, draw: rng.next_u64() };
     let crash_at = at + lasting - Span::milliseconds(50);
     let down = rng.span(Span::milliseconds(50), Span::milliseconds(300));
@@ -276,16 +276,16 @@ fn draw_fault(kind: MediaKind, rng: &mut Rng, left: Span) -> DiskFault {
         MediaKind::FullDisk => DiskFault::Full { room: *rng.pick(&[0, 5_000, 200_000, 2_000_000]), lasting },
         MediaKind::SectorError => DiskFault::SectorError {
             place,
-            sectors: u32::try_from(rng.range(1, 4)).expect("the partition count fits into u32"),
+            sectors: u32::try_from(rng.range(1, 4)).expect("a small drawn number fits into u32"),
             draw,
         },
         MediaKind::BitRot => DiskFault::BitRot {
             place,
-            bits: u32::try_from(rng.range(1, 6)).expect("the partition count fits into u32"),
+            bits: u32::try_from(rng.range(1, 6)).expect("a small drawn number fits into u32"),
             draw,
         },
         MediaKind::EntryRot => {
-            let hits = u32::try_from(rng.range(1, 12)).expect("the partition count fits into u32");
+            let hits = u32::try_from(rng.range(1, 12)).expect("a small drawn number fits into u32");
             if rng.coin() {
                 DiskFault::BitRot { place: DiskRegion::Entries, bits: hits, draw }
             } else {
@@ -294,16 +294,16 @@ fn draw_fault(kind: MediaKind, rng: &mut Rng, left: Span) -> DiskFault {
         }
         MediaKind::SegmentRot => DiskFault::BitRot {
             place: *rng.pick(&[DiskRegion::Log, DiskRegion::Log, DiskRegion::Checksums]),
-            bits: u32::try_from(rng.range(1, 6)).expect("the partition count fits into u32"),
+            bits: u32::try_from(rng.range(1, 6)).expect("a small drawn number fits into u32"),
             draw,
         },
         MediaKind::CompactedRot => DiskFault::BitRot {
             place: DiskRegion::Compacted,
-            bits: u32::try_from(rng.range(1, 3)).expect("the partition count fits into u32"),
+            bits: u32::try_from(rng.range(1, 3)).expect("a small drawn number fits into u32"),
             draw,
         },
         MediaKind::TwinRot => DiskFault::TwinRot {
-            bits: u32::try_from(rng.range(1, 3)).expect("the partition count fits into u32"),
+            bits: u32::try_from(rng.range(1, 3)).expect("a small drawn number fits into u32"),
             draw,
         },
         MediaKind::HeadRot => DiskFault::HeadRot { draw },

@@ -58,7 +58,7 @@ pub enum MetadataIntent {
 /// New topics start this many terms above a deleted topic's last known term, to allow for unseen elections.
 const TERMS_SKIPPED: u64 = 16;
 /// Leaves room for later terms, which must fit into a leader epoch of 31 bits.
-pub(super) const FIRST_TERM_MAX: u64 = 1 << 30;
+pub(super) const NEW_TOPIC_TERM_MAX: u64 = 1 << 30;
 /// Far more ids than a lost log can have allocated, and a tiny part of the id space.
 const IDS_SKIPPED: u64 = 1 << 32;
 /// Above any cluster's average rate of id allocation. The 43 bits of a producer id last 69 years at this rate.
@@ -224,7 +224,7 @@ impl MetadataState {
         removed.runs().into_iter().for_each(|run| deleted.insert(run.first, run.last));
         // The proposer may know no term of the topic if it just started or is cut off, so include the initial terms.
         let last_term = removed.partitions.iter().map(|partition| partition.first_term).fold(last_term, Term::max);
-        let next = last_term.0.saturating_add(TERMS_SKIPPED).min(FIRST_TERM_MAX);
+        let next = last_term.0.saturating_add(TERMS_SKIPPED).min(NEW_TOPIC_TERM_MAX);
         self.first_term = self.first_term.max(Term(next));
         true
     }

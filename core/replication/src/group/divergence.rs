@@ -111,7 +111,7 @@ impl Group {
 
     /// The position and hash of the applied entry, which identify the history of batches sent in a state transfer.
     pub fn batch_origin(&self) -> BatchOrigin {
-        self.origin_at(self.applied)
+        self.fingerprint_at(self.applied)
     }
 
     /// The sender's log position for the batches stored by a state transfer, while it is beyond the applied index.
@@ -142,7 +142,7 @@ impl Group {
     /// Attaches an anchor, a log index and the running hash there, to each outgoing message.
     pub(super) fn anchor_messages(&mut self) {
         let mut outbox = std::mem::take(&mut self.outbox);
-        let at = |index: LogIndex| self.origin_at(index.min(self.last_hashed()).max(self.log().truncated_index()));
+        let at = |index: LogIndex| self.fingerprint_at(index.min(self.last_hashed()).max(self.log().truncated_index()));
         for message in outbox.iter_mut().filter(|message| message.anchor.is_none()) {
             let origin = match (self.disputed(), self.uncommitted_origin()) {
                 _ if is_from_leader(message) => at(previous_index(message)),
@@ -281,7 +281,7 @@ impl Group {
         self.log().hashes().last().min(LogIndex(self.node.raft.raft_log.unstable.offset - 1))
     }
 
-    fn origin_at(&self, index: LogIndex) -> BatchOrigin {
+    fn fingerprint_at(&self, index: LogIndex) -> BatchOrigin {
         let log = self.log();
         BatchOrigin {
             index,

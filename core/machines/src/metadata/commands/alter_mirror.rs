@@ -10,7 +10,7 @@ use super::{AddPartitions, CreateTopic, MetadataOutcome, Specified};
 use crate::metadata::{
     image::Footprint,
     refusal::Refusal,
-    state::{FIRST_TERM_MAX, MetadataState},
+    state::{MetadataState, NEW_TOPIC_TERM_MAX},
     topic::{Mirror, MirrorSource, MirrorState, Topic},
     topic_config::TopicConfigs,
 };
@@ -41,7 +41,7 @@ record! {
 impl AlterMirror {
     /// Validates the command, also for `validate_only` requests. Returns whether it changes anything.
     pub fn check(&self, state: &MetadataState) -> Result<bool, Refusal> {
-        if self.first_term().0 > FIRST_TERM_MAX {
+        if self.first_term().0 > NEW_TOPIC_TERM_MAX {
             return Err(Refusal::SourceEpochTooHigh);
         }
         let Some(known) = state.image.topic_by_name(&self.name) else {
