@@ -100,7 +100,10 @@ impl Comparison {
             if copied != epoch && copied > self.epoch.max(0) {
                 return Err(format!("the batch at offset {offset} has leader epoch {copied} instead of {epoch}"));
             }
-            is_equal = source.bytes()[AFTER_EPOCH..] == copy.bytes()[AFTER_EPOCH..];
+            is_equal =
+                offset == copy.header().base_offset && source.bytes()[AFTER_EPOCH..] == copy.bytes()[AFTER_EPOCH..];
+            // A batch without an epoch was converted, and another version of a codec may compress it differently.
+            is_equal = is_equal || epoch < 0 && records(Some(source))?.eq(records(Some(copy))?);
         }
         self.epoch = self.epoch.max(copy.map_or(-1, |copy| copy.header().partition_leader_epoch));
         match (source, copy) {
@@ -164,17 +167,13 @@ impl Mirror {
     /// each partition's result, and the number of all partitions.
     ///
     /// # Errors
-    /// [`Error::Conflicts`] if a selected topic has no mirror, and [`Error::NoTopics`].
+    /// [`Error::NoTopics`]. A topic without a mirror is no error, but a difference in its first partition.
     pub async fn verify(&self, mut on_progress: impl FnMut(Verified, usize)) -> Result<()> {
         let pairs = self.pairs().await?;
         if pairs.is_empty() {
             return Err(Error::NoTopics(self.options.topics.to_string()));
         }
-        let lacks_mirror = |pair: &Pair| format!("topic {} has no mirror of the source's topic", pair.topic.name);
-        let conflicts: Vec<_> = pairs.iter().filter(|pair| pair.mirror().is_none()).map(lacks_mirror).collect();
-        if !conflicts.is_empty() {
-            return Err(Error::Conflicts(conflicts));
-        }
+        let (pairs, unmirrored): (Vec<Pair>, Vec<Pair>) = pairs.into_iter().partition(|pair| pair.mirror().is_some());
         let cluster_id = self.destination.cluster_id().await?;
         let copies = pairs.iter().filter_map(|pair| {
             let (name, id) = pair.mirror().map(|mirror| (mirror.name.clone(), mirror.topic_id))?;
@@ -183,10 +182,15 @@ impl Mirror {
         });
         let copies: BTreeMap<_, _> = copies.collect();
         let readers = self.readers(&pairs).await?;
+        let all = readers.len() + unmirrored.len();
+        for pair in unmirrored {
+            let difference = Some("the destination has no mirror of this topic; see `kauri mirror status`".to_owned());
+            on_progress(Verified { topic: pair.topic.name.clone(), difference, ..Verified::default() }, all);
+        }
         let comparisons = readers.iter().map(|reader| self.verify_partition(reader, &copies[&reader.topic().name]));
         let mut results = stream::iter(comparisons).buffered(PARTITIONS_AT_ONCE);
         while let Some(verified) = results.next().await {
-            on_progress(verified?, readers.len());
+            on_progress(verified?, all);
         }
         Ok(())
     }
@@ -235,7 +239,9 @@ async fn compare(
         let (ours, theirs) = (base(copy.peek(end).await?), base(source.peek(end).await?));
         let Some(offset) = ours.into_iter().chain(theirs).min() else { break };
         let ours = if ours == Some(offset) { copy.batches.pop_front() } else { None };
-        let theirs = if theirs == Some(offset) { source.batches.pop_front() } else { None };
+        // Compaction raises the base offset of a wrapper of format 0 or 1. It stays within the range of its copy.
+        let last = ours.as_ref().filter(|_| comparison.is_compacted).map_or(offset, |it| it.header().last_offset());
+        let theirs = if theirs.is_some_and(|base| base <= last) { source.batches.pop_front() } else { None };
         // Retention goes on meanwhile, on both sides.
         let is_deleted =
             |side: &Side<'_>, batch: &Option<BatchView>| batch.is_none() && offset < side.reader.ends().log_start;
