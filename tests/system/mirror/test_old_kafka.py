@@ -119,6 +119,7 @@ def test_an_old_cluster_is_read_and_copied():
         passed("Java's stores and certificates work")
 
     source.kauri("backup create", WORK / "copies")
+    source.kauri("backup create", WORK / "copies", prints="no ids.*--full")
     with MirrorKauri(1) as restored:
         restored.kauri("restore", WORK / "copies")
         for topic in TOPICS:

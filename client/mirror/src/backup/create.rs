@@ -190,7 +190,14 @@ impl Backup<'_> {
         if topics.is_empty() {
             self.warn(&format!("the cluster has no topic that matches {pattern} and that this login sees"));
         }
+        let continues_by_name =
+            topics.iter().any(|it| it.topic.id.is_zero() && it.partitions.iter().any(|copy| copy.position.end > 0));
         self.catalog.replace(Catalog { cluster_id, pattern: pattern.to_string().into(), topics, ..Catalog::default() });
+        if continues_by_name {
+            let limit = "the cluster's topics have no ids, so one that was deleted and created again may be mixed with \
+                         its earlier copy; a backup with --full rules that out";
+            self.add_limit(limit.to_owned());
+        }
         if self.options.skips_cut {
             return self.copy_without_cut("--no-cut was given").await;
         }
