@@ -119,7 +119,7 @@ impl Certificate {
 
     fn decode(bytes: &[u8]) -> der::Result<Self> {
         let fields = x509_cert::Certificate::from_der(bytes)?;
-        let [signed, _, _] = <[AnyRef<'_>; 3]>::from_der(bytes)?;
+        let signed = AnyRef::decode(&mut der::SliceReader::new(AnyRef::from_der(bytes)?.value())?)?;
         let content = |sequence: Vec<u8>| AnyRef::from_der(&sequence).map(|it| it.value().to_vec());
         let tbs = fields.tbs_certificate();
         let depth_max = match tbs.get_extension::<BasicConstraints>()? {

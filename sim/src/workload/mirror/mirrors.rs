@@ -188,6 +188,9 @@ impl Program {
                 return self.fail(format!("status calls {} diverged", topic.name));
             }
             topic.partitions.iter().for_each(|partition| self.check_stop(partition.stop.as_ref()));
+            if topic.state == TopicState::New {
+                return Err("a topic has no mirror yet".into());
+            }
         }
         let verified = mirror.verify(|verified, _| {
             // Once a produced tombstone has expired, nothing explains why the copy lacks an imported value.
