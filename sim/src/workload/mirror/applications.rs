@@ -57,6 +57,8 @@ plan_line! {
         pub pause: Span [PAUSES],
         /// The `delete.retention.ms` of the changelog. `None`: longer than any run.
         pub tombstones: Option<Span> [Span::seconds(5)..=TIME_MAX],
+        /// The backups use the method for Apache Kafka, which is not exact. No seed draws this.
+        pub skips_cut: bool = Implied(false),
     }
 }
 
@@ -69,7 +71,7 @@ impl ClientPlan for ApplicationsPlan {
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
         let mut rng = Rng::new(seed, "plan applications", 0, 0);
         let pause = Span::milliseconds(*rng.pick(&[100, 300, 600]));
-        let line = Self { pause, tombstones: rng.coin().then_some(Span::seconds(5)) };
+        let line = Self { pause, tombstones: rng.coin().then_some(Span::seconds(5)), skips_cut: false };
         Vec::from_iter((rng.below(8) == 0).then_some(line))
     }
 
@@ -90,8 +92,8 @@ impl ClientPlan for ApplicationsPlan {
     }
 
     fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
-        let Self { pause, tombstones } = *self;
-        let line = MirrorPlan { pause, tombstones, backups: true, cut_over: None, forced: false };
+        let Self { pause, tombstones, skips_cut } = *self;
+        let line = MirrorPlan { pause, tombstones, backups: true, skips_cut, cut_over: None, forced: false };
         line.start(plan, number, suffix, true)
     }
 }

@@ -65,6 +65,7 @@ impl Program {
         let options = CreateOptions {
             topics: self.pattern(""),
             skips_security: true,
+            skips_cut: self.common.line.skips_cut,
             is_full: self.one_in(10),
             keep: (!self.common.has_applications).then_some(BACKUP_RETENTION),
             object_bytes: if self.one_in(2) { 4_000 } else { 40_000 },

@@ -72,6 +72,8 @@ plan_line! {
         pub tombstones: Option<Span> [Span::seconds(5)..=TIME_MAX],
         /// The topics are backed up and restored, and not mirrored.
         pub backups: bool = Implied(false),
+        /// The backups use the method for Apache Kafka.
+        pub skips_cut: bool = Implied(false),
         /// When the promotion begins, or at the end of the chaos if that is earlier. `None`: never.
         pub cut_over: Option<Span> [Span::ZERO..=TIME_MAX],
         /// The promotion does not wait for the source, whose producers go on.
@@ -97,6 +99,7 @@ impl ClientPlan for MirrorPlan {
             pause: Span::milliseconds(*rng.pick(&[500, 1_000, 2_000])),
             tombstones: rng.coin().then_some(Span::seconds(8)),
             backups,
+            skips_cut: backups && rng.below(3) == 0,
             cut_over,
             forced: cut_over.is_some() && rng.coin(),
         }]
