@@ -166,7 +166,7 @@ impl Program {
                 continue;
             };
             self.state().restoring = Some(backup);
-            let prefix = &format!("applications-restore-{}-", backup.id);
+            let prefix = &format!("applications-restore-{}-", backup.id as u32);
             self.or_crash(Span::seconds(10), self.restore(link, repository, backup, prefix)).await?;
             let restored = Deployment { program: self, link, prefix };
             restored.finish(&self.expectation(backup).accepted).await?;

@@ -31,6 +31,8 @@ pub(super) struct ExpectedBackup {
     ends: Offsets,
     /// The group's acknowledged offsets. A late commit may lower them.
     offsets: Offsets,
+    /// How many commits the ledger knew.
+    pub(super) commits: usize,
     pub(super) accepted: BTreeSet<JobId>,
 }
 
@@ -73,10 +75,11 @@ impl Program {
             checkpoint_interval: Duration::from_millis(300),
             ..CreateOptions::default()
         };
-        let id = self.state().runs.len() as u64;
+        // The ids of cuts derive from it, so it differs between clients.
+        let id = u64::from(crc32c::crc32c(self.common.name.as_bytes())) << 32 | self.state().runs.len() as u64;
         let offsets = self.state().committed.clone();
-        let accepted = self.state().accepted.clone();
-        let expectation = ExpectedBackup { owner: self.role, ends: self.committed_ends(), offsets, accepted };
+        let (commits, accepted) = (self.ledger().commits(), self.state().accepted.clone());
+        let expectation = ExpectedBackup { owner: self.role, ends: self.committed_ends(), offsets, commits, accepted };
         self.state().runs.push(expectation);
         let interrupt = async {
             if self.one_in(10) { self.runtime.sleep(self.random_span(Span::seconds(1))).await } else { pending().await }
@@ -142,7 +145,7 @@ impl Program {
             let any = || backups.get(self.below(backups.len().max(1) as u64) as usize).copied();
             let backup = begun.or_else(any).ok_or("there is no backup")?;
             self.state().restoring = Some(backup);
-            let prefix = format!("mirror-restore-{}-{}-", self.state().restores, backup.id);
+            let prefix = format!("mirror-restore-{}-{}-", self.state().restores, backup.id as u32);
             self.or_crash(Span::seconds(3), self.test_restore(link, repository, backup, &prefix)).await?;
             if is_last {
                 return Ok(());
@@ -166,7 +169,10 @@ impl Program {
         let (at_ms, destination) = (Some(backup.started_ms), Destination::new(&link.client));
         let options = RestoreOptions { at_ms, prefix: prefix.to_owned(), skips_security: true, ..Default::default() };
         // It is another one if this one has just expired.
-        let plan = repository.plan(&destination, &options).await?;
+        let mut plan = repository.plan(&destination, &options).await?;
+        self.state().restoring = Some(plan.backup);
+        // Within one cluster, each restore would double the configurations of groups.
+        plan.group_configs.retain(|group, _| group.starts_with(&format!("{prefix}{}", self.common.name)));
         let contents = self.contents(repository, plan.backup).await?;
         match repository.restore(&destination, &plan, &|event| self.report_event(event)).await {
             Err(error @ Error::NotRestored(_)) if error.to_string().contains("has stopped") => {
@@ -192,7 +198,7 @@ impl Program {
     }
 
     pub(super) fn expectation(&self, run: Run) -> ExpectedBackup {
-        self.state().runs[run.id as usize].clone()
+        self.state().runs[run.id as u32 as usize].clone()
     }
 
     fn report_event(&self, event: Event<'_>) {

@@ -4,7 +4,8 @@
 //! - Each record was sent to this partition or to its source, and has one offset in both. A batch keeps its bytes
 //!   unless compaction shortened it, and always its leader epoch.
 //! - No imported record is of a transaction that is open or aborted, or follows a record that was produced here.
-//! - A committed record is missing only below a log start that was asked for, or if compaction may remove it.
+//! - A committed record is missing only below a log start that was asked for, or if compaction may remove it. A
+//!   restore may also lack a transaction that committed after its backup began.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,13 +40,14 @@ pub(super) enum Outcome {
 }
 
 /// The number of a transaction, or of a batch outside of transactions.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct WriteId(usize);
 
 struct Sent {
     log: Log,
     key: u64,
     is_tombstone: bool,
+    kind: BatchKind,
     write_id: WriteId,
     /// The checksum and the record count of its batch.
     batch: (u32, i32),
@@ -70,6 +72,8 @@ pub(super) struct Ledger {
     may_drop_tombstones: bool,
     records: Vec<Sent>,
     outcomes: Vec<Outcome>,
+    /// In the order of their acknowledgements.
+    commits: Vec<WriteId>,
     /// The leader epoch and the producer of each batch of a source, by base offset.
     headers: BTreeMap<(Log, i64), (i32, Producer)>,
     /// The highest log start that was asked for.
@@ -88,6 +92,11 @@ impl Ledger {
 
     pub(super) fn decide(&mut self, write_id: WriteId, outcome: Outcome) {
         self.outcomes[write_id.0] = outcome;
+        self.commits.extend((outcome == Outcome::Committed).then_some(write_id));
+    }
+
+    pub(super) fn commits(&self) -> usize {
+        self.commits.len()
     }
 
     /// A new batch, and the numbers of its records.
@@ -109,7 +118,15 @@ impl Ledger {
             builder
                 .append(number as i64 * TIMESTAMP_STEP, Some(&key.to_be_bytes()), value, &[])
                 .expect("a small record fits in a batch");
-            self.records.push(Sent { log: log.clone(), key, is_tombstone, write_id, batch: (0, 0), offset: None });
+            self.records.push(Sent {
+                log: log.clone(),
+                key,
+                is_tombstone,
+                kind,
+                write_id,
+                batch: (0, 0),
+                offset: None,
+            });
         }
         let bytes = builder.build(producer).expect("a batch with records can be built");
         let header = BatchHeader::parse(&bytes).expect("a newly built batch has a valid header");
@@ -135,8 +152,8 @@ impl Ledger {
     }
 
     /// Fails if the scan breaks an invariant. Returns the offset of a value that has outlived its key's tombstone, if
-    /// there is one: compaction during the scan can cause that.
-    pub(super) fn check_scan(&mut self, scan: &Scan) -> Result<Option<i64>, String> {
+    /// there is one: compaction during the scan can cause that. For a cut, `commits` preceded its backup.
+    pub(super) fn check_scan(&mut self, scan: &Scan, commits: Option<usize>) -> Result<Option<i64>, String> {
         let seen = self.check_batches(scan)?;
         let (origin, imported_end) = scan.source.clone().unwrap_or((scan.log.clone(), 0));
         if scan.offsets.start > self.trimmed(&origin) {
@@ -144,7 +161,9 @@ impl Ledger {
         }
         let newest_in_log = self.newest(&scan.log, i64::MAX);
         let newest_in_source = self.newest(&origin, if scan.is_whole { imported_end } else { i64::MAX });
-        let imported = self.committed(&origin).filter(|(offset, _)| *offset < imported_end);
+        let late = &self.commits[commits.unwrap_or(self.commits.len())..];
+        let may_be_open = |sent: &Sent| sent.kind == BatchKind::Transactional && late.contains(&sent.write_id);
+        let imported = self.committed(&origin).filter(|(offset, sent)| *offset < imported_end && !may_be_open(sent));
         let mut stale_value = None;
         for (offset, sent) in imported.chain(self.committed(&scan.log)) {
             if !scan.offsets.contains(&offset) || seen.contains(&(sent.log.clone(), sent.key, offset)) {
@@ -176,6 +195,10 @@ impl Ledger {
             let wrong = |problem: &str| format!("the batch at offset {base} {problem}");
             if base < std::mem::replace(&mut next, header.next_offset()) || header.record_count == 0 {
                 return Err(wrong("is empty, or overlaps the one before"));
+            }
+            // A backup closes a gap at the end of its cut with a marker of its own.
+            if header.attributes.is_control() && header.producer.id == i64::MAX && next == imported_end {
+                continue;
             }
             let stamp = (header.partition_leader_epoch, header.producer);
             if base < imported_end && *self.headers.entry((origin.clone(), base)).or_insert(stamp) != stamp {

@@ -230,7 +230,7 @@ struct State {
     required: Option<(Offsets, Offsets)>,
     written_mirrors: BTreeSet<Log>,
     bucket: Bucket,
-    /// The runs of backups, by their id.
+    /// The runs of backups, by the low half of their id.
     runs: Vec<ExpectedBackup>,
     /// The backup that is being restored, and how many were before.
     restoring: Option<Run>,
@@ -307,7 +307,8 @@ impl Program {
         };
         scan.is_whole = is_whole;
         let description = format!("partition {} of {prefix}{}", log.1, log.0);
-        let verdict = self.ledger().check_scan(&scan);
+        let cut = self.state().restoring.filter(|_| !self.common.line.skips_cut);
+        let verdict = self.ledger().check_scan(&scan, cut.map(|backup| self.expectation(backup).commits));
         let stale_value = verdict.or_else(|problem| self.fail(format!("{description}: {problem}")))?;
         let end = scan.source.map_or(0, |(_, end)| end);
         if is_due && end < required {
