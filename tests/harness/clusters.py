@@ -104,9 +104,9 @@ class Cluster(Commands):
 class Kafka(Cluster):
     name = "Kafka"
 
-    def __init__(self, size=3, **properties):
+    def __init__(self, size=3, jars="apache-kafka", **properties):
         config = "".join(f"{name}={value}\n" for name, value in properties.items())
-        super().__init__(size, "--apache-kafka", TOOLS / "apache-kafka", "--config", config)
+        super().__init__(size, "--apache-kafka", TOOLS / jars, "--config", config)
 
 
 class Kauri(Cluster):
