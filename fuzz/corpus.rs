@@ -24,7 +24,7 @@ pub(crate) use fuzz_target;
 
 fn replay(module: &str, target: fn(&[u8])) {
     let name = module.rsplit("::").next().unwrap();
-    for file in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(name)).unwrap() {
+    for file in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus").join(name)).unwrap() {
         let path = file.unwrap().path();
         let input = fs::read(&path).unwrap();
         assert!(panic::catch_unwind(|| target(&input)).is_ok(), "{name} fails on {}", path.display());
