@@ -207,11 +207,13 @@ impl Cuts {
             attempt.pending.retain(|id, term| host.replicas.led_term(*id) == Some(*term));
         }
         let is_low = host.storage.disk_space().is_some_and(|it| it.free_bytes < it.total_bytes / FREE_DISK_DIVISOR);
-        let lacks_room = is_low || host.replicas.has_full_disk() || !host.replicas.full_nodes().is_empty();
-        for (cut, lease) in self.leases.iter_mut().filter(|(_, lease)| lacks_room || lease.until <= now) {
+        let mut full = host.replicas.full_nodes();
+        full.extend((is_low || host.replicas.has_full_disk()).then_some(host.config.node));
+        for (cut, lease) in self.leases.iter_mut().filter(|(_, lease)| !full.is_empty() || lease.until <= now) {
             lease.held.retain(|id| {
                 if now < lease.until {
-                    if !host.replicas.partition_state(*id).is_some_and(|state| state.holds_back_space()) {
+                    let keeps_space = host.replicas.partition_state(*id).is_some_and(|state| state.holds_back_space());
+                    if !(keeps_space && host.replicas[id].assignment.ranked().any(|(_, node)| full.contains(&node))) {
                         return true;
                     }
                     warn!(host.logger, "a backup loses its hold, because a disk is nearly full"; "group" => id.0);

@@ -242,6 +242,10 @@ pub(super) fn route<'a>(host: &'a Host<'_>, (partition, group): &'a Key) -> Resu
     if host.config.security.as_ref().is_some_and(|security| security.mode == Mode::On) {
         authorize(host, route)?;
     }
+    // A repeated restore imports the pending letters again.
+    if source.is_mirror() {
+        return Err("their source is a mirror: promote it, or finish its restore");
+    }
     if target.is_mirror() {
         return Err("the topic is a mirror: promote it");
     }

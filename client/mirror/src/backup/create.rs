@@ -205,7 +205,9 @@ impl Backup<'_> {
         for _ in 0..CUTS_MAX {
             let cut = match self.barrier.take(pattern, self.repository.timeout).await? {
                 Ok(cut) => cut,
-                Err(why) => return self.copy_without_cut(why).await,
+                Err(why) if problem.is_empty() => return self.copy_without_cut(why).await,
+                // The copies have tails by now, which only a cut replaces.
+                Err(why) => return Err(Error::NotBackedUp(vec![format!("no further cut is possible: {why}")])),
             };
             let Either::Left((result, _)) = select(pin!(self.copy_cut(&cut)), pin!(self.barrier.renew())).await;
             problem = match result {

@@ -223,7 +223,15 @@ impl Repository<'_> {
         }
         let is_whole = has_groups && options.selection == Selection::All && !has_begun;
         let configs = catalog.group_configs.into_iter().map(|(group, it)| (options.destination_name(&group), it));
-        let group_configs = configs.filter(|(group, _)| is_whole || users.contains(group)).collect();
+        let mut group_configs: GroupConfigs = configs.filter(|(group, _)| is_whole || users.contains(group)).collect();
+        let here =
+            crate::group_configs::read(destination.admin(), |group| group_configs.contains_key(&Str::from(group)))
+                .await;
+        for (group, values) in here.map_err(crate::Error::destination(crate::group_configs::READING))? {
+            if group_configs.remove(&group) != Some(values) {
+                warnings.push(format!("group {group} keeps its configuration here, which differs from the backup's"));
+            }
+        }
         Ok(Plan { backup, topics, groups, group_configs, security, warnings })
     }
 

@@ -24,7 +24,7 @@ record! {
     pub struct Holds {
         /// The oldest first.
         holds: Vec<Hold>,
-        /// Takes effect with the last release, so that frequent backups cannot prevent compaction.
+        /// Takes effect with the last release, so that any gap between two backups is enough.
         deferred: Option<Compaction>,
     }
 }
