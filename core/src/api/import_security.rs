@@ -99,7 +99,7 @@ fn plan(broker: &Broker, context: &RequestContext, request: &ImportSecurityReque
     for (user, stored) in sent {
         let changes: Result<Vec<_>, _> =
             stored.into_values().map(|it| secure.and_then(|()| users::parse_stored(it))).collect();
-        if let (Err(invalid), false) = (&changes, state.users().contains_key(user)) {
+        if let (Err(invalid), false) = (&changes, state.is_local(&EntryKey::User(user.into()))) {
             refuse(format_args!("user {user}"), *invalid);
         }
         if has_security && is_user_name(user) {

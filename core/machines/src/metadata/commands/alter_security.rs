@@ -13,12 +13,13 @@ record! {
 
 impl AlterSecurity {
     pub(super) fn apply_import(
-        mut self,
+        self,
         state: &mut MetadataState,
         version: ImageVersion,
     ) -> Result<MetadataOutcome, Refusal> {
-        self.0.retain(|change| state.image.security.admits_import(change));
-        self.apply(state, version)
+        state.image.security = state.image.security.after_import(self.0, version)?;
+        state.image.version = version;
+        Ok(MetadataOutcome::ConfigsAltered)
     }
 
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {

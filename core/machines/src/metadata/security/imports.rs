@@ -1,14 +1,14 @@
 //! Which ACLs, quotas and users came from another cluster, and the changes that make them follow it.
 //!
 //! Invariant: an import changes only copies that nobody has changed here. The [`Origin`] of an entry outlives its
-//! removal here, so no import brings it back.
+//! removal, as a tombstone. No import brings back what was removed here, and only its source what was removed there.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use kauri_base::ids::ImageVersion;
-use kauri_protocol::messages::import_security::{KEPT, REMOVED, REMOVED_HERE};
+use kauri_protocol::messages::import_security::{KEPT, REFUSED, REMOVED, REMOVED_HERE};
 
-use super::{Acl, Change, Credential, Entity, Name, QuotaKey, SecurityState};
+use super::{Acl, Change, Credential, Entity, Name, QuotaKey, Refusal, SecurityState};
 
 record! {
     /// What is imported as a whole.
@@ -53,7 +53,12 @@ impl SecurityState {
                 plan.notes.push((REMOVED_HERE, format!("{key} was removed here, and is not copied again")));
             }
             let owner = known.map(|it| &it.source).filter(|it| !it.is_empty()).unwrap_or(&source);
-            let may_set = present.is_empty() || *owner == source && !source.is_empty();
+            let may_set = *owner == source && (present.is_empty() || !source.is_empty());
+            if !is_local && !may_set && present.is_empty() {
+                let kind = if source.is_empty() { REMOVED_HERE } else { REFUSED };
+                let text = format!("{key} follows cluster {owner}, which does not supply it; add it by hand if needed");
+                plan.notes.push((kind, text));
+            }
             let sets = !is_local && may_set && !wanted.is_empty() && *wanted != present;
             if sets {
                 // A credential that is replaced without a removal keeps its sessions.
@@ -69,9 +74,9 @@ impl SecurityState {
         let owned = self.origins.iter().filter(|(_, origin)| origin.source == source && !source.is_empty());
         for (key, origin) in owned.filter(|(key, _)| is_complete(key) && !entries.contains_key(key)) {
             let present = self.value(key);
-            if !origin.is_local {
+            if !origin.is_local && !present.is_empty() {
                 plan.changes.extend(present.iter().map(Change::removal));
-                plan.changes.push(Change::Origin { key: key.clone(), origin: None });
+                plan.changes.push(Change::Origin { key: key.clone(), origin: Some(origin.clone()) });
             }
             if !present.is_empty() {
                 let (kind, result) = match origin.is_local {
@@ -81,16 +86,50 @@ impl SecurityState {
                 plan.notes.push((kind, format!("{key} was removed at the source, {result}")));
             }
         }
+        let refusal = |changes: &[Change]| self.after_import(changes.to_vec(), ImageVersion(0)).err();
+        if let Some(full) = refusal(&plan.changes) {
+            // Removals always fit, and new passwords nearly always.
+            plan.changes.retain(|it| self.origins.contains_key(&it.key()) && !self.value(&it.key()).is_empty());
+            if refusal(&plan.changes).is_some() {
+                plan.changes.retain(|it| !entries.contains_key(&it.key()));
+            }
+            plan.notes.insert(0, (REFUSED, format!("the destination refused new ACLs, quotas and users: {full}")));
+        }
         plan
     }
 
+    /// The state after an import. It cannot displace the tombstone of a removal here.
+    pub(in crate::metadata) fn after_import(
+        &self,
+        mut changes: Vec<Change>,
+        version: ImageVersion,
+    ) -> Result<Self, Refusal> {
+        changes.retain(|change| self.admits_import(change));
+        self.changed(changes, version).make_room(false).within_limits()
+    }
+
+    /// Drops tombstones of one kind while the state is over its limits.
+    pub(super) fn make_room(mut self, is_local: bool) -> Self {
+        let origins = Arc::clone(&self.origins);
+        for (key, origin) in origins.iter() {
+            if self.fits() {
+                break;
+            }
+            if origin.is_local == is_local && self.value(key).is_empty() {
+                self.apply(Change::Origin { key: key.clone(), origin: None }, ImageVersion(0));
+            }
+        }
+        self
+    }
+
     /// Whether a planned change still leaves alone what was done here.
-    pub(in crate::metadata) fn admits_import(&self, change: &Change) -> bool {
+    fn admits_import(&self, change: &Change) -> bool {
         matches!(change, Change::Origin { origin: Some(Origin { is_local: true, .. }), .. })
             || !self.is_local(&change.key())
     }
 
-    fn is_local(&self, key: &EntryKey) -> bool {
+    /// Whether the entry was created, changed or removed here.
+    pub fn is_local(&self, key: &EntryKey) -> bool {
         self.origins.get(key).map_or_else(|| !self.value(key).is_empty(), |origin| origin.is_local)
     }
 

@@ -115,14 +115,22 @@ impl SecurityState {
 
     /// The state after all the changes.
     pub(super) fn after(&self, changes: Vec<Change>, version: ImageVersion) -> Result<Self, Refusal> {
+        self.changed(changes, version).make_room(false).make_room(true).within_limits()
+    }
+
+    fn changed(&self, changes: Vec<Change>, version: ImageVersion) -> Self {
         let mut state = self.clone();
         changes.into_iter().for_each(|change| state.apply(change, version));
-        let entries = state.acls.len().max(state.users.len()).max(state.quotas.len()).max(state.origins.len() / 3);
-        if entries > SECURITY_ENTRIES_MAX || state.bytes > SECURITY_BYTES_MAX {
-            Err(Refusal::SecurityFull)
-        } else {
-            Ok(state)
-        }
+        state
+    }
+
+    fn fits(&self) -> bool {
+        let entries = self.acls.len().max(self.users.len()).max(self.quotas.len()).max(self.origins.len() / 3);
+        entries <= SECURITY_ENTRIES_MAX && self.bytes <= SECURITY_BYTES_MAX
+    }
+
+    fn within_limits(self) -> Result<Self, Refusal> {
+        if self.fits() { Ok(self) } else { Err(Refusal::SecurityFull) }
     }
 
     fn apply(&mut self, change: Change, version: ImageVersion) {

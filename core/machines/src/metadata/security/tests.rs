@@ -1,6 +1,9 @@
 //! Tests the ACL index against a plain list, the precedence of quotas, and the limits.
 
-use kauri_protocol::acl::{Operation, Pattern, Permission, Resource, SUPER_USERS_NAME};
+use kauri_protocol::{
+    acl::{Operation, Pattern, Permission, Resource, SUPER_USERS_NAME},
+    messages::import_security::{REFUSED, REMOVED, REMOVED_HERE},
+};
 use proptest::{prelude::*, sample::select};
 
 use super::*;
@@ -139,4 +142,33 @@ fn rules_are_bounded_in_number_and_size() {
         let changes = (0..count).map(|number| everything(Resource::Topic, &format!("{number:width$}"), "bob"));
         assert_eq!(SecurityState::default().after(changes.collect(), ImageVersion(1)), Err(Refusal::SecurityFull));
     }
+}
+
+/// Imports an ACL for each topic. Returns the number of ACLs afterwards, and the kinds of the notes.
+fn import(state: &mut SecurityState, source: &str, topics: &[String]) -> (usize, Vec<i8>) {
+    let acls = topics.iter().map(|topic| everything(Resource::Topic, topic, "bob"));
+    let plan = state.plan_import(source, &acls.map(|it| (it.key(), vec![it])).collect(), |_| true);
+    *state = state.after_import(plan.changes, ImageVersion(1)).unwrap();
+    (state.acls.len(), plan.notes.iter().map(|note| note.0).collect())
+}
+
+#[test]
+fn only_its_source_brings_back_what_it_removed() {
+    let (state, topics) = (&mut SecurityState::default(), ["a".to_owned()]);
+    import(state, "old", &topics);
+    assert_eq!(import(state, "old", &[]), (0, vec![REMOVED]));
+    assert!(state.plan_import("old", &SourceEntries::new(), |_| true).changes.is_empty());
+    assert_eq!(import(state, "", &topics), (0, vec![REMOVED_HERE]));
+    assert_eq!(import(state, "other", &topics), (0, vec![REFUSED]));
+    assert_eq!(import(state, "old", &topics), (1, vec![]));
+}
+
+#[test]
+fn removals_apply_when_additions_do_not_fit_and_tombstones_give_way() {
+    // An ACL and its origin take over 2,000 bytes.
+    let topics: Vec<_> = (0..SECURITY_BYTES_MAX / 1000).map(|number| format!("{number:1000}")).collect();
+    let (state, count) = (&mut SecurityState::default(), SECURITY_BYTES_MAX / 2500);
+    assert_eq!(import(state, "old", &topics[..count]), (count, vec![]));
+    assert_eq!(import(state, "old", &topics[1..]), (count - 1, vec![REFUSED, REMOVED]));
+    assert_eq!(import(state, "old", &topics[count..2 * count]).0, count);
 }
