@@ -8,16 +8,18 @@ use std::{
     fmt,
 };
 
+use futures_util::future::join_all;
 use kauri_client::{
     Admin, ErrorKind,
     admin::{Acl, AclFilter, QuotaName, QuotaTarget, Quotas},
+    error::AdminError,
     sans_io::RawAdmin,
 };
 use kauri_protocol::{
     acl::{Operation, Permission, Resource, SUPER_USERS_NAME},
     error::ErrorCode,
     messages::{
-        ExportUsersRequest, ImportSecurityRequest,
+        DescribeMirrorsRequest, ExportUsersRequest, ImportSecurityRequest,
         alter_client_quotas::{QuotaAlteration, QuotaOperation},
         create_acls::AclCreation,
         describe_client_quotas::QuotaEntity,
@@ -27,7 +29,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use crate::error::reason;
+use crate::{error::reason, link::RETRY_PAUSE};
 
 #[derive(Clone, Default, PartialEq)]
 pub struct Security {
@@ -59,7 +61,42 @@ pub enum Difference {
 }
 
 impl Security {
+    /// Reads a node that has the current metadata. Kafka cannot confirm that, so its reachable brokers must agree.
     pub(crate) async fn read(admin: &Admin) -> kauri_client::Result<Self> {
+        let deadline = admin.now().monotonic + admin.time_limit();
+        loop {
+            let (cluster, mut nodes) = (admin.describe_cluster().await?, Vec::new());
+            for node in cluster.controller.into_iter().chain(cluster.nodes.keys().copied()) {
+                match admin.request_once(node, DescribeMirrorsRequest { topics: Some(Vec::new()) }).await {
+                    Ok(confirmed) if confirmed.error_code.is_ok() => nodes.push(node),
+                    Ok(response) if response.error_code.is_retriable() => continue,
+                    Err(error) if error.is_retriable() => continue,
+                    _ => nodes.extend(cluster.nodes.keys().copied()),
+                }
+                break;
+            }
+            match Self::agreed(join_all(nodes.into_iter().map(|node| Self::read_node(admin, node))).await) {
+                Err(error) if error.is_retriable() && admin.now().monotonic < deadline => {}
+                result => return result,
+            }
+            admin.sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// The state that all brokers have that responded.
+    fn agreed(mut reads: Vec<kauri_client::Result<Self>>) -> kauri_client::Result<Self> {
+        reads.retain(|read| !read.as_ref().is_err_and(kauri_client::Error::is_retriable));
+        let mut states = reads.into_iter().collect::<kauri_client::Result<Vec<_>>>()?;
+        let last = match states.pop() {
+            Some(state) if states.iter().all(|other| *other == state) => return Ok(state),
+            Some(_) => "the brokers disagree; repair or stop the one whose metadata lags",
+            None => "no reachable node has the current metadata",
+        };
+        Err(AdminError::TimedOut { last: last.to_owned() }.into())
+    }
+
+    async fn read_node(admin: &Admin, node: i32) -> kauri_client::Result<Self> {
+        let admin = admin.pinned_to(node);
         let acls = optional(admin.describe_acls(AclFilter::default()).await)?;
         let quotas = optional(admin.describe_quotas().await)?.unwrap_or_default();
         let names = optional(admin.describe_users().await)?.unwrap_or_default().into_keys();
@@ -238,6 +275,14 @@ fn target_text(target: &QuotaTarget) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_reachable_brokers_must_agree() {
+        let lagging = Ok(Security { acls: [Acl::super_user("User:revoked")].into(), ..Security::default() });
+        let (current, down) = (Ok(Security::default()), Security::agreed(Vec::new()));
+        assert_eq!(Security::agreed(vec![current.clone(), current.clone(), down]), current);
+        assert!(Security::agreed(vec![current, lagging]).unwrap_err().is_retriable());
+    }
 
     #[test]
     fn everyone_who_gains_control_of_the_cluster_is_named() {

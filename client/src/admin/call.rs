@@ -65,6 +65,7 @@ impl Admin {
     where
         R: RequestMessage<Response: TryFrom<Response, Error = ApiKey>> + Clone + Into<Request>,
     {
+        let route = self.pinned_node.filter(|_| matches!(route, Route::Any)).map_or(route, Route::Node);
         let mut call = Call::new(route, self.dispatcher.now().monotonic, self.timeout);
         loop {
             let (id, response) = call.send(self, request.clone().into()).await?;

@@ -73,6 +73,8 @@ pub struct Admin {
     dispatcher: Arc<Owner<Dispatcher>>,
     timeout: Duration,
     fails_fast: bool,
+    /// Gets the requests that any broker could answer.
+    pinned_node: Option<i32>,
     has_tls: bool,
 }
 
@@ -83,6 +85,7 @@ impl Admin {
             dispatcher: Arc::new(drivers.start(Dispatcher::new(cluster))),
             timeout,
             fails_fast: false,
+            pinned_node: None,
         }
     }
 

@@ -21,6 +21,10 @@ use crate::{Result, connection::RequestError, io::Now, metadata::Metadata};
 /// Adds wire messages and the host's clock to [`Admin`]. Import it to call these methods.
 #[allow(async_fn_in_trait, reason = "callers use `Admin` itself, so they see that its futures are `Send`")]
 pub trait RawAdmin {
+    /// A handle that sends to `node` what any broker could answer, and [fails fast](Admin::fail_fast).
+    #[must_use]
+    fn pinned_to(&self, node: i32) -> Self;
+
     /// Sends a request to any broker, or to the coordinator of `group`. It must be safe to repeat: it is sent again
     /// until `read` returns a value or an error code that is not retriable.
     ///
@@ -79,6 +83,10 @@ pub trait RawAdmin {
 }
 
 impl RawAdmin for Admin {
+    fn pinned_to(&self, node: i32) -> Self {
+        Self { pinned_node: Some(node), ..self.clone().fail_fast() }
+    }
+
     async fn request<R, T>(
         &self,
         group: Option<&str>,

@@ -1,7 +1,7 @@
 //! Delays the offsets of groups and the records of position topics, which claim that other records were written.
 //!
 //! Invariant: a value is released only when the copies have reached high watermarks that were read after it. So after a
-//! forced promotion, applications repeat work and skip none. A partition that has stopped delays nothing.
+//! forced promotion, applications repeat work and skip none. A stopped or denied partition delays nothing.
 
 use std::{
     cell::RefCell,
@@ -82,7 +82,9 @@ impl<T> Delay<T> {
 
 fn lagging<'a>(goals: &'a Goals, progress: &Progress) -> Option<&'a TopicPartition> {
     let progress = progress.borrow();
-    let end = |key| progress.get(key).map_or(0, |it| if it.stop.is_some() { i64::MAX } else { it.copy.end });
+    let end = |key| {
+        progress.get(key).map_or(0, |it| if it.stop.is_some() || it.is_denied() { i64::MAX } else { it.copy.end })
+    };
     goals.iter().find(|(key, goal)| end(*key) < **goal).map(|(key, _)| key)
 }
 

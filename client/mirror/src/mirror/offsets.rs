@@ -58,11 +58,13 @@ impl GroupPair {
         for (key, source) in &self.source {
             let Some(&end) = bounds.copies.get(key) else { continue };
             let here = self.here.get(key).map(|it| it.offset);
-            // Without an offset, the group might start at the end.
-            let start = here.is_none().then(|| bare(bounds.source[key].log_start));
             if here > Some(source.offset) {
                 lowered.insert(key.clone(), source.clone());
-            } else if let Some(due) = due.and_then(|it| it.source.get(key)).or(start.as_ref()) {
+            } else {
+                // Without an offset, or with one below the log start, the group might start at the end.
+                let start = bare(bounds.source[key].log_start);
+                let due =
+                    due.and_then(|it| it.source.get(key)).filter(|it| it.offset >= start.offset).unwrap_or(&start);
                 let next = if due.offset < source.offset { due } else { source };
                 raised.extend((here < Some(next.offset.min(end))).then(|| (key.clone(), next.clone())));
             }
@@ -229,4 +231,21 @@ async fn fetch(
         groups::fetch(admin, group, is_topic, require_stable, &mut offsets).await?;
     }
     Ok(offsets)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_delayed_offset_follows_the_log_start_up_to_that_of_the_source() {
+        let key: TopicPartition = ("orders".into(), 0);
+        let at = |offset| GroupOffsets::from([(key.clone(), bare(offset))]);
+        let pair = |source| GroupPair { source: at(source), here: at(10) };
+        for (due, log_start, expected) in [(None, 30, 30), (Some(20), 30, 30), (Some(40), 30, 40), (None, 60, 50)] {
+            let source = [(key.clone(), Ends { log_start, ..Ends::default() })].into();
+            let bounds = Bounds { source, copies: [(key.clone(), 100)].into() };
+            assert_eq!(pair(50).changes(due.map(pair).as_ref(), &bounds).0, at(expected));
+        }
+    }
 }

@@ -23,12 +23,15 @@ use crate::{Destination, DestinationState, Difference, Error, Pattern, Reader, R
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What [`force_promotion`] cannot guarantee.
-pub const FORCED_PROMOTION_RISKS: [&str; 5] = [
+pub const FORCED_PROMOTION_RISKS: [&str; 6] = [
     "records that were not copied are lost, and the last transactions may be partial",
     "offsets of groups and position topics are older than the other records, so applications repeat work and counts may \
      be too high; a group whose offsets were never copied starts by its reset policy",
     "an application may skip records if it keeps its position elsewhere than in a group or a position topic, if it \
-     writes both its position and its records to position topics, or if a partition had stopped or was not in the same mirror",
+     writes both its position and its records to position topics, or if a partition had stopped, was denied to the \
+     mirror, or was not in the same mirror",
+    "if the source deleted records after the last copy of offsets, a group's offset may be below the log start, and \
+     auto.offset.reset=latest then skips records; start consumers with earliest",
     "records that the source has deleted or compacted away cannot be processed again, as in the repartition topics and \
      changelogs of streams",
     "the source's last changes of users, ACLs and configurations may be missing; check `kauri user list` and `kauri acl list`",

@@ -65,6 +65,12 @@ pub struct PartitionProgress {
 }
 
 impl PartitionProgress {
+    /// Whether the source does not let the login read it. It is retried, but only an operator can end that.
+    pub(super) fn is_denied(&self) -> bool {
+        let denial = kauri_protocol::error::ErrorCode::TopicAuthorizationFailed;
+        self.failure.as_ref().is_some_and(|(_, failure)| *failure == format!("the source: {denial}"))
+    }
+
     /// The offsets that the source has and the copy lacks.
     pub fn lag(&self) -> i64 {
         self.source.lag_of(self.copy.end)
@@ -426,6 +432,10 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
         let warnings = progress.iter().filter_map(|((topic, partition), it)| match (&it.stop, &it.failure) {
             (Some(Stop::Promoted), _) => None,
             (Some(stop), _) => Some(format!("partition {partition} of topic {topic} has stopped: {stop}")),
+            _ if it.is_denied() => Some(format!(
+                "topic {topic} is not copied, and offsets and position topics do not wait for it: give the login Read \
+                 on it at the source, or leave it out of --topics"
+            )),
             // Without the partition, so that an outage causes one warning for each topic.
             (_, Some((since, failure))) if now.since(*since) >= WARNING_DELAY => {
                 Some(format!("topic {topic} is not copied at present, and is retried: {failure}"))
