@@ -214,6 +214,8 @@ struct State {
     running: BTreeMap<Role, String>,
     /// Messages for the history, each with whether it fails the run.
     reports: Vec<(bool, String)>,
+    /// An invariant is broken, so no attempt is repeated.
+    has_failed: bool,
     /// The partitions of the source. Empty until the topics exist.
     logs: Vec<Log>,
     /// The group's last acknowledged offsets at the source.
@@ -273,7 +275,9 @@ impl Program {
             builder = builder.timeout(Duration::from_secs(5));
         }
         let mut link = Link::new(builder.connect_lazy_on(self.runtime.clone()).expect("the settings are valid"));
-        while let Err(setback) = self.attempt(&mut link).await {
+        while let Err(setback) = self.attempt(&mut link).await
+            && !self.state().has_failed
+        {
             self.note(&setback);
             self.state().running.insert(self.role, setback.to_string());
             link.forget_leaders();
@@ -381,6 +385,7 @@ impl Program {
 
     /// Fails the run.
     fn refuse(&self, problem: String) {
+        self.state().has_failed = true;
         self.state().reports.push((true, problem));
     }
 
