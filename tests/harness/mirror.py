@@ -18,6 +18,7 @@ class MirrorKafka(Kafka):
         "auto.create.topics.enable": "false",
         "offsets.topic.num.partitions": 2,
         "transaction.state.log.num.partitions": 2,
+        "share.coordinator.state.topic.num.partitions": 2,
         "group.initial.rebalance.delay.ms": 0,
         "log.cleaner.backoff.ms": 200,
         "log.segment.delete.delay.ms": 100,

@@ -12,6 +12,7 @@ import sys
 import threading
 
 import pytest
+from confluent_kafka import ShareConsumer
 
 import logs
 from harness import PASSWORD, ROOT, until, wire
@@ -272,6 +273,35 @@ def test_copies_are_equal(system):
     source = MirrorKafka(is_secure=True) if system == "kafka" else MirrorKauri(is_secure=True, compaction_check_interval_ms=200)
     with source, MirrorKauri(is_secure=True, compaction_check_interval_ms=200) as destination:
         check(source, destination)
+
+
+def test_a_queue_of_kafka_keeps_its_waiting_jobs():
+    with MirrorKafka() as kafka, MirrorKauri(1) as kauri:
+        kafka.kauri("topic create emails")
+        logs.write(logs.producer(kafka), "emails", 0, 10)
+        kafka.kauri("group configure mailers --set share.auto.offset.reset=earliest")
+        kafka.kauri("quota set --address 192.0.2.1 --connections 10")
+
+        def worker(cluster):
+            client = ShareConsumer({"bootstrap.servers": cluster.bootstrap, "group.id": "mailers"})
+            client.subscribe(["emails"])
+            return client, until("jobs", lambda: [it.offset() for it in client.poll(1)], 120)
+
+        client, jobs = worker(kafka)
+        assert jobs == list(range(10))
+        client.commit_sync()
+        client.close()
+        logs.write(logs.producer(kafka), "emails", 0, 5)
+        mirror = Mirror(kafka, kauri)
+        running = mirror.start()
+        assert mirror.catch_up()["groups"]["mailers"]["share"]
+        mirror.do("promote --quiet 1s", prints="auto.create.topics.enable=false at the source")
+        running.wait()
+        client, jobs = worker(kauri)
+        client.close()
+        assert jobs == list(range(10, 15))
+        kauri.kauri("group configs mailers --json", prints="earliest")
+        kauri.kauri("quota list", prints="192.0.2.1")
 
 
 if __name__ == "__main__":
