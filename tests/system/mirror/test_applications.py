@@ -15,8 +15,8 @@ from harness import ROOT, free_port
 from harness.clusters import Kauri
 from harness.programs import WORK, Program, passed
 
-# The backup's bytes per second on each node. A quota allows ten seconds of them at once.
-RATE, BURST_SECONDS = 500_000, 10
+# The backup's bytes per second on each node. A quota allows ten seconds of them at once, and each fetch may overdraw it by one.
+RATE, BURST_SECONDS = 500_000, 15
 PARTITIONS, WORDS = 3, 50
 
 
@@ -75,7 +75,7 @@ def back_up_under_load(cluster, seconds, per_second):
     # The ballast is copied first, so the applications are far ahead when their topics have their turn.
     for topic, partitions in {"ballast": 12, "lines": 1, "count-in": PARTITIONS, "count-out": PARTITIONS}.items():
         cluster.kauri(f"topic create {topic} --partitions {partitions}")
-    producer, size = logs.producer(cluster, batch_size=RATE // 10), cluster.size * RATE * (seconds + BURST_SECONDS + 2)
+    producer, size = logs.producer(cluster, batch_size=RATE // 10), cluster.size * RATE * (seconds + BURST_SECONDS)
     for partition in range(12):
         logs.write(producer, "ballast", partition, [(None, bytes(10_000))] * (size // 12 // 10_000))
     cluster.kauri(f"quota set --client kauri-backup --consume-bytes {RATE}")
