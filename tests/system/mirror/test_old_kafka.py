@@ -128,7 +128,7 @@ def test_an_old_cluster_is_read_and_copied():
             assert copied == expected, topic
     for flags, first in ("--offset 9", 9), ("--offset earliest --group readers", 0):
         values = [value.decode() for offset, _, value, _ in records(source, "created") if value and offset >= first]
-        assert source.kauri(f"consume created --exit {flags}").split() == values
+        assert source.kauri(f"consume created --exit {flags} --format '%s '").split() == values
     passed("a restore and the SDK's consumer have the same records")
 
     worker = Program(os.environ["CONNECT"], "distributed", "--group", "connect", "--listen", "127.0.0.1:0", KAURI_SDK_BOOTSTRAP=source.bootstrap)
