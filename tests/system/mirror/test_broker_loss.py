@@ -19,7 +19,7 @@ class Load(threading.Thread):
 
     def __init__(self, cluster, topic, is_transactional):
         super().__init__(daemon=True)
-        self.producer = logs.producer(cluster, topic if is_transactional else None, enable_idempotence=True, compression_type="lz4", log_level=0)
+        self.producer = logs.producer(cluster, topic if is_transactional else None, enable_idempotence=True, compression_type="lz4")
         self.topic, self.is_transactional, self.committed, self.stopping = topic, is_transactional, [], threading.Event()
         self.start()
 
