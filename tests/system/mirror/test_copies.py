@@ -290,7 +290,12 @@ def test_a_queue_of_kafka_keeps_its_waiting_jobs():
         client, jobs = worker(kafka)
         assert jobs == list(range(10))
         client.commit_sync()
+        # The start offset that Kafka reports trails by one acknowledgement.
+        logs.write(logs.producer(kafka), "emails", 0, 1)
+        until("another job", lambda: list(client.poll(1)))
+        client.commit_sync()
         client.close()
+        kafka.kauri("group describe mailers", prints="start 10 ")
         logs.write(logs.producer(kafka), "emails", 0, 5)
         mirror = Mirror(kafka, kauri)
         running = mirror.start()
@@ -299,7 +304,7 @@ def test_a_queue_of_kafka_keeps_its_waiting_jobs():
         running.wait()
         client, jobs = worker(kauri)
         client.close()
-        assert jobs == list(range(10, 15))
+        assert jobs == list(range(10, 16))
         kauri.kauri("group configs mailers --json", prints="earliest")
         kauri.kauri("quota list", prints="192.0.2.1")
 

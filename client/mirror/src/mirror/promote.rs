@@ -217,6 +217,8 @@ impl Mirror {
 fn warnings(Status { topics, groups, security, mut warnings }: Status) -> Vec<String> {
     let skipped = topics.iter().flat_map(|topic| &topic.skipped_configs);
     warnings.extend(skipped.map(|key| format!("configuration {key} is not copied")));
+    let queues = groups.iter().filter(|group| group.is_share && group.ahead == 0).map(|group| &group.name);
+    warnings.extend(queues.map(|it| format!("share group {it} repeats jobs that it finished after its start offsets")));
     let ahead = groups.iter().filter(|group| group.ahead > 0).map(|group| &group.name);
     warnings
         .extend(ahead.map(|it| format!("group {it} has run here, and keeps offsets that are ahead of the source's")));
