@@ -24,8 +24,8 @@ use kauri_protocol::{
 use super::{Error, Result, cut::Cut};
 use crate::{Pattern, error::reason, link::RETRY_PAUSE};
 
-/// The first pause lasts at most this long. It doubles whenever it was too short for a node.
-const FIRST_PAUSE_MS: i32 = 100;
+/// How long a node may take to respond to the pause. The other half is for resuming those that did.
+const PAUSE_WAIT: Duration = Duration::from_millis(PAUSE_MS_MAX.unsigned_abs() as u64 / 2);
 /// A node that takes longer for a step, or for the next part of its report, is left out.
 const STEP_WAIT: Duration = Duration::from_secs(2);
 const REPORT_WAIT: Duration = Duration::from_secs(8);
@@ -40,7 +40,6 @@ pub(super) struct Barrier<'a> {
     nodes: RefCell<Vec<i32>>,
     /// The logs whose holds are not needed any more.
     copied: RefCell<Vec<i64>>,
-    pause_ms: Cell<i32>,
 }
 
 enum Failure {
@@ -55,7 +54,7 @@ impl<'a> Barrier<'a> {
     /// The ids of the cuts derive from `seed`, which must be random.
     pub(super) fn new(admin: &'a Admin, seed: u64) -> Self {
         let (nodes, copied) = Default::default();
-        Self { admin, cut: Cell::new(seed.cast_signed()), nodes, copied, pause_ms: Cell::new(FIRST_PAUSE_MS) }
+        Self { admin, cut: Cell::new(seed.cast_signed()), nodes, copied }
     }
 
     /// A cut of the topics that match, or why this cluster gives none. It replaces the previous cut.
@@ -95,18 +94,12 @@ impl<'a> Barrier<'a> {
         let opened = self.broadcast(CutRequest { skipped: skipped.to_vec(), ..self.step(OPEN) }).await;
         let mut problems = Vec::new();
         let opened = succeeded(opened, &mut problems)?;
-        let pause_ms = self.pause_ms.get();
-        // The other half is for resuming the nodes that did respond.
-        let limit = Duration::from_millis(pause_ms.unsigned_abs().into()) / 2;
-        let pauses =
-            opened.iter().map(|(node, _)| self.send(*node, CutRequest { pause_ms, ..self.step(PAUSE) }, limit));
+        let pause = CutRequest { pause_ms: PAUSE_MS_MAX, ..self.step(PAUSE) };
+        let pauses = opened.iter().map(|(node, _)| self.send(*node, pause.clone(), PAUSE_WAIT));
         let paused = succeeded(join_all(pauses).await, &mut problems)?;
         let resume = |response: &CutResponse| CutRequest { token: response.token, ..self.step(RESUME) };
         let resumes = paused.iter().map(|(node, response)| self.send(*node, resume(response), STEP_WAIT));
         let resumed = succeeded(join_all(resumes).await, &mut problems)?;
-        if resumed.len() < opened.len() {
-            self.pause_ms.set((pause_ms * 2).min(PAUSE_MS_MAX));
-        }
         let reports = join_all(resumed.iter().map(|(node, _)| async { (*node, self.report_of(*node).await) })).await;
         let reports: Vec<_> = succeeded(reports, &mut problems)?.into_iter().flat_map(|(_, pages)| pages).collect();
         Cut::of(self.cut.get(), &reports, pattern).map_err(|missing| {
