@@ -179,9 +179,14 @@ impl Run {
         let Sent { charged_bytes, response_bytes, .. } = self.send(request);
         // Periodic work, or the removal of state, may fall into one request. A cost that a client can repeat counts.
         if self.check_memory(&request.label, charged_bytes) > FACTOR * charged_bytes + FREE_REQUEST_BYTES {
-            let (nanos, charged_bytes) = (self.read_charges(), self.send(request).charged_bytes);
-            let allowed = FACTOR * (self.read_charges() - nanos + charged_bytes) + FREE_REQUEST_BYTES;
-            let allocated = self.check_memory(&request.label, charged_bytes);
+            // A fetch waits, so a checkpoint may fall into its repetition, but not into two.
+            let repetitions = if matches!(request.api, ApiKey::Fetch | ApiKey::ShareFetch) { 2 } else { 1 };
+            let costs = (0..repetitions).map(|_| {
+                let (nanos, charged_bytes) = (self.read_charges(), self.send(request).charged_bytes);
+                let allowed = FACTOR * (self.read_charges() - nanos + charged_bytes) + FREE_REQUEST_BYTES;
+                (self.check_memory(&request.label, charged_bytes), allowed)
+            });
+            let (allocated, allowed) = costs.min().unwrap();
             self.check(&format!("each {} allocates", request.label), allocated, allowed);
         }
         if response_bytes > CROWD_RESPONSE_BYTES && self.crowds.insert(request.api) {

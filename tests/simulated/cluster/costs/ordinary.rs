@@ -163,6 +163,7 @@ impl Known {
                 (CreateTopics, "assignments")
                 | (ConsumerGroupHeartbeat, "topic_partitions")
                 | (ShareFetch, "acknowledgement_batches")
+                | (Import, "shares")
                 | (_, "forgotten_topics_data" | "deletions" | "assume_leaving") => Value::Number(0),
                 _ => Value::Number((api == DeleteAcls || !name.contains("filter")).into()),
             },
