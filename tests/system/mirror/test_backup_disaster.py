@@ -186,9 +186,19 @@ def back_up(store, cluster):
     hanging.produce("ledger", "never", partition=1)
     hanging.flush()
     held = r"no backup was made(?s:.*)partition 1 of topic ledger: the transaction of producer \d+"
-    run("kauri", "backup", "create", store.location, "--topics", "ledger", "--timeout", "3s", *cluster.admin(), code=1, prints=held)
+    run("kauri", "backup", "create", store.location, "--topics", "ledger", "--no-cut", "--timeout", "3s", *cluster.admin(), code=1, prints=held)
+    cluster.kauri("produce ledger --partition 1", stdin="behind\n")
+    hanging.produce("ledger", "never", partition=1)
+    hanging.flush()
+    beside = WORK / f"beside-{type(store).__name__}"
+    cluster.kauri(f"backup create {beside} --topics ledger")
+    cluster.kauri(f"restore {beside} --topic ledger --as drill")
+    stable, end = (consumer(cluster).get_watermark_offsets(TopicPartition(topic, 1), 60)[1] for topic in ("ledger", "drill"))
     hanging.abort_transaction()
-    passed("a run names the open transaction that holds it back")
+    until("the abort ends the transaction", lambda: "behind" in {it[4] for it in records(cluster, "ledger", "--read-committed")})
+    assert records(cluster, "drill") == records(cluster, "ledger", "--read-committed") and end == stable + 3, (stable, end)
+    cluster.kauri("topic delete drill")
+    passed("a cut has the records behind an open transaction, and a run without one names that transaction")
     fill(cluster, 84, 1)
     (outage if isinstance(store, Bucket) else create)(store, cluster)
     assert len(listed(store)["backups"]) == len(store.names("catalogs")) == 3 and not store.names("runs")
@@ -257,6 +267,7 @@ def check_restored(cluster, committed_before, original):
     for topic in "orders", "ledger":
         assert restored[topic] <= original[topic], f"{topic} has a record that was not committed"
         assert {str(number) for number, _ in committed_before} <= {it[4] for it in restored[topic]}, f"{topic} lacks a transaction"
+    assert {it[4] for it in restored["orders"]} == {it[4] for it in restored["ledger"]}, "a transaction is partial"
     latest = {key: int(value) for *_, key, value in sorted(restored["state"])}
     assert all(latest[str(number % KEYS)] >= number for number, _ in committed_before) and all(it % 4 != 3 for it in latest.values())
     for committed in consumer(cluster).committed([TopicPartition("orders", it) for it in range(3)], 60):
