@@ -662,7 +662,7 @@ impl Broker {
                             self.controller.respond(node, call, Forwarded::Applied(response.response));
                         }
                         Some(ProposalOrigin::Cut(cut)) => {
-                            self.cuts.on_applied(&self.replicas, now.monotonic, cut, id, entry.term)
+                            self.cuts.on_applied(&self.replicas, now.monotonic, cut, id, entry.term);
                         }
                         Some(ProposalOrigin::Liveness(node)) => self.cluster.liveness_settled(node),
                         _ => {}
@@ -694,7 +694,7 @@ impl Broker {
                             );
                         }
                         Some(ProposalOrigin::Cut(cut)) => {
-                            self.cuts.on_applied(&self.replicas, now.monotonic, cut, id, entry.term)
+                            self.cuts.on_applied(&self.replicas, now.monotonic, cut, id, entry.term);
                         }
                         Some(ProposalOrigin::Marker { node, call }) => {
                             self.coordinators.on_marker_result(node, call, Ok(()));

@@ -277,7 +277,7 @@ impl Pending {
             }
             match self.plan_read(broker, now, context, (&settings, is_committed)) {
                 Ok(Some(reading)) if !is_waiting_for_bytes || self.demand.selection == Selection::Suspect => {
-                    self.read(broker, now, context, reading)
+                    self.read(broker, now, context, reading);
                 }
                 Ok(_) => self.next_place(),
                 Err(error) => self.fail(error),

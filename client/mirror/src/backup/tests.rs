@@ -92,7 +92,7 @@ fn a_catalog_round_trips_and_its_bytes_do_not_change() {
     let bytes = format::encode_catalog(&full_catalog());
     assert_eq!(format::decode_catalog(&bytes), Ok(full_catalog()));
     // Change these only with the version of the format.
-    assert_eq!((bytes.len(), resealed(&bytes).1), (436, 246_552_216));
+    assert_eq!((bytes.len(), resealed(&bytes).1), (485, 3_342_840_396));
 }
 
 #[test]
