@@ -7,7 +7,7 @@
 //! let kauri = kauri_client::connect("127.0.0.1:9092").await?;
 //! kauri.send("greetings", "hello").await?;                       // on the disks of a majority
 //! let mut records = kauri.subscribe("greetings").group("workers").await?;
-//! while let Some(record) = records.next().await { work(record?).await?; }   // a Stream; what was worked on is committed
+//! while let Some(record) = records.next().await { work(record?).await?; }   // asking for the next record marks this one done
 //! # Ok(()) }
 //! ```
 //!
@@ -32,6 +32,7 @@
 //!   the record [may be there](Error::may_have_succeeded) nevertheless.
 //! - A consumer group processes every record at least once. A record is committed only after the application has asked
 //!   for the next one or has said that it is done; leaving the loop by `?` does not commit the record that failed.
+//!   Combinators that read ahead, such as `buffered`, ask before the work is done: commit manually with them.
 //! - A queue delivers a job until it is accepted, rejected or out of attempts, and never after a confirmed accept.
 //! - Every future may be dropped, as by `select!` and `timeout`. See *Cancel safety* on each method.
 //! - A missing topic is created if the broker allows that, and is an error otherwise. A refused connection, login or
