@@ -145,7 +145,7 @@ impl Security {
         found
     }
 
-    /// Sentences that name who gains a login or control of the cluster if this state is added to `here`.
+    /// Warnings about the users and administrators that the cluster `here` would gain from this state.
     pub(crate) fn new_access(&self, here: &Self) -> Vec<String> {
         let is_new =
             |user: &str| self.users.get(user).is_some_and(|it| !it.is_empty()) && !here.users.contains_key(user);

@@ -317,7 +317,7 @@ impl<'a, F: FnMut(Event<'_>)> Run<'a, F> {
 
     fn start_positions(&self, mut delay: Delay<StableEnds>) {
         let (mirror, known, progress) = (self.mirror, Rc::clone(&self.known), self.progress);
-        // Not the high watermarks: an open transaction may still write the records that its positions describe.
+        // Use last stable offsets: an open transaction may store a position before it writes the records.
         let ends = self.delayed.iter().map(|Partition { generation, reader, .. }| {
             ((reader.topic().name.clone(), reader.partition()), *generation, reader.ends().stable)
         });

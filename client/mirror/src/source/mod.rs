@@ -1,6 +1,6 @@
 //! The cluster that is copied: its topics, offsets and batches.
 //!
-//! Invariant: it gets only requests that read. A [`Reader`] fetches only in the leader epoch in which its position was
+//! Invariant: its records are never changed. A [`Reader`] fetches only in the leader epoch in which its position was
 //! checked against the source's log (KIP-320).
 
 mod reader;

@@ -31,7 +31,7 @@ const LOCK_BYTES: usize = LOCK_RANGES * RANGE_BYTES;
 const STATE_BYTES: usize = 43;
 /// A group may always have this many ranges and locked records together, so that others cannot starve it.
 const RANGES_GRANTED: u64 = 100;
-/// The largest encoded size of the states, with the granted ranges of all groups.
+/// The size limit for restored states: the normal limit, plus the ranges that each group may have beyond it.
 pub const IMPORTED_BYTES_MAX: usize = BYTES_MAX + GROUPS_MAX * RANGES_GRANTED as usize * LOCK_BYTES;
 /// The locks that first deliveries leave to redeliveries, which make a full state shrink again.
 const REDELIVERY_LOCKS: u64 = 1000;

@@ -121,7 +121,7 @@ impl Store {
         if let (Some(password), Ok(mac)) = (password, at(file, &[2])) {
             password::check_pkcs12(safes, mac, password)?;
         }
-        // Keys and certificates have the id that pairs them.
+        // A private key and its certificate carry the same local key id.
         let (mut store, mut keys, mut certificates) = (Self::default(), Vec::new(), Vec::new());
         for safe in children(AnyRef::from_der(safes)?)? {
             let content = at(safe, &[1, 0])?;
