@@ -32,7 +32,7 @@
 //!   the record [may be there](Error::may_have_succeeded) nevertheless.
 //! - A consumer group processes every record at least once. A record is committed only after the application has asked
 //!   for the next one or has said that it is done; leaving the loop by `?` does not commit the record that failed.
-//!   Combinators that read ahead, such as `buffered`, ask before the work is done: commit manually with them.
+//!   `Stream` adapters may ask before the work is done, so they are refused unless commits are manual.
 //! - A queue delivers a job until it is accepted, rejected or out of attempts, and never after a confirmed accept.
 //! - Every future may be dropped, as by `select!` and `timeout`. See *Cancel safety* on each method.
 //! - A missing topic is created if the broker allows that, and is an error otherwise. A refused connection, login or

@@ -41,9 +41,10 @@ use crate::{
 /// | is killed | comes again, with all others since the last commit |
 ///
 /// So finish a record, including the acknowledgements of any records that you sent for it, before you ask for the next
-/// one. **Adapters that read ahead**, such as `buffered`, `for_each_concurrent` and `chunks`, ask too early, and so
-/// does a loop that passes records to other tasks. For concurrent work use [`Subscription::next_batch`] and finish the
-/// batch, or commit manually.
+/// one. For concurrent work use [`Subscription::next_batch`] and finish the batch, or commit manually.
+///
+/// It is a [`Stream`] only without a group or with [manual commits](crate::Subscribe::manual_commits). Otherwise the
+/// stream's first item is [`Error::Config`], because adapters such as `buffered` ask before the work is done.
 ///
 /// # Errors
 ///
@@ -441,6 +442,13 @@ impl Stream for Subscription {
     type Item = Result<Record>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let commits = |task: &mut ReaderTask| task.is_transactional || task.member().is_some_and(|it| is_automatic(it));
+        if !self.is_terminated && self.task.with(|state| commits(&mut state.machine)) {
+            self.is_terminated = true;
+            let problem = "a Stream adapter may read ahead, and this subscription would commit the unfinished records; \
+                           loop over `next` or `next_batch`, or subscribe with `manual_commits`";
+            return Poll::Ready(Some(Err(Error::Config(problem.to_owned()))));
+        }
         self.poll_take(context, ReaderTask::next_record)
     }
 }

@@ -421,15 +421,34 @@ fn dropped_reads_lose_no_record() {
 #[test]
 fn closing_the_client_ends_a_waiting_stream() {
     let world = run(world(10), async |harness| {
-        let (kauri, records) = member(harness).await;
+        let (kauri, mut records) = member(harness).await;
         let close = async {
             harness.sleep(SECOND / 2).await;
             kauri.close().await
         };
-        let (all, closed) = futures_util::future::join(records.try_collect::<Vec<_>>(), close).await;
+        let read = async {
+            let mut all = Vec::new();
+            while let Some(record) = records.next().await {
+                all.push(record?);
+            }
+            Ok::<_, Error>(all)
+        };
+        let (all, closed) = futures_util::future::join(read, close).await;
         assert_eq!((all.unwrap().len(), closed), (20, Ok(())));
     });
     assert!(committed(&world, 0) == 10 && committed(&world, 1) == 10 && has_left(&world));
+}
+
+#[test]
+fn an_adapter_that_reads_ahead_commits_no_unfinished_record() {
+    let world = run(world(10), async |harness| {
+        let (_kauri, records) = member(harness).await;
+        let mut results = records.map_ok(|_| std::future::pending::<Result<(), Error>>()).try_buffered(8);
+        let first = harness.timeout(10 * SECOND, results.next()).await;
+        assert!(matches!(first, Some(Some(Err(Error::Config(_))))), "{first:?}");
+        assert_eq!(results.next().await, None);
+    });
+    assert_eq!((committed(&world, 0), committed(&world, 1)), (0, 0));
 }
 
 #[test]
