@@ -26,7 +26,10 @@ use super::{
     config::GroupConfig,
     coordinator::Coordinator,
     membership::{Change, Identity},
-    protocol::{PROTOCOL_TYPE, Subscription, TopicPartition, decode_assignment, encode_assignment, encode_sticky},
+    protocol::{
+        PROTOCOL_TYPE, Subscription, TopicPartition, decode_assignment, decode_assignment_data, encode_assignment,
+        encode_sticky,
+    },
 };
 use crate::{
     cluster::{CallError, CallId, Cluster, SILENCE_CHECK},
@@ -403,9 +406,12 @@ impl ClassicMember {
                 response.error_code
             }
             Ok(Response::SyncGroup(response)) if response.error_code.is_ok() => {
-                let assignment = decode_assignment(response.assignment).map_err(|error| {
+                let assignment = decode_assignment(response.assignment.clone()).map_err(|error| {
                     GroupError::Incompatible(format!("the leader's assignment is malformed: {error}"))
                 })?;
+                if let Some(custom) = &config.custom_assignor {
+                    custom.on_assignment(decode_assignment_data(response.assignment));
+                }
                 self.last_assignment = (assignment.clone(), self.identity.generation);
                 self.phase = Phase::Member;
                 self.last = None;
@@ -563,8 +569,10 @@ impl LeaderState {
             Some(custom) => assignor::assign_custom(&**custom, self.members.clone(), &self.partitions),
             None => assignor::assign(self.assignor, self.members.clone(), &self.partitions),
         };
-        let assign =
-            |(member_id, share)| Ok(SyncGroupRequestAssignment { member_id, assignment: encode_assignment(&share)? });
+        let assign = |(member_id, share)| {
+            let data = self.custom.as_ref().map(|custom| custom.assignment_data(&member_id));
+            Ok(SyncGroupRequestAssignment { member_id, assignment: encode_assignment(&share, data.as_ref())? })
+        };
         shares.into_iter().map(assign).collect()
     }
 

@@ -366,6 +366,12 @@ impl GroupConsumer {
         self.changed = true;
     }
 
+    /// Begins a rebalance of a classic group.
+    pub(crate) fn rejoin(&mut self) {
+        self.membership.note_release();
+        self.changed = true;
+    }
+
     /// See [`Consumer::seek`]. It also works for a partition that was revoked while the application was processing its
     /// records: the next owner then begins at `start`, or at the last commit if `start` is not an offset.
     pub fn seek(&mut self, topic: &str, partition: i32, start: Start) -> bool {

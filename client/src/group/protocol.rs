@@ -58,11 +58,14 @@ impl Subscription {
 }
 
 /// Encodes one member's assignment for SyncGroup.
-pub(super) fn encode_assignment(partitions: &BTreeSet<TopicPartition>) -> Result<Bytes, EncodeError> {
+pub(super) fn encode_assignment(
+    partitions: &BTreeSet<TopicPartition>,
+    user_data: Option<&Bytes>,
+) -> Result<Bytes, EncodeError> {
     let mut writer = Writer::new();
     writer.put_i16(VERSION);
     put_partitions(&mut writer, partitions)?;
-    put_bytes(&mut writer, None)?;
+    put_bytes(&mut writer, user_data)?;
     Ok(writer.into_bytes())
 }
 
@@ -74,6 +77,13 @@ pub(crate) fn decode_topics(bytes: Bytes) -> Result<BTreeSet<Str>, DecodeError> 
 /// Decodes a member's assignment. Empty bytes mean that the group's leader assigned it nothing.
 pub(super) fn decode_assignment(bytes: Bytes) -> Result<BTreeSet<TopicPartition>, DecodeError> {
     decode_assignment_up_to(bytes, usize::MAX)
+}
+
+/// The user data of a member's assignment. Empty if it has none.
+pub(super) fn decode_assignment_data(bytes: Bytes) -> Bytes {
+    let mut reader = Reader::new(bytes);
+    let partitions = reader.i16().and_then(|_| read_partitions(&mut reader, usize::MAX));
+    partitions.and_then(|_| byte_string(&mut reader)).ok().flatten().unwrap_or_default()
 }
 
 /// As [`decode_assignment`], but ends after `count_max` partitions.
@@ -191,7 +201,7 @@ mod tests {
 
     #[test]
     fn assignments_have_the_layout_of_kafka() {
-        let bytes = encode_assignment(&partition_set(&[("ab", 1), ("ab", 3)])).unwrap();
+        let bytes = encode_assignment(&partition_set(&[("ab", 1), ("ab", 3)]), None).unwrap();
         let expected =
             [&[0, 3][..], &[0, 0, 0, 1, 0, 2], b"ab", &[0, 0, 0, 2, 0, 0, 0, 1, 0, 0, 0, 3], &[0xff; 4]].concat();
         assert_eq!(bytes, expected);

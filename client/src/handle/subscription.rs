@@ -166,6 +166,15 @@ impl Subscription {
         });
     }
 
+    /// Begins a rebalance, so that a [`CustomAssignor`](crate::CustomAssignor) gets this member's new user data. It does
+    /// nothing without a classic group, or while a join is in flight.
+    pub fn rejoin(&self) {
+        self.task.with(|state| {
+            state.machine.member().into_iter().for_each(GroupConsumer::rejoin);
+            state.wake_driver();
+        });
+    }
+
     /// Commits all records that were handed out, including the last one.
     ///
     /// # Errors

@@ -70,6 +70,14 @@ pub trait CustomAssignor: fmt::Debug + Send + Sync + 'static {
     /// Returns the owner of each partition as an index into `members`. A partition is not read if it is left out, or
     /// if its owner does not exist or does not subscribe to its topic.
     fn assign(&self, members: &[Member], partitions: &BTreeMap<Str, i32>) -> BTreeMap<(Str, i32), usize>;
+
+    /// Runs on the leader after [`CustomAssignor::assign`]: the bytes that a member gets with its partitions.
+    fn assignment_data(&self, _member_id: &Str) -> Bytes {
+        Bytes::new()
+    }
+
+    /// Runs on each member after each rebalance, with its [`CustomAssignor::assignment_data`], which may be malformed.
+    fn on_assignment(&self, _data: Bytes) {}
 }
 
 /// A member as the leader sees it.
