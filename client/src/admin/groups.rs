@@ -25,7 +25,7 @@ use super::{
     dispatcher::Route,
 };
 use crate::{
-    ErrorKind, Result,
+    CommittedOffset, ErrorKind, Result,
     group::{Position, commit_topics, decode_assignment_up_to, decode_topics, fetch_request, fetched_offsets},
 };
 
@@ -253,7 +253,15 @@ impl Admin {
     /// # Errors
     /// `AccessDenied` without `Describe` on the group. A missing group is no error: it has no offsets.
     pub async fn group_offsets(&self, group: &str) -> Result<GroupOffsets> {
-        self.fetch_offsets(group, false).await
+        self.fetch_offsets(group, false, |it| it.offset).await
+    }
+
+    /// As [`Admin::group_offsets`], with the metadata that was committed with each offset.
+    ///
+    /// # Errors
+    /// As [`Admin::group_offsets`].
+    pub async fn group_commits(&self, group: &str) -> Result<BTreeMap<(Str, i32), CommittedOffset>> {
+        self.fetch_offsets(group, false, |it| it).await
     }
 
     /// As [`Admin::group_offsets`], but waits for transactions that have offsets pending (KIP-447).
@@ -261,15 +269,20 @@ impl Admin {
     /// # Errors
     /// As [`Admin::group_offsets`], and `Unavailable` if such a transaction outlasts the timeout.
     pub async fn stable_group_offsets(&self, group: &str) -> Result<GroupOffsets> {
-        self.fetch_offsets(group, true).await
+        self.fetch_offsets(group, true, |it| it.offset).await
     }
 
-    async fn fetch_offsets(&self, group: &str, require_stable: bool) -> Result<GroupOffsets> {
+    async fn fetch_offsets<T>(
+        &self,
+        group: &str,
+        require_stable: bool,
+        part: fn(CommittedOffset) -> T,
+    ) -> Result<BTreeMap<(Str, i32), T>> {
         let request = OffsetFetchRequest { require_stable, ..fetch_request(group.into(), None) };
         self.call(Route::group(group), request, |response| {
             let (offsets, errors) = fetched_offsets(response);
             errors.into_iter().try_for_each(|error| check(error, None))?;
-            Ok(offsets.into_iter().filter_map(|(partition, offset)| Some((partition, offset?.offset))).collect())
+            Ok(offsets.into_iter().filter_map(|(partition, offset)| Some((partition, part(offset?)))).collect())
         })
         .await
     }
