@@ -21,6 +21,7 @@ use kauri_protocol::{
         import_security::{REFUSED, SecurityNote},
         offset_commit::{MIRROR_GENERATION, OffsetCommitRequestPartition, OffsetCommitRequestTopic},
     },
+    records::BatchHeader,
     wire::{Str, Uuid},
 };
 
@@ -101,9 +102,10 @@ impl Writer {
         };
         let ImportPartitionResponse { log_start_offset: log_start, end_offset: end, last_epoch, synced_ms, .. } =
             response;
+        let last_batch = BatchHeader::parse(&response.last_batch).ok();
         let message = || response.error_message.as_ref().map_or(response.error_code.to_string(), Str::to_string);
         match response.error_code {
-            ErrorCode::None => self.position = Position { log_start, end, last_epoch, synced_ms },
+            ErrorCode::None => self.position = Position { log_start, end, last_epoch, last_batch, synced_ms },
             ErrorCode::PolicyViolation => self.link = LeaderState::Stopped(Stop::Promoted),
             ErrorCode::InvalidRecord
             | ErrorCode::CorruptMessage

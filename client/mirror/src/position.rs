@@ -1,6 +1,6 @@
 //! How far a partition is copied, and the step from one position to the next.
 
-use kauri_protocol::records::BatchView;
+use kauri_protocol::records::{BatchHeader, BatchView};
 
 /// All that a copy must remember about a partition. It is stored atomically with the batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -10,6 +10,8 @@ pub struct Position {
     pub end: i64,
     /// The leader epoch of the last batch, or -1.
     pub last_epoch: i32,
+    /// The header of the last batch. That batch ends at `end`, unless the log start is there too.
+    pub last_batch: Option<BatchHeader>,
     /// The last time at which the copy was empty or complete, in milliseconds since 1970. -1 before the copy begins.
     pub synced_ms: i64,
 }
@@ -17,7 +19,7 @@ pub struct Position {
 impl Default for Position {
     /// Nothing is copied yet.
     fn default() -> Self {
-        Self { log_start: 0, end: 0, last_epoch: -1, synced_ms: -1 }
+        Self { log_start: 0, end: 0, last_epoch: -1, last_batch: None, synced_ms: -1 }
     }
 }
 

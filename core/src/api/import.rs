@@ -203,9 +203,10 @@ impl Pending {
         let response = &mut self.response.topics[topic].partitions[partition];
         self.open -= 1;
         response.error_code = position.err().unwrap_or(ErrorCode::None);
-        if let Ok((log_start, Imported { until, last_epoch, synced })) = position {
+        if let Ok((log_start, Imported { until, last_epoch, last_batch, synced })) = position {
             (response.log_start_offset, response.end_offset) = (log_start.0, until.0);
             (response.last_epoch, response.synced_ms) = (last_epoch.0, synced.0);
+            response.last_batch = last_batch.map(|header| header.encode().to_vec().into()).unwrap_or_default();
         }
     }
 }

@@ -250,6 +250,30 @@ async fn verify_finds_a_batch_that_the_copy_lacks() {
 }
 
 #[tokio::test]
+async fn other_records_at_the_same_offsets_and_in_the_same_epoch_stop_the_mirror_and_the_promotion() {
+    let (pair, lost) = (Pair::start().await, Pair::start().await);
+    send(&pair.source, ["new", "newer"]).await;
+    send(&lost.source, ["old"]).await;
+    // The copy gets the batches of another cluster, as if its source had lost those.
+    let [source, earlier] = [&pair, &lost].map(|it| Source::new(&it.source, SourceOptions::default()));
+    let topic = earlier.topics(&Pattern::default()).await.unwrap().remove(0);
+    let chunk = earlier.read(&mut earlier.reader(&topic, 0, Position::default()), 1 << 20).await.unwrap().unwrap();
+    let (topic, destination) =
+        (source.topics(&Pattern::default()).await.unwrap().remove(0), Destination::new(&pair.destination));
+    let prepared = destination.prepare(&[(TOPIC.into(), &topic)], false).await.unwrap();
+    let DestinationState::Mirror(mirror) = &prepared[0].state else { panic!("{prepared:?}") };
+    destination.write(&mut Writer::new(mirror, 0), &chunk).await.unwrap();
+
+    let stop = "diverged: the source has other records than the copy at offset 3";
+    let error = pair.mirror.promote(QUICK, |_| {}).await.unwrap_err();
+    assert!(error.to_string().contains(stop), "{error}");
+    pair.run_until(|_| pair.warnings.borrow().iter().any(|it| it.contains(stop))).await;
+    // A backup continues in this way from the position in its catalog.
+    let error = source.read(&mut source.reader(&topic, 0, chunk.after), 1 << 20).await.unwrap_err();
+    assert!(error.to_string().contains(stop), "{error}");
+}
+
+#[tokio::test]
 async fn resets_and_deletions_of_offsets_are_copied_or_stop_the_promotion() {
     let pair = Pair::start().await;
     let (there, here) = (pair.source.admin(), pair.destination.admin());

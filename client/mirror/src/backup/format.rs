@@ -10,7 +10,7 @@ use kauri_protocol::{
     acl::{Operation, Pattern, Permission, Resource},
     crc,
     messages::{alter_mirror::SourceConfig, cut::ShareProgress, export_users::StoredCredential},
-    records::{BatchView, Batches},
+    records::{BatchHeader, BatchView, Batches, HEADER_BYTES},
     wire::{Reader, Str, Uuid},
 };
 
@@ -18,7 +18,7 @@ use super::{Catalog, PartitionCopy, TopicCopy, catalog::Part, names::DataName};
 use crate::{Committed, Position, Security, Topic};
 
 const MAGIC: &[u8; 8] = b"KAURIBAK";
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 const HEAD_BYTES: usize = MAGIC.len() + 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,7 +145,7 @@ structures! {
     SourceConfig { name, value, is_override }
     PartitionCopy { position, stable, tombstone_horizon, shares, pages, objects }
     ShareProgress { group, start_offset, ranges }
-    Position { log_start, end, last_epoch, synced_ms }
+    Position { log_start, end, last_epoch, last_batch, synced_ms }
     Part { name, checksum, start, end, bytes, oldest_ms, newest_ms }
     DataName { run, number }
     Committed { offset, leader_epoch, metadata }
@@ -179,6 +179,7 @@ converted! {
     u64 as [u8; 8]: |it| it.to_be_bytes(), |it| Some(Self::from_be_bytes(it));
     f64 as [u8; 8]: |it| it.to_be_bytes(), |it| Some(Self::from_be_bytes(it));
     Uuid as [u8; 16]: |it| it.0, |it| Some(Self(it));
+    BatchHeader as [u8; HEADER_BYTES]: Self::encode, |it| Self::parse(&it).ok();
     bool as i8: |it| i8::from(*it), |it| matches!(it, 0 | 1).then_some(it == 1);
     Str as Bytes: |it| it.as_bytes().clone(), |it| Self::from_utf8(it).ok();
     Resource as i8: |it| *it as i8, Self::from_code;

@@ -57,7 +57,9 @@ fn catalog(pattern: &str, name: &str, offsets: &[i64]) -> Catalog {
     let configs = vec![SourceConfig { name: "retention.ms".into(), value: "-1".into(), is_override: true }];
     let (name, id) = (name.into(), Uuid([1; 16]));
     let topic = Topic { name, cluster_id: "c".into(), id, partitions: 1, leader_epoch: 2, configs };
-    let position = Position { log_start: offsets[0], end: offsets[offsets.len() - 1] + 1, last_epoch: 1, synced_ms: 9 };
+    let (part, bytes) = object(offsets[offsets.len() - 1]);
+    let last_batch = Some(*format::decode_object(&bytes, &part).unwrap()[0].header());
+    let position = Position { log_start: offsets[0], end: part.end, last_epoch: 1, last_batch, synced_ms: 9 };
     let objects = offsets.iter().map(|offset| object(*offset).0).collect();
     let topics = vec![TopicCopy {
         topic,
@@ -92,7 +94,7 @@ fn a_catalog_round_trips_and_its_bytes_do_not_change() {
     let bytes = format::encode_catalog(&full_catalog());
     assert_eq!(format::decode_catalog(&bytes), Ok(full_catalog()));
     // Change these only with the version of the format.
-    assert_eq!((bytes.len(), resealed(&bytes).1), (485, 3_342_840_396));
+    assert_eq!((bytes.len(), resealed(&bytes).1), (609, 552_848_073));
 }
 
 #[test]
@@ -119,8 +121,8 @@ fn other_content_and_newer_versions_are_refused() {
     assert_eq!(format::decode_object(&object(1).1, &object(2).0).err(), other);
     assert_eq!(format::decode_catalog(&object(1).1).err(), other);
     let mut newer = format::encode_catalog(&full_catalog()).to_vec();
-    newer[8] = 3;
-    assert_eq!(format::decode_catalog(&resealed(&newer).0), Err(Defect::OtherVersion(3)));
+    newer[8] = 4;
+    assert_eq!(format::decode_catalog(&resealed(&newer).0), Err(Defect::OtherVersion(4)));
 }
 
 proptest! {

@@ -28,7 +28,7 @@ use kauri_protocol::{
         cut::CUT_REPLICA,
         describe_configs::{DescribeConfigsResource, DescribeConfigsResult},
         describe_producers::DescribeProducersTopicRequest,
-        fetch::{FetchPartition, FetchTopic, ReplicaState},
+        fetch::{FetchPartition, FetchPartitionData, FetchTopic, ReplicaState},
         list_offsets::{EARLIEST_TIMESTAMP, LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsTopic},
         offset_for_leader_epoch::{OffsetForLeaderPartition, OffsetForLeaderTopic},
     },
@@ -325,6 +325,32 @@ impl Source {
             })
         });
         deliver(&mut readers, response, |reader, end| reader.check(end.leader_epoch, end.end_offset));
+        self.check_batches(node, readers).await;
+    }
+
+    /// Fetches the last batch of each copy from the source, and compares the two.
+    async fn check_batches(&self, node: i32, mut readers: Vec<&mut Reader>) {
+        readers.retain(|reader| reader.batch_to_check().is_some());
+        while !readers.is_empty() {
+            // Uncommitted records too: the batch that replaced the copy's may be one of an open transaction.
+            let mut request =
+                FetchRequest { isolation_level: 0, ..fetch_request(&readers, Duration::ZERO, PARTITION_BYTES_MAX) };
+            let partitions = request.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
+            for (partition, batch) in partitions.zip(readers.iter().filter_map(|reader| reader.batch_to_check())) {
+                partition.fetch_offset = batch.last_offset();
+                // A message of format 0 or 1 may be larger than its conversion.
+                partition.partition_max_bytes = batch.batch_bytes.saturating_mul(2).try_into().unwrap_or(i32::MAX);
+            }
+            let mut parts = fetch_parts(&self.admin, node, request, &mut readers).await.into_iter();
+            // The first batch of a response may exceed all limits, so each round checks at least one reader.
+            let mut has_room = true;
+            readers.retain_mut(|reader| {
+                let Some(data) = parts.next().flatten() else { return false };
+                let had_room = has_room;
+                has_room &= record_bytes(&data) == 0;
+                !reader.check_batch(data, had_room)
+            });
+        }
     }
 
     /// One fetch for readers that `node` leads. Returns a chunk or `None` for each. Earlier readers get the bytes first.
@@ -340,36 +366,51 @@ impl Source {
         // Small fetches keep a limited rate even.
         let bytes_max = rate.map_or(bytes_max, |rate| bytes_max.min(usize::try_from(rate / 4).unwrap_or(usize::MAX)));
         let sent = self.admin.now();
-        let responses = match self.fetches.request_once(node, fetch_request(&readers, wait, bytes_max)).await {
-            Ok(response) if response.error_code.is_ok() => response.responses,
-            failed => {
-                lose(&mut readers, &failed.map_or_else(|error| reason(&error), |it| it.error_code.to_string()));
-                return vec![None; readers.len()];
-            }
-        };
-        // A response names its topics by id or by name, depending on its version.
-        let mut found = BTreeMap::new();
-        for topic in responses {
-            let key = |partition| (topic.topic_id, topic.topic.clone(), partition);
-            found.extend(topic.partitions.into_iter().map(|it| (key(it.partition_index), it)));
-        }
+        let parts = fetch_parts(&self.fetches, node, fetch_request(&readers, wait, bytes_max), &mut readers).await;
         if let Some(rate) = rate {
-            let bytes: usize = found.values().flat_map(|it| &it.records).map(|records| records.len()).sum();
+            let bytes: usize = parts.iter().flatten().map(record_bytes).sum();
             let cost = Duration::from_secs_f64(bytes as f64 / rate as f64);
             self.next_fetch.set(self.next_fetch.get().max(sent.monotonic) + cost);
         }
         let now_ms = self.admin.now().wall_ms;
-        let accept = |reader: &mut Reader| {
-            let (topic, partition) = (reader.topic(), reader.partition());
-            let by_id = found.remove(&(topic.id, Str::default(), partition));
-            let data = by_id.or_else(|| found.remove(&(Uuid::ZERO, topic.name.clone(), partition)));
-            if data.is_none() {
-                reader.link = LeaderState::Lost(NOT_IN_RESPONSE.to_owned());
-            }
-            reader.accept(data?, sent.wall_ms, now_ms)
-        };
-        readers.into_iter().map(accept).collect()
+        readers.into_iter().zip(parts).map(|(reader, data)| reader.accept(data?, sent.wall_ms, now_ms)).collect()
     }
+}
+
+/// Sends a fetch, and returns each reader's part of the response. Readers without one lose their leader.
+async fn fetch_parts(
+    admin: &Admin,
+    node: i32,
+    request: FetchRequest,
+    readers: &mut [&mut Reader],
+) -> Vec<Option<FetchPartitionData>> {
+    let responses = match admin.request_once(node, request).await {
+        Ok(response) if response.error_code.is_ok() => response.responses,
+        failed => {
+            lose(readers, &failed.map_or_else(|error| reason(&error), |it| it.error_code.to_string()));
+            return vec![None; readers.len()];
+        }
+    };
+    // A response names its topics by id or by name, depending on its version.
+    let mut found = BTreeMap::new();
+    for topic in responses {
+        let key = |partition| (topic.topic_id, topic.topic.clone(), partition);
+        found.extend(topic.partitions.into_iter().map(|it| (key(it.partition_index), it)));
+    }
+    let part = |reader: &mut &mut Reader| {
+        let (topic, partition) = (reader.topic(), reader.partition());
+        let by_id = found.remove(&(topic.id, Str::default(), partition));
+        let data = by_id.or_else(|| found.remove(&(Uuid::ZERO, topic.name.clone(), partition)));
+        if data.is_none() {
+            reader.link = LeaderState::Lost(NOT_IN_RESPONSE.to_owned());
+        }
+        data
+    };
+    readers.iter_mut().map(part).collect()
+}
+
+fn record_bytes(data: &FetchPartitionData) -> usize {
+    data.records.iter().map(|records| records.len()).sum()
 }
 
 fn fetch_request(readers: &[&mut Reader], wait: Duration, bytes_max: usize) -> FetchRequest {

@@ -1,6 +1,7 @@
 //! Turns the fetch responses of one partition into chunks, and decides when the copy must stop.
 //!
 //! Invariant: only a later batch or the source's log start proves that offsets are gone. An empty response never does.
+//! A position holds only if the source has the copy's last leader epoch, and no other batch in place of its last one.
 
 use std::{ops::Range, sync::Arc};
 
@@ -12,7 +13,7 @@ use kauri_protocol::{
         cut::UNKNOWN_CUT,
         fetch::{AbortedTransaction, FetchPartitionData},
     },
-    records::{BatchView, FetchedBatches},
+    records::{BatchHeader, BatchView, Compression, FetchedBatches},
 };
 
 use crate::{Chunk, Position, Stop, Topic, link::LeaderState};
@@ -179,20 +180,59 @@ impl Reader {
         } else if self.next < self.ends.log_start {
             self.deleted_before_copy = (synced_ms >= 0).then_some(self.next..self.ends.log_start);
             self.next = self.ends.log_start;
-        } else if self.next > self.ends.high_watermark {
-            // The aborted batches after the copy's end may have been truncated.
+        } else {
+            // The source may have replaced the aborted batches after the copy's end.
             self.next = end.max(self.ends.log_start);
         }
+    }
+
+    /// The copy's last batch, unless one side has deleted it.
+    pub(super) fn batch_to_check(&self) -> Option<BatchHeader> {
+        self.position.last_batch.filter(|_| self.position.end > self.position.log_start.max(self.ends.log_start))
+    }
+
+    /// Takes the response to a fetch of [`Reader::batch_to_check`]. Leader epochs miss a source that lost records and
+    /// wrote others, if its format has no epochs or if the epoch stayed the same.
+    ///
+    /// Returns false if the batch must be fetched again, because other partitions left no room for it.
+    pub(super) fn check_batch(&mut self, data: FetchPartitionData, had_room: bool) -> bool {
+        let Some(copied) = self.batch_to_check() else { return true };
+        match data.error_code {
+            // Damage to a batch that is copied must not keep the copy from being promoted.
+            ErrorCode::None | ErrorCode::CorruptMessage => {}
+            error => self.fail(error),
+        }
+        if data.error_code.is_error() {
+            return true;
+        }
+        let is_compacted = self.topic.has_policy("compact");
+        let mut batches = FetchedBatches::new(data.records.unwrap_or_default().to_bytes()).converted(WRAPPER_BYTES_MAX);
+        match batches.find(|it| !it.as_ref().is_ok_and(|it| it.header().last_offset() < copied.last_offset())) {
+            Some(Ok(found)) if found.validate_crc().is_ok() && contradicts(found.header(), &copied, is_compacted) => {
+                let reason = format!("the source has other records than the copy at offset {}", copied.last_offset());
+                self.link = LeaderState::Stopped(Stop::Diverged(reason));
+            }
+            Some(_) => {}
+            None if !had_room => return false,
+            // Compaction may have removed the end of the log.
+            None if is_compacted && data.high_watermark >= copied.next_offset() => {}
+            None => self.link = LeaderState::Lost(format!("it serves no batch at offset {}", copied.last_offset())),
+        }
+        true
+    }
+
+    fn fail(&mut self, error: ErrorCode) {
+        self.link = match error {
+            ErrorCode::CorruptMessage => LeaderState::Stopped(self.damaged(error)),
+            UNKNOWN_CUT => LeaderState::Stopped(Stop::HoldLost),
+            error => LeaderState::Lost(error.to_string()),
+        };
     }
 
     /// Takes this partition's part of a fetch that was sent at `sent_ms`.
     pub(super) fn accept(&mut self, data: FetchPartitionData, sent_ms: i64, now_ms: i64) -> Option<Chunk> {
         if data.error_code.is_error() {
-            self.link = match data.error_code {
-                ErrorCode::CorruptMessage => LeaderState::Stopped(self.damaged(data.error_code)),
-                UNKNOWN_CUT => LeaderState::Stopped(Stop::HoldLost),
-                error => LeaderState::Lost(error.to_string()),
-            };
+            self.fail(data.error_code);
             return None;
         }
         let (log_start, high_watermark) = (data.log_start_offset, data.high_watermark);
@@ -263,6 +303,7 @@ impl Reader {
             self.next = header.next_offset();
             if !is_aborted && !overlaps {
                 (self.position.end, self.position.last_epoch) = (self.next, header.partition_leader_epoch);
+                self.position.last_batch = Some(header);
                 batches.push(batch);
             }
         }
@@ -284,11 +325,29 @@ impl Reader {
     }
 }
 
+/// Whether the source's first batch that reaches the last offset of `copied` shows that the two logs differ there.
+/// Replicas compact at different times, so either batch may be the compacted one.
+fn contradicts(found: &BatchHeader, copied: &BatchHeader, is_compacted: bool) -> bool {
+    let is_wrapper = |it: &BatchHeader| {
+        it.partition_leader_epoch < 0 && !matches!(it.attributes.compression(), Ok(Compression::None))
+    };
+    if found.base_offset > copied.last_offset() || found.record_count == 0 || copied.record_count == 0 {
+        false
+    } else if (found.base_offset, found.last_offset()) != (copied.base_offset, copied.last_offset()) {
+        // Compaction keeps the offsets of a batch, but narrows those of a compressed message of format 0 or 1.
+        !(is_compacted && is_wrapper(found) && is_wrapper(copied))
+    } else if found.is_rewritten() || copied.is_rewritten() {
+        found.producer != copied.producer
+    } else {
+        found.checksum != copied.checksum
+    }
+}
+
 #[cfg(test)]
 pub(crate) mod tests {
     use kauri_protocol::{
         messages::{FetchResponse, Message, alter_mirror::SourceConfig},
-        records::{BatchBuilder, BatchKind, Batches, Compression, Producer},
+        records::{Attributes, BatchBuilder, BatchKind, Batches, Producer},
         wire::{self, Uuid},
     };
 
@@ -319,7 +378,7 @@ pub(crate) mod tests {
             vec![config("cleanup.policy", "compact"), config("delete.retention.ms", &RETENTION_MS.to_string())];
         let topic =
             Topic { name: "t".into(), cluster_id: "c".into(), id: Uuid::ZERO, partitions: 1, leader_epoch: 5, configs };
-        let position = Position { log_start: 0, end, last_epoch: 3, synced_ms: 0 };
+        let position = Position { log_start: 0, end, last_epoch: 3, last_batch: None, synced_ms: 0 };
         Reader { link: LeaderState::Leader { node: 1, epoch: 5 }, ..Reader::new(Arc::new(topic), 0, position, false) }
     }
 
@@ -430,6 +489,49 @@ pub(crate) mod tests {
         lagging.accept(response(0..12, &[plain(10, 1).bytes()]), 40_000, 40_000);
         let chunk = lagging.accept(response(0..30, &[plain(11, 1).bytes()]), 90_000, 90_000);
         assert_eq!(chunk.unwrap().after.synced_ms, 40_000);
+    }
+
+    #[test]
+    fn a_source_that_replaced_the_last_batch_has_diverged() {
+        let check = |data: FetchPartitionData, had_room| {
+            let mut reader = reader(10);
+            reader.accept(response(0..50, &[plain(10, 2).bytes()]), 1, 1);
+            reader.check(-1, -1);
+            reader
+                .check_batch(data, had_room)
+                .then(|| reader.stop().map(Stop::name).or(reader.link.is_lost().then_some("lost")))
+        };
+        let with = |batch: &[u8]| check(response(0..50, &[batch]), false);
+        let other = batch(BatchKind::Plain, 10, &["k=v", "k=w"]);
+        for replaced in [&other, &plain(11, 1), &plain(10, 3)] {
+            assert_eq!(with(replaced.bytes()), Some(Some("diverged")));
+        }
+        assert_eq!(with(plain(10, 2).bytes()), Some(None));
+        assert_eq!(with(plain(12, 1).bytes()), Some(None), "compaction has removed it");
+        assert_eq!(with(&[&other.bytes()[..other.bytes().len() - 1], &[9]].concat()), Some(None), "it is damaged");
+        assert_eq!(with(&other.bytes()[..65]), None, "a part of a batch proves nothing");
+        assert_eq!(check(response(0..11, &[]), true), Some(Some("lost")));
+    }
+
+    #[test]
+    fn a_compacted_batch_contradicts_only_that_of_another_producer() {
+        let whole = *plain(10, 3).header();
+        let thinned = BatchHeader { record_count: 1, checksum: 1, ..whole };
+        let stamped = BatchHeader { attributes: Attributes(0x40), checksum: 1, ..whole };
+        for rewritten in [thinned, stamped] {
+            assert!(!contradicts(&rewritten, &whole, true) && !contradicts(&whole, &rewritten, true));
+            assert!(contradicts(&BatchHeader { producer: Producer::default(), ..rewritten }, &whole, true));
+        }
+        let wrapper = BatchHeader { partition_leader_epoch: -1, attributes: Attributes(1), ..whole };
+        let narrowed = BatchHeader { base_offset: 12, last_offset_delta: 0, record_count: 1, checksum: 1, ..wrapper };
+        assert!(!contradicts(&narrowed, &wrapper, true) && contradicts(&narrowed, &wrapper, false));
+    }
+
+    #[test]
+    fn offsets_of_aborted_batches_are_read_again_after_a_check() {
+        let mut reader = Reader { next: 20, ends: Ends { log_start: 0, stable: 50, high_watermark: 50 }, ..reader(10) };
+        reader.check(3, 10);
+        assert_eq!((reader.next_offset(), reader.stop()), (10, None));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use kauri_protocol::records::{BatchHeader, HEADER_BYTES};
 
 use super::{Codec, CodecError, Decoder, Encode};
 use crate::ids::Uuid;
@@ -39,6 +40,9 @@ scalars! {
     u64: 8, |value| put_u64(*value), |from| from.u64();
     i64: 8, |value| put_i64(*value), |from| from.i64();
     Uuid: 16, |value| put_uuid(*value), |from| from.uuid();
+    BatchHeader: 61, |header| put(&header.encode()), |from| {
+        Self::parse(from.take(HEADER_BYTES)?).map_err(|_| CodecError::Value("the header of a batch"))
+    };
     String: 2, |text| put_text(text), |from| from.text().map(Self::from);
     Box<str>: 2, |text| put_text(text), |from| from.text().map(Self::from);
     Arc<str>: 2, |text| put_text(text), |from| from.text().map(Self::from);

@@ -36,6 +36,8 @@ record! {
         pub until: Offset,
         /// The epoch that the source gave the last imported batch; unknown once that batch is deleted.
         pub last_epoch: LeaderEpoch,
+        /// A mirror compares it with the source's batch at that offset. Compaction here does not change it.
+        pub last_batch: Option<BatchHeader>,
         /// The latest [`ImportTag::synced`].
         pub synced: Wall,
     }
@@ -43,7 +45,7 @@ record! {
 
 impl Default for Imported {
     fn default() -> Self {
-        Self { until: Offset(0), last_epoch: LeaderEpoch::UNKNOWN, synced: Wall(-1) }
+        Self { until: Offset(0), last_epoch: LeaderEpoch::UNKNOWN, last_batch: None, synced: Wall(-1) }
     }
 }
 
@@ -123,7 +125,7 @@ impl Imported {
             // With this batch's timestamp, a filler rolls segments and expires as the batch does.
             self.fill(base_offset, epochs.last(), header.max_timestamp, &mut batches);
             self.last_epoch = LeaderEpoch(header.partition_leader_epoch).max(LeaderEpoch::UNKNOWN);
-            self.until = Offset(header.next_offset());
+            (self.until, self.last_batch) = (Offset(header.next_offset()), Some(*header));
             let leader_epoch = self.last_epoch.max(epochs.last());
             if leader_epoch != LeaderEpoch::UNKNOWN {
                 epochs.wrote(leader_epoch, base_offset);

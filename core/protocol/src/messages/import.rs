@@ -1,5 +1,7 @@
 //! Import (21007, Kauri's own): appends record batches to partitions of mirror topics, at the offsets that they carry.
 
+use bytes::Bytes;
+
 use super::cut::ShareProgress;
 use crate::error::ErrorCode;
 use crate::wire::{Records, Str, Uuid};
@@ -65,6 +67,8 @@ structure! {
         end_offset: i64 [0..] = -1,
         /// The leader epoch of the last imported batch; -1 if there is none at or after the log start.
         last_epoch: i32 [0..] = -1,
+        /// The header of the last imported batch, as the source had it; empty if there is none.
+        last_batch: Bytes [0..],
         synced_ms: i64 [0..] = -1,
     }
 }

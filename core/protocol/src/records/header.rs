@@ -20,6 +20,7 @@ const COMPRESSION_MASK: i16 = 0x07;
 const LOG_APPEND_TIME_BIT: i16 = 0x08;
 const TRANSACTIONAL_BIT: i16 = 0x10;
 const CONTROL_BIT: i16 = 0x20;
+const DELETE_HORIZON_BIT: i16 = 0x40;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimestampType {
@@ -210,6 +211,12 @@ impl BatchHeader {
     #[must_use]
     pub fn is_dense(&self) -> bool {
         i64::from(self.record_count) == i64::from(self.last_offset_delta) + 1
+    }
+
+    /// Whether compaction has removed records, or has stamped the batch with the expiry of its tombstones (KIP-534).
+    #[must_use]
+    pub fn is_rewritten(&self) -> bool {
+        !self.is_dense() || self.attributes.0 & DELETE_HORIZON_BIT != 0
     }
 
     /// Sequence number of the last record; numbers wrap from 2³¹-1 to 0.
