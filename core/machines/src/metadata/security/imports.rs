@@ -2,6 +2,7 @@
 //!
 //! Invariant: an import changes only copies that nobody has changed here. The [`Origin`] of an entry outlives its
 //! removal, as a tombstone. No import brings back what was removed here, and only its source what was removed there.
+//! Once a tombstone was dropped, imports add only entries that have an origin.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -48,6 +49,11 @@ impl SecurityState {
     ) -> ImportPlan {
         let (mut plan, source) = (ImportPlan::default(), Arc::<str>::from(source));
         for (key, wanted) in entries {
+            if self.may_be_forgotten(key) {
+                let why = "this cluster had no room to remember all removals of access";
+                plan.notes.push((REFUSED, format!("{key} is not copied, because {why}; add it by hand if needed")));
+                continue;
+            }
             let (present, known, is_local) = (self.value(key), self.origins.get(key), self.is_local(key));
             if is_local && present.is_empty() {
                 plan.notes.push((REMOVED_HERE, format!("{key} was removed here, and is not copied again")));
@@ -98,25 +104,26 @@ impl SecurityState {
         plan
     }
 
-    /// The state after an import. It cannot displace the tombstone of a removal here.
+    /// The state after an import. It displaces no tombstone.
     pub(in crate::metadata) fn after_import(
         &self,
         mut changes: Vec<Change>,
         version: ImageVersion,
     ) -> Result<Self, Refusal> {
         changes.retain(|change| self.admits_import(change));
-        self.changed(changes, version).make_room(false).within_limits()
+        self.changed(changes, version).within_limits()
     }
 
-    /// Drops tombstones of one kind while the state is over its limits.
-    pub(super) fn make_room(mut self, is_local: bool) -> Self {
+    /// Drops tombstones while the state is over its limits, so that they never refuse a change that is made here.
+    pub(super) fn make_room(mut self) -> Self {
         let origins = Arc::clone(&self.origins);
-        for (key, origin) in origins.iter() {
+        for key in origins.keys() {
             if self.fits() {
                 break;
             }
-            if origin.is_local == is_local && self.value(key).is_empty() {
+            if self.value(key).is_empty() {
                 self.apply(Change::Origin { key: key.clone(), origin: None }, ImageVersion(0));
+                self.has_forgotten = true;
             }
         }
         self
@@ -124,8 +131,14 @@ impl SecurityState {
 
     /// Whether a planned change still leaves alone what was done here.
     fn admits_import(&self, change: &Change) -> bool {
+        let key = change.key();
         matches!(change, Change::Origin { origin: Some(Origin { is_local: true, .. }), .. })
-            || !self.is_local(&change.key())
+            || !(self.is_local(&key) || self.may_be_forgotten(&key))
+    }
+
+    /// Whether the entry is missing, and a dropped tombstone may have been its own.
+    fn may_be_forgotten(&self, key: &EntryKey) -> bool {
+        self.has_forgotten && !self.origins.contains_key(key) && self.value(key).is_empty()
     }
 
     /// Whether the entry was created, changed or removed here.
@@ -164,7 +177,7 @@ impl Change {
     }
 
     /// The change that removes what this one sets.
-    fn removal(&self) -> Self {
+    pub(super) fn removal(&self) -> Self {
         match self.clone() {
             Self::AddAcl(acl) | Self::RemoveAcl(acl) => Self::RemoveAcl(acl),
             Self::Credential { user, hash, .. } => Self::Credential { user, hash, credential: None },

@@ -37,6 +37,8 @@ pub struct SecurityState {
     users: Arc<BTreeMap<Arc<str>, User>>,
     quotas: Arc<Quotas>,
     origins: Arc<BTreeMap<EntryKey, Origin>>,
+    /// A tombstone was dropped, so any entry without an origin may be one that was removed.
+    has_forgotten: bool,
     bytes: usize,
 }
 
@@ -115,7 +117,7 @@ impl SecurityState {
 
     /// The state after all the changes.
     pub(super) fn after(&self, changes: Vec<Change>, version: ImageVersion) -> Result<Self, Refusal> {
-        self.changed(changes, version).make_room(false).make_room(true).within_limits()
+        self.changed(changes, version).make_room().within_limits()
     }
 
     fn changed(&self, changes: Vec<Change>, version: ImageVersion) -> Self {
@@ -168,7 +170,7 @@ impl SecurityState {
         self.bytes = self.bytes + added - replaced.map_or(0, |replaced| replaced.bytes());
     }
 
-    /// Encodes the state as the list of changes that rebuild it.
+    /// Encodes the state as the list of changes that rebuild it, and one flag.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let credentials = self.users.iter().flat_map(|(user, own)| {
             own.iter().map(|(hash, it)| Change::Credential {
@@ -185,6 +187,7 @@ impl SecurityState {
         let changes: Vec<Change> =
             self.acls.iter().map(Change::AddAcl).chain(credentials).chain(quotas).chain(origins).collect();
         changes.encode(out);
+        self.has_forgotten.encode(out);
     }
 
     pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
@@ -195,6 +198,7 @@ impl SecurityState {
                 if let Change::Credential { credential: Some(it), .. } = &change { it.since } else { ImageVersion(0) };
             state.apply(change, since);
         }
+        state.has_forgotten = from.read()?;
         Ok(state)
     }
 }

@@ -34,7 +34,7 @@ fn after(state: &SecurityState, changes: impl IntoIterator<Item = Change>, versi
     state.encode(&mut image);
     assert_eq!(
         (SecurityState::decode(&mut Decoder::new(&image)).unwrap(), image.len()),
-        (state.clone(), 4 + state.bytes)
+        (state.clone(), 5 + state.bytes)
     );
     state
 }
@@ -164,11 +164,34 @@ fn only_its_source_brings_back_what_it_removed() {
 }
 
 #[test]
-fn removals_apply_when_additions_do_not_fit_and_tombstones_give_way() {
+fn removals_apply_when_additions_do_not_fit() {
     // An ACL and its origin take over 2,000 bytes.
     let topics: Vec<_> = (0..SECURITY_BYTES_MAX / 1000).map(|number| format!("{number:1000}")).collect();
     let (state, count) = (&mut SecurityState::default(), SECURITY_BYTES_MAX / 2500);
     assert_eq!(import(state, "old", &topics[..count]), (count, vec![]));
     assert_eq!(import(state, "old", &topics[1..]), (count - 1, vec![REFUSED, REMOVED]));
-    assert_eq!(import(state, "old", &topics[count..2 * count]).0, count);
+    assert_eq!(import(state, "old", &topics[count..2 * count]).0, 0, "an import displaces no tombstone");
+}
+
+#[test]
+fn no_import_brings_back_an_entry_whose_tombstone_gave_way() {
+    let topics: Vec<_> = (0..SECURITY_BYTES_MAX / 1000).map(|number| format!("{number:1000}")).collect();
+    let (mut state, count) = (SecurityState::default(), SECURITY_BYTES_MAX / 2500);
+    let acls = |topics: &[String]| Vec::from_iter(topics.iter().map(|it| everything(Resource::Topic, it, "bob")));
+    let late =
+        state.plan_import("old", &acls(&topics[..1]).into_iter().map(|it| (it.key(), vec![it])).collect(), |_| true);
+    import(&mut state, "old", &topics[..count]);
+    import(&mut state, "old", &topics[count - 1..count]);
+    let local = acls(&topics[count..count * 5 / 2]);
+    state = after(&state, local.clone(), 2);
+    assert!(!state.origins.contains_key(&acls(&topics[..1])[0].key()), "the first tombstone is dropped");
+    state = after(&state, local.iter().map(Change::removal), 3);
+
+    for source in ["", "other"] {
+        assert_eq!(import(&mut state, source, &topics[..1]), (1, vec![REFUSED]));
+    }
+    assert_eq!(state.after_import(late.changes, ImageVersion(4)).as_ref(), Ok(&state));
+    assert_eq!(import(&mut state, "old", &topics[..1]), (0, vec![REFUSED, REMOVED]), "removals still apply");
+    state = after(&state, acls(&topics[..1]), 5);
+    assert_eq!(import(&mut state, "old", &topics[..1]), (1, vec![]), "it was added by hand");
 }
