@@ -46,7 +46,7 @@ pub(super) fn view_at_cut(broker: &Broker, view: View, cut: CutId, offset: Offse
     let state = state_of_view(broker, view).ok_or(UNKNOWN_CUT)?;
     let hold = state.holds().get(cut).ok_or(UNKNOWN_CUT)?;
     // A replica that is two compactions behind could serve a value now, and lack its tombstone later.
-    if offset.max(view.compacted) < state.compactions().newest().tombstones {
+    if offset.max(view.compacted) < state.tombstone_horizon() {
         return Err(ErrorCode::OffsetNotAvailable);
     }
     Ok(View { log_start: hold.start, last_stable_offset: hold.end, high_watermark: hold.end, ..view })

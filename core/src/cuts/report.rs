@@ -71,7 +71,7 @@ fn of_partition(state: &PartitionState) -> CutLog {
         start_offset: state.log_start().0,
         stable_offset: state.last_stable_offset().0,
         end_offset: state.next_offset().0,
-        tombstone_horizon: state.compactions().newest().tombstones.0,
+        tombstone_horizon: state.tombstone_horizon().0,
         open: open.collect(),
         shares: shares.collect(),
     }

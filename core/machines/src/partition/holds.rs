@@ -1,6 +1,7 @@
 //! The holds of a partition. Each keeps the records of one cut readable for a backup.
 //!
-//! Invariant: while a hold lasts, the compaction point stays, and no record from its start on leaves the log.
+//! Invariant: while a hold lasts, no compaction takes effect that was proposed after it, and no record from its start
+//! on is deleted. To a hold, one that was proposed before it is the same as a replica whose compaction lags.
 
 use kauri_base::ids::Offset;
 use kauri_log::segment::Compaction;
@@ -18,13 +19,15 @@ record! {
         pub cut: CutId,
         pub start: Offset,
         pub end: Offset,
+        /// The deferred compaction was proposed after the cut, and so waits for this hold.
+        pub(super) defers: bool,
     }
 
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct Holds {
         /// The oldest first.
         holds: Vec<Hold>,
-        /// Takes effect with the last release, so that any gap between two backups is enough.
+        /// Waits only for the holds that preceded it, so that backups that always overlap do not defer it for ever.
         deferred: Option<Compaction>,
     }
 }
@@ -43,6 +46,10 @@ impl Holds {
         self.deferred.is_some()
     }
 
+    pub(super) fn deferred(&self) -> Option<Compaction> {
+        self.deferred
+    }
+
     pub(super) fn insert(&mut self, hold: Hold) {
         self.holds.retain(|known| known.cut != hold.cut);
         if self.holds.len() >= HOLDS_MAX {
@@ -54,12 +61,20 @@ impl Holds {
     /// Returns the compaction that may now take effect.
     pub(super) fn release(&mut self, cut: CutId) -> Option<Compaction> {
         self.holds.retain(|hold| hold.cut != cut);
-        self.deferred.take().and_then(|next| self.admit(next))
+        self.take_due()
     }
 
-    /// Returns the compaction, or keeps it for later.
+    /// Returns the compaction that may now take effect. `next` is dropped if it would make the deferred one wait for
+    /// more holds. The leader proposes it again.
     pub(super) fn admit(&mut self, next: Compaction) -> Option<Compaction> {
-        self.deferred = Some(next);
-        self.deferred.take_if(|_| self.holds.is_empty())
+        if self.deferred.is_none() || self.holds.iter().all(|hold| hold.defers) {
+            self.deferred = Some(next);
+            self.holds.iter_mut().for_each(|hold| hold.defers = true);
+        }
+        self.take_due()
+    }
+
+    fn take_due(&mut self) -> Option<Compaction> {
+        self.deferred.take_if(|_| !self.holds.iter().any(|hold| hold.defers))
     }
 }

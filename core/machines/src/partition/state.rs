@@ -176,6 +176,12 @@ impl PartitionState {
         &self.holds
     }
 
+    /// A backup whose cut is now may find the tombstones before this offset removed, also by a deferred compaction.
+    pub fn tombstone_horizon(&self) -> Offset {
+        let newest = self.compactions.newest();
+        self.holds.deferred().map_or(newest.tombstones, |next| next.tombstones.clamp(newest.tombstones, newest.until))
+    }
+
     /// Whether releasing the holds would free disk space.
     pub fn holds_back_space(&self) -> bool {
         self.kept_start() < self.log_start || self.holds.defers_compaction()
@@ -505,7 +511,7 @@ impl StateMachine for PartitionState {
                 }
             }
             PartitionCommand::Hold(cut) => {
-                self.holds.insert(Hold { cut, start: self.log_start, end: self.next_offset });
+                self.holds.insert(Hold { cut, start: self.log_start, end: self.next_offset, defers: false });
                 self.aborted.forget_before(self.kept_start());
                 out.respond(entry, Ok(self.outcome(self.next_offset, None)));
             }
@@ -684,6 +690,35 @@ mod tests {
         let view = stored(&batches[0]);
         view.validate_crc().unwrap();
         assert_eq!((view.header().max_timestamp, batches[0].max_timestamp), (77_000, 77_000));
+    }
+
+    #[test]
+    fn overlapping_holds_defer_only_the_compactions_that_follow_them() {
+        use PartitionCommand::{Compact, Hold, Release};
+        let mut state = PartitionState { next_offset: Offset(100), ..PartitionState::new() };
+        let compact = |until, tombstones| Compact(Compaction { until: Offset(until), tombstones: Offset(tombstones) });
+        // After each command: the compaction point, and the horizon that a cut would report.
+        let steps = [
+            (compact(10, 0), 10, 0),
+            (Hold(CutId(1)), 10, 0),
+            (compact(15, 0), 10, 0),
+            (compact(20, 10), 10, 10),
+            (Hold(CutId(2)), 10, 10),
+            (compact(30, 10), 10, 10),
+            (Release(CutId(1)), 20, 10),
+            (compact(40, 20), 20, 20),
+            (Hold(CutId(3)), 20, 20),
+            (Release(CutId(3)), 20, 20),
+            (Release(CutId(2)), 40, 20),
+        ];
+        for ((command, until, horizon), index) in steps.into_iter().zip(1..) {
+            apply(&mut state, &entry(index, 1, 0, command));
+            assert_eq!(
+                (state.compactions().newest().until.0, state.tombstone_horizon().0),
+                (until, horizon),
+                "{index}"
+            );
+        }
     }
 
     #[test]
