@@ -239,8 +239,8 @@ impl Backup<'_> {
             continued(Topic { partitions, ..Topic::clone(topic) }, earlier.remove(&topic.id))
         }));
         self.read_settings().await?;
-        self.copy_partitions(Some(cut), |_| true).await?;
         self.catalog.borrow_mut().groups.clone_from(&cut.groups);
+        self.copy_partitions(Some(cut), |_| true).await?;
         for producer in &cut.hanging {
             self.add_limit(format!(
                 "a transaction of producer {producer} was unknown to its coordinator, and may be partial"
@@ -429,9 +429,12 @@ impl Backup<'_> {
         copy.tombstone_horizon = goal.cut.map_or(0, |cut| cut.tombstone_horizon);
         loop {
             let is_full = self.read(&mut reader, &mut buffer).await?;
-            if let Some(lost) = reader.take_deleted_before_copy() {
+            if let Some(lost) = reader.take_deleted_before_copy().filter(|lost| !self.is_purged(&reader, lost.end)) {
                 let (first, last) = (lost.start, lost.end - 1);
-                self.warn(&format!("{label}: offsets {first} to {last} were deleted before any backup had them"));
+                self.warn(&format!(
+                    "{label}: offsets {first} to {last} were deleted before this run could copy them; make backups more \
+                     often, or keep records longer"
+                ));
             }
             let is_done = reader.next_offset() >= end && (!must_catch_up || reader.is_caught_up());
             let is_blocked = !is_done && reader.is_caught_up();
@@ -458,6 +461,15 @@ impl Backup<'_> {
                 self.repository.clock.sleep(RETRY_PAUSE).await;
             }
         }
+    }
+
+    /// Whether an application has deleted the records before `end` because it was done with them, as streams do in
+    /// repartition topics: the topic has no retention, and its groups go on at or after `end` in this backup.
+    fn is_purged(&self, reader: &Reader, end: i64) -> bool {
+        let (topic, catalog) = (reader.topic(), self.catalog.borrow());
+        let key = (topic.name.clone(), reader.partition());
+        let oldest = catalog.groups.values().filter_map(|offsets| offsets.get(&key)).map(|it| it.offset).min();
+        ["retention.ms", "retention.bytes"].iter().all(|name| topic.config(name) == Some("-1")) && oldest >= Some(end)
     }
 
     /// Copies from the cut's stable offset to its end. Only this backup uses those objects.
