@@ -3,6 +3,8 @@
 //! None of them starts a child process, which would briefly inherit the sockets and file locks of the others. Such
 //! tests are in `process`, and those that count the threads of the process are in `testing`.
 
+#[cfg(feature = "cli")]
+mod backup;
 mod commits;
 #[cfg(feature = "cli")]
 mod console;

@@ -43,7 +43,7 @@ const SMALL_PARTITIONS_AT_ONCE: usize = 16;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Selection {
-    /// All topics, the offsets of groups, and ACLs, quotas and users.
+    /// All topics, the offsets of groups, and ACLs, quotas and users if the backup is of another cluster.
     #[default]
     All,
     /// These topics, and the offsets of groups in them.
@@ -202,7 +202,17 @@ impl Repository<'_> {
         let has_begun = topics.iter().any(|topic| topic.stage == Stage::Promoted)
             && topics.iter().all(|topic| topic.stage != Stage::New);
         let wants_security = options.selection == Selection::All && !options.skips_security && !has_begun;
-        let security = catalog.security.filter(|_| wants_security);
+        let mut security = catalog.security.filter(|_| wants_security);
+        // A cluster remembers only the removals of imported access. What it lacks of its own backup, it has removed.
+        let is_own = catalog.cluster_id == destination.cluster_id().await?;
+        if let Some(own) = security.take_if(|_| is_own) {
+            let differences = own.differences(&destination.security().await?).into_iter();
+            warnings.extend(differences.filter(|it| !matches!(it, Difference::ExtraAcl(_))).map(|it| {
+                format!(
+                    "not restored, because this cluster has changed it since the backup; set it by hand if needed: {it}"
+                )
+            }));
+        }
         if let Some(security) = &security {
             check_security(security, &destination.security().await?, &mut conflicts, &mut warnings);
             let notes = destination.import_security(security, Str::default(), true).await?;
