@@ -148,11 +148,13 @@ impl Queue {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
-    /// Waits for a job, and returns it with others that are fetched already, `count_max` at most.
+    /// Waits for a job, and returns it with others that are fetched already, `count_max` at most. Batches grow
+    /// towards that size while each takes less than five seconds.
     ///
     /// # Cancel safety
     /// Cancel safe: a future that is dropped has taken no job.
     pub async fn next_batch(&mut self, count_max: usize) -> Option<Result<Vec<Job>>> {
+        self.task.with(|state| state.machine.consumer.set_batch_max(count_max));
         let first = match self.next().await? {
             Ok(job) => job,
             Err(error) => return Some(Err(error)),

@@ -243,6 +243,11 @@ impl ShareConsumer {
         record
     }
 
+    /// Tells that the next request of the application is for a batch of this many records.
+    pub(crate) fn set_batch_max(&mut self, count: usize) {
+        self.pace.set_batch_max(count);
+    }
+
     /// As [`ShareConsumer::next_record`], but causes no fetch.
     pub fn next_fetched(&mut self, now: Now) -> Option<SharedRecord> {
         while let Some(record) = self.waiting.pop_front() {
