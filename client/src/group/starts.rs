@@ -32,6 +32,13 @@ pub struct CommittedOffset {
     pub metadata: Str,
 }
 
+impl CommittedOffset {
+    /// For tests of code that reads commits.
+    pub fn new(offset: i64, metadata: &str) -> Self {
+        Self { offset, metadata: metadata.into() }
+    }
+}
+
 type CommittedOffsets = BTreeMap<TopicPartition, Option<CommittedOffset>>;
 
 #[derive(Debug, Default)]

@@ -176,8 +176,8 @@ impl ReaderTask {
         head
     }
 
-    /// Makes the open transaction commit the partition's position. Returns whether this member may commit it.
-    pub(super) fn add_offset(&mut self, partition: (Str, i32), metadata: Str) -> bool {
+    /// Makes the open transaction commit this offset. Returns whether this member may commit it.
+    pub(super) fn add_offset(&mut self, partition: (Str, i32), offset: i64, metadata: Str) -> bool {
         let Source::Group(member) = &mut self.source else { return false };
         let Some(position) = member.position_to_commit(&partition) else { return false };
         let consumed = self.consumed.get_or_insert_with(|| Consumed::new(member));
@@ -185,7 +185,7 @@ impl ReaderTask {
             // The position is back at the last commit, before records that this transaction has processed.
             consumed.member.generation = INVALID_GENERATION;
         }
-        consumed.offsets.entry(partition.clone()).or_insert(Taken { start: position, end: 0 }).end = position.offset;
+        consumed.offsets.entry(partition.clone()).or_insert(Taken { start: position, end: 0 }).end = offset;
         consumed.metadata.insert(partition, metadata);
         self.is_rewound = false;
         true

@@ -248,7 +248,8 @@ impl<'t> Transaction<'t> {
         TransactionSending { task: self.task, topic, record: Some(value.into()) }
     }
 
-    /// Commits the subscription's position in a partition with this metadata, even if no record was taken from it.
+    /// Commits this offset of the next record to process, with metadata, in place of the subscription's position. Call
+    /// it after the last record was taken from the partition. It also works if none was.
     ///
     /// The group refuses the offsets of a member that it has replaced. So this also fences output that no input record
     /// has caused, such as a timer's. [`Subscription::assigned_at`] returns the metadata to the partition's next owner.
@@ -257,10 +258,11 @@ impl<'t> Transaction<'t> {
     /// # Errors
     /// [`Error::NotAssigned`] if the partition was lost or has no position yet: abort the transaction.
     /// [`Error::Config`] if the transaction was not begun by [`Transactions::begin_with`].
-    pub fn add_offset(&mut self, topic: &str, partition: i32, metadata: &str) -> Result<()> {
+    pub fn add_offset(&mut self, topic: &str, partition: i32, offset: i64, metadata: &str) -> Result<()> {
         let alone = || Error::Config("only a transaction of `begin_with` commits offsets".to_owned());
         let reader = self.reader.as_ref().ok_or_else(alone)?;
-        let is_added = reader.with(|state| state.machine.add_offset((topic.into(), partition), metadata.into()));
+        let is_added =
+            reader.with(|state| state.machine.add_offset((topic.into(), partition), offset, metadata.into()));
         is_added.then_some(()).ok_or_else(|| Error::NotAssigned { topic: topic.into(), partition })
     }
 

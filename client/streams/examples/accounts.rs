@@ -31,7 +31,7 @@ const BALANCES: Store<String, u64> = Store::new("balances");
 /// The balance and its event commit together, so the events always add up to the balances.
 fn bank(t: &Topology) {
     t.stream(COMMANDS)
-        .process(BALANCES, |context, account, command| {
+        .process_values(BALANCES, |context, account, command| {
             let balance = context.get(&account)?.unwrap_or(0);
             let (cents, changed, event) = match command {
                 Command::Deposit(cents) => (cents, balance.checked_add(cents), Event::Deposited(cents)),
@@ -40,7 +40,7 @@ fn bank(t: &Topology) {
             if let Some(balance) = changed {
                 context.put(&account, &balance)?;
             }
-            context.send(account, if changed.is_some() { event } else { Event::Refused(cents) });
+            context.send(if changed.is_some() { event } else { Event::Refused(cents) });
             Ok(())
         })
         .outputs()

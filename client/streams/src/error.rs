@@ -1,6 +1,6 @@
 //! The error type of the crate.
 
-use std::fmt;
+use std::{any::Any, fmt};
 
 /// The result of running an application, or of using one of its stores.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -25,7 +25,9 @@ pub enum Error {
     BrokerTooOld,
     /// An input record is malformed, or its processing has failed. Nothing of it has taken effect, and the next start
     /// reads it again.
-    #[error("cannot process offset {offset} in partition {partition} of topic {topic}: {reason}")]
+    #[error(
+        "cannot process offset {offset} in partition {partition} of topic {topic}: {reason}; to go on without it, add `t.skip(\"{topic}/{partition}/{offset}\")` to the topology"
+    )]
     Record {
         /// An input topic or a repartition topic.
         topic: String,
@@ -36,7 +38,30 @@ pub enum Error {
         /// The message of the error or panic.
         reason: String,
     },
-    /// A function or a codec has failed outside of a record's processing, as in a timer or a view.
+    /// The result of a closing window, of an unmatched record or of a timer has failed. Nothing of it has taken effect.
+    #[error(
+        "cannot process {what} in partition {partition} of store {store}: {reason}; to go on without it, add `t.skip(\"{id}\")` to the topology"
+    )]
+    Timer {
+        /// The store that holds the window, the record or the timer.
+        store: String,
+        /// The partition's index, counted from 0.
+        partition: i32,
+        /// Names the key, and the window or the time.
+        what: String,
+        /// The argument for [`Topology::skip`](crate::Topology::skip).
+        id: String,
+        /// The message of the error or panic.
+        reason: String,
+    },
+    /// A codec or a function of `process` returns this to wait, as for a schema registry. Its task undoes the step and
+    /// tries it again every 100 ms, and [`Metrics::retrying`](crate::Metrics::retrying) has the text meanwhile.
+    #[error("{0}")]
+    Retry(String),
+    /// The topology does not fit the state that an earlier version has left, or a newer version has taken over.
+    #[error("{0}")]
+    Upgrade(String),
+    /// A function or a codec has failed outside of a step, as in a view.
     #[error("{0}")]
     Function(String),
     /// The local state cannot be read or written.
@@ -59,6 +84,18 @@ impl Error {
         error.downcast().map_or_else(|other| Self::Function(other.to_string()), |own| *own)
     }
 
+    /// Keeps a request to retry, and puts `context` before any other error.
+    pub(crate) fn of_codec(error: BoxError, context: impl fmt::Display) -> Self {
+        match error.downcast_ref() {
+            Some(retry @ Self::Retry(_)) => retry.clone(),
+            _ => Self::Function(format!("{context}: {error}")),
+        }
+    }
+
+    pub(crate) fn of_panic(panic: &(dyn Any + Send)) -> Self {
+        Self::Function(format!("a function has panicked: {}", panic_text(panic)))
+    }
+
     pub(crate) fn of_storage(error: BoxError) -> Self {
         Self::Storage(format!("the local state cannot be used: {error}; check the disk and its free space"))
     }
@@ -66,6 +103,10 @@ impl Error {
     pub(crate) fn is_retriable(&self) -> bool {
         matches!(self, Self::Client(error) if error.is_retriable())
     }
+}
+
+pub(crate) fn panic_text(panic: &(dyn Any + Send)) -> &str {
+    panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied()).unwrap_or("no message")
 }
 
 impl fmt::Debug for Error {

@@ -29,7 +29,8 @@
 //! | transform, repartition, aggregate | [`Topology`], [`Stream`] |
 //! | aggregate by time | [`Stream::window`] |
 //! | keep the latest value of each key | [`Table`] |
-//! | join | [`Stream::join`], [`Stream::join_within`], [`Table::join`] |
+//! | join | [`Stream::join`], [`Stream::join_within`], [`Table::join`], [`Table::join_by`], [`Topology::global_table`] |
+//! | call another service | [`Stream::map_async`] |
 //! | write any other logic, with state and timers | [`Stream::process`] |
 //! | run, observe and query | [`App`], [`Running`], [`View`] |
 //! | test | [`TestDriver`] |
@@ -39,8 +40,11 @@
 //! Output, state and input offsets commit in one transaction, so each record takes effect once for `read_committed`
 //! consumers. A function may be *called* more than once for a record. Keep functions free of side effects.
 //!
+//! The input alone defines the order of all steps. So results are the same live, on a backlog, after a crash and with any
+//! number of instances, unless a record arrives in a partition that was [quiet](App::patience) for too long.
+//!
 //! The guide is `docs/guide/streams.md` in Kauri's repository. The crate emits `tracing` events: tasks that start at
-//! `INFO`, and skipped records and rebuilt state at `WARN`.
+//! `INFO`, and skipped or late records and rebuilt state at `WARN`.
 #![forbid(unsafe_code)]
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
@@ -68,17 +72,18 @@ pub use kauri_client::Bytes;
 
 pub use self::{
     app::{App, Running},
-    codec::{Codec, Json},
+    codec::{Codec, Json, Subject},
     error::{BoxError, Error, Result},
-    metrics::Metrics,
+    metrics::{Metrics, Watermark},
     operator::{
         join::Within,
-        process::{Context, Process, Timer},
-        stream::{Partitioned, Rekeyed, Stream},
-        table::{Deletes, GroupedTable, NoDeletes, Table},
+        lookup::GlobalTable,
+        process::{Context, Process, StoreAccess, Timer},
+        stream::{Keyed, Partitioned, Rekeyed, Stream},
+        table::{Deletes, GroupedTable, NoDeletes, Row, Table},
         window::{Hopping, Session, TimeWindows, Tumbling, Windowed, WindowedStream, Windows},
     },
-    record::{Headers, Record},
+    record::{Headers, Metadata, Origin, Record},
     store::{Entry, Storage, Write},
     test_driver::{IntoItem, TestDriver},
     topic::{Store, Topic},

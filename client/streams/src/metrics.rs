@@ -9,6 +9,9 @@ pub struct Metrics {
     pub processed: u64,
     /// Records that came too late for a window or a join.
     pub late: u64,
+    /// Records that arrived after time had passed them, because their partition was quiet. They were processed at a
+    /// later time, so a replay may give other results. See [`App::patience`](crate::App::patience).
+    pub stragglers: u64,
     /// Records dropped by `or_skip`, and for a null key or value.
     pub skipped: u64,
     /// Records of an inner stream-table join whose key was not in the table.
@@ -24,12 +27,28 @@ pub struct Metrics {
 
     /// Tasks that are processing now.
     pub tasks: u64,
-    /// Tasks that are assigned, and are restoring or waiting to.
+    /// Tasks that are restoring or waiting to, also those that another instance runs meanwhile.
     pub restoring_tasks: u64,
     /// Offsets that the running restores have yet to read.
     pub left_to_restore: u64,
-    /// Offsets that the assigned partitions have yet to be read; `None` until that is known.
+    /// Offsets that the assigned partitions have yet to be processed; `None` until that is known.
     pub lag: Option<u64>,
+    /// The least event time of the tasks that have records or timers waiting; `None` if none waits.
+    pub watermark: Option<Watermark>,
+    /// Why a task repeats a step; see [`Error::Retry`](crate::Error::Retry).
+    pub retrying: Option<String>,
+}
+
+/// The event time that a task has reached, and the input partition that holds it there.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
+#[non_exhaustive]
+pub struct Watermark {
+    /// Milliseconds since 1970; -1 before the first record.
+    pub time: i64,
+    /// An input of the application, never a repartition topic. Another instance may read it.
+    pub topic: String,
+    /// The partition's index, counted from 0.
+    pub partition: i32,
 }
 
 impl Metrics {
@@ -37,6 +56,7 @@ impl Metrics {
     pub(crate) fn add(&mut self, counts: Counts) {
         self.processed += counts.processed;
         self.late += counts.late;
+        self.stragglers += counts.stragglers;
         self.skipped += counts.skipped;
         self.unmatched += counts.unmatched;
         self.dead_letters += counts.dead_letters;
@@ -48,6 +68,7 @@ impl Metrics {
 pub(crate) struct Counts {
     pub(crate) processed: u64,
     pub(crate) late: u64,
+    pub(crate) stragglers: u64,
     pub(crate) skipped: u64,
     pub(crate) unmatched: u64,
     pub(crate) dead_letters: u64,

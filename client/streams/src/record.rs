@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use kauri_client::Bytes;
+use kauri_client::{Bytes, Str};
+
+use crate::{Error, Result};
 
 /// The limit of timestamps and durations in milliseconds: nine million years. Sums of a few cannot overflow.
 pub(crate) const TIME_MAX: i64 = 1 << 58;
@@ -23,8 +25,46 @@ pub struct Record<K, V> {
     pub headers: Headers,
 }
 
+/// What is known of a record beside its key and value; see [`Stream::with_metadata`](crate::Stream::with_metadata).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Metadata {
+    /// The event time, in milliseconds since 1970.
+    pub timestamp: i64,
+    /// See [`Record::headers`].
+    pub headers: Headers,
+    /// `None` for the result of a timer or of a closing window.
+    pub origin: Option<Origin>,
+}
+
+/// The record that a task has read to cause a result. Behind a repartition, it is that of the repartition topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Origin {
+    /// The name in the cluster.
+    pub topic: Str,
+    /// The partition's index, counted from 0.
+    pub partition: i32,
+    /// The record's offset in that partition.
+    pub offset: i64,
+}
+
 /// A record as it is in a topic.
 pub(crate) type Raw = Record<Option<Bytes>, Option<Bytes>>;
+
+impl Raw {
+    pub(crate) fn of(kauri_client::Record { key, value, timestamp, headers, .. }: kauri_client::Record) -> Self {
+        let headers = headers.iter().map(|it| (String::from_utf8_lossy(&it.key).into_owned(), it.value)).collect();
+        Self { key, value, timestamp, headers }
+    }
+
+    /// An estimate of the memory that it takes.
+    pub(crate) fn bytes(&self) -> usize {
+        let length = |bytes: &Option<Bytes>| size_of::<Self>() + bytes.as_ref().map_or(0, Bytes::len);
+        let headers = self.headers.iter().map(|(name, value)| name.len() + length(value));
+        length(&self.key) + length(&self.value) + headers.sum::<usize>()
+    }
+}
 
 impl<K, V> Record<K, V> {
     /// A record without headers.
@@ -53,9 +93,9 @@ pub(crate) const fn milliseconds(duration: Duration) -> i64 {
     if duration.as_millis() < TIME_MAX as u128 { duration.as_millis() as i64 } else { TIME_MAX }
 }
 
-pub(crate) fn check_timestamp(timestamp: i64) -> Result<i64, String> {
+pub(crate) fn check_timestamp(timestamp: i64) -> Result<i64> {
     match timestamp {
         0..=TIME_MAX => Ok(timestamp),
-        _ => Err(format!("the timestamp {timestamp} is not a time in milliseconds since 1970")),
+        _ => Err(Error::Function(format!("the timestamp {timestamp} is not a time in milliseconds since 1970"))),
     }
 }

@@ -14,7 +14,7 @@ use kauri_client::partition_of_key;
 use crate::{
     Codec, Error, Result, Store,
     operator::window::KEY_START,
-    store::{EXPIRING_END, Entry, KeyRange, Storage, StorePartition},
+    store::{Entries, Entry, KeyRange, Storage, StorePartition, TIMES_END},
     task::TaskId,
     topology::{Graph, StoreKind},
 };
@@ -47,9 +47,9 @@ impl Local {
 /// The committed entries of a store that this instance has; made by [`Running::view`](crate::Running::view).
 ///
 /// It may lag briefly behind the output. It holds only open windows. Clones are cheap.
-pub struct View<K, V> {
+pub struct View<K: 'static, V: 'static> {
     local: Arc<Local>,
-    store: Store<K, V>,
+    store: Arc<Entries<K, V>>,
     layout: Result<StoreLayout>,
 }
 
@@ -65,16 +65,16 @@ impl<K: Codec, V: Codec> View<K, V> {
     pub(crate) fn new(local: &Arc<Local>, graph: &Graph, tasks: impl Fn(usize) -> i32, store: Store<K, V>) -> Self {
         let layout = match graph.store(store.name()) {
             None => Err(Error::Config(format!("the topology has no store {}", store.name()))),
-            Some(spec) if spec.kind == StoreKind::Join => {
-                Err(Error::Config(format!("the store {} belongs to a join of streams, which has no view", spec.name)))
-            }
+            Some(spec) if matches!(spec.kind, StoreKind::Internal | StoreKind::ForeignRows) => Err(Error::Config(
+                format!("the store {} belongs to a join or to timers, which have no view", spec.name),
+            )),
             Some(spec) => Ok(StoreLayout {
                 subtopology: spec.subtopology,
                 partitions: tasks(spec.subtopology),
                 has_windows: spec.kind == StoreKind::Windows,
             }),
         };
-        Self { local: Arc::clone(local), store, layout }
+        Self { local: Arc::clone(local), store: Entries::new(store, &graph.changelog(store.name())), layout }
     }
 
     /// The value of a key.
@@ -106,8 +106,8 @@ impl<K: Codec, V: Codec> View<K, V> {
         let partitions = self.partitions();
         let mut rest = Some(self.layout.clone().and_then(|layout| {
             let KeyRange { from, to } = self.store.encode_range(keys)?;
-            // Behind the windows, a session store has lists of its own.
-            let end = layout.has_windows.then(|| EXPIRING_END.to_vec());
+            // Behind the windows, the operator has entries of its own.
+            let end = layout.has_windows.then(|| TIMES_END.to_vec());
             Ok((layout, KeyRange { from, to: to.into_iter().chain(end).min() }))
         }));
         let pages = std::iter::from_fn(move || {
@@ -156,14 +156,14 @@ impl<K: Codec, V: Codec> View<K, V> {
     }
 }
 
-impl<K, V: Codec> Clone for View<K, V> {
+impl<K, V> Clone for View<K, V> {
     fn clone(&self) -> Self {
-        Self { local: Arc::clone(&self.local), store: self.store, layout: self.layout.clone() }
+        Self { local: Arc::clone(&self.local), store: Arc::clone(&self.store), layout: self.layout.clone() }
     }
 }
 
 impl<K, V: Codec> fmt::Debug for View<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("View").field(&self.store).finish()
+        f.debug_tuple("View").field(&self.store.store).finish()
     }
 }

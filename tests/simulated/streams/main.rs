@@ -1,6 +1,7 @@
 //! Three instances under crashes, pauses, restarts and broker faults. Their results must equal a model's.
 //!
-//! Input topics have text keys and numbers as values. The value of an event is its number and its time.
+//! Input topics have text keys and numbers as values. The value of an event is its number and its time. One writer
+//! commits the events one after the other, so their positions are in the order of their numbers under all faults.
 
 use std::{
     collections::BTreeMap,
@@ -20,16 +21,19 @@ use tokio::time::{Instant, sleep};
 type Event = (u64, i64);
 
 const DURATION: Duration = Duration::from_secs(60);
-const EVENT_COUNT: u64 = 300;
+const EVENT_COUNT: u64 = 180;
 const ORDER_COUNT: u64 = 60;
-const WINDOW: i64 = 20;
-const GRACE: i64 = 5;
+/// Times are multiples of ten, so a quiet partition that moves an event by a millisecond changes no result.
+const WINDOW: i64 = 200;
+const GRACE: i64 = 50;
 
 const EVENTS: Topic<String, Json<Event>> = Topic::new("events").timestamp_by(|(_, time): &Event| *time);
 const ORDERS: Topic<String, Json<u64>> = Topic::new("orders");
 const PAYMENTS: Topic<String, Json<u64>> = Topic::new("payments");
 
-const COUNTS: Topic<String, Json<u64>> = Topic::new("counts");
+const DIGESTS: Topic<String, Json<u64>> = Topic::new("digests");
+const PRICED: Topic<String, Json<(u64, Option<u64>)>> = Topic::new("priced");
+const GROUPS_CLOSED: Topic<Json<Windowed<String>>, Json<u64>> = Topic::new("groups-closed");
 const UPDATES: Topic<Json<Windowed<String>>, Json<u64>> = Topic::new("updates");
 const CLOSED: Topic<Json<Windowed<String>>, Json<u64>> = Topic::new("closed");
 const LATE: Topic<String, Json<Event>> = Topic::new("late");
@@ -38,10 +42,19 @@ const FLUSHED: Topic<String, Json<u64>> = Topic::new("flushed");
 
 fn topology(t: &Topology) {
     let by_group = t.stream(EVENTS).map(|_, (number, _)| (group(number), number)).repartition::<String, u64>("groups");
-    by_group.count(Store::<String, u64>::new("counts")).updates().to(COUNTS);
-
     let millis = |time| Duration::from_millis(time as u64);
-    let windows = t.stream(EVENTS).window(Tumbling::of(millis(WINDOW)).grace(millis(GRACE))).late_to(LATE);
+    let tumbling = Tumbling::of(millis(WINDOW)).grace(millis(GRACE));
+    let windows = by_group.clone().window(tumbling).count(Store::<Windowed<String>, u64>::new("group-windows"));
+    windows.on_close().to(GROUPS_CLOSED);
+    let prices = by_group.clone().filter(|_, number| is_price(*number)).table(Store::<String, u64>::new("prices"));
+    by_group.reduce(Store::<String, u64>::new("digests"), digest).updates().to(DIGESTS);
+
+    let sales = t.stream(EVENTS).filter(|_, (number, _)| !is_price(*number)).rekey(|_, (number, _)| group(*number));
+    let call = async |number: u64| (sleep(Duration::from_millis(number * 37 % 150)).await, number).1;
+    let sales = sales.map_async(Topic::<String, u64>::new("sales"), 4, move |_, (number, _)| call(number));
+    sales.left_join(prices, |sale, price| (sale, price)).to(PRICED);
+
+    let windows = t.stream(EVENTS).window(tumbling).late_to(LATE);
     let windows = windows.count(Store::<Windowed<String>, u64>::new("windows"));
     windows.clone().updates().to(UPDATES);
     windows.on_close().to(CLOSED);
@@ -72,10 +85,39 @@ fn key(number: u64, keys: u64) -> String {
     format!("key {}", number % keys)
 }
 
-/// Every third event is behind, by amounts on both sides of the grace.
-fn events() -> impl Iterator<Item = NewRecord<'static>> {
-    let time = |number: u64| number.saturating_sub(if number.is_multiple_of(3) { number * 7 % 40 } else { 0 });
-    (0..EVENT_COUNT).map(move |number| NewRecord::new(format!("[{number},{}]", time(number))).key(key(number, 11)))
+fn is_price(number: u64) -> bool {
+    number.is_multiple_of(4)
+}
+
+/// Any change of order shows in it.
+fn digest(digest: u64, number: u64) -> u64 {
+    (digest * 31 + number) % 999_983
+}
+
+/// Every third event is behind the one before it, in the same partition, by amounts on both sides of the grace.
+fn event(number: u64) -> (String, Event) {
+    let (first, behind) = if number % 3 == 2 { (number - 1, 1 + number * 7 % 40) } else { (number, 0) };
+    (key(first, 11), (number, 10 * number.saturating_sub(behind) as i64))
+}
+
+/// Writes the events that the topic lacks.
+async fn writer() -> kauri_streams::Result<()> {
+    let kauri = kauri_client::connect("kauri:9092").await?;
+    let (mut transactions, mut written) = (kauri.transactions("writer").timeout(SECOND * 10).await?, 0);
+    let ends =
+        Vec::from_iter(kauri.admin().offsets("events").await?.into_iter().map(|(at, it)| ("events", at, it.end)));
+    let mut records = kauri.subscribe("events").await?;
+    while records.next_until(&ends).await?.is_some() {
+        written += 1;
+    }
+    drop(records);
+    for (key, event) in (written..EVENT_COUNT).map(event) {
+        let mut transaction = transactions.begin().await?;
+        transaction.send("events", EVENTS.encode(key, event)?).await?;
+        transaction.commit().await?;
+        sleep(Duration::from_millis(random(300) as u64)).await;
+    }
+    Ok(())
 }
 
 /// Two for each key, so each key has four pairs.
@@ -83,19 +125,51 @@ fn numbers() -> impl Iterator<Item = NewRecord<'static>> {
     (0..ORDER_COUNT).map(|number| NewRecord::new(number.to_string()).key(key(number, ORDER_COUNT / 2)))
 }
 
-/// The records of a topic, by partition and offset.
-fn read<K: Codec, V: Codec>(run: &Run, topic: Topic<K, V>) -> Vec<(i32, K::Item, V::Item)> {
-    let decode = |record: &kauri_client::Record| {
-        (record.partition, K::decode(record.key.as_ref().unwrap()).unwrap(), V::decode(record.bytes()).unwrap())
-    };
-    run.records(topic.name()).iter().map(decode).collect()
-}
-
 /// The values of each key, in their order.
 fn by_key<K: Codec<Item: Ord>, V: Codec>(run: &Run, topic: Topic<K, V>) -> BTreeMap<K::Item, Vec<V::Item>> {
     let mut all = BTreeMap::<_, Vec<_>>::new();
-    read(run, topic).into_iter().for_each(|(_, key, value)| all.entry(key).or_default().push(value));
+    for record in run.records(topic.name()).iter().map(|record| topic.decode(record).unwrap()) {
+        all.entry(record.key).or_default().push(record.value);
+    }
     all
+}
+
+/// The results of all events, computed in one pass.
+#[derive(Default)]
+struct Model {
+    digests: BTreeMap<String, Vec<u64>>,
+    priced: BTreeMap<String, Vec<(u64, Option<u64>)>>,
+    updates: BTreeMap<Windowed<String>, Vec<u64>>,
+    closed: BTreeMap<Windowed<String>, Vec<u64>>,
+    groups_closed: BTreeMap<Windowed<String>, Vec<u64>>,
+    late: Vec<String>,
+}
+
+fn model() -> Model {
+    let (mut model, mut prices, mut newest) = (Model::default(), BTreeMap::new(), 0);
+    for (key, (number, time)) in (0..EVENT_COUNT).map(event) {
+        let digests = model.digests.entry(group(number)).or_default();
+        digests.push(digest(digests.last().copied().unwrap_or(0), number));
+        if is_price(number) {
+            prices.insert(group(number), number);
+        } else {
+            model.priced.entry(group(number)).or_default().push((number, prices.get(&group(number)).copied()));
+        }
+        newest = time.max(newest);
+        let (start, end) = (time / WINDOW * WINDOW, time / WINDOW * WINDOW + WINDOW);
+        if end + GRACE <= newest {
+            model.late.push(format!("[{number},{time}]"));
+            continue;
+        }
+        let counts = model.updates.entry(Windowed { key: key.clone(), start, end }).or_default();
+        counts.push(counts.len() as u64 + 1);
+        model.closed.entry(Windowed { key, start, end }).or_insert(vec![0])[0] += 1;
+        model.groups_closed.entry(Windowed { key: group(number), start, end }).or_insert(vec![0])[0] += 1;
+    }
+    for windows in [&mut model.closed, &mut model.groups_closed] {
+        windows.retain(|window, _| window.end + GRACE <= newest);
+    }
+    model
 }
 
 /// Also gives up after 90 seconds, because the check tells better than a timeout what is missing.
@@ -105,34 +179,23 @@ fn is_done(run: &Run) -> bool {
         return true;
     }
     let count = |topic: &str| run.records(topic).len() as u64;
-    count("counts") >= EVENT_COUNT
+    let Model { closed, groups_closed, .. } = model();
+    count("digests") >= EVENT_COUNT
+        && count("priced") >= EVENT_COUNT * 3 / 4
+        && count("closed") + count("groups-closed") >= (closed.len() + groups_closed.len()) as u64
         && count("updates") + count("late") >= EVENT_COUNT
         && count("paid") >= 2 * ORDER_COUNT
         && count("flushed") >= ORDER_COUNT
 }
 
 fn check(run: &Run) {
-    let (mut counts, mut updates) = (BTreeMap::<_, Vec<u64>>::new(), BTreeMap::<_, Vec<u64>>::new());
-    let (mut late, mut times, mut partitions) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
-    let count = |counts: &mut Vec<u64>| counts.push(counts.len() as u64 + 1);
-    for (partition, key, (number, time)) in read(run, EVENTS) {
-        count(counts.entry(group(number)).or_default());
-        let stream_time = *times.entry(partition).and_modify(|it| *it = time.max(*it)).or_insert(time);
-        let start = time / WINDOW * WINDOW;
-        partitions.insert(key.clone(), partition);
-        if start + WINDOW > stream_time - GRACE {
-            count(updates.entry(Windowed { key, start, end: start + WINDOW }).or_default());
-        } else {
-            late.push(format!("[{number},{time}]"));
-        }
-    }
-    let is_closed = |(window, _): &(&Windowed<String>, _)| window.end + GRACE <= times[&partitions[&window.key]];
-    let closed = updates.iter().filter(is_closed).map(|(window, counts)| (window.clone(), vec![counts.len() as u64]));
+    let Model { digests, priced, updates, closed, groups_closed, late } = model();
     assert!(late.len() > 10, "the input has late records");
-
-    assert_eq!(by_key(run, COUNTS), counts, "wrong counts");
+    assert_eq!(by_key(run, DIGESTS), digests, "wrong order behind the repartition");
+    assert_eq!(by_key(run, PRICED), priced, "wrong prices");
     assert_eq!(by_key(run, UPDATES), updates, "wrong updates of windows");
-    assert_eq!(by_key(run, CLOSED), closed.collect(), "wrong results of windows");
+    assert_eq!(by_key(run, CLOSED), closed, "wrong results of windows");
+    assert_eq!(by_key(run, GROUPS_CLOSED), groups_closed, "wrong results of windows behind the repartition");
     run.assert_exactly_once("late", late);
     let pairs =
         (0..ORDER_COUNT).flat_map(|order| [order, (order + ORDER_COUNT / 2) % ORDER_COUNT].map(|it| (order, it)));
@@ -205,7 +268,7 @@ async fn instance(disk: Disk) -> kauri_streams::Result<()> {
     let (workers, timeout) = (1 + usize::from(random(4) == 0), SECOND * [10, 10, 30][random(3)]);
     loop {
         let app = App::new("app", topology).storage(disk).workers(workers).transaction_timeout(timeout);
-        let app = app.start(&kauri).await?;
+        let app = app.patience(SECOND / [1, 10][random(2)]).start(&kauri).await?;
         let life = SECOND * (3 + random(60) as u32);
         tokio::select! {
             error = app.failed() => {
@@ -223,13 +286,14 @@ fn results_equal_the_model() {
     let disks = [(); 3].map(|()| Disk(Outside::new(Commits::default())));
     // The events are from 1970, so retention would delete their results at once.
     let output = |name| NewTopic::new(name).config("retention.ms", "-1");
-    let outputs = ["counts", "updates", "closed", "late", "paid", "flushed"].into_iter().map(output);
+    let outputs =
+        ["digests", "priced", "updates", "closed", "groups-closed", "late", "paid", "flushed"].into_iter().map(output);
     outputs
         .fold(Simulation::new().seeds(0..200).duration(DURATION), |simulation, topic| simulation.topic(topic, 1))
         .topic("events", 3)
         .topic("orders", 2)
         .topic("payments", 2)
-        .input("events", events())
+        .service("writer", 1, async |_| writer().await)
         .input("orders", numbers())
         .input("payments", numbers())
         .service("streams", 3, async move |process| instance(disks[process.index()]).await)

@@ -3,7 +3,7 @@
 use std::{fmt::Debug, path::PathBuf};
 
 use kauri_client::{Client, NewTopic, Start, Subscription};
-use kauri_streams::{BoxError, Codec, Topic};
+use kauri_streams::{BoxError, Codec, Record, Topic};
 
 pub(crate) type Result<T = ()> = std::result::Result<T, BoxError>;
 
@@ -23,14 +23,12 @@ pub(crate) async fn create_topics(kauri: &Client, names: &[&str]) -> Result {
 }
 
 pub(crate) async fn send<V: Codec>(kauri: &Client, topic: Topic<String, V>, key: &str, value: V::Item) -> Result {
-    let mut bytes = Vec::new();
-    V::encode(&value, &mut bytes)?;
-    kauri.send(topic.name(), bytes).key(key).await?;
+    kauri.send(topic.name(), topic.encode(key.to_owned(), value)?).await?;
     Ok(())
 }
 
 /// Reads what is written to a topic from now on.
-pub(crate) struct Results<K, V: Codec>(Topic<K, V>, Subscription);
+pub(crate) struct Results<K: 'static, V: Codec>(Topic<K, V>, Subscription);
 
 impl<K: Codec<Item: Debug>, V: Codec<Item: Debug>> Results<K, V> {
     pub(crate) async fn of(kauri: &Client, topic: Topic<K, V>) -> Result<Self> {
@@ -42,7 +40,7 @@ impl<K: Codec<Item: Debug>, V: Codec<Item: Debug>> Results<K, V> {
         let mut results = Vec::new();
         while results.len() < count {
             let record = self.1.next().await.ok_or("the client is closed")??;
-            let (key, value) = (K::decode(record.key.as_deref().unwrap_or_default())?, V::decode(record.bytes())?);
+            let Record { key, value, .. } = self.0.decode(&record)?;
             println!("{}: {key:?} {value:?}", self.0.name());
             results.push((key, value));
         }

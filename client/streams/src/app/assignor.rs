@@ -1,25 +1,63 @@
 //! Assigns whole tasks to the workers of a group.
 //!
-//! Invariant: the partitions of a task go to one member. If all members run the same topology, their task counts differ
-//! by one at most.
+//! Only members of the newest version of the topology get tasks. A task with much state moves only after its next owner
+//! has restored that state (as in KIP-441). Invariant: the partitions of a task go to one member, and once no member
+//! warms up, their task counts differ by one at most.
 
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::{Arc, Weak},
+    sync::{Arc, Mutex, MutexGuard, Weak},
 };
 
 use kauri_client::{Bytes, CustomAssignor, Member, Str};
+use serde::{Deserialize, Serialize};
 
-use crate::{Storage, store::StorePartition, topology::Graph};
+use super::instance::Instance;
+use crate::{store::StorePartition, task::TaskId};
 
-/// What a member tells the leader: store, partition, and the changelog position of its local state.
-type Positions = Vec<(String, i32, i64)>;
+/// A member whose changelog positions are at most this far behind takes a task at once.
+pub(super) const CAUGHT_UP: i64 = 10_000;
 
+/// What a member tells the leader.
+#[derive(Default, Serialize, Deserialize)]
+struct Report {
+    version: u64,
+    /// The inputs of each subtopology, so that a leader of any version can assign them.
+    inputs: Vec<Vec<String>>,
+    /// The sum of the changelog positions of each task's local state.
+    positions: Vec<(TaskId, i64)>,
+    warm: BTreeSet<TaskId>,
+}
+
+/// What a worker and its assignor share.
+#[derive(Default)]
+pub(super) struct WarmUps {
+    /// The tasks that this member gets once it has restored them, and those of them that it has restored.
+    pub(super) wanted: BTreeSet<TaskId>,
+    pub(super) warm: BTreeSet<TaskId>,
+    /// No rebalance has ended since this member asked for one.
+    pub(super) has_rejoined: bool,
+    /// On the leader: what each member is to restore.
+    planned: BTreeMap<Str, BTreeSet<TaskId>>,
+}
+
+#[derive(Clone)]
 pub(super) struct TaskAssignor {
-    pub(super) graph: Arc<Graph>,
-    pub(super) storage: Weak<dyn Storage>,
+    instance: Weak<Instance>,
+    warm_ups: Arc<Mutex<WarmUps>>,
+}
+
+impl TaskAssignor {
+    pub(super) fn new(instance: &Arc<Instance>) -> Self {
+        Self { instance: Arc::downgrade(instance), warm_ups: Arc::default() }
+    }
+
+    /// Do not use the subscription while this is held: it calls the assignor under its own lock.
+    pub(super) fn warm_ups(&self) -> MutexGuard<'_, WarmUps> {
+        self.warm_ups.lock().expect("nothing panics while the warm-ups are locked")
+    }
 }
 
 impl CustomAssignor for TaskAssignor {
@@ -28,18 +66,36 @@ impl CustomAssignor for TaskAssignor {
     }
 
     fn user_data(&self) -> Bytes {
-        let Some(storage) = self.storage.upgrade() else { return Bytes::new() };
+        let Some(instance) = self.instance.upgrade() else { return Bytes::new() };
+        let (Instance { graph, storage, version, .. }, mut positions) = (&*instance, BTreeMap::<_, i64>::new());
         // This is only a hint, and the next restore reports a storage that fails.
-        let position = |(store, partition): (String, i32)| {
-            let checkpoint = StorePartition::new(&storage, &store, partition).checkpoint().ok()??;
-            Some((store, partition, checkpoint.position))
-        };
-        let held = StorePartition::list(&*storage).unwrap_or_default();
-        serde_json::to_vec(&held.into_iter().filter_map(position).collect::<Positions>()).unwrap_or_default().into()
+        for (store, partition) in StorePartition::list(&**storage).unwrap_or_default() {
+            let checkpoint = StorePartition::new(storage, &store, partition).checkpoint().ok().flatten();
+            if let Some((store, checkpoint)) = graph.store(&store).zip(checkpoint) {
+                *positions.entry(TaskId { partition, subtopology: store.subtopology }).or_default() +=
+                    checkpoint.position;
+            }
+        }
+        let inputs = graph.subtopologies.iter().map(|it| it.inputs.iter().map(|it| it.topic.to_string()).collect());
+        let (positions, warm) = (positions.into_iter().collect(), self.warm_ups().warm.clone());
+        let report = Report { version: version.number(), inputs: inputs.collect(), positions, warm };
+        serde_json::to_vec(&report).unwrap_or_default().into()
     }
 
     fn assign(&self, members: &[Member], partitions: &BTreeMap<Str, i32>) -> BTreeMap<(Str, i32), usize> {
-        assign(&self.graph, members, partitions)
+        let (owners, warm_ups) = assign(members, partitions);
+        self.warm_ups().planned = members.iter().map(|member| member.id.clone()).zip(warm_ups).collect();
+        owners
+    }
+
+    fn assignment_data(&self, member_id: &Str) -> Bytes {
+        serde_json::to_vec(&self.warm_ups().planned.get(member_id)).unwrap_or_default().into()
+    }
+
+    fn on_assignment(&self, data: Bytes) {
+        let (wanted, mut shared) = (serde_json::from_slice(&data).unwrap_or_default(), self.warm_ups());
+        shared.warm = shared.warm.intersection(&wanted).copied().collect();
+        (shared.wanted, shared.has_rejoined) = (wanted, false);
     }
 }
 
@@ -49,38 +105,40 @@ impl fmt::Debug for TaskAssignor {
     }
 }
 
-/// A task's partition number and group of topics. The groups are the subtopologies, and then each other topic.
-type TaskKey = (i32, usize);
+type Owners = BTreeMap<(Str, i32), usize>;
 
-/// Prefers the present owner, then the member with the most advanced local state, then the least loaded member.
-fn assign(graph: &Graph, members: &[Member], partitions: &BTreeMap<Str, i32>) -> BTreeMap<(Str, i32), usize> {
-    let mut tasks: BTreeMap<TaskKey, Vec<&Str>> = BTreeMap::new();
-    for (index, (topic, count)) in partitions.iter().enumerate() {
-        // During an upgrade, other members may read topics that this topology lacks.
-        let group = graph.subtopology_of(topic).unwrap_or(graph.subtopologies.len() + index);
-        (0..*count).for_each(|partition| tasks.entry((partition, group)).or_default().push(topic));
+/// Prefers a member that has warmed up, then the present owner, then the member with the most advanced local state, then
+/// the least loaded one. Also returns the tasks that each member is to warm up.
+fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> (Owners, Vec<BTreeSet<TaskId>>) {
+    let report = |member: &Member| serde_json::from_slice::<Report>(&member.user_data).unwrap_or_default();
+    let reports = Vec::from_iter(members.iter().map(report));
+    let mut warm_ups = vec![BTreeSet::new(); members.len()];
+    let Some(newest) = reports.iter().max_by_key(|report| report.version) else { return (Owners::new(), warm_ups) };
+    let runners = Vec::from_iter((0..members.len()).filter(|index| reports[*index].version == newest.version));
+    let mut tasks: BTreeMap<TaskId, Vec<&Str>> = BTreeMap::new();
+    for (topic, count) in partitions {
+        let Some(subtopology) = newest.inputs.iter().position(|inputs| inputs.iter().any(|it| **it == **topic)) else {
+            continue;
+        };
+        (0..*count).for_each(|partition| tasks.entry(TaskId { partition, subtopology }).or_default().push(topic));
     }
-    let can_run = |member: &Member, task: &TaskKey| tasks[task].iter().all(|topic| member.topics.contains(*topic));
+    let owns = |index: usize, task: &TaskId| {
+        tasks[task].iter().any(|topic| members[index].owned.contains(&((*topic).clone(), task.partition)))
+    };
+    let positions = Vec::from_iter(reports.iter().map(|report| BTreeMap::from_iter(report.positions.iter().copied())));
+    let position = |index: usize, task: &TaskId| positions[index].get(task).copied().unwrap_or(0);
 
     let mut preferences = Vec::new();
-    for (index, member) in members.iter().enumerate() {
-        let mut state: BTreeMap<TaskKey, i64> = BTreeMap::new();
-        for (store, partition, position) in serde_json::from_slice::<Positions>(&member.user_data).unwrap_or_default() {
-            let sum = graph.store(&store).map(|store| state.entry((partition, store.subtopology)).or_default());
-            sum.into_iter().for_each(|sum| *sum = sum.saturating_add(position));
-        }
-        for (task, topics) in tasks.iter().filter(|(task, _)| can_run(member, task)) {
-            let owns = topics.iter().any(|topic| member.owned.contains(&((*topic).clone(), task.0)));
-            let position = state.get(task).copied().unwrap_or(0);
-            if owns || position > 0 {
-                preferences.push((Reverse((owns, position)), *task, index));
-            }
+    for (index, task) in runners.iter().flat_map(|index| tasks.keys().map(move |task| (*index, task))) {
+        let preference = (reports[index].warm.contains(task), owns(index, task), position(index, task));
+        if preference > (false, false, 0) {
+            preferences.push((Reverse(preference), *task, index));
         }
     }
     preferences.sort();
 
-    let (least, more) = (tasks.len() / members.len().max(1), tasks.len() % members.len().max(1));
-    let mut shares = vec![BTreeSet::<TaskKey>::new(); members.len()];
+    let (least, more) = (tasks.len() / runners.len(), tasks.len() % runners.len());
+    let mut shares = vec![BTreeSet::<TaskId>::new(); members.len()];
     let mut owners = BTreeMap::new();
     for (_, task, index) in preferences {
         let larger = shares.iter().filter(|share| share.len() > least).count();
@@ -91,15 +149,22 @@ fn assign(graph: &Graph, members: &[Member], partitions: &BTreeMap<Str, i32>) ->
     }
     for task in tasks.keys().filter(|task| !owners.contains_key(*task)).collect::<Vec<_>>() {
         // Spread the tasks of a subtopology, because they cost about the same.
-        let load = |index: &usize| (shares[*index].len(), shares[*index].iter().filter(|it| it.1 == task.1).count());
-        if let Some(index) = (0..members.len()).filter(|index| can_run(&members[*index], task)).min_by_key(load) {
-            owners.insert(*task, index);
-            shares[index].insert(*task);
+        let alike = |index: usize| shares[index].iter().filter(|it| it.subtopology == task.subtopology).count();
+        let index = runners.iter().copied().min_by_key(|index| (shares[*index].len(), alike(*index)));
+        let index = index.expect("a member has the newest version");
+        owners.insert(*task, index);
+        shares[index].insert(*task);
+    }
+    for (task, next) in &mut owners {
+        let Some(present) = runners.iter().copied().find(|index| owns(*index, task)) else { continue };
+        let behind = position(present, task).saturating_sub(position(*next, task));
+        if behind > CAUGHT_UP && !reports[*next].warm.contains(task) {
+            warm_ups[std::mem::replace(next, present)].insert(*task);
         }
     }
     let topic_partitions =
-        |(task, index): (TaskKey, usize)| tasks[&task].iter().map(move |it| (((*it).clone(), task.0), index));
-    owners.into_iter().flat_map(topic_partitions).collect()
+        |(task, index): (TaskId, usize)| tasks[&task].iter().map(move |it| (((*it).clone(), task.partition), index));
+    (owners.into_iter().flat_map(topic_partitions).collect(), warm_ups)
 }
 
 #[cfg(test)]
@@ -107,23 +172,22 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{Store, Topic, Topology};
 
-    /// The topics a and b are joined, and c is counted.
-    fn graph() -> Graph {
-        let topic = Topic::<String, String>::new;
-        let topology = |t: &Topology| {
-            drop(t.stream(topic("a")).join(t.table(topic("b"), Store::<String, String>::new("table")), |a, _| a));
-            drop(t.stream(topic("c")).count(Store::<String, u64>::new("counts")));
-        };
-        Topology::build("app", topology).unwrap()
+    /// The topics a and b are joined, and c is counted. The positions are those of the count's partitions.
+    fn report(positions: &[(i32, i64)]) -> Report {
+        let inputs = vec![vec!["a".to_owned(), "b".to_owned()], vec!["c".to_owned()]];
+        let positions = positions.iter().map(|(partition, position)| (count(*partition), *position)).collect();
+        Report { version: 1, inputs, positions, warm: BTreeSet::new() }
     }
 
-    fn member(positions: &[(&str, i32, i64)]) -> Member {
-        let user_data = serde_json::to_vec(positions).unwrap().into();
+    fn count(partition: i32) -> TaskId {
+        TaskId { partition, subtopology: 1 }
+    }
+
+    fn member(report: &Report, owned: &[(&str, i32)]) -> Member {
         let mut member = Member::default();
-        member.topics = ["a", "b", "c"].map(Str::from).into();
-        member.user_data = user_data;
+        member.user_data = serde_json::to_vec(report).unwrap().into();
+        member.owned = owned.iter().map(|(topic, partition)| ((*topic).into(), *partition)).collect();
         member
     }
 
@@ -133,28 +197,46 @@ mod tests {
 
     #[test]
     fn the_owner_wins_over_local_state_and_local_state_over_none() {
-        let mut members = [member(&[("counts", 0, 5)]), member(&[("counts", 0, 9)]), member(&[("table", 0, 1)])];
-        let owners = assign(&graph(), &members, &counts(1, 1));
-        assert_eq!(Vec::from_iter(owners.into_values()), [2, 2, 1]);
+        let mut members = [&[(0, 5)][..], &[(0, 9)], &[]].map(|positions| member(&report(positions), &[]));
+        assert_eq!(assign(&members, &counts(1, 1)).0[&("c".into(), 0)], 1);
         members[0].owned.insert(("c".into(), 0));
-        assert_eq!(assign(&graph(), &members, &counts(1, 1))[&("c".into(), 0)], 0);
+        assert_eq!(assign(&members, &counts(1, 1)).0[&("c".into(), 0)], 0);
+    }
+
+    #[test]
+    fn a_task_with_much_state_moves_after_its_next_owner_has_restored_it() {
+        let owner = member(&report(&[(0, 90_000), (1, 50_000)]), &[("c", 0), ("c", 1)]);
+        let (owners, warm_ups) = assign(&[owner.clone(), member(&report(&[]), &[])], &counts(0, 2));
+        assert_eq!((Vec::from_iter(owners.into_values()), &warm_ups[1]), (vec![0, 0], &[count(1)].into()));
+        let warm = Report { warm: [count(1)].into(), ..report(&[(1, 30_000)]) };
+        let (owners, warm_ups) = assign(&[owner, member(&warm, &[])], &counts(0, 2));
+        assert_eq!((Vec::from_iter(owners.into_values()), warm_ups[1].len()), (vec![0, 1], 0));
+    }
+
+    #[test]
+    fn only_the_newest_version_gets_tasks_as_it_defines_them() {
+        let old = Report { inputs: vec![vec!["a".to_owned()]], ..report(&[]) };
+        let new = member(&Report { version: 2, ..report(&[]) }, &[]);
+        let (owners, _) = assign(&[member(&old, &[("a", 0), ("a", 1)]), new.clone(), new], &counts(2, 0));
+        assert_eq!(Vec::from_iter(owners.into_values()), [1, 2, 1, 2]);
     }
 
     proptest! {
         #[test]
         fn tasks_stay_whole_and_even_and_a_new_member_moves_only_its_share(
             joined in 1..9, counted in 1..9,
-            states in prop::collection::vec(prop::collection::vec((Just("counts"), 0..9, 0..5i64), 0..9), 1..6),
+            states in prop::collection::vec(prop::collection::vec((0..9, 0..5i64), 0..9), 1..6),
         ) {
-            let mut members: Vec<_> = states.iter().map(|positions| member(positions)).collect();
-            let before = assign(&graph(), &members, &counts(joined, counted));
+            let mut members: Vec<_> = states.iter().map(|positions| member(&report(positions), &[])).collect();
+            let (before, _) = assign(&members, &counts(joined, counted));
             for (key, index) in &before {
                 members[*index].owned.insert(key.clone());
             }
-            prop_assert_eq!(&assign(&graph(), &members, &counts(joined, counted)), &before);
-            members.push(member(&[]));
-            members.last_mut().unwrap().user_data = "malformed".into();
-            let after = assign(&graph(), &members, &counts(joined, counted));
+            let mut malformed = Member::default();
+            malformed.user_data = "malformed".into();
+            prop_assert_eq!(&assign(&[&members[..], &[malformed]].concat(), &counts(joined, counted)).0, &before);
+            members.push(member(&report(&[]), &[]));
+            let (after, _) = assign(&members, &counts(joined, counted));
             prop_assert_eq!(after.len() as i32, 2 * joined + counted);
             let mut loads = vec![0; members.len()];
             for (key @ (topic, partition), index) in &after {

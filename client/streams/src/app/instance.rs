@@ -16,9 +16,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Settings, layout::Layout, worker};
+use super::{Settings, layout::Layout, upgrade::Version, worker};
 use crate::{
-    Error, Metrics, Result, Storage,
+    Error, Metrics, Result, Storage, Watermark,
     record::milliseconds,
     store::{StorePartition, instance_id},
     task::TaskId,
@@ -39,10 +39,12 @@ pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 pub(super) struct Instance {
     pub(super) kauri: Client,
     pub(super) graph: Arc<Graph>,
+    pub(super) version: Version,
     pub(super) settings: Settings,
     pub(super) storage: Arc<dyn Storage>,
     pub(super) local: Arc<Local>,
     pub(super) restores: Semaphore,
+    started: Instant,
     is_closing: watch::Sender<bool>,
     leases: Mutex<BTreeMap<TaskId, Arc<tokio::sync::Mutex<()>>>>,
     progress: Mutex<Progress>,
@@ -64,6 +66,8 @@ pub(super) struct Progress {
 pub(super) struct WorkerProgress {
     pub(super) restoring_tasks: u64,
     pub(super) lag: Option<u64>,
+    pub(super) watermark: Option<Watermark>,
+    pub(super) retrying: Option<String>,
 }
 
 /// The right to change the local state of one task.
@@ -81,11 +85,19 @@ impl Drop for Lease {
 }
 
 impl Instance {
-    pub(super) fn new(kauri: Client, graph: Arc<Graph>, settings: Settings, storage: Arc<dyn Storage>) -> Arc<Self> {
+    pub(super) fn new(
+        kauri: Client,
+        graph: Arc<Graph>,
+        version: Version,
+        settings: Settings,
+        storage: Arc<dyn Storage>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             kauri,
             graph,
+            version,
             settings,
+            started: Instant::now(),
             local: Local::new(&storage),
             storage,
             restores: Semaphore::new(RESTORES_MAX),
@@ -111,8 +123,21 @@ impl Instance {
             restoring_tasks: progress.workers.values().map(|worker| worker.restoring_tasks).sum(),
             left_to_restore: progress.left_to_restore.values().sum(),
             lag: lag.filter(|_| progress.workers.len() == self.settings.workers),
+            watermark: progress.workers.values().filter_map(|worker| worker.watermark.clone()).min(),
+            retrying: progress.workers.values().find_map(|worker| worker.retrying.clone()),
             ..progress.counters.clone()
         }
+    }
+
+    /// Milliseconds since the start.
+    pub(super) fn steady_clock(&self) -> i64 {
+        milliseconds(self.started.elapsed())
+    }
+
+    /// `None` if another worker of this process has the task.
+    pub(super) fn try_lease(self: &Arc<Self>, task: TaskId) -> Option<Lease> {
+        let guard = self.lock_of(task).try_lock_owned().ok()?;
+        Some(Lease { instance: Arc::clone(self), task, _guard: guard })
     }
 
     /// Waits until no other worker of this process has the task.
@@ -170,6 +195,9 @@ impl Instance {
             sleep(MAINTENANCE_INTERVAL).await;
             if layout.has_changed(&self.kauri.admin()).await {
                 return Ok(());
+            }
+            if self.version.is_newest(&self.kauri, &self.graph).await == Ok(false) {
+                tracing::warn!("a newer version of the topology has taken over, so this instance gets no tasks");
             }
             self.delete_consumed_records().await;
             self.delete_unused_state(&mut unused_since).await?;

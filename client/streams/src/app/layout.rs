@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_client::{
-    Admin, Client, ErrorKind, NewTopic, Str,
+    Admin, Client, ErrorKind, NewTopic, Start, Str,
     admin::{GroupOffsets, TopicDescription},
 };
 
@@ -18,7 +18,7 @@ use crate::{
 pub(super) const RESET: &str = "or reset the application with App::reset, which deletes its state";
 
 pub(super) struct Layout {
-    /// The inputs and changelogs.
+    /// The inputs and the internal topics.
     topics: BTreeMap<Str, TopicLayout>,
     /// The number of tasks of each subtopology.
     tasks: Vec<i32>,
@@ -44,32 +44,44 @@ impl Layout {
     pub(super) async fn prepare(kauri: &Client, graph: &Graph) -> Result<Self> {
         let admin = kauri.admin();
         let is_external = |topic: &Str| graph.repartitioner(topic).is_none();
-        let inputs = graph.inputs().map(|(topic, _)| topic.clone()).filter(is_external).collect();
-        let mut topics = find(&admin, &inputs, "input", false).await?;
-        let tasks = count_tasks(graph, &topics)?;
+        let mut topics = find(&admin, &graph.sources().map(|it| it.topic.clone()).collect(), "input", false).await?;
         find(&admin, &graph.sinks.iter().filter(|it| is_external(it)).cloned().collect(), "output", true).await?;
 
-        let repartitions = graph.inputs().filter(|(topic, _)| !is_external(topic));
-        let repartitions = repartitions.map(|(topic, subtopology)| (topic, tasks[subtopology], Internal::Repartition));
-        let changelogs = graph.stores.iter().map(|it| (&it.changelog, tasks[it.subtopology], Internal::Changelog));
-        let internal: Vec<_> = repartitions.chain(changelogs).collect();
+        let names = BTreeSet::from_iter(graph.internal_topics().cloned().chain([graph.topology_topic()]));
+        let existing = admin.describe_topics(Vec::from_iter(names.iter().map(Str::as_str))).await?.into_iter();
+        let mut known = topics.clone();
+        known.extend(existing.filter_map(|(name, topic)| Some((name, TopicLayout::of(&topic.ok()?)))));
+        let mut internal = vec![(graph.topology_topic(), 1, Internal::Topology)];
+        let mut tasks = Vec::new();
+        for (index, subtopology) in graph.subtopologies.iter().enumerate() {
+            let count = count_tasks(graph, index, &known)?;
+            tasks.push(count);
+            for (topic, repartition) in
+                subtopology.inputs.iter().filter_map(|it| graph.repartitions.get_key_value(&it.topic))
+            {
+                // Without state, the inputs of a task need no equal counts.
+                let own = known.get(topic).map(|it| it.partitions).filter(|_| subtopology.stores.is_empty());
+                internal.push((topic.clone(), repartition.partitions.or(own).unwrap_or(count), Internal::Repartition));
+            }
+        }
+        internal
+            .extend(graph.stores.iter().map(|it| (it.changelog.clone(), tasks[it.subtopology], Internal::Changelog)));
         // Check the existing ones before any is created with a count that the check would refuse.
-        let existing = admin.describe_topics(graph.internal_topics().map(Str::as_str).collect::<Vec<_>>()).await?;
         let mut missing = Vec::new();
         for (name, partitions, kind) in &internal {
-            match existing.get(*name) {
-                Some(Ok(topic)) => check_count(name, TopicLayout::of(topic).partitions, *partitions)?,
-                Some(Err(_)) | None => missing.push(kind.new_topic(name).partitions(*partitions)),
+            match known.get(name) {
+                Some(topic) => check_count(name, topic.partitions, *partitions)?,
+                None => missing.push(kind.new_topic(name).partitions(*partitions)),
             }
         }
         for topic in missing {
             let name = topic.name.clone();
             admin.ensure_topic(topic).await.map_err(|error| refused(&name, "created", error))?;
         }
-        topics.extend(find(&admin, &graph.internal_topics().cloned().collect(), "internal", false).await?);
-        for (name, partitions, kind) in internal {
+        topics.extend(find(&admin, &names, "internal", false).await?);
+        for (name, partitions, kind) in &internal {
             let topic = topics.get_mut(name).expect("every topic of the topology was described");
-            check_count(name, topic.partitions, partitions)?;
+            check_count(name, topic.partitions, *partitions)?;
             topic.tombstone_retention_ms = kind.check_config(&admin, name).await?;
         }
         check_offsets(kauri, graph).await?;
@@ -108,20 +120,35 @@ async fn check_offsets(kauri: &Client, graph: &Graph) -> Result<()> {
         return Ok(());
     }
     for store in &graph.stores {
-        let offsets = admin.offsets(&store.changelog).await?.into_iter().filter(|(_, offsets)| !offsets.is_empty());
-        let ends: Vec<_> =
-            offsets.map(|(partition, offsets)| (store.changelog.as_str(), partition, offsets.end)).collect();
-        let subscribe = kauri.subscribe(&store.changelog).consumer_config(|config| config.read_committed = true);
-        if ends.is_empty() || subscribe.await?.next_until(&ends).await?.is_none() {
+        if !has_records(kauri, &store.changelog, |_| 0).await? {
             continue;
         }
         // Another instance may just have made the first commit.
         if has_offsets(admin.stable_group_offsets(&graph.app).await)? {
             break;
         }
-        return Err(state_without_offsets(graph, store, graph.inputs().map(|(topic, _)| topic)));
+        return Err(state_without_offsets(graph, store, graph.inputs().map(|(input, _)| &input.topic)));
     }
     Ok(())
+}
+
+/// Whether a topic exists, and has a committed record at or after the offset that `from` gives for its partition.
+pub(super) async fn has_records(kauri: &Client, topic: &str, from: impl Fn(i32) -> i64) -> Result<bool> {
+    let offsets = match kauri.admin().offsets(topic).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+        offsets => offsets?,
+    };
+    for (partition, offsets) in offsets {
+        let start = from(partition).max(offsets.start);
+        if start < offsets.end {
+            let subscribe = kauri.subscribe(topic).partitions([partition]).start(Start::Offset(start));
+            let mut records = subscribe.consumer_config(|config| config.read_committed = true).await?;
+            if records.next_until(&[(topic, partition, offsets.end)]).await?.is_some() {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
 }
 
 pub(super) fn state_without_offsets<'a>(
@@ -168,32 +195,32 @@ fn refused(topic: &str, action: &str, error: kauri_client::Error) -> Error {
     }
 }
 
-/// The number of tasks of each subtopology: the largest count of its external inputs, or else of the subtopologies that
-/// write its repartition topics.
-fn count_tasks(graph: &Graph, external: &BTreeMap<Str, TopicLayout>) -> Result<Vec<i32>> {
-    let mut own = Vec::new();
-    for subtopology in &graph.subtopologies {
-        let inputs = subtopology.inputs.iter();
-        let counts: Vec<_> = inputs.filter_map(|it| Some((&it.topic, external.get(&it.topic)?.partitions))).collect();
-        if !subtopology.stores.is_empty() && counts.iter().any(|(_, count)| *count != counts[0].1) {
-            let counts: Vec<_> = counts.iter().map(|(topic, count)| format!("{topic} has {count}")).collect();
-            return Err(Error::Topics(format!(
-                "topics that are joined or aggregated together need equal partition counts, but {}; repartition the \
-                 stream of one, or use topics with equal counts",
-                counts.join(" and ")
-            )));
-        }
-        own.push(counts.into_iter().map(|(_, count)| count).max());
+/// The number of tasks of a subtopology: the largest count that its inputs have or are given. If they have none yet, it is
+/// that of the subtopologies that write them. `known` has the topics that exist.
+fn count_tasks(graph: &Graph, index: usize, known: &BTreeMap<Str, TopicLayout>) -> Result<i32> {
+    let subtopology = &graph.subtopologies[index];
+    let (inputs, has_state) = (subtopology.inputs.iter().map(|input| &input.topic), !subtopology.stores.is_empty());
+    let existing = |topic: &Str| known.get(topic).map(|it| it.partitions);
+    let given = |topic| graph.repartitions.get(topic).map_or_else(|| existing(topic), |it| it.partitions);
+    let counts: Vec<_> = inputs.clone().filter_map(|topic| Some((topic, given(topic)?))).collect();
+    if has_state && counts.iter().any(|(_, count)| *count != counts[0].1) {
+        let counts: Vec<_> = counts.iter().map(|(topic, count)| format!("{topic} has {count}")).collect();
+        return Err(Error::Topics(format!(
+            "topics that are joined or aggregated together need equal partition counts, but {}; repartition the \
+             stream of one, or use topics with equal counts",
+            counts.join(" and ")
+        )));
     }
-    let mut tasks: Vec<i32> = own.iter().map(|count| count.unwrap_or(0)).collect();
-    // Each round carries the counts over one more repartition.
-    for _ in 0..tasks.len() {
-        for (topic, reader) in graph.inputs().filter(|(_, reader)| own[*reader].is_none()) {
-            tasks[reader] = tasks[reader]
-                .max(tasks[graph.repartitioner(topic).expect("a repartition topic has a subtopology that writes it")]);
+    let changelogs = subtopology.stores.iter().map(|store| &graph.stores[store.0].changelog);
+    let given = counts.into_iter().map(|(_, count)| count).max();
+    let existing = inputs.clone().chain(changelogs).filter_map(existing).max();
+    match if has_state { given.or(existing) } else { given.max(existing) } {
+        Some(count) => Ok(count),
+        None => {
+            let mut writers = inputs.filter_map(|topic| graph.repartitioner(topic));
+            writers.try_fold(1, |most, writer| Ok(count_tasks(graph, writer, known)?.max(most)))
         }
     }
-    Ok(tasks)
 }
 
 fn check_count(topic: &str, has: i32, needs: i32) -> Result<()> {
@@ -210,6 +237,7 @@ fn check_count(topic: &str, has: i32, needs: i32) -> Result<()> {
 enum Internal {
     Changelog,
     Repartition,
+    Topology,
 }
 
 impl Internal {
@@ -217,7 +245,7 @@ impl Internal {
     fn required(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Self::Changelog => &[("cleanup.policy", "compact")],
-            Self::Repartition => &[
+            Self::Repartition | Self::Topology => &[
                 ("cleanup.policy", "delete"),
                 ("retention.ms", "-1"),
                 ("retention.bytes", "-1"),

@@ -5,15 +5,18 @@
 mod assignor;
 mod instance;
 mod layout;
+mod outbox;
 mod restore;
+mod survey;
+mod upgrade;
 mod worker;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
-use kauri_client::{Client, ErrorCode, ErrorKind};
+use kauri_client::{Client, ErrorCode, ErrorKind, Str};
 use tokio::{sync::Mutex, task::JoinSet};
 
-use self::{instance::Instance, layout::Layout};
+use self::{instance::Instance, layout::Layout, upgrade::Version};
 use crate::{
     Codec, Error, Metrics, Result, Storage, Store, Topology, View, record::milliseconds, store::Memory, topology::Graph,
 };
@@ -40,7 +43,8 @@ struct Settings {
     commit_interval: Duration,
     transaction_timeout: Duration,
     session_timeout: Duration,
-    /// In milliseconds.
+    /// In milliseconds, as is `idle_after`.
+    patience: i64,
     idle_after: Option<i64>,
 }
 
@@ -55,6 +59,7 @@ impl App {
                 commit_interval: Duration::from_millis(100),
                 transaction_timeout: Duration::from_secs(10),
                 session_timeout: Duration::from_secs(10),
+                patience: 1000,
                 idle_after: None,
             },
         }
@@ -89,7 +94,7 @@ impl App {
     }
 
     /// A longer transaction aborts, and its work is repeated. After a crash, readers of the output wait this long at
-    /// most. Default: 10 s.
+    /// most. Default: 10 s. A worker doubles it for a single step that needs more.
     pub fn transaction_timeout(mut self, timeout: Duration) -> Self {
         self.settings.transaction_timeout = timeout;
         self
@@ -101,11 +106,21 @@ impl App {
         self
     }
 
+    /// How long a partition must be without records before its time follows that of the others. Default: 1 s.
+    ///
+    /// Windows, joins and aggregates behind a repartition wait for the slowest partition, so a quiet one delays their
+    /// results by about this long. A record that arrives more than this after those of its time in other partitions may
+    /// be a [straggler](Metrics::stragglers). Zero chooses latency over repeatable results.
+    pub fn patience(mut self, patience: Duration) -> Self {
+        self.settings.patience = milliseconds(patience);
+        self
+    }
+
     /// Lets windows close without further input.
     ///
-    /// When all inputs of a task have been read to their ends and silent for this long, its stream times advance by the
-    /// length of the silence, and then with the clock. Records that arrive afterwards may be late. By default only
-    /// records advance stream time.
+    /// When a partition has been silent for this long, and no other has got a later record, its time advances by the
+    /// length of the silence, and then with the clock. An open transaction is no silence. Records that arrive afterwards
+    /// may be late, and a replay may give other results. By default only records advance time.
     pub fn idle_after(mut self, silence: Duration) -> Self {
         self.settings.idle_after = Some(milliseconds(silence));
         self
@@ -140,7 +155,7 @@ impl App {
     /// # Errors
     /// [`Error::Config`] for a wrong topology or setting, [`Error::Topics`] if an input is missing or the topics do not
     /// fit, [`Error::Storage`] if the state directory cannot be used, and [`Error::Client`] if the cluster refuses.
-    /// [`Error::BrokerTooOld`] comes before any change to the cluster.
+    /// [`Error::Upgrade`] and [`Error::BrokerTooOld`] come before any change to the cluster.
     pub async fn start(self, kauri: &Client) -> Result<Running> {
         let Self { graph, open_storage, settings } = self;
         let graph = graph?;
@@ -154,14 +169,16 @@ impl App {
         if !kauri.admin().supports_transactions().await? {
             return Err(Error::BrokerTooOld);
         }
+        Version::check(kauri, &graph).await?;
         let layout = Arc::new(Layout::prepare(kauri, &graph).await?);
-        let instance = Instance::new(kauri.clone(), graph, settings, storage);
+        let version = Version::register(kauri, &graph).await?;
+        let instance = Instance::new(kauri.clone(), graph, version, settings, storage);
         let mut supervisor = JoinSet::new();
         supervisor.spawn(Arc::clone(&instance).supervise(Arc::clone(&layout)));
         Ok(Running { instance, layout, supervisor: Mutex::new((supervisor, Ok(()))) })
     }
 
-    /// Deletes the offsets and the internal topics of a stopped application, so that it starts again from the first
+    /// Deletes the offsets and the internal topics of a stopped application, also those of earlier versions, so that it starts again from the first
     /// input record without state. Output topics stay. Instances discard their local state at their next start.
     ///
     /// # Errors
@@ -178,10 +195,13 @@ impl App {
         };
         // The group goes first, because that fails while it has members.
         unless_missing(admin.delete_group(&graph.app).await)?;
-        for topic in graph.internal_topics() {
+        let others = Version::other_topics(kauri, &graph).await?;
+        let topics = BTreeSet::from_iter(graph.internal_topics().map(Str::as_str).chain(others.iter().map(|it| &**it)));
+        for topic in topics {
             unless_missing(admin.delete_topic(topic).await)?;
         }
-        Ok(())
+        // It goes last, because it names the others.
+        unless_missing(admin.delete_topic(&graph.topology_topic()).await)
     }
 }
 

@@ -6,22 +6,26 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use kauri_client::{Bytes, CommittedOffset, Start, Str, admin::OffsetAt};
+use tokio::time::{Instant, sleep};
 
 use super::{
+    assignor::CAUGHT_UP,
     instance::{Instance, Lease, retry, wall_clock},
-    layout::{Layout, RESET, TopicLayout, state_without_offsets},
+    layout::{Layout, RESET, TopicLayout, has_records, state_without_offsets},
 };
 use crate::{
-    Error, Result,
+    Error, Result, SECOND,
     store::{Checkpoint, Overlay, StorePartition},
-    task::{Metadata, Task, TaskId},
-    topology::{Input, StoreSpec},
+    task::{Task, TaskId, Topics, Words},
+    topology::StoreSpec,
 };
 
 /// How many records, or bytes, a restore gathers for one write to the storage.
 const WRITE_RECORDS: usize = 10_000;
 const WRITE_BYTES: usize = 4 << 20;
 const PREFETCH_BYTES: usize = 4 << 20;
+/// A warm-up ends after this many rounds, also if the owner still writes faster than it reads.
+const WARM_UP_ROUNDS_MAX: usize = 10;
 
 /// `inputs` has the task's topics, with their committed offsets.
 pub(super) async fn restore(
@@ -31,35 +35,82 @@ pub(super) async fn restore(
     inputs: BTreeMap<Str, Option<CommittedOffset>>,
 ) -> Result<(Task, Lease)> {
     let (lease, graph) = (instance.lease(id).await, &instance.graph);
-    let subtopology = &graph.subtopologies[id.subtopology];
-    for Input { topic, tables, .. } in &subtopology.inputs {
-        let Some(Some(committed)) = inputs.get(topic) else { continue };
-        let metadata = Metadata::parse([committed.metadata.as_str()]);
-        let is_new = |store: &&&str| committed.offset > 0 && metadata.changelog_end(store).is_none();
-        if let Some(store) = tables.iter().find(is_new).filter(|_| metadata.is_from_task()) {
+    require_newest_version(&instance).await?;
+    for (topic, committed) in inputs.iter().filter(|(topic, _)| graph.repartitioner(topic).is_some()) {
+        let Some(committed) = committed.as_ref().filter(|it| !Words::of(Some(it)).is_from_task()) else { continue };
+        let from = |partition| if partition == id.partition { committed.offset } else { i64::MAX };
+        if retry(|| has_records(&instance.kauri, topic, from)).await? {
             return Err(Error::Topics(format!(
-                "the table {store} is new, but its topic has been read already, so it would lack entries; to read it \
-                 again, run `kauri group reset-offsets {} --topic {topic} --to earliest`, {RESET}",
+                "a tool has set the offsets of the internal topic {topic}, so it is not known which of its records are \
+                 processed; to go on without them, run `kauri group reset-offsets {} --topic {topic} --to latest`, {RESET}",
                 graph.app
             )));
         }
     }
-    let metadata = Metadata::parse(inputs.values().flatten().map(|committed| committed.metadata.as_str()));
+    let words = Vec::from_iter(inputs.values().map(|committed| Words::of(committed.as_ref())));
     // A task commits all its inputs together. So beside its metadata, an input without an offset is a new one.
-    let has_lost_offsets = !metadata.is_from_task() && inputs.values().any(Option::is_none);
-    let mut stores = BTreeMap::new();
-    for store in &subtopology.stores {
-        let spec = &graph.stores[store.0];
-        let local = StorePartition::new(&instance.storage, spec.name, id.partition);
-        let restore = Restore { instance: &instance, spec, topic: layout.topic(&spec.changelog), id, local };
-        let checkpoint = retry(|| restore.run(metadata.changelog_end(spec.name).unwrap_or(0))).await?;
+    let has_lost_offsets = !words.iter().any(|it| it.is_from_task()) && inputs.values().any(Option::is_none);
+    let mut stores = Vec::new();
+    for store in &graph.subtopologies[id.subtopology].stores {
+        let restore = Restore::new(&instance, &layout, &graph.stores[store.0], id);
+        let least_end = words.iter().filter_map(|words| words.changelog_end(restore.spec.name)).max().unwrap_or(0);
+        let checkpoint = retry(|| restore.run(least_end)).await?;
         if has_lost_offsets && !restore.local.range(&Default::default(), 1)?.is_empty() {
             let lost = inputs.iter().filter(|(_, committed)| committed.is_none());
-            return Err(state_without_offsets(graph, spec, lost.map(|(topic, _)| topic)));
+            return Err(state_without_offsets(graph, restore.spec, lost.map(|(topic, _)| topic)));
         }
-        stores.insert(*store, Overlay::new(restore.local, checkpoint));
+        stores.push((*store, Overlay::new(restore.local, checkpoint)));
     }
-    Ok((Task::new(Arc::clone(graph), id, |topic| inputs.contains_key(topic), stores, &metadata), lease))
+    Ok((Task::new(Arc::clone(graph), id, &(&*instance, &*layout), stores, &inputs), lease))
+}
+
+/// Restores the state of a task that another member still runs, until little is left.
+pub(super) async fn warm_up(instance: Arc<Instance>, layout: Arc<Layout>, id: TaskId) -> Result<()> {
+    // Another worker of this process has the same state.
+    let Some(_lease) = instance.try_lease(id) else { return Ok(()) };
+    let stores = instance.graph.stores.iter().filter(|store| store.subtopology == id.subtopology);
+    let restores = Vec::from_iter(stores.map(|store| Restore::new(&instance, &layout, store, id)));
+    let mut before = 0;
+    for _ in 0..WARM_UP_ROUNDS_MAX {
+        let mut reached = 0;
+        for restore in &restores {
+            reached += retry(|| restore.run(0)).await?.position;
+        }
+        if reached - std::mem::replace(&mut before, reached) <= CAUGHT_UP {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// An older version must not change the state of a newer one. It waits a while, because that one may be about to join.
+async fn require_newest_version(instance: &Instance) -> Result<()> {
+    let deadline = Instant::now() + 3 * instance.settings.session_timeout;
+    while !retry(|| instance.version.is_newest(&instance.kauri, &instance.graph)).await? {
+        if Instant::now() >= deadline {
+            return Err(Error::Upgrade(
+                "a newer version of the topology has taken over the state, and none of its instances runs; start one, \
+                 or start this version again to go back to it"
+                    .to_owned(),
+            ));
+        }
+        sleep(SECOND).await;
+    }
+    Ok(())
+}
+
+impl Topics for (&Instance, &Layout) {
+    fn partitions(&self, topic: &Str) -> i32 {
+        self.1.topic(topic).partitions
+    }
+
+    fn tasks(&self, subtopology: usize) -> i32 {
+        self.1.tasks(subtopology)
+    }
+
+    fn loaded_to(&self, topic: &Str, partition: i32) -> i64 {
+        self.0.version.loaded_to(topic, partition)
+    }
 }
 
 /// The restore of one store.
@@ -71,7 +122,12 @@ struct Restore<'a> {
     local: StorePartition,
 }
 
-impl Restore<'_> {
+impl<'a> Restore<'a> {
+    fn new(instance: &'a Instance, layout: &Layout, spec: &'a StoreSpec, id: TaskId) -> Self {
+        let local = StorePartition::new(&instance.storage, spec.name, id.partition);
+        Self { instance, spec, topic: layout.topic(&spec.changelog), id, local }
+    }
+
     /// The changelog had reached `least_end` when the offsets were committed.
     async fn run(&self, least_end: i64) -> Result<Checkpoint> {
         let (began, topic, partition) = (wall_clock(), self.spec.changelog.as_str(), self.id.partition);
@@ -114,8 +170,11 @@ impl Restore<'_> {
             while count < WRITE_RECORDS && bytes < WRITE_BYTES {
                 let Some(record) = records.next_until(&[(topic, partition, end)]).await? else { break };
                 let Some(key) = record.key.as_deref().filter(|key| key.len() <= StorePartition::KEY_BYTES_MAX) else {
-                    let reason = "another program has written to this changelog; reset the application".to_owned();
-                    return Err(Error::Record { topic: topic.to_owned(), partition, offset: record.offset, reason });
+                    return Err(Error::Topics(format!(
+                        "another program has written offset {} in partition {partition} of the changelog {topic}; \
+                         reset the application with App::reset",
+                        record.offset
+                    )));
                 };
                 (count, bytes) = (count + 1, bytes + key.len() + record.bytes().len());
                 // A copy, because the record's bytes keep their whole fetch response in memory.

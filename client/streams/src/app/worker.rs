@@ -5,13 +5,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
     sync::Arc,
     time::Duration,
 };
 
 use kauri_client::{
-    ErrorKind, Head, NewRecord, OffsetReset, Rebalance, Start, Str, Subscription, Transaction, Transactions,
+    ErrorKind, Head, OffsetReset, Rebalance, Start, Str, Subscription, Transaction, Transactions,
     error::{ConsumeError, PartitionError, TransactionError},
 };
 use tokio::{
@@ -24,21 +23,31 @@ use super::{
     assignor::TaskAssignor,
     instance::{Instance, Lease, RETRY_PAUSE, WorkerProgress, joined, retry, wall_clock},
     layout::Layout,
-    restore::restore,
+    outbox::Outbox,
+    restore::{restore, warm_up},
+    survey::{Finding, Surveyor, Wanted},
 };
 use crate::{
     Error, Result,
-    record::{Raw, milliseconds},
+    record::Raw,
     store::new_instance_id,
-    task::{Partitions, Task, TaskId, Tick},
+    task::{Now, Partitions, Task, TaskId},
 };
 
 /// A worker yields to the runtime after this many steps.
 const STEPS_PER_TURN: usize = 1000;
+/// Tasks run by their watermarks, so that the writers of a repartition stay in step. One turn in this many goes round
+/// instead, so that no backlog starves another task.
+const FAIR_TURN: usize = 4;
 /// How often timers are checked and metrics reported.
 const TICK: Duration = Duration::from_millis(100);
-/// A longer time between two ticks counts as this much silence: a paused process has not seen its inputs meanwhile.
-const SILENCE_PER_TICK_MAX: Duration = Duration::from_secs(1);
+/// The memory for records that wait for their time: that of a worker, and the limits for one partition.
+const ROOM_BYTES: usize = 64 << 20;
+const PARTITION_ROOM_BYTES: (usize, usize) = (64 << 10, 8 << 20);
+/// The default of the brokers' `transaction.max.timeout.ms`.
+const TIMEOUT_MAX: Duration = Duration::from_secs(900);
+/// Late records and stragglers are logged at most this often.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// A transaction commits early when the writes to its stores take this much memory.
 const OVERLAY_BYTES_MAX: usize = 64 << 20;
 const PREFETCH_BYTES: usize = 16 << 20;
@@ -53,14 +62,16 @@ pub(super) async fn run(
     number: usize,
     stop: watch::Receiver<bool>,
 ) -> Result<()> {
-    let (mut worker, mut stopping) = (None, stop.clone());
+    let (mut worker, mut stopping) = (None::<Worker>, stop.clone());
     let result = loop {
         // The producer starts first, which aborts the transaction that a crash has left open.
         let open = async {
-            let transactions = retry(|| open_producer(&instance, &id, number)).await?;
+            let timeout = worker.as_ref().map_or(instance.settings.transaction_timeout, |worker| worker.timeout);
+            let transactions = retry(|| open_producer(&instance, &id, number, timeout)).await?;
             if worker.is_none() {
-                let records = retry(|| subscribe(&instance)).await?;
-                worker = Some(Worker::new(&instance, &layout, number, records, stop.clone()));
+                let assignor = TaskAssignor::new(&instance);
+                let records = retry(|| subscribe(&instance, assignor.clone())).await?;
+                worker = Some(Worker::new(&instance, &layout, number, (records, assignor), stop.clone()));
             }
             Ok(transactions)
         };
@@ -77,7 +88,8 @@ pub(super) async fn run(
                         id = new_instance_id();
                     }
                 }
-                result => break result,
+                Ok(Exit::OtherTimeout) => {}
+                result => break result.map(drop),
             },
             (result, _) => break result.map(drop),
         }
@@ -86,6 +98,7 @@ pub(super) async fn run(
     if let Some(mut worker) = worker {
         worker.tasks.clear();
         worker.restores.shutdown().await;
+        worker.warm_ups.shutdown().await;
         worker.records.abandon().await;
     }
     instance.progress().workers.remove(&number);
@@ -97,18 +110,17 @@ fn needs_new_producer(error: &kauri_client::Error) -> bool {
     error.may_have_succeeded() && matches!(error.kind(), ErrorKind::Fenced | ErrorKind::Refused)
 }
 
-async fn open_producer(instance: &Instance, id: &str, number: usize) -> Result<Transactions> {
+async fn open_producer(instance: &Instance, id: &str, number: usize, timeout: Duration) -> Result<Transactions> {
     let transactions = instance.kauri.transactions(&format!("{}-{id}-{number}", instance.graph.app));
-    Ok(transactions.timeout(instance.settings.transaction_timeout).await?)
+    Ok(transactions.timeout(timeout).await?)
 }
 
-async fn subscribe(instance: &Instance) -> Result<Subscription> {
-    let Instance { kauri, graph, storage, settings, .. } = instance;
-    let mut topics = graph.inputs().map(|(topic, _)| topic.as_str());
+async fn subscribe(instance: &Instance, assignor: TaskAssignor) -> Result<Subscription> {
+    let Instance { kauri, graph, settings, .. } = instance;
+    let mut topics = graph.inputs().map(|(input, _)| input.topic.as_str());
     let first = kauri.subscribe(topics.next().expect("a topology has an input"));
     let subscribe = topics.fold(first, |subscribe, topic| subscribe.topic(topic)).group(&graph.app).transactional();
-    let subscribe = subscribe.assignor(TaskAssignor { graph: Arc::clone(graph), storage: Arc::downgrade(storage) });
-    let subscribe = subscribe.group_config(|config| config.heartbeat_interval = HEARTBEAT_INTERVAL);
+    let subscribe = subscribe.assignor(assignor).group_config(|config| config.heartbeat_interval = HEARTBEAT_INTERVAL);
     let subscribe =
         subscribe.session_timeout(settings.session_timeout).reset(OffsetReset::Fail).consumer_config(|it| {
             // A broker has one fetch at a time, so a long wait for an idle partition would hold up a busy one.
@@ -129,15 +141,23 @@ struct Worker {
     restores: JoinSet<Result<(Task, Lease)>>,
     /// The restores whose results still count.
     restoring: BTreeMap<TaskId, AbortHandle>,
+    assignor: TaskAssignor,
+    warm_ups: JoinSet<(TaskId, Result<()>)>,
+    warming: BTreeMap<TaskId, AbortHandle>,
     tasks: BTreeMap<TaskId, Active>,
-    /// The task that had the last turn.
-    turn: TaskId,
+    surveyor: Surveyor,
+    outbox: Outbox,
+    /// The number of turns, and the task that had the last fair one.
+    turns: (usize, TaskId),
     ticked: Instant,
     /// The steps of the open transaction, and their limit, which falls when transactions fail for their content.
     steps: usize,
     steps_max: usize,
-    /// The record of the last step: topic, partition and offset.
-    last_record: Option<(Str, i32, i64)>,
+    /// The task of the last step.
+    last_task: Option<TaskId>,
+    /// That of the transactions. It is longer than the setting while a single step needs that.
+    timeout: Duration,
+    warned: Option<Instant>,
     /// The last offset of each partition that was not in its log.
     out_of_range: BTreeMap<(Str, i32), i64>,
 }
@@ -147,6 +167,18 @@ struct Active {
     /// All inputs have a position, without which the task could not commit.
     has_positions: bool,
     _lease: Lease,
+}
+
+impl Active {
+    fn has_work(&self) -> bool {
+        self.has_positions && self.task.has_work()
+    }
+}
+
+/// Why a worker needs no more of its producer.
+enum Exit {
+    Stopped,
+    OtherTimeout,
 }
 
 /// Why a transaction ends.
@@ -164,7 +196,7 @@ impl Worker {
         instance: &Arc<Instance>,
         layout: &Arc<Layout>,
         number: usize,
-        records: Subscription,
+        (records, assignor): (Subscription, TaskAssignor),
         stop: watch::Receiver<bool>,
     ) -> Self {
         Self {
@@ -177,37 +209,51 @@ impl Worker {
             restores: JoinSet::new(),
             restoring: BTreeMap::new(),
             tasks: BTreeMap::new(),
-            turn: TaskId::default(),
+            assignor,
+            warm_ups: JoinSet::new(),
+            warming: BTreeMap::new(),
+            surveyor: Surveyor::new(instance),
+            outbox: Outbox::new(&instance.graph),
+            turns: (0, TaskId::default()),
             ticked: Instant::now(),
             steps: 0,
             steps_max: usize::MAX,
-            last_record: None,
+            last_task: None,
+            timeout: instance.settings.transaction_timeout,
+            warned: None,
             out_of_range: BTreeMap::new(),
         }
     }
 
     /// Runs one transaction after the other.
-    async fn run(&mut self, mut transactions: Transactions) -> Result<()> {
-        loop {
-            (self.steps, self.last_record) = (0, None);
+    async fn run(&mut self, mut transactions: Transactions) -> Result<Exit> {
+        let timeout = self.timeout;
+        while self.timeout == timeout {
+            (self.steps, self.last_task, self.outbox) = (0, None, Outbox::new(&self.instance.graph));
             let (end, committed) = match transactions.begin_with(&self.records).await {
                 Ok(transaction) => self.transact(transaction).await,
                 Err(error) => (End::Due, Err(error.into())),
             };
-            match &committed {
-                Ok(()) => self.apply(&transactions)?,
+            let retried = match committed {
+                Ok(()) => Ok(self.apply(&transactions)?),
                 Err(error) => {
-                    self.roll_back();
                     tracing::info!(%error, "a transaction has aborted, and its work is repeated");
+                    let (must_wait, retried) = (matches!(error, Error::Retry(_)), self.prepare_retry(error));
+                    self.roll_back();
+                    if must_wait {
+                        sleep(RETRY_PAUSE).await;
+                    }
+                    retried
                 }
+            };
+            match end {
+                End::Stop(result) => return result.map(|()| Exit::Stopped),
+                End::Revoking(partitions) => self.revoke(&partitions),
+                End::Due | End::Lost => {}
             }
-            match (end, committed) {
-                (End::Stop(result), _) => return result,
-                (End::Revoking(partitions), Ok(())) => self.revoke(&partitions),
-                (_, Ok(())) => self.steps_max = self.steps_max.saturating_add(self.steps_max / 16 + 1),
-                (_, Err(error)) => self.prepare_retry(error)?,
-            }
+            retried?;
         }
+        Ok(Exit::OtherTimeout)
     }
 
     /// Returns the error of an aborted transaction unless repeating its work may help.
@@ -215,12 +261,18 @@ impl Worker {
         use kauri_client::Error::{Partition, Transaction};
         match error {
             Error::Client(Transaction(TransactionError::TimedOut)) => {
-                tracing::warn!(steps = self.steps, "a transaction has timed out, so the next ones are shorter");
+                if self.outbox.is_large_for(self.steps) {
+                    if self.timeout >= TIMEOUT_MAX && self.steps <= 1 {
+                        return Err(self.failure(format!("it outlasts a transaction of {:?}", self.timeout)));
+                    }
+                    self.timeout = (2 * self.timeout).min(TIMEOUT_MAX).max(self.timeout);
+                }
                 self.steps_max = (self.steps / 2).max(1);
+                tracing::warn!(self.steps_max, ?self.timeout, "a transaction has timed out, so the next ones get these limits");
                 Ok(())
             }
             Error::Client(error @ Transaction(_)) if error.kind() == ErrorKind::InvalidRecord => {
-                self.bisect_failure(&error)
+                self.bisect_failure(&error.to_string())
             }
             Error::Function(unsendable) => self.bisect_failure(&unsendable),
             Error::Client(Partition(PartitionError {
@@ -230,20 +282,26 @@ impl Worker {
                 ..
             })) => self.tolerate_deleted_records(&topic, partition, offset),
             Error::Client(error) if error.is_retriable() || error.kind() == ErrorKind::NotAssigned => Ok(()),
+            Error::Retry(_) => Ok(()),
             error => Err(error),
         }
     }
 
     /// Finds the step whose output cannot be written, by halving the transactions. So all before it commit.
-    fn bisect_failure(&mut self, error: &dyn fmt::Display) -> Result<()> {
+    fn bisect_failure(&mut self, error: &str) -> Result<()> {
         self.steps_max = self.steps / 2;
-        match self.last_record.take() {
-            _ if self.steps > 1 => Ok(()),
-            Some((topic, partition, offset)) => {
-                let reason = format!("its output or state cannot be written: {error}");
-                Err(Error::Record { topic: topic.to_string(), partition, offset, reason })
-            }
-            None => Err(Error::Function(format!("the output of a timer or a window cannot be written: {error}"))),
+        if self.steps > 1 {
+            Ok(())
+        } else {
+            Err(self.failure(format!("its output or state cannot be written: {error}")))
+        }
+    }
+
+    /// Names the record or timer of the last step.
+    fn failure(&self, reason: String) -> Error {
+        match self.last_task.and_then(|id| self.tasks.get(&id)) {
+            Some(Active { task, .. }) => task.failure(reason),
+            None => Error::Function(reason),
         }
     }
 
@@ -283,7 +341,7 @@ impl Worker {
 
     /// Whether an input was deleted and created again, so that the positions belong to another log.
     fn reads_other_topic(&self) -> bool {
-        let mut inputs = self.instance.graph.inputs().map(|(topic, _)| topic);
+        let mut inputs = self.instance.graph.inputs().map(|(input, _)| &input.topic);
         inputs.any(|topic| self.records.topic_id(topic).is_some_and(|id| id.0 != self.layout.topic(topic).id))
     }
 
@@ -297,6 +355,9 @@ impl Worker {
                 biased;
                 () = stopped(&mut self.stop) => return Ok(End::Stop(Ok(()))),
                 Some(restored) = self.restores.join_next_with_id() => self.start(restored)?,
+                Some(warmed) = self.warm_ups.join_next() => self.note_warm(warmed)?,
+                Some(finding) = self.surveyor.next() => self.observe(&finding?),
+                Some(output) = self.outbox.next_result() => self.outbox.send_output(output?, transaction).await?,
                 change = self.records.changed() => match change? {
                     Some(Rebalance::Assigned(partitions)) => {
                         if partitions.iter().any(|(topic, at)| *at >= self.layout.topic(topic).partitions) {
@@ -313,9 +374,11 @@ impl Worker {
             let until = due.unwrap_or_else(|| Instant::now() + self.instance.settings.commit_interval);
             is_busy = match self.process(transaction, until).await? {
                 Ok(is_busy) => is_busy,
-                Err(error) => return self.fail(error),
+                Err(error @ Error::Storage(_)) => return Err(error),
+                // All that came before the failed step commits.
+                Err(error) => return Ok(End::Stop(Err(error))),
             };
-            if self.tasks.values().any(|active| active.task.has_work()) {
+            if self.tasks.values().any(Active::has_work) {
                 let bytes: usize = self.tasks.values().map(|active| active.task.overlay_bytes()).sum();
                 if until <= Instant::now() || bytes >= OVERLAY_BYTES_MAX || self.steps >= self.steps_max {
                     return Ok(End::Due);
@@ -325,48 +388,33 @@ impl Worker {
         }
     }
 
-    /// Fires timers if a tick is due, and gives the tasks one turn. Returns whether they may have more to do.
+    /// Gives the tasks one turn. Returns whether they may have more to do.
     ///
     /// The inner error is that of a step, which has left no trace. After the outer one the transaction must abort.
     async fn process(&mut self, transaction: &mut Transaction<'_>, until: Instant) -> Result<Result<bool>> {
-        let Self { instance, records, tasks, .. } = self;
-        let tick = (self.ticked.elapsed() >= TICK).then(|| Tick {
-            wall: wall_clock(),
-            elapsed: milliseconds(self.ticked.elapsed().min(SILENCE_PER_TICK_MAX)),
-            idle_after: instance.settings.idle_after,
-        });
-        for (id, Active { task, has_positions, .. }) in tasks.iter_mut() {
-            *has_positions = *has_positions || task.topics().all(|it| records.position(it, id.partition).is_some());
-            if let (Some(tick), true) = (tick, *has_positions) {
-                let ticked = task.tick(tick, records);
-                send_outputs(instance, task, transaction).await?;
-                if let Err(error) = ticked {
-                    return Ok(Err(error));
-                }
-            }
+        for Active { task, has_positions, .. } in self.tasks.values_mut() {
+            *has_positions = *has_positions || task.start(&self.records);
         }
-        if tick.is_some() {
-            self.ticked = Instant::now();
-            self.report();
+        if self.ticked.elapsed() >= TICK {
+            self.tick();
         }
-
-        let (mut steps, last) = (0, self.turn);
-        let mut order: Vec<_> = self.tasks.iter_mut().filter(|(_, active)| active.has_positions).collect();
-        order.sort_by_key(|(id, _)| **id <= last);
+        let (now, mut steps, (turns, last)) = (self.now(), 0, self.turns);
+        let (is_fair, mut order) =
+            (turns % FAIR_TURN == 0, Vec::from_iter(self.tasks.iter_mut().filter(|(_, it)| it.has_positions)));
+        order.sort_by_key(|(id, active)| if is_fair { i64::from(**id <= last) } else { active.task.watermark().time });
         for (id, Active { task, .. }) in order {
-            self.turn = *id;
+            self.turns = (turns + 1, if is_fair { *id } else { last });
             loop {
-                match task.step(&mut self.records) {
+                match task.step(&mut self.records, now) {
                     Ok(true) => {}
                     Ok(false) => break,
                     Err(error) => return Ok(Err(error)),
                 }
                 steps += 1;
                 if task.has_work() {
-                    self.steps += 1;
-                    self.last_record = task.last_record().map(|(topic, at)| (topic.clone(), id.partition, *at));
+                    (self.steps, self.last_task) = (self.steps + 1, Some(*id));
                 }
-                send_outputs(&self.instance, task, transaction).await?;
+                self.outbox.send_outputs(task, transaction).await?;
                 if steps == STEPS_PER_TURN || self.steps >= self.steps_max || until <= Instant::now() {
                     return Ok(Ok(true));
                 }
@@ -375,29 +423,85 @@ impl Worker {
         Ok(Ok(false))
     }
 
-    /// Ends the worker after a failed step, and commits all that came before it.
-    fn fail(&self, error: Error) -> Result<End> {
-        match &error {
-            Error::Storage(_) => return Err(error),
-            Error::Record { topic, partition, offset, .. } => {
-                self.records.seek(topic, *partition, Start::Offset(*offset))?;
-            }
-            _ => {}
+    fn now(&self) -> Now {
+        let (wall, settings) = (wall_clock(), self.instance.settings);
+        Now {
+            wall,
+            steady: self.instance.steady_clock(),
+            clock_limit: Some(wall),
+            patience: settings.patience,
+            idle_after: settings.idle_after,
+            room: (ROOM_BYTES / self.assigned.len().max(1)).clamp(PARTITION_ROOM_BYTES.0, PARTITION_ROOM_BYTES.1),
+            complete_until: None,
         }
-        Ok(End::Stop(Err(error)))
     }
 
-    /// Adds the changelog records and the offsets of the tasks that have worked.
-    async fn add_state(&mut self, transaction: &mut Transaction<'_>) -> Result<()> {
-        for (id, Active { task, .. }) in self.tasks.iter_mut().filter(|(_, active)| active.task.has_work()) {
-            for (changelog, overlay) in task.stores() {
-                for (key, value) in overlay.writes() {
-                    send(transaction, changelog, NewRecord::new(value.as_ref()).key(key).partition(id.partition))
-                        .await?;
-                }
+    fn tick(&mut self) {
+        self.ticked = Instant::now();
+        let (mut wanted, room) = (Wanted::default(), self.now().room);
+        for (id, Active { task, .. }) in &mut self.tasks {
+            task.tick();
+            if self.instance.graph.subtopologies[id.subtopology].is_ordered {
+                wanted.partitions.extend(task.offsets().map(|(topic, _)| (topic.clone(), id.partition)));
+                wanted.unread.extend(task.unread(room).map(|unread| (*id, unread)));
             }
-            let metadata = task.metadata();
-            task.topics().try_for_each(|topic| transaction.add_offset(topic, id.partition, &metadata))?;
+        }
+        self.surveyor.want(wanted);
+        self.run_warm_ups();
+        self.report();
+    }
+
+    fn observe(&mut self, finding: &Finding) {
+        let now = self.now();
+        for (id, Active { task, .. }) in self.tasks.iter_mut().filter(|(_, active)| active.has_positions) {
+            match finding {
+                Finding::Survey(survey) => task.observe(survey, now),
+                Finding::Time(own, time) if own == id => task.see(*time),
+                Finding::Time(..) => {}
+            }
+        }
+    }
+
+    /// Restores the tasks that the leader plans for this member, and asks for them once all are warm.
+    fn run_warm_ups(&mut self) {
+        let mut shared = self.assignor.warm_ups();
+        let exists = |id: &&TaskId| id.subtopology < self.instance.graph.subtopologies.len();
+        let cold = BTreeSet::from_iter(shared.wanted.difference(&shared.warm).filter(exists).copied());
+        let must_rejoin =
+            cold.is_empty() && !shared.warm.is_empty() && !std::mem::replace(&mut shared.has_rejoined, true);
+        drop(shared);
+        self.warming.iter().filter(|(id, _)| !cold.contains(id)).for_each(|(_, warm_up)| warm_up.abort());
+        self.warming.retain(|id, _| cold.contains(id));
+        for id in cold {
+            let warm_up = warm_up(Arc::clone(&self.instance), Arc::clone(&self.layout), id);
+            self.warming.entry(id).or_insert_with(|| self.warm_ups.spawn(async move { (id, warm_up.await) }));
+        }
+        if must_rejoin {
+            self.records.rejoin();
+        }
+    }
+
+    fn note_warm(&mut self, ended: Result<(TaskId, Result<()>), tokio::task::JoinError>) -> Result<()> {
+        if ended.as_ref().is_err_and(tokio::task::JoinError::is_cancelled) {
+            return Ok(());
+        }
+        let id = joined(ended.map(|(id, result)| result.map(|()| id)))?;
+        self.warming.remove(&id);
+        let mut shared = self.assignor.warm_ups();
+        if shared.wanted.contains(&id) {
+            shared.warm.insert(id);
+        }
+        Ok(())
+    }
+
+    /// Adds the results of calls, and the changelog records and the offsets of the tasks that have worked.
+    async fn add_state(&mut self, transaction: &mut Transaction<'_>) -> Result<()> {
+        self.outbox.drain(transaction).await?;
+        for (id, Active { task, .. }) in self.tasks.iter_mut().filter(|(_, active)| active.has_work()) {
+            self.outbox.send_state(task, id.partition, transaction).await?;
+            for (topic, offset, metadata) in task.commits() {
+                transaction.add_offset(topic, id.partition, offset, &metadata)?;
+            }
         }
         Ok(())
     }
@@ -405,18 +509,25 @@ impl Worker {
     /// Moves the writes of the committed transaction into the storage.
     fn apply(&mut self, transactions: &Transactions) -> Result<()> {
         let mut commits = 0;
-        for (id, Active { task, .. }) in self.tasks.iter_mut().filter(|(_, active)| active.task.has_work()) {
+        for (id, Active { task, .. }) in self.tasks.iter_mut().filter(|(_, active)| active.has_work()) {
             let counts = task.commit(|changelog| transactions.last_offset(changelog, id.partition), wall_clock())?;
-            let repartitions = task.topics().filter(|topic| self.instance.graph.repartitioner(topic).is_some());
-            let consumed = repartitions
-                .filter_map(|it| Some(((it.clone(), id.partition), self.records.position(it, id.partition)?)));
-            let consumed: Vec<_> = consumed.collect();
+            let repartitions = task.offsets().filter(|(topic, _)| self.instance.graph.repartitioner(topic).is_some());
             let mut progress = self.instance.progress();
             progress.counters.add(counts);
-            progress.consumed.extend(consumed);
+            progress.consumed.extend(repartitions.map(|(topic, offset)| ((topic.clone(), id.partition), offset)));
+            if counts.late + counts.stragglers > 0 && self.warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+                let (late, stragglers) = (progress.counters.late, progress.counters.stragglers);
+                let (inputs, time) = (Vec::from_iter(task.offsets()), task.watermark().time);
+                tracing::warn!(?inputs, id.partition, time, late, stragglers, "records have arrived after their time");
+                self.warned = Some(Instant::now());
+            }
             commits = 1;
         }
         self.instance.progress().counters.commits += commits;
+        self.steps_max = self.steps_max.saturating_add(self.steps_max / 16 + 1);
+        if self.outbox.is_large_for(self.steps) {
+            self.timeout = self.instance.settings.transaction_timeout;
+        }
         Ok(())
     }
 
@@ -477,10 +588,22 @@ impl Worker {
 
     fn report(&self) {
         let is_member = self.records.membership().is_some();
+        let tasks =
+            || self.tasks.iter().filter(|(_, active)| active.has_positions).map(|(id, active)| (id, &active.task));
+        // The subscription counts the records in the tasks' queues as read.
+        let queued = tasks().flat_map(|(id, task)| {
+            task.offsets().filter_map(|(topic, offset)| Some(self.records.position(topic, id.partition)? - offset))
+        });
         let lag = if self.assigned.is_empty() { Some(0) } else { self.records.lag() };
+        let progress = WorkerProgress {
+            restoring_tasks: (self.restoring.len() + self.warming.len()) as u64,
+            lag: lag.map(|lag| lag.saturating_add_signed(queued.sum())),
+            watermark: tasks().filter_map(|(_, task)| task.waits_at()).min(),
+            retrying: tasks().find_map(|(_, task)| task.retrying()).map(str::to_owned),
+        };
         let workers = &mut self.instance.progress().workers;
         match is_member {
-            true => workers.insert(self.number, WorkerProgress { restoring_tasks: self.restoring.len() as u64, lag }),
+            true => workers.insert(self.number, progress),
             false => workers.remove(&self.number),
         };
     }
@@ -491,34 +614,17 @@ async fn stopped(stop: &mut watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
-async fn send_outputs(instance: &Instance, task: &mut Task, transaction: &mut Transaction<'_>) -> Result<()> {
-    for (sink, Raw { key, value, timestamp, headers }) in task.outputs() {
-        let record = NewRecord::new(value).key(key);
-        let record = if timestamp < 0 { record } else { record.timestamp(timestamp) };
-        let record = headers.iter().fold(record, |record, (name, value)| record.header(name, value.as_ref()));
-        send(transaction, &instance.graph.sinks[sink.0], record).await?;
-    }
-    Ok(())
-}
-
-async fn send(transaction: &mut Transaction<'_>, topic: &str, record: NewRecord<'_>) -> Result<()> {
-    transaction.send(topic, record).await.map_err(|error| match error {
-        kauri_client::Error::Send(_) => Error::Function(format!("a record for topic {topic} cannot be sent: {error}")),
-        error => error.into(),
-    })
-}
-
 impl Partitions for Subscription {
-    fn peek(&mut self, topic: &Str, partition: i32) -> Head<(i64, Raw)> {
-        self.peek_from(topic, partition).map(raw)
-    }
-
     fn take(&mut self, topic: &Str, partition: i32) -> Head<(i64, Raw)> {
-        self.take_from(topic, partition).map(raw)
+        self.take_from(topic, partition).map(|record| (record.offset, Raw::of(record)))
     }
-}
 
-fn raw(kauri_client::Record { offset, key, value, timestamp, headers, .. }: kauri_client::Record) -> (i64, Raw) {
-    let headers = headers.iter().map(|it| (String::from_utf8_lossy(&it.key).into_owned(), it.value)).collect();
-    (offset, Raw { key, value, timestamp, headers })
+    fn position(&self, topic: &Str, partition: i32) -> Option<i64> {
+        self.position(topic, partition)
+    }
+
+    fn seek(&mut self, topic: &Str, partition: i32, offset: i64) {
+        // It fails only for a partition that is revoked or rewound, whose task reads nothing more.
+        let _ = Self::seek(self, topic, partition, Start::Offset(offset));
+    }
 }

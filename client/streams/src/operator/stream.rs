@@ -1,4 +1,4 @@
-//! Streams of events: the operators without state, repartitioning, and aggregates by key.
+//! Streams of events: the operators without state, and aggregates by key.
 
 use std::{fmt, marker::PhantomData, sync::Arc};
 
@@ -7,10 +7,10 @@ use super::{
     table::{Change, NoDeletes},
 };
 use crate::{
-    Codec, Record, Result, Store, Table, Topic, Topology,
+    Codec, Metadata, Record, Result, Store, Table, Topic, Topology,
     task::State,
-    topic::{OnError, encode_record},
-    topology::{NodeId, edge::Edge},
+    topic::{OnError, intern},
+    topology::{NodeId, StoreKind, edge::Edge},
 };
 
 /// Marks a [`Stream`] whose records with equal keys are all in one partition.
@@ -28,6 +28,21 @@ pub enum Partitioned {}
 #[derive(Debug)]
 pub enum Rekeyed {}
 
+/// What joins and aggregates require of a stream. Only [`Partitioned`] has it.
+#[diagnostic::on_unimplemented(
+    message = "the key of this stream has changed, so equal keys are in different partitions",
+    label = "call `.repartition::<KeyCodec, ValueCodec>(\"name\")` before this"
+)]
+pub trait Keyed: sealed::Sealed {}
+
+impl Keyed for Partitioned {}
+
+mod sealed {
+    pub trait Sealed {}
+
+    impl Sealed for super::Partitioned {}
+}
+
 /// Records with keys `K` and values `V`. Each operator consumes its stream; `clone` it to branch.
 ///
 /// A record passes through the branches in the order in which their operators were added. Unless an operator says
@@ -41,11 +56,11 @@ pub struct Stream<K, V, P = Partitioned> {
     pub(super) topology: Topology,
     pub(super) node: NodeId,
     pub(super) edge: Arc<Edge<K, V>>,
-    is_null: Option<fn(&V) -> bool>,
+    pub(super) is_null: Option<fn(&V) -> bool>,
     partitioning: PhantomData<P>,
 }
 
-impl<K: 'static, V: 'static, P> Stream<K, V, P> {
+impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
     /// Keeps the records for which `keep` is true.
     pub fn filter(self, keep: impl Fn(&K, &V) -> bool + Send + Sync + 'static) -> Self {
         self.then_with_same_values("filter", move |state, record, next| {
@@ -64,6 +79,25 @@ impl<K: 'static, V: 'static, P> Stream<K, V, P> {
     /// Replaces values.
     pub fn map_values<W: 'static>(self, change: impl Fn(V) -> W + Send + Sync + 'static) -> Stream<K, W, P> {
         self.then("map_values", move |state, record, next| next.send(state, record.map(|key, it| (key, change(it)))))
+    }
+
+    /// As [`Stream::map_values`], and `change` also gets the key.
+    pub fn map_values_with_key<W: 'static>(
+        self,
+        change: impl Fn(&K, V) -> W + Send + Sync + 'static,
+    ) -> Stream<K, W, P> {
+        self.then("map_values", move |state, Record { key, value, timestamp, headers }, next| {
+            next.send(state, Record { value: change(&key, value), key, timestamp, headers })
+        })
+    }
+
+    /// Pairs each value with its timestamp, its headers and its origin, so that any later function can see them.
+    pub fn with_metadata(self) -> Stream<K, (V, Metadata), P> {
+        self.then("with_metadata", |state, record, next| {
+            let metadata =
+                Metadata { timestamp: record.timestamp, headers: record.headers.clone(), origin: state.origin() };
+            next.send(state, record.map(|key, value| (key, (value, metadata))))
+        })
     }
 
     /// Replaces each value by any number of values. An `Option` is zero or one.
@@ -93,7 +127,7 @@ impl<K: 'static, V: 'static, P> Stream<K, V, P> {
         })
     }
 
-    /// The records of both streams. Of two topics, the one whose next record is older goes first.
+    /// The records of both streams. An operator with state after it gets them in the order of their times.
     pub fn merge(self, other: Self) -> Self {
         let merged = Self { is_null: self.is_null.or(other.is_null), ..self.child("merge", Some(other.node)) };
         self.feed(&merged, |state, record, next| next.send(state, record));
@@ -101,20 +135,12 @@ impl<K: 'static, V: 'static, P> Stream<K, V, P> {
         merged
     }
 
-    /// Sends the records through the topic `<app>-<name>-repartition`, so that equal keys meet in one task. The type
-    /// arguments are the topic's codecs: `.repartition::<String, Json<Order>>("by-customer")`.
-    pub fn repartition<KC: Codec<Item = K>, VC: Codec<Item = V>>(self, name: &str) -> Stream<K, V> {
-        let topic = self.topology.graph().add_repartition(self.node, name);
-        let topology = self.topology.share();
-        self.write::<KC, VC>(&topic);
-        let codecs = Topic::<KC, VC>::new("");
-        topology.read(&topic, codecs, move |raw| codecs.decode(raw)).with_nulls(VC::is_null)
-    }
-
     /// Writes the records to a topic. The key chooses the partition, as with Kafka's Java client.
     pub fn to<KC: Codec<Item = K>, VC: Codec<Item = V>>(self, topic: Topic<KC, VC>) {
-        self.topology.graph().add_node(format!("to {}", topic.name()), &[self.node]);
-        self.write::<KC, VC>(topic.name());
+        self.topology.builder().add_node(format!("to {}", topic.name()), &[self.node]);
+        let (format, sink) =
+            (self.topology.format(topic, topic.name()), self.topology.builder().add_sink(topic.name()));
+        self.edge.attach(move |state, record| format.encode(record).map(|raw| state.send(sink, raw)));
     }
 
     pub(crate) fn new(topology: Topology, node: NodeId, edge: Arc<Edge<K, V>>) -> Self {
@@ -136,14 +162,18 @@ impl<K: 'static, V: 'static, P> Stream<K, V, P> {
     }
 
     /// The output of a new operator, which reads this stream and perhaps another.
-    pub(super) fn child<L: 'static, W: 'static, Q>(&self, label: &str, other: Option<NodeId>) -> Stream<L, W, Q> {
+    pub(super) fn child<L: 'static, W: 'static, Q: 'static>(
+        &self,
+        label: &str,
+        other: Option<NodeId>,
+    ) -> Stream<L, W, Q> {
         let parents: Vec<_> = [self.node].into_iter().chain(other).collect();
-        let node = self.topology.graph().add_node(label, &parents);
+        let node = self.topology.builder().add_node(label, &parents);
         Stream::new(self.topology.share(), node, Arc::new(Edge::new()))
     }
 
     /// Passes each record to `operator`, which sends its results to `output`.
-    pub(super) fn feed<L: 'static, W: 'static, Q>(
+    pub(super) fn feed<L: 'static, W: 'static, Q: 'static>(
         self,
         output: &Stream<L, W, Q>,
         operator: impl Fn(&mut State, Record<K, V>, &Edge<L, W>) -> Result<()> + Send + Sync + 'static,
@@ -152,7 +182,7 @@ impl<K: 'static, V: 'static, P> Stream<K, V, P> {
         self.edge.attach(move |state, record| operator(state, record, &next));
     }
 
-    pub(super) fn then<L: 'static, W: 'static, Q>(
+    pub(super) fn then<L: 'static, W: 'static, Q: 'static>(
         self,
         label: &str,
         operator: impl Fn(&mut State, Record<K, V>, &Edge<L, W>) -> Result<()> + Send + Sync + 'static,
@@ -162,21 +192,16 @@ impl<K: 'static, V: 'static, P> Stream<K, V, P> {
         output
     }
 
-    fn then_with_same_values<L: 'static, Q>(
+    fn then_with_same_values<L: 'static, Q: 'static>(
         self,
         label: &str,
         operator: impl Fn(&mut State, Record<K, V>, &Edge<L, V>) -> Result<()> + Send + Sync + 'static,
     ) -> Stream<L, V, Q> {
         Stream { is_null: self.is_null, ..self.then(label, operator) }
     }
-
-    fn write<KC: Codec<Item = K>, VC: Codec<Item = V>>(self, topic: &str) {
-        let (sink, topic) = (self.topology.graph().add_sink(topic), topic.to_owned());
-        self.edge.attach(move |state, record| encode_record::<KC, VC>(&topic, record).map(|raw| state.send(sink, raw)));
-    }
 }
 
-impl<K: 'static, V: 'static, P> Stream<Option<K>, V, P> {
+impl<K: 'static, V: 'static, P: 'static> Stream<Option<K>, V, P> {
     /// Drops the records without a key, and counts them in [`Metrics::skipped`](crate::Metrics::skipped).
     pub fn skip_null_keys(self) -> Stream<K, V, P> {
         self.then_with_same_values("skip_null_keys", |state, mut record, next| {
@@ -190,7 +215,7 @@ impl<K: 'static, V: 'static, P> Stream<Option<K>, V, P> {
 }
 
 /// The rules for a function that returns a `Result`.
-impl<K: 'static, V: 'static, E: fmt::Display + 'static, P> Stream<K, Result<V, E>, P> {
+impl<K: 'static, V: 'static, E: fmt::Display + 'static, P: 'static> Stream<K, Result<V, E>, P> {
     /// Stops the application at the first error, with [`Error::Record`](crate::Error::Record).
     pub fn or_fail(self) -> Stream<K, V, P> {
         self.or("or_fail", OnError::Fail)
@@ -203,9 +228,12 @@ impl<K: 'static, V: 'static, E: fmt::Display + 'static, P> Stream<K, Result<V, E
 
     /// For each error, copies the input record that has caused it to `topic`: the bytes of its key, value and headers.
     /// The headers `__streams.errors.message`, `.topic`, `.partition` and `.offset` are added. After a repartition, the
-    /// input record is that of the repartition topic. For the error of a timer, key and value are null.
-    pub fn or_dead_letter(self, topic: &'static str) -> Stream<K, V, P> {
-        self.or(&format!("or_dead_letter {topic}"), OnError::DeadLetter(topic))
+    /// input record is that of the repartition topic.
+    ///
+    /// For a closing window, an unmatched record of a join or a timer, the letter has the key and value of that entry,
+    /// in the codecs of its store. The header `__streams.errors.store` names the store.
+    pub fn or_dead_letter(self, topic: &str) -> Stream<K, V, P> {
+        self.or(&format!("or_dead_letter {topic}"), OnError::DeadLetter(intern(topic)))
     }
 
     fn or(self, label: &str, rule: OnError) -> Stream<K, V, P> {
@@ -218,10 +246,13 @@ impl<K: 'static, V: 'static, E: fmt::Display + 'static, P> Stream<K, Result<V, E
 }
 
 /// Aggregates by key. Each record updates the table, with the largest timestamp that its key has seen.
-impl<K: 'static, V: 'static> Stream<K, V> {
+impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
     /// The number of records of each key.
-    pub fn count(self, store: Store<impl Codec<Item = K>, impl Codec<Item = u64>>) -> Table<K, u64, NoDeletes> {
-        self.fold("count", store, |_, _, count| count.unwrap_or(0) + 1)
+    pub fn count(self, store: Store<impl Codec<Item = K>, impl Codec<Item = u64>>) -> Table<K, u64, NoDeletes>
+    where
+        P: Keyed,
+    {
+        self.fold("aggregate", StoreKind::KeyValue, store, |count, _, _| count.unwrap_or(0) + 1)
     }
 
     /// Combines the values of each key: `combine(result so far, value)`. The first value is the first result.
@@ -232,46 +263,50 @@ impl<K: 'static, V: 'static> Stream<K, V> {
     ) -> Table<K, V, NoDeletes>
     where
         V: Clone,
+        P: Keyed,
     {
-        self.fold("reduce", store, move |_, value, accumulator| reduce(accumulator, value, &combine))
+        self.fold("aggregate", StoreKind::KeyValue, store, move |result, _, value| reduce(result, value, &combine))
     }
 
-    /// Folds the values of each key, beginning with `initial`: `add(key, value, aggregate)`.
+    /// Folds the values of each key, beginning with `initial`: `add(aggregate, key, value)`.
     pub fn aggregate<A: Clone + Send + Sync + 'static>(
         self,
         store: Store<impl Codec<Item = K>, impl Codec<Item = A>>,
         initial: A,
-        add: impl Fn(&K, &V, A) -> A + Send + Sync + 'static,
-    ) -> Table<K, A, NoDeletes> {
-        self.fold("aggregate", store, move |key, value, accumulator| {
-            add(key, &value, accumulator.unwrap_or_else(|| initial.clone()))
+        add: impl Fn(A, &K, &V) -> A + Send + Sync + 'static,
+    ) -> Table<K, A, NoDeletes>
+    where
+        P: Keyed,
+    {
+        self.fold("aggregate", StoreKind::KeyValue, store, move |accumulator, key, value| {
+            add(accumulator.unwrap_or_else(|| initial.clone()), key, &value)
         })
     }
 
     pub(super) fn fold<A: Clone + 'static>(
         self,
-        label: &str,
+        operator: &str,
+        kind: StoreKind,
         store: Store<impl Codec<Item = K>, impl Codec<Item = A>>,
-        add: impl Fn(&K, V, Option<A>) -> A + Send + Sync + 'static,
+        add: impl Fn(Option<A>, &K, V) -> A + Send + Sync + 'static,
     ) -> Table<K, A, NoDeletes> {
-        let (table, store) = Table::stored(self.child(label, None), store);
+        let (table, stored) = Table::stored(self.child("aggregate", None), store, kind, operator);
         let skips_null = self.skips_null();
-        self.feed(&table.changes, move |state, Record { key, value, timestamp, headers }, next| {
+        self.edge.attach(move |state, Record { key, value, timestamp, headers }| {
             if skips_null(state, &value) {
                 return Ok(());
             }
-            let bytes = store.encode_key(&key)?;
-            let (old, before) = store.get(state, &bytes)?.unzip();
-            let timestamp = timestamp.max(before.unwrap_or(0));
-            let new = add(&key, value, old.clone());
-            store.put(state, bytes, &new, timestamp)?;
-            next.send(state, Record { key, value: Change { old, new: Some(new) }, timestamp, headers })
+            let bytes = stored.store.encode_key(&key)?;
+            let (before, old) = stored.read(state, &bytes)?;
+            let (old, old_timestamp) = old.unzip();
+            let (new, timestamp) = (Some(add(old.clone(), &key, value)), timestamp.max(old_timestamp.unwrap_or(0)));
+            stored.write(state, bytes, before.as_ref(), Record { key, value: Change { old, new }, timestamp, headers })
         });
         table
     }
 }
 
-impl<K: Clone + 'static, V: Clone + 'static, P> Clone for Stream<K, V, P> {
+impl<K: Clone + 'static, V: Clone + 'static, P: 'static> Clone for Stream<K, V, P> {
     fn clone(&self) -> Self {
         self.edge.allow_branches();
         Self { is_null: self.is_null, ..Self::new(self.topology.share(), self.node, Arc::clone(&self.edge)) }

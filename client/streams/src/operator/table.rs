@@ -1,15 +1,17 @@
 //! Tables: the latest value of each key, their joins, and their regrouping.
 //!
 //! A table is a stream of changes, and a way to look a key up. Only sources and aggregates have a store; the others
-//! compute a value from the tables before them. Invariant: a store is written before its change is sent.
+//! compute a value from the tables before them. Invariant: the old value of each change is the new one of the last.
 
-use std::{fmt, marker::PhantomData, sync::Arc};
+use std::{fmt, marker::PhantomData, rc::Rc, sync::Arc};
 
+use super::{repartition::Hop, stored::Stored};
 use crate::{
-    BoxError, Codec, Record, Result, Store, Stream,
-    codec::{decode, split_i64},
-    store::Typed,
-    task::State,
+    BoxError, Codec, Error, Headers, Keyed, Record, Result, Store, Stream, Topic,
+    codec::{append_part, take_part},
+    record::Raw,
+    store::Entries,
+    task::{Deferred, State},
     topology::{StoreKind, edge::Edge},
 };
 
@@ -17,19 +19,64 @@ use crate::{
 #[derive(Debug)]
 pub enum Deletes {}
 
-/// Marks results that are never deleted.
+/// Marks results that no record deletes.
 #[derive(Debug)]
 pub enum NoDeletes {}
 
-/// Finds the value of a key, and its timestamp.
-type Lookup<K, V> = Arc<dyn Fn(&mut State, &K) -> Result<Option<(V, i64)>> + Send + Sync>;
+/// A value for a table of `V`: a `V`, or an `Option<V>` whose `None` deletes.
+#[diagnostic::on_unimplemented(message = "a table of `{V}` takes `{V}` or `Option<{V}>`, and not `{Self}`")]
+pub trait Row<V> {
+    /// `None` deletes the key.
+    fn row(self) -> Option<V>;
+}
+
+impl<V> Row<V> for V {
+    fn row(self) -> Option<V> {
+        Some(self)
+    }
+}
+
+impl<V> Row<V> for Option<V> {
+    fn row(self) -> Self {
+        self
+    }
+}
+
+/// Finds the value of a key and its timestamp, now or as of an earlier time.
+pub(super) type Lookup<K, V> = Arc<dyn Fn(&mut State, &K, Option<i64>) -> Result<Option<(V, i64)>> + Send + Sync>;
+
+/// The keys of a table, as the store of its first ancestor writes them.
+pub(super) trait Keys<K>: Send + Sync {
+    fn encode(&self, key: &K) -> Result<Vec<u8>>;
+    fn decode(&self, bytes: &[u8]) -> Result<K>;
+    fn format(&self) -> String;
+}
+
+impl<KC: Codec, VC: Codec> Keys<KC::Item> for Entries<KC, VC> {
+    fn encode(&self, key: &KC::Item) -> Result<Vec<u8>> {
+        self.encode_key(key)
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<KC::Item> {
+        self.decode_key(bytes)
+    }
+
+    fn format(&self) -> String {
+        KC::format()
+    }
+}
 
 /// The latest value of each key. Each operator consumes its table; `clone` it to branch.
 ///
 /// Functions on tables are called for old values and lookups too, so they must return the same result each time.
 pub struct Table<K, V, D = Deletes> {
     pub(super) changes: Stream<K, Change<V>>,
-    lookup: Lookup<K, V>,
+    pub(super) lookup: Lookup<K, V>,
+    pub(super) keys: Arc<dyn Keys<K>>,
+    /// Lets lookups go back by this many milliseconds.
+    pub(super) keep_history: Rc<dyn Fn(i64)>,
+    /// Makes the same table in a new subtopology, from copies of its stores.
+    copy: Rc<dyn Fn() -> Table<K, V>>,
     deletes: PhantomData<D>,
 }
 
@@ -49,62 +96,35 @@ impl<V> Change<V> {
     }
 }
 
-impl<K: 'static, V: 'static> Stream<K, Option<V>> {
-    /// The last value of each key, where `None` deletes.
-    pub fn table(self, store: Store<impl Codec<Item = K>, impl Codec<Item = V>>) -> Table<K, V> {
-        let (table, store) = Table::stored(self.child("table", None), store);
-        self.feed(&table.changes, move |state, record, next| {
-            let key = store.encode_key(&record.key)?;
-            let old = store.get(state, &key)?.map(|(old, _)| old);
-            match &record.value {
-                Some(value) => store.put(state, key, value, record.timestamp)?,
-                None => store.delete(state, key),
-            }
-            next.send(state, record.map(|key, new| (key, Change { old, new })))
+impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
+    /// The last value of each key. If the values are `Option`s of the store's, `None` deletes.
+    pub fn table<S: Codec>(self, store: Store<impl Codec<Item = K>, S>) -> Table<K, S::Item>
+    where
+        V: Row<S::Item>,
+        P: Keyed,
+    {
+        self.fill_table(store, Row::row)
+    }
+
+    fn fill_table<S: Codec>(
+        self,
+        store: Store<impl Codec<Item = K>, S>,
+        row: fn(V) -> Option<S::Item>,
+    ) -> Table<K, S::Item> {
+        let (table, stored) = Table::stored(self.child("table", None), store, StoreKind::Table, "table");
+        self.edge.attach(move |state, record| {
+            let key = stored.store.encode_key(&record.key)?;
+            let (before, old) = stored.read(state, &key)?;
+            let change = record.map(|key, new| (key, Change { old: old.map(|(old, _)| old), new: row(new) }));
+            stored.write(state, key, before.as_ref(), change)
         });
         table
     }
 }
 
-/// Joins with a table. A record sees the table as it is now, and keeps its timestamp. Of the records that have arrived,
-/// the older goes first, and the table's at equal timestamps.
-impl<K: 'static, V: 'static> Stream<K, V> {
-    /// Drops a record whose key the table lacks, and counts it in [`Metrics::unmatched`](crate::Metrics::unmatched).
-    pub fn join<W: 'static, R: 'static, D>(
-        self,
-        table: Table<K, W, D>,
-        joiner: impl Fn(V, W) -> R + Send + Sync + 'static,
-    ) -> Stream<K, R> {
-        self.look_up("join", table, move |value, found| Some(joiner(value, found?)))
-    }
-
-    /// As [`Stream::join`], but keeps a record whose key the table lacks: `joiner` gets `None` for it.
-    pub fn left_join<W: 'static, R: 'static, D>(
-        self,
-        table: Table<K, W, D>,
-        joiner: impl Fn(V, Option<W>) -> R + Send + Sync + 'static,
-    ) -> Stream<K, R> {
-        self.look_up("left_join", table, move |value, found| Some(joiner(value, found)))
-    }
-
-    fn look_up<W: 'static, R: 'static, D>(
-        self,
-        label: &str,
-        Table { changes, lookup, .. }: Table<K, W, D>,
-        joiner: impl Fn(V, Option<W>) -> Option<R> + Send + Sync + 'static,
-    ) -> Stream<K, R> {
-        let (joined, skips_null) = (self.child(label, Some(changes.node)), self.skips_null());
-        self.feed(&joined, move |state, Record { key, value, timestamp, headers }, next| {
-            if skips_null(state, &value) {
-                return Ok(());
-            }
-            let Some(value) = joiner(value, lookup(state, &key)?.map(|(found, _)| found)) else {
-                state.counts.unmatched += 1;
-                return Ok(());
-            };
-            next.send(state, Record { key, value, timestamp, headers })
-        });
-        joined
+impl<K: 'static, V: 'static> Stream<K, Option<V>> {
+    pub(crate) fn into_table(self, store: Store<impl Codec<Item = K>, impl Codec<Item = V>>) -> Table<K, V> {
+        self.fill_table(store, std::convert::identity)
     }
 }
 
@@ -121,8 +141,8 @@ impl<K: 'static, V: 'static> Table<K, V, Deletes> {
 impl<K: 'static, V: 'static> Table<K, V, NoDeletes> {
     /// Each new value.
     pub fn updates(self) -> Stream<K, V> {
-        self.changes.then("updates", |state, record, next| {
-            next.send(state, record.map(|key, change| (key, change.new.expect("this table has no deletions"))))
+        self.changes.then("updates", |state, Record { key, value, timestamp, headers }, next| {
+            value.new.map_or(Ok(()), |value| next.send(state, Record { key, value, timestamp, headers }))
         })
     }
 }
@@ -130,30 +150,47 @@ impl<K: 'static, V: 'static> Table<K, V, NoDeletes> {
 impl<K: 'static, V: 'static, D> Table<K, V, D> {
     /// The entries for which `keep` is true. An entry that stops matching is deleted.
     pub fn filter(self, keep: impl Fn(&K, &V) -> bool + Send + Sync + 'static) -> Table<K, V> {
-        self.derive("filter", Change::is_empty, move |key, value| keep(key, &value).then_some(value))
+        self.derive("filter", Change::is_empty, Arc::new(move |key: &K, value| keep(key, &value).then_some(value)))
     }
 
     /// Replaces values.
     pub fn map_values<W: 'static>(self, change: impl Fn(V) -> W + Send + Sync + 'static) -> Table<K, W, D> {
-        self.derive("map_values", |_| false, move |_, value| Some(change(value)))
+        self.map_values_with_key(move |_, value| change(value))
     }
 
-    /// The keys that both tables have. An update has the later timestamp of the two entries.
-    pub fn join<W: 'static, R: 'static, E>(
+    /// As [`Table::map_values`], and `change` also gets the key.
+    pub fn map_values_with_key<W: 'static>(
+        self,
+        change: impl Fn(&K, V) -> W + Send + Sync + 'static,
+    ) -> Table<K, W, D> {
+        self.derive("map_values", |_| false, Arc::new(move |key: &K, value| Some(change(key, value))))
+    }
+
+    /// The keys that both tables have. An update has the later timestamp of the two entries. A record that changes both
+    /// tables causes one update.
+    pub fn join<W: Send + 'static, R: 'static, E>(
         self,
         other: Table<K, W, E>,
         joiner: impl Fn(&V, &W) -> R + Send + Sync + 'static,
-    ) -> Table<K, R> {
-        self.join_tables(other, false, move |left, right| Some(joiner(left, right?)))
+    ) -> Table<K, R>
+    where
+        K: Send,
+        V: Send,
+    {
+        self.join_tables("join", other, Arc::new(move |left: &V, right: Option<&W>| Some(joiner(left, right?))))
     }
 
     /// The keys of this table, each with the other's value if it has one.
-    pub fn left_join<W: 'static, R: 'static, E>(
+    pub fn left_join<W: Send + 'static, R: 'static, E>(
         self,
         other: Table<K, W, E>,
         joiner: impl Fn(&V, Option<&W>) -> R + Send + Sync + 'static,
-    ) -> Table<K, R> {
-        self.join_tables(other, true, move |left, right| Some(joiner(left, right)))
+    ) -> Table<K, R>
+    where
+        K: Send,
+        V: Send,
+    {
+        self.join_tables("left_join", other, Arc::new(move |left: &V, right: Option<&W>| Some(joiner(left, right))))
     }
 
     /// Puts each entry into a group: `select` returns the group's key and the value to aggregate. These pass through
@@ -180,84 +217,194 @@ impl<K: 'static, V: 'static, D> Table<K, V, D> {
                 }
             }
         });
-        GroupedTable(regrouped.repartition::<GC, ChangeCodec<WC>>(name))
+        let hop = Hop::new(&regrouped.topology, name, Some(GC::format()), format!("changes of {}", WC::format()));
+        let format = regrouped.topology.format(Topic::<GC, WC>::new(""), &hop.topic);
+        let reading = Arc::clone(&format);
+        // The old and the new value: a byte that tells whether it is there, and then the value as a part.
+        let encode = move |record: Record<GC::Item, Change<WC::Item>>| {
+            let mut bytes = Vec::new();
+            for value in [&record.value.old, &record.value.new] {
+                let encoded = value.as_ref().map(|it| format.value.encode(it)).transpose();
+                bytes.push(u8::from(value.is_some()));
+                append_part(
+                    &mut bytes,
+                    encoded.map_err(|error| format.unwritable("value", error))?.flatten().as_deref(),
+                );
+            }
+            let key = format.key.encode(&record.key).map_err(|error| format.unwritable("key", error))?;
+            Ok(record.map(|_, _| (key, Some(bytes.into()))))
+        };
+        let decode = move |raw: &Raw| {
+            let mut bytes = raw.value.as_deref().unwrap_or_default();
+            let mut next = || {
+                let is_there = bytes.split_off_first() == Some(&1);
+                let part = take_part(&mut bytes)
+                    .map_err(|error: BoxError| Error::of_codec(error, "the value is malformed"))?;
+                is_there.then(|| reading.decode_value(part)).transpose()
+            };
+            reading.with_key(raw, Change { old: next()?, new: next()? }, raw.timestamp)
+        };
+        GroupedTable(regrouped.through(hop, encode, decode))
     }
 
-    /// A table whose operator keeps its values in `store`, and sends `changes`.
+    /// A table whose operator keeps its values in `store`, and sends `changes` by writing them there.
     pub(super) fn stored<KC: Codec<Item = K>, VC: Codec<Item = V>>(
         changes: Stream<K, Change<V>>,
         store: Store<KC, VC>,
-    ) -> (Self, Typed<KC, VC>) {
-        let store = changes.topology.store(changes.node, store, StoreKind::KeyValue);
-        (Self::new(changes, move |state, key| store.get(state, &store.encode_key(key)?)), store)
+        kind: StoreKind,
+        operator: &str,
+    ) -> (Self, Arc<Stored<KC, VC>>) {
+        let (topology, node) = (Rc::new(changes.topology.share()), changes.node);
+        let stored =
+            Stored::new(&topology, node, topology.store(node, store, kind, operator), Arc::clone(&changes.edge));
+        let [found, kept, copied] = [(); 3].map(|()| Arc::clone(&stored));
+        let keeper = Rc::clone(&topology);
+        let copy = move || {
+            let name = |number| format!("{}-copy{number}", store.name());
+            let name = (1..).map(name).find(|name| topology.builder().graph.store(name).is_none());
+            let (name, entries) =
+                (name.expect("a topology has fewer stores than numbers"), Arc::clone(&copied.store.entries));
+            let writes: Stream<_, _> = Stream::new(topology.share(), copied.node, Arc::clone(&copied.writes));
+            let hop = Hop::new(&topology, &name, Some(KC::format()), format!("entries of {}", VC::format()));
+            let mut copy = store.renamed(&name);
+            // The original's expiry arrives as deletions.
+            copy.expiry = None;
+            writes.through(hop, Ok, move |raw| entries.decode_write(raw)).into_table(copy)
+        };
+        let table = Self {
+            changes,
+            lookup: Arc::new(move |state, key, as_of| found.get(state, key, as_of)),
+            keys: Arc::clone(&stored.store.entries) as _,
+            keep_history: Rc::new(move |milliseconds| kept.keep_history(&keeper, milliseconds)),
+            copy: Rc::new(copy),
+            deletes: PhantomData,
+        };
+        (table, stored)
     }
 
-    fn new(
-        changes: Stream<K, Change<V>>,
-        lookup: impl Fn(&mut State, &K) -> Result<Option<(V, i64)>> + Send + Sync + 'static,
-    ) -> Self {
-        Self { changes, lookup: Arc::new(lookup), deletes: PhantomData }
+    /// This table, or a copy if its changes reach `other` through a repartition. Otherwise each would wait for the other.
+    pub(super) fn beside<L, W, P>(self, other: &Stream<L, W, P>) -> Table<K, V> {
+        if self.changes.topology.builder().feeds(self.changes.node, other.node) {
+            return (self.copy)();
+        }
+        let Self { changes, lookup, keys, keep_history, copy, .. } = self;
+        Table { changes, lookup, keys, keep_history, copy, deletes: PhantomData }
     }
 
     fn derive<W: 'static, E>(
         self,
-        label: &str,
+        label: &'static str,
         is_left_out: fn(&Change<W>) -> bool,
-        value_of: impl Fn(&K, V) -> Option<W> + Send + Sync + 'static,
+        value_of: Arc<impl Fn(&K, V) -> Option<W> + Send + Sync + 'static>,
     ) -> Table<K, W, E> {
-        let (Self { changes, lookup, .. }, value_of) = (self, Arc::new(value_of));
-        let value_of_change = Arc::clone(&value_of);
+        let Self { changes, lookup, keys, keep_history, copy, .. } = self;
+        let [of_change, of_copy] = [(); 2].map(|()| Arc::clone(&value_of));
         let changes = changes.then(label, move |state, record, next| {
             let record = record.map(|key, change| {
-                let change = change.filter_map(|value| value_of_change(&key, value));
+                let change = change.filter_map(|value| of_change(&key, value));
                 (key, change)
             });
             if is_left_out(&record.value) { Ok(()) } else { next.send(state, record) }
         });
-        Table::new(changes, move |state, key| {
-            Ok(lookup(state, key)?.and_then(|(value, timestamp)| Some((value_of(key, value)?, timestamp))))
-        })
+        let lookup = Arc::new(move |state: &mut State, key: &K, as_of| {
+            Ok(lookup(state, key, as_of)?.and_then(|(value, timestamp)| Some((value_of(key, value)?, timestamp))))
+        });
+        let copy = Rc::new(move || copy().derive(label, is_left_out, Arc::clone(&of_copy)));
+        Table { changes, lookup, keys, keep_history, copy, deletes: PhantomData }
     }
 
-    fn join_tables<W: 'static, R: 'static, E>(
+    fn join_tables<W: Send + 'static, R: 'static, E>(
         self,
+        label: &'static str,
         other: Table<K, W, E>,
-        is_left: bool,
-        joiner: impl Fn(&V, Option<&W>) -> Option<R> + Send + Sync + 'static,
-    ) -> Table<K, R> {
-        let changes = self.changes.child(if is_left { "left_join" } else { "join" }, Some(other.changes.node));
-        let sides = Arc::new((self.lookup, other.lookup, joiner));
-        let shared = Arc::clone(&sides);
-        self.changes.feed(&changes, move |state, record, next| {
-            let (_, right, joiner) = &*shared;
-            let (right, timestamp) = right(state, &record.key)?.unzip();
-            if right.is_none() && (!is_left || record.value.is_empty()) {
-                return Ok(());
-            }
-            let timestamp = record.timestamp.max(timestamp.unwrap_or(0));
-            let joined = record.map(|key, change| (key, change.filter_map(|left| joiner(&left, right.as_ref()))));
-            next.send(state, joined.at(timestamp))
+        joiner: Joiner<V, W, R>,
+    ) -> Table<K, R>
+    where
+        K: Send,
+        V: Send,
+    {
+        let left = self.beside(&other.changes);
+        let right = other.beside(&left.changes);
+        let changes = left.changes.child(label, Some(right.changes.node));
+        let (node, next) = (changes.node, Arc::clone(&changes.edge));
+        changes.topology.builder().combine_keys(node);
+        let join = Arc::new(Join { left: left.lookup, right: right.lookup, joiner: Arc::clone(&joiner), next });
+        let (shared, keys) = (Arc::clone(&join), Arc::clone(&left.keys));
+        left.changes.edge.attach(move |state, Record { key, value, timestamp, headers }| {
+            let pending = state.defer(node, keys.encode(&key)?, || Pending::new(&shared, key, headers));
+            pending.left.get_or_insert(value.old);
+            pending.timestamp = pending.timestamp.max(timestamp);
+            Ok(())
         });
-        let shared = Arc::clone(&sides);
-        other.changes.feed(&changes, move |state, record, next| {
-            let (left, _, joiner) = &*shared;
-            let Some((left, timestamp)) = left(state, &record.key)? else { return Ok(()) };
-            let timestamp = record.timestamp.max(timestamp);
-            let join = |right: Option<W>| joiner(&left, right.as_ref());
-            next.send(state, record.map(|key, it| (key, Change { old: join(it.old), new: join(it.new) })).at(timestamp))
+        let (shared, keys) = (Arc::clone(&join), Arc::clone(&left.keys));
+        right.changes.edge.attach(move |state, Record { key, value, timestamp, headers }| {
+            let pending = state.defer(node, keys.encode(&key)?, || Pending::new(&shared, key, headers));
+            pending.right.get_or_insert(value.old);
+            pending.timestamp = pending.timestamp.max(timestamp);
+            Ok(())
         });
-        Table::new(changes, move |state, key| {
-            let (left, right, joiner) = &*sides;
-            let Some((left, left_at)) = left(state, key)? else { return Ok(None) };
-            let (right, right_at) = right(state, key)?.unzip();
-            Ok(joiner(&left, right.as_ref()).map(|joined| (joined, left_at.max(right_at.unwrap_or(0)))))
-        })
+        let lookup = Arc::new(move |state: &mut State, key: &K, as_of| {
+            let Some((left, left_at)) = (join.left)(state, key, as_of)? else { return Ok(None) };
+            let (right, right_at) = (join.right)(state, key, as_of)?.unzip();
+            Ok((join.joiner)(&left, right.as_ref()).map(|joined| (joined, left_at.max(right_at.unwrap_or(0)))))
+        });
+        let (keepers, copies) = ([left.keep_history, right.keep_history], (left.copy, right.copy));
+        let keep_history = Rc::new(move |milliseconds| keepers.iter().for_each(|keep| keep(milliseconds)));
+        let copy = Rc::new(move || copies.0().join_tables(label, copies.1(), Arc::clone(&joiner)));
+        Table { changes, lookup, keys: left.keys, keep_history, copy, deletes: PhantomData }
+    }
+}
+
+pub(super) type Joiner<V, W, R> = Arc<dyn Fn(&V, Option<&W>) -> Option<R> + Send + Sync>;
+
+struct Join<K, V, W, R> {
+    left: Lookup<K, V>,
+    right: Lookup<K, W>,
+    joiner: Joiner<V, W, R>,
+    next: Arc<Edge<K, Change<R>>>,
+}
+
+/// A key of a join that has changed in the running step. A lookup may already see a change that has yet to reach the
+/// join, so the join waits until all have.
+struct Pending<K, V, W, R> {
+    join: Arc<Join<K, V, W, R>>,
+    key: K,
+    /// The value of a side before the step, if that side has changed.
+    left: Option<Option<V>>,
+    right: Option<Option<W>>,
+    timestamp: i64,
+    headers: Headers,
+}
+
+impl<K, V, W, R> Pending<K, V, W, R> {
+    fn new(join: &Arc<Join<K, V, W, R>>, key: K, headers: Headers) -> Self {
+        Self { join: Arc::clone(join), key, left: None, right: None, timestamp: 0, headers }
+    }
+}
+
+impl<K: Send + 'static, V: Send + 'static, W: Send + 'static, R: 'static> Deferred for Pending<K, V, W, R> {
+    fn finish(self: Box<Self>, state: &mut State) -> Result<()> {
+        let Self { join, key, left: old_left, right: old_right, timestamp, headers } = *self;
+        let (left, left_at) = (join.left)(state, &key, None)?.unzip();
+        let (right, right_at) = (join.right)(state, &key, None)?.unzip();
+        let joined = |left: &Option<V>, right: &Option<W>| (join.joiner)(left.as_ref()?, right.as_ref());
+        let old = joined(old_left.as_ref().unwrap_or(&left), old_right.as_ref().unwrap_or(&right));
+        let value = Change { old, new: joined(&left, &right) };
+        let timestamp = timestamp.max(left_at.max(right_at).unwrap_or(0));
+        if value.is_empty() { Ok(()) } else { join.next.send(state, Record { key, value, timestamp, headers }) }
     }
 }
 
 impl<K: Clone + 'static, V: Clone + 'static, D> Clone for Table<K, V, D> {
     fn clone(&self) -> Self {
-        Self { changes: self.changes.clone(), lookup: Arc::clone(&self.lookup), deletes: PhantomData }
+        Self {
+            changes: self.changes.clone(),
+            lookup: Arc::clone(&self.lookup),
+            keys: Arc::clone(&self.keys),
+            keep_history: Rc::clone(&self.keep_history),
+            copy: Rc::clone(&self.copy),
+            deletes: PhantomData,
+        }
     }
 }
 
@@ -277,24 +424,22 @@ pub struct GroupedTable<K, V>(Stream<K, Change<V>>);
 impl<K: 'static, V: 'static> GroupedTable<K, V> {
     /// The number of entries in each group.
     pub fn count(self, store: Store<impl Codec<Item = K>, impl Codec<Item = u64>>) -> Table<K, u64, NoDeletes> {
-        // A group that was added to a running table also subtracts entries that it has never seen.
-        self.aggregate(store, 0, |_, _, count| count + 1, |_, _, count| count.saturating_sub(1))
+        let subtract = |count: u64, _: &K, _: &V| count.checked_sub(1).expect("a group has each entry that leaves it");
+        self.aggregate(store, 0, |count, _, _| count + 1, subtract)
     }
 
-    /// Folds the entries of each group, beginning with `initial`. Both functions get key, value and aggregate.
+    /// Folds the entries of each group, beginning with `initial`. Both functions get aggregate, key and value.
     pub fn aggregate<A: Clone + Send + Sync + 'static>(
         self,
         store: Store<impl Codec<Item = K>, impl Codec<Item = A>>,
         initial: A,
-        add: impl Fn(&K, &V, A) -> A + Send + Sync + 'static,
-        subtract: impl Fn(&K, &V, A) -> A + Send + Sync + 'static,
+        add: impl Fn(A, &K, &V) -> A + Send + Sync + 'static,
+        subtract: impl Fn(A, &K, &V) -> A + Send + Sync + 'static,
     ) -> Table<K, A, NoDeletes> {
-        self.0.fold("aggregate", store, move |key, Change { old, new }, accumulator| {
-            let rest = match (accumulator, old) {
-                (Some(accumulator), Some(old)) => subtract(key, &old, accumulator),
-                (accumulator, _) => accumulator.unwrap_or_else(|| initial.clone()),
-            };
-            new.iter().fold(rest, |rest, new| add(key, new, rest))
+        self.0.fold("group_by", StoreKind::Groups, store, move |accumulator, key, Change { old, new }| {
+            let before = accumulator.unwrap_or_else(|| initial.clone());
+            new.iter()
+                .fold(old.iter().fold(before, |rest, old| subtract(rest, key, old)), |rest, new| add(rest, key, new))
         })
     }
 }
@@ -302,38 +447,5 @@ impl<K: 'static, V: 'static> GroupedTable<K, V> {
 impl<K, V> fmt::Debug for GroupedTable<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("GroupedTable").field(&self.0.node).finish()
-    }
-}
-
-/// Writes the old and the new value, each as a big-endian `i64` and that many bytes.
-struct ChangeCodec<C>(PhantomData<C>);
-
-const NULL_LENGTH: i64 = -1;
-const ABSENT_LENGTH: i64 = -2;
-
-impl<C: Codec> Codec for ChangeCodec<C> {
-    type Item = Change<C::Item>;
-
-    fn encode(change: &Self::Item, bytes: &mut Vec<u8>) -> Result<(), BoxError> {
-        for value in [&change.old, &change.new] {
-            let mut encoded = Vec::new();
-            let length = match value {
-                None => ABSENT_LENGTH,
-                Some(value) if C::is_null(value) => NULL_LENGTH,
-                Some(value) => C::encode(value, &mut encoded).map(|()| encoded.len() as i64)?,
-            };
-            bytes.extend(length.to_be_bytes().into_iter().chain(encoded));
-        }
-        Ok(())
-    }
-
-    fn decode(mut bytes: &[u8]) -> Result<Self::Item, BoxError> {
-        let mut next = || -> Result<_, BoxError> {
-            let (length, rest) = split_i64(bytes)?;
-            let (value, rest) = rest.split_at_checked(usize::try_from(length).unwrap_or(0)).ok_or("it is too short")?;
-            bytes = rest;
-            (length != ABSENT_LENGTH).then(|| decode::<C>((length != NULL_LENGTH).then_some(value))).transpose()
-        };
-        Ok(Change { old: next()?, new: next()? })
     }
 }

@@ -1,7 +1,8 @@
 //! Aggregates in tumbling, hopping and session windows.
 //!
 //! A window's key in the store is its [`Windowed`] key, which sorts by the end. A session store also lists the windows
-//! of each key under [`SESSIONS`]. Invariant: a window is sent to `on_close` in the step that deletes it.
+//! of each key under [`SESSIONS`]. Invariant: a window is sent to `on_close` in the step that deletes it. The store's
+//! number is the end of the last such window, so none opens again, even after the grace was raised or offsets were set.
 
 use std::{collections::BTreeSet, fmt, marker::PhantomData, sync::Arc, time::Duration};
 
@@ -9,19 +10,21 @@ use kauri_client::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    reduce,
+    key_text, reduce,
     table::{Deletes, NoDeletes},
+    time_at,
 };
 use crate::{
-    BoxError, Codec, Entry, Record, Rekeyed, Result, Store, Stream, Topic,
+    BoxError, Codec, Keyed, Record, Rekeyed, Result, Store, Stream, Subject, Topic,
     codec::split_i64,
     record::milliseconds,
-    store::{EXPIRING_END, KeyRange, Typed},
+    store::Typed,
     task::State,
-    topic::encode_record,
-    topology::{StoreKind, Variable, edge::Edge},
+    topology::{StoreKind, TimerSpec, edge::Edge},
 };
 
+/// How many hopping windows one record may be in. Each costs a write.
+const OVERLAP_MAX: i64 = 100_000;
 /// The first byte of a key's list of sessions. It is greater than that of any window.
 const SESSIONS: u8 = 0xff;
 
@@ -45,15 +48,23 @@ pub struct Windowed<K> {
 impl<C: Codec> Codec for Windowed<C> {
     type Item = Windowed<C::Item>;
 
-    fn encode(Windowed { key, start, end }: &Self::Item, bytes: &mut Vec<u8>) -> Result<(), BoxError> {
-        bytes.extend([end.to_be_bytes(), start.to_be_bytes()].as_flattened());
-        C::encode(key, bytes)
+    fn standard() -> Option<Self> {
+        Some(Self { key: C::standard()?, start: 0, end: 0 })
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self::Item, BoxError> {
+    fn format() -> String {
+        format!("Windowed<{}>", C::format())
+    }
+
+    fn encode(&self, subject: Subject<'_>, item: &Self::Item, bytes: &mut Vec<u8>) -> Result<(), BoxError> {
+        bytes.extend([item.end.to_be_bytes(), item.start.to_be_bytes()].as_flattened());
+        self.key.encode(subject, &item.key, bytes)
+    }
+
+    fn decode(&self, subject: Subject<'_>, bytes: &[u8]) -> Result<Self::Item, BoxError> {
         let (end, rest) = split_i64(bytes)?;
         let (start, key) = split_i64(rest)?;
-        Ok(Windowed { key: C::decode(key)?, start, end })
+        Ok(Windowed { key: self.key.decode(subject, key)?, start, end })
     }
 }
 
@@ -84,8 +95,8 @@ impl Hopping {
 
 /// [`Tumbling`] or [`Hopping`] windows: `start <= timestamp < end`, with starts that are multiples of the step.
 ///
-/// A window closes when the *stream time*, the largest timestamp that has reached the operator in this partition, is
-/// `end + grace`. An update has the largest timestamp in its window.
+/// A window closes when the time of all partitions before it has reached `end + grace`. An update has the largest
+/// timestamp in its window, and the final result has `end - 1`.
 #[derive(Clone, Copy, Debug)]
 pub struct TimeWindows {
     size: i64,
@@ -103,7 +114,7 @@ impl TimeWindows {
 
 /// Windows of activity: a record merges with the sessions of its key that are within the gap.
 ///
-/// A session closes when the stream time exceeds `end + gap + grace`. An update has the session's end as its timestamp.
+/// A session closes when the time exceeds `end + gap + grace`. An update has the session's end as its timestamp.
 #[derive(Clone, Copy, Debug)]
 pub struct Session {
     gap: i64,
@@ -141,23 +152,31 @@ pub struct WindowedStream<K, V, W> {
 pub struct Windows<K, A, D = NoDeletes> {
     updates: Stream<Windowed<K>, Option<A>, Rekeyed>,
     closed: Stream<Windowed<K>, A, Rekeyed>,
+    /// How long after its timestamp a final result comes, beside the delay of the input.
+    close_delay: i64,
     deletes: PhantomData<D>,
 }
 
-impl<K: Clone + 'static, V: 'static> Stream<K, V> {
+impl<K: Clone + 'static, V: 'static, P: 'static> Stream<K, V, P> {
     /// Divides the records of each key into [`Tumbling`], [`Hopping`] or [`Session`] windows.
-    pub fn window<W>(self, windows: W) -> WindowedStream<K, V, W> {
-        WindowedStream { stream: self, windows, late: Box::new(|_, _| Ok(())) }
+    pub fn window<W>(self, windows: W) -> WindowedStream<K, V, W>
+    where
+        P: Keyed,
+    {
+        WindowedStream {
+            stream: Stream::new(self.topology, self.node, self.edge),
+            windows,
+            late: Box::new(|_, _| Ok(())),
+        }
     }
 }
 
 impl<K: Clone + 'static, V: 'static, W> WindowedStream<K, V, W> {
     /// Also writes late records to a topic.
     pub fn late_to<KC: Codec<Item = K>, VC: Codec<Item = V>>(self, topic: Topic<KC, VC>) -> Self {
-        let sink = self.stream.topology.graph().add_sink(topic.name());
-        let late = move |state: &mut State, record| {
-            encode_record::<KC, VC>(topic.name(), record).map(|raw| state.send(sink, raw))
-        };
+        let format = self.stream.topology.format(topic, topic.name());
+        let sink = self.stream.topology.builder().add_sink(topic.name());
+        let late = move |state: &mut State, record| format.encode(record).map(|raw| state.send(sink, raw));
         Self { late: Box::new(late), ..self }
     }
 }
@@ -185,10 +204,10 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, TimeWindows> {
         self,
         store: Store<Windowed<impl Codec<Item = K>>, impl Codec<Item = A>>,
         initial: A,
-        add: impl Fn(&K, &V, A) -> A + Send + Sync + 'static,
+        add: impl Fn(A, &K, &V) -> A + Send + Sync + 'static,
     ) -> Windows<K, A> {
         self.fold("aggregate", store, move |key, value, accumulator| {
-            add(key, value, accumulator.unwrap_or_else(|| initial.clone()))
+            add(accumulator.unwrap_or_else(|| initial.clone()), key, value)
         })
     }
 
@@ -199,12 +218,14 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, TimeWindows> {
         add: impl Fn(&K, &V, Option<A>) -> A + Send + Sync + 'static,
     ) -> Windows<K, A> {
         let Self { stream, windows: TimeWindows { size, step, grace }, late } = self;
-        let mistake = format_args!("the windows of {} need a step from 1 ms up to their size", store.name());
-        stream.topology.graph().require((1..=size).contains(&step), mistake);
-        let (windows, open) = Windows::new(&stream, &format!("{label} in time windows"), store, grace, false);
+        let is_valid = (1..=size).contains(&step) && size / step <= OVERLAP_MAX;
+        let mistake =
+            format_args!("the windows of {} need a step from 1/{OVERLAP_MAX} of their size up to it", store.name());
+        stream.topology.builder().require(is_valid, mistake);
+        let operator = format!("aggregate in windows of {size} ms every {step} ms");
+        let (windows, open) = Windows::new(&stream, (label, &operator), store, grace, false);
         stream.feed(&windows.updates, move |state, record, next| {
-            let Open { store, time, .. } = *open;
-            let closed_end = state.raise(time, record.timestamp) - grace;
+            let (store, closed_end) = (&open.store, open.closed_end(state)?);
             let first = (record.timestamp - size + step).max(0) / step * step;
             for start in (first..=record.timestamp).step_by(step as usize).filter(|start| start + size > closed_end) {
                 let window = Windowed { key: record.key.clone(), start, end: start + size };
@@ -223,7 +244,7 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, TimeWindows> {
                 state.counts.late += 1;
                 late(state, record)?;
             }
-            open.close(state)
+            Ok(())
         });
         windows
     }
@@ -235,7 +256,7 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, Session> {
         self,
         store: Store<Windowed<impl Codec<Item = K>>, impl Codec<Item = u64>>,
     ) -> Windows<K, u64, Deletes> {
-        self.aggregate(store, 0, |_, _, count| count + 1, |_, one, other| one + other)
+        self.aggregate(store, 0, |count, _, _| count + 1, |one, other| one + other)
     }
 
     /// Combines the results of merged sessions in their order, and then the record's value.
@@ -252,17 +273,17 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, Session> {
         })
     }
 
-    /// Begins with `initial`, calls `merge(key, aggregate, other)` for each merged session in order, and then
-    /// `add(key, value, aggregate)`.
+    /// Begins with `initial`, calls `merge(aggregate, other)` for each merged session in order, and then
+    /// `add(aggregate, key, value)`.
     pub fn aggregate<A: Clone + Send + Sync + 'static>(
         self,
         store: Store<Windowed<impl Codec<Item = K>>, impl Codec<Item = A>>,
         initial: A,
-        add: impl Fn(&K, &V, A) -> A + Send + Sync + 'static,
-        merge: impl Fn(&K, A, A) -> A + Send + Sync + 'static,
+        add: impl Fn(A, &K, &V) -> A + Send + Sync + 'static,
+        merge: impl Fn(A, A) -> A + Send + Sync + 'static,
     ) -> Windows<K, A, Deletes> {
         self.fold("aggregate", store, move |key, value, merged| {
-            add(key, value, merged.into_iter().fold(initial.clone(), |all, one| merge(key, all, one)))
+            add(merged.into_iter().fold(initial.clone(), &merge), key, value)
         })
     }
 
@@ -273,32 +294,30 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, Session> {
         add: impl Fn(&K, &V, Vec<A>) -> A + Send + Sync + 'static,
     ) -> Windows<K, A, Deletes> {
         let Self { stream, windows: Session { gap, grace }, late } = self;
-        stream.topology.graph().require(gap > 0, format_args!("the sessions of {} need a gap of 1 ms", store.name()));
-        let (windows, open) = Windows::new(&stream, &format!("{label} in sessions"), store, gap + grace + 1, true);
+        stream.topology.builder().require(gap > 0, format_args!("the sessions of {} need a gap of 1 ms", store.name()));
+        let operator = format!("aggregate in sessions with a gap of {gap} ms");
+        let (windows, open) = Windows::new(&stream, (label, &operator), store, gap + grace + 1, true);
         stream.feed(&windows.updates, move |state, record, next| {
-            let (Open { store, time, .. }, at) = (&*open, record.timestamp);
+            let (store, at) = (&open.store, record.timestamp);
             let window = |(end, start)| Windowed { key: record.key.clone(), start, end };
             let list = list_key(&store.encode_key(&window((at, at)))?);
-            let oldest_end = (state.get(*time) - gap - grace + 1).max(at - gap);
-            let is_near = |(end, start): &(i64, i64)| *end >= oldest_end && *start <= at + gap;
+            let is_near = |(end, start): &(i64, i64)| *end >= at - gap && *start <= at + gap;
             let (near, mut others): (Sessions, Sessions) = open.sessions(state, &list)?.into_iter().partition(is_near);
             let merged = near.iter().fold((at, at), |(end, start), near| (end.max(near.0), start.min(near.1)));
-            if merged.0 < state.raise(*time, at) - gap - grace {
+            if merged.0 <= open.closed_end(state)? {
                 state.counts.late += 1;
                 return late(state, record);
             }
             let mut values = Vec::new();
             for old in near {
                 let key = store.encode_key(&window(old))?;
-                let missing = || store.unreadable(&"a listed session is missing".into());
+                let missing = || store.unreadable("a listed session is missing");
                 values.push(store.get(state, &key)?.ok_or_else(missing)?.0);
                 if merged != (at, at) {
                     store.delete(state, key);
-                    next.send(state, record.derive(window(old), None).at(old.0))?;
+                    next.send(state, record.derive(window(old), None).at(merged.0))?;
                 }
             }
-            // In its last millisecond a session merges no more. As in Kafka Streams, an equal one replaces it.
-            state.counts.late += u64::from(others.remove(&merged));
             let (key, new) = (store.encode_key(&window(merged))?, add(&record.key, &record.value, values));
             if AC::is_null(&new) {
                 store.delete(state, key);
@@ -307,8 +326,7 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, Session> {
                 others.insert(merged);
             }
             open.set_sessions(state, list, &others);
-            next.send(state, record.derive(window(merged), Some(new)).at(merged.0))?;
-            open.close(state)
+            next.send(state, record.derive(window(merged), Some(new)).at(merged.0))
         });
         windows
     }
@@ -333,75 +351,69 @@ impl<K: 'static, A: 'static> Windows<K, A, Deletes> {
 impl<K: 'static, A: 'static, D> Windows<K, A, D> {
     /// One record for each window when it closes, by ascending end, without headers.
     ///
-    /// Only a later record of the same partition closes a window, unless [`App::idle_after`](crate::App::idle_after) is
-    /// set.
+    /// Only a later record closes a window, unless [`App::idle_after`](crate::App::idle_after) is set. It may be in any
+    /// partition.
     pub fn on_close(self) -> Stream<Windowed<K>, A, Rekeyed> {
-        self.closed.then("on_close", |state, record, next| next.send(state, record))
+        let closed: Stream<_, _, _> = self.closed.then("on_close", |state, record, next| next.send(state, record));
+        closed.topology.builder().add_delay(closed.node, self.close_delay);
+        closed
     }
 
-    /// Adds the operator's node, store and stream time. A window closes `delay` milliseconds after its end.
+    /// Adds the operator's node, store and timer. A window closes `wait` milliseconds after its end, and after the delay
+    /// of the input.
     fn new<V: 'static, KC: Codec<Item = K>, AC: Codec<Item = A>>(
         stream: &Stream<K, V>,
-        label: &str,
+        (label, operator): (&str, &str),
         store: Store<Windowed<KC>, AC>,
-        delay: i64,
+        wait: i64,
         has_sessions: bool,
     ) -> (Self, Arc<Open<KC, AC>>) {
-        let updates = stream.child(label, None);
+        let updates = stream.child(&format!("{label} in windows"), None);
         let (topology, node) = (&stream.topology, updates.node);
         let closed = Stream::new(topology.share(), node, Arc::new(Edge::new()));
-        let time = topology.graph().add_durable(node, store.name().to_owned());
-        let store = topology.store(node, store, StoreKind::Windows);
-        let open = Arc::new(Open { store, time, delay, has_sessions, closed: Arc::clone(&closed.edge) });
+        let store = topology.store(node, store, StoreKind::Windows, operator);
+        let (id, delay) = (store.id, wait + topology.builder().delay(node));
+        let open = Arc::new(Open { store, delay, has_sessions, closed: Arc::clone(&closed.edge) });
         let shared = Arc::clone(&open);
-        let advance = move |state: &mut State, to| {
-            state.raise(time, to);
-            shared.close(state)
+        let fire = Box::new(move |state: &mut State, key: &[u8], value: &[u8], is_skipped: bool| {
+            shared.close(state, key, Some(value).filter(|_| !is_skipped))
+        });
+        let describe = |key: &[u8]| {
+            let (start, end) = (time_at(key, 8), time_at(key, 0));
+            (format!("the window from {start} to {end} of {}", key_text(key.get(KEY_START..))), 0..key.len())
         };
-        topology.graph().at(node).stream_times.push((time, Box::new(advance)));
-        // The record that has set the stream time is in a window that is still open.
-        topology.graph().at(node).recoveries.push(Box::new(move |state| {
-            let mut newest = -1;
-            let note =
-                |(_, value): Entry| store.decode_value(&value).map(|(_, timestamp)| newest = timestamp.max(newest));
-            state.store(store.id).scan(KeyRange::between([], EXPIRING_END), note)?;
-            state.raise(time, newest);
-            Ok(())
-        }));
-        (Self { updates, closed, deletes: PhantomData }, open)
+        topology.builder().add_timer(node, TimerSpec { store: id, tag: &[], delay, rank: 0, describe, fire });
+        (Self { updates, closed, close_delay: wait + i64::from(!has_sessions), deletes: PhantomData }, open)
     }
 }
 
 /// The open windows of one operator.
 struct Open<KC: Codec, AC: Codec> {
     store: Typed<Windowed<KC>, AC>,
-    time: Variable,
     delay: i64,
     has_sessions: bool,
     closed: Arc<Edge<Windowed<KC::Item>, AC::Item>>,
 }
 
 impl<KC: Codec, AC: Codec> Open<KC, AC> {
-    /// Deletes and sends the windows that the stream time has closed.
-    fn close(&self, state: &mut State) -> Result<()> {
-        let first_open_end = (state.get(self.time) - self.delay + 1).max(0);
-        let (closed, has_more) = state.store(self.store.id).expire(&[], &first_open_end.to_be_bytes())?;
-        if has_more {
-            state.continue_later();
+    /// The windows up to this end have closed.
+    fn closed_end(&self, state: &mut State) -> Result<i64> {
+        Ok(state.store(self.store.id).number()?.max(state.time() - self.delay))
+    }
+
+    /// Forgets a window that was deleted, and sends its value unless that is skipped.
+    fn close(&self, state: &mut State, key: &[u8], value: Option<&[u8]>) -> Result<()> {
+        let (end, start, overlay) = (time_at(key, 0), time_at(key, 8), state.store(self.store.id));
+        let last = overlay.number()?;
+        overlay.set_number(last.max(end));
+        if self.has_sessions {
+            let mut sessions = self.sessions(state, &list_key(key))?;
+            sessions.remove(&(end, start));
+            self.set_sessions(state, list_key(key), &sessions);
         }
-        for (key, value) in closed {
-            let window = self.store.decode_key(&key)?;
-            if self.has_sessions {
-                let mut sessions = self.sessions(state, &list_key(&key))?;
-                sessions.remove(&(window.end, window.start));
-                self.set_sessions(state, list_key(&key), &sessions);
-            }
-            if self.closed.has_operators() {
-                let (value, timestamp) = self.store.decode_value(&value)?;
-                self.closed.send(state, Record::new(window, value, timestamp))?;
-            }
-        }
-        Ok(())
+        let Some(value) = value.filter(|_| self.closed.has_operators()) else { return Ok(()) };
+        let (window, (value, _)) = (self.store.decode_key(key)?, self.store.decode_value(value)?);
+        self.closed.send(state, Record::new(window, value, end - i64::from(!self.has_sessions)))
     }
 
     fn sessions(&self, state: &mut State, list: &[u8]) -> Result<Sessions> {
@@ -424,7 +436,7 @@ fn list_key(window: &[u8]) -> Vec<u8> {
 
 impl<K: Clone + 'static, A: Clone + 'static, D> Clone for Windows<K, A, D> {
     fn clone(&self) -> Self {
-        Self { updates: self.updates.clone(), closed: self.closed.clone(), deletes: PhantomData }
+        Self { updates: self.updates.clone(), closed: self.closed.clone(), ..*self }
     }
 }
 

@@ -14,9 +14,9 @@ use kauri_client::Bytes;
 
 pub(crate) use self::{
     memory::Memory,
-    overlay::{EXPIRING_END, Overlay},
+    overlay::{Overlay, TIMES_END},
     partition::{Checkpoint, StorePartition, instance_id, new_instance_id},
-    typed::{KeyRange, Typed},
+    typed::{Entries, KEY_BYTES_MAX, KeyRange, Typed, split_value},
 };
 use crate::BoxError;
 

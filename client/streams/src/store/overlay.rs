@@ -3,21 +3,23 @@
 //! Invariant: reads see the writes, and the storage sees none of them before [`Overlay::commit`].
 
 use std::{
-    collections::{BTreeMap, btree_map},
+    collections::{BTreeMap, BTreeSet, btree_map},
     ops::Bound,
 };
 
 use kauri_client::Bytes;
 
 use super::{Checkpoint, Entry, KeyRange, StorePartition};
-use crate::Result;
+use crate::{Result, codec::split_i64};
 
 /// The memory that an entry takes beside its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
-/// How many entries expire in one step, so that a large window does not outlast the transaction.
-const EXPIRED_MAX: usize = 1000;
-/// Keys that expire begin with a small tag or a timestamp, so they are less than this one.
-pub(crate) const EXPIRING_END: [u8; 1] = [0x80];
+/// How many keys a queue loads at a time. It holds twice as many at most.
+const QUEUE_KEYS: usize = if cfg!(test) { 2 } else { 1000 };
+/// The key of [`Overlay::number`]. Other keys of such a store begin with a small tag or a timestamp, or with 0xff.
+const NUMBER_KEY: [u8; 1] = [0xfe];
+/// The keys that begin with a timestamp are less than this one.
+pub(crate) const TIMES_END: [u8; 1] = [0x80];
 
 pub(crate) struct Overlay {
     committed: StorePartition,
@@ -26,8 +28,17 @@ pub(crate) struct Overlay {
     bytes: usize,
     /// What the writes since the last `keep` have replaced in `writes`, oldest first.
     undo: Vec<(Vec<u8>, Option<Option<Bytes>>)>,
-    /// Ranges that are known to have no entries, as start and end. They spare `expire` a search through tombstones.
-    empty: Vec<(&'static [u8], Vec<u8>)>,
+    queues: Vec<Queue>,
+    number: Option<i64>,
+}
+
+/// The first keys that consist of a tag, a timestamp and more. It spares each step a search through tombstones.
+struct Queue {
+    tag: &'static [u8],
+    /// All keys of the queue that are less than `loaded_to`.
+    keys: BTreeSet<Vec<u8>>,
+    loaded_to: Vec<u8>,
+    is_whole: bool,
 }
 
 /// The first entries of a range. There may be none although more follow.
@@ -38,7 +49,15 @@ pub(crate) struct Page {
 
 impl Overlay {
     pub(crate) fn new(committed: StorePartition, checkpoint: Checkpoint) -> Self {
-        Self { committed, checkpoint, writes: BTreeMap::new(), bytes: 0, undo: Vec::new(), empty: Vec::new() }
+        Self {
+            committed,
+            checkpoint,
+            writes: BTreeMap::new(),
+            bytes: 0,
+            undo: Vec::new(),
+            queues: Vec::new(),
+            number: None,
+        }
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
@@ -73,28 +92,45 @@ impl Overlay {
         Ok(())
     }
 
-    /// Deletes and returns the first entries with `from <= key < to`. Also returns whether more may follow.
-    pub(crate) fn expire(&mut self, from: &'static [u8], to: &[u8]) -> Result<(Vec<Entry>, bool)> {
-        let first = self.empty.iter().find(|(start, _)| *start == from).map_or(from, |(_, end)| end);
-        if first >= to {
-            return Ok((Vec::new(), false));
+    /// The least key that consists of `tag`, a timestamp and more, with that timestamp.
+    pub(crate) fn first(&mut self, tag: &'static [u8]) -> Result<Option<(i64, &[u8])>> {
+        let index = self.queues.iter().position(|queue| queue.tag == tag).unwrap_or_else(|| {
+            self.queues.push(Queue { tag, keys: BTreeSet::new(), loaded_to: tag.to_vec(), is_whole: false });
+            self.queues.len() - 1
+        });
+        while self.queues[index].keys.is_empty() && !self.queues[index].is_whole {
+            let end = [tag, &TIMES_END].concat();
+            let page = self.page(&KeyRange::between(&*self.queues[index].loaded_to, &*end), QUEUE_KEYS)?;
+            let keys = page.entries.into_iter().map(|(key, _)| key).collect();
+            let is_whole = page.rest.is_none();
+            self.queues[index] = Queue { tag, keys, loaded_to: page.rest.map_or(end, |rest| rest.from), is_whole };
         }
-        let Page { entries, rest } = self.page(&KeyRange::between(first, to), EXPIRED_MAX)?;
-        let has_more = rest.is_some();
-        let rest = if has_more { rest } else { self.page(&KeyRange::between(to, EXPIRING_END), 1)?.rest };
-        // `from` is the key after the last one that was seen, and that one may still exist.
-        let next = rest.map_or(EXPIRING_END.into(), |rest| rest.from[..rest.from.len() - 1].to_vec());
-        entries.iter().for_each(|(key, _)| self.put(key.clone(), None));
-        self.empty.retain(|(start, _)| *start != from);
-        self.empty.push((from, next));
-        Ok((entries, has_more))
+        Ok(self.queues[index].keys.first().map(|key| (split_i64(&key[tag.len()..]).map_or(0, |it| it.0), &key[..])))
+    }
+
+    /// The one number that the store's operator keeps beside its entries. It starts as -1.
+    pub(crate) fn number(&mut self) -> Result<i64> {
+        if let Some(number) = self.number {
+            return Ok(number);
+        }
+        let stored = self.get(&NUMBER_KEY)?.and_then(|bytes| Some(split_i64(&bytes).ok()?.0));
+        Ok(*self.number.insert(stored.unwrap_or(-1)))
+    }
+
+    pub(crate) fn set_number(&mut self, number: i64) {
+        if self.number.replace(number) != Some(number) {
+            self.put(NUMBER_KEY.into(), Some(Bytes::copy_from_slice(&number.to_be_bytes())));
+        }
     }
 
     /// `None` deletes the key.
     pub(crate) fn put(&mut self, key: Vec<u8>, value: Option<Bytes>) {
-        for (start, end) in &mut self.empty {
-            if value.is_some() && **start <= *key && key < *end {
-                end.clone_from(&key);
+        for queue in self.queues.iter_mut().filter(|queue| *queue.tag <= *key && key < queue.loaded_to) {
+            if value.is_none() {
+                queue.keys.remove(&key);
+            } else if !queue.keys.contains(&key) && queue.keys.insert(key.clone()) && queue.keys.len() > 2 * QUEUE_KEYS
+            {
+                (queue.loaded_to, queue.is_whole) = (queue.keys.pop_last().expect("the queue has keys"), false);
             }
         }
         let replaced = self.replace(key.clone(), Some(value));
@@ -107,7 +143,9 @@ impl Overlay {
     }
 
     pub(crate) fn undo(&mut self) {
-        self.empty.clear();
+        if !self.undo.is_empty() {
+            (self.queues, self.number) = (Vec::new(), None);
+        }
         while let Some((key, write)) = self.undo.pop() {
             self.replace(key, write);
         }
@@ -166,7 +204,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn reads_equal_a_map_through_commits_undos_and_expiry(
+        fn reads_equal_a_map_through_commits_undos_and_queues(
             steps in prop::collection::vec((0..10u8, prop::collection::vec(prop_oneof![0..2u8, 254..=255u8], 0..3)), 0..80),
             limit in 1..5usize,
         ) {
@@ -176,7 +214,7 @@ mod tests {
                 neighbour.commit([(vec![], Some(Bytes::new()))], Checkpoint::default()).unwrap();
             }
             let mut overlay = Overlay::new(own, Checkpoint::default());
-            let (mut model, mut kept) = (BTreeMap::new(), BTreeMap::new());
+            let (mut model, mut kept) = (BTreeMap::<Vec<u8>, Bytes>::new(), BTreeMap::new());
             for (number, (action, key)) in steps.into_iter().enumerate() {
                 match action {
                     0 | 1 => {
@@ -191,11 +229,10 @@ mod tests {
                         model = kept.clone();
                     }
                     3 => {
-                        let to = key.min(EXPIRING_END.into());
-                        let later = model.split_off(&to);
-                        let expected = Vec::from_iter(std::mem::replace(&mut model, later));
-                        prop_assert_eq!(overlay.expire(&[], &to).unwrap(), (expected, false));
-                        continue;
+                        let first = overlay.first(&[]).unwrap().map(|(_, key)| key.to_vec());
+                        prop_assert_eq!(first.as_ref(), model.keys().next().filter(|key| ***key < TIMES_END[..]));
+                        model.remove(first.as_ref().unwrap_or(&key));
+                        overlay.put(first.unwrap_or(key.clone()), None);
                     }
                     4 | 5 => {
                         model.remove(&key);

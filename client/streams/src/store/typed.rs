@@ -3,19 +3,23 @@
 //! A stored value is a big-endian timestamp followed by the codec's bytes. A null value has no bytes, and the
 //! complement of its timestamp.
 
-use std::ops::{Bound, RangeBounds};
+use std::{
+    ops::{Bound, RangeBounds},
+    sync::Arc,
+};
 
 use kauri_client::Bytes;
 
 use crate::{
-    BoxError, Codec, Error, Result, Store,
-    codec::{decode, split_i64},
+    BoxError, Codec, Error, Record, Result, Store,
+    codec::{Coder, split_i64},
+    record::Raw,
     task::State,
     topology::StoreId,
 };
 
 /// The limit of an encoded key. It leaves room for prefixes below the 65,535 bytes that a storage allows.
-const KEY_BYTES_MAX: usize = 60_000;
+pub(crate) const KEY_BYTES_MAX: usize = 60_000;
 
 /// The keys from `from` to before `to`. The default is all keys.
 #[derive(Clone, Debug, Default)]
@@ -45,16 +49,27 @@ impl KeyRange {
     }
 }
 
-impl<K: Codec, V: Codec> Store<K, V> {
+/// Encodes and decodes the entries of one store.
+pub(crate) struct Entries<K: 'static, V: 'static> {
+    pub(crate) store: Store<K, V>,
+    pub(crate) key: Coder<K>,
+    pub(crate) value: Coder<V>,
+}
+
+impl<K: Codec, V: Codec> Entries<K, V> {
+    pub(crate) fn new(store: Store<K, V>, changelog: &str) -> Arc<Self> {
+        let (key, value) = (Coder::new(store.codecs.0, changelog, true), Coder::new(store.codecs.1, changelog, false));
+        Arc::new(Self { store, key, value })
+    }
+
+    pub(crate) fn name(&self) -> &'static str {
+        self.store.name()
+    }
+
     pub(crate) fn encode_key(&self, key: &K::Item) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        K::encode(key, &mut bytes).map_err(|error| self.unwritable(&error))?;
-        match bytes.len() {
-            ..=KEY_BYTES_MAX => Ok(bytes),
-            length => {
-                Err(self.unwritable(&format!("a key has {length} bytes, and the limit is {KEY_BYTES_MAX}").into()))
-            }
-        }
+        self.key.append(key, &mut bytes).map_err(|error| self.unwritable(error))?;
+        self.check_length("a key", bytes.len(), KEY_BYTES_MAX).map(|()| bytes)
     }
 
     pub(crate) fn encode_range(&self, keys: impl RangeBounds<K::Item>) -> Result<KeyRange> {
@@ -77,54 +92,76 @@ impl<K: Codec, V: Codec> Store<K, V> {
         let mut bytes = Vec::with_capacity(16);
         bytes.extend(if is_null { !timestamp } else { timestamp }.to_be_bytes());
         if !is_null {
-            V::encode(value, &mut bytes).map_err(|error| self.unwritable(&error))?;
+            self.value.append(value, &mut bytes).map_err(|error| self.unwritable(error))?;
         }
         Ok(bytes.into_boxed_slice().into())
     }
 
     pub(crate) fn decode_key(&self, bytes: &[u8]) -> Result<K::Item> {
-        K::decode(bytes).map_err(|error| self.unreadable(&error))
+        self.key.decode(Some(bytes)).map_err(|error| self.unreadable(error))
     }
 
     /// The value and its timestamp.
     pub(crate) fn decode_value(&self, bytes: &[u8]) -> Result<(V::Item, i64)> {
-        let decoded = split_i64(bytes)
-            .and_then(|(stamp, rest)| Ok((decode::<V>((stamp >= 0).then_some(rest))?, stamp.max(!stamp))));
-        decoded.map_err(|error| self.unreadable(&error))
+        let decoded = split_value(bytes).and_then(|(value, timestamp)| Ok((self.value.decode(value)?, timestamp)));
+        decoded.map_err(|error| self.unreadable(error))
     }
 
     pub(crate) fn decode_entry(&self, key: &[u8], value: &[u8]) -> Result<(K::Item, V::Item)> {
         Ok((self.decode_key(key)?, self.decode_value(value)?.0))
     }
 
-    pub(crate) fn unreadable(&self, error: &BoxError) -> Error {
-        let advice = "if its types or its operator have changed, undo that, rename the store, or reset the application";
-        Error::Function(format!("an entry of store {} is malformed: {error}; {advice}", self.name()))
+    /// A new value or a deletion, as the changelog has it.
+    pub(crate) fn encode_write(&self, record: Record<K::Item, Option<V::Item>>) -> Result<Raw> {
+        let key = self.encode_key(&record.key)?.into();
+        let value = record.value.as_ref().map(|value| self.encode_value(value, record.timestamp)).transpose()?;
+        Ok(record.map(|_, _| (Some(key), value)))
     }
 
-    fn unwritable(&self, error: &BoxError) -> Error {
-        Error::Function(format!("an entry of store {} cannot be encoded: {error}", self.name()))
+    pub(crate) fn decode_write(&self, raw: &Raw) -> Result<Record<K::Item, Option<V::Item>>> {
+        let value = raw.value.as_ref().map(|bytes| self.decode_value(bytes)).transpose()?;
+        Ok(raw.derive(self.decode_key(raw.key.as_deref().unwrap_or_default())?, value.map(|(value, _)| value)))
     }
+
+    pub(crate) fn unreadable(&self, error: impl Into<BoxError>) -> Error {
+        Error::of_codec(error.into(), format_args!("store {} has an entry that does not fit its types", self.name()))
+    }
+
+    pub(crate) fn check_length(&self, what: &str, length: usize, limit: usize) -> Result<()> {
+        let problem = || self.unwritable(format!("{what} has {length} bytes, and the limit is {limit}").into());
+        if length <= limit { Ok(()) } else { Err(problem()) }
+    }
+
+    fn unwritable(&self, error: BoxError) -> Error {
+        Error::of_codec(error, format_args!("an entry of store {} cannot be encoded", self.name()))
+    }
+}
+
+/// The codec's bytes or null, and the timestamp.
+pub(crate) fn split_value(bytes: &[u8]) -> Result<(Option<&[u8]>, i64), BoxError> {
+    let (stamp, rest) = split_i64(bytes)?;
+    Ok(((stamp >= 0).then_some(rest), stamp.max(!stamp)))
 }
 
 /// A store as its operator uses it.
-pub(crate) struct Typed<K, V> {
+pub(crate) struct Typed<K: 'static, V: 'static> {
     pub(crate) id: StoreId,
-    store: Store<K, V>,
+    pub(crate) entries: Arc<Entries<K, V>>,
 }
 
 impl<K: Codec, V: Codec> Typed<K, V> {
-    pub(crate) fn new(id: StoreId, store: Store<K, V>) -> Self {
-        Self { id, store }
-    }
-
     /// The value of an encoded key, and its timestamp.
     pub(crate) fn get(&self, state: &mut State, key: &[u8]) -> Result<Option<(V::Item, i64)>> {
         state.store(self.id).get(key)?.map(|bytes| self.decode_value(&bytes)).transpose()
     }
 
     pub(crate) fn put(&self, state: &mut State, key: Vec<u8>, value: &V::Item, timestamp: i64) -> Result<()> {
-        state.store(self.id).put(key, Some(self.encode_value(value, timestamp)?));
+        self.put_encoded(state, key, self.encode_value(value, timestamp)?)
+    }
+
+    pub(crate) fn put_encoded(&self, state: &mut State, key: Vec<u8>, value: Bytes) -> Result<()> {
+        self.check_length("it", key.len() + value.len(), self.store.entry_bytes_max)?;
+        state.store(self.id).put(key, Some(value));
         Ok(())
     }
 
@@ -134,17 +171,15 @@ impl<K: Codec, V: Codec> Typed<K, V> {
 }
 
 impl<K, V> std::ops::Deref for Typed<K, V> {
-    type Target = Store<K, V>;
+    type Target = Entries<K, V>;
 
-    fn deref(&self) -> &Store<K, V> {
-        &self.store
+    fn deref(&self) -> &Entries<K, V> {
+        &self.entries
     }
 }
 
-impl<K, V: Codec> Clone for Typed<K, V> {
+impl<K, V> Clone for Typed<K, V> {
     fn clone(&self) -> Self {
-        *self
+        Self { id: self.id, entries: Arc::clone(&self.entries) }
     }
 }
-
-impl<K, V: Codec> Copy for Typed<K, V> {}

@@ -1,58 +1,134 @@
-//! One subtopology on one partition number: it chooses the next record, runs the operators, and fires timers.
+//! One subtopology on one partition number: it chooses the next record or timer, and runs the operators.
 //!
-//! A task is synchronous, and is told the time. Invariant: between two steps its state is that of a prefix of each
-//! input, so its caller may commit there.
+//! A task is synchronous, and is told the time. Invariant: it takes the least position among its inputs and timers, and
+//! waits while that is only a bound. Between two steps its caller may commit.
 
-mod metadata;
+mod lanes;
+mod position;
+mod progress;
+mod source;
 mod state;
 
-use std::{
-    collections::BTreeMap,
-    panic::{AssertUnwindSafe, catch_unwind},
-    sync::Arc,
+use std::{borrow::Cow, collections::BTreeMap, fmt::Write, sync::Arc};
+
+use kauri_client::{Bytes, CommittedOffset, Head, Str, partition_of_key};
+
+use self::{
+    lanes::{Lanes, raise},
+    progress::{FORMAT_WORD, Mark},
+    source::Source,
+    state::Cause,
 };
-
-use kauri_client::{Head, Str};
-
-use self::state::Source;
-pub(crate) use self::{metadata::Metadata, state::State};
+pub(crate) use self::{
+    position::{POSITION_HEADER, Position},
+    progress::{Survey, Words},
+    source::event_time,
+    state::{Call, Deferred, Describe, Output, State},
+};
 use crate::{
-    Error, Result,
+    Error, Result, Watermark,
     metrics::Counts,
-    record::{Raw, TIME_MAX},
-    store::Overlay,
-    topology::{Graph, SinkId, StoreId, Subtopology},
+    record::Raw,
+    store::{Overlay, split_value},
+    topology::{Graph, StoreId, Subtopology},
 };
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+/// A task that need not wait reads this many bytes of a source at a time, so that they stay in the processor's cache.
+const READ_BYTES: usize = 32 << 10;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub(crate) struct TaskId {
     pub(crate) partition: i32,
     /// An index into [`Graph::subtopologies`].
     pub(crate) subtopology: usize,
 }
 
-/// The partitions that tasks read. Records come with their offsets.
+/// The partitions that tasks read, as a `read_committed` consumer sees them. Records come with their offsets.
 pub(crate) trait Partitions {
-    fn peek(&mut self, topic: &Str, partition: i32) -> Head<(i64, Raw)>;
     fn take(&mut self, topic: &Str, partition: i32) -> Head<(i64, Raw)>;
+    fn position(&self, topic: &Str, partition: i32) -> Option<i64>;
+    fn seek(&mut self, topic: &Str, partition: i32, offset: i64);
 }
 
-/// The passing of time, in milliseconds.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Tick {
+/// What a task must know of the cluster.
+pub(crate) trait Topics {
+    /// The partition count of an input or an internal topic.
+    fn partitions(&self, topic: &Str) -> i32;
+    /// The number of tasks of a subtopology.
+    fn tasks(&self, subtopology: usize) -> i32;
+    /// The records before this offset are [loaded first](crate::Topic::load_first).
+    fn loaded_to(&self, topic: &Str, partition: i32) -> i64;
+}
+
+/// The clocks and the settings of a task's caller. Times are in milliseconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Now {
     /// Since 1970.
     pub(crate) wall: i64,
-    /// Since the last tick.
-    pub(crate) elapsed: i64,
+    /// A clock that never goes back.
+    pub(crate) steady: i64,
+    /// The wall clock, if event times are compared with it.
+    pub(crate) clock_limit: Option<i64>,
+    /// See [`App::patience`](crate::App::patience).
+    pub(crate) patience: i64,
     /// See [`App::idle_after`](crate::App::idle_after).
     pub(crate) idle_after: Option<i64>,
+    /// The memory for the waiting records of each input, in bytes.
+    pub(crate) room: usize,
+    /// The inputs hold all records up to this time, so nothing waits. Only the test driver can know that.
+    pub(crate) complete_until: Option<i64>,
+}
+
+/// The records of a source from an offset on, and the largest time that its task has seen.
+#[derive(Clone)]
+pub(crate) struct Unread {
+    pub(crate) topic: Str,
+    pub(crate) from: i64,
+    pub(crate) seen: i64,
+}
+
+/// A record that waits for its step.
+struct Queued {
+    position: Position,
+    /// Its time if its partition had never been raised.
+    own_time: i64,
+    offset: i64,
+    record: Raw,
+    /// Why its time is malformed.
+    problem: Option<Box<str>>,
 }
 
 struct Input {
     /// An index into [`Subtopology::inputs`].
     index: usize,
-    /// The event time of the partition's next record, once it is known.
-    next: Option<i64>,
+    reader: Reader,
+    committed: Option<i64>,
+    /// The topic's partition count, if its keys must be where the usual partitioner puts them.
+    joined_partitions: Option<i32>,
+}
+
+enum Reader {
+    Source(Box<Source>),
+    Lanes(Lanes),
+}
+
+impl Reader {
+    fn offset(&self) -> i64 {
+        match self {
+            Self::Source(source) => source.offset(),
+            Self::Lanes(lanes) => lanes.offset(),
+        }
+    }
+}
+
+/// What has the least position. At equal positions the earlier variant goes first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Next {
+    /// An index into [`Subtopology::timers`].
+    Timer(usize),
+    /// An index into [`Task::inputs`], and the lane.
+    Record(usize, usize),
+    Bound(usize, usize),
 }
 
 pub(crate) struct Task {
@@ -60,115 +136,212 @@ pub(crate) struct Task {
     id: TaskId,
     inputs: Vec<Input>,
     state: State,
-    /// It has sent or read a record since the last commit.
-    has_records: bool,
-    /// For how long all inputs have been at their ends, and how much of that has been added to the stream times.
-    silence: (i64, i64),
-    /// The offsets have no metadata, so the first step derives the variables from the stores.
-    must_recover: bool,
-    /// The topic and offset of the last step's record.
-    last_record: Option<(Str, i64)>,
+    /// See [`Mark`].
+    held_by: (Str, i32),
+    seen: i64,
+    /// The watermark and `seen` of the last commit.
+    published: (Position, i64),
+    /// The last step has waited for a bound while a record or a timer was there.
+    is_waiting: bool,
+    /// It has read a record or made a step since the last commit.
+    has_worked: bool,
+    /// When each timer of the wall clock has last fired, and whether one may be due.
+    clocks: Vec<Option<i64>>,
+    has_ticked: bool,
+    /// A codec or function has asked for a retry, so there is no step before the next tick.
+    retrying: Option<String>,
+    /// See [`Topology::skip`](crate::Topology::skip).
+    skipped: Vec<String>,
 }
 
 impl Task {
-    /// `has_partition` tells which topics have the task's partition number. `metadata` is that of its inputs' offsets.
+    /// `commits` has the task's topics, with their committed offsets. Call [`Task::start`] next.
     pub(crate) fn new(
         graph: Arc<Graph>,
         id: TaskId,
-        has_partition: impl Fn(&Str) -> bool,
-        stores: BTreeMap<StoreId, Overlay>,
-        metadata: &Metadata,
+        topics: &impl Topics,
+        stores: Vec<(StoreId, Overlay)>,
+        commits: &BTreeMap<Str, Option<CommittedOffset>>,
     ) -> Self {
         let subtopology = &graph.subtopologies[id.subtopology];
-        let mut state = State::new(stores, graph.variables);
-        subtopology.durable.iter().for_each(|(name, variable)| state.set(*variable, metadata.get(name).unwrap_or(-1)));
-        let inputs = subtopology.inputs.iter().enumerate().filter(|(_, input)| has_partition(&input.topic));
-        let inputs = inputs.map(|(index, _)| Input { index, next: None }).collect();
+        let mut inputs = Vec::new();
+        for (index, input) in subtopology.inputs.iter().enumerate() {
+            let Some(committed) = commits.get(&input.topic) else { continue };
+            let (words, committed) = (Words::of(committed.as_ref()), committed.as_ref().map(|it| it.offset));
+            let reader = match graph.repartitioner(&input.topic).map(|writer| topics.tasks(writer)) {
+                Some(writers) => {
+                    Reader::Lanes(Lanes::new(&input.topic, id.partition, writers, committed.unwrap_or(0), words))
+                }
+                None => {
+                    let loaded_to = topics.loaded_to(&input.topic, id.partition);
+                    Reader::Source(Source::new(input, id.partition, loaded_to, words).into())
+                }
+            };
+            let joined_partitions = input.is_joined.then(|| topics.partitions(&input.topic));
+            inputs.push(Input { index, reader, committed, joined_partitions });
+        }
+        let words = || commits.values().map(|committed| Words::of(committed.as_ref()));
+        let count = |sink| graph.repartitioner(sink).map_or(0, |_| topics.partitions(sink));
+        let mut state = State::new(stores, id.partition, graph.sinks.iter().map(count).collect());
+        let held_by = (graph.first_source(id.subtopology).clone(), id.partition);
+        let first = Mark { watermark: Position::LEAST, held_by, seen: -1 };
+        let Mark { watermark, held_by, seen } = words().filter_map(Mark::parse).min().unwrap_or(first);
+        state.watermark = watermark.clone();
+        let last_firing = |name: &str| words().filter_map(|words| words.time(name)).max();
         Self {
+            clocks: subtopology.clocks.iter().map(|clock| last_firing(&clock.name)).collect(),
+            skipped: graph.skipped.clone(),
             graph,
             id,
             inputs,
             state,
-            has_records: false,
-            silence: (0, 0),
-            must_recover: !metadata.is_from_task(),
-            last_record: None,
+            held_by,
+            seen,
+            published: (watermark, seen),
+            is_waiting: false,
+            has_worked: false,
+            has_ticked: true,
+            retrying: None,
         }
     }
 
-    pub(crate) fn topics(&self) -> impl Iterator<Item = &Str> {
-        self.inputs.iter().map(|input| &self.subtopology().inputs[input.index].topic)
+    /// Returns whether all inputs have a position. The task may run only then.
+    pub(crate) fn start(&mut self, log: &impl Partitions) -> bool {
+        for input in &mut self.inputs {
+            let topic = &self.graph.subtopologies[self.id.subtopology].inputs[input.index].topic;
+            match (&mut input.reader, log.position(topic, self.id.partition)) {
+                (Reader::Source(source), Some(offset)) => source.start_at(offset),
+                (Reader::Lanes(lanes), Some(offset)) => lanes.start_at(offset),
+                (_, None) => return false,
+            }
+        }
+        true
     }
 
-    /// Processes one record, or continues unfinished work. Returns whether there was any.
-    pub(crate) fn step(&mut self, partitions: &mut impl Partitions) -> Result<bool> {
-        self.recover()?;
-        if std::mem::take(&mut self.state.is_unfinished) {
-            return self.advance_stream_times(0).map(|()| true);
+    /// Processes one record or timer. Returns whether there was one. After an error the same step comes again.
+    pub(crate) fn step(&mut self, log: &mut impl Partitions, now: Now) -> Result<bool> {
+        if self.retrying.is_some() {
+            return Ok(false);
         }
-        let Some(index) = self.choose(partitions) else { return Ok(false) };
-        let (topic, partition) = (&self.subtopology().inputs[index].topic, self.id.partition);
-        let Head::Record((offset, record)) = partitions.take(topic, partition) else { return Ok(false) };
-        self.state.source = Some(Source { topic: topic.clone(), partition, offset, record });
-        (self.has_records, self.silence) = (true, (0, 0));
-        self.run(|subtopology, state| {
-            state.counts.processed += 1;
-            subtopology.inputs[index].readers.iter().try_for_each(|read| read(state))
-        })?;
-        Ok(true)
+        match self.try_step(log, now) {
+            Err(Error::Retry(reason)) => {
+                self.retrying = Some(reason);
+                Ok(false)
+            }
+            Err(Error::Function(reason)) => Err(self.failure(reason)),
+            result => result,
+        }
     }
 
-    /// Fires the wall clock's timers, and advances the stream times of an idle task.
-    pub(crate) fn tick(&mut self, tick: Tick, partitions: &mut impl Partitions) -> Result<()> {
-        self.recover()?;
-        self.run(|subtopology, state| subtopology.wall_clocks.iter().try_for_each(|hook| hook(state, tick.wall)))?;
-        let Some(idle_after) = tick.idle_after else { return Ok(()) };
-        if !self.topics().all(|topic| matches!(partitions.peek(topic, self.id.partition), Head::End)) {
-            self.silence = (0, 0);
-            return Ok(());
-        }
-        let (silent, added) = &mut self.silence;
-        *silent = (*silent + tick.elapsed).min(TIME_MAX);
-        if *silent < idle_after {
-            return Ok(());
-        }
-        let by = *silent - std::mem::replace(added, *silent);
-        self.advance_stream_times(by)
+    /// Lets the next steps fire the timers of the wall clock, and repeat a step that has asked for that.
+    pub(crate) fn tick(&mut self) {
+        (self.has_ticked, self.retrying) = (true, None);
     }
 
-    /// The records to send, in order. Take them after each step and tick.
-    pub(crate) fn outputs(&mut self) -> std::vec::Drain<'_, (SinkId, Raw)> {
-        self.has_records |= !self.state.outputs.is_empty();
+    /// Takes the watermarks of the writers, and raises the time of quiet sources.
+    pub(crate) fn observe(&mut self, survey: &Survey, now: Now) {
+        let subtopology = &self.graph.subtopologies[self.id.subtopology];
+        let newest = self.seen.max(survey.seen.get(&subtopology.component).copied().unwrap_or(-1));
+        for input in self.inputs.iter_mut().filter(|_| subtopology.is_ordered) {
+            let topic = &subtopology.inputs[input.index].topic;
+            let Some(&end) = survey.ends.get(&(topic.clone(), self.id.partition)) else { continue };
+            match &mut input.reader {
+                Reader::Source(source) => source.follow(end, survey.began, newest, now),
+                Reader::Lanes(lanes) => {
+                    let subtopology = self.graph.repartitioner(topic).expect("a repartition topic has a writer");
+                    lanes.observe(end, |partition| survey.marks.get(&TaskId { partition, subtopology }));
+                }
+            }
+        }
+    }
+
+    /// The sources whose unread records may tell quiet partitions to follow further.
+    pub(crate) fn unread(&self, room: usize) -> impl Iterator<Item = Unread> {
+        self.inputs.iter().filter_map(move |input| match &input.reader {
+            Reader::Source(source) if self.is_waiting && source.is_full(room) && source.seen() >= self.seen => {
+                Some(Unread { topic: self.topic(input).clone(), from: source.unread_from(), seen: self.seen })
+            }
+            _ => None,
+        })
+    }
+
+    /// Notes that one of the sources has a record of this time.
+    pub(crate) fn see(&mut self, time: i64) {
+        self.seen = self.seen.max(time);
+    }
+
+    pub(crate) fn watermark(&self) -> &Position {
+        &self.state.watermark
+    }
+
+    /// `None` unless a record or a timer waits for its time.
+    pub(crate) fn waits_at(&self) -> Option<Watermark> {
+        let (time, (topic, partition)) = (self.watermark().time, &self.held_by);
+        self.is_waiting.then(|| Watermark { time, topic: topic.to_string(), partition: *partition })
+    }
+
+    pub(crate) fn retrying(&self) -> Option<&str> {
+        self.retrying.as_deref()
+    }
+
+    /// Names the record or timer of the last step.
+    pub(crate) fn failure(&self, reason: String) -> Error {
+        self.state.failure(reason)
+    }
+
+    /// Leaves out the step that has just failed. Returns whether that is possible.
+    pub(crate) fn skip_failed(&mut self) -> bool {
+        self.state.cause_id().filter(|id| !self.skipped.contains(id)).map(|id| self.skipped.push(id)).is_some()
+    }
+
+    /// The records to send, in order. Take them after each step.
+    pub(crate) fn outputs(&mut self) -> std::vec::Drain<'_, Output> {
         self.state.outputs.drain(..)
     }
 
-    /// Whether a transaction must commit this task. Stream time alone can wait for the next one: nothing depends on it.
+    /// Whether a transaction must commit this task. A watermark alone needs that only if other tasks wait for it.
     pub(crate) fn has_work(&self) -> bool {
-        self.has_records || !self.state.outputs.is_empty() || self.overlay_bytes() > 0
-    }
-
-    pub(crate) fn last_record(&self) -> Option<&(Str, i64)> {
-        self.last_record.as_ref()
+        let Subtopology { is_ordered, has_readers, .. } = *self.subtopology();
+        self.has_worked
+            || self.inputs.iter().any(|input| input.committed != Some(input.reader.offset()))
+            || is_ordered && (self.published.1 != self.seen || has_readers && self.published.0 != *self.watermark())
     }
 
     pub(crate) fn overlay_bytes(&self) -> usize {
-        self.state.stores.values().map(Overlay::bytes).sum()
+        self.state.stores.iter().map(|(_, overlay)| overlay.bytes()).sum()
     }
 
     pub(crate) fn stores(&self) -> impl Iterator<Item = (&Str, &Overlay)> {
         self.state.stores.iter().map(|(id, overlay)| (&self.graph.stores[id.0].changelog, overlay))
     }
 
-    /// The text for the task's offsets in the open transaction.
-    pub(crate) fn metadata(&self) -> String {
-        let mut metadata = Metadata::new();
-        for (name, variable) in self.subtopology().durable.iter().filter(|(_, it)| self.state.get(**it) >= 0) {
-            metadata.raise(name, self.state.get(*variable));
-        }
+    /// Each input, with the least offset that is not processed.
+    pub(crate) fn offsets(&self) -> impl Iterator<Item = (&Str, i64)> {
+        self.inputs.iter().map(|input| (self.topic(input), input.reader.offset()))
+    }
+
+    /// As [`Task::offsets`], with the metadata to commit.
+    pub(crate) fn commits(&self) -> impl Iterator<Item = (&Str, i64, String)> {
+        let mut common = FORMAT_WORD.to_owned();
+        let mut add = |name: &str, suffix, number| write!(common, " {name}{suffix}={number}").expect("a string grows");
         for (id, overlay) in &self.state.stores {
-            metadata.set_changelog_end(self.graph.stores[id.0].name, overlay.least_changelog_end());
+            add(self.graph.stores[id.0].name, "/changelog", overlay.least_changelog_end());
         }
-        metadata.to_string()
+        for (clock, last) in self.subtopology().clocks.iter().zip(&self.clocks) {
+            last.iter().for_each(|last| add(&clock.name, "", *last));
+        }
+        if self.subtopology().is_ordered {
+            common +=
+                &Mark { watermark: self.watermark().clone(), held_by: self.held_by.clone(), seen: self.seen }.words();
+        }
+        self.inputs.iter().map(move |input| {
+            let mut words = common.clone();
+            match &input.reader {
+                Reader::Source(source) => source.write_words(&mut words),
+                Reader::Lanes(lanes) => lanes.write_words(&mut words),
+            }
+            (self.topic(input), input.reader.offset(), words)
+        })
     }
 
     /// Applies the writes of a committed transaction to the storage. `last_offset` gives its end in a changelog.
@@ -176,7 +349,8 @@ impl Task {
         for (id, overlay) in &mut self.state.stores {
             overlay.commit(last_offset(&self.graph.stores[id.0].changelog), wall_ms)?;
         }
-        self.has_records = false;
+        self.inputs.iter_mut().for_each(|input| input.committed = Some(input.reader.offset()));
+        (self.has_worked, self.published) = (false, (self.watermark().clone(), self.seen));
         Ok(std::mem::take(&mut self.state.counts))
     }
 
@@ -184,71 +358,254 @@ impl Task {
         &self.graph.subtopologies[self.id.subtopology]
     }
 
-    /// The input whose next record is the oldest. It waits for inputs that have records on the broker (KIP-695).
-    fn choose(&mut self, partitions: &mut impl Partitions) -> Option<usize> {
-        if let [only] = &self.inputs[..] {
-            return Some(only.index);
+    fn topic(&self, input: &Input) -> &Str {
+        &self.subtopology().inputs[input.index].topic
+    }
+
+    fn try_step(&mut self, log: &mut impl Partitions, now: Now) -> Result<bool> {
+        if self.has_ticked && self.fire_clock(now.wall)? {
+            return Ok(true);
         }
-        let mut is_complete = true;
-        for input in self.inputs.iter_mut().filter(|input| input.next.is_none()) {
-            let source = &self.graph.subtopologies[self.id.subtopology].inputs[input.index];
-            match partitions.peek(&source.topic, self.id.partition) {
-                Head::Record((_, record)) => {
-                    let timestamp = || source.timestamp.as_ref().map_or(record.timestamp, |of| of(&record));
-                    // If it panics, the record goes first, and its step reports that.
-                    input.next = Some(catch_unwind(AssertUnwindSafe(timestamp)).unwrap_or(-1));
+        let waits = self.subtopology().is_ordered && now.complete_until.is_none();
+        if !waits {
+            self.read_ahead(log, now, false)?;
+        }
+        loop {
+            let (least, has_more) = self.least(waits, now.complete_until.unwrap_or(i64::MAX))?;
+            self.is_waiting = false;
+            match least {
+                None => {
+                    let complete = now.complete_until.filter(|_| self.subtopology().is_ordered).unwrap_or(-1);
+                    raise(&mut self.state.watermark, &Position::new(complete, 0, 0, 0));
+                    return Ok(false);
                 }
-                Head::End => {}
-                Head::Pending => is_complete = false,
+                Some((position, Next::Timer(timer))) => return self.fire(timer, &position).map(|()| true),
+                Some((_, Next::Record(input, lane))) => return self.process(input, lane).map(|()| true),
+                Some((bound, Next::Bound(input, lane))) => {
+                    raise(&mut self.state.watermark, &bound);
+                    // Reading ahead tells quiet partitions how far they may follow.
+                    if !self.read_for(input, lane, log, now)? && !self.read_ahead(log, now, true)? {
+                        self.note_holder(input, lane);
+                        self.is_waiting = has_more;
+                        // Markers may have moved the bound.
+                        if self.least(true, i64::MAX)?.0.is_none_or(|(again, _)| again == bound) {
+                            return Ok(false);
+                        }
+                    }
+                }
             }
         }
-        let candidates = self.inputs.iter_mut().filter(|input| is_complete && input.next.is_some());
-        let oldest = candidates.min_by_key(|input| input.next)?;
-        oldest.next = None;
-        Some(oldest.index)
     }
 
-    fn recover(&mut self) -> Result<()> {
-        if !std::mem::take(&mut self.must_recover) {
-            return Ok(());
+    /// What comes next, and whether there is any record or timer. The position of a record is left out.
+    fn least(&mut self, waits: bool, timers_until: i64) -> Result<(Option<(Position, Next)>, bool)> {
+        let (mut least, mut has_more) = (None::<(Cow<'_, Position>, Next)>, false);
+        let mut offer = |position, next| {
+            let (is_bound, offered) = (matches!(next, Next::Bound(..)), (position, next));
+            has_more |= !is_bound;
+            if (waits || !is_bound) && least.as_ref().is_none_or(|least| offered < *least) {
+                least = Some(offered);
+            }
+        };
+        for (index, timer) in self.graph.subtopologies[self.id.subtopology].timers.iter().enumerate() {
+            let due = self.state.store(timer.store).first(timer.tag)?.map(|(time, _)| time.saturating_add(timer.delay));
+            if let Some(due) = due.filter(|due| *due <= timers_until) {
+                offer(Cow::Owned(Position::new(due, timer.rank, self.id.partition, 0)), Next::Timer(index));
+            }
         }
-        self.run(|subtopology, state| subtopology.recoveries.iter().try_for_each(|recover| recover(state)))
+        for (index, input) in self.inputs.iter().enumerate() {
+            match &input.reader {
+                Reader::Source(source) => match source.head() {
+                    Some(head) => offer(Cow::Borrowed(&head.position), Next::Record(index, 0)),
+                    None => offer(Cow::Owned(source.bound()), Next::Bound(index, 0)),
+                },
+                Reader::Lanes(lanes) => {
+                    for (lane, (position, is_bound)) in lanes.heads().enumerate() {
+                        let next = if is_bound { Next::Bound(index, lane) } else { Next::Record(index, lane) };
+                        offer(Cow::Borrowed(position), next);
+                    }
+                }
+            }
+        }
+        let owned = |(position, next): (Cow<'_, Position>, Next)| match next {
+            Next::Record(..) => (Position::LEAST, next),
+            Next::Timer(_) | Next::Bound(..) => (position.into_owned(), next),
+        };
+        Ok((least.map(owned), has_more))
     }
 
-    fn advance_stream_times(&mut self, by: i64) -> Result<()> {
-        self.run(|subtopology, state| {
-            // Read all times first: what one operator sends raises the time of the next.
-            let times: Vec<i64> = subtopology.stream_times.iter().map(|(time, _)| state.get(*time)).collect();
-            let started = subtopology.stream_times.iter().zip(times).filter(|(_, time)| *time >= 0);
-            started.into_iter().try_for_each(|((_, hook), time)| hook(state, (time + by).min(TIME_MAX)))
-        })
+    /// Reads for the input that the task waits for. Returns whether that may let it go on.
+    fn read_for(&mut self, input: usize, lane: usize, log: &mut impl Partitions, now: Now) -> Result<bool> {
+        let Input { index, reader, .. } = &mut self.inputs[input];
+        let spec = &self.graph.subtopologies[self.id.subtopology].inputs[*index];
+        let log = &mut Watched { log, has_read: &mut self.has_worked };
+        match reader {
+            Reader::Lanes(lanes) => lanes.read_for(lane, log, now.room),
+            Reader::Source(source) => {
+                let has_read = source.read(spec, log, now.room.min(READ_BYTES), now)?;
+                self.seen = self.seen.max(source.seen());
+                Ok(has_read)
+            }
+        }
     }
 
-    /// Runs operators, and names the input record in their errors.
-    fn run(&mut self, step: impl FnOnce(&Subtopology, &mut State) -> Result<()>) -> Result<()> {
+    /// Fills all queues, or without `is_eager` only those of inputs that have no record. Returns whether it has read.
+    fn read_ahead(&mut self, log: &mut impl Partitions, now: Now, is_eager: bool) -> Result<bool> {
+        let (mut has_read, log) = (false, &mut Watched { log, has_read: &mut self.has_worked });
+        let room = if is_eager || now.complete_until.is_some() { now.room } else { now.room.min(READ_BYTES) };
+        for Input { index, reader, .. } in &mut self.inputs {
+            match reader {
+                Reader::Lanes(lanes) if is_eager || lanes.heads().all(|(_, is_bound)| is_bound) => {
+                    has_read |= lanes.read_ahead(log, room)?;
+                }
+                Reader::Source(source) if is_eager || source.head().is_none() => {
+                    let spec = &self.graph.subtopologies[self.id.subtopology].inputs[*index];
+                    has_read |= source.read(spec, log, room, now)?;
+                    self.seen = self.seen.max(source.seen());
+                }
+                Reader::Lanes(_) | Reader::Source(_) => {}
+            }
+        }
+        Ok(has_read)
+    }
+
+    fn note_holder(&mut self, input: usize, lane: usize) {
+        let topic = self.topic(&self.inputs[input]);
+        self.held_by = match (&self.inputs[input].reader, self.graph.repartitioner(topic)) {
+            (Reader::Lanes(lanes), Some(writer)) => {
+                lanes.held_by(lane).cloned().unwrap_or_else(|| (self.graph.first_source(writer).clone(), lane as i32))
+            }
+            _ => (topic.clone(), self.id.partition),
+        };
+    }
+
+    fn process(&mut self, input: usize, lane: usize) -> Result<()> {
+        let Input { index, reader, joined_partitions, .. } = &mut self.inputs[input];
         let subtopology = &self.graph.subtopologies[self.id.subtopology];
-        let result = self.state.atomically(|state| {
-            catch_unwind(AssertUnwindSafe(|| step(subtopology, state))).unwrap_or_else(|panic| {
-                let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
-                Err(Error::Function(format!("a function has panicked: {}", text.unwrap_or("no message"))))
-            })
+        let (spec, partition) = (&subtopology.inputs[*index], self.id.partition);
+        let Queued { position, own_time, offset, record, problem } = match reader {
+            Reader::Source(source) => source.pop(),
+            Reader::Lanes(lanes) => lanes.pop(lane),
+        };
+        let is_moved = position.time >= 0 && own_time < position.time.max(self.state.time());
+        raise(&mut self.state.watermark, &position);
+        let misplaced = joined_partitions.zip(record.key.as_ref());
+        let misplaced = misplaced.map(|(count, key)| partition_of_key(key, count)).filter(|own| *own != partition);
+        self.state.cause = Some(Cause::Record { topic: spec.topic.clone(), offset, record });
+        let result = run(&mut self.state, &self.graph, &self.skipped, |state, is_skipped| {
+            state.counts.processed += 1;
+            state.counts.stragglers += u64::from(is_moved && subtopology.is_ordered);
+            match (misplaced, &problem) {
+                _ if is_skipped => Ok(()),
+                (Some(own), _) => Err(misplaced_key(&spec.topic, partition, offset, own)),
+                (None, Some(problem)) => (spec.on_malformed)(state, problem),
+                (None, None) => spec.readers.iter().try_for_each(|read| read(state)),
+            }
         });
-        self.last_record = self.state.source.take().map(|source| (source.topic, source.offset));
-        match (result, &self.last_record) {
-            (Ok(()), _) => Ok(()),
-            (Err(error @ Error::Storage(_)), _) => Err(error),
-            (Err(error), Some((topic, offset))) => Err(Error::Record {
-                topic: topic.to_string(),
-                partition: self.id.partition,
-                offset: *offset,
-                reason: error.to_string(),
-            }),
-            (Err(error), None) => {
-                let partition = self.id.partition;
-                Err(Error::Function(format!(
-                    "a timer or a closing window of partition {partition} has failed: {error}"
-                )))
+        self.has_worked = true;
+        match (reader, result.is_ok()) {
+            (Reader::Source(source), true) => source.note_processed(own_time),
+            (Reader::Lanes(_), true) => {}
+            (reader, false) => {
+                let head = Queued { position, own_time, offset, record: self.state.input().clone(), problem };
+                match reader {
+                    Reader::Source(source) => source.unpop(head),
+                    Reader::Lanes(lanes) => lanes.unpop(lane, head),
+                }
             }
         }
+        result
+    }
+
+    fn fire(&mut self, timer: usize, position: &Position) -> Result<()> {
+        let timer = &self.graph.subtopologies[self.id.subtopology].timers[timer];
+        let overlay = self.state.store(timer.store);
+        let key = overlay.first(timer.tag)?.expect("only a timer that has an entry is chosen").1.to_vec();
+        let value = overlay.get(&key)?.ok_or_else(|| Error::of_storage("an entry has vanished".into()))?;
+        // The watermark has the number of the next timer, if the last one had the same time and rank.
+        raise(&mut self.state.watermark, position);
+        let letter_key = key.get((timer.describe)(&key).1).map(Bytes::copy_from_slice);
+        let letter_value = split_value(&value).ok().and_then(|(bytes, _)| Some(value.slice_ref(bytes?)));
+        self.state.cause = Some(Cause::Timer {
+            store: self.graph.stores[timer.store.0].name,
+            entry: key.clone(),
+            what: timer.describe,
+            record: Raw::new(letter_key, letter_value, -1),
+        });
+        run(&mut self.state, &self.graph, &self.skipped, |state, is_skipped| {
+            state.store(timer.store).put(key.clone(), None);
+            (timer.fire)(state, &key, &value, is_skipped)
+        })?;
+        if self.state.watermark.rank == timer.rank {
+            self.state.watermark.offset += 1;
+        }
+        self.has_worked = true;
+        Ok(())
+    }
+
+    /// Fires one timer of the wall clock, if one is due.
+    fn fire_clock(&mut self, wall: i64) -> Result<bool> {
+        for (clock, last) in self.graph.subtopologies[self.id.subtopology].clocks.iter().zip(&mut self.clocks) {
+            self.has_worked |= last.is_none();
+            if last.get_or_insert(wall).div_euclid(clock.interval) < wall.div_euclid(clock.interval) {
+                self.state.cause = Some(Cause::Clock { store: clock.store });
+                let fire = |state: &mut State, is_skipped| if is_skipped { Ok(()) } else { (clock.fire)(state, wall) };
+                run(&mut self.state, &self.graph, &[], fire)?;
+                *last = Some(wall);
+                self.has_worked |= !self.state.outputs.is_empty() || self.overlay_bytes() > 0;
+                return Ok(true);
+            }
+        }
+        self.has_ticked = false;
+        Ok(false)
+    }
+}
+
+/// Runs one step. If it is to be skipped, or fails under a rule, `step` gets `true` and must only remove its cause.
+fn run(
+    state: &mut State,
+    graph: &Graph,
+    skipped: &[String],
+    step: impl Fn(&mut State, bool) -> Result<()>,
+) -> Result<()> {
+    if !skipped.is_empty() && state.cause_id().is_some_and(|id| skipped.contains(&id)) {
+        return state.atomically(|state| step(state, true).map(|()| state.skip("the topology names it")));
+    }
+    match (state.atomically(|state| step(state, false)), graph.dead_letters) {
+        (Err(Error::Function(reason)), Some(sink)) => {
+            state.atomically(|state| step(state, true).map(|()| state.send_dead_letter(sink, &reason)))
+        }
+        (result, _) => result,
+    }
+}
+
+fn misplaced_key(topic: &str, partition: i32, offset: i64, own: i32) -> Error {
+    Error::Topics(format!(
+        "topic {topic} is joined by key, but the key at offset {offset} of its partition {partition} belongs in \
+         partition {own}, so it would miss its matches. Write the topic with the partitioner of Kafka's Java client \
+         (librdkafka: partitioner=murmur2_random), or repartition it before the join. If all joined topics have the \
+         same other partitioner, declare that with Topic::own_partitioner"
+    ))
+}
+
+/// Notes that a record was taken: the subscription then adds its partition to the transaction, so the task must commit.
+struct Watched<'a, P> {
+    log: &'a mut P,
+    has_read: &'a mut bool,
+}
+
+impl<P: Partitions> Partitions for Watched<'_, P> {
+    fn take(&mut self, topic: &Str, partition: i32) -> Head<(i64, Raw)> {
+        let head = self.log.take(topic, partition);
+        *self.has_read |= matches!(head, Head::Record(_));
+        head
+    }
+
+    fn position(&self, topic: &Str, partition: i32) -> Option<i64> {
+        self.log.position(topic, partition)
+    }
+
+    fn seek(&mut self, topic: &Str, partition: i32, offset: i64) {
+        self.log.seek(topic, partition, offset);
     }
 }

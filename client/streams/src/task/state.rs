@@ -1,125 +1,224 @@
 //! Everything that the operators of one task read and change.
 //!
-//! Invariant: a step that fails leaves no trace: no output, no write to a store, no count and no later stream time.
+//! Invariant: a step that fails leaves no trace: no output, no write to a store and no count.
 
-use std::collections::BTreeMap;
+use std::{
+    any::Any,
+    collections::BTreeMap,
+    panic::{AssertUnwindSafe, catch_unwind},
+};
 
-use kauri_client::{Bytes, Str};
+use futures_util::future::BoxFuture;
+use kauri_client::{Bytes, Str, partition_of_key};
 
+use super::Position;
 use crate::{
-    Result,
+    Error, Origin, Result,
     metrics::Counts,
     record::Raw,
     store::Overlay,
-    topology::{SinkId, StoreId, Variable},
+    topology::{NodeId, SinkId, StoreId},
 };
 
-/// The record that is being processed.
-pub(super) struct Source {
-    pub(super) topic: Str,
-    pub(super) partition: i32,
-    pub(super) offset: i64,
-    pub(super) record: Raw,
+/// What a step works on.
+pub(super) enum Cause {
+    Record {
+        topic: Str,
+        offset: i64,
+        record: Raw,
+    },
+    /// An entry of a store that has become due. `what` names it, and `record` has its key and value.
+    Timer {
+        store: &'static str,
+        entry: Vec<u8>,
+        what: Describe,
+        record: Raw,
+    },
+    /// A timer of the wall clock.
+    Clock {
+        store: &'static str,
+    },
+}
+
+/// Names a timer by the key of its entry. Also returns where the key for a dead letter is in it.
+pub(crate) type Describe = fn(&[u8]) -> (String, std::ops::Range<usize>);
+
+/// A record that the caller of the task must send.
+pub(crate) struct Output {
+    pub(crate) sink: SinkId,
+    /// A negative timestamp stands for the time of sending.
+    pub(crate) record: Raw,
+    /// In a repartition topic: the partition, and the value of the position's header.
+    pub(crate) route: Option<(i32, Bytes)>,
+    /// Gives the record's value. The record keeps its place among the outputs to its topic.
+    pub(crate) call: Option<Call>,
+}
+
+pub(crate) type Call = BoxFuture<'static, Result<Option<Bytes>>>;
+
+/// Work of an operator that waits until all operators before it have finished the step.
+pub(crate) trait Deferred: Any + Send {
+    fn finish(self: Box<Self>, state: &mut State) -> Result<()>;
 }
 
 pub(crate) struct State {
-    pub(super) stores: BTreeMap<StoreId, Overlay>,
-    /// The records that the caller of the task has yet to send.
-    pub(super) outputs: Vec<(SinkId, Raw)>,
-    /// `None` in a timer.
-    pub(super) source: Option<Source>,
-    /// An operator has left work for another step, so that the transaction can end in between.
-    pub(super) is_unfinished: bool,
+    pub(super) stores: Vec<(StoreId, Overlay)>,
+    pub(super) outputs: Vec<Output>,
+    /// That of the running step, or else of the last one.
+    pub(super) cause: Option<Cause>,
+    /// The position of the running step. Between steps, no later step has a lesser one.
+    pub(super) watermark: Position,
     pub(crate) counts: Counts,
-    variables: Vec<i64>,
-    /// The variables before the running step.
-    saved: Vec<i64>,
+    partition: i32,
+    /// The partition count of each sink that is a repartition topic.
+    sink_partitions: Vec<i32>,
+    /// How many records the running step has sent to repartition topics.
+    repartitioned: u32,
+    /// By operator and encoded key.
+    deferred: BTreeMap<(NodeId, Vec<u8>), Box<dyn Deferred>>,
 }
 
 impl State {
-    pub(super) fn new(stores: BTreeMap<StoreId, Overlay>, variables: usize) -> Self {
+    pub(super) fn new(stores: Vec<(StoreId, Overlay)>, partition: i32, sink_partitions: Vec<i32>) -> Self {
         Self {
             stores,
             outputs: Vec::new(),
-            source: None,
-            // The previous owner may have committed between two such steps.
-            is_unfinished: true,
+            cause: None,
+            watermark: Position::LEAST,
             counts: Counts::default(),
-            variables: vec![-1; variables],
-            saved: Vec::new(),
+            partition,
+            sink_partitions,
+            repartitioned: 0,
+            deferred: BTreeMap::new(),
         }
     }
 
     pub(crate) fn store(&mut self, id: StoreId) -> &mut Overlay {
-        self.stores.get_mut(&id).expect("a task has the stores of its operators")
+        &mut self.stores.iter_mut().find(|(own, _)| *own == id).expect("a task has the stores of its operators").1
     }
 
-    pub(crate) fn get(&self, variable: Variable) -> i64 {
-        self.variables[variable.0]
+    /// The event time of the running step; -1 while a table is loaded.
+    pub(crate) fn time(&self) -> i64 {
+        self.watermark.time
     }
 
-    pub(crate) fn set(&mut self, variable: Variable, value: i64) {
-        self.variables[variable.0] = value;
+    pub(crate) fn input(&self) -> &Raw {
+        match &self.cause {
+            Some(Cause::Record { record, .. }) => record,
+            _ => unreachable!("only the step of a record runs a source"),
+        }
     }
 
-    /// Raises a variable to at least `value`, and returns it.
-    pub(crate) fn raise(&mut self, variable: Variable, value: i64) -> i64 {
-        self.set(variable, self.get(variable).max(value));
-        self.get(variable)
-    }
-
-    pub(crate) fn input(&self) -> Option<&Raw> {
-        self.source.as_ref().map(|source| &source.record)
+    pub(crate) fn origin(&self) -> Option<Origin> {
+        let Some(Cause::Record { topic, offset, .. }) = &self.cause else { return None };
+        Some(Origin { topic: topic.clone(), partition: self.partition, offset: *offset })
     }
 
     pub(crate) fn send(&mut self, sink: SinkId, record: Raw) {
-        self.outputs.push((sink, record));
+        self.outputs.push(Output { sink, record, route: None, call: None });
     }
 
-    /// Asks for another call of all stream time hooks before the next record.
-    pub(crate) fn continue_later(&mut self) {
-        self.is_unfinished = true;
+    /// Sends a record to its key's partition of a repartition topic.
+    pub(crate) fn repartition(&mut self, sink: SinkId, record: Raw, call: Option<Call>) {
+        let count = self.sink_partitions[sink.0];
+        let partition = record.key.as_ref().map_or(self.partition % count, |key| partition_of_key(key, count));
+        let route = Some((partition, self.next_header()));
+        self.outputs.push(Output { sink, record, route, call });
+    }
+
+    /// Sends a record to all partitions of a repartition topic.
+    pub(crate) fn broadcast(&mut self, sink: SinkId, record: &Raw) {
+        let header = self.next_header();
+        let output = |to| Output { sink, record: record.clone(), route: Some((to, header.clone())), call: None };
+        self.outputs.extend((0..self.sink_partitions[sink.0]).map(output));
+    }
+
+    /// The work that an operator has deferred for a key in this step, or else `new`.
+    pub(crate) fn defer<D: Deferred>(&mut self, node: NodeId, key: Vec<u8>, new: impl FnOnce() -> D) -> &mut D {
+        let deferred: &mut dyn Any = &mut **self.deferred.entry((node, key)).or_insert_with(|| Box::new(new()));
+        deferred.downcast_mut().expect("an operator defers one type of work")
     }
 
     pub(crate) fn skip(&mut self, reason: &str) {
         self.counts.skipped += 1;
-        let source = self.source.as_ref();
-        let (topic, partition, offset) =
-            (source.map(|it| &*it.topic), source.map(|it| it.partition), source.map(|it| it.offset));
-        tracing::warn!(topic, partition, offset, reason, "a record is skipped");
+        tracing::warn!(id = self.cause_id(), reason, "a record is skipped");
     }
 
-    /// Sends the input record, with the headers of Kafka Streams' dead letters (KIP-1034).
+    /// Sends the cause of the step, with the headers of Kafka Streams' dead letters (KIP-1034).
     pub(crate) fn send_dead_letter(&mut self, sink: SinkId, reason: &str) {
-        let mut letter = self.input().cloned().unwrap_or(Raw::new(None, None, -1));
-        let mut add = |name: &str, value: String| {
-            letter.headers.push((format!("__streams.errors.{name}"), Some(Bytes::from(value))));
+        let (mut letter, origin) = match self.cause.as_ref().expect("a step has a cause") {
+            Cause::Record { topic, offset, record } => {
+                let (partition, offset) = (self.partition.to_string(), offset.to_string());
+                (record.clone(), vec![("topic", topic.to_string()), ("partition", partition), ("offset", offset)])
+            }
+            Cause::Timer { store, record, .. } => (record.clone(), vec![("store", (*store).to_owned())]),
+            Cause::Clock { store } => (Raw::new(None, None, -1), vec![("store", (*store).to_owned())]),
         };
         // A codec's message may quote the record, which would not fit twice.
-        add("message", reason.chars().take(1000).collect());
-        if let Some(Source { topic, partition, offset, .. }) = &self.source {
-            add("topic", topic.to_string());
-            add("partition", partition.to_string());
-            add("offset", offset.to_string());
+        for (name, value) in [("message", reason.chars().take(1000).collect())].into_iter().chain(origin) {
+            letter.headers.push((format!("__streams.errors.{name}"), Some(Bytes::from(value))));
         }
         self.counts.dead_letters += 1;
         // The time of sending, because the broker might refuse the record's own timestamp or delete it at once.
         self.send(sink, letter.at(-1));
     }
 
-    /// Runs a step, and takes its changes back if it fails.
+    /// Names the cause for [`Topology::skip`](crate::Topology::skip).
+    pub(super) fn cause_id(&self) -> Option<String> {
+        match self.cause.as_ref()? {
+            Cause::Record { topic, offset, .. } => Some(format!("{topic}/{}/{offset}", self.partition)),
+            Cause::Timer { store, entry, .. } => {
+                let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
+                // FNV-1a, because a key may be long.
+                Some(format!("{store}/{}/#{:016x}", self.partition, entry.iter().fold(0xcbf2_9ce4_8422_2325, step)))
+            }
+            Cause::Clock { .. } => None,
+        }
+    }
+
+    /// The error of the last step.
+    pub(super) fn failure(&self, reason: String) -> Error {
+        let partition = self.partition;
+        match &self.cause {
+            Some(Cause::Record { topic, offset, .. }) => {
+                Error::Record { topic: topic.to_string(), partition, offset: *offset, reason }
+            }
+            Some(Cause::Timer { store, entry, what, .. }) => {
+                let id = self.cause_id().expect("a timer has an id");
+                Error::Timer { store: (*store).to_owned(), partition, what: what(entry).0, id, reason }
+            }
+            Some(Cause::Clock { store }) => Error::Function(format!(
+                "a timer of the wall clock has failed in partition {partition} of store {store}: {reason}"
+            )),
+            None => Error::Function(reason),
+        }
+    }
+
+    /// Runs operators, and takes their changes back if they fail.
     pub(super) fn atomically(&mut self, step: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let (outputs, counts) = (self.outputs.len(), self.counts);
-        self.saved.clone_from(&self.variables);
-        let result = step(self);
+        self.repartitioned = 0;
+        let whole_step = || {
+            step(self)?;
+            while let Some((_, deferred)) = self.deferred.pop_first() {
+                deferred.finish(self)?;
+            }
+            Ok(())
+        };
+        let result = catch_unwind(AssertUnwindSafe(whole_step)).unwrap_or_else(|panic| Err(Error::of_panic(&*panic)));
         if result.is_ok() {
-            self.stores.values_mut().for_each(Overlay::keep);
+            self.stores.iter_mut().for_each(|(_, overlay)| overlay.keep());
         } else {
-            self.stores.values_mut().for_each(Overlay::undo);
+            self.stores.iter_mut().for_each(|(_, overlay)| overlay.undo());
             self.outputs.truncate(outputs);
-            self.variables.clone_from(&self.saved);
+            self.deferred.clear();
             self.counts = counts;
         }
         result
+    }
+
+    fn next_header(&mut self) -> Bytes {
+        self.repartitioned += 1;
+        self.watermark.header(self.partition, self.repartitioned - 1)
     }
 }

@@ -1,119 +1,161 @@
-//! The untyped parts of a topology: its topics, stores and timers, and the subtopologies that they form.
+//! The untyped parts of a finished topology: its topics, stores and timers, and the subtopologies that they form.
 //!
 //! A subtopology is a set of operators that are connected without a topic in between. Invariant: each input topic,
-//! store and variable belongs to exactly one subtopology.
+//! store and timer belongs to exactly one subtopology, and repartitions connect subtopologies without a cycle.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_client::Str;
 
-use crate::{Error, Result, record::Raw, task::State};
+use crate::{
+    Result,
+    record::Raw,
+    task::{Describe, State},
+};
 
-/// Kafka's limit for the name of a topic.
-const NAME_BYTES_MAX: usize = 249;
-/// The default of the brokers' `offset.metadata.max.bytes`.
-const METADATA_BYTES_MAX: usize = 4096;
-/// What a word of the metadata takes beside the name of its store or variable: a suffix, separators and 18 digits.
-const WORD_BYTES_MAX: usize = 32;
+pub(crate) type Step = Box<dyn Fn(&mut State) -> Result<()> + Send + Sync>;
+pub(crate) type Handler = Box<dyn Fn(&mut State, &str) -> Result<()> + Send + Sync>;
+pub(crate) type Timestamp = Box<dyn Fn(&Raw) -> Result<i64> + Send + Sync>;
+/// Gets the key and value of the timer's entry, which is deleted already, and whether its results must be left out.
+type Fire = Box<dyn Fn(&mut State, &[u8], &[u8], bool) -> Result<()> + Send + Sync>;
+/// Gets the wall clock in milliseconds.
+type Ring = Box<dyn Fn(&mut State, i64) -> Result<()> + Send + Sync>;
 
-type Step = Box<dyn Fn(&mut State) -> Result<()> + Send + Sync>;
-type Timestamp = Box<dyn Fn(&Raw) -> i64 + Send + Sync>;
-/// Tells an operator a time in milliseconds.
-pub(crate) type Hook = Box<dyn Fn(&mut State, i64) -> Result<()> + Send + Sync>;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NodeId(usize);
+/// An operator. Its parents have lesser ids.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct NodeId(pub(super) usize);
 /// An index into [`Graph::sinks`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SinkId(pub(crate) usize);
 /// An index into [`Graph::stores`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct StoreId(pub(crate) usize);
-/// A number that an operator keeps for each task, such as its stream time. It starts as -1.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Variable(pub(crate) usize);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StoreKind {
+    /// The last value of each key of its input. It is incomplete unless it has seen all of that input.
+    Table,
+    /// It subtracts the old values of a table, so it must have seen every change of exactly that table.
+    Groups,
+    /// The rows of a join by a foreign key. It follows a table as `Groups` does.
+    ForeignRows,
+    /// Any other state by key.
     KeyValue,
     Windows,
-    Join,
+    /// Its keys are not those of the application.
+    Internal,
+}
+
+impl StoreKind {
+    /// Whether it depends on every change of the table before it.
+    pub(crate) fn follows_table(self) -> bool {
+        matches!(self, Self::Groups | Self::ForeignRows)
+    }
 }
 
 pub(crate) struct StoreSpec {
     pub(crate) name: &'static str,
     pub(crate) changelog: Str,
     pub(crate) kind: StoreKind,
+    /// The operator, its settings and the codecs: all that gives the entries their meaning.
+    pub(crate) format: String,
+    /// The stores and the input topics that its records have passed or come from.
+    pub(crate) earlier_stores: BTreeSet<&'static str>,
+    pub(crate) sources: BTreeSet<Str>,
     /// An index into [`Graph::subtopologies`].
     pub(crate) subtopology: usize,
 }
 
+pub(crate) struct Repartition {
+    /// The codecs and the layout of its records.
+    pub(crate) format: String,
+    /// The count that the application has chosen.
+    pub(crate) partitions: Option<i32>,
+    /// The subtopology that writes it.
+    pub(crate) writer: usize,
+}
+
 pub(crate) struct Input {
     pub(crate) topic: Str,
+    /// See [`Position::rank`](crate::task::Position::rank).
+    pub(crate) rank: u32,
     pub(crate) readers: Vec<Step>,
+    /// The rule of the first reader.
+    pub(crate) on_malformed: Handler,
     /// The event time, if it is not the record's timestamp.
     pub(crate) timestamp: Option<Timestamp>,
-    /// The stores that hold this topic as a table. Such an input wins over others at equal timestamps.
-    pub(crate) tables: Vec<&'static str>,
+    /// See [`Topic::ahead_max`](crate::Topic::ahead_max). `None` if time does not matter.
+    pub(crate) ahead_max: Option<i64>,
+    pub(crate) is_loaded_first: bool,
+    /// Its keys must meet those of another topic.
+    pub(crate) is_joined: bool,
+}
+
+/// The entries of a store whose keys consist of `tag`, a time and more. Each is due `delay` milliseconds after its time.
+pub(crate) struct TimerSpec {
+    pub(crate) store: StoreId,
+    pub(crate) tag: &'static [u8],
+    pub(crate) delay: i64,
+    /// See [`Position::rank`](crate::task::Position::rank).
+    pub(crate) rank: u32,
+    pub(crate) describe: Describe,
+    pub(crate) fire: Fire,
+}
+
+/// A timer of the wall clock.
+pub(crate) struct Clock {
+    /// Names its last firing in the offsets' metadata.
+    pub(crate) name: String,
+    pub(crate) store: &'static str,
+    /// In milliseconds.
+    pub(crate) interval: i64,
+    pub(crate) fire: Ring,
 }
 
 #[derive(Default)]
 pub(crate) struct Subtopology {
     pub(crate) inputs: Vec<Input>,
     pub(crate) stores: Vec<StoreId>,
-    /// The variables that commit with the offsets, by name.
-    pub(crate) durable: BTreeMap<String, Variable>,
-    /// Each operator's stream time, and the hook that raises it and does what is due by then.
-    pub(crate) stream_times: Vec<(Variable, Hook)>,
-    pub(crate) wall_clocks: Vec<Hook>,
-    /// These derive variables from stores, after a tool has set the offsets and so erased their metadata.
-    pub(crate) recoveries: Vec<Step>,
-}
-
-struct Node {
-    label: String,
-    parents: Vec<NodeId>,
-    subtopology: usize,
+    pub(crate) timers: Vec<TimerSpec>,
+    pub(crate) clocks: Vec<Clock>,
+    /// Results in it or after it depend on the order of positions, so its tasks wait for that order.
+    pub(crate) is_ordered: bool,
+    /// An ordered subtopology reads one of its repartition topics.
+    pub(crate) has_readers: bool,
+    /// The least index among the ordered subtopologies that repartitions connect with this one. They share their time.
+    pub(crate) component: usize,
 }
 
 pub(crate) struct Graph {
     pub(crate) app: String,
-    /// Until `finish`, those that were merged into another remain as empty ones.
     pub(crate) subtopologies: Vec<Subtopology>,
     pub(crate) stores: Vec<StoreSpec>,
     pub(crate) sinks: Vec<Str>,
-    pub(crate) variables: usize,
-    /// Each repartition topic, and the operator that writes it.
-    repartitions: BTreeMap<Str, NodeId>,
-    nodes: Vec<Node>,
-    mistakes: Vec<String>,
+    pub(crate) repartitions: BTreeMap<Str, Repartition>,
+    /// See [`Topology::skip`](crate::Topology::skip).
+    pub(crate) skipped: Vec<String>,
+    /// See [`Topology::or_dead_letter`](crate::Topology::or_dead_letter).
+    pub(crate) dead_letters: Option<SinkId>,
+    /// How many calls of `map_async` a worker begins before it waits for the first.
+    pub(crate) calls_max: usize,
+    /// See [`Topology::describe`](crate::Topology::describe).
+    pub(crate) text: String,
 }
 
 impl Graph {
-    pub(super) fn new(app: &str) -> Self {
-        Self {
-            app: app.to_owned(),
-            subtopologies: Vec::new(),
-            stores: Vec::new(),
-            sinks: Vec::new(),
-            variables: 0,
-            repartitions: BTreeMap::new(),
-            nodes: Vec::new(),
-            mistakes: Vec::new(),
-        }
-    }
-
     /// The input topics, with the index of their subtopology.
-    pub(crate) fn inputs(&self) -> impl Iterator<Item = (&Str, usize)> {
+    pub(crate) fn inputs(&self) -> impl Iterator<Item = (&Input, usize)> {
         let all = self.subtopologies.iter().enumerate();
-        all.flat_map(|(index, subtopology)| subtopology.inputs.iter().map(move |input| (&input.topic, index)))
+        all.flat_map(|(index, subtopology)| subtopology.inputs.iter().map(move |input| (input, index)))
     }
 
-    pub(crate) fn subtopology_of(&self, input: &Str) -> Option<usize> {
-        self.inputs().find_map(|(topic, index)| (topic == input).then_some(index))
+    /// The inputs that are no repartition topics.
+    pub(crate) fn sources(&self) -> impl Iterator<Item = &Input> {
+        self.inputs().map(|(input, _)| input).filter(|input| !self.repartitions.contains_key(&input.topic))
+    }
+
+    pub(crate) fn subtopology_of(&self, topic: &Str) -> Option<usize> {
+        self.inputs().find_map(|(input, index)| (input.topic == *topic).then_some(index))
     }
 
     pub(crate) fn store(&self, name: &str) -> Option<&StoreSpec> {
@@ -122,7 +164,13 @@ impl Graph {
 
     /// The subtopology that writes this topic, if it is a repartition topic.
     pub(crate) fn repartitioner(&self, topic: &Str) -> Option<usize> {
-        self.repartitions.get(topic).map(|node| self.nodes[node.0].subtopology)
+        self.repartitions.get(topic).map(|repartition| repartition.writer)
+    }
+
+    /// An input of the application from which records reach this subtopology.
+    pub(crate) fn first_source(&self, subtopology: usize) -> &Str {
+        let topic = &self.subtopologies[subtopology].inputs[0].topic;
+        self.repartitioner(topic).map_or(topic, |writer| self.first_source(writer))
     }
 
     /// The repartition and changelog topics.
@@ -130,144 +178,16 @@ impl Graph {
         self.repartitions.keys().chain(self.stores.iter().map(|store| &store.changelog))
     }
 
-    /// Notes a mistake of the application unless `is_valid`. Building goes on, so that all are reported together.
-    pub(crate) fn require(&mut self, is_valid: bool, mistake: impl fmt::Display) {
-        if !is_valid {
-            self.mistakes.push(mistake.to_string());
-        }
+    pub(crate) fn changelog(&self, store: &str) -> Str {
+        format!("{}-{store}-changelog", self.app).into()
     }
 
-    /// Adds an operator. Its parents become one subtopology.
-    pub(crate) fn add_node(&mut self, label: impl Into<String>, parents: &[NodeId]) -> NodeId {
-        let subtopologies: BTreeSet<usize> = parents.iter().map(|parent| self.nodes[parent.0].subtopology).collect();
-        let subtopology = *subtopologies.first().expect("only a source has no parent");
-        subtopologies.into_iter().skip(1).for_each(|other| self.merge(other, subtopology));
-        self.nodes.push(Node { label: label.into(), parents: parents.to_vec(), subtopology });
-        NodeId(self.nodes.len() - 1)
+    pub(crate) fn repartition_topic(&self, name: &str) -> Str {
+        format!("{}-{name}-repartition", self.app).into()
     }
 
-    pub(super) fn add_source(&mut self, topic: &str, reader: Step) -> NodeId {
-        let subtopology = self.subtopology_of(&topic.into()).unwrap_or_else(|| {
-            let input = Input { topic: topic.into(), readers: Vec::new(), timestamp: None, tables: Vec::new() };
-            self.subtopologies.push(Subtopology { inputs: vec![input], ..Subtopology::default() });
-            self.subtopologies.len() - 1
-        });
-        self.input(topic).readers.push(reader);
-        self.nodes.push(Node { label: format!("from {topic}"), parents: Vec::new(), subtopology });
-        NodeId(self.nodes.len() - 1)
-    }
-
-    pub(super) fn order_by(&mut self, topic: &str, timestamp: Timestamp) {
-        self.input(topic).timestamp.get_or_insert(timestamp);
-    }
-
-    pub(super) fn add_table(&mut self, topic: &str, store: &'static str) {
-        self.input(topic).tables.push(store);
-    }
-
-    pub(crate) fn add_sink(&mut self, topic: &str) -> SinkId {
-        self.sinks.push(topic.into());
-        SinkId(self.sinks.len() - 1)
-    }
-
-    /// Adds an operator that writes a repartition topic, and returns the topic.
-    pub(crate) fn add_repartition(&mut self, parent: NodeId, name: &str) -> Str {
-        let topic = Str::from(format!("{}-{name}-repartition", self.app));
-        let node = self.add_node(format!("to {topic}"), &[parent]);
-        let is_new = self.repartitions.insert(topic.clone(), node).is_none();
-        self.require(is_new, format_args!("two repartitions are named {name}; give each its own name"));
-        topic
-    }
-
-    pub(super) fn add_store(&mut self, node: NodeId, name: &'static str, kind: StoreKind) -> StoreId {
-        let is_new = self.store(name).is_none();
-        self.require(is_new, format_args!("two operators use the store {name}; give each its own"));
-        let (id, changelog) = (StoreId(self.stores.len()), format!("{}-{name}-changelog", self.app).into());
-        self.stores.push(StoreSpec { name, changelog, kind, subtopology: 0 });
-        self.nodes[node.0].label += &format!(" [store {name}]");
-        self.at(node).stores.push(id);
-        id
-    }
-
-    /// A variable that starts anew with each task.
-    pub(crate) fn add_variable(&mut self) -> Variable {
-        self.variables += 1;
-        Variable(self.variables - 1)
-    }
-
-    /// A variable that commits with the offsets. Its name derives from a store's, so it survives changes of the graph.
-    pub(crate) fn add_durable(&mut self, node: NodeId, name: String) -> Variable {
-        let variable = self.add_variable();
-        self.at(node).durable.insert(name, variable);
-        variable
-    }
-
-    /// The subtopology of an operator.
-    pub(crate) fn at(&mut self, node: NodeId) -> &mut Subtopology {
-        &mut self.subtopologies[self.nodes[node.0].subtopology]
-    }
-
-    /// Checks the graph, and gives the subtopologies their final numbers.
-    pub(super) fn finish(mut self) -> Result<Self> {
-        for node in &mut self.nodes {
-            node.subtopology -= self.subtopologies[..node.subtopology].iter().filter(|it| it.inputs.is_empty()).count();
-        }
-        self.subtopologies.retain(|subtopology| !subtopology.inputs.is_empty());
-        for (index, subtopology) in self.subtopologies.iter_mut().enumerate() {
-            subtopology.stores.iter().for_each(|store| self.stores[store.0].subtopology = index);
-            subtopology.inputs.sort_by_key(|input| input.tables.is_empty());
-        }
-        self.require(!self.subtopologies.is_empty(), "it reads no topic; begin with `stream` or `table`");
-        let metadata_bytes = |it: &Subtopology| {
-            let names = it.stores.iter().map(|id| self.stores[id.0].name).chain(it.durable.keys().map(String::as_str));
-            names.map(|name| name.len() + WORD_BYTES_MAX).sum::<usize>() + WORD_BYTES_MAX
-        };
-        let fits = self.subtopologies.iter().all(|subtopology| metadata_bytes(subtopology) <= METADATA_BYTES_MAX);
-        self.require(fits, "too many stores are connected; shorten their names, or repartition in between");
-        let topics = self.inputs().map(|(topic, _)| topic).chain(&self.sinks).chain(self.internal_topics());
-        let names: BTreeSet<String> = topics.map(Str::to_string).chain([self.app.clone()]).collect();
-        for name in names {
-            let is_allowed = |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
-            self.require(
-                (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed),
-                format_args!("{name:?} is no valid name; use up to {NAME_BYTES_MAX} letters, digits, '.', '_' and '-'"),
-            );
-        }
-        match self.mistakes.is_empty() {
-            true => Ok(self),
-            false => Err(Error::Config(format!("the topology is wrong: {}", self.mistakes.join("\nand: ")))),
-        }
-    }
-
-    fn input(&mut self, topic: &str) -> &mut Input {
-        let mut inputs = self.subtopologies.iter_mut().flat_map(|subtopology| &mut subtopology.inputs);
-        inputs.find(|input| input.topic == topic).expect("every input topic has a source node")
-    }
-
-    fn merge(&mut self, from: usize, into: usize) {
-        let Subtopology { inputs, stores, durable, stream_times, wall_clocks, recoveries } =
-            std::mem::take(&mut self.subtopologies[from]);
-        let target = &mut self.subtopologies[into];
-        target.inputs.extend(inputs);
-        target.stores.extend(stores);
-        target.durable.extend(durable);
-        target.stream_times.extend(stream_times);
-        target.wall_clocks.extend(wall_clocks);
-        target.recoveries.extend(recoveries);
-        self.nodes.iter_mut().filter(|node| node.subtopology == from).for_each(|node| node.subtopology = into);
-    }
-}
-
-impl fmt::Display for Graph {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for subtopology in 0..self.subtopologies.len() {
-            writeln!(f, "subtopology {subtopology}")?;
-            for (number, node) in self.nodes.iter().enumerate().filter(|(_, node)| node.subtopology == subtopology) {
-                let parents: Vec<String> = node.parents.iter().map(|parent| parent.0.to_string()).collect();
-                let arrow = if parents.is_empty() { "" } else { " <- " };
-                writeln!(f, "  {number}: {}{arrow}{}", node.label, parents.join(", "))?;
-            }
-        }
-        Ok(())
+    /// The topic that holds the descriptions of this topology and of earlier ones.
+    pub(crate) fn topology_topic(&self) -> Str {
+        format!("{}-topology", self.app).into()
     }
 }

@@ -2,92 +2,175 @@
 //!
 //! Invariant: a built [`Graph`] never changes and holds no state of records, so all tasks share one.
 
+mod builder;
 pub(crate) mod edge;
 mod graph;
 
 use std::{cell::RefCell, fmt, rc::Rc, sync::Arc};
 
-use self::edge::Edge;
-pub(crate) use self::graph::{Graph, Input, NodeId, SinkId, StoreId, StoreKind, StoreSpec, Subtopology, Variable};
+pub(crate) use self::graph::{
+    Clock, Graph, Handler, Input, NodeId, SinkId, StoreId, StoreKind, StoreSpec, Subtopology, TimerSpec,
+};
+use self::{
+    builder::{Builder, Reader},
+    edge::Edge,
+    graph::Timestamp,
+};
 use crate::{
-    Codec, Record, Result, Store, Stream, Table, Topic, operator::on_error, record::Raw, store::Typed, task::State,
+    Codec, Error, GlobalTable, Record, Result, Row, Store, Stream, Table, Topic,
+    codec::Coder,
+    operator::on_error,
+    record::Raw,
+    store::{Entries, Typed},
+    task::State,
+    topic::{Format, Rules, intern},
 };
 
 /// The builder that an application's function gets. Operators are added by the methods of [`Stream`] and [`Table`].
-pub struct Topology(Rc<RefCell<Graph>>);
+pub struct Topology(Rc<RefCell<Builder>>);
 
 impl Topology {
     /// Reads a topic as a stream of events. A new application starts at the topic's first record.
     pub fn stream<K: Codec, V: Codec>(&self, topic: Topic<K, V>) -> Stream<K::Item, V::Item> {
-        self.source(topic, Topic::decode).with_nulls(V::is_null)
+        self.source(topic, false, Format::decode).with_nulls(V::is_null)
     }
 
     /// Reads a topic as a table: the last value of each key, where null deletes. The order of the log decides which
-    /// value is the last, not the timestamp.
-    pub fn table<K: Codec, V: Codec>(
+    /// value is the last, not the timestamp. The topic's codec of values may be an `Option` or not.
+    pub fn table<K: Codec, V: Codec<Item: Row<S::Item>>, S: Codec>(
         &self,
         topic: Topic<K, V>,
-        store: Store<impl Codec<Item = K::Item>, impl Codec<Item = V::Item>>,
-    ) -> Table<K::Item, V::Item> {
-        let updates = self.source(topic, Topic::decode_update);
-        self.graph().add_table(topic.name(), store.name());
-        updates.table(store)
+        store: Store<impl Codec<Item = K::Item>, S>,
+    ) -> Table<K::Item, S::Item> {
+        self.rows(topic).into_table(store)
+    }
+
+    /// As [`Topology::table`], but every task that joins with it has all of its entries. So a stream joins it by any
+    /// key, without a repartition. Each update is written and stored once for each such task: use it for small tables.
+    pub fn global_table<K: Codec, V: Codec<Item: Row<S::Item>>, S: Codec>(
+        &self,
+        topic: Topic<K, V>,
+        store: Store<impl Codec<Item = K::Item>, S>,
+    ) -> GlobalTable<K::Item, S::Item> {
+        GlobalTable::new(self.rows(topic), store)
+    }
+
+    /// Leaves out one record or one result of a timer, and counts it in [`Metrics::skipped`](crate::Metrics::skipped).
+    /// The [`Error`] that has stopped the application names the id.
+    pub fn skip(&self, id: &str) {
+        self.builder().graph.skipped.push(id.to_owned());
+    }
+
+    /// The rule for every step that would stop the application: a panic, an error, or an entry that its store refuses.
+    /// The step is undone, and its record or window is written to `topic` as by [`Stream::or_dead_letter`].
+    pub fn or_dead_letter(&self, topic: &str) {
+        let sink = self.builder().add_sink(topic);
+        self.builder().graph.dead_letters = Some(sink);
     }
 
     /// The operators, topics and stores of a topology as text, or what is wrong with it.
     pub fn describe(topology: impl FnOnce(&Self)) -> String {
-        Self::build("app", topology).map_or_else(|error| error.to_string(), |graph| graph.to_string())
+        Self::build("app", topology).map_or_else(|error| error.to_string(), |graph| graph.text)
     }
 
     pub(crate) fn build(app: &str, topology: impl FnOnce(&Self)) -> Result<Graph> {
-        let builder = Self(Rc::new(RefCell::new(Graph::new(app))));
+        let builder = Self(Rc::new(RefCell::new(Builder::new(app))));
         topology(&builder);
-        builder.0.replace(Graph::new(app)).finish()
+        builder.0.replace(Builder::new(app)).finish()
     }
 
     pub(crate) fn share(&self) -> Self {
         Self(Rc::clone(&self.0))
     }
 
-    pub(crate) fn graph(&self) -> std::cell::RefMut<'_, Graph> {
+    pub(crate) fn builder(&self) -> std::cell::RefMut<'_, Builder> {
         self.0.borrow_mut()
     }
 
-    /// Gives a store to the operator at `node`.
-    pub(crate) fn store<K: Codec, V: Codec>(&self, node: NodeId, store: Store<K, V>, kind: StoreKind) -> Typed<K, V> {
-        Typed::new(self.graph().add_store(node, store.name(), kind), store)
+    /// The codecs of a topic that is called `name` in the cluster.
+    pub(crate) fn format<K: Codec, V: Codec>(&self, topic: Topic<K, V>, name: &str) -> Arc<Format<K, V>> {
+        let format = topic.format(name);
+        self.check_codecs(&format.key, &format.value);
+        Arc::new(format)
+    }
+
+    pub(crate) fn entries<K: Codec, V: Codec>(&self, store: Store<K, V>) -> Arc<Entries<K, V>> {
+        let entries = Entries::new(store, &self.builder().graph.changelog(store.name()));
+        self.check_codecs(&entries.key, &entries.value);
+        entries
+    }
+
+    /// Gives a store to the operator at `node`. `operator` names all that gives the entries their meaning.
+    pub(crate) fn store<K: Codec, V: Codec>(
+        &self,
+        node: NodeId,
+        store: Store<K, V>,
+        kind: StoreKind,
+        operator: &str,
+    ) -> Typed<K, V> {
+        let (entries, name, expires) = (self.entries(store), store.name(), store.expiry.is_some());
+        let format =
+            format!("{operator} of {} to {}{}", K::format(), V::format(), if expires { ", expiring" } else { "" });
+        let mut builder = self.builder();
+        let may_expire = matches!(kind, StoreKind::Table | StoreKind::KeyValue);
+        builder.require(may_expire || !expires, format_args!("the store {name} of a {operator} takes no expire_after"));
+        builder.combine_keys(node);
+        Typed { id: builder.add_store(node, name, kind, format), entries }
+    }
+
+    /// Adds a store of raw entries that serves the store `owner`.
+    pub(crate) fn side_store(&self, node: NodeId, owner: &str, purpose: &str) -> StoreId {
+        self.builder().add_store(node, intern(&format!("{owner}-{purpose}")), StoreKind::Internal, purpose.to_owned())
+    }
+
+    /// Adds the source of a repartition topic. `keys` is the format of its keys, or `None` for a broadcast.
+    pub(crate) fn read_internal<K: 'static, V: 'static>(
+        &self,
+        topic: &str,
+        keys: Option<String>,
+        decode: impl Fn(&Raw) -> Result<Record<K, V>> + Send + Sync + 'static,
+    ) -> Stream<K, V> {
+        let (edge, on_malformed) = (Arc::new(Edge::new()), on_error(self, Rules::DEFAULT.on_malformed, "Topic"));
+        let next = Arc::clone(&edge);
+        let read = Box::new(move |state: &mut State| decode(state.input()).and_then(|record| next.send(state, record)));
+        let reader = Reader { read, on_malformed, timestamp: None, rules: Rules::DEFAULT, keys, is_table: false };
+        let node = self.builder().add_source(topic, reader);
+        Stream::new(self.share(), node, edge)
+    }
+
+    fn rows<K: Codec, V: Codec<Item: Row<S>>, S: 'static>(&self, topic: Topic<K, V>) -> Stream<K::Item, Option<S>> {
+        self.source(topic, true, |format, raw| {
+            Ok(format.decode_update(raw)?.map(|key, it| (key, it.and_then(Row::row))))
+        })
     }
 
     fn source<K: Codec, V: Codec, T: 'static>(
         &self,
         topic: Topic<K, V>,
-        decode: impl Fn(&Topic<K, V>, &Raw) -> Result<Record<K::Item, T>, String> + Copy + Send + Sync + 'static,
+        is_table: bool,
+        decode: impl Fn(&Format<K, V>, &Raw) -> Result<Record<K::Item, T>> + Copy + Send + Sync + 'static,
     ) -> Stream<K::Item, T> {
-        let stream = self.read(topic.name(), topic, move |raw| decode(&topic, raw));
-        if topic.has_own_timestamps() {
-            // A malformed record goes first, so that it holds nothing up.
-            let timestamp = move |raw: &Raw| decode(&topic, raw).map_or(-1, |record| record.timestamp);
-            self.graph().order_by(topic.name(), Box::new(timestamp));
-        }
-        stream
+        let (format, rules, edge) = (self.format(topic, topic.name()), topic.rules(), Arc::new(Edge::new()));
+        let timestamp = format.timestamp_by.map(|_| {
+            let format = Arc::clone(&format);
+            Box::new(move |raw: &Raw| decode(&format, raw).map(|record| record.timestamp)) as Timestamp
+        });
+        let (next, malformed) = (Arc::clone(&edge), on_error(self, rules.on_malformed, "Topic"));
+        let read = Box::new(move |state: &mut State| match decode(&format, state.input()) {
+            Ok(record) => next.send(state, record),
+            Err(Error::Function(reason)) => malformed(state, &reason),
+            Err(retry) => Err(retry),
+        });
+        let on_malformed = on_error(self, rules.on_malformed, "Topic");
+        let reader = Reader { read, on_malformed, timestamp, rules, keys: Some(K::format()), is_table };
+        let node = self.builder().add_source(topic.name(), reader);
+        Stream::new(self.share(), node, edge)
     }
 
-    /// Adds a source for the topic `name`, with the rule of `topic` for malformed records.
-    pub(crate) fn read<K: 'static, V: 'static>(
-        &self,
-        name: &str,
-        topic: Topic<impl Codec, impl Codec>,
-        decode: impl Fn(&Raw) -> Result<Record<K, V>, String> + Send + Sync + 'static,
-    ) -> Stream<K, V> {
-        let malformed = on_error(self, topic.on_malformed(), "Topic");
-        let edge = Arc::new(Edge::new());
-        let next = Arc::clone(&edge);
-        let read = move |state: &mut State| match decode(state.input().expect("a source has an input")) {
-            Ok(record) => next.send(state, record),
-            Err(reason) => malformed(state, &reason),
-        };
-        let node = self.graph().add_source(name, Box::new(read));
-        Stream::new(self.share(), node, edge)
+    fn check_codecs<K: Codec, V: Codec>(&self, key: &Coder<K>, value: &Coder<V>) {
+        for missing in [key.codec().err(), value.codec().err()].into_iter().flatten() {
+            self.builder().require(false, missing);
+        }
     }
 }
 

@@ -1,4 +1,6 @@
 //! Tests of topologies in the `TestDriver`.
 
+mod batch;
+mod failures;
 mod operators;
-mod oracle;
+mod time;

@@ -1,4 +1,4 @@
-//! What Kafka Streams cannot judge: bad input, wrong topologies, idleness, timers, views and large windows.
+//! What the batch oracle does not judge: bad input, wrong topologies, idleness, timers, views and large windows.
 
 use std::time::Duration;
 
@@ -100,16 +100,15 @@ fn a_record_that_fails_or_panics_leaves_no_trace() {
         let error = test.try_send(IN, Record::new("k".into(), value, 5_000)).unwrap_err().to_string();
         assert!(error.contains("in partition 0 of topic in: ") && error.contains(expected), "{error}");
     }
-    test.send(IN, "k", 2).at(5_000).send(IN, "k", 3);
-    assert_eq!((values(test.receive(OUT)), values(test.receive(CLOSED))), (vec![1, 3, 6], vec![2]));
-    assert_eq!(test.metrics().processed, 3);
+    test.at(5_000).send(IN, "k", 2).at(6_000).send(IN, "k", 3);
+    assert_eq!((values(test.receive(OUT)), values(test.receive(CLOSED))), (vec![1, 3, 6], vec![1, 1]));
 }
 
 #[test]
 fn a_panic_of_timestamp_by_names_the_record_also_when_inputs_are_compared() {
     let mut test = TestDriver::new(|t| t.stream(IN.timestamp_by(|_| panic!("no time"))).merge(t.stream(OTHER)).to(OUT));
     let error = test.try_send(IN, Record::new("k".into(), 1, 0)).unwrap_err().to_string();
-    assert!(error.ends_with("of topic in: a function has panicked: no time"), "{error}");
+    assert!(error.contains("of topic in: a function has panicked: no time;"), "{error}");
 }
 
 #[test]
@@ -151,7 +150,13 @@ fn all_mistakes_of_a_topology_are_reported_by_name() {
         drop(t.stream(IN).window(Hopping::of(SECOND, MINUTE)).count(WINDOWS));
         drop(t.stream(IN).window(Session::with_gap(Duration::ZERO)).count(Store::<Windowed<String>, u64>::new("a b")));
     });
-    for part in ["the store sums", "named twice", "windows of windows", "sessions of a b", "\"app-a b-changelog\""] {
+    for part in [
+        "the store sums",
+        "write app-twice-repartition",
+        "windows of windows",
+        "sessions of a b",
+        "\"app-a b-changelog\"",
+    ] {
         assert!(text.contains(part), "{text}");
     }
     assert!(Topology::describe(|_| {}).contains("it reads no topic"));
@@ -201,7 +206,7 @@ fn silence_closes_windows_and_joins_only_with_idle_after() {
     assert_eq!(after(&mut test, 1), (vec![7], vec![]));
     assert_eq!(after(&mut test, 1), (vec![], vec![]));
     assert_eq!(after(&mut test, 1), (vec![], vec![1]));
-    assert_eq!(test.restart().send(IN, "k", 8).metrics().late, 1);
+    assert_eq!(test.restart().send(IN, "k", 8).metrics().late, 2, "it is late for the window and for the join");
 }
 
 #[test]
@@ -218,6 +223,49 @@ fn a_timer_of_the_wall_clock_fires_once_in_an_interval_across_restarts() {
         test.advance_wall_clock(SECOND * seconds).restart();
     }
     assert_eq!(values(test.receive(OUT)), [60, 319]);
+}
+
+#[test]
+fn a_timer_of_event_time_fires_at_the_end_of_each_interval_that_had_a_record() {
+    let mut test = TestDriver::new(|t| {
+        let process = t.stream(IN).process(SUMS, |_, _, _| Ok(()));
+        let ticks = process.every(Timer::StreamTime(SECOND), |context| {
+            context.send("tick".to_owned(), context.timestamp() as u64);
+            Ok(())
+        });
+        ticks.outputs().to(OUT);
+    });
+    for time in [0, 999, 1_000, 7_500, 9_000] {
+        test.at(time).send(IN, "k", 0).restart();
+    }
+    assert_eq!(values(test.receive(OUT)), [1_000, 2_000, 8_000]);
+}
+
+#[test]
+fn a_record_between_two_sessions_retracts_both() {
+    const SESSIONS: Topic<Windowed<String>, Option<u64>> = Topic::new("sessions");
+    let sessions = Session::with_gap(SECOND).grace(MINUTE);
+    let mut test = TestDriver::new(|t| t.stream(IN).window(sessions).count(WINDOWS).updates().to(SESSIONS));
+    test.send(IN, "k", 0).at(2_000).send(IN, "k", 0).at(1_000).send(IN, "k", 0);
+    let updates = test.receive(SESSIONS).into_iter().map(|it| (it.key.start, it.key.end, it.value));
+    let expected = [(0, 0, Some(1)), (2_000, 2_000, Some(1)), (0, 0, None), (2_000, 2_000, None), (0, 2_000, Some(3))];
+    assert_eq!(Vec::from_iter(updates), expected);
+}
+
+#[test]
+fn a_table_joins_itself_by_a_foreign_key() {
+    const BOSSES: Topic<u64, Option<u64>> = Topic::new("bosses");
+    const SECOND_BOSSES: Store<u64, Option<u64>> = Store::new("second-bosses");
+    let mut test = TestDriver::new(|t| {
+        let bosses = t.table(BOSSES, Store::<u64, u64>::new("all"));
+        let stores = (Store::<u64, u64>::new("by-boss"), SECOND_BOSSES);
+        drop(bosses.clone().left_join_by(bosses, |_, boss| Some(*boss), stores, |_, above| above.copied()));
+    })
+    .partitions(3);
+    test.send(BOSSES, 1, Some(2)).send(BOSSES, 2, Some(3)).send(BOSSES, 3, Some(4)).send(BOSSES, 4, Some(5));
+    test.send(BOSSES, 2, Some(4)).delete(BOSSES, 3).check_schedules(0..3);
+    let found = Vec::from_iter(test.view(SECOND_BOSSES).range(..).map(Result::unwrap));
+    assert_eq!(found, [(1, Some(4)), (2, Some(5)), (4, None)]);
 }
 
 #[test]

@@ -6,6 +6,8 @@
 mod benchmark;
 mod crashes;
 mod harness;
+mod latency;
+mod nexmark;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -20,6 +22,10 @@ enum Command {
     Crashes(crashes::Options),
     /// Compare records per CPU second, and memory, with a warm Kafka Streams
     Benchmark(benchmark::Options),
+    /// Compare Nexmark's queries with a batch computation: live, on a backlog, and with an instance killed
+    Nexmark(nexmark::Options),
+    /// Measure how long watermarks delay live results
+    Latency,
     /// Count the records of NAME-in into NAME-out, and print the metrics as JSON lines
     Instance {
         bootstrap: String,
@@ -28,6 +34,9 @@ enum Command {
         /// Count by value, behind a repartition, instead of by key
         #[arg(long)]
         by_value: bool,
+        /// Run Nexmark's queries instead
+        #[arg(long)]
+        nexmark: bool,
     },
 }
 
@@ -35,23 +44,30 @@ fn main() -> kauri_streams::Result<()> {
     match Command::parse() {
         Command::Crashes(options) => crashes::run(&options),
         Command::Benchmark(options) => benchmark::run(&options),
-        Command::Instance { bootstrap, name, state, by_value } => instance(&bootstrap, &name, state, by_value)?,
+        Command::Nexmark(options) => nexmark::run(&options),
+        Command::Latency => latency::run()?,
+        Command::Instance { bootstrap, name, state, by_value, nexmark } => {
+            let app =
+                App::new(&name, |t| if nexmark { nexmark::example::queries(t) } else { count(t, &name, by_value) });
+            instance(&bootstrap, app.state_directory(state))?;
+        }
     }
     Ok(())
 }
 
+fn count(t: &Topology, name: &str, by_value: bool) {
+    let mut records = t.stream(Topic::<String, String>::named(format!("{name}-in")));
+    if by_value {
+        records = records.map(|key, value| (value, key)).repartition::<String, String>("values");
+    }
+    let counts = records.count(Store::<String, u64>::new("counts"));
+    counts.updates().to(Topic::<String, u64>::named(format!("{name}-out")));
+}
+
 #[tokio::main]
-async fn instance(bootstrap: &str, name: &str, state: PathBuf, by_value: bool) -> kauri_streams::Result<()> {
-    let topology = |t: &Topology| {
-        let mut records = t.stream(Topic::<String, String>::new(format!("{name}-in").leak()));
-        if by_value {
-            records = records.map(|key, value| (value, key)).repartition::<String, String>("values");
-        }
-        let counts = records.count(Store::<String, u64>::new("counts"));
-        counts.updates().to(Topic::<String, u64>::new(format!("{name}-out").leak()));
-    };
+async fn instance(bootstrap: &str, app: App) -> kauri_streams::Result<()> {
     let kauri = kauri_client::Client::builder(bootstrap).retry_for(harness::WAIT_MAX).connect().await?;
-    let running = App::new(name, topology).state_directory(state).start(&kauri).await?;
+    let running = app.start(&kauri).await?;
     loop {
         println!("{}", serde_json::to_string(&running.metrics()).expect("metrics are numbers"));
         if let Ok(error) = tokio::time::timeout(Duration::from_millis(250), running.failed()).await {

@@ -11,11 +11,15 @@ mod purchases;
 #[path = "../../../../client/streams/examples/saga.rs"]
 mod saga;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicUsize, Ordering},
+    time::Duration,
+};
 
 use kauri::testing::Cluster;
 use kauri_client::{Client, NewRecord, NewTopic};
-use kauri_streams::{App, Error, Running, SECOND, Store, Topic, Topology, Tumbling, Windowed};
+use kauri_streams::{App, Error, MINUTE, Running, SECOND, Store, Topic, Topology, Tumbling, Windowed};
 use tokio::time::{sleep, timeout};
 
 const WAIT_MAX: Duration = Duration::from_secs(120);
@@ -62,7 +66,7 @@ async fn until_counts(instances: &[&Running], expected: impl IntoIterator<Item =
 
 async fn refusal(app: App, kauri: &Client) -> String {
     match app.start(kauri).await {
-        Err(Error::Topics(text)) => text,
+        Err(Error::Topics(text) | Error::Upgrade(text)) => text,
         other => panic!("{other:?}"),
     }
 }
@@ -213,7 +217,7 @@ async fn state_that_does_not_fit_its_offsets_is_refused() {
     admin.delete_topic("changelog-counts-changelog").await.unwrap();
     assert!(failure("changelog", "table").await.contains("the state of store counts is lost"));
 
-    assert!(failure("renamed", "new").await.starts_with("the table new is new, but its topic has been read"));
+    assert!(failure("renamed", "new").await.contains("the table new is new, but its input has been read"));
     admin.set_group_offsets("renamed", [("other", 0, 0)]).await.unwrap();
     let running = app("renamed", "new").start(&kauri).await.unwrap();
     until(async || running.view(Store::<String, String>::new("new")).range(..).count() == 1).await;
@@ -309,4 +313,190 @@ async fn committed_records_leave_the_repartition_topic() {
     until_counts(&[&running], (0..50).map(|key| (key, 1))).await;
     running.close().await.unwrap();
     assert!(kauri.admin().offsets("app-again-repartition").await.unwrap()[&0].start >= 50);
+}
+
+/// The sum of the final counts of all windows of a minute, by value.
+fn count_by_value(t: &Topology) {
+    let moved = t.stream(WORDS).map(|key, value| (value, key)).repartition::<String, String>("values");
+    let closed = moved.window(Tumbling::of(MINUTE)).count(Store::<Windowed<String>, u64>::new("windows")).on_close();
+    let all = closed.rekey(|_, _| "0".to_owned()).repartition_with(Topic::<String, u64>::new("all"), 1);
+    drop(all.reduce(COUNTS, |sum, count| sum + count));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_beside_an_empty_partition_is_counted_in_its_windows_also_after_the_input_has_grown() {
+    let (_cluster, kauri) = cluster(4).await;
+    let send = async |numbers: std::ops::Range<i64>, partitions: i64| {
+        let record =
+            |number: i64| NewRecord::new((number % 50).to_string()).key("x".repeat(1000)).timestamp(number * 500);
+        let records = numbers.map(|number| record(number).partition((number % partitions) as i32));
+        kauri.send_all("words", records).await.unwrap();
+    };
+    kauri.admin().set_topic_config("words", "retention.ms", Some("-1")).await.unwrap();
+    send(0..7_201, 3).await;
+    let running = App::new("app", count_by_value).workers(2).start(&kauri).await.unwrap();
+    until_counts(&[&running], [(0, 7_200)]).await;
+    let metrics = running.metrics();
+    assert_eq!((metrics.late, metrics.stragglers), (0, 0));
+    running.close().await.unwrap();
+
+    kauri.admin().grow_topic("words", 6).await.unwrap();
+    send(7_201..7_441, 6).await;
+    let running = App::new("app", count_by_value).start(&kauri).await.unwrap();
+    until_counts(&[&running], [(0, 7_440)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_open_transaction_holds_time_back_and_is_named() {
+    let (_cluster, kauri) = cluster(2).await;
+    let mut transactions = kauri.transactions("slow").await.unwrap();
+    let mut open = transactions.begin().await.unwrap();
+    let now = kauri.send("words", "word").key("0").partition(0).await.unwrap().timestamp;
+    open.send("words", NewRecord::new("word").key("1").partition(1).timestamp(now)).await.unwrap();
+    until(async || kauri.admin().offsets("words").await.unwrap()[&1].end > 0).await;
+    kauri.send("words", "word").key("0").partition(0).timestamp(now + 120_000).await.unwrap();
+    let app = App::new("app", count_by_value).patience(Duration::ZERO).idle_after(Duration::ZERO);
+    let running = app.start(&kauri).await.unwrap();
+    until(async || running.metrics().watermark.is_some_and(|it| (&*it.topic, it.partition) == ("words", 1))).await;
+    open.commit().await.unwrap();
+    // The quiet partition follows only as far as the clock, so a record must close the window.
+    kauri.send("words", "word").key("1").partition(1).timestamp(now + 120_000).await.unwrap();
+    until_counts(&[&running], [(0, 2)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_timestamp_far_ahead_of_the_clock_is_malformed() {
+    let (_cluster, kauri) = cluster(1).await;
+    let now = kauri.send("words", "word").key("0").await.unwrap().timestamp;
+    kauri.send("words", "word").key("0").timestamp(now + 50 * 60_000).await.unwrap();
+    let error = within(App::new("app", count_by_value).run(&kauri)).await.unwrap_err().to_string();
+    assert!(error.starts_with("cannot process offset 1 in") && error.contains("ms ahead of the clock"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_of_the_topology_that_would_give_wrong_results_is_refused() {
+    const TABLE: Store<String, String> = Store::new("table");
+    let (_cluster, kauri) = cluster(2).await;
+    let table = |t: &Topology| t.table(WORDS, TABLE);
+    let moved = |t: &Topology| drop(t.stream(WORDS).repartition::<String, String>("moved").count(COUNTS));
+    // The empty partition holds the records back in the repartition topic.
+    let first = App::new("app", |t| drop((table(t), moved(t)))).patience(MINUTE * 10).start(&kauri).await.unwrap();
+    send(&kauri, [0]).await;
+    until(async || first.metrics().processed == 1).await;
+    let without_repartition = || App::new("app", |t| drop(table(t)));
+    assert!(refusal(without_repartition(), &kauri).await.contains("the earlier version still writes it"));
+    first.close().await.unwrap();
+    assert!(refusal(without_repartition(), &kauri).await.contains("has records that are not processed"));
+
+    let grouped = |t: &Topology| {
+        moved(t);
+        drop(
+            table(t)
+                .group_by::<String, String>("all", |_, it| (it.clone(), it))
+                .count(Store::<String, u64>::new("sums")),
+        );
+    };
+    assert!(refusal(App::new("app", grouped), &kauri).await.contains("would lack the entries that table has already"));
+    let floats = |t: &Topology| {
+        let moved = t.stream(WORDS).repartition::<String, String>("moved");
+        drop(moved.aggregate(Store::<String, f64>::new("counts"), 0.0, |sum, _, _| sum + 1.0));
+    };
+    let expected = "counts was the aggregate of String to u64, and is now the aggregate of String to f64";
+    assert!(refusal(App::new("app", floats), &kauri).await.contains(expected));
+
+    let second = App::new("app", moved).start(&kauri).await.unwrap();
+    until_counts(&[&second], [(0, 1)]).await;
+    until(async || second.metrics().lag == Some(0)).await;
+    second.close().await.unwrap();
+    assert!(refusal(without_repartition(), &kauri).await.contains("the store table was removed for a while"));
+    App::new("app", count).start(&kauri).await.unwrap().close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_closed_window_stays_closed_after_its_grace_was_raised() {
+    const CLOSED: Topic<Windowed<String>, u64> = Topic::new("closed");
+    let (_cluster, kauri) = cluster(1).await;
+    let now = kauri.send("words", "word").key("0").await.unwrap().timestamp;
+    for (grace, timestamp, late) in [(Duration::ZERO, now + 1_000, 0), (MINUTE, now, 1)] {
+        let sent = kauri.send("words", "word").key("0").timestamp(timestamp).await.unwrap();
+        let windows = (Tumbling::of(SECOND).grace(grace), Store::<Windowed<String>, u64>::new("windows"));
+        let app = App::new("app", |t| t.stream(WORDS).window(windows.0).count(windows.1).on_close().to(CLOSED));
+        let running = app.start(&kauri).await.unwrap();
+        until(async || kauri.admin().group_offsets("app").await.unwrap().into_values().max() > sent.offset).await;
+        until(async || running.metrics().processed > 0 && running.metrics().late == late).await;
+        running.close().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rolling_upgrade_that_adds_a_join_moves_all_tasks_to_the_new_version() {
+    let (_cluster, kauri) = cluster(4).await;
+    kauri.admin().create_topic(NewTopic::new("other").partitions(4)).await.unwrap();
+    let old = App::new("app", count).start(&kauri).await.unwrap();
+    send(&kauri, 0..20).await;
+    until_counts(&[&old], (0..20).map(|key| (key, 1))).await;
+    let joined = |t: &Topology| {
+        let table = t.table(Topic::<String, String>::new("other"), Store::<String, String>::new("table"));
+        drop(t.stream(WORDS).left_join(table, |word, _| word).count(COUNTS));
+    };
+    let new = tokio::try_join!(App::new("app", joined).start(&kauri), App::new("app", joined).start(&kauri)).unwrap();
+    send(&kauri, 0..20).await;
+    until(async || [&old, &new.0, &new.1].map(|it| it.metrics().tasks) == [0, 2, 2]).await;
+    until_counts(&[&new.0, &new.1], (0..20).map(|key| (key, 2))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_owner_keeps_its_task_until_the_next_one_has_restored_it() {
+    const KEYS: u32 = 22_000;
+    let (_cluster, kauri) = cluster(2).await;
+    let first = App::new("app", count).start(&kauri).await.unwrap();
+    send(&kauri, 0..KEYS).await;
+    until(async || first.metrics().processed == KEYS.into()).await;
+    let second = App::new("app", count).start(&kauri).await.unwrap();
+    until(async || first.metrics().tasks == 1).await;
+    assert!(second.metrics().restored > 10_000);
+    until(async || second.metrics().tasks == 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_after_retention_has_deleted_only_aborted_records_goes_on() {
+    let (_cluster, kauri) = cluster(1).await;
+    let running = App::new("app", count).start(&kauri).await.unwrap();
+    send(&kauri, [0]).await;
+    let mut transactions = kauri.transactions("aborted").await.unwrap();
+    let mut transaction = transactions.begin().await.unwrap();
+    transaction.send("words", "word").key("0").await.unwrap();
+    until(async || kauri.admin().offsets("words").await.unwrap()[&0].end == 2).await;
+    transaction.abort().await.unwrap();
+    until(async || kauri.admin().group_offsets("app").await.unwrap().into_values().eq([3])).await;
+    kauri.admin().delete_records("words", 0, 3).await.unwrap();
+    running.close().await.unwrap();
+    let running = App::new("app", count).start(&kauri).await.unwrap();
+    send(&kauri, [0]).await;
+    until_counts(&[&running], [(0, 2)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_run_side_by_side_within_their_limit_and_keep_their_order_even_beyond_the_timeout() {
+    static RUNNING: AtomicUsize = AtomicUsize::new(0);
+    static MOST: AtomicUsize = AtomicUsize::new(0);
+    let (_cluster, kauri) = cluster(1).await;
+    send(&kauri, [0]).await;
+    let call = async |number: u64| {
+        MOST.fetch_max(RUNNING.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
+        // One step makes all calls, and they outlast the first transaction.
+        sleep(Duration::from_millis(if number == 30 { 1_500 } else { number * 7 % 20 })).await;
+        RUNNING.fetch_sub(1, Ordering::Relaxed);
+        number
+    };
+    let app = App::new("app", |t| {
+        let numbers = t.stream(WORDS).flat_map_values(|_| 0..31);
+        numbers.map_async(Topic::<String, u64>::new("called"), 8, move |_, number| call(number)).to(TOTALS);
+    });
+    let _running = app.transaction_timeout(SECOND).start(&kauri).await.unwrap();
+    let mut results = kauri.subscribe("totals").await.unwrap();
+    for number in 0..31 {
+        assert_eq!(TOTALS.decode(&within(results.next()).await.unwrap().unwrap()).unwrap().value, number);
+    }
+    assert_eq!(MOST.load(Ordering::Relaxed), 8);
 }

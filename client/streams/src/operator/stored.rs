@@ -1,0 +1,173 @@
+//! The store behind a table: its entries, their expiry, and their replaced values for lookups of delayed streams.
+//!
+//! Invariant: every write passes [`Stored::write`], which stores it before it sends the change.
+
+use std::sync::{Arc, OnceLock};
+
+use kauri_client::Bytes;
+
+use super::{key_prefix, key_text, table::Change, time_at};
+use crate::{
+    Codec, Record, Result, Topology,
+    record::{Raw, TIME_MAX},
+    store::{KeyRange, Typed, split_value},
+    task::State,
+    topology::{NodeId, StoreId, TimerSpec, edge::Edge},
+};
+
+/// In a history: key and time, with the value before that time's first change, which is empty if there was none.
+const REPLACED: &[u8] = &[0];
+/// In a history: the same time and key, in the order in which they are forgotten.
+const BY_TIME: &[u8] = &[1];
+
+pub(super) struct Stored<KC: Codec, VC: Codec> {
+    pub(super) store: Typed<KC, VC>,
+    pub(super) node: NodeId,
+    changes: Arc<Edge<KC::Item, Change<VC::Item>>>,
+    /// Each write as it is in the changelog, for copies in later subtopologies.
+    pub(super) writes: Arc<Edge<Option<Bytes>, Option<Bytes>>>,
+    history: OnceLock<StoreId>,
+    expiry: OnceLock<Expiry>,
+}
+
+impl<KC: Codec, VC: Codec> Stored<KC, VC> {
+    pub(super) fn new(
+        topology: &Topology,
+        node: NodeId,
+        store: Typed<KC, VC>,
+        changes: Arc<Edge<KC::Item, Change<VC::Item>>>,
+    ) -> Arc<Self> {
+        let (writes, history, expiry) = (Arc::new(Edge::new()), OnceLock::new(), OnceLock::new());
+        writes.allow_branches();
+        let stored = Arc::new(Self { store, node, changes, writes, history, expiry });
+        let (shared, delay) = (Arc::clone(&stored), topology.builder().delay(node));
+        let expire = move |state: &mut State, key: &[u8], before: Bytes| {
+            let change = Change { old: Some(shared.store.decode_value(&before)?.0), new: None };
+            let record = Record::new(shared.store.decode_key(key)?, change, (state.time() - delay).max(0));
+            shared.write(state, key.to_vec(), Some(&before), record)
+        };
+        if let Some(expiry) = Expiry::add(topology, node, &stored.store, expire) {
+            stored.expiry.get_or_init(|| expiry);
+        }
+        stored
+    }
+
+    /// The stored bytes of a key, and their value and timestamp.
+    #[expect(clippy::type_complexity, reason = "the caller takes both parts apart at once")]
+    pub(super) fn read(&self, state: &mut State, key: &[u8]) -> Result<(Option<Bytes>, Option<(VC::Item, i64)>)> {
+        let bytes = state.store(self.store.id).get(key)?;
+        let decoded = bytes.as_ref().map(|bytes| self.store.decode_value(bytes)).transpose()?;
+        Ok((bytes, decoded))
+    }
+
+    /// Stores the record's new value, and sends the record. `before` is what [`Stored::read`] has returned.
+    pub(super) fn write(
+        &self,
+        state: &mut State,
+        key: Vec<u8>,
+        before: Option<&Bytes>,
+        record: Record<KC::Item, Change<VC::Item>>,
+    ) -> Result<()> {
+        let value = record.value.new.as_ref().map(|new| self.store.encode_value(new, record.timestamp)).transpose()?;
+        if let (Some(history), 0..) = (self.history.get(), state.time()) {
+            let time = state.time().to_be_bytes();
+            let (history, replaced) = (state.store(*history), [&key_prefix(REPLACED, &key)[..], &time].concat());
+            if history.get(&replaced)?.is_none() {
+                history.put(replaced, Some(before.cloned().unwrap_or_default()));
+                history.put([BY_TIME, &time, &key].concat(), Some(Bytes::new()));
+            }
+        }
+        if let (Some(expiry), None, Some(_)) = (self.expiry.get(), before, &value) {
+            expiry.schedule(state, &key, record.timestamp);
+        }
+        if self.writes.has_operators() {
+            let write: Raw = record.derive(Some(Bytes::copy_from_slice(&key)), value.clone());
+            self.writes.send(state, write)?;
+        }
+        match value {
+            Some(value) => self.store.put_encoded(state, key, value)?,
+            None => self.store.delete(state, key),
+        }
+        self.changes.send(state, record)
+    }
+
+    /// The value and its timestamp, now or after all changes up to the time `as_of`.
+    pub(super) fn get(&self, state: &mut State, key: &KC::Item, as_of: Option<i64>) -> Result<Option<(VC::Item, i64)>> {
+        let key = self.store.encode_key(key)?;
+        if let Some((history, as_of)) = self.history.get().zip(as_of) {
+            let prefix = key_prefix(REPLACED, &key);
+            let at = |time: i64| [&prefix[..], &time.to_be_bytes()].concat();
+            let mut rest = Some(KeyRange::between(at(as_of + 1), at(i64::MAX)));
+            while let Some(range) = rest {
+                let page = state.store(*history).page(&range, 1)?;
+                if let Some((_, bytes)) = page.entries.first() {
+                    return (!bytes.is_empty()).then(|| self.store.decode_value(bytes)).transpose();
+                }
+                rest = page.rest;
+            }
+        }
+        self.store.get(state, &key)
+    }
+
+    /// Keeps replaced values for at least this many milliseconds.
+    pub(super) fn keep_history(&self, topology: &Topology, milliseconds: i64) {
+        let history = *self.history.get_or_init(|| {
+            let store = topology.side_store(self.node, self.store.name(), "history");
+            let fire = Box::new(move |state: &mut State, entry: &[u8], _: &[u8], _| {
+                let (time, key) = entry[BY_TIME.len()..].split_at(8);
+                state.store(store).put([&key_prefix(REPLACED, key), time].concat(), None);
+                Ok(())
+            });
+            let describe = |entry: &[u8]| (format!("a replaced value of {}", key_text(entry.get(9..))), 9..entry.len());
+            topology
+                .builder()
+                .add_timer(self.node, TimerSpec { store, tag: BY_TIME, delay: 0, rank: 0, describe, fire });
+            store
+        });
+        topology.builder().delay_timers(history, milliseconds);
+    }
+}
+
+/// The timers of a store with [`Store::expire_after`](crate::Store::expire_after).
+///
+/// A key gets a timer when it is inserted, and not at each write. When it fires, the entry expires or gets a later one.
+#[derive(Clone, Copy)]
+pub(super) struct Expiry {
+    timers: StoreId,
+    /// How far the time must be beyond an entry's timestamp.
+    age: i64,
+}
+
+impl Expiry {
+    /// `expire` gets a key and its stored bytes, and must delete them.
+    pub(super) fn add<KC: Codec, VC: Codec>(
+        topology: &Topology,
+        node: NodeId,
+        store: &Typed<KC, VC>,
+        expire: impl Fn(&mut State, &[u8], Bytes) -> Result<()> + Send + Sync + 'static,
+    ) -> Option<Self> {
+        let age = (store.store.expiry? + topology.builder().delay(node)).min(TIME_MAX);
+        let (expiry, store) = (Self { timers: topology.side_store(node, store.name(), "expiry"), age }, store.clone());
+        let fire = Box::new(move |state: &mut State, entry: &[u8], _: &[u8], is_skipped: bool| {
+            let Some(bytes) = state.store(store.id).get(&entry[8..])?.filter(|_| !is_skipped) else { return Ok(()) };
+            let (_, timestamp) = split_value(&bytes).map_err(|error| store.unreadable(error))?;
+            if timestamp + age <= state.time() {
+                return expire(state, &entry[8..], bytes);
+            }
+            expiry.schedule(state, &entry[8..], timestamp);
+            Ok(())
+        });
+        let describe = |entry: &[u8]| {
+            (format!("the expiry of {} at {}", key_text(entry.get(8..)), time_at(entry, 0)), 8..entry.len())
+        };
+        topology
+            .builder()
+            .add_timer(node, TimerSpec { store: expiry.timers, tag: &[], delay: 0, rank: 0, describe, fire });
+        Some(expiry)
+    }
+
+    pub(super) fn schedule(self, state: &mut State, key: &[u8], timestamp: i64) {
+        let due = (timestamp + self.age).max(state.time() + 1);
+        state.store(self.timers).put([&due.to_be_bytes(), key].concat(), Some(Bytes::new()));
+    }
+}

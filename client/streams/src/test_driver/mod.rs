@@ -1,0 +1,344 @@
+//! Runs a topology without a broker or a runtime.
+//!
+//! Invariant: it runs the same tasks as a worker does. Without a schedule, it knows after each call that no record is on
+//! its way, so nothing waits for a watermark.
+
+mod cluster;
+mod schedule;
+
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+
+use kauri_client::{Bytes, Str};
+
+use self::{cluster::Cluster, schedule::Schedule};
+use crate::{
+    Codec, Error, Metrics, Record, Result, Store, Topic, Topology, View,
+    record::{Raw, TIME_MAX, milliseconds},
+    store::{KeyRange, StorePartition},
+    task::Now,
+};
+
+/// The year 2100. Without [`TestDriver::at`], a later event time is taken for a wrong one.
+const TIMESTAMP_MAX: i64 = 4_102_444_800_000;
+
+/// Tests a topology: each record is processed completely before `send` returns.
+///
+/// ```
+/// use kauri_streams::{Store, TestDriver, Topic};
+///
+/// const DEPOSITS: Topic<String, u64> = Topic::new("deposits");
+/// const BALANCES: Store<String, u64> = Store::new("balances");
+///
+/// let mut test = TestDriver::new(|t| drop(t.stream(DEPOSITS).reduce(BALANCES, |sum, amount| sum + amount)));
+/// test.send(DEPOSITS, "ann", 5).send(DEPOSITS, "ann", 7);
+/// assert_eq!(test.view(BALANCES).get(&"ann".to_owned()), Ok(Some(12)));
+/// ```
+///
+/// Topics have one partition, unless [`TestDriver::partitions`] gives them more. Timestamps and the wall clock begin
+/// at 0. To test under backlogs, slow tasks and crashes, see [`TestDriver::check_schedules`].
+///
+/// # Panics
+/// Where an application would stop, with its error. Use [`TestDriver::try_send`] to test that.
+pub struct TestDriver {
+    cluster: Cluster,
+    schedule: Option<Schedule>,
+    /// All records that were sent, with their partitions.
+    sent: Vec<((Str, i32), Raw)>,
+    timestamp: Option<i64>,
+    partition: Option<i32>,
+    /// How far the wall clock has moved since the last record, in milliseconds.
+    silence: i64,
+}
+
+/// A key or value for [`TestDriver::send`]: the item itself, or `&str` for text.
+pub trait IntoItem<T> {
+    /// Converts a test's literal to the codec's item, such as `&str` to `String`.
+    fn into_item(self) -> T;
+}
+
+impl<T> IntoItem<T> for T {
+    fn into_item(self) -> T {
+        self
+    }
+}
+
+impl IntoItem<String> for &str {
+    fn into_item(self) -> String {
+        self.to_owned()
+    }
+}
+
+impl IntoItem<Option<String>> for &str {
+    fn into_item(self) -> Option<String> {
+        Some(self.to_owned())
+    }
+}
+
+impl TestDriver {
+    /// Builds the topology with empty stores in memory, and both clocks at 0. Panics if the topology is invalid.
+    #[track_caller]
+    pub fn new(topology: impl FnOnce(&Topology)) -> Self {
+        let graph = Arc::new(or_panic(Topology::build("test", topology)));
+        let cluster = Cluster::new(&graph, 1, Now { patience: 1, room: usize::MAX, ..Now::default() });
+        Self { cluster, schedule: None, sent: Vec::new(), timestamp: None, partition: None, silence: 0 }
+    }
+
+    /// Gives every topic this many partitions. Call it before the first record.
+    #[must_use]
+    #[track_caller]
+    pub fn partitions(self, count: i32) -> Self {
+        assert!(count > 0 && self.sent.is_empty(), "give at least one partition, before the first record");
+        Self { cluster: Cluster::new(&self.cluster.graph, count, self.cluster.now), ..self }
+    }
+
+    /// Lets `send` only write records. [`TestDriver::run`] and [`TestDriver::receive`] then process them as a cluster
+    /// might: live or as a backlog, with tasks that are slow or crash. The seed chooses all that.
+    #[must_use]
+    pub fn schedule(self, seed: u64) -> Self {
+        Self { schedule: Some(Schedule::new(seed)), ..self }
+    }
+
+    /// As [`App::idle_after`](crate::App::idle_after); see [`TestDriver::advance_wall_clock`].
+    #[must_use]
+    pub fn idle_after(mut self, silence: Duration) -> Self {
+        self.cluster.now.idle_after = Some(milliseconds(silence));
+        self
+    }
+
+    /// Sets the Kafka timestamp of the records that are sent from now on, in milliseconds since 1970. Before the first
+    /// call it is 0, or the time that [`Topic::timestamp_by`] finds.
+    pub fn at(&mut self, timestamp: i64) -> &mut Self {
+        self.timestamp = Some(timestamp);
+        self
+    }
+
+    /// Sends the records from now on to this partition, or with `None` to that of their key.
+    pub fn in_partition(&mut self, partition: impl Into<Option<i32>>) -> &mut Self {
+        self.partition = partition.into();
+        self
+    }
+
+    /// Processes a record.
+    #[track_caller]
+    pub fn send<K: Codec, V: Codec>(
+        &mut self,
+        topic: Topic<K, V>,
+        key: impl IntoItem<K::Item>,
+        value: impl IntoItem<V::Item>,
+    ) -> &mut Self {
+        let value = value.into_item();
+        let own = || topic.format("").timestamp_by.map(|of| of(&value)).filter(|it| (0..TIMESTAMP_MAX).contains(it));
+        let timestamp = self.timestamp.or_else(own).unwrap_or(0);
+        or_panic(self.try_send(topic, Record::new(key.into_item(), value, timestamp)));
+        self
+    }
+
+    /// Processes a record with a null value, which deletes its key from a table.
+    #[track_caller]
+    pub fn delete<K: Codec, V: Codec>(&mut self, topic: Topic<K, V>, key: impl IntoItem<K::Item>) -> &mut Self {
+        self.send(topic.with_raw_values(), key, None)
+    }
+
+    /// Processes a record with its own timestamp and headers. For a malformed one, name the topic with other codecs.
+    ///
+    /// # Errors
+    /// The error that would stop an application. The driver goes on with the next record.
+    pub fn try_send<K: Codec, V: Codec>(&mut self, topic: Topic<K, V>, record: Record<K::Item, V::Item>) -> Result<()> {
+        let (name, record) = (Str::from(topic.name()), topic.format(topic.name()).encode(record)?);
+        let partition = self.partition.unwrap_or_else(|| self.cluster.partition_of(record.key.as_ref()));
+        if !self.cluster.graph.sources().any(|input| input.topic == name) {
+            return Err(Error::Config(format!("the topology does not read the topic {name}")));
+        } else if !(0..self.cluster.partitions).contains(&partition) {
+            return Err(Error::Config(format!("the topic {name} has no partition {partition}")));
+        }
+        self.append((name, partition), record);
+        if self.schedule.is_some() { Ok(()) } else { self.run() }
+    }
+
+    /// Processes all records that were sent. Only a driver with a [schedule](TestDriver::schedule) needs this, before
+    /// its views and metrics are read. Records that are sent afterwards find their partitions quiet.
+    ///
+    /// # Errors
+    /// The first error that would stop an application.
+    pub fn run(&mut self) -> Result<()> {
+        if let Some(schedule) = &mut self.schedule {
+            return schedule.run(&mut self.cluster);
+        }
+        let idles = self.cluster.now.idle_after.is_some_and(|idle_after| self.silence >= idle_after);
+        let (tasks, silence) = (self.cluster.start(), Some(if idles { self.silence } else { 0 }));
+        let (mut result, mut has_worked) = (Ok(()), true);
+        while std::mem::take(&mut has_worked) {
+            for task in 0..tasks {
+                while let Err(error) = self.cluster.run(task, None, silence) {
+                    if !self.cluster.task(task).skip_failed() {
+                        return Err(error);
+                    }
+                    result = result.and(Err(error));
+                }
+                has_worked |= self.cluster.commit(task)?;
+                // The tasks after this one would take its outputs for complete.
+                if self.cluster.task(task).retrying().is_some() {
+                    return result;
+                }
+            }
+        }
+        result
+    }
+
+    /// The records that were written to a topic since the last call.
+    #[track_caller]
+    pub fn receive<K: Codec, V: Codec>(&mut self, topic: Topic<K, V>) -> Vec<Record<K::Item, V::Item>> {
+        or_panic(self.run());
+        let Some(written) = self.cluster.outputs.get_mut(topic.name()) else {
+            panic!("the topology does not write the topic {}", topic.name());
+        };
+        let (format, mut records) = (topic.format(topic.name()), Vec::new());
+        for raw in written.drain(..) {
+            let value = or_panic(format.decode_value(raw.value.as_deref()));
+            records.push(or_panic(format.with_key(&raw, value, raw.timestamp)));
+        }
+        records
+    }
+
+    /// Replays all records that were sent so far, once under the [schedule](TestDriver::schedule) of each seed. It
+    /// panics unless all replays end with the same stores, and with the same records for each key of each output topic.
+    ///
+    /// That fails for functions that are not deterministic, and for a topic that the topology writes and reads back.
+    ///
+    /// ```
+    /// use kauri_streams::{MINUTE, Store, TestDriver, Topic, Tumbling, Windowed};
+    ///
+    /// const CLICKS: Topic<String, String> = Topic::new("clicks");
+    ///
+    /// let mut test = TestDriver::new(|t| {
+    ///     let by_page = t.stream(CLICKS).map(|user, page| (page, user)).repartition::<String, String>("pages");
+    ///     let counts = by_page.window(Tumbling::of(MINUTE)).count(Store::<Windowed<String>, u64>::new("counts"));
+    ///     counts.on_close().to(Topic::<Windowed<String>, u64>::new("page-views"));
+    /// })
+    /// .partitions(4);
+    /// for second in 0..300 {
+    ///     test.at(second * 1000).send(CLICKS, format!("user-{}", second % 17), "/home");
+    /// }
+    /// test.check_schedules(0..10);
+    /// ```
+    #[track_caller]
+    pub fn check_schedules(&self, seeds: impl IntoIterator<Item = u64>) {
+        let mut first = None;
+        for seed in seeds {
+            let results = match self.replay(seed) {
+                Ok(results) => results,
+                Err(error) => panic!("under the schedule of seed {seed}: {error}"),
+            };
+            let (first_seed, expected) = first.get_or_insert_with(|| (seed, results.clone()));
+            if let Some(place) = expected.keys().chain(results.keys()).find(|it| expected.get(*it) != results.get(*it))
+            {
+                let [one, other] = [&*expected, &results].map(|it| it.get(place).cloned().unwrap_or_default());
+                let only = |one: &Values, other: &Values| {
+                    Vec::from_iter(one.iter().filter(|it| !other.contains(it)).take(3).cloned())
+                };
+                panic!(
+                    "the results depend on the schedule: the key {:?} in {} has {} values with seed {first_seed}, and {} \
+                     with seed {seed}. Only the first has {:?}, and only the second {:?}, each as value and timestamp",
+                    place.1,
+                    place.0,
+                    one.len(),
+                    other.len(),
+                    only(&one, &other),
+                    only(&other, &one)
+                );
+            }
+        }
+        assert!(first.is_some(), "give at least one seed");
+    }
+
+    /// Lets time pass without records, which fires timers of the wall clock.
+    #[track_caller]
+    pub fn advance_wall_clock(&mut self, duration: Duration) -> &mut Self {
+        // A timer of the wall clock begins when its task does.
+        or_panic(self.run());
+        for clock in [&mut self.cluster.now.wall, &mut self.cluster.now.steady, &mut self.silence] {
+            *clock = (*clock + milliseconds(duration)).min(TIME_MAX);
+        }
+        or_panic(self.run());
+        self
+    }
+
+    /// Starts all tasks anew from what they have committed, as after a crash.
+    #[track_caller]
+    pub fn restart(&mut self) -> &mut Self {
+        or_panic(self.run());
+        (0..self.cluster.start()).for_each(|task| self.cluster.crash(task));
+        or_panic(self.run());
+        self
+    }
+
+    /// Reads a store, as [`Running::view`](crate::Running::view) does in production.
+    pub fn view<K: Codec, V: Codec>(&self, store: Store<K, V>) -> View<K, V> {
+        View::new(&self.cluster.local, &self.cluster.graph, |_| self.cluster.partitions, store)
+    }
+
+    /// The counts of records, and why a task waits. The other numbers are zero.
+    pub fn metrics(&self) -> Metrics {
+        self.cluster.metrics()
+    }
+
+    fn append(&mut self, partition: (Str, i32), record: Raw) {
+        if self.schedule.is_none() {
+            // No table has records at the start.
+            self.cluster.start();
+        }
+        let offset = self.cluster.append(&partition, &record).expect("the topology reads the topic");
+        match &mut self.schedule {
+            Some(schedule) => schedule.hide(partition.clone(), offset),
+            None => self.cluster.reveal(&partition, offset),
+        }
+        self.sent.push((partition, record));
+        self.silence = 0;
+    }
+
+    /// The sorted values and timestamps of each key, in the output topics and in the stores.
+    fn replay(&self, seed: u64) -> Result<Results> {
+        let Cluster { graph, partitions, .. } = &self.cluster;
+        let cluster = Cluster::new(graph, *partitions, Now { patience: 1, ..Now::default() });
+        let mut replay = Self { cluster, schedule: Some(Schedule::new(seed)), sent: Vec::new(), ..*self };
+        self.sent.iter().for_each(|(partition, record)| replay.append(partition.clone(), record.clone()));
+        replay.run()?;
+        let mut results = Results::new();
+        for (topic, records) in
+            replay.cluster.outputs.into_iter().filter(|(topic, _)| graph.repartitioner(topic).is_none())
+        {
+            for Raw { key, value, timestamp, .. } in records {
+                results
+                    .entry((format!("topic {topic}"), key.unwrap_or_default()))
+                    .or_default()
+                    .push((value, timestamp));
+            }
+        }
+        for (store, partition) in graph.stores.iter().flat_map(|store| (0..*partitions).map(move |it| (store.name, it)))
+        {
+            let entries = StorePartition::new(&replay.cluster.storage, store, partition);
+            for (key, value) in entries.range(&KeyRange::default(), usize::MAX)? {
+                results.entry((format!("store {store}"), key.into())).or_default().push((Some(value), 0));
+            }
+        }
+        results.values_mut().for_each(|values| values.sort());
+        Ok(results)
+    }
+}
+
+type Results = BTreeMap<(String, Bytes), Values>;
+type Values = Vec<(Option<Bytes>, i64)>;
+
+#[track_caller]
+fn or_panic<T>(result: Result<T, impl fmt::Display>) -> T {
+    match result {
+        Ok(value) => value,
+        Err(error) => panic!("{error}"),
+    }
+}
+
+impl fmt::Debug for TestDriver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TestDriver").field("metrics", &self.cluster.metrics).finish_non_exhaustive()
+    }
+}

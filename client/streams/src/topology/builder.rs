@@ -1,0 +1,357 @@
+//! A topology while operators are added: its nodes, their delays, and the application's mistakes.
+//!
+//! Invariant: a node's subtopology is that of its parents. Building goes on after a mistake, so that all are reported.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::{self, Write},
+};
+
+use kauri_client::Str;
+
+use super::graph::{
+    Clock, Graph, Handler, Input, NodeId, Repartition, SinkId, Step, StoreId, StoreKind, StoreSpec, Subtopology,
+    TimerSpec, Timestamp,
+};
+use crate::{Error, Result, record::TIME_MAX, task::Position, topic::Rules};
+
+/// Kafka's limit for the name of a topic.
+const NAME_BYTES_MAX: usize = 249;
+/// Half of the brokers' default `offset.metadata.max.bytes`. The rest is for the watermark and the writers' offsets.
+const METADATA_BYTES_MAX: usize = 2048;
+/// What a word of the metadata takes beside the name of its store: a suffix, separators and 18 digits.
+const WORD_BYTES_MAX: usize = 32;
+
+struct Node {
+    label: String,
+    parents: Vec<NodeId>,
+    /// Records come only from the first parent. The second is a table in which they are looked up.
+    is_lookup: bool,
+    /// The topic that a source reads.
+    topic: Option<Str>,
+    /// The least node of its subtopology.
+    subtopology: NodeId,
+    /// Its outputs for input in order have timestamps at most this many milliseconds behind the time.
+    delay: i64,
+}
+
+/// One way to read a topic.
+pub(crate) struct Reader {
+    pub(crate) read: Step,
+    pub(crate) on_malformed: Handler,
+    pub(crate) timestamp: Option<Timestamp>,
+    pub(crate) rules: Rules,
+    /// The format of the keys; `None` if each task gets all records.
+    pub(crate) keys: Option<String>,
+    pub(crate) is_table: bool,
+}
+
+pub(crate) struct Builder {
+    pub(crate) graph: Graph,
+    nodes: Vec<Node>,
+    readers: BTreeMap<Str, Vec<Reader>>,
+    /// The topics whose keys must meet those of another topic.
+    joined: BTreeSet<Str>,
+    /// The node that writes each repartition topic, and that of each store.
+    writers: BTreeMap<Str, NodeId>,
+    store_nodes: Vec<NodeId>,
+    timers: Vec<(NodeId, TimerSpec)>,
+    clocks: Vec<(NodeId, Clock)>,
+    mistakes: BTreeSet<String>,
+}
+
+impl Builder {
+    pub(super) fn new(app: &str) -> Self {
+        let graph = Graph {
+            app: app.to_owned(),
+            subtopologies: Vec::new(),
+            stores: Vec::new(),
+            sinks: Vec::new(),
+            repartitions: BTreeMap::new(),
+            skipped: Vec::new(),
+            dead_letters: None,
+            calls_max: 0,
+            text: String::new(),
+        };
+        Self {
+            graph,
+            nodes: Vec::new(),
+            readers: BTreeMap::new(),
+            joined: BTreeSet::new(),
+            writers: BTreeMap::new(),
+            store_nodes: Vec::new(),
+            timers: Vec::new(),
+            clocks: Vec::new(),
+            mistakes: BTreeSet::new(),
+        }
+    }
+
+    /// Notes a mistake of the application unless `is_valid`.
+    pub(crate) fn require(&mut self, is_valid: bool, mistake: impl fmt::Display) {
+        if !is_valid {
+            self.mistakes.insert(mistake.to_string());
+        }
+    }
+
+    /// Adds an operator. Its parents become one subtopology.
+    pub(crate) fn add_node(&mut self, label: impl Into<String>, parents: &[NodeId]) -> NodeId {
+        let label = label.into();
+        if let [one, other] = *parents {
+            let mistake = format_args!(
+                "the {label} combines a stream with what comes of it after a repartition, so each would wait for the \
+                 other; also repartition the earlier stream before the {label}"
+            );
+            self.require(!self.feeds(one, other) && !self.feeds(other, one), mistake);
+        }
+        let merged: BTreeSet<NodeId> = parents.iter().map(|parent| self.nodes[parent.0].subtopology).collect();
+        let subtopology = *merged.first().expect("only a source has no parent");
+        let others = self.nodes.iter_mut().filter(|node| merged.contains(&node.subtopology));
+        others.for_each(|node| node.subtopology = subtopology);
+        let delay = parents.iter().map(|parent| self.delay(*parent)).max().unwrap_or(0);
+        self.push(Node { label, parents: parents.to_vec(), is_lookup: false, topic: None, subtopology, delay })
+    }
+
+    pub(crate) fn mark_as_lookup(&mut self, node: NodeId) {
+        self.nodes[node.0].is_lookup = true;
+    }
+
+    pub(crate) fn delay(&self, node: NodeId) -> i64 {
+        self.nodes[node.0].delay
+    }
+
+    pub(crate) fn add_delay(&mut self, node: NodeId, milliseconds: i64) {
+        self.nodes[node.0].delay = (self.delay(node) + milliseconds).min(TIME_MAX);
+    }
+
+    /// Whether records of the subtopology of `from` reach that of `to` through repartitions.
+    pub(crate) fn feeds(&self, from: NodeId, to: NodeId) -> bool {
+        let (mut reached, mut next) = (BTreeSet::new(), vec![self.nodes[to.0].subtopology]);
+        while let Some(subtopology) = next.pop() {
+            let sources = self.nodes.iter().filter(|node| node.subtopology == subtopology);
+            let writers = sources.filter_map(|node| self.writer_of(node)).map(|node| self.nodes[node.0].subtopology);
+            next.extend(writers.filter(|writer| reached.insert(*writer)));
+        }
+        reached.contains(&self.nodes[from.0].subtopology)
+    }
+
+    /// Notes that an operator combines records by key, so the topics that reach it must be partitioned alike.
+    pub(crate) fn combine_keys(&mut self, node: NodeId) {
+        let topics = self.ancestors(node, |node| node.parents.clone()).into_iter();
+        let topics = topics.filter_map(|node| self.nodes[node.0].topic.clone());
+        let keys: BTreeMap<_, _> =
+            topics.filter_map(|it| Some((it.clone(), self.readers[&it][0].keys.clone()?))).collect();
+        if keys.len() > 1 {
+            let formats = Vec::from_iter(keys.iter().map(|(topic, format)| format!("{topic} has {format}"))).join(", ");
+            let mistake = format_args!("joined topics need the same codec of keys, but {formats}; repartition one");
+            self.require(BTreeSet::from_iter(keys.values()).len() == 1, mistake);
+            self.joined.extend(keys.into_keys());
+        }
+    }
+
+    pub(super) fn add_source(&mut self, topic: &str, reader: Reader) -> NodeId {
+        let topic = Str::from(topic);
+        let same = self.nodes.iter().find(|node| node.topic.as_ref() == Some(&topic));
+        let subtopology = same.map_or(NodeId(self.nodes.len()), |node| node.subtopology);
+        let delay = self.writers.get(&topic).map_or(0, |writer| self.delay(*writer));
+        self.readers.entry(topic.clone()).or_default().push(reader);
+        let label = format!("from {topic}");
+        self.push(Node { label, parents: Vec::new(), is_lookup: false, topic: Some(topic), subtopology, delay })
+    }
+
+    pub(crate) fn add_sink(&mut self, topic: &str) -> SinkId {
+        self.graph.sinks.push(topic.into());
+        SinkId(self.graph.sinks.len() - 1)
+    }
+
+    /// Adds an operator that writes a repartition topic.
+    pub(crate) fn add_repartition(
+        &mut self,
+        parent: NodeId,
+        topic: &Str,
+        format: String,
+        count: Option<i32>,
+    ) -> SinkId {
+        let node = self.add_node(format!("to {topic}"), &[parent]);
+        let is_new = self.writers.insert(topic.clone(), node).is_none();
+        self.require(is_new, format_args!("two repartitions write {topic}; give each its own name"));
+        self.require(count.is_none_or(|count| count > 0), format_args!("{topic} needs at least one partition"));
+        self.graph.repartitions.insert(topic.clone(), Repartition { format, partitions: count, writer: 0 });
+        self.add_sink(topic)
+    }
+
+    pub(crate) fn add_store(&mut self, node: NodeId, name: &'static str, kind: StoreKind, format: String) -> StoreId {
+        let is_new = self.graph.store(name).is_none();
+        self.require(is_new, format_args!("two operators use the store {name}; give each its own"));
+        let mut earlier = self.ancestors(node, |node| self.feeders(node));
+        earlier.remove(&node);
+        let stores = self.store_nodes.iter().zip(&self.graph.stores).filter(|(node, _)| earlier.contains(node));
+        let topics = earlier.iter().filter_map(|node| self.nodes[node.0].topic.clone());
+        let spec = StoreSpec {
+            name,
+            changelog: self.graph.changelog(name),
+            kind,
+            format: if kind.follows_table() { format!("{format}, after {}", self.lineage(node)) } else { format },
+            earlier_stores: stores.map(|(_, store)| store.name).collect(),
+            sources: topics.filter(|topic| !self.writers.contains_key(topic)).collect(),
+            subtopology: 0,
+        };
+        self.graph.stores.push(spec);
+        self.store_nodes.push(node);
+        StoreId(self.store_nodes.len() - 1)
+    }
+
+    /// Its rank is set later.
+    pub(crate) fn add_timer(&mut self, node: NodeId, timer: TimerSpec) {
+        self.timers.push((node, timer));
+    }
+
+    /// Raises the delay of a store's timers to at least this.
+    pub(crate) fn delay_timers(&mut self, store: StoreId, delay: i64) {
+        let timers = self.timers.iter_mut().filter(|(_, timer)| timer.store == store);
+        timers.for_each(|(_, timer)| timer.delay = timer.delay.max(delay));
+    }
+
+    pub(crate) fn add_clock(&mut self, node: NodeId, clock: Clock) {
+        self.clocks.push((node, clock));
+    }
+
+    /// Checks the topology, and divides it into subtopologies.
+    pub(super) fn finish(mut self) -> Result<Graph> {
+        self.require(!self.nodes.is_empty(), "it reads no topic; begin with `stream` or `table`");
+        self.require(self.timers.len() < Position::FIRST_TOPIC as usize, "it has 1,000 windows, joins and timers");
+        let numbers = Vec::from_iter(BTreeSet::from_iter(self.nodes.iter().map(|node| node.subtopology)));
+        let numbers =
+            Vec::from_iter(self.nodes.iter().map(|node| numbers.partition_point(|it| *it < node.subtopology)));
+        let mut parts = Vec::new();
+        parts.resize_with(numbers.iter().max().map_or(0, |last| last + 1), Subtopology::default);
+        for (index, (node, store)) in self.store_nodes.iter().zip(&mut self.graph.stores).enumerate() {
+            store.subtopology = numbers[node.0];
+            parts[numbers[node.0]].stores.push(StoreId(index));
+            self.nodes[node.0].label += &format!(" [store {}]", store.name);
+        }
+        self.timers.sort_by_key(|(node, _)| *node);
+        for (rank, (node, timer)) in (0..).zip(self.timers.drain(..)) {
+            parts[numbers[node.0]].timers.push(TimerSpec { rank, ..timer });
+        }
+        self.clocks.drain(..).for_each(|(node, clock)| parts[numbers[node.0]].clocks.push(clock));
+        let mut readers = Vec::from_iter(std::mem::take(&mut self.readers));
+        readers.sort_by_key(|(_, readers)| !readers.iter().any(|reader| reader.is_table));
+        for (rank, (topic, readers)) in (Position::FIRST_TOPIC..).zip(readers) {
+            let node = self.nodes.iter().position(|node| node.topic.as_ref() == Some(&topic));
+            parts[numbers[node.expect("each reader has a node")]].inputs.push(self.input(topic, rank, readers));
+        }
+        for (topic, repartition) in &mut self.graph.repartitions {
+            repartition.writer = numbers[self.writers[topic].0];
+        }
+        self.graph.subtopologies = parts;
+        self.connect();
+        self.check_names();
+        self.graph.text = self.text(&numbers);
+        match self.mistakes.is_empty() {
+            true => Ok(self.graph),
+            false => {
+                Err(Error::Config(format!("the topology is wrong: {}", Vec::from_iter(self.mistakes).join("\nand: "))))
+            }
+        }
+    }
+
+    fn input(&self, topic: Str, rank: u32, mut readers: Vec<Reader>) -> Input {
+        let has = |rule: fn(&Rules) -> bool| readers.iter().any(|reader| rule(&reader.rules));
+        let is_source = !self.writers.contains_key(&topic);
+        let is_joined = is_source && self.joined.contains(&topic) && !has(|rules| rules.has_own_partitioner);
+        let is_loaded_first = has(|rules| rules.is_loaded_first);
+        let ahead_max = readers.iter().map(|reader| reader.rules.ahead_max).max();
+        let timestamp = readers.iter_mut().find_map(|reader| reader.timestamp.take());
+        let (readers, mut handlers): (_, Vec<_>) = readers.into_iter().map(|it| (it.read, it.on_malformed)).unzip();
+        let on_malformed = handlers.swap_remove(0);
+        Input { topic, rank, readers, on_malformed, timestamp, ahead_max, is_loaded_first, is_joined }
+    }
+
+    /// Finds the ordered subtopologies, and their components.
+    fn connect(&mut self) {
+        let graph = &mut self.graph;
+        let edge = |(input, reader): (&Input, usize)| Some((graph.repartitioner(&input.topic)?, reader));
+        let edges = Vec::from_iter(graph.inputs().filter_map(edge));
+        let parts = &mut graph.subtopologies;
+        for (index, part) in parts.iter_mut().enumerate() {
+            let merges = part.inputs.len() > 1 || edges.iter().any(|(_, reader)| *reader == index);
+            (part.is_ordered, part.component) = (!part.timers.is_empty() || merges && !part.stores.is_empty(), index);
+        }
+        for &(writer, reader) in edges.iter().cycle().take(2 * edges.len() * parts.len()) {
+            if parts[reader].is_ordered {
+                let component = parts[writer].component.min(parts[reader].component);
+                (parts[writer].is_ordered, parts[writer].has_readers) = (true, true);
+                (parts[writer].component, parts[reader].component) = (component, component);
+            }
+        }
+        let unordered = parts.iter_mut().filter(|part| !part.is_ordered);
+        unordered.flat_map(|part| &mut part.inputs).for_each(|input| input.ahead_max = None);
+    }
+
+    fn check_names(&mut self) {
+        let graph = &self.graph;
+        let metadata_bytes = |part: &Subtopology| {
+            let names =
+                part.stores.iter().map(|id| graph.stores[id.0].name).chain(part.clocks.iter().map(|it| it.store));
+            names.map(|name| name.len() + WORD_BYTES_MAX).sum::<usize>()
+        };
+        let fits = graph.subtopologies.iter().all(|part| metadata_bytes(part) <= METADATA_BYTES_MAX);
+        let topics = graph.inputs().map(|(input, _)| &input.topic).chain(&graph.sinks).chain(graph.internal_topics());
+        let names = BTreeSet::from_iter(topics.cloned().chain([graph.app.as_str().into(), graph.topology_topic()]));
+        self.require(fits, "too many stores are connected; shorten their names, or repartition in between");
+        for name in names.iter().map(Str::as_str) {
+            let is_allowed = |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
+            self.require(
+                (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed),
+                format_args!("{name:?} is no valid name; use up to {NAME_BYTES_MAX} letters, digits, '.', '_' and '-'"),
+            );
+        }
+    }
+
+    fn text(&self, numbers: &[usize]) -> String {
+        let mut text = String::new();
+        for subtopology in 0..self.graph.subtopologies.len() {
+            writeln!(text, "subtopology {subtopology}").expect("a string takes any text");
+            for (number, node) in self.nodes.iter().enumerate().filter(|(number, _)| numbers[*number] == subtopology) {
+                let parents: Vec<String> = node.parents.iter().map(|parent| parent.0.to_string()).collect();
+                let arrow = if parents.is_empty() { "" } else { " <- " };
+                writeln!(text, "  {number}: {}{arrow}{}", node.label, parents.join(", "))
+                    .expect("a string takes any text");
+            }
+        }
+        text
+    }
+
+    /// The operators between a node and the tables before it.
+    fn lineage(&self, node: NodeId) -> String {
+        let of = |feeder: NodeId| match self.store_nodes.iter().position(|node| *node == feeder) {
+            Some(store) => self.graph.stores[store].name.to_owned(),
+            None => format!("{}({})", self.nodes[feeder.0].label, self.lineage(feeder)),
+        };
+        Vec::from_iter(self.feeders(&self.nodes[node.0]).into_iter().map(of)).join(", ")
+    }
+
+    /// The nodes whose records reach this one directly, or through its repartition topic.
+    fn feeders(&self, node: &Node) -> Vec<NodeId> {
+        let parents = node.parents.iter().copied().take(if node.is_lookup { 1 } else { usize::MAX });
+        parents.chain(self.writer_of(node)).collect()
+    }
+
+    fn writer_of(&self, node: &Node) -> Option<NodeId> {
+        self.writers.get(node.topic.as_ref()?).copied()
+    }
+
+    /// Includes the node itself.
+    fn ancestors(&self, node: NodeId, parents: impl Fn(&Node) -> Vec<NodeId>) -> BTreeSet<NodeId> {
+        let (mut found, mut next) = (BTreeSet::from([node]), vec![node]);
+        while let Some(node) = next.pop() {
+            next.extend(parents(&self.nodes[node.0]).into_iter().filter(|parent| found.insert(*parent)));
+        }
+        found
+    }
+
+    fn push(&mut self, node: Node) -> NodeId {
+        self.nodes.push(node);
+        NodeId(self.nodes.len() - 1)
+    }
+}

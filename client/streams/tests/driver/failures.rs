@@ -1,0 +1,146 @@
+//! Errors name the record or window that has failed, and there is a way past it.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use kauri_streams::{
+    BoxError, Codec, Error, Json, MINUTE, Record, Store, Subject, TestDriver, Topic, Topology, Tumbling, Windowed,
+    Within,
+};
+
+const A: Topic<String, u64> = Topic::new("a");
+const B: Topic<String, u64> = Topic::new("b");
+const OUT: Topic<String, u64> = Topic::new("out");
+const WINDOWS: Store<Windowed<String>, u64> = Store::new("windows");
+const TABLE: Store<String, u64> = Store::new("table");
+
+fn pairs<K>(records: Vec<Record<K, u64>>) -> Vec<(K, u64)> {
+    records.into_iter().map(|record| (record.key, record.value)).collect()
+}
+
+#[test]
+fn the_dead_letter_of_an_unmatched_record_is_that_record() {
+    let mut test = TestDriver::new(|t| {
+        let (within, stores) = (Within::of(MINUTE), (TABLE, Store::<String, u64>::new("right")));
+        let paid = t.stream(A).left_join_within(t.stream(B), within, stores, |_, paid| paid.copied().ok_or("unpaid"));
+        paid.or_dead_letter("unpaid").to(OUT);
+    });
+    test.send(A, "one", 1).send(A, "two", 2).at(70_000).send(A, "three", 3).send(B, "three", 3);
+    assert_eq!(pairs(test.receive(Topic::<String, u64>::new("unpaid"))), [("one".into(), 1), ("two".into(), 2)]);
+}
+
+#[test]
+fn a_window_that_fails_is_named_and_can_be_left_out_alone() {
+    let run = |rule: &dyn Fn(&Topology)| {
+        let mut test = TestDriver::new(|t| {
+            rule(t);
+            let sums = t.stream(A).window(Tumbling::of(MINUTE)).reduce(WINDOWS, |sum, value| sum + value);
+            sums.on_close().map(|window, sum| (window.key, 100 / sum)).to(OUT);
+        })
+        .schedule(0);
+        test.send(A, "bad", 0).send(A, "fine", 50).at(60_000).send(A, "good", 5).at(120_000).send(A, "good", 5);
+        test.run().map(|()| test)
+    };
+    let Err(Error::Timer { store, what, id, .. }) = run(&|_| {}) else { panic!("the division by zero passes") };
+    assert_eq!((&*store, &*what), ("windows", "the window from 0 to 60000 of key \"bad\""));
+    let expected = [("fine".to_owned(), 2), ("good".to_owned(), 20)];
+    assert_eq!(pairs(run(&|t| t.skip(&id)).unwrap().receive(OUT)), expected);
+    let mut test = run(&|t| t.or_dead_letter("failed")).unwrap();
+    assert_eq!(pairs(test.receive(OUT)), expected);
+    let window = Windowed { key: "bad".to_owned(), start: 0, end: 60_000 };
+    assert_eq!(pairs(test.receive(Topic::<Windowed<String>, u64>::new("failed"))), [(window, 0)]);
+}
+
+#[test]
+fn an_entry_that_outgrows_a_record_follows_the_rule_of_the_topology() {
+    const TEXTS: Topic<String, String> = Topic::new("texts");
+    let mut test = TestDriver::new(|t| {
+        t.or_dead_letter("failed");
+        drop(t.stream(TEXTS).reduce(Store::<String, String>::new("all"), |all, text| all + &text));
+    });
+    for _ in 0..3 {
+        test.send(TEXTS, "k", "x".repeat(500_000));
+    }
+    assert_eq!((test.metrics().processed, test.metrics().dead_letters), (3, 1));
+}
+
+#[test]
+fn two_branches_of_one_table_meet_in_one_change() {
+    let mut test = TestDriver::new(|t| {
+        let net = t.table(A, TABLE);
+        let gross = net.clone().join(net.map_values(|net| net / 10), |net, tax| net + tax);
+        let groups = gross.group_by::<String, u64>("all", |_, gross| ("all".to_owned(), gross));
+        let sum = Store::<String, u64>::new("sum");
+        groups.aggregate(sum, 0, |sum, _, it| sum + it, |sum, _, it| sum - it).updates().to(OUT);
+    });
+    test.send(A, "k", 100).delete(A, "k");
+    assert_eq!(pairs(test.receive(OUT)), [("all".into(), 110), ("all".into(), 0)]);
+}
+
+#[test]
+fn a_key_in_another_partition_stops_a_join_unless_the_partitioner_is_declared() {
+    let send = |table| {
+        let mut test = TestDriver::new(|t| t.stream(A).join(t.table(table, TABLE), |a, _| a).to(OUT)).partitions(2);
+        test.in_partition(1 - kauri_client::partition_of_key(b"k", 2)).try_send(B, Record::new("k".into(), 1, 0))
+    };
+    assert!(send(B).unwrap_err().to_string().starts_with("topic b is joined by key, but"));
+    assert_eq!(send(B.own_partitioner()), Ok(()));
+}
+
+#[test]
+fn json_keeps_floats_exactly_and_refuses_those_that_it_lacks() {
+    const FLOATS: Topic<u64, f64> = Topic::new("floats");
+    const STORED: Store<u64, Json<Vec<Option<f64>>>> = Store::new("stored");
+    let mut test = TestDriver::new(|t| drop(t.stream(FLOATS).map_values(|it| vec![Some(it)]).table(STORED)));
+    for (key, value) in (1..=1000).map(|key| (key, key as f64 / 7.0 * 1.1)) {
+        assert_eq!(test.send(FLOATS, key, value).view(STORED).get(&key), Ok(Some(vec![Some(value)])));
+    }
+    let error = test.try_send(FLOATS, Record::new(1, f64::NAN, 0)).unwrap_err();
+    assert!(error.to_string().contains("JSON has no number NaN"), "{error}");
+}
+
+/// The first byte of a value, once its registry is up.
+struct FirstByte(&'static AtomicBool);
+
+impl Codec for FirstByte {
+    type Item = u64;
+
+    fn encode(&self, _: Subject<'_>, _: &u64, _: &mut Vec<u8>) -> Result<(), BoxError> {
+        Err("it only reads".into())
+    }
+
+    fn decode(&self, subject: Subject<'_>, bytes: &[u8]) -> Result<u64, BoxError> {
+        let down = || Error::Retry(format!("no schema for {} yet", subject.topic));
+        if self.0.load(Ordering::Relaxed) { Ok(bytes[0].into()) } else { Err(down().into()) }
+    }
+}
+
+#[test]
+fn a_codec_that_waits_skips_nothing_and_one_that_panics_has_met_a_malformed_record() {
+    static IS_UP: AtomicBool = AtomicBool::new(false);
+    let topic = Topic::<String, FirstByte>::new("a").or_skip();
+    assert!(Topology::describe(|t| t.stream(topic).to(OUT)).contains("the codec FirstByte for a has no value"));
+    for topic in [topic, topic.timestamp_by(|_| 0)] {
+        IS_UP.store(false, Ordering::Relaxed);
+        let mut test = TestDriver::new(|t| t.stream(topic.values(FirstByte(&IS_UP))).to(OUT));
+        test.send(Topic::<String, String>::new("a"), "k", "").send(Topic::<String, String>::new("a"), "k", "A");
+        assert_eq!((test.receive(OUT), test.metrics().retrying), (vec![], Some("no schema for a yet".into())));
+        IS_UP.store(true, Ordering::Relaxed);
+        assert_eq!((pairs(test.receive(OUT)), test.metrics().skipped), (vec![("k".into(), 65)], 1));
+    }
+}
+
+#[test]
+fn process_has_several_stores_and_knows_its_record() {
+    const OFFSETS: Store<(String, bool), i64> = Store::new("offsets");
+    let mut test = TestDriver::new(|t| {
+        let noted = t.stream(A).process(TABLE, |context, key, _| {
+            let offset = context.origin().ok_or("a record has an origin")?.offset;
+            Ok(context.store(OFFSETS)?.put(&(key, true), &offset)?)
+        });
+        noted.with_store(OFFSETS).without_outputs();
+        t.stream(A).with_metadata().map_values(|(_, metadata)| metadata.timestamp as u64).to(OUT);
+    });
+    test.send(A, "k", 0).at(9).send(A, "k", 0);
+    assert_eq!(test.view(OFFSETS).get(&("k".into(), true)), Ok(Some(1)));
+    assert_eq!(pairs(test.receive(OUT)), [("k".into(), 0), ("k".into(), 9)]);
+}

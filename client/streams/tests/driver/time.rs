@@ -1,0 +1,171 @@
+//! Results behind repartitions and delays, against plain expectations; quiet partitions, stragglers and wrong times.
+
+use kauri_streams::{
+    Error, HOUR, Json, MINUTE, Record, SECOND, Store, Stream, TestDriver, Topic, Topology, Tumbling, Windowed, Within,
+};
+
+const A: Topic<String, String> = Topic::new("a");
+const B: Topic<String, String> = Topic::new("b");
+const OUT: Topic<String, String> = Topic::new("out");
+const COUNTS: Topic<Windowed<String>, u64> = Topic::new("counts");
+const WINDOWS: Store<Windowed<String>, u64> = Store::new("windows");
+const TABLE: Store<String, String> = Store::new("table");
+const SIDES: (Store<String, String>, Store<String, String>) = (Store::new("left"), Store::new("right"));
+
+fn moved(t: &Topology) -> Stream<String, String> {
+    t.stream(A).map(|key, value| (value, key)).repartition::<String, String>("moved")
+}
+
+/// Four partitions under each of some schedules.
+fn drivers(topology: impl Fn(&Topology)) -> impl Iterator<Item = TestDriver> {
+    (0..3).map(move |seed| TestDriver::new(&topology).partitions(4).schedule(seed))
+}
+
+fn values(test: &mut TestDriver) -> Vec<String> {
+    test.receive(OUT).into_iter().map(|record| record.value).collect()
+}
+
+#[test]
+fn a_window_behind_a_repartition_counts_a_whole_backlog() {
+    for mut test in drivers(|t| moved(t).window(Tumbling::of(MINUTE)).count(WINDOWS).on_close().to(COUNTS)) {
+        for number in 0..=1_200 {
+            test.at(number * 500).send(A, format!("user {number}"), format!("page {}", number % 9));
+        }
+        assert_eq!(test.receive(COUNTS).iter().map(|record| record.value).sum::<u64>(), 1_200);
+        assert_eq!((test.metrics().late, test.metrics().stragglers), (0, 0));
+    }
+}
+
+#[test]
+fn a_sale_gets_the_price_of_its_time_whichever_side_is_repartitioned() {
+    let pair = |round: String, price: Option<String>| format!("{}", Some(round) == price);
+    let stream = |t: &Topology| {
+        let sales = t.stream(A).repartition::<String, String>("sales");
+        sales.left_join(t.table(B, TABLE), pair).to(OUT);
+    };
+    let table = |t: &Topology| {
+        let prices = t.stream(B).repartition::<String, String>("prices").table(TABLE);
+        t.stream(A).left_join(prices, pair).to(OUT);
+    };
+    for mut test in drivers(stream).chain(drivers(table)) {
+        for (round, item) in (0..20).flat_map(|round| (0..10).map(move |item| (round, item.to_string()))) {
+            test.at(round * 1000).send(B, &*item, round.to_string()).at(round * 1000 + 500).send(
+                A,
+                item,
+                round.to_string(),
+            );
+        }
+        assert_eq!(values(&mut test), ["true"; 200]);
+    }
+}
+
+#[test]
+fn a_paid_order_behind_a_repartition_is_not_reported_as_unpaid() {
+    let paid = |_: &String, payment: Option<&String>| payment.is_some().to_string();
+    for mut test in drivers(|t| moved(t).left_join_within(t.stream(B), Within::of(MINUTE), SIDES, paid).to(OUT)) {
+        for order in 0..300 {
+            test.at(order * 1800).send(A, format!("shop {order}"), order.to_string());
+            test.at(order * 1800 + 1000).send(B, order.to_string(), "paid");
+        }
+        assert_eq!(values(&mut test), ["true"; 300]);
+    }
+}
+
+#[test]
+fn a_window_and_a_table_wait_for_the_unmatched_records_of_a_join() {
+    const PRICES: Topic<String, String> = Topic::new("prices");
+    let mut test = TestDriver::new(|t| {
+        let orders = t.stream(A).left_join_within(t.stream(B), Within::of(MINUTE * 5), SIDES, |order, _| order.clone());
+        orders.clone().window(Tumbling::of(MINUTE)).count(WINDOWS).on_close().to(COUNTS);
+        orders.join(t.table(PRICES, TABLE), |order, price| (order == price).to_string()).to(OUT);
+    });
+    for order in 0..600 {
+        let key = (order % 100).to_string();
+        test.at(order * 6_000).send(PRICES, &*key, order.to_string()).send(A, &*key, order.to_string());
+        if order % 2 == 0 {
+            test.at(order * 6_000 + 1).send(B, &*key, "paid");
+        } else {
+            test.at(order * 6_000 + 1).send(PRICES, &*key, "a later price");
+        }
+    }
+    test.at(10_000_000).send(B, "end", "");
+    assert_eq!(test.receive(COUNTS).iter().map(|record| record.value).sum::<u64>(), 600);
+    assert_eq!((values(&mut test), test.metrics().late), (vec!["true".to_owned(); 600], 0));
+}
+
+#[test]
+fn a_record_after_a_long_silence_is_counted_as_a_straggler_also_after_a_restart() {
+    let topology = |t: &Topology| moved(t).window(Tumbling::of(SECOND)).count(WINDOWS).on_close().to(COUNTS);
+    let mut test = TestDriver::new(topology).partitions(2).schedule(1);
+    test.in_partition(0).at(100).send(A, "ann", "page").at(5_000).send(A, "ann", "page");
+    assert_eq!(test.receive(COUNTS).len(), 1, "the quiet partition follows the other");
+    test.restart().in_partition(1).at(200).send(A, "bob", "page");
+    assert_eq!(test.receive(COUNTS), []);
+    assert_eq!((test.metrics().stragglers, test.metrics().late), (1, 1));
+}
+
+#[test]
+fn metrics_name_the_source_partition_that_holds_time_back() {
+    let mut test = TestDriver::new(|t| {
+        let waiting = t.stream(A).process_values(TABLE, |context, _, value| {
+            context.send(value);
+            if context.timestamp() > 0 { Err(Error::Retry("the registry is down".into()).into()) } else { Ok(()) }
+        });
+        drop(waiting.outputs().repartition::<String, String>("again").window(Tumbling::of(SECOND)).count(WINDOWS));
+    })
+    .partitions(3)
+    .schedule(0);
+    test.in_partition(0).at(0).send(A, "ann", "").in_partition(2).at(7).send(A, "bob", "").run().unwrap();
+    let (metrics, watermark) = (test.metrics(), test.metrics().watermark.unwrap());
+    assert_eq!((&*watermark.topic, watermark.partition, watermark.time), ("a", 2, 7));
+    assert_eq!(metrics.retrying.as_deref(), Some("the registry is down"));
+}
+
+#[test]
+fn a_time_far_ahead_of_the_kafka_timestamp_is_malformed_and_closes_nothing() {
+    const TIMED: Topic<String, Json<i64>> = Topic::new("timed").timestamp_by(|time: &i64| *time);
+    const NOW: i64 = 1_800_000_000_000;
+    let count =
+        |topic| move |t: &Topology| t.stream(topic).window(Tumbling::of(MINUTE)).count(WINDOWS).on_close().to(COUNTS);
+    let error = TestDriver::new(count(TIMED)).try_send(TIMED, Record::new("k".into(), NOW * 1000, NOW)).unwrap_err();
+    assert!(error.to_string().contains("ms ahead of its Kafka timestamp"), "{error}");
+    let mut test = TestDriver::new(count(TIMED.or_skip()));
+    for time in [NOW, NOW * 1000, NOW + 1, NOW + 60_000] {
+        test.send(TIMED, "k", time);
+    }
+    assert_eq!((test.receive(COUNTS)[0].value, test.metrics().skipped, test.metrics().late), (2, 1, 0));
+}
+
+#[test]
+fn a_table_that_is_loaded_first_precedes_older_events() {
+    for mut test in drivers(|t| t.stream(A).join(t.table(B.load_first(), TABLE), |_, row| row).to(OUT)) {
+        for key in (0..100).map(|key| key.to_string()) {
+            test.at(9_000_000).send(B, &*key, "row").delete(B, "gone").at(5).send(A, key, "event");
+        }
+        assert_eq!((values(&mut test).len(), test.metrics().stragglers), (100, 0));
+    }
+}
+
+#[test]
+fn an_entry_expires_after_its_last_write_and_leaves_its_group() {
+    const TOTAL: Topic<String, u64> = Topic::new("total");
+    let mut test = TestDriver::new(|t| {
+        let online = t.table(A, TABLE.expire_after(HOUR));
+        let groups = online.group_by::<String, bool>("all", |_, _| ("all".to_owned(), true));
+        groups.count(Store::<String, u64>::new("count")).updates().to(TOTAL);
+    });
+    let hours = |hours: f64| (hours * 3_600_000.0) as i64;
+    test.send(A, "ann", "").send(A, "bob", "").at(hours(0.5)).send(A, "ann", "").restart();
+    test.at(hours(1.2)).send(A, "cat", "").at(hours(1.5)).send(A, "cat", "");
+    assert_eq!(Vec::from_iter(test.receive(TOTAL).iter().map(|record| record.value)), [1, 2, 2, 1, 2, 1, 1]);
+    assert_eq!(test.view(TABLE).range(..).count(), 1);
+}
+
+#[test]
+#[should_panic(expected = "the results depend on the schedule")]
+fn a_function_with_hidden_state_fails_the_check_of_schedules() {
+    let calls = std::sync::atomic::AtomicU64::new(0);
+    let number = move |_| calls.fetch_add(1, std::sync::atomic::Ordering::Relaxed).to_string();
+    let mut test = TestDriver::new(|t| moved(t).map_values(number).to(OUT)).partitions(2);
+    test.send(A, "ann", "page").check_schedules(0..2);
+}
