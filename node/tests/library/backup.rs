@@ -114,3 +114,24 @@ async fn a_restore_names_what_its_own_cluster_has_removed_and_adds_it_only_to_an
         assert_eq!(named.count(), 1 - quotas, "{:?}", plan.warnings);
     }
 }
+
+#[tokio::test]
+async fn a_backup_of_an_unfinished_restore_says_so_and_lets_no_older_one_expire() {
+    let ((_cluster, client), store) = (start().await, Memory::default());
+    client.send("orders", "one").await.unwrap();
+    store.back_up(&client, 1).await;
+    client.admin().delete_topic("orders").await.unwrap();
+    let destination = Destination::new(&client);
+    let repository = Repository::new(&store, destination.admin(), TIMEOUT);
+    let plan = repository.plan(&destination, &RestoreOptions::default()).await.unwrap();
+    let objects = store.0.borrow().clone();
+    store.0.borrow_mut().retain(|name, _| !name.starts_with("data/"));
+    assert!(repository.restore(&destination, &plan, &|_| {}).await.is_err());
+    store.0.borrow_mut().extend(objects);
+
+    let (source, keep) = (Source::new(&client, SourceOptions::default()), Some(Duration::ZERO));
+    let options = CreateOptions { keep, ..CreateOptions::default() };
+    let created = repository.create(&source, 2, &options, pending(), &|_| {}).await.unwrap();
+    assert!(created.catalog.limits.iter().any(|limit| limit.starts_with("topic orders was being restored")));
+    assert_eq!(repository.backups().await.unwrap().len(), 2);
+}

@@ -109,6 +109,8 @@ struct Progress {
     partitions_done: usize,
     /// Whether there are objects that no stored catalog names.
     is_unsaved: bool,
+    /// An older backup has more of some topic, so this run lets none expire.
+    has_unfinished_restore: bool,
     /// `None` while a checkpoint is being written.
     checkpoint_due: Option<Monotonic>,
     /// The last catalog whose write has begun, and the last whose write has succeeded.
@@ -184,15 +186,13 @@ impl Backup<'_> {
         let (cluster_id, topics) = (source.cluster_id().await?, source.current_topics(pattern).await?);
         // Before the cut, so that no inherited copy is ahead of it.
         let topics = self.inherit(&cluster_id, &topics).await?;
-        for name in source.unfinished_copies().await.iter().filter(|name| pattern.matches(name)) {
-            self.warn(&format!("topic {name} is a mirror or an unfinished restore, and may lack records"));
-        }
         if topics.is_empty() {
             self.warn(&format!("the cluster has no topic that matches {pattern} and that this login sees"));
         }
         let continues_by_name =
             topics.iter().any(|it| it.topic.id.is_zero() && it.partitions.iter().any(|copy| copy.position.end > 0));
         self.catalog.replace(Catalog { cluster_id, pattern: pattern.to_string().into(), topics, ..Catalog::default() });
+        self.note_unfinished_copies().await?;
         if continues_by_name {
             let limit = "the cluster's topics have no ids, so one that was deleted and created again may be mixed with \
                          its earlier copy; a backup with --full rules that out";
@@ -238,6 +238,8 @@ impl Backup<'_> {
             let partitions = cut.topics[&topic.name].1.len().try_into().expect("a partition count fits into an i32");
             continued(Topic { partitions, ..Topic::clone(topic) }, earlier.remove(&topic.id))
         }));
+        // A restore may have begun since the start of the run.
+        self.note_unfinished_copies().await?;
         self.read_settings().await?;
         self.catalog.borrow_mut().groups.clone_from(&cut.groups);
         self.copy_partitions(Some(cut), |_| true).await?;
@@ -283,6 +285,24 @@ impl Backup<'_> {
             let is_same = |it: &TopicCopy| it.topic.name == topic.name && it.topic.partitions >= topic.partitions;
             if !self.catalog.borrow().topics.iter().any(is_same) {
                 self.add_limit(format!("topic {} got partitions during the run, which this backup lacks", topic.name));
+            }
+        }
+        Ok(())
+    }
+
+    async fn note_unfinished_copies(&self) -> Result<()> {
+        for (name, origin) in self.source.unfinished_copies().await? {
+            let is_restore = origin.starts_with(super::restore::SOURCE_PREFIX);
+            let limit = match is_restore {
+                true => format!(
+                    "topic {name} was being restored, so this backup may lack its records and offsets; use --backup to restore an earlier one"
+                ),
+                false => format!("topic {name} was a mirror, so this backup may lack records of its source"),
+            };
+            if self.options.topics.matches(&name) && !self.catalog.borrow().limits.iter().any(|known| *known == *limit)
+            {
+                self.update(|progress| progress.has_unfinished_restore |= is_restore);
+                self.add_limit(limit);
             }
         }
         Ok(())
@@ -556,7 +576,9 @@ impl Backup<'_> {
         self.save(State::Complete).await?;
         let catalog = self.catalog.take();
         let hidden_of = async |names: Vec<Str>| Ok(self.source.hidden_topics(&names).await?);
-        let expired = self.repository.expire(self.run, &catalog, self.options, hidden_of, self.on_progress).await;
+        let keep = self.options.keep.filter(|_| !self.progress.get().has_unfinished_restore);
+        let options = CreateOptions { keep, ..self.options.clone() };
+        let expired = self.repository.expire(self.run, &catalog, &options, hidden_of, self.on_progress).await;
         let expired = expired.map_err(|error| self.warn(&format!("old backups and objects stay for now: {error}")));
         let uploaded_bytes = self.progress.get().uploaded_bytes;
         Ok(Created { backup: self.run, catalog, uploaded_bytes, expired: expired.unwrap_or_default() })

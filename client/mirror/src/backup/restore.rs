@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Precedes a backup's id where a mirror has the id of its source cluster.
-const SOURCE_PREFIX: &str = "backup:";
+pub(super) const SOURCE_PREFIX: &str = "backup:";
 /// How long new topics wait for enough nodes. A cluster that has just started responds before all have registered.
 const REGISTRATION_WAIT: Duration = Duration::from_secs(10);
 const IMPORT_BYTES: usize = 4 << 20;

@@ -140,10 +140,13 @@ impl Source {
         Ok(found.into_iter().filter_map(configured).collect())
     }
 
-    /// The topics that are still being copied into this cluster, if it tells.
-    pub(crate) async fn unfinished_copies(&self) -> Vec<Str> {
-        let mirrors = mirrors_of(&self.admin).await.unwrap_or_default().into_values();
-        mirrors.filter(|mirror| mirror.state != PROMOTED).map(|mirror| mirror.name).collect()
+    /// The topics that are still being copied into this cluster, if it tells, each with the id of its source.
+    pub(crate) async fn unfinished_copies(&self) -> Result<Vec<(Str, Str)>> {
+        let mirrors = match mirrors_of(&self.admin).await {
+            Err(error) if error.is_retriable() => return Err(Error::source("listing mirror topics")(error)),
+            mirrors => mirrors.unwrap_or_default().into_values(),
+        };
+        Ok(mirrors.filter(|it| it.state != PROMOTED).map(|it| (it.name, it.source_cluster_id)).collect())
     }
 
     /// Selects the topics that the login may not describe. Brokers omit them from lists, even if they exist.
