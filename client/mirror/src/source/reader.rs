@@ -208,7 +208,7 @@ impl Reader {
         let is_compacted = self.topic.has_policy("compact");
         let mut batches = FetchedBatches::new(data.records.unwrap_or_default().to_bytes()).converted(WRAPPER_BYTES_MAX);
         match batches.find(|it| !it.as_ref().is_ok_and(|it| it.header().last_offset() < copied.last_offset())) {
-            Some(Ok(found)) if found.validate_crc().is_ok() && contradicts(found.header(), &copied, is_compacted) => {
+            Some(Ok(found)) if found.validate_crc().is_ok() && contradicts(found.header(), &copied) => {
                 let reason = format!("the source has other records than the copy at offset {}", copied.last_offset());
                 self.link = LeaderState::Stopped(Stop::Diverged(reason));
             }
@@ -327,7 +327,7 @@ impl Reader {
 
 /// Whether the source's first batch that reaches the last offset of `copied` shows that the two logs differ there.
 /// Replicas compact at different times, so either batch may be the compacted one.
-fn contradicts(found: &BatchHeader, copied: &BatchHeader, is_compacted: bool) -> bool {
+fn contradicts(found: &BatchHeader, copied: &BatchHeader) -> bool {
     let is_wrapper = |it: &BatchHeader| {
         it.partition_leader_epoch < 0 && !matches!(it.attributes.compression(), Ok(Compression::None))
     };
@@ -335,7 +335,11 @@ fn contradicts(found: &BatchHeader, copied: &BatchHeader, is_compacted: bool) ->
         false
     } else if (found.base_offset, found.last_offset()) != (copied.base_offset, copied.last_offset()) {
         // Compaction keeps the offsets of a batch, but narrows those of a compressed message of format 0 or 1.
-        !(is_compacted && is_wrapper(found) && is_wrapper(copied))
+        // The topic's policy tells nothing, because it may have changed since.
+        let is_within = |one: &BatchHeader, other: &BatchHeader| {
+            one.base_offset >= other.base_offset && one.last_offset() <= other.last_offset()
+        };
+        !(is_wrapper(found) && is_wrapper(copied) && (is_within(found, copied) || is_within(copied, found)))
     } else if found.is_rewritten() || copied.is_rewritten() {
         found.producer != copied.producer
     } else {
@@ -519,12 +523,13 @@ pub(crate) mod tests {
         let thinned = BatchHeader { record_count: 1, checksum: 1, ..whole };
         let stamped = BatchHeader { attributes: Attributes(0x40), checksum: 1, ..whole };
         for rewritten in [thinned, stamped] {
-            assert!(!contradicts(&rewritten, &whole, true) && !contradicts(&whole, &rewritten, true));
-            assert!(contradicts(&BatchHeader { producer: Producer::default(), ..rewritten }, &whole, true));
+            assert!(!contradicts(&rewritten, &whole) && !contradicts(&whole, &rewritten));
+            assert!(contradicts(&BatchHeader { producer: Producer::default(), ..rewritten }, &whole));
         }
         let wrapper = BatchHeader { partition_leader_epoch: -1, attributes: Attributes(1), ..whole };
         let narrowed = BatchHeader { base_offset: 12, last_offset_delta: 0, record_count: 1, checksum: 1, ..wrapper };
-        assert!(!contradicts(&narrowed, &wrapper, true) && contradicts(&narrowed, &wrapper, false));
+        assert!(!contradicts(&narrowed, &wrapper));
+        assert!(contradicts(&BatchHeader { last_offset_delta: 1, ..narrowed }, &wrapper));
     }
 
     #[test]
