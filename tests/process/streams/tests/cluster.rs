@@ -451,7 +451,7 @@ async fn an_owner_keeps_its_task_until_the_next_one_has_restored_it() {
     let (_cluster, kauri) = cluster(2).await;
     let first = App::new("app", count).start(&kauri).await.unwrap();
     send(&kauri, 0..KEYS).await;
-    until(async || first.metrics().processed == KEYS.into()).await;
+    until(async || first.metrics().processed == u64::from(KEYS)).await;
     let second = App::new("app", count).start(&kauri).await.unwrap();
     until(async || first.metrics().tasks == 1).await;
     assert!(second.metrics().restored > 10_000);
