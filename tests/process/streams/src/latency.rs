@@ -19,7 +19,7 @@ pub(crate) async fn run() -> kauri_streams::Result<()> {
     for name in ["stateless", "ordered", "quiet-table"] {
         let delays = measure(&kauri, name).await?;
         let (median, p99) = (delays[delays.len() / 2], delays[delays.len() * 99 / 100]);
-        println!("{name:12} median {median:.0?}, p99 {p99:.0?}");
+        println!("{name:12} median {} ms, p99 {} ms", median.as_millis(), p99.as_millis());
         medians.push(median);
     }
     let added = medians[1].saturating_sub(medians[0]);
@@ -57,14 +57,14 @@ async fn measure(kauri: &Client, name: &str) -> kauri_streams::Result<Vec<Durati
             tokio::time::sleep_until((began + Duration::from_millis(number)).into()).await;
             drop(kauri.send(input.name(), input.encode(number, began.elapsed().as_micros() as u64)?).enqueue().await?);
         }
-        Ok(())
+        Ok::<_, kauri_streams::Error>(())
     };
     let read = async {
         for number in 0..RECORDS {
             let sent = output.decode(&results.next().await.ok_or(kauri_client::Error::Closed)??)?.value;
             delays.extend((number >= RECORDS / 5).then(|| began.elapsed() - Duration::from_micros(sent)));
         }
-        kauri_streams::Result::Ok(())
+        Ok::<_, kauri_streams::Error>(())
     };
     tokio::try_join!(write, read)?;
     tokio::try_join!(instances.0.close(), instances.1.close())?;
