@@ -3,7 +3,8 @@
 //! Each side stores its records under `RECORDS, bucket, key length, key, timestamp, number`. A bucket is as long as the
 //! window, so a search reads two ranges at most, and expiry deletes from the front. A left join also stores each record
 //! without a match under `UNMATCHED, timestamp, key, number`. The left store's number is that of the last record, and
-//! keeps equal keys and timestamps apart. Invariant: a record without a match is sent once, or matched.
+//! keeps equal keys and timestamps apart. The right one's is that record's time, which so survives a tool that sets the
+//! offsets. Invariant: a record without a match is sent once, or matched.
 
 use std::{sync::Arc, time::Duration};
 
@@ -205,7 +206,9 @@ impl<KC: Codec<Item: Clone>, VC: Codec, WC: Codec, R, F: Fn(&VC::Item, Option<&W
         key: &[u8],
         record: &Record<KC::Item, C::Item>,
     ) -> Result<Option<i64>> {
-        let (at, oldest) = (record.timestamp, self.oldest(state));
+        let time = state.store(self.right.id).number()?.max(state.time());
+        state.store(self.right.id).set_number(time);
+        let (at, oldest) = (record.timestamp, self.oldest(state)?);
         for store in [self.left.id, self.right.id] {
             for _ in 0..EXPIRED_MAX {
                 let expired = state.store(store).first(RECORDS)?.filter(|(bucket, _)| *bucket < self.bucket(oldest));
@@ -213,7 +216,7 @@ impl<KC: Codec<Item: Clone>, VC: Codec, WC: Codec, R, F: Fn(&VC::Item, Option<&W
                 state.store(store).put(key, None);
             }
         }
-        state.counts.late += u64::from(at < state.time() - self.wait);
+        state.counts.late += u64::from(at < time - self.wait);
         if at < oldest {
             return Ok(None);
         }
@@ -231,7 +234,7 @@ impl<KC: Codec<Item: Clone>, VC: Codec, WC: Codec, R, F: Fn(&VC::Item, Option<&W
         key: &[u8],
         at: i64,
     ) -> Result<Vec<Kept<C::Item>>> {
-        let (first, last) = (self.oldest(state).max(at - self.difference), at + self.difference);
+        let (first, last) = (self.oldest(state)?.max(at - self.difference), at + self.difference);
         let mut matches = Vec::new();
         for bucket in self.bucket(first)..=self.bucket(last) {
             let range = KeyRange::between(record_key(bucket, key, first), record_key(bucket, key, last + 1));
@@ -244,9 +247,9 @@ impl<KC: Codec<Item: Clone>, VC: Codec, WC: Codec, R, F: Fn(&VC::Item, Option<&W
         Ok(matches)
     }
 
-    /// The least timestamp that is still kept.
-    fn oldest(&self, state: &State) -> i64 {
-        (state.time() - self.difference - self.wait).max(0)
+    /// The least timestamp that is still kept, once the running step's record is inserted.
+    fn oldest(&self, state: &mut State) -> Result<i64> {
+        Ok((state.store(self.right.id).number()? - self.difference - self.wait).max(0))
     }
 
     /// The start of the bucket that holds a timestamp, in units of its length.

@@ -2,7 +2,7 @@
 //!
 //! A window's key in the store is its [`Windowed`] key, which sorts by the end. A session store also lists the windows
 //! of each key under [`SESSIONS`]. Invariant: a window is sent to `on_close` in the step that deletes it. The store's
-//! number is the end of the last such window, so none opens again, even after the grace was raised or offsets were set.
+//! number is the last end that has closed, so none opens again, even after the grace was raised or offsets were set.
 
 use std::{collections::BTreeSet, fmt, marker::PhantomData, sync::Arc, time::Duration};
 
@@ -225,7 +225,7 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, TimeWindows> {
         let operator = format!("aggregate in windows of {size} ms every {step} ms");
         let (windows, open) = Windows::new(&stream, (label, &operator), store, grace, false);
         stream.feed(&windows.updates, move |state, record, next| {
-            let (store, closed_end) = (&open.store, open.closed_end(state)?);
+            let (store, closed_end) = (&open.store, open.closed_end(state, size, step)?);
             let first = (record.timestamp - size + step).max(0) / step * step;
             for start in (first..=record.timestamp).step_by(step as usize).filter(|start| start + size > closed_end) {
                 let window = Windowed { key: record.key.clone(), start, end: start + size };
@@ -304,7 +304,7 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, Session> {
             let is_near = |(end, start): &(i64, i64)| *end >= at - gap && *start <= at + gap;
             let (near, mut others): (Sessions, Sessions) = open.sessions(state, &list)?.into_iter().partition(is_near);
             let merged = near.iter().fold((at, at), |(end, start), near| (end.max(near.0), start.min(near.1)));
-            if merged.0 <= open.closed_end(state)? {
+            if merged.0 <= open.closed_end(state, 0, 1)? {
                 state.counts.late += 1;
                 return late(state, record);
             }
@@ -396,9 +396,13 @@ struct Open<KC: Codec, AC: Codec> {
 }
 
 impl<KC: Codec, AC: Codec> Open<KC, AC> {
-    /// The windows up to this end have closed.
-    fn closed_end(&self, state: &mut State) -> Result<i64> {
-        Ok(state.store(self.store.id).number()?.max(state.time() - self.delay))
+    /// The windows up to this end have closed. Ends lie at `first`, and then at every `step`.
+    fn closed_end(&self, state: &mut State, first: i64, step: i64) -> Result<i64> {
+        let by_time = first + (state.time() - self.delay - first).div_euclid(step) * step;
+        let overlay = state.store(self.store.id);
+        let closed_end = overlay.number()?.max(by_time);
+        overlay.set_number(closed_end);
+        Ok(closed_end)
     }
 
     /// Forgets a window that was deleted, and sends its value unless that is skipped.
