@@ -52,7 +52,8 @@ impl Host<'_> {
     fn leader_context<'a>(&'a self, now: Now, pace: &'a Pace) -> LeaderContext<'a> {
         let (agreed_wall, has_full_disk) = (self.network.agreed_wall(now), self.replicas.has_full_disk());
         let (config, image, replicas) = (self.config, self.cluster.image(), &*self.replicas);
-        LeaderContext { now, agreed_wall, config, image, has_full_disk, replicas, pace }
+        let image_as_of = self.cluster.controller_client().current_as_of(image.version());
+        LeaderContext { now, agreed_wall, config, image, image_as_of, has_full_disk, replicas, pace }
     }
 }
 
@@ -132,7 +133,7 @@ impl Coordinators {
             |id| host.replicas[&id].machine.coordinator().expect("a coordinator's group has a coordinator state");
         let entries = self.runtime.poll(&context, state_of);
         self.queue_entries(host, entries);
-        self.collect_share_orders();
+        self.collect_share_orders(host, now);
     }
 
     fn wake_coordinator_requests(&mut self, waits: &mut Waits) {

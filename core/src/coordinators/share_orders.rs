@@ -12,6 +12,7 @@ use crate::{
         runtime::Caller,
     },
     ids::GroupId,
+    time::Now,
 };
 
 impl Coordinators {
@@ -20,10 +21,15 @@ impl Coordinators {
         std::mem::take(&mut self.share_orders)
     }
 
-    pub(super) fn collect_share_orders(&mut self) {
+    pub(super) fn collect_share_orders(&mut self, host: &mut Host<'_>, now: Now) {
         for partition in self.runtime.led_partitions().collect::<Vec<_>>() {
-            let orders = self.runtime.leader::<GroupsState>(partition).map(|leader| leader.take_orders());
-            self.share_orders.extend(orders.into_iter().flatten().map(|order| (partition, order)));
+            let Some(leader) = self.runtime.leader::<GroupsState>(partition) else { continue };
+            self.share_orders.extend(leader.take_orders().into_iter().map(|order| (partition, order)));
+            if leader.take_needs_current_image() {
+                let version = host.cluster.image().version();
+                // This starts a linearizable read.
+                host.cluster.controller_client_mut().is_current(version, now.monotonic);
+            }
         }
     }
 

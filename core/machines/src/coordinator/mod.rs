@@ -81,6 +81,8 @@ pub struct LeaderContext<'a> {
     pub agreed_wall: Option<Wall>,
     pub config: &'a NodeConfig,
     pub image: &'a MetadataImage,
+    /// The image is known to have every change that was committed before this time.
+    pub image_as_of: Option<Monotonic>,
     pub has_full_disk: bool,
     pub replicas: &'a dyn LocalReplicas,
     pub pace: &'a Pace,

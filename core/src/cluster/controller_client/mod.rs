@@ -174,6 +174,11 @@ impl ControllerClient {
         self.reads.is_current(image, as_of)
     }
 
+    /// A time at which `image` included everything committed, if the last linearizable read shows one.
+    pub(crate) fn current_as_of(&self, image: ImageVersion) -> Option<Monotonic> {
+        self.reads.current_as_of(image)
+    }
+
     /// The metadata group's status as of the last linearizable read.
     pub(crate) fn quorum(&self) -> Option<&Quorum> {
         self.reads.quorum()

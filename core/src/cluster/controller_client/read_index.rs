@@ -82,6 +82,10 @@ impl MetadataReadIndex {
         confirmed.is_some_and(|(_, version)| version <= image)
     }
 
+    pub(super) fn current_as_of(&self, image: ImageVersion) -> Option<Monotonic> {
+        self.confirmed.filter(|(_, version)| *version <= image).map(|(sent, _)| sent)
+    }
+
     pub(super) fn is_open(&self) -> bool {
         self.in_flight.is_some() || !self.waiting.is_empty() || self.is_wanted
     }

@@ -47,6 +47,11 @@ impl GroupsLeader {
     pub fn take_orders(&mut self) -> Vec<Order> {
         self.orders.take()
     }
+
+    /// Whether a poll since the last call has waited for a later [`LeaderContext::image_as_of`].
+    pub fn take_needs_current_image(&mut self) -> bool {
+        self.orders.take_needs_current_image()
+    }
 }
 
 impl Leader<GroupsState> for GroupsLeader {

@@ -116,6 +116,7 @@ fn with_context<T>(monotonic: Monotonic, work: impl FnOnce(&LeaderContext<'_>) -
     work(&LeaderContext {
         now: Now { monotonic, wall: Wall(0) },
         agreed_wall: None,
+        image_as_of: None,
         has_full_disk: false,
         replicas: &(),
         pace: &Default::default(),

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use kauri_core::ids::NodeId;
+use kauri_core::ids::{GroupId, NodeId};
 use kauri_protocol::{
     acl::{Operation, Permission, Resource},
     error::ErrorCode,
     messages::{
-        DeleteGroupsRequest, ListGroupsRequest, ShareFetchRequest, ShareGroupHeartbeatResponse,
+        DeleteGroupsRequest, IncrementalAlterConfigsRequest, ListGroupsRequest, ShareFetchRequest,
+        ShareGroupHeartbeatResponse,
+        incremental_alter_configs::{ChangedConfig, ChangedResource},
         share_acknowledge::ACKNOWLEDGE_ACCEPT,
     },
 };
@@ -53,6 +55,37 @@ fn first_join_returns_the_partitions_and_fixes_the_start() {
     let (a, b) = (beat(&mut world, "a", joined.member_epoch), beat(&mut world, "b", 0));
     assert_eq!(a.error_code, ErrorCode::None, "a failover fences nobody");
     assert_eq!([partitions(&a), partitions(&b)], [[0, 1], [0, 1]]);
+}
+
+#[test]
+fn a_coordinator_with_lagging_metadata_does_not_start_at_the_default() {
+    let mut world = prepared(World::formed_with(3, small), &[]);
+    write(&mut world, 3);
+    let (controller, coordinator) = loop {
+        let leaders = (world.run_until_led(GroupId::METADATA), world.run_until_led(COORDINATOR));
+        if leaders.0 != leaders.1 {
+            break leaders;
+        }
+        world.kill(leaders.0);
+        world.run_for(Duration::from_secs(5));
+        world.start(leaders.0);
+        world.run_for(Duration::from_secs(5));
+    };
+    world.cut(controller, coordinator);
+    let configs = vec![ChangedConfig {
+        name: "share.auto.offset.reset".into(),
+        config_operation: 0,
+        value: Some("earliest".into()),
+    }];
+    let resources = vec![ChangedResource { resource_type: 32, resource_name: NAME.into(), configs }];
+    let connection = world.connect(controller);
+    let altered = world.call(connection, &IncrementalAlterConfigsRequest { resources, validate_only: false }, 1);
+    assert_eq!(altered.responses[0].error_code, ErrorCode::None);
+
+    assert_eq!(beat(&mut world, "a", 0).error_code, ErrorCode::None);
+    world.cuts.clear();
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(start_and_lag(&mut world), (0, 3));
 }
 
 #[test]

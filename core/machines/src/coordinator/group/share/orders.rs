@@ -2,6 +2,7 @@
 //! changes into orders for the partitions' leaders.
 //!
 //! Invariant: every pending change is ordered once in each term. The node repeats an order until it gets a response.
+//! Where a group starts is read from an image that has every change from before the subscription.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,6 +34,8 @@ const REPEAT: Duration = Duration::from_secs(5);
 /// How often the partitions of a group with members are asked whether they still have its state. One that
 /// `kauri recover` has rebuilt from an old copy may not.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(20);
+/// The bounds of the pause until the next look at whether the image is current. It doubles.
+const IMAGE_RETRY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(200));
 /// The cost of looking at a subscribed name, and that of an order or a new state for one partition.
 const NAME_NANOS: usize = 200;
 const PARTITION_NANOS: usize = 1000;
@@ -43,6 +46,7 @@ pub(in crate::coordinator::group) struct Orders {
     /// When to look at each group. A group may be listed more than once.
     due: BTreeSet<(Monotonic, GroupName)>,
     unsent: Vec<Order>,
+    needs_current_image: bool,
 }
 
 #[derive(Debug)]
@@ -51,6 +55,8 @@ struct Watched {
     ordered: StateEpoch,
     /// The topics that a command was proposed for, with their numbers of partitions, and until when that counts.
     proposed: BTreeMap<(TopicId, usize), Monotonic>,
+    /// Since when this leader knows that a subscribed topic lacks state.
+    lacking: BTreeMap<TopicId, Monotonic>,
     verify_at: Monotonic,
 }
 
@@ -71,6 +77,10 @@ impl Orders {
         std::mem::take(&mut self.unsent)
     }
 
+    pub(in crate::coordinator::group) fn take_needs_current_image(&mut self) -> bool {
+        std::mem::take(&mut self.needs_current_image)
+    }
+
     /// Adds the commands that are due to `out`. Returns the estimated processor time in nanoseconds.
     pub(in crate::coordinator::group) fn poll(
         &mut self,
@@ -88,6 +98,7 @@ impl Orders {
             let watched = self.groups.entry(name.clone()).or_insert_with(|| Watched {
                 ordered: StateEpoch::default(),
                 proposed: BTreeMap::new(),
+                lacking: BTreeMap::new(),
                 verify_at: now + VERIFY_INTERVAL / 4,
             });
             let verifies = watched.verify_at <= now;
@@ -108,7 +119,10 @@ impl Orders {
             watched.ordered = group.epoch;
             let changes = watched.changes(context, (&name, owner), group, &mut nanos);
             out.extend(changes.map(|it| GroupCommand { group: name.clone(), user: None, action: Action::Share(it) }));
-            let next = watched.proposed.values().copied().fold(watched.verify_at, Monotonic::min);
+            let unconfirmed = watched.lacking.values().filter(|since| context.image_as_of < Some(**since)).max();
+            let retry = unconfirmed.map(|since| now + now.since(*since).clamp(IMAGE_RETRY.0, IMAGE_RETRY.1));
+            self.needs_current_image |= retry.is_some();
+            let next = watched.proposed.values().copied().chain(retry).fold(watched.verify_at, Monotonic::min);
             if !watched.proposed.is_empty() || !group.members.members().is_empty() {
                 self.due.insert((next, name));
             }
@@ -140,12 +154,20 @@ impl Watched {
         let deleted =
             group.topics.iter().filter(|(id, it)| it.partitions.first().is_some_and(|it| is_deleted(**id, it.0)));
         let deleted: Vec<TopicId> = deleted.map(|(id, _)| *id).filter(|id| is_due((*id, 0))).collect();
-        let mut topics = Vec::new();
+        let (mut topics, lacked) = (Vec::new(), std::mem::take(&mut self.lacking));
         for topic in group.unready_topics(image) {
             let known = group.topics.get(&topic.id).map_or(&[][..], |known| &known.partitions);
             let is_absent = |(log, confirmed): &(_, Option<_>)| confirmed.is_none() && !group.pending.contains_key(log);
             let key = (topic.id, topic.partitions.len());
             let lacks_state = known.len() < topic.partitions.len() || known.iter().any(is_absent);
+            if lacks_state {
+                let since = lacked.get(&topic.id).copied().unwrap_or(now.monotonic);
+                self.lacking.insert(topic.id, since);
+                // A lagging image may lack `share.auto.offset.reset`, and its default would skip records.
+                if context.image_as_of < Some(since) && !earlier.contains_key(&key) {
+                    continue;
+                }
+            }
             // `is_due` also keeps an earlier proposal on record, so it is asked even if nothing lacks state now.
             let may_propose = (lacks_state || earlier.contains_key(&key)) && is_due(key);
             if may_propose && lacks_state && !context.has_full_disk {
