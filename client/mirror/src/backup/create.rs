@@ -411,6 +411,7 @@ impl Backup<'_> {
     fn reader(&self, topic: &Arc<Topic>, partition: i32, position: Position, cut: Option<&PartitionCut>) -> Reader {
         let mut reader = self.source.reader(topic, partition, position);
         reader.held = cut.map(|cut| cut.stable.clone());
+        reader.is_strict = cut.is_none();
         reader
     }
 

@@ -17,13 +17,13 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Mirror, Pair, Report, Status, partition_label};
+use super::{Mirror, Pair, Report, Status, Verified, partition_label};
 use crate::{Destination, DestinationState, Difference, Error, Pattern, Reader, Result, Stop, TopicPartition};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What [`force_promotion`] cannot guarantee.
-pub const FORCED_PROMOTION_RISKS: [&str; 6] = [
+pub const FORCED_PROMOTION_RISKS: [&str; 7] = [
     "records that were not copied are lost, and the last transactions may be partial",
     "offsets of groups and position topics are older than the other records, so applications repeat work and counts may \
      be too high; a group whose offsets were never copied starts by its reset policy",
@@ -34,6 +34,7 @@ pub const FORCED_PROMOTION_RISKS: [&str; 6] = [
      auto.offset.reset=latest then skips records; start consumers with earliest",
     "records that the source has deleted or compacted away cannot be processed again, as in the repartition topics and \
      changelogs of streams",
+    "a compacted topic may keep keys that the source has deleted, if delete.retention.ms was lowered while the copy lagged",
     "the source's last changes of users, ACLs and configurations may be missing; check `kauri user list` and `kauri acl list`",
 ];
 
@@ -84,7 +85,9 @@ impl Mirror {
                     .for_each(|it| on_progress(Step::Warning(it)));
             };
             let is_open = |pair: &Pair| pair.mirror().is_some_and(|mirror| mirror.state != PROMOTED);
-            let report = self.copy_rest(&pairs.into_iter().filter(is_open).collect::<Vec<_>>(), false).await?;
+            let pairs: Vec<_> = pairs.into_iter().filter(is_open).collect();
+            let report = self.copy_rest(&pairs, false).await?;
+            let report = report.and(self.compare_compacted(pairs, &mut on_progress).await?);
             warn(report.warnings, &mut on_progress);
             if !report.differences.is_empty() {
                 return Err(Error::Differences(report.differences));
@@ -146,6 +149,24 @@ impl Mirror {
             conflicts.push(format!("no mirror of this source matches {}", self.options.topics));
         }
         if conflicts.is_empty() { Ok(mirrors.into_values().collect()) } else { Err(Error::Conflicts(conflicts)) }
+    }
+
+    /// Only the records show a missed tombstone, because `delete.retention.ms` may have been lower at any time.
+    async fn compare_compacted(&self, mut pairs: Vec<Pair>, on_progress: &mut impl FnMut(Step<'_>)) -> Result<Report> {
+        pairs.retain(|pair| pair.topic.has_policy("compact") && !self.options.source.allows_stale);
+        let (mut report, mut done) = (Report::default(), 0);
+        let found = if self.options.accepts_differences { &mut report.warnings } else { &mut report.differences };
+        if !pairs.is_empty() {
+            on_progress(Step::Waiting("comparing the compacted topics"));
+            let compared = self.verify_pairs(pairs, |Verified { topic, partition, difference, .. }, all| {
+                done += 1;
+                on_progress(Step::Waiting(&format!("compared {done} of {all} compacted partitions")));
+                let advice = "delete the topic here, and the mirror copies it again";
+                found.extend(difference.map(|it| format!("partition {partition} of topic {topic}: {it}; {advice}")));
+            });
+            compared.await?;
+        }
+        Ok(report)
     }
 
     /// Returns what keeps the topics from being promoted. If nothing does, it has copied all but batches a last time.

@@ -1,9 +1,9 @@
 //! Reads both sides of each mirrored partition, and compares their batches byte by byte.
 //!
 //! The two clusters compact at different times. So in a compacted topic a batch may differ, if the records that both
-//! have are equal, and the copy lacks only tombstones and records whose key comes again.
+//! have are equal, and each side lacks only tombstones and records whose key comes again.
 //!
-//! Invariant: memory does not grow with a partition. If the copy lacks too many keys at once, the partition is read
+//! Invariant: memory does not grow with a partition. If the sides lack too many keys at once, the partition is read
 //! again for each range of their hashes.
 
 use std::{
@@ -73,8 +73,8 @@ struct Comparison {
     is_compacted: bool,
     /// The highest leader epoch so far. The broker raises an epoch that goes backwards.
     epoch: i32,
-    /// The hashes of the keys whose last record so far the copy lacks, with its offset.
-    lacking: BTreeMap<u128, i64>,
+    /// The hashes of the keys whose last record so far one side lacks, with its offset and whether that is the copy.
+    lacking: BTreeMap<u128, (i64, bool)>,
     lacking_max: usize,
     /// The hashes that this pass checks. The range shrinks whenever `lacking` is full.
     hashes: RangeInclusive<u128>,
@@ -127,7 +127,8 @@ impl Comparison {
                 (Some(Record { key: None, .. }), None) => {
                     return Err(format!("the copy lacks the record at offset {offset}"));
                 }
-                (Some(Record { key: Some(key), value: Some(_), .. }), None) => self.lack(hash(&key), offset),
+                (Some(Record { key: Some(key), value: Some(_), .. }), None) => self.lack(hash(&key), (offset, true)),
+                (None, Some(Record { key: Some(key), value: Some(_), .. })) => self.lack(hash(&key), (offset, false)),
                 (record, copied) => {
                     if let Some(key) = record.or(copied).and_then(|it| it.key) {
                         self.lacking.remove(&hash(&key));
@@ -140,8 +141,16 @@ impl Comparison {
         Ok(())
     }
 
-    fn lack(&mut self, hash: u128, offset: i64) {
-        self.lacking.extend(self.hashes.contains(&hash).then_some((hash, offset)));
+    /// Takes a batch after the compared ones. Only its keys matter.
+    fn take_later(&mut self, batch: &BatchView) -> Result<(), String> {
+        for record in records(Some(batch))? {
+            record?.key.and_then(|key| self.lacking.remove(&hash(&key)));
+        }
+        Ok(())
+    }
+
+    fn lack(&mut self, hash: u128, record: (i64, bool)) {
+        self.lacking.extend(self.hashes.contains(&hash).then_some((hash, record)));
         if self.lacking.len() > self.lacking_max
             && let Some((last, _)) = self.lacking.pop_last()
         {
@@ -168,11 +177,19 @@ impl Mirror {
     ///
     /// # Errors
     /// [`Error::NoTopics`]. A topic without a mirror is no error, but a difference in its first partition.
-    pub async fn verify(&self, mut on_progress: impl FnMut(Verified, usize)) -> Result<()> {
+    pub async fn verify(&self, on_progress: impl FnMut(Verified, usize)) -> Result<()> {
         let pairs = self.pairs().await?;
         if pairs.is_empty() {
             return Err(Error::NoTopics(self.options.topics.to_string()));
         }
+        self.verify_pairs(pairs, on_progress).await
+    }
+
+    pub(super) async fn verify_pairs(
+        &self,
+        pairs: Vec<Pair>,
+        mut on_progress: impl FnMut(Verified, usize),
+    ) -> Result<()> {
         let (pairs, unmirrored): (Vec<Pair>, Vec<Pair>) = pairs.into_iter().partition(|pair| pair.mirror().is_some());
         let cluster_id = self.destination.cluster_id().await?;
         let copies = pairs.iter().filter_map(|pair| {
@@ -253,17 +270,20 @@ async fn compare(
             verified.bytes += theirs.as_ref().map_or(0, |batch| batch.bytes().len() as u64);
             comparison.take(theirs.as_ref(), ours.as_ref())
         } else {
-            // Only the keys matter here.
             let batches = [theirs, ours].into_iter().flatten().filter(|it| !it.header().attributes.is_control());
-            batches.into_iter().try_for_each(|it| comparison.take_records(None, Some(&it)))
+            batches.into_iter().try_for_each(|it| comparison.take_later(&it))
         };
         if taken.is_err() {
             return Ok(taken);
         }
     }
     let log_start = source.reader.ends().log_start.max(copy.reader.ends().log_start);
-    let lacked = comparison.lacking.values().copied().filter(|offset| *offset >= log_start).min();
-    Ok(lacked.map_or(Ok(()), |offset| Err(format!("the copy lacks the record at offset {offset}"))))
+    let lacked = comparison.lacking.values().copied().filter(|(offset, _)| *offset >= log_start).min();
+    Ok(match lacked {
+        None => Ok(()),
+        Some((offset, true)) => Err(format!("the copy lacks the record at offset {offset}")),
+        Some((offset, false)) => Err(format!("the copy has a key at offset {offset} that the source has deleted")),
+    })
 }
 
 #[cfg(test)]
@@ -283,7 +303,7 @@ mod tests {
                 assert!(comparison.lacking.len() <= 1);
             }
             pass = comparison.next_pass();
-            lacking.extend(comparison.lacking.into_values());
+            lacking.extend(comparison.lacking.into_values().map(|(offset, _)| offset));
         }
         lacking.sort_unstable();
         Ok(lacking)
@@ -296,5 +316,11 @@ mod tests {
         assert_eq!(compare("a=1 b=1 a=2", "a=1 b=1 -"), Ok(vec![2]));
         assert_eq!(compare("a=1 b=1 c=1 d=1 e=1 b=2 d", "- - - - - b=2 -"), Ok(vec![0, 2, 4]));
         assert_eq!(compare("a=1 b=1", "a=1 b=2"), Err("the record at offset 1 differs".to_owned()));
+    }
+
+    #[test]
+    fn a_copy_that_missed_a_tombstone_differs() {
+        assert_eq!(compare("- b=1 - c=1", "a=1 b=1 - c=1"), Ok(vec![0]));
+        assert_eq!(compare("- b=1 - c=1", "a=1 b=1 a c=1"), Ok(vec![]));
     }
 }

@@ -58,6 +58,10 @@ pub struct Reader {
     topic: Arc<Topic>,
     partition: i32,
     allows_stale: bool,
+    /// It continues an earlier copy, and has not caught up. The topic may have had any configuration meanwhile.
+    is_resuming: bool,
+    /// While it resumes, every gap is [`Stop::Stale`]. For a caller that then copies the partition anew.
+    pub(crate) is_strict: bool,
     pub(crate) link: LeaderState,
     pub(super) ends: Ends,
     pub(crate) held: Option<Held>,
@@ -82,6 +86,8 @@ impl Reader {
             topic,
             partition,
             allows_stale,
+            is_resuming: position.end > position.log_start,
+            is_strict: false,
             link,
             ends,
             position,
@@ -245,7 +251,9 @@ impl Reader {
         }
         // A hold keeps the tombstones.
         let tombstone_ms = self.topic.tombstone_ms().filter(|_| self.held.is_none());
-        let is_behind = !is_empty && tombstone_ms.is_some_and(|kept| now_ms.saturating_sub(self.synced_ms) > kept);
+        self.is_resuming &= !is_empty;
+        let is_behind = !is_empty && tombstone_ms.is_some_and(|kept| now_ms.saturating_sub(self.synced_ms) > kept)
+            || self.is_strict && self.is_resuming;
         let absent = self.held.iter().flat_map(|held| held.absent.iter().cloned());
         let aborted = AbortedFilter::new(data.aborted_transactions.into_iter().flatten().chain(absent).collect());
         let (mut batches, bytes) = (Vec::new(), data.records.unwrap_or_default().to_bytes());
@@ -256,6 +264,7 @@ impl Reader {
             return None;
         }
         self.reach_goal(sent_ms);
+        self.is_resuming &= !self.is_caught_up();
         // Otherwise the log start may lie inside of a batch that is still to come, and the copy must not end there.
         if log_start == high_watermark && log_start > self.position.end && log_start <= self.next {
             (self.position.end, self.position.last_epoch) = (log_start, -1);
@@ -293,8 +302,15 @@ impl Reader {
                 self.next = held.offsets.end;
                 return Ok(());
             }
-            if may_miss_tombstones && (header.base_offset > self.next || !header.is_dense()) {
+            let has_gap = header.base_offset > self.next || !header.is_dense();
+            if has_gap && may_miss_tombstones {
                 return Err(Stop::Stale { offset: self.next });
+            }
+            // A promotion compares the keys only of topics that are compacted then.
+            if has_gap && self.is_resuming && self.held.is_none() && !self.topic.has_policy("compact") {
+                let end = if header.base_offset > self.next { header.base_offset } else { header.next_offset() };
+                self.deleted_before_copy.get_or_insert(self.next..end);
+                self.is_resuming = false;
             }
             let overlaps = header.base_offset < end;
             if overlaps && header.record_count > 0 {
@@ -493,6 +509,19 @@ pub(crate) mod tests {
         lagging.accept(response(0..12, &[plain(10, 1).bytes()]), 40_000, 40_000);
         let chunk = lagging.accept(response(0..30, &[plain(11, 1).bytes()]), 90_000, 90_000);
         assert_eq!(chunk.unwrap().after.synced_ms, 40_000);
+    }
+
+    /// `delete.retention.ms` or the policy may have been changed and changed back meanwhile.
+    #[test]
+    fn a_gap_after_any_pause_stops_a_strict_reader_and_is_named_without_compaction() {
+        let mut strict = Reader { is_strict: true, ..reader(10) };
+        strict.accept(response(0..50, &[plain(11, 1).bytes()]), 1, 1);
+        assert_eq!(strict.stop(), Some(&Stop::Stale { offset: 10 }));
+
+        let mut reader = reader(10);
+        reader.update(&Arc::new(Topic { configs: Vec::new(), ..Topic::clone(reader.topic()) }));
+        reader.accept(response(0..50, &[plain(12, 1).bytes()]), 1, 1);
+        assert_eq!((reader.take_deleted_before_copy(), reader.stop()), (Some(10..12), None));
     }
 
     #[test]

@@ -164,7 +164,7 @@ struct Promote {
     /// How long the source must not grow
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = time::seconds)]
     quiet: Duration,
-    /// Only warn about groups, configurations and access that differ from the source and cannot be copied
+    /// Only warn about groups, configurations, access and compacted topics that differ from the source and cannot be copied
     #[arg(long)]
     accept_differences: bool,
     /// Promote at once, without the source. Records that are not copied are lost, and the last transactions may be partial

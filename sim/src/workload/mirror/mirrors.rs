@@ -21,6 +21,11 @@ use crate::time::{Instant, Span};
 
 const PROMOTION: Promotion = Promotion { quiet: Duration::from_secs(2), timeout: Duration::from_secs(15) };
 
+/// Whether a difference is one that an expired tombstone explains.
+fn keeps_key(difference: &impl AsRef<str>) -> bool {
+    difference.as_ref().contains("that the source has deleted")
+}
+
 impl Program {
     fn mirror(&self, link: &Link) -> Mirror {
         let options = mirror::Options {
@@ -87,6 +92,10 @@ impl Program {
                 Ok(_) => self.state().required.iter_mut().for_each(|(required, _)| required.clone_from(&ends)),
                 // A batch that a producer has given up may be stored at any time.
                 Err(error @ Error::LeftBehind(_)) => self.note(error),
+                Err(Error::Differences(found)) if self.common.may_drop_tombstones && found.iter().any(keeps_key) => {
+                    self.state().allows_stale = true;
+                    return Err(Error::Differences(found).into());
+                }
                 Err(error) => return Err(error.into()),
             }
         }
@@ -194,7 +203,8 @@ impl Program {
         }
         let verified = mirror.verify(|verified, _| {
             // Once a produced tombstone has expired, nothing explains why the copy lacks an imported value.
-            let is_explained = self.state().is_moving && self.common.may_drop_tombstones;
+            let is_explained = self.common.may_drop_tombstones
+                && (self.state().is_moving || verified.difference.as_ref().is_some_and(keeps_key));
             if verified.difference.is_some() && !is_explained {
                 self.refuse(format!("verify raises an alarm: {verified:?}"));
             }
