@@ -1,7 +1,7 @@
 //! Aggregates in tumbling, hopping and session windows.
 //!
 //! A window's key in the store is its [`Windowed`] key, which sorts by the end. A session store also lists the windows
-//! of each key under [`SESSIONS`]. Invariant: a window is sent to `on_close` in the step that deletes it. The store's
+//! of each key under [`SESSIONS`], where a closed one stays for one more gap. Invariant: a window is sent to `on_close` in the step that deletes it. The store's
 //! number is the last end that has closed, so none opens again, even after the grace was raised or offsets were set.
 
 use std::{collections::BTreeSet, fmt, marker::PhantomData, sync::Arc, time::Duration};
@@ -27,6 +27,10 @@ use crate::{
 const OVERLAP_MAX: i64 = 100_000;
 /// The first byte of a key's list of sessions. It is greater than that of any window.
 const SESSIONS: u8 = 0xff;
+/// The tag of the timers that remove closed sessions from their lists.
+const CLOSED: &[u8] = &[0xfd];
+/// The start of a closed session in its list.
+const NO_START: i64 = -1;
 
 /// The end and start of each session of a key.
 type Sessions = BTreeSet<(i64, i64)>;
@@ -115,6 +119,7 @@ impl TimeWindows {
 /// Windows of activity: a record merges with the sessions of its key that are within the gap.
 ///
 /// A session closes when the time exceeds `end + gap + grace`. An update has the session's end as its timestamp.
+/// A record is late if it is near a closed session, or older than `gap + grace` and before all open sessions near it.
 #[derive(Clone, Copy, Debug)]
 pub struct Session {
     gap: i64,
@@ -297,6 +302,15 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, Session> {
         stream.topology.builder().require(gap > 0, format_args!("the sessions of {} need a gap of 1 ms", store.name()));
         let operator = format!("aggregate in sessions with a gap of {gap} ms");
         let (windows, open) = Windows::new(&stream, (label, &operator), store, gap + grace + 1, true);
+        let (shared, store, delay) = (Arc::clone(&open), open.store.id, open.delay + gap);
+        let fire = Box::new(move |state: &mut State, key: &[u8], _: &[u8], _| {
+            // It stores the time, so the records near this session stay late after the grace was raised.
+            shared.closed_end(state, 0, 1)?;
+            shared.unlist(state, &key[CLOSED.len()..], None)
+        });
+        let describe = |key: &[u8]| (format!("the closed session that ends at {}", time_at(key, 1)), 1..key.len());
+        let timer = TimerSpec { store, tag: CLOSED, delay, rank: 0, describe, fire };
+        stream.topology.builder().add_timer(windows.updates.node, timer);
         stream.feed(&windows.updates, move |state, record, next| {
             let (store, at) = (&open.store, record.timestamp);
             let window = |(end, start)| Windowed { key: record.key.clone(), start, end };
@@ -304,7 +318,9 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, Session> {
             let is_near = |(end, start): &(i64, i64)| *end >= at - gap && *start <= at + gap;
             let (near, mut others): (Sessions, Sessions) = open.sessions(state, &list)?.into_iter().partition(is_near);
             let merged = near.iter().fold((at, at), |(end, start), near| (end.max(near.0), start.min(near.1)));
-            if merged.0 <= open.closed_end(state, 0, 1)? {
+            // The second kind may be near a closed session that is no longer listed.
+            if merged.1 == NO_START || at <= open.closed_end(state, 0, 1)? && near.iter().all(|(_, start)| at < *start)
+            {
                 state.counts.late += 1;
                 return late(state, record);
             }
@@ -407,17 +423,26 @@ impl<KC: Codec, AC: Codec> Open<KC, AC> {
 
     /// Forgets a window that was deleted, and sends its value unless that is skipped.
     fn close(&self, state: &mut State, key: &[u8], value: Option<&[u8]>) -> Result<()> {
-        let (end, start, overlay) = (time_at(key, 0), time_at(key, 8), state.store(self.store.id));
+        let (end, overlay) = (time_at(key, 0), state.store(self.store.id));
         let last = overlay.number()?;
         overlay.set_number(last.max(end));
         if self.has_sessions {
-            let mut sessions = self.sessions(state, &list_key(key))?;
-            sessions.remove(&(end, start));
-            self.set_sessions(state, list_key(key), &sessions);
+            self.unlist(state, key, Some((end, NO_START)))?;
+            let timer = [CLOSED, &end.to_be_bytes(), &NO_START.to_be_bytes(), &key[KEY_START..]].concat();
+            state.store(self.store.id).put(timer, Some(Bytes::new()));
         }
         let Some(value) = value.filter(|_| self.closed.has_operators()) else { return Ok(()) };
         let (window, (value, _)) = (self.store.decode_key(key)?, self.store.decode_value(value)?);
         self.closed.send(state, Record::new(window, value, end - i64::from(!self.has_sessions)))
+    }
+
+    /// Removes the session with this key from its list.
+    fn unlist(&self, state: &mut State, key: &[u8], replacement: Option<(i64, i64)>) -> Result<()> {
+        let mut sessions = self.sessions(state, &list_key(key))?;
+        sessions.remove(&(time_at(key, 0), time_at(key, 8)));
+        sessions.extend(replacement);
+        self.set_sessions(state, list_key(key), &sessions);
+        Ok(())
     }
 
     fn sessions(&self, state: &mut State, list: &[u8]) -> Result<Sessions> {

@@ -279,14 +279,20 @@ fn oracle(nodes: &[Node], input: &[(usize, u8, u64, i64)]) -> Vec<Vec<Row>> {
             Node::Session { from, gap, grace } => {
                 let (wait, mut sessions) = (gap + grace + delays[from] + 1, Vec::<(u8, i64, i64, u64)>::new());
                 for Row { at, key, value, timestamp } in of(from, 0) {
-                    let is_near = |it: &mut (u8, i64, i64, u64)| {
-                        it.0 == key && at[0] < it.2 + wait && (it.1 - gap..=it.2 + gap).contains(&timestamp)
-                    };
+                    let is_near =
+                        |it: &(u8, i64, i64, u64)| it.0 == key && (it.1 - gap..=it.2 + gap).contains(&timestamp);
+                    let is_inside = sessions.iter().any(|it| is_near(it) && it.1 <= timestamp);
+                    if sessions.iter().any(|it| is_near(it) && it.2 + wait <= at[0])
+                        || timestamp + wait <= at[0] && !is_inside
+                    {
+                        continue;
+                    }
                     let merge = |all: (u8, i64, i64, u64), it: (u8, i64, i64, u64)| {
                         (key, all.1.min(it.1), all.2.max(it.2), all.3 + it.3)
                     };
-                    let merged = sessions.extract_if(.., is_near).fold((key, timestamp, timestamp, value), merge);
-                    sessions.extend(Some(merged).filter(|merged| at[0] < merged.2 + wait));
+                    let merged =
+                        sessions.extract_if(.., |it| is_near(it)).fold((key, timestamp, timestamp, value), merge);
+                    sessions.push(merged);
                 }
                 let close =
                     |(key, start, end, sum): (u8, _, _, _)| fired(end + wait, key, [start, key.into(), 0], sum, end);

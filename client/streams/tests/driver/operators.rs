@@ -253,6 +253,35 @@ fn a_record_between_two_sessions_retracts_both() {
 }
 
 #[test]
+fn a_record_near_a_closed_session_is_late() {
+    let mut test =
+        TestDriver::new(|t| t.stream(IN).window(Session::with_gap(SECOND)).count(WINDOWS).on_close().to(CLOSED));
+    // Bob's first record is as far out of order as Ann's second, and has no closed session near it.
+    for (key, timestamp) in [("ann", 0), ("eve", 1_500), ("ann", 900), ("bob", 900), ("eve", 9_000)] {
+        test.at(timestamp).send(IN, key, 1u64);
+    }
+    let closed = test.receive(CLOSED).into_iter().map(|it| (it.key.key, it.key.start));
+    assert_eq!(Vec::from_iter(closed), [("ann", 0), ("bob", 900), ("eve", 1_500)].map(|(key, it)| (key.into(), it)));
+    assert_eq!(test.metrics().late, 1);
+}
+
+#[test]
+fn windows_aggregate_null_values_and_joins_count_them_as_skipped() {
+    const LEFT: Topic<String, Option<u64>> = Topic::new("left");
+    let mut test = TestDriver::new(|t| {
+        t.stream(LEFT).window(Tumbling::of(SECOND)).count(WINDOWS).on_close().to(CLOSED);
+        let stores = (Store::<String, Option<u64>>::new("lefts"), Store::<String, u64>::new("rights"));
+        t.stream(LEFT).join_within(t.stream(IN), Within::of(SECOND), stores, |l, r| l.unwrap_or(100) + r).to(OUT);
+    });
+    test.at(0).send(IN, "k", 1u64);
+    for (timestamp, value) in [(1, None), (2, Some(5)), (5_000, Some(0))] {
+        test.at(timestamp).send(LEFT, "k", value);
+    }
+    assert_eq!((values(test.receive(CLOSED)), values(test.receive(OUT))), (vec![2], vec![6]));
+    assert_eq!(test.metrics().skipped, 1);
+}
+
+#[test]
 fn a_table_joins_itself_by_a_foreign_key() {
     const BOSSES: Topic<u64, Option<u64>> = Topic::new("bosses");
     const SECOND_BOSSES: Store<u64, Option<u64>> = Store::new("second-bosses");
