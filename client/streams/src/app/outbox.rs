@@ -85,7 +85,7 @@ impl Outbox {
         for (changelog, overlay) in stores {
             self.sent += overlay.writes().len();
             for (key, value) in overlay.writes() {
-                send(transaction, changelog, NewRecord::new(value.as_ref()).key(key).partition(partition)).await?;
+                send(transaction, changelog, NewRecord::new(value).key(key).partition(partition)).await?;
             }
         }
         Ok(())

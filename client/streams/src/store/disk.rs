@@ -18,7 +18,7 @@ use fjall::{Database, Keyspace, KeyspaceCreateOptions};
 use kauri_client::Bytes;
 use tokio::time::Instant;
 
-use super::{Entry, Storage, Write};
+use super::{Entry, Storage, Write, short::Short};
 use crate::{BoxError, Error, Result, codec::split_i64};
 
 /// The cache of recent writes is emptied when it exceeds this size.
@@ -47,13 +47,13 @@ pub(crate) struct Disk {
 struct Open {
     keyspace: Keyspace,
     database: Database,
-    cache: RwLock<HashMap<Vec<u8>, Cached>>,
+    cache: RwLock<HashMap<Short, Cached>>,
     /// Locked before `cache`.
     batch: Mutex<Batch>,
 }
 
 struct Cached {
-    value: Option<Bytes>,
+    value: Option<Short>,
     /// The number of the batch that has it.
     batch: i64,
 }
@@ -61,7 +61,7 @@ struct Cached {
 /// The commits that the database does not have yet. They are written atomically.
 struct Batch {
     number: i64,
-    keys: Vec<Vec<u8>>,
+    keys: Vec<Short>,
     /// How many of the keys the cache did not have.
     new_keys: usize,
     began: Instant,
@@ -129,8 +129,9 @@ impl Open {
             batch.began = Instant::now();
         }
         let mut cache = self.cache.write().expect(UNPOISONED);
-        let bytes = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
+        let bytes = |value: &Option<Short>| value.as_deref().map_or(0, <[u8]>::len);
         for (key, value) in writes {
+            let (key, value) = (Short::of(&key), value.map(Short::from));
             batch.cached_bytes += bytes(&value);
             let written = Cached { value, batch: batch.number };
             if let Some(cached) = cache.get_mut(&key) {
@@ -162,8 +163,8 @@ impl Open {
         let cache = self.cache.read().expect(UNPOISONED);
         for key in batch.keys.drain(..) {
             match &cache[&key].value {
-                Some(value) => writes.insert(keyspace, key, &**value),
-                None => writes.remove(keyspace, key),
+                Some(value) => writes.insert(keyspace, &*key, &**value),
+                None => writes.remove(keyspace, &*key),
             }
         }
         drop(cache);
@@ -199,7 +200,7 @@ impl Drop for Disk {
 impl Storage for Disk {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, BoxError> {
         self.with(|open| {
-            let cached = open.cache.read().expect(UNPOISONED).get(key).map(|cached| cached.value.clone());
+            let cached = open.cache.read().expect(UNPOISONED).get(key).map(|it| it.value.as_ref().map(Short::to_bytes));
             cached.map_or_else(|| Ok(open.keyspace.get(key)?.map(|value| Bytes::copy_from_slice(&value))), Ok)
         })
     }

@@ -8,6 +8,7 @@ pub(crate) mod disk;
 mod memory;
 mod overlay;
 mod partition;
+mod short;
 mod typed;
 
 use kauri_client::Bytes;

@@ -3,20 +3,20 @@
 //! Invariant: reads see the writes, and the storage sees none of them before [`Overlay::commit`].
 
 use std::{
-    collections::{BTreeMap, BTreeSet, btree_map},
+    collections::{BTreeMap, BTreeSet},
     ops::Bound,
 };
 
 use kauri_client::Bytes;
 
-use super::{Checkpoint, Entry, KeyRange, StorePartition};
+use super::{Checkpoint, Entry, KeyRange, StorePartition, short::Short};
 use crate::{Result, codec::split_i64};
 
 /// The memory that an entry takes beside its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 /// How many keys a queue loads at a time. It holds twice as many at most.
 const QUEUE_KEYS: usize = if cfg!(test) { 2 } else { 1000 };
-/// The key of [`Overlay::number`]. Other keys of such a store begin with a small tag or a timestamp, or with 0xff.
+/// The key of [`Overlay::number`]. Other keys of such a store begin with a small tag, a timestamp, 0xfd or 0xff.
 const NUMBER_KEY: [u8; 1] = [0xfe];
 /// The keys that begin with a timestamp are less than this one.
 pub(crate) const TIMES_END: [u8; 1] = [0x80];
@@ -24,10 +24,10 @@ pub(crate) const TIMES_END: [u8; 1] = [0x80];
 pub(crate) struct Overlay {
     committed: StorePartition,
     checkpoint: Checkpoint,
-    writes: BTreeMap<Vec<u8>, Option<Bytes>>,
+    writes: BTreeMap<Short, Option<Short>>,
     bytes: usize,
     /// What the writes since the last `keep` have replaced in `writes`, oldest first.
-    undo: Vec<(Vec<u8>, Option<Option<Bytes>>)>,
+    undo: Vec<(Short, Option<Option<Short>>)>,
     queues: Vec<Queue>,
     number: Option<i64>,
 }
@@ -61,7 +61,8 @@ impl Overlay {
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        self.writes.get(key).map_or_else(|| self.committed.get(key), |value| Ok(value.clone()))
+        let written = self.writes.get(&Short::of(key));
+        written.map_or_else(|| self.committed.get(key), |value| Ok(value.as_ref().map(Short::to_bytes)))
     }
 
     /// Looks at `limit` committed entries and `limit` writes at most.
@@ -73,7 +74,7 @@ impl Overlay {
         let to = range.to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let written = self.writes.range::<[u8], _>((Bound::Included(&*range.from), to)).take(limit);
         let mut merged: BTreeMap<_, _> = committed.collect();
-        merged.extend(written.map(|(key, value)| (key.clone(), value.clone())));
+        merged.extend(written.map(|(key, value)| (key.to_vec(), value.as_ref().map(Short::to_bytes))));
         // Only the first `limit` keys are certain to be complete: either side may have more behind its last one.
         let rest =
             merged.keys().nth(limit - 1).map(|last| KeyRange { from: KeyRange::after(last), to: range.to.clone() });
@@ -133,7 +134,8 @@ impl Overlay {
                 (queue.loaded_to, queue.is_whole) = (queue.keys.pop_last().expect("the queue has keys"), false);
             }
         }
-        let replaced = self.replace(key.clone(), Some(value));
+        let key = Short::of(&key);
+        let replaced = self.replace(key.clone(), Some(value.map(Short::from)));
         self.undo.push((key, replaced));
     }
 
@@ -152,8 +154,8 @@ impl Overlay {
     }
 
     /// The last write to each key.
-    pub(crate) fn writes(&self) -> btree_map::Iter<'_, Vec<u8>, Option<Bytes>> {
-        self.writes.iter()
+    pub(crate) fn writes(&self) -> impl ExactSizeIterator<Item = (&[u8], Option<&[u8]>)> {
+        self.writes.iter().map(|(key, value)| (&**key, value.as_deref()))
     }
 
     /// An estimate of the memory that the writes take; zero only if there are none.
@@ -176,13 +178,14 @@ impl Overlay {
             self.checkpoint = Checkpoint { position: offset + 1, current_at: wall_ms, ..self.checkpoint };
         }
         self.bytes = 0;
-        self.committed.commit(std::mem::take(&mut self.writes), self.checkpoint)
+        let writes = std::mem::take(&mut self.writes).into_iter();
+        self.committed.commit(writes.map(|(key, value)| (key, value.as_ref().map(Short::to_bytes))), self.checkpoint)
     }
 
-    fn replace(&mut self, key: Vec<u8>, write: Option<Option<Bytes>>) -> Option<Option<Bytes>> {
+    fn replace(&mut self, key: Short, write: Option<Option<Short>>) -> Option<Option<Short>> {
         let fixed = ENTRY_OVERHEAD_BYTES + key.len();
         let bytes =
-            |write: &Option<Option<Bytes>>| write.as_ref().map_or(0, |it| fixed + it.as_ref().map_or(0, Bytes::len));
+            |write: &Option<Option<Short>>| write.as_ref().map_or(0, |it| fixed + it.as_deref().map_or(0, <[u8]>::len));
         self.bytes += bytes(&write);
         let replaced = match write {
             Some(value) => self.writes.insert(key, value),

@@ -9,6 +9,7 @@
 //! Invariant: a partition that has entries has a checkpoint key.
 
 use std::{
+    borrow::Borrow,
     hash::{BuildHasher, RandomState},
     sync::Arc,
 };
@@ -93,7 +94,11 @@ impl StorePartition {
     }
 
     /// Applies writes that the changelog holds before `checkpoint`. No key may occur twice.
-    pub(crate) fn commit(&self, writes: impl IntoIterator<Item = Write>, checkpoint: Checkpoint) -> Result<()> {
+    pub(crate) fn commit(
+        &self,
+        writes: impl IntoIterator<Item = (impl Borrow<[u8]>, Option<Bytes>)>,
+        checkpoint: Checkpoint,
+    ) -> Result<()> {
         self.write(writes, Some(checkpoint.encode()))
     }
 
@@ -102,15 +107,19 @@ impl StorePartition {
         let mut rest = KeyRange::default();
         loop {
             let entries = self.range(&rest, DELETES_MAX)?;
-            let Some((last, _)) = entries.last() else { return self.write([], None) };
+            let Some((last, _)) = entries.last() else { return self.write(None::<Write>, None) };
             rest.from = KeyRange::after(last);
             self.write(entries.into_iter().map(|(key, _)| (key, None)), Some(Bytes::new()))?;
             tokio::task::yield_now().await;
         }
     }
 
-    fn write(&self, entries: impl IntoIterator<Item = Write>, checkpoint: Option<Bytes>) -> Result<()> {
-        let entries = entries.into_iter().map(|(key, value)| (self.entry_key(&key), value));
+    fn write(
+        &self,
+        entries: impl IntoIterator<Item = (impl Borrow<[u8]>, Option<Bytes>)>,
+        checkpoint: Option<Bytes>,
+    ) -> Result<()> {
+        let entries = entries.into_iter().map(|(key, value)| (self.entry_key(key.borrow()), value));
         self.storage.commit(entries.chain([(self.checkpoint_key(), checkpoint)]).collect()).map_err(Error::of_storage)
     }
 
