@@ -120,6 +120,25 @@ async fn writer() -> kauri_streams::Result<()> {
     Ok(())
 }
 
+/// Leaves transactions open in a changelog, as a replaced worker does. Committed state then lies behind the last stable
+/// offset.
+async fn zombie() -> kauri_streams::Result<()> {
+    const CHANGELOG: &str = "app-digests-changelog";
+    let kauri = kauri_client::connect("kauri:9092").await?;
+    let mut transactions = kauri.transactions("zombie").timeout(SECOND * 10).await?;
+    for _ in 0..8 {
+        sleep(SECOND).await;
+        let Ok(changelog) = kauri.admin().describe_topic(CHANGELOG).await else { continue };
+        let mut transaction = transactions.begin().await?;
+        for partition in changelog.partitions.into_keys() {
+            transaction.send(CHANGELOG, NewRecord::new("aborted").key(group(0)).partition(partition)).await?;
+        }
+        sleep(SECOND * 5).await;
+        transaction.abort().await?;
+    }
+    Ok(())
+}
+
 /// Two for each key, so each key has four pairs.
 fn numbers() -> impl Iterator<Item = NewRecord<'static>> {
     (0..ORDER_COUNT).map(|number| NewRecord::new(number.to_string()).key(key(number, ORDER_COUNT / 2)))
@@ -294,6 +313,7 @@ fn results_equal_the_model() {
         .topic("orders", 2)
         .topic("payments", 2)
         .service("writer", 1, async |_| writer().await)
+        .service("zombie", 1, async |_| zombie().await)
         .input("orders", numbers())
         .input("payments", numbers())
         .service("streams", 3, async move |process| instance(disks[process.index()]).await)
