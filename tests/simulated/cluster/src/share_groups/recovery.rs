@@ -21,6 +21,13 @@ fn cut_off_from(world: &mut World, group: GroupId) -> NodeId {
     let leaders = [GROUP, COORDINATOR].map(|group| world.run_until_led(group));
     assert_ne!(leaders[0], leaders[1]);
     let node = NODES.into_iter().find(|node| !leaders.contains(node)).unwrap();
+    // A coordinator must reach the controller to start a group.
+    while world.run_until_led(GroupId::METADATA) == node {
+        world.kill(node);
+        world.run_for(Duration::from_secs(5));
+        world.start(node);
+        world.run_for(Duration::from_secs(5));
+    }
     world.cut(node, world.leader(group).unwrap());
     node
 }
