@@ -97,7 +97,8 @@ impl<K: Codec, V: Codec> Topic<K, V> {
     }
 
     /// Takes the event time, in milliseconds since 1970, from the value instead of the record's timestamp. A deletion
-    /// in a table has no value, and keeps its timestamp.
+    /// in a table has no value, and keeps its timestamp. So when you import history, give deletions their event time as
+    /// their timestamp: the updates that a deletion passes are stragglers.
     #[must_use]
     pub const fn timestamp_by(self, timestamp: fn(&V::Item) -> i64) -> Self {
         Self { timestamp_by: Some(timestamp), ..self }
@@ -119,8 +120,10 @@ impl<K: Codec, V: Codec> Topic<K, V> {
         self
     }
 
-    /// Promises that the topics that are joined with this one have the same partitioner. Otherwise a key that is not
-    /// where Kafka's Java client and Kauri's SDK put it stops the application.
+    /// Promises that each key has one partition, which is the same in the topics that are joined with this one.
+    ///
+    /// Otherwise a key of a joined topic must be where Kafka's Java client and Kauri's SDK put it, and one that reaches
+    /// a store where that client, librdkafka or Sarama does. Any other stops the application.
     #[must_use]
     pub const fn own_partitioner(mut self) -> Self {
         self.rules.has_own_partitioner = true;

@@ -65,9 +65,10 @@ impl<K: Codec, V: Codec> View<K, V> {
     pub(crate) fn new(local: &Arc<Local>, graph: &Graph, tasks: impl Fn(usize) -> i32, store: Store<K, V>) -> Self {
         let layout = match graph.store(store.name()) {
             None => Err(Error::Config(format!("the topology has no store {}", store.name()))),
-            Some(spec) if matches!(spec.kind, StoreKind::Internal | StoreKind::ForeignRows) => Err(Error::Config(
-                format!("the store {} belongs to a join or to timers, which have no view", spec.name),
-            )),
+            Some(spec) if !spec.kind.has_own_keys() => Err(Error::Config(format!(
+                "the store {} belongs to a join or to timers, which have no view",
+                spec.name
+            ))),
             Some(spec) => Ok(StoreLayout {
                 subtopology: spec.subtopology,
                 partitions: tasks(spec.subtopology),

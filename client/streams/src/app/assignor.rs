@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use super::instance::Instance;
 use crate::{store::StorePartition, task::TaskId};
 
-/// A member whose changelog positions are at most this far behind takes a task at once.
-pub(super) const CAUGHT_UP: i64 = 10_000;
+/// A member whose changelog positions are at most this far behind takes a task at once. Each record may have 1 MB.
+pub(super) const CAUGHT_UP: i64 = 100;
 
 /// What a member tells the leader.
 #[derive(Default, Serialize, Deserialize)]

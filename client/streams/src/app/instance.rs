@@ -26,7 +26,9 @@ use crate::{
     view::Local,
 };
 
-/// How often topics are checked for changes, and repartition topics and unused state are cleaned.
+/// How often topics are checked for changes. The records of a new partition are stragglers until it is known.
+const LAYOUT_INTERVAL: Duration = Duration::from_secs(1);
+/// How often repartition topics and unused state are cleaned.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 /// The state of a task that has moved away is kept this long, because the task may come back.
 const UNUSED_STATE_KEPT: Duration = Duration::from_secs(600);
@@ -164,6 +166,7 @@ impl Instance {
                 _ = is_closing.wait_for(|is_closing| *is_closing) => return Ok(()),
                 layout = retry(|| Layout::prepare(&self.kauri, &self.graph)) => Arc::new(layout?),
             };
+            retry(|| self.version.check_again(&self.kauri, &self.graph)).await?;
         }
     }
 
@@ -177,7 +180,8 @@ impl Instance {
         }
         let mut result = tokio::select! {
             Some(ended) = workers.join_next() => joined(ended),
-            result = self.run_maintenance(layout) => result,
+            () = self.until_changed(layout) => Ok(()),
+            result = self.run_maintenance() => result,
             _ = is_closing.wait_for(|is_closing| *is_closing) => Ok(()),
         };
         stop.send_replace(true);
@@ -188,14 +192,20 @@ impl Instance {
         result
     }
 
-    /// Returns when the topics have changed.
-    async fn run_maintenance(&self, layout: &Layout) -> Result<()> {
+    async fn until_changed(&self, layout: &Layout) {
+        loop {
+            sleep(LAYOUT_INTERVAL).await;
+            if layout.has_changed(&self.kauri.admin()).await {
+                return;
+            }
+        }
+    }
+
+    /// Returns only an error.
+    async fn run_maintenance(&self) -> Result<()> {
         let mut unused_since = BTreeMap::new();
         loop {
             sleep(MAINTENANCE_INTERVAL).await;
-            if layout.has_changed(&self.kauri.admin()).await {
-                return Ok(());
-            }
             if self.version.is_newest(&self.kauri, &self.graph).await == Ok(false) {
                 tracing::warn!("a newer version of the topology has taken over, so this instance gets no tasks");
             }

@@ -193,6 +193,7 @@ impl App {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
             _ => Ok(()),
         };
+        Version::check_names(kauri, &graph, graph.internal_topics()).await?;
         // The group goes first, because that fails while it has members.
         unless_missing(admin.delete_group(&graph.app).await)?;
         let others = Version::other_topics(kauri, &graph).await?;

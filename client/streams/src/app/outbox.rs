@@ -3,10 +3,10 @@
 //! Invariant: the records of one topic keep their order, and [`Outbox::drain`] precedes each commit. So no watermark or
 //! offset commits ahead of an unfinished call.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, StreamExt, TryFutureExt, future::BoxFuture, stream::FuturesOrdered};
-use kauri_client::{NewRecord, Transaction};
+use kauri_client::{NewRecord, Transaction, error::TransactionError};
 
 use crate::{
     Error, Result,
@@ -21,11 +21,13 @@ pub(super) struct Outbox {
     /// The records of the open transaction, and whether a call has made one.
     sent: usize,
     has_called: bool,
+    /// That of the transaction.
+    timeout: Duration,
 }
 
 impl Outbox {
-    pub(super) fn new(graph: &Arc<Graph>) -> Self {
-        Self { graph: Arc::clone(graph), calls: FuturesOrdered::new(), sent: 0, has_called: false }
+    pub(super) fn new(graph: &Arc<Graph>, timeout: Duration) -> Self {
+        Self { graph: Arc::clone(graph), calls: FuturesOrdered::new(), sent: 0, has_called: false, timeout }
     }
 
     /// Whether so few steps have done so much that only a longer transaction can hold them.
@@ -43,8 +45,7 @@ impl Outbox {
             self.calls.push_back(call.map_ok(filled).boxed());
             self.has_called = true;
             if self.calls.len() >= self.graph.calls_max {
-                let first = self.calls.next().await.expect("there are calls");
-                self.send_output(first?, transaction).await?;
+                self.send_first_result(transaction).await?;
             }
         }
         Ok(())
@@ -56,10 +57,17 @@ impl Outbox {
     }
 
     pub(super) async fn drain(&mut self, transaction: &mut Transaction<'_>) -> Result<()> {
-        while let Some(output) = self.calls.next().await {
-            self.send_output(output?, transaction).await?;
+        while !self.calls.is_empty() {
+            self.send_first_result(transaction).await?;
         }
         Ok(())
+    }
+
+    /// A call that outlasts the transaction is dropped, so that the worker notices one that hangs.
+    async fn send_first_result(&mut self, transaction: &mut Transaction<'_>) -> Result<()> {
+        let first = tokio::time::timeout(self.timeout, self.calls.next()).await;
+        let first = first.map_err(|_| kauri_client::Error::Transaction(TransactionError::TimedOut))?;
+        self.send_output(first.expect("there are calls")?, transaction).await
     }
 
     pub(super) async fn send_output(&mut self, output: Output, transaction: &mut Transaction<'_>) -> Result<()> {
@@ -94,7 +102,9 @@ impl Outbox {
 
 async fn send(transaction: &mut Transaction<'_>, topic: &str, record: NewRecord<'_>) -> Result<()> {
     transaction.send(topic, record).await.map_err(|error| match error {
-        kauri_client::Error::Send(_) => Error::Function(format!("a record for topic {topic} cannot be sent: {error}")),
+        kauri_client::Error::Send(_) => {
+            Error::Function(format!("its output or state cannot be written to topic {topic}: {error}"))
+        }
         error => error.into(),
     })
 }

@@ -15,9 +15,9 @@ use super::{
 };
 use crate::{
     Error, Result, SECOND,
-    store::{Checkpoint, Overlay, StorePartition},
+    store::{Checkpoint, KeyRange, Overlay, StorePartition, TIMES_END},
     task::{Task, TaskId, Topics, Words},
-    topology::StoreSpec,
+    topology::{StoreKind, StoreSpec},
 };
 
 /// How many records, or bytes, a restore gathers for one write to the storage.
@@ -42,22 +42,31 @@ pub(super) async fn restore(
         if retry(|| has_records(&instance.kauri, topic, from)).await? {
             return Err(Error::Topics(format!(
                 "a tool has set the offsets of the internal topic {topic}, so it is not known which of its records are \
-                 processed; to go on without them, run `kauri group reset-offsets {} --topic {topic} --to latest`, {RESET}",
+                 processed; to go on without them, run `kauri group reset-offsets {} --topic {topic} --to latest --yes`, {RESET}",
                 graph.app
             )));
         }
     }
     let words = Vec::from_iter(inputs.values().map(|committed| Words::of(committed.as_ref())));
     // A task commits all its inputs together. So beside its metadata, an input without an offset is a new one.
-    let has_lost_offsets = !words.iter().any(|it| it.is_from_task()) && inputs.values().any(Option::is_none);
+    let is_lost = |(topic, committed): &(&Str, &Option<_>)| committed.is_none() && !instance.version.has_added(topic);
+    let has_lost_offsets = !words.iter().any(|it| it.is_from_task()) && inputs.iter().any(|it| is_lost(&it));
     let mut stores = Vec::new();
     for store in &graph.subtopologies[id.subtopology].stores {
         let restore = Restore::new(&instance, &layout, &graph.stores[store.0], id);
         let least_end = words.iter().filter_map(|words| words.changelog_end(restore.spec.name)).max().unwrap_or(0);
         let checkpoint = retry(|| restore.run(least_end)).await?;
-        if has_lost_offsets && !restore.local.range(&Default::default(), 1)?.is_empty() {
-            let lost = inputs.iter().filter(|(_, committed)| committed.is_none());
-            return Err(state_without_offsets(graph, restore.spec, lost.map(|(topic, _)| topic)));
+        let end = (restore.spec.kind == StoreKind::Windows).then(|| TIMES_END.to_vec());
+        if let Some((key, _)) = restore.local.range(&KeyRange { to: end, ..KeyRange::default() }, 1)?.first() {
+            if has_lost_offsets {
+                return Err(state_without_offsets(graph, restore.spec, inputs.iter().filter(is_lost).map(|it| it.0)));
+            } else if restore.spec.has_key.as_ref().is_some_and(|has_key| !has_key(key)) {
+                return Err(Error::Upgrade(format!(
+                    "the store {} has keys of another type than its codec writes now, so they would not be found. Undo \
+                     that, or give the store a new name; {RESET}",
+                    restore.spec.name
+                )));
+            }
         }
         stores.push((*store, Overlay::new(restore.local, checkpoint)));
     }

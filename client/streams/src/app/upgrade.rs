@@ -1,7 +1,8 @@
 //! The description of the topology that the cluster keeps, and the check of a changed topology against it.
 //!
 //! The topic `<app>-topology` has one JSON record for each version. A record counts if its number is one more than that
-//! of the last one that counts, so of two instances that write at once, the later checks again. Invariant: tasks run
+//! of the last one that counts, so of two instances that write at once, the later checks again. One with the
+//! same number and description only tells that an input was created again. Invariant: tasks run
 //! only the newest version, and each version has passed the check against the one before it.
 
 use std::{
@@ -9,13 +10,13 @@ use std::{
     sync::Mutex,
 };
 
-use kauri_client::{Client, CommittedOffset, ErrorKind, Start, Str};
+use kauri_client::{Client, CommittedOffset, ErrorKind, Start, Str, admin::TopicDescription};
 use serde::{Deserialize, Serialize};
 
 use super::layout::{RESET, has_records};
 use crate::{
     Error, Result,
-    task::Words,
+    task::{Partitioners, Words},
     topology::{Graph, StoreKind, StoreSpec},
 };
 
@@ -24,15 +25,20 @@ const UNPOISONED: &str = "nothing panics while the version is locked";
 /// All of a topology that gives its topics and offsets their meaning.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Description {
-    /// The inputs of each subtopology.
-    inputs: Vec<Vec<String>>,
+    /// See [`Topology::describe`](crate::Topology::describe).
+    operators: String,
+    inputs: BTreeSet<String>,
     /// The format of each changelog and of each repartition topic.
     changelogs: BTreeMap<String, String>,
     repartitions: BTreeMap<String, String>,
     loaded_first: BTreeSet<String>,
+    /// By changelog: how many milliseconds after their time its windows close and its timers fire.
+    delays: BTreeMap<String, i64>,
+    /// By changelog: the inputs whose records a table has.
+    sources: BTreeMap<String, BTreeSet<String>>,
 }
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Entry {
     /// 0 stands for an application that has never started.
     version: u64,
@@ -41,6 +47,10 @@ struct Entry {
     retired: BTreeSet<String>,
     /// The ends of the partitions of each topic that is loaded first, when it was added.
     loaded_to: BTreeMap<String, Vec<i64>>,
+    /// The id of each input.
+    ids: BTreeMap<String, String>,
+    /// The inputs that an upgrade has added, so a store may be older than their offsets.
+    added: BTreeSet<String>,
 }
 
 /// The version that an instance runs.
@@ -51,9 +61,17 @@ pub(super) struct Version {
 
 impl Description {
     fn of(graph: &Graph) -> Self {
-        let topics = |inputs: &[crate::topology::Input]| inputs.iter().map(|input| input.topic.to_string()).collect();
+        let timers =
+            graph.subtopologies.iter().flat_map(|it| &it.timers).map(|it| (&graph.stores[it.store.0], it.delay));
+        let timers = timers.filter(|(store, _)| store.kind != StoreKind::Side);
+        let tables = graph.stores.iter().filter(|store| store.kind == StoreKind::Table);
         Self {
-            inputs: graph.subtopologies.iter().map(|subtopology| topics(&subtopology.inputs)).collect(),
+            operators: graph.text.clone(),
+            inputs: graph.inputs().map(|(input, _)| input.topic.to_string()).collect(),
+            delays: timers.map(|(store, delay)| (store.changelog.to_string(), delay)).collect(),
+            sources: tables
+                .map(|it| (it.changelog.to_string(), it.sources.iter().map(Str::to_string).collect()))
+                .collect(),
             changelogs: graph.stores.iter().map(|store| (store.changelog.to_string(), store.format.clone())).collect(),
             repartitions: graph.repartitions.iter().map(|(topic, it)| (topic.to_string(), it.format.clone())).collect(),
             loaded_first: graph.sources().filter(|it| it.is_loaded_first).map(|it| it.topic.to_string()).collect(),
@@ -71,12 +89,39 @@ impl Version {
         checked(kauri, graph).await.map(drop)
     }
 
+    /// As at the start, after topics have changed. An older version is about to lose its tasks anyway.
+    pub(super) async fn check_again(&self, kauri: &Client, graph: &Graph) -> Result<()> {
+        if self.is_newest(kauri, graph).await? {
+            let newest = Self::register(kauri, graph).await?.entry.into_inner().expect(UNPOISONED);
+            *self.entry.lock().expect(UNPOISONED) = newest;
+        }
+        Ok(())
+    }
+
+    /// Refuses internal topics that another application has: `shop` and `shop-eu` can both name `shop-eu-n-changelog`.
+    pub(super) async fn check_names(kauri: &Client, graph: &Graph, topics: impl Iterator<Item = &Str>) -> Result<()> {
+        let topics = Vec::from_iter(topics);
+        let names = topics.iter().flat_map(|topic| topic.match_indices('-').rev().skip(1).map(|(at, _)| &topic[..at]));
+        for app in BTreeSet::from_iter(names.filter(|app| *app != graph.app)) {
+            let other = match read(kauri, &format!("{app}-topology")).await {
+                Err(Error::Client(error)) if error.kind() == ErrorKind::AccessDenied => continue,
+                other => other?.0.description,
+            };
+            if let Some(topic) = other.internal_topics().find(|it| topics.iter().any(|own| own.as_str() == *it)) {
+                return Err(Error::Topics(format!(
+                    "the topic {topic} belongs to the application {app}; give the store or the repartition another name"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Makes the topology the newest version, unless it is that already. Its topics must exist.
     pub(super) async fn register(kauri: &Client, graph: &Graph) -> Result<Self> {
         let description = Description::of(graph);
         loop {
-            let (old, end) = checked(kauri, graph).await?;
-            if old.description == description {
+            let (old, end, ids) = checked(kauri, graph).await?;
+            if old.description == description && old.ids == ids {
                 return Ok(Self { entry: Mutex::new((old, end)) });
             }
             let mut retired = BTreeSet::from_iter(old.retired.iter().chain(old.description.internal_topics()).cloned());
@@ -84,9 +129,13 @@ impl Version {
             let mut loaded_to = BTreeMap::new();
             for topic in &description.loaded_first {
                 let ends = kauri.admin().offsets(topic).await?.into_values().map(|offsets| offsets.end).collect();
-                loaded_to.insert(topic.clone(), old.loaded_to.get(topic).cloned().unwrap_or(ends));
+                let known = old.loaded_to.get(topic).filter(|_| old.ids.get(topic) == ids.get(topic));
+                loaded_to.insert(topic.clone(), known.cloned().unwrap_or(ends));
             }
-            let new = Entry { version: old.version + 1, description: description.clone(), retired, loaded_to };
+            let is_added = |topic: &&String| old.added.contains(*topic) || !old.description.inputs.contains(*topic);
+            let added = description.inputs.iter().filter(is_added).filter(|_| old.version > 0).cloned().collect();
+            let version = old.version + u64::from(old.description != description);
+            let new = Entry { version, description: description.clone(), retired, loaded_to, ids, added };
             let is_new = |store: &&StoreSpec| !old.description.changelogs.contains_key(&*store.changelog);
             for store in graph.stores.iter().filter(is_new).filter(|_| old.version > 0) {
                 tracing::warn!(
@@ -101,7 +150,7 @@ impl Version {
 
     /// The internal topics that earlier versions have left.
     pub(super) async fn other_topics(kauri: &Client, graph: &Graph) -> Result<Vec<String>> {
-        let (Entry { description, retired, .. }, _) = read(kauri, graph).await?;
+        let (Entry { description, retired, .. }, _) = read(kauri, &graph.topology_topic()).await?;
         let topics = description.internal_topics().chain(&retired);
         Ok(topics.filter(|topic| topic.starts_with(&format!("{}-", graph.app))).cloned().collect())
     }
@@ -115,13 +164,17 @@ impl Version {
         entry.loaded_to.get(topic).and_then(|ends| ends.get(partition as usize)).copied().unwrap_or(0)
     }
 
+    pub(super) fn has_added(&self, input: &str) -> bool {
+        self.entry.lock().expect(UNPOISONED).0.added.contains(input)
+    }
+
     /// Whether the newest version still has this instance's topology.
     pub(super) async fn is_newest(&self, kauri: &Client, graph: &Graph) -> Result<bool> {
         let known_end = self.entry.lock().expect(UNPOISONED).1;
-        if end(kauri, graph).await? == known_end {
+        if end(kauri, &graph.topology_topic()).await? == known_end {
             return Ok(true);
         }
-        let newest = read(kauri, graph).await?;
+        let newest = read(kauri, &graph.topology_topic()).await?;
         let is_newest = newest.0.description == Description::of(graph);
         if is_newest {
             *self.entry.lock().expect(UNPOISONED) = newest;
@@ -131,30 +184,30 @@ impl Version {
 }
 
 /// 0 if the topic is missing.
-async fn end(kauri: &Client, graph: &Graph) -> Result<i64> {
-    match kauri.admin().offsets(&graph.topology_topic()).await {
+async fn end(kauri: &Client, topic: &str) -> Result<i64> {
+    match kauri.admin().offsets(topic).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
         offsets => Ok(offsets?.get(&0).map_or(0, |offsets| offsets.end)),
     }
 }
 
 /// The newest version, and the end of the topic.
-async fn read(kauri: &Client, graph: &Graph) -> Result<(Entry, i64)> {
-    let (topic, end, mut newest) = (graph.topology_topic(), end(kauri, graph).await?, Entry::default());
+async fn read(kauri: &Client, topic: &str) -> Result<(Entry, i64)> {
+    let (end, mut newest) = (end(kauri, topic).await?, Entry::default());
     if end > 0 {
-        let mut records = kauri.subscribe(&topic).partitions([0]).start(Start::Earliest).await?;
-        while let Some(record) = records.next_until(&[(&topic, 0, end)]).await? {
-            let entry = serde_json::from_slice(record.bytes()).ok();
+        let mut records = kauri.subscribe(topic).partitions([0]).start(Start::Earliest).await?;
+        while let Some(record) = records.next_until(&[(topic, 0, end)]).await? {
+            let follows = |it: &Entry| it.version == newest.version + u64::from(it.description != newest.description);
             // The first may have any number, if somebody has deleted older records.
-            newest =
-                entry.filter(|it: &Entry| newest.version == 0 || it.version == newest.version + 1).unwrap_or(newest);
+            let entry = serde_json::from_slice(record.bytes()).ok().filter(|it| newest.version == 0 || follows(it));
+            newest = entry.unwrap_or(newest);
         }
     }
     Ok((newest, end))
 }
 
-/// As [`read`], if the topology may follow that version.
-async fn checked(kauri: &Client, graph: &Graph) -> Result<(Entry, i64)> {
+/// As [`read`], with the ids of the inputs that exist, if the topology may follow that version.
+async fn checked(kauri: &Client, graph: &Graph) -> Result<(Entry, i64, BTreeMap<String, String>)> {
     // Read first, so that these are no commits of a version that is added meanwhile.
     let commits = match kauri.admin().group_commits(&graph.app).await {
         Err(error) if error.kind() == ErrorKind::NotFound => BTreeMap::new(),
@@ -165,9 +218,23 @@ async fn checked(kauri: &Client, graph: &Graph) -> Result<(Entry, i64)> {
         // A broker whose metadata lags may not know the topic.
         kauri.admin().wait_for_topics(&[graph.topology_topic()].into(), false).await?;
     }
-    let (old, end) = read(kauri, graph).await?;
+    let (old, end) = read(kauri, &graph.topology_topic()).await?;
     let new = Description::of(graph);
+    let inputs = kauri.admin().describe_topics(Vec::from_iter(new.inputs.iter().map(String::as_str))).await?;
+    // A broker whose metadata lags may not know a topic.
+    let id = |(name, topic): (Str, kauri_client::Result<TopicDescription>)| {
+        Some((name.to_string(), topic.map(|it| it.id.to_string()).ok().or_else(|| old.ids.get(&*name).cloned())?))
+    };
+    let ids = BTreeMap::from_iter(inputs.into_iter().filter_map(id));
+    let is_new = |topic: &&Str| !old.description.internal_topics().any(|old| old == topic.as_str());
+    Version::check_names(kauri, graph, graph.internal_topics().filter(is_new)).await?;
     let mut problems = Vec::new();
+    for (topic, _) in ids.iter().filter(|(topic, id)| old.ids.get(*topic).is_some_and(|old| old != *id)) {
+        // After a restore from a backup, all topics have new ids and their offsets.
+        if !commits.keys().any(|(committed, _)| committed.as_str() == topic) {
+            problems.extend(recreation_problem(graph, topic, &old.description, &new));
+        }
+    }
     if old.version == 0 && has_run {
         problems.push(format!(
             "the application has offsets, but the topic {} does not describe it: that was deleted, or an earlier \
@@ -178,7 +245,10 @@ async fn checked(kauri: &Client, graph: &Graph) -> Result<(Entry, i64)> {
         for store in &graph.stores {
             let is_retired =
                 old.retired.contains(&*store.changelog) && has_records(kauri, &store.changelog, |_| 0).await?;
-            problems.extend(store_problem(graph, store, &old.description, is_retired, &commits));
+            problems.extend(match old.description.changelogs.get(&*store.changelog) {
+                Some(_) => kept_store_problem(graph, store, (&old.description, &new), &commits),
+                None => new_store_problem(graph, store, &old.description, is_retired, &commits),
+            });
         }
         let changed =
             old.description.repartitions.iter().filter(|(topic, it)| new.repartitions.get(*topic) != Some(it));
@@ -199,26 +269,77 @@ async fn checked(kauri: &Client, graph: &Graph) -> Result<(Entry, i64)> {
         }
     }
     if problems.is_empty() {
-        return Ok((old, end));
+        return Ok((old, end, ids));
     }
     Err(Error::Upgrade(format!("the topology cannot take over the state: {}; {RESET}", problems.join("\nand: "))))
 }
 
-fn store_problem(
+type Commits = BTreeMap<(Str, i32), CommittedOffset>;
+
+fn rewind(graph: &Graph, topic: &str) -> String {
+    format!("`kauri group reset-offsets {} --topic {topic} --to earliest --yes`", graph.app)
+}
+
+/// An input has another id than before, and no offsets.
+fn recreation_problem(graph: &Graph, topic: &str, old: &Description, new: &Description) -> Option<String> {
+    let accept = rewind(graph, topic);
+    if let Some(format) = new.repartitions.get(topic) {
+        return (old.repartitions.get(topic) == Some(format)).then(|| {
+            format!("the repartition topic {topic} was deleted, with any records that waited in it. To go on without them, run {accept}")
+        });
+    }
+    let fed =
+        graph.stores.iter().filter(|it| it.sources.contains(topic) && old.changelogs.contains_key(&*it.changelog));
+    let stores = Vec::from_iter(fed.map(|store| store.name)).join(" and ");
+    (!stores.is_empty()).then(|| {
+        format!(
+            "the topic {topic} was created again, and {stores} has state from the deleted one, whose unread records \
+             are lost. Give {stores} a new name, or to keep that state, run {accept}"
+        )
+    })
+}
+
+fn kept_store_problem(
+    graph: &Graph,
+    store: &StoreSpec,
+    (old, new): (&Description, &Description),
+    commits: &Commits,
+) -> Option<String> {
+    let StoreSpec { name, changelog, format, .. } = store;
+    let (changelog, inputs) = (changelog.as_str(), &graph.subtopologies[store.subtopology].inputs);
+    let before = &old.changelogs[changelog];
+    let delays = old.delays.get(changelog).zip(new.delays.get(changelog));
+    let sources = old.sources.get(changelog).zip(new.sources.get(changelog));
+    let is_moved =
+        inputs.iter().any(|it| new.repartitions.contains_key(&*it.topic) && !old.inputs.contains(&*it.topic));
+    let is_placed_otherwise = |((topic, _), committed): (&(Str, i32), _)| {
+        store.sources.contains(topic) && !Partitioners::may_be_java(Words::of(Some(committed)))
+    };
+    let change = if before != format && !(store.kind == StoreKind::Timers && format.starts_with(before)) {
+        format!("was the {before}, and is now the {format}")
+    } else if let Some((before, delay)) = delays.filter(|(before, delay)| delay < before) {
+        format!(
+            "waited {before} ms for its grace and earlier operators, and with {delay} ms its open results would be late"
+        )
+    } else if let Some(topic) = sources.and_then(|(old, new)| old.difference(new).next()) {
+        format!("has rows of {topic}, which no longer reaches it")
+    } else if is_moved && commits.iter().any(is_placed_otherwise) {
+        "has its keys where another partitioner has put them, and is now behind a repartition".to_owned()
+    } else {
+        return None;
+    };
+    Some(format!("the store {name} {change}. Undo that, or give the store a new name, with which it starts empty"))
+}
+
+fn new_store_problem(
     graph: &Graph,
     store: &StoreSpec,
     old: &Description,
     is_retired: bool,
-    commits: &BTreeMap<(Str, i32), CommittedOffset>,
+    commits: &Commits,
 ) -> Option<String> {
-    let StoreSpec { name, changelog, format, .. } = store;
-    if let Some(before) = old.changelogs.get(changelog.as_str()) {
-        return (before != format).then(|| {
-            format!(
-                "the store {name} was the {before}, and is now the {format}. Undo that, or give the store a new name"
-            )
-        });
-    } else if is_retired {
+    let StoreSpec { name, changelog, .. } = store;
+    if is_retired {
         return Some(format!(
             "the store {name} was removed for a while, so its state is outdated. To start it empty, run `kauri topic \
              delete {changelog}`"
@@ -226,26 +347,33 @@ fn store_problem(
     } else if store.kind != StoreKind::Table && !store.kind.follows_table() {
         return None;
     }
-    let is_read = |((topic, _), committed): &(&(Str, i32), &CommittedOffset)| {
-        store.sources.contains(topic) && committed.offset > 0 && Words::of(Some(committed)).is_from_task()
+    let commits = Vec::from_iter(commits.iter().filter(|((topic, _), _)| store.sources.contains(topic)));
+    let is_read = |it: &CommittedOffset| it.offset > 0 && Words::of(Some(it)).is_from_task();
+    let read = BTreeSet::from_iter(commits.iter().filter(|(_, it)| is_read(it)).map(|((topic, _), _)| topic));
+    let is_rewound = |it: &CommittedOffset| it.offset > 0 || !Words::of(Some(it)).is_from_task();
+    let again = BTreeSet::from_iter(commits.iter().filter(|(_, it)| is_rewound(it)).map(|((topic, _), _)| topic));
+    let kept =
+        graph.stores.iter().filter(|it| old.changelogs.contains_key(&*it.changelog) && it.kind != StoreKind::Side);
+    let is_in_the_way = |it: &&StoreSpec| {
+        store.earlier_stores.contains(it.name) && !commits.is_empty()
+            || it.kind.counts_repeats() && it.sources.iter().any(|topic| again.contains(topic))
     };
-    let read = BTreeSet::from_iter(commits.iter().filter(is_read).map(|((topic, _), _)| topic));
-    let rewind = |topic: &Str| format!("`kauri group reset-offsets {} --topic {topic} --to earliest`", graph.app);
-    let is_old = |earlier: &&str| old.changelogs.contains_key(&*graph.changelog(earlier));
-    let earlier = Vec::from_iter(store.earlier_stores.iter().copied().filter(is_old));
-    if !earlier.is_empty() && !commits.is_empty() {
-        let (earlier, rewinds) =
-            (earlier.join(" and "), Vec::from_iter(store.sources.iter().map(rewind)).join(" and "));
+    let others = Vec::from_iter(kept.filter(is_in_the_way).map(|it| it.name)).join(" and ");
+    let rewinds =
+        |topics: &mut dyn Iterator<Item = &Str>| Vec::from_iter(topics.map(|it| rewind(graph, it))).join(" and ");
+    let repeats = "That repeats all output of that input";
+    if !others.is_empty() {
         return Some(format!(
-            "the store {name} is new, and would lack the entries that {earlier} has already. Give {earlier} a new name \
-             too, stop the application, and read the input again with {rewinds}"
+            "the store {name} is new, and would lack the entries of input that {others} has already. Give {others} a \
+             new name too, stop the application, and read the input again with {}. {repeats}",
+            rewinds(&mut store.sources.iter())
         ));
     }
     (!read.is_empty()).then(|| {
         format!(
             "the table {name} is new, but its input has been read already, so it would lack entries. Stop the \
-             application, and read the input again with {}",
-            Vec::from_iter(read.into_iter().map(rewind)).join(" and ")
+             application, and read the input again with {}. {repeats}",
+            rewinds(&mut read.into_iter())
         )
     })
 }

@@ -213,7 +213,7 @@ impl Worker {
             warm_ups: JoinSet::new(),
             warming: BTreeMap::new(),
             surveyor: Surveyor::new(instance),
-            outbox: Outbox::new(&instance.graph),
+            outbox: Outbox::new(&instance.graph, instance.settings.transaction_timeout),
             turns: (0, TaskId::default()),
             ticked: Instant::now(),
             steps: 0,
@@ -229,7 +229,7 @@ impl Worker {
     async fn run(&mut self, mut transactions: Transactions) -> Result<Exit> {
         let timeout = self.timeout;
         while self.timeout == timeout {
-            (self.steps, self.last_task, self.outbox) = (0, None, Outbox::new(&self.instance.graph));
+            (self.steps, self.last_task, self.outbox) = (0, None, Outbox::new(&self.instance.graph, timeout));
             let (end, committed) = match transactions.begin_with(&self.records).await {
                 Ok(transaction) => self.transact(transaction).await,
                 Err(error) => (End::Due, Err(error.into())),
@@ -272,9 +272,9 @@ impl Worker {
                 Ok(())
             }
             Error::Client(error @ Transaction(_)) if error.kind() == ErrorKind::InvalidRecord => {
-                self.bisect_failure(&error.to_string())
+                self.bisect_failure(&format!("its output or state cannot be written: {error}"))
             }
-            Error::Function(unsendable) => self.bisect_failure(&unsendable),
+            Error::Function(reason) => self.bisect_failure(&reason),
             Error::Client(Partition(PartitionError {
                 topic,
                 partition,
@@ -287,14 +287,10 @@ impl Worker {
         }
     }
 
-    /// Finds the step whose output cannot be written, by halving the transactions. So all before it commit.
+    /// Finds the step whose call fails or whose output cannot be written, by halving the transactions. So all before it commit.
     fn bisect_failure(&mut self, error: &str) -> Result<()> {
         self.steps_max = self.steps / 2;
-        if self.steps > 1 {
-            Ok(())
-        } else {
-            Err(self.failure(format!("its output or state cannot be written: {error}")))
-        }
+        if self.steps > 1 { Ok(()) } else { Err(self.failure(error.to_owned())) }
     }
 
     /// Names the record or timer of the last step.
@@ -314,7 +310,7 @@ impl Worker {
         Err(Error::Topics(format!(
             "the next offset to process, {offset}, is not in partition {partition} of topic {topic}: records were deleted \
              unread, or the topic was created again; to go on without them, run `kauri group reset-offsets {} --topic \
-             {topic} --partition {partition} --to earliest`",
+             {topic} --partition {partition} --to earliest --yes`",
             self.instance.graph.app
         )))
     }
@@ -438,6 +434,8 @@ impl Worker {
 
     fn tick(&mut self) {
         self.ticked = Instant::now();
+        // First, because a task forgets at its tick why it retries.
+        self.report();
         let (mut wanted, room) = (Wanted::default(), self.now().room);
         for (id, Active { task, .. }) in &mut self.tasks {
             task.tick();
@@ -448,7 +446,6 @@ impl Worker {
         }
         self.surveyor.want(wanted);
         self.run_warm_ups();
-        self.report();
     }
 
     fn observe(&mut self, finding: &Finding) {

@@ -19,8 +19,12 @@ impl<K: 'static, V: 'static> GlobalTable<K, V> {
         rows: Stream<K, Option<V>>,
         store: Store<KC, VC>,
     ) -> Self {
-        let hop =
-            Hop::new(&rows.topology, store.name(), None, format!("entries of {} to {}", KC::format(), VC::format()));
+        let hop = Hop::of_changes(
+            &rows.topology,
+            store.name(),
+            None,
+            format!("entries of {} to {}", KC::format(), VC::format()),
+        );
         let entries = rows.topology.entries(store);
         let reading = Arc::clone(&entries);
         let updates =

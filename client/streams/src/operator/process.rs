@@ -233,6 +233,7 @@ impl<KC: Codec, VC: Codec, L: 'static, W: 'static> Process<KC, VC, L, W> {
             self.intervals += 1;
             let describe = |entry: &[u8]| (format!("the timer at {}", time_at(entry, 1)), 0..0);
             let timers = self.add_timer(tag, describe, move |state, entry| fire(state, time_at(entry, 1)));
+            self.outputs.topology.builder().graph.stores[timers.0].format += &format!(", every {interval} ms");
             let delay = self.function.delay;
             self.calls.attach(move |state, _| {
                 if state.store(timers).first(tag)?.is_none() {
@@ -274,7 +275,7 @@ impl<KC: Codec, VC: Codec, L, W> Context<'_, KC, VC, L, W> {
     /// # Errors
     /// [`Error::Function`] without `on_timer`, for a negative time, or if the key cannot be encoded.
     pub fn set_timer(&mut self, key: &KC::Item, time: i64) -> Result<()> {
-        self.function.write_timer(self.state, key, time, Some(Bytes::new()))
+        self.function.write_timer(self.state, key, time, true)
     }
 
     /// Undoes [`Context::set_timer`], if that timer has not fired.
@@ -282,7 +283,7 @@ impl<KC: Codec, VC: Codec, L, W> Context<'_, KC, VC, L, W> {
     /// # Errors
     /// As [`Context::set_timer`].
     pub fn cancel_timer(&mut self, key: &KC::Item, time: i64) -> Result<()> {
-        self.function.write_timer(self.state, key, time, None)
+        self.function.write_timer(self.state, key, time, false)
     }
 }
 
@@ -297,7 +298,7 @@ impl<KC: Codec<Item: Clone>, VC: Codec, W> Context<'_, KC, VC, KC::Item, W, Part
     /// # Errors
     /// [`Error::Function`] without `on_timer`, for a negative time, or if the key cannot be encoded.
     pub fn set_timer(&mut self, time: i64) -> Result<()> {
-        self.function.write_timer(self.state, &self.key().clone(), time, Some(Bytes::new()))
+        self.function.write_timer(self.state, &self.key().clone(), time, true)
     }
 
     /// Undoes `set_timer`, if that timer has not fired.
@@ -305,7 +306,7 @@ impl<KC: Codec<Item: Clone>, VC: Codec, W> Context<'_, KC, VC, KC::Item, W, Part
     /// # Errors
     /// As `set_timer`.
     pub fn cancel_timer(&mut self, time: i64) -> Result<()> {
-        self.function.write_timer(self.state, &self.key().clone(), time, None)
+        self.function.write_timer(self.state, &self.key().clone(), time, false)
     }
 
     fn key(&self) -> &KC::Item {
@@ -491,11 +492,18 @@ impl<KC: Codec, VC: Codec, L, W> Function<KC, VC, L, W> {
         context.sent.into_iter().try_for_each(|record| self.next.send(state, record))
     }
 
-    fn write_timer(&self, state: &mut State, key: &KC::Item, time: i64, value: Option<Bytes>) -> Result<()> {
+    fn write_timer(&self, state: &mut State, key: &KC::Item, time: i64, is_set: bool) -> Result<()> {
         let missing = || Error::Function("a timer is set, but the process has no `on_timer`".to_owned());
         let timers = self.has_key_timers.get().and(self.timers.get()).ok_or_else(missing)?;
-        let time = check_timestamp(time)?.max(state.time() + 1 - self.delay);
-        state.store(*timers).put([OF_KEY, &time.to_be_bytes(), &self.store.typed.encode_key(key)?].concat(), value);
+        let due = check_timestamp(time)?.max(state.time() + 1 - self.delay);
+        let entry = [OF_KEY, &due.to_be_bytes(), &self.store.typed.encode_key(key)?].concat();
+        // Times that have passed share one entry, which lists them. So cancelling one leaves the others.
+        let listed = state.store(*timers).get(&entry)?.unwrap_or_default();
+        let others = listed.as_chunks().0.iter().copied().filter(|other| *other != time.to_be_bytes());
+        let times = Bytes::from_iter(others.chain(is_set.then_some(time.to_be_bytes())).flatten());
+        if times != listed {
+            state.store(*timers).put(entry, (!times.is_empty()).then_some(times));
+        }
         Ok(())
     }
 }

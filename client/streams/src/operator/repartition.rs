@@ -8,7 +8,12 @@ use futures_util::FutureExt;
 use kauri_client::Str;
 use tokio::sync::Semaphore;
 
-use crate::{Codec, Error, Record, Result, Stream, Topic, Topology, record::Raw, task::State, topology::SinkId};
+use crate::{
+    Codec, Error, Record, Result, Stream, Topic, Topology,
+    record::Raw,
+    task::State,
+    topology::{Repartition, SinkId},
+};
 
 /// A repartition topic.
 pub(super) struct Hop {
@@ -17,11 +22,23 @@ pub(super) struct Hop {
     keys: Option<String>,
     values: String,
     partitions: Option<i32>,
+    has_changes: bool,
 }
 
 impl Hop {
     pub(super) fn new(topology: &Topology, name: &str, keys: Option<String>, values: String) -> Self {
-        Self { topic: topology.builder().graph.repartition_topic(name), keys, values, partitions: None }
+        Self {
+            topic: topology.builder().graph.repartition_topic(name),
+            keys,
+            values,
+            partitions: None,
+            has_changes: false,
+        }
+    }
+
+    /// For the changes of a table.
+    pub(super) fn of_changes(topology: &Topology, name: &str, keys: Option<String>, values: String) -> Self {
+        Self { has_changes: true, ..Self::new(topology, name, keys, values) }
     }
 }
 
@@ -108,12 +125,16 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
 
     fn hop<L: 'static, W: 'static>(
         self,
-        Hop { topic, keys, values, partitions }: Hop,
+        Hop { topic, keys, values, partitions, has_changes }: Hop,
         write: impl Fn(&mut State, SinkId, Record<K, V>) -> Result<()> + Send + Sync + 'static,
         decode: impl Fn(&Raw) -> Result<Record<L, W>> + Send + Sync + 'static,
     ) -> Stream<L, W> {
         let format = format!("{} to {values}", keys.as_deref().unwrap_or("all partitions"));
-        let sink = self.topology.builder().add_repartition(self.node, &topic, format, partitions);
+        let sink = self.topology.builder().add_repartition(
+            self.node,
+            &topic,
+            Repartition { format, partitions, has_changes, writer: 0 },
+        );
         self.edge.attach(move |state, record| write(state, sink, record));
         self.topology.read_internal(&topic, keys, decode)
     }

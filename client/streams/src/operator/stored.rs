@@ -131,6 +131,7 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
 /// The timers of a store with [`Store::expire_after`](crate::Store::expire_after).
 ///
 /// A key gets a timer when it is inserted, and not at each write. When it fires, the entry expires or gets a later one.
+/// It has the entry's timestamp and not its due time, so a changed age applies to all entries.
 #[derive(Clone, Copy)]
 pub(super) struct Expiry {
     timers: StoreId,
@@ -158,16 +159,16 @@ impl Expiry {
             Ok(())
         });
         let describe = |entry: &[u8]| {
-            (format!("the expiry of {} at {}", key_text(entry.get(8..)), time_at(entry, 0)), 8..entry.len())
+            (format!("the expiry of {} as of {}", key_text(entry.get(8..)), time_at(entry, 0)), 8..entry.len())
         };
         topology
             .builder()
-            .add_timer(node, TimerSpec { store: expiry.timers, tag: &[], delay: 0, rank: 0, describe, fire });
+            .add_timer(node, TimerSpec { store: expiry.timers, tag: &[], delay: age, rank: 0, describe, fire });
         Some(expiry)
     }
 
     pub(super) fn schedule(self, state: &mut State, key: &[u8], timestamp: i64) {
-        let due = (timestamp + self.age).max(state.time() + 1);
-        state.store(self.timers).put([&due.to_be_bytes(), key].concat(), Some(Bytes::new()));
+        let since = timestamp.max(state.time() + 1 - self.age);
+        state.store(self.timers).put([&since.to_be_bytes(), key].concat(), Some(Bytes::new()));
     }
 }

@@ -252,7 +252,7 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
     where
         P: Keyed,
     {
-        self.fold("aggregate", StoreKind::KeyValue, store, |count, _, _| count.unwrap_or(0) + 1)
+        self.fold("count", StoreKind::KeyValue, store, |count, _, _| count.unwrap_or(0) + 1)
     }
 
     /// Combines the values of each key: `combine(result so far, value)`. The first value is the first result.
@@ -265,7 +265,7 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         V: Clone,
         P: Keyed,
     {
-        self.fold("aggregate", StoreKind::KeyValue, store, move |result, _, value| reduce(result, value, &combine))
+        self.fold("reduce", StoreKind::KeyValue, store, move |result, _, value| reduce(result, value, &combine))
     }
 
     /// Folds the values of each key, beginning with `initial`: `add(aggregate, key, value)`.

@@ -217,7 +217,8 @@ impl<K: 'static, V: 'static, D> Table<K, V, D> {
                 }
             }
         });
-        let hop = Hop::new(&regrouped.topology, name, Some(GC::format()), format!("changes of {}", WC::format()));
+        let hop =
+            Hop::of_changes(&regrouped.topology, name, Some(GC::format()), format!("changes of {}", WC::format()));
         let format = regrouped.topology.format(Topic::<GC, WC>::new(""), &hop.topic);
         let reading = Arc::clone(&format);
         // The old and the new value: a byte that tells whether it is there, and then the value as a part.
@@ -265,7 +266,7 @@ impl<K: 'static, V: 'static, D> Table<K, V, D> {
             let (name, entries) =
                 (name.expect("a topology has fewer stores than numbers"), Arc::clone(&copied.store.entries));
             let writes: Stream<_, _> = Stream::new(topology.share(), copied.node, Arc::clone(&copied.writes));
-            let hop = Hop::new(&topology, &name, Some(KC::format()), format!("entries of {}", VC::format()));
+            let hop = Hop::of_changes(&topology, &name, Some(KC::format()), format!("entries of {}", VC::format()));
             let mut copy = store.renamed(&name);
             // The original's expiry arrives as deletions.
             copy.expiry = None;
@@ -425,7 +426,7 @@ impl<K: 'static, V: 'static> GroupedTable<K, V> {
     /// The number of entries in each group.
     pub fn count(self, store: Store<impl Codec<Item = K>, impl Codec<Item = u64>>) -> Table<K, u64, NoDeletes> {
         let subtract = |count: u64, _: &K, _: &V| count.checked_sub(1).expect("a group has each entry that leaves it");
-        self.aggregate(store, 0, |count, _, _| count + 1, subtract)
+        self.fold("group_by with count", store, 0, |count, _, _| count + 1, subtract)
     }
 
     /// Folds the entries of each group, beginning with `initial`. Both functions get aggregate, key and value.
@@ -436,7 +437,18 @@ impl<K: 'static, V: 'static> GroupedTable<K, V> {
         add: impl Fn(A, &K, &V) -> A + Send + Sync + 'static,
         subtract: impl Fn(A, &K, &V) -> A + Send + Sync + 'static,
     ) -> Table<K, A, NoDeletes> {
-        self.0.fold("group_by", StoreKind::Groups, store, move |accumulator, key, Change { old, new }| {
+        self.fold("group_by", store, initial, add, subtract)
+    }
+
+    fn fold<A: Clone + Send + Sync + 'static>(
+        self,
+        operator: &str,
+        store: Store<impl Codec<Item = K>, impl Codec<Item = A>>,
+        initial: A,
+        add: impl Fn(A, &K, &V) -> A + Send + Sync + 'static,
+        subtract: impl Fn(A, &K, &V) -> A + Send + Sync + 'static,
+    ) -> Table<K, A, NoDeletes> {
+        self.0.fold(operator, StoreKind::Groups, store, move |accumulator, key, Change { old, new }| {
             let before = accumulator.unwrap_or_else(|| initial.clone());
             new.iter()
                 .fold(old.iter().fold(before, |rest, old| subtract(rest, key, old)), |rest, new| add(rest, key, new))

@@ -227,7 +227,7 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, TimeWindows> {
         let mistake =
             format_args!("the windows of {} need a step from 1/{OVERLAP_MAX} of their size up to it", store.name());
         stream.topology.builder().require(is_valid, mistake);
-        let operator = format!("aggregate in windows of {size} ms every {step} ms");
+        let operator = format!("{label} in windows of {size} ms every {step} ms");
         let (windows, open) = Windows::new(&stream, (label, &operator), store, grace, false);
         stream.feed(&windows.updates, move |state, record, next| {
             let (store, closed_end) = (&open.store, open.closed_end(state, size, step)?);
@@ -261,7 +261,7 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, Session> {
         self,
         store: Store<Windowed<impl Codec<Item = K>>, impl Codec<Item = u64>>,
     ) -> Windows<K, u64, Deletes> {
-        self.aggregate(store, 0, |count, _, _| count + 1, |one, other| one + other)
+        self.fold("count", store, |_, _, merged| merged.into_iter().sum::<u64>() + 1)
     }
 
     /// Combines the results of merged sessions in their order, and then the record's value.
@@ -300,7 +300,7 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, Session> {
     ) -> Windows<K, A, Deletes> {
         let Self { stream, windows: Session { gap, grace }, late } = self;
         stream.topology.builder().require(gap > 0, format_args!("the sessions of {} need a gap of 1 ms", store.name()));
-        let operator = format!("aggregate in sessions with a gap of {gap} ms");
+        let operator = format!("{label} in sessions with a gap of {gap} ms");
         let (windows, open) = Windows::new(&stream, (label, &operator), store, gap + grace + 1, true);
         let (shared, store, delay) = (Arc::clone(&open), open.store.id, open.delay + gap);
         let fire = Box::new(move |state: &mut State, key: &[u8], _: &[u8], _| {

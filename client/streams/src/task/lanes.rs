@@ -162,7 +162,14 @@ impl Lanes {
                     record.headers.iter_mut().map(|(_, value)| value).chain([&mut record.key, &mut record.value]);
                 parts.flatten().for_each(|bytes| *bytes = Bytes::copy_from_slice(bytes));
                 lane.bytes += record.bytes();
-                lane.queue.push_back(Queued { own_time: position.time, position, offset, record, problem: None });
+                lane.queue.push_back(Queued {
+                    own_time: position.time,
+                    is_passed: false,
+                    position,
+                    offset,
+                    record,
+                    problem: None,
+                });
             }
         }
         Ok(Some(writer))

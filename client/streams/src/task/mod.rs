@@ -4,6 +4,7 @@
 //! waits while that is only a bound. Between two steps its caller may commit.
 
 mod lanes;
+mod partitioners;
 mod position;
 mod progress;
 mod source;
@@ -11,7 +12,7 @@ mod state;
 
 use std::{borrow::Cow, collections::BTreeMap, fmt::Write, sync::Arc};
 
-use kauri_client::{Bytes, CommittedOffset, Head, Str, partition_of_key};
+use kauri_client::{Bytes, CommittedOffset, Head, Str};
 
 use self::{
     lanes::{Lanes, raise},
@@ -20,6 +21,7 @@ use self::{
     state::Cause,
 };
 pub(crate) use self::{
+    partitioners::Partitioners,
     position::{POSITION_HEADER, Position},
     progress::{Survey, Words},
     source::event_time,
@@ -30,7 +32,7 @@ use crate::{
     metrics::Counts,
     record::Raw,
     store::{Overlay, split_value},
-    topology::{Graph, StoreId, Subtopology},
+    topology::{Graph, SinkId, StoreId, Subtopology},
 };
 
 /// A task that need not wait reads this many bytes of a source at a time, so that they stay in the processor's cache.
@@ -92,6 +94,8 @@ struct Queued {
     position: Position,
     /// Its time if its partition had never been raised.
     own_time: i64,
+    /// A deletion without an event time has moved its partition past it.
+    is_passed: bool,
     offset: i64,
     record: Raw,
     /// Why its time is malformed.
@@ -103,8 +107,8 @@ struct Input {
     index: usize,
     reader: Reader,
     committed: Option<i64>,
-    /// The topic's partition count, if its keys must be where the usual partitioner puts them.
-    joined_partitions: Option<i32>,
+    /// The partitioners that explain all keys so far, with the topic's partition count, if state depends on that.
+    placement: Option<(Partitioners, i32)>,
 }
 
 enum Reader {
@@ -177,8 +181,8 @@ impl Task {
                     Reader::Source(Source::new(input, id.partition, loaded_to, words).into())
                 }
             };
-            let joined_partitions = input.is_joined.then(|| topics.partitions(&input.topic));
-            inputs.push(Input { index, reader, committed, joined_partitions });
+            let placement = input.partitioners.map(|all| (all.left_by(words), topics.partitions(&input.topic)));
+            inputs.push(Input { index, reader, committed, placement });
         }
         let words = || commits.values().map(|committed| Words::of(committed.as_ref()));
         let count = |sink| graph.repartitioner(sink).map_or(0, |_| topics.partitions(sink));
@@ -340,6 +344,8 @@ impl Task {
                 Reader::Source(source) => source.write_words(&mut words),
                 Reader::Lanes(lanes) => lanes.write_words(&mut words),
             }
+            let own = self.subtopology().inputs[input.index].has_own_partitioner.then_some(Partitioners::NONE);
+            words.extend(input.placement.map(|(left, _)| left).or(own).map(Partitioners::word));
             (self.topic(input), input.reader.offset(), words)
         })
     }
@@ -480,26 +486,27 @@ impl Task {
     }
 
     fn process(&mut self, input: usize, lane: usize) -> Result<()> {
-        let Input { index, reader, joined_partitions, .. } = &mut self.inputs[input];
+        let Input { index, reader, placement, .. } = &mut self.inputs[input];
         let subtopology = &self.graph.subtopologies[self.id.subtopology];
         let (spec, partition) = (&subtopology.inputs[*index], self.id.partition);
-        let Queued { position, own_time, offset, record, problem } = match reader {
+        let Queued { position, own_time, is_passed, offset, record, problem } = match reader {
             Reader::Source(source) => source.pop(),
             Reader::Lanes(lanes) => lanes.pop(lane),
         };
-        let is_moved = position.time >= 0 && own_time < position.time.max(self.state.time());
+        let is_moved = position.time >= 0 && (is_passed || own_time < position.time.max(self.state.time()));
         raise(&mut self.state.watermark, &position);
-        let misplaced = joined_partitions.zip(record.key.as_ref());
-        let misplaced = misplaced.map(|(count, key)| partition_of_key(key, count)).filter(|own| *own != partition);
+        let keyed = placement.as_mut().zip(record.key.as_ref());
+        let is_misplaced = keyed.is_some_and(|((left, count), key)| !left.narrow(key, partition, *count));
+        let dead_letters = self.graph.dead_letters.filter(|_| !spec.is_essential);
         self.state.cause = Some(Cause::Record { topic: spec.topic.clone(), offset, record });
-        let result = run(&mut self.state, &self.graph, &self.skipped, |state, is_skipped| {
+        let result = run(&mut self.state, dead_letters, &self.skipped, |state, is_skipped| {
             state.counts.processed += 1;
             state.counts.stragglers += u64::from(is_moved && subtopology.is_ordered);
-            match (misplaced, &problem) {
+            match (is_misplaced, &problem) {
                 _ if is_skipped => Ok(()),
-                (Some(own), _) => Err(misplaced_key(&spec.topic, partition, offset, own)),
-                (None, Some(problem)) => (spec.on_malformed)(state, problem),
-                (None, None) => spec.readers.iter().try_for_each(|read| read(state)),
+                (true, _) => Err(Partitioners::misplaced(spec, partition, offset)),
+                (false, Some(problem)) => (spec.on_malformed)(state, problem),
+                (false, None) => spec.readers.iter().try_for_each(|read| read(state)),
             }
         });
         self.has_worked = true;
@@ -507,7 +514,8 @@ impl Task {
             (Reader::Source(source), true) => source.note_processed(own_time),
             (Reader::Lanes(_), true) => {}
             (reader, false) => {
-                let head = Queued { position, own_time, offset, record: self.state.input().clone(), problem };
+                let head =
+                    Queued { position, own_time, is_passed, offset, record: self.state.input().clone(), problem };
                 match reader {
                     Reader::Source(source) => source.unpop(head),
                     Reader::Lanes(lanes) => lanes.unpop(lane, head),
@@ -532,7 +540,7 @@ impl Task {
             what: timer.describe,
             record: Raw::new(letter_key, letter_value, -1),
         });
-        run(&mut self.state, &self.graph, &self.skipped, |state, is_skipped| {
+        run(&mut self.state, self.graph.dead_letters, &self.skipped, |state, is_skipped| {
             state.store(timer.store).put(key.clone(), None);
             (timer.fire)(state, &key, &value, is_skipped)
         })?;
@@ -550,7 +558,7 @@ impl Task {
             if last.get_or_insert(wall).div_euclid(clock.interval) < wall.div_euclid(clock.interval) {
                 self.state.cause = Some(Cause::Clock { store: clock.store });
                 let fire = |state: &mut State, is_skipped| if is_skipped { Ok(()) } else { (clock.fire)(state, wall) };
-                run(&mut self.state, &self.graph, &[], fire)?;
+                run(&mut self.state, self.graph.dead_letters, &[], fire)?;
                 *last = Some(wall);
                 self.has_worked |= !self.state.outputs.is_empty() || self.overlay_bytes() > 0;
                 return Ok(true);
@@ -564,28 +572,19 @@ impl Task {
 /// Runs one step. If it is to be skipped, or fails under a rule, `step` gets `true` and must only remove its cause.
 fn run(
     state: &mut State,
-    graph: &Graph,
+    dead_letters: Option<SinkId>,
     skipped: &[String],
     step: impl Fn(&mut State, bool) -> Result<()>,
 ) -> Result<()> {
     if !skipped.is_empty() && state.cause_id().is_some_and(|id| skipped.contains(&id)) {
         return state.atomically(|state| step(state, true).map(|()| state.skip("the topology names it")));
     }
-    match (state.atomically(|state| step(state, false)), graph.dead_letters) {
+    match (state.atomically(|state| step(state, false)), dead_letters) {
         (Err(Error::Function(reason)), Some(sink)) => {
             state.atomically(|state| step(state, true).map(|()| state.send_dead_letter(sink, &reason)))
         }
         (result, _) => result,
     }
-}
-
-fn misplaced_key(topic: &str, partition: i32, offset: i64, own: i32) -> Error {
-    Error::Topics(format!(
-        "topic {topic} is joined by key, but the key at offset {offset} of its partition {partition} belongs in \
-         partition {own}, so it would miss its matches. Write the topic with the partitioner of Kafka's Java client \
-         (librdkafka: partitioner=murmur2_random), or repartition it before the join. If all joined topics have the \
-         same other partitioner, declare that with Topic::own_partitioner"
-    ))
 }
 
 /// Notes that a record was taken: the subscription then adds its partition to the transaction, so the task must commit.

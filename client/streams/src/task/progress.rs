@@ -9,6 +9,7 @@
 //! | `<store>/<number>` | when a timer of the wall clock has last fired |
 //! | `watermark`, `held-by`, `seen` | see [`Mark`] |
 //! | `time`, `floor` | of a source: its largest timestamp, and the least time of its next records |
+//! | `partitioners` | of a source: the [`Partitioners`](super::Partitioners) that explain its keys |
 //! | `next` | of a repartition topic: how far each writer's next record lies beyond the offset, in hexadecimal |
 
 use std::collections::BTreeMap;

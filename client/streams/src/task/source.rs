@@ -36,6 +36,8 @@ pub(super) struct Source {
     /// The largest timestamp that was processed, and that was read.
     time: i64,
     read_time: i64,
+    /// As `read_time`, without the deletions of a topic whose values have the event time.
+    value_time: i64,
     /// The least time of the records that are not read yet.
     floor: i64,
     /// Since when the partition is silent beside each newest time of the application. Both ascend.
@@ -58,6 +60,7 @@ impl Source {
             read_to: 0,
             time,
             read_time: time,
+            value_time: time,
             floor,
             silence: VecDeque::new(),
             idle: None,
@@ -124,15 +127,18 @@ impl Source {
                 }
                 timestamp => timestamp,
             };
-            let is_loaded = offset < self.loaded_to;
+            let (is_loaded, has_own_time) =
+                (offset < self.loaded_to, input.timestamp.is_none() || record.value.is_some());
             if let (Ok(Some(timestamp)), false) = (&timestamp, is_loaded) {
                 self.read_time = self.read_time.max(*timestamp);
+                self.value_time = self.value_time.max(if has_own_time { *timestamp } else { 0 });
             }
             let time = if is_loaded { -1 } else { self.read_time.max(self.floor) };
             let position = Position::new(time, self.rank, self.partition, offset);
             let problem = timestamp.err().map(|error| error.to_string().into());
             (self.read_to, self.bytes) = (offset + 1, self.bytes + record.bytes());
-            self.queue.push_back(Queued { position, own_time: self.read_time, offset, record, problem });
+            let is_passed = has_own_time && self.value_time < self.read_time;
+            self.queue.push_back(Queued { position, own_time: self.read_time, is_passed, offset, record, problem });
         }
         Ok(self.queue.len() > before)
     }

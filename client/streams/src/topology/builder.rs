@@ -13,7 +13,12 @@ use super::graph::{
     Clock, Graph, Handler, Input, NodeId, Repartition, SinkId, Step, StoreId, StoreKind, StoreSpec, Subtopology,
     TimerSpec, Timestamp,
 };
-use crate::{Error, Result, record::TIME_MAX, task::Position, topic::Rules};
+use crate::{
+    Error, Result,
+    record::TIME_MAX,
+    task::{Partitioners, Position},
+    topic::Rules,
+};
 
 /// Kafka's limit for the name of a topic.
 const NAME_BYTES_MAX: usize = 249;
@@ -52,6 +57,8 @@ pub(crate) struct Builder {
     readers: BTreeMap<Str, Vec<Reader>>,
     /// The topics whose keys must meet those of another topic.
     joined: BTreeSet<Str>,
+    /// The topics that reach a store by key.
+    keyed: BTreeSet<Str>,
     /// The node that writes each repartition topic, and that of each store.
     writers: BTreeMap<Str, NodeId>,
     store_nodes: Vec<NodeId>,
@@ -78,6 +85,7 @@ impl Builder {
             nodes: Vec::new(),
             readers: BTreeMap::new(),
             joined: BTreeSet::new(),
+            keyed: BTreeSet::new(),
             writers: BTreeMap::new(),
             store_nodes: Vec::new(),
             timers: Vec::new(),
@@ -140,7 +148,15 @@ impl Builder {
         let topics = topics.filter_map(|node| self.nodes[node.0].topic.clone());
         let keys: BTreeMap<_, _> =
             topics.filter_map(|it| Some((it.clone(), self.readers[&it][0].keys.clone()?))).collect();
+        self.keyed.extend(keys.keys().cloned());
         if keys.len() > 1 {
+            let own = keys.keys().find(|it| self.readers[*it].iter().any(|reader| reader.rules.has_own_partitioner));
+            if let Some((own, other)) = own.zip(keys.keys().find(|it| self.writers.contains_key(*it))) {
+                let mistake = format_args!(
+                    "{own} has its own partitioner, and would miss its matches in {other}; repartition it too"
+                );
+                self.require(false, mistake);
+            }
             let formats = Vec::from_iter(keys.iter().map(|(topic, format)| format!("{topic} has {format}"))).join(", ");
             let mistake = format_args!("joined topics need the same codec of keys, but {formats}; repartition one");
             self.require(BTreeSet::from_iter(keys.values()).len() == 1, mistake);
@@ -164,18 +180,12 @@ impl Builder {
     }
 
     /// Adds an operator that writes a repartition topic.
-    pub(crate) fn add_repartition(
-        &mut self,
-        parent: NodeId,
-        topic: &Str,
-        format: String,
-        count: Option<i32>,
-    ) -> SinkId {
+    pub(crate) fn add_repartition(&mut self, parent: NodeId, topic: &Str, repartition: Repartition) -> SinkId {
         let node = self.add_node(format!("to {topic}"), &[parent]);
-        let is_new = self.writers.insert(topic.clone(), node).is_none();
+        let (is_new, count) = (self.writers.insert(topic.clone(), node).is_none(), repartition.partitions);
         self.require(is_new, format_args!("two repartitions write {topic}; give each its own name"));
         self.require(count.is_none_or(|count| count > 0), format_args!("{topic} needs at least one partition"));
-        self.graph.repartitions.insert(topic.clone(), Repartition { format, partitions: count, writer: 0 });
+        self.graph.repartitions.insert(topic.clone(), repartition);
         self.add_sink(topic)
     }
 
@@ -194,6 +204,7 @@ impl Builder {
             earlier_stores: stores.map(|(_, store)| store.name).collect(),
             sources: topics.filter(|topic| !self.writers.contains_key(topic)).collect(),
             subtopology: 0,
+            has_key: None,
         };
         self.graph.stores.push(spec);
         self.store_nodes.push(node);
@@ -235,7 +246,7 @@ impl Builder {
         }
         self.clocks.drain(..).for_each(|(node, clock)| parts[numbers[node.0]].clocks.push(clock));
         let mut readers = Vec::from_iter(std::mem::take(&mut self.readers));
-        readers.sort_by_key(|(_, readers)| !readers.iter().any(|reader| reader.is_table));
+        readers.sort_by_key(|(topic, readers)| !readers.iter().any(|it| it.is_table) && !self.only_fills_tables(topic));
         for (rank, (topic, readers)) in (Position::FIRST_TOPIC..).zip(readers) {
             let node = self.nodes.iter().position(|node| node.topic.as_ref() == Some(&topic));
             parts[numbers[node.expect("each reader has a node")]].inputs.push(self.input(topic, rank, readers));
@@ -258,13 +269,42 @@ impl Builder {
     fn input(&self, topic: Str, rank: u32, mut readers: Vec<Reader>) -> Input {
         let has = |rule: fn(&Rules) -> bool| readers.iter().any(|reader| rule(&reader.rules));
         let is_source = !self.writers.contains_key(&topic);
-        let is_joined = is_source && self.joined.contains(&topic) && !has(|rules| rules.has_own_partitioner);
+        let has_own_partitioner = has(|rules| rules.has_own_partitioner);
+        let partitioners = if self.joined.contains(&topic) { Partitioners::JAVA } else { Partitioners::KNOWN };
+        let partitioners = (is_source && self.keyed.contains(&topic) && !has_own_partitioner).then_some(partitioners);
+        let is_essential = self.graph.repartitions.get(&topic).is_some_and(|it| it.has_changes);
         let is_loaded_first = has(|rules| rules.is_loaded_first);
         let ahead_max = readers.iter().map(|reader| reader.rules.ahead_max).max();
         let timestamp = readers.iter_mut().find_map(|reader| reader.timestamp.take());
         let (readers, mut handlers): (_, Vec<_>) = readers.into_iter().map(|it| (it.read, it.on_malformed)).unzip();
         let on_malformed = handlers.swap_remove(0);
-        Input { topic, rank, readers, on_malformed, timestamp, ahead_max, is_loaded_first, is_joined }
+        Input {
+            topic,
+            rank,
+            readers,
+            on_malformed,
+            timestamp,
+            ahead_max,
+            is_loaded_first,
+            partitioners,
+            has_own_partitioner,
+            is_essential,
+        }
+    }
+
+    /// Whether every path from a topic leads into a table, as that of `stream(..).repartition(..).table(..)` does.
+    fn only_fills_tables(&self, topic: &Str) -> bool {
+        // Children have greater ids than their parents.
+        let mut fills = vec![None; self.nodes.len()];
+        for (id, node) in self.nodes.iter().enumerate().rev() {
+            let mut stores = self.store_nodes.iter().zip(&self.graph.stores).filter(|(node, _)| node.0 == id);
+            let is_so = stores.next().map_or(fills[id] == Some(true), |(_, store)| store.kind == StoreKind::Table);
+            fills[id] = Some(is_so && !node.is_lookup);
+            for parent in self.feeders(node) {
+                fills[parent.0] = Some(fills[id] == Some(true) && fills[parent.0] != Some(false));
+            }
+        }
+        self.nodes.iter().zip(fills).all(|(node, fills)| node.topic.as_ref() != Some(topic) || fills == Some(true))
     }
 
     /// Finds the ordered subtopologies, and their components.

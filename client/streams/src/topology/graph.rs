@@ -10,7 +10,7 @@ use kauri_client::Str;
 use crate::{
     Result,
     record::Raw,
-    task::{Describe, State},
+    task::{Describe, Partitioners, State},
 };
 
 pub(crate) type Step = Box<dyn Fn(&mut State) -> Result<()> + Send + Sync>;
@@ -42,14 +42,28 @@ pub(crate) enum StoreKind {
     /// Any other state by key.
     KeyValue,
     Windows,
-    /// Its keys are not those of the application.
+    /// The records of a join of streams. Its keys are not those of the application.
     Internal,
+    /// The timers of `process`. Its format lists their intervals, and may only grow.
+    Timers,
+    /// It serves another store, and follows any change of its timers' delay.
+    Side,
 }
 
 impl StoreKind {
     /// Whether it depends on every change of the table before it.
     pub(crate) fn follows_table(self) -> bool {
         matches!(self, Self::Groups | Self::ForeignRows)
+    }
+
+    /// Whether it ends with other entries if it gets its input a second time.
+    pub(crate) fn counts_repeats(self) -> bool {
+        matches!(self, Self::KeyValue | Self::Windows | Self::Internal)
+    }
+
+    /// Whether its keys are those of the application's codec.
+    pub(crate) fn has_own_keys(self) -> bool {
+        matches!(self, Self::Table | Self::Groups | Self::KeyValue | Self::Windows)
     }
 }
 
@@ -64,13 +78,19 @@ pub(crate) struct StoreSpec {
     pub(crate) sources: BTreeSet<Str>,
     /// An index into [`Graph::subtopologies`].
     pub(crate) subtopology: usize,
+    /// Whether the codec of keys still writes these bytes for what it reads from them.
+    pub(crate) has_key: Option<KeyCheck>,
 }
+
+pub(crate) type KeyCheck = Box<dyn Fn(&[u8]) -> bool + Send + Sync>;
 
 pub(crate) struct Repartition {
     /// The codecs and the layout of its records.
     pub(crate) format: String,
     /// The count that the application has chosen.
     pub(crate) partitions: Option<i32>,
+    /// Its records are changes of a table, so later ones depend on each.
+    pub(crate) has_changes: bool,
     /// The subtopology that writes it.
     pub(crate) writer: usize,
 }
@@ -87,8 +107,12 @@ pub(crate) struct Input {
     /// See [`Topic::ahead_max`](crate::Topic::ahead_max). `None` if time does not matter.
     pub(crate) ahead_max: Option<i64>,
     pub(crate) is_loaded_first: bool,
-    /// Its keys must meet those of another topic.
-    pub(crate) is_joined: bool,
+    /// The partitioners that may have placed its keys. `None` if no state depends on that.
+    pub(crate) partitioners: Option<Partitioners>,
+    /// See [`Topic::own_partitioner`](crate::Topic::own_partitioner).
+    pub(crate) has_own_partitioner: bool,
+    /// A failed step may not become a dead letter.
+    pub(crate) is_essential: bool,
 }
 
 /// The entries of a store whose keys consist of `tag`, a time and more. Each is due `delay` milliseconds after its time.

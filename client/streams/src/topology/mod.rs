@@ -9,7 +9,7 @@ mod graph;
 use std::{cell::RefCell, fmt, rc::Rc, sync::Arc};
 
 pub(crate) use self::graph::{
-    Clock, Graph, Handler, Input, NodeId, SinkId, StoreId, StoreKind, StoreSpec, Subtopology, TimerSpec,
+    Clock, Graph, Handler, Input, NodeId, Repartition, SinkId, StoreId, StoreKind, StoreSpec, Subtopology, TimerSpec,
 };
 use self::{
     builder::{Builder, Reader},
@@ -115,12 +115,19 @@ impl Topology {
         let may_expire = matches!(kind, StoreKind::Table | StoreKind::KeyValue);
         builder.require(may_expire || !expires, format_args!("the store {name} of a {operator} takes no expire_after"));
         builder.combine_keys(node);
-        Typed { id: builder.add_store(node, name, kind, format), entries }
+        let (id, keys) = (builder.add_store(node, name, kind, format), Arc::clone(&entries));
+        let has_key = move |bytes: &[u8]| match keys.decode_key(bytes).and_then(|key| keys.encode_key(&key)) {
+            Ok(again) => again == bytes,
+            Err(error) => matches!(error, Error::Retry(_)),
+        };
+        builder.graph.stores[id.0].has_key = kind.has_own_keys().then(|| Box::new(has_key) as _);
+        Typed { id, entries }
     }
 
     /// Adds a store of raw entries that serves the store `owner`.
     pub(crate) fn side_store(&self, node: NodeId, owner: &str, purpose: &str) -> StoreId {
-        self.builder().add_store(node, intern(&format!("{owner}-{purpose}")), StoreKind::Internal, purpose.to_owned())
+        let kind = if purpose == "timers" { StoreKind::Timers } else { StoreKind::Side };
+        self.builder().add_store(node, intern(&format!("{owner}-{purpose}")), kind, purpose.to_owned())
     }
 
     /// Adds the source of a repartition topic. `keys` is the format of its keys, or `None` for a broadcast.

@@ -87,6 +87,37 @@ fn a_key_in_another_partition_stops_a_join_unless_the_partitioner_is_declared() 
 }
 
 #[test]
+fn a_key_in_two_partitions_stops_its_store() {
+    let mut test = TestDriver::new(|t| drop(t.table(B, TABLE))).partitions(2);
+    let mut send = |key: u32| test.in_partition(0).try_send(B, Record::new(key.to_string(), 1, 0));
+    let error = (0..40).find_map(|key| send(key).err()).unwrap().to_string();
+    assert!(error.starts_with("topic b has state by key, but none of the usual partitioners"), "{error}");
+}
+
+#[test]
+fn a_topic_with_its_own_partitioner_is_not_joined_with_a_repartition() {
+    let joined = |t: &Topology| {
+        t.stream(A).repartition::<String, u64>("a").join(t.table(B.own_partitioner(), TABLE), |a, _| a).to(OUT)
+    };
+    assert!(Topology::describe(joined).contains("b has its own partitioner, and would miss its matches"));
+}
+
+#[test]
+fn a_change_of_a_table_that_fails_in_its_group_is_no_dead_letter() {
+    let mut test = TestDriver::new(|t| {
+        t.or_dead_letter("dead");
+        let groups = t.table(B, TABLE).group_by::<u8, u64>("all", |_, value| (0, value));
+        drop(groups.aggregate(
+            Store::<u8, u64>::new("sum"),
+            0,
+            |sum, _, it| sum + 100 / it,
+            |sum, _, it| sum - 100 / it,
+        ));
+    });
+    assert!(matches!(test.try_send(B, Record::new("k".into(), 0, 0)), Err(Error::Record { .. })));
+}
+
+#[test]
 fn json_keeps_floats_exactly_and_refuses_those_that_it_lacks() {
     const FLOATS: Topic<u64, f64> = Topic::new("floats");
     const STORED: Store<u64, Json<Vec<Option<f64>>>> = Store::new("stored");

@@ -137,6 +137,40 @@ fn a_time_far_ahead_of_the_kafka_timestamp_is_malformed_and_closes_nothing() {
 }
 
 #[test]
+fn an_update_that_a_deletion_without_event_time_has_passed_is_a_straggler() {
+    const PRICES: Topic<String, String> = B.timestamp_by(|value: &String| value.parse().unwrap());
+    let mut test = TestDriver::new(|t| t.stream(A).join(t.table(PRICES, TABLE), |_, price| price).to(OUT));
+    test.at(9_000).send(PRICES, "k", "1").delete(PRICES, "other").send(PRICES, "k", "2");
+    assert_eq!(test.metrics().stragglers, 1);
+}
+
+#[test]
+fn a_table_behind_a_repartition_precedes_the_records_of_its_millisecond() {
+    let prices = |t: &Topology| t.stream(B).repartition::<String, String>("prices").table(TABLE);
+    for mut test in drivers(|t| t.stream(A).join(prices(t), |_, price| price).to(OUT)) {
+        test.at(5).send(A, "k", "sale").send(B, "k", "price");
+        assert_eq!(values(&mut test), ["price"]);
+    }
+}
+
+#[test]
+fn cancelling_a_timer_that_has_fired_leaves_another_overdue_one() {
+    let mut test = TestDriver::new(|t| {
+        let process = t.stream(A).process_values(TABLE, |context, _, _| {
+            context.set_timer(20)?;
+            Ok(context.cancel_timer(10)?)
+        });
+        let fired = process.on_timer(|context, key| {
+            context.send(key);
+            Ok(())
+        });
+        fired.outputs().to(OUT);
+    });
+    test.at(100).send(A, "k", "").at(200).send(A, "other", "");
+    assert_eq!(values(&mut test), ["k"]);
+}
+
+#[test]
 fn a_table_that_is_loaded_first_precedes_older_events() {
     for mut test in drivers(|t| t.stream(A).join(t.table(B.load_first(), TABLE), |_, row| row).to(OUT)) {
         for key in (0..100).map(|key| key.to_string()) {

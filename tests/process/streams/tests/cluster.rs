@@ -19,7 +19,7 @@ use std::{
 
 use kauri::testing::Cluster;
 use kauri_client::{Client, NewRecord, NewTopic};
-use kauri_streams::{App, Error, MINUTE, Running, SECOND, Store, Topic, Topology, Tumbling, Windowed};
+use kauri_streams::{App, Error, Json, MINUTE, Running, SECOND, Store, Timer, Topic, Topology, Tumbling, Windowed};
 use tokio::time::{sleep, timeout};
 
 const WAIT_MAX: Duration = Duration::from_secs(120);
@@ -401,7 +401,7 @@ async fn a_change_of_the_topology_that_would_give_wrong_results_is_refused() {
         let moved = t.stream(WORDS).repartition::<String, String>("moved");
         drop(moved.aggregate(Store::<String, f64>::new("counts"), 0.0, |sum, _, _| sum + 1.0));
     };
-    let expected = "counts was the aggregate of String to u64, and is now the aggregate of String to f64";
+    let expected = "counts was the count of String to u64, and is now the aggregate of String to f64";
     assert!(refusal(App::new("app", floats), &kauri).await.contains(expected));
 
     let second = App::new("app", moved).start(&kauri).await.unwrap();
@@ -410,6 +410,124 @@ async fn a_change_of_the_topology_that_would_give_wrong_results_is_refused() {
     second.close().await.unwrap();
     assert!(refusal(without_repartition(), &kauri).await.contains("the store table was removed for a while"));
     App::new("app", count).start(&kauri).await.unwrap().close().await.unwrap();
+}
+
+/// Runs a version until it has committed all input.
+async fn catch_up(kauri: &Client, topology: impl FnOnce(&Topology)) {
+    let running = App::new("app", topology).patience(Duration::ZERO).start(kauri).await.unwrap();
+    until(async || running.metrics().processed > 0 && running.metrics().lag == Some(0)).await;
+    running.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_whose_entries_would_change_their_meaning_is_refused() {
+    const TABLE: Store<String, String> = Store::new("table");
+    let (_cluster, kauri) = cluster(1).await;
+    kauri.admin().create_topic(NewTopic::new("other").partitions(1)).await.unwrap();
+    send(&kauri, [7]).await;
+    let version = |change: &'static str| {
+        move |t: &Topology| {
+            let numbers = t.stream(WORDS).map_values(|_| 1);
+            drop(if change == "reduce" { numbers.reduce(COUNTS, u64::max) } else { numbers.count(COUNTS) });
+            let windows = Tumbling::of(MINUTE).grace(if change == "grace" { SECOND } else { MINUTE });
+            drop(t.stream(WORDS).window(windows).count(Store::<Windowed<String>, u64>::new("windows")));
+            drop(t.table(if change == "source" { Topic::new("other") } else { WORDS }, TABLE));
+            drop((change == "table").then(|| t.table(WORDS, Store::<String, String>::new("new"))));
+            let mut process = t.stream(WORDS).process(Store::<String, u64>::new("timed"), |_, _, _| Ok(()));
+            for interval in (change == "timer").then_some(SECOND).into_iter().chain([MINUTE]) {
+                process = process.every(Timer::StreamTime(interval), |_| Ok(()));
+            }
+            process.without_outputs();
+        }
+    };
+    catch_up(&kauri, version("")).await;
+    for (change, expected) in [
+        ("reduce", "counts was the count of String to u64, and is now the reduce"),
+        ("grace", "windows waited 60000 ms"),
+        ("source", "table has rows of words, which no longer reaches it"),
+        ("table", "Give counts and windows and timed a new name too"),
+        ("timer", "timed-timers was the timers, every 60000 ms"),
+    ] {
+        let refusal = refusal(App::new("app", version(change)), &kauri).await;
+        assert!(refusal.contains(expected), "{refusal}");
+    }
+
+    let other = |t: &Topology| drop(t.stream(WORDS).count(Store::<String, u64>::new("timers")));
+    assert!(refusal(App::new("app-timed", other), &kauri).await.contains("belongs to the application app"));
+    assert!(App::new("app-timed", other).reset(&kauri).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_of_another_type_in_json_is_refused() {
+    let (_cluster, kauri) = cluster(1).await;
+    send(&kauri, [7]).await;
+    catch_up(&kauri, |t| drop(t.stream(WORDS).count(Store::<Json<String>, u64>::new("counts")))).await;
+    let numbers = |t: &Topology| {
+        drop(t.stream(Topic::<Json<u64>, String>::new("words")).count(Store::<Json<u64>, u64>::new("counts")))
+    };
+    assert!(
+        within(App::new("app", numbers).run(&kauri)).await.unwrap_err().to_string().contains("keys of another type")
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repartition_may_be_inserted_and_a_deleted_topic_before_a_store_is_noticed() {
+    let (_cluster, kauri) = cluster(2).await;
+    send(&kauri, 0..9).await;
+    catch_up(&kauri, count).await;
+    send(&kauri, 0..9).await;
+    let moved = |t: &Topology| drop(t.stream(WORDS).repartition::<String, String>("moved").count(COUNTS));
+    let running = App::new("app", moved).start(&kauri).await.unwrap();
+    until_counts(&[&running], (0..9).map(|key| (key, 2))).await;
+    running.close().await.unwrap();
+
+    kauri.admin().delete_topic("app-moved-repartition").await.unwrap();
+    assert!(refusal(App::new("app", moved), &kauri).await.contains("app-moved-repartition was deleted"));
+    kauri.admin().set_group_offsets("app", [0, 1].map(|it| ("app-moved-repartition", it, 0))).await.unwrap();
+    let running = App::new("app", moved).start(&kauri).await.unwrap();
+    kauri.admin().delete_topic("words").await.unwrap();
+    kauri.admin().create_topic(NewTopic::new("words").partitions(2)).await.unwrap();
+    assert!(within(running.failed()).await.to_string().contains("words was created again, and counts has state"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_join_by_a_foreign_key_ends_right_after_its_rows_were_read_again() {
+    const LOCATED: Store<String, String> = Store::new("located");
+    let (_cluster, kauri) = cluster(4).await;
+    kauri.admin().create_topic(NewTopic::new("cities").partitions(4)).await.unwrap();
+    kauri.send_all("cities", (0..8).map(|it| NewRecord::new(format!("city {it}")).key(it.to_string()))).await.unwrap();
+    let moves =
+        |round: u32| (0..40).map(move |key: u32| NewRecord::new(((key + round) % 9).to_string()).key(key.to_string()));
+    kauri.send_all("words", (0..6).flat_map(moves)).await.unwrap();
+    let topology = |t: &Topology| {
+        let cities = t.table(Topic::<String, String>::new("cities"), Store::<String, String>::new("cities"));
+        let (users, rows) =
+            (t.table(WORDS, Store::<String, String>::new("users")), Store::<String, String>::new("rows"));
+        drop(users.join_by(cities, |_, city| Some(city.clone()), (rows, LOCATED), |_, city| city.clone()));
+    };
+    let expected = (0..40).map(|key| (key.to_string(), (key + 5) % 9)).filter(|(_, city)| *city < 8);
+    let expected = BTreeMap::from_iter(expected.map(|(key, city)| (key, format!("city {city}"))));
+    for _ in 0..2 {
+        let running = App::new("app", topology).start(&kauri).await.unwrap();
+        // Each of 240 changes is three steps at least.
+        until(async || running.metrics().processed >= 720 && running.metrics().lag == Some(0)).await;
+        until(async || {
+            running.view(LOCATED).range(..).collect::<Result<BTreeMap<_, _>, _>>().as_ref() == Ok(&expected)
+        })
+        .await;
+        running.close().await.unwrap();
+        kauri.admin().stable_group_offsets("app").await.unwrap();
+        kauri.admin().set_group_offsets("app", (0..4).map(|partition| ("words", partition, 0))).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_that_hangs_aborts_its_transaction() {
+    let (_cluster, kauri) = cluster(1).await;
+    send(&kauri, [0]).await;
+    let hanging = |t: &Topology| t.stream(WORDS).map_async(TOTALS, 1, |_, _| std::future::pending()).to(TOTALS);
+    let running = App::new("app", hanging).transaction_timeout(SECOND).start(&kauri).await.unwrap();
+    until(async || running.metrics().aborts > 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,0 +1,91 @@
+//! Which of the usual partitioners can have placed the keys of a partition.
+//!
+//! State by key is right only if each key has one partition. Invariant: the set only shrinks, and never becomes empty.
+//! A key that would empty it shows that the topic has grown, or that its producers disagree.
+
+use kauri_client::partition_of_key;
+
+use super::Words;
+use crate::{Error, topology::Input};
+
+/// The partition of a key among so many: by Kafka's Java client, by librdkafka, and by Sarama.
+const ALL: [fn(&[u8], i32) -> i32; 3] = [
+    partition_of_key,
+    |key, count| {
+        let bit = |crc: u32, _| (crc >> 1) ^ (0xedb8_8320 * (crc & 1));
+        (!key.iter().fold(!0, |crc, byte| (0..8).fold(crc ^ u32::from(*byte), bit)) % count.cast_unsigned())
+            .cast_signed()
+    },
+    |key, count| {
+        let fnv = key.iter().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
+        (fnv.cast_signed() % count).abs()
+    },
+];
+
+/// A bit for each of [`ALL`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Partitioners(u8);
+
+impl Partitioners {
+    pub(super) const NONE: Self = Self(0);
+    pub(crate) const JAVA: Self = Self(1);
+    pub(crate) const KNOWN: Self = Self(7);
+
+    /// Whether a partition's keys may be where a repartition would put them, as far as its task has committed.
+    pub(crate) fn may_be_java(words: Words<'_>) -> bool {
+        Self::JAVA.0 & Self::committed(words) != 0
+    }
+
+    /// Those that the keys before the committed offset have left, if there are any.
+    pub(super) fn left_by(self, words: Words<'_>) -> Self {
+        Some(Self(self.0 & Self::committed(words))).filter(|left| *left != Self::NONE).unwrap_or(self)
+    }
+
+    pub(super) fn word(self) -> String {
+        format!(" partitioners={}", self.0)
+    }
+
+    /// Keeps those that put the key into this partition. Returns false, and changes nothing, if none does.
+    pub(super) fn narrow(&mut self, key: &[u8], partition: i32, count: i32) -> bool {
+        // Some clients take an empty key for none.
+        let fits = |index: &usize| {
+            self.0 >> index & 1 == 1
+                && (count == 1 || ALL[*index](key, count) == partition || key.is_empty() && *index > 0)
+        };
+        let left = (0..ALL.len()).filter(fits).fold(0, |bits, index| bits | 1 << index);
+        self.0 = if left == 0 { self.0 } else { left };
+        left != 0
+    }
+
+    pub(super) fn misplaced(Input { topic, partitioners, .. }: &Input, partition: i32, offset: i64) -> Error {
+        Error::Topics(if *partitioners == Some(Self::JAVA) {
+            format!(
+                "topic {topic} is joined by key, but the key at offset {offset} of its partition {partition} belongs in \
+                 another, so it would miss its matches. Write the topic with the partitioner of Kafka's Java client \
+                 (librdkafka: partitioner=murmur2_random), or repartition it before the join. If all joined topics have \
+                 the same other partitioner, declare that with Topic::own_partitioner"
+            )
+        } else {
+            format!(
+                "topic {topic} has state by key, but none of the usual partitioners explains its partition {partition} \
+                 up to offset {offset}: the topic has grown, or its producers disagree, so a key may have state in two \
+                 tasks. Repartition it before the store. If each key has one partition, declare that with \
+                 Topic::own_partitioner"
+            )
+        })
+    }
+
+    fn committed(words: Words<'_>) -> u8 {
+        words.get("partitioners").and_then(|bits| bits.parse().ok()).unwrap_or(Self::KNOWN.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    /// The check values of CRC-32 and of FNV-1a.
+    #[test]
+    fn the_hashes_are_those_of_librdkafka_and_sarama() {
+        assert_eq!(super::ALL[1](b"123456789", 1_000_000), (0xcbf4_3926_u32 % 1_000_000) as i32);
+        assert_eq!(super::ALL[2](b"foobar", 1_000_000), (0xbf9c_f968_u32.cast_signed() % 1_000_000).abs());
+    }
+}
