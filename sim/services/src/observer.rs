@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::try_join_all;
 use kauri_client::{Client, NewRecord, NewTopic, Result, admin::GroupOffsets};
 use kauri_sim::{rng::Rng, time::Span};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -162,16 +163,19 @@ async fn read_groups(kauri: &Client) -> Result<Vec<Group>> {
 }
 
 async fn read_topics(kauri: &Client) -> Result<Run> {
-    let mut run = Run::default();
-    for topic in kauri.admin().list_topics().await? {
-        let offsets = kauri.admin().offsets(&topic).await?;
-        let ends: Vec<_> = offsets.iter().map(|(partition, range)| (topic.as_str(), *partition, range.end)).collect();
-        let mut subscription = kauri.subscribe(&topic).await?;
-        let records = run.topics.entry(topic.to_string()).or_default();
+    let read = async |topic: &str| {
+        let offsets = kauri.admin().offsets(topic).await?;
+        let ends: Vec<_> = offsets.iter().map(|(partition, range)| (topic, *partition, range.end)).collect();
+        let (mut subscription, mut records) = (kauri.subscribe(topic).await?, Vec::new());
         while let Some(record) = subscription.next_until(&ends).await? {
             records.push(record);
         }
         records.sort_by_key(|record| (record.partition, record.offset));
-    }
+        Ok::<_, kauri_client::Error>((topic.to_owned(), records))
+    };
+    // At once, because on a slow network the topics of one streams application would take 20 s of the services' time.
+    let topics = kauri.admin().list_topics().await?;
+    let mut run = Run::default();
+    run.topics.extend(try_join_all(topics.iter().map(|topic| read(topic))).await?);
     Ok(run)
 }
