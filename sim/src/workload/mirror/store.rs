@@ -76,7 +76,8 @@ impl Connection<'_> {
         let fails = is_down || program.one_in(30);
         // Applications purge and compact their topics while a backup uploads others.
         let has_applications = program.common.has_applications;
-        let is_slow = has_applications && matches!(write, Some((name, Some(_))) if name.starts_with("data/"));
+        let is_upload = matches!(write, Some((name, Some(_))) if name.starts_with("data/"));
+        let is_slow = has_applications && is_upload && !program.is_healing();
         let mean = Span::milliseconds(if is_slow || program.one_in(20) { 1_000 } else { 20 });
         let latency = program.random_span(mean).min(if is_slow { Span::seconds(2) } else { LATE_MAX });
         if let Some((name, bytes)) = write.filter(|_| !fails || !is_down && program.below(3) > 0) {
