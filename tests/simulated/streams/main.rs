@@ -112,10 +112,11 @@ async fn writer() -> kauri_streams::Result<()> {
     }
     drop(records);
     for (key, event) in (written..EVENT_COUNT).map(event) {
-        let mut transaction = transactions.begin().await?;
+        let (began, mut transaction) = (Instant::now(), transactions.begin().await?);
         transaction.send("events", EVENTS.encode(key, event)?).await?;
         transaction.commit().await?;
-        sleep(Duration::from_millis(random(300) as u64)).await;
+        // In a slow world, a transaction alone takes half a second.
+        sleep(Duration::from_millis(random(300) as u64).saturating_sub(began.elapsed())).await;
     }
     Ok(())
 }
@@ -191,10 +192,10 @@ fn model() -> Model {
     model
 }
 
-/// Also gives up after 90 seconds, because the check tells better than a timeout what is missing.
+/// Also gives up after 110 seconds, because the check tells better than a timeout what is missing.
 fn is_done(run: &Run) -> bool {
     static FIRST_LOOK: OnceLock<Instant> = OnceLock::new();
-    if FIRST_LOOK.get_or_init(Instant::now).elapsed() > SECOND * 90 {
+    if FIRST_LOOK.get_or_init(Instant::now).elapsed() > SECOND * 110 {
         return true;
     }
     let count = |topic: &str| run.records(topic).len() as u64;
