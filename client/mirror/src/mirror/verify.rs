@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn a_copy_that_missed_a_tombstone_differs() {
-        assert_eq!(compare("- b=1 - c=1", "a=1 b=1 - c=1"), Ok(vec![0]));
+        assert_eq!(compare("- b=1 c=1", "a=1 b=1 c=1"), Ok(vec![0]));
         assert_eq!(compare("- b=1 - c=1", "a=1 b=1 a c=1"), Ok(vec![]));
     }
 }

@@ -97,7 +97,7 @@ fn a_key_in_two_partitions_stops_its_store() {
 #[test]
 fn a_topic_with_its_own_partitioner_is_not_joined_with_a_repartition() {
     let joined = |t: &Topology| {
-        t.stream(A).repartition::<String, u64>("a").join(t.table(B.own_partitioner(), TABLE), |a, _| a).to(OUT)
+        t.stream(A).repartition::<String, u64>("a").join(t.table(B.own_partitioner(), TABLE), |a, _| a).to(OUT);
     };
     assert!(Topology::describe(joined).contains("b has its own partitioner, and would miss its matches"));
 }

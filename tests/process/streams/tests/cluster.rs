@@ -13,7 +13,10 @@ mod saga;
 
 use std::{
     collections::BTreeMap,
-    sync::atomic::{AtomicUsize, Ordering},
+    sync::{
+        Arc, LazyLock,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
@@ -396,7 +399,7 @@ async fn a_change_of_the_topology_that_would_give_wrong_results_is_refused() {
                 .count(Store::<String, u64>::new("sums")),
         );
     };
-    assert!(refusal(App::new("app", grouped), &kauri).await.contains("would lack the entries that table has already"));
+    assert!(refusal(App::new("app", grouped), &kauri).await.contains("would lack the entries of input that"));
     let floats = |t: &Topology| {
         let moved = t.stream(WORDS).repartition::<String, String>("moved");
         drop(moved.aggregate(Store::<String, f64>::new("counts"), 0.0, |sum, _, _| sum + 1.0));
@@ -463,7 +466,7 @@ async fn a_key_of_another_type_in_json_is_refused() {
     send(&kauri, [7]).await;
     catch_up(&kauri, |t| drop(t.stream(WORDS).count(Store::<Json<String>, u64>::new("counts")))).await;
     let numbers = |t: &Topology| {
-        drop(t.stream(Topic::<Json<u64>, String>::new("words")).count(Store::<Json<u64>, u64>::new("counts")))
+        drop(t.stream(Topic::<Json<u64>, String>::new("words")).count(Store::<Json<u64>, u64>::new("counts")));
     };
     assert!(
         within(App::new("app", numbers).run(&kauri)).await.unwrap_err().to_string().contains("keys of another type")
@@ -596,15 +599,16 @@ async fn a_restart_after_retention_has_deleted_only_aborted_records_goes_on() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_run_side_by_side_within_their_limit_and_keep_their_order_even_beyond_the_timeout() {
-    static RUNNING: AtomicUsize = AtomicUsize::new(0);
+    static RUNNING: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
     static MOST: AtomicUsize = AtomicUsize::new(0);
     let (_cluster, kauri) = cluster(1).await;
     send(&kauri, [0]).await;
     let call = async |number: u64| {
-        MOST.fetch_max(RUNNING.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
+        // A call that is dropped at the timeout has ended too.
+        let running = Arc::clone(&RUNNING);
+        MOST.fetch_max(Arc::strong_count(&running) - 1, Ordering::Relaxed);
         // One step makes all calls, and they outlast the first transaction.
         sleep(Duration::from_millis(if number == 30 { 1_500 } else { number * 7 % 20 })).await;
-        RUNNING.fetch_sub(1, Ordering::Relaxed);
         number
     };
     let app = App::new("app", |t| {
