@@ -19,6 +19,7 @@ Examples:
   kauri-connect check shop.json
   kauri-connect standalone shop.json logs.json --allow-path /var/log/shop
   kauri-connect distributed --group pipelines
+  kauri-connect verify shop.json copy.json
   curl localhost:8083/connectors --json @shop.json
 
 A file holds {\"name\": \"...\", \"config\": {...}}. KAURI_SDK_BOOTSTRAP names the cluster, and the SDK's other variables
@@ -28,7 +29,7 @@ its TLS and login. Exit codes: 0 done, 1 failed, 2 usage, 3 refused as unsafe.";
 #[derive(Parser)]
 #[command(name = "kauri-connect", version, after_help = AFTER_HELP)]
 enum Command {
-    /// Runs the connectors of these files. The REST API only reads.
+    /// Runs the connectors of these files. The REST API can stop, restart and reset them, but not change them.
     #[command(after_help = AFTER_HELP)]
     Standalone {
         #[arg(required = true)]
@@ -59,8 +60,32 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
+    /// Compares the tables of a source with the copies of a SQL sink, and names the rows that differ.
+    ///
+    /// Both may change meanwhile. It only reads, and needs no cluster. It exits with 1 if a table differs.
+    #[cfg(any(feature = "postgres", feature = "mysql"))]
+    #[command(after_help = AFTER_HELP)]
+    Verify(Verify),
     /// Prints the settings of one class of connectors, or of all classes and transforms.
     Settings { class: Option<String> },
+}
+
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+#[derive(Args)]
+struct Verify {
+    source: PathBuf,
+    sink: PathBuf,
+    /// Compares only the tables whose `schema.table` matches. It can be repeated.
+    #[arg(long, value_name = "PATTERN")]
+    table: Vec<String>,
+    /// How far the copy may be behind. A row is reported when it has differed for so long.
+    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
+    wait: u32,
+    #[command(flatten)]
+    paths: Paths,
+    /// Prints one line of JSON for each table, with all its differences.
+    #[arg(long)]
+    json: bool,
 }
 
 #[derive(Args)]
@@ -128,12 +153,20 @@ async fn run(command: Command, connectors: Connectors) -> Result<(), Failure> {
         Command::Standalone { files, group, options } => serve(connectors, &group, Some(&files), options).await,
         Command::Distributed { group, options } => serve(connectors, &group, None, options).await,
         Command::Check { files, paths, json } => {
-            let checked = check(&paths.setup(connectors)?, &files).await;
-            let mut out = std::io::stdout();
-            for (file, _, errors) in &checked {
-                let errors: Vec<_> = errors.iter().map(Error::to_string).collect();
+            let (setup, mut out) = (paths.setup(connectors)?, std::io::stdout());
+            let checked = check(&setup, &files).await;
+            for (file, config, errors) in &checked {
+                let (errors, warnings) = (Vec::from_iter(errors.iter().map(Error::to_string)), setup.warnings(config));
+                warnings
+                    .iter()
+                    .filter(|_| !json)
+                    .try_for_each(|warning| writeln!(out, "{}: warning: {warning}", file.display()))?;
                 match &errors[..] {
-                    _ if json => writeln!(out, "{}", json!({"file": file.to_string_lossy(), "errors": errors}))?,
+                    _ if json => writeln!(
+                        out,
+                        "{}",
+                        json!({"file": file.to_string_lossy(), "errors": errors, "warnings": warnings})
+                    )?,
                     [] => writeln!(out, "{}: no mistakes found", file.display())?,
                     _ => errors.iter().try_for_each(|error| writeln!(out, "{}: {error}", file.display()))?,
                 }
@@ -141,6 +174,8 @@ async fn run(command: Command, connectors: Connectors) -> Result<(), Failure> {
             let failed = checked.iter().filter(|(_, _, errors)| !errors.is_empty()).count();
             if failed == 0 { Ok(()) } else { Err(format!("{failed} of {} files cannot run", files.len()).into()) }
         }
+        #[cfg(any(feature = "postgres", feature = "mysql"))]
+        Command::Verify(verify) => verify.run(connectors).await,
         Command::Settings { class } => {
             let text = match class {
                 Some(class) => reference::class(&connectors.named(&class)?) + &reference::common(),
@@ -220,18 +255,78 @@ impl Paths {
     }
 }
 
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+impl Verify {
+    async fn run(self, connectors: Connectors) -> Result<(), Failure> {
+        use std::time::Duration;
+
+        use tokio::time::Instant;
+
+        use crate::connector::database::verify::{Event, Verification};
+        const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+        const SHOWN_MAX: usize = 20;
+
+        let setup = self.paths.setup(connectors)?;
+        let resolve = |file: &Path| {
+            let checked = read(file).map_err(Error::fatal).and_then(|config| setup.resolve(&config));
+            checked.map_err(|error| Failure(2, format!("{}: {error}", file.display())))
+        };
+        let (mut shown_at, mut tables, mut failed) = (Instant::now(), 0, 0);
+        let mut tell = |event| match event {
+            Event::Progress(table, rows) if shown_at.elapsed() >= PROGRESS_INTERVAL => {
+                eprintln!("{table}: {rows} rows so far");
+                shown_at = Instant::now();
+            }
+            Event::Progress(..) => {}
+            Event::Done(report) => {
+                let (count, is_equal) =
+                    (report.differences.len(), report.differences.is_empty() && report.error.is_none());
+                (tables, failed) = (tables + 1, failed + usize::from(!is_equal));
+                let verdict = if is_equal { "equal".to_owned() } else { format!("{count} differences found") };
+                let mut lines = vec![format!("{} and {}: {} rows, {verdict}", report.table, report.copy, report.rows)];
+                lines.extend(
+                    (report.changing > 0).then(|| format!("{} rows changed too often to be compared", report.changing)),
+                );
+                lines.extend(report.differences.iter().take(SHOWN_MAX).chain(&report.error).cloned());
+                lines.extend((count > SHOWN_MAX).then(|| "--json names the others".to_owned()));
+                writeln!(
+                    std::io::stdout(),
+                    "{}",
+                    if self.json { json!(report).to_string() } else { lines.join("\n  ") }
+                )
+                .ok();
+            }
+        };
+        let (source, sink, wait) =
+            (resolve(&self.source)?, resolve(&self.sink)?, Duration::from_secs(self.wait.into()));
+        Verification { source, sink, tables: &self.table, wait, tell: &mut tell }.run().await?;
+        match failed {
+            0 => Ok(()),
+            _ => Err(format!(
+                "{failed} of {tables} copies differ, or are more than {} s behind. The source's snapshot.request sends tables again",
+                self.wait
+            )
+            .into()),
+        }
+    }
+}
+
+fn read(file: &Path) -> Result<Config, Box<dyn std::error::Error>> {
+    Ok(config::from_named_json(&serde_json::from_slice(&std::fs::read(file)?)?)?)
+}
+
 /// Each file with its configuration and its mistakes.
 async fn check<'a>(setup: &Setup, files: &'a [PathBuf]) -> Vec<(&'a Path, Config, Vec<Error>)> {
-    let read = |file: &Path| -> Result<Config, Box<dyn std::error::Error>> {
-        Ok(config::from_named_json(&serde_json::from_slice(&std::fs::read(file)?)?)?)
-    };
     let mut checked: Vec<(&Path, Config, _)> = Vec::new();
     for file in files {
         let (config, errors) = match read(file).map_err(Error::fatal) {
             Ok(config) if checked.iter().any(|(_, other, _)| other.get("name") == config.get("name")) => {
                 (config, vec![Error::setting("name", "an earlier file has a connector of this name")])
             }
-            Ok(config) => (config.clone(), setup.check(&config).await),
+            Ok(config) => match setup.check_beside(&config, checked.iter().map(|(_, other, _)| other)) {
+                Ok(()) => (config.clone(), setup.check(&config).await),
+                Err(error) => (config, vec![error]),
+            },
             Err(error) => (Config::new(), vec![error]),
         };
         checked.push((file, config, errors));

@@ -11,6 +11,8 @@ use crate::{
     access::Access,
     connector::{Direction, Plugin},
     data::Converter,
+    java,
+    settings::whole_match,
     transform::Transforms,
     worker::guarded,
 };
@@ -19,7 +21,7 @@ use crate::{
 pub type Config = BTreeMap<String, String>;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(45);
-const CONVERTERS: &[&str] = &["json", "string", "bytes"];
+const CONVERTERS: &[&str] = &["json", "json-base64", "string", "bytes"];
 pub(crate) const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
 
 pub(crate) const COMMON: &[Setting] = &[
@@ -29,11 +31,25 @@ pub(crate) const COMMON: &[Setting] = &[
         .default("1"),
     Setting::text("worker", "Runs the tasks only on the worker with this name."),
     Setting::choice("key.converter", CONVERTERS, "The format of keys in the topic.").default("json"),
-    Setting::choice("value.converter", CONVERTERS, "The format of values in the topic.").default("json"),
+    Setting::choice(
+        "value.converter",
+        CONVERTERS,
+        "The format of values in the topic. `json-base64` writes decimals in Base64, as Java does.",
+    )
+    .default("json"),
     Setting::boolean("key.converter.schemas.enable", "Whether JSON keys have `schema` and `payload`.").default("false"),
     Setting::boolean("value.converter.schemas.enable", "Whether JSON values have `schema` and `payload`.")
         .default("false"),
     Setting::list("transforms", "Names of transforms, in their order. Each needs `transforms.<name>.type`."),
+    Setting::list("predicates", "Names of conditions for transforms. Each needs `predicates.<name>.type`."),
+    Setting::choice(
+        "errors.tolerance",
+        &["none", "all"],
+        "With `none`, a record that cannot be converted, transformed or stored stops a source, or a sink's partition. \
+         With `all` it becomes a dead letter.",
+    )
+    .default("none"),
+    Setting::text(DEAD_LETTER_TOPIC, "The topic for dead letters, which `errors.tolerance=all` requires."),
 ];
 
 pub(crate) const OF_SOURCES: &[Setting] = &[
@@ -44,22 +60,30 @@ pub(crate) const OF_SOURCES: &[Setting] = &[
         10_000,
         "The partitions of a topic that the source creates. Without it, the cluster decides.",
     ),
+    Setting::integer("topic.creation.default.replication.factor", 1, 100, "The replicas of such a topic."),
+    Setting::choice(
+        "topic.creation.default.cleanup.policy",
+        &["delete", "compact", "compact,delete"],
+        "The `cleanup.policy` of such a topic.",
+    ),
+    Setting::integer("topic.creation.default.retention.ms", -1, i64::MAX, "The `retention.ms` of such a topic."),
+    Setting::integer("topic.creation.default.max.message.bytes", 1, 32 << 20, "The largest record of such a topic.")
+        .default("16777216"),
 ];
 
 pub(crate) const OF_SINKS: &[Setting] = &[
-    Setting::list("topics", "The topics to read.").required(),
+    Setting::list("topics", "The topics to read. One that does not exist is read once it does."),
+    Setting::text("topics.regex", "Reads the topics whose whole names match, instead of `topics`."),
     Setting::integer("batch.size", 1, 100_000_000, "A partition's batch is written when it has this many records.")
         .default("1000"),
     Setting::integer("batch.bytes", 1, 1 << 30, "A batch is written when it has this many bytes.").default("1048576"),
     Setting::integer("linger.ms", 0, 86_400_000, "A batch is written when it has waited this long.").default("100"),
     Setting::choice(
-        "errors.tolerance",
-        &["none", "all"],
-        "With `none`, a record that cannot be converted, transformed or stored fails the task. With `all` it becomes a \
-         dead letter.",
+        "behavior.on.null.values",
+        &["write", "ignore", "fail"],
+        "Passes a tombstone to the sink, drops it, or rejects it.",
     )
-    .default("none"),
-    Setting::text(DEAD_LETTER_TOPIC, "The topic for dead letters, which `errors.tolerance=all` requires."),
+    .default("write"),
 ];
 
 /// A configuration that has passed every check that needs no other system.
@@ -70,18 +94,32 @@ pub(crate) struct Checked {
     pub(crate) keys: Converter,
     pub(crate) values: Converter,
     pub(crate) transforms: Transforms,
+    pub(crate) translation: java::Translation,
 }
 
 impl Checked {
     /// Returns all mistakes, each with the name of its setting.
     pub(crate) fn new(config: &Config, connectors: &Connectors, access: &Access) -> Result<Self, Vec<Error>> {
         let plugin = connectors.of(config).map_err(|error| vec![error])?;
+        let (config, errors, translation) = java::translate(config);
+        match Self::translated(plugin, &config, access, errors) {
+            Ok(checked) => Ok(Self { translation, ..checked }),
+            Err(errors) => Err(errors.into_iter().map(|error| translation.as_written(error)).collect()),
+        }
+    }
+
+    fn translated(
+        plugin: Plugin,
+        config: &Config,
+        access: &Access,
+        mut errors: Vec<Error>,
+    ) -> Result<Self, Vec<Error>> {
         let declared = plugin.settings();
-        let is_unknown =
-            |name: &&String| !name.starts_with("transforms.") && declared.iter().all(|it| it.name != *name);
+        let is_nested = |name: &str| name.starts_with("transforms.") || name.starts_with("predicates.");
+        let is_unknown = |name: &&String| !is_nested(name) && declared.iter().all(|it| it.name != *name);
         let class = plugin.class.name;
         let unknown = format!("{class} has no such setting; `kauri-connect settings {class}` lists them");
-        let mut errors: Vec<_> = config.keys().filter(is_unknown).map(|name| Error::setting(name, &unknown)).collect();
+        errors.extend(config.keys().filter(is_unknown).map(|name| Error::setting(name, &unknown)));
 
         let settings = Settings::resolve(&declared, "", config, access).map_err(|found| errors.extend(found));
         let transforms = Transforms::new(config, plugin.direction).map_err(|found| errors.extend(found));
@@ -90,26 +128,49 @@ impl Checked {
         let mut refuse_if =
             |is_wrong: bool, name, reason| errors.extend(is_wrong.then(|| Error::setting(name, reason)));
         refuse_if(!is_name(settings.name()), "name", "it must have up to 200 letters, digits, `.`, `_` and `-`");
-        if plugin.direction == Direction::Sink {
-            let (topics, dead_letters) = (settings.list("topics"), settings.optional(DEAD_LETTER_TOPIC));
-            let is_tolerant = settings.text("errors.tolerance") == "all";
-            let reason = "errors.tolerance=all needs it, because no record is dropped silently";
-            refuse_if(is_tolerant && dead_letters.is_none(), DEAD_LETTER_TOPIC, reason);
-            let is_read = dead_letters.is_some_and(|topic| topics.contains(&topic));
-            refuse_if(is_read, DEAD_LETTER_TOPIC, "the connector would read its own dead letters");
-        }
+        let (topics, dead_letters) = (settings.list("topics"), settings.optional(DEAD_LETTER_TOPIC));
+        let is_tolerant = settings.text("errors.tolerance") == "all";
+        let reason = "errors.tolerance=all needs it, because no record is dropped silently";
+        refuse_if(is_tolerant && dead_letters.is_none(), DEAD_LETTER_TOPIC, reason);
+        let is_read = dead_letters.is_some_and(|topic| topics.contains(&topic));
+        refuse_if(is_read, DEAD_LETTER_TOPIC, "the connector would read its own dead letters");
+        let (pattern, is_sink) = (settings.optional("topics.regex"), plugin.direction == Direction::Sink);
+        refuse_if(is_sink && topics.is_empty() == pattern.is_none(), "topics", "set either it or `topics.regex`");
+        errors.extend(pattern.and_then(|pattern| whole_match("topics.regex", pattern).err()));
         let converter = |part: &str| {
-            let has_schemas = settings.boolean(&format!("{part}.converter.schemas.enable"));
-            Converter::new(settings.text(&format!("{part}.converter")), has_schemas)
+            let (format, has_schemas) =
+                (format!("{part}.converter"), settings.boolean(&format!("{part}.converter.schemas.enable")));
+            // The default of a class must not hide the schemas.
+            Converter::new(
+                if has_schemas && !config.contains_key(&format) { "json" } else { settings.text(&format) },
+                has_schemas,
+            )
         };
         let (keys, values) = (converter("key"), converter("value"));
-        if errors.is_empty() { Ok(Self { plugin, settings, keys, values, transforms }) } else { Err(errors) }
+        if errors.is_empty() {
+            Ok(Self { plugin, settings, keys, values, transforms, translation: java::Translation::default() })
+        } else {
+            Err(errors)
+        }
+    }
+
+    /// The topic for dead letters, if there are to be any.
+    pub(crate) fn dead_letters(&self) -> Option<&str> {
+        self.settings.optional(DEAD_LETTER_TOPIC).filter(|_| self.settings.text("errors.tolerance") == "all")
+    }
+
+    /// See [`Source::resource`](crate::Source::resource).
+    pub(crate) fn resource(&self) -> Option<String> {
+        (self.plugin.resource)(&self.settings)
     }
 
     /// The connector's own check, which asks the other system.
     pub(crate) async fn check(&self) -> Result<()> {
         let check = timeout(CHECK_TIMEOUT, guarded(&self.settings, (self.plugin.check)(&self.settings)));
-        check.await.unwrap_or_else(|_| Err(Error::retriable("the other system does not respond; check its address")))
+        let checked = check
+            .await
+            .unwrap_or_else(|_| Err(Error::retriable("the other system does not respond; check its address")));
+        checked.map_err(|error| self.translation.as_written(error))
     }
 }
 
@@ -197,7 +258,11 @@ mod tests {
             (json!({"connector.class": "other"}), "it has careless"),
             (json!({"name": "a/b"}), "`name`"),
             (json!({"topics": " , "}), "`topics`"),
-            (json!({"topics": "", "tasks.max": 0}), "from 1 to 1000, and is `0`; `topics`: it is required"),
+            (json!({"topics": ""}), "`topics`: set either it or `topics.regex`"),
+            (
+                json!({"name": "", "tasks.max": 0}),
+                "has no value; `tasks.max`: it must be a whole number from 1 to 1000",
+            ),
             (json!({"errors.tolerance": "all"}), "no record is dropped silently"),
             (json!({DEAD_LETTER_TOPIC: "t"}), "its own dead letters"),
             (json!({"password": "hunter2"}), "`password`: it is a secret"),

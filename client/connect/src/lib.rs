@@ -38,11 +38,13 @@
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
 mod access;
+mod calendar;
 mod command;
 mod config;
 mod connector;
 mod data;
 mod error;
+mod java;
 mod reference;
 mod rest;
 mod settings;
@@ -52,8 +54,8 @@ mod worker;
 pub use self::{
     command::main,
     config::Config,
-    connector::{Class, Connectors, Partition, Rejected, Sink, Source, Written},
-    data::{Data, Field, Record, Schema, Type, Value},
+    connector::{Class, Connectors, Health, Partition, Rejected, Sink, Source, Written},
+    data::{Data, Field, Placement, Record, Schema, Type, Value},
     error::{Error, Result},
     settings::{Setting, Settings},
     worker::{Setup, State, Status, Target, Worker},

@@ -1,6 +1,6 @@
 //! The reference of all settings as Markdown, made from the tables that validation uses.
 
-use crate::{Connectors, Setting, config, connector::Plugin, settings::Kind, transform};
+use crate::{Connectors, Setting, config, connector::Plugin, java, settings::Kind, transform};
 
 /// The page `docs/reference/connect.md`.
 pub(crate) fn page(connectors: &Connectors) -> String {
@@ -9,12 +9,18 @@ pub(crate) fn page(connectors: &Connectors) -> String {
         .to_owned();
     page += &common();
     page.extend(connectors.all().map(class));
-    page += "\n## Transforms\n\nThe settings of a transform begin with `transforms.<name>.`.\n";
-    for kind in transform::KINDS {
-        let part = if kind.has_part { " It changes the value; append `$Key` to the type for the key." } else { "" };
-        page += &format!("\n### {}\n\n{}{part}\n{}", kind.name, kind.description, table(kind.settings));
-    }
-    page
+    page += "\n## Transforms\n\nThe settings of a transform begin with `transforms.<name>.`. Each can have these:\n";
+    page += &table(transform::CONDITION);
+    page.extend(transform::KINDS.iter().map(kind));
+    page += "\n## Predicates\n\nThe settings of a predicate begin with `predicates.<name>.`.\n";
+    page.extend(transform::PREDICATES.iter().map(kind));
+    page + &java::reference()
+}
+
+fn kind<T>(kind: &transform::Kind<T>) -> String {
+    let part = if kind.has_part { " It takes the value; append `$Key` to the type for the key." } else { "" };
+    let settings = if kind.settings.is_empty() { String::new() } else { table(kind.settings) };
+    format!("\n### {}\n\n{}{part}\n{settings}", kind.name, kind.description)
 }
 
 pub(crate) fn common() -> String {

@@ -4,7 +4,12 @@
 
 use std::{collections::BTreeMap, fmt, path::Path};
 
+use regex_lite::{Regex, RegexBuilder};
+
 use crate::{Error, Result, access::Access};
+
+/// The memory for matching is the compiled size of a regular expression times its groups.
+const REGEX_BYTES_MAX: usize = 256 << 10;
 
 /// One row of a table of settings. Validation, the REST API and the reference page all read these rows.
 ///
@@ -215,6 +220,20 @@ fn password_of(url: &str) -> Option<&str> {
         (!is_port && !user.contains(['/', '?', '['])).then_some(password)
     };
     before_host().or_else(|| url.split(['?', '&']).skip(1).find_map(|pair| pair.strip_prefix("password=")))
+}
+
+/// Compiles the regular expression of a setting, which must match a whole name.
+pub(crate) fn whole_match(setting: &str, pattern: &str) -> Result<Regex> {
+    let build = |text: &str| RegexBuilder::new(text).size_limit(REGEX_BYTES_MAX).build();
+    // Alone first, because `a)|(b` is well-formed only inside of the anchors, and would escape them.
+    build(pattern).and_then(|_| build(&format!("^(?:{pattern})$"))).map_err(|error| {
+        let advice = if pattern.contains("(?!") {
+            "; leave names out with an exclude list, or with a Filter and TopicNameMatches"
+        } else {
+            ""
+        };
+        Error::setting(setting, format!("{error}{advice}"))
+    })
 }
 
 pub(crate) fn split(list: &str) -> impl Iterator<Item = &str> {

@@ -1,6 +1,6 @@
 //! Three workers with model sources and sinks, under crashes, pauses, broker faults and changes of configuration.
 //!
-//! Every row must arrive once and in order, and all tasks must run after the faults. This test must find the
+//! The other systems are restored and fail over. Every row must arrive once and in order, and all tasks must run after the faults. This test must find the
 //! planted bugs whose names begin with `connect-`.
 
 mod models;
@@ -12,7 +12,7 @@ use kauri_connect::{Config, Connectors, Setup, State, Target, Worker};
 use kauri_sim_services::{Instance, Run, Simulation};
 use tokio::time::sleep;
 
-use self::models::{KEYS, ModelSink, ModelSource, ROWS, WORLD, is_malformed, is_refused, text_of};
+use self::models::{KEYS, LedgerSource, ModelSink, ModelSource, ROWS, WORLD, is_malformed, is_refused, text_of};
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -30,7 +30,9 @@ enum Change {
 }
 
 /// The connectors with their tasks, at the start and at the end.
-const CONNECTORS: [(&str, usize); 4] = [("left", 1), ("right", 1), ("exact", 2), ("plain", 2)];
+const CONNECTORS: [(&str, usize); 5] = [("left", 1), ("right", 1), ("ledger", 1), ("exact", 2), ("plain", 2)];
+/// How many rows are lost by the target of the exact sink, and by the ledger, when the sources have so many.
+const SETBACKS: [(i64, usize, i64); 4] = [(60, 2, 9), (130, 25, 0), (200, 1, 70), (280, 1000, 3)];
 const CHANGES: [Change; 12] = [
     Change::Put("exact", 4),
     Change::Restart("right"),
@@ -51,6 +53,7 @@ fn every_row_arrives_once_and_in_order() {
     Simulation::new()
         .topic("left", 3)
         .topic("right", 1)
+        .topic("ledger", 2)
         .service("worker", 3, async |instance| work(instance).await)
         .service("database", 1, async |_| insert_rows().await)
         .service("operator", 1, async |_| operate().await)
@@ -60,7 +63,7 @@ fn every_row_arrives_once_and_in_order() {
 }
 
 async fn worker(name: &str) -> Result<Worker> {
-    let setup = Setup::new(Connectors::default().source::<ModelSource>().sink::<ModelSink>());
+    let setup = Setup::new(Connectors::default().source::<ModelSource>().source::<LedgerSource>().sink::<ModelSink>());
     Ok(setup.distributed(Builder::from_env()?, "workers", name).await?)
 }
 
@@ -71,6 +74,7 @@ async fn work(instance: Instance) -> Result {
         loop {
             let all_run = all_tasks_run(&worker);
             WORLD.lock().sees_all_run[instance.index()] = all_run;
+            WORLD.lock().sees_ledger_fail = worker.statuses("ledger").iter().any(|it| it.state == State::Failed);
             sleep(Duration::from_secs(1)).await;
         }
     };
@@ -82,7 +86,14 @@ async fn work(instance: Instance) -> Result {
 async fn insert_rows() -> Result {
     while WORLD.lock().rows < ROWS {
         sleep(Duration::from_millis(220)).await;
-        WORLD.call_sync(|world| world.rows += 1).ok();
+        let insert = |world: &mut models::World| {
+            if let Some((_, in_target, in_ledger)) = SETBACKS.into_iter().find(|(at, ..)| *at == world.rows) {
+                world.rewind_target(in_target);
+                world.forks.push(world.rows - in_ledger);
+            }
+            world.rows += 1;
+        };
+        WORLD.call_sync(insert).ok();
     }
     Ok(())
 }
@@ -91,6 +102,11 @@ fn config(name: &str, tasks: usize) -> Config {
     let mut config = vec![("name", name.to_owned()), ("tasks.max", tasks.to_string())];
     if SOURCES.contains(&name) {
         config.push(("connector.class", "model-source".to_owned()));
+    } else if name == "ledger" {
+        config.extend([
+            ("connector.class", "ledger-source".to_owned()),
+            ("request", WORLD.lock().forks.len().to_string()),
+        ]);
     } else {
         config.extend([
             ("connector.class", "model-sink".to_owned()),
@@ -123,7 +139,13 @@ async fn operate() -> Result {
         WORLD.call_sync(|world| world.changes += 1).ok();
     }
     let client = Builder::from_env()?.connect().await?;
-    while !(sinks_are_done(&client).await? && WORLD.lock().sees_all_run == [true; 3]) {
+    while !(sinks_are_done(&client).await? && WORLD.lock().sees_all_run == [true; 3] && ledger_is_read(&client).await?)
+    {
+        // It knows of a failover only from the task's state.
+        if WORLD.lock().sees_ledger_fail {
+            worker.put(config("ledger", 1), None).await?;
+            sleep(Duration::from_secs(2)).await;
+        }
         sleep(Duration::from_secs(1)).await;
     }
     WORLD.call_sync(|world| world.is_done = true).ok();
@@ -136,6 +158,17 @@ fn all_tasks_run(worker: &Worker) -> bool {
         statuses.len() == *tasks
             && statuses.iter().all(|status| status.state == State::Running && status.trace.is_none())
     })
+}
+
+/// Whether its topic has the last row.
+async fn ledger_is_read(client: &Client) -> Result<bool> {
+    let ends =
+        Vec::from_iter(client.admin().offsets("ledger").await?.into_iter().map(|(at, it)| ("ledger", at, it.end)));
+    let (mut records, mut rows) = (client.subscribe("ledger").await?, 0);
+    while let Some(record) = records.next_until(&ends).await? {
+        rows += i64::from(record.key.as_deref() == Some((ROWS - 1).to_string().as_bytes()));
+    }
+    Ok(rows > 0)
 }
 
 /// Whether each sink has stored the last row of each key, and has committed all that it has stored.
@@ -162,6 +195,8 @@ async fn sinks_are_done(client: &Client) -> Result<bool> {
 
 fn check(run: &Run) {
     let number = |bytes: &[u8]| -> i64 { str::from_utf8(bytes).unwrap().trim_start_matches("row ").parse().unwrap() };
+    let ledger = (0..ROWS).map(|row| (row.to_string(), WORLD.lock().ledger_row(row).to_string()));
+    assert_eq!(run.table("ledger"), ledger.collect(), "the topic has rows that the ledger has lost");
     for source in SOURCES {
         run.assert_exactly_once(source, (0..ROWS).map(text_of));
         let is_in_order = run.records(source).is_sorted_by_key(|record| (record.partition, number(record.bytes())));

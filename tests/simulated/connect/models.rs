@@ -1,4 +1,4 @@
-//! Models of a database with a log of changes, and of the systems that sinks write to.
+//! Models of databases with a log of changes, and of the systems that sinks write to. Both kinds go back in time.
 
 use std::{collections::BTreeMap, sync::LazyLock, time::Duration};
 
@@ -24,12 +24,34 @@ pub(crate) struct World {
     confirmed: BTreeMap<String, i64>,
     /// The offsets and rows that each sink has stored from each partition, in the order of storing.
     pub(crate) stored: BTreeMap<(String, Partition), Vec<(i64, i64)>>,
+    /// The positions that the exact sink keeps beside its rows.
+    positions: BTreeMap<Partition, i64>,
+    /// The rows that the ledger had when each of its later timelines began. Each is a failover to a standby that was behind.
+    pub(crate) forks: Vec<i64>,
     /// How many of its changes the operator has made.
     pub(crate) changes: usize,
     /// Whether each worker reports that all tasks run.
     pub(crate) sees_all_run: [bool; 3],
+    /// Whether the last worker that looked reports the ledger's source as failed.
+    pub(crate) sees_ledger_fail: bool,
     /// All rows have arrived, and all tasks run.
     pub(crate) is_done: bool,
+}
+
+impl World {
+    /// The exact sink's database loses its last rows of each partition with their positions: few in a failover, and many
+    /// in a restore from a backup.
+    pub(crate) fn rewind_target(&mut self, lost: usize) {
+        for ((_, partition), rows) in self.stored.iter_mut().filter(|((name, _), _)| name == "exact") {
+            rows.truncate(rows.len().saturating_sub(lost));
+            self.positions.insert(partition.clone(), rows.last().map_or(0, |(offset, _)| offset + 1));
+        }
+    }
+
+    /// A row of the ledger is the timeline that wrote it.
+    pub(crate) fn ledger_row(&self, row: i64) -> i64 {
+        self.forks.iter().rposition(|fork| *fork <= row).map_or(0, |index| index as i64 + 1)
+    }
 }
 
 /// The row is not JSON, so a sink's converter fails.
@@ -95,10 +117,76 @@ impl Source for ModelSource {
     }
 }
 
+/// Reads the ledger, and stops if that lacks rows that were read. A new `request` reads all rows again.
+pub(crate) struct LedgerSource(LedgerPosition);
+
+/// The next row, the timeline, and the request.
+type LedgerPosition = (i64, usize, i64);
+
+impl Source for LedgerSource {
+    const CLASS: Class = Class {
+        name: "ledger-source",
+        description: "",
+        settings: &[Setting::integer("request", 0, 99, "").required()],
+        defaults: &[],
+    };
+
+    type Position = LedgerPosition;
+
+    async fn open(settings: &Settings, position: Option<LedgerPosition>) -> Result<Self> {
+        let request = settings.integer("request");
+        Ok(Self(position.filter(|position| position.2 == request).unwrap_or((0, 0, request))))
+    }
+
+    async fn read(&mut self) -> Result<(Vec<Record>, LedgerPosition)> {
+        loop {
+            let (next, timeline, request) = self.0;
+            let read = call(move |world| {
+                let rows =
+                    (next..world.rows.min(next + 20)).map(|row| Record::new("ledger", row, world.ledger_row(row)));
+                world.forks[timeline..]
+                    .iter()
+                    .all(|fork| *fork >= next)
+                    .then(|| (Vec::from_iter(rows), world.forks.len()))
+            });
+            let (records, timeline) = read.await?.ok_or_else(|| Error::fatal("the ledger has gone back in time"))?;
+            if !records.is_empty() {
+                self.0 = (next + records.len() as i64, timeline, request);
+                return Ok((records, self.0));
+            }
+            sleep(Duration::from_millis(150)).await;
+        }
+    }
+}
+
 /// With `exact`, it keeps its position as a database does. Without, it stores whatever it is given.
 pub(crate) struct ModelSink {
     name: String,
     is_exact: bool,
+    /// The positions that it has seen.
+    seen: BTreeMap<Partition, i64>,
+}
+
+impl ModelSink {
+    /// Changes the rows and the position of a partition at once, unless that position has gone back.
+    async fn change<R: 'static>(
+        &mut self,
+        partition: &Partition,
+        change: impl FnOnce(&mut Vec<(i64, i64)>, &mut i64) -> R + 'static,
+    ) -> Result<R> {
+        let (key, is_exact, seen) =
+            ((self.name.clone(), partition.clone()), self.is_exact, self.seen.get(partition).copied());
+        let changed = call(move |world| {
+            let mut unused = 0;
+            let position = if is_exact { world.positions.entry(key.1.clone()).or_default() } else { &mut unused };
+            (!is_exact || seen <= Some(*position))
+                .then(|| (change(world.stored.entry(key).or_default(), position), *position))
+        });
+        let (result, position) =
+            changed.await?.ok_or_else(|| Error::retriable("the database has gone back in time"))?;
+        self.seen.insert(partition.clone(), position);
+        Ok(result)
+    }
 }
 
 impl Sink for ModelSink {
@@ -111,37 +199,44 @@ impl Sink for ModelSink {
 
     async fn open(settings: &Settings) -> Result<Self> {
         call(|_| ()).await?;
-        Ok(Self { name: settings.name().to_owned(), is_exact: settings.boolean("exact") })
+        Ok(Self { name: settings.name().to_owned(), is_exact: settings.boolean("exact"), seen: BTreeMap::new() })
+    }
+
+    async fn position(&mut self, partition: &Partition) -> Result<Option<i64>> {
+        self.seen.remove(partition);
+        if self.is_exact { self.change(partition, |_, position| Some(*position)).await } else { Ok(None) }
+    }
+
+    async fn advance(&mut self, partition: &Partition, offset: i64) -> Result<()> {
+        self.change(partition, move |_, position| *position = offset.max(*position)).await
     }
 
     async fn write(&mut self, partition: &Partition, records: &[Record]) -> Result<Written> {
         let row = |record: &Record| match record.value.value {
-            Value::Integer(row) => (record.offset, row),
+            Value::Integer(row) => (record.offset, row, Rejected::new(record, "refused")),
             ref other => panic!("{other:?} is no row"),
         };
         // It takes only some of a large batch.
-        let rows: Vec<_> = records.iter().take(6).map(row).collect();
-        let (key, is_exact) = ((self.name.clone(), partition.clone()), self.is_exact);
-        call(move |world| {
-            let stored = world.stored.entry(key).or_default();
-            let position = stored.last().map_or(0, |(offset, _)| offset + 1);
-            if is_exact && position > rows[0].0 {
-                return Written::until(position);
+        let (rows, is_exact) = (Vec::from_iter(records.iter().take(6).map(row)), self.is_exact);
+        let write = move |stored: &mut Vec<_>, position: &mut i64| {
+            if *position > rows[0].0 {
+                return Written::until(*position);
             }
             let mut written = Written::until(0);
-            for (offset, row) in rows {
+            for (offset, row, rejected) in rows {
                 written.next_offset = offset + 1;
                 if !is_refused(row) {
                     stored.push((offset, row));
+                    *position = offset + 1;
                     continue;
                 }
-                written.rejected.push(Rejected { offset, reason: "refused".to_owned() });
+                written.rejected.push(rejected);
                 if is_exact {
                     break;
                 }
             }
             written
-        })
-        .await
+        };
+        self.change(partition, write).await
     }
 }

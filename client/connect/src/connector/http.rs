@@ -28,7 +28,8 @@ impl Sink for HttpSink {
     const CLASS: Class = Class {
         name: "http-sink",
         description: "POSTs records at least once, in order within a partition. The header `Idempotency-Key` is \
-            `<topic>-<partition>-<offset>`, or `<topic>-<partition>-<first offset>-<last offset>` for JSON lines. 400, \
+            `<topic>-<partition>-<offset>`, or `<topic>-<partition>-<first offset>-<last offset>` for JSON lines. For a topic \
+            that was created again, the partition has `.1`, `.2` and so on after it. 400, \
             413 and 422 reject a record; a rejected batch is halved until the record is found. 401, 403, 408, 409, 425, \
             429 and 5xx are retried, not before `Retry-After`. Other statuses, redirects included, fail the task.",
         settings: &[
@@ -133,7 +134,7 @@ impl HttpSink {
 
     /// Returns the reason if the server rejects the body.
     async fn post(&self, partition: &Partition, offsets: &str, body: Vec<u8>) -> Result<Option<String>> {
-        let key = format!("{}-{}-{offsets}", partition.topic, partition.index);
+        let key = format!("{}-{offsets}", web::name_of(partition));
         let response =
             Response::of(self.client.post(self.url.clone()).header("Idempotency-Key", key).body(body), 0).await?;
         match response.status.as_u16() {

@@ -2,10 +2,8 @@
 //!
 //! A connector speaks to the other system and nothing else. The worker owns topics, offsets, retries and dead letters.
 
-#[cfg(any(feature = "postgres", feature = "mysql", feature = "s3"))]
-mod calendar;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
-mod database;
+pub(crate) mod database;
 #[cfg(feature = "elasticsearch")]
 mod elasticsearch;
 #[cfg(feature = "file")]
@@ -17,6 +15,8 @@ mod registry;
 mod s3;
 #[cfg(any(feature = "http", feature = "elasticsearch"))]
 mod web;
+
+use std::time::Duration;
 
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -34,12 +34,8 @@ impl Connectors {
         let all = all.sink::<http::HttpSink>();
         #[cfg(feature = "elasticsearch")]
         let all = all.sink::<elasticsearch::ElasticsearchSink>();
-        #[cfg(feature = "postgres")]
-        let all = all.source::<database::PostgresSource>();
-        #[cfg(feature = "mysql")]
-        let all = all.source::<database::MySqlSource>();
         #[cfg(any(feature = "postgres", feature = "mysql"))]
-        let all = all.sink::<database::SqlSink>();
+        let all = database::add_to(all);
         #[cfg(feature = "s3")]
         let all = all.sink::<s3::S3Sink>();
         all
@@ -103,6 +99,17 @@ pub trait Source: Sized + Send + 'static {
         async { Ok(()) }
     }
 
+    /// What an operator should know while the source goes on. The worker asks every second.
+    fn health(&self) -> Health {
+        Health::default()
+    }
+
+    /// Names what the other system keeps for this connector alone, such as a replication slot. The worker refuses a
+    /// second connector with the same one, and names it when the connector is deleted.
+    fn resource(_settings: &Settings) -> Option<String> {
+        None
+    }
+
     /// Removes what the other system keeps for this stopped connector, after its position was deleted.
     ///
     /// # Errors
@@ -110,6 +117,19 @@ pub trait Source: Sized + Send + 'static {
     fn reset(_settings: &Settings) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
     }
+}
+
+/// The state of a task that goes on working. Each sentence names its subject and the way forward.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Health {
+    /// The parts that have stopped, such as one table or one file. The task is `FAILED` while there is one.
+    pub failures: Vec<String>,
+    /// What may be wrong or missing.
+    pub warnings: Vec<String>,
+    /// How far long work is, such as a snapshot.
+    pub progress: Option<String>,
+    /// The age of the oldest change that a source has not read.
+    pub lag: Duration,
 }
 
 /// Writes to another system. The worker commits offsets after [`Sink::write`], so records may come again.
@@ -146,6 +166,36 @@ pub trait Sink: Sized + Send + 'static {
     /// Uncommitted records then come again. Report a single bad record as [`Rejected`] instead.
     fn write(&mut self, partition: &Partition, records: &[Record]) -> impl Future<Output = Result<Written>> + Send;
 
+    /// For a sink that stores its position: the offset below which the other system has everything now, or 0 if it has
+    /// none. The worker asks after each `open` and every few seconds, and reads again from there if that is behind.
+    ///
+    /// `write` and `advance` must fail if the position has gone back since, as after a restore from a backup.
+    ///
+    /// # Errors
+    /// As [`Sink::write`].
+    fn position(&mut self, _partition: &Partition) -> impl Future<Output = Result<Option<i64>>> + Send {
+        async { Ok(None) }
+    }
+
+    /// Raises the stored position, past records that became dead letters or that a transform has dropped.
+    ///
+    /// # Errors
+    /// As [`Sink::write`].
+    fn advance(&mut self, _partition: &Partition, _offset: i64) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
+    /// For a sink that stores no position: whether the other system still has what `receipt` names, such as the last
+    /// object. Then it makes the receipt name what it has written since. The first receipt is empty.
+    ///
+    /// The worker asks after each write and every few seconds, keeps the receipt, and warns of a loss.
+    ///
+    /// # Errors
+    /// As [`Sink::write`].
+    fn review(&mut self, _partition: &Partition, _receipt: &mut String) -> impl Future<Output = Result<bool>> + Send {
+        async { Ok(true) }
+    }
+
     /// Removes the positions that the other system keeps for this stopped connector, when its offsets are deleted.
     ///
     /// # Errors
@@ -162,6 +212,8 @@ pub struct Partition {
     pub topic: String,
     /// It changes when the topic is deleted and created again, and offsets then start anew. Old brokers have none.
     pub topic_id: Option<String>,
+    /// How many earlier topics of this name the connector has read. Offsets repeat only with a higher one.
+    pub generation: u16,
     /// Counted from 0 within the topic.
     pub index: i32,
 }
@@ -191,15 +243,29 @@ impl Written {
 
     /// Everything before this record is stored, and the record is rejected.
     pub fn rejecting(record: &Record, reason: impl std::fmt::Display) -> Self {
-        Self { rejected: vec![Rejected { offset: record.offset, reason: reason.to_string() }], ..Self::through(record) }
+        Self::postponing(record, reason, Duration::ZERO)
+    }
+
+    /// As [`Written::rejecting`], for a record that may be accepted after those of other partitions.
+    pub fn postponing(record: &Record, reason: impl std::fmt::Display, patience: Duration) -> Self {
+        Self { rejected: vec![Rejected { patience, ..Rejected::new(record, reason) }], ..Self::through(record) }
     }
 }
 
-/// A record that fails the task or becomes a dead letter, as `errors.tolerance` says.
+/// A record that stops its partition or becomes a dead letter, as `errors.tolerance` says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejected {
     /// The [`Record::offset`] of one of the records that [`Sink::write`] was given.
     pub offset: i64,
     /// For people: it appears in the task's error or with the dead letter.
     pub reason: String,
+    /// How long the worker tries it again before that, while it writes other partitions.
+    pub patience: Duration,
+}
+
+impl Rejected {
+    /// A record that the other system will never accept.
+    pub fn new(record: &Record, reason: impl std::fmt::Display) -> Self {
+        Self { offset: record.offset, reason: reason.to_string(), patience: Duration::ZERO }
+    }
 }

@@ -8,6 +8,7 @@ use super::{Class, Sink, Source};
 use crate::{
     Config, Error, Result, Setting, Settings,
     config::{self, Checked},
+    java,
     worker::{self, Task},
 };
 
@@ -25,6 +26,7 @@ impl Connectors {
             direction: Direction::Source,
             check: |settings| S::check(settings).boxed(),
             reset: |settings| S::reset(settings).boxed(),
+            resource: S::resource,
             run: |task, config| worker::run_source::<S>(task, config).boxed(),
         })
     }
@@ -36,6 +38,7 @@ impl Connectors {
             direction: Direction::Sink,
             check: |settings| S::check(settings).boxed(),
             reset: |settings| S::reset(settings).boxed(),
+            resource: |_| None,
             run: |task, config| worker::run_sink::<S>(task, config).boxed(),
         })
     }
@@ -50,7 +53,7 @@ impl Connectors {
     }
 
     pub(crate) fn named(&self, class: &str) -> Result<Plugin> {
-        self.plugins.get(class).copied().ok_or_else(|| {
+        self.plugins.get(java::class(class)).copied().ok_or_else(|| {
             let known = self.plugins.keys().copied().collect::<Vec<_>>().join(", ");
             Error::setting("connector.class", format!("this program has no class `{class}`; it has {known}"))
         })
@@ -75,6 +78,7 @@ pub(crate) struct Plugin {
     pub(crate) direction: Direction,
     pub(crate) check: fn(&Settings) -> BoxFuture<'_, Result<()>>,
     pub(crate) reset: fn(&Settings) -> BoxFuture<'_, Result<()>>,
+    pub(crate) resource: fn(&Settings) -> Option<String>,
     /// Runs a task until it is told to stop, or fails.
     pub(crate) run: for<'a> fn(&'a Task, &'a mut Checked) -> BoxFuture<'a, Result<()>>,
 }

@@ -14,7 +14,7 @@ use reqwest::{
 };
 use serde_json::value::RawValue;
 
-use crate::{Error, Result, Setting, Settings, Value};
+use crate::{Error, Partition, Result, Setting, Settings, Value};
 
 pub(super) const TIMEOUT: Setting =
     Setting::integer("timeout.ms", 1, 120_000, "How long a request may take.").default("30000");
@@ -118,6 +118,11 @@ fn causes(error: reqwest::Error) -> String {
     let error = error.without_url();
     std::iter::successors(error.source(), |cause| (*cause).source())
         .fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}
+
+/// `<topic>-<partition>`, and the generation if offsets repeat.
+pub(super) fn name_of(Partition { topic, index, generation, .. }: &Partition) -> String {
+    if *generation == 0 { format!("{topic}-{index}") } else { format!("{topic}-{index}.{generation}") }
 }
 
 #[cfg(test)]

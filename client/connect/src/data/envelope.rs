@@ -43,19 +43,15 @@ impl Envelopes {
         Self { written: PerSchema::new(), known: BTreeMap::new(), known_bytes: 0 }
     }
 
-    pub(super) fn write(&mut self, mut data: Data, out: &mut Vec<u8>) -> Result<(), String> {
-        let mut text = "null";
-        if let Some(schema) = &data.schema {
-            text = self.written.get(schema, || schema_to_json(schema).to_string());
-            pack_decimals(&mut data.value, schema)?;
-        }
+    /// The decimals of `data` are packed.
+    pub(super) fn write(&mut self, data: &Data, out: &mut Vec<u8>) {
+        let text = data.schema.as_ref().map_or("null", |it| self.written.get(it, || schema_to_json(it).to_string()));
         out.reserve(text.len() + 512);
         for part in ["{\"schema\":", text, ",\"payload\":"] {
             out.extend_from_slice(part.as_bytes());
         }
         data.value.write_json(out);
         out.push(b'}');
-        Ok(())
     }
 
     pub(super) fn read(&mut self, bytes: &[u8], budget: &mut Budget) -> Result<Data, String> {
@@ -103,7 +99,7 @@ fn type_name(kind: &Type) -> &'static str {
     }
 }
 
-fn schema_to_json(schema: &Schema) -> serde_json::Value {
+pub(crate) fn schema_to_json(schema: &Schema) -> serde_json::Value {
     let field = |field: &Field| {
         let mut json = schema_to_json(&field.schema);
         json["field"] = json!(*field.name);
@@ -131,7 +127,7 @@ fn schema_to_json(schema: &Schema) -> serde_json::Value {
     json
 }
 
-fn schema_from_json(json: &Value) -> Result<Arc<Schema>, String> {
+pub(crate) fn schema_from_json(json: &Value) -> Result<Arc<Schema>, String> {
     let part = |name| json.field(name).unwrap_or(&Value::Null);
     let parameters = if let Value::Struct(all) = part("parameters") { &all[..] } else { &[] };
     let mut parameters: BTreeMap<_, _> =
@@ -225,7 +221,7 @@ fn conform(value: Value, schema: &Schema, budget: &mut Budget) -> Result<Value, 
 }
 
 /// Replaces each decimal by Java's form: the bytes of its unscaled value.
-fn pack_decimals(value: &mut Value, schema: &Schema) -> Result<(), String> {
+pub(super) fn pack_decimals(value: &mut Value, schema: &Schema) -> Result<(), String> {
     match (&schema.kind, &mut *value) {
         (Type::Decimal { scale }, Value::Decimal(text)) => {
             let unscaled = unscale(text, *scale).ok_or_else(|| format!("{text} does not have the scale {scale}"))?;
@@ -250,7 +246,7 @@ fn pack_decimals(value: &mut Value, schema: &Schema) -> Result<(), String> {
 }
 
 /// The number times ten to the power of `scale`, if that is whole.
-fn unscale(text: &str, scale: i32) -> Option<BigInt> {
+pub(crate) fn unscale(text: &str, scale: i32) -> Option<BigInt> {
     let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let digits: BigInt = format!("{whole}{fraction}").parse().ok()?;
@@ -259,7 +255,7 @@ fn unscale(text: &str, scale: i32) -> Option<BigInt> {
     if shift >= 0 { Some(digits * power) } else { (&digits % &power == BigInt::ZERO).then(|| digits / power) }
 }
 
-fn unpack_decimal(bytes: &[u8], scale: i32) -> String {
+pub(crate) fn unpack_decimal(bytes: &[u8], scale: i32) -> String {
     let unscaled = BigInt::from_signed_bytes_be(bytes);
     if scale <= 0 {
         let zeros = if unscaled == BigInt::ZERO { 0 } else { scale.unsigned_abs() as usize };

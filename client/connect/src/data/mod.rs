@@ -13,7 +13,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub(crate) use self::{budget::Budget, converter::Converter, schema::PerSchema};
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+pub(crate) use self::envelope::{unpack_decimal, unscale};
+pub(crate) use self::{
+    budget::Budget,
+    converter::Converter,
+    envelope::{schema_from_json, schema_to_json},
+    schema::PerSchema,
+};
 pub use self::{
     schema::{Field, Schema, Type},
     value::Value,
@@ -34,13 +41,78 @@ pub struct Record {
     pub headers: Vec<(String, Option<Bytes>)>,
     /// For a sink, the offset in the partition that it was read from. A source leaves it at -1.
     pub offset: i64,
+    /// The partitions that a source's record goes to.
+    pub placement: Placement,
+}
+
+/// Which partitions of its topic get a source's record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Placement {
+    /// That of its key, or any without a key.
+    #[default]
+    ByKey,
+    /// Partition 0 if it has no key, so that such records keep their order.
+    Ordered,
+    /// All of them. Each copy has their count in the header `__partitions`.
+    All,
+}
+
+/// The headers by which change capture tells sinks about a record.
+pub(crate) mod header {
+    /// All rows of the table are gone. Its value is a number that differs for each such event.
+    pub(crate) const TRUNCATE: &str = "__truncate";
+    /// A value of the row is really the text of [`UNAVAILABLE`](super::UNAVAILABLE).
+    #[cfg_attr(not(any(feature = "postgres", feature = "mysql", feature = "elasticsearch")), expect(dead_code))]
+    pub(crate) const LITERAL: &str = "__literal";
+    /// The `op` of an unwrapped change without a key.
+    pub(crate) const OPERATION: &str = "__op";
+    /// See [`Placement::All`](super::Placement::All).
+    pub(crate) const PARTITIONS: &str = "__partitions";
+    /// The row lacks values that could not be read again, because it is deleted since. That delete follows.
+    #[cfg_attr(not(any(feature = "postgres", feature = "mysql", feature = "elasticsearch")), expect(dead_code))]
+    pub(crate) const SUPERSEDED: &str = "__superseded";
+}
+
+/// Stands for a large value that an update did not change, and that PostgreSQL therefore did not log.
+pub(crate) const UNAVAILABLE: &str = "__debezium_unavailable_value";
+
+impl Value {
+    /// Whether it is [`UNAVAILABLE`], as text or as bytes.
+    #[cfg_attr(not(any(feature = "postgres", feature = "mysql", feature = "elasticsearch")), expect(dead_code))]
+    pub(crate) fn is_placeholder(&self) -> bool {
+        self.as_str() == Some(UNAVAILABLE) || matches!(self, Self::Bytes(bytes) if bytes == UNAVAILABLE)
+    }
 }
 
 impl Record {
     /// A record of a source.
     pub fn new(topic: impl Into<Arc<str>>, key: impl Into<Data>, value: impl Into<Data>) -> Self {
         let (key, value) = (key.into(), value.into());
-        Self { topic: topic.into(), key, value, timestamp: None, headers: Vec::new(), offset: -1 }
+        Self {
+            topic: topic.into(),
+            key,
+            value,
+            timestamp: None,
+            headers: Vec::new(),
+            offset: -1,
+            placement: Placement::ByKey,
+        }
+    }
+
+    /// The value of the last header with this name. A null value is empty.
+    pub fn header(&self, name: &str) -> Option<&[u8]> {
+        self.headers.iter().rfind(|(found, _)| found == name).map(|(_, value)| value.as_deref().unwrap_or_default())
+    }
+
+    /// Whether it says that all rows of a table are gone.
+    pub(crate) fn is_truncation(&self) -> bool {
+        self.header(header::TRUNCATE).is_some()
+            || self.value.value.field("op").and_then(Value::as_str) == Some("t") && self.is_change()
+    }
+
+    /// Whether the value is a change event in Debezium's envelope.
+    pub(crate) fn is_change(&self) -> bool {
+        ["op", "after", "source"].iter().all(|name| self.value.value.field(name).is_some())
     }
 }
 

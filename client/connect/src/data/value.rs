@@ -47,7 +47,7 @@ impl Value {
         Self::parse(json, &mut Budget::default())
     }
 
-    pub(super) fn parse(json: &[u8], budget: &mut Budget) -> serde_json::Result<Self> {
+    pub(crate) fn parse(json: &[u8], budget: &mut Budget) -> serde_json::Result<Self> {
         Self::from_raw(serde_json::from_slice(json)?, 0, budget)
     }
 

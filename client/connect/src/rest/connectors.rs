@@ -5,7 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::{
     Json,
     extract::{FromRequestParts, Path, Query, State},
-    http::{StatusCode, header::LOCATION, request::Parts},
+    http::{
+        StatusCode,
+        header::{LOCATION, WARNING},
+        request::Parts,
+    },
     response::{IntoResponse, Response},
 };
 use kauri_client::ErrorKind;
@@ -27,11 +31,22 @@ pub(super) struct Writer(Worker);
 impl FromRequestParts<Worker> for Writer {
     type Rejection = Refusal;
 
-    async fn from_request_parts(_: &mut Parts, worker: &Worker) -> Reply<Self> {
+    async fn from_request_parts(parts: &mut Parts, worker: &Worker) -> Reply<Self> {
         if worker.is_standalone() {
             let message = "a standalone worker runs the connectors of its files; change those, and start it again";
             return Err(Refusal(StatusCode::METHOD_NOT_ALLOWED, message.to_owned()));
         }
+        Operator::from_request_parts(parts, worker).await.map(|Operator(worker)| Self(worker))
+    }
+}
+
+/// As [`Writer`], for a request that leaves the configurations alone. A standalone worker serves it too.
+pub(super) struct Operator(Worker);
+
+impl FromRequestParts<Worker> for Operator {
+    type Rejection = Refusal;
+
+    async fn from_request_parts(_: &mut Parts, worker: &Worker) -> Reply<Self> {
         worker.catch_up().await?;
         Ok(Self(worker.clone()))
     }
@@ -113,9 +128,16 @@ async fn store(worker: &Worker, config: Config, target: Option<Target>) -> Reply
     Ok(if is_new { (StatusCode::CREATED, location, info).into_response() } else { info.into_response() })
 }
 
-pub(super) async fn delete(Writer(worker): Writer, Named(connector, _): Named) -> Reply<StatusCode> {
+pub(super) async fn delete(Writer(worker): Writer, Named(connector, _): Named) -> Reply<Response> {
+    let resource = worker.setup().resource(&connector.config);
+    let is_used = resource.is_some() && worker.position(&connector.name).await?.is_some();
     worker.delete(&connector.name).await?;
-    Ok(StatusCode::NO_CONTENT)
+    let Some(resource) = resource.filter(|_| is_used) else { return Ok(StatusCode::NO_CONTENT.into_response()) };
+    let warning = format!("{resource} stays, and keeps the database's log; drop it unless the connector comes back");
+    tracing::warn!(connector = connector.name, "{warning}");
+    // Java's tools expect no body.
+    Ok((StatusCode::NO_CONTENT, [(WARNING, format!("299 - \"{}\"", warning.replace(|c: char| !c.is_ascii(), "?")))])
+        .into_response())
 }
 
 pub(super) async fn info(Named(connector, _): Named) -> Json<Value> {
@@ -144,14 +166,14 @@ pub(super) async fn topics(State(worker): State<Worker>, Named(connector, _): Na
 }
 
 /// A task lists the topics since its start, so this restarts the tasks.
-pub(super) async fn reset_topics(Writer(worker): Writer, Named(connector, _): Named) -> Reply<StatusCode> {
+pub(super) async fn reset_topics(Operator(worker): Operator, Named(connector, _): Named) -> Reply<StatusCode> {
     worker.restart(&connector.name, connector.tasks().map(|id| id.index)).await?;
     Ok(StatusCode::ACCEPTED)
 }
 
 /// A connector is nothing but its tasks here, so they restart without `includeTasks` too.
 pub(super) async fn restart(
-    Writer(worker): Writer,
+    Operator(worker): Operator,
     Named(connector, _): Named,
     Query(parameters): Parameters,
 ) -> Reply<Response> {
@@ -172,22 +194,22 @@ pub(super) async fn restart(
     })
 }
 
-pub(super) async fn restart_task(Writer(worker): Writer, Named(connector, task): Named) -> Reply<StatusCode> {
+pub(super) async fn restart_task(Operator(worker): Operator, Named(connector, task): Named) -> Reply<StatusCode> {
     worker.restart(&connector.name, task).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub(super) async fn pause(Writer(worker): Writer, Named(connector, _): Named) -> Reply<StatusCode> {
+pub(super) async fn pause(Operator(worker): Operator, Named(connector, _): Named) -> Reply<StatusCode> {
     worker.set_target(&connector.name, Target::Paused).await?;
     Ok(StatusCode::ACCEPTED)
 }
 
-pub(super) async fn resume(Writer(worker): Writer, Named(connector, _): Named) -> Reply<StatusCode> {
+pub(super) async fn resume(Operator(worker): Operator, Named(connector, _): Named) -> Reply<StatusCode> {
     worker.set_target(&connector.name, Target::Running).await?;
     Ok(StatusCode::ACCEPTED)
 }
 
-pub(super) async fn stop(Writer(worker): Writer, Named(connector, _): Named) -> Reply<StatusCode> {
+pub(super) async fn stop(Operator(worker): Operator, Named(connector, _): Named) -> Reply<StatusCode> {
     worker.set_target(&connector.name, Target::Stopped).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -216,7 +238,7 @@ pub(super) async fn offsets(State(worker): State<Worker>, Named(connector, _): N
     Ok(Json(json!({"offsets": offsets})))
 }
 
-pub(super) async fn delete_offsets(Writer(worker): Writer, Named(connector, _): Named) -> Reply<Json<Value>> {
+pub(super) async fn delete_offsets(Operator(worker): Operator, Named(connector, _): Named) -> Reply<Json<Value>> {
     if connector.target != Target::Stopped {
         return Err(Refusal::bad_request(format!("stop the connector first: PUT /connectors/{}/stop", connector.name)));
     }
@@ -244,6 +266,12 @@ fn status_json(worker: &Worker, connector: &Connector) -> Value {
         let mut task = json!({"id": index, "state": status.state, "worker_id": status.worker, "version": VERSION});
         if let Some(trace) = &status.trace {
             task["trace"] = json!(trace);
+        }
+        if !status.warnings.is_empty() {
+            task["warnings"] = json!(status.warnings);
+        }
+        if let Some(progress) = &status.progress {
+            task["progress"] = json!(progress);
         }
         task
     };

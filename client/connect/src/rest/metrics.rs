@@ -14,6 +14,8 @@ const OF_TASKS: &[Metric] = &[
     ("dead_letters_total", "Dead letters that the task has written.", |_, counters| counters.dead_letters),
     ("errors_total", "Failures of the task, retried ones included.", |_, counters| counters.errors),
     ("lag", "Offsets that a sink's task has not read, as of its last fetch.", |_, counters| counters.lag),
+    ("lag_milliseconds", "The age of the oldest change that a source has not read.", |_, counters| counters.lag_ms),
+    ("warnings", "The warnings in the task's status.", |status, _| status.warnings.len() as u64),
     ("failed", "1 if the task needs an operator.", |status, _| (status.state == crate::State::Failed).into()),
     ("failing", "1 if the task has failed or is retrying.", |status, _| status.trace.is_some().into()),
 ];

@@ -28,7 +28,7 @@ pub(super) async fn validate(
 ) -> Reply<Json<Value>> {
     let config = config::from_json(&body).map_err(Refusal::bad_request)?;
     let plugin = worker.setup().connectors.of(&config).map_err(|error| Refusal::bad_request(error.to_string()))?;
-    if plugin.class.name != class {
+    if plugin.class.name != crate::java::class(&class) {
         return Err(Refusal::bad_request(format!("the path names {class}, and connector.class {}", plugin.class.name)));
     }
     let errors = worker.validate(&config).await;

@@ -72,10 +72,6 @@ impl Change {
         Ok(Self::Insert(all))
     }
 
-    pub(super) fn constant(name: &str, text: &str) -> Self {
-        Self::Insert(vec![(name.into(), Inserted::Constant(text.to_owned()))])
-    }
-
     pub(super) fn mask(settings: &Settings) -> Self {
         let replacement = settings.optional("replacement").unwrap_or_default().to_owned();
         Self::Mask { names: names(settings, "fields"), replacement }
@@ -83,6 +79,18 @@ impl Change {
 
     pub(super) fn select(settings: &Settings) -> Self {
         Self::Select(names(settings, "fields"))
+    }
+
+    /// The first field that it is to hide, and would not, because that is in a row of this change event.
+    pub(super) fn misses(&self, event: &Value) -> Option<&str> {
+        let (Self::Mask { names, .. } | Self::Replace { exclude: names, .. }) = self else { return None };
+        let is_in_row =
+            |name: &str| ["before", "after"].iter().filter_map(|part| event.field(part)?.field(name)).next().is_some();
+        let columns = names
+            .iter()
+            .filter(|name| event.field(name).is_none())
+            .map(|name| name.trim_start_matches("after.").trim_start_matches("before."));
+        columns.into_iter().find(|name| is_in_row(name))
     }
 
     pub(super) fn apply(
@@ -122,7 +130,7 @@ impl Change {
             Inserted::Topic | Inserted::Constant(_) => Schema::optional(Type::String),
             Inserted::Partition => Schema::optional(Type::Int32),
             Inserted::Offset => Schema::optional(Type::Int64),
-            Inserted::Timestamp => Schema::optional(Type::Int64).named("org.apache.kafka.connect.data.Timestamp"),
+            Inserted::Timestamp => Schema::optional(Type::Int64).named(crate::calendar::TIMESTAMP),
         };
         self.reshape(&mut fields, |it| Arc::new(inserted(it))).ok()?;
         let kind = Type::Struct(fields.into_iter().map(|(name, schema)| Field { name, schema }).collect());
@@ -168,6 +176,16 @@ pub(super) fn extract(data: &mut Data, name: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// A struct of these fields. It has a schema if all of them have one.
+pub(super) fn join(parts: Vec<(Name, Data)>) -> Data {
+    let fields = parts
+        .iter()
+        .map(|(name, data)| Some(Field::new(Arc::clone(name), data.schema.clone()?)))
+        .collect::<Option<_>>();
+    let value = Value::Struct(parts.into_iter().map(|(name, data)| (name, data.value)).collect());
+    Data { value, schema: fields.map(|fields| Arc::new(Schema::required(Type::Struct(fields)))) }
+}
+
 pub(super) fn of(value: &mut Value) -> Result<&mut Vec<(Name, Value)>, String> {
     match value {
         Value::Struct(fields) => Ok(fields),
@@ -175,7 +193,7 @@ pub(super) fn of(value: &mut Value) -> Result<&mut Vec<(Name, Value)>, String> {
     }
 }
 
-fn missing(name: &str) -> String {
+pub(super) fn missing(name: &str) -> String {
     format!("there is no field `{name}`")
 }
 

@@ -1,42 +1,54 @@
 //! Transforms, which change single records between a connector and the converters. They have Java's names and settings.
 //!
-//! Invariant: a transform changes a value and its schema alike, and gives all records of a topic the same new topic.
+//! Invariant: a transform changes a value and its schema alike. A truncation keeps its key and value.
 
+mod changes;
 mod fields;
+mod shapes;
 #[cfg(test)]
 mod tests;
+mod time;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use regex_lite::{Regex, RegexBuilder};
+use regex_lite::Regex;
 
-use self::fields::Change;
+use self::{
+    changes::{NewState, Outbox},
+    fields::Change,
+    shapes::Reshape,
+    time::Pattern,
+};
 use crate::{
-    Config, Data, Error, Record, Result, Schema, Setting, Settings,
+    Config, Data, Error, Record, Result, Schema, Setting, Settings, Value,
     access::Access,
     connector::Direction,
     data::{Budget, PerSchema},
-    settings::split,
+    settings::{split, whole_match},
 };
 
 const TRANSFORMS_MAX: usize = 100;
-/// The memory for matching is the compiled size of a regular expression times its groups.
-const REGEX_BYTES_MAX: usize = 256 << 10;
 const REGEX_GROUPS_MAX: usize = 32;
 /// The longest replacement and result of a route. A chain of routes could otherwise double a name with each step.
 const ROUTE_BYTES_MAX: usize = 1024;
 
-/// A value of `transforms.<name>.type`.
-pub(crate) struct Kind {
+/// What every transform can have.
+pub(crate) const CONDITION: &[Setting] = &[
+    Setting::text("predicate", "The name of a predicate. The transform applies only to the records that fulfil it."),
+    Setting::boolean("negate", "It applies to the other records instead.").default("false"),
+];
+
+/// A value of `transforms.<name>.type` or `predicates.<name>.type`.
+pub(crate) struct Kind<T> {
     pub(crate) name: &'static str,
     pub(crate) description: &'static str,
     pub(crate) settings: &'static [Setting],
     /// Whether the type can end in `$Key` or `$Value`.
     pub(crate) has_part: bool,
-    build: fn(&Settings, Part, Direction) -> Result<Transform>,
+    build: fn(&Settings, Part, Direction) -> Result<T>,
 }
 
-pub(crate) const KINDS: &[Kind] = &[
+pub(crate) const KINDS: &[Kind<Transform>] = &[
     Kind {
         name: "ExtractField",
         description: "Replaces a struct by one of its fields.",
@@ -94,54 +106,172 @@ pub(crate) const KINDS: &[Kind] = &[
             Setting::text("replacement", "The new name. `$1` is the first group.").required(),
         ],
         has_part: false,
-        build: |settings, _, _| Transform::route(settings),
+        build: |settings, _, _| Route::new(settings, "regex", "replacement").map(Transform::Route),
+    },
+    Kind {
+        name: "TimestampRouter",
+        description: "Puts the record's timestamp into the topic's name.",
+        settings: &[
+            Setting::text("topic.format", "The new name.").default("${topic}-${timestamp}"),
+            Setting::text("timestamp.format", "A pattern with `yyyy`, `MM`, `dd`, `HH`, `mm`, `ss` and `SSS`, in UTC.").default("yyyyMMdd"),
+        ],
+        has_part: false,
+        build: |settings, _, _| {
+            let pattern = Pattern::new("timestamp.format", settings.text("timestamp.format"))?;
+            Ok(Transform::RouteByTime(format!("{:.ROUTE_BYTES_MAX$}", settings.text("topic.format")), pattern))
+        },
+    },
+    Kind {
+        name: "TimestampConverter",
+        description: "Converts a time between text, a number and Kafka Connect's logical types.",
+        settings: &[
+            Setting::choice("target.type", &["string", "unix", "Date", "Time", "Timestamp"], "The new type.").required(),
+            Setting::text("field", "The field. Without it, the whole value is the time."),
+            Setting::text("format", "The pattern of text, as for `TimestampRouter`, with `X` or `Z` for a zone."),
+            Setting::choice("unix.precision", &["seconds", "milliseconds", "microseconds", "nanoseconds"], "The unit of a number without a logical type.")
+                .default("milliseconds"),
+        ],
+        has_part: true,
+        build: |settings, part, _| Ok(Transform::Reshape(part, Reshape::time(settings)?, PerSchema::new())),
+    },
+    Kind {
+        name: "Cast",
+        description: "Converts values to other types, and fails for one that is out of range.",
+        settings: &[Setting::list("spec", "Pairs of `field:type`, or one type: `int8` to `int64`, `float32`, `float64`, `boolean`, `string`.").required()],
+        has_part: true,
+        build: |settings, part, _| Ok(Transform::Reshape(part, Reshape::cast(settings)?, PerSchema::new())),
+    },
+    Kind {
+        name: "HoistField",
+        description: "Puts the value into a struct.",
+        settings: &[Setting::text("field", "The struct's only field.").required()],
+        has_part: true,
+        build: |settings, part, _| Ok(Transform::Reshape(part, Reshape::Hoist(settings.text("field").into()), PerSchema::new())),
+    },
+    Kind {
+        name: "Flatten",
+        description: "Replaces each inner struct by its fields.",
+        settings: &[Setting::text("delimiter", "Joins the names.").default(".")],
+        has_part: true,
+        build: |settings, part, _| Ok(Transform::Reshape(part, Reshape::Flatten(settings.text("delimiter").to_owned()), PerSchema::new())),
+    },
+    Kind {
+        name: "Filter",
+        description: "Drops the records that fulfil its `predicate`.",
+        settings: &[],
+        has_part: false,
+        build: |settings, _, _| {
+            settings.optional("predicate").map(|_| Transform::Filter).ok_or_else(|| Error::setting("predicate", "without it, every record would be dropped"))
+        },
     },
     Kind {
         name: "ExtractNewRecordState",
         description: "Replaces a change event by the row after the change.",
-        settings: &[Setting::choice(
-            "delete.tombstone.handling.mode",
-            &["tombstone", "drop", "rewrite"],
-            "`tombstone` turns a delete into a tombstone. `drop` drops deletes and tombstones. `rewrite` turns a delete \
-             into the row before it, adds `__deleted` to all rows, and drops tombstones.",
-        )
-        .default("tombstone")],
+        settings: &[
+            Setting::choice(
+                "delete.tombstone.handling.mode",
+                &["tombstone", "drop", "rewrite", "rewrite-with-tombstone"],
+                "`tombstone` turns a delete into a tombstone. `drop` drops deletes, tombstones and truncations. `rewrite` \
+                 turns a delete into the row before it, adds `__deleted` to all rows, and drops tombstones.",
+            )
+            .default("tombstone"),
+            Setting::list("add.fields", "Fields of the event to add to the row, such as `op`, `table`, `source.ts_ms` or `op:name`."),
+            Setting::text("add.fields.prefix", "Begins their names.").default("__"),
+            Setting::list("add.headers", "Such fields to add as headers."),
+            Setting::text("add.headers.prefix", "Begins their names.").default("__"),
+        ],
         has_part: false,
-        build: |settings, _, _| {
-            Ok(Transform::NewState(match settings.text("delete.tombstone.handling.mode") {
-                "tombstone" => Deletes::Tombstone,
-                "drop" => Deletes::Drop,
-                _ => Deletes::Rewrite(["false", "true"].map(|it| Fields::new(Change::constant("__deleted", it)))),
-            }))
+        build: |settings, _, _| Ok(Transform::NewState(NewState::new(settings))),
+    },
+    Kind {
+        name: "EventRouter",
+        description: "Turns each new row of an outbox table into an event, and drops its other changes.",
+        settings: &[
+            Setting::text("table.field.event.id", "The column for the header `id`.").default("id"),
+            Setting::text("table.field.event.key", "The column for the key.").default("aggregateid"),
+            Setting::text("table.field.event.payload", "The column for the value.").default("payload"),
+            Setting::text("table.field.event.timestamp", "The column for the timestamp. The default is the time of the commit."),
+            Setting::list("table.fields.additional.placement", "More columns, each as `column:header` or `column:envelope`, with an optional `:name`."),
+            Setting::boolean("table.expand.json.payload", "Whether the payload is parsed, instead of being sent as a string.").default("false"),
+            Setting::choice("table.op.invalid.behavior", &["warn", "error", "fatal"], "An update is logged, or with `fatal` rejected.").default("warn"),
+            Setting::text("route.by.field", "The column that chooses the topic.").default("aggregatetype"),
+            Setting::text("route.topic.regex", "Must match its value.").default("(?<routedByValue>.*)"),
+            Setting::text("route.topic.replacement", "The topic.").default("outbox.event.${routedByValue}"),
+            Setting::boolean("route.tombstone.on.empty.payload", "Whether an empty payload becomes a tombstone.").default("false"),
+        ],
+        has_part: false,
+        build: |settings, _, _| Outbox::new(settings).map(Transform::Outbox),
+    },
+];
+
+const PATTERN: Setting = Setting::text("pattern", "A regular expression that must match all of it.").required();
+
+pub(crate) const PREDICATES: &[Kind<Predicate>] = &[
+    Kind {
+        name: "TopicNameMatches",
+        description: "Holds if the topic's name matches.",
+        settings: &[PATTERN],
+        has_part: false,
+        build: |settings, _, _| whole_match("pattern", settings.text("pattern")).map(Predicate::Topic),
+    },
+    Kind {
+        name: "HasHeaderKey",
+        description: "Holds if the record has a header.",
+        settings: &[Setting::text("name", "The header's name.").required()],
+        has_part: false,
+        build: |settings, _, _| Ok(Predicate::Header(settings.text("name").to_owned())),
+    },
+    Kind {
+        name: "RecordIsTombstone",
+        description: "Holds if the value is null.",
+        settings: &[],
+        has_part: false,
+        build: |_, _, _| Ok(Predicate::Tombstone),
+    },
+    Kind {
+        name: "FieldMatches",
+        description: "Holds if a field exists, and its text or JSON matches.",
+        settings: &[Setting::text("field", "Its path, such as `op` or `after.country`.").required(), PATTERN],
+        has_part: true,
+        build: |settings, part, _| {
+            Ok(Predicate::Field(
+                part,
+                settings.text("field").to_owned(),
+                whole_match("pattern", settings.text("pattern"))?,
+            ))
         },
     },
 ];
 
-/// A connector's transforms with their names, in order.
+/// A connector's transforms, in order.
 #[derive(Debug)]
-pub(crate) struct Transforms(Vec<(String, Transform)>);
+pub(crate) struct Transforms(Vec<Step>);
+
+#[derive(Debug)]
+struct Step {
+    name: String,
+    transform: Transform,
+    /// With whether it is negated.
+    condition: Option<(Predicate, bool)>,
+}
 
 impl Transforms {
-    /// Reads `transforms` and all settings that begin with `transforms.`.
+    /// Reads `transforms`, `predicates` and all settings that begin with them.
     pub(crate) fn new(config: &Config, direction: Direction) -> Result<Self, Vec<Error>> {
-        let (mut all, mut errors) = (Vec::new(), Vec::new());
-        let prefix = |name| format!("transforms.{name}.");
-        let names: Vec<_> = split(config.get("transforms").map_or("", String::as_str)).collect();
-        if names.len() > TRANSFORMS_MAX || names.iter().collect::<BTreeSet<_>>().len() < names.len() {
-            return Err(vec![Error::setting("transforms", format!("list at most {TRANSFORMS_MAX}, and each once"))]);
+        let mut errors = Vec::new();
+        let predicates = build_all(config, "predicates", (PREDICATES, &[]), direction, &mut errors);
+        let mut steps = Vec::new();
+        for (name, transform, settings) in build_all(config, "transforms", (KINDS, CONDITION), direction, &mut errors) {
+            let wanted = settings.optional("predicate");
+            let found = predicates.iter().find(|(name, ..)| Some(*name) == wanted);
+            let unknown = || {
+                Error::setting(&format!("transforms.{name}.predicate"), "`predicates` has no valid one of this name")
+            };
+            errors.extend((wanted.is_some() && found.is_none()).then(unknown));
+            let condition = found.map(|(_, predicate, _)| (predicate.clone(), settings.boolean("negate")));
+            steps.push(Step { name: name.to_owned(), transform, condition });
         }
-        for name in &names {
-            match Transform::new(config, &prefix(name), direction) {
-                Ok(transform) => all.push(((*name).to_owned(), transform)),
-                Err(found) => errors.extend(found),
-            }
-        }
-        for key in config.keys().filter(|key| key.starts_with("transforms.")) {
-            if !names.iter().any(|name| key.starts_with(&prefix(name))) {
-                errors.push(Error::setting(key, "`transforms` does not list this transform"));
-            }
-        }
-        if errors.is_empty() { Ok(Self(all)) } else { Err(errors) }
+        if errors.is_empty() { Ok(Self(steps)) } else { Err(errors) }
     }
 
     /// Returns `None` if a transform is set to drop such records. A source has no `partition`.
@@ -151,15 +281,115 @@ impl Transforms {
         partition: Option<i32>,
         budget: &mut Budget,
     ) -> Result<Option<Record>, String> {
-        for (name, transform) in &mut self.0 {
-            if !transform
-                .apply(&mut record, partition, budget)
-                .map_err(|why| format!("the transform `{name}` failed: {why}"))?
+        for Step { name, transform, condition } in &mut self.0 {
+            if condition.as_ref().is_none_or(|(predicate, is_negated)| predicate.holds(&record) != *is_negated)
+                && !transform
+                    .apply(&mut record, partition, budget)
+                    .map_err(|why| format!("the transform `{name}` failed: {why}"))?
             {
                 return Ok(None);
             }
         }
         Ok(Some(record))
+    }
+
+    /// The new name of a table's topic. It fails if the transforms would make a copy differ from its table.
+    #[cfg(any(feature = "postgres", feature = "mysql"))]
+    pub(crate) fn route(&self, topic: &str) -> Result<Arc<str>> {
+        self.0.iter().try_fold(topic.into(), |topic: Arc<str>, step| match (&step.transform, &step.condition) {
+            (_, Some((Predicate::Topic(regex), is_negated))) if regex.is_match(&topic) == *is_negated => Ok(topic),
+            (Transform::Route(route), None | Some((Predicate::Topic(_), _))) => {
+                route.apply(&topic).map_err(Error::fatal)
+            }
+            (Transform::NewState(state), _) if state.keeps_deletes() => Ok(topic),
+            (Transform::Change(Part::Value, Fields { change: Change::Insert(_), .. }), _) => Ok(topic),
+            _ => Err(Error::fatal(format!(
+                "the transform `{}` changes rows, so their copies cannot be compared",
+                step.name
+            ))),
+        })
+    }
+}
+
+/// Builds each item of the list `transforms` or `predicates`, and returns it with its name and its settings.
+fn build_all<'a, T>(
+    config: &'a Config,
+    list: &str,
+    (kinds, common): (&[Kind<T>], &[Setting]),
+    direction: Direction,
+    errors: &mut Vec<Error>,
+) -> Vec<(&'a str, T, Settings)> {
+    let (names, prefix) =
+        (Vec::from_iter(split(config.get(list).map_or("", String::as_str))), |name| format!("{list}.{name}."));
+    if names.len() > TRANSFORMS_MAX || names.iter().collect::<BTreeSet<_>>().len() < names.len() {
+        errors.push(Error::setting(list, format!("list at most {TRANSFORMS_MAX}, and each once")));
+        return Vec::new();
+    }
+    let own = config.keys().filter(|key| key.strip_prefix(list).is_some_and(|rest| rest.starts_with('.')));
+    let unlisted = own.filter(|key| !names.iter().any(|name| key.starts_with(&prefix(name))));
+    errors.extend(
+        unlisted.map(|key| Error::setting(key, format!("`{list}` does not list this {}", list.trim_end_matches('s')))),
+    );
+    let build = |prefix: &str| {
+        let type_key = format!("{prefix}type");
+        let written = config.get(&type_key).map_or("", String::as_str);
+        let (name, part) = match written.split_once('$') {
+            Some((name, "Key")) => (name, Some(Part::Key)),
+            Some((name, "Value")) => (name, Some(Part::Value)),
+            _ => (written, None),
+        };
+        let Some(kind) = kinds.iter().find(|kind| kind.name == name && (kind.has_part || part.is_none())) else {
+            let names = kinds.iter().map(|kind| kind.name).collect::<Vec<_>>().join(", ");
+            return Err(vec![Error::setting(&type_key, format!("it must be one of {names}, and is `{written}`"))]);
+        };
+        let declared = [kind.settings, common].concat();
+        let is_known = |name| name == "type" || declared.iter().any(|setting| setting.name == name);
+        let unknown = config.keys().filter(|key| key.strip_prefix(prefix).is_some_and(|name| !is_known(name)));
+        let errors: Vec<_> = unknown.map(|key| Error::setting(key, format!("{name} has no such setting"))).collect();
+        if !errors.is_empty() {
+            return Err(errors);
+        }
+        let settings = Settings::resolve(&declared, prefix, config, &Access::default())?;
+        let built = (kind.build)(&settings, part.unwrap_or(Part::Value), direction).map_err(|mut error| {
+            if let Error::Fatal { setting: Some(name), .. } = &mut error {
+                name.insert_str(0, prefix);
+            }
+            vec![error]
+        });
+        Ok((built?, settings))
+    };
+    let built = names.iter().filter_map(|name| {
+        build(&prefix(name))
+            .map_err(|found| errors.extend(found))
+            .ok()
+            .map(|(built, settings)| (*name, built, settings))
+    });
+    built.collect()
+}
+
+#[derive(Clone, Debug)]
+#[expect(private_interfaces, reason = "other modules read only the table of kinds")]
+pub(crate) enum Predicate {
+    Topic(Regex),
+    Header(String),
+    Tombstone,
+    Field(Part, String, Regex),
+}
+
+impl Predicate {
+    fn holds(&self, record: &Record) -> bool {
+        match self {
+            Self::Topic(regex) => regex.is_match(&record.topic),
+            Self::Header(name) => record.header(name).is_some(),
+            Self::Tombstone => record.value.value.is_null(),
+            Self::Field(part, path, regex) => {
+                let whole = if let Part::Key = part { &record.key.value } else { &record.value.value };
+                path.split('.').try_fold(whole, |value, name| value.field(name)).is_some_and(|value| match value {
+                    Value::String(text) => regex.is_match(text),
+                    value => serde_json::to_string(value).is_ok_and(|json| regex.is_match(&json)),
+                })
+            }
+        }
     }
 }
 
@@ -179,67 +409,20 @@ impl Part {
 }
 
 #[derive(Debug)]
-enum Transform {
+#[expect(private_interfaces, reason = "other modules read only the table of kinds")]
+pub(crate) enum Transform {
     Extract(Part, String),
     Change(Part, Fields),
+    Reshape(Part, Reshape, PerSchema<Option<Arc<Schema>>>),
     ValueToKey(Fields),
-    Route(Regex, String),
-    NewState(Deletes),
-}
-
-#[derive(Debug)]
-enum Deletes {
-    Tombstone,
-    Drop,
-    /// Marks a row as present, and as deleted.
-    Rewrite([Fields; 2]),
+    Route(Route),
+    RouteByTime(String, Pattern),
+    Filter,
+    NewState(NewState),
+    Outbox(Outbox),
 }
 
 impl Transform {
-    fn new(config: &Config, prefix: &str, direction: Direction) -> Result<Self, Vec<Error>> {
-        let type_key = format!("{prefix}type");
-        let written = config.get(&type_key).map_or("", String::as_str);
-        let (name, part) = match written.split_once('$') {
-            Some((name, "Key")) => (name, Some(Part::Key)),
-            Some((name, "Value")) => (name, Some(Part::Value)),
-            _ => (written, None),
-        };
-        let Some(kind) = KINDS.iter().find(|kind| kind.name == name && (kind.has_part || part.is_none())) else {
-            let names = KINDS.iter().map(|kind| kind.name).collect::<Vec<_>>().join(", ");
-            return Err(vec![Error::setting(&type_key, format!("it must be one of {names}, and is `{written}`"))]);
-        };
-        let is_known = |name| name == "type" || kind.settings.iter().any(|setting| setting.name == name);
-        let unknown = config.keys().filter(|key| key.strip_prefix(prefix).is_some_and(|name| !is_known(name)));
-        let errors: Vec<_> = unknown.map(|key| Error::setting(key, format!("{name} has no such setting"))).collect();
-        if !errors.is_empty() {
-            return Err(errors);
-        }
-        let settings = Settings::resolve(kind.settings, prefix, config, &Access::default())?;
-        (kind.build)(&settings, part.unwrap_or(Part::Value), direction).map_err(|mut error| {
-            if let Error::Fatal { setting: Some(name), .. } = &mut error {
-                name.insert_str(0, prefix);
-            }
-            vec![error]
-        })
-    }
-
-    fn route(settings: &Settings) -> Result<Self> {
-        let regex = RegexBuilder::new(&format!("^(?:{})$", settings.text("regex"))).size_limit(REGEX_BYTES_MAX).build();
-        let regex = regex.map_err(|error| Error::setting("regex", error))?;
-        if regex.captures_len() - 1 > REGEX_GROUPS_MAX {
-            return Err(Error::setting(
-                "regex",
-                format!("it has over {REGEX_GROUPS_MAX} groups; write some as (?:...)"),
-            ));
-        }
-        if settings.text("replacement").len() > ROUTE_BYTES_MAX {
-            return Err(Error::setting("replacement", format!("it is longer than {ROUTE_BYTES_MAX} bytes")));
-        }
-        // In Java a group's number ends at the first other character; here `$1_old` would name the group `1_old`.
-        let numbers = Regex::new(r"\$(\d+)").expect("the constant regular expression is valid");
-        Ok(Self::Route(regex, numbers.replace_all(settings.text("replacement"), "$${$1}").into_owned()))
-    }
-
     fn change(part: Part, change: Change) -> Self {
         Self::Change(part, Fields::new(change))
     }
@@ -248,41 +431,75 @@ impl Transform {
     fn apply(&mut self, record: &mut Record, partition: Option<i32>, budget: &mut Budget) -> Result<bool, String> {
         let origin = fields::Origin::of(record, partition);
         match self {
+            Self::Filter => return Ok(false),
+            Self::NewState(state) => return state.apply(record, budget),
+            Self::Outbox(outbox) => return outbox.apply(record, budget),
+            Self::Route(route) => {
+                record.topic = route.apply(&record.topic)?;
+                budget.charge_text(&record.topic)?;
+            }
+            Self::RouteByTime(name, pattern) => {
+                let time = pattern
+                    .format(record.timestamp.ok_or("the record has no timestamp yet; use the transform in a sink")?);
+                record.topic = bounded(&name.replace("${timestamp}", &time).replace("${topic}", &record.topic))?;
+                budget.charge_text(&record.topic)?;
+            }
+            _ if record.is_truncation() => {}
             Self::Extract(part, name) => fields::extract(part.of(record), name)?,
-            Self::Change(part, fields) => fields.apply(part.of(record), &origin, budget)?,
+            Self::Change(part, fields) => {
+                if let Some(name) = fields.change.misses(&part.of(record).value).filter(|_| record.is_change()) {
+                    let advice =
+                        "use the source's column.mask.list or column.exclude.list, or put ExtractNewRecordState first";
+                    return Err(format!("`{name}` is inside of a change event, where it would stay: {advice}"));
+                }
+                fields.apply(part.of(record), &origin, budget)?;
+            }
+            Self::Reshape(part, reshape, schemas) => {
+                let data = part.of(record);
+                if !data.value.is_null() {
+                    reshape.value(data, budget)?;
+                    data.schema = data
+                        .schema
+                        .take()
+                        .and_then(|schema| schemas.get(&schema, || reshape.schema(&schema).map(Arc::new)).clone());
+                }
+            }
             Self::ValueToKey(_) if record.value.value.is_null() => {}
             Self::ValueToKey(fields) => {
                 record.key = record.value.clone();
                 fields.apply(&mut record.key, &origin, budget)?;
             }
-            Self::Route(regex, replacement) => {
-                record.topic = regex.replace(&record.topic, &*replacement).into();
-                if record.topic.len() > ROUTE_BYTES_MAX {
-                    return Err(format!("the new name is longer than {ROUTE_BYTES_MAX} bytes"));
-                }
-                budget.charge_text(&record.topic)?;
-            }
-            Self::NewState(deletes) if record.value.value.is_null() => {
-                return Ok(matches!(deletes, Deletes::Tombstone));
-            }
-            Self::NewState(deletes) => {
-                let is_delete = match record.value.value.field("op").and_then(|op| op.as_str()) {
-                    Some("c" | "r" | "u") => false,
-                    Some("d") => true,
-                    _ => return Err("the value is no change of a row: its `op` must be c, r, u or d".to_owned()),
-                };
-                match deletes {
-                    Deletes::Tombstone if is_delete => record.value = Data::NULL,
-                    Deletes::Drop if is_delete => return Ok(false),
-                    Deletes::Tombstone | Deletes::Drop => fields::extract(&mut record.value, "after")?,
-                    Deletes::Rewrite(marks) => {
-                        fields::extract(&mut record.value, if is_delete { "before" } else { "after" })?;
-                        marks[usize::from(is_delete)].apply(&mut record.value, &origin, budget)?;
-                    }
-                }
-            }
         }
         Ok(true)
+    }
+}
+
+/// Replaces a name if a regular expression matches all of it.
+#[derive(Debug)]
+struct Route(Regex, String);
+
+impl Route {
+    fn new(settings: &Settings, regex: &str, replacement: &str) -> Result<Self> {
+        let compiled = whole_match(regex, settings.text(regex))?;
+        if compiled.captures_len() - 1 > REGEX_GROUPS_MAX {
+            return Err(Error::setting(regex, format!("it has over {REGEX_GROUPS_MAX} groups; write some as (?:...)")));
+        }
+        bounded(settings.text(replacement)).map_err(|why| Error::setting(replacement, why))?;
+        // In Java a group's number ends at the first other character; here `$1_old` would name the group `1_old`.
+        let numbers = Regex::new(r"\$(\d+)").expect("the constant regular expression is valid");
+        Ok(Self(compiled, numbers.replace_all(settings.text(replacement), "$${$1}").into_owned()))
+    }
+
+    fn apply(&self, name: &str) -> Result<Arc<str>, String> {
+        bounded(&self.0.replace(&bounded(name)?, &self.1))
+    }
+}
+
+fn bounded(name: &str) -> Result<Arc<str>, String> {
+    if name.len() > ROUTE_BYTES_MAX {
+        Err(format!("a name is longer than {ROUTE_BYTES_MAX} bytes"))
+    } else {
+        Ok(name.into())
     }
 }
 

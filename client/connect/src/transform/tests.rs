@@ -108,3 +108,60 @@ fn settings_cannot_multiply_a_record() {
     assert!(apply("RegexRouter", &[("regex", ".*"), ("replacement", &"$0".repeat(500))], value).contains("longer"));
     assert_eq!(apply("ValueToKey", &[("fields", "a,a,a")], value), apply("ValueToKey", &[("fields", "a")], value));
 }
+
+#[test]
+fn times_and_types_are_converted_or_rejected() {
+    let value = |kind, settings: &[_], value| apply(kind, settings, value).replace(r#"shop.orders {"id":1} "#, "");
+    let time = |target, text| {
+        value(
+            "TimestampConverter",
+            &[("field", "a"), ("target.type", target), ("format", "yyyy-MM-dd'T'HH:mm:ss.SSSXXX")],
+            text,
+        )
+    };
+    assert_eq!(time("string", r#"{"a":-1,"b":2}"#), r#"{"a":"1969-12-31T23:59:59.999Z","b":2}"#);
+    assert_eq!(time("Timestamp", r#"{"a":"1970-01-02T05:30:00.007+05:30"}"#), r#"{"a":86400007}"#);
+    assert!(time("unix", r#"{"a":"2023-02-29T00:00:00.000Z"}"#).ends_with("a cannot be converted"));
+    assert!(value("TimestampRouter", &[], "1").starts_with("shop.orders-19700101 "));
+    assert_eq!(value("Cast", &[("spec", "a:string,b:int8")], r#"{"a":5,"b":"7.9"}"#), r#"{"a":"5","b":7}"#);
+    assert!(value("Cast", &[("spec", "int8")], "128").ends_with("cannot be converted"));
+    assert_eq!(value("HoistField", &[("field", "line")], "5"), r#"{"line":5}"#);
+    assert_eq!(value("Flatten", &[], r#"{"b":{"z":1,"c":{"d":2}},"a":3}"#), r#"{"b.z":1,"b.c.d":2,"a":3}"#);
+}
+
+const INSERT: &str = r#"{"before":null,"after":{"id":"e1","aggregatetype":"order","aggregateid":"7","payload":"p"},"source":{"table":"t","ts_ms":5},"op":"c"}"#;
+
+#[test]
+fn a_change_event_gives_its_fields_and_hides_no_column() {
+    let row = apply("ExtractNewRecordState", &[("add.fields", "op,table,source.ts_ms:at")], INSERT);
+    assert!(row.ends_with(r#""payload":"p","__op":"c","__table":"t","__at":5}"#), "{row}");
+    for (kind, setting, name) in [("MaskField", "fields", "after.payload"), ("ReplaceField", "exclude", "payload")] {
+        assert!(apply(kind, &[(setting, name)], INSERT).contains("`payload` is inside of a change event"));
+    }
+}
+
+#[test]
+fn only_new_rows_of_an_outbox_are_events() {
+    assert_eq!(apply("EventRouter", &[], INSERT), r#"outbox.event.order "7" "p""#);
+    let wrapped = apply("EventRouter", &[("table.fields.additional.placement", "id:envelope:event")], INSERT);
+    assert!(wrapped.ends_with(r#"{"payload":"p","event":"e1"}"#));
+    for other in [&INSERT.replace(r#""c""#, r#""d""#), "null"] {
+        assert_eq!(apply("EventRouter", &[], other), "dropped");
+    }
+}
+
+#[test]
+fn a_predicate_chooses_the_records_of_a_transform() {
+    let config = json!({
+        "transforms": "f", "transforms.f.type": "Filter", "transforms.f.predicate": "p", "transforms.f.negate": true,
+        "predicates": "p", "predicates.p.type": "FieldMatches", "predicates.p.field": "a.b", "predicates.p.pattern": "1|x",
+    });
+    let mut transforms = Transforms::new(&crate::config::from_json(&config).unwrap(), Direction::Source).unwrap();
+    let is_kept = |value| {
+        transforms.apply(Record::new("t", Data::NULL, data(value)), None, &mut Budget::default()).unwrap().is_some()
+    };
+    assert_eq!(
+        [r#"{"a":{"b":1}}"#, r#"{"a":{"b":"x"}}"#, r#"{"a":{"b":11}}"#, "null"].map(is_kept),
+        [true, true, false, false]
+    );
+}

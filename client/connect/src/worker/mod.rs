@@ -4,11 +4,14 @@
 //! the configs topic and reads that back. The worker uses only the SDK and tokio's timers, so it runs in the simulator.
 
 mod batches;
+mod keys;
 mod members;
+mod output;
 mod plan;
 mod setup;
 mod sink;
 mod source;
+mod starts;
 mod supervisor;
 mod table;
 mod task;
@@ -20,7 +23,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use kauri_client::{Builder, Client, ErrorCode, ErrorKind, NewRecord, NewTopic, Payload, Transactions};
+use kauri_client::{
+    Builder, Client, ErrorCode, ErrorKind, NewRecord, NewTopic, Payload, Transactions, admin::TopicDescription,
+};
 use tokio::{
     sync::{Notify, watch},
     task::JoinSet,
@@ -46,8 +51,10 @@ use crate::{Config, Error, Result, connector::Direction};
 
 /// An open transaction of a dead worker holds back readers of its topics for this long, unless the task moves sooner.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// The send buffer of each source. A topic's `max.message.bytes` is mostly the lower limit for a record.
+/// The send buffer of each source. A larger record is sent alone.
 const SEND_BUFFER_BYTES: usize = 16 << 20;
+/// A topic's `max.message.bytes` is mostly the lower limit.
+const RECORD_BYTES_MAX: usize = 32 << 20;
 /// How long deleting offsets waits for the tasks of a stopped connector to let go.
 const RESET_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,7 +87,7 @@ impl Worker {
         name: &str,
         own: Option<Vec<Config>>,
     ) -> Result<Self> {
-        let cluster = cluster.client_id(name).record_bytes_max(SEND_BUFFER_BYTES / 2);
+        let cluster = cluster.client_id(name).record_bytes_max(RECORD_BYTES_MAX);
         let cluster = cluster.producer_config(|producer| producer.buffer_bytes = SEND_BUFFER_BYTES);
         let client = cluster.connect().await.map_err(cluster_error)?;
         if !client.admin().supports_transactions().await.map_err(cluster_error)? {
@@ -134,6 +141,9 @@ impl Worker {
 
     /// As [`Setup::check`], but it leaves the other system alone if only another worker is meant to reach it.
     pub async fn validate(&self, config: &Config) -> Vec<Error> {
+        if let Err(error) = self.setup().check_beside(config, self.connectors().iter().map(|it| &it.config)) {
+            return vec![error];
+        }
         match config.get("worker").filter(|name| !name.is_empty()) {
             Some(name) if name != self.name() => self.setup().checked(config).err().unwrap_or_default(),
             _ => self.setup().check(config).await,
@@ -202,7 +212,16 @@ impl Worker {
             // A dead worker cannot withdraw what it has reported.
             let reported = self.0.statuses.rows().get::<Status>(&id.to_string());
             let reported = reported.filter(|status| status.worker == worker && status.generation == generation);
-            reported.unwrap_or(Status { state: State::Unassigned, worker, trace: None, topics: [].into(), generation })
+            let (trace, warnings, progress, topics) = Default::default();
+            reported.unwrap_or(Status {
+                state: State::Unassigned,
+                worker,
+                trace,
+                warnings,
+                progress,
+                topics,
+                generation,
+            })
         };
         Connector::read(&rows, name).iter().flat_map(Connector::tasks).map(status).collect()
     }
@@ -224,7 +243,7 @@ impl Worker {
                         return Err(Error::retriable("the connector's consumer group still has members"));
                     }
                     Err(error) if error.kind() != ErrorKind::NotFound => return Err(cluster_error(error)),
-                    Ok(()) | Err(_) => {}
+                    Ok(()) | Err(_) => starts::forget(self, &connector.name).await?,
                 },
             }
             guarded(&checked.settings, (checked.plugin.reset)(&checked.settings)).await
@@ -311,12 +330,19 @@ impl std::fmt::Debug for Worker {
 }
 
 /// Looks before it creates, so that a worker without the right to create topics can use existing ones.
-async fn ensure_topic(client: &Client, name: &str, new: NewTopic) -> Result<()> {
+async fn ensure_topic(client: &Client, name: &str, new: NewTopic) -> Result<TopicDescription> {
     match client.admin().describe_topic(name).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => client.admin().ensure_topic(new).await,
-        described => described.map(drop),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            client.admin().ensure_topic(new).await.map_err(cluster_error)?;
+            let mut found =
+                client.admin().wait_for_topics(&[name.into()].into(), false).await.map_err(cluster_error)?;
+            found
+                .pop_first()
+                .and_then(|(_, topic)| topic.ok())
+                .ok_or_else(|| Error::retriable(format!("{name} is not known yet")))
+        }
+        described => described.map_err(cluster_error),
     }
-    .map_err(cluster_error)
 }
 
 pub(crate) fn cluster_error(error: kauri_client::Error) -> Error {

@@ -36,6 +36,25 @@ impl Setup {
         }
     }
 
+    /// Names the settings of a valid configuration that have no effect, such as those that tune Java.
+    pub fn warnings(&self, config: &Config) -> Vec<String> {
+        self.checked(config).map(|checked| checked.translation.warnings).unwrap_or_default()
+    }
+
+    /// Fails if one of the `others` has the same [resource](crate::Source::resource) as this connector.
+    pub(crate) fn check_beside<'a>(&self, config: &Config, others: impl IntoIterator<Item = &'a Config>) -> Result<()> {
+        let Some(resource) = self.resource(config) else { return Ok(()) };
+        let mut others = others.into_iter().filter(|other| other.get("name") != config.get("name"));
+        others.find(|other| self.resource(other).as_ref() == Some(&resource)).map_or(Ok(()), |other| {
+            Err(Error::fatal(format!("the connector {} uses {resource}, and each would miss changes", other["name"])))
+        })
+    }
+
+    /// As [`Source::resource`](crate::Source::resource), without secrets.
+    pub(crate) fn resource(&self, config: &Config) -> Option<String> {
+        self.checked(config).ok().and_then(|checked| Some(checked.settings.redact(&checked.resource()?)))
+    }
+
     /// Connects a worker that runs these connectors alone. It keeps the positions of sources in `<group>-offsets`.
     ///
     /// # Errors
@@ -53,7 +72,7 @@ impl Setup {
     }
 
     /// As [`Setup::checked`], with all mistakes in one error.
-    pub(super) fn resolve(&self, config: &Config) -> Result<Checked> {
+    pub(crate) fn resolve(&self, config: &Config) -> Result<Checked> {
         self.checked(config).map_err(|errors| Error::fatal(join(&errors)))
     }
 

@@ -1,7 +1,7 @@
 //! The task of a sink: a member of the consumer group `connect-<name>`, which writes one batch at a time.
 //!
 //! Invariant: an offset is committed only when every record before it is stored, is a dead letter, or was dropped by a
-//! transform. While a write is retried, the task stays in its group and reads nothing.
+//! transform. A partition that fails is paused and later read again, while the task stays in its group.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,59 +10,71 @@ use std::{
 };
 
 use kauri_client::{ErrorKind, Event, NewRecord, NewTopic, Rebalance, Start, Str, Subscription};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{
     Task,
     batches::{Batches, Key, Raw},
     cluster_error, ensure_topic,
     members::SESSION,
+    starts,
     task::{printable, printable_error},
 };
 use crate::{
-    Error, Partition, Record, Result, Sink, Written,
+    Error, Health, Partition, Record, Result, Sink, Written,
     config::{Checked, DEAD_LETTER_TOPIC},
     data::Budget,
+    settings::whole_match,
 };
 
 /// How far a task fetches ahead of its batches.
 const PREFETCH_BYTES: usize = 8 << 20;
 const LAG_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the positions of the other system are checked, and the topics of a pattern are listed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The bounds of the pause of a partition that has failed or waits. It grows with the time since then.
+const STALL_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(5));
+/// A partition that waits for longer counts as failed, whatever the patience of its record.
+const WAIT_MAX: Duration = Duration::from_secs(300);
 
 pub(crate) fn group_of(connector: &str) -> String {
     format!("connect-{connector}")
 }
 
 pub(crate) async fn run<S: Sink>(task: &Task, config: &mut Checked) -> Result<()> {
-    let start = async {
-        let (settings, client) = (&config.settings, task.worker.client());
-        let sink = S::open(settings).await?;
-        let dead_letters = settings.optional(DEAD_LETTER_TOPIC).filter(|_| settings.text("errors.tolerance") == "all");
-        if let Some(topic) = dead_letters {
-            ensure_topic(client, topic, NewTopic::new(topic)).await?;
-        }
-        let topics = settings.list("topics");
-        let subscribe = topics.iter().fold(client.subscribe(topics[0]), |subscribe, topic| subscribe.topic(topic));
-        let subscribe = subscribe.group(&group_of(&task.id.connector)).manual_commits().session_timeout(SESSION);
-        let subscribe = subscribe.consumer_config(|consumer| {
-            (consumer.prefetch_bytes, consumer.fetch_bytes) = (PREFETCH_BYTES, PREFETCH_BYTES / 2);
-        });
-        Ok::<_, Error>((sink, dead_letters.map(str::to_owned), subscribe.await.map_err(cluster_error)?))
-    };
-    let (sink, dead_letters, subscription) = tokio::select! {
-        started = start => started?,
-        () = task.stopping() => return Ok(()),
-    };
-    task.opened();
-    let (batches, topic_ids) = (Batches::new(&config.settings), BTreeMap::new());
-    let mut running = Running { task, config, subscription, sink: Some(sink), dead_letters, batches, topic_ids };
-    // What is not written by now stays uncommitted, and is read again.
     while !task.is_stopping() {
-        if let Some(partition) = running.gather().await? {
-            running.write(&partition).await?;
+        let mut running = tokio::select! {
+            started = Running::<S>::start(task, config) => started?,
+            () = task.stopping() => return Ok(()),
+        };
+        // What is not written by now stays uncommitted, and is read again.
+        while !task.is_stopping() && !running.has_other_topics().await {
+            if let Some(partition) = running.gather().await? {
+                running.write(&partition).await?;
+            }
+            running.check_positions().await?;
         }
     }
     Ok(())
+}
+
+/// The topics that exist, and a warning for each that does not.
+async fn find_topics(task: &Task, config: &Checked) -> Result<(BTreeSet<Str>, Vec<String>)> {
+    let admin = task.worker.client().admin();
+    if let Some(pattern) = config.settings.optional("topics.regex") {
+        let (regex, all) = (whole_match("topics.regex", pattern)?, admin.list_topics().await.map_err(cluster_error)?);
+        let is_read =
+            |topic: &Str| regex.is_match(topic) && !topic.starts_with("__") && Some(&**topic) != config.dead_letters();
+        let topics = BTreeSet::from_iter(all.into_iter().filter(is_read));
+        let warning = topics.is_empty().then(|| format!("no topic matches {pattern}"));
+        return Ok((topics, Vec::from_iter(warning)));
+    }
+    let described = admin.describe_topics(config.settings.list("topics")).await.map_err(cluster_error)?;
+    let (missing, found): (Vec<_>, Vec<_>) =
+        described.into_iter().partition(|(_, it)| it.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound));
+    let warnings =
+        missing.into_iter().map(|(topic, _)| format!("the topic {topic} does not exist, and is read once it does"));
+    Ok((found.into_iter().map(|(topic, _)| topic).collect(), warnings.collect()))
 }
 
 struct Running<'a, S> {
@@ -71,11 +83,20 @@ struct Running<'a, S> {
     subscription: Subscription,
     /// `None` after an error, until the next attempt.
     sink: Option<S>,
-    /// The topic for rejected records. Without one they fail the task.
+    /// The topic for rejected records. Without one they stop their partitions.
     dead_letters: Option<String>,
     batches: Batches,
+    /// The subscribed topics, a warning for each missing one, and when to look for others.
+    topics: (BTreeSet<Str>, Vec<String>, Instant),
     /// The id that each topic had when the task first saw it.
     topic_ids: BTreeMap<Str, String>,
+    /// The offset that was last committed for each partition since its assignment.
+    committed: BTreeMap<Key, i64>,
+    /// The partitions whose positions the open sink has confirmed lately, and when that ends.
+    checked: (BTreeSet<Key>, Instant),
+    stalls: BTreeMap<Key, Stall>,
+    /// The partitions of which the other system has lost records.
+    losses: BTreeSet<Key>,
 }
 
 /// Why a record cannot be stored.
@@ -84,15 +105,81 @@ struct Rejection {
     /// As Java names it.
     stage: &'static str,
     reason: String,
+    patience: Duration,
 }
 
-impl<S: Sink> Running<'_, S> {
+/// A partition that does not get past a record.
+struct Stall {
+    offset: i64,
+    since: Instant,
+    /// `None` while it is read again.
+    resume_at: Option<Instant>,
+    message: String,
+    has_failed: bool,
+}
+
+impl<'a, S: Sink> Running<'a, S> {
+    async fn start(task: &'a Task, config: &'a mut Checked) -> Result<Self> {
+        let (sink, client) = (S::open(&config.settings).await?, task.worker.client());
+        if let Some(topic) = config.dead_letters() {
+            ensure_topic(client, topic, NewTopic::new(topic)).await?;
+        }
+        // A subscription would create a missing topic, without the settings of its source.
+        let (first, topics, warnings) = loop {
+            let (topics, warnings) = find_topics(task, config).await?;
+            task.set_health(&config.settings, Health { warnings: warnings.clone(), ..Health::default() });
+            if let Some(first) = topics.first() {
+                break (first.clone(), topics, warnings);
+            }
+            task.opened();
+            sleep(LAG_INTERVAL / 2).await;
+        };
+        let subscribe = topics.iter().fold(client.subscribe(&first), |subscribe, topic| subscribe.topic(topic));
+        let subscribe = subscribe.group(&group_of(&task.id.connector)).manual_commits().session_timeout(SESSION);
+        let subscribe = subscribe.consumer_config(|consumer| {
+            (consumer.prefetch_bytes, consumer.fetch_bytes) = (PREFETCH_BYTES, PREFETCH_BYTES / 2);
+        });
+        let subscription = subscribe.await.map_err(cluster_error)?;
+        task.opened();
+        let (topic_ids, committed, stalls, losses) = Default::default();
+        Ok(Self {
+            task,
+            subscription,
+            sink: Some(sink),
+            dead_letters: config.dead_letters().map(str::to_owned),
+            batches: Batches::new(&config.settings),
+            config,
+            topics: (topics, warnings, Instant::now() + LAG_INTERVAL),
+            topic_ids,
+            committed,
+            checked: (BTreeSet::new(), Instant::now()),
+            stalls,
+            losses,
+        })
+    }
+
+    async fn has_other_topics(&mut self) -> bool {
+        let (topics, missing, look_at) = &mut self.topics;
+        if Instant::now() < *look_at || missing.is_empty() && self.config.settings.optional("topics.regex").is_none() {
+            return false;
+        }
+        let found = timeout(LAG_INTERVAL, find_topics(self.task, self.config)).await;
+        *look_at = Instant::now() + if missing.is_empty() { CHECK_INTERVAL } else { LAG_INTERVAL };
+        matches!(found, Ok(Ok((found, _))) if found != *topics)
+    }
+
     /// Reads until a batch is due, and returns its partition. It may also return early without one.
     async fn gather(&mut self) -> Result<Option<Key>> {
         self.check_topics()?;
-        self.measure_lag();
+        for ((topic, index), stall) in &mut self.stalls {
+            if stall.resume_at.take_if(|at| *at <= Instant::now()).is_some() {
+                self.subscription.resume(topic, *index).ok();
+            }
+        }
+        self.report();
+        let end = self.stalls.values().filter_map(|it| it.resume_at).fold(Instant::now() + LAG_INTERVAL, Instant::min);
         let task = self.task;
-        let (stopping, timer) = (task.stopping(), sleep_until(Instant::now() + LAG_INTERVAL));
+        let (stopping, timer) = (task.stopping(), sleep_until(end));
         tokio::pin!(stopping, timer);
         let (mut count, mut due) = (0, None);
         loop {
@@ -124,8 +211,8 @@ impl<S: Sink> Running<'_, S> {
 
     /// Restarts the task if a topic was deleted and created again. The task's own positions belong to the old topic.
     fn check_topics(&mut self) -> Result<()> {
-        for topic in self.config.settings.list("topics").into_iter().map(|topic| Str::from(topic.to_owned())) {
-            let Some(id) = self.subscription.topic_id(&topic).map(|id| id.to_string()) else { continue };
+        for topic in &self.topics.0 {
+            let Some(id) = self.subscription.topic_id(topic).map(|id| id.to_string()) else { continue };
             if self.topic_ids.insert(topic.clone(), id.clone()).is_some_and(|before| before != id) {
                 return Err(Error::retriable(format!("{topic} was created again, and is read from its start")));
             }
@@ -139,11 +226,65 @@ impl<S: Sink> Running<'_, S> {
             rebalance;
         for partition in partitions {
             self.batches.take(partition);
+            self.committed.remove(partition);
+            self.checked.0.remove(partition);
+            self.stalls.remove(partition);
+            self.losses.remove(partition);
         }
         partitions
     }
 
-    /// Writes a partition's batch and commits it. It gives up if the partition moves or the task stops.
+    /// Compares the other system's position in each partition that is due, also while it gets no records.
+    async fn check_positions(&mut self) -> Result<()> {
+        if self.checked.1 > Instant::now() {
+            return Ok(());
+        }
+        self.checked = (BTreeSet::new(), Instant::now() + CHECK_INTERVAL);
+        for key in self.subscription.assignment() {
+            let Some(start) = self.start_of(&key) else { continue };
+            self.losses.extend((start.lost_for == Some(self.task.generation)).then(|| key.clone()));
+            // A write that was not committed may have removed what the receipt names.
+            match self.subscription.lag() == Some(0) && self.batches.len() == 0 && !self.stalls.contains_key(&key) {
+                true => _ = self.review(&key, None).await?,
+                false => _ = self.call(&key, None, async |_, _| Ok(())).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the sink check and renew its receipt. Returns whether the partition goes on, as [`Running::call`] does.
+    async fn review(&mut self, key: &Key, offset: Option<i64>) -> Result<bool> {
+        let Some(start) = &self.start_of(key) else { return Ok(true) };
+        let review = async |sink: &mut S, partition: &Partition| {
+            let mut receipt = start.receipt.clone();
+            Ok((sink.review(partition, &mut receipt).await?, receipt))
+        };
+        let Some((has_kept, receipt)) = self.call(key, offset, review).await? else { return Ok(false) };
+        let mut new = start.clone();
+        (new.receipt, new.lost_for) = (receipt, if has_kept { start.lost_for } else { Some(self.task.generation) });
+        self.losses.extend((!has_kept).then(|| key.clone()));
+        if new != *start {
+            starts::put(&self.task.worker, &self.task.id.connector, (&key.0, key.1), &new).await?;
+        }
+        Ok(true)
+    }
+
+    fn start_of(&self, (topic, index): &Key) -> Option<starts::Start> {
+        starts::get(
+            &self.task.worker,
+            &self.task.id.connector,
+            (topic, *index),
+            self.topic_ids.get(topic).map(|id| &**id),
+        )
+    }
+
+    fn partition(&self, key: &Key) -> Partition {
+        let (topic_id, generation) =
+            (self.topic_ids.get(&key.0).cloned(), self.start_of(key).map_or(0, |it| it.generation));
+        Partition { topic: key.0.to_string(), topic_id, generation, index: key.1 }
+    }
+
+    /// Writes a partition's batch and commits it. It gives up if the partition moves or fails, or the task stops.
     async fn write(&mut self, key: &Key) -> Result<()> {
         let raws = self.batches.take(key);
         let mut rest = &raws[..];
@@ -158,47 +299,64 @@ impl<S: Sink> Running<'_, S> {
     /// Writes and commits as many records as fit into memory. Returns how many, or `None` to drop the others.
     async fn write_part(&mut self, key: &Key, raws: &[Raw]) -> Result<Option<usize>> {
         self.check_topics()?;
-        let topic_id = self.topic_ids.get(&key.0).cloned();
-        let partition = Partition { topic: key.0.to_string(), topic_id, index: key.1 };
+        if self.start_of(key).is_none() {
+            let start = ((&*key.0, key.1), self.topic_ids.get(&key.0).cloned(), raws[0].offset);
+            starts::begin(&self.task.worker, &self.task.id.connector, start).await?;
+        }
+        let partition = self.partition(key);
         self.task.uses_topic(&partition.topic);
         let (raws, records, mut unreadable) = self.decode(&partition, raws);
         let end = raws[raws.len() - 1].offset + 1;
         if self.dead_letters.is_some() {
             // Before any write, because a sink that stores a position behind them never gets them again.
-            self.reject(&partition, raws, std::mem::take(&mut unreadable)).await?;
+            self.reject(key, raws, std::mem::take(&mut unreadable)).await?;
         }
 
-        let (mut rest, mut committed) = (&records[..], raws[0].offset);
+        let (mut rest, mut stored) = (&records[..], raws[0].offset);
         while let Some(first) = rest.first() {
-            let Some(Written { next_offset, rejected }) = self.store(key, &partition, rest).await? else {
+            let same_topic = &rest[..rest.iter().take_while(|record| record.topic == first.topic).count()];
+            let write = async |sink: &mut S, partition: &Partition| sink.write(partition, same_topic).await;
+            let Some(Written { next_offset, rejected }) = self.call(key, Some(first.offset), write).await? else {
                 return Ok(None);
             };
             assert!(next_offset > first.offset, "Sink::write must store or reject the first record");
-            let rejected =
-                rejected.into_iter().map(|it| Rejection { offset: it.offset, stage: "TASK_PUT", reason: it.reason });
-            let rejected: Vec<_> = rejected.collect();
+            if !self.review(key, Some(first.offset)).await? {
+                return Ok(None);
+            }
+            let rejected = Vec::from_iter(rejected.into_iter().map(|it| Rejection {
+                offset: it.offset,
+                stage: "TASK_PUT",
+                reason: it.reason,
+                patience: it.patience,
+            }));
             let done = rest.partition_point(|record| record.offset < next_offset);
             let count = done - rejected.len();
-            self.reject(&partition, raws, rejected).await?;
-            if next_offset > end {
-                return self.skip_to(&partition, next_offset).await.map(|()| None);
+            stored = if rejected.is_empty() { next_offset } else { stored };
+            if !self.reject(key, raws, rejected).await? {
+                return Ok(None);
+            } else if next_offset > end {
+                return self.skip_to(key, next_offset).await.map(|()| None);
             }
-            self.commit(&partition, next_offset, count).await?;
-            (rest, committed) = (&rest[done..], next_offset);
+            self.commit(key, next_offset, count).await?;
+            rest = &rest[done..];
         }
-        self.reject(&partition, raws, unreadable).await?;
-        if committed < end {
-            self.commit(&partition, end, 0).await?;
+        let end = unreadable.first().map_or(end, |first| first.offset);
+        if stored < end {
+            let advance = async |sink: &mut S, partition: &Partition| sink.advance(partition, end).await;
+            if self.call(key, Some(stored), advance).await?.is_none() {
+                return Ok(None);
+            }
+            self.commit(key, end, 0).await?;
         }
-        Ok(Some(raws.len()))
+        Ok(self.reject(key, raws, unreadable).await?.then_some(raws.len()))
     }
 
     /// Converts and transforms the first records, and returns which. Without dead letters it ends at one that fails.
     fn decode<'r>(&mut self, partition: &Partition, raws: &'r [Raw]) -> (&'r [Raw], Vec<Record>, Vec<Rejection>) {
-        let Checked { keys, values, transforms, .. } = &mut *self.config;
+        let Checked { keys, values, transforms, settings, .. } = &mut *self.config;
         let topic: Arc<str> = partition.topic.as_str().into();
         let mut decode = |raw: &Raw, budget: &mut Budget| {
-            let failed = |stage, reason| Rejection { offset: raw.offset, stage, reason };
+            let failed = |stage, reason| Rejection { offset: raw.offset, stage, reason, patience: Duration::ZERO };
             if let Some(why) = &raw.refusal {
                 return Err(failed(
                     "KAFKA_CONSUME",
@@ -212,8 +370,21 @@ impl<S: Sink> Running<'_, S> {
                 .decode(raw.value.as_ref(), budget)
                 .map_err(|why| failed("VALUE_CONVERTER", format!("value.converter cannot read the value: {why}")))?;
             let (timestamp, headers) = (Some(raw.timestamp), raw.headers.clone());
-            let record = Record { topic: Arc::clone(&topic), key, value, timestamp, headers, offset: raw.offset };
-            transforms.apply(record, Some(partition.index), budget).map_err(|why| failed("TRANSFORMATION", why))
+            let record =
+                Record { timestamp, headers, offset: raw.offset, ..Record::new(Arc::clone(&topic), key, value) };
+            let record =
+                transforms.apply(record, Some(partition.index), budget).map_err(|why| failed("TRANSFORMATION", why))?;
+            match record
+                .as_ref()
+                .filter(|it| it.value.value.is_null())
+                .map(|_| settings.text("behavior.on.null.values"))
+            {
+                Some("ignore") => Ok(None),
+                Some("fail") => {
+                    Err(failed("TASK_PUT", "it is a tombstone, and behavior.on.null.values is `fail`".to_owned()))
+                }
+                _ => Ok(record),
+            }
         };
         let (mut records, mut unreadable, mut bytes) = (Vec::new(), Vec::new(), 0);
         for (index, raw) in raws.iter().enumerate() {
@@ -233,26 +404,29 @@ impl<S: Sink> Running<'_, S> {
         (raws, records, unreadable)
     }
 
-    /// Calls the sink until it succeeds. Returns `None` if the partition has moved or the task stops.
-    async fn store(&mut self, key: &Key, partition: &Partition, records: &[Record]) -> Result<Option<Written>> {
+    /// Calls the sink until that succeeds. `offset` is that of the first record that is not stored yet. Returns `None`
+    /// if the partition has moved, has failed or is read again, or if the task stops.
+    async fn call<T>(
+        &mut self,
+        key: &Key,
+        offset: Option<i64>,
+        work: impl AsyncFnOnce(&mut S, &Partition) -> Result<T> + Copy,
+    ) -> Result<Option<T>> {
+        let partition = self.partition(key);
         while !self.task.is_stopping() && self.subscription.assignment().contains(key) {
-            let attempt = async {
-                let mut sink = match self.sink.take() {
-                    Some(sink) => sink,
-                    None => {
-                        // The password may have been replaced.
-                        self.config.settings = self.task.fresh_settings()?;
-                        S::open(&self.config.settings).await?
-                    }
-                };
-                let written = sink.write(partition, records).await?;
-                self.sink = Some(sink);
-                Ok::<_, Error>(written)
+            let result = match self.open_at(key, &partition).await {
+                Ok(Some(mut sink)) => work(&mut sink, &partition).await.inspect(|_| self.sink = Some(sink)).map(Some),
+                Ok(None) => Ok(None),
+                Err(error) => Err(error),
             };
-            let pause = match attempt.await.map_err(|error| printable_error(&self.config.settings, error)) {
-                Ok(written) => return Ok(Some(written)),
-                Err(error) if error.is_retriable() => self.task.fail(error),
-                Err(error) => return Err(error),
+            let pause = match (result.map_err(|error| printable_error(&self.config.settings, error)), offset) {
+                (Ok(result), _) => return Ok(result),
+                (Err(error), _) if error.is_retriable() => self.task.fail(error),
+                (Err(error), None) => return Err(error),
+                (Err(error), Some(offset)) => {
+                    self.stall(key, offset, format!("{}-{} cannot be written: {error}", key.0, key.1), true);
+                    break;
+                }
             };
             if !self.idle(key, Instant::now() + pause).await? {
                 break;
@@ -261,9 +435,56 @@ impl<S: Sink> Running<'_, S> {
         Ok(None)
     }
 
+    /// Takes the sink, once it has confirmed its position. `None` if the partition is read again from an earlier one.
+    async fn open_at(&mut self, key: &Key, partition: &Partition) -> Result<Option<S>> {
+        let mut sink = match self.sink.take() {
+            Some(sink) => sink,
+            None => {
+                // The password may have been replaced.
+                (self.config.settings, self.checked.0) = (self.task.fresh_settings()?, BTreeSet::new());
+                S::open(&self.config.settings).await?
+            }
+        };
+        if self.checked.0.contains(key) {
+            return Ok(Some(sink));
+        }
+        let stored =
+            sink.position(partition).await?.map(|it| it.max(self.start_of(key).and_then(|it| it.offset).unwrap_or(0)));
+        self.checked.0.insert(key.clone());
+        let assigned_at = || Some(self.subscription.assigned_at(&key.0, key.1).ok()??.offset);
+        let committed = self.committed.get(key).copied().or_else(assigned_at);
+        let Some((stored, committed)) = stored.zip(committed).filter(|(stored, committed)| stored < committed) else {
+            return Ok(Some(sink));
+        };
+        let (topic, partition) = (&partition.topic, partition.index);
+        tracing::warn!(task = %self.task.id, topic, partition, stored, committed, "the other system is behind, and gets its records again");
+        self.committed.insert(key.clone(), stored);
+        self.batches.take(key);
+        self.subscription.seek(topic, partition, Start::Offset(stored)).ok();
+        self.sink = Some(sink);
+        Ok(None)
+    }
+
+    /// Pauses the partition, and later reads it again from this offset.
+    fn stall(&mut self, key: &Key, offset: i64, message: String, has_failed: bool) {
+        self.task.count(|counters| counters.errors += u64::from(has_failed));
+        let since = self.stalled_since(key, offset);
+        let resume_at = Some(Instant::now() + (since.elapsed() / 2).clamp(STALL_PAUSE.0, STALL_PAUSE.1));
+        self.stalls.insert(key.clone(), Stall { offset, since, resume_at, message, has_failed });
+        self.batches.take(key);
+        self.subscription
+            .pause(&key.0, key.1)
+            .and_then(|()| self.subscription.seek(&key.0, key.1, Start::Offset(offset)))
+            .ok();
+    }
+
+    fn stalled_since(&self, key: &Key, offset: i64) -> Instant {
+        self.stalls.get(key).filter(|stall| stall.offset == offset).map_or_else(Instant::now, |stall| stall.since)
+    }
+
     /// Takes part in rebalances until the deadline, without reading. Returns whether the partition has stayed.
     async fn idle(&mut self, key: &Key, deadline: Instant) -> Result<bool> {
-        self.measure_lag();
+        self.report();
         let mut has_stayed = true;
         while has_stayed {
             for (topic, partition) in self.subscription.assignment() {
@@ -280,33 +501,36 @@ impl<S: Sink> Running<'_, S> {
                 },
             }
         }
-        for (topic, partition) in self.subscription.assignment() {
-            self.subscription.resume(&topic, partition).ok();
+        for key in self.subscription.assignment() {
+            if self.stalls.get(&key).is_none_or(|stall| stall.resume_at.is_none()) {
+                self.subscription.resume(&key.0, key.1).ok();
+            }
         }
         Ok(has_stayed)
     }
 
-    /// Writes dead letters. Without a topic for them, it commits up to the first rejected record and fails.
-    async fn reject(&mut self, partition: &Partition, raws: &[Raw], rejections: Vec<Rejection>) -> Result<()> {
-        let Some(first) = rejections.first() else { return Ok(()) };
-        let Partition { topic, index, .. } = partition;
-        let Some(dead_letters) = &self.dead_letters else {
-            if first.offset > raws[0].offset {
-                self.commit(partition, first.offset, 0).await?;
-            }
-            let reason = printable(&self.config.settings, &first.reason);
-            return Err(Error::fatal(format!(
-                "the record at offset {} of {topic}-{index} is rejected: {reason}; remove the cause, or set \
-                 errors.tolerance=all and {DEAD_LETTER_TOPIC}",
-                first.offset
-            )));
+    /// Writes dead letters, or else stalls the partition at the first rejected record. Returns whether it goes on.
+    async fn reject(&mut self, key: &Key, raws: &[Raw], rejections: Vec<Rejection>) -> Result<bool> {
+        let Some(first) = rejections.first() else { return Ok(true) };
+        let ((topic, index), waited) = (key, self.stalled_since(key, first.offset).elapsed());
+        let Some(dead_letters) = self.dead_letters.as_ref().filter(|_| waited >= first.patience) else {
+            let record = format!("the record at offset {} of {topic}-{index}", first.offset);
+            let message = match waited < first.patience {
+                true => format!("{record} waits for those of other partitions: {}", first.reason),
+                false => format!(
+                    "{record} is rejected: {}; remove the cause, or set errors.tolerance=all and {DEAD_LETTER_TOPIC}",
+                    first.reason
+                ),
+            };
+            self.stall(key, first.offset, message, waited >= first.patience.min(WAIT_MAX));
+            return Ok(false);
         };
         let letter = |rejection: &Rejection| {
             let found = raws.binary_search_by_key(&rejection.offset, |raw| raw.offset);
             let raw = &raws[found.expect("Sink::write must reject only records that it was given")];
             let own = raw.headers.iter().map(|(name, value)| (name.as_str(), value.clone()));
             let about = [
-                ("__connect.errors.topic", topic.clone()),
+                ("__connect.errors.topic", topic.to_string()),
                 ("__connect.errors.partition", index.to_string()),
                 ("__connect.errors.offset", raw.offset.to_string()),
                 ("__connect.errors.connector.name", self.task.id.connector.clone()),
@@ -323,34 +547,52 @@ impl<S: Sink> Running<'_, S> {
         let letters: Vec<_> = rejections.iter().map(letter).collect();
         self.task.worker.client().send_all(dead_letters, letters).await.map_err(cluster_error)?;
         self.task.count(|counters| counters.dead_letters += rejections.len() as u64);
-        Ok(())
+        Ok(true)
     }
 
     /// Continues where an earlier task has left the sink's own position.
-    async fn skip_to(&mut self, partition: &Partition, offset: i64) -> Result<()> {
-        let Partition { topic, index, .. } = partition;
+    async fn skip_to(&mut self, key: &Key, offset: i64) -> Result<()> {
+        let (topic, index) = key;
         let end = self.subscription.end_offset(topic, *index).await.map_err(cluster_error)?;
         if offset > end {
             return Err(Error::fatal(format!(
                 "the sink has stored {topic}-{index} up to offset {offset}, but the partition ends at {end}; if the \
-                 topic was created again, stop the connector and delete its offsets"
+                 cluster was restored or the topic created again, stop the connector and delete its offsets"
             )));
         }
         self.subscription.seek(topic, *index, Start::Offset(offset)).map_err(cluster_error)?;
-        self.commit(partition, offset, 0).await
+        self.batches.take(key);
+        self.commit(key, offset, 0).await
     }
 
-    async fn commit(&mut self, partition: &Partition, offset: i64, records: usize) -> Result<()> {
+    async fn commit(&mut self, key: &Key, offset: i64, records: usize) -> Result<()> {
         self.check_topics()?;
-        let offsets = [(partition.topic.as_str(), partition.index, offset)];
-        self.subscription.commit_offsets(offsets).await.map_err(cluster_error)?;
+        self.subscription.commit_offsets([(key.0.as_str(), key.1, offset)]).await.map_err(cluster_error)?;
+        self.committed.insert(key.clone(), offset);
+        self.stalls.retain(|stalled, stall| stalled != key || stall.offset >= offset);
         self.task.committed(records);
         Ok(())
     }
 
-    fn measure_lag(&self) {
+    fn report(&self) {
         let lag = self.subscription.lag().unwrap_or_default();
         self.task.count(|counters| counters.lag = lag);
+        // Short waits are usual where rows refer to each other.
+        let messages = |has_failed| {
+            let stalls = self
+                .stalls
+                .values()
+                .filter(|it| it.has_failed == has_failed && (has_failed || it.since.elapsed() > CHECK_INTERVAL));
+            Vec::from_iter(stalls.map(|stall| stall.message.clone()))
+        };
+        let losses = self.losses.iter().map(|(topic, index)| {
+            format!(
+                "the other system no longer has what was written of {topic}-{index}. If that is not intended, empty \
+                 it, stop the connector and delete its offsets. A restart of the connector ends this warning"
+            )
+        });
+        let warnings = [self.topics.1.clone(), messages(false), losses.collect()].concat();
+        self.task.set_health(&self.config.settings, Health { failures: messages(true), warnings, ..Health::default() });
     }
 }
 

@@ -3,13 +3,15 @@
 //! Invariant: records and the position after them commit in one transaction, and a task reads the position only after
 //! it has fenced its predecessor. So each record arrives once, however many copies of the task run.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::time::Duration;
 
-use kauri_client::{NewRecord, NewTopic, Transaction};
+use kauri_client::NewRecord;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Task, cluster_error, ensure_topic};
-use crate::{Error, Record, Result, Source, config::Checked, data::Budget};
+use super::{Task, cluster_error, output::Output};
+use crate::{Error, Result, Source, config::Checked};
+
+const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run<S: Source>(task: &Task, config: &mut Checked) -> Result<()> {
     let (worker, name) = (&task.worker, task.id.connector.as_str());
@@ -32,12 +34,22 @@ pub(crate) async fn run<S: Source>(task: &Task, config: &mut Checked) -> Result<
     task.opened();
 
     let linger = Duration::from_millis(config.settings.integer("linger.ms"));
-    let mut output = Output { task, config, topics: BTreeSet::new() };
+    let (settings, mut report_at) = (config.settings.clone(), Instant::now());
+    let mut output = Output::new(task, config, stored.is_none()).await?;
     loop {
+        if report_at <= Instant::now() {
+            let mut health = source.health();
+            health.warnings.extend(output.warnings());
+            task.set_health(&settings, health);
+            report_at = Instant::now() + HEALTH_INTERVAL;
+        }
         let (mut records, mut position) = tokio::select! {
             biased;
             () = task.stopping() => return Ok(()),
-            read = source.read() => read?,
+            read = timeout_at(report_at, source.read()) => match read {
+                Ok(read) => read?,
+                Err(_) => continue,
+            },
         };
         if records.is_empty() && stored.as_deref() == Some(&to_json(&position)?) {
             tokio::task::yield_now().await;
@@ -69,47 +81,4 @@ pub(crate) async fn run<S: Source>(task: &Task, config: &mut Checked) -> Result<
 
 fn to_json(position: &impl serde::Serialize) -> Result<Vec<u8>> {
     serde_json::to_vec(position).map_err(|error| Error::fatal(format!("the position is not JSON: {error}")))
-}
-
-/// The way of a source's records into their topics.
-struct Output<'a> {
-    task: &'a Task,
-    config: &'a mut Checked,
-    /// The topics that are known to exist.
-    topics: BTreeSet<Arc<str>>,
-}
-
-impl Output<'_> {
-    /// Waits while the send buffer is full, and returns how many records the transforms have left.
-    async fn send(&mut self, transaction: &mut Transaction<'_>, records: Vec<Record>) -> Result<usize> {
-        let Checked { settings, keys, values, transforms, .. } = &mut *self.config;
-        let mut count = 0;
-        for record in records {
-            let Some(record) = transforms.apply(record, None, &mut Budget::default()).map_err(Error::fatal)? else {
-                continue;
-            };
-            let Record { topic, key, value, timestamp, headers, .. } = record;
-            if !self.topics.contains(&topic) {
-                let mut new = NewTopic::new(&topic);
-                if settings.optional("topic.creation.default.partitions").is_some() {
-                    new = new.partitions(settings.integer("topic.creation.default.partitions"));
-                }
-                ensure_topic(self.task.worker.client(), &topic, new).await?;
-                self.task.uses_topic(&topic);
-                self.topics.insert(Arc::clone(&topic));
-            }
-            let key = keys.encode(key).map_err(|why| Error::setting("key.converter", why))?;
-            let value = values.encode(value).map_err(|why| Error::setting("value.converter", why))?;
-            let mut new = NewRecord::new(value).key(key);
-            if let Some(timestamp) = timestamp {
-                new = new.timestamp(timestamp);
-            }
-            for (name, value) in &headers {
-                new = new.header(name, value.as_ref());
-            }
-            transaction.send(&topic, new).await.map_err(cluster_error)?;
-            count += 1;
-        }
-        Ok(count)
-    }
 }

@@ -20,7 +20,7 @@ use super::{
     Worker,
     plan::{Generation, TaskId},
 };
-use crate::{Config, Error, Result, Settings};
+use crate::{Config, Error, Health, Result, Settings};
 
 /// A task without work counts as recovered when it has been open for this long.
 const RECOVERED_AFTER: Duration = Duration::from_secs(10);
@@ -28,6 +28,8 @@ const RECOVERED_AFTER: Duration = Duration::from_secs(10);
 const FORGET_AFTER: Duration = Duration::from_secs(600);
 /// Messages can quote responses of other systems, and go into records.
 const MESSAGE_BYTES_MAX: usize = 4096;
+/// How many failures and warnings a status lists.
+const SENTENCES_MAX: usize = 20;
 
 /// The state of a task, as in Java's REST API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,7 +41,7 @@ pub enum State {
     Running,
     /// It is assigned to a worker, and moves no records until its connector is resumed.
     Paused,
-    /// It needs an operator, and is restarted meanwhile.
+    /// It needs an operator. It is restarted meanwhile, or its other tables, files or partitions go on.
     Failed,
 }
 
@@ -53,6 +55,10 @@ pub struct Status {
     pub worker: Option<String>,
     /// The failure that it has not yet recovered from.
     pub trace: Option<String>,
+    /// See [`Health::warnings`].
+    pub warnings: Vec<String>,
+    /// See [`Health::progress`].
+    pub progress: Option<String>,
     /// The topics that it has written or read since it was started.
     pub topics: BTreeSet<String>,
     pub(super) generation: Generation,
@@ -65,6 +71,7 @@ pub(crate) struct Counters {
     pub(crate) dead_letters: u64,
     pub(crate) errors: u64,
     pub(crate) lag: u64,
+    pub(crate) lag_ms: u64,
 }
 
 #[derive(Debug, Default)]
@@ -78,6 +85,7 @@ struct Report {
     restarts: (u32, Option<Instant>),
     /// Set if the connector was opened after the last failure.
     opened_at: Option<Instant>,
+    health: Health,
     topics: BTreeSet<String>,
     counters: Counters,
 }
@@ -102,6 +110,9 @@ impl Task {
     /// Runs the connector until [`Task::stop`]. References are resolved at each start, so a new password takes effect.
     pub(super) async fn run(&self) {
         let Some(config) = &self.config else { return self.stopping().await };
+        for warning in self.worker.setup().warnings(config) {
+            tracing::warn!(task = %self.id, "{warning}");
+        }
         loop {
             let result = match self.worker.setup().resolve(config) {
                 Ok(mut checked) => {
@@ -177,6 +188,27 @@ impl Task {
         report.counters.records += records as u64;
     }
 
+    /// Replaces what is known of the parts of the task, and logs what is new.
+    pub(super) fn set_health(&self, settings: &Settings, mut health: Health) {
+        for sentences in [&mut health.failures, &mut health.warnings] {
+            let more = sentences.len().saturating_sub(SENTENCES_MAX);
+            *sentences = sentences.iter().take(SENTENCES_MAX).map(|it| printable(settings, it)).collect();
+            sentences.extend((more > 0).then(|| format!("and {more} more")));
+        }
+        let mut report = self.report();
+        report.counters.lag_ms = health.lag.as_millis() as u64;
+        let old = std::mem::replace(&mut report.health, health);
+        for failure in report.health.failures.iter().filter(|it| !old.failures.contains(it)) {
+            tracing::error!(task = %self.id, "{failure}");
+        }
+        for warning in report.health.warnings.iter().filter(|it| !old.warnings.contains(it)) {
+            tracing::warn!(task = %self.id, "{warning}");
+        }
+        if old.failures != report.health.failures {
+            self.worker.report_soon();
+        }
+    }
+
     pub(super) fn count(&self, change: impl FnOnce(&mut Counters)) {
         change(&mut self.report().counters);
     }
@@ -195,10 +227,14 @@ impl Task {
             _ if self.config.is_none() => State::Paused,
             _ if !report.has_started => State::Unassigned,
             Some(Error::Fatal { .. }) => State::Failed,
+            _ if !report.health.failures.is_empty() => State::Failed,
             Some(Error::Retriable { .. }) | None => State::Running,
         };
-        let (worker, trace) = (Some(self.worker.name().to_owned()), report.failure.as_ref().map(Error::to_string));
-        Status { state, worker, trace, topics: report.topics.clone(), generation: self.generation }
+        let Health { failures, warnings, progress, .. } = report.health.clone();
+        let failures = Vec::from_iter(report.failure.iter().map(Error::to_string).chain(failures));
+        let (worker, trace) =
+            (Some(self.worker.name().to_owned()), (!failures.is_empty()).then(|| failures.join("\n")));
+        Status { state, worker, trace, warnings, progress, topics: report.topics.clone(), generation: self.generation }
     }
 
     fn report(&self) -> MutexGuard<'_, Report> {

@@ -4,12 +4,15 @@
 //! in common, and `postgres` and `mysql` the rest.
 
 mod capture;
+mod decimal;
 #[cfg(feature = "mysql")]
 mod mysql;
 #[cfg(feature = "postgres")]
 mod postgres;
+mod rows;
 mod sink;
 mod temporal;
+pub(crate) mod verify;
 
 use std::time::Duration;
 
@@ -17,26 +20,31 @@ use percent_encoding::percent_decode_str;
 use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject};
 use url::{Host, Url};
 
-#[cfg(feature = "mysql")]
-pub(super) use self::mysql::MySqlSource;
-#[cfg(feature = "postgres")]
-pub(super) use self::postgres::PostgresSource;
-pub(super) use self::sink::SqlSink;
-use crate::{Error, Result, Setting, Settings};
+use crate::{Connectors, Error, Result, Setting, Settings};
 
 const PASSWORD: Setting = Setting::secret("password", "The password of the user in `url`.");
-const TLS: Setting = Setting::boolean(
-    "tls",
-    "Whether to use TLS and verify the server's certificate. The default is `true` unless the host is loopback.",
+const SSL_MODES: &[&str] = &["disable", "prefer", "require", "verify-ca", "verify-full"];
+const SSL_MODE: Setting = Setting::choice(
+    "sslmode",
+    SSL_MODES,
+    "As in PostgreSQL's clients, also for MySQL, or `?sslmode=` in `url`. The default is `verify-full`, and `disable` for \
+     loopback without `tls.ca`.",
 );
-const TLS_CA: Setting = Setting::secret(
-    "tls.ca",
-    "Certificate authorities in PEM, as `${file:..}`, to trust instead of the system's. It turns `tls` on.",
-);
+const TLS_CA: Setting =
+    Setting::secret("tls.ca", "Certificate authorities in PEM, as `${file:..}`, to trust instead of the system's.");
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// For one statement, which may wait for locks, and for the next row of a snapshot.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Adds the sources of the databases whose Cargo features are on, and the sink.
+pub(super) fn add_to(all: Connectors) -> Connectors {
+    #[cfg(feature = "postgres")]
+    let all = all.source::<capture::Capture<postgres::PostgresLog>>();
+    #[cfg(feature = "mysql")]
+    let all = all.source::<capture::Capture<mysql::MySqlLog>>();
+    all.sink::<sink::SqlSink>()
+}
 
 /// Where a database is, and how to log in.
 struct Server {
@@ -46,13 +54,49 @@ struct Server {
     user: String,
     password: Option<String>,
     database: String,
-    /// The trusted authorities, if TLS is on.
-    tls: Option<Vec<CertificateDer<'static>>>,
+    tls: Option<Tls>,
+}
+
+struct Tls {
+    /// A server without TLS is used too.
+    is_optional: bool,
+    /// `None` if any certificate is accepted.
+    authorities: Option<Vec<CertificateDer<'static>>>,
+    verifies_name: bool,
+}
+
+/// A table, with the schema of PostgreSQL or the database of MySQL.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TableName {
+    schema: String,
+    table: String,
+}
+
+impl TableName {
+    fn new(schema: &str, table: &str) -> Self {
+        Self { schema: schema.to_owned(), table: table.to_owned() }
+    }
+
+    fn topic(&self, prefix: &str) -> String {
+        let is_legal = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+        format!("{prefix}.{self}").replace(|c| !is_legal(c), "_")
+    }
+
+    fn quoted(&self, quote: char) -> String {
+        format!("{}.{}", quoted(&self.schema, quote), quoted(&self.table, quote))
+    }
+}
+
+impl std::fmt::Display for TableName {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}.{}", self.schema, self.table)
+    }
 }
 
 impl Server {
     fn new(settings: &Settings) -> Result<Self> {
-        let malformed = || Error::setting("url", "write it as scheme://user@host:port/database, without parameters");
+        let malformed =
+            || Error::setting("url", "write it as scheme://user@host:port/database, with no parameter but sslmode");
         let url = Url::parse(settings.text("url")).map_err(|_| malformed())?;
         let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let (user, database) = (decode(url.username()), decode(url.path().trim_start_matches('/')));
@@ -60,25 +104,40 @@ impl Server {
             Host::Ipv6(address) => address.to_string(),
             host => host.to_string(),
         };
-        if user.is_empty() || database.is_empty() || url.query().is_some() {
+        let in_url = url.query().map(|query| query.strip_prefix("sslmode=").filter(|mode| SSL_MODES.contains(mode)));
+        if user.is_empty() || database.is_empty() && url.scheme() != "mysql" || in_url == Some(None) {
             return Err(malformed());
         }
 
         let is_local = host == "localhost" || host.parse().is_ok_and(|address: std::net::IpAddr| address.is_loopback());
-        let authorities = settings.optional("tls.ca");
-        let tls = match (settings.optional("tls"), authorities) {
-            (Some("false"), Some(_)) => return Err(Error::setting("tls.ca", "it has no effect while `tls` is false")),
-            (Some("false"), None) => None,
-            (None, None) if is_local => None,
-            (_, None) => Some(rustls_native_certs::load_native_certs().certs),
+        let pem = settings.optional("tls.ca");
+        let default = if is_local && pem.is_none() { "disable" } else { "verify-full" };
+        let mode = settings.optional("sslmode").or(in_url.flatten()).unwrap_or(default);
+        let authorities = match (mode, pem) {
+            ("disable", Some(_)) => {
+                return Err(Error::setting("tls.ca", "it has no effect while `sslmode` is `disable`"));
+            }
+            ("verify-ca" | "verify-full", None) => Some(rustls_native_certs::load_native_certs().certs),
+            (_, None) => None,
             (_, Some(pem)) => {
                 let found = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
                 let found = found.ok().filter(|found| !found.is_empty());
                 Some(found.ok_or_else(|| Error::setting("tls.ca", "it holds no certificate in PEM"))?)
             }
         };
+        let tls = (mode != "disable").then(|| Tls {
+            is_optional: mode == "prefer",
+            authorities,
+            verifies_name: mode == "verify-full",
+        });
         let password = settings.optional("password").map(str::to_owned);
         Ok(Self { scheme: url.scheme().to_owned(), host, port: url.port(), user, password, database, tls })
+    }
+
+    /// The error for a scheme that this program lacks.
+    fn unsupported(&self) -> Error {
+        let known = "postgres:// needs the Cargo feature `postgres`, and mysql:// the feature `mysql`";
+        Error::setting("url", format!("this program cannot use {}://; {known}", self.scheme))
     }
 }
 
@@ -91,4 +150,12 @@ async fn within<T, E: Into<Error>>(limit: Duration, what: &str, work: impl Futur
 /// An identifier between two `quote` characters.
 fn quoted(name: &str, quote: char) -> String {
     format!("{quote}{}{quote}", name.replace(quote, &format!("{quote}{quote}")))
+}
+
+fn hexadecimal(bytes: &[u8]) -> String {
+    bytes
+        .iter()
+        .flat_map(|byte| [byte >> 4, byte & 15])
+        .filter_map(|digit| char::from_digit(digit.into(), 16))
+        .collect()
 }

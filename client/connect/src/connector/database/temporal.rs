@@ -1,6 +1,7 @@
 //! Debezium's logical types for dates and times, and their text.
 
-use crate::{Schema, Type, Value, connector::calendar};
+pub(super) use crate::calendar::{Meaning, unit};
+use crate::{Schema, Type, Value, calendar};
 
 pub(super) const SECOND_MICROS: i64 = 1_000_000;
 pub(super) const DAY_MICROS: i64 = 86_400 * SECOND_MICROS;
@@ -17,6 +18,7 @@ pub(super) const MICRO_TIME: &str = "io.debezium.time.MicroTime";
 /// Milliseconds and microseconds since 1970.
 pub(super) const TIMESTAMP: &str = "io.debezium.time.Timestamp";
 pub(super) const MICRO_TIMESTAMP: &str = "io.debezium.time.MicroTimestamp";
+pub(super) const MICRO_DURATION: &str = "io.debezium.time.MicroDuration";
 /// ISO 8601 in UTC.
 pub(super) const ZONED_TIMESTAMP: &str = "io.debezium.time.ZonedTimestamp";
 

@@ -4,7 +4,7 @@
 //! exactly the lines that were returned, and a log's older files are read before its newer ones.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File, Metadata},
     hash::Hasher,
     io,
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 use tokio::time::Instant;
 
-use crate::{Data, Error, Field, Record, Result, Schema, Settings, Type, Value};
+use crate::{Data, Error, Field, Health, Record, Result, Schema, Settings, Type, Value};
 
 /// The bytes at a file's start that tell it from another one with the same inode.
 const HEAD_BYTES: u64 = 1024;
@@ -28,6 +28,8 @@ const HEAD_BYTES: u64 = 1024;
 const CHUNK_BYTES: usize = 128 << 10;
 /// How often a scan is tried while files are renamed. The next poll tries again.
 const SCANS_MAX: usize = 20;
+/// With more files, those that are read to their end are closed until they change. A process may often open only 1,024.
+pub(super) const OPEN_MAX: usize = 200;
 /// A file that no pattern matches any more is followed until it has been silent for this long.
 pub(super) const RETIRE_AFTER: Duration = Duration::from_secs(60);
 
@@ -62,6 +64,10 @@ struct TailedFile {
     mark: FilePosition,
     /// With its device. `None` until the file of a stored mark is found. An open file keeps its inode from reuse.
     open: Option<(File, u64)>,
+    /// Its length and time of change when it was last read to its end. It is not opened again while they stay.
+    idle_at: Option<(u64, i64, i64)>,
+    /// Since the last call of [`Files::read`].
+    was_truncated: bool,
     /// When a pattern last matched it, or it last had a line.
     active_at: Option<Instant>,
 }
@@ -75,6 +81,11 @@ pub(super) struct Files {
     followed: Vec<TailedFile>,
     /// The log that was read last. Logs take turns.
     turn: String,
+    scanned_at: Option<Instant>,
+    /// Why files cannot be read, as of the last scan.
+    failures: BTreeSet<String>,
+    /// The files that may have lost lines, since the start.
+    warnings: BTreeSet<String>,
 }
 
 impl Files {
@@ -97,8 +108,15 @@ impl Files {
             excluded: excluded.map_err(|error| Error::setting("exclude", error))?,
             topic: settings.text("topic").into(),
             schema: (settings.text("format") == "struct").then(|| Schema::required(Type::Struct(fields.into())).into()),
-            followed: position.files.into_iter().map(|mark| TailedFile { mark, open: None, active_at: None }).collect(),
+            followed: position
+                .files
+                .into_iter()
+                .map(|mark| TailedFile { mark, open: None, idle_at: None, was_truncated: false, active_at: None })
+                .collect(),
             turn: String::new(),
+            scanned_at: None,
+            failures: BTreeSet::new(),
+            warnings: BTreeSet::new(),
         })
     }
 
@@ -106,57 +124,74 @@ impl Files {
         Position { files: self.followed.iter().map(|it| it.mark.clone()).collect() }
     }
 
-    /// Looks for new files, and for those of stored marks.
-    pub(super) fn scan(&mut self, now: Instant) -> Result<()> {
+    pub(super) fn health(&self) -> Health {
+        let [failures, warnings] = [&self.failures, &self.warnings].map(|all| all.iter().cloned().collect());
+        Health { failures, warnings, ..Health::default() }
+    }
+
+    /// Looks for new files, and for those of stored marks. A file that fails is left out.
+    pub(super) fn scan(&mut self, now: Instant) {
+        self.failures.clear();
+        let open = self.followed.iter_mut().filter(|it| it.open.is_some());
+        // Those that no pattern matches would not be found again.
+        open.skip(OPEN_MAX / 2)
+            .filter(|it| it.idle_at.is_some() && it.active_at >= self.scanned_at)
+            .for_each(|it| it.open = None);
+        self.scanned_at = Some(now);
         // A listing during a rotation can miss a file, and a newer one would then be read before it.
         for _ in 0..SCANS_MAX {
-            if self.try_scan(now)? {
+            if self.try_scan(now) {
                 break;
             }
         }
-        // A file may have been renamed out of the patterns while no task ran.
-        let lost = self.followed.iter().filter(|it| it.open.is_none());
-        let lost: Vec<_> = lost.map(|it| (Path::new(&it.mark.log).with_file_name(""), it.mark.inode)).collect();
-        for (directory, inode) in lost {
-            for entry in existing(&directory, fs::read_dir(&directory))?.into_iter().flatten().flatten() {
-                if let Some(metadata) = entry.metadata().ok().filter(|it| it.is_file() && it.ino() == inode) {
-                    self.follow(&entry.path(), &metadata, false, now)?;
+        // A file may have been renamed out of the patterns while it was not open.
+        let lost = self.followed.iter().filter(|it| it.open.is_none() && it.active_at != Some(now));
+        let lost: BTreeSet<_> = lost.map(|it| (Path::new(&it.mark.log).with_file_name(""), it.mark.inode)).collect();
+        for directory in BTreeSet::from_iter(lost.iter().map(|(directory, _)| directory)) {
+            for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+                if let Some(metadata) =
+                    entry.metadata().ok().filter(|it| it.is_file() && lost.contains(&(directory.clone(), it.ino())))
+                {
+                    let followed = self.follow(&entry.path(), &metadata, false, now);
+                    self.failures.extend(followed.err().map(|error| error.to_string()));
                 }
             }
         }
-        Ok(())
     }
 
     /// Returns `false` if files were renamed meanwhile.
-    fn try_scan(&mut self, now: Instant) -> Result<bool> {
-        let mut found = self.list()?;
+    fn try_scan(&mut self, now: Instant) -> bool {
+        let mut found = self.list();
         let names =
             |all: &[(PathBuf, Metadata)]| -> Vec<_> { all.iter().map(|it| (it.0.clone(), it.1.ino())).collect() };
-        if names(&found) != names(&self.list()?) {
-            return Ok(false);
+        if names(&found) != names(&self.list()) {
+            return false;
         }
         // Within a tick of the clock, `app.log.2` is older than `app.log.1`, and that is older than `app.log`.
         found.sort_by_key(|(path, it)| (it.mtime(), it.mtime_nsec(), std::cmp::Reverse(path.clone())));
-        for (path, metadata) in found {
-            if !self.follow(&path, &metadata, true, now)? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        found.iter().all(|(path, metadata)| {
+            self.follow(path, metadata, true, now).unwrap_or_else(|error| {
+                self.failures.insert(error.to_string());
+                true
+            })
+        })
     }
 
     /// The regular files that the patterns match.
-    fn list(&self) -> Result<Vec<(PathBuf, Metadata)>> {
+    fn list(&mut self) -> Vec<(PathBuf, Metadata)> {
         let mut found = Vec::new();
         for pattern in self.settings.list("paths") {
             for path in glob::glob(pattern).expect("the glob pattern was validated when the source opened") {
-                let path = path.map_err(|error| unreadable(error.path(), error.error()))?;
-                if !self.excluded.iter().any(|pattern| pattern.matches_path(&path)) {
-                    found.extend(existing(&path, path.metadata())?.filter(Metadata::is_file).map(|it| (path, it)));
-                }
+                let listed = path.map_err(|error| unreadable(error.path(), error.error())).and_then(|path| {
+                    let is_excluded = self.excluded.iter().any(|pattern| pattern.matches_path(&path));
+                    let metadata = if is_excluded { None } else { existing(&path, path.metadata())? };
+                    found.extend(metadata.filter(Metadata::is_file).map(|it| (path, it)));
+                    Ok(())
+                });
+                self.failures.extend(listed.err().map(|error| error.to_string()));
             }
         }
-        Ok(found)
+        found
     }
 
     /// Opens a file unless it is open. One without a mark is followed only if a pattern matches it. Returns `false`
@@ -171,32 +206,55 @@ impl Files {
             }
             return Ok(true);
         }
-        let Some(canonical) = existing(path, path.canonicalize())? else { return Ok(false) };
-        if !self.settings.allows(&canonical) {
-            return Err(Error::setting("paths", format!("{} leads out of --allow-path; exclude it", path.display())));
+        let has_room = self.followed.iter().filter(|it| it.open.is_some()).count() < OPEN_MAX;
+        let mut closed =
+            Vec::from_iter(self.followed.iter_mut().filter(|it| it.open.is_none() && it.mark.inode == inode));
+        let is_idle = is_matched && closed.iter().any(|it| it.idle_at == Some(version(metadata)));
+        if is_idle || !has_room {
+            // A mark that is forgotten would let the file be read again.
+            closed
+                .iter_mut()
+                .filter(|it| !has_room || it.idle_at == Some(version(metadata)))
+                .for_each(|it| it.active_at = Some(now));
+            return Ok(true);
         }
-        let Some(file) = existing(path, File::open(&canonical))? else { return Ok(false) };
+        let file = self.open(path, inode).inspect_err(|_| {
+            self.followed.iter_mut().filter(|it| it.mark.inode == inode).for_each(|it| it.active_at = Some(now));
+        });
+        let Some(file) = file? else { return Ok(false) };
         let failed = |error| unreadable(path, &error);
-        if file.metadata().map_err(failed)?.ino() != inode {
-            return Ok(false);
-        }
         for followed in self.followed.iter_mut().filter(|it| it.open.is_none() && it.mark.inode == inode) {
             // A mark at the start fits every file, so the name must fit too.
             let is_same_log = || followed.mark.offset > 0 || path.to_string_lossy().starts_with(&followed.mark.log);
             if is_same_log() && followed.mark.fits(&file).map_err(failed)? {
-                (followed.open, followed.active_at) = (Some((file, device)), Some(now));
+                (followed.open, followed.idle_at, followed.active_at) = (Some((file, device)), None, Some(now));
                 return Ok(true);
             }
         }
         if is_matched {
             let mark = FilePosition { log: log_of(path), inode, hash: hash(&[]), offset: 0 };
-            self.followed.push(TailedFile { mark, open: Some((file, device)), active_at: Some(now) });
+            self.followed.push(TailedFile {
+                mark,
+                open: Some((file, device)),
+                idle_at: None,
+                was_truncated: false,
+                active_at: Some(now),
+            });
         }
         Ok(true)
     }
 
+    /// `None` if the path no longer leads to this inode.
+    fn open(&self, path: &Path, inode: u64) -> Result<Option<File>> {
+        let Some(canonical) = existing(path, path.canonicalize())? else { return Ok(None) };
+        if !self.settings.allows(&canonical) {
+            return Err(Error::setting("paths", format!("{} leads out of --allow-path; exclude it", path.display())));
+        }
+        Ok(existing(path, File::open(&canonical))?.filter(|file| file.metadata().is_ok_and(|it| it.ino() == inode)))
+    }
+
     /// Returns lines of the next log that has any.
-    pub(super) fn read(&mut self, now: Instant) -> Result<Vec<Record>> {
+    pub(super) fn read(&mut self, now: Instant) -> Vec<Record> {
         let mut order = BTreeMap::new();
         for (index, followed) in self.followed.iter().enumerate() {
             order.insert((followed.mark.log <= self.turn, followed.mark.log.clone(), index), index);
@@ -206,27 +264,33 @@ impl Files {
         for ((_, log, _), index) in order {
             let followed = &mut self.followed[index];
             let is_retiring = now.duration_since(*followed.active_at.get_or_insert(now)) >= RETIRE_AFTER;
-            let lines =
-                followed.lines(line_bytes_max, is_retiring).map_err(|error| unreadable(log.as_ref(), &error))?;
-            if !lines.is_empty() {
+            let lines = match followed.lines(line_bytes_max, is_retiring) {
+                Ok(lines) => lines,
+                Err(error) => {
+                    self.failures.insert(unreadable(log.as_ref(), &error).to_string());
+                    continue;
+                }
+            };
+            if std::mem::take(&mut followed.was_truncated) {
+                self.warnings
+                    .insert(format!("{log} was truncated, which may have lost its last lines; rotate it by renaming"));
+            }
+            // Without lines, it has passed a part of a hole, and the log's newer files must wait.
+            if !lines.is_empty() || followed.open.is_some() && followed.idle_at.is_none() {
                 followed.active_at = Some(now);
                 records.extend(lines.into_iter().map(|line| self.record(&log, line)));
                 self.turn = log;
                 break;
             } else if is_retiring {
-                if followed.open.is_none() {
-                    tracing::warn!(
-                        log,
-                        offset = followed.mark.offset,
-                        "a file was deleted or truncated while no task ran"
-                    );
+                if followed.open.is_none() && followed.idle_at.is_none() {
+                    self.warnings.insert(format!("a file of {log} was deleted or truncated while no task ran"));
                 }
                 retired.push(index);
             }
         }
         retired.sort_unstable();
         retired.into_iter().rev().for_each(|index| drop(self.followed.remove(index)));
-        Ok(records)
+        records
     }
 
     fn record(&self, log: &str, line: Bytes) -> Record {
@@ -241,18 +305,20 @@ impl TailedFile {
     /// The next lines, without their ends. With `is_last`, a line without an end counts too.
     fn lines(&mut self, bytes_max: usize, is_last: bool) -> io::Result<Vec<Bytes>> {
         let (Some((file, _)), mark) = (&self.open, &mut self.mark) else { return Ok(Vec::new()) };
-        let length = file.metadata()?.len();
+        let metadata = file.metadata()?;
+        let length = metadata.len();
         // A file that seems not to have grown may have been truncated and filled again, so its head is always checked.
         let wanted = length.saturating_sub(mark.offset).min((CHUNK_BYTES + bytes_max) as u64);
         let chunk = Bytes::from(read_at(file, mark.offset, wanted as usize)?);
         // After the chunk, so that a truncation during the read is seen too.
         let mut head = mark.head(file)?;
         if length < mark.offset || hash(&head) != mark.hash {
-            tracing::info!(log = mark.log, "a file was truncated, and is read from its start");
-            (mark.offset, mark.hash) = (0, hash(&[]));
+            (mark.offset, mark.hash, self.was_truncated) = (0, hash(&[]), true);
             return self.lines(bytes_max, is_last);
         }
-        let (mut lines, mut start) = (Vec::new(), 0);
+        // A writer that does not append goes on at its old offset after a truncation, which leaves a hole of zeros.
+        let is_hole = head.first().is_none_or(|byte| *byte == 0);
+        let (mut lines, mut start) = (Vec::new(), chunk.iter().take_while(|byte| is_hole && **byte == 0).count());
         while start < chunk.len().min(CHUNK_BYTES) {
             let rest = &chunk[start..];
             // The line's end may follow the longest line, and has up to two bytes.
@@ -273,8 +339,13 @@ impl TailedFile {
         }
         head.extend(chunk[..start].iter().take(HEAD_BYTES as usize - head.len()));
         (mark.offset, mark.hash) = (mark.offset + start as u64, hash(&head));
+        self.idle_at = (start == 0).then(|| version(&metadata));
         Ok(lines)
     }
+}
+
+fn version(metadata: &Metadata) -> (u64, i64, i64) {
+    (metadata.len(), metadata.ctime(), metadata.ctime_nsec())
 }
 
 /// The path without a number or a date behind its extension, as in `app.log.1` or `app.log-20260131`.

@@ -15,17 +15,18 @@ use tokio::{
 };
 
 use self::files::{Files, Position};
-use crate::{Class, Error, Record, Result, Setting, Settings, Source};
+use crate::{Class, Error, Health, Record, Result, Setting, Settings, Source};
 
 pub(super) struct FileSource {
     /// `None` while `reading` has them.
     files: Option<Files>,
-    reading: Option<JoinHandle<(Files, Result<Vec<Record>>)>>,
+    reading: Option<JoinHandle<(Files, Vec<Record>)>>,
     /// The position that was last returned.
     position: Position,
     interval: Duration,
     scan_at: Instant,
     is_idle: bool,
+    health: Health,
 }
 
 impl Source for FileSource {
@@ -61,7 +62,15 @@ impl Source for FileSource {
         let position = position.unwrap_or_default();
         let files = Some(Files::new(settings, position.clone())?);
         let interval = Duration::from_millis(settings.integer("poll.interval.ms"));
-        Ok(Self { files, reading: None, position, interval, scan_at: Instant::now(), is_idle: false })
+        Ok(Self {
+            files,
+            reading: None,
+            position,
+            interval,
+            scan_at: Instant::now(),
+            is_idle: false,
+            health: Health::default(),
+        })
     }
 
     async fn read(&mut self) -> Result<(Vec<Record>, Position)> {
@@ -76,19 +85,25 @@ impl Source for FileSource {
                     self.scan_at = now + self.interval;
                 }
                 spawn_blocking(move || {
-                    let records = if scans { files.scan(now) } else { Ok(()) }.and_then(|()| files.read(now));
+                    if scans {
+                        files.scan(now);
+                    }
+                    let records = files.read(now);
                     (files, records)
                 })
             });
             let (files, records) = reading.await.map_err(Error::fatal)?;
             let position = files.position();
-            (self.files, self.reading) = (Some(files), None);
-            let records = records?;
-            self.is_idle = records.is_empty();
-            if !self.is_idle || position != self.position {
+            (self.health, self.files, self.reading) = (files.health(), Some(files), None);
+            self.is_idle = records.is_empty() && position == self.position;
+            if !self.is_idle {
                 self.position = position.clone();
                 return Ok((records, position));
             }
         }
+    }
+
+    fn health(&self) -> Health {
+        self.health.clone()
     }
 }

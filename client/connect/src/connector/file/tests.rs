@@ -3,7 +3,10 @@ use std::{fs, io::Write, path::PathBuf};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
-use super::{files::RETIRE_AFTER, *};
+use super::{
+    files::{OPEN_MAX, RETIRE_AFTER},
+    *,
+};
 use crate::{Value, access::Access};
 
 struct Logs {
@@ -42,8 +45,9 @@ impl Logs {
     }
 
     fn records(&mut self) -> Vec<Record> {
-        self.files.scan(self.now).unwrap();
-        std::iter::from_fn(|| Some(self.files.read(self.now).unwrap()).filter(|it| !it.is_empty())).flatten().collect()
+        self.now += Duration::from_millis(1);
+        self.files.scan(self.now);
+        std::iter::from_fn(|| Some(self.files.read(self.now)).filter(|it| !it.is_empty())).flatten().collect()
     }
 
     fn lines(&mut self) -> Vec<String> {
@@ -129,7 +133,35 @@ fn a_truncated_file_is_read_from_its_start_even_if_it_has_grown_again() {
 fn a_link_out_of_the_allowed_directory_is_refused() {
     let (mut logs, secret) = (Logs::new("*.log"), tempfile::NamedTempFile::new().unwrap());
     std::os::unix::fs::symlink(secret.path(), logs.path("a.log")).unwrap();
-    assert!(logs.files.scan(logs.now).unwrap_err().to_string().contains("--allow-path"));
+    logs.append("b.log", "one\n");
+    assert_eq!(logs.lines(), ["one"]);
+    assert!(logs.files.health().failures[0].contains("--allow-path"));
+}
+
+#[test]
+fn the_hole_after_a_truncation_gives_no_lines() {
+    let mut logs = Logs::new("*.log");
+    logs.append("a.log", "one\n");
+    assert_eq!(logs.lines(), ["one"]);
+    fs::write(logs.path("a.log"), "\0".repeat(300_000) + "two\n").unwrap();
+    assert_eq!([(); 3].map(|()| logs.lines()).concat(), ["two"]);
+    assert!(logs.files.health().warnings[0].contains("was truncated"));
+}
+
+#[test]
+fn more_files_than_may_be_open_are_each_read_once() {
+    let mut logs = Logs::new("*.log");
+    for round in 0..3 {
+        let lines = Vec::from_iter((0..OPEN_MAX + 50).map(|file| format!("{round} {file:03}")));
+        lines.iter().for_each(|line| logs.append(&format!("{}.log", &line[2..]), format!("{line}\n")));
+        let mut read = [(); 4].map(|()| logs.lines()).concat();
+        read.sort();
+        assert_eq!(read, lines);
+        logs.now += RETIRE_AFTER;
+        if round == 1 {
+            logs.restart();
+        }
+    }
 }
 
 proptest! {

@@ -5,7 +5,7 @@
 
 mod parquet;
 
-use std::{io::Write, time::Duration};
+use std::{collections::BTreeMap, io::Write, time::Duration};
 
 use flate2::{Compression, write::GzEncoder};
 use object_store::{
@@ -15,8 +15,7 @@ use object_store::{
 };
 use serde::Serialize;
 
-use super::calendar;
-use crate::{Class, Error, Partition, Record, Result, Setting, Settings, Sink, Value, Written};
+use crate::{Class, Error, Partition, Record, Result, Setting, Settings, Sink, Value, Written, calendar};
 
 const DAY_MILLIS: i64 = 86_400_000;
 /// An empty object that shows whether the store refuses to replace objects. Query engines skip names with `_`.
@@ -29,6 +28,11 @@ pub(crate) struct S3Sink {
     store: AmazonS3,
     prefix: Path,
     is_parquet: bool,
+    is_dated: bool,
+    has_only_values: bool,
+    is_compressed: bool,
+    /// The last object of each partition, until its review.
+    objects: BTreeMap<Partition, Path>,
 }
 
 /// One line of JSON. Parquet has the same columns.
@@ -55,10 +59,17 @@ impl Sink for S3Sink {
             Setting::secret("secret.access.key", "The secret of `access.key.id`."),
             Setting::choice(
                 "format",
-                &["json", "parquet"],
-                "JSON lines with gzip, or Parquet with Snappy. Parquet rejects values without a schema.",
+                &["json", "json-values", "parquet"],
+                "JSON lines, JSON lines with only the values, or Parquet with Snappy. Parquet rejects values without a schema.",
             )
             .default("json"),
+            Setting::choice("compression", &["gzip", "none"], "That of JSON lines.").default("gzip"),
+            Setting::choice(
+                "layout",
+                &["dated", "partitioned"],
+                "`partitioned` names objects as Confluent's sink does: `<topic>/partition=<partition>/<topic>+<partition>+<first offset>`.",
+            )
+            .default("dated"),
         ],
         defaults: &[("batch.size", "100000"), ("batch.bytes", "8388608"), ("linger.ms", "60000")],
     };
@@ -95,25 +106,35 @@ impl Sink for S3Sink {
     async fn write(&mut self, partition: &Partition, records: &[Record]) -> Result<Written> {
         let first = &records[0];
         let day_of = |record: &Record| record.timestamp.unwrap_or_default().div_euclid(DAY_MILLIS);
-        let records = &records[..records.iter().take_while(|record| day_of(record) <= day_of(first)).count()];
+        let records =
+            &records[..records.iter().take_while(|record| !self.is_dated || day_of(record) <= day_of(first)).count()];
         let (extension, (bytes, count)) = if self.is_parquet {
             match parquet::encode(partition.index, records) {
                 Ok(encoded) => ("parquet", encoded),
                 Err(reason) => return Ok(Written::rejecting(first, reason)),
             }
         } else {
-            ("jsonl.gz", (json_lines(partition.index, records).await, records.len()))
+            let extension = [["json", "json.gz"], ["jsonl", "jsonl.gz"]][usize::from(self.is_dated)];
+            (
+                extension[usize::from(self.is_compressed)],
+                (self.json_lines(partition.index, records).await, records.len()),
+            )
         };
 
         let (year, month, day) = calendar::date(day_of(first));
-        let name = format!("{}-{:020}.{extension}", partition.index, first.offset);
         // Not the topic after transforms: two topics that are routed to one name have the same offsets.
-        let path = self.path(&[&partition.topic, &format!("date={year:04}-{month:02}-{day:02}"), &name]);
+        let (Partition { topic, index, .. }, offset) = (partition, first.offset);
+        let (directory, name) = match self.is_dated {
+            true => (format!("date={year:04}-{month:02}-{day:02}"), format!("{index}-{offset:020}")),
+            false => (format!("partition={index}"), format!("{topic}+{index}+{offset:010}")),
+        };
+        let path = self.path(&[topic, &directory, &format!("{name}.{extension}")]);
         let (written, timestamp) = (Written::through(&records[count - 1]), first.timestamp.unwrap_or_default());
         let metadata = [(NEXT_OFFSET, written.next_offset), (FIRST_TIMESTAMP, timestamp)];
         let attributes = metadata.map(|(name, number)| (Attribute::Metadata(name.into()), number.to_string()));
         let options =
             PutOptions { mode: PutMode::Create, attributes: attributes.into_iter().collect(), ..PutOptions::default() };
+        self.objects.insert(partition.clone(), path.clone());
         match self.store.put_opts(&path, bytes.into(), options).await {
             Ok(_) => return Ok(written),
             Err(object_store::Error::AlreadyExists { .. }) => {}
@@ -129,6 +150,21 @@ impl Sink for S3Sink {
                 format!("{path} exists, and holds other records: move it, or choose another prefix"),
             )),
         }
+    }
+
+    async fn review(&mut self, partition: &Partition, receipt: &mut String) -> Result<bool> {
+        let mut has_kept = true;
+        if let Some(path) = Path::parse(&receipt).ok().filter(|_| !receipt.is_empty())
+            && let Err(error) = self.store.get_opts(&path, GetOptions::new().with_range(Some(0..1_u64))).await
+        {
+            // Without the right to list, a missing object is denied.
+            if !["NoSuchKey", "AccessDenied"].iter().any(|code| error.to_string().contains(code)) {
+                return Err(failure(error));
+            }
+            (has_kept, *receipt) = (false, String::new());
+        }
+        self.objects.remove(partition).into_iter().for_each(|path| *receipt = path.to_string());
+        Ok(has_kept)
     }
 }
 
@@ -161,7 +197,34 @@ impl S3Sink {
             store: store.map_err(|error| Error::setting("url", error))?,
             prefix: Path::parse(prefix).map_err(|error| Error::setting("url", error))?,
             is_parquet: settings.text("format") == "parquet",
+            is_dated: settings.text("layout") == "dated",
+            has_only_values: settings.text("format") == "json-values",
+            is_compressed: settings.text("compression") == "gzip",
+            objects: BTreeMap::new(),
         })
+    }
+
+    async fn json_lines(&self, partition: i32, records: &[Record]) -> Vec<u8> {
+        let (mut gzip, mut lines) =
+            (self.is_compressed.then(|| GzEncoder::new(Vec::new(), Compression::new(3))), Vec::new());
+        for chunk in records.chunks(256) {
+            for Record { offset, timestamp, key, value, .. } in chunk {
+                let line =
+                    Line { partition, offset: *offset, timestamp: *timestamp, key: &key.value, value: &value.value };
+                match self.has_only_values {
+                    true => line.value.write_json(&mut lines),
+                    false => serde_json::to_writer(&mut lines, &line).expect("a decimal is the text of a JSON number"),
+                }
+                lines.push(b'\n');
+            }
+            if let Some(gzip) = &mut gzip {
+                gzip.write_all(&lines).expect("writing to a Vec cannot fail");
+                lines.clear();
+            }
+            // Other tasks and heartbeats share this thread.
+            tokio::task::yield_now().await;
+        }
+        gzip.map_or(lines, |gzip| gzip.finish().expect("writing to a Vec cannot fail"))
     }
 
     fn path(&self, parts: &[&str]) -> Path {
@@ -193,23 +256,6 @@ fn with_workers_credentials(settings: &Settings, bucket: &str) -> Result<AmazonS
 
 fn endpoint_of(builder: &AmazonS3Builder) -> Option<String> {
     [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint].iter().find_map(|key| builder.get_config_value(key))
-}
-
-async fn json_lines(partition: i32, records: &[Record]) -> Vec<u8> {
-    let mut gzip = GzEncoder::new(Vec::new(), Compression::new(3));
-    let mut lines = Vec::new();
-    for chunk in records.chunks(256) {
-        for Record { offset, timestamp, key, value, .. } in chunk {
-            let line = Line { partition, offset: *offset, timestamp: *timestamp, key: &key.value, value: &value.value };
-            serde_json::to_writer(&mut lines, &line).expect("a decimal is the text of a JSON number");
-            lines.push(b'\n');
-        }
-        gzip.write_all(&lines).expect("writing to a Vec cannot fail");
-        lines.clear();
-        // Other tasks and heartbeats share this thread.
-        tokio::task::yield_now().await;
-    }
-    gzip.finish().expect("writing to a Vec cannot fail")
 }
 
 /// Everything but a missing bucket may pass: the store is down or busy, or credentials rotate.

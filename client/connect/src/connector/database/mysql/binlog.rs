@@ -32,16 +32,14 @@ struct Column {
     kind: Kind,
     stored: ColumnType,
     metadata: Vec<u8>,
+    is_nullable: bool,
 }
 
 impl Columns {
     /// `charsets` has the name of each collation's character set. The error completes "the table x".
     pub(super) fn new(event: &TableMapEvent<'_>, charsets: &BTreeMap<u16, String>) -> Result<Self, String> {
         use ColumnType::*;
-        let lacking = || {
-            "was logged without its metadata: run `SET PERSIST binlog_row_metadata = FULL`, and take a new snapshot"
-                .to_owned()
-        };
+        let lacking = || "was logged without its metadata: run `SET PERSIST binlog_row_metadata = FULL`".to_owned();
         let extractor = OptionalMetaExtractor::new(event.iter_optional_meta()).map_err(|_| lacking())?;
         let (mut names, mut signs) = (extractor.iter_column_name(), extractor.iter_signedness());
         let (mut collations, mut name_collations) = (extractor.iter_charset(), extractor.iter_enum_and_set_charset());
@@ -92,7 +90,7 @@ impl Columns {
                 MYSQL_TYPE_YEAR => Kind::Year,
                 MYSQL_TYPE_FLOAT => Kind::Float32,
                 MYSQL_TYPE_DOUBLE => Kind::Float64,
-                MYSQL_TYPE_NEWDECIMAL => Kind::Decimal,
+                MYSQL_TYPE_NEWDECIMAL => Kind::Decimal((first.into(), second.into())),
                 MYSQL_TYPE_STRING | MYSQL_TYPE_VARCHAR | MYSQL_TYPE_BLOB | MYSQL_TYPE_VECTOR => {
                     let length = if stored == MYSQL_TYPE_STRING { second.into() } else { 0 };
                     charset(collations.next())?.map_or(Kind::Bytes { length }, Kind::Text)
@@ -108,7 +106,7 @@ impl Columns {
                 MYSQL_TYPE_TIMESTAMP2 => Kind::Timestamp(first),
                 _ => return Err(unknown()),
             };
-            columns.push(Column { name, kind, stored, metadata });
+            columns.push(Column { name, kind, stored, metadata, is_nullable: event.null_bitmask()[index] });
         }
         let key = extractor
             .iter_primary_key()
@@ -128,7 +126,11 @@ impl Columns {
         let mut row = Vec::with_capacity(self.columns.len());
         for (index, column) in self.columns.iter().enumerate() {
             let is_null = nulls[index / 8] >> (index % 8) & 1 == 1;
-            row.push(if is_null { Value::Null } else { column.value(input).ok_or(&*column.name)? });
+            row.push(if is_null {
+                Value::Null
+            } else {
+                column.kind.or_epoch(column.value(input).ok_or(&*column.name)?, column.is_nullable)
+            });
         }
         Ok(row)
     }

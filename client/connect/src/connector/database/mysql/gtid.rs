@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// For each source, which is a server's UUID with an optional tag, ranges that ascend and do not touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub(super) struct GtidSet(BTreeMap<String, Vec<(u64, u64)>>);
+pub(crate) struct GtidSet(BTreeMap<String, Vec<(u64, u64)>>);
 
 impl GtidSet {
     /// Adds the numbers from `first` to `last`, both included.
@@ -20,6 +20,24 @@ impl GtidSet {
             (first, last) = (first.min(start), last.max(end));
         }
         ranges.insert(from, (first, last));
+    }
+
+    pub(super) fn remove(&mut self, source: &str, number: u64) {
+        for (first, last) in self.0.remove(source).unwrap_or_default() {
+            let parts = [(first, last.min(number - 1)), (first.max(number + 1), last)];
+            parts
+                .into_iter()
+                .filter(|(first, last)| first <= last)
+                .for_each(|(first, last)| self.add(source, first, last));
+        }
+    }
+
+    pub(super) fn has(&self, source: &str, first: u64, last: u64) -> bool {
+        self.0.get(source).is_some_and(|ranges| ranges.iter().any(|range| range.0 <= first && last <= range.1))
+    }
+
+    pub(super) fn includes(&self, other: &Self) -> bool {
+        other.0.iter().all(|(source, ranges)| ranges.iter().all(|&(first, last)| self.has(source, first, last)))
     }
 
     /// The set as a request for the log names it.

@@ -2,12 +2,12 @@
 
 use mysql_async::{Conn, Value as Sql, prelude::*};
 
-use super::{connect, describe};
+use super::{connect, describe, types::Kind};
 use crate::{
     Error, Result,
     connector::database::{
-        Server,
-        sink::{Column, ColumnKind, Database, Failure, POSITIONS, Parameter},
+        Server, quoted,
+        sink::{Column, ColumnKind, ColumnType, Database, Described, Failure, Limit, POSITIONS, Parameter},
     },
 };
 
@@ -26,47 +26,140 @@ impl Database for MySqlDatabase {
     const COMMIT: &str = "COMMIT; SET wait_timeout = DEFAULT";
     const ROLLBACK: &str = "ROLLBACK; SET wait_timeout = DEFAULT";
     const BEFORE_VALUES: &str = "";
-    const TABLE_OPTIONS: &str = " ENGINE = InnoDB COLLATE = utf8mb4_bin";
+    /// Keys are equal only if their characters are.
+    const TABLE_OPTIONS: &str = " ENGINE = InnoDB COLLATE = utf8mb4_0900_bin";
+    const IGNORE_FOREIGN_KEYS: &str = "SET foreign_key_checks = 0";
 
-    fn placeholder(_number: usize, kind: ColumnKind) -> String {
+    fn placeholder(_number: usize, kind: &ColumnKind) -> String {
         // mysql_async declares all bytes as text.
-        if kind == ColumnKind::Bytes { "CAST(? AS BINARY)" } else { "?" }.to_owned()
+        if *kind == ColumnKind::Bytes { "CAST(? AS BINARY)" } else { "?" }.to_owned()
     }
 
-    fn on_conflict(table: &str, key: &[String], others: &[String]) -> String {
+    fn on_conflict(table: &str, key: &[&Column], others: &[&Column]) -> String {
         // The clause also applies to a conflict in another unique index, and would overwrite that other row. Its key
         // differs, and a subquery with two rows is a way to raise an error for that.
-        let guards = key.iter().map(|name| {
-            let is_same = format!("IF({table}.{name} = kauri_new.{name}, 1, (SELECT 1 UNION SELECT 2))");
-            format!("{name} = IF({is_same}, kauri_new.{name}, NULL)")
+        let guards = key.iter().map(|column| {
+            let name = quoted(&column.name, '`');
+            let [old, new] = [table, "kauri_new"]
+                .map(|of| if column.folds { format!("CAST({of}.{name} AS BINARY)") } else { format!("{of}.{name}") });
+            format!("{name} = IF(IF({old} = {new}, 1, (SELECT 1 UNION SELECT 2)), kauri_new.{name}, NULL)")
         });
-        let assignments: Vec<String> =
-            guards.chain(others.iter().map(|name| format!("{name} = kauri_new.{name}"))).collect();
-        format!("AS kauri_new ON DUPLICATE KEY UPDATE {}", assignments.join(", "))
+        let assignments = others.iter().map(|column| format!("{0} = kauri_new.{0}", quoted(&column.name, '`')));
+        format!("AS kauri_new ON DUPLICATE KEY UPDATE {}", Vec::from_iter(guards.chain(assignments)).join(", "))
     }
 
-    async fn columns(&mut self, name: &str) -> Result<Vec<Column>> {
+    fn one_row(_from: &str, condition: &str) -> String {
+        format!("{condition} LIMIT 1")
+    }
+
+    fn type_name(kind: &ColumnType, is_key: bool) -> String {
+        let name = match kind {
+            ColumnType::Boolean => "boolean",
+            ColumnType::SmallInt => "smallint",
+            ColumnType::Integer => "int",
+            ColumnType::BigInt | ColumnType::Interval => "bigint",
+            ColumnType::Real => "float",
+            ColumnType::Double => "double",
+            ColumnType::Decimal(precision, scale) => {
+                let scale = scale.unwrap_or(30).clamp(0, 30);
+                return format!("decimal({}, {scale})", precision.unwrap_or(65).clamp(scale.max(1), 65));
+            }
+            ColumnType::Text if is_key => "varchar(255)",
+            ColumnType::Text => "longtext",
+            ColumnType::Uuid | ColumnType::ZonedTime => "varchar(36)",
+            ColumnType::Json | ColumnType::Array(_) => "json",
+            ColumnType::Bytes if is_key => "varbinary(255)",
+            ColumnType::Bytes => "longblob",
+            ColumnType::Bits => "bit(64)",
+            ColumnType::Date => "date",
+            ColumnType::Time => "time(6)",
+            ColumnType::Timestamp | ColumnType::ZonedTimestamp => "datetime(6)",
+        };
+        name.to_owned()
+    }
+
+    fn retype(column: &Column, type_name: &str) -> Option<String> {
+        column.is_plain.then(|| format!("MODIFY {} {type_name}", quoted(&column.name, '`')))
+    }
+
+    async fn describe(&mut self, name: &str) -> Result<Described> {
         let (schema, table) = name.split_once('.').map_or((None, name), |(schema, table)| (Some(schema), table));
         let (engine, columns) = describe(&mut self.0, schema, table).await?;
         if !columns.is_empty() && engine != "InnoDB" {
             return Err(Error::fatal(format!("{name} has no transactions: run `ALTER TABLE {name} ENGINE = InnoDB`")));
         }
-        let columns = columns.into_iter().map(|column| Column {
-            kind: match column.data_type.as_str() {
-                "tinyint" | "smallint" | "mediumint" | "int" | "bigint" | "bit" | "year" => ColumnKind::Integer,
-                "decimal" => ColumnKind::Decimal,
-                "date" => ColumnKind::Date,
-                "time" => ColumnKind::Time,
-                "datetime" | "timestamp" => ColumnKind::Timestamp,
-                "float" | "double" | "json" => ColumnKind::Other,
-                _ if column.charset.is_some() => ColumnKind::Other,
-                _ => ColumnKind::Bytes,
-            },
-            name: column.name,
-            is_key: column.is_key,
-            is_generated: column.is_generated,
+        let column = |column: super::Described| {
+            let (kind, limit) = match Kind::described(&column) {
+                Kind::Integer { bytes: bytes @ ..8, is_unsigned: false } => {
+                    (ColumnKind::Integer, Limit::Bits(u32::from(bytes) * 8))
+                }
+                Kind::Integer { .. } | Kind::Bits(_) | Kind::Year => (ColumnKind::Integer, Limit::Bits(64)),
+                Kind::Decimal((precision, scale)) => (ColumnKind::Decimal, Limit::Digits(Some((precision, scale)))),
+                Kind::Date => (ColumnKind::Date, Limit::Date),
+                Kind::Time => (ColumnKind::Time, Limit::Fraction(column.digits.into())),
+                Kind::DateTime(digits) => (ColumnKind::Timestamp, Limit::Fraction(digits.into())),
+                Kind::Timestamp(digits) => (ColumnKind::UnixTime, Limit::Fraction(digits.into())),
+                Kind::Bytes { .. } => (ColumnKind::Bytes, Limit::None),
+                Kind::Float32 => (ColumnKind::Other, Limit::Float32),
+                Kind::Float64 => (ColumnKind::Other, Limit::Float64),
+                Kind::Json => (ColumnKind::Other, Limit::BinaryJson),
+                Kind::Text(_) if column.data_type == "varchar" => {
+                    let length = column.column_type.trim_matches(|c: char| !c.is_ascii_digit()).parse();
+                    (ColumnKind::Other, length.map_or(Limit::None, Limit::Length))
+                }
+                Kind::Text(_) | Kind::Enum(_) | Kind::Set(_) => (ColumnKind::Other, Limit::None),
+            };
+            let (name, folds) = (quoted(&column.name, '`'), matches!(Kind::described(&column), Kind::Text(_)));
+            let mut equals = vec![match &*column.data_type {
+                cast @ ("float" | "json") => [format!("{name} = CAST("), format!(" AS {cast})")],
+                _ => [format!("{name} = "), String::new()],
+            }];
+            let trim = if column.data_type == "char" { "RTRIM" } else { "" };
+            equals.extend(folds.then(|| {
+                [format!("CAST(CONVERT({name} USING utf8mb4) AS BINARY) = CAST({trim}("), ") AS BINARY)".to_owned()]
+            }));
+            let is_plain = !column.has_extras && (column.is_key || column.is_nullable);
+            Column {
+                name: column.name,
+                is_key: column.is_key,
+                is_generated: column.is_generated,
+                kind,
+                limit,
+                folds,
+                is_plain,
+                equals,
+            }
+        };
+        let sql = "SELECT k.constraint_schema, k.table_name, k.constraint_name, column_name, referenced_column_name,
+                          (k.table_schema, k.table_name) = (referenced_table_schema, k.referenced_table_name)
+                   FROM information_schema.key_column_usage k JOIN information_schema.referential_constraints r USING (constraint_schema, constraint_name)
+                   WHERE referenced_table_schema = coalesce(?, database()) AND k.referenced_table_name = ? AND delete_rule IN ('CASCADE', 'SET NULL')
+                   ORDER BY 1, 2, 3";
+        let parts: Vec<(String, String, String, String, String, bool)> =
+            self.0.exec_map(sql, (schema, table), |part| part).await?;
+        let cascades = parts.chunk_by(|a, b| (&a.0, &a.1, &a.2) == (&b.0, &b.1, &b.2)).map(|key| {
+            let equations = Vec::from_iter(
+                key.iter().map(|part| format!("c.{} = kauri_old.{}", quoted(&part.3, '`'), quoted(&part.4, '`'))),
+            );
+            (
+                key[0].5,
+                format!(
+                    "EXISTS (SELECT 1 FROM {}.{} c WHERE {})",
+                    quoted(&key[0].0, '`'),
+                    quoted(&key[0].1, '`'),
+                    equations.join(" AND ")
+                ),
+            )
         });
-        Ok(columns.collect())
+        Ok(Described {
+            columns: columns.into_iter().map(column).collect(),
+            has_heirs: false,
+            cascades: cascades.collect(),
+        })
+    }
+
+    async fn probe(&mut self, sql: &str) -> Result<(), Failure> {
+        Ok(self.0.prep(sql).await.map(drop)?)
     }
 
     async fn run(&mut self, sql: &str) -> Result<(), Failure> {
@@ -78,9 +171,18 @@ impl Database for MySqlDatabase {
         Ok(self.0.affected_rows())
     }
 
+    async fn query(&mut self, sql: &str, parameters: Vec<Parameter>) -> Result<Vec<Vec<String>>, Failure> {
+        let texts = |row: mysql_async::Row| {
+            (0..row.len()).map(|at| row.get_opt(at).and_then(Result::ok).unwrap_or_default()).collect()
+        };
+        Ok(self.0.exec_map(sql, parameters, texts).await?)
+    }
+
     async fn lock_position(&mut self, key: Vec<Parameter>) -> Result<i64, Failure> {
-        let lock =
-            format!("INSERT INTO {POSITIONS} VALUES (?, ?, ?, 0) ON DUPLICATE KEY UPDATE next_offset = next_offset");
+        let lock = format!(
+            "INSERT INTO {POSITIONS} (connector, topic, partition_index, next_offset) VALUES (?, ?, ?, 0) \
+                     ON DUPLICATE KEY UPDATE next_offset = next_offset"
+        );
         self.0.exec_drop(lock, key.clone()).await?;
         let read =
             format!("SELECT next_offset FROM {POSITIONS} WHERE connector = ? AND topic = ? AND partition_index = ?");
@@ -99,7 +201,11 @@ impl From<mysql_async::Error> for Failure {
         };
         match error {
             mysql_async::Error::Server(error) if error.code == 1242 => {
-                Self::Refused("a row with another key has the same value in a unique index".to_owned())
+                Self::Duplicate("a row with another key has the same value in a unique index".to_owned())
+            }
+            mysql_async::Error::Server(error) if error.code == 1062 => Self::Duplicate(error.message),
+            mysql_async::Error::Server(error) if matches!(error.code, 1216 | 1217 | 1451 | 1452) => {
+                Self::Reference(error.message)
             }
             mysql_async::Error::Server(error) if is_about_data(&error) => Self::Refused(error.message),
             error => Self::Other(error.into()),

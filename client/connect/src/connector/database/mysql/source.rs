@@ -1,42 +1,47 @@
-//! `mysql-source`: a snapshot of the tables, and then their changes from the binary log.
+//! `mysql-source`: the changes of tables, from the binary log.
 //!
 //! Invariant: a position names transactions by their GTIDs and never by files, so it holds on every replica.
 
-use std::{collections::BTreeMap, convert::Infallible, hash::Hasher, time::Duration};
+use std::{collections::BTreeMap, hash::Hasher, time::Duration};
 
 use futures_util::{FutureExt, StreamExt};
 use mysql_async::{
-    BinlogStreamRequest, Conn, Row,
-    binlog::events::{Event, EventData, GtidEvent, RowsEventData},
-    prelude::*,
+    BinlogStream, BinlogStreamRequest, Row,
+    binlog::events::{Event, EventData, GtidEvent, RowsEventData, TableMapEvent},
 };
 use mysql_common::io::ParseBuf;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{
+    MySqlRows,
     binlog::Columns,
     connect, describe,
     gtid::GtidSet,
     query,
-    types::{Charset, Kind},
+    statement::{Effect, Statement},
+    types::Charset,
 };
 use crate::{
-    Class, Error, Field, Record, Result, Setting, Settings, Source, Type, Value,
+    Class, Error, Result, Settings, Type,
     connector::database::{
-        PASSWORD, STATEMENT_TIMEOUT, Server, TLS, TLS_CA,
-        capture::{self, Change, Origin, Output, Reader, SNAPSHOT_MODE, TOPIC_PREFIX, Table, TableName, changes_lost},
-        quoted, within,
+        STATEMENT_TIMEOUT, Server, TableName,
+        capture::{self, Change, Finding, Log, Origin, SourceFields, Table, Tables, changes_lost, name_hash},
+        rows::Rows,
+        within,
     },
 };
 
-/// How often an idle server sends a heartbeat, and how often the position moves while no captured table changes.
+/// How often an idle server sends a heartbeat.
 const HEARTBEAT: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// How long the lock of a table without a key is waited for. New writers of that table wait meanwhile.
+const LOCK_WAIT: Duration = Duration::from_millis(300);
 
 /// The variables that capture needs, with their values and the statements that set them.
-const VARIABLES: [(&str, &str, &str); 6] = [
+const VARIABLES: [(&str, &str, &str); 7] = [
     ("log_bin", "ON", "start the server with --log-bin"),
+    ("log_replica_updates", "ON", "start the server with --log-replica-updates"),
     ("gtid_mode", "ON", "run `SET PERSIST_ONLY enforce_gtid_consistency = ON, gtid_mode = ON` and restart the server"),
     ("binlog_format", "ROW", "run `SET PERSIST binlog_format = ROW`"),
     ("binlog_row_image", "FULL", "run `SET PERSIST binlog_row_image = FULL`"),
@@ -44,255 +49,35 @@ const VARIABLES: [(&str, &str, &str); 6] = [
     ("binlog_row_value_options", "", "run `SET PERSIST binlog_row_value_options = ''`"),
 ];
 
-pub(crate) struct MySqlSource {
-    reader: Reader<Position>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
     /// The transactions that have been read to their end.
     gtids: GtidSet,
     /// By GTID and table, the rows that have been read of an unfinished transaction. They are counted by table, so
     /// that a change of `tables` shifts nothing. Another server may send other transactions first.
     rows: BTreeMap<String, BTreeMap<String, u64>>,
-    /// Whether the snapshot is still to be completed.
-    snapshot: bool,
+    /// The GTID and the commit time of the last transaction that the stream has begun. A server that was restored gives
+    /// its GTIDs out again.
+    last: Option<(String, u64, u64)>,
 }
 
-impl Source for MySqlSource {
-    const CLASS: Class = Class {
-        name: "mysql-source",
-        description: "Captures the rows and changes of tables in MySQL 8.4 or newer, in Debezium's envelope, exactly \
-                      once. The server needs `gtid_mode=ON` and `binlog_row_metadata=FULL`, and the user the privileges \
-                      `SELECT`, `RELOAD`, `REPLICATION SLAVE` and `REPLICATION CLIENT`.",
-        settings: &[
-            Setting::url("url", "`mysql://user@host:port/database`.").required(),
-            PASSWORD,
-            TLS,
-            TLS_CA,
-            Setting::list("tables", "The tables, each as `database.table`.").required(),
-            TOPIC_PREFIX,
-            SNAPSHOT_MODE,
-            Setting::integer(
-                "server.id",
-                1,
-                u32::MAX as i64,
-                "Must differ from that of every replica and other reader of the log. The default is a hash of `name` \
-                 and `topic.prefix`.",
-            ),
-        ],
-        defaults: &[],
-    };
-
-    type Position = Position;
-
-    async fn check(settings: &Settings) -> Result<()> {
-        Capture::connect(settings).await.map(drop)
-    }
-
-    async fn open(settings: &Settings, position: Option<Position>) -> Result<Self> {
-        let mut capture = Capture::connect(settings).await?;
-        // Not in the reader, which may pause while it holds the server's lock.
-        let mut position = match position {
-            Some(position) if position.snapshot => capture.begin_snapshot().await.map(|()| position)?,
-            Some(position) => position,
-            None => capture.first_position(settings.text("snapshot.mode") == "initial").await?,
-        };
-        let reader = Reader::new(move |mut output| async move {
-            if position.snapshot {
-                capture.snapshot(&position, &mut output).await?;
-                position.snapshot = false;
-            }
-            output.flush(position.clone()).await;
-            capture.stream(position, output).await
-        });
-        Ok(Self { reader })
-    }
-
-    async fn read(&mut self) -> Result<(Vec<Record>, Position)> {
-        self.reader.read().await
-    }
-}
-
-/// The connection of a source, and what it captures.
-struct Capture {
-    connection: Conn,
+pub(crate) struct MySqlLog {
+    rows: MySqlRows,
+    server: Server,
     server_id: u32,
-    prefix: String,
-    tables: Vec<TableName>,
-}
-
-impl Capture {
-    /// Names what keeps the server or a table from being captured.
-    async fn connect(settings: &Settings) -> Result<Self> {
-        let tables = TableName::all(settings)?;
-        let mut connection = connect(&Server::new(settings)?).await?;
-        // MariaDB's versions begin at 10, but it has no gtid_mode.
-        if connection.server_version() < (8, 4, 0) {
-            return Err(Error::setting("url", "change capture needs MySQL 8.4 or newer"));
-        }
-        let variables = query::<(String, Option<String>)>(&mut connection, "SHOW GLOBAL VARIABLES").await?;
-        for (name, wanted, advice) in VARIABLES {
-            let value = variables.iter().find(|(found, _)| found == name).and_then(|(_, value)| value.as_deref());
-            if value != Some(wanted) {
-                return Err(Error::setting(
-                    "url",
-                    format!("the server's {name} is {}: {advice}", value.unwrap_or("missing")),
-                ));
-            }
-        }
-        // Each needs one of the two privileges of replication.
-        query::<Row>(&mut connection, "SHOW BINARY LOG STATUS").await?;
-        query::<Row>(&mut connection, "SHOW REPLICAS").await?;
-
-        let folds_case =
-            variables.iter().any(|(name, value)| name == "lower_case_table_names" && value.as_deref() == Some("1"));
-        for name in &tables {
-            let refuse = |why: String| Err(Error::setting("tables", why));
-            let (engine, columns) = describe(&mut connection, Some(&name.schema), &name.table).await?;
-            if columns.is_empty() || folds_case && name.to_string().chars().any(char::is_uppercase) {
-                return refuse(format!("there is no table {name} that the user can see"));
-            }
-            if engine != "InnoDB" {
-                return refuse(format!("{name} has no transactions: run `ALTER TABLE {name} ENGINE = InnoDB`"));
-            }
-            for column in columns {
-                if let Some(Err(why)) = column.charset.as_deref().map(Charset::named) {
-                    return refuse(format!("{name}.{} {why}", column.name));
-                }
-            }
-        }
-        // The server waits for us while Kauri is slow. The lock of a snapshot holds up writers while it waits.
-        let heartbeat = HEARTBEAT.as_nanos();
-        let session =
-            format!("SET net_write_timeout = 600, lock_wait_timeout = 10, @source_heartbeat_period = {heartbeat}");
-        query::<Row>(&mut connection, &session).await?;
-
-        let prefix = settings.text("topic.prefix").to_owned();
-        let server_id = if settings.optional("server.id").is_some() {
-            settings.integer("server.id")
-        } else {
-            let mut hasher = siphasher::sip::SipHasher::new();
-            hasher.write(format!("{} {prefix}", settings.name()).as_bytes());
-            hasher.finish() as u32 | 1 << 30
-        };
-        Ok(Self { connection, server_id, prefix, tables })
-    }
-
-    async fn run(&mut self, sql: &str) -> Result<Vec<Row>> {
-        query(&mut self.connection, sql).await
-    }
-
-    /// The end of the log, and a snapshot at exactly that place if one is wanted.
-    async fn first_position(&mut self, snapshot: bool) -> Result<Position> {
-        if snapshot {
-            self.run("FLUSH TABLES WITH READ LOCK").await?;
-            self.begin_snapshot().await?;
-        }
-        let executed = query::<String>(&mut self.connection, "SELECT @@global.gtid_executed").await?.concat();
-        self.run("UNLOCK TABLES").await?;
-        Ok(Position { gtids: executed.try_into().map_err(Error::fatal)?, rows: BTreeMap::new(), snapshot })
-    }
-
-    async fn begin_snapshot(&mut self) -> Result<()> {
-        self.run("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ").await?;
-        self.run("START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY").await?;
-        // Keeps the tables from being altered until the snapshot ends.
-        for name in self.tables.clone() {
-            self.run(&format!("SELECT 1 FROM {} LIMIT 0", name.quoted('`'))).await?;
-        }
-        Ok(())
-    }
-
-    async fn snapshot(&mut self, position: &Position, output: &mut Output<Position>) -> Result<()> {
-        let origin = Origin { time: capture::now(), coordinates: [Value::Null, Value::Null] };
-        for name in &self.tables {
-            let (_, columns) = describe(&mut self.connection, Some(&name.schema), &name.table).await?;
-            let kinds: Vec<Kind> = columns.iter().map(Kind::described).collect();
-            let fields = columns.iter().zip(&kinds).map(|(column, kind)| Field::new(&*column.name, kind.schema()));
-            let key = (0..columns.len()).filter(|&index| columns[index].is_key).collect();
-            let table = table(&self.prefix, name, fields.collect(), key);
-
-            // The addition removes the zeros of ZEROFILL, which the log does not have.
-            let selected = columns
-                .iter()
-                .map(|column| quoted(&column.name, '`') + if column.data_type == "decimal" { " + 0" } else { "" });
-            let select = format!("SELECT {} FROM {}", selected.collect::<Vec<_>>().join(", "), name.quoted('`'));
-            let mut rows = within(STATEMENT_TIMEOUT, "MySQL", self.connection.exec_iter(select, ())).await?;
-            let mut count = 0_u64;
-            while let Some(row) = within(STATEMENT_TIMEOUT, "a row", rows.next()).await? {
-                let row = kinds.iter().zip(row.unwrap()).map(|(kind, value)| kind.value(value)).collect::<Option<_>>();
-                let row =
-                    row.ok_or_else(|| Error::fatal(format!("a value of {name} does not fit its column's type")))?;
-                output.push(&table, Change::Read(row), &origin);
-                count += 1;
-                if output.is_full() {
-                    output.flush(position.clone()).await;
-                }
-            }
-            tracing::info!(table = %name, rows = count, "read the snapshot of a table");
-        }
-        self.run("COMMIT").await.map(drop)
-    }
-
-    async fn stream(mut self, position: Position, output: Output<Position>) -> Result<Infallible> {
-        let sql = "SELECT id, character_set_name FROM information_schema.collations";
-        let charsets = query::<(u16, String)>(&mut self.connection, sql).await?.into_iter().collect();
-        let sids = position.gtids.sids().map_err(Error::fatal)?;
-        // The set has only the characters of UUIDs, tags and numbers, or it would not have parsed.
-        let sql = format!(
-            "SELECT GTID_SUBSET(@@global.gtid_purged, '{0}'), GTID_SUBSET('{0}', @@global.gtid_executed)",
-            position.gtids
-        );
-        match query::<(bool, bool)>(&mut self.connection, &sql).await?[..] {
-            [(false, _)] => return Err(changes_lost("the server has purged that part of its binary log")),
-            [(_, false)] => {
-                return Err(changes_lost(
-                    "the server lacks transactions that were captured from it; if it is a replica, let it catch up",
-                ));
-            }
-            _ => {}
-        }
-        let request = BinlogStreamRequest::new(self.server_id).with_gtid().with_gtid_set(sids);
-        let mut events =
-            within(STATEMENT_TIMEOUT, "the binary log", self.connection.get_binlog_stream(request)).await?;
-
-        let (mut flushed, mut flushed_at) = (position.clone(), Instant::now());
-        let (prefix, tables) = (self.prefix, self.tables);
-        let mut log = Log { prefix, tables, charsets, layouts: BTreeMap::new(), transaction: None, position, output };
-        loop {
-            let ready = events.next().now_or_never();
-            let is_due = log.output.is_full()
-                || ready.is_none() && !log.output.is_empty()
-                || flushed_at.elapsed() >= HEARTBEAT && flushed != log.position;
-            if is_due {
-                log.output.flush(log.position.clone()).await;
-                (flushed, flushed_at) = (log.position.clone(), Instant::now());
-            }
-            let event = match ready {
-                Some(event) => event.transpose()?,
-                None => within(SILENCE_MAX, "a heartbeat of MySQL", events.next().map(Option::transpose)).await?,
-            };
-            log.handle(&event.ok_or_else(|| Error::retriable("MySQL has ended the binary log's stream"))?).await?;
-        }
-    }
-}
-
-fn table(prefix: &str, name: &TableName, fields: Vec<Field>, key: Vec<usize>) -> Table {
-    let constants = [("connector", "mysql"), ("db", name.schema.as_str())];
-    Table::new(prefix, name, fields, key, &constants, [("gtid", Type::String), ("row", Type::Int64)])
-}
-
-/// Turns the events of the binary log into records and positions.
-struct Log {
-    prefix: String,
-    tables: Vec<TableName>,
+    /// Where the first stream begins.
+    first_gtids: Option<GtidSet>,
+    folds_case: bool,
+    logs_cascades: bool,
+    events: Option<BinlogStream>,
+    heard: Instant,
     charsets: BTreeMap<u16, String>,
     /// By the name of the captured table.
     layouts: BTreeMap<String, Layout>,
     transaction: Option<Transaction>,
     position: Position,
-    output: Output<Position>,
+    /// The transaction of [`Position::last`] is asked for again, and has not come yet.
+    is_repeating: bool,
 }
 
 /// A table as its last TABLE_MAP event describes it.
@@ -308,6 +93,8 @@ struct Transaction {
     gtid: String,
     time: i64,
     kind: TransactionKind,
+    /// It was read to its end before.
+    is_repeated: bool,
     /// The names of captured tables by their ids, which hold only within a transaction.
     tables: BTreeMap<u64, String>,
     /// The rows seen of each table.
@@ -322,39 +109,289 @@ enum TransactionKind {
     Xa,
 }
 
-impl Log {
-    async fn handle(&mut self, event: &Event) -> Result<()> {
+impl Log for MySqlLog {
+    const CLASS: Class = Class {
+        name: "mysql-source",
+        description: "Captures the rows and changes of tables in MySQL 8.4 or newer, in Debezium's envelope, exactly \
+                      once. The server needs `gtid_mode=ON` and `binlog_row_metadata=FULL`, and the user the privileges \
+                      `SELECT`, `REPLICATION SLAVE` and `REPLICATION CLIENT`, and `LOCK TABLES` for tables without a key.",
+        settings: capture::settings![
+            "`mysql://user@host:port/database`. The database may be left out.",
+            Setting::choice(
+                "bigint.unsigned.handling.mode",
+                &["precise", "long"],
+                "A decimal, or an integer that stops its table from 2^63 on."
+            )
+            .default("precise"),
+            Setting::text(
+                "start.gtids",
+                "The transactions that an earlier connector has read. The first stream begins after them, and not at the end."
+            ),
+            Setting::integer(
+                "server.id",
+                1,
+                u32::MAX as i64,
+                "Must differ from that of every replica and other reader of the log. The default is a hash of `name` \
+                 and `topic.prefix`.",
+            ),
+        ],
+        defaults: &[],
+    };
+
+    type Rows = MySqlRows;
+    type Position = Position;
+    type Mark = GtidSet;
+
+    async fn connect(settings: &Settings) -> Result<Self> {
+        let mut rows = MySqlRows::open(settings).await?;
+        let connection = &mut rows.0;
+        // MariaDB's versions begin at 10, but it has no gtid_mode.
+        if connection.server_version() < (8, 4, 0) {
+            return Err(Error::setting("url", "change capture needs MySQL 8.4 or newer"));
+        }
+        let variables = query::<(String, Option<String>)>(connection, "SHOW GLOBAL VARIABLES").await?;
+        let variable =
+            |name: &str| variables.iter().find(|(found, _)| found == name).and_then(|(_, value)| value.as_deref());
+        if let Some((name, _, advice)) = VARIABLES.iter().find(|(name, wanted, _)| variable(name) != Some(wanted)) {
+            return Err(Error::setting(
+                "url",
+                format!("the server's {name} is {}: {advice}", variable(name).unwrap_or("missing")),
+            ));
+        }
+        // A survey needs the other privilege of replication.
+        query::<Row>(connection, "SHOW REPLICAS").await?;
+        let charsets = query(connection, "SELECT id, character_set_name FROM information_schema.collations").await?;
+        let first_gtids = settings.optional("start.gtids").map(|text| GtidSet::try_from(text.to_owned())).transpose();
+        let (events, layouts, transaction, position) = Default::default();
+        Ok(Self {
+            server: Server::new(settings)?,
+            server_id: server_id(settings),
+            first_gtids: first_gtids.map_err(|why| Error::setting("start.gtids", why))?,
+            folds_case: variable("lower_case_table_names") == Some("1"),
+            // The variable exists from 9.6 on.
+            logs_cascades: variable("innodb_native_foreign_keys") == Some("OFF"),
+            charsets: charsets.into_iter().collect(),
+            heard: Instant::now(),
+            is_repeating: false,
+            rows,
+            events,
+            layouts,
+            transaction,
+            position,
+        })
+    }
+
+    fn source_fields(&self) -> SourceFields {
+        SourceFields { connector: "mysql", database: None, coordinates: [("gtid", Type::String), ("row", Type::Int64)] }
+    }
+
+    fn rows(&mut self) -> &mut MySqlRows {
+        &mut self.rows
+    }
+
+    async fn survey(&mut self, tables: &mut Tables, _: bool) -> Result<()> {
+        let status = query::<(String, u64, String, String, String)>(&mut self.rows.0, "SHOW BINARY LOG STATUS").await?;
+        let is_logged = |schema: &str| {
+            let has = |list: &str| list.split(',').any(|it| it == schema);
+            status.iter().all(|(_, _, only, ignored, _)| if only.is_empty() { !has(ignored) } else { has(only) })
+        };
+        let sql = "SELECT constraint_schema, table_name FROM information_schema.referential_constraints
+                   WHERE delete_rule IN ('CASCADE', 'SET NULL') OR update_rule IN ('CASCADE', 'SET NULL')";
+        let cascading =
+            if self.logs_cascades { Vec::new() } else { query::<(String, String)>(&mut self.rows.0, sql).await? };
+        let mut found = Vec::new();
+        for (name, _) in self.rows.list().await?.into_iter().filter(|(name, _)| tables.options.selects(name, false)) {
+            let failure = if !is_logged(&name.schema) {
+                Some("is not in the binary log: remove the server's binlog-do-db or binlog-ignore-db".to_owned())
+            } else if tables.captured().any(|known| *known == name) {
+                None
+            } else {
+                self.obstacle(&name).await?
+            };
+            let warning = cascading.iter().any(|(schema, table)| TableName::new(schema, table) == name).then(|| {
+                "has a cascading foreign key, and MySQL logs those changes only from 9.6 on, without innodb_native_foreign_keys; \
+                 its copies may differ".to_owned()
+            });
+            found
+                .push((name, failure.map(Finding::Failure).or(warning.map(Finding::Warning)).unwrap_or(Finding::Fine)));
+        }
+        tables.survey(found);
+        for name in Vec::from_iter(tables.captured().cloned()) {
+            let text = name.to_string();
+            if !is_logged(&name.schema) {
+                tables.stop(&text, "is not in the binary log");
+            }
+            let is_passed =
+                |view: &mut String| GtidSet::try_from(view.clone()).is_ok_and(|it| self.position.gtids.includes(&it));
+            tables.state(&text).and_then(|state| state.seen.take_if(is_passed));
+        }
+        Ok(())
+    }
+
+    async fn start(&mut self, position: Option<Position>, is_lost: bool) -> Result<()> {
+        let first = self.first_gtids.take().filter(|_| !is_lost);
+        self.position = match (position, first) {
+            (Some(position), _) => position,
+            (None, Some(gtids)) => Position { gtids, ..Position::default() },
+            (None, None) => Position { gtids: self.end().await?, ..Position::default() },
+        };
+        let purged = self.gtids("SELECT @@global.gtid_purged").await?;
+        if !self.position.gtids.includes(&purged) {
+            return Err(changes_lost("the server has purged that part of its binary log"));
+        } else if !self.end().await?.includes(&self.position.gtids) {
+            return Err(changes_lost(
+                "the server lacks transactions that were captured from it; if it is a replica, let it catch up",
+            ));
+        }
+        let mut known = self.position.gtids.clone();
+        if let Some((source, number, _)) = self
+            .position
+            .last
+            .as_ref()
+            .filter(|(source, it, _)| known.has(source, *it, *it) && !purged.has(source, *it, *it))
+        {
+            known.remove(source, *number);
+            self.is_repeating = true;
+        }
+        let mut connection = connect(&self.server).await?;
+        // The server waits for us while Kauri is slow.
+        query::<Row>(
+            &mut connection,
+            &format!("SET net_write_timeout = 600, @source_heartbeat_period = {}", HEARTBEAT.as_nanos()),
+        )
+        .await?;
+        let request =
+            BinlogStreamRequest::new(self.server_id).with_gtid().with_gtid_set(known.sids().map_err(Error::fatal)?);
+        self.events = Some(within(STATEMENT_TIMEOUT, "the binary log", connection.get_binlog_stream(request)).await?);
+        self.heard = Instant::now();
+        Ok(())
+    }
+
+    async fn next(&mut self, tables: &mut Tables, wait: Duration) -> Result<bool> {
+        let events = self.events.as_mut().expect("the stream has begun");
+        let event = match events.next().now_or_never() {
+            None if !wait.is_zero() => timeout(wait, events.next()).await.ok(),
+            event => event,
+        };
+        let Some(event) = event else {
+            let is_silent = !wait.is_zero() && self.heard.elapsed() >= SILENCE_MAX;
+            return if is_silent {
+                Err(Error::retriable("MySQL has sent no heartbeat for a minute"))
+            } else {
+                Ok(false)
+            };
+        };
+        self.heard = Instant::now();
+        self.handle(tables, &event.ok_or_else(|| Error::retriable("MySQL has ended the binary log's stream"))??)
+            .map(|()| true)
+    }
+
+    fn position(&self) -> Position {
+        self.position.clone()
+    }
+
+    fn is_between_transactions(&self) -> bool {
+        self.transaction.is_none() && !self.is_repeating
+    }
+
+    async fn settle(&mut self) -> Result<()> {
+        // The set has only the characters of UUIDs, tags and numbers, or it would not have parsed.
+        self.run(&format!("DO WAIT_FOR_EXECUTED_GTID_SET('{}')", self.position.gtids)).await
+    }
+
+    async fn end(&mut self) -> Result<GtidSet> {
+        self.gtids("SELECT @@global.gtid_executed").await
+    }
+
+    fn has_reached(&mut self, mark: &GtidSet) -> bool {
+        self.position.gtids.includes(mark)
+    }
+
+    /// A view has no GTIDs, so another connection keeps the table's writers out while they are read.
+    async fn begin_view(&mut self, name: &TableName) -> Result<String> {
+        let mut locker = connect(&self.server).await?;
+        let (id, lock) = (locker.id(), format!("LOCK TABLES {} READ", name.quoted('`')));
+        let Ok(locked) = timeout(LOCK_WAIT, query::<Row>(&mut locker, &lock)).await else {
+            self.run(&format!("KILL {id}")).await?;
+            return Err(Error::fatal(
+                "the table has no key, so it is locked for a moment, and an open transaction prevents that",
+            ));
+        };
+        locked?;
+        self.run("START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY").await?;
+        let seen = self.end().await?;
+        query::<Row>(&mut locker, "UNLOCK TABLES").await?;
+        Ok(seen.to_string())
+    }
+
+    async fn end_view(&mut self) -> Result<()> {
+        self.run("ROLLBACK").await
+    }
+}
+
+fn server_id(settings: &Settings) -> u32 {
+    if settings.optional("server.id").is_some() {
+        return settings.integer("server.id");
+    }
+    let mut hasher = siphasher::sip::SipHasher::new();
+    hasher.write(format!("{} {}", settings.name(), settings.text("topic.prefix")).as_bytes());
+    hasher.finish() as u32 | 1 << 30
+}
+
+impl MySqlLog {
+    async fn run(&mut self, sql: &str) -> Result<()> {
+        query::<Row>(&mut self.rows.0, sql).await.map(drop)
+    }
+
+    async fn gtids(&mut self, sql: &str) -> Result<GtidSet> {
+        query::<String>(&mut self.rows.0, sql).await?.concat().try_into().map_err(Error::fatal)
+    }
+
+    /// What keeps a table from being captured. It completes "the table x".
+    async fn obstacle(&mut self, name: &TableName) -> Result<Option<String>> {
+        let (engine, columns) = describe(&mut self.rows.0, Some(&name.schema), &name.table).await?;
+        if engine != "InnoDB" {
+            return Ok(Some(format!("has no transactions: run `ALTER TABLE {name} ENGINE = InnoDB`")));
+        }
+        if let Err(error) = self.run(&format!("SELECT * FROM {} LIMIT 0", name.quoted('`'))).await {
+            return if error.is_retriable() { Err(error) } else { Ok(Some(format!("may not be read: {error}"))) };
+        }
+        Ok(columns.iter().find_map(|column| {
+            Some(format!("has the column {}, which {}", column.name, Charset::named(column.charset.as_ref()?).err()?))
+        }))
+    }
+
+    fn handle(&mut self, tables: &mut Tables, event: &Event) -> Result<()> {
         let malformed = |error| Error::fatal(format!("the binary log has a malformed event: {error}"));
         match event.read_data().map_err(malformed)? {
-            Some(EventData::GtidEvent(gtid)) => {
-                self.finish();
-                self.transaction = Some(Transaction::new(&gtid));
-            }
+            Some(EventData::GtidEvent(gtid)) => self.begin(&gtid)?,
             Some(EventData::XidEvent(_) | EventData::XaPrepareLogEvent(_)) => self.finish(),
-            Some(EventData::QueryEvent(statement)) => self.statement(&statement.query())?,
-            Some(EventData::TableMapEvent(map)) => {
-                let is_it = |name: &&TableName| name.table == map.table_name() && name.schema == map.database_name();
-                let Some(name) = self.tables.iter().find(is_it) else {
-                    self.transaction
-                        .iter_mut()
-                        .for_each(|transaction| drop(transaction.tables.remove(&map.table_id())));
-                    return Ok(());
-                };
-                let text = name.to_string();
-                if self.layouts.get(&text).is_none_or(|layout| layout.event != event.data()) {
-                    let columns =
-                        Columns::new(&map, &self.charsets).map_err(|why| Error::fatal(format!("{name} {why}")))?;
-                    let table = table(&self.prefix, name, columns.fields(), columns.key.clone());
-                    self.layouts.insert(text.clone(), Layout { event: event.data().to_vec(), columns, table });
-                }
-                let transaction =
-                    self.transaction.as_mut().ok_or_else(|| changes_lost("rows were logged without a GTID"))?;
-                transaction.tables.insert(map.table_id(), text);
-            }
-            Some(EventData::RowsEvent(rows)) => self.rows(&rows).await?,
+            Some(EventData::QueryEvent(statement)) => self.statement(tables, &statement.query(), &statement.schema()),
+            Some(EventData::TableMapEvent(map)) => self.map_table(tables, &map, event.data())?,
+            Some(EventData::RowsEvent(rows)) => self.change(tables, &rows),
             Some(EventData::IncidentEvent(_)) => return Err(changes_lost("the server has logged an incident")),
             _ => {}
         }
+        Ok(())
+    }
+
+    fn begin(&mut self, event: &GtidEvent) -> Result<()> {
+        self.finish();
+        let mut transaction = Transaction::new(event);
+        let own = (transaction.source.clone(), transaction.number, event.original_commit_timestamp());
+        match self.position.last.as_ref().filter(|last| (&last.0, last.1) == (&own.0, own.1)) {
+            Some(last) if *last != own => {
+                return Err(changes_lost(
+                    "the server has other transactions than were read from it, as after a restore",
+                ));
+            }
+            Some(_) => transaction.is_repeated = std::mem::take(&mut self.is_repeating),
+            None => {}
+        }
+        if !self.is_repeating {
+            self.position.last = Some(own);
+        }
+        self.transaction = Some(transaction);
         Ok(())
     }
 
@@ -365,38 +402,67 @@ impl Log {
         }
     }
 
-    fn statement(&mut self, sql: &str) -> Result<()> {
-        let Some(transaction) = &mut self.transaction else { return Ok(()) };
-        let begins =
-            |word: &str| sql.trim_start().get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
-        let words = || sql.split(|c: char| !c.is_alphanumeric() && !"_$".contains(c));
-        let named = || self.tables.iter().find(|name| words().any(|word| word == name.table));
-        match transaction.kind {
-            // The second is how `CREATE TABLE .. SELECT` begins.
-            TransactionKind::Statement if sql == "BEGIN" || sql.ends_with(" START TRANSACTION") => {
-                transaction.kind = TransactionKind::Plain;
-            }
-            TransactionKind::Statement if begins("XA START") => transaction.kind = TransactionKind::Xa,
-            TransactionKind::Statement => {
-                if let Some(name) = named().filter(|_| begins("TRUNCATE")) {
-                    tracing::warn!(table = %name, "a table was truncated; its topic gets no deletes for that");
-                }
-                self.finish();
-            }
-            _ if sql == "COMMIT" || sql == "ROLLBACK" => self.finish(),
-            _ if begins("SAVEPOINT") || begins("ROLLBACK") || begins("XA ") => {}
-            _ => {
-                if let Some(name) = named() {
-                    return Err(changes_lost(format!("a session with binlog_format=STATEMENT has used {name}")));
-                }
-            }
+    fn map_table(&mut self, tables: &mut Tables, map: &TableMapEvent<'_>, bytes: &[u8]) -> Result<()> {
+        let name = TableName::new(&map.database_name(), &map.table_name());
+        let text = name.to_string();
+        self.transaction.iter_mut().for_each(|transaction| drop(transaction.tables.remove(&map.table_id())));
+        if tables.state(&text).is_none() || self.transaction.as_ref().is_some_and(|it| it.is_repeated) {
+            return Ok(());
         }
+        if self.layouts.get(&text).is_none_or(|layout| layout.event != bytes) {
+            let Ok(columns) = Columns::new(map, &self.charsets).map_err(|why| tables.stop(&text, why)) else {
+                return Ok(());
+            };
+            let Some(table) = tables.table(&name, (&columns.fields(), &columns.key)) else { return Ok(()) };
+            self.layouts.insert(text.clone(), Layout { event: bytes.to_vec(), columns, table });
+        }
+        let transaction = self.transaction.as_mut().ok_or_else(|| changes_lost("rows were logged without a GTID"))?;
+        transaction.tables.insert(map.table_id(), text);
         Ok(())
     }
 
-    async fn rows(&mut self, event: &RowsEventData<'_>) -> Result<()> {
-        let Some(transaction) = &mut self.transaction else { return Ok(()) };
-        let Some(name) = transaction.tables.get(&event.table_id()) else { return Ok(()) };
+    fn statement(&mut self, tables: &mut Tables, sql: &str, schema: &str) {
+        let Some(transaction) = &mut self.transaction else { return };
+        let begins =
+            |word: &str| sql.trim_start().get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
+        match transaction.kind {
+            // The second is how `CREATE TABLE .. SELECT` begins.
+            TransactionKind::Statement if sql == "BEGIN" || sql.ends_with(" START TRANSACTION") => {
+                return transaction.kind = TransactionKind::Plain;
+            }
+            TransactionKind::Statement if begins("XA START") => return transaction.kind = TransactionKind::Xa,
+            TransactionKind::Statement => {}
+            _ if sql == "COMMIT" || sql == "ROLLBACK" => return self.finish(),
+            _ if begins("SAVEPOINT") || begins("ROLLBACK") || begins("XA ") => return,
+            _ => {}
+        }
+        let (statement, is_alone) = (Statement::new(sql, schema), transaction.kind == TransactionKind::Statement);
+        let effects =
+            tables.captured().filter_map(|name| Some((name.to_string(), statement.effect(name, self.folds_case)?)));
+        for (name, effect) in Vec::from_iter(effects.filter(|_| !transaction.is_repeated)) {
+            let reuses_name = is_alone
+                && tables.state(&name).is_some_and(|state| {
+                    let removed = ["drop", "change", "rename"].into_iter().flat_map(|verb| statement.names_after(verb));
+                    state.former.extend(removed.map(|name| name_hash(&name)));
+                    statement.names_after("add").any(|name| state.former.contains(&name_hash(&name)))
+                });
+            match effect {
+                Effect::Mentions if reuses_name => tables.request(&name, false),
+                _ if !is_alone => tables.stop(&name, "was used by a session with binlog_format=STATEMENT"),
+                Effect::Truncates => tables.truncated(&name, &transaction.origin(0), |view| transaction.is_in(view)),
+                Effect::Fills => tables.request(&name, false),
+                Effect::Replaces(why) => tables.notice(&name, why),
+                Effect::Mentions => {}
+            }
+        }
+        if is_alone {
+            self.finish();
+        }
+    }
+
+    fn change(&mut self, tables: &mut Tables, event: &RowsEventData<'_>) {
+        let Some(transaction) = &mut self.transaction else { return };
+        let Some(name) = transaction.tables.get(&event.table_id()) else { return };
         let (before, after) = (event.columns_before_image(), event.columns_after_image());
         let unreadable = if transaction.kind == TransactionKind::Xa {
             Some("an XA transaction, which is logged before its outcome is known")
@@ -408,40 +474,30 @@ impl Log {
             None
         };
         if let Some(writer) = unreadable {
-            return Err(changes_lost(format!("{name} was changed by {writer}")));
+            return tables.stop(name, format!("was changed by {writer}"));
         }
 
-        let layout = &self.layouts[name];
-        let seen = transaction.rows.entry(name.clone()).or_default();
-        let mut input = ParseBuf(event.rows_data());
+        let (layout, mut input) = (&self.layouts[name], ParseBuf(event.rows_data()));
         while !input.is_empty() {
-            let mut row = || {
-                layout
-                    .columns
-                    .row(&mut input)
-                    .map_err(|column| Error::fatal(format!("the binary log has a malformed value of {name}.{column}")))
-            };
+            let mut row = || layout.columns.row(&mut input);
             let change = match (before, after) {
-                (None, _) => Change::Create(row()?),
-                (_, None) => Change::Delete(row()?),
-                _ => Change::Update { before: Some(row()?), after: row()? },
+                (None, _) => row().map(Change::Create),
+                (_, None) => row().map(Change::Delete),
+                _ => row().and_then(|before| Ok(Change::Update { before: Some(before), after: row()? })),
             };
-            *seen += 1;
+            let change = match change {
+                Ok(change) => change,
+                Err(column) => {
+                    return tables.stop(name, format!("has a malformed value of {column} in the binary log"));
+                }
+            };
+            let seen = *transaction.rows.entry(name.clone()).and_modify(|seen| *seen += 1).or_insert(1);
             let read = self.position.rows.entry(transaction.gtid.clone()).or_default().entry(name.clone()).or_default();
-            if *seen <= *read {
-                continue;
-            }
-            *read = *seen;
-            let origin = Origin {
-                time: transaction.time,
-                coordinates: [transaction.gtid.as_str().into(), (*seen as i64 - 1).into()],
-            };
-            self.output.push(&layout.table, change, &origin);
-            if self.output.is_full() {
-                self.output.flush(self.position.clone()).await;
+            if seen > *read {
+                *read = seen;
+                tables.change(&layout.table, change, &transaction.origin(seen - 1), |view| transaction.is_in(view));
             }
         }
-        Ok(())
     }
 }
 
@@ -458,8 +514,17 @@ impl Transaction {
             number: event.gno(),
             time: (event.immediate_commit_timestamp() / 1000) as i64,
             kind: TransactionKind::Statement,
+            is_repeated: false,
             tables: BTreeMap::new(),
             rows: BTreeMap::new(),
         }
+    }
+
+    fn origin(&self, row: u64) -> Origin {
+        Origin { time: self.time, coordinates: [self.gtid.as_str().into(), row.cast_signed().into()] }
+    }
+
+    fn is_in(&self, gtids: &str) -> bool {
+        GtidSet::try_from(gtids.to_owned()).is_ok_and(|gtids| gtids.has(&self.source, self.number, self.number))
     }
 }

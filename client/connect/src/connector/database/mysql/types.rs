@@ -7,16 +7,16 @@ use mysql_common::binlog::jsonb::{JsonDom, JsonNumber, JsonScalar};
 
 use super::Described;
 use crate::{
-    Schema, Type, Value,
-    connector::{
-        calendar,
-        database::temporal::{self, DAY_MICROS, SECOND_MICROS},
+    Schema, Type, Value, calendar,
+    connector::database::{
+        decimal,
+        temporal::{self, DAY_MICROS, SECOND_MICROS},
     },
 };
 
 /// How the values of a column are read. Times have their number of digits after the point.
 #[derive(Clone, Debug)]
-pub(super) enum Kind {
+pub(in crate::connector::database) enum Kind {
     Integer {
         bytes: u8,
         is_unsigned: bool,
@@ -24,7 +24,8 @@ pub(super) enum Kind {
     Year,
     Float32,
     Float64,
-    Decimal,
+    /// With its precision and scale.
+    Decimal((i32, i32)),
     Text(Charset),
     /// The log leaves out the zeros that fill a `BINARY` column to this length.
     Bytes {
@@ -42,7 +43,7 @@ pub(super) enum Kind {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Charset {
+pub(in crate::connector::database) enum Charset {
     Utf8,
     Latin1,
 }
@@ -83,7 +84,10 @@ impl Kind {
             "year" => Self::Year,
             "float" => Self::Float32,
             "double" => Self::Float64,
-            "decimal" => Self::Decimal,
+            "decimal" => {
+                let mut numbers = column.column_type.split(['(', ',', ')']).filter_map(|part| part.parse().ok());
+                Self::Decimal(numbers.next().zip(numbers.next()).unwrap_or((10, 0)))
+            }
             "enum" => Self::Enum(Vec::new()),
             "set" => Self::Set(Vec::new()),
             "json" => Self::Json,
@@ -107,7 +111,8 @@ impl Kind {
             Self::Year => (Type::Int32, Some("io.debezium.time.Year")),
             Self::Float32 => (Type::Float32, None),
             Self::Float64 => (Type::Float64, None),
-            Self::Decimal | Self::Text(_) => (Type::String, None),
+            Self::Decimal(digits) => return decimal::as_text(Some(*digits)),
+            Self::Text(_) => (Type::String, None),
             Self::Bytes { .. } => (Type::Bytes, None),
             Self::Enum(_) => (Type::String, Some("io.debezium.data.Enum")),
             Self::Set(_) => (Type::String, Some("io.debezium.data.EnumSet")),
@@ -122,6 +127,15 @@ impl Kind {
         Schema { name: name.map(str::to_owned), ..Schema::optional(kind) }
     }
 
+    /// A date with a zero in it is null. In a column that cannot be null it is the start of 1970, as in Debezium.
+    pub(super) fn or_epoch(&self, value: Value, is_nullable: bool) -> Value {
+        match self {
+            _ if is_nullable || !value.is_null() => value,
+            Self::Timestamp(digits) => temporal::zoned_timestamp(0, *digits),
+            _ => Value::Integer(0),
+        }
+    }
+
     /// Converts a value of a result in the binary protocol. `None` if it does not fit the kind.
     pub(super) fn value(&self, value: Sql) -> Option<Value> {
         Some(match (self, value) {
@@ -133,7 +147,7 @@ impl Kind {
             (Self::Float32, Sql::Float(number)) => Value::Float32(number),
             (Self::Float64, Sql::Double(number)) => Value::Float64(number),
             (Self::Text(charset), Sql::Bytes(bytes)) => charset.decode(bytes)?.into(),
-            (Self::Decimal | Self::Enum(_) | Self::Set(_) | Self::Json, Sql::Bytes(bytes)) => {
+            (Self::Decimal(_) | Self::Enum(_) | Self::Set(_) | Self::Json, Sql::Bytes(bytes)) => {
                 String::from_utf8(bytes).ok()?.into()
             }
             (Self::Bytes { length }, Sql::Bytes(mut bytes)) => {

@@ -1,149 +1,239 @@
-//! What the source asks PostgreSQL's catalog: whether tables can be captured, their columns, and the publication.
+//! What the source asks PostgreSQL's catalog: whether tables can be captured, the publication, and the changes that
+//! the log lacks.
 
-use tokio_postgres::{Row, types::ToSql};
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Connection, pgoutput::Column, types::Kind};
+use super::Connection;
 use crate::{
     Error, Result,
-    connector::database::{STATEMENT_TIMEOUT, capture::TableName, quoted, within},
+    connector::database::{
+        TableName,
+        capture::{Finding, Tables, name_hash},
+        quoted,
+    },
 };
 
-/// A table in the setting `tables`.
-pub(super) struct Captured {
-    pub(super) oid: u32,
-    pub(super) name: TableName,
-    is_partitioned: bool,
-}
-
-impl Captured {
-    /// The table after `FROM`, without tables that inherit from it: the log has their rows under their own names.
-    pub(super) fn sql(&self) -> String {
-        format!("{}{}", if self.is_partitioned { "" } else { "ONLY " }, self.name.quoted('"'))
-    }
-}
+/// One row for each table of the OIDs in `$1`.
+const FACTS: &str = "
+    WITH part AS (
+        SELECT c.oid AS root, p.* FROM pg_class c, LATERAL (SELECT c.oid UNION SELECT relid::oid FROM pg_partition_tree(c.oid)) t (id)
+        JOIN pg_class p ON p.oid = t.id WHERE c.oid = ANY ($1)
+    ), attribute AS (
+        SELECT a.*, a.xmin::text::oid AS version, EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p' AND attnum = ANY (conkey)) AS is_key
+        FROM pg_attribute a WHERE attrelid = ANY ($1) AND attnum > 0
+    )
+    SELECT c.oid, relkind = 'p' AS is_partitioned, has_any_column_privilege(c.oid, 'SELECT') AS may_read,
+        pg_has_role(relowner, 'USAGE') AS is_own,
+        (SELECT p.oid::regclass::text FROM part p WHERE root = c.oid AND p.relreplident <> 'f' AND NOT EXISTS (
+            SELECT FROM pg_index WHERE indrelid = p.oid AND indisprimary AND indimmediate AND (p.relreplident = 'd' OR indisreplident))
+         LIMIT 1) AS unidentified,
+        EXISTS (SELECT FROM attribute WHERE attrelid = c.oid AND is_key) OR relreplident = 'i' AS has_index,
+        (SELECT attname::text FROM attribute WHERE attrelid = c.oid AND is_key AND attgenerated <> '' LIMIT 1) AS generated_key,
+        EXISTS (SELECT FROM attribute JOIN pg_type t ON t.oid = atttypid WHERE attrelid = c.oid AND is_key AND typcategory = 'E') AS has_enum_key,
+        (SELECT inhrelid::regclass::text FROM pg_inherits WHERE inhparent = c.oid AND relkind = 'r' AND inhrelid <> ALL ($1) LIMIT 1) AS child,
+        ARRAY(SELECT attname::text FROM attribute WHERE attrelid = c.oid AND attgenerated <> '' AND NOT attisdropped) AS generated,
+        ARRAY(SELECT CASE WHEN NOT attisdropped THEN attname::text END FROM attribute WHERE attrelid = c.oid ORDER BY attnum) AS names,
+        ARRAY(SELECT (is_key::int + 2 * (atttypid IN (20, 21, 23))::int)::oid FROM attribute WHERE attrelid = c.oid ORDER BY attnum) AS flags,
+        ARRAY(SELECT version FROM attribute WHERE attrelid = c.oid ORDER BY attnum) AS versions,
+        ARRAY(SELECT e.oid || enumlabel FROM pg_enum e WHERE enumtypid IN (
+              SELECT unnest(ARRAY[t.oid, typelem, typbasetype]) FROM attribute JOIN pg_type t ON t.oid = atttypid WHERE attrelid = c.oid)) AS labels,
+        ARRAY(SELECT EXISTS (SELECT FROM part p JOIN pg_attribute b ON b.attrelid = p.oid WHERE root = c.oid AND b.attname = a.attname AND b.atthasmissing)
+              FROM attribute a WHERE attrelid = c.oid ORDER BY attnum) AS filled,
+        ARRAY(SELECT p.relfilenode FROM part p WHERE root = c.oid AND p.relkind = 'r' ORDER BY 1) AS files,
+        ARRAY(SELECT p.oid FROM part p JOIN pg_inherits i ON inhrelid = p.oid JOIN pg_type t ON t.oid = p.reltype
+              WHERE root = c.oid AND NOT i.xmin = t.xmin ORDER BY 1) AS attached
+    FROM pg_class c WHERE c.oid = ANY ($1)";
 
 impl Connection {
-    /// Runs a query with a timeout.
-    pub(super) async fn query(&self, sql: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>> {
-        within(STATEMENT_TIMEOUT, "PostgreSQL", self.client.query(sql, parameters)).await
+    /// See [`Log::survey`](crate::connector::database::capture::Log::survey).
+    pub(super) async fn survey(&self, publication: &str, tables: &mut Tables, prepares: bool) -> Result<()> {
+        let mut selected = self.tables().await?;
+        selected.retain(|(_, name, is_partition)| tables.options.selects(name, *is_partition));
+        let facts = self.query(FACTS, &[&Vec::from_iter(selected.iter().map(|(oid, ..)| *oid))]).await?;
+        let (mut published, may_add) = self.publication(publication, &selected, prepares).await?;
+        let (mut found, mut captured, quoted) = (Vec::new(), Vec::new(), quoted(publication, '"'));
+        for (oid, name, _) in selected {
+            let Some(row) = facts.iter().find(|row| row.get::<_, u32>("oid") == oid) else { continue };
+            let (text, is_published) = (name.to_string(), published.contains(&name));
+            if tables
+                .state(&text)
+                .and_then(|state| state.catalog.first())
+                .is_some_and(|old| *old != [oid] || !is_published)
+            {
+                tables.stop(&text, format!("was replaced by another table, or has left the publication {publication}"));
+            }
+            let add = format!("ALTER PUBLICATION {quoted} ADD TABLE {}", from(&name, row.get("is_partitioned")));
+            // Publishing a table without a replica identity would make the application's updates of it fail.
+            let unidentified =
+                row.get::<_, Option<&str>>("unidentified").filter(|_| !is_published || row.get("has_index"));
+            let failure = if !row.get::<_, bool>("may_read") {
+                Some("may not be read by the user: grant SELECT on it".to_owned())
+            } else if let Some(table) = unidentified {
+                Some(format!(
+                    "has rows that the log cannot identify: give it a primary key that is its replica identity, or run \
+                     `ALTER TABLE {table} REPLICA IDENTITY FULL`"
+                ))
+            } else if let Some(column) = row.get::<_, Option<&str>>("generated_key") {
+                Some(format!(
+                    "has the generated column {column} in its primary key, and the log lacks that: give it another key"
+                ))
+            } else if !(is_published || may_add && row.get("is_own")) {
+                Some(format!(
+                    "is not published. Have its owner run `{add}`, after `CREATE PUBLICATION {quoted} WITH (publish_via_partition_root)` if there is none"
+                ))
+            } else if !is_published && prepares {
+                let added = self.query(&add, &[]).await;
+                published = self.publication(publication, &[], false).await?.0;
+                match added {
+                    Err(error) if error.is_retriable() => return Err(error),
+                    Err(error) => Some(format!("cannot be published: {error}. Have its owner run `{add}`")),
+                    Ok(_) => (!published.contains(&name)).then(|| {
+                        format!("is not published by {quoted}: partitions are published through their root table, with publish_via_partition_root")
+                    }),
+                }
+            } else {
+                None
+            };
+            let child = row.get::<_, Option<&str>>("child");
+            let warning = child.map(|child| {
+                format!("has the child {child}, whose rows are captured only under its own name: add it to `tables`")
+            });
+            let generated: Vec<&str> = row.get("generated");
+            tables.unlogged.extend(generated.iter().map(|column| format!("{name}.{column}")));
+            let warning = warning.or(generated.into_iter().find(|column| !tables.options.excludes(&name, column)).map(|column| {
+                format!("has the generated column {column}, which the log lacks: name it in column.exclude.list if its records need not have it")
+            }));
+            captured.extend(failure.is_none().then_some((text, row)));
+            found
+                .push((name, failure.map(Finding::Failure).or(warning.map(Finding::Warning)).unwrap_or(Finding::Fine)));
+        }
+        tables.survey(found);
+        // A new row filter or column list gives a table another row there.
+        let sql = "SELECT coalesce(prrelid, 0), p.xmin::text::oid, coalesce(r.oid, 0) FROM pg_publication p
+                   LEFT JOIN pg_publication_rel r ON prpubid = p.oid WHERE pubname = $1";
+        let rows = self.query(sql, &[&publication]).await?;
+        let entries: BTreeMap<u32, u32> = rows.iter().map(|row| (row.get(0), row.get(2))).collect();
+        for (name, row) in captured {
+            let entry = entries.get(&row.get("oid")).copied().unwrap_or(0);
+            compare(tables, &name, row, vec![rows.first().map_or(0, |row| row.get(1)), entry]);
+        }
+        Ok(())
     }
 
-    /// Finds the tables, and names what keeps the server or a table from being captured. It changes nothing.
-    pub(super) async fn find(&self, names: Vec<TableName>) -> Result<Vec<Captured>> {
-        let sql = "SELECT current_setting('server_version_num')::int, current_setting('wal_level')";
-        let server = &self.query(sql, &[]).await?[0];
-        if server.get::<_, i32>(0) < 150_000 {
-            return Err(Error::setting("url", "change capture needs PostgreSQL 15 or newer"));
-        }
-        if let level @ ("minimal" | "replica") = server.get(1) {
-            let advice = "run `ALTER SYSTEM SET wal_level = logical` and restart PostgreSQL";
-            return Err(Error::setting("url", format!("the server's wal_level is {level}: {advice}")));
-        }
-
-        let mut tables = Vec::new();
-        for name in names {
-            // Publishing a table without a replica identity would make the application's updates of it fail.
-            let sql = "SELECT c.oid, relkind = 'p', has_any_column_privilege(c.oid, 'SELECT'), (
-                           SELECT p.oid::regclass::text FROM pg_class p
-                           WHERE (p.oid = c.oid OR p.oid IN (SELECT relid FROM pg_partition_tree(c.oid)))
-                             AND p.relreplident <> 'f' AND NOT EXISTS (
-                               SELECT FROM pg_index WHERE indrelid = p.oid AND indisprimary AND indimmediate
-                                  AND (p.relreplident = 'd' OR indisreplident))
-                           LIMIT 1)
-                       FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-                       WHERE nspname = $1 AND relname = $2 AND relkind IN ('r', 'p') AND relpersistence = 'p'";
-            let refuse = |why: String| Err(Error::setting("tables", why));
-            let Some(row) = self.query(sql, &[&name.schema, &name.table]).await?.pop() else {
-                return refuse(format!("there is no logged table {name}"));
-            };
-            if !row.get::<_, bool>(2) {
-                return refuse(format!("the user may not read {name}: grant SELECT on it"));
-            }
-            if let Some(table) = row.get::<_, Option<&str>>(3) {
-                return refuse(format!(
-                    "the log cannot identify the rows of {name}: give it a primary key that is its replica identity, \
-                     or run `ALTER TABLE {table} REPLICA IDENTITY FULL`"
+    /// The tables that the publication has, and whether the user may add some. With `creates`, it exists afterwards.
+    async fn publication(
+        &self,
+        publication: &str,
+        selected: &[(u32, TableName, bool)],
+        creates: bool,
+    ) -> Result<(BTreeSet<TableName>, bool)> {
+        let sql = "SELECT pubinsert AND pubupdate AND pubdelete AND pubtruncate, pg_has_role(pubowner, 'USAGE') FROM pg_publication WHERE pubname = $1";
+        let may_add = match self.query(sql, &[&publication]).await?.pop() {
+            Some(row) if row.get(0) => row.get(1),
+            Some(_) => {
+                return Err(Error::setting(
+                    "publication.name",
+                    "it must publish inserts, updates, deletes and truncations",
                 ));
             }
-            tables.push(Captured { oid: row.get(0), name, is_partitioned: row.get(1) });
-        }
-        Ok(tables)
-    }
-
-    /// Creates the publication if there is none, and adds the tables that it lacks. Returns their names.
-    pub(super) async fn publish(&self, publication: &str, tables: &[Captured]) -> Result<Vec<String>> {
-        let name = quoted(publication, '"');
-        let sql = "SELECT pubinsert AND pubupdate AND pubdelete FROM pg_publication WHERE pubname = $1";
-        match self.query(sql, &[&publication]).await?.pop() {
             None => {
-                self.query(&format!("CREATE PUBLICATION {name} WITH (publish_via_partition_root)"), &[]).await?;
+                let create = |tables| {
+                    format!("CREATE PUBLICATION {}{tables} WITH (publish_via_partition_root)", quoted(publication, '"'))
+                };
+                if !self.query("SELECT has_database_privilege(current_database(), 'CREATE')", &[]).await?[0]
+                    .get::<_, bool>(0)
+                {
+                    let names = Vec::from_iter(selected.iter().map(|(_, name, _)| name.quoted('"'))).join(", ");
+                    let statement = create(format!(" FOR TABLE {names}"));
+                    return Err(Error::setting(
+                        "publication.name",
+                        format!("the user may not create it. Have the tables' owner run `{statement}`"),
+                    ));
+                } else if creates {
+                    self.query(&create(String::new()), &[]).await?;
+                }
+                true
             }
-            Some(row) if row.get(0) => {}
-            Some(_) => return Err(Error::setting("publication.name", "it must publish inserts, updates and deletes")),
+        };
+        let rows = self
+            .query("SELECT schemaname, tablename FROM pg_publication_tables WHERE pubname = $1", &[&publication])
+            .await?;
+        Ok((rows.iter().map(|row| TableName::new(row.get(0), row.get(1))).collect(), may_add))
+    }
+}
+
+/// The table after `FROM`, without tables that inherit from it: the log has their rows under their own names.
+pub(super) fn from(name: &TableName, is_partitioned: bool) -> String {
+    format!("{}{}", if is_partitioned { "" } else { "ONLY " }, name.quoted('"'))
+}
+
+/// Notices the statements that change rows without logging them, by their traces in a row of [`FACTS`].
+fn compare(tables: &mut Tables, name: &str, row: &tokio_postgres::Row, publication: Vec<u32>) {
+    const KEY: u32 = 1;
+    const INTEGER: u32 = 2;
+    let (names, flags, filled): (Vec<Option<&str>>, Vec<u32>, Vec<bool>) =
+        (row.get("names"), row.get("flags"), row.get("filled"));
+    // Each has the hash of its name above its two flags. A dropped column is 0.
+    let columns = Vec::from_iter(
+        names.iter().zip(flags).map(|(name, flags)| name.map_or(0, |name| name_hash(name) << 2 | flags)),
+    );
+    let labels = Vec::from_iter(BTreeSet::from_iter(row.get::<_, Vec<&str>>("labels").into_iter().map(name_hash)));
+    let new = [
+        vec![row.get("oid")],
+        columns,
+        row.get("versions"),
+        labels,
+        row.get("files"),
+        row.get("attached"),
+        publication,
+    ];
+    let Some(state) = tables.state(name) else { return };
+    let old = std::mem::replace(&mut state.catalog, new.to_vec());
+    let [_, columns, versions, labels, files, attached, publication] = &new;
+    let [_, old_columns, old_versions, old_labels, old_files, old_attached, old_publication] = &old[..] else { return };
+    let is_rewritten = old_files.iter().any(|file| !files.contains(file));
+    let is_gone = |at: &usize| old_columns.get(*at).map_or(columns[*at] == 0, |old| old >> 2 != columns[*at] >> 2);
+    state.former.extend((0..columns.len()).filter(is_gone).map(|at| old_columns.get(at).map_or(0, |old| old >> 2)));
+    let has_lost_label = old_labels.iter().any(|label| !labels.contains(label));
+
+    let (mut has_other_values, mut has_other_keys, mut has_wider_key) = (has_lost_label, false, false);
+    for (at, &column) in columns.iter().enumerate().filter(|(_, column)| **column != 0) {
+        let Some(&old) = old_columns.get(at) else {
+            has_other_values |=
+                filled[at] || is_rewritten || state.former.contains(&(column >> 2)) || state.former.contains(&0);
+            continue;
+        };
+        has_other_values |= old & !INTEGER != column & !INTEGER;
+        // Nothing tells whether `ALTER .. TYPE` had a `USING`.
+        match (is_rewritten && old_versions[at] != versions[at], column & KEY != 0, old & column & INTEGER != 0) {
+            (false, ..) => {}
+            (true, false, _) => has_other_values = true,
+            (true, true, false) => has_other_keys = true,
+            (true, true, true) => has_wider_key = true,
         }
-        let mut added = Vec::new();
-        for table in tables {
-            if self.published(publication, table).await?.is_some() {
-                continue;
-            }
-            let statement = format!("ALTER PUBLICATION {name} ADD TABLE {}", table.sql());
-            let refused = |error| match error {
-                Error::Fatal { .. } => Error::fatal(format!("{error}. Have the table's owner run `{statement}`")),
-                Error::Retriable { .. } => error,
-            };
-            self.query(&statement, &[]).await.map_err(refused)?;
-            if self.published(publication, table).await?.is_none() {
-                let why = "partitions are published through their root table, with publish_via_partition_root";
-                return Err(Error::setting("tables", format!("{name} does not publish {}: {why}", table.name)));
-            }
-            added.push(table.name.to_string());
-        }
-        Ok(added)
     }
-
-    /// The first of these names whose table has another OID now, or is not published. A dropped table passes.
-    pub(super) async fn first_lost(&self, publication: &str, tables: Vec<(&TableName, u32)>) -> Result<Option<String>> {
-        let sql = "SELECT nspname || '.' || relname FROM unnest($2::text[], $3::text[], $4::oid[]) AS known (s, t, id)
-                   JOIN pg_namespace n ON nspname = s JOIN pg_class c ON relnamespace = n.oid AND relname = t
-                   WHERE c.oid <> id OR (nspname, relname) NOT IN (
-                       SELECT schemaname, tablename FROM pg_publication_tables WHERE pubname = $1)";
-        let (schemas, (names, oids)): (Vec<_>, (Vec<_>, Vec<_>)) =
-            tables.into_iter().map(|(name, oid)| (&name.schema, (&name.table, oid))).unzip();
-        Ok(self.query(sql, &[&publication, &schemas, &names, &oids]).await?.first().map(|row| row.get(0)))
+    if has_other_keys {
+        tables.rekeyed(name);
+    } else if has_other_values {
+        tracing::info!(table = name, "a change of its columns has changed the rows of a table, which gets a snapshot");
+        tables.request(name, false);
     }
-
-    /// The columns that the log has of a table, and the condition that its rows meet.
-    ///
-    /// A deferrable primary key is no key: two rows can share it for a moment, so a tombstone could delete a live row.
-    pub(super) async fn published(&self, publication: &str, table: &Captured) -> Result<Option<(Vec<Column>, String)>> {
-        let sql = "SELECT attname, atttypid, atttypmod, coalesce(rowfilter, 'true'),
-                          EXISTS (SELECT FROM pg_constraint WHERE conrelid = $4 AND contype = 'p'
-                                  AND NOT condeferrable AND attnum = ANY (conkey))
-                   FROM pg_publication_tables JOIN pg_attribute ON attrelid = $4 AND attname = ANY (attnames)
-                   WHERE pubname = $1 AND schemaname = $2 AND tablename = $3 AND attgenerated = '' ORDER BY attnum";
-        let rows = self.query(sql, &[&publication, &table.name.schema, &table.name.table, &table.oid]).await?;
-        let columns = rows.iter().map(|row| Column {
-            name: row.get(0),
-            type_oid: row.get(1),
-            type_modifier: row.get(2),
-            is_key: row.get(4),
-        });
-        Ok(rows.first().map(|row| (columns.collect(), row.get(3))))
-    }
-
-    /// A domain is read as its base type. A type that has been dropped since is text.
-    pub(super) async fn kind(&self, column: &Column) -> Result<Kind> {
-        let (mut oid, mut modifier) = (column.type_oid, column.type_modifier);
-        loop {
-            if let Some(kind) = Kind::built_in(oid, modifier) {
-                return Ok(kind);
-            }
-            let sql = "SELECT typtype::text, typbasetype, typtypmod FROM pg_type WHERE oid = $1";
-            match self.query(sql, &[&oid]).await?.pop() {
-                Some(row) if row.get::<_, &str>(0) == "d" => (oid, modifier) = (row.get(1), row.get(2)),
-                Some(row) if row.get::<_, &str>(0) == "e" => return Ok(Kind::ENUM),
-                _ => return Ok(Kind::Text(None)),
-            }
+    let is_attached = attached.iter().any(|oid| !old_attached.contains(oid));
+    for (has_happened, what) in [
+        (has_lost_label && row.get("has_enum_key"), "has an enum in its key, and a value of an enum was renamed"),
+        (
+            row.get("is_partitioned") && is_rewritten && !has_other_values,
+            "has a partition that was dropped, detached, truncated or rewritten",
+        ),
+        (
+            has_wider_key,
+            "has another type of integer as its key. That does no harm without USING, which leaves no trace",
+        ),
+        (is_attached, "has a partition that was attached with its rows"),
+        (publication != old_publication, "is in a publication that was altered"),
+    ] {
+        if has_happened {
+            tables.notice(name, what);
         }
     }
 }

@@ -5,6 +5,7 @@
 mod catalog;
 mod pgoutput;
 mod replication;
+mod rows;
 mod sink;
 mod source;
 mod types;
@@ -16,15 +17,24 @@ use tokio::{
     net::TcpStream,
     task::AbortHandle,
 };
-use tokio_postgres::{Client, Config, NoTls, config::SslMode};
+use tokio_postgres::{Client, Config, NoTls, Row, config::SslMode, types::ToSql};
 use tokio_rustls::{
     TlsConnector,
-    rustls::{ClientConfig, RootCertStore, pki_types::ServerName},
+    rustls::{
+        self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+        client::{
+            danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+            verify_server_cert_signed_by_trust_anchor, verify_server_name,
+        },
+        crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature},
+        pki_types::{CertificateDer, ServerName, UnixTime},
+        server::ParsedCertificate,
+    },
 };
 
-pub(super) use self::sink::PostgresDatabase;
-pub(crate) use self::source::PostgresSource;
-use super::{CONNECT_TIMEOUT, Server, within};
+pub(crate) use self::source::PostgresLog;
+pub(super) use self::{rows::PostgresRows, sink::PostgresDatabase, source::publication_name};
+use super::{CONNECT_TIMEOUT, STATEMENT_TIMEOUT, Server, within};
 use crate::{Error, Result};
 
 pub(super) const SCHEMES: [&str; 2] = ["postgres", "postgresql"];
@@ -55,6 +65,16 @@ impl Connection {
         })
         .await
     }
+
+    /// Runs a query with a timeout.
+    async fn query(&self, sql: &str, parameters: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>> {
+        within(STATEMENT_TIMEOUT, "PostgreSQL", self.client.query(sql, parameters)).await
+    }
+
+    /// Runs statements without parameters, with a timeout.
+    async fn run(&self, sql: &str) -> Result<()> {
+        within(STATEMENT_TIMEOUT, "PostgreSQL", self.client.batch_execute(sql)).await
+    }
 }
 
 impl Drop for Connection {
@@ -71,26 +91,89 @@ async fn socket(server: &Server) -> Result<Box<dyn Socket>> {
     let unreachable = |error| Error::retriable(format!("cannot reach PostgreSQL at {host}:{port}: {error}"));
     let mut socket = TcpStream::connect((host, port)).await.map_err(unreachable)?;
     socket.set_nodelay(true).map_err(unreachable)?;
-    let Some(authorities) = &server.tls else { return Ok(Box::new(socket)) };
+    let Some(tls) = &server.tls else { return Ok(Box::new(socket)) };
 
     let mut request = bytes::BytesMut::new();
     postgres_protocol::message::frontend::ssl_request(&mut request);
     socket.write_all(&request).await.map_err(unreachable)?;
     if socket.read_u8().await.map_err(unreachable)? != b'S' {
-        return Err(Error::setting("tls", "the server has no TLS: turn `ssl` on there, or set this to false"));
+        let refusal = Error::setting("sslmode", "the server has no TLS: turn `ssl` on there, or set this to `disable`");
+        return if tls.is_optional { Ok(Box::new(socket)) } else { Err(refusal) };
     }
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(authorities.iter().cloned());
+    let roots = tls.authorities.as_ref().map(|authorities| {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(authorities.iter().cloned());
+        roots
+    });
+    let (verifies_name, algorithms) = (tls.verifies_name, crate::tls_provider().signature_verification_algorithms);
     let config = ClientConfig::builder_with_provider(crate::tls_provider())
         .with_safe_default_protocol_versions()
         .expect("the provider supports the default versions")
-        .with_root_certificates(roots)
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(Verifier { roots, verifies_name, algorithms }))
         .with_no_client_auth();
     let name = ServerName::try_from(host.to_owned()).map_err(|error| Error::setting("url", error))?;
     match TlsConnector::from(Arc::new(config)).connect(name, socket).await {
         Ok(socket) => Ok(Box::new(socket)),
         Err(error) if error.kind() == std::io::ErrorKind::InvalidData => Err(Error::setting("tls.ca", error)),
         Err(error) => Err(unreachable(error)),
+    }
+}
+
+/// Verifies as much of a certificate as `sslmode` says.
+#[derive(Debug)]
+struct Verifier {
+    roots: Option<RootCertStore>,
+    verifies_name: bool,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+type Verified<T = HandshakeSignatureValid> = Result<T, rustls::Error>;
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Verified<ServerCertVerified> {
+        if let Some(roots) = &self.roots {
+            let own = ParsedCertificate::try_from(own)?;
+            verify_server_cert_signed_by_trust_anchor(&own, roots, others, now, self.algorithms.all)?;
+            if self.verifies_name {
+                verify_server_name(&own, name)?;
+            }
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        own: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Verified {
+        // Without roots the signature proves nothing, and the certificate of PostgreSQL's manual is too old to be parsed.
+        self.roots.as_ref().map_or(Ok(HandshakeSignatureValid::assertion()), |_| {
+            verify_tls12_signature(message, own, signed, &self.algorithms)
+        })
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        own: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Verified {
+        self.roots.as_ref().map_or(Ok(HandshakeSignatureValid::assertion()), |_| {
+            verify_tls13_signature(message, own, signed, &self.algorithms)
+        })
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
     }
 }
 

@@ -24,7 +24,7 @@ pub(super) enum Message<'a> {
         end: u64,
     },
     /// Precedes the first row of a table, and the first after its columns have changed.
-    Relation(Relation<'a>),
+    Relation(Relation),
     /// An insert has only `after`, and a delete only `before`. An update may lack `before`.
     Row {
         lsn: u64,
@@ -34,6 +34,7 @@ pub(super) enum Message<'a> {
         after: Option<Vec<Cell<'a>>>,
     },
     Truncate {
+        lsn: u64,
         relations: Vec<u32>,
     },
     /// Origins and names of types.
@@ -41,10 +42,10 @@ pub(super) enum Message<'a> {
 }
 
 #[derive(Debug)]
-pub(super) struct Relation<'a> {
+pub(super) struct Relation {
     pub(super) oid: u32,
-    pub(super) schema: &'a str,
-    pub(super) table: &'a str,
+    pub(super) schema: String,
+    pub(super) table: String,
     /// `pg_class.relreplident`.
     pub(super) identity: u8,
     pub(super) columns: Vec<Column>,
@@ -83,7 +84,8 @@ pub(super) fn parse(mut input: &[u8]) -> Option<Message<'_>> {
         },
         b'C' => Message::Commit { end: input.get(9..)?.try_get_u64().ok()? },
         b'R' => {
-            let (oid, schema, table) = (input.try_get_u32().ok()?, string(input)?, string(input)?);
+            let (oid, schema, table) =
+                (input.try_get_u32().ok()?, string(input)?.to_owned(), string(input)?.to_owned());
             let identity = input.try_get_u8().ok()?;
             let columns = (0..input.try_get_u16().ok()?).map(|_| {
                 let (is_key, name) = (input.try_get_u8().ok()? & 1 == 1, string(input)?.to_owned());
@@ -101,7 +103,7 @@ pub(super) fn parse(mut input: &[u8]) -> Option<Message<'_>> {
         }
         b'T' => {
             let relations = input.get(5..)?.as_chunks().0.iter().map(|&oid| u32::from_be_bytes(oid));
-            Message::Truncate { relations: relations.collect() }
+            Message::Truncate { lsn, relations: relations.collect() }
         }
         b'O' | b'Y' => Message::Other,
         _ => return None,

@@ -2,7 +2,7 @@
 //!
 //! It reads from the socket only when asked to, so a large transaction waits in the server and not in our memory.
 
-use std::io;
+use std::{io, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use postgres_protocol::{
@@ -15,7 +15,12 @@ use postgres_protocol::{
         frontend,
     },
 };
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf},
+    sync::watch,
+    task::JoinSet,
+    time::timeout,
+};
 use tokio_postgres::fallible_iterator::FallibleIterator;
 
 use super::{CONNECT_TIMEOUT, SESSION, Server, Socket, server_error, socket, within};
@@ -24,16 +29,24 @@ use crate::{Error, Result};
 /// The one message that postgres-protocol does not know.
 const COPY_BOTH_RESPONSE: u8 = b'W';
 const READ_BYTES: usize = 64 << 10;
+/// How often the slot hears from us.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Replication {
-    socket: Box<dyn Socket>,
+    reader: ReadHalf<Box<dyn Socket>>,
+    /// `None` once the stream has begun. A task then reports, so the server does not give up while nothing is read.
+    writer: Option<WriteHalf<Box<dyn Socket>>>,
+    reporter: JoinSet<()>,
+    confirmed: watch::Sender<u64>,
     input: BytesMut,
 }
 
 impl Replication {
     pub(super) async fn open(server: &Server) -> Result<Self> {
         within(CONNECT_TIMEOUT, "a replication connection to PostgreSQL", async {
-            let mut connection = Self { socket: socket(server).await?, input: BytesMut::new() };
+            let ((reader, writer), (reporter, confirmed, input)) =
+                (tokio::io::split(socket(server).await?), Default::default());
+            let mut connection = Self { reader, writer: Some(writer), reporter, confirmed, input };
             connection.log_in(server).await?;
             connection.command(&format!("{SESSION}; SET idle_in_transaction_session_timeout = 0")).await?;
             Ok::<_, Error>(connection)
@@ -41,22 +54,35 @@ impl Replication {
         .await
     }
 
-    /// Runs a command, and returns the values of its rows. After `START_REPLICATION`, [`Self::next`] has the stream.
-    pub(super) async fn command(&mut self, command: &str) -> Result<Vec<String>> {
+    pub(super) async fn command(&mut self, command: &str) -> Result<()> {
         self.send(|out| frontend::query(command, out)).await?;
-        let mut values = Vec::new();
-        loop {
-            match self.receive().await? {
-                None | Some(Message::ReadyForQuery(_)) => return Ok(values),
-                Some(Message::DataRow(row)) => {
-                    for range in row.ranges().iterator() {
-                        let value = &row.buffer()[range.map_err(broken)?.unwrap_or_default()];
-                        values.push(String::from_utf8_lossy(value).into_owned());
-                    }
+        while !matches!(self.receive().await?, None | Some(Message::ReadyForQuery(_))) {}
+        Ok(())
+    }
+
+    /// Runs `START_REPLICATION`. [`Self::next`] then has the stream.
+    pub(super) async fn start(&mut self, command: &str) -> Result<()> {
+        self.command(command).await?;
+        let (mut writer, mut confirmed) =
+            (self.writer.take().expect("a stream begins once"), self.confirmed.subscribe());
+        self.reporter.spawn(async move {
+            loop {
+                let (mut update, mut message) = (vec![b'r'], BytesMut::new());
+                // Written, flushed and applied; then our clock, which only feeds statistics; and the wish for a keepalive.
+                [[*confirmed.borrow_and_update(); 3].as_slice(), &[0]]
+                    .concat()
+                    .into_iter()
+                    .for_each(|it| update.put_u64(it));
+                update.push(1);
+                frontend::CopyData::new(&update[..]).expect("the report is short").write(&mut message);
+                // The reader notices a broken connection.
+                if writer.write_all(&message).await.is_err() || writer.flush().await.is_err() {
+                    return;
                 }
-                Some(_) => {}
+                timeout(REPORT_INTERVAL, confirmed.changed()).await.ok();
             }
-        }
+        });
+        Ok(())
     }
 
     /// The next message of the stream. It is cancel safe.
@@ -70,15 +96,14 @@ impl Replication {
         }
     }
 
-    /// Lets the slot forget the transactions that committed before `confirmed`, and asks for a keepalive.
-    pub(super) async fn report(&mut self, confirmed: u64) -> Result<()> {
-        let mut update = vec![b'r'];
-        // Written, flushed and applied; then our clock, which only feeds statistics.
-        for number in [confirmed, confirmed, confirmed, 0] {
-            update.put_u64(number);
-        }
-        update.push(1);
-        self.send(|out| frontend::CopyData::new(&update[..]).map(|data| data.write(out))).await
+    /// Lets the slot forget the transactions that committed before this LSN.
+    pub(super) fn confirm(&self, lsn: u64) {
+        self.confirmed.send_if_modified(|confirmed| std::mem::replace(confirmed, lsn) != lsn);
+    }
+
+    /// Asks for a keepalive at once.
+    pub(super) fn ask(&self) {
+        self.confirmed.send_modify(|_| ());
     }
 
     async fn log_in(&mut self, server: &Server) -> Result<()> {
@@ -127,8 +152,9 @@ impl Replication {
     async fn send(&mut self, write: impl FnOnce(&mut BytesMut) -> io::Result<()>) -> Result<()> {
         let mut message = BytesMut::new();
         write(&mut message).map_err(Error::fatal)?;
-        self.socket.write_all(&message).await.map_err(broken)?;
-        self.socket.flush().await.map_err(broken)
+        let writer = self.writer.as_mut().expect("commands precede the stream");
+        writer.write_all(&message).await.map_err(broken)?;
+        writer.flush().await.map_err(broken)
     }
 
     /// The next message that is no error. `None` is [`COPY_BOTH_RESPONSE`].
@@ -150,7 +176,7 @@ impl Replication {
                 }
                 _ => self.input.reserve(READ_BYTES),
             }
-            if self.socket.read_buf(&mut self.input).await.map_err(broken)? == 0 {
+            if self.reader.read_buf(&mut self.input).await.map_err(broken)? == 0 {
                 return Err(Error::retriable("PostgreSQL has closed the replication connection"));
             }
         }

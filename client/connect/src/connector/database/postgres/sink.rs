@@ -12,8 +12,10 @@ use super::Connection;
 use crate::{
     Result,
     connector::database::{
-        Server,
-        sink::{Column, ColumnKind, Database, Failure, POSITIONS, Parameter, STATEMENTS_MAX},
+        Server, quoted,
+        sink::{
+            Column, ColumnKind, ColumnType, Database, Described, Failure, Limit, POSITIONS, Parameter, STATEMENTS_MAX,
+        },
     },
 };
 
@@ -52,43 +54,120 @@ impl Database for PostgresDatabase {
     const ROLLBACK: &str = "ROLLBACK";
     const BEFORE_VALUES: &str = "OVERRIDING SYSTEM VALUE";
     const TABLE_OPTIONS: &str = "";
+    const IGNORE_FOREIGN_KEYS: &str = "SET session_replication_role = replica";
 
-    fn placeholder(number: usize, _kind: ColumnKind) -> String {
+    fn placeholder(number: usize, _kind: &ColumnKind) -> String {
         format!("${number}")
     }
 
-    fn on_conflict(_table: &str, key: &[String], others: &[String]) -> String {
-        let assignments: Vec<String> = others.iter().map(|name| format!("{name} = excluded.{name}")).collect();
-        let action =
-            if others.is_empty() { "NOTHING".to_owned() } else { format!("UPDATE SET {}", assignments.join(", ")) };
-        format!("ON CONFLICT ({}) DO {action}", key.join(", "))
+    fn on_conflict(table: &str, key: &[&Column], others: &[&Column]) -> String {
+        let names = |columns: &[&Column]| Vec::from_iter(columns.iter().map(|column| quoted(&column.name, '"')));
+        let folding = Vec::from_iter(key.iter().copied().filter(|column| column.folds));
+        let assignments = Vec::from_iter(
+            names(&[others, &folding].concat()).into_iter().map(|name| format!("{name} = excluded.{name}")),
+        );
+        let same = String::from_iter(
+            names(&folding)
+                .iter()
+                .map(|name| format!(" AND {table}.{name}::text COLLATE \"C\" = excluded.{name}::text")),
+        );
+        let action = if assignments.is_empty() {
+            "NOTHING".to_owned()
+        } else {
+            format!("UPDATE SET {} WHERE true{same}", assignments.join(", "))
+        };
+        format!("ON CONFLICT ({}) DO {action}", names(key).join(", "))
     }
 
-    async fn columns(&mut self, table: &str) -> Result<Vec<Column>> {
+    fn one_row(from: &str, condition: &str) -> String {
+        format!("(tableoid, ctid) = (SELECT tableoid, ctid FROM {from} WHERE {condition} LIMIT 1)")
+    }
+
+    fn type_name(kind: &ColumnType, is_key: bool) -> String {
+        let name = match kind {
+            ColumnType::Boolean => "boolean",
+            ColumnType::SmallInt => "smallint",
+            ColumnType::Integer => "integer",
+            ColumnType::BigInt | ColumnType::Bits => "bigint",
+            ColumnType::Real => "real",
+            ColumnType::Double => "double precision",
+            ColumnType::Decimal(Some(precision @ 1..=1000), Some(scale)) => {
+                return format!("numeric({precision}, {scale})");
+            }
+            ColumnType::Decimal(..) => "numeric",
+            ColumnType::Text => "text",
+            ColumnType::Uuid => "uuid",
+            ColumnType::Json if is_key => "jsonb",
+            // It keeps the text as it is.
+            ColumnType::Json => "json",
+            ColumnType::Bytes => "bytea",
+            ColumnType::Date => "date",
+            ColumnType::Time => "time",
+            ColumnType::ZonedTime => "timetz",
+            ColumnType::Interval => "interval",
+            ColumnType::Timestamp => "timestamp",
+            ColumnType::ZonedTimestamp => "timestamptz",
+            ColumnType::Array(items) => return Self::type_name(items, is_key) + "[]",
+        };
+        name.to_owned()
+    }
+
+    fn retype(column: &Column, type_name: &str) -> Option<String> {
+        Some(format!("ALTER COLUMN {} TYPE {type_name}", quoted(&column.name, '"')))
+    }
+
+    async fn describe(&mut self, table: &str) -> Result<Described> {
         // A prepared statement keeps the types that its parameters had.
         self.statements.clear();
-        let sql = "SELECT attname, coalesce(nullif(typbasetype, 0), atttypid), attgenerated <> '',
-                          EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p' AND attnum = ANY (conkey))
-                   FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
-                   WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
-        let name = table.splitn(2, '.').map(|part| super::super::quoted(part, '"')).collect::<Vec<_>>().join(".");
+        // It follows domains to their base types, and arrays to their items.
+        let sql = "WITH RECURSIVE base (number, id, modifier, is_array) AS (
+                       SELECT attnum, atttypid, atttypmod, false FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped
+                       UNION ALL SELECT number, CASE WHEN typtype = 'd' THEN typbasetype ELSE typelem END, typtypmod, is_array OR typtype <> 'd'
+                       FROM base JOIN pg_type t ON t.oid = id WHERE typtype = 'd' OR typcategory = 'A' AND typelem <> 0)
+                   SELECT attname, id, modifier, is_array, attgenerated <> '', format_type(atttypid, atttypmod), id = atttypid,
+                          EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p' AND attnum = ANY (conkey)) AS is_key,
+                          typname = 'citext' OR EXISTS (SELECT FROM pg_collation WHERE oid = attcollation AND NOT collisdeterministic) AS folds,
+                          (SELECT relkind = 'r' AND relhassubclass FROM pg_class WHERE oid = attrelid) AS has_heirs
+                   FROM base JOIN pg_type t ON t.oid = id JOIN pg_attribute ON attrelid = to_regclass($1) AND attnum = number
+                   WHERE NOT (typtype = 'd' OR typcategory = 'A' AND typelem <> 0) ORDER BY number";
+        let name = Vec::from_iter(table.splitn(2, '.').map(|part| quoted(part, '"'))).join(".");
         let rows = self.connection.query(sql, &[&name]).await?;
-        let kind = |oid| match Type::from_oid(oid).unwrap_or(Type::TEXT) {
-            Type::BOOL | Type::INT2 | Type::INT4 | Type::INT8 => ColumnKind::Integer,
-            Type::NUMERIC => ColumnKind::Decimal,
-            Type::BYTEA => ColumnKind::Bytes,
-            Type::DATE => ColumnKind::Date,
-            Type::TIME | Type::TIMETZ | Type::INTERVAL => ColumnKind::Time,
-            Type::TIMESTAMP | Type::TIMESTAMPTZ => ColumnKind::Timestamp,
-            _ => ColumnKind::Other,
+        let column = |row: &tokio_postgres::Row| {
+            let (kind, limit) = kind_of(row.get(1), row.get(2));
+            let kind = if row.get(3) { ColumnKind::Array(kind.into()) } else { kind };
+            let (name, is_key, folds) =
+                (quoted(row.get(0), '"'), row.get::<_, bool>("is_key"), row.get::<_, bool>("folds"));
+            // Some types have no `=`, and some a loose one.
+            let as_text =
+                [format!("{name}::text COLLATE \"C\" = CAST("), format!(" AS {})::text", row.get::<_, &str>(5))];
+            let is_exact = !folds && (is_key || kind == ColumnKind::Integer);
+            let equals =
+                [(is_key || is_exact).then(|| [format!("{name} = "), String::new()]), (!is_exact).then_some(as_text)];
+            Column {
+                name: row.get(0),
+                limit: if row.get(6) { limit } else { Limit::None },
+                is_generated: row.get(4),
+                is_plain: false,
+                equals: equals.into_iter().flatten().collect(),
+                kind,
+                is_key,
+                folds,
+            }
         };
-        let columns = rows.iter().map(|row| Column {
-            name: row.get(0),
-            kind: kind(row.get(1)),
-            is_generated: row.get(2),
-            is_key: row.get(3),
-        });
-        Ok(columns.collect())
+        let sql = "SELECT conrelid = confrelid, format('EXISTS (SELECT FROM %s c WHERE %s)', conrelid::regclass,
+                          (SELECT string_agg(format('c.%I = kauri_old.%I', c.attname, p.attname), ' AND ') FROM unnest(conkey, confkey) k (child, parent)
+                           JOIN pg_attribute c ON (c.attrelid, c.attnum) = (conrelid, child) JOIN pg_attribute p ON (p.attrelid, p.attnum) = (confrelid, parent)))
+                   FROM pg_constraint WHERE confrelid = to_regclass($1) AND confdeltype IN ('c', 'n', 'd') AND conparentid = 0";
+        Ok(Described {
+            columns: rows.iter().map(column).collect(),
+            has_heirs: rows.first().is_some_and(|row| row.get("has_heirs")),
+            cascades: self.connection.query(sql, &[&name]).await?.iter().map(|row| (row.get(0), row.get(1))).collect(),
+        })
+    }
+
+    async fn probe(&mut self, sql: &str) -> Result<(), Failure> {
+        let tried = self.run(&format!("BEGIN; {sql}")).await;
+        self.run(Self::ROLLBACK).await.and(tried)
     }
 
     async fn run(&mut self, sql: &str) -> Result<(), Failure> {
@@ -100,9 +179,16 @@ impl Database for PostgresDatabase {
         Ok(self.connection.client.execute_raw(&statement, parameters).await?)
     }
 
+    async fn query(&mut self, sql: &str, parameters: Vec<Parameter>) -> Result<Vec<Vec<String>>, Failure> {
+        let (statement, parameters) =
+            (self.prepare(sql).await?, Vec::from_iter(parameters.iter().map(|it| it as &(dyn ToSql + Sync))));
+        let rows = self.connection.client.query(&statement, &parameters).await?;
+        Ok(rows.iter().map(|row| (0..row.len()).map(|at| row.try_get(at)).collect()).collect::<Result<_, _>>()?)
+    }
+
     async fn lock_position(&mut self, key: Vec<Parameter>) -> Result<i64, Failure> {
         let sql = format!(
-            "INSERT INTO {POSITIONS} AS p VALUES ($1, $2, $3, 0) ON CONFLICT (connector, topic, partition_index) \
+            "INSERT INTO {POSITIONS} AS p (connector, topic, partition_index, next_offset) VALUES ($1, $2, $3, 0) ON CONFLICT (connector, topic, partition_index) \
              DO UPDATE SET next_offset = p.next_offset RETURNING next_offset"
         );
         let statement = self.prepare(&sql).await?;
@@ -111,12 +197,36 @@ impl Database for PostgresDatabase {
     }
 }
 
+fn kind_of(oid: u32, modifier: i32) -> (ColumnKind, Limit) {
+    match Type::from_oid(oid).unwrap_or(Type::TEXT) {
+        Type::INT2 => (ColumnKind::Integer, Limit::Bits(16)),
+        Type::INT4 => (ColumnKind::Integer, Limit::Bits(32)),
+        Type::INT8 => (ColumnKind::Integer, Limit::Bits(64)),
+        Type::BOOL => (ColumnKind::Integer, Limit::None),
+        Type::NUMERIC => (ColumnKind::Decimal, Limit::Digits(super::types::digits(modifier))),
+        Type::FLOAT8 => (ColumnKind::Other, Limit::Float64),
+        Type::FLOAT4 => (ColumnKind::Other, Limit::Float32),
+        Type::VARCHAR => (ColumnKind::Other, usize::try_from(modifier - 4).map_or(Limit::None, Limit::Length)),
+        Type::BYTEA => (ColumnKind::Bytes, Limit::None),
+        Type::BIT | Type::VARBIT => (ColumnKind::Bits, Limit::None),
+        Type::DATE => (ColumnKind::Date, Limit::Date),
+        Type::TIME => (ColumnKind::Time, Limit::Clock(usize::try_from(modifier).unwrap_or(6))),
+        Type::TIMETZ | Type::INTERVAL => (ColumnKind::Time, Limit::None),
+        Type::TIMESTAMP | Type::TIMESTAMPTZ => {
+            (ColumnKind::Timestamp, usize::try_from(modifier).map_or(Limit::None, Limit::Fraction))
+        }
+        _ => (ColumnKind::Other, Limit::None),
+    }
+}
+
 impl From<tokio_postgres::Error> for Failure {
     fn from(error: tokio_postgres::Error) -> Self {
         // One row twice in a statement, bad data, constraints, check options, too large a row, a trigger's exception.
         let is_about_data = |code: &str| ["21", "22", "23", "44", "54000", "P0001"].iter().any(|c| code.starts_with(c));
-        match error.as_db_error() {
-            Some(refusal) if is_about_data(refusal.code().code()) => Self::Refused(refusal.message().to_owned()),
+        match error.as_db_error().map(|refusal| (refusal.code().code(), refusal.message().to_owned())) {
+            Some(("23503" | "23001", message)) => Self::Reference(message),
+            Some(("23505" | "23P01", message)) => Self::Duplicate(message),
+            Some((code, message)) if is_about_data(code) => Self::Refused(message),
             _ => Self::Other(error.into()),
         }
     }

@@ -1,142 +1,342 @@
-//! `postgres-source`: a snapshot of the tables, and then their changes from a logical replication slot.
+//! `postgres-source`: the changes of tables, from a logical replication slot.
 //!
-//! Invariant: the slot is told only positions that are committed in Kauri, so it can always send the rest again.
+//! Invariant: the slot is told only positions that are committed in Kauri, so it can always send the rest again. A
+//! stream goes on only if the server repeats exactly what was read after the slot's position.
 
-use std::{collections::BTreeMap, convert::Infallible, pin::pin, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::{FutureExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
-use tokio::{
-    sync::watch,
-    time::{Instant, MissedTickBehavior, interval},
-};
-use tokio_postgres::{SimpleQueryMessage, types::PgLsn};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_postgres::types::PgLsn;
 
 use super::{
-    Connection,
-    catalog::Captured,
-    pgoutput::{self, Cell, Column, Message, Relation},
+    Connection, PostgresRows,
+    pgoutput::{self, Cell, Message, Relation},
     replication::Replication,
     types::Kind,
 };
 use crate::{
-    Class, Error, Field, Record, Result, Setting, Settings, Source, Type, Value,
+    Class, Error, Field, Result, Settings, Type, Value,
     connector::database::{
-        PASSWORD, STATEMENT_TIMEOUT, Server, TLS, TLS_CA,
-        capture::{self, Change, Origin, Output, Reader, SNAPSHOT_MODE, TOPIC_PREFIX, Table, TableName, changes_lost},
-        quoted, within,
+        STATEMENT_TIMEOUT, Server, TableName,
+        capture::{self, Change, Log, Origin, SourceFields, Table, Tables, changes_lost},
+        quoted,
+        rows::{Rows, Shape},
+        within,
     },
+    data::header,
 };
 
-/// How often the slot hears from us, and how often the position moves while no captured table changes.
-const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the catalog is asked for tables that are no longer published. The log does not say so.
-const TABLES_INTERVAL: Duration = Duration::from_secs(5);
-
-pub(crate) struct PostgresSource {
-    reader: Reader<Position>,
-    confirmed: watch::Sender<u64>,
-    tables: BTreeMap<String, u32>,
-}
-
-/// A position, and the tables whose changes have been read up to it.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Stored {
-    #[serde(flatten)]
-    position: Position,
-    /// OIDs by name. They tell a table that was replaced or has left the publication from one that is new in `tables`.
-    #[serde(default)]
-    tables: BTreeMap<String, u32>,
-}
+/// The header that names the columns whose values were read after the change.
+const REREAD: &str = "__reread";
+/// The end of the log, also on a standby.
+const END: &str =
+    "(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END - '0/0')::int8";
 
 /// Every transaction that committed before `lsn` has been read, and `row` rows of the one that committed at `lsn`.
 ///
 /// The LSNs of rows would not do: a later transaction can have rows with smaller ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Position {
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Position {
     lsn: u64,
     row: u64,
-    /// Whether the snapshot is still to be completed.
-    snapshot: bool,
+    /// The last transaction that the stream has begun.
+    last: Option<Transaction>,
 }
 
-impl Source for PostgresSource {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Transaction {
+    commit_lsn: u64,
+    time: i64,
+    xid: u32,
+}
+
+pub(crate) struct PostgresLog {
+    rows: PostgresRows,
+    replication: Replication,
+    database: String,
+    slot: String,
+    /// New slots are copied to standbys.
+    has_failover: bool,
+    rereads: bool,
+    position: Position,
+    /// While the stream repeats what was read: its position before, with the transaction that it must still show.
+    repeating: Option<Position>,
+    /// The transaction that is being read, and the rows of it that have been seen.
+    transaction: Option<(Transaction, u64)>,
+    /// The ids of streamed transactions that queries may not see yet.
+    unseen: Vec<u32>,
+    /// By OID. A layout is made at the first row that is captured.
+    relations: BTreeMap<u32, (Relation, String, Option<Layout>)>,
+    silence_max: Duration,
+    heard: Instant,
+    asked: Instant,
+}
+
+/// A table with the columns that it has at some place in the log.
+struct Layout {
+    table: Table,
+    kinds: Vec<Kind>,
+    key: Vec<usize>,
+    /// The table as it is now, once a value was read again.
+    shape: Option<Shape<PostgresRows>>,
+}
+
+impl Log for PostgresLog {
     const CLASS: Class = Class {
         name: "postgres-source",
         description: "Captures the rows and changes of tables in PostgreSQL 15 or newer, in Debezium's envelope, \
                       exactly once. The server needs `wal_level=logical`, and the user the attribute `REPLICATION`.",
-        settings: &[
-            Setting::url("url", "`postgres://user@host:port/database`.").required(),
-            PASSWORD,
-            TLS,
-            TLS_CA,
-            Setting::list("tables", "The tables, each as `schema.table`.").required(),
-            TOPIC_PREFIX,
-            SNAPSHOT_MODE,
+        settings: capture::settings![
+            "`postgres://user@host:port/database`.",
+            Setting::choice("array.handling.mode", &["text", "array"], "PostgreSQL's text, or an array of one dimension.").default("text"),
+            Setting::choice("interval.handling.mode", &["string", "numeric"], "ISO 8601, or microseconds with months of average length.")
+                .default("string"),
+            Setting::choice(
+                "unchanged.values",
+                &["reread", "placeholder"],
+                "The log lacks a large value that an update left alone. `reread` takes it from the table, and `placeholder` \
+                 does that only for a row that sinks may lack.",
+            )
+            .default("reread"),
             Setting::text(
                 "slot.name",
                 "The replication slot. The default is `kauri_` and the connector's name, with characters other than `a-z0-9` in hexadecimal.",
             ),
+            Setting::boolean("slot.failover", "Whether standbys may copy a new slot. It applies from PostgreSQL 17 on.").default("true"),
             Setting::text("publication.name", "It is created if it is missing. The default is the slot's name."),
         ],
         defaults: &[],
     };
 
-    type Position = Stored;
+    type Rows = PostgresRows;
+    type Position = Position;
+    type Mark = u64;
 
-    async fn check(settings: &Settings) -> Result<()> {
-        Capture::connect(settings).await.map(drop)
+    async fn connect(settings: &Settings) -> Result<Self> {
+        let (server, slot) = (Server::new(settings)?, slot_name(settings)?);
+        let rows = PostgresRows::open(&server, settings, publication_name(settings)?).await?;
+        let sql = "SELECT current_setting('server_version_num')::int, current_setting('wal_level'), pg_is_in_recovery(),
+                          (SELECT coalesce(nullif(setting::int, 0), 60000) FROM pg_settings WHERE name = 'wal_sender_timeout')";
+        let about = &rows.sql.query(sql, &[]).await?[0];
+        if about.get::<_, i32>(0) < 150_000 {
+            return Err(Error::setting("url", "change capture needs PostgreSQL 15 or newer"));
+        }
+        if let level @ ("minimal" | "replica") = about.get(1) {
+            let advice = "run `ALTER SYSTEM SET wal_level = logical` and restart PostgreSQL";
+            return Err(Error::setting("url", format!("the server's wal_level is {level}: {advice}")));
+        }
+        let (position, repeating, transaction, unseen, relations) = Default::default();
+        Ok(Self {
+            has_failover: settings.boolean("slot.failover")
+                && about.get::<_, i32>(0) >= 170_000
+                && !about.get::<_, bool>(2),
+            rereads: settings.text("unchanged.values") == "reread",
+            silence_max: Duration::from_millis(about.get::<_, i32>(3).max(3000) as u64),
+            replication: Replication::open(&server).await?,
+            database: server.database,
+            heard: Instant::now(),
+            asked: Instant::now(),
+            rows,
+            slot,
+            position,
+            repeating,
+            transaction,
+            unseen,
+            relations,
+        })
     }
 
-    async fn open(settings: &Settings, stored: Option<Stored>) -> Result<Self> {
-        let mut capture = Capture::connect(settings).await?;
-        if let Some(stored) = &stored {
-            capture.check_tables(&stored.tables).await?;
-        }
-        let (position, tables) = (stored.map(|stored| stored.position), capture.oids());
-        // Before the slot is created, because decoding fails for changes that are older than the publication.
-        let added = capture.sql.publish(&capture.publication, &capture.tables).await?;
-        if position.is_some_and(|position| !position.snapshot) && !added.is_empty() {
-            tracing::warn!(tables = ?added, "added tables are captured from now on, without a snapshot");
-        }
-        if let Some(position) = position {
-            capture.check_slot(position).await?;
-        }
-        let wants_snapshot = settings.text("snapshot.mode") == "initial";
-        let (confirmed, to_confirm) = watch::channel(position.map_or(0, |position| position.lsn));
-        let reader = Reader::new(move |mut output| async move {
-            let (mut position, exported) = match position {
-                Some(position) => (position, None),
-                None => {
-                    let (lsn, exported) = capture.create_slot().await?;
-                    (Position { lsn, row: 0, snapshot: wants_snapshot }, exported)
-                }
-            };
-            if position.snapshot {
-                capture.snapshot(exported, position, &mut output).await?;
-                position.snapshot = false;
-            }
-            output.flush(position).await;
-            capture.stream(position, to_confirm, output).await
-        });
-        Ok(Self { reader, confirmed, tables })
+    fn source_fields(&self) -> SourceFields {
+        let coordinates = [("txId", Type::Int64), ("lsn", Type::Int64)];
+        SourceFields { connector: "postgresql", database: Some(self.database.clone()), coordinates }
     }
 
-    async fn read(&mut self) -> Result<(Vec<Record>, Stored)> {
-        let (records, position) = self.reader.read().await?;
-        Ok((records, Stored { position, tables: self.tables.clone() }))
+    fn rows(&mut self) -> &mut PostgresRows {
+        &mut self.rows
     }
 
-    async fn confirm(&mut self, committed: &Stored) -> Result<()> {
-        self.confirmed.send_replace(committed.position.lsn);
+    async fn survey(&mut self, tables: &mut Tables, prepares: bool) -> Result<()> {
+        self.rows.sql.survey(&self.rows.publication, tables, prepares).await?;
+        self.forget_seen().await?;
+        for name in Vec::from_iter(tables.captured().map(TableName::to_string)) {
+            let is_passed =
+                |view: &mut String| view.rsplit(' ').next().and_then(|end| end.parse().ok()) <= Some(self.position.lsn);
+            tables.state(&name).and_then(|state| state.seen.take_if(is_passed));
+        }
         Ok(())
     }
 
-    async fn reset(settings: &Settings) -> Result<()> {
-        let sql = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
-                   WHERE slot_name = $1 AND database = current_database()";
-        Connection::open(&Server::new(settings)?).await?.query(sql, &[&slot_name(settings)?]).await.map(drop)
+    async fn start(&mut self, position: Option<Position>, is_lost: bool) -> Result<()> {
+        if is_lost {
+            drop_slot(&self.rows.sql, &self.slot).await?;
+        }
+        self.position = match position {
+            Some(position) => position,
+            None => Position { lsn: self.create_slot().await?, ..Position::default() },
+        };
+        let slot = self.check_slot().await?;
+        if self.end().await? < self.position.lsn {
+            return Err(changes_lost("the server's log ends before the position, as after a restore from a backup"));
+        }
+        let last = self.position.last.filter(|last| last.commit_lsn >= slot);
+        self.repeating = position.map(|position| Position { last, ..position });
+        let command = format!(
+            "START_REPLICATION SLOT \"{}\" LOGICAL {} (proto_version '1', publication_names {})",
+            self.slot,
+            PgLsn::from(last.map_or(slot, |last| last.commit_lsn.min(self.position.lsn))),
+            quoted(&quoted(&self.rows.publication, '"'), '\''),
+        );
+        within(STATEMENT_TIMEOUT, "the replication stream", self.replication.start(&command)).await?;
+        self.heard = Instant::now();
+        // Only now the slot is ours, and cannot move any more.
+        if self.check_slot().await? == slot {
+            Ok(())
+        } else {
+            Err(Error::retriable("an earlier task has just advanced the slot"))
+        }
     }
+
+    async fn next(&mut self, tables: &mut Tables, wait: Duration) -> Result<bool> {
+        let data = match self.replication.next().now_or_never() {
+            None if !wait.is_zero() => timeout(wait, self.replication.next()).await.ok(),
+            data => data,
+        };
+        let Some(data) = data.transpose()? else {
+            let is_silent = !wait.is_zero() && self.heard.elapsed() >= self.silence_max;
+            return if is_silent {
+                Err(Error::retriable("PostgreSQL was silent for longer than wal_sender_timeout"))
+            } else {
+                Ok(false)
+            };
+        };
+        self.heard = Instant::now();
+        let malformed = || Error::fatal("PostgreSQL sent a malformed replication message");
+        match pgoutput::parse(&data).ok_or_else(malformed)? {
+            Message::Keepalive { .. } if self.transaction.is_some() => {}
+            Message::Keepalive { end } | Message::Commit { end } => {
+                self.transaction = None;
+                self.check_repetition(end, None)?;
+                if end > self.position.lsn {
+                    (self.position.lsn, self.position.row) = (end, 0);
+                }
+            }
+            Message::Begin { commit_lsn, time, xid } => {
+                let transaction = Transaction { commit_lsn, time, xid };
+                self.check_repetition(commit_lsn, Some(transaction))?;
+                (self.transaction, self.position.last) = (Some((transaction, 0)), Some(transaction));
+                self.unseen.push(xid);
+            }
+            Message::Relation(relation) => {
+                // A table that is renamed keeps its topic.
+                let own = TableName::new(&relation.schema, &relation.table).to_string();
+                let mut names = Vec::from_iter(tables.captured().map(TableName::to_string)).into_iter();
+                let is_captured = tables.captured().any(|it| it.to_string() == own);
+                let is_it = |name: &String| {
+                    tables.state(name).is_some_and(|it| it.catalog.first().is_some_and(|it| *it == [relation.oid]))
+                };
+                let name = if is_captured { own } else { names.find(is_it).unwrap_or(own) };
+                self.relations.insert(relation.oid, (relation, name, None));
+            }
+            Message::Row { lsn, relation, is_update, before, after } => {
+                if let Some((origin, xid)) = self.count_row(lsn).ok_or_else(malformed)? {
+                    let mut entry = self.relations.remove(&relation).ok_or_else(malformed)?;
+                    self.change(tables, &mut entry, (is_update, before, after), (&origin, xid)).await?;
+                    self.relations.insert(relation, entry);
+                }
+            }
+            Message::Truncate { lsn, relations } => {
+                if let Some((origin, xid)) = self.count_row(lsn).ok_or_else(malformed)? {
+                    for (_, name, _) in relations.iter().filter_map(|oid| self.relations.get(oid)) {
+                        tables.truncated(name, &origin, |view| sees(view, xid));
+                    }
+                }
+            }
+            Message::Other => {}
+        }
+        Ok(true)
+    }
+
+    fn position(&self) -> Position {
+        self.position
+    }
+
+    fn is_between_transactions(&self) -> bool {
+        self.transaction.is_none() && self.repeating.is_none()
+    }
+
+    fn confirm(&mut self, committed: &Position) {
+        if self.repeating.is_none() {
+            self.replication.confirm(committed.lsn);
+        }
+    }
+
+    async fn writers(&mut self, name: &TableName) -> Result<Vec<String>> {
+        let sql = "SELECT virtualtransaction FROM pg_locks WHERE mode = 'RowExclusiveLock' AND granted
+                   AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+                   AND (relation = to_regclass($1) OR relation IN (SELECT relid FROM pg_partition_tree(to_regclass($1))))";
+        Ok(self.rows.sql.query(sql, &[&name.quoted('"')]).await?.iter().map(|row| row.get(0)).collect())
+    }
+
+    async fn settle(&mut self) -> Result<()> {
+        let settled = async {
+            while !self.forget_seen().await? {
+                sleep(Duration::from_millis(2)).await;
+            }
+            Ok::<_, Error>(())
+        };
+        within(
+            STATEMENT_TIMEOUT,
+            "a commit to become visible, as after a synchronous standby has confirmed it",
+            settled,
+        )
+        .await
+    }
+
+    async fn end(&mut self) -> Result<u64> {
+        Ok(self.rows.sql.query(&format!("SELECT {END}"), &[]).await?[0].get::<_, i64>(0).cast_unsigned())
+    }
+
+    fn has_reached(&mut self, mark: &u64) -> bool {
+        // Only a keepalive tells of the log's part that has no captured change.
+        if self.position.lsn < *mark && self.asked.elapsed() >= Duration::from_millis(2) {
+            self.replication.ask();
+            self.asked = Instant::now();
+        }
+        self.position.lsn >= *mark
+    }
+
+    async fn begin_view(&mut self, name: &TableName) -> Result<String> {
+        // A table that is rewritten looks empty to older snapshots.
+        self.rows
+            .sql
+            .run(&format!(
+                "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; LOCK {} IN ACCESS SHARE MODE",
+                name.quoted('"')
+            ))
+            .await?;
+        let sql = format!("SELECT pg_current_snapshot() || ' ' || {}", END.replace("flush", "insert"));
+        Ok(self.rows.sql.query(&sql, &[]).await?[0].get(0))
+    }
+
+    async fn end_view(&mut self) -> Result<()> {
+        self.rows.sql.run("ROLLBACK").await
+    }
+
+    fn resource(settings: &Settings) -> Option<String> {
+        let (Server { host, port, .. }, slot) = (Server::new(settings).ok()?, slot_name(settings).ok()?);
+        Some(format!("the replication slot {slot} of {host}:{}", port.unwrap_or(5432)))
+    }
+
+    async fn reset(settings: &Settings) -> Result<()> {
+        drop_slot(&Connection::open(&Server::new(settings)?).await?, &slot_name(settings)?).await
+    }
+}
+
+async fn drop_slot(sql: &Connection, slot: &str) -> Result<()> {
+    let statement = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1 AND database = current_database()";
+    sql.query(statement, &[&slot]).await.map(drop)
 }
 
 fn slot_name(settings: &Settings) -> Result<String> {
@@ -151,300 +351,259 @@ fn slot_name(settings: &Settings) -> Result<String> {
     Ok(name)
 }
 
-/// The two connections of a source, and what they capture.
-struct Capture {
-    sql: Connection,
-    replication: Replication,
-    database: String,
-    prefix: String,
-    slot: String,
-    publication: String,
-    tables: Vec<Captured>,
+pub(in crate::connector::database) fn publication_name(settings: &Settings) -> Result<String> {
+    settings.optional("publication.name").map_or_else(|| slot_name(settings), |name| Ok(name.to_owned()))
 }
 
-/// A table with the columns that it has at some place in the log.
-struct Layout {
-    name: TableName,
-    table: Table,
-    columns: Vec<(Column, Kind)>,
+/// Whether a snapshot, as `xmin:xmax:open,open`, sees a transaction that has committed.
+fn sees(snapshot: &str, xid: u32) -> bool {
+    // The log has only the low 32 bits of an id.
+    let mut ids = snapshot
+        .split(' ')
+        .take(1)
+        .flat_map(|it| it.split([':', ',']))
+        .filter_map(|id| id.parse::<u64>().ok())
+        .map(|id| id as u32);
+    ids.nth(1).is_some_and(|end| xid.wrapping_sub(end).cast_signed() < 0) && !ids.any(|open| open == xid)
 }
 
-impl Capture {
-    async fn connect(settings: &Settings) -> Result<Self> {
-        let (server, names, slot) = (Server::new(settings)?, TableName::all(settings)?, slot_name(settings)?);
-        let sql = Connection::open(&server).await?;
-        Ok(Self {
-            tables: sql.find(names).await?,
-            replication: Replication::open(&server).await?,
-            sql,
-            database: server.database,
-            prefix: settings.text("topic.prefix").to_owned(),
-            publication: settings.optional("publication.name").unwrap_or(&slot).to_owned(),
-            slot,
-        })
-    }
+type Cells<'a> = Option<Vec<Cell<'a>>>;
 
-    /// The position that the slot has been told, if there is a slot.
-    async fn slot_position(&self) -> Result<Option<u64>> {
+impl PostgresLog {
+    /// The position that the slot has been told, if there is a slot, and whether a session uses it.
+    async fn slot_position(&self) -> Result<Option<(u64, bool)>> {
         let sql = "SELECT (confirmed_flush_lsn - '0/0')::int8, wal_status = 'lost',
-                          database = current_database() AND plugin = 'pgoutput'
+                          database = current_database() AND plugin = 'pgoutput', active
                    FROM pg_replication_slots WHERE slot_name = $1";
-        let Some(row) = self.sql.query(sql, &[&self.slot]).await?.pop() else { return Ok(None) };
+        let Some(row) = self.rows.sql.query(sql, &[&self.slot]).await?.pop() else { return Ok(None) };
         match (row.get::<_, Option<i64>>(0), row.get(1), row.get(2)) {
-            (_, _, None | Some(false)) => Err(Error::setting("slot.name", format!("{} has another use", self.slot))),
+            (_, _, None | Some(false)) => {
+                Err(Error::setting("slot.name", format!("{} is of another database, or not of pgoutput", self.slot)))
+            }
             (_, Some(true), _) => Err(changes_lost(format!("the server has removed the log of slot {}", self.slot))),
             (None, ..) => Err(Error::retriable(format!("another session is creating the slot {}", self.slot))),
-            (Some(lsn), ..) => Ok(Some(lsn as u64)),
+            (Some(lsn), ..) => Ok(Some((lsn as u64, row.get(3)))),
         }
     }
 
-    /// The server would silently start at the slot's position if ours is older.
-    async fn check_slot(&self, position: Position) -> Result<()> {
+    /// Returns the slot's position. The server would silently start there if ours is older.
+    async fn check_slot(&self) -> Result<u64> {
         match self.slot_position().await? {
-            Some(lsn) if lsn <= position.lsn => Ok(()),
-            Some(_) => Err(changes_lost(format!("something else has advanced the slot {}", self.slot))),
+            Some((lsn, _)) if lsn <= self.position.lsn => Ok(lsn),
+            Some(_) => {
+                Err(changes_lost(format!("something else has advanced the slot {}, or Kauri was restored", self.slot)))
+            }
             None => Err(changes_lost(format!("the slot {} does not exist any more", self.slot))),
         }
     }
 
-    fn oids(&self) -> BTreeMap<String, u32> {
-        self.tables.iter().map(|table| (table.name.to_string(), table.oid)).collect()
-    }
-
-    /// Fails if the log lacks changes of a table that has been captured under one of these names and OIDs.
-    async fn check_tables(&self, oids: &BTreeMap<String, u32>) -> Result<()> {
-        let known = self.tables.iter().filter_map(|table| Some((&table.name, *oids.get(&table.name.to_string())?)));
-        match self.sql.first_lost(&self.publication, known.collect()).await? {
-            None => Ok(()),
-            Some(name) => Err(changes_lost(format!(
-                "{name} was replaced by another table, or has left the publication {}",
-                self.publication
-            ))),
-        }
-    }
-
-    /// Returns where the slot's stream begins, and the name of the snapshot at that place if the slot is new.
-    ///
-    /// A slot of an earlier attempt is kept. If it were dropped, a fenced task could drop that of its successor.
-    async fn create_slot(&mut self) -> Result<(u64, Option<String>)> {
-        if let Some(lsn) = self.slot_position().await? {
-            return Ok((lsn, None));
+    /// Returns where the slot's stream begins. A slot of an earlier attempt, or of Debezium, is kept.
+    async fn create_slot(&mut self) -> Result<u64> {
+        match self.slot_position().await? {
+            Some((_, true)) => {
+                let advice = "stop that one, or choose another slot";
+                return Err(Error::setting(
+                    "slot.name",
+                    format!("another connector reads the slot {}: {advice}", self.slot),
+                ));
+            }
+            Some((lsn, false)) => return Ok(lsn),
+            None => {}
         }
         // No timeout: the server waits for every open transaction to end.
         tracing::info!(slot = self.slot, "creating the replication slot");
-        let command = format!("CREATE_REPLICATION_SLOT \"{}\" LOGICAL pgoutput (SNAPSHOT 'export')", self.slot);
-        let exported = self.replication.command(&command).await?.into_iter().nth(2);
-        let lsn = self.slot_position().await?.ok_or_else(|| Error::retriable("the new slot was dropped at once"))?;
-        Ok((lsn, exported))
+        let failover = if self.has_failover { ", FAILOVER" } else { "" };
+        self.replication
+            .command(&format!(
+                "CREATE_REPLICATION_SLOT \"{}\" LOGICAL pgoutput (SNAPSHOT 'nothing'{failover})",
+                self.slot
+            ))
+            .await?;
+        Ok(self.slot_position().await?.ok_or_else(|| Error::retriable("the new slot was dropped at once"))?.0)
     }
 
-    /// Reads all rows. Without `exported` they are newer than `position`, and the stream repeats the difference.
-    async fn snapshot(
+    /// The stream has come to `lsn`, where this transaction commits if there is one. A server that was restored, or a
+    /// standby that was behind, has other transactions there than were read.
+    fn check_repetition(&mut self, lsn: u64, transaction: Option<Transaction>) -> Result<()> {
+        let Some(before) = &mut self.repeating else { return Ok(()) };
+        let is_expected = transaction.is_some() && before.last.take_if(|last| Some(*last) == transaction).is_some();
+        let is_missing = before.last.is_some_and(|last| lsn > last.commit_lsn || transaction.is_some());
+        if is_missing || transaction.is_some() && !is_expected && lsn < before.lsn {
+            return Err(changes_lost(
+                "the server has other transactions than were read from it, as after a restore or a failover",
+            ));
+        }
+        self.repeating.take_if(|before| before.last.is_none() && lsn >= before.lsn);
+        Ok(())
+    }
+
+    /// Moves the position past a row. Returns its origin and transaction unless it was read before; `None` outside of a
+    /// transaction.
+    fn count_row(&mut self, lsn: u64) -> Option<Option<(Origin, u32)>> {
+        let (Transaction { commit_lsn, time, xid }, rows) = self.transaction.as_mut()?;
+        *rows += 1;
+        Some(((*commit_lsn, *rows) > (self.position.lsn, self.position.row)).then(|| {
+            (self.position.lsn, self.position.row) = (*commit_lsn, *rows);
+            (Origin { time: *time, coordinates: [i64::from(*xid).into(), lsn.cast_signed().into()] }, *xid)
+        }))
+    }
+
+    /// Returns whether queries see all streamed transactions.
+    async fn forget_seen(&mut self) -> Result<bool> {
+        if !self.unseen.is_empty() {
+            let snapshot: String = self.rows.sql.query("SELECT pg_current_snapshot()::text", &[]).await?[0].get(0);
+            self.unseen.retain(|xid| !sees(&snapshot, *xid));
+        }
+        Ok(self.unseen.is_empty())
+    }
+
+    async fn change(
         &mut self,
-        exported: Option<String>,
-        position: Position,
-        output: &mut Output<Position>,
+        tables: &mut Tables,
+        (relation, name, layout): &mut (Relation, String, Option<Layout>),
+        (is_update, before, mut after): (bool, Cells<'_>, Cells<'_>),
+        (origin, xid): (&Origin, u32),
     ) -> Result<()> {
-        let import = exported.map(|name| format!("SET TRANSACTION SNAPSHOT '{name}';")).unwrap_or_default();
-        let tables = self.tables.iter().map(Captured::sql).collect::<Vec<_>>().join(", ");
-        // Row security would hide rows that the log has. A table that is rewritten looks empty to older snapshots.
-        let begin = format!(
-            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {import} SET LOCAL row_security = off; \
-             SET LOCAL idle_in_transaction_session_timeout = 0; LOCK {tables} IN ACCESS SHARE MODE"
-        );
-        within(STATEMENT_TIMEOUT, "locks", self.sql.client.batch_execute(&begin)).await?;
-        let origin = Origin { time: capture::now(), coordinates: [Value::Null, Value::Integer(position.lsn as i64)] };
-
-        for table in &self.tables {
-            let unpublished = || Error::retriable(format!("{} has left the publication", table.name));
-            let (columns, condition) = self.sql.published(&self.publication, table).await?.ok_or_else(unpublished)?;
-            let names = columns.iter().map(|column| quoted(&column.name, '"')).collect::<Vec<_>>().join(", ");
-            let layout = self.layout(table, columns).await?;
-            let select = format!("SELECT {names} FROM {} WHERE {condition}", table.sql());
-            let mut rows = pin!(self.sql.client.simple_query_raw(&select).await?);
-            while let Some(message) = within(STATEMENT_TIMEOUT, "a row", rows.try_next()).await? {
-                match message {
-                    SimpleQueryMessage::Row(row) => {
-                        let cell = |index| Ok(row.try_get(index)?.map_or(Cell::Null, Cell::Text));
-                        let cells = (0..row.len()).map(cell).collect::<Result<Vec<_>>>()?;
-                        output.push(&layout.table, Change::Read(layout.row(&cells)?), &origin);
-                    }
-                    SimpleQueryMessage::CommandComplete(rows) => {
-                        tracing::info!(table = %table.name, rows, "read the snapshot of a table");
-                    }
-                    _ => {}
-                }
-                if output.is_full() {
-                    output.flush(position).await;
-                }
-            }
+        if tables.state(name).is_none() {
+            return Ok(());
+        } else if layout.is_none() {
+            *layout = self.layout(tables, relation, name).await?;
         }
-        self.sql.query("COMMIT", &[]).await.map(drop)
-    }
-
-    async fn stream(
-        mut self,
-        start: Position,
-        confirmed: watch::Receiver<u64>,
-        mut output: Output<Position>,
-    ) -> Result<Infallible> {
-        let sql = "SELECT coalesce(nullif(setting::int, 0), 60000) FROM pg_settings WHERE name = 'wal_sender_timeout'";
-        let silence_max = Duration::from_millis(self.sql.query(sql, &[]).await?[0].get::<_, i32>(0) as u64);
-        let silence_max = silence_max.max(3 * REPORT_INTERVAL);
-        // This connection is idle for as long as the worker does not read.
-        self.sql.query("SET idle_session_timeout = 0", &[]).await?;
-        let command = format!(
-            "START_REPLICATION SLOT \"{}\" LOGICAL {} (proto_version '1', publication_names {})",
-            self.slot,
-            PgLsn::from(start.lsn),
-            quoted(&quoted(&self.publication, '"'), '\''),
-        );
-        within(STATEMENT_TIMEOUT, "the replication stream", self.replication.command(&command)).await?;
-        // Only now the slot is ours, and cannot move any more.
-        self.check_slot(start).await?;
-
-        let mut layouts = BTreeMap::new();
-        let (mut position, mut flushed) = (start, start);
-        // The commit LSN, time and id of the transaction that is being read, and the rows of it that have been seen.
-        let (mut transaction, mut rows) = (None, 0);
-        let mut heard = Instant::now();
-        let mut reports = interval(REPORT_INTERVAL);
-        reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut is_report_due, mut checked) = (false, Instant::now());
-        loop {
-            if is_report_due && checked.elapsed() >= TABLES_INTERVAL {
-                self.check_tables(&self.oids()).await?;
-                checked = Instant::now();
-            }
-            if is_report_due {
-                let lsn = *confirmed.borrow();
-                within(silence_max, "PostgreSQL to read", self.replication.report(lsn)).await?;
-            }
-            if output.is_full() || is_report_due && position != flushed {
-                output.flush(position).await;
-                (flushed, heard) = (position, Instant::now());
-            }
-            is_report_due = false;
-            let data = tokio::select! {
-                biased;
-                _ = reports.tick() => {
-                    is_report_due = true;
-                    match self.replication.next().now_or_never() {
-                        Some(data) => data?,
-                        None if heard.elapsed() < silence_max => continue,
-                        None => return Err(Error::retriable("PostgreSQL was silent for longer than wal_sender_timeout")),
-                    }
-                }
-                data = self.replication.next() => data?,
-                () = std::future::ready(()), if !output.is_empty() => {
-                    output.flush(position).await;
-                    (flushed, heard) = (position, Instant::now());
-                    continue;
-                }
-            };
-            heard = Instant::now();
-
-            let malformed = || Error::fatal("PostgreSQL sent a malformed replication message");
-            match pgoutput::parse(&data).ok_or_else(malformed)? {
-                Message::Keepalive { .. } if transaction.is_some() => {}
-                Message::Keepalive { end } | Message::Commit { end } => {
-                    transaction = None;
-                    if end > position.lsn {
-                        position = Position { lsn: end, row: 0, snapshot: false };
-                    }
-                }
-                Message::Begin { commit_lsn, time, xid } => (transaction, rows) = (Some((commit_lsn, time, xid)), 0),
-                Message::Relation(relation) => {
-                    layouts.insert(relation.oid, self.logged_layout(relation).await?);
-                }
-                Message::Row { lsn, relation, is_update, before, after } => {
-                    let (commit_lsn, time, xid) = transaction.ok_or_else(malformed)?;
-                    rows += 1;
-                    if (commit_lsn, rows) <= (position.lsn, position.row) {
-                        continue;
-                    }
-                    position = Position { lsn: commit_lsn, row: rows, snapshot: false };
-                    if let Some(layout) = layouts.get(&relation).ok_or_else(malformed)? {
-                        let origin = Origin { time, coordinates: [i64::from(xid).into(), (lsn as i64).into()] };
-                        output.push(&layout.table, layout.change(is_update, before, after)?, &origin);
-                    }
-                }
-                Message::Truncate { relations } => {
-                    for layout in relations.iter().filter_map(|oid| layouts.get(oid)?.as_ref()) {
-                        tracing::warn!(table = %layout.name, "a table was truncated; its topic gets no deletes for that");
-                    }
-                }
-                Message::Other => {}
-            }
-        }
-    }
-
-    /// `None` for a table that is published, but not captured.
-    async fn logged_layout(&self, relation: Relation<'_>) -> Result<Option<Layout>> {
-        let is_it = |table: &&Captured| {
-            table.oid == relation.oid || table.name.schema == relation.schema && table.name.table == relation.table
-        };
-        let Some(table) = self.tables.iter().find(is_it) else { return Ok(None) };
-        let mut columns = relation.columns;
-        if relation.identity == b'f' {
-            // The log marks all columns as key, so ask the catalog. A renamed column is matched by its position.
-            let today = self.sql.published(&self.publication, table).await?.unwrap_or_default().0;
-            columns.iter_mut().for_each(|column| column.is_key = false);
-            for (index, key) in today.iter().enumerate().filter(|(_, column)| column.is_key) {
-                let index = columns.iter().position(|column| column.name == key.name).unwrap_or(index);
-                columns.get_mut(index).into_iter().for_each(|column| column.is_key = true);
-            }
-        }
-        self.layout(table, columns).await.map(Some)
-    }
-
-    async fn layout(&self, table: &Captured, plain: Vec<Column>) -> Result<Layout> {
-        let key = (0..plain.len()).filter(|&index| plain[index].is_key).collect();
-        let mut columns = Vec::new();
-        for column in plain {
-            let kind = self.sql.kind(&column).await?;
-            columns.push((column, kind));
-        }
-        let fields = columns.iter().map(|(column, kind)| Field::new(&*column.name, kind.schema())).collect();
-        let name = table.name.clone();
-        let constants = [("connector", "postgresql"), ("db", &self.database), ("schema", &name.schema)];
-        let coordinates = [("txId", Type::Int64), ("lsn", Type::Int64)];
-        let table = Table::new(&self.prefix, &name, fields, key, &constants, coordinates);
-        Ok(Layout { name, table, columns })
-    }
-}
-
-impl Layout {
-    fn change(&self, is_update: bool, before: Option<Vec<Cell<'_>>>, after: Option<Vec<Cell<'_>>>) -> Result<Change> {
-        let Some(mut after) = after else { return Ok(Change::Delete(self.row(&before.unwrap_or_default())?)) };
-        for (new, old) in after.iter_mut().zip(before.iter().flatten()) {
+        let Some(layout) = layout else { return Ok(()) };
+        for (new, old) in after.iter_mut().flatten().zip(before.iter().flatten()) {
             if let (Cell::Unchanged, Cell::Text(_)) = (*new, old) {
                 *new = *old;
             }
         }
-        let after = self.row(&after)?;
-        if !is_update {
-            return Ok(Change::Create(after));
+        let rows = [&before, &after].map(|cells| cells.as_ref().map(|cells| layout.row(relation, cells)).transpose());
+        let (old, mut new) = match rows {
+            [Ok(old), Ok(new)] => (old, new),
+            [Err(why), _] | [_, Err(why)] => {
+                tables.stop(name, why);
+                return Ok(());
+            }
+        };
+        let mut header = None;
+        if let Some((cells, row)) = after.as_ref().zip(new.as_mut()) {
+            let missing = Vec::from_iter((0..cells.len()).filter(|&at| matches!(cells[at], Cell::Unchanged)));
+            let lacks_placeholder = || missing.iter().any(|&at| row[at].is_null());
+            // The log has the old key only if that has changed, or is large.
+            if !missing.is_empty()
+                && (self.rereads || before.is_some() || tables.needs_snapshot(name) || lacks_placeholder())
+            {
+                header = match self.reread(relation, layout, cells).await {
+                    Ok(Some(mut now)) => {
+                        missing
+                            .iter()
+                            .for_each(|&at| row[at] = now.remove(&relation.columns[at].name).unwrap_or_default());
+                        Some((REREAD, Vec::from_iter(missing.iter().map(|&at| &*relation.columns[at].name)).join(",")))
+                    }
+                    Ok(None) => Some((header::SUPERSEDED, String::new())),
+                    Err(error) if error.is_retriable() => return Err(error),
+                    Err(error) => {
+                        tables.stop(name, format!("has a large value that could not be read again: {error}"));
+                        return Ok(());
+                    }
+                };
+            }
         }
-        Ok(Change::Update { before: before.map(|cells| self.row(&cells)).transpose()?, after })
+        let change = match (old, new) {
+            (before, Some(after)) if is_update => Change::Update { before, after },
+            (_, Some(after)) => Change::Create(after),
+            (Some(before), None) => Change::Delete(before),
+            (None, None) => return Err(Error::fatal("PostgreSQL sent a change without a row")),
+        };
+        if let Some(record) = tables.change(&layout.table, change, origin, |view| sees(view, xid)).last_mut() {
+            let lacks_values = after.iter().flatten().any(|cell| matches!(cell, Cell::Unchanged));
+            record.headers.retain(|(name, _)| name != header::LITERAL || !lacks_values || header.is_some());
+            record.headers.extend(header.map(|(name, value)| (name.to_owned(), Some(value.into()))));
+        }
+        Ok(())
     }
 
-    fn row(&self, cells: &[Cell<'_>]) -> Result<Vec<Value>> {
-        if cells.len() != self.columns.len() {
-            return Err(Error::fatal(format!(
-                "PostgreSQL sent a row of {} with other columns than it named",
-                self.name
-            )));
+    /// The values that the row with this key has now, by their names. `None` if it is gone.
+    async fn reread(
+        &mut self,
+        relation: &Relation,
+        layout: &mut Layout,
+        cells: &[Cell<'_>],
+    ) -> Result<Option<BTreeMap<String, Value>>> {
+        self.settle().await?;
+        let shape = match layout.shape.take() {
+            Some(shape) => shape,
+            None => self.rows.shape(&TableName::new(&relation.schema, &relation.table)).await?,
+        };
+        let equation = |&at: &usize| match cells[at] {
+            Cell::Text(text) => {
+                Ok(format!(" AND {} = {}", quoted(&relation.columns[at].name, '"'), quoted(text, '\'')))
+            }
+            Cell::Null | Cell::Unchanged => Err(Error::fatal("the log lacks its key")),
+        };
+        let key = layout.key.iter().map(equation).collect::<Result<String>>()?;
+        let mut found = self.rows.select(&shape, &key).await?;
+        let row = within(STATEMENT_TIMEOUT, "a row", found.try_next()).await?;
+        drop(found);
+        let values = row.map(|row| shape.fields.iter().map(|field| field.name.to_string()).zip(row.values).collect());
+        layout.shape = Some(shape);
+        Ok(values)
+    }
+
+    /// `None` if the table has stopped.
+    async fn layout(&mut self, tables: &mut Tables, relation: &Relation, name: &str) -> Result<Option<Layout>> {
+        let (mut fields, mut kinds) = (Vec::new(), Vec::new());
+        for column in &relation.columns {
+            let kind = self.rows.kind(column.type_oid, column.type_modifier).await?;
+            fields.push(Field::new(&*column.name, kind.schema()));
+            kinds.push(kind);
         }
-        let mut row = Vec::with_capacity(cells.len());
-        for (cell, (column, kind)) in cells.iter().zip(&self.columns) {
-            let mismatch = || Error::fatal(format!("a value of {}.{} does not fit its type", self.name, column.name));
-            row.push(match cell {
-                Cell::Null => Value::Null,
-                Cell::Unchanged => kind.unavailable(),
-                Cell::Text(text) => kind.value(text).ok_or_else(mismatch)?,
-            });
+        let mut key = Vec::from_iter((0..fields.len()).filter(|&index| relation.columns[index].is_key));
+        if relation.identity == b'f' {
+            // The log marks all columns as key, so ask the catalog. A renamed column is matched by its position.
+            let today = match self.rows.shape(&TableName::new(&relation.schema, &relation.table)).await {
+                Err(error) if error.is_retriable() => return Err(error),
+                today => today.ok(),
+            };
+            let index = |today: &Shape<_>, at: usize| {
+                fields.iter().position(|it| it.name == today.fields[at].name).unwrap_or(at)
+            };
+            key = today
+                .iter()
+                .flat_map(|today| today.key.iter().map(|&at| index(today, at)))
+                .filter(|at| *at < fields.len())
+                .collect();
         }
-        Ok(row)
+        if key.is_empty() {
+            // If a migration has changed its rows, no copy could find the old row of this change.
+            self.settle().await?;
+            self.survey(tables, true).await?;
+        }
+        let name =
+            tables.captured().find(|it| it.to_string() == name).expect("a table with a state has a name").clone();
+        Ok(tables.table(&name, (&fields, &key)).map(|table| Layout { table, kinds, key, shape: None }))
+    }
+}
+
+impl Layout {
+    /// The error completes "the table x".
+    fn row(&self, relation: &Relation, cells: &[Cell<'_>]) -> Result<Vec<Value>, String> {
+        if cells.len() != self.kinds.len() {
+            return Err("has a row with other columns than the log names".to_owned());
+        }
+        let value = |((cell, kind), column): ((&Cell<'_>, &Kind), &pgoutput::Column)| match cell {
+            Cell::Null => Ok(Value::Null),
+            Cell::Unchanged => Ok(kind.unavailable()),
+            Cell::Text(text) => kind.value(text).ok_or_else(|| Kind::mismatch(&column.name)),
+        };
+        cells.iter().zip(&self.kinds).zip(&relation.columns).map(value).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_snapshot_sees_the_earlier_transactions_that_are_not_open() {
+        let seen = |snapshot, xids: [u32; 4]| xids.map(|xid| super::sees(snapshot, xid));
+        assert_eq!(seen("10:20:10,15 99", [9, 15, 16, 20]), [true, false, true, false]);
+        assert_eq!(seen("4294967290:4294967300:", [4_294_967_295, 3, 4, 99]), [true, true, false, false]);
     }
 }

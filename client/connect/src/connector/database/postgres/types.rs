@@ -4,24 +4,30 @@ use bytes::Bytes;
 use tokio_postgres::types::Type as Pg;
 
 use crate::{
-    Schema, Type, Value,
-    connector::{
-        calendar,
-        database::{
-            capture::UNAVAILABLE,
-            temporal::{self, DAY_MICROS, SECOND_MICROS},
-        },
+    Schema, Type, Value, calendar,
+    connector::database::{
+        decimal,
+        temporal::{self, DAY_MICROS, SECOND_MICROS},
     },
+    data::UNAVAILABLE,
 };
+
+/// The types that are not left as text, as in Debezium.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Forms {
+    pub(super) has_arrays: bool,
+    pub(super) has_durations: bool,
+}
 
 /// How the text of a column is read. Times have their number of digits after the point.
 #[derive(Clone, Debug)]
-pub(super) enum Kind {
+pub(in crate::connector::database) enum Kind {
     Boolean,
     Integer(Type),
     Float32,
     Float64,
-    Numeric,
+    /// With its precision and scale.
+    Numeric(Option<(i32, i32)>),
     /// With the name of its logical type.
     Text(Option<&'static str>),
     Bytes,
@@ -30,22 +36,28 @@ pub(super) enum Kind {
     ZonedTime,
     Timestamp(u8),
     ZonedTimestamp(u8),
+    Duration,
+    Array(Box<Self>),
 }
 
 impl Kind {
     pub(super) const ENUM: Self = Self::Text(Some("io.debezium.data.Enum"));
 
     /// `None` for a type that a user or an extension has defined.
-    pub(super) fn built_in(oid: u32, modifier: i32) -> Option<Self> {
-        let digits = u8::try_from(modifier).unwrap_or(6);
-        Some(match Pg::from_oid(oid)? {
+    pub(super) fn built_in(oid: u32, modifier: i32, forms: Forms) -> Option<Self> {
+        let (digits, kind) = (u8::try_from(modifier).unwrap_or(6), Pg::from_oid(oid)?);
+        if let (tokio_postgres::types::Kind::Array(item), true) = (kind.kind(), forms.has_arrays) {
+            return Self::built_in(item.oid(), modifier, forms).map(|item| Self::Array(item.into()));
+        }
+        Some(match kind {
+            Pg::INTERVAL if forms.has_durations => Self::Duration,
             Pg::BOOL => Self::Boolean,
             Pg::INT2 => Self::Integer(Type::Int16),
             Pg::INT4 => Self::Integer(Type::Int32),
             Pg::INT8 | Pg::OID => Self::Integer(Type::Int64),
             Pg::FLOAT4 => Self::Float32,
             Pg::FLOAT8 => Self::Float64,
-            Pg::NUMERIC => Self::Numeric,
+            Pg::NUMERIC => Self::Numeric(self::digits(modifier)),
             Pg::BYTEA => Self::Bytes,
             Pg::UUID => Self::Text(Some("io.debezium.data.Uuid")),
             Pg::JSON | Pg::JSONB => Self::Text(Some("io.debezium.data.Json")),
@@ -64,7 +76,9 @@ impl Kind {
             Self::Integer(kind) => (kind.clone(), None),
             Self::Float32 => (Type::Float32, None),
             Self::Float64 => (Type::Float64, None),
-            Self::Numeric => (Type::String, None),
+            Self::Numeric(digits) => return decimal::as_text(*digits),
+            Self::Duration => (Type::Int64, Some(temporal::MICRO_DURATION)),
+            Self::Array(item) => (Type::Array(item.schema().into()), None),
             Self::Text(name) => (Type::String, *name),
             Self::Bytes => (Type::Bytes, None),
             Self::Date => (Type::Int32, Some(temporal::DATE)),
@@ -77,13 +91,20 @@ impl Kind {
         Schema { name: name.map(str::to_owned), ..Schema::optional(kind) }
     }
 
-    /// What stands for an unchanged TOAST value. Only text and bytes are that large.
+    /// What stands for an unchanged TOAST value. Only text and bytes have a placeholder.
     pub(super) fn unavailable(&self) -> Value {
-        if let Self::Bytes = self {
-            Value::Bytes(Bytes::from_static(UNAVAILABLE.as_bytes()))
-        } else {
-            UNAVAILABLE.into()
+        match self {
+            Self::Bytes => Value::Bytes(Bytes::from_static(UNAVAILABLE.as_bytes())),
+            Self::Text(_) => UNAVAILABLE.into(),
+            _ => Value::Null,
         }
+    }
+
+    /// Completes "the table x".
+    pub(super) fn mismatch(column: &str) -> String {
+        format!(
+            "has a value in {column} that does not fit its type; arrays of several dimensions need array.handling.mode=text"
+        )
     }
 
     /// `None` if the text is malformed, or the value does not fit its type.
@@ -93,16 +114,22 @@ impl Kind {
             (Self::Integer(_), _) => Value::Integer(text.parse().ok()?),
             (Self::Float32, _) => Value::Float32(text.parse().ok()?),
             (Self::Float64, _) => Value::Float64(text.parse().ok()?),
-            (Self::Numeric, "NaN") => "NAN".into(),
-            (Self::Numeric, "Infinity") => "POSITIVE_INFINITY".into(),
-            (Self::Numeric, "-Infinity") => "NEGATIVE_INFINITY".into(),
-            (Self::Numeric | Self::Text(_), _) | (Self::ZonedTimestamp(_), "infinity" | "-infinity") => text.into(),
+            (Self::Numeric(_), "NaN") => "NAN".into(),
+            (Self::Numeric(_), "Infinity") => "POSITIVE_INFINITY".into(),
+            (Self::Numeric(_), "-Infinity") => "NEGATIVE_INFINITY".into(),
+            (Self::Numeric(_) | Self::Text(_), _) | (Self::ZonedTimestamp(_), "infinity" | "-infinity") => text.into(),
             (Self::Bytes, _) => {
                 let digit = |byte: u8| char::from(byte).to_digit(16);
                 let pairs = text.strip_prefix("\\x")?.as_bytes().as_chunks().0.iter();
                 Value::Bytes(
                     pairs.map(|&[high, low]| Some((digit(high)? << 4 | digit(low)?) as u8)).collect::<Option<_>>()?,
                 )
+            }
+            (Self::Duration, _) => Value::Integer(duration(text)?),
+            (Self::Array(item), _) => {
+                let values =
+                    items(text)?.into_iter().map(|text| text.map_or(Some(Value::Null), |text| item.value(&text)));
+                Value::Array(values.collect::<Option<_>>()?)
             }
             (Self::Date, "infinity") => Value::Integer(i32::MAX.into()),
             (Self::Date, "-infinity") => Value::Integer(i32::MIN.into()),
@@ -120,6 +147,54 @@ impl Kind {
             (Self::ZonedTimestamp(digits), _) => temporal::zoned_timestamp(timestamp(text)?, *digits),
         })
     }
+}
+
+/// The precision and the scale in the modifier of a `numeric`. The scale has 11 bits with a sign.
+pub(super) fn digits(modifier: i32) -> Option<(i32, i32)> {
+    (modifier >= 4).then(|| ((modifier - 4) >> 16, (modifier - 4) << 21 >> 21))
+}
+
+/// The items of `{a,"b c",NULL}`. `None` for several dimensions, or for bounds that do not begin at 1.
+fn items(text: &str) -> Option<Vec<Option<String>>> {
+    let (mut rest, mut items) = (text.strip_prefix('{')?.strip_suffix('}')?, Vec::new());
+    while !rest.is_empty() {
+        if let Some(quoted) = rest.strip_prefix('"') {
+            let (mut item, mut letters) = (String::new(), quoted.chars());
+            while let Some(letter) = letters.next().filter(|letter| *letter != '"') {
+                item.push(if letter == '\\' { letters.next()? } else { letter });
+            }
+            items.push(Some(item));
+            rest = letters.as_str().trim_start_matches(',');
+        } else {
+            let (item, after) = rest.split_once(',').unwrap_or((rest, ""));
+            items.push(
+                Some(item).filter(|item| !item.contains('{')).map(|item| (item != "NULL").then(|| item.to_owned()))?,
+            );
+            rest = after;
+        }
+    }
+    Some(items)
+}
+
+/// The microseconds of `P1Y2M3DT4H5M6.5S`. As in Debezium, a month has a twelfth of 365.25 days.
+fn duration(text: &str) -> Option<i64> {
+    const MONTH: i64 = 1461 * DAY_MICROS / 48;
+    let (date, clock) = text.strip_prefix('P').map(|text| text.split_once('T').unwrap_or((text, "")))?;
+    let units = [
+        [('Y', 12 * MONTH), ('M', MONTH), ('D', DAY_MICROS)],
+        [('H', 3600 * SECOND_MICROS), ('M', 60 * SECOND_MICROS), ('S', SECOND_MICROS)],
+    ];
+    let mut micros = 0_i64;
+    for (mut rest, units) in [date, clock].into_iter().zip(units) {
+        for (letter, unit) in units {
+            if let Some((number, after)) = rest.split_once(letter) {
+                let millionths = i128::try_from(crate::data::unscale(number, 6)?).ok()?;
+                (micros, rest) =
+                    (micros.checked_add((millionths * i128::from(unit) / 1_000_000).try_into().ok()?)?, after);
+            }
+        }
+    }
+    Some(micros)
 }
 
 /// Microseconds since 1970.

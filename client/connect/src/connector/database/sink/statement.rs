@@ -3,186 +3,499 @@
 //! Invariant: statements have the order of their records, and neighbours share one only if the result is the same.
 //! Names reach SQL only from the catalog or quoted, and values only as parameters.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::Range,
+};
 
-use super::{Column, Database, Parameter};
+use super::{Column, ColumnType, Database, Described, Failure, Parameter};
 use crate::{
-    Record, Schema, Value,
-    connector::database::{capture::UNAVAILABLE, quoted},
+    Error, Record, Result, Schema, Settings, Value,
+    connector::database::quoted,
+    data::{UNAVAILABLE, header},
 };
 
 const ROWS_MAX: usize = 128;
-/// Both databases count the parameters of a statement in 16 bits.
+/// Both databases count the parameters of a statement in 16 bits, and a column may take two.
 const PARAMETERS_MAX: usize = 30_000;
 /// Far below MySQL's `max_allowed_packet`.
 const BYTES_MAX: usize = 1 << 20;
 
+/// The settings that say what a record means.
+#[derive(Clone)]
+pub(super) struct Rules {
+    pub(super) is_upsert: bool,
+    has_key: bool,
+    is_key_in_value: bool,
+    key_fields: Vec<String>,
+    has_deletes: bool,
+    has_cascades: bool,
+    /// The sink chooses the types of columns, so it must not let them round.
+    owns_types: bool,
+}
+
 /// A table that records are written to.
 pub(super) struct Target {
+    /// Quoted.
     name: String,
+    /// As `DELETE` and `UPDATE` name it.
+    from: String,
     columns: Vec<Column>,
-    /// Indexes of the primary key's columns. It is empty if records are only inserted.
+    /// Indexes of the primary key's columns. It is empty if that is of no use.
     key: Vec<usize>,
+    cascades: Vec<(bool, String)>,
+    rules: Rules,
+}
+
+/// Why a record does not fit the table.
+pub(super) struct Misfit {
+    pub(super) reason: String,
+    /// The statement after which it would.
+    pub(super) cure: Option<String>,
+}
+
+pub(super) struct Statement {
+    pub(super) sql: String,
+    pub(super) parameters: Vec<Parameter>,
+    /// A query with the same parameters that must find nothing before.
+    pub(super) guard: Option<String>,
+    /// How many rows it must match, and what it means otherwise.
+    pub(super) expects: Option<(u64, Failure)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Operation {
+enum Operation {
     Insert,
     Upsert,
-    /// For a record that lacks a value. An upsert would check `NOT NULL` before it finds the existing row.
+    /// Also for a record that lacks a value. An upsert would check `NOT NULL` before it finds the existing row.
     Update,
     Delete,
 }
 
-/// One operation on the same columns of several rows.
-pub(super) struct Statement {
-    pub(super) operation: Operation,
-    /// Indexes into the table's columns. Those of the key come last.
-    columns: Vec<usize>,
-    pub(super) rows: usize,
-    pub(super) parameters: Vec<Parameter>,
+/// What a record does. Cells have the indexes of their columns.
+struct Row {
+    operation: Operation,
+    cells: Vec<(usize, Parameter)>,
+    /// The primary key, or all columns of the old row in a table without one.
+    key: Vec<(usize, Parameter)>,
+}
+
+/// A value with its schema.
+type Part<'a> = (&'a Value, Option<&'a Schema>);
+
+fn field<'a>((value, schema): Part<'a>, name: &str) -> Option<Part<'a>> {
+    Some((value.field(name)?, schema.and_then(|schema| schema.field(name)).map(|schema| &**schema)))
+}
+
+pub(super) fn quoted_table(name: &str, quote: char) -> String {
+    Vec::from_iter(name.splitn(2, '.').map(|part| quoted(part, quote))).join(".")
+}
+
+impl From<&str> for Misfit {
+    fn from(reason: &str) -> Self {
+        reason.to_owned().into()
+    }
+}
+
+impl From<String> for Misfit {
+    fn from(reason: String) -> Self {
+        Self { reason, cure: None }
+    }
+}
+
+impl Rules {
+    pub(super) fn new(settings: &Settings) -> Result<Self> {
+        let (is_upsert, key_fields) = (settings.text("insert.mode") == "upsert", settings.list("pk.fields"));
+        let rules = Self {
+            has_key: is_upsert || settings.optional("pk.mode").is_some(),
+            is_key_in_value: settings.optional("pk.mode") == Some("record_value"),
+            key_fields: key_fields.into_iter().map(str::to_owned).collect(),
+            has_deletes: settings.boolean("delete.enabled"),
+            has_cascades: settings.text("foreign.keys") != "wait",
+            owns_types: settings.boolean("auto.create"),
+            is_upsert,
+        };
+        match rules.is_key_in_value && rules.owns_types && rules.key_fields.is_empty() {
+            true => Err(Error::setting(
+                "pk.fields",
+                "it must name the key of a new table, because pk.mode is `record_value`",
+            )),
+            false => Ok(rules),
+        }
+    }
+
+    /// The statement that creates a table for this record. `None` if it only removes rows.
+    pub(super) fn creation<D: Database>(&self, table: &str, record: &Record) -> Result<Option<String>, String> {
+        const ADVICE: &str = "set schemas.enable=true on the converters of both sides";
+        let (value, key) = ((&record.value.value, record.value.schema.as_deref()), record.key.schema.as_deref());
+        let (row, schema) = field(value, "after").filter(|_| record.is_change()).unwrap_or(value);
+        if row.is_null() {
+            return Ok(None);
+        }
+        let fields = schema
+            .map(Schema::fields)
+            .filter(|it| !it.is_empty())
+            .ok_or(format!("the value has no schema of a struct; {ADVICE}"))?;
+        let names: Vec<&str> = match &record.key.value {
+            _ if !self.has_key => Vec::new(),
+            _ if !self.key_fields.is_empty() => self.key_fields.iter().map(|name| &**name).collect(),
+            Value::Struct(fields) => fields.iter().map(|(name, _)| &**name).collect(),
+            Value::Null => Vec::new(),
+            _ => return Err("the record's key has no fields: name its column in pk.fields".to_owned()),
+        };
+        let mut columns = Vec::from_iter(fields.iter().map(|field| (&*field.name, ColumnType::of(&field.schema))));
+        for name in names.iter().filter(|name| fields.iter().all(|field| *field.name != ***name)) {
+            let kind = match &record.key.value {
+                Value::String(_) if key.is_none() => Some(ColumnType::Text),
+                Value::Struct(_) => key.and_then(|key| key.field(name)).map(|it| ColumnType::of(it)),
+                _ => key.map(ColumnType::of),
+            };
+            columns.push((name, kind.ok_or(format!("no schema has the field {name}; {ADVICE}"))?));
+        }
+        let mut parts =
+            Vec::from_iter(columns.iter().map(|(name, kind)| {
+                format!("{} {}", quoted(name, D::QUOTE), D::type_name(kind, names.contains(name)))
+            }));
+        parts.extend((!names.is_empty()).then(|| {
+            format!("PRIMARY KEY ({})", Vec::from_iter(names.iter().map(|name| quoted(name, D::QUOTE))).join(", "))
+        }));
+        Ok(Some(format!("CREATE TABLE {} ({}){}", quoted_table(table, D::QUOTE), parts.join(", "), D::TABLE_OPTIONS)))
+    }
 }
 
 impl Target {
-    pub(super) fn new(name: &str, columns: Vec<Column>, is_upsert: bool) -> Self {
-        let key = (0..columns.len()).filter(|&index| is_upsert && columns[index].is_key).collect();
-        Self { name: name.to_owned(), columns, key }
-    }
-
-    /// The statements for all records. An error stands for one record, and says why it does not fit the table.
-    pub(super) fn statements(&self, records: &[Record]) -> impl Iterator<Item = Result<Statement, String>> + Send {
-        let mut rows = records.iter().map(|record| self.row(record));
-        let mut ahead = VecDeque::new();
-        std::iter::from_fn(move || {
-            ahead.extend(rows.by_ref().take(ROWS_MAX - ahead.len()));
-            let mut first = match ahead.pop_front()? {
-                Ok(first) => first,
-                Err(reason) => return Some(Err(reason)),
-            };
-            let key_start = first.columns.len() - self.key.len();
-            let mut keys = BTreeSet::from([&first.parameters[key_start..]]);
-            let mut bytes = first.bytes();
-            let same_shape = ahead.iter().map_while(|row| row.as_ref().ok()).take_while(|row| {
-                bytes += row.bytes();
-                (row.operation, &row.columns) == (first.operation, &first.columns)
-                    && row.operation != Operation::Update
-                    && bytes <= BYTES_MAX
-                    && (self.key.is_empty() || keys.insert(&row.parameters[key_start..]))
-            });
-            let rows = (1 + same_shape.count()).min(PARAMETERS_MAX / first.columns.len());
-            // Powers of two, so that few statements are prepared.
-            first.rows = 1 << rows.ilog2();
-            first.parameters.extend(ahead.drain(..first.rows - 1).flatten().flat_map(|row| row.parameters));
-            Some(Ok(first))
+    pub(super) fn new<D: Database>(
+        table: &str,
+        Described { columns, has_heirs, mut cascades }: Described,
+        rules: Rules,
+    ) -> Result<Self> {
+        let key = Vec::from_iter((0..columns.len()).filter(|&index| rules.has_key && columns[index].is_key));
+        let is_named = |&at: &usize| rules.key_fields.iter().any(|name| name.eq_ignore_ascii_case(&columns[at].name));
+        if rules.has_key
+            && !rules.key_fields.is_empty()
+            && !(rules.key_fields.len() == key.len() && key.iter().all(is_named))
+        {
+            return Err(Error::setting("pk.fields", format!("they are not the primary key of {table}")));
+        }
+        cascades.retain(|_| !rules.has_cascades);
+        let name = quoted_table(table, D::QUOTE);
+        Ok(Self {
+            from: format!("{}{name}", if has_heirs { "ONLY " } else { "" }),
+            name,
+            columns,
+            key,
+            cascades,
+            rules,
         })
     }
 
-    pub(super) fn sql<D: Database>(&self, statement: &Statement) -> String {
-        let table = self.name.splitn(2, '.').map(|part| quoted(part, D::QUOTE)).collect::<Vec<_>>().join(".");
-        let names: Vec<String> = statement.columns.iter().map(|&at| quoted(&self.columns[at].name, D::QUOTE)).collect();
-        let (others, key) = names.split_at(names.len() - self.key.len());
-        let kinds = statement.columns.iter().map(|&at| self.columns[at].kind).cycle();
-        let mut placeholders = (1..).zip(kinds).map(|(number, kind)| D::placeholder(number, kind));
-        let mut equations = |names: &[String], separator| {
-            let equations = names.iter().zip(&mut placeholders).map(|(name, value)| format!("{name} = {value}"));
-            equations.collect::<Vec<_>>().join(separator)
-        };
-        match statement.operation {
-            Operation::Insert | Operation::Upsert => {
-                let row = |_| placeholders.by_ref().take(names.len()).collect::<Vec<_>>().join(", ");
-                let rows = (0..statement.rows).map(row).collect::<Vec<_>>().join("), (");
-                let conflict = if key.is_empty() { String::new() } else { D::on_conflict(&table, key, others) };
-                format!("INSERT INTO {table} ({}) {} VALUES ({rows}) {conflict}", names.join(", "), D::BEFORE_VALUES)
-            }
-            Operation::Update => {
-                let set = if others.is_empty() { format!("{0} = {0}", key[0]) } else { equations(others, ", ") };
-                format!("UPDATE {table} SET {set} WHERE {}", equations(key, " AND "))
-            }
-            Operation::Delete => {
-                let rows: Vec<String> = (0..statement.rows).map(|_| equations(key, " AND ")).collect();
-                format!("DELETE FROM {table} WHERE {}", rows.join(" OR "))
-            }
+    /// Statements that change nothing, and need the rights that records need.
+    pub(super) fn probes<D: Database>(&self) -> Vec<String> {
+        let (name, table) =
+            (&self.columns.iter().rfind(|column| !column.is_generated).unwrap_or(&self.columns[0]).name, &self.name);
+        let name = quoted(name, D::QUOTE);
+        let mut all = vec![format!("INSERT INTO {table} ({name}) {} SELECT NULL WHERE false", D::BEFORE_VALUES)];
+        if self.rules.is_upsert {
+            all.push(format!("UPDATE {table} SET {name} = DEFAULT WHERE false AND {name} IS NULL"));
+            all.extend(self.rules.has_deletes.then(|| format!("DELETE FROM {table} WHERE false")));
         }
+        all
     }
 
-    fn row(&self, record: &Record) -> Result<Statement, String> {
-        let (mut operation, fields) = match (&record.value.value, self.key.is_empty()) {
-            (Value::Struct(fields), true) => (Operation::Insert, &fields[..]),
-            (Value::Struct(fields), false) => (Operation::Upsert, &fields[..]),
-            (Value::Null, false) => (Operation::Delete, &[][..]),
-            (Value::Null, true) => return Err("the value is null, which deletes only with insert.mode=upsert".into()),
-            _ => return Err("the value has no fields".into()),
-        };
-        let (mut columns, mut parameters) = (Vec::new(), Vec::new());
-        let mut set = |index: usize, value: &Value, schema: Option<&Schema>| {
-            let column = &self.columns[index];
-            if columns.contains(&index) {
-                return Err(format!("the value has the field {} twice", column.name));
-            }
-            columns.push(index);
-            let parameter = Parameter::new(value, schema, column.kind);
-            parameters.push(parameter.map_err(|why| format!("the field {} {why}", column.name))?);
-            Ok(parameters.last().is_some_and(Parameter::is_unavailable))
-        };
+    /// The statement that removes all rows, and its guard.
+    pub(super) fn truncation(&self) -> (String, Option<String>) {
+        (format!("DELETE FROM {}", self.from), self.guard("true", self.cascades.iter().filter(|(is_own, _)| !is_own)))
+    }
 
-        let mut unavailable = Vec::new();
-        for (name, value) in fields {
-            let Some(index) = self.columns.iter().position(|column| column.name == **name) else {
-                let is_envelope = ["op", "after"].iter().all(|name| record.value.value.field(name).is_some());
-                let advice = if is_envelope { "use the transform ExtractNewRecordState" } else { "add it" };
-                return Err(format!("there is no column {name}: {advice}"));
+    fn guard<'a>(&self, condition: &str, cascades: impl Iterator<Item = &'a (bool, String)>) -> Option<String> {
+        let cascades = Vec::from_iter(cascades.map(|(_, condition)| &**condition)).join(" OR ");
+        (!cascades.is_empty())
+            .then(|| format!("SELECT '' FROM {} AS kauri_old WHERE ({condition}) AND ({cascades}) LIMIT 1", self.from))
+    }
+
+    /// The offsets of the records whose rows the next one of their key replaces or deletes.
+    pub(super) fn overwritten<D: Database>(&self, records: &[Record]) -> BTreeSet<i64> {
+        let (mut last, mut overwritten) = (BTreeMap::new(), BTreeSet::new());
+        for record in records.iter().filter(|_| self.rules.is_upsert && !self.key.is_empty()) {
+            let Ok(Some(Row { operation, cells, key })) = self.row::<D>(record) else { continue };
+            let columns = BTreeSet::from_iter(cells.iter().map(|(at, _)| *at));
+            let covers = |earlier: &BTreeSet<usize>| {
+                operation == Operation::Delete || operation == Operation::Upsert && earlier.is_subset(&columns)
             };
-            let schema = record.value.schema.as_ref().and_then(|schema| schema.field(name));
-            if !self.key.contains(&index)
-                && !self.columns[index].is_generated
-                && set(index, value, schema.map(|s| &**s))?
-            {
-                unavailable.push(index);
-            }
+            overwritten.extend(last.remove(&key).filter(|(_, earlier)| covers(earlier)).map(|(offset, _)| offset));
+            // A delete also clears the columns that the next row lacks.
+            last.extend((operation != Operation::Delete).then_some((key, (record.offset, columns))));
         }
-        for &index in &self.key {
-            let (name, schema) = (&self.columns[index].name, record.key.schema.as_deref());
-            let (value, schema) = match &record.key.value {
-                key @ Value::Struct(fields) if fields.len() == self.key.len() => {
-                    (key.field(name), schema.and_then(|schema| schema.field(name)).map(|schema| &**schema))
+        overwritten
+    }
+
+    /// The statements for all records but the `overwritten` ones, each with the indexes of its records.
+    pub(super) fn statements<D: Database>(
+        &self,
+        records: &[Record],
+        overwritten: Option<&BTreeSet<i64>>,
+    ) -> impl Iterator<Item = (Range<usize>, Result<Statement, Misfit>)> + Send {
+        let needed = records
+            .iter()
+            .enumerate()
+            .filter(move |(_, record)| overwritten.is_none_or(|it| !it.contains(&record.offset)));
+        let mut rows = needed.filter_map(|(index, record)| Some((index, self.row::<D>(record).transpose()?)));
+        let mut ahead = VecDeque::new();
+        std::iter::from_fn(move || {
+            ahead.extend(rows.by_ref().take(ROWS_MAX - ahead.len()));
+            let (start, first) = match ahead.pop_front()? {
+                (start, Ok(first)) => (start, first),
+                (start, Err(misfit)) => return Some((start..start + 1, Err(misfit))),
+            };
+            let is_alone =
+                first.operation == Operation::Update || self.key.is_empty() && first.operation == Operation::Delete;
+            let (mut keys, mut bytes) = (BTreeSet::from([&first.key]), first.bytes());
+            let same_shape = ahead.iter().map_while(|(_, row)| row.as_ref().ok()).take_while(|row| {
+                bytes += row.bytes();
+                !is_alone
+                    && row.operation == first.operation
+                    && row.cells.iter().map(|(at, _)| at).eq(first.cells.iter().map(|(at, _)| at))
+                    && bytes <= BYTES_MAX
+                    && (self.key.is_empty() || keys.insert(&row.key))
+            });
+            let count = (1 + same_shape.count()).min(PARAMETERS_MAX / (first.cells.len() + first.key.len()));
+            // Powers of two, so that few statements are prepared.
+            let (mut end, mut all) = (start + 1, vec![first]);
+            for (index, row) in ahead.drain(..(1 << count.ilog2()) - 1) {
+                end = index + 1;
+                all.extend(row);
+            }
+            Some((start..end, Ok(self.statement::<D>(all))))
+        })
+    }
+
+    fn statement<D: Database>(&self, rows: Vec<Row>) -> Statement {
+        let columns = |cells: &[(usize, Parameter)]| Vec::from_iter(cells.iter().map(|(at, _)| &self.columns[*at]));
+        let (operation, count, others, key) =
+            (rows[0].operation, rows.len() as u64, columns(&rows[0].cells), columns(&rows[0].key));
+        let (name, Self { name: table, from, .. }) = (|column: &Column| quoted(&column.name, D::QUOTE), self);
+        let (mut parameters, mut guard, mut expects) = (Vec::new(), None, None);
+        let mut bind = |at: usize, parameter| {
+            parameters.push(parameter);
+            D::placeholder(parameters.len(), &self.columns[at].kind)
+        };
+        let sql = if matches!(operation, Operation::Insert | Operation::Upsert) {
+            let values = |row: Row| {
+                Vec::from_iter(row.cells.into_iter().chain(row.key).map(|(at, value)| bind(at, value))).join(", ")
+            };
+            let (values, names) = (
+                Vec::from_iter(rows.into_iter().map(values)),
+                Vec::from_iter(others.iter().chain(&key).map(|it| name(it))),
+            );
+            let conflict =
+                if operation == Operation::Upsert { D::on_conflict(table, &key, &others) } else { String::new() };
+            if key.iter().any(|column| column.folds) {
+                expects = Some((count, Failure::Duplicate("a row has this key in another spelling".to_owned())));
+            }
+            format!(
+                "INSERT INTO {table} ({}) {} VALUES ({}) {conflict}",
+                names.join(", "),
+                D::BEFORE_VALUES,
+                values.join("), (")
+            )
+        } else {
+            let (mut assignments, mut conditions) = (Vec::new(), Vec::new());
+            for row in rows {
+                assignments.extend(
+                    row.cells
+                        .into_iter()
+                        .map(|(at, value)| format!("{} = {}", name(&self.columns[at]), bind(at, value))),
+                );
+                let mut equations = Vec::new();
+                for (at, value) in row.key {
+                    match value {
+                        Parameter::Null => equations.push(format!("{} IS NULL", name(&self.columns[at]))),
+                        _ => equations.extend(
+                            self.columns[at]
+                                .equals
+                                .iter()
+                                .map(|[left, right]| format!("{left}{}{right}", bind(at, value.clone()))),
+                        ),
+                    }
                 }
-                Value::Struct(_) => (None, None),
-                key => (Some(key).filter(|_| self.key.len() == 1), schema),
-            };
-            let other = || format!("the record's key does not match the primary key, which has the column {name}");
-            set(index, value.filter(|value| !value.is_null()).ok_or_else(other)?, schema)?;
-        }
-
-        if !unavailable.is_empty() {
-            (columns, parameters) =
-                columns.into_iter().zip(parameters).filter(|(at, _)| !unavailable.contains(at)).unzip();
-            if operation == Operation::Upsert {
-                operation = Operation::Update;
+                conditions.push(equations.join(" AND "));
             }
+            let mut condition = conditions.join(" OR ");
+            if self.key.is_empty() {
+                condition = D::one_row(from, &condition);
+                expects = Some((
+                    1,
+                    Failure::Refused(
+                        "the table has no key, and no row that equals the one before this change. Let such records become dead \
+ letters, and request a snapshot with a truncation".to_owned(),
+                    ),
+                ));
+            } else if operation == Operation::Update {
+                let reason = "the row is new here, and the record lacks a large value that did not change at the source. \
+                              With unchanged.values=reread for the source, records have all values";
+                expects = Some((1, Failure::Refused(reason.to_owned())));
+            } else {
+                guard = self.guard(&condition, self.cascades.iter());
+            }
+            assignments.extend(assignments.is_empty().then(|| format!("{0} = {0}", name(key[0]))));
+            match operation {
+                Operation::Update => format!("UPDATE {from} SET {} WHERE {condition}", assignments.join(", ")),
+                _ => format!("DELETE FROM {from} WHERE {condition}"),
+            }
+        };
+        Statement { sql, parameters, guard, expects }
+    }
+
+    /// `None` for a record that changes nothing.
+    fn row<D: Database>(&self, record: &Record) -> Result<Option<Row>, Misfit> {
+        let value = (&record.value.value, record.value.schema.as_deref());
+        let is_change = record.is_change() && self.columns.iter().all(|column| column.name != "after");
+        let part = |name| field(value, name).filter(|(row, _)| !row.is_null());
+        let (before, after) = if is_change {
+            (part("before"), part("after"))
+        } else {
+            (None, Some(value).filter(|(row, _)| !row.is_null()))
+        };
+        if record.is_truncation()
+            || record.header(header::SUPERSEDED).is_some()
+            || after.is_none() && !self.rules.has_deletes
+        {
+            return Ok(None);
         }
-        if columns.is_empty() {
+        let operation = match (self.rules.is_upsert, self.key.is_empty(), after) {
+            (false, _, None) => {
+                return Err("it deletes a row, which needs insert.mode=upsert, or delete.enabled=false".into());
+            }
+            (false, ..) => Operation::Insert,
+            (true, false, None) => Operation::Delete,
+            (true, false, Some(_)) => Operation::Upsert,
+            (true, true, _) if !record.key.value.is_null() => {
+                return Err("upsert needs a primary key, and the table has none".into());
+            }
+            (true, true, _) => match (
+                part("op")
+                    .filter(|_| is_change)
+                    .and_then(|(op, _)| op.as_str())
+                    .map(str::as_bytes)
+                    .or(record.header(header::OPERATION)),
+                before,
+            ) {
+                (Some(b"c" | b"r"), _) => Operation::Insert,
+                (Some(b"u"), Some(_)) => Operation::Update,
+                (Some(b"d"), Some(_)) => Operation::Delete,
+                _ => {
+                    return Err(
+                        "a table without a key needs whole change events, with the old row: do not unwrap them".into(),
+                    );
+                }
+            },
+        };
+        let mut cells = after.map(|row| self.cells::<D>(row)).transpose()?.unwrap_or_default();
+        let key = match before.filter(|_| self.key.is_empty() && operation != Operation::Insert) {
+            Some(before) => self.cells::<D>(before)?,
+            None => {
+                self.key.iter().map(|&at| self.key_cell::<D>(at, record, after.or(before))).collect::<Result<_, _>>()?
+            }
+        };
+        let count = cells.len();
+        cells.retain(|(_, it)| it.as_bytes() != UNAVAILABLE.as_bytes() || record.header(header::LITERAL).is_some());
+        if key.is_empty() && (cells.is_empty() || operation != Operation::Insert) {
             return Err("the value has no fields".into());
         }
-        Ok(Statement { operation, columns, rows: 1, parameters })
-    }
-}
-
-impl Statement {
-    fn bytes(&self) -> usize {
-        self.parameters.iter().map(|parameter| parameter.as_bytes().len()).sum()
-    }
-}
-
-impl Parameter {
-    fn is_unavailable(&self) -> bool {
-        self.as_bytes() == UNAVAILABLE.as_bytes()
+        let operation =
+            if operation == Operation::Upsert && cells.len() < count { Operation::Update } else { operation };
+        Ok(Some(Row { operation, cells, key }))
     }
 
-    fn as_bytes(&self) -> &[u8] {
-        match self {
-            Self::Null | Self::Integer(_) => &[],
-            Self::Text(text) => text.as_bytes(),
-            Self::Bytes(bytes) => bytes,
+    /// The fields of a row, without those of the primary key.
+    fn cells<D: Database>(&self, (row, schema): Part<'_>) -> Result<Vec<(usize, Parameter)>, Misfit> {
+        let Value::Struct(fields) = row else { return Err("the value has no fields".into()) };
+        // The row of a captured table.
+        let is_exact = schema.is_some_and(|schema| schema.name.as_ref().is_some_and(|name| name.ends_with(".Value")));
+        let mut cells: Vec<(usize, Parameter)> = Vec::with_capacity(fields.len());
+        for (name, value) in fields {
+            let schema = schema.and_then(|schema| schema.field(name)).map(|schema| &**schema);
+            let folded = || {
+                self.columns
+                    .iter()
+                    .position(|column| column.name.eq_ignore_ascii_case(name) && row.field(&column.name).is_none())
+            };
+            let Some(at) = self.columns.iter().position(|column| column.name == **name).or_else(folded) else {
+                let kind = schema.map(|schema| D::type_name(&ColumnType::of(schema), false));
+                let cure =
+                    kind.map(|kind| format!("ALTER TABLE {} ADD COLUMN {} {kind}", self.name, quoted(name, D::QUOTE)));
+                return Err(Misfit {
+                    reason: format!("there is no column {name}{}", if cure.is_none() { ": add it" } else { "" }),
+                    cure,
+                });
+            };
+            if cells.iter().any(|(other, _)| *other == at) {
+                return Err(format!("the value has the field {name} twice").into());
+            } else if !self.key.contains(&at) && !self.columns[at].is_generated {
+                cells.push((at, self.parameter::<D>(at, (value, schema), is_exact)?));
+            }
         }
+        Ok(cells)
+    }
+
+    fn key_cell<D: Database>(
+        &self,
+        at: usize,
+        record: &Record,
+        row: Option<Part<'_>>,
+    ) -> Result<(usize, Parameter), Misfit> {
+        let (name, key) = (&self.columns[at].name, (&record.key.value, record.key.schema.as_deref()));
+        let find = |part @ (value, _): Part<'_>| {
+            let Value::Struct(fields) = value else { return None };
+            let folded = || {
+                fields
+                    .iter()
+                    .find(|(found, _)| found.eq_ignore_ascii_case(name))
+                    .and_then(|(found, _)| field(part, found))
+            };
+            field(part, name).or_else(folded).map(|found| self.parameter::<D>(at, found, true))
+        };
+        let parameter = match key.0 {
+            _ if self.rules.is_key_in_value => find(row.unwrap_or(key)),
+            Value::Struct(fields) => {
+                find(key).filter(|_| fields.len() == self.key.len() || !self.rules.key_fields.is_empty())
+            }
+            _ => (self.key.len() == 1).then(|| self.parameter::<D>(at, key, true)),
+        };
+        let parameter = parameter.transpose()?.filter(|it| *it != Parameter::Null);
+        Ok((
+            at,
+            parameter.ok_or_else(|| {
+                format!("the record's key does not match the primary key, which has the column {name}: give the table the record's key")
+            })?,
+        ))
+    }
+
+    fn parameter<D: Database>(
+        &self,
+        at: usize,
+        (value, schema): Part<'_>,
+        is_exact: bool,
+    ) -> Result<Parameter, Misfit> {
+        let column @ Column { name, limit, .. } = &self.columns[at];
+        let parameter = Parameter::new(value, schema, &column.kind).map_err(|why| format!("the field {name} {why}"))?;
+        let Some(wider) = limit.exceeded_by(&parameter, schema, is_exact || self.rules.owns_types) else {
+            return Ok(parameter);
+        };
+        let cure = D::retype(column, &D::type_name(&wider, column.is_key))
+            .filter(|_| schema.is_some())
+            .map(|change| format!("ALTER TABLE {} {change}", self.name));
+        Err(Misfit {
+            reason: format!(
+                "the field {name} would be rounded, changed or out of range; its column needs another type"
+            ),
+            cure,
+        })
+    }
+}
+
+impl Row {
+    fn bytes(&self) -> usize {
+        self.cells.iter().chain(&self.key).map(|(_, parameter)| parameter.as_bytes().len()).sum()
     }
 }

@@ -7,8 +7,38 @@ const ERA_DAYS: i64 = 146_097;
 /// Days from 0000-03-01 to 1970-01-01. Years that begin in March have their leap day last.
 const EPOCH_DAYS: i64 = 719_468;
 
+/// What the number of a logical type counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Meaning {
+    Date,
+    /// Since midnight.
+    Time,
+    Duration,
+    Timestamp,
+}
+
+/// Kafka Connect's logical types.
+pub(crate) const DATE: &str = "org.apache.kafka.connect.data.Date";
+pub(crate) const TIME: &str = "org.apache.kafka.connect.data.Time";
+pub(crate) const TIMESTAMP: &str = "org.apache.kafka.connect.data.Timestamp";
+
+/// For a logical type of Kafka Connect or Debezium: its meaning, and its unit in nanoseconds.
+pub(crate) fn unit(logical: &str) -> Option<(Meaning, i64)> {
+    let name =
+        logical.strip_prefix("io.debezium.time.").or_else(|| logical.strip_prefix("org.apache.kafka.connect.data."))?;
+    let micro = name.strip_prefix("Micro").map(|name| (name, 1000));
+    let (name, nanos) = micro.or_else(|| name.strip_prefix("Nano").map(|name| (name, 1))).unwrap_or((name, 1_000_000));
+    Some(match name {
+        "Date" => (Meaning::Date, 86_400_000_000_000),
+        "Time" => (Meaning::Time, nanos),
+        "Duration" => (Meaning::Duration, nanos),
+        "Timestamp" => (Meaning::Timestamp, nanos),
+        _ => return None,
+    })
+}
+
 /// The year, month and day of a number of days since 1970. The year before 1 is 0.
-pub(super) fn date(days: i64) -> (i64, i64, i64) {
+pub(crate) fn date(days: i64) -> (i64, i64, i64) {
     let (era, day) = ((days + EPOCH_DAYS).div_euclid(ERA_DAYS), (days + EPOCH_DAYS).rem_euclid(ERA_DAYS));
     let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
     let day = day - (365 * year + year / 4 - year / 100);
@@ -17,14 +47,13 @@ pub(super) fn date(days: i64) -> (i64, i64, i64) {
 }
 
 /// The inverse of [`date`].
-#[cfg(any(feature = "postgres", feature = "mysql"))]
-pub(super) fn days(year: i64, month: i64, day: i64) -> i64 {
+pub(crate) fn days(year: i64, month: i64, day: i64) -> i64 {
     let (year, month) = (year - i64::from(month <= 2), (month + 9) % 12);
     let (era, year) = (year.div_euclid(400), year.rem_euclid(400));
     era * ERA_DAYS + 365 * year + year / 4 - year / 100 + (153 * month + 2) / 5 + day - 1 - EPOCH_DAYS
 }
 
-#[cfg(all(test, any(feature = "postgres", feature = "mysql")))]
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -1,0 +1,194 @@
+//! The table of positions: how far each partition is written, into which table, and at which truncation it waits.
+//!
+//! Invariant: a position that is lower than this connection has seen fails the operation, because the database has
+//! gone back in time. The worker then asks for it, and reads from there.
+
+use std::collections::BTreeMap;
+
+use super::{ColumnKind, Database, Failure, Parameter};
+use crate::{Error, Partition, Result};
+
+/// In the user's default schema.
+pub(in crate::connector::database) const POSITIONS: &str = "kauri_connect_positions";
+const COLUMNS: &str = "connector varchar(255), topic varchar(255), partition_index integer, next_offset bigint NOT NULL, \
+                       table_name varchar(255) NOT NULL DEFAULT '', routed_topic varchar(255) NOT NULL DEFAULT '', \
+                       truncation bigint NOT NULL DEFAULT 0, PRIMARY KEY (connector, topic, partition_index)";
+const OF_PARTITION: &str = "WHERE connector = ? AND topic = ? AND partition_index = ?";
+
+pub(super) struct Positions {
+    connector: String,
+    seen: BTreeMap<Partition, i64>,
+}
+
+/// A partition that writes a table.
+pub(super) struct Claim {
+    pub(super) connector: String,
+    /// Without its id.
+    pub(super) topic: String,
+    pub(super) routed_topic: String,
+    pub(super) has_written: bool,
+}
+
+/// A partition of the same topic.
+pub(super) struct Peer {
+    pub(super) index: i64,
+    pub(super) next_offset: i64,
+    /// The truncation at `next_offset` that it waits at, or 0.
+    pub(super) truncation: i64,
+}
+
+/// Replaces each `?` by the database's placeholder.
+fn sql<D: Database>(text: &str) -> String {
+    let part = |(number, part)| {
+        if number == 0 { String::from(part) } else { D::placeholder(number, &ColumnKind::Other) + part }
+    };
+    text.split('?').enumerate().map(part).collect()
+}
+
+/// The columns have 255 characters.
+fn text(text: &str) -> Parameter {
+    Parameter::Text(format!("{text:.255}"))
+}
+
+fn number(text: &str) -> i64 {
+    text.parse().unwrap_or_default()
+}
+
+impl Positions {
+    pub(super) fn new(connector: &str) -> Self {
+        Self { connector: connector.to_owned(), seen: BTreeMap::new() }
+    }
+
+    /// The statement that creates the table, if it is missing.
+    pub(super) async fn creation<D: Database>(database: &mut D) -> Result<Option<String>> {
+        let columns = database.describe(POSITIONS).await?.columns;
+        if !columns.is_empty() && columns.iter().all(|column| column.name != "truncation") {
+            return Err(Error::fatal(format!(
+                "{POSITIONS} is of an earlier version: add the columns that it lacks of ({COLUMNS})"
+            )));
+        }
+        Ok(columns.is_empty().then(|| format!("CREATE TABLE {POSITIONS} ({COLUMNS}){}", D::TABLE_OPTIONS)))
+    }
+
+    fn key(&self, partition: &Partition) -> Vec<Parameter> {
+        // The position in a deleted topic must not count for a new one of its name.
+        let topic = match &partition.topic_id {
+            Some(id) => format!("{:.200}@{id}", partition.topic),
+            None => partition.topic.clone(),
+        };
+        vec![text(&self.connector), text(&topic), Parameter::Integer(partition.index.into())]
+    }
+
+    pub(super) async fn read<D: Database>(&mut self, database: &mut D, partition: &Partition) -> Result<i64, Failure> {
+        let select = sql::<D>(&format!("SELECT concat(next_offset) FROM {POSITIONS} {OF_PARTITION}"));
+        let offset = database.query(&select, self.key(partition)).await?.first().map_or(0, |row| number(&row[0]));
+        self.seen.insert(partition.clone(), offset);
+        Ok(offset)
+    }
+
+    /// Begins a transaction, and locks the position.
+    pub(super) async fn begin<D: Database>(&mut self, database: &mut D, partition: &Partition) -> Result<i64, Failure> {
+        database.run(D::BEGIN).await?;
+        let stored = database.lock_position(self.key(partition)).await?;
+        if self.seen.insert(partition.clone(), stored).is_some_and(|seen| stored < seen) {
+            return Err(Failure::Other(Error::retriable(
+                "the database has gone back in time, and gets its records again",
+            )));
+        }
+        Ok(stored)
+    }
+
+    /// Stores the position, and the truncation that waits there or 0. It ends the transaction.
+    pub(super) async fn commit<D: Database>(
+        &mut self,
+        database: &mut D,
+        partition: &Partition,
+        offset: i64,
+        truncation: i64,
+    ) -> Result<(), Failure> {
+        let update = sql::<D>(&format!("UPDATE {POSITIONS} SET next_offset = ?, truncation = ? {OF_PARTITION}"));
+        database
+            .execute(
+                &update,
+                [vec![Parameter::Integer(offset), Parameter::Integer(truncation)], self.key(partition)].concat(),
+            )
+            .await?;
+        database.run(D::COMMIT).await?;
+        self.seen.insert(partition.clone(), offset);
+        Ok(())
+    }
+
+    /// Notes which table the partition writes, and for which topic after transforms.
+    pub(super) async fn claim<D: Database>(
+        &mut self,
+        database: &mut D,
+        partition: &Partition,
+        table: &str,
+        topic: &str,
+    ) -> Result<(), Failure> {
+        self.begin(database, partition).await?;
+        let update = sql::<D>(&format!("UPDATE {POSITIONS} SET table_name = ?, routed_topic = ? {OF_PARTITION}"));
+        database.execute(&update, [vec![text(table), text(topic)], self.key(partition)].concat()).await?;
+        database.run(D::COMMIT).await
+    }
+
+    /// Those of all connectors.
+    pub(super) async fn claims<D: Database>(database: &mut D, table: &str) -> Result<Vec<Claim>, Failure> {
+        let select = sql::<D>(&format!(
+            "SELECT connector, topic, routed_topic, concat(next_offset) FROM {POSITIONS} WHERE table_name = ?"
+        ));
+        let claim = |row: Vec<String>| Claim {
+            connector: row[0].clone(),
+            topic: row[1].split('@').next().unwrap_or_default().to_owned(),
+            routed_topic: row[2].clone(),
+            has_written: number(&row[3]) > 0,
+        };
+        Ok(database.query(&select, vec![text(table)]).await?.into_iter().map(claim).collect())
+    }
+
+    /// Begins a transaction, and locks the positions of the whole topic.
+    pub(super) async fn begin_for_topic<D: Database>(
+        &self,
+        database: &mut D,
+        partition: &Partition,
+    ) -> Result<Vec<Peer>, Failure> {
+        database.run(D::BEGIN).await?;
+        let select = sql::<D>(&format!(
+            "SELECT concat(partition_index), concat(next_offset), concat(truncation) FROM {POSITIONS} \
+             WHERE connector = ? AND topic = ? ORDER BY partition_index FOR UPDATE"
+        ));
+        let peer = |row: Vec<String>| Peer {
+            index: number(&row[0]),
+            next_offset: number(&row[1]),
+            truncation: number(&row[2]),
+        };
+        Ok(database.query(&select, self.key(partition)[..2].to_vec()).await?.into_iter().map(peer).collect())
+    }
+
+    /// Moves all partitions that wait at this truncation past it.
+    pub(super) async fn pass<D: Database>(
+        &self,
+        database: &mut D,
+        partition: &Partition,
+        truncation: i64,
+    ) -> Result<(), Failure> {
+        let update = format!(
+            "UPDATE {POSITIONS} SET next_offset = next_offset + 1, truncation = 0 WHERE connector = ? AND topic = ? AND truncation = ?"
+        );
+        database
+            .execute(&sql::<D>(&update), [&self.key(partition)[..2], &[Parameter::Integer(truncation)]].concat())
+            .await
+            .map(drop)
+    }
+
+    pub(super) async fn delete<D: Database>(&self, database: &mut D) -> Result<(), Failure> {
+        database
+            .execute(&sql::<D>(&format!("DELETE FROM {POSITIONS} WHERE connector = ?")), vec![text(&self.connector)])
+            .await
+            .map(drop)
+    }
+
+    pub(super) fn is_own(&self, claim: &Claim) -> bool {
+        claim.connector == self.connector
+    }
+}

@@ -1,0 +1,415 @@
+//! Writes one batch: finds or creates its table, and finds the record that the table refuses.
+//!
+//! Invariant: a table is emptied only when every partition of its topic has come to the truncation, and none goes on
+//! before. So a truncation removes exactly the rows that preceded it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
+
+use super::{
+    Database, Failure, POSITIONS,
+    positions::Positions,
+    statement::{Misfit, Rules, Target, quoted_table},
+};
+use crate::{
+    Error, Partition, Record, Result, Settings, Written,
+    connector::database::{STATEMENT_TIMEOUT, quoted, within},
+    data::header,
+};
+
+/// For emptying or rewriting a large table.
+const TABLE_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+const CASCADES: &str = "the delete would cascade to other rows, which foreign.keys=cascade allows";
+
+pub(super) struct Writer<D> {
+    database: D,
+    settings: Settings,
+    rules: Rules,
+    positions: Positions,
+    targets: BTreeMap<String, Target>,
+    /// The topic after transforms for which each partition has claimed its table.
+    claimed: BTreeMap<Partition, Arc<str>>,
+}
+
+/// Why a transaction has written nothing: because of a record in this range.
+struct Refusal {
+    range: Range<usize>,
+    misfit: Misfit,
+    /// Records of other partitions may remove the cause.
+    is_conflict: bool,
+}
+
+/// The table of a topic, as `table` or `schema.table`.
+pub(in crate::connector::database) fn table_of(settings: &Settings, topic: &str) -> String {
+    let mut parts = topic.rsplit('.');
+    let (table, schema) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let values =
+        [("${topic}", topic), ("${flat_topic}", &topic.replace('.', "_")), ("${schema}", schema), ("${table}", table)];
+    values
+        .iter()
+        .fold(settings.optional("table").unwrap_or("${table}").to_owned(), |name, (from, to)| name.replace(from, to))
+}
+
+impl<D: Database> Writer<D> {
+    pub(super) fn new(database: D, settings: &Settings) -> Result<Self> {
+        if table_of(settings, "a.b").contains("${") {
+            return Err(Error::setting("table", "it can have only ${topic}, ${flat_topic}, ${schema} and ${table}"));
+        }
+        let (rules, positions) = (Rules::new(settings)?, Positions::new(settings.name()));
+        Ok(Self {
+            database,
+            settings: settings.clone(),
+            rules,
+            positions,
+            targets: BTreeMap::new(),
+            claimed: BTreeMap::new(),
+        })
+    }
+
+    pub(super) async fn check(&mut self) -> Result<()> {
+        self.set_foreign_keys().await?;
+        let mut needs = Vec::from_iter(
+            Positions::creation(&mut self.database).await?.map(|sql| (format!("create {POSITIONS}"), sql)),
+        );
+        // With a placeholder, transforms may still change the name.
+        if let Some(table) = self.settings.optional("table").filter(|name| !name.contains("${")).map(str::to_owned) {
+            match self.describe(&table).await? {
+                Some(target) => {
+                    needs.extend(target.probes::<D>().into_iter().map(|sql| (format!("write {table}"), sql)));
+                }
+                None if self.settings.boolean("auto.create") => {
+                    needs.push((
+                        format!("create {table}"),
+                        format!("CREATE TABLE {} (n int)", quoted_table(&table, D::QUOTE)),
+                    ));
+                }
+                None => return Err(missing(&table)),
+            }
+        }
+        for (what, sql) in needs {
+            if let Err(error) = self.database.probe(&sql).await.map_err(Error::from)
+                && error.to_string().contains("denied")
+            {
+                return Err(Error::setting("url", format!("the user cannot {what}: {error}; grant it that right")));
+            }
+        }
+        Ok(())
+    }
+
+    async fn set_foreign_keys(&mut self) -> Result<()> {
+        if self.settings.text("foreign.keys") != "ignore" {
+            return Ok(());
+        }
+        self.database.run(D::IGNORE_FOREIGN_KEYS).await.map_err(|failure| match Error::from(failure) {
+            error if error.is_retriable() => error,
+            error => Error::setting(
+                "foreign.keys",
+                format!("{error}. Run `GRANT SET ON PARAMETER session_replication_role` for the user"),
+            ),
+        })
+    }
+
+    pub(super) async fn prepare(&mut self) -> Result<()> {
+        self.set_foreign_keys().await?;
+        // `IF NOT EXISTS` would need the right to create tables even if it exists.
+        let Some(sql) = Positions::creation(&mut self.database).await? else { return Ok(()) };
+        match self.database.run(&sql).await.map_err(Error::from) {
+            // Another task may have been faster.
+            Err(error @ Error::Fatal { .. }) if Positions::creation(&mut self.database).await?.is_some() => {
+                Err(Error::fatal(format!("{error}. Create the table of positions yourself: {sql}")))
+            }
+            Err(error @ Error::Retriable { .. }) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) async fn position(&mut self, partition: &Partition) -> Result<i64> {
+        self.claimed.remove(partition);
+        match self.positions.read(&mut self.database, partition).await.map_err(Error::from) {
+            Err(error) if !error.is_retriable() && Positions::creation(&mut self.database).await?.is_some() => {
+                Err(Error::retriable(error))
+            }
+            position => position,
+        }
+    }
+
+    pub(super) async fn advance(&mut self, partition: &Partition, offset: i64) -> Result<(), Failure> {
+        match self.positions.begin(&mut self.database, partition).await? < offset {
+            true => self.positions.commit(&mut self.database, partition, offset, 0).await,
+            false => self.database.run(D::ROLLBACK).await,
+        }
+    }
+
+    pub(super) async fn reset(&mut self) -> Result<(), Failure> {
+        self.positions.delete(&mut self.database).await
+    }
+
+    async fn describe(&mut self, table: &str) -> Result<Option<Target>> {
+        let described = within(STATEMENT_TIMEOUT, "the database", self.database.describe(table)).await?;
+        (!described.columns.is_empty()).then(|| Target::new::<D>(table, described, self.rules.clone())).transpose()
+    }
+
+    /// Creates a missing table if the record has a row. The inner error says why the record cannot define one.
+    async fn find(&mut self, table: &str, record: &Record) -> Result<Result<Option<Target>, String>> {
+        // Before the table is looked for, because another task may create and write it meanwhile.
+        let claims = Positions::claims(&mut self.database, table).await?;
+        if let Some(target) = self.describe(table).await? {
+            return Ok(Ok(Some(target)));
+        } else if claims.iter().any(|claim| claim.has_written && self.positions.is_own(claim)) {
+            let advice =
+                format!("to fill it again, run `DELETE FROM {POSITIONS} WHERE table_name = {}`", quoted(table, '\''));
+            return Err(Error::fatal(format!(
+                "the table {table} is gone with the rows that were written to it; {advice}"
+            )));
+        } else if !self.settings.boolean("auto.create") {
+            return Err(missing(table));
+        }
+        let sql = match self.rules.creation::<D>(table, record) {
+            Ok(Some(sql)) => sql,
+            other => return Ok(other.map(|_| None)),
+        };
+        if let Some((schema, _)) = table.split_once('.') {
+            // It needs a right that is of no use if the schema exists.
+            self.database.run(&format!("CREATE SCHEMA IF NOT EXISTS {}", quoted(schema, D::QUOTE))).await.ok();
+        }
+        let created = self.database.run(&sql).await.map_err(Error::from);
+        match (self.describe(table).await?, created) {
+            (Some(target), _) => Ok(Ok(Some(target))),
+            (None, Err(error)) if error.is_retriable() => Err(error),
+            (None, created) => {
+                Err(Error::fatal(format!("`{sql}` has failed: {}", created.err().unwrap_or_else(|| missing(table)))))
+            }
+        }
+    }
+
+    async fn claim(&mut self, partition: &Partition, table: &str, topic: &Arc<str>) -> Result<()> {
+        self.positions.claim(&mut self.database, partition, table, topic).await?;
+        let claims = Positions::claims(&mut self.database, table).await?;
+        let other = claims.iter().find(|claim| self.positions.is_own(claim) && claim.routed_topic != **topic);
+        if let Some(other) = other.filter(|_| self.settings.optional("table").is_none()) {
+            self.positions.claim(&mut self.database, partition, "", "").await?;
+            let advice = "set it to ${schema}.${table} to keep them apart, or to ${table} to merge them";
+            return Err(Error::setting(
+                "table",
+                format!("{} and {topic} would share the table {table}: {advice}", other.routed_topic),
+            ));
+        }
+        self.claimed.insert(partition.clone(), Arc::clone(topic));
+        Ok(())
+    }
+
+    /// Stores the records before the first one that the table refuses, or before a truncation.
+    pub(super) async fn write(&mut self, partition: &Partition, records: &[Record]) -> Result<Written> {
+        let (first, table) = (&records[0], table_of(&self.settings, &records[0].topic));
+        let is_truncation = |record: &Record| record.is_truncation() && self.settings.boolean("truncate.enabled");
+        let records = &records[..records.iter().position(is_truncation).unwrap_or(records.len())];
+        let target = match self.targets.remove(&table) {
+            Some(target) => Some(target),
+            None => match within(STATEMENT_TIMEOUT, "the database", self.find(&table, first)).await? {
+                Ok(target) => target,
+                Err(reason) => return Ok(Written::rejecting(first, format!("{table} cannot be created: {reason}"))),
+            },
+        };
+        if target.is_some() && self.claimed.get(partition) != Some(&first.topic) {
+            within(STATEMENT_TIMEOUT, "the database", self.claim(partition, &table, &first.topic)).await?;
+        }
+        match target {
+            _ if records.is_empty() => {
+                within(TABLE_TIMEOUT, "a truncation", self.truncate(partition, &table, first)).await
+            }
+            Some(mut target) => {
+                let written = self.write_rows(partition, (&table, &mut target), records).await?;
+                self.targets.insert(table, target);
+                Ok(written)
+            }
+            None => {
+                within(STATEMENT_TIMEOUT, "the database", self.advance(partition, first.offset + 1)).await?;
+                Ok(Written::through(first))
+            }
+        }
+    }
+
+    /// It finds a refused record by halving.
+    async fn write_rows(
+        &mut self,
+        partition: &Partition,
+        (table, target): (&str, &mut Target),
+        all: &[Record],
+    ) -> Result<Written> {
+        let (mut records, mut is_current, mut overwritten, mut altered) = (all, false, None, BTreeMap::new());
+        loop {
+            let attempt = self.attempt(target, partition, records, overwritten.as_ref());
+            let Refusal { range, misfit, is_conflict } =
+                match within(STATEMENT_TIMEOUT, "a transaction", attempt).await? {
+                    Ok(written) => return Ok(written),
+                    Err(refusal) => refusal,
+                };
+            if is_conflict && overwritten.is_none() {
+                // A row that is replaced later may refer to one that another partition has deleted for good.
+                overwritten = Some(target.overwritten::<D>(all));
+            } else if range.start > 0 {
+                records = &records[..range.start];
+            } else if range.end > 1 {
+                records = &records[..range.end / 2];
+            } else if is_conflict {
+                let patience = Duration::from_millis(self.settings.integer("conflict.timeout.ms"));
+                return Ok(Written::postponing(&records[0], format!("{table}: {}", misfit.reason), patience));
+            } else if !std::mem::replace(&mut is_current, true) {
+                *target = self.describe(table).await?.ok_or_else(|| missing(table))?;
+            } else {
+                let reason = match misfit.cure {
+                    None => misfit.reason,
+                    Some(sql) if !self.settings.boolean("auto.evolve") => {
+                        format!("{}: run `{sql}`, or set auto.evolve=true", misfit.reason)
+                    }
+                    // It may have failed only because another task was faster.
+                    Some(sql) => match altered.remove(&sql) {
+                        Some(Err(error)) => return Err(Error::fatal(format!("`{sql}` has failed: {error}"))),
+                        Some(Ok(())) => misfit.reason,
+                        None => {
+                            tracing::info!(sql, "altering a table");
+                            let result = within(TABLE_TIMEOUT, "a table to be altered", self.database.run(&sql)).await;
+                            if result.as_ref().is_err_and(Error::is_retriable) {
+                                result.clone()?;
+                            }
+                            altered.insert(sql, result);
+                            is_current = false;
+                            continue;
+                        }
+                    },
+                };
+                return Ok(Written::rejecting(&records[0], format!("{table}: {reason}")));
+            }
+        }
+    }
+
+    async fn attempt(
+        &mut self,
+        target: &Target,
+        partition: &Partition,
+        records: &[Record],
+        overwritten: Option<&BTreeSet<i64>>,
+    ) -> Result<Result<Written, Refusal>> {
+        let stored = self.positions.begin(&mut self.database, partition).await?;
+        if stored > records[0].offset {
+            self.database.run(D::ROLLBACK).await?;
+            return Ok(Ok(Written::until(stored)));
+        }
+        let (mut range, mut cure) = (0..0, None);
+        let written = Written::through(&records[records.len() - 1]);
+        let result = async {
+            for (of_records, statement) in target.statements::<D>(records, overwritten) {
+                range = of_records;
+                let statement = statement.map_err(|misfit| {
+                    cure = misfit.cure;
+                    Failure::Refused(misfit.reason)
+                })?;
+                if let Some(guard) = &statement.guard
+                    && !self.database.query(guard, statement.parameters.clone()).await?.is_empty()
+                {
+                    return Err(Failure::Reference(CASCADES.to_owned()));
+                }
+                let matched = self.database.execute(&statement.sql, statement.parameters).await?;
+                statement.expects.filter(|(rows, _)| matched < *rows).map_or(Ok(()), |(_, failure)| Err(failure))?;
+            }
+            // A deferred constraint can be broken by any record.
+            range = 0..records.len();
+            self.positions.commit(&mut self.database, partition, written.next_offset, 0).await
+        };
+        let (reason, is_conflict) = match result.await {
+            Ok(()) => return Ok(Ok(written)),
+            Err(Failure::Refused(reason)) => (reason, false),
+            Err(Failure::Duplicate(reason)) => (reason, self.rules.is_upsert),
+            Err(Failure::Reference(reason)) => {
+                (format!("{reason} (foreign.keys=ignore takes rows in any order)"), true)
+            }
+            Err(Failure::Other(error)) => return Err(error),
+        };
+        self.database.run(D::ROLLBACK).await?;
+        Ok(Err(Refusal { range, misfit: Misfit { reason, cure }, is_conflict }))
+    }
+
+    async fn truncate(&mut self, partition: &Partition, table: &str, record: &Record) -> Result<Written> {
+        let reject = |why: &str| {
+            Ok(Written::rejecting(
+                record,
+                format!("its source's table was truncated, and {why}. truncate.enabled=false skips that"),
+            ))
+        };
+        let number = |name| str::from_utf8(record.header(name)?).ok()?.parse::<i64>().ok().filter(|it| *it > 0);
+        let stored = self.positions.begin(&mut self.database, partition).await?;
+        let claims = Positions::claims(&mut self.database, table).await?;
+        self.database.run(D::ROLLBACK).await?;
+        let other = claims
+            .iter()
+            .find(|claim| claim.topic != format!("{:.200}", partition.topic) && claim.topic != partition.topic);
+        let (truncation, partitions) = match (number(header::TRUNCATE).zip(number(header::PARTITIONS)), other) {
+            _ if stored > record.offset => return Ok(Written::until(stored)),
+            _ if !self.rules.is_upsert => return reject("only insert.mode=upsert removes rows"),
+            (_, Some(other)) => {
+                return reject(&format!(
+                    "{table} also has rows of {}, from the connector {}",
+                    other.topic, other.connector
+                ));
+            }
+            (None, _) => return reject("the other partitions do not say which rows preceded that"),
+            (Some(found), None) => found,
+        };
+        match self.positions.begin(&mut self.database, partition).await? > record.offset {
+            true => self.database.run(D::ROLLBACK).await?,
+            false => self.positions.commit(&mut self.database, partition, record.offset, truncation).await?,
+        }
+
+        let peers = self.positions.begin_for_topic(&mut self.database, partition).await?;
+        let own = peers.iter().find(|peer| peer.index == i64::from(partition.index)).map_or(0, |own| own.next_offset);
+        let behind = (0..partitions)
+            .find(|index| !peers.iter().any(|peer| (peer.index, peer.truncation) == (*index, truncation)));
+        let emptied = async {
+            match behind {
+                // Compaction has removed it from that partition. The later one removes the same rows.
+                Some(_) if peers.iter().any(|peer| peer.truncation > truncation) => {}
+                Some(index) => return Err(Failure::Reference(format!("partition {index} has not come to it"))),
+                None => {
+                    // Another task may just have created it.
+                    if let Some((sql, guard)) =
+                        self.describe(table).await.map_err(Failure::Other)?.map(|it| it.truncation())
+                    {
+                        if let Some(guard) = guard
+                            && !self.database.query(&guard, Vec::new()).await?.is_empty()
+                        {
+                            return Err(Failure::Reference(CASCADES.to_owned()));
+                        }
+                        self.database.run(&sql).await?;
+                    }
+                    self.positions.pass(&mut self.database, partition, truncation).await?;
+                }
+            }
+            self.positions.commit(&mut self.database, partition, record.offset + 1, 0).await
+        };
+        let emptied = futures_util::future::OptionFuture::from((own == record.offset).then_some(emptied)).await;
+        let written = match emptied {
+            Some(Ok(())) => return Ok(Written::through(record)),
+            Some(Err(Failure::Reference(why))) => Written::postponing(
+                record,
+                format!("it empties {table} unless truncate.enabled is false, and {why}"),
+                Duration::MAX,
+            ),
+            Some(Err(failure)) => return Err(failure.into()),
+            None if own > record.offset => Written::until(own),
+            None => return Err(Error::retriable("the database has gone back in time, and gets its records again")),
+        };
+        self.database.run(D::ROLLBACK).await?;
+        Ok(written)
+    }
+}
+
+fn missing(table: &str) -> Error {
+    Error::setting(
+        "table",
+        format!("there is no table {table} that the user can see: create it, or set auto.create=true"),
+    )
+}

@@ -1,0 +1,280 @@
+//! The forms that the keys of a source's topic have had, so that a row keeps its key's bytes and its partition.
+//!
+//! A key in JSON includes the names of its fields, and often its schema, so a migration would move its row to another
+//! partition. Invariant: a key is placed by its bytes in the oldest form that it fits, among the first count of
+//! partitions. Unless a field was renamed, it also has those bytes, so compaction and joins see one key.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use kauri_client::{Start, admin::TopicDescription, partition_of_key};
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use tokio::time::timeout;
+
+use super::{Worker, cluster_error};
+use crate::{
+    Data, Error, Result, Schema, Type, Value,
+    data::{Converter, PerSchema, schema_from_json, schema_to_json},
+};
+
+/// Further forms are not remembered. So many come only from tables that are routed to one topic.
+const FORMS_MAX: usize = 32;
+/// The last offsets of a partition that are searched for the key of an earlier producer.
+const LAST_OFFSETS: i64 = 100;
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The row `keys/<connector>/<topic>` of the offsets topic.
+#[derive(Debug, Serialize, Deserialize)]
+struct Stored {
+    topic_id: String,
+    partitions: i32,
+    /// Oldest first.
+    forms: Vec<Form>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Form {
+    /// The fields in their order. A key that is no struct has none.
+    names: Vec<String>,
+    /// Its exact text, if the key has it.
+    schema: Option<String>,
+}
+
+/// How keys of one schema are written in one form.
+struct Fit {
+    form: Form,
+    /// For each field of the form: the key's field, and the bits of the form's integer.
+    fields: Vec<(usize, u32)>,
+    /// The form has the key's own names, and a schema exactly if the converter writes one.
+    is_reusable: bool,
+}
+
+pub(super) struct Keys {
+    row: String,
+    stored: Stored,
+    has_changed: bool,
+    fits: PerSchema<Vec<Fit>>,
+    /// A key has come that fits no earlier form.
+    has_moved: bool,
+}
+
+impl Keys {
+    /// `wanted` is the count of partitions that the configuration names.
+    pub(super) async fn load(
+        worker: &Worker,
+        connector: &str,
+        topic: &TopicDescription,
+        wanted: Option<i32>,
+    ) -> Result<Self> {
+        let (row, topic_id) = (format!("keys/{connector}/{}", topic.name), topic.id.to_string());
+        let stored = worker.0.offsets.rows().get::<Stored>(&row).filter(|stored| stored.topic_id == topic_id);
+        let (partitions, mut has_changed) = (topic.partitions.len() as i32, false);
+        let mut stored = match stored {
+            Some(stored) => stored,
+            None => {
+                let late = |_| Error::retriable(format!("the last keys of {} could not be read", topic.name));
+                let key = timeout(READ_TIMEOUT, last_key(worker, &topic.name)).await.map_err(late)??;
+                let forms = Vec::from_iter(key.and_then(|key| Form::of_bytes(&key)));
+                has_changed = !forms.is_empty();
+                Stored { topic_id, partitions, forms }
+            }
+        };
+        if wanted == Some(partitions) && stored.partitions != partitions {
+            (stored.partitions, has_changed) = (partitions, true);
+        }
+        Ok(Self { row, stored, has_changed, fits: PerSchema::new(), has_moved: false })
+    }
+
+    /// The key's bytes, and its partition unless the SDK may choose that.
+    pub(super) fn encode(
+        &mut self,
+        mut key: Data,
+        converter: &mut Converter,
+    ) -> Result<(Option<Bytes>, Option<i32>), String> {
+        let is_json = !matches!(converter, Converter::Bytes | Converter::String);
+        let Some(schema) = key.schema.clone().filter(|_| is_json && !key.value.is_null()) else {
+            return Ok((converter.encode(key)?, None));
+        };
+        let has_schema = matches!(converter, Converter::JsonWithSchemas(_));
+        let fits = self.fits.get(&schema, || {
+            let names = schema.fields().iter().map(|field| field.name.to_string()).collect();
+            let own = Form { names, schema: has_schema.then(|| schema_to_json(&schema).to_string()) };
+            let mut fits = Vec::from_iter(self.stored.forms.iter().filter_map(|form| form.fit(&schema, has_schema)));
+            self.has_moved |= fits.is_empty() && !self.stored.forms.is_empty();
+            if !self.stored.forms.contains(&own) && self.stored.forms.len() < FORMS_MAX {
+                fits.extend(own.fit(&schema, has_schema));
+                self.stored.forms.push(own);
+                self.has_changed = true;
+            }
+            fits
+        });
+        converter.pack(&mut key)?;
+        let found = fits.iter().find_map(|fit| Some((fit.bytes(&key.value)?, fit.is_reusable)));
+        let own = match &found {
+            Some((bytes, true)) => Some(bytes.clone()),
+            _ => converter.encode(key)?,
+        };
+        let placed = found.map(|(bytes, _)| bytes).or(own.clone());
+        Ok((own, placed.map(|bytes| partition_of_key(&bytes, self.stored.partitions))))
+    }
+
+    /// The row to write in the transaction of the last key, if it has changed.
+    pub(super) fn take_change(&mut self) -> Option<(&str, Vec<u8>)> {
+        let json = || serde_json::to_vec(&self.stored).expect("the worker's rows always serialize as JSON");
+        std::mem::take(&mut self.has_changed).then(|| (&*self.row, json()))
+    }
+
+    pub(super) fn warning(&self, topic: &str, partitions: i32) -> Option<String> {
+        let first = self.stored.partitions;
+        if self.has_moved {
+            Some(format!(
+                "the keys of {topic} have other fields or types than before, so their rows have other partitions; a sink \
+                 that was behind then may have old values, until a new snapshot"
+            ))
+        } else {
+            (first != partitions && !self.stored.forms.is_empty()).then(|| {
+                format!(
+                    "{topic} has {partitions} partitions, and its rows stay in the first {first}; when no reader is \
+                     behind, set topic.creation.default.partitions={partitions} to move them"
+                )
+            })
+        }
+    }
+}
+
+impl Form {
+    /// That of a key that another producer has written, such as Debezium.
+    fn of_bytes(key: &[u8]) -> Option<Self> {
+        #[derive(Deserialize)]
+        #[serde(deny_unknown_fields)]
+        struct Envelope<'a> {
+            #[serde(borrow)]
+            schema: &'a RawValue,
+            payload: &'a RawValue,
+        }
+        let envelope = serde_json::from_slice::<Envelope<'_>>(key).ok();
+        let payload = Value::from_json(envelope.as_ref().map_or(key, |it| it.payload.get().as_bytes())).ok()?;
+        let fields = if let Value::Struct(fields) = payload { fields } else { Vec::new() };
+        let names = fields.iter().map(|(name, _)| name.to_string()).collect();
+        Some(Self { names, schema: envelope.map(|it| it.schema.get().to_owned()) })
+            .filter(|it| it.schema.as_deref() != Some("null"))
+    }
+
+    /// `None` if the keys of this schema mean something else than those of this form.
+    fn fit(&self, schema: &Arc<Schema>, has_schema: bool) -> Option<Fit> {
+        let parts = |schema: &Arc<Schema>| match &schema.kind {
+            Type::Struct(fields) => fields.iter().map(|field| Arc::clone(&field.schema)).collect(),
+            _ => vec![Arc::clone(schema)],
+        };
+        let (new, named) = (parts(schema), schema.fields());
+        let old = match &self.schema {
+            Some(text) => parts(&schema_from_json(&Value::from_json(text.as_bytes()).ok()?).ok()?),
+            None => new.iter().map(|_| Arc::new(Schema::required(Type::Int64))).collect(),
+        };
+        if (old.len(), self.names.len()) != (new.len(), named.len()) {
+            return None;
+        }
+        let by_name = self.names.iter().map(|name| named.iter().position(|field| *field.name == **name));
+        let by_name = by_name.collect::<Option<Vec<_>>>();
+        let is_reusable = by_name.is_some() && self.schema.is_some() == has_schema;
+        let order = by_name.filter(|order| !order.is_empty()).unwrap_or_else(|| (0..new.len()).collect());
+        let bits = |kind: &Type| {
+            [Type::Int8, Type::Int16, Type::Int32, Type::Int64].iter().position(|it| it == kind).map(|at| 8 << at)
+        };
+        let field = |(index, old): (usize, &Arc<Schema>)| {
+            let (new, old_bits) = (&new[index], bits(&old.kind));
+            // A name gives a number its unit. Text means the same with any name.
+            let is_same = (old.name == new.name || new.kind == Type::String)
+                && (old.kind == new.kind || old_bits.and(bits(&new.kind)).is_some());
+            (is_same || self.schema.is_none()).then_some((index, old_bits.unwrap_or(64)))
+        };
+        Some(Fit {
+            form: self.clone(),
+            fields: order.into_iter().zip(&old).map(field).collect::<Option<_>>()?,
+            is_reusable,
+        })
+    }
+}
+
+impl Fit {
+    /// `None` if a number is too large for the form. No such key was ever written in it.
+    fn bytes(&self, key: &Value) -> Option<Bytes> {
+        let mut bytes = Vec::with_capacity(64 + self.form.schema.as_ref().map_or(0, String::len));
+        for part in self.form.schema.iter().flat_map(|schema| ["{\"schema\":", schema, ",\"payload\":"]) {
+            bytes.extend_from_slice(part.as_bytes());
+        }
+        for (number, &(index, bits)) in self.fields.iter().enumerate() {
+            let name = self.form.names.get(number);
+            let value = if let (Value::Struct(fields), Some(_)) = (key, name) { &fields.get(index)?.1 } else { key };
+            if matches!(value, Value::Integer(number) if !matches!(number >> (bits - 1), 0 | -1)) {
+                return None;
+            }
+            if let Some(name) = name {
+                bytes.push(if number == 0 { b'{' } else { b',' });
+                serde_json::to_writer(&mut bytes, name).ok()?;
+                bytes.push(b':');
+            }
+            value.write_json(&mut bytes);
+        }
+        bytes.extend(self.form.names.first().map(|_| b'}').into_iter().chain(self.form.schema.as_ref().map(|_| b'}')));
+        Some(bytes.into())
+    }
+}
+
+/// A recent key of the topic. A login that may only write gets none.
+async fn last_key(worker: &Worker, topic: &str) -> Result<Option<Bytes>> {
+    let client = worker.client();
+    let found = async {
+        for (partition, offsets) in client.admin().offsets(topic).await?.into_iter().filter(|(_, it)| !it.is_empty()) {
+            let start = Start::Offset(offsets.start.max(offsets.end - LAST_OFFSETS));
+            let mut records = client.subscribe(topic).partitions([partition]).start(start).read_uncommitted().await?;
+            let mut key = None;
+            while let Some(record) = records.next_until(&[(topic, partition, offsets.end)]).await? {
+                key = record.key.filter(|key| Form::of_bytes(key).is_some()).or(key);
+            }
+            if key.is_some() {
+                return Ok(key);
+            }
+        }
+        Ok::<_, kauri_client::Error>(None)
+    };
+    match found.await {
+        Err(error) if error.kind() == kauri_client::ErrorKind::AccessDenied => Ok(None),
+        found => found.map_err(cluster_error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Field;
+
+    const DEBEZIUM: &str = r#"{"schema":{"type":"struct","fields":[{"type":"int32","optional":false,"field":"id"}],"optional":false,"name":"t.Key"},"payload":{"id":7}}"#;
+
+    #[test]
+    fn a_key_keeps_its_bytes_when_it_is_widened_and_its_partition_when_it_is_renamed() {
+        let stored = Stored {
+            topic_id: String::new(),
+            partitions: 1000,
+            forms: vec![Form::of_bytes(DEBEZIUM.as_bytes()).unwrap()],
+        };
+        let mut keys =
+            Keys { row: String::new(), stored, has_changed: false, fits: PerSchema::new(), has_moved: false };
+        let mut encode = |name: &str, kind, value: Value| {
+            let schema = Arc::new(Schema::required(Type::Struct(vec![Field::new(name, Schema::optional(kind))])));
+            let key = Data::new(Value::Struct(vec![(name.into(), value)]), &schema);
+            let (bytes, partition) = keys.encode(key, &mut Converter::new("json", true)).unwrap();
+            (String::from_utf8(bytes.unwrap().into()).unwrap(), partition.unwrap(), keys.has_moved)
+        };
+        let partition = partition_of_key(DEBEZIUM.as_bytes(), 1000);
+        assert_eq!(encode("id", Type::Int32, 7.into()), (DEBEZIUM.to_owned(), partition, false));
+        assert_eq!(encode("id", Type::Int64, 7.into()), (DEBEZIUM.to_owned(), partition, false));
+        let large = encode("id", Type::Int64, (1 << 31).into());
+        assert!(large.0.contains("int64") && large.1 == partition_of_key(large.0.as_bytes(), 1000));
+        let renamed = encode("number", Type::Int64, 7.into());
+        assert!(renamed.0.contains(r#"{"number":7}"#) && renamed.1 == partition);
+        assert_eq!(encode("number", Type::Int64, (1 << 31).into()).1, large.1);
+        assert!(encode("id", Type::String, "7".into()).2);
+    }
+}
