@@ -100,6 +100,21 @@ class Server:
         self.process.wait()
         until("the children have ended", lambda: not any(map(is_running, children)))
 
+    def back_up(self):
+        """Copies the data as a snapshot of its volume would. Returns the function that goes back to it."""
+        data, backup = self.directory / "data", self.directory / "backup"
+        self.kill()
+        run("cp", "-a", data, backup)
+        self.start()
+
+        def restore():
+            self.kill()
+            shutil.rmtree(data)
+            backup.rename(data)
+            self.start()
+
+        return restore
+
     def log(self):
         return (self.directory / "log").read_text(errors="replace")
 
@@ -131,14 +146,21 @@ class Database(Server):
 
 
 class Postgres(Database):
-    def __init__(self, **settings):
-        self.settings = {"wal_level": "logical", **settings}
+    """Debian's, or with `version` that of conda-forge. With a `primary` it is a standby, on the slot `standby`."""
+
+    def __init__(self, version=None, primary=None, **settings):
+        self.programs = TOOLS / f"postgresql-{version}/bin" if version else max(glob.glob("/usr/lib/postgresql/*/bin"))
+        self.primary, self.settings = primary, {"wal_level": "logical", "max_replication_slots": 40, "max_wal_senders": 40, **settings}
 
     def prepare(self):
-        programs, data = max(glob.glob("/usr/lib/postgresql/*/bin")), self.directory / "data"
+        programs, data = self.programs, self.directory / "data"
         self.url = f"postgres://cdc@127.0.0.1:{self.port}/shop"
-        initdb = [f"{programs}/initdb", "--no-sync", "--encoding=UTF8", "--locale=C", "--username=postgres"]
-        run(*as_user("nobody"), *initdb, "--auth-local=trust", "--auth-host=scram-sha-256", data)
+        if self.primary:
+            source = f"host={self.primary.directory} port={self.primary.port} user=postgres dbname=postgres"
+            run(*as_user("nobody"), f"{programs}/pg_basebackup", "-d", source, "-D", data, "-c", "fast", "-RC", "-S", "standby")
+        else:
+            initdb = [f"{programs}/initdb", "--no-sync", "--encoding=UTF8", "--locale=C", "--username=postgres"]
+            run(*as_user("nobody"), *initdb, "--auth-local=trust", "--auth-host=scram-sha-256", data)
         settings = [f"--{name}={value}" for name, value in self.settings.items()]
         listen = ["-h", "127.0.0.1", "-p", self.port, "-k", self.directory]
         return [*as_user("nobody"), f"{programs}/postgres", "-D", data, *listen, *settings]
@@ -154,14 +176,19 @@ class Postgres(Database):
             return False
 
     def set_up(self):
+        if self.primary:
+            return
         for statement in f"CREATE ROLE cdc LOGIN REPLICATION PASSWORD '{PASSWORD}'", "CREATE DATABASE shop OWNER cdc":
             self.sql(statement, user="postgres", database="postgres")
 
 
 class MySql(Database):
+    def __init__(self, version=None):
+        self.programs = TOOLS / f"mysql-{version}" if version else PROGRAMS
+
     def prepare(self):
         self.url = f"mysql://cdc@127.0.0.1:{self.port}/shop"
-        mysqld = [PROGRAMS / "bin/mysqld", "--no-defaults", "--user=root", f"--datadir={self.directory}/data"]
+        mysqld = [self.programs / "bin/mysqld", "--no-defaults", "--user=root", f"--datadir={self.directory}/data"]
         run(*mysqld, "--initialize-insecure")
         listen = ["--bind-address=127.0.0.1", f"--port={self.port}", f"--socket={self.directory}/socket", "--mysqlx=OFF"]
         return [*mysqld, *listen, "--gtid-mode=ON", "--enforce-gtid-consistency=ON", "--binlog-row-metadata=FULL"]
@@ -176,10 +203,10 @@ class MySql(Database):
             return False
 
     def set_up(self):
-        self.sql("CREATE DATABASE shop", database=None)
+        self.sql("CREATE DATABASE shop CHARACTER SET utf8mb4", database=None)
         self.sql(f"CREATE USER cdc IDENTIFIED BY '{PASSWORD}'")
         self.sql("GRANT ALL ON shop.* TO cdc")
-        self.sql("GRANT RELOAD, REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO cdc")
+        self.sql("GRANT REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO cdc")
 
 
 class Minio(Server):

@@ -1,11 +1,15 @@
 """Tables with every type that change capture knows, random changes to them, and what the tests of both databases share."""
 
+import contextlib
 import datetime
 import decimal
 import json
 import random
 import subprocess
 import uuid
+
+import psycopg
+import pymysql
 
 from harness import PASSWORD, until
 from harness.servers import Postgres
@@ -197,10 +201,30 @@ def stop(worker, name):
 
 
 def restart_without_offsets(worker, name):
-    """What the error about a missing log advises."""
     stop(worker, name)
     until("the offsets are deleted", lambda: worker.rest("DELETE", f"/connectors/{name}/offsets")[0] == 200)
     worker.rest("PUT", f"/connectors/{name}/resume")
+
+
+def request_snapshot(worker, name, **changes):
+    """What the errors about missing changes advise."""
+    request = {"snapshot.request": str(uuid.uuid4()), "snapshot.request.truncate": "true"} | changes
+    assert worker.rest("PATCH", f"/connectors/{name}/config", request)[0] == 200
+
+
+def until_warned(worker, name, words):
+    until(f"{name} warns of '{words}'", lambda: any(words in str(task.get("warnings")) for task in worker.tasks(name)))
+
+
+def until_same(source, target, query):
+    """The target need not have the table yet."""
+
+    def found():
+        with contextlib.suppress(psycopg.ProgrammingError, pymysql.ProgrammingError, pymysql.OperationalError):
+            return sorted(target.sql(query), key=repr)
+        return []
+
+    until_equal(f"`{query}` gives the same", lambda: sorted(source.sql(query), key=repr), found)
 
 
 def summary(records):

@@ -54,8 +54,8 @@ class Pipeline:
         self.name, self.source, self.target, self.topic, self.format = name, source, target, topic, format
 
     def configs(self, store, search):
-        unwrap = {name: value for name, value in documented("copy").items() if name.startswith("transforms") or "converter" in name}
-        by_id = {"key.converter": "json", "transforms": "row,id", "transforms.id.type": "ExtractField$Key", "transforms.id.field": "id"}
+        unwrap = {name: value for name, value in documented("copy").items() if "converter" in name}
+        by_id = {"key.converter": "json", "transforms": "row,id", "transforms.row.type": "ExtractNewRecordState", "transforms.id.type": "ExtractField$Key", "transforms.id.field": "id"}
         tables = "{0}.orders,{0}.filler".format(self.topic.split(".")[1])
         index = {"connector.class": "elasticsearch-sink", "url": search.url, "topics": self.topic}
         return {
@@ -90,7 +90,7 @@ class Pipeline:
             return [state[id] for id in sorted(state) if state[id]]
 
         until_equal("the topic has all rows", lambda: expected, replayed)
-        assert len(reads) > len(set(reads)), "no row of the snapshot was repeated, so the kill came too late"
+        assert len(reads) == len(set(reads)), "a row of the snapshot is in the topic twice"
         assert len(set(changes)) == len(changes), "a change is in the topic twice"
         in_bucket = lambda: [(row["partition"], row["offset"]) for row in stored(store, f"changes/{self.topic}")]
         until_equal("the bucket has each offset once", lambda: replayed() and sorted(offsets), in_bucket, 300)
@@ -142,7 +142,7 @@ def run_pipelines(stack):
             workers[0].create(name, config)
             names.append(name)
         victim = owner(pipeline.name)
-        until("the snapshot has begun", lambda: '"snapshot"' in position(pipeline.name))
+        until("the snapshot has begun", lambda: '"after": ["' in position(pipeline.name))
         assert '"snapshot": true' in position(pipeline.name), "the snapshot has ended before the kill"
         failovers.append(kill_worker(victim, workers[workers.index(victim) - 1], names))
 

@@ -11,6 +11,7 @@ import pytest
 
 from harness import until
 from harness.servers import Minio, OpenSearch, http
+from tables import until_warned
 from workers import Worker, documented, messages, metric, standalone
 
 pytestmark = pytest.mark.full
@@ -98,4 +99,13 @@ def test_keys_name_documents(cluster, search):
             assert worker.rest(method, f"/connectors/stock/{path}")[0] < 300
         until("the records are written again", lambda: done() == [6, 1])
         assert stock() == {"a": 2, "c": 1}
+
+        send(("d", {"n": 1}))
+        until("the record is written", lambda: "d" in stock())
+        send(("d", None), ("e", {"n": 1}))
+        until("the records are written", lambda: done() == [9, 1])
+        assert not worker.tasks("stock")[0].get("warnings")
+        http("DELETE", f"{search.url}/stock")
+        send(("f", {"n": 1}))
+        until_warned(worker, "stock", "no longer has what was written of Stock-0")
     print("updates, deletes and repeated records leave the right documents")

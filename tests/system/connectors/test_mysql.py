@@ -1,22 +1,29 @@
 """`mysql-source` and `sql-sink` with a real MySQL, by the configurations of the guide."""
 
 import itertools
-import json
+import re
 
 import pytest
 
-from harness import until
+from harness import PASSWORD, until
+from harness.clusters import Kauri
 from harness.servers import MySql
-from tables import PLAIN, Orders, assert_refused, certificate, duration, follow_through_kills, restart_without_offsets, stop, summary, until_copied, until_failed
-from workers import Topics, Worker, documented
+from tables import PLAIN, Orders, assert_refused, certificate, duration, follow_through_kills, restart_without_offsets, stop, summary, until_copied, until_failed, until_warned
+from workers import Topics, Worker, documented, guide
 
 pytestmark = pytest.mark.full
 
 
-@pytest.fixture(scope="module")
-def database():
-    with MySql() as database:
+@pytest.fixture(scope="module", params=["8.4", None], ids=["8.4", "9.6"])
+def database(request):
+    with MySql(request.param) as database:
         yield database
+
+
+@pytest.fixture(scope="module")
+def cluster(database):
+    with Kauri(1) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module")
@@ -28,7 +35,7 @@ def worker(cluster, database):
 def capture(worker, database, name, **changes):
     """Captures the table `name` into `<name>.shop.<name>`, and waits for the end of the snapshot."""
     worker.create(name, documented("store", url=database.url, tables=f"shop.{name}", topic_prefix=name, **changes))
-    until("the stream", lambda: '"snapshot": false' in json.dumps(worker.rest("GET", f"/connectors/{name}/offsets")))
+    until("the end of the snapshot", lambda: worker.has_read_snapshots(name))
 
 
 def copy(worker, database, name, **changes):
@@ -58,7 +65,7 @@ def test_rare_values_are_the_same_in_the_snapshot_and_in_the_log(cluster, databa
         ("huge", "bigint unsigned", lambda r: r.randrange(2**64)),
         ("born", "year", lambda r: r.choice([0, 1901])),
         ("filled", "decimal(8, 2) zerofill", lambda r: r.randrange(1000) / 4),
-        ("embedding", "vector(2)", lambda r: b"\0\0\x80\x3f" * 2),
+        ("embedding", "vector(2)" if database.sql("SELECT version() > '9'")[0][0] else "blob", lambda r: b"\0\0\x80\x3f" * 2),
         ("place", "geometry", lambda r: b"\0\0\0\0\1\1\0\0\0" + b"\0" * 16),
         ("western", "enum('é', '€') CHARACTER SET latin1", lambda r: r.choice("é€")),
         ("note", "varchar(9) CHARACTER SET latin1", lambda r: "é€"),
@@ -142,9 +149,50 @@ def test_rejected_records_change_no_row(cluster, database, worker):
         "SET GLOBAL sql_mode = ''",
     )
     capture(worker, database, "picky")
-    copy(worker, database, "picky", errors_tolerance="all", errors_deadletterqueue_topic_name="dead")
+    copy(worker, database, "picky", conflict_timeout_ms=500, auto_evolve="false", errors_tolerance="all", errors_deadletterqueue_topic_name="dead")
     assert [key["payload"]["id"] for key, _ in Topics(cluster, "dead").take(2)] == [1, 2]
     until("the other rows", lambda: database.sql("SELECT * FROM picky_copy ORDER BY id") == [(0, "ann"), (3, "cy")])
+
+
+def test_a_key_may_change_only_in_its_case(cluster, database, worker):
+    script(database, "CREATE TABLE users (id varchar(20) PRIMARY KEY)", "CREATE TABLE users_copy LIKE users")
+    database.sql("INSERT INTO users VALUES " + ", ".join(f"('User{n}')" for n in range(60)))
+    capture(worker, database, "users", topic_creation_default_partitions=4)
+    database.sql("UPDATE users SET id = lower(id)")
+    copy(worker, database, "users")
+    until_copied(database, "users", "users_copy")
+
+
+def test_a_table_without_a_key_is_created_and_follows(cluster, database, worker):
+    log = Orders(database, "log")
+    log.change(100, "i")
+    script(database, "ALTER TABLE log DROP PRIMARY KEY", "INSERT INTO log SELECT * FROM log")
+    capture(worker, database, "log", topic_creation_default_partitions=3)
+    copy(worker, database, "log")
+    log.change(200)
+    database.sql("DELETE FROM log LIMIT 7")
+    until("the copy exists", lambda: database.sql("SHOW TABLES LIKE 'log_copy'"))
+    status, reports = worker.verify("log", "log-copy", wait=30)
+    assert (status, reports["shop.log"]["rows"]) == (0, database.sql("SELECT count(*) FROM log")[0][0]), reports
+    script(database, "TRUNCATE log", "INSERT INTO log (id) VALUES (1)")
+    until_copied(database, "log", "log_copy")
+
+
+def test_what_the_log_lacks_is_reported(cluster, database, worker):
+    script(database, "CREATE TABLE swapped (id int PRIMARY KEY, parent int, FOREIGN KEY (parent) REFERENCES swapped (id) ON DELETE CASCADE)")
+    capture(worker, database, "swapped")
+    if database.sql("SELECT version() < '9'")[0][0]:
+        until_warned(worker, "swapped", "cascading foreign key")
+    script(database, "CREATE TABLE fresh (id int PRIMARY KEY)", "RENAME TABLE swapped TO stale, fresh TO swapped")
+    until_warned(worker, "swapped", "its copies may differ. To mend them")
+
+
+def test_the_guides_user_can_capture(cluster, database, worker):
+    script(database, *re.findall(r"^(?!SET)(.*);", guide("sql")[1].replace("change-me", PASSWORD), re.M))
+    script(database, "CREATE TABLE granted (n int)", "INSERT INTO granted VALUES (1)")
+    assert_refused(worker, documented("copy", url=database.url.replace("cdc@", "reader@"), table="absent"), "cannot create")
+    worker.create("granted", documented("store", url=database.url.replace("cdc@", "reader@"), tables="shop.granted", **PLAIN))
+    assert Topics(cluster, "store.shop.granted").take(1)[0][1]["after"] == {"n": 1}
 
 
 def test_mistakes_are_named_before_anything_starts(cluster, database, worker):
@@ -166,7 +214,11 @@ def test_tls_verifies_the_server(cluster, database, worker):
     authority, chain, key = certificate(database.directory)
     script(database, f"SET GLOBAL ssl_ca = '{authority}', ssl_cert = '{chain}', ssl_key = '{key}'", "ALTER INSTANCE RELOAD TLS")
     script(database, "ALTER USER cdc REQUIRE SSL", "CREATE TABLE private (id int PRIMARY KEY)")
-    assert_refused(worker, documented("store", url=database.url, tables="shop.private", tls="true"), "certificate")
+    assert_refused(worker, documented("store", url=database.url, tables="shop.private", sslmode="verify-ca"), "certificate")
     capture(worker, database, "private", tls_ca=f"${{file:{authority}}}", **PLAIN)
     database.sql("INSERT INTO private VALUES (1)")
     assert summary(Topics(cluster, "private.shop.private").take(1)) == [(1, "c")]
+    by_name = database.url.replace("127.0.0.1", "localhost")
+    assert_refused(worker, documented("copy", url=by_name, tls_ca=f"${{file:{authority}}}"), "certificate")
+    worker.create("unnamed", documented("copy", url=by_name, sslmode="verify-ca", tls_ca=f"${{file:{authority}}}"))
+    worker.create("unverified", documented("copy", url=by_name, sslmode="require"))

@@ -7,7 +7,7 @@ import pytest
 
 from harness import until
 from harness.servers import Postgres
-from tables import PLAIN, Orders, assert_refused, certificate, follow_through_kills, restart_without_offsets, stop, summary, until_copied, until_failed
+from tables import PLAIN, Orders, assert_refused, certificate, follow_through_kills, request_snapshot, restart_without_offsets, stop, summary, until_copied, until_failed, until_warned
 from workers import Topics, Worker, documented
 
 UNAVAILABLE = "__debezium_unavailable_value"
@@ -29,7 +29,7 @@ def worker(cluster, database):
 def capture(worker, database, name, **changes):
     """Captures the table `name` into `<name>.public.<name>`, and waits for the end of the snapshot."""
     worker.create(name, documented("shop", url=database.url, tables=f"public.{name}", topic_prefix=name, **changes))
-    until("the stream", lambda: database.sql("SELECT 1 FROM pg_stat_activity WHERE query LIKE %s", [f'START_R%"kauri_{name}"%']))
+    until("the end of the snapshot", lambda: worker.has_read_snapshots(name))
 
 
 def copy(worker, database, name, **changes):
@@ -78,20 +78,22 @@ def test_changes_come_in_the_order_of_commits(cluster, database, worker):
     assert sorted(summary(topic.take(3))) == [(1, "r"), (3, "r"), (4, "r")]
 
 
-def test_large_values_are_left_alone(cluster, database, worker):
-    for table in "toast", "toast_copy":
+@pytest.mark.parametrize("mode", ["reread", "placeholder"])
+def test_large_values_survive_updates(cluster, database, worker, mode):
+    for table in mode, f"{mode}_copy":
         database.sql(f"CREATE TABLE {table} (id int PRIMARY KEY, n int, body text NOT NULL, bytes bytea)")
     large = "(SELECT string_agg(md5(n::text), '') FROM generate_series(1, 1000) n)"
-    database.sql(f"INSERT INTO toast VALUES (1, 0, {large}, {large}::bytea)")
-    capture(worker, database, "toast")
-    copy(worker, database, "toast")
-    database.sql("UPDATE toast SET n = 1")
-    assert Topics(cluster, "toast.public.toast").take(2)[1][1]["payload"]["after"]["body"] == UNAVAILABLE
-    until_copied(database, "toast", "toast_copy")
-    database.sql("ALTER TABLE toast REPLICA IDENTITY FULL; UPDATE toast SET id = 2")
-    until_copied(database, "toast", "toast_copy")
-    database.sql("ALTER TABLE toast REPLICA IDENTITY DEFAULT; UPDATE toast SET id = 3")
-    until_failed(worker, "toast-copy", "REPLICA IDENTITY FULL")
+    database.sql(f"INSERT INTO {mode} VALUES (1, 0, {large}, {large}::bytea)")
+    capture(worker, database, mode, unchanged_values=mode)
+    copy(worker, database, mode)
+    database.sql(f"UPDATE {mode} SET n = 1")
+    body = Topics(cluster, f"{mode}.public.{mode}").take(2)[1][1]["payload"]["after"]["body"]
+    assert body == (UNAVAILABLE if mode == "placeholder" else database.sql(f"SELECT {large}")[0][0])
+    # The second change of the key has happened when the value for the first is read.
+    for statement in "UPDATE {0} SET id = 2; UPDATE {0} SET id = 3", "ALTER TABLE {0} REPLICA IDENTITY FULL; UPDATE {0} SET id = 4":
+        until_copied(database, mode, f"{mode}_copy")
+        database.sql(statement.format(mode))
+    until_copied(database, mode, f"{mode}_copy")
 
 
 def test_partitions_and_odd_names(cluster, database, worker):
@@ -112,7 +114,7 @@ def test_rejected_records_fail_the_task_or_become_dead_letters(cluster, database
     capture(worker, database, "picky")
     copy(worker, database, "picky", insert_mode="insert")
     until_failed(worker, "picky-copy", "check constraint")
-    copy(worker, database, "picky", insert_mode="insert", errors_tolerance="all", errors_deadletterqueue_topic_name="dead")
+    copy(worker, database, "picky", insert_mode="insert", auto_evolve="false", errors_tolerance="all", errors_deadletterqueue_topic_name="dead")
     assert [key["payload"]["id"] for key, _ in Topics(cluster, "dead").take(2)] == [77, 150]
     stored = lambda: [id for (id,) in database.sql("SELECT id FROM picky_copy ORDER BY id")]
     until("the last row", lambda: stored()[-1:] == [300])
@@ -132,15 +134,15 @@ def offset_of(cluster, id):
     return until("the record", lambda: [one.offset() for one in topic.poll() if f'"id":{id}'.encode() in one.key()])[0]
 
 
-def test_a_replaced_or_unpublished_table_fails_the_task(cluster, database, worker):
+def test_a_replaced_or_unpublished_table_stops(cluster, database, worker):
     database.sql("CREATE TABLE swap (id int PRIMARY KEY); INSERT INTO swap VALUES (1)")
     capture(worker, database, "swap", **PLAIN)
     topic = Topics(cluster, "swap.public.swap")
     assert summary(topic.take(1)) == [(1, "r")]
     database.sql("CREATE TABLE next (id int PRIMARY KEY); INSERT INTO next VALUES (2); DROP TABLE swap; ALTER TABLE next RENAME TO swap")
-    until_failed(worker, "swap", "public.swap was replaced")
-    restart_without_offsets(worker, "swap")
-    assert summary(topic.take(1)) == [(2, "r")]
+    until_failed(worker, "swap", "was replaced")
+    request_snapshot(worker, "swap")
+    assert [(value["op"], value["after"]) for _, value in topic.take(2)] == [("t", None), ("r", {"id": 2})]
 
     # A task that starts must not take it for a table that is new in `tables`, and publish it again.
     stop(worker, "swap")
@@ -174,15 +176,24 @@ def test_a_deferrable_key_gives_no_tombstone_for_a_row_that_exists(cluster, data
 def test_mistakes_are_named_before_anything_starts(cluster, database, worker):
     database.sql("CREATE TABLE fine (id int PRIMARY KEY); CREATE TABLE keyless (n int)")
     source = documented("shop", url=database.url, tables="public.fine")
-    sink = documented("copy", url=database.url, table="fine")
+    database.sql('CREATE TABLE "订单" (id int PRIMARY KEY); CREATE TABLE "客户" (id int PRIMARY KEY)')
+    database.sql("CREATE TABLE derived (n int, id int GENERATED ALWAYS AS (n + 1) STORED PRIMARY KEY)")
+    database.sql("CREATE TABLE foreign_ (id int PRIMARY KEY)", user="postgres")
+    sink = documented("copy", url=database.url, table="fine", auto_create="false")
     for config in source, sink:
         assert_refused(worker, config | {"password": "${env:CONNECT_WRONG}"}, "password authentication failed")
-        assert_refused(worker, config | {"tls": "true"}, "has no TLS")
+        assert_refused(worker, config | {"sslmode": "require"}, "has no TLS")
     assert_refused(worker, source | {"tables": "public.absent"}, "public.absent")
     assert_refused(worker, source | {"tables": "public.keyless"}, "REPLICA IDENTITY FULL")
     assert_refused(worker, source | {"tables": "public.订单,public.客户"}, "would share a topic")
     assert_refused(worker, sink | {"table": "absent"}, "no table absent")
-    assert_refused(worker, sink | {"table": "keyless"}, "primary key")
+    assert_refused(worker, sink | {"table": "foreign_"}, "cannot write")
+    assert_refused(worker, sink | {"foreign.keys": "ignore"}, "GRANT SET ON PARAMETER")
+    assert_refused(worker, source | {"tables": "public.foreign_"}, "grant SELECT")
+    assert_refused(worker, source | {"tables": "public.derived"}, "generated column id")
+    assert_refused(worker, source | {"column.mask.list": "public.fine.typo"}, "no captured column")
+    capture(worker, database, "fine")
+    assert_refused(worker, source | {"slot.name": "kauri_fine"}, "the connector fine uses the replication slot")
     with Postgres(wal_level="replica") as other:
         assert_refused(worker, source | {"url": other.url}, "ALTER SYSTEM SET wal_level = logical")
     assert not database.sql("SELECT 1 FROM pg_publication WHERE pubname = 'kauri_refused'")
@@ -196,8 +207,12 @@ def test_tls_verifies_the_server(cluster, database, worker):
     database.sql("SELECT pg_reload_conf()", user="postgres")
     until("the server has TLS", lambda: database.sql("SHOW ssl") == [("on",)])
     database.sql("CREATE TABLE private (id int PRIMARY KEY)")
-    assert_refused(worker, documented("shop", url=database.url, tables="public.private", tls="true"), "certificate")
+    assert_refused(worker, documented("shop", url=database.url, tables="public.private", sslmode="verify-ca"), "certificate")
     capture(worker, database, "private", tls_ca=f"${{file:{authority}}}", **PLAIN)
     database.sql("INSERT INTO private VALUES (1)")
     assert summary(Topics(cluster, "private.public.private").take(1)) == [(1, "c")]
     assert database.sql("SELECT count(*) FROM pg_stat_ssl WHERE ssl") == [(2,)]
+    for mode in "prefer", "require":
+        config = documented("copy", url=f"{database.url}?sslmode={mode}", topics="absent")
+        worker.create(mode, config)
+        until_warned(worker, mode, "the topic absent does not exist")

@@ -8,8 +8,8 @@ import pytest
 
 from harness import until
 from harness.servers import Minio
-from tables import assert_refused, restart_without_offsets, until_failed
-from workers import Topics, Worker, documented, send, stored
+from tables import assert_refused, restart_without_offsets, until_failed, until_warned
+from workers import Topics, Worker, documented, metric, send, stored
 
 pytestmark = pytest.mark.full
 
@@ -114,3 +114,17 @@ def test_mistakes_are_named_before_anything_starts(cluster, store, worker):
     assert_refused(worker, sink(store, "t", secret_access_key="${env:CONNECT_WRONG}"), "secret.access.key")
     assert_refused(worker, sink(store, "t", access_key_id="nobody"), "access.key.id")
     assert_refused(worker, sink(store, "t", url="s3://absent/x"), "bucket does not exist")
+
+
+def test_a_store_that_was_replaced_is_noticed(cluster, store, worker):
+    send(cluster, "moved", [1, 2])
+    config = sink(store, "moved", format="json", value_converter_schemas_enable="false")
+    worker.create("moved", config)
+    until_stored(store, "changes/moved", 2)
+    until("the commit", lambda: metric(worker, "records_total", "moved") == 2)
+    with Minio() as other:
+        worker.create("moved", config | {"endpoint": other.url})
+        until_warned(worker, "moved", "no longer has what was written of moved-0")
+        restart_without_offsets(worker, "moved")
+        until_stored(other, "changes/moved", 2)
+        worker.rest("DELETE", "/connectors/moved")

@@ -5,6 +5,7 @@ import io
 import json
 import os
 import re
+import subprocess
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -13,6 +14,8 @@ import confluent_kafka
 
 from harness import PASSWORD, ROOT, TOOLS, free_port, until
 from harness.servers import Server, http
+
+PROGRAM = os.environ.get("CONNECT", ROOT / "target/debug/kauri-connect")
 
 
 class Worker(Server):
@@ -24,8 +27,7 @@ class Worker(Server):
 
     def prepare(self):
         self.url = f"http://127.0.0.1:{self.port}"
-        program = os.environ.get("CONNECT", ROOT / "target/debug/kauri-connect")
-        return [program, *self.arguments, "--listen", f"127.0.0.1:{self.port}"]
+        return [PROGRAM, *self.arguments, "--listen", f"127.0.0.1:{self.port}"]
 
     def __exit__(self, failure, *rest):
         log = self.log() if self.process else ""
@@ -41,6 +43,17 @@ class Worker(Server):
     def create(self, name, config):
         status, response = self.rest("PUT", f"/connectors/{name}/config", config)
         assert status in (200, 201), f"{name} was refused with {status}: {response}"
+
+    def verify(self, source, sink, wait=3):
+        """Runs `kauri-connect verify` for two connectors. Returns its exit code, and its report by table."""
+        files = [self.directory / f"{name}.json" for name in (source, sink)]
+        for file in files:
+            file.write_text(json.dumps(self.rest("GET", f"/connectors/{file.stem}")[1]))
+        done = subprocess.run([PROGRAM, "verify", *files, "--json", f"--wait={wait}"], env=self.environment, stdout=subprocess.PIPE, text=True)
+        return done.returncode, {report["table"]: report for report in map(json.loads, done.stdout.splitlines())}
+
+    def has_read_snapshots(self, name):
+        return '"snapshot": false' in json.dumps(self.rest("GET", f"/connectors/{name}/offsets"))
 
     def tasks(self, name):
         status, response = self.rest("GET", f"/connectors/{name}/status")
@@ -72,10 +85,13 @@ class Debezium(Worker):
         return self.rest("GET", "/health")[0] == 200
 
 
+def guide(language):
+    return re.findall(rf"^```{language}\n(.*?)^```", (ROOT / "docs/guide/connect.md").read_text(), re.M | re.S)
+
+
 def documented(name, **changes):
     """The configuration of the connector with this name in the guide. `_` in the name of a change stands for a dot."""
-    blocks = re.findall(r"^```json\n(.*?)^```", (ROOT / "docs/guide/connect.md").read_text(), re.M | re.S)
-    (config,) = [block["config"] for block in map(json.loads, blocks) if block.get("name") == name]
+    (config,) = [block["config"] for block in map(json.loads, guide("json")) if block.get("name") == name]
     return config | {key.replace("_", "."): str(value) for key, value in changes.items()}
 
 

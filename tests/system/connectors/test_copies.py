@@ -1,0 +1,315 @@
+"""A copy in another PostgreSQL stays right through migrations and restores, or its connector says why it is not."""
+
+import json
+import re
+import threading
+
+import confluent_kafka.admin
+import pytest
+
+from harness import PASSWORD, until
+from harness.servers import Postgres
+from tables import PLAIN, Orders, request_snapshot, stop, until_failed, until_same, until_warned
+from workers import Topics, Worker, documented, guide, messages, metric
+
+
+@pytest.fixture(scope="module")
+def source():
+    with Postgres(fsync="off") as database:
+        yield database
+
+
+@pytest.fixture(scope="module")
+def target():
+    with Postgres(fsync="off") as database:
+        yield database
+
+
+@pytest.fixture(scope="module")
+def worker(cluster):
+    with Worker(cluster, "distributed", "--group", "copies") as worker:
+        yield worker
+
+
+@pytest.fixture(autouse=True)
+def without_connectors(worker):
+    yield
+    for name in worker.rest("GET", "/connectors")[1]:
+        worker.rest("DELETE", f"/connectors/{name}")
+
+
+def capture(worker, source, schema, **changes):
+    settings = {"tables": f"{schema}.*", "topic_prefix": "db", "topic_creation_default_partitions": 3} | changes
+    worker.create(schema, documented("shop", url=source.url, **settings))
+    until("the end of the snapshots", lambda: worker.has_read_snapshots(schema))
+
+
+def copy(worker, target, schema, **changes):
+    settings = {"topics": "", "topics_regex": rf"db\.{schema}\..*", "table": "${schema}.${table}", "tasks_max": 2} | changes
+    worker.create(f"{schema}-copy", documented("copy", url=target.url, **settings))
+
+
+def test_tables_are_created_extended_and_verified(source, target, worker):
+    source.sql("CREATE SCHEMA typed; CREATE DOMAIN moment AS timestamp; CREATE DOMAIN deadline AS moment")
+    orders = Orders(source, "typed.orders")
+    orders.change(300, "i")
+    source.sql(r"""CREATE TABLE typed.lists (id int PRIMARY KEY, price numeric(5, 2), tags text[], days date[], due deadline, span interval);
+        INSERT INTO typed.lists VALUES (1, 1.25, '{"a \" b\\",NULL,""}', '{2020-02-29}', '2020-01-01', '-90 hours'), (2, NULL, '{}', NULL, NULL, NULL)""")
+    capture(worker, source, "typed", array_handling_mode="array", interval_handling_mode="numeric", decimal_handling_mode="precise")
+    copy(worker, target, "typed")
+    orders.change(300)
+    until_same(source, target, "SELECT * FROM typed.lists")
+    source.sql("""ALTER TABLE typed.lists ALTER id TYPE bigint, ALTER price TYPE numeric(9, 4), ADD state text DEFAULT 'new';
+        INSERT INTO typed.lists (id, price) VALUES (1e12, 1.2345); CREATE TABLE typed.later AS SELECT 1 id; ALTER TABLE typed.later ADD PRIMARY KEY (id)""")
+    for query in "* FROM typed.lists", "* FROM typed.later", "id, exact, free, note, bytes, day, at6, zoned6, token, document FROM typed.orders":
+        until_same(source, target, f"SELECT {query}")
+    assert worker.verify("typed", "typed-copy")[0] == 0
+
+    target.sql("UPDATE typed.lists SET price = 9 WHERE id = 1; DELETE FROM typed.lists WHERE id = 2; INSERT INTO typed.lists (id) VALUES (3)")
+    status, reports = worker.verify("typed", "typed-copy", wait=1)
+    assert (status, reports["typed.orders"]["differences"]) == (1, [])
+    expected = ["the row id=1 has price=1.25, and its copy price=9", "the row id=2 is missing in the copy", "the row id=3 is only in the copy"]
+    assert reports["typed.lists"]["differences"] == expected
+    request_snapshot(worker, "typed", **{"snapshot.request.tables": "typed.lists"})
+    until_same(source, target, "SELECT * FROM typed.lists")
+
+    target.sql("DROP TABLE typed.later")
+    source.sql("INSERT INTO typed.later SELECT generate_series(2, 20)")
+    until_failed(worker, "typed-copy", "is gone with the rows")
+    target.sql(re.search("`(DELETE .*?)`", str([task.get("trace") for task in worker.tasks("typed-copy")]).replace("\\", ""))[1])
+    until_same(source, target, "SELECT * FROM typed.later")
+
+
+MIGRATIONS = {
+    "scaled": "ALTER TABLE {0} ALTER v TYPE bigint USING v * 100",
+    "rekeyed": "ALTER TABLE {0} ALTER id TYPE text USING lower(id)",
+    "fraction": "ALTER TABLE {0} ALTER v TYPE numeric(9, 2); UPDATE {0} SET v = 0.25",
+    "code": "ALTER TABLE {0} ALTER v TYPE text; UPDATE {0} SET v = '007'",
+    "reused": "ALTER TABLE {0} DROP v; ALTER TABLE {0} ADD v int",
+    "relabelled": "ALTER TYPE altered.size RENAME VALUE 'S' TO 'small'",
+    "literal": "UPDATE {0} SET size = NULL, id = '__debezium_unavailable_value', note = '__debezium_unavailable_value'",
+    "keyless": "ALTER TABLE {0} ADD added int DEFAULT 7; UPDATE {0} SET v = 2",
+}
+
+
+def test_migrations_that_log_no_rows_reach_the_copy(source, target, worker):
+    source.sql("CREATE SCHEMA altered; CREATE TYPE altered.size AS ENUM ('S')")
+    for name in *MIGRATIONS, "paused", "filtered":
+        size, key = "altered.size" if name == "relabelled" else "text", "" if name == "keyless" else "PRIMARY KEY"
+        source.sql(f"""CREATE TABLE altered.{name} (id text {key}, v int, size {size}, note text); ALTER TABLE altered.{name} REPLICA IDENTITY FULL;
+            INSERT INTO altered.{name} VALUES ('Ann', 1, 'S')""")
+    capture(worker, source, "altered")
+    for name, statements in MIGRATIONS.items():
+        source.sql(statements.format(f"altered.{name}"))
+    copy(worker, target, "altered", tasks_max=3)
+    for name in MIGRATIONS:
+        until_same(source, target, f"SELECT id, v::text, size::text, note FROM altered.{name}")
+
+    source.sql("ALTER PUBLICATION kauri_altered DROP TABLE altered.filtered; ALTER PUBLICATION kauri_altered ADD TABLE altered.filtered")
+    until_warned(worker, "altered", "altered.filtered is in a publication that was altered")
+    capture(worker, source, "altered", table_exclude_list="altered.paused")
+    until("the table has left", lambda: '"left": ["altered.paused"]' in json.dumps(worker.rest("GET", "/connectors/altered/offsets")))
+    source.sql("DELETE FROM altered.paused")
+    capture(worker, source, "altered", truncate_handling_mode="skip")
+    until_warned(worker, "altered", "altered.paused was not captured for a while")
+    request_snapshot(worker, "altered", **{"snapshot.request.tables": "altered.paused"})
+    until("the row is gone", lambda: not target.sql("SELECT * FROM altered.paused"))
+
+
+def test_a_snapshot_goes_on_after_a_kill_beside_a_writer(cluster, source, target, worker):
+    source.sql("CREATE SCHEMA big; CREATE TABLE big.counts (id int PRIMARY KEY, n int); INSERT INTO big.counts SELECT generate_series(1, 30000), 0")
+    source.sql("CREATE TABLE big.log (n int); ALTER TABLE big.log REPLICA IDENTITY FULL; INSERT INTO big.log SELECT n % 9 FROM generate_series(1, 500) n")
+    stops = threading.Event()
+
+    def write():
+        with source.connect() as connection:
+            while not stops.wait(0.02):
+                connection.execute("""UPDATE big.counts SET n = n + 1 WHERE id = (SELECT (random() * 30000)::int); INSERT INTO big.log VALUES (1), (2);
+                    DELETE FROM big.counts WHERE id = (SELECT (random() * 30000)::int); DELETE FROM big.log WHERE ctid = (SELECT min(ctid) FROM big.log)""")
+
+    (writer := threading.Thread(target=write, daemon=True)).start()
+    worker.create("big", documented("shop", url=source.url, tables="big.*", topic_prefix="db", topic_creation_default_partitions=3))
+    until("a chunk", lambda: '"after": ["' in json.dumps(worker.rest("GET", "/connectors/big/offsets")))
+    worker.rest("POST", "/connectors/big/restart")
+    until("the end of the snapshots", lambda: worker.has_read_snapshots("big"))
+    stops.set()
+    writer.join()
+    copy(worker, target, "big")
+    for table in "counts", "log":
+        until_same(source, target, f"SELECT * FROM big.{table}")
+    read = [message.key() for message in messages(cluster, "db.big.counts", 29000) if b'"op":"r"' in (message.value() or b"")]
+    assert len(read) == len(set(read))
+    target.sql("INSERT INTO big.log VALUES (77)")
+    assert worker.verify("big", "big-copy", wait=1)[1]["big.log"]["differences"] == ["the row n=77 is 0 times in the source, and 1 times in the copy"]
+
+
+def test_a_truncation_removes_exactly_the_earlier_rows(source, target, worker):
+    source.sql("CREATE SCHEMA cut; CREATE TABLE cut.rows (id int PRIMARY KEY); INSERT INTO cut.rows SELECT generate_series(1, 50)")
+    capture(worker, source, "cut")
+    for first in 40, 70:
+        source.sql(f"TRUNCATE cut.rows; INSERT INTO cut.rows SELECT generate_series({first}, {first + 40})")
+    copy(worker, target, "cut", transforms="row", transforms_row_type="ExtractNewRecordState")
+    until_same(source, target, "SELECT * FROM cut.rows")
+
+
+def test_a_row_keeps_its_key_and_partition(cluster, source, worker):
+    source.sql("CREATE SCHEMA keyed; CREATE TABLE keyed.rows (id int PRIMARY KEY, n int); INSERT INTO keyed.rows SELECT generate_series(1, 60), 0")
+    capture(worker, source, "keyed", topic_creation_default_partitions=6)
+    admin = confluent_kafka.admin.AdminClient({"bootstrap.servers": cluster.bootstrap})
+    admin.create_partitions([confluent_kafka.admin.NewPartitions("db.keyed.rows", 7)])["db.keyed.rows"].result()
+    worker.rest("POST", "/connectors/keyed/restart")
+    source.sql("ALTER TABLE keyed.rows ALTER id TYPE bigint; UPDATE keyed.rows SET n = 1")
+    assert len({(message.key(), message.partition()) for message in messages(cluster, "db.keyed.rows", 120)}) == 60
+
+
+def test_hidden_columns_reach_no_topic(cluster, source, worker):
+    source.sql("""CREATE SCHEMA hidden; CREATE TABLE hidden.users (id int PRIMARY KEY, card text, hash text);
+        ALTER TABLE hidden.users REPLICA IDENTITY FULL; INSERT INTO hidden.users VALUES (1, 'private', 'private')""")
+    capture(worker, source, "hidden", column_mask_list="hidden.users.card", column_exclude_list=".*hash", **PLAIN)
+    source.sql("UPDATE hidden.users SET card = 'private 2'")
+    source.sql("ALTER TABLE hidden.users RENAME card TO number; UPDATE hidden.users SET hash = 'private 3'")
+    until_failed(worker, "hidden", "may have renamed its hidden column card")
+    values = [json.loads(message.value()) for message in messages(cluster, "db.hidden.users", 2)]
+    assert [value["after"] for value in values] == [{"id": 1, "card": "********"}] * 2 and "private" not in str(values)
+
+
+def test_foreign_keys_are_filled_in_any_order(source, target, worker):
+    for database in source, target:
+        database.sql("""CREATE SCHEMA linked; CREATE TABLE linked.town (id int PRIMARY KEY);
+            CREATE TABLE linked.address (id int PRIMARY KEY, town int REFERENCES linked.town ON DELETE CASCADE)""")
+    fill = "INSERT INTO linked.town SELECT generate_series(1, 30); INSERT INTO linked.address SELECT n, 1 + n % 30 FROM generate_series(1, 90) n"
+    source.sql(fill)
+    capture(worker, source, "linked")
+    source.sql("DELETE FROM linked.town WHERE id > 20")
+    copy(worker, target, "linked")
+    until_same(source, target, "SELECT * FROM linked.address")
+
+    # The addresses are ahead, and a cascade would remove them for good.
+    copy(worker, target, "linked", topics_regex="db.linked.address")
+    source.sql(f"DELETE FROM linked.town; {fill}".replace("30", "20"))
+    until_same(source, target, "SELECT * FROM linked.address")
+    copy(worker, target, "linked", conflict_timeout_ms=0)
+    until_failed(worker, "linked-copy", "would cascade")
+    target.sql("GRANT SET ON PARAMETER session_replication_role TO cdc", user="postgres")
+    copy(worker, target, "linked", foreign_keys="ignore")
+    source.sql("INSERT INTO linked.town SELECT generate_series(31, 50)")
+    for table in "town", "address":
+        until_same(source, target, f"SELECT * FROM linked.{table}")
+
+
+def test_one_table_stops_no_other(source, target, worker):
+    source.sql("CREATE SCHEMA one; CREATE SCHEMA one_old; CREATE TABLE one.parent (id int PRIMARY KEY); CREATE TABLE child () INHERITS (one.parent)")
+    source.sql("CREATE TABLE one.twin (id int PRIMARY KEY); CREATE TABLE one_old.twin (LIKE one.twin INCLUDING ALL); INSERT INTO one.twin VALUES (1)")
+    capture(worker, source, "one")
+    until_warned(worker, "one", "has the child child")
+    copy(worker, target, "one", topics_regex=r"db\.one.*", table="")
+    until("the first row", lambda: target.sql("SELECT to_regclass('twin')")[0][0] and target.sql("SELECT * FROM twin"))
+    source.sql("INSERT INTO one_old.twin VALUES (2); CREATE TABLE one.keyless (n int)")
+    until_failed(worker, "one-copy", "would share the table twin")
+    until_failed(worker, "one", "one.keyless has rows that the log cannot identify")
+    source.sql("INSERT INTO one.twin VALUES (3)")
+    until("the next row", lambda: sorted(target.sql("SELECT * FROM twin")) == [(1,), (3,)])
+
+
+def test_either_database_may_go_back_in_time(source, target, worker):
+    source.sql("CREATE SCHEMA past; CREATE TABLE past.rows (id int PRIMARY KEY)")
+    capture(worker, source, "past")
+    copy(worker, target, "past")
+
+    def insert(first):
+        source.sql(f"INSERT INTO past.rows SELECT generate_series({first}, {first + 99})")
+        until_same(source, target, "SELECT * FROM past.rows")
+
+    insert(0)
+    restores = [database.back_up() for database in (target, source)]
+    insert(100)
+    restores[0]()
+    until_same(source, target, "SELECT * FROM past.rows")
+
+    # Its log grows past the position again before the connector sees it.
+    stop(worker, "past")
+    restores[1]()
+    source.sql("INSERT INTO past.rows SELECT generate_series(1000, 3000)")
+    worker.rest("PUT", "/connectors/past/resume")
+    until_failed(worker, "past", "changes are missing")
+    request_snapshot(worker, "past")
+    insert(200)
+
+
+def test_debeziums_configurations_run(cluster, source, target, worker):
+    source.sql("""CREATE SCHEMA inventory; CREATE TABLE inventory.products (id serial PRIMARY KEY, name text, price numeric(8, 2));
+        INSERT INTO inventory.products (name, price) VALUES ('scooter', 12.34), ('hammer', 1)""")
+    source.sql("CREATE PUBLICATION dbz_publication FOR TABLES IN SCHEMA inventory", user="postgres")
+    worker.create("inventory", documented("inventory-connector", database_port=source.port, database_user="cdc"))
+    assert Topics(cluster, "dbserver1.inventory.products").take(1)[0][1]["payload"]["after"]["price"] in ("BNI=", "ZA==")
+    sink = {
+        "connector.class": "io.confluent.connect.jdbc.JdbcSinkConnector",
+        "topics": "dbserver1.inventory.products",
+        "connection.url": f"jdbc:postgresql://127.0.0.1:{target.port}/shop?user=cdc&password=${{env:CONNECT_PASSWORD}}",
+        "transforms": "unwrap,route",
+        "transforms.unwrap.type": "io.debezium.transforms.ExtractNewRecordState",
+        "transforms.unwrap.drop.tombstones": "false",
+        "transforms.route.type": "org.apache.kafka.connect.transforms.RegexRouter",
+        "transforms.route.regex": "([^.]+)\\.(.*)",
+        "transforms.route.replacement": "$2",
+        **{"auto.create": "true", "insert.mode": "upsert", "delete.enabled": "true", "pk.fields": "id", "pk.mode": "record_key"},
+    }
+    worker.create("jdbc", sink)
+    source.sql("DELETE FROM inventory.products WHERE id = 2")
+    until_same(source, target, "SELECT * FROM inventory.products")
+    assert worker.verify("inventory", "jdbc")[0] == 0
+    worker.rest("DELETE", "/connectors/inventory")
+    assert "the replication slot debezium" in worker.log()
+
+
+def test_the_guides_user_publishes_an_outbox(cluster, source, worker):
+    for statement in re.findall(r"^(.*);", guide("sql")[0].replace("change-me", PASSWORD), re.M):
+        source.sql(statement, user="postgres")
+    url = source.url.replace("cdc@", "reader@")
+    worker.create("shop", documented("shop", url=url))
+    source.sql("""CREATE TABLE outbox (id serial PRIMARY KEY, aggregatetype text, aggregateid text, payload jsonb); GRANT SELECT ON outbox TO reader;
+        CREATE PUBLICATION kauri_outbox FOR TABLE outbox""")
+    worker.create("outbox", documented("outbox", url=url))
+    until("both streams", lambda: worker.has_read_snapshots("outbox") and worker.has_read_snapshots("shop"))
+    for total in 5, 6:
+        source.sql("INSERT INTO outbox VALUES (DEFAULT, 'order', '7', %s)", [json.dumps({"total": total})])
+        source.sql("DELETE FROM outbox")
+    assert Topics(cluster, "outbox.event.order").take(2) == [("7", {"total": 5}), ("7", {"total": 6})]
+    until("the source has caught up", lambda: metric(worker, "records_total", "outbox") == 2)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_behind", [False, True])
+def test_a_promoted_standby_goes_on_or_is_noticed(target, worker, is_behind):
+    schema = "behind" if is_behind else "promoted"
+    with Postgres(17) as primary, Postgres(17, primary, hot_standby_feedback="on") as standby:
+        primary.sql(f"CREATE SCHEMA {schema}; CREATE TABLE {schema}.rows (id int PRIMARY KEY)")
+        capture(worker, primary, schema)
+        copy(worker, target, schema)
+        fill = f"INSERT INTO {schema}.rows SELECT generate_series(%s::int, %s::int)"
+        primary.sql(fill, [1, 50])
+
+        def has_slot():
+            primary.sql("SELECT pg_log_standby_snapshot()", user="postgres")
+            standby.sql("SELECT pg_sync_replication_slots()", user="postgres", database="postgres")
+            return standby.sql("SELECT 1 FROM pg_replication_slots WHERE synced AND NOT temporary")
+
+        until("the standby has the slot", has_slot)
+        until_same(primary, standby, f"SELECT * FROM {schema}.rows")
+        if is_behind:
+            standby.sql("SELECT pg_promote()", user="postgres")
+        primary.sql(fill, [51, 99])
+        until_same(primary, target, f"SELECT * FROM {schema}.rows")
+        if not is_behind:
+            stop(worker, schema)
+            ((end,),) = primary.sql("SELECT pg_current_wal_lsn()")
+            until("the standby has the whole log", lambda: standby.sql("SELECT pg_last_wal_replay_lsn() >= %s", [end])[0][0])
+            standby.sql("SELECT pg_promote()", user="postgres")
+        primary.kill()
+        standby.sql(fill, [100, 999])
+        assert worker.rest("PATCH", f"/connectors/{schema}/config", {"url": standby.url})[0] == 200
+        worker.rest("PUT", f"/connectors/{schema}/resume")
+        if is_behind:
+            until_failed(worker, schema, "changes are missing")
+            request_snapshot(worker, schema)
+        until_same(standby, target, f"SELECT * FROM {schema}.rows")
