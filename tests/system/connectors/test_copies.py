@@ -279,6 +279,29 @@ def test_the_guides_user_publishes_an_outbox(cluster, source, worker):
 
 
 @pytest.mark.full
+def test_verify_tells_rows_that_keep_changing_from_a_sink_that_has_stopped(source, target, worker):
+    source.sql("CREATE SCHEMA hot; CREATE TABLE hot.rows (id int PRIMARY KEY, n int); INSERT INTO hot.rows SELECT generate_series(1, 50), 0")
+    capture(worker, source, "hot")
+    copy(worker, target, "hot")
+    until_same(source, target, "SELECT * FROM hot.rows")
+    stops = threading.Event()
+
+    def write():
+        with source.connect() as connection:
+            while not stops.wait(0.005):
+                connection.execute("UPDATE hot.rows SET n = n + 1 WHERE id <= 3")
+
+    threading.Thread(target=write, daemon=True).start()
+    target.sql("UPDATE hot.rows SET n = 7 WHERE id = 9")
+    running = worker.verify("hot", "hot-copy", wait=5)[1]["hot.rows"]
+    stop(worker, "hot-copy")
+    stopped = worker.verify("hot", "hot-copy", wait=5)[1]["hot.rows"]
+    stops.set()
+    assert running["differences"] == ["the row id=9 has n=0, and its copy n=7"] and running["changing"] <= 3
+    assert (len(stopped["differences"]), stopped["changing"]) == (4, 0)
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("is_behind", [False, True])
 def test_a_promoted_standby_goes_on_or_is_noticed(target, worker, is_behind):
     schema = "behind" if is_behind else "promoted"

@@ -69,7 +69,7 @@ class Transfers:
                 if rng.random() < 0.02:
                     cursor.execute("DELETE FROM accounts WHERE id = %s", [one])
                 cursor.execute("COMMIT")
-                times.append((start, time.time() - start))
+                times.append((time.time(), time.time() - start))
                 time.sleep(max(0, began + len(times) / PER_SECOND - time.time()))
         return times
 
@@ -132,6 +132,6 @@ def test_a_loaded_database_is_copied(kind, server):
         target.sql(f"UPDATE {load.accounts} SET extra = 7 WHERE {load.key} = (SELECT min({load.key}) FROM (SELECT * FROM {load.accounts} WHERE extra = 1) t)")
         differences = [line for report in workers[0].verify("source", "copy")[1].values() for line in report["differences"]]
         assert len(differences) == 1 and "has extra=1, and its copy extra=7" in differences[0], differences
-        peak, longest = max(peaks + [worker.peak_mebibytes() for worker in workers]), max(seconds for _, seconds in times)
-        print(f"{len(times)} transactions, of which the longest took {longest:.2f} s; a worker's peak is {peak:.0f} MiB; found: {differences[0]}")
+        peak, (longest, when) = max(peaks + [worker.peak_mebibytes() for worker in workers]), max((seconds, end - began) for end, seconds in times)
+        print(f"{len(times)} transactions, of which the longest took {longest:.2f} s at {when:.0f} s; a worker's peak is {peak:.0f} MiB; found: {differences[0]}")
         assert peak < MEMORY_MAX and longest < 1

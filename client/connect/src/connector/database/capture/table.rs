@@ -252,7 +252,8 @@ fn convert(value: &mut Value, own: &Schema, schema: &Schema) -> Option<()> {
             unscale(text, *scale).map(|_| Value::Decimal(std::mem::take(text)))?
         }
         (Value::String(text), Type::Struct(_)) => {
-            let scale = text.split_once('.').map_or(0, |(_, fraction)| fraction.len() as i32);
+            // Without trailing zeros, as in Debezium.
+            let scale = text.split_once('.').map_or(0, |(_, fraction)| fraction.trim_end_matches('0').len() as i32);
             fill(
                 schema,
                 [Value::Integer(scale.into()), Value::Bytes(unscale(text, scale)?.to_signed_bytes_be().into())],

@@ -186,17 +186,23 @@ impl<D: Database> Writer<D> {
         }
     }
 
+    /// Of two topics that get one table by default, the first keeps it. Two that claim it at once both give way.
     async fn claim(&mut self, partition: &Partition, table: &str, topic: &Arc<str>) -> Result<()> {
-        self.positions.claim(&mut self.database, partition, table, topic).await?;
-        let claims = Positions::claims(&mut self.database, table).await?;
-        let other = claims.iter().find(|claim| self.positions.is_own(claim) && claim.routed_topic != **topic);
-        if let Some(other) = other.filter(|_| self.settings.optional("table").is_none()) {
-            self.positions.claim(&mut self.database, partition, "", "").await?;
-            let advice = "set it to ${schema}.${table} to keep them apart, or to ${table} to merge them";
-            return Err(Error::setting(
-                "table",
-                format!("{} and {topic} would share the table {table}: {advice}", other.routed_topic),
-            ));
+        for has_claimed in [false, true] {
+            let mut claims = Positions::claims(&mut self.database, table).await?;
+            claims.retain(|claim| self.positions.is_own(claim) && self.settings.optional("table").is_none());
+            let is_first = claims.iter().any(|claim| claim.routed_topic == **topic && claim.has_written);
+            if let Some(other) = claims.iter().find(|claim| claim.routed_topic != **topic && !is_first) {
+                self.positions.claim(&mut self.database, partition, "", "").await?;
+                let advice = "set it to ${schema}.${table} to keep them apart, or to ${table} to merge them";
+                let other = &other.routed_topic;
+                return Err(Error::setting(
+                    "table",
+                    format!("{other} and {topic} would share the table {table}: {advice}"),
+                ));
+            } else if !has_claimed {
+                self.positions.claim(&mut self.database, partition, table, topic).await?;
+            }
         }
         self.claimed.insert(partition.clone(), Arc::clone(topic));
         Ok(())
