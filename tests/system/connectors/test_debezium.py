@@ -77,9 +77,9 @@ def differences(one, other):
     return [(name, ours[name], theirs.get(name)) for ours, theirs in rows for name in ours if ours[name] != theirs.get(name)]
 
 
-def compare(topics, count):
+def compare(topics, count, order=list):
     for start in range(0, count, 5000):
-        ours, theirs = (map(content, topic.take(min(5000, count - start), 600)) for topic in topics)
+        ours, theirs = (order(map(content, topic.take(min(5000, count - start), 600))) for topic in topics)
         for one, other in zip(ours, theirs, strict=True):
             assert one == other, f"ours and Debezium's differ in {differences(one, other)}:\n{one}\n{other}"
 
@@ -100,7 +100,8 @@ def test_equal_records_at_lower_cost(database):
         ours.create("ours", config | REFERENCE | own | {"topic.prefix": "ours"})
         theirs.create("theirs", config)
         topics = [Topics(cluster, f"{prefix}.{'public' if is_postgres else 'shop'}.orders") for prefix in ("ours", "theirs")]
-        compare(topics, SNAPSHOT_ROWS)
+        # Debezium reads the rows as they lie in the table.
+        compare(topics, SNAPSHOT_ROWS, lambda records: sorted(records, key=lambda record: record[0]["id"]))
         compare(topics, orders.change(CHANGES // 5))
         seconds, records = [], 0
         for round in range(ROUNDS):
