@@ -63,7 +63,10 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         let reading = Arc::clone(&format);
         let decode = move |raw: &Raw| reading.with_key(raw, reading.decode_value(raw.value.as_deref())?, raw.timestamp);
         let hop = Hop { partitions: partitions.into(), ..hop };
-        self.through(hop, move |record| format.encode(record), decode).with_nulls(VC::is_null)
+        let is_null = self.is_null;
+        let mut stream = self.through(hop, move |record| format.encode(record), decode);
+        stream.is_null = is_null;
+        stream
     }
 
     /// Replaces each value by the result of a future, such as a call to another service. Results keep their order.
@@ -106,7 +109,7 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
             Ok(())
         };
         let decode = move |raw: &Raw| reading.with_key(raw, reading.decode_value(raw.value.as_deref())?, raw.timestamp);
-        self.hop(hop, write, decode).with_nulls(WC::is_null)
+        self.hop(hop, write, decode)
     }
 
     pub(super) fn through<L: 'static, W: 'static>(

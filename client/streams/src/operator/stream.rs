@@ -49,8 +49,9 @@ mod sealed {
 /// otherwise, its results keep the record's timestamp and headers.
 ///
 /// # Null
-/// `None` is null if it comes from a topic or a table's deletion. As in Kafka Streams, joins and aggregates without a
-/// window skip and count null values. What a function of the application returns is never null.
+/// `None` is null if it comes from an input topic or a table's deletion. As in Kafka Streams, joins of a stream and
+/// aggregates without a window skip and count null values. What a function of the application returns is not null,
+/// unless it is merged with a stream that may have nulls.
 #[must_use = "a stream does nothing until it leads to a topic or a store"]
 pub struct Stream<K, V, P = Partitioned> {
     pub(super) topology: Topology,

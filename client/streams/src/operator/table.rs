@@ -97,7 +97,7 @@ impl<V> Change<V> {
 }
 
 impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
-    /// The last value of each key. If the values are `Option`s of the store's, `None` deletes.
+    /// The last value of each key. Null deletes, and so does any `None` if the values are `Option`s of the store's.
     pub fn table<S: Codec>(self, store: Store<impl Codec<Item = K>, S>) -> Table<K, S::Item>
     where
         V: Row<S::Item>,
@@ -112,6 +112,8 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         row: fn(V) -> Option<S::Item>,
     ) -> Table<K, S::Item> {
         let (table, stored) = Table::stored(self.child("table", None), store, StoreKind::Table, "table");
+        let is_null = self.is_null;
+        let row = move |value| if is_null.is_some_and(|is_null| is_null(&value)) { None } else { row(value) };
         self.edge.attach(move |state, record| {
             let key = stored.store.encode_key(&record.key)?;
             let (before, old) = stored.read(state, &key)?;

@@ -144,8 +144,7 @@ type Late<K, V> = Box<dyn Fn(&mut State, Record<K, V>) -> Result<()> + Send + Sy
 /// A stream that is about to be aggregated in windows `W`; made by [`Stream::window`].
 ///
 /// A record that comes after one of its windows has closed is counted in [`Metrics::late`](crate::Metrics::late). It
-/// still updates its windows that are open. Null values are aggregated like others, and an aggregate that the store's
-/// codec writes as null empties its window.
+/// still updates its windows that are open. Null values are aggregated like others.
 #[must_use = "windows do nothing until they are aggregated"]
 pub struct WindowedStream<K, V, W> {
     stream: Stream<K, V>,
@@ -238,11 +237,7 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, TimeWindows> {
                 let (old, before) = store.get(state, &key)?.unzip();
                 let (new, timestamp) =
                     (add(&record.key, &record.value, old), record.timestamp.max(before.unwrap_or(0)));
-                if AC::is_null(&new) {
-                    store.delete(state, key);
-                } else {
-                    store.put(state, key, &new, timestamp)?;
-                }
+                store.put(state, key, &new, timestamp)?;
                 next.send(state, record.derive(window, Some(new)).at(timestamp))?;
             }
             if first + size <= closed_end {
@@ -335,12 +330,8 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, Session> {
                 }
             }
             let (key, new) = (store.encode_key(&window(merged))?, add(&record.key, &record.value, values));
-            if AC::is_null(&new) {
-                store.delete(state, key);
-            } else {
-                store.put(state, key, &new, merged.0)?;
-                others.insert(merged);
-            }
+            store.put(state, key, &new, merged.0)?;
+            others.insert(merged);
             open.set_sessions(state, list, &others);
             next.send(state, record.derive(window(merged), Some(new)).at(merged.0))
         });

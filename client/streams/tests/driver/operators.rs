@@ -316,3 +316,39 @@ fn many_windows_close_in_order_and_leave_the_view() {
     assert_eq!((view.get(&window(7)), view.range(..).count()), (Ok(None), 1));
     assert_eq!(test.view(SUMS).get(&String::new()), Err(Error::Config("the topology has no store sums".into())));
 }
+
+#[test]
+fn a_window_whose_aggregate_is_none_stays() {
+    const NULLS: Topic<String, Option<u64>> = Topic::new("nulls");
+    const RESULTS: Topic<Windowed<String>, Option<u64>> = Topic::new("results");
+    let mut test = TestDriver::new(|t| {
+        let (store, sum) =
+            (Store::<Windowed<String>, Option<u64>>::new, |a: Option<u64>, b: Option<u64>| Some(a? + b?));
+        t.stream(NULLS).window(Tumbling::of(SECOND)).reduce(store("seconds"), sum).on_close().to(RESULTS);
+        t.stream(NULLS).window(Session::with_gap(SECOND)).reduce(store("sessions"), sum).on_close().to(RESULTS);
+    });
+    for (timestamp, value) in [(1, Some(1)), (2, None), (3, Some(5)), (5_000, None)] {
+        test.at(timestamp).send(NULLS, "k", value);
+    }
+    let results = test.receive(RESULTS).into_iter().map(|it| (it.key.start, it.key.end, it.value));
+    assert_eq!(Vec::from_iter(results), [(0, 1_000, None), (1, 3, None)]);
+}
+
+#[test]
+fn none_of_a_function_is_a_value_also_behind_a_repartition() {
+    let mut test = TestDriver::new(|t| {
+        let called = t.stream(IN).map_async(Topic::<String, Option<u64>>::new("called"), 1, |_, _| async { None });
+        called.repartition::<String, Option<u64>>("again").count(SUMS).updates().to(OUT);
+    });
+    assert_eq!(values(test.send(IN, "k", 1).receive(OUT)), [1]);
+}
+
+#[test]
+fn null_deletes_from_a_table_whose_store_admits_it() {
+    const ROWS: Store<String, Option<u64>> = Store::new("rows");
+    let mut test = TestDriver::new(|t| {
+        let rows = t.stream(Topic::<String, Option<u64>>::new("in")).repartition::<String, Option<u64>>("rows");
+        drop(rows.table(ROWS));
+    });
+    assert_eq!(test.send(IN, "k", 1).delete(IN, "k").view(ROWS).get(&"k".into()), Ok(None));
+}
