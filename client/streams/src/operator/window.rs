@@ -273,8 +273,8 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, Session> {
         })
     }
 
-    /// Begins with `initial`, calls `merge(aggregate, other)` for each merged session in order, and then
-    /// `add(aggregate, key, value)`.
+    /// A new session begins with `initial`, and each record calls `add(aggregate, key, value)`. One that connects two
+    /// sessions first calls `merge(earlier, later)`.
     pub fn aggregate<A: Clone + Send + Sync + 'static>(
         self,
         store: Store<Windowed<impl Codec<Item = K>>, impl Codec<Item = A>>,
@@ -283,7 +283,7 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, Session> {
         merge: impl Fn(A, A) -> A + Send + Sync + 'static,
     ) -> Windows<K, A, Deletes> {
         self.fold("aggregate", store, move |key, value, merged| {
-            add(merged.into_iter().fold(initial.clone(), &merge), key, value)
+            add(merged.into_iter().reduce(&merge).unwrap_or_else(|| initial.clone()), key, value)
         })
     }
 

@@ -352,3 +352,13 @@ fn null_deletes_from_a_table_whose_store_admits_it() {
     });
     assert_eq!(test.send(IN, "k", 1).delete(IN, "k").view(ROWS).get(&"k".into()), Ok(None));
 }
+
+#[test]
+fn a_session_begins_with_its_initial_value_once() {
+    let mut test = TestDriver::new(|t| {
+        let sessions = t.stream(IN).window(Session::with_gap(SECOND));
+        sessions.aggregate(WINDOWS, 100, |fee, _, it| fee + it, |one, other| one + other).on_close().to(CLOSED);
+    });
+    test.send(IN, "k", 1).at(1).send(IN, "k", 2).at(5_000).send(IN, "k", 0);
+    assert_eq!(values(test.receive(CLOSED)), [103]);
+}
