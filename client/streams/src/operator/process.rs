@@ -235,9 +235,9 @@ impl<KC: Codec, VC: Codec, L: 'static, W: 'static> Process<KC, VC, L, W> {
             let timers = self.add_timer(tag, describe, move |state, entry| fire(state, time_at(entry, 1)));
             self.outputs.topology.builder().graph.stores[timers.0].format += &format!(", every {interval} ms");
             let delay = self.function.delay;
-            self.calls.attach(move |state, _| {
-                if state.store(timers).first(tag)?.is_none() {
-                    let end = ((state.time() - delay).max(0) / interval + 1) * interval;
+            self.calls.attach(move |state, record| {
+                let end = (state.time_of(record.timestamp, delay).max(0) / interval + 1) * interval;
+                if state.store(timers).first(tag)?.is_none_or(|(first, _)| first != end) {
                     state.store(timers).put([tag, &end.to_be_bytes()[..]].concat(), Some(Bytes::new()));
                 }
                 Ok(())
@@ -495,14 +495,18 @@ impl<KC: Codec, VC: Codec, L, W> Function<KC, VC, L, W> {
     fn write_timer(&self, state: &mut State, key: &KC::Item, time: i64, is_set: bool) -> Result<()> {
         let missing = || Error::Function("a timer is set, but the process has no `on_timer`".to_owned());
         let timers = self.has_key_timers.get().and(self.timers.get()).ok_or_else(missing)?;
-        let due = check_timestamp(time)?.max(state.time() + 1 - self.delay);
-        let entry = [OF_KEY, &due.to_be_bytes(), &self.store.typed.encode_key(key)?].concat();
-        // Times that have passed share one entry, which lists them. So cancelling one leaves the others.
-        let listed = state.store(*timers).get(&entry)?.unwrap_or_default();
-        let others = listed.as_chunks().0.iter().copied().filter(|other| *other != time.to_be_bytes());
-        let times = Bytes::from_iter(others.chain(is_set.then_some(time.to_be_bytes())).flatten());
-        if times != listed {
-            state.store(*timers).put(entry, (!times.is_empty()).then_some(times));
+        let (time, now) = (check_timestamp(time)?, state.time() - self.delay);
+        let key = self.store.typed.encode_key(key)?;
+        // A timer of this millisecond may not have fired yet, and can be cancelled.
+        for due in time.max(now + i64::from(is_set))..=time.max(now + 1) {
+            let entry = [OF_KEY, &due.to_be_bytes(), &key].concat();
+            // Times that have passed share one entry, which lists them. So cancelling one leaves the others.
+            let listed = state.store(*timers).get(&entry)?.unwrap_or_default();
+            let others = listed.as_chunks().0.iter().copied().filter(|other| *other != time.to_be_bytes());
+            let times = Bytes::from_iter(others.chain(is_set.then_some(time.to_be_bytes())).flatten());
+            if times != listed {
+                state.store(*timers).put(entry, (!times.is_empty()).then_some(times));
+            }
         }
         Ok(())
     }

@@ -102,6 +102,11 @@ impl State {
         self.watermark.time
     }
 
+    /// The event time of a record that earlier operators have delayed by `delay` milliseconds at most.
+    pub(crate) fn time_of(&self, timestamp: i64, delay: i64) -> i64 {
+        timestamp.clamp(self.time() - delay, self.time())
+    }
+
     pub(crate) fn input(&self) -> &Raw {
         match &self.cause {
             Some(Cause::Record { record, .. }) => record,

@@ -1,7 +1,8 @@
 //! Results behind repartitions and delays, against plain expectations; quiet partitions, stragglers and wrong times.
 
 use kauri_streams::{
-    Error, HOUR, Json, MINUTE, Record, SECOND, Store, Stream, TestDriver, Topic, Topology, Tumbling, Windowed, Within,
+    Error, HOUR, Json, MINUTE, Record, SECOND, Store, Stream, TestDriver, Timer, Topic, Topology, Tumbling, Windowed,
+    Within,
 };
 
 const A: Topic<String, String> = Topic::new("a");
@@ -202,4 +203,33 @@ fn a_function_with_hidden_state_fails_the_check_of_schedules() {
     let number = move |_| calls.fetch_add(1, std::sync::atomic::Ordering::Relaxed).to_string();
     let mut test = TestDriver::new(|t| moved(t).map_values(number).to(OUT)).partitions(2);
     test.send(A, "ann", "page").check_schedules(0..2);
+}
+
+#[test]
+fn a_timer_cancels_another_of_the_same_millisecond() {
+    let mut test = TestDriver::new(|t| {
+        let process = t.stream(A).process(TABLE, |context, key, _| Ok(context.set_timer(&key, 10)?));
+        let fired = process.on_timer(|context, key| {
+            context.send(key.clone(), key);
+            Ok(context.cancel_timer(&"bob".to_owned(), 10)?)
+        });
+        fired.outputs().to(OUT);
+    });
+    test.send(A, "ann", "").send(A, "bob", "").at(20).send(A, "end", "");
+    assert_eq!(values(&mut test), ["ann"]);
+}
+
+#[test]
+fn an_interval_behind_a_left_join_is_that_of_its_record() {
+    let mut test = TestDriver::new(|t| {
+        let orders = t.stream(A).left_join_within(t.stream(B), Within::of(MINUTE), SIDES, |_, _| ());
+        let ticks = orders.process(TABLE, |_, _, ()| Ok(())).every(Timer::StreamTime(SECOND), |context| {
+            context.send(String::new(), context.timestamp().to_string());
+            Ok(())
+        });
+        ticks.outputs().to(OUT);
+    });
+    test.at(90_500).send(A, "unpaid", "").at(100_500).send(A, "paid", "").send(B, "paid", "");
+    test.at(900_000).send(B, "end", "");
+    assert_eq!(values(&mut test), ["91000", "101000"]);
 }
