@@ -34,7 +34,9 @@ impl<K: 'static, V: 'static> GlobalTable<K, V> {
 }
 
 /// Joins with a table. A record keeps its timestamp, and sees the updates up to its time, also those of the same
-/// millisecond. A joiner that needs the key is followed by [`Stream::map_values_with_key`].
+/// millisecond. It does not wait for a result that a window or a left join before the table still holds back.
+///
+/// A joiner that needs the key is followed by [`Stream::map_values_with_key`].
 impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
     /// Drops a record whose key the table lacks, and counts it in [`Metrics::unmatched`](crate::Metrics::unmatched).
     pub fn join<W: 'static, R: 'static, D>(
@@ -96,11 +98,17 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         if delay > 0 {
             keep_history(delay);
         }
+        // Without a grace, `on_close` has a delay of 1 ms, and its results precede all records after their window.
+        let table_delay = self.topology.builder().delay(changes.node);
+        if table_delay > delay.max(1) {
+            let behind_ms = table_delay - delay;
+            tracing::warn!(operator = label, behind_ms, "a table waits longer than its stream, which sees older rows");
+        }
         self.feed(&joined, move |state: &mut State, Record { key, value, timestamp, headers }, next| {
             if skips_null(state, &value) {
                 return Ok(());
             }
-            let as_of = Some(timestamp.max(state.time() - delay)).filter(|as_of| *as_of < state.time());
+            let as_of = Some(state.time_of(timestamp, delay)).filter(|as_of| *as_of < state.time());
             let found = select.with_key(&key, &value, |key| lookup(state, key, as_of))?;
             let Some(value) = joiner(value, found.map(|(found, _)| found)) else {
                 state.counts.unmatched += 1;

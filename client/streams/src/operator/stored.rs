@@ -23,6 +23,8 @@ const BY_TIME: &[u8] = &[1];
 pub(super) struct Stored<KC: Codec, VC: Codec> {
     pub(super) store: Typed<KC, VC>,
     pub(super) node: NodeId,
+    /// That of the input.
+    delay: i64,
     changes: Arc<Edge<KC::Item, Change<VC::Item>>>,
     /// Each write as it is in the changelog, for copies in later subtopologies.
     pub(super) writes: Arc<Edge<Option<Bytes>, Option<Bytes>>>,
@@ -39,8 +41,9 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
     ) -> Arc<Self> {
         let (writes, history, expiry) = (Arc::new(Edge::new()), OnceLock::new(), OnceLock::new());
         writes.allow_branches();
-        let stored = Arc::new(Self { store, node, changes, writes, history, expiry });
-        let (shared, delay) = (Arc::clone(&stored), topology.builder().delay(node));
+        let delay = topology.builder().delay(node);
+        let stored = Arc::new(Self { store, node, delay, changes, writes, history, expiry });
+        let shared = Arc::clone(&stored);
         let expire = move |state: &mut State, key: &[u8], before: Bytes| {
             let change = Change { old: Some(shared.store.decode_value(&before)?.0), new: None };
             let record = Record::new(shared.store.decode_key(key)?, change, (state.time() - delay).max(0));
@@ -70,10 +73,11 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
     ) -> Result<()> {
         let value = record.value.new.as_ref().map(|new| self.store.encode_value(new, record.timestamp)).transpose()?;
         if let (Some(history), 0..) = (self.history.get(), state.time()) {
-            let time = state.time().to_be_bytes();
-            let (history, replaced) = (state.store(*history), [&key_prefix(REPLACED, &key)[..], &time].concat());
-            if history.get(&replaced)?.is_none() {
-                history.put(replaced, Some(before.cloned().unwrap_or_default()));
+            let time = state.time_of(record.timestamp, self.delay);
+            if replaced_since(state, *history, &key, time)?.is_none() {
+                let (history, time) = (state.store(*history), time.to_be_bytes());
+                history
+                    .put([&key_prefix(REPLACED, &key)[..], &time].concat(), Some(before.cloned().unwrap_or_default()));
                 history.put([BY_TIME, &time, &key].concat(), Some(Bytes::new()));
             }
         }
@@ -94,17 +98,10 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
     /// The value and its timestamp, now or after all changes up to the time `as_of`.
     pub(super) fn get(&self, state: &mut State, key: &KC::Item, as_of: Option<i64>) -> Result<Option<(VC::Item, i64)>> {
         let key = self.store.encode_key(key)?;
-        if let Some((history, as_of)) = self.history.get().zip(as_of) {
-            let prefix = key_prefix(REPLACED, &key);
-            let at = |time: i64| [&prefix[..], &time.to_be_bytes()].concat();
-            let mut rest = Some(KeyRange::between(at(as_of + 1), at(i64::MAX)));
-            while let Some(range) = rest {
-                let page = state.store(*history).page(&range, 1)?;
-                if let Some((_, bytes)) = page.entries.first() {
-                    return (!bytes.is_empty()).then(|| self.store.decode_value(bytes)).transpose();
-                }
-                rest = page.rest;
-            }
+        if let Some((history, as_of)) = self.history.get().zip(as_of)
+            && let Some(bytes) = replaced_since(state, *history, &key, as_of + 1)?
+        {
+            return (!bytes.is_empty()).then(|| self.store.decode_value(&bytes)).transpose();
         }
         self.store.get(state, &key)
     }
@@ -126,6 +123,25 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
         });
         topology.builder().delay_timers(history, milliseconds);
     }
+}
+
+/// The value before the key's first change at `time` or later, if there was such a change.
+fn replaced_since(state: &mut State, history: StoreId, key: &[u8], time: i64) -> Result<Option<Bytes>> {
+    let prefix = key_prefix(REPLACED, key);
+    let at = |time: i64| [&prefix[..], &time.to_be_bytes()].concat();
+    // No change is later than the running step, and a range costs more.
+    if time == state.time() {
+        return state.store(history).get(&at(time));
+    }
+    let mut rest = Some(KeyRange::between(at(time), at(i64::MAX)));
+    while let Some(range) = rest {
+        let mut page = state.store(history).page(&range, 1)?;
+        if let Some((_, bytes)) = page.entries.pop() {
+            return Ok(Some(bytes));
+        }
+        rest = page.rest;
+    }
+    Ok(None)
 }
 
 /// The timers of a store with [`Store::expire_after`](crate::Store::expire_after).

@@ -16,7 +16,7 @@ pub(crate) const POSITION_HEADER: &str = "__position";
 pub(crate) struct Position {
     /// The largest timestamp in the source partition so far, or the time of a timer. -1 while a table is loaded.
     pub(crate) time: i64,
-    /// The timers of operators by their number, and then the topics from [`Position::FIRST_TOPIC`] on.
+    /// The timers of operators, and then the topics from [`Position::FIRST_TOPIC`] on.
     pub(crate) rank: u32,
     pub(crate) partition: i32,
     /// For a timer: how many of this time, rank and partition have fired before.

@@ -3,6 +3,7 @@
 //! Invariant: a node's subtopology is that of its parents. Building goes on after a mistake, so that all are reported.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     fmt::{self, Write},
 };
@@ -240,13 +241,18 @@ impl Builder {
             parts[numbers[node.0]].stores.push(StoreId(index));
             self.nodes[node.0].label += &format!(" [store {}]", store.name);
         }
-        self.timers.sort_by_key(|(node, _)| *node);
+        let lookups = self.later_lookups();
+        self.timers.sort_by_key(|(node, _)| (Reverse(lookups[node.0]), *node));
         for (rank, (node, timer)) in (0..).zip(self.timers.drain(..)) {
             parts[numbers[node.0]].timers.push(TimerSpec { rank, ..timer });
         }
         self.clocks.drain(..).for_each(|(node, clock)| parts[numbers[node.0]].clocks.push(clock));
         let mut readers = Vec::from_iter(std::mem::take(&mut self.readers));
-        readers.sort_by_key(|(topic, readers)| !readers.iter().any(|it| it.is_table) && !self.only_fills_tables(topic));
+        readers.sort_by_key(|(topic, readers)| {
+            let sources = self.nodes.iter().zip(&lookups).filter(|(node, _)| node.topic.as_ref() == Some(topic));
+            let is_table = readers.iter().any(|it| it.is_table) || self.only_fills_tables(topic);
+            Reverse((is_table, sources.map(|(_, count)| *count).max()))
+        });
         for (rank, (topic, readers)) in (Position::FIRST_TOPIC..).zip(readers) {
             let node = self.nodes.iter().position(|node| node.topic.as_ref() == Some(&topic));
             parts[numbers[node.expect("each reader has a node")]].inputs.push(self.input(topic, rank, readers));
@@ -290,6 +296,18 @@ impl Builder {
             has_own_partitioner,
             is_essential,
         }
+    }
+
+    /// For each node, the most lookups that a path from it enters through their table. Among timers or topics of equal
+    /// time the greater count goes first, so that a table changes before it is looked up.
+    fn later_lookups(&self) -> Vec<usize> {
+        let mut counts = vec![0; self.nodes.len()];
+        for (id, node) in self.nodes.iter().enumerate().rev() {
+            for (side, parent) in node.parents.iter().copied().chain(self.writer_of(node)).enumerate() {
+                counts[parent.0] = counts[parent.0].max(counts[id] + usize::from(node.is_lookup && side == 1));
+            }
+        }
+        counts
     }
 
     /// Whether every path from a topic leads into a table, as that of `stream(..).repartition(..).table(..)` does.

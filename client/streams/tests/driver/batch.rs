@@ -212,10 +212,27 @@ fn partition(key: u8) -> i64 {
     partition_of_key(&[key], PARTITIONS).into()
 }
 
+/// The most lookups that a path from a node enters through their table.
+fn later_lookups(nodes: &[Node], node: usize) -> i64 {
+    let through = |child: usize| {
+        let (one, other) = match nodes[child] {
+            Node::Source(_) => return None,
+            Node::Lookup(_, Some(table)) if table == node => return Some(1 + later_lookups(nodes, child)),
+            Node::Rekey(from) | Node::Fold(from) | Node::Global(from) | Node::Timer(from, _) => (from, from),
+            Node::Hopping { from, .. } | Node::Session { from, .. } | Node::Lookup(from, _) => (from, from),
+            Node::Merge(one, other) | Node::Foreign(one, other) | Node::SumOfJoin(one, other) => (one, other),
+            Node::Join { left, right, .. } => (left, right),
+        };
+        (one == node || other == node).then(|| later_lookups(nodes, child))
+    };
+    (0..nodes.len()).filter_map(through).max().unwrap_or(0)
+}
+
 /// The rows of each node, in the order of positions.
 fn oracle(nodes: &[Node], input: &[(usize, u8, u64, i64)]) -> Vec<Vec<Row>> {
+    let rank = |node: usize| node as i64 - 100 * later_lookups(nodes, node);
     let source = |topic: usize| {
-        let (mut times, rank) = (BTreeMap::new(), if INPUTS[topic] == "table" { 1000 } else { 1001 + topic as i64 });
+        let (mut times, rank) = (BTreeMap::new(), if INPUTS[topic] == "table" { 1000 } else { 2000 + rank(topic) });
         let records = (0..).zip(input).filter(|(_, record)| record.0 == topic);
         let mut rows = Vec::from_iter(records.map(|(offset, &(_, key, value, timestamp))| {
             let time = times.entry(partition(key)).and_modify(|time| *time = timestamp.max(*time)).or_insert(timestamp);
@@ -230,15 +247,17 @@ fn oracle(nodes: &[Node], input: &[(usize, u8, u64, i64)]) -> Vec<Vec<Row>> {
             Vec::from_iter(lists[parent].iter().map(|row| Row { at: [&row.at[..], &[index, side]].concat(), ..*row }))
         };
         let fired = |due: i64, key: u8, order: [i64; 3], value: u64, timestamp: i64| Row {
-            at: [&[due, index, partition(key)][..], &order].concat(),
+            at: [&[due, rank(index as usize), partition(key)][..], &order].concat(),
             key,
             value,
             timestamp,
         };
-        let look_up = |from: usize, table: &[Row], deletes: bool, key_of: fn(&Row) -> u8| {
+        let look_up = |from: usize, table: &[Row], delay: i64, deletes: bool, key_of: fn(&Row) -> u8| {
             let joined = |it: Row| {
-                let is_seen = |row: &&Row| row.at < it.at && row.at[0] <= it.timestamp.max(it.at[0] - delays[from]);
-                let found = table.iter().filter(is_seen).rfind(|row| row.key == key_of(&it)).map(|row| row.value);
+                let time = |row: &Row, delay: i64| row.timestamp.max(row.at[0] - delay);
+                let is_seen = |row: &&Row| row.at < it.at && time(row, delay) <= time(&it, delays[from]);
+                let found =
+                    table.iter().filter(|row| row.key == key_of(&it)).take_while(is_seen).last().map(|row| row.value);
                 Row { value: mix(it.value, found.filter(|it| !deletes || row(*it).is_some()).unwrap_or(0)), ..it }
             };
             Vec::from_iter(of(from, 1).into_iter().map(joined))
@@ -322,10 +341,10 @@ fn oracle(nodes: &[Node], input: &[(usize, u8, u64, i64)]) -> Vec<Vec<Row>> {
                 (rows, if is_left { wait + 1 } else { wait - difference - grace })
             }
             Node::Lookup(from, Some(table)) => {
-                (look_up(from, &of(table, 0), true, |row| row.key), delays[from].max(delays[table]))
+                (look_up(from, &of(table, 0), delays[table], true, |row| row.key), delays[from].max(delays[table]))
             }
-            Node::Lookup(from, None) => (look_up(from, &source(2), false, |row| row.key), delays[from]),
-            Node::Global(from) => (look_up(from, &source(2), false, |row| key_of(row.value)), delays[from]),
+            Node::Lookup(from, None) => (look_up(from, &source(2), 0, false, |row| row.key), delays[from]),
+            Node::Global(from) => (look_up(from, &source(2), 0, false, |row| key_of(row.value)), delays[from]),
             Node::Timer(from, wait) => {
                 let mut rows = Vec::<Row>::new();
                 for Row { at, key, value, timestamp } in of(from, 0) {

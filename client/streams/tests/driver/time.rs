@@ -233,3 +233,32 @@ fn an_interval_behind_a_left_join_is_that_of_its_record() {
     test.at(900_000).send(B, "end", "");
     assert_eq!(values(&mut test), ["91000", "101000"]);
 }
+
+#[test]
+fn a_final_result_finds_that_of_the_same_window_in_a_table() {
+    for grace in [SECOND, MINUTE * 3] {
+        let topology = |t: &Topology| {
+            let counts = |topic: Topic<String, String>, grace| {
+                let windows = t.stream(topic).window(Tumbling::of(MINUTE).grace(grace));
+                let closed = windows.count(Store::<Windowed<String>, u64>::named(topic.name())).on_close();
+                closed.map(|window, count| (window.key, count.to_string())).repartition::<String, String>(topic.name())
+            };
+            let share = |errors, all: Option<String>| format!("{errors} of {}", all.unwrap_or_default());
+            counts(A, grace).left_join(counts(B, SECOND).table(TABLE), share).to(OUT);
+        };
+        for mut test in drivers(topology) {
+            for (topic, time) in [(A, 0), (B, 0), (B, 1), (A, 60_000), (B, 60_000), (B, 900_000)] {
+                test.at(time).send(topic, "k", "");
+            }
+            assert_eq!(values(&mut test), ["1 of 2", "1 of 1"]);
+        }
+    }
+}
+
+#[test]
+fn an_aggregate_that_is_looked_up_precedes_the_records_of_its_millisecond() {
+    for mut test in drivers(|t| t.stream(A).join(t.stream(B).reduce(TABLE, String::max), |_, bid| bid).to(OUT)) {
+        test.at(4).send(B, "k", "1").at(5).send(B, "k", "2").send(A, "k", "sale");
+        assert_eq!(values(&mut test), ["2"]);
+    }
+}
