@@ -496,7 +496,10 @@ impl Task {
         let is_moved = position.time >= 0 && (is_passed || own_time < position.time.max(self.state.time()));
         raise(&mut self.state.watermark, &position);
         let keyed = placement.as_mut().zip(record.key.as_ref());
-        let is_misplaced = keyed.is_some_and(|((left, count), key)| !left.narrow(key, partition, *count));
+        let is_misplaced = keyed.is_some_and(|((left, count), key)| {
+            let normal = spec.normal_key.as_ref().and_then(|normal_key| normal_key(key));
+            !left.narrow(normal.as_ref().unwrap_or(key), partition, *count)
+        });
         let dead_letters = self.graph.dead_letters.filter(|_| !spec.is_essential);
         self.state.cause = Some(Cause::Record { topic: spec.topic.clone(), offset, record });
         let result = run(&mut self.state, dead_letters, &self.skipped, |state, is_skipped| {

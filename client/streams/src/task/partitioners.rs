@@ -62,8 +62,9 @@ impl Partitioners {
             format!(
                 "topic {topic} is joined by key, but the key at offset {offset} of its partition {partition} belongs in \
                  another, so it would miss its matches. Write the topic with the partitioner of Kafka's Java client \
-                 (librdkafka: partitioner=murmur2_random), or repartition it before the join. If all joined topics have \
-                 the same other partitioner, declare that with Topic::own_partitioner"
+                 (librdkafka: partitioner=murmur2_random) and with the same bytes for a key as its codec writes (JSON: \
+                 no spaces, the same fields in the same order), or repartition it before the join. If all joined \
+                 topics place their keys in the same other way, declare that with Topic::own_partitioner"
             )
         } else {
             format!(

@@ -11,8 +11,8 @@ use std::{
 use kauri_client::Str;
 
 use super::graph::{
-    Clock, Graph, Handler, Input, NodeId, Repartition, SinkId, Step, StoreId, StoreKind, StoreSpec, Subtopology,
-    TimerSpec, Timestamp,
+    Clock, Graph, Handler, Input, NodeId, NormalKey, Repartition, SinkId, Step, StoreId, StoreKind, StoreSpec,
+    Subtopology, TimerSpec, Timestamp,
 };
 use crate::{
     Error, Result,
@@ -49,6 +49,7 @@ pub(crate) struct Reader {
     pub(crate) rules: Rules,
     /// The format of the keys; `None` if each task gets all records.
     pub(crate) keys: Option<String>,
+    pub(crate) normal_key: Option<NormalKey>,
     pub(crate) is_table: bool,
 }
 
@@ -282,6 +283,7 @@ impl Builder {
         let is_loaded_first = has(|rules| rules.is_loaded_first);
         let ahead_max = readers.iter().map(|reader| reader.rules.ahead_max).max();
         let timestamp = readers.iter_mut().find_map(|reader| reader.timestamp.take());
+        let normal_key = readers[0].normal_key.take().filter(|_| self.joined.contains(&topic));
         let (readers, mut handlers): (_, Vec<_>) = readers.into_iter().map(|it| (it.read, it.on_malformed)).unzip();
         let on_malformed = handlers.swap_remove(0);
         Input {
@@ -293,6 +295,7 @@ impl Builder {
             ahead_max,
             is_loaded_first,
             partitioners,
+            normal_key,
             has_own_partitioner,
             is_essential,
         }

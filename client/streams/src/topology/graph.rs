@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kauri_client::Str;
+use kauri_client::{Bytes, Str};
 
 use crate::{
     Result,
@@ -16,6 +16,8 @@ use crate::{
 pub(crate) type Step = Box<dyn Fn(&mut State) -> Result<()> + Send + Sync>;
 pub(crate) type Handler = Box<dyn Fn(&mut State, &str) -> Result<()> + Send + Sync>;
 pub(crate) type Timestamp = Box<dyn Fn(&Raw) -> Result<i64> + Send + Sync>;
+/// Gives the bytes that a repartition would write for a key, unless it is malformed.
+pub(crate) type NormalKey = Box<dyn Fn(&[u8]) -> Option<Bytes> + Send + Sync>;
 /// Gets the key and value of the timer's entry, which is deleted already, and whether its results must be left out.
 type Fire = Box<dyn Fn(&mut State, &[u8], &[u8], bool) -> Result<()> + Send + Sync>;
 /// Gets the wall clock in milliseconds.
@@ -109,6 +111,8 @@ pub(crate) struct Input {
     pub(crate) is_loaded_first: bool,
     /// The partitioners that may have placed its keys. `None` if no state depends on that.
     pub(crate) partitioners: Option<Partitioners>,
+    /// For a joined topic whose equal keys may have other bytes than in the topics beside it.
+    pub(crate) normal_key: Option<NormalKey>,
     /// See [`Topic::own_partitioner`](crate::Topic::own_partitioner).
     pub(crate) has_own_partitioner: bool,
     /// A failed step may not become a dead letter.

@@ -14,10 +14,10 @@ pub(crate) use self::graph::{
 use self::{
     builder::{Builder, Reader},
     edge::Edge,
-    graph::Timestamp,
+    graph::{NormalKey, Timestamp},
 };
 use crate::{
-    Codec, Error, GlobalTable, Record, Result, Row, Store, Stream, Table, Topic,
+    Codec, Error, GlobalTable, Json, Record, Result, Row, Store, Stream, Table, Topic,
     codec::Coder,
     operator::on_error,
     record::Raw,
@@ -140,7 +140,15 @@ impl Topology {
         let (edge, on_malformed) = (Arc::new(Edge::new()), on_error(self, Rules::DEFAULT.on_malformed, "Topic"));
         let next = Arc::clone(&edge);
         let read = Box::new(move |state: &mut State| decode(state.input()).and_then(|record| next.send(state, record)));
-        let reader = Reader { read, on_malformed, timestamp: None, rules: Rules::DEFAULT, keys, is_table: false };
+        let reader = Reader {
+            read,
+            on_malformed,
+            timestamp: None,
+            rules: Rules::DEFAULT,
+            keys,
+            normal_key: None,
+            is_table: false,
+        };
         let node = self.builder().add_source(topic, reader);
         Stream::new(self.share(), node, edge)
     }
@@ -162,6 +170,11 @@ impl Topology {
             let format = Arc::clone(&format);
             Box::new(move |raw: &Raw| decode(&format, raw).map(|record| record.timestamp)) as Timestamp
         });
+        // Producers of JSON differ in spaces, escapes and the order of fields.
+        let normal_key = (K::format() == Json::<()>::format()).then(|| {
+            let format = Arc::clone(&format);
+            Box::new(move |key: &[u8]| format.key.encode(&format.key.decode(Some(key)).ok()?).ok()?) as NormalKey
+        });
         let (next, malformed) = (Arc::clone(&edge), on_error(self, rules.on_malformed, "Topic"));
         let read = Box::new(move |state: &mut State| match decode(&format, state.input()) {
             Ok(record) => next.send(state, record),
@@ -169,7 +182,7 @@ impl Topology {
             Err(retry) => Err(retry),
         });
         let on_malformed = on_error(self, rules.on_malformed, "Topic");
-        let reader = Reader { read, on_malformed, timestamp, rules, keys: Some(K::format()), is_table };
+        let reader = Reader { read, on_malformed, timestamp, rules, keys: Some(K::format()), normal_key, is_table };
         let node = self.builder().add_source(topic.name(), reader);
         Stream::new(self.share(), node, edge)
     }

@@ -175,3 +175,26 @@ fn process_has_several_stores_and_knows_its_record() {
     assert_eq!(test.view(OFFSETS).get(&("k".into(), true)), Ok(Some(1)));
     assert_eq!(pairs(test.receive(OUT)), [("k".into(), 0), ("k".into(), 9)]);
 }
+
+#[test]
+fn a_key_in_another_spelling_of_json_stops_a_join_unless_it_is_repartitioned() {
+    type Key = Json<(u64, u64)>;
+    const PRICES: Topic<Key, u64> = Topic::new("b");
+    let matches = |is_repartitioned: bool| {
+        let mut test = TestDriver::new(|t| {
+            let prices =
+                if is_repartitioned { t.stream(PRICES).repartition::<Key, u64>("b") } else { t.stream(PRICES) };
+            let sales = t.stream(A).rekey(|_, item| (1, *item)).repartition::<Key, u64>("a");
+            let sales = sales.left_join(prices.table(Store::<Key, u64>::new("prices")), |_, it| it.unwrap_or(0));
+            sales.rekey(|_, _| String::new()).to(OUT);
+        })
+        .partitions(4);
+        for item in 0..20 {
+            test.try_send(B, Record::new(format!("[1, {item}]"), 1, 0))?;
+            test.send(A, "shop", item);
+        }
+        Ok::<u64, Error>(test.receive(OUT).iter().map(|record| record.value).sum())
+    };
+    assert!(matches(false).unwrap_err().to_string().starts_with("topic b is joined by key, but"));
+    assert_eq!(matches(true), Ok(20));
+}
