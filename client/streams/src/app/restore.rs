@@ -117,6 +117,10 @@ impl Topics for (&Instance, &Layout) {
         self.1.tasks(subtopology)
     }
 
+    fn is_kept(&self, changelog: &Str) -> bool {
+        self.0.version.has_kept(changelog)
+    }
+
     fn loaded_to(&self, topic: &Str, partition: i32) -> i64 {
         self.0.version.loaded_to(topic, partition)
     }

@@ -51,6 +51,9 @@ struct Entry {
     ids: BTreeMap<String, String>,
     /// The inputs that an upgrade has added, so a store may be older than their offsets.
     added: BTreeSet<String>,
+    /// The changelogs of the version before this one.
+    #[serde(default)]
+    earlier_changelogs: BTreeSet<String>,
 }
 
 /// The version that an instance runs.
@@ -135,7 +138,9 @@ impl Version {
             let is_added = |topic: &&String| old.added.contains(*topic) || !old.description.inputs.contains(*topic);
             let added = description.inputs.iter().filter(is_added).filter(|_| old.version > 0).cloned().collect();
             let version = old.version + u64::from(old.description != description);
-            let new = Entry { version, description: description.clone(), retired, loaded_to, ids, added };
+            let earlier_changelogs = old.description.changelogs.keys().cloned().collect();
+            let new =
+                Entry { version, description: description.clone(), retired, loaded_to, ids, added, earlier_changelogs };
             let is_new = |store: &&StoreSpec| !old.description.changelogs.contains_key(&*store.changelog);
             for store in graph.stores.iter().filter(is_new).filter(|_| old.version > 0) {
                 tracing::warn!(
@@ -162,6 +167,10 @@ impl Version {
     pub(super) fn loaded_to(&self, topic: &str, partition: i32) -> i64 {
         let (entry, _) = &*self.entry.lock().expect(UNPOISONED);
         entry.loaded_to.get(topic).and_then(|ends| ends.get(partition as usize)).copied().unwrap_or(0)
+    }
+
+    pub(super) fn has_kept(&self, changelog: &str) -> bool {
+        self.entry.lock().expect(UNPOISONED).0.earlier_changelogs.contains(changelog)
     }
 
     pub(super) fn has_added(&self, input: &str) -> bool {
@@ -315,6 +324,8 @@ fn kept_store_problem(
     let is_placed_otherwise = |((topic, _), committed): (&(Str, i32), _)| {
         store.sources.contains(topic) && !Partitioners::may_be_java(Words::of(Some(committed)))
     };
+    let is_joined =
+        |topic: &Str| inputs.iter().any(|it| it.topic == *topic && it.partitioners == Some(Partitioners::JAVA));
     let change = if before != format && !(store.kind == StoreKind::Timers && format.starts_with(before)) {
         format!("was the {before}, and is now the {format}")
     } else if let Some((before, delay)) = delays.filter(|(before, delay)| delay < before) {
@@ -325,6 +336,9 @@ fn kept_store_problem(
         format!("has rows of {topic}, which no longer reaches it")
     } else if is_moved && commits.iter().any(is_placed_otherwise) {
         "has its keys where another partitioner has put them, and is now behind a repartition".to_owned()
+    } else if commits.iter().filter(|((topic, _), _)| is_joined(topic)).any(is_placed_otherwise) {
+        "has its keys where another partitioner has put them, and is now joined without Topic::own_partitioner"
+            .to_owned()
     } else {
         return None;
     };

@@ -32,7 +32,7 @@ use crate::{
     metrics::Counts,
     record::Raw,
     store::{Overlay, split_value},
-    topology::{Graph, SinkId, StoreId, Subtopology},
+    topology::{Graph, SinkId, StoreId, StoreSpec, Subtopology},
 };
 
 /// A task that need not wait reads this many bytes of a source at a time, so that they stay in the processor's cache.
@@ -60,6 +60,8 @@ pub(crate) trait Topics {
     fn tasks(&self, subtopology: usize) -> i32;
     /// The records before this offset are [loaded first](crate::Topic::load_first).
     fn loaded_to(&self, topic: &Str, partition: i32) -> i64;
+    /// Whether the previous version of the topology had this changelog too.
+    fn is_kept(&self, changelog: &Str) -> bool;
 }
 
 /// The clocks and the settings of a task's caller. Times are in milliseconds.
@@ -181,7 +183,15 @@ impl Task {
                     Reader::Source(Source::new(input, id.partition, loaded_to, words).into())
                 }
             };
-            let placement = input.partitioners.map(|all| (all.left_by(words), topics.partitions(&input.topic)));
+            // A store whose repartition was removed has its keys where that has put them.
+            let was_repartitioned = |(id, _): &(StoreId, _)| {
+                let StoreSpec { name, changelog, sources, .. } = &graph.stores[id.0];
+                let is_new_here = words.is_from_task() && words.changelog_end(name).is_none();
+                is_new_here && sources.contains(&input.topic) && topics.is_kept(changelog)
+            };
+            let allowed = |all| if stores.iter().any(was_repartitioned) { Partitioners::JAVA } else { all };
+            let placement =
+                input.partitioners.map(allowed).map(|all| (all.left_by(words), topics.partitions(&input.topic)));
             inputs.push(Input { index, reader, committed, placement });
         }
         let words = || commits.values().map(|committed| Words::of(committed.as_ref()));

@@ -69,9 +69,9 @@ impl Partitioners {
         } else {
             format!(
                 "topic {topic} has state by key, but none of the usual partitioners explains its partition {partition} \
-                 up to offset {offset}: the topic has grown, or its producers disagree, so a key may have state in two \
-                 tasks. Repartition it before the store. If each key has one partition, declare that with \
-                 Topic::own_partitioner"
+                 up to offset {offset}: the topic has grown, or its producers disagree with each other or with a \
+                 repartition that was removed, so a key may have state in two tasks. Repartition it before the store. \
+                 If each key has one partition, declare that with Topic::own_partitioner"
             )
         })
     }

@@ -253,6 +253,10 @@ impl Topics for Cluster {
         self.partitions
     }
 
+    fn is_kept(&self, _: &Str) -> bool {
+        false
+    }
+
     fn loaded_to(&self, topic: &Str, partition: i32) -> i64 {
         let is_loaded_first = self.graph.sources().any(|input| input.topic == *topic && input.is_loaded_first);
         self.loaded_to.get(&(topic.clone(), partition)).copied().filter(|_| is_loaded_first).unwrap_or(0)

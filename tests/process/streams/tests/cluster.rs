@@ -494,6 +494,30 @@ async fn a_repartition_may_be_inserted_and_a_deleted_topic_before_a_store_is_not
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_upgrade_does_not_look_for_keys_where_another_partitioner_puts_them() {
+    let (_cluster, kauri) = cluster(4).await;
+    kauri.admin().create_topic(NewTopic::new("totals").partitions(4)).await.unwrap();
+    // librdkafka puts this key into partition 1.
+    assert_ne!(kauri_client::partition_of_key(b"0", 4), 1);
+    let send = async || kauri.send("words", "word").key("0").partition(1).await.unwrap();
+    send().await;
+    let moved = |t: &Topology| drop(t.stream(WORDS).repartition::<String, String>("moved").count(COUNTS));
+    let running = App::new("moved", moved).start(&kauri).await.unwrap();
+    until_counts(&[&running], [(0, 1)]).await;
+    running.close().await.unwrap();
+    kauri.admin().stable_group_offsets("moved").await.unwrap();
+    send().await;
+    let error = within(App::new("moved", count).run(&kauri)).await.unwrap_err().to_string();
+    assert!(error.contains("a repartition that was removed"), "{error}");
+
+    let table = |t: &Topology| t.table(WORDS, Store::<String, String>::new("table"));
+    catch_up(&kauri, |t| drop(table(t))).await;
+    kauri.admin().stable_group_offsets("app").await.unwrap();
+    let joined = App::new("app", |t| drop(t.stream(TOTALS).left_join(table(t), |total, _| total)));
+    assert!(refusal(joined, &kauri).await.contains("is now joined without Topic::own_partitioner"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_join_by_a_foreign_key_ends_right_after_its_rows_were_read_again() {
     const LOCATED: Store<String, String> = Store::new("located");
     let (_cluster, kauri) = cluster(4).await;
