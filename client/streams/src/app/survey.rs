@@ -51,7 +51,7 @@ pub(super) enum Finding {
 pub(super) struct Surveyor {
     wanted: watch::Sender<Wanted>,
     findings: mpsc::Receiver<Result<Finding>>,
-    _readers: JoinSet<()>,
+    readers: JoinSet<()>,
 }
 
 impl Surveyor {
@@ -62,7 +62,12 @@ impl Surveyor {
             readers.spawn(run_surveys(Arc::clone(instance), wanted.subscribe(), found.clone()));
             readers.spawn(read_tails(Arc::clone(instance), wanted.subscribe(), found));
         }
-        Self { wanted, findings, _readers: readers }
+        Self { wanted, findings, readers }
+    }
+
+    /// Waits until the readers have ended, because they keep the state directory locked.
+    pub(super) async fn shutdown(&mut self) {
+        self.readers.shutdown().await;
     }
 
     pub(super) fn want(&self, wanted: Wanted) {

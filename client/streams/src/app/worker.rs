@@ -99,6 +99,7 @@ pub(super) async fn run(
         worker.tasks.clear();
         worker.restores.shutdown().await;
         worker.warm_ups.shutdown().await;
+        worker.surveyor.shutdown().await;
         worker.records.abandon().await;
     }
     instance.progress().workers.remove(&number);
