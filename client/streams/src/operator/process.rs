@@ -58,6 +58,8 @@ pub struct Context<'a, KC: Codec, VC: 'static, L, W, P = Rekeyed> {
     function: &'a Function<KC, VC, L, W>,
     /// The timestamp and headers for `send`, and the key if it is kept.
     template: Record<Option<L>, ()>,
+    /// That of the template, except for a timer that was set in the past.
+    timestamp: i64,
     sent: Vec<Record<L, W>>,
     partitioning: PhantomData<P>,
 }
@@ -173,28 +175,36 @@ impl<KC: Codec, VC: Codec, L: 'static, W: 'static, P: 'static> Process<KC, VC, L
         let describe = |entry: &[u8]| {
             (format!("the timer of {} at {}", key_text(entry.get(9..)), time_at(entry, 1)), 9..entry.len())
         };
-        self.add_timer(OF_KEY, describe, move |state, entry| {
+        self.add_timer(OF_KEY, describe, move |state, entry, time| {
             let key = shared.store.typed.decode_key(&entry[9..])?;
-            shared.call(state, Record::new(kept_key(&key), (), time_at(entry, 1)), |context| function(context, key))
+            shared.call(state, Record::new(kept_key(&key), (), time_at(entry, 1)), |context| {
+                context.timestamp = time;
+                function(context, key)
+            })
         });
         self
     }
 
-    /// Returns the store of the timers.
+    /// Returns the store of the timers. `fire` gets the entry, and the time that was asked for.
     fn add_timer(
         &self,
         tag: &'static [u8],
         describe: crate::task::Describe,
-        fire: impl Fn(&mut State, &[u8]) -> Result<()> + Send + Sync + 'static,
+        fire: impl Fn(&mut State, &[u8], i64) -> Result<()> + Send + Sync + 'static,
     ) -> StoreId {
         let (topology, node, Function { store, timers, delay, .. }) =
             (&self.outputs.topology, self.outputs.node, &*self.function);
         let store = *timers.get_or_init(|| topology.side_store(node, store.typed.name(), "timers"));
-        let fire = Box::new(
-            move |state: &mut State, entry: &[u8], _: &[u8], is_skipped: bool| {
-                if is_skipped { Ok(()) } else { fire(state, entry) }
-            },
-        );
+        let fire = Box::new(move |state: &mut State, entry: &[u8], listed: &[u8], is_skipped: bool| {
+            // Each listed time is a step of its own.
+            let mut times = listed.as_chunks().0.to_vec();
+            times.sort_unstable();
+            if times.len() > 1 {
+                state.store(store).put(entry.to_vec(), Some(times[1..].concat().into()));
+            }
+            let time = times.first().map_or(time_at(entry, 1), |time| i64::from_be_bytes(*time));
+            if is_skipped { Ok(()) } else { fire(state, entry, time) }
+        });
         topology.builder().add_timer(node, TimerSpec { store, tag, delay: *delay, rank: 0, describe, fire });
         store
     }
@@ -232,7 +242,7 @@ impl<KC: Codec, VC: Codec, L: 'static, W: 'static> Process<KC, VC, L, W> {
         } else if let Some(tag) = OF_INTERVALS.get(self.intervals) {
             self.intervals += 1;
             let describe = |entry: &[u8]| (format!("the timer at {}", time_at(entry, 1)), 0..0);
-            let timers = self.add_timer(tag, describe, move |state, entry| fire(state, time_at(entry, 1)));
+            let timers = self.add_timer(tag, describe, move |state, _, end| fire(state, end));
             self.outputs.topology.builder().graph.stores[timers.0].format += &format!(", every {interval} ms");
             let delay = self.function.delay;
             self.calls.attach(move |state, record| {
@@ -270,7 +280,8 @@ impl<KC: Codec, VC: Codec, L, W> Context<'_, KC, VC, L, W> {
     }
 
     /// Calls the function of [`Process::on_timer`] when the event time reaches `time`, in milliseconds since 1970. A time
-    /// that has passed becomes the next millisecond. A key may have timers at several times.
+    /// that has passed fires in the next millisecond, which is then the timestamp of its outputs and writes. A key may
+    /// have timers at several times, and each causes one call.
     ///
     /// # Errors
     /// [`Error::Function`] without `on_timer`, for a negative time, or if the key cannot be encoded.
@@ -362,7 +373,7 @@ impl<KC: Codec, VC: Codec, L, W, P> Context<'_, KC, VC, L, W, P> {
 
     /// The record's timestamp, or the timer's time, in milliseconds since 1970.
     pub fn timestamp(&self) -> i64 {
-        self.template.timestamp
+        self.timestamp
     }
 
     /// Sets the timestamp of the records that are sent from now on, in milliseconds since 1970.
@@ -371,6 +382,7 @@ impl<KC: Codec, VC: Codec, L, W, P> Context<'_, KC, VC, L, W, P> {
     /// [`Error::Function`] if it is negative or above 2^58.
     pub fn set_timestamp(&mut self, timestamp: i64) -> Result<()> {
         self.template.timestamp = check_timestamp(timestamp)?;
+        self.timestamp = timestamp;
         Ok(())
     }
 
@@ -489,7 +501,14 @@ impl<KC: Codec, VC: Codec, L, W> Function<KC, VC, L, W> {
         template: Record<Option<L>, ()>,
         function: impl FnOnce(&mut Context<'_, KC, VC, L, W, P>) -> Done,
     ) -> Result<()> {
-        let mut context = Context { state, function: self, template, sent: Vec::new(), partitioning: PhantomData };
+        let mut context = Context {
+            state,
+            function: self,
+            timestamp: template.timestamp,
+            template,
+            sent: Vec::new(),
+            partitioning: PhantomData,
+        };
         function(&mut context).map_err(Error::of_function)?;
         context.sent.into_iter().try_for_each(|record| self.next.send(state, record))
     }

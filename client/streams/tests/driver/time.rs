@@ -262,3 +262,19 @@ fn an_aggregate_that_is_looked_up_precedes_the_records_of_its_millisecond() {
         assert_eq!(values(&mut test), ["2"]);
     }
 }
+
+#[test]
+fn each_overdue_timer_of_a_key_fires_with_its_own_time() {
+    let mut test = TestDriver::new(|t| {
+        let process = t.stream(A).process_values(TABLE, |context, _, _| {
+            Ok([20, 101, 10, 30].into_iter().try_for_each(|time| context.set_timer(time))?)
+        });
+        let fired = process.on_timer(|context, _| {
+            context.send(context.timestamp().to_string());
+            Ok(context.cancel_timer(30)?)
+        });
+        fired.outputs().to(OUT);
+    });
+    test.at(100).send(A, "k", "").at(200).send(A, "other", "").check_schedules(0..3);
+    assert_eq!(values(&mut test), ["10", "20", "101"]);
+}
