@@ -102,7 +102,7 @@ impl<K: Codec, V: Codec> View<K, V> {
     /// The entries with these keys in [this instance's partitions](Self::partitions), in the order of the keys' bytes.
     ///
     /// It reads pages while it is iterated, so it may see several commits. It ends with [`Error::NotHere`] if one of
-    /// the partitions goes away meanwhile.
+    /// the partitions goes away meanwhile. Bounds are refused as by [`StoreAccess::range`](crate::StoreAccess::range).
     pub fn range(&self, keys: impl RangeBounds<K::Item>) -> impl Iterator<Item = Result<(K::Item, V::Item)>> {
         let partitions = self.partitions();
         let mut rest = Some(self.layout.clone().and_then(|layout| {

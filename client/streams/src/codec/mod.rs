@@ -80,6 +80,12 @@ pub trait Codec: Sized + Send + Sync + 'static {
         false
     }
 
+    /// Whether exactly the items between two bounds have bytes between theirs. Otherwise `range` refuses those bounds.
+    /// `None` is an open end. With `is_in_tuple`, shorter bytes sort first.
+    fn keeps_order(_bounds: [Option<&[u8]>; 2], _is_in_tuple: bool) -> bool {
+        false
+    }
+
     /// Names the format. An upgrade is refused if the name changes for a store. Default: the type's name, without its
     /// module and parameters.
     fn format() -> String {
@@ -179,8 +185,9 @@ impl<C: Codec> Codec for Option<C> {
     }
 }
 
+/// `$keeps_order` gets the first bit of each bound that has one.
 macro_rules! codecs {
-    ($($item:ty),* => $encode:expr, $decode:expr) => {$(
+    ($($item:ty),* => $keeps_order:expr, $encode:expr, $decode:expr) => {$(
         impl Codec for $item {
             type Item = Self;
 
@@ -196,20 +203,37 @@ macro_rules! codecs {
             fn decode(&self, _: Subject<'_>, bytes: &[u8]) -> Result<Self, BoxError> {
                 $decode(bytes)
             }
+
+            fn keeps_order(bounds: [Option<&[u8]>; 2], is_in_tuple: bool) -> bool {
+                $keeps_order(bounds.map(|bound| bound?.first().map(|byte| *byte >= 0x80)), is_in_tuple)
+            }
         }
     )*};
 }
 
-codecs!(String => Self::as_bytes, |bytes| Ok(str::from_utf8(bytes)?.to_owned()));
-codecs!(Vec<u8> => Self::as_slice, |bytes| Ok(Self::from(bytes)));
-codecs!(Bytes => std::convert::identity::<&[u8]>, |bytes| Ok(Self::copy_from_slice(bytes)));
-codecs!(u8, u16, u32, u64, u128, i8, i16, i32, i64, i128, f32, f64 => |number: &Self| number.to_be_bytes(), |bytes| {
-    exactly(bytes).map(Self::from_be_bytes)
-});
-codecs!(bool => |it: &Self| [u8::from(*it)], |bytes: &[u8]| match bytes {
+codecs!(String => text_keeps_order, Self::as_bytes, |bytes| Ok(str::from_utf8(bytes)?.to_owned()));
+codecs!(Vec<u8> => text_keeps_order, Self::as_slice, |bytes| Ok(Self::from(bytes)));
+codecs!(Bytes => text_keeps_order, std::convert::identity::<&[u8]>, |bytes| Ok(Self::copy_from_slice(bytes)));
+codecs!(bool => |_, _| true, |it: &Self| [u8::from(*it)], |bytes: &[u8]| match bytes {
     [byte @ (0 | 1)] => Ok(*byte == 1),
     _ => Err("a bool is one byte, 0 or 1".into()),
 });
+
+macro_rules! number_codecs {
+    ($($item:ty),* => $signs:pat) => {
+        codecs!($($item),* => |signs: [Option<bool>; 2], _| matches!(signs, $signs),
+            |number: &Self| number.to_be_bytes(), |bytes| exactly(bytes).map(Self::from_be_bytes));
+    };
+}
+
+number_codecs!(u8, u16, u32, u64, u128 => [_, _]);
+number_codecs!(i8, i16, i32, i64, i128 => [Some(false), Some(false)] | [Some(true), Some(true)]);
+number_codecs!(f32, f64 => [Some(false), Some(false)]);
+
+/// Empty text is the least in either order.
+fn text_keeps_order(first_bits: [Option<bool>; 2], is_in_tuple: bool) -> bool {
+    !is_in_tuple || first_bits == [None, None]
+}
 
 macro_rules! tuple_codec {
     ($($part:ident $index:tt),*) => {
@@ -235,6 +259,18 @@ macro_rules! tuple_codec {
             fn decode(&self, subject: Subject<'_>, mut bytes: &[u8]) -> Result<Self::Item, BoxError> {
                 let item = ($(decode_nullable(&self.$index, subject, take_part(&mut bytes)?)?,)*);
                 if bytes.is_empty() { Ok(item) } else { Err("it is too long".into()) }
+            }
+
+            fn keeps_order(mut bounds: [Option<&[u8]>; 2], is_in_tuple: bool) -> bool {
+                let mut is_prefix = true;
+                !is_in_tuple && [$($part::keeps_order),*].iter().all(|keeps_order| {
+                    let [from, to] = bounds.each_mut().map(|bound| take_part(bound.as_mut()?).ok()?);
+                    if !is_prefix {
+                        return keeps_order([from, None], true) && keeps_order([None, to], true);
+                    }
+                    is_prefix = from.is_some() && from == to;
+                    is_prefix || keeps_order([from, to], true)
+                })
             }
 
             fn format() -> String {

@@ -429,9 +429,8 @@ impl<KC: Codec, VC: Codec> StoreAccess<'_, KC, VC> {
 
     /// The entries with these keys, in the order of the keys' bytes. All are loaded at once.
     ///
-    /// The bounds are compared as bytes too, so `-5..5` is empty. `Json` and text in tuples also have another order.
-    ///
     /// # Errors
+    /// [`Error::Config`] for bounds between which the codec does not [keep the order](Codec::keeps_order), as `-5..5`.
     /// [`Error::Function`] if a codec fails, and [`Error::Storage`] if the local state cannot be read.
     pub fn range(&mut self, keys: impl RangeBounds<KC::Item>) -> Result<Vec<(KC::Item, VC::Item)>> {
         self.store.range(self.state, keys)

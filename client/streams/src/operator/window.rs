@@ -56,6 +56,13 @@ impl<C: Codec> Codec for Windowed<C> {
         Some(Self { key: C::standard()?, start: 0, end: 0 })
     }
 
+    fn keeps_order(bounds: [Option<&[u8]>; 2], is_in_tuple: bool) -> bool {
+        let [from, to] = bounds.map(|bound| bound?.get(..KEY_START));
+        !is_in_tuple
+            && bounds.iter().flatten().all(|bound| time_at(bound, 0) >= 0 && time_at(bound, 8) >= 0)
+            && (from != to || C::keeps_order(bounds.map(|bound| bound?.get(KEY_START..)), false))
+    }
+
     fn format() -> String {
         format!("Windowed<{}>", C::format())
     }

@@ -73,18 +73,24 @@ impl<K: Codec, V: Codec> Entries<K, V> {
     }
 
     pub(crate) fn encode_range(&self, keys: impl RangeBounds<K::Item>) -> Result<KeyRange> {
-        let after = |key| Ok::<_, Error>(KeyRange::after(&self.encode_key(key)?));
-        let from = match keys.start_bound() {
-            Bound::Included(key) => self.encode_key(key)?,
-            Bound::Excluded(key) => after(key)?,
-            Bound::Unbounded => Vec::new(),
+        let encode = |bound| match bound {
+            Bound::Included(key) | Bound::Excluded(key) => self.encode_key(key).map(Some),
+            Bound::Unbounded => Ok(None),
         };
-        let to = match keys.end_bound() {
-            Bound::Included(key) => Some(after(key)?),
-            Bound::Excluded(key) => Some(self.encode_key(key)?),
-            Bound::Unbounded => None,
-        };
-        Ok(KeyRange { from, to })
+        let (from, to) = (encode(keys.start_bound())?, encode(keys.end_bound())?);
+        if from != to && !K::keeps_order([from.as_deref(), to.as_deref()], false) {
+            return Err(Error::Config(format!(
+                "store {} cannot read this range, because the bytes of {} have another order than its keys; filter \
+                 `range(..)` instead, or for signed integers give two bounds of the same sign",
+                self.name(),
+                K::format()
+            )));
+        }
+        let after = |key: Vec<u8>, is_after| if is_after { KeyRange::after(&key) } else { key };
+        Ok(KeyRange {
+            from: after(from.unwrap_or_default(), matches!(keys.start_bound(), Bound::Excluded(_))),
+            to: to.map(|to| after(to, matches!(keys.end_bound(), Bound::Included(_)))),
+        })
     }
 
     pub(crate) fn encode_value(&self, value: &V::Item, timestamp: i64) -> Result<Bytes> {

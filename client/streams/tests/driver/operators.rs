@@ -1,10 +1,10 @@
 //! What the batch oracle does not judge: bad input, wrong topologies, idleness, timers, views and large windows.
 
-use std::time::Duration;
+use std::{ops::RangeBounds, time::Duration};
 
 use kauri_streams::{
-    Bytes, Error, HOUR, Hopping, Json, MINUTE, Record, SECOND, Session, Store, TestDriver, Timer, Topic, Topology,
-    Tumbling, Windowed, Within,
+    Bytes, Codec, Error, HOUR, Hopping, Json, MINUTE, Record, SECOND, Session, Store, TestDriver, Timer, Topic,
+    Topology, Tumbling, Windowed, Within,
 };
 
 type RawTopic = Topic<Option<Bytes>, Option<Bytes>>;
@@ -361,4 +361,26 @@ fn a_session_begins_with_its_initial_value_once() {
     });
     test.send(IN, "k", 1).at(1).send(IN, "k", 2).at(5_000).send(IN, "k", 0);
     assert_eq!(values(test.receive(CLOSED)), [103]);
+}
+
+#[test]
+fn a_range_has_exactly_its_keys_or_is_refused() {
+    fn is_read<K: Codec<Item: Clone + PartialOrd>>(keys: &[K::Item], range: impl RangeBounds<K::Item>) -> bool {
+        let (topic, store) = (Topic::<K, u64>::new("in"), Store::<K, u64>::new("counts"));
+        let mut test = TestDriver::new(|t| drop(t.stream(topic).count(store)));
+        for key in keys {
+            test.send(topic, key.clone(), 1);
+        }
+        let expected = Vec::from_iter(keys.iter().filter(|key| range.contains(key)).map(|key| (key.clone(), 1)));
+        let found: Result<Vec<_>, _> = test.view(store).range(range).collect();
+        assert!(found == Ok(expected) || matches!(found, Err(Error::Config(_))));
+        found.is_ok()
+    }
+    let keys = [-7, -1, 0, 3, 10];
+    assert!(is_read::<i64>(&keys, 0..=3) && is_read::<i64>(&keys, -9..-1));
+    assert!(!is_read::<i64>(&keys, -5..5) && !is_read::<i64>(&keys, 0..) && !is_read::<Json<i64>>(&keys, 0..5));
+    let key = |name: &str, number| (name.to_owned(), number);
+    let keys = [key("ann", -1), key("ann", 2), key("b", 1)];
+    assert!(is_read::<(String, i64)>(&keys, key("ann", 0)..key("ann", 9)));
+    assert!(!is_read::<(String, i64)>(&keys, key("a", 0)..key("c", 0)));
 }
