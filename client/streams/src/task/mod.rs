@@ -519,7 +519,7 @@ impl Task {
                 _ if is_skipped => Ok(()),
                 (true, _) => Err(Partitioners::misplaced(spec, partition, offset)),
                 (false, Some(problem)) => (spec.on_malformed)(state, problem),
-                (false, None) => spec.readers.iter().try_for_each(|read| read(state)),
+                (false, None) => run_readers(state, spec, subtopology.is_ordered),
             }
         });
         self.has_worked = true;
@@ -580,6 +580,24 @@ impl Task {
         self.has_ticked = false;
         Ok(false)
     }
+}
+
+/// Passes the step's record to each reader of its topic. It has one position, so those with state must agree on its time.
+fn run_readers(state: &mut State, input: &crate::topology::Input, is_ordered: bool) -> Result<()> {
+    // A deletion in a table has no event time.
+    let (must_agree, mut last) = (is_ordered && state.input().value.is_some(), None);
+    for (read, has_state) in &input.readers {
+        if let Some(time) = read(state)?.filter(|_| must_agree && *has_state)
+            && let Some(other) = last.replace(time).filter(|other| *other != time)
+        {
+            return Err(Error::Config(format!(
+                "topic {} is read twice, and one record has the times {other} and {time}, but only one can order it; \
+                 give both readers the same Topic::timestamp_by, or move one to another application",
+                input.topic
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Runs one step. If it is to be skipped, or fails under a rule, `step` gets `true` and must only remove its cause.

@@ -282,9 +282,21 @@ impl Builder {
         let is_essential = self.graph.repartitions.get(&topic).is_some_and(|it| it.has_changes);
         let is_loaded_first = has(|rules| rules.is_loaded_first);
         let ahead_max = readers.iter().map(|reader| reader.rules.ahead_max).max();
-        let timestamp = readers.iter_mut().find_map(|reader| reader.timestamp.take());
+        let sources = self.ids().filter(|id| self.nodes[id.0].topic.as_ref() == Some(&topic));
+        let has_state = |id: NodeId| self.store_nodes.contains(&id) || self.nodes[id.0].is_lookup;
+        let with_state = Vec::from_iter(sources.map(|source| self.descendants(source).into_iter().any(has_state)));
+        let mut deciding = Vec::from_iter(readers.iter_mut().zip(&with_state));
+        deciding.retain(|(_, has_state)| **has_state || !with_state.contains(&true));
+        // A record may be malformed for only some readers.
+        let timestamp = deciding.iter_mut().filter_map(|(it, _)| it.timestamp.take()).reduce(|first, next| {
+            Box::new(move |raw| match first(raw) {
+                Err(Error::Function(_)) => next(raw),
+                found => found,
+            })
+        });
         let normal_key = readers[0].normal_key.take().filter(|_| self.joined.contains(&topic));
-        let (readers, mut handlers): (_, Vec<_>) = readers.into_iter().map(|it| (it.read, it.on_malformed)).unzip();
+        let (readers, mut handlers): (_, Vec<_>) =
+            readers.into_iter().zip(with_state).map(|(it, has_state)| ((it.read, has_state), it.on_malformed)).unzip();
         let on_malformed = handlers.swap_remove(0);
         Input {
             topic,
@@ -409,6 +421,21 @@ impl Builder {
             next.extend(parents(&self.nodes[node.0]).into_iter().filter(|parent| found.insert(*parent)));
         }
         found
+    }
+
+    /// The node, and all that its records reach.
+    fn descendants(&self, node: NodeId) -> BTreeSet<NodeId> {
+        let mut found = BTreeSet::from([node]);
+        for id in self.ids() {
+            if self.feeders(&self.nodes[id.0]).iter().any(|feeder| found.contains(feeder)) {
+                found.insert(id);
+            }
+        }
+        found
+    }
+
+    fn ids(&self) -> impl Iterator<Item = NodeId> + use<> {
+        (0..self.nodes.len()).map(NodeId)
     }
 
     fn push(&mut self, node: Node) -> NodeId {

@@ -13,7 +13,8 @@ use crate::{
     task::{Describe, Partitioners, State},
 };
 
-pub(crate) type Step = Box<dyn Fn(&mut State) -> Result<()> + Send + Sync>;
+/// Runs the operators of one reader. Returns the timestamp that it has found in a record of an input topic.
+pub(crate) type Step = Box<dyn Fn(&mut State) -> Result<Option<i64>> + Send + Sync>;
 pub(crate) type Handler = Box<dyn Fn(&mut State, &str) -> Result<()> + Send + Sync>;
 pub(crate) type Timestamp = Box<dyn Fn(&Raw) -> Result<i64> + Send + Sync>;
 /// Gives the bytes that a repartition would write for a key, unless it is malformed.
@@ -101,7 +102,8 @@ pub(crate) struct Input {
     pub(crate) topic: Str,
     /// See [`Position::rank`](crate::task::Position::rank).
     pub(crate) rank: u32,
-    pub(crate) readers: Vec<Step>,
+    /// Each with whether it leads to a store or a lookup.
+    pub(crate) readers: Vec<(Step, bool)>,
     /// The rule of the first reader.
     pub(crate) on_malformed: Handler,
     /// The event time, if it is not the record's timestamp.

@@ -139,7 +139,7 @@ impl Topology {
     ) -> Stream<K, V> {
         let (edge, on_malformed) = (Arc::new(Edge::new()), on_error(self, Rules::DEFAULT.on_malformed, "Topic"));
         let next = Arc::clone(&edge);
-        let read = Box::new(move |state: &mut State| decode(state.input()).and_then(|record| next.send(state, record)));
+        let read = Box::new(move |state: &mut State| next.send(state, decode(state.input())?).map(|()| None));
         let reader = Reader {
             read,
             on_malformed,
@@ -177,8 +177,8 @@ impl Topology {
         });
         let (next, malformed) = (Arc::clone(&edge), on_error(self, rules.on_malformed, "Topic"));
         let read = Box::new(move |state: &mut State| match decode(&format, state.input()) {
-            Ok(record) => next.send(state, record),
-            Err(Error::Function(reason)) => malformed(state, &reason),
+            Ok(record @ Record { timestamp, .. }) => next.send(state, record).map(|()| Some(timestamp)),
+            Err(Error::Function(reason)) => malformed(state, &reason).map(|()| None),
             Err(retry) => Err(retry),
         });
         let on_malformed = on_error(self, rules.on_malformed, "Topic");

@@ -278,3 +278,20 @@ fn each_overdue_timer_of_a_key_fires_with_its_own_time() {
     test.at(100).send(A, "k", "").at(200).send(A, "other", "").check_schedules(0..3);
     assert_eq!(values(&mut test), ["10", "20", "101"]);
 }
+
+#[test]
+fn the_readers_with_state_decide_the_time_of_a_topic_and_must_agree() {
+    let timed = A.timestamp_by(|value: &String| value.parse().unwrap());
+    let count = |t: &Topology| t.stream(A).window(Tumbling::of(SECOND)).count(WINDOWS).on_close().to(COUNTS);
+    let mut test = TestDriver::new(|t| {
+        t.stream(timed).to(OUT);
+        count(t);
+    });
+    assert_eq!(test.at(0).send(A, "k", "0").at(1_000).send(A, "k", "0").receive(COUNTS).len(), 1);
+    let mut test = TestDriver::new(|t| {
+        drop(t.table(timed, TABLE));
+        count(t);
+    });
+    let error = test.at(1).send(A, "k", "1").try_send(A, Record::new("k".into(), "2".into(), 3)).unwrap_err();
+    assert!(error.to_string().contains("one record has the times 2 and 3"), "{error}");
+}
