@@ -70,8 +70,9 @@ impl Partitioners {
             format!(
                 "topic {topic} has state by key, but none of the usual partitioners explains its partition {partition} \
                  up to offset {offset}: the topic has grown, or its producers disagree with each other or with a \
-                 repartition that was removed, so a key may have state in two tasks. Repartition it before the store. \
-                 If each key has one partition, declare that with Topic::own_partitioner"
+                 repartition that was removed, or they spell JSON keys otherwise than the codec, so a key may have \
+                 state in two tasks. Repartition it before the store. If each key has one partition, declare that \
+                 with Topic::own_partitioner"
             )
         })
     }

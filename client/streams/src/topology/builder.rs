@@ -294,7 +294,7 @@ impl Builder {
                 found => found,
             })
         });
-        let normal_key = readers[0].normal_key.take().filter(|_| self.joined.contains(&topic));
+        let normal_key = deciding.iter_mut().find_map(|(it, _)| it.normal_key.take());
         let (readers, mut handlers): (_, Vec<_>) =
             readers.into_iter().zip(with_state).map(|(it, has_state)| ((it.read, has_state), it.on_malformed)).unzip();
         let on_malformed = handlers.swap_remove(0);

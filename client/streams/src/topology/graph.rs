@@ -113,7 +113,7 @@ pub(crate) struct Input {
     pub(crate) is_loaded_first: bool,
     /// The partitioners that may have placed its keys. `None` if no state depends on that.
     pub(crate) partitioners: Option<Partitioners>,
-    /// For a joined topic whose equal keys may have other bytes than in the topics beside it.
+    /// For a topic whose equal keys may have different bytes.
     pub(crate) normal_key: Option<NormalKey>,
     /// See [`Topic::own_partitioner`](crate::Topic::own_partitioner).
     pub(crate) has_own_partitioner: bool,

@@ -171,7 +171,8 @@ impl Topology {
             Box::new(move |raw: &Raw| decode(&format, raw).map(|record| record.timestamp)) as Timestamp
         });
         // Producers of JSON differ in spaces, escapes and the order of fields.
-        let normal_key = (K::format() == Json::<()>::format()).then(|| {
+        let has_json = K::format().split(['(', ')', '<', '>', ',', ' ']).any(|part| part == Json::<()>::format());
+        let normal_key = has_json.then(|| {
             let format = Arc::clone(&format);
             Box::new(move |key: &[u8]| format.key.encode(&format.key.decode(Some(key)).ok()?).ok()?) as NormalKey
         });

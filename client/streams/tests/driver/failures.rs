@@ -198,3 +198,26 @@ fn a_key_in_another_spelling_of_json_stops_a_join_unless_it_is_repartitioned() {
     assert!(matches(false).unwrap_err().to_string().starts_with("topic b is joined by key, but"));
     assert_eq!(matches(true), Ok(20));
 }
+
+#[test]
+fn a_key_in_another_spelling_of_json_stops_any_store_also_within_another_codec() {
+    fn stops<K: Codec>(key: fn(String) -> K::Item, topology: fn(&Topology)) {
+        for space in ["", " "] {
+            let mut test = TestDriver::new(topology).partitions(4);
+            let record = |number| Record::new(key(format!("{space}{number}")), 1, 0);
+            let sent = (0..20).try_for_each(|number| test.try_send(Topic::<K, u64>::new("a"), record(number)));
+            assert_eq!(sent.is_err_and(|error| error.to_string().contains("spell JSON keys")), space == " ");
+        }
+    }
+    stops::<String>(
+        |key| key,
+        |t| {
+            let keys = t.stream(Topic::<Option<Json<u64>>, u64>::new("a")).skip_null_keys();
+            drop(keys.count(Store::<u64, u64>::new("counts")));
+        },
+    );
+    stops::<(u8, String)>(
+        |key| (0, key),
+        |t| drop(t.stream(Topic::<(u8, Json<u64>), u64>::new("a")).count(Store::<(u8, u64), u64>::new("counts"))),
+    );
+}
