@@ -7,7 +7,8 @@
 pub struct Metrics {
     /// Records read from input and repartition topics.
     pub processed: u64,
-    /// Records that came too late for a window or a join.
+    /// Records that came too late for a window or a join. For a lookup, these are the records and rows that are out of
+    /// order, and that the other side may have passed with the same key.
     pub late: u64,
     /// Records that arrived after time had passed them, because their partition was quiet. They were processed at a
     /// later time, so a replay may give other results. See [`App::patience`](crate::App::patience).

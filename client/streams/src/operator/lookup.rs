@@ -5,7 +5,7 @@
 
 use std::{fmt, sync::Arc};
 
-use super::repartition::Hop;
+use super::{repartition::Hop, stored::AsOf};
 use crate::{Codec, Keyed, Record, Store, Stream, Table, task::State};
 
 /// A table of which each task has all entries; made by [`Topology::global_table`](crate::Topology::global_table).
@@ -95,9 +95,7 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         if S::IS_BY_KEY {
             self.topology.builder().combine_keys(joined.node);
         }
-        if delay > 0 {
-            keep_history(delay);
-        }
+        keep_history(delay);
         // Without a grace, `on_close` has a delay of 1 ms, and its results precede all records after their window.
         let table_delay = self.topology.builder().delay(changes.node);
         if table_delay > delay.max(1) {
@@ -108,8 +106,10 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
             if skips_null(state, &value) {
                 return Ok(());
             }
-            let as_of = Some(state.time_of(timestamp, delay)).filter(|as_of| *as_of < state.time());
+            let (as_of, late) = (Some(AsOf { timestamp, time: state.time_of(timestamp, delay) }), state.counts.late);
             let found = select.with_key(&key, &value, |key| lookup(state, key, as_of))?;
+            // A join of tables reads several stores.
+            state.counts.late = state.counts.late.min(late + 1);
             let Some(value) = joiner(value, found.map(|(found, _)| found)) else {
                 state.counts.unmatched += 1;
                 return Ok(());

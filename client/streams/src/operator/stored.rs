@@ -20,6 +20,13 @@ const REPLACED: &[u8] = &[0];
 /// In a history: the same time and key, in the order in which they are forgotten.
 const BY_TIME: &[u8] = &[1];
 
+/// The timestamp of a record that looks a key up, and its time, which is greater if it is out of order.
+#[derive(Clone, Copy)]
+pub(super) struct AsOf {
+    pub(super) timestamp: i64,
+    pub(super) time: i64,
+}
+
 pub(super) struct Stored<KC: Codec, VC: Codec> {
     pub(super) store: Typed<KC, VC>,
     pub(super) node: NodeId,
@@ -28,6 +35,7 @@ pub(super) struct Stored<KC: Codec, VC: Codec> {
     changes: Arc<Edge<KC::Item, Change<VC::Item>>>,
     /// Each write as it is in the changelog, for copies in later subtopologies.
     pub(super) writes: Arc<Edge<Option<Bytes>, Option<Bytes>>>,
+    is_looked_up: OnceLock<()>,
     history: OnceLock<StoreId>,
     expiry: OnceLock<Expiry>,
 }
@@ -42,7 +50,8 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
         let (writes, history, expiry) = (Arc::new(Edge::new()), OnceLock::new(), OnceLock::new());
         writes.allow_branches();
         let delay = topology.builder().delay(node);
-        let stored = Arc::new(Self { store, node, delay, changes, writes, history, expiry });
+        let stored =
+            Arc::new(Self { store, node, delay, changes, writes, is_looked_up: OnceLock::new(), history, expiry });
         let shared = Arc::clone(&stored);
         let expire = move |state: &mut State, key: &[u8], before: Bytes| {
             let change = Change { old: Some(shared.store.decode_value(&before)?.0), new: None };
@@ -72,6 +81,13 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
         record: Record<KC::Item, Change<VC::Item>>,
     ) -> Result<()> {
         let value = record.value.new.as_ref().map(|new| self.store.encode_value(new, record.timestamp)).transpose()?;
+        if let (Some(()), 0..) = (self.is_looked_up.get(), state.time()) {
+            let last = state.last_use(self.store.id, &key);
+            last.changed = last.changed.max(record.timestamp);
+            // With a history, the lookup that misses this change may be yet to come.
+            let is_missed = last.looked_up >= record.timestamp || self.history.get().is_some();
+            state.counts.late += u64::from(is_missed && record.timestamp < state.time() - self.delay);
+        }
         if let (Some(history), 0..) = (self.history.get(), state.time()) {
             let time = state.time_of(record.timestamp, self.delay);
             if replaced_since(state, *history, &key, time)?.is_none() {
@@ -96,8 +112,19 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
     }
 
     /// The value and its timestamp, now or after all changes up to the time `as_of`.
-    pub(super) fn get(&self, state: &mut State, key: &KC::Item, as_of: Option<i64>) -> Result<Option<(VC::Item, i64)>> {
+    pub(super) fn get(
+        &self,
+        state: &mut State,
+        key: &KC::Item,
+        as_of: Option<AsOf>,
+    ) -> Result<Option<(VC::Item, i64)>> {
         let key = self.store.encode_key(key)?;
+        if let Some(AsOf { timestamp, time }) = as_of {
+            let last = state.last_use(self.store.id, &key);
+            last.looked_up = last.looked_up.max(timestamp);
+            state.counts.late += u64::from(timestamp < time.min(last.changed));
+        }
+        let as_of = as_of.map(|as_of| as_of.time).filter(|time| *time < state.time());
         if let Some((history, as_of)) = self.history.get().zip(as_of)
             && let Some(bytes) = replaced_since(state, *history, &key, as_of + 1)?
         {
@@ -108,6 +135,10 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
 
     /// Keeps replaced values for at least this many milliseconds.
     pub(super) fn keep_history(&self, topology: &Topology, milliseconds: i64) {
+        self.is_looked_up.get_or_init(|| ());
+        if milliseconds == 0 {
+            return;
+        }
         let history = *self.history.get_or_init(|| {
             let store = topology.side_store(self.node, self.store.name(), "history");
             let fire = Box::new(move |state: &mut State, entry: &[u8], _: &[u8], _| {

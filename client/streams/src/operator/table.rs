@@ -5,7 +5,10 @@
 
 use std::{fmt, marker::PhantomData, rc::Rc, sync::Arc};
 
-use super::{repartition::Hop, stored::Stored};
+use super::{
+    repartition::Hop,
+    stored::{AsOf, Stored},
+};
 use crate::{
     BoxError, Codec, Error, Headers, Keyed, Record, Result, Store, Stream, Topic,
     codec::{append_part, take_part},
@@ -42,8 +45,8 @@ impl<V> Row<V> for Option<V> {
     }
 }
 
-/// Finds the value of a key and its timestamp, now or as of an earlier time.
-pub(super) type Lookup<K, V> = Arc<dyn Fn(&mut State, &K, Option<i64>) -> Result<Option<(V, i64)>> + Send + Sync>;
+/// Finds the value of a key and its timestamp, now or for a record of a stream.
+pub(super) type Lookup<K, V> = Arc<dyn Fn(&mut State, &K, Option<AsOf>) -> Result<Option<(V, i64)>> + Send + Sync>;
 
 /// The keys of a table, as the store of its first ancestor writes them.
 pub(super) trait Keys<K>: Send + Sync {
@@ -73,7 +76,7 @@ pub struct Table<K, V, D = Deletes> {
     pub(super) changes: Stream<K, Change<V>>,
     pub(super) lookup: Lookup<K, V>,
     pub(super) keys: Arc<dyn Keys<K>>,
-    /// Lets lookups go back by this many milliseconds.
+    /// Announces the lookups of a stream, which go back by this many milliseconds.
     pub(super) keep_history: Rc<dyn Fn(i64)>,
     /// Makes the same table in a new subtopology, from copies of its stores.
     copy: Rc<dyn Fn() -> Table<K, V>>,

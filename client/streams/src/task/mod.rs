@@ -201,6 +201,7 @@ impl Task {
         let first = Mark { watermark: Position::LEAST, held_by, seen: -1 };
         let Mark { watermark, held_by, seen } = words().filter_map(Mark::parse).min().unwrap_or(first);
         state.watermark = watermark.clone();
+        state.start_time = words().filter_map(|words| words.time("time")).fold(watermark.time, i64::max);
         let last_firing = |name: &str| words().filter_map(|words| words.time(name)).max();
         Self {
             clocks: subtopology.clocks.iter().map(|clock| last_firing(&clock.name)).collect(),

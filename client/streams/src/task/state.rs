@@ -20,6 +20,9 @@ use crate::{
     topology::{NodeId, SinkId, StoreId},
 };
 
+/// How many [`LastUse`] a task with lookups keeps.
+const LAST_USES: usize = 8191;
+
 /// What a step works on.
 pub(super) enum Cause {
     Record {
@@ -61,6 +64,14 @@ pub(crate) trait Deferred: Any + Send {
     fn finish(self: Box<Self>, state: &mut State) -> Result<()>;
 }
 
+/// The largest timestamps with which a key of a table was changed and looked up. They only serve to count late records.
+/// They may be too large, because keys share slots and a new task assumes the time of its start.
+#[derive(Clone, Copy)]
+pub(crate) struct LastUse {
+    pub(crate) changed: i64,
+    pub(crate) looked_up: i64,
+}
+
 pub(crate) struct State {
     pub(super) stores: Vec<(StoreId, Overlay)>,
     pub(super) outputs: Vec<Output>,
@@ -69,6 +80,9 @@ pub(crate) struct State {
     /// The position of the running step. Between steps, no later step has a lesser one.
     pub(super) watermark: Position,
     pub(crate) counts: Counts,
+    /// The time that the task had committed before its start.
+    pub(super) start_time: i64,
+    last_uses: Vec<LastUse>,
     partition: i32,
     /// The partition count of each sink that is a repartition topic.
     sink_partitions: Vec<i32>,
@@ -86,6 +100,8 @@ impl State {
             cause: None,
             watermark: Position::LEAST,
             counts: Counts::default(),
+            start_time: -1,
+            last_uses: Vec::new(),
             partition,
             sink_partitions,
             repartitioned: 0,
@@ -105,6 +121,11 @@ impl State {
     /// The event time of a record that earlier operators have delayed by `delay` milliseconds at most.
     pub(crate) fn time_of(&self, timestamp: i64, delay: i64) -> i64 {
         timestamp.clamp(self.time() - delay, self.time())
+    }
+
+    pub(crate) fn last_use(&mut self, store: StoreId, key: &[u8]) -> &mut LastUse {
+        self.last_uses.resize(LAST_USES, LastUse { changed: self.start_time, looked_up: self.start_time });
+        &mut self.last_uses[(partition_of_key(key, LAST_USES as i32) as usize + store.0) % LAST_USES]
     }
 
     pub(crate) fn input(&self) -> &Raw {

@@ -139,7 +139,7 @@ fn whatever_an_operator_drops_is_counted() {
     assert_eq!(values(test.receive(OUT)), [11]);
     assert_eq!(values(test.receive(Topic::<String, u64>::new("late"))), [2, 3], "record 2 is late for one window");
     let metrics = test.metrics();
-    assert_eq!((metrics.skipped, metrics.unmatched, metrics.late), (2, 2, 2));
+    assert_eq!((metrics.skipped, metrics.unmatched, metrics.late), (2, 2, 4), "both also miss a deleted row");
 }
 
 #[test]

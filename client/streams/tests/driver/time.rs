@@ -295,3 +295,16 @@ fn the_readers_with_state_decide_the_time_of_a_topic_and_must_agree() {
     let error = test.at(1).send(A, "k", "1").try_send(A, Record::new("k".into(), "2".into(), 3)).unwrap_err();
     assert!(error.to_string().contains("one record has the times 2 and 3"), "{error}");
 }
+
+#[test]
+fn disorder_that_changes_a_lookup_is_counted() {
+    let mut test = TestDriver::new(|t| t.stream(A).join(t.table(B, TABLE), |_, price| price).to(OUT));
+    test.at(1).send(B, "same", "1").send(B, "changed", "1").send(B, "deleted", "1");
+    test.at(8).send(B, "changed", "2").delete(B, "deleted").at(9).send(A, "missed", "").at(10).send(B, "other", "1");
+    for (topic, key, late) in
+        [(A, "same", 0), (A, "none", 0), (B, "new", 0), (A, "changed", 1), (A, "deleted", 2), (B, "missed", 3)]
+    {
+        assert_eq!(test.at(5).send(topic, key, "").metrics().late, late, "{key}");
+    }
+    assert_eq!(test.restart().send(A, "deleted", "").metrics().late, 4);
+}
