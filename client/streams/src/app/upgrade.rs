@@ -36,6 +36,9 @@ struct Description {
     delays: BTreeMap<String, i64>,
     /// By changelog: the inputs whose records a table has.
     sources: BTreeMap<String, BTreeSet<String>>,
+    /// By changelog: see [`StoreSpec::placed_by`].
+    #[serde(default)]
+    placed_by: BTreeMap<String, BTreeSet<String>>,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -70,6 +73,11 @@ impl Description {
         let tables = graph.stores.iter().filter(|store| store.kind == StoreKind::Table);
         Self {
             operators: graph.text.clone(),
+            placed_by: graph
+                .stores
+                .iter()
+                .map(|it| (it.changelog.to_string(), it.placed_by.iter().map(Str::to_string).collect()))
+                .collect(),
             inputs: graph.inputs().map(|(input, _)| input.topic.to_string()).collect(),
             delays: timers.map(|(store, delay)| (store.changelog.to_string(), delay)).collect(),
             sources: tables
@@ -326,6 +334,18 @@ fn kept_store_problem(
     };
     let is_joined =
         |topic: &Str| inputs.iter().any(|it| it.topic == *topic && it.partitioners == Some(Partitioners::JAVA));
+    let (placed, places) =
+        (old.placed_by.get(changelog).unwrap_or(&new.placed_by[changelog]), &new.placed_by[changelog]);
+    let was_placed_otherwise = commits.iter().any(|((topic, _), committed)| {
+        placed.contains(topic.as_str()) && !Partitioners::may_be_java(Words::of(Some(committed)))
+    });
+    // A task checks the keys of a joined topic, and of one whose repartition was removed.
+    let is_unchecked = |topic: &&String| {
+        let was_repartitioned =
+            old.inputs.contains(*topic) && placed.iter().all(|it| old.repartitions.contains_key(it));
+        !new.repartitions.contains_key(*topic) && !is_joined(&topic.as_str().into()) && !was_repartitioned
+    };
+    let mut switched = places.difference(placed).filter(|_| places.is_disjoint(placed));
     let change = if before != format && !(store.kind == StoreKind::Timers && format.starts_with(before)) {
         format!("was the {before}, and is now the {format}")
     } else if let Some((before, delay)) = delays.filter(|(before, delay)| delay < before) {
@@ -339,6 +359,13 @@ fn kept_store_problem(
     } else if commits.iter().filter(|((topic, _), _)| is_joined(topic)).any(is_placed_otherwise) {
         "has its keys where another partitioner has put them, and is now joined without Topic::own_partitioner"
             .to_owned()
+    } else if let Some(topic) = switched.clone().next().filter(|_| was_placed_otherwise) {
+        format!("has its keys where another partitioner has put them, and now reads {topic}")
+    } else if let Some(topic) = switched.find(is_unchecked) {
+        return Some(format!(
+            "the store {name} now reads {topic}, whose partitioner may put a key into another task than its state. \
+             Repartition {topic} before the store, or give the store a new name, with which it starts empty"
+        ));
     } else {
         return None;
     };
@@ -396,5 +423,36 @@ async fn has_members(kauri: &Client, graph: &Graph) -> Result<bool> {
     match kauri.admin().describe_group(&graph.app).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         group => Ok(!group?.members.is_empty()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Store, Stream, Topic, Topology};
+
+    type Numbers = Stream<u64, u64>;
+
+    fn counting(topic: &'static str, operators: fn(Numbers) -> Numbers) -> Graph {
+        let (topic, store) = (Topic::<u64, u64>::new(topic), Store::<u64, u64>::new("counts"));
+        Topology::build("app", |t| drop(operators(t.stream(topic)).count(store))).unwrap()
+    }
+
+    fn moved(numbers: Numbers) -> Numbers {
+        numbers.repartition::<u64, u64>("moved")
+    }
+
+    #[test]
+    fn a_store_takes_another_topic_only_if_its_keys_stay_in_their_tasks() {
+        let problem = |old: &Graph, words, new: Graph| {
+            let commits = Commits::from([(("a".into(), 0), CommittedOffset::new(1, words))]);
+            kept_store_problem(&new, &new.stores[0], (&Description::of(old), &Description::of(&new)), &commits)
+        };
+        let (old, java, other) = (counting("a", |it| it), "partitioners=1", "partitioners=2");
+        assert!(problem(&old, java, counting("b", |it| it)).unwrap().contains("Repartition b before the store"));
+        assert!(problem(&old, other, counting("b", moved)).unwrap().contains("another partitioner"));
+        assert_eq!(problem(&old, java, counting("b", moved)), None);
+        assert_eq!(problem(&old, other, counting("a", |it| it.filter(|_, _| true))), None);
+        assert_eq!(problem(&counting("a", moved), "", old), None);
     }
 }

@@ -198,6 +198,7 @@ impl Builder {
         earlier.remove(&node);
         let stores = self.store_nodes.iter().zip(&self.graph.stores).filter(|(node, _)| earlier.contains(node));
         let topics = earlier.iter().filter_map(|node| self.nodes[node.0].topic.clone());
+        let near = self.ancestors(node, |node| if node.topic.is_some() { Vec::new() } else { self.feeders(node) });
         let spec = StoreSpec {
             name,
             changelog: self.graph.changelog(name),
@@ -205,6 +206,7 @@ impl Builder {
             format: if kind.follows_table() { format!("{format}, after {}", self.lineage(node)) } else { format },
             earlier_stores: stores.map(|(_, store)| store.name).collect(),
             sources: topics.filter(|topic| !self.writers.contains_key(topic)).collect(),
+            placed_by: near.iter().filter_map(|node| self.nodes[node.0].topic.clone()).collect(),
             subtopology: 0,
             has_key: None,
         };

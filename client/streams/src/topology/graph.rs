@@ -79,6 +79,8 @@ pub(crate) struct StoreSpec {
     /// The stores and the input topics that its records have passed or come from.
     pub(crate) earlier_stores: BTreeSet<&'static str>,
     pub(crate) sources: BTreeSet<Str>,
+    /// The topics of its own subtopology among those, or repartition topics. They decide which task has a key.
+    pub(crate) placed_by: BTreeSet<Str>,
     /// An index into [`Graph::subtopologies`].
     pub(crate) subtopology: usize,
     /// Whether the codec of keys still writes these bytes for what it reads from them.
