@@ -39,6 +39,9 @@ struct Description {
     /// By changelog: see [`StoreSpec::placed_by`].
     #[serde(default)]
     placed_by: BTreeMap<String, BTreeSet<String>>,
+    /// By repartition topic: the operators before it and after it.
+    #[serde(default)]
+    sides: BTreeMap<String, [Vec<String>; 2]>,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -73,6 +76,7 @@ impl Description {
         let tables = graph.stores.iter().filter(|store| store.kind == StoreKind::Table);
         Self {
             operators: graph.text.clone(),
+            sides: graph.repartitions.iter().map(|(topic, it)| (topic.to_string(), it.sides.clone())).collect(),
             placed_by: graph
                 .stores
                 .iter()
@@ -87,6 +91,19 @@ impl Description {
             repartitions: graph.repartitions.iter().map(|(topic, it)| (topic.to_string(), it.format.clone())).collect(),
             loaded_first: graph.sources().filter(|it| it.is_loaded_first).map(|it| it.topic.to_string()).collect(),
         }
+    }
+
+    /// Why the records that wait in a repartition topic do not fit the next version.
+    fn repartition_change(&self, new: &Self, topic: &str) -> Option<&'static str> {
+        if self.repartitions.get(topic) != new.repartitions.get(topic) {
+            return Some("is removed or has other codecs");
+        }
+        let (old, new) = (self.sides.get(topic)?, new.sides.get(topic)?);
+        let count = |side: &[String], label: &String| side.iter().filter(|it| *it == label).count();
+        let has_more = |one: &[String], other: &[String]| one.iter().any(|it| count(one, it) > count(other, it));
+        // The label may change on the way, as from `map` to `map_values`.
+        let has_left = |side: usize| has_more(&old[side], &new[side]) && has_more(&new[1 - side], &old[1 - side]);
+        (has_left(0) || has_left(1)).then_some("loses an operator on one side and gains one on the other")
     }
 
     fn internal_topics(&self) -> impl Iterator<Item = &String> {
@@ -267,18 +284,17 @@ async fn checked(kauri: &Client, graph: &Graph) -> Result<(Entry, i64, BTreeMap<
                 None => new_store_problem(graph, store, &old.description, is_retired, &commits),
             });
         }
-        let changed =
-            old.description.repartitions.iter().filter(|(topic, it)| new.repartitions.get(*topic) != Some(it));
-        for (topic, _) in changed {
+        for topic in old.description.repartitions.keys() {
+            let Some(change) = old.description.repartition_change(&new, topic) else { continue };
             let committed = |partition| commits.get(&(topic.into(), partition)).map_or(0, |it| it.offset);
             if has_members(kauri, graph).await? {
                 problems.push(format!(
-                    "the repartition topic {topic} is removed or has other codecs, but the earlier version still \
+                    "the repartition topic {topic} {change}, but the earlier version still \
                      writes it. Stop all its instances when their lag is 0, and wait for the session timeout after a crash"
                 ));
             } else if has_records(kauri, topic, committed).await? {
                 problems.push(format!(
-                    "the repartition topic {topic} is removed or has other codecs, but has records that are not \
+                    "the repartition topic {topic} {change}, but has records that are not \
                      processed. Pause the producers, and run the earlier version until its lag is 0. To go on without \
                      those records, run `kauri topic delete {topic}`"
                 ));
@@ -440,6 +456,16 @@ mod tests {
 
     fn moved(numbers: Numbers) -> Numbers {
         numbers.repartition::<u64, u64>("moved")
+    }
+
+    #[test]
+    fn an_operator_that_moves_across_a_repartition_is_noticed() {
+        let before = Description::of(&counting("a", |it| moved(it.map_values(|it| it + 1))));
+        let after = Description::of(&counting("a", |it| moved(it).map_values(|it| it + 1)));
+        let without = Description::of(&counting("a", moved));
+        let is_noticed = |old: &Description, new| old.repartition_change(new, "app-moved-repartition").is_some();
+        assert!(is_noticed(&before, &after) && is_noticed(&after, &before));
+        assert!(!is_noticed(&without, &after) && !is_noticed(&before, &without));
     }
 
     #[test]

@@ -136,7 +136,7 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         let sink = self.topology.builder().add_repartition(
             self.node,
             &topic,
-            Repartition { format, partitions, has_changes, writer: 0 },
+            Repartition { format, partitions, has_changes, writer: 0, sides: Default::default() },
         );
         self.edge.attach(move |state, record| write(state, sink, record));
         self.topology.read_internal(&topic, keys, decode)

@@ -260,8 +260,13 @@ impl Builder {
             let node = self.nodes.iter().position(|node| node.topic.as_ref() == Some(&topic));
             parts[numbers[node.expect("each reader has a node")]].inputs.push(self.input(topic, rank, readers));
         }
-        for (topic, repartition) in &mut self.graph.repartitions {
-            repartition.writer = numbers[self.writers[topic].0];
+        for (topic, writer) in &self.writers {
+            let sides = [self.ancestors(*writer, |node| self.feeders(node)), self.descendants(*writer)].map(|side| {
+                let operators = side.iter().filter(|id| self.nodes[id.0].topic.is_none());
+                operators.map(|id| self.nodes[id.0].label.clone()).collect()
+            });
+            let repartition = self.graph.repartitions.get_mut(topic).expect("each writer has a repartition");
+            (repartition.writer, repartition.sides) = (numbers[writer.0], sides);
         }
         self.graph.subtopologies = parts;
         self.connect();

@@ -98,6 +98,8 @@ pub(crate) struct Repartition {
     pub(crate) has_changes: bool,
     /// The subtopology that writes it.
     pub(crate) writer: usize,
+    /// The labels of the operators that its records have passed, and of those that they have yet to pass.
+    pub(crate) sides: [Vec<String>; 2],
 }
 
 pub(crate) struct Input {
