@@ -17,7 +17,7 @@ use super::layout::{RESET, has_records};
 use crate::{
     Error, Result,
     task::{Partitioners, Words},
-    topology::{Graph, StoreKind, StoreSpec},
+    topology::{Graph, SORT_LABEL, StoreKind, StoreSpec},
 };
 
 const UNPOISONED: &str = "nothing panics while the version is locked";
@@ -283,6 +283,14 @@ async fn checked(kauri: &Client, graph: &Graph) -> Result<(Entry, i64, BTreeMap<
                 Some(_) => kept_store_problem(graph, store, (&old.description, &new), &commits),
                 None => new_store_problem(graph, store, &old.description, is_retired, &commits),
             });
+        }
+        for (topic, _) in old.description.changelogs.iter().filter(|(_, format)| format.starts_with(SORT_LABEL)) {
+            if !new.changelogs.contains_key(topic) && has_records(kauri, topic, |_| 0).await? {
+                problems.push(format!(
+                    "a {SORT_LABEL} is removed, but records may wait in {topic}. Pause the producers, let the earlier \
+                     version send them with App::idle_after, stop it, and run `kauri topic delete {topic}`"
+                ));
+            }
         }
         for topic in old.description.repartitions.keys() {
             let Some(change) = old.description.repartition_change(&new, topic) else { continue };

@@ -8,6 +8,7 @@ pub(crate) mod join;
 pub(crate) mod lookup;
 pub(crate) mod process;
 pub(crate) mod repartition;
+mod sort;
 mod stored;
 pub(crate) mod stream;
 pub(crate) mod table;

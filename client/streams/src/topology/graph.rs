@@ -45,7 +45,7 @@ pub(crate) enum StoreKind {
     /// Any other state by key.
     KeyValue,
     Windows,
-    /// The records of a join of streams. Its keys are not those of the application.
+    /// The records of a join of streams or of a sort. Its keys are not those of the application.
     Internal,
     /// The timers of `process`. Its format lists their intervals, and may only grow.
     Timers,

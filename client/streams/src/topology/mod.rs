@@ -26,6 +26,9 @@ use crate::{
     topic::{Format, Rules, intern},
 };
 
+/// The label of [`Stream::sort_by_time`], with which the format of its store begins too.
+pub(crate) const SORT_LABEL: &str = "sort_by_time";
+
 /// The builder that an application's function gets. Operators are added by the methods of [`Stream`] and [`Table`].
 pub struct Topology(Rc<RefCell<Builder>>);
 

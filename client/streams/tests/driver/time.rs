@@ -11,6 +11,7 @@ const OUT: Topic<String, String> = Topic::new("out");
 const COUNTS: Topic<Windowed<String>, u64> = Topic::new("counts");
 const WINDOWS: Store<Windowed<String>, u64> = Store::new("windows");
 const TABLE: Store<String, String> = Store::new("table");
+const SORTED: Store<String, String> = Store::new("sorted");
 const SIDES: (Store<String, String>, Store<String, String>) = (Store::new("left"), Store::new("right"));
 
 fn moved(t: &Topology) -> Stream<String, String> {
@@ -307,4 +308,18 @@ fn disorder_that_changes_a_lookup_is_counted() {
         assert_eq!(test.at(5).send(topic, key, "").metrics().late, late, "{key}");
     }
     assert_eq!(test.restart().send(A, "deleted", "").metrics().late, 4);
+}
+
+#[test]
+fn a_sorted_record_keeps_its_headers_and_sees_the_row_of_its_timestamp() {
+    for mut test in drivers(|t| t.stream(A).sort_by_time(SORTED, SECOND).join(t.table(B, TABLE), |_, it| it).to(OUT)) {
+        let headers = vec![("trace".to_owned(), Some("7".into())), (String::new(), None)];
+        let old = Record { key: "k".to_owned(), value: "old".to_owned(), timestamp: 5, headers };
+        test.at(5).send(B, "k", "old").at(6).send(B, "k", "new").at(1_005).send(A, "k", "");
+        test.try_send(A, old.clone()).unwrap();
+        test.at(9_000).send(A, "k", "").at(7).send(A, "k", "late");
+        let new = |timestamp| Record::new("k".into(), "new".into(), timestamp);
+        assert_eq!(test.receive(OUT), [old, new(1_005), new(7)]);
+        assert!(test.metrics().late > 0);
+    }
 }
