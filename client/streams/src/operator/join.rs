@@ -14,7 +14,7 @@ use crate::{
     record::{Raw, milliseconds},
     store::{KeyRange, Typed},
     task::State,
-    topology::{NodeId, StoreKind, TimerSpec, edge::Edge},
+    topology::{NodeId, StoreKind, TimerSpec, Timing, edge::Edge},
 };
 
 const RECORDS: &[u8] = &[0];
@@ -96,6 +96,7 @@ impl<K: Clone + 'static, V: 'static, P: 'static> Stream<K, V, P> {
         let (topology, node) = (left.topology.share(), joined.node);
         let operator = |side| format!("{side} side in a {label} of {difference} ms with a grace of {grace} ms");
         let delay = topology.builder().delay(node);
+        topology.builder().set_timing(node, if is_left { Timing::Mixed } else { Timing::Merged });
         let join = Arc::new(Join {
             left: topology.store(node, left_store, StoreKind::Internal, &operator("left")),
             right: topology.store(node, right_store, StoreKind::Internal, &operator("right")),

@@ -34,7 +34,8 @@ impl<K: 'static, V: 'static> GlobalTable<K, V> {
 }
 
 /// Joins with a table. A record keeps its timestamp, and sees the updates up to its time, also those of the same
-/// millisecond. It does not wait for a result that a window or a left join before the table still holds back.
+/// millisecond. If a window or a left join holds those back, the topology is refused without [`Stream::sort_by_time`].
+/// A topic that feeds both sides keeps the order of its records, and each passes the branches in their order.
 ///
 /// A joiner that needs the key is followed by [`Stream::map_values_with_key`].
 impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
@@ -96,12 +97,6 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
             self.topology.builder().combine_keys(joined.node);
         }
         keep_history(delay);
-        // Without a grace, `on_close` has a delay of 1 ms, and its results precede all records after their window.
-        let table_delay = self.topology.builder().delay(changes.node);
-        if table_delay > delay.max(1) {
-            let behind_ms = table_delay - delay;
-            tracing::warn!(operator = label, behind_ms, "a table waits longer than its stream, which sees older rows");
-        }
         self.feed(&joined, move |state: &mut State, Record { key, value, timestamp, headers }, next| {
             if skips_null(state, &value) {
                 return Ok(());

@@ -21,7 +21,7 @@ use crate::{
     record::{check_timestamp, milliseconds},
     store::Typed,
     task::State,
-    topology::{Clock, NodeId, StoreId, StoreKind, TimerSpec, edge::Edge},
+    topology::{Clock, NodeId, StoreId, StoreKind, TimerSpec, Timing, edge::Edge},
 };
 
 /// The tag of the timers of keys, and those of the intervals.
@@ -127,6 +127,7 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         kept_key: fn(&K) -> Option<L>,
         function: impl Fn(&mut Context<'_, KC, VC, L, W, Q>, K, V) -> Done + Send + Sync + 'static,
     ) -> Process<KC, VC, L, W, Q> {
+        self.topology.builder().require_order(self.node, &format!("the process of {}", store.name()));
         let outputs = self.child("process", None);
         let store = Owned::new(&self.topology, outputs.node, store);
         let shared = Arc::new(Function {
@@ -205,6 +206,7 @@ impl<KC: Codec, VC: Codec, L: 'static, W: 'static, P: 'static> Process<KC, VC, L
             let time = times.first().map_or(time_at(entry, 1), |time| i64::from_be_bytes(*time));
             if is_skipped { Ok(()) } else { fire(state, entry, time) }
         });
+        topology.builder().set_timing(node, Timing::WithTimers);
         topology.builder().add_timer(node, TimerSpec { store, tag, delay: *delay, rank: 0, describe, fire });
         store
     }

@@ -14,7 +14,7 @@ use crate::{
     record::milliseconds,
     store::Typed,
     task::State,
-    topology::{SORT_LABEL, StoreKind, TimerSpec},
+    topology::{SORT_LABEL, StoreKind, TimerSpec, Timing},
 };
 
 const RECORDS: &[u8] = &[0];
@@ -34,6 +34,7 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         let (node, name, entries) = (sorted.node, store.name(), self.topology.entries(store));
         let mut builder = sorted.topology.builder();
         builder.require(store.expiry.is_none(), format_args!("the store {name} of a sort takes no expire_after"));
+        builder.set_timing(node, Timing::Sorted);
         builder.add_delay(node, milliseconds(grace) + 1);
         let format = format!("{SORT_LABEL} of {} to {}", KC::format(), VC::format());
         let (id, delay) = (builder.add_store(node, name, StoreKind::Internal, format), builder.delay(node));

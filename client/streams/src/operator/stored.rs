@@ -12,7 +12,7 @@ use crate::{
     record::{Raw, TIME_MAX},
     store::{KeyRange, Typed, split_value},
     task::State,
-    topology::{NodeId, StoreId, TimerSpec, edge::Edge},
+    topology::{NodeId, StoreId, TimerSpec, Timing, edge::Edge},
 };
 
 /// In a history: key and time, with the value before that time's first change, which is empty if there was none.
@@ -60,6 +60,7 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
         };
         if let Some(expiry) = Expiry::add(topology, node, &stored.store, expire) {
             stored.expiry.get_or_init(|| expiry);
+            topology.builder().set_timing(node, Timing::WithTimers);
         }
         stored
     }

@@ -10,7 +10,7 @@ use crate::{
     Codec, Metadata, Record, Result, Store, Table, Topic, Topology,
     task::State,
     topic::{OnError, intern},
-    topology::{NodeId, StoreKind, edge::Edge},
+    topology::{NodeId, StoreKind, Timing, edge::Edge},
 };
 
 /// Marks a [`Stream`] whose records with equal keys are all in one partition.
@@ -131,9 +131,20 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
     /// The records of both streams. An operator with state after it gets them in the order of their times.
     pub fn merge(self, other: Self) -> Self {
         let merged = Self { is_null: self.is_null.or(other.is_null), ..self.child("merge", Some(other.node)) };
+        self.topology.builder().set_timing(merged.node, Timing::Merged);
         self.feed(&merged, |state, record, next| next.send(state, record));
         other.feed(&merged, |state, record, next| next.send(state, record));
         merged
+    }
+
+    /// Accepts the records as they come, where the topology would be refused without [`Stream::sort_by_time`].
+    ///
+    /// Later operators may get a delayed record after newer ones. A lookup directly after this sees only the rows that
+    /// have reached its table so far. Results still do not depend on the schedule.
+    pub fn in_arrival_order(self) -> Self {
+        let same: Self = self.then_with_same_values("in_arrival_order", |state, record, next| next.send(state, record));
+        same.topology.builder().set_timing(same.node, Timing::Accepted);
+        same
     }
 
     /// Writes the records to a topic. The key chooses the partition, as with Kafka's Java client.

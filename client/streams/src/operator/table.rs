@@ -106,6 +106,7 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         V: Row<S::Item>,
         P: Keyed,
     {
+        self.topology.builder().require_order(self.node, &format!("the table {}", store.name()));
         self.fill_table(store, Row::row)
     }
 

@@ -20,7 +20,7 @@ use crate::{
     record::milliseconds,
     store::Typed,
     task::State,
-    topology::{StoreKind, TimerSpec, edge::Edge},
+    topology::{StoreKind, TimerSpec, Timing, edge::Edge},
 };
 
 /// How many hopping windows one record may be in. Each costs a write.
@@ -369,6 +369,7 @@ impl<K: 'static, A: 'static, D> Windows<K, A, D> {
     /// partition.
     pub fn on_close(self) -> Stream<Windowed<K>, A, Rekeyed> {
         let closed: Stream<_, _, _> = self.closed.then("on_close", |state, record, next| next.send(state, record));
+        closed.topology.builder().set_timing(closed.node, Timing::Closed);
         closed.topology.builder().add_delay(closed.node, self.close_delay);
         closed
     }

@@ -8,6 +8,7 @@ mod graph;
 
 use std::{cell::RefCell, fmt, rc::Rc, sync::Arc};
 
+pub(crate) use self::builder::Timing;
 pub(crate) use self::graph::{
     Clock, Graph, Handler, Input, NodeId, Repartition, SinkId, StoreId, StoreKind, StoreSpec, Subtopology, TimerSpec,
 };

@@ -128,7 +128,7 @@ fn build(t: &Topology, nodes: &[Node]) {
     for (index, node) in nodes.iter().enumerate() {
         let (name, of) = (format!("n{index}"), |parent: usize| streams[parent].clone());
         let store = |suffix: &str| Store::<u8, u64>::named(format!("{name}{suffix}"));
-        let table = |parent, suffix| of(parent).map_values(row).table(store(suffix));
+        let table = |parent, suffix| of(parent).in_arrival_order().map_values(row).table(store(suffix));
         let input = || Topic::<u8, u64>::new("table");
         let windows = Store::<Windowed<u8>, u64>::named(&name);
         let stream = match *node {
@@ -157,7 +157,8 @@ fn build(t: &Topology, nodes: &[Node]) {
             }
             Node::Lookup(from, other) => {
                 let rows = other.map_or_else(|| t.table(input(), store("")), |other| table(other, ""));
-                of(from).left_join(rows, |value, found| mix(value, found.unwrap_or(0)))
+                let records = if other.is_some() { of(from).in_arrival_order() } else { of(from) };
+                records.left_join(rows, |value, found| mix(value, found.unwrap_or(0)))
             }
             Node::Global(from) => {
                 let rows = t.global_table(input(), store(""));
@@ -168,7 +169,7 @@ fn build(t: &Topology, nodes: &[Node]) {
                 )
             }
             Node::Timer(from, wait) => {
-                let gather = of(from).process_values(store(""), move |context, key, value| {
+                let gather = of(from).in_arrival_order().process_values(store(""), move |context, key, value| {
                     if context.get(&key)?.is_none() {
                         context.set_timer(context.timestamp() + wait)?;
                     }

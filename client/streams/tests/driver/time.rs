@@ -224,10 +224,11 @@ fn a_timer_cancels_another_of_the_same_millisecond() {
 fn an_interval_behind_a_left_join_is_that_of_its_record() {
     let mut test = TestDriver::new(|t| {
         let orders = t.stream(A).left_join_within(t.stream(B), Within::of(MINUTE), SIDES, |_, _| ());
-        let ticks = orders.process(TABLE, |_, _, ()| Ok(())).every(Timer::StreamTime(SECOND), |context| {
-            context.send(String::new(), context.timestamp().to_string());
-            Ok(())
-        });
+        let ticks =
+            orders.in_arrival_order().process(TABLE, |_, _, ()| Ok(())).every(Timer::StreamTime(SECOND), |context| {
+                context.send(String::new(), context.timestamp().to_string());
+                Ok(())
+            });
         ticks.outputs().to(OUT);
     });
     test.at(90_500).send(A, "unpaid", "").at(100_500).send(A, "paid", "").send(B, "paid", "");
@@ -321,5 +322,96 @@ fn a_sorted_record_keeps_its_headers_and_sees_the_row_of_its_timestamp() {
         let new = |timestamp| Record::new("k".into(), "new".into(), timestamp);
         assert_eq!(test.receive(OUT), [old, new(1_005), new(7)]);
         assert!(test.metrics().late > 0);
+    }
+}
+
+type Order = fn(Stream<String, String>) -> Stream<String, String>;
+
+/// The topology is refused as it is. `expected` has its results in the order of arrival, and when it is sorted.
+fn needs_order(topology: fn(&Topology, Order), input: &[(Topic<String, String>, &str, i64)], expected: [&[&str]; 2]) {
+    let refusal = Topology::describe(|t| topology(t, |it| it));
+    assert!(refusal.contains("call `sort_by_time`"), "{refusal}");
+    let orders: [Order; 2] = [Stream::in_arrival_order, |it| it.sort_by_time(SORTED, SECOND)];
+    for (order, expected) in orders.into_iter().zip(expected) {
+        for mut test in drivers(|t| topology(t, order)) {
+            for &(topic, key, time) in input {
+                test.at(time).send(topic, key, time.to_string());
+            }
+            assert_eq!(values(&mut test), expected);
+            assert_eq!(test.metrics().late, 0);
+        }
+    }
+}
+
+/// The final counts of all keys of `B`, under the key `k`.
+fn closed(t: &Topology) -> Stream<String, String> {
+    let counts = t.stream(B).window(Tumbling::of(MINUTE).grace(SECOND / 2)).count(WINDOWS).on_close();
+    counts.map(|_, count| ("k".to_owned(), count.to_string())).repartition::<String, String>("closed")
+}
+
+#[test]
+fn a_lookup_must_wait_for_a_slower_table() {
+    needs_order(
+        |t, order| order(t.stream(A)).join(closed(t).table(TABLE), |_, count| count).to(OUT),
+        &[(B, "k", 0), (B, "k", 60_000), (B, "k", 60_001), (A, "k", 120_000), (B, "end", 900_000)],
+        [&["1"], &["2"]],
+    );
+}
+
+#[test]
+fn a_lookup_must_wait_for_the_other_results_of_its_window() {
+    needs_order(
+        |t, order| {
+            let counts = closed(t);
+            let all = counts.clone().reduce(TABLE, |all, count| all + &count);
+            order(counts).join(all, |_, all| all).to(OUT);
+        },
+        &[(B, "ann", 0), (B, "bob", 0), (B, "end", 900_000)],
+        [&["1", "11"], &["11", "11"]],
+    );
+}
+
+#[test]
+fn one_of_two_streams_that_look_each_other_up_must_wait() {
+    needs_order(
+        |t, order| {
+            t.stream(A).join(t.table(B, SIDES.0), |_, _| "b".to_owned()).to(OUT);
+            order(t.stream(B)).join(t.table(A, SIDES.1), |_, _| "a".to_owned()).to(OUT);
+        },
+        &[(A, "k", 5), (B, "k", 5), (B, "end", 900_000)],
+        [&["b"], &["b", "a"]],
+    );
+}
+
+#[test]
+fn a_table_and_a_process_must_wait_for_unmatched_records() {
+    fn orders(t: &Topology) -> Stream<String, String> {
+        t.stream(A).left_join_within(t.stream(B), Within::of(SECOND).grace(MINUTE), SIDES, |order, _| order.clone())
+    }
+    needs_order(
+        |t, order| order(orders(t)).table(TABLE).updates().flat_map_values(|it| it).to(OUT),
+        &[(A, "k", 0), (A, "k", 5_000), (B, "k", 5_000), (B, "end", 900_000)],
+        [&["5000", "0"], &["0", "5000"]],
+    );
+    for stream in [orders, |t: &Topology| closed(t).merge(t.stream(A))] {
+        let refusal = Topology::describe(|t| stream(t).process(TABLE, |_, _, _| Ok(())).without_outputs());
+        assert!(refusal.contains("the process of table would get older records after newer ones"), "{refusal}");
+    }
+}
+
+#[test]
+fn a_row_precedes_a_record_of_its_millisecond_whose_topic_is_looked_up_too() {
+    for mut test in drivers(|t| {
+        t.stream(A).join(t.table(B, SIDES.0), |_, price| price).to(OUT);
+        drop(t.stream(Topic::<String, String>::new("c")).join(t.table(A, SIDES.1), |_, _| ()));
+    }) {
+        assert_eq!(values(test.at(5).send(A, "k", "sale").send(B, "k", "price")), ["price"]);
+    }
+}
+
+#[test]
+fn a_topic_that_feeds_both_sides_of_a_lookup_keeps_its_order() {
+    for mut test in drivers(|t| t.stream(A).join(t.table(A, TABLE), |new, old| old + &new).to(OUT)) {
+        assert_eq!(values(test.send(A, "k", "1").send(A, "k", "2").send(A, "k", "3")), ["12", "23"]);
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! Invariant: a node's subtopology is that of its parents. Building goes on after a mistake, so that all are reported.
 
+mod order;
+
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
@@ -10,6 +12,7 @@ use std::{
 
 use kauri_client::Str;
 
+pub(crate) use self::order::Timing;
 use super::graph::{
     Clock, Graph, Handler, Input, NodeId, NormalKey, Repartition, SinkId, Step, StoreId, StoreKind, StoreSpec,
     Subtopology, TimerSpec, Timestamp,
@@ -39,6 +42,7 @@ struct Node {
     subtopology: NodeId,
     /// Its outputs for input in order have timestamps at most this many milliseconds behind the time.
     delay: i64,
+    timing: Timing,
 }
 
 /// One way to read a topic.
@@ -118,7 +122,15 @@ impl Builder {
         let others = self.nodes.iter_mut().filter(|node| merged.contains(&node.subtopology));
         others.for_each(|node| node.subtopology = subtopology);
         let delay = parents.iter().map(|parent| self.delay(*parent)).max().unwrap_or(0);
-        self.push(Node { label, parents: parents.to_vec(), is_lookup: false, topic: None, subtopology, delay })
+        self.push(Node {
+            label,
+            parents: parents.to_vec(),
+            is_lookup: false,
+            topic: None,
+            subtopology,
+            delay,
+            timing: Timing::Kept,
+        })
     }
 
     pub(crate) fn mark_as_lookup(&mut self, node: NodeId) {
@@ -173,7 +185,15 @@ impl Builder {
         let delay = self.writers.get(&topic).map_or(0, |writer| self.delay(*writer));
         self.readers.entry(topic.clone()).or_default().push(reader);
         let label = format!("from {topic}");
-        self.push(Node { label, parents: Vec::new(), is_lookup: false, topic: Some(topic), subtopology, delay })
+        self.push(Node {
+            label,
+            parents: Vec::new(),
+            is_lookup: false,
+            topic: Some(topic),
+            subtopology,
+            delay,
+            timing: Timing::Kept,
+        })
     }
 
     pub(crate) fn add_sink(&mut self, topic: &str) -> SinkId {
@@ -246,7 +266,9 @@ impl Builder {
         }
         let lookups = self.later_lookups();
         self.timers.sort_by_key(|(node, _)| (Reverse(lookups[node.0]), *node));
-        for (rank, (node, timer)) in (0..).zip(self.timers.drain(..)) {
+        let (ties, mut timers) = (self.check_lookups(), std::mem::take(&mut self.timers));
+        self.break_ties(&mut timers, &ties, |_, (node, _)| *node);
+        for (rank, (node, timer)) in (0..).zip(timers) {
             parts[numbers[node.0]].timers.push(TimerSpec { rank, ..timer });
         }
         self.clocks.drain(..).for_each(|(node, clock)| parts[numbers[node.0]].clocks.push(clock));
@@ -256,9 +278,9 @@ impl Builder {
             let is_table = readers.iter().any(|it| it.is_table) || self.only_fills_tables(topic);
             Reverse((is_table, sources.map(|(_, count)| *count).max()))
         });
+        self.break_ties(&mut readers, &ties, |builder, (topic, _)| builder.source_of(topic));
         for (rank, (topic, readers)) in (Position::FIRST_TOPIC..).zip(readers) {
-            let node = self.nodes.iter().position(|node| node.topic.as_ref() == Some(&topic));
-            parts[numbers[node.expect("each reader has a node")]].inputs.push(self.input(topic, rank, readers));
+            parts[numbers[self.source_of(&topic).0]].inputs.push(self.input(topic, rank, readers));
         }
         for (topic, writer) in &self.writers {
             let sides = [self.ancestors(*writer, |node| self.feeders(node)), self.descendants(*writer)].map(|side| {
@@ -415,6 +437,11 @@ impl Builder {
     fn feeders(&self, node: &Node) -> Vec<NodeId> {
         let parents = node.parents.iter().copied().take(if node.is_lookup { 1 } else { usize::MAX });
         parents.chain(self.writer_of(node)).collect()
+    }
+
+    /// The first node that reads a topic.
+    fn source_of(&self, topic: &Str) -> NodeId {
+        self.ids().find(|id| self.nodes[id.0].topic.as_ref() == Some(topic)).expect("each reader has a node")
     }
 
     fn writer_of(&self, node: &Node) -> Option<NodeId> {
