@@ -29,7 +29,7 @@ pub(super) struct Cluster {
     commits: BTreeMap<Partition, CommittedOffset>,
     /// The ends of the inputs at the first run.
     loaded_to: BTreeMap<Partition, i64>,
-    /// The committed records of each output topic that were not received yet.
+    /// The committed records of each output topic.
     pub(super) outputs: BTreeMap<Str, Vec<Raw>>,
     /// The largest time in the inputs of each component.
     newest: BTreeMap<usize, i64>,

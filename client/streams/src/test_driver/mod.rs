@@ -16,6 +16,7 @@ use crate::{
     record::{Raw, TIME_MAX, milliseconds},
     store::{KeyRange, StorePartition},
     task::Now,
+    topology::StoreKind,
 };
 
 /// The year 2100. Without [`TestDriver::at`], a later event time is taken for a wrong one.
@@ -44,6 +45,8 @@ pub struct TestDriver {
     schedule: Option<Schedule>,
     /// All records that were sent, with their partitions.
     sent: Vec<((Str, i32), Raw)>,
+    /// How many records of each output topic were received.
+    received: BTreeMap<&'static str, usize>,
     timestamp: Option<i64>,
     partition: Option<i32>,
     /// How far the wall clock has moved since the last record, in milliseconds.
@@ -80,7 +83,15 @@ impl TestDriver {
     pub fn new(topology: impl FnOnce(&Topology)) -> Self {
         let graph = Arc::new(or_panic(Topology::build("test", topology)));
         let cluster = Cluster::new(&graph, 1, Now { patience: 1, room: usize::MAX, ..Now::default() });
-        Self { cluster, schedule: None, sent: Vec::new(), timestamp: None, partition: None, silence: 0 }
+        Self {
+            cluster,
+            schedule: None,
+            sent: Vec::new(),
+            received: BTreeMap::new(),
+            timestamp: None,
+            partition: None,
+            silence: 0,
+        }
     }
 
     /// Gives every topic this many partitions. Call it before the first record.
@@ -189,19 +200,20 @@ impl TestDriver {
     #[track_caller]
     pub fn receive<K: Codec, V: Codec>(&mut self, topic: Topic<K, V>) -> Vec<Record<K::Item, V::Item>> {
         or_panic(self.run());
-        let Some(written) = self.cluster.outputs.get_mut(topic.name()) else {
+        let Some(written) = self.cluster.outputs.get(topic.name()) else {
             panic!("the topology does not write the topic {}", topic.name());
         };
         let (format, mut records) = (topic.format(topic.name()), Vec::new());
-        for raw in written.drain(..) {
+        for raw in &written[self.received.insert(topic.name(), written.len()).unwrap_or(0)..] {
             let value = or_panic(format.decode_value(raw.value.as_deref()));
-            records.push(or_panic(format.with_key(&raw, value, raw.timestamp)));
+            records.push(or_panic(format.with_key(raw, value, raw.timestamp)));
         }
         records
     }
 
     /// Replays all records that were sent so far, once under the [schedule](TestDriver::schedule) of each seed. It
     /// panics unless all replays end with the same stores, and with the same records for each key of each output topic.
+    /// The driver's own run must have those results too, unless its wall clock has moved or it has yet to run.
     ///
     /// That fails for functions that are not deterministic, and for a topic that the topology writes and reads back.
     ///
@@ -225,30 +237,24 @@ impl TestDriver {
     pub fn check_schedules(&self, seeds: impl IntoIterator<Item = u64>) {
         let mut first = None;
         for seed in seeds {
-            let results = match self.replay(seed) {
-                Ok(results) => results,
-                Err(error) => panic!("under the schedule of seed {seed}: {error}"),
-            };
-            let (first_seed, expected) = first.get_or_insert_with(|| (seed, results.clone()));
-            if let Some(place) = expected.keys().chain(results.keys()).find(|it| expected.get(*it) != results.get(*it))
-            {
-                let [one, other] = [&*expected, &results].map(|it| it.get(place).cloned().unwrap_or_default());
-                let only = |one: &Values, other: &Values| {
-                    Vec::from_iter(one.iter().filter(|it| !other.contains(it)).take(3).cloned())
-                };
-                panic!(
-                    "the results depend on the schedule: the key {:?} in {} has {} values with seed {first_seed}, and {} \
-                     with seed {seed}. Only the first has {:?}, and only the second {:?}, each as value and timestamp",
-                    place.1,
-                    place.0,
-                    one.len(),
-                    other.len(),
-                    only(&one, &other),
-                    only(&other, &one)
-                );
+            let replay =
+                or_panic(self.replay(seed).map_err(|error| format!("under the schedule of seed {seed}: {error}")));
+            let results = or_panic(replay.results(|_| true));
+            let (first_seed, expected, _) = first.get_or_insert_with(|| (seed, results.clone(), replay));
+            if let Some(difference) = difference(expected, &results) {
+                panic!("the results depend on the schedule: with the seeds {first_seed} and {seed}, {difference}");
             }
         }
-        assert!(first.is_some(), "give at least one seed");
+        let (_, _, replay) = first.expect("give at least one seed");
+        // Internal stores number their records, which no result shows.
+        let [own, replayed] = [self, &replay].map(|it| or_panic(it.results(StoreKind::has_own_keys)));
+        let is_comparable = self.cluster.now.wall == 0 && self.schedule.as_ref().is_none_or(Schedule::has_run);
+        if let Some(difference) = difference(&own, &replayed).filter(|_| is_comparable) {
+            panic!(
+                "the results depend on the schedule: in the driver's own run and in a replay, {difference}. A replay \
+                 orders records by time, so send them with rising timestamps, or use TestDriver::schedule"
+            );
+        }
     }
 
     /// Lets time pass without records, which fires timers of the wall clock.
@@ -296,27 +302,30 @@ impl TestDriver {
         self.silence = 0;
     }
 
-    /// The sorted values and timestamps of each key, in the output topics and in the stores.
-    fn replay(&self, seed: u64) -> Result<Results> {
+    fn replay(&self, seed: u64) -> Result<Self> {
         let Cluster { graph, partitions, .. } = &self.cluster;
         let cluster = Cluster::new(graph, *partitions, Now { patience: 1, ..Now::default() });
-        let mut replay = Self { cluster, schedule: Some(Schedule::new(seed)), sent: Vec::new(), ..*self };
+        let mut replay =
+            Self { cluster, schedule: Some(Schedule::new(seed)), sent: Vec::new(), received: BTreeMap::new(), ..*self };
         self.sent.iter().for_each(|(partition, record)| replay.append(partition.clone(), record.clone()));
-        replay.run()?;
+        replay.run().map(|()| replay)
+    }
+
+    /// The sorted values and timestamps of each key, in the output topics and in the stores.
+    fn results(&self, is_compared: fn(StoreKind) -> bool) -> Result<Results> {
+        let Cluster { graph, partitions, outputs, storage, .. } = &self.cluster;
         let mut results = Results::new();
-        for (topic, records) in
-            replay.cluster.outputs.into_iter().filter(|(topic, _)| graph.repartitioner(topic).is_none())
-        {
-            for Raw { key, value, timestamp, .. } in records {
+        for (topic, records) in outputs.iter().filter(|(topic, _)| graph.repartitioner(topic).is_none()) {
+            for Raw { key, value, timestamp, .. } in records.iter().cloned() {
                 results
                     .entry((format!("topic {topic}"), key.unwrap_or_default()))
                     .or_default()
                     .push((value, timestamp));
             }
         }
-        for (store, partition) in graph.stores.iter().flat_map(|store| (0..*partitions).map(move |it| (store.name, it)))
-        {
-            let entries = StorePartition::new(&replay.cluster.storage, store, partition);
+        let stores = graph.stores.iter().filter(|store| is_compared(store.kind));
+        for (store, partition) in stores.flat_map(|store| (0..*partitions).map(move |it| (store.name, it))) {
+            let entries = StorePartition::new(storage, store, partition);
             for (key, value) in entries.range(&KeyRange::default(), usize::MAX)? {
                 results.entry((format!("store {store}"), key.into())).or_default().push((Some(value), 0));
             }
@@ -328,6 +337,24 @@ impl TestDriver {
 
 type Results = BTreeMap<(String, Bytes), Values>;
 type Values = Vec<(Option<Bytes>, i64)>;
+
+/// Describes the first key that has different values.
+fn difference(one: &Results, other: &Results) -> Option<String> {
+    let place = one.keys().chain(other.keys()).find(|it| one.get(*it) != other.get(*it))?;
+    let [one, other] = [one, other].map(|it| it.get(place).cloned().unwrap_or_default());
+    let only =
+        |one: &Values, other: &Values| Vec::from_iter(one.iter().filter(|it| !other.contains(it)).take(3).cloned());
+    Some(format!(
+        "the key {:?} in {} has {} and {} values. Only the first has {:?}, and only the second {:?}, each as value and \
+         timestamp",
+        place.1,
+        place.0,
+        one.len(),
+        other.len(),
+        only(&one, &other),
+        only(&other, &one)
+    ))
+}
 
 #[track_caller]
 fn or_panic<T>(result: Result<T, impl fmt::Display>) -> T {

@@ -25,6 +25,10 @@ impl Schedule {
         self.hidden.entry(partition).or_default().push_back(offset);
     }
 
+    pub(super) fn has_run(&self) -> bool {
+        self.hidden.is_empty()
+    }
+
     /// Runs live or on a backlog, with starved tasks, small queues and crashes, until nothing is left to do.
     pub(super) fn run(&mut self, cluster: &mut Cluster) -> Result<()> {
         let (tasks, records) = (cluster.start(), self.hidden.values().map(VecDeque::len).sum::<usize>());

@@ -415,3 +415,11 @@ fn a_topic_that_feeds_both_sides_of_a_lookup_keeps_its_order() {
         assert_eq!(values(test.send(A, "k", "1").send(A, "k", "2").send(A, "k", "3")), ["12", "23"]);
     }
 }
+
+#[test]
+#[should_panic(expected = "in the driver's own run and in a replay")]
+fn results_that_no_replay_gives_fail_the_check_of_schedules() {
+    let mut test = TestDriver::new(|t| t.stream(A).join(t.table(B, TABLE), |_, price| price).to(OUT));
+    assert_eq!(values(test.send(B, "k", "old").send(A, "k", "sale").send(B, "k", "new")), ["old"]);
+    test.check_schedules(0..2);
+}
