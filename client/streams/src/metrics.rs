@@ -32,7 +32,8 @@ pub struct Metrics {
     pub restoring_tasks: u64,
     /// Offsets that the running restores have yet to read.
     pub left_to_restore: u64,
-    /// Offsets that the assigned partitions have yet to be processed; `None` until that is known.
+    /// Offsets that the assigned partitions have yet to be processed; `None` until that is known. Those behind an
+    /// open transaction count only for tasks that wait for watermarks.
     pub lag: Option<u64>,
     /// The least event time of the tasks that have records or timers waiting; `None` if none waits.
     pub watermark: Option<Watermark>,

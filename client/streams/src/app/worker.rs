@@ -593,9 +593,11 @@ impl Worker {
             task.offsets().filter_map(|(topic, offset)| Some(self.records.position(topic, id.partition)? - offset))
         });
         let lag = if self.assigned.is_empty() { Some(0) } else { self.records.lag() };
+        // The subscription's lag ends at the first open transaction.
+        let surveyed = tasks().map(|(_, task)| task.lag()).sum();
         let progress = WorkerProgress {
             restoring_tasks: (self.restoring.len() + self.warming.len()) as u64,
-            lag: lag.map(|lag| lag.saturating_add_signed(queued.sum())),
+            lag: lag.map(|lag| lag.saturating_add_signed(queued.sum()).max(surveyed)),
             watermark: tasks().filter_map(|(_, task)| task.waits_at()).min(),
             retrying: tasks().find_map(|(_, task)| task.retrying()).map(str::to_owned),
         };

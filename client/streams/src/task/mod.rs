@@ -109,6 +109,8 @@ struct Input {
     index: usize,
     reader: Reader,
     committed: Option<i64>,
+    /// The high watermark of the last survey, or 0.
+    end: i64,
     /// The partitioners that explain all keys so far, with the topic's partition count, if state depends on that.
     placement: Option<(Partitioners, i32)>,
 }
@@ -192,7 +194,7 @@ impl Task {
             let allowed = |all| if stores.iter().any(was_repartitioned) { Partitioners::JAVA } else { all };
             let placement =
                 input.partitioners.map(allowed).map(|all| (all.left_by(words), topics.partitions(&input.topic)));
-            inputs.push(Input { index, reader, committed, placement });
+            inputs.push(Input { index, reader, committed, end: 0, placement });
         }
         let words = || commits.values().map(|committed| Words::of(committed.as_ref()));
         let count = |sink| graph.repartitioner(sink).map_or(0, |_| topics.partitions(sink));
@@ -260,6 +262,7 @@ impl Task {
         for input in self.inputs.iter_mut().filter(|_| subtopology.is_ordered) {
             let topic = &subtopology.inputs[input.index].topic;
             let Some(&end) = survey.ends.get(&(topic.clone(), self.id.partition)) else { continue };
+            input.end = end;
             match &mut input.reader {
                 Reader::Source(source) => source.follow(end, survey.began, newest, now),
                 Reader::Lanes(lanes) => {
@@ -333,6 +336,11 @@ impl Task {
     /// Each input, with the least offset that is not processed.
     pub(crate) fn offsets(&self) -> impl Iterator<Item = (&Str, i64)> {
         self.inputs.iter().map(|input| (self.topic(input), input.reader.offset()))
+    }
+
+    /// The offsets up to the high watermarks of the last survey. Only ordered tasks know those.
+    pub(crate) fn lag(&self) -> u64 {
+        self.inputs.iter().map(|input| u64::try_from(input.end - input.reader.offset()).unwrap_or(0)).sum()
     }
 
     /// As [`Task::offsets`], with the metadata to commit.

@@ -368,6 +368,20 @@ async fn an_open_transaction_holds_time_back_and_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn records_behind_an_open_transaction_count_as_lag() {
+    let (_cluster, kauri) = cluster(1).await;
+    let mut transactions = kauri.transactions("slow").await.unwrap();
+    let mut open = transactions.begin().await.unwrap();
+    open.send("words", "word").key("0").await.unwrap();
+    until(async || kauri.admin().offsets("words").await.unwrap()[&0].end > 0).await;
+    send(&kauri, 0..9).await;
+    let running = App::new("app", count_by_value).start(&kauri).await.unwrap();
+    until(async || running.metrics().lag == Some(10)).await;
+    open.commit().await.unwrap();
+    until(async || running.metrics().lag == Some(0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_timestamp_far_ahead_of_the_clock_is_malformed() {
     let (_cluster, kauri) = cluster(1).await;
     let now = kauri.send("words", "word").key("0").await.unwrap().timestamp;
