@@ -660,3 +660,26 @@ async fn calls_run_side_by_side_within_their_limit_and_keep_their_order_even_bey
     }
     assert_eq!(MOST.load(Ordering::Relaxed), 8);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_timer_that_outlasts_its_transaction_gets_a_longer_one() {
+    // An unoptimised build needs several times the timeout to send them.
+    const KEYS: u32 = 50_000;
+    let (_cluster, kauri) = cluster(1).await;
+    let now = kauri.send("words", "word").key("0").await.unwrap().timestamp;
+    kauri.send("words", "word").key("0").timestamp(now + 1_000).await.unwrap();
+    let app = App::new("app", |t| {
+        let process = t.stream(WORDS).process(COUNTS, |_, _, _| Ok(()));
+        let billing = process.every(Timer::StreamTime(SECOND), |context| {
+            for key in (0..KEYS).map(|key| key.to_string()) {
+                context.put(&key, &1)?;
+                context.send(key, 1);
+            }
+            Ok(())
+        });
+        billing.outputs().to(TOTALS);
+    });
+    let running = app.transaction_timeout(SECOND / 4).start(&kauri).await.unwrap();
+    until(async || running.metrics().processed == 2).await;
+    until_counts(&[&running], (0..KEYS).map(|key| (key, 1))).await;
+}
