@@ -15,7 +15,7 @@ pub(super) enum Effect {
     Mentions,
 }
 
-/// The words and names of a statement, without comments and literals. A qualified name has its schema.
+/// The words and names of a statement, without comments. A string is an empty word. A qualified name has its schema.
 pub(super) struct Statement<'a> {
     words: Vec<(Option<String>, String)>,
     default_schema: &'a str,
@@ -45,12 +45,14 @@ impl<'a> Statement<'a> {
                             Some(letter)
                         });
                     }
-                    word = (first != '\'').then_some(text);
+                    word = Some(if first == '\'' { String::new() } else { text });
                     letters.as_str()
                 }
                 _ if is_letter(first) => {
                     let (text, rest) = sql.split_at(sql.find(|c| !is_letter(c)).unwrap_or(sql.len()));
                     word = Some(text.to_owned());
+                    // The point of `.5` qualifies nothing.
+                    is_qualified &= text.parse::<u128>().is_err();
                     rest
                 }
                 _ => {
@@ -70,11 +72,15 @@ impl<'a> Statement<'a> {
     /// With `folds_case`, the server keeps names in lower case.
     pub(super) fn effect(&self, table: &TableName, folds_case: bool) -> Option<Effect> {
         let is = |one: &str, other: &str| if folds_case { one.to_lowercase() == other } else { one == other };
+        let begins = |phrase: &[&str]| self.words.len() >= phrase.len() && matches(&self.words, phrase);
+        if begins(&["DROP", "DATABASE"]) || begins(&["DROP", "SCHEMA"]) {
+            return is(&self.words.last()?.1, &table.schema)
+                .then_some(Effect::Replaces("was dropped with its database"));
+        }
         let named = self.words.iter().position(|(schema, name)| {
             is(name, &table.table) && is(schema.as_deref().unwrap_or(self.default_schema), &table.schema)
         })?;
         let has = |phrase: &[&str]| self.count(phrase) > 0;
-        let begins = |phrase: &[&str]| self.words.len() >= phrase.len() && matches(&self.words, phrase);
         let is_altered = begins(&["ALTER", "TABLE"]);
         let renames_part =
             self.count(&["RENAME", "COLUMN"]) + self.count(&["RENAME", "INDEX"]) + self.count(&["RENAME", "KEY"]);
@@ -140,6 +146,10 @@ mod tests {
                 Some(Effect::Mentions),
             ),
             ("ALTER TABLE orders ADD n int NOT NULL", Some(Effect::Fills)),
+            ("ALTER TABLE orders ADD state char(3) DEFAULT 'new' NULL", Some(Effect::Fills)),
+            ("ALTER TABLE orders ADD rate float DEFAULT .5", Some(Effect::Fills)),
+            ("DROP DATABASE IF EXISTS `shop`", Some(Effect::Replaces("was dropped with its database"))),
+            ("DROP SCHEMA orders", None),
             ("ALTER TABLE orders RENAME COLUMN a TO b", Some(Effect::Fills)),
             ("ALTER TABLE items ADD n int NOT NULL REFERENCES orders (id)", Some(Effect::Mentions)),
         ] {
