@@ -2,13 +2,14 @@
 
 import itertools
 import re
+import uuid
 
 import pytest
 
 from harness import PASSWORD, until
 from harness.clusters import Kauri
 from harness.servers import MySql
-from tables import PLAIN, Orders, assert_refused, certificate, duration, follow_through_kills, restart_without_offsets, stop, summary, until_copied, until_failed, until_warned
+from tables import PLAIN, Orders, assert_refused, certificate, duration, follow_through_kills, request_snapshot, restart_without_offsets, stop, summary, until_copied, until_failed, until_warned
 from workers import Topics, Worker, documented, guide
 
 pytestmark = pytest.mark.full
@@ -185,6 +186,17 @@ def test_what_the_log_lacks_is_reported(cluster, database, worker):
         until_warned(worker, "swapped", "cascading foreign key")
     script(database, "CREATE TABLE fresh (id int PRIMARY KEY)", "RENAME TABLE swapped TO stale, fresh TO swapped")
     until_warned(worker, "swapped", "its copies may differ. To mend them")
+
+
+def test_a_loaded_dump_is_reported(cluster, database, worker):
+    script(database, "CREATE TABLE loaded (id int PRIMARY KEY)", "CREATE TABLE loaded_copy LIKE loaded")
+    capture(worker, database, "loaded")
+    copy(worker, database, "loaded")
+    # As the output of mysqldump begins.
+    script(database, "SET sql_log_bin = 0", f"SET GLOBAL gtid_purged = '+{uuid.uuid4()}:1-9'", "INSERT INTO loaded VALUES (1)")
+    until_failed(worker, "loaded", "changes are missing")
+    request_snapshot(worker, "loaded")
+    until_copied(database, "loaded", "loaded_copy")
 
 
 def test_the_guides_user_can_capture(cluster, database, worker):

@@ -78,6 +78,8 @@ pub(crate) struct MySqlLog {
     position: Position,
     /// The transaction of [`Position::last`] is asked for again, and has not come yet.
     is_repeating: bool,
+    /// What the log lacked at the last survey. The stream has had time to pass what was already on its way.
+    purged: GtidSet,
 }
 
 /// A table as its last TABLE_MAP event describes it.
@@ -173,6 +175,7 @@ impl Log for MySqlLog {
             charsets: charsets.into_iter().collect(),
             heard: Instant::now(),
             is_repeating: false,
+            purged: GtidSet::default(),
             rows,
             events,
             layouts,
@@ -190,6 +193,10 @@ impl Log for MySqlLog {
     }
 
     async fn survey(&mut self, tables: &mut Tables, _: bool) -> Result<()> {
+        if !self.position.gtids.includes(&self.purged) {
+            return Err(changes_lost("the server has transactions that its log lacks, as after loading a dump"));
+        }
+        self.purged = self.gtids("SELECT @@global.gtid_purged").await?;
         let status = query::<(String, u64, String, String, String)>(&mut self.rows.0, "SHOW BINARY LOG STATUS").await?;
         let is_logged = |schema: &str| {
             let has = |list: &str| list.split(',').any(|it| it == schema);
