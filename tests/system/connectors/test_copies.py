@@ -236,6 +236,17 @@ def test_either_database_may_go_back_in_time(source, target, worker):
     insert(200)
 
 
+def test_no_name_or_type_of_a_column_changes_its_values(source, target, worker):
+    source.sql("""CREATE SCHEMA odd; CREATE TABLE odd.audit (id int PRIMARY KEY, op text, source text, after text, day text, rates numeric(3, 1)[]);
+        INSERT INTO odd.audit VALUES (1, 'edit', 'web', 'new', '2020-02-29', '{0.5}'), (2, NULL, NULL, NULL, NULL, NULL)""")
+    capture(worker, source, "odd", array_handling_mode="array")
+    copy(worker, target, "odd")
+    until_same(source, target, "SELECT * FROM odd.audit")
+    source.sql("""ALTER TABLE odd.audit ALTER day TYPE date USING day::date, ALTER rates TYPE numeric(5, 3)[];
+        UPDATE odd.audit SET rates = '{0.125}'; DELETE FROM odd.audit WHERE id = 2""")
+    until_same(source, target, "SELECT id, op, source, after, day::text, rates FROM odd.audit")
+
+
 def test_debeziums_configurations_run(cluster, source, target, worker):
     source.sql("""CREATE SCHEMA inventory; CREATE TABLE inventory.products (id serial PRIMARY KEY, name text, price numeric(8, 2));
         INSERT INTO inventory.products (name, price) VALUES ('scooter', 12.34), ('hammer', 1)""")

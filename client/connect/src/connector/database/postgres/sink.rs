@@ -107,6 +107,8 @@ impl Database for PostgresDatabase {
             ColumnType::Interval => "interval",
             ColumnType::Timestamp => "timestamp",
             ColumnType::ZonedTimestamp => "timestamptz",
+            // Items have no `Limit`, so a scale would round them once the source's has grown.
+            ColumnType::Array(items) if matches!(**items, ColumnType::Decimal(..)) => "numeric[]",
             ColumnType::Array(items) => return Self::type_name(items, is_key) + "[]",
         };
         name.to_owned()

@@ -66,6 +66,7 @@ impl Parameter {
             (Value::Integer(number), To::Date | To::Time | To::Timestamp | To::UnixTime) => {
                 time_text(*number, if *column == To::Date && schema.is_none() { temporal::DATE } else { logical })?
             }
+            (Value::Integer(number), To::Other) if temporal::unit(logical).is_some() => time_text(*number, logical)?,
             (Value::String(text), To::Timestamp | To::UnixTime) => timestamp_text(text),
             (Value::String(text), To::Decimal) if text == "POSITIVE_INFINITY" => "Infinity".to_owned(),
             (Value::String(text), To::Decimal) if text == "NEGATIVE_INFINITY" => "-Infinity".to_owned(),

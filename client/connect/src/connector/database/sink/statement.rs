@@ -349,8 +349,11 @@ impl Target {
     /// `None` for a record that changes nothing.
     fn row<D: Database>(&self, record: &Record) -> Result<Option<Row>, Misfit> {
         let value = (&record.value.value, record.value.schema.as_deref());
-        let is_change = record.is_change() && self.columns.iter().all(|column| column.name != "after");
         let part = |name| field(value, name).filter(|(row, _)| !row.is_null());
+        // A table with the envelope's columns stores whole events, unless the captured table has them too.
+        let is_change = record.is_change()
+            && (!["after", "op", "source"].iter().all(|name| self.columns.iter().any(|column| column.name == *name))
+                || part("after").or(part("before")).is_some_and(|(row, _)| row.field("after").is_some()));
         let (before, after) = if is_change {
             (part("before"), part("after"))
         } else {
