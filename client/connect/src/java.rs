@@ -574,6 +574,12 @@ impl<'a> Translator<'a> {
                     (part("key.enforce.uniqueness") != Some("false")).then(|| Error::setting(&uniqueness, advice)),
                 );
             }
+            // A snapshot would publish every row of the outbox again.
+            ("EventRouter", ..)
+                if matches!(self.part("connector.class").map(class), Some("postgres-source" | "mysql-source")) =>
+            {
+                self.set_default("snapshot.on.migration", "false");
+            }
             ("Filter", ..) if part("condition").is_some() => {
                 self.errors.push(Error::setting(
                     &key,

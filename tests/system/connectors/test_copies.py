@@ -287,6 +287,8 @@ def test_the_guides_user_publishes_an_outbox(cluster, source, worker):
         source.sql("DELETE FROM outbox")
     assert Topics(cluster, "outbox.event.order").take(2) == [("7", {"total": 5}), ("7", {"total": 6})]
     until("the source has caught up", lambda: metric(worker, "records_total", "outbox") == 2)
+    source.sql("ALTER TABLE outbox ADD version int DEFAULT 1")
+    until_warned(worker, "outbox", "snapshot.on.migration is `false`")
 
 
 @pytest.mark.full

@@ -27,6 +27,8 @@ macro_rules! settings {
             Setting::text("topic.prefix", "A table's changes go to the topic `<topic.prefix>.<schema>.<table>`.").required(),
             Setting::choice("snapshot.mode", &["initial", "no_data"], "`initial` reads the rows that the tables have at the first start. `no_data` reads only their changes.")
                 .default("initial"),
+            Setting::boolean("snapshot.on.migration", "Whether a migration that logs no rows starts a snapshot, or only warns. With `EventRouter` the default is `false`.")
+                .default("true"),
             Setting::text("snapshot.request", "Any label, such as a date. Each new value takes a snapshot, also of a table that has stopped."),
             Setting::list("snapshot.request.tables", "Patterns of the tables of that snapshot. The default is all."),
             Setting::boolean("snapshot.request.truncate", "Whether a truncation precedes it, so that copies lose the rows that are gone.").default("false"),
@@ -67,6 +69,7 @@ pub(in crate::connector::database) struct Options {
     pub(super) has_milliseconds: bool,
     pub(super) has_tombstones: bool,
     pub(super) has_truncations: bool,
+    pub(super) follows_migrations: bool,
     tables: Patterns,
     excluded_tables: Patterns,
     schemas: Patterns,
@@ -123,6 +126,7 @@ impl Options {
             has_milliseconds: settings.text("time.precision.mode") == "connect",
             has_tombstones: settings.boolean("tombstones.on.delete"),
             has_truncations: settings.text("truncate.handling.mode") == "include",
+            follows_migrations: settings.boolean("snapshot.on.migration"),
             tables: Patterns::of(settings, "tables")?,
             excluded_tables: Patterns::of(settings, "table.exclude.list")?,
             schemas: Patterns::of(settings, "schema.include.list")?,

@@ -298,8 +298,23 @@ impl Tables {
         self.options.has_truncations
     }
 
+    /// Its rows have other values or keys than its topic has.
+    pub(in crate::connector::database) fn migrated(&mut self, name: &str, has_other_keys: bool) {
+        if !self.options.follows_migrations {
+            self.notice(name, "was changed by a migration, and snapshot.on.migration is `false`");
+        } else if has_other_keys {
+            self.rekeyed(name);
+        } else {
+            tracing::info!(
+                table = name,
+                "a change of its columns has changed the rows of a table, which gets a snapshot"
+            );
+            self.request(name, false);
+        }
+    }
+
     /// Its rows have other keys than its topic has.
-    pub(in crate::connector::database) fn rekeyed(&mut self, name: &str) {
+    pub(super) fn rekeyed(&mut self, name: &str) {
         let truncates = self.may_truncate(name, "has other keys");
         self.request(name, truncates);
     }
@@ -315,7 +330,7 @@ impl Tables {
     }
 
     /// The table gets a snapshot from its first row on, unless it has stopped.
-    pub(in crate::connector::database) fn request(&mut self, name: &str, truncates: bool) {
+    fn request(&mut self, name: &str, truncates: bool) {
         let Some(state) = self.state(name) else { return };
         let truncates = truncates || state.snapshot.as_ref().is_some_and(|it| it.truncates);
         state.snapshot = Some(Snapshot { repeats: true, truncates, ..Snapshot::default() });

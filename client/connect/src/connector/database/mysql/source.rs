@@ -454,10 +454,10 @@ impl MySqlLog {
                     statement.names_after("add").any(|name| state.former.contains(&name_hash(&name)))
                 });
             match effect {
-                Effect::Mentions if reuses_name => tables.request(&name, false),
+                Effect::Mentions if reuses_name => tables.migrated(&name, false),
                 _ if !is_alone => tables.stop(&name, "was used by a session with binlog_format=STATEMENT"),
                 Effect::Truncates => tables.truncated(&name, &transaction.origin(0), |view| transaction.is_in(view)),
-                Effect::Fills => tables.request(&name, false),
+                Effect::Fills => tables.migrated(&name, false),
                 Effect::Replaces(why) => tables.notice(&name, why),
                 Effect::Mentions => {}
             }

@@ -212,11 +212,8 @@ fn compare(tables: &mut Tables, name: &str, row: &tokio_postgres::Row, publicati
             (true, true, true) => has_wider_key = true,
         }
     }
-    if has_other_keys {
-        tables.rekeyed(name);
-    } else if has_other_values {
-        tracing::info!(table = name, "a change of its columns has changed the rows of a table, which gets a snapshot");
-        tables.request(name, false);
+    if has_other_keys || has_other_values {
+        tables.migrated(name, has_other_keys);
     }
     let is_attached = attached.iter().any(|oid| !old_attached.contains(oid));
     for (has_happened, what) in [
