@@ -247,6 +247,31 @@ def test_no_name_or_type_of_a_column_changes_its_values(source, target, worker):
     until_same(source, target, "SELECT id, op, source, after, day::text, rates FROM odd.audit")
 
 
+def test_migrations_between_two_surveys_are_noticed(source, target, worker):
+    source.sql("""CREATE SCHEMA brief; CREATE TABLE brief.renamed (id int PRIMARY KEY); INSERT INTO brief.renamed VALUES (1);
+        CREATE TABLE brief.derived (id int PRIMARY KEY, n int GENERATED ALWAYS AS (id * 2) STORED); INSERT INTO brief.derived VALUES (1)""")
+    changes = {
+        "harmless": """CREATE TABLE {0}_3 (LIKE {0}); ALTER TABLE {0} ATTACH PARTITION {0}_3 FOR VALUES IN (3);
+            CREATE TABLE {0}_4 PARTITION OF {0} DEFAULT; INSERT INTO {0} VALUES (4)""",
+        "attached": "CREATE TABLE {0}_3 (LIKE {0}); INSERT INTO {0}_3 VALUES (3); ALTER TABLE {0} ATTACH PARTITION {0}_3 DEFAULT",
+        "dropped": "DROP TABLE {0}_1; ALTER TABLE {0} ADD note text",
+        "unlogged": "CREATE UNLOGGED TABLE {0}_3 PARTITION OF {0} DEFAULT",
+    }
+    for name in changes:
+        source.sql(f"""CREATE TABLE brief.{name} (id int PRIMARY KEY DEFAULT 0) PARTITION BY LIST (id);
+            CREATE TABLE brief.{name}_1 PARTITION OF brief.{name} FOR VALUES IN (1)""")
+    capture(worker, source, "brief")
+    copy(worker, target, "brief")
+    source.sql("""ALTER TABLE brief.renamed ADD draft int; UPDATE brief.renamed SET draft = 7; ALTER TABLE brief.renamed RENAME draft TO n;
+        ALTER TABLE brief.derived ALTER n DROP EXPRESSION""")
+    source.sql(";".join(statements.format(f"brief.{name}") for name, statements in changes.items()))
+    for name in "attached", "dropped", "unlogged":
+        until_warned(worker, "brief", f"brief.{name} has a partition")
+    assert "harmless has" not in str(worker.tasks("brief"))
+    for name in "renamed", "derived":
+        until_same(source, target, f"SELECT id, n FROM brief.{name}")
+
+
 def test_debeziums_configurations_run(cluster, source, target, worker):
     source.sql("""CREATE SCHEMA inventory; CREATE TABLE inventory.products (id serial PRIMARY KEY, name text, price numeric(8, 2));
         INSERT INTO inventory.products (name, price) VALUES ('scooter', 12.34), ('hammer', 1)""")

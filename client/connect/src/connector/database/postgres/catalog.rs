@@ -14,6 +14,8 @@ use crate::{
 };
 
 /// One row for each table of the OIDs in `$1`.
+///
+/// A partition was attached if another transaction has created it, or if one command has written its link and its columns.
 const FACTS: &str = "
     WITH part AS (
         SELECT c.oid AS root, p.* FROM pg_class c, LATERAL (SELECT c.oid UNION SELECT relid::oid FROM pg_partition_tree(c.oid)) t (id)
@@ -31,8 +33,9 @@ const FACTS: &str = "
         (SELECT attname::text FROM attribute WHERE attrelid = c.oid AND is_key AND attgenerated <> '' LIMIT 1) AS generated_key,
         EXISTS (SELECT FROM attribute JOIN pg_type t ON t.oid = atttypid WHERE attrelid = c.oid AND is_key AND typcategory = 'E') AS has_enum_key,
         (SELECT inhrelid::regclass::text FROM pg_inherits WHERE inhparent = c.oid AND relkind = 'r' AND inhrelid <> ALL ($1) LIMIT 1) AS child,
+        (SELECT p.oid::regclass::text FROM part p WHERE root = c.oid AND p.relpersistence = 'u' LIMIT 1) AS unlogged,
         ARRAY(SELECT attname::text FROM attribute WHERE attrelid = c.oid AND attgenerated <> '' AND NOT attisdropped) AS generated,
-        ARRAY(SELECT CASE WHEN NOT attisdropped THEN attname::text END FROM attribute WHERE attrelid = c.oid ORDER BY attnum) AS names,
+        ARRAY(SELECT CASE WHEN NOT attisdropped THEN attname || repeat(' generated', (attgenerated <> '')::int) END FROM attribute WHERE attrelid = c.oid ORDER BY attnum) AS names,
         ARRAY(SELECT (is_key::int + 2 * (atttypid IN (20, 21, 23))::int)::oid FROM attribute WHERE attrelid = c.oid ORDER BY attnum) AS flags,
         ARRAY(SELECT version FROM attribute WHERE attrelid = c.oid ORDER BY attnum) AS versions,
         ARRAY(SELECT e.oid || enumlabel FROM pg_enum e WHERE enumtypid IN (
@@ -41,7 +44,9 @@ const FACTS: &str = "
               FROM attribute a WHERE attrelid = c.oid ORDER BY attnum) AS filled,
         ARRAY(SELECT p.relfilenode FROM part p WHERE root = c.oid AND p.relkind = 'r' ORDER BY 1) AS files,
         ARRAY(SELECT p.oid FROM part p JOIN pg_inherits i ON inhrelid = p.oid JOIN pg_type t ON t.oid = p.reltype
-              WHERE root = c.oid AND NOT i.xmin = t.xmin ORDER BY 1) AS attached
+              WHERE root = c.oid AND (NOT i.xmin = t.xmin OR EXISTS (
+                  SELECT FROM pg_attribute a WHERE attrelid = p.oid AND a.xmin = i.xmin AND a.cmin = i.cmin)) ORDER BY 1) AS attached,
+        ARRAY(SELECT p.oid FROM part p WHERE root = c.oid AND CASE WHEN p.relispartition AND p.relkind = 'r' THEN pg_relation_size(p.oid) = 0 END) AS empty
     FROM pg_class c WHERE c.oid = ANY ($1)";
 
 impl Connection {
@@ -98,6 +103,9 @@ impl Connection {
             let warning = child.map(|child| {
                 format!("has the child {child}, whose rows are captured only under its own name: add it to `tables`")
             });
+            let warning = warning.or(row.get::<_, Option<&str>>("unlogged").map(|part| {
+                format!("has a partition whose changes the log lacks: run `ALTER TABLE {part} SET LOGGED`")
+            }));
             let generated: Vec<&str> = row.get("generated");
             tables.unlogged.extend(generated.iter().map(|column| format!("{name}.{column}")));
             let warning = warning.or(generated.into_iter().find(|column| !tables.options.excludes(&name, column)).map(|column| {
@@ -167,6 +175,14 @@ pub(super) fn from(name: &TableName, is_partitioned: bool) -> String {
     format!("{}{}", if is_partitioned { "" } else { "ONLY " }, name.quoted('"'))
 }
 
+/// Whether a survey has seen each of these columns of the table.
+pub(super) fn knows(tables: &mut Tables, name: &str, columns: &[u32]) -> bool {
+    tables.state(name).is_none_or(|state| {
+        let is_current = |hash: &u32| state.catalog.get(1).is_some_and(|all| all.iter().any(|it| it >> 2 == *hash));
+        columns.iter().all(|hash| is_current(hash) || state.former.contains(hash))
+    })
+}
+
 /// Notices the statements that change rows without logging them, by their traces in a row of [`FACTS`].
 fn compare(tables: &mut Tables, name: &str, row: &tokio_postgres::Row, publication: Vec<u32>) {
     const KEY: u32 = 1;
@@ -215,11 +231,15 @@ fn compare(tables: &mut Tables, name: &str, row: &tokio_postgres::Row, publicati
     if has_other_keys || has_other_values {
         tables.migrated(name, has_other_keys);
     }
-    let is_attached = attached.iter().any(|oid| !old_attached.contains(oid));
+    let empty: Vec<u32> = row.get("empty");
+    let is_attached = attached.iter().any(|oid| !old_attached.contains(oid) && !empty.contains(oid));
+    // A change of the columns rewrites all partitions.
+    let is_migrated =
+        has_other_values && files.len() == old_files.len() && !files.iter().any(|file| old_files.contains(file));
     for (has_happened, what) in [
         (has_lost_label && row.get("has_enum_key"), "has an enum in its key, and a value of an enum was renamed"),
         (
-            row.get("is_partitioned") && is_rewritten && !has_other_values,
+            row.get("is_partitioned") && is_rewritten && !is_migrated,
             "has a partition that was dropped, detached, truncated or rewritten",
         ),
         (

@@ -12,6 +12,7 @@ use tokio_postgres::types::PgLsn;
 
 use super::{
     Connection, PostgresRows,
+    catalog::knows,
     pgoutput::{self, Cell, Message, Relation},
     replication::Replication,
     types::Kind,
@@ -20,7 +21,7 @@ use crate::{
     Class, Error, Field, Result, Settings, Type, Value,
     connector::database::{
         STATEMENT_TIMEOUT, Server, TableName,
-        capture::{self, Change, Log, Origin, SourceFields, Table, Tables, changes_lost},
+        capture::{self, Change, Log, Origin, SourceFields, Table, Tables, changes_lost, name_hash},
         quoted,
         rows::{Rows, Shape},
         within,
@@ -572,10 +573,16 @@ impl PostgresLog {
                 .filter(|at| *at < fields.len())
                 .collect();
         }
-        if key.is_empty() {
-            // If a migration has changed its rows, no copy could find the old row of this change.
+        let columns = Vec::from_iter(relation.columns.iter().map(|column| name_hash(&column.name)));
+        // Without a key, no copy could find the old row of this change if a migration has changed that.
+        if key.is_empty() || !knows(tables, name, &columns) {
             self.settle().await?;
             self.survey(tables, true).await?;
+        }
+        // A column had this name only between two surveys, and its values may have another one now.
+        if !knows(tables, name, &columns) {
+            tables.state(name).into_iter().for_each(|state| state.former.extend(&columns));
+            tables.migrated(name, false);
         }
         let name =
             tables.captured().find(|it| it.to_string() == name).expect("a table with a state has a name").clone();
