@@ -1,5 +1,6 @@
 """A copy in another PostgreSQL stays right through migrations and restores, or its connector says why it is not."""
 
+import itertools
 import json
 import re
 import threading
@@ -270,6 +271,26 @@ def test_migrations_between_two_surveys_are_noticed(source, target, worker):
     assert "harmless has" not in str(worker.tasks("brief"))
     for name in "renamed", "derived":
         until_same(source, target, f"SELECT id, n FROM brief.{name}")
+
+
+def test_a_changed_configuration_leaves_no_copy_incomplete(source, target, worker):
+    source.sql("CREATE SCHEMA moved; CREATE TABLE moved.rows (id int PRIMARY KEY, n int); INSERT INTO moved.rows SELECT generate_series(1, 20), 7")
+    capture(worker, source, "moved", column_exclude_list="moved.rows.n")
+    copy(worker, target, "moved", table="moved.first")
+    until("the rows", lambda: target.sql("SELECT to_regclass('moved.first')")[0][0] and len(target.sql("SELECT id FROM moved.first")) == 20)
+    copy(worker, target, "moved")
+    ids = itertools.count(21)
+
+    def advice():
+        source.sql("INSERT INTO moved.rows VALUES (%s)", [next(ids)])
+        return re.search("`(DELETE .*?)`", "".join(task.get("trace", "") for task in worker.tasks("moved-copy")))
+
+    target.sql(until("the sink refuses the other table", advice)[1])
+    until_same(source, target, "SELECT id FROM moved.rows")
+    capture(worker, source, "moved")
+    until_same(source, target, "SELECT * FROM moved.rows")
+    capture(worker, source, "moved", topic_prefix="other")
+    until_warned(worker, "moved", "under another topic.prefix")
 
 
 def test_debeziums_configurations_run(cluster, source, target, worker):

@@ -115,6 +115,8 @@ pub(super) struct Stored<P> {
     is_lost: bool,
     /// The last value of `snapshot.request`.
     request: Option<String>,
+    /// The last value of `topic.prefix`.
+    prefix: Option<String>,
     tables: BTreeMap<String, State>,
     /// See [`Tables::left`].
     left: BTreeSet<String>,
@@ -165,6 +167,7 @@ impl<L: Log> Source for Capture<L> {
         let states = stored.as_ref().map(|stored| stored.tables.clone()).unwrap_or_default();
         let mut tables = Tables::new(options, log.source_fields(), states);
         tables.left.extend(stored.iter().flat_map(|stored| stored.left.clone()));
+        tables.reconfigured(stored.as_ref().and_then(|stored| stored.prefix.as_deref()));
         tables.skips_snapshots = stored.is_none() && settings.text("snapshot.mode") == "no_data";
         let request = settings.optional(REQUEST).map(str::to_owned);
         let requesting = stored.as_ref().filter(|stored| request.is_some() && stored.request != request);
@@ -275,6 +278,7 @@ impl<P: Clone + PartialEq> Output<P> {
             snapshot,
             is_lost: false,
             request: self.request.clone(),
+            prefix: Some(tables.options.prefix.clone()),
             tables: tables.states.clone(),
             left: tables.left.clone(),
         };

@@ -46,6 +46,9 @@ pub(in crate::connector::database) struct State {
     /// Its last columns, if the options hide any.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     columns: Vec<String>,
+    /// The columns that were masked or left out of its records.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    hidden: BTreeSet<String>,
     /// The [`name_hash`] of each column that it has lost, and whose values a copy may still have. 0 is any name.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(in crate::connector::database) former: BTreeSet<u32>,
@@ -129,6 +132,21 @@ impl Tables {
         }
     }
 
+    /// Notices what the topics lack because the options have changed. `prefix` is the earlier one.
+    pub(super) fn reconfigured(&mut self, prefix: Option<&str>) {
+        for (text, name) in self.names.clone() {
+            let hidden = &mut self.states.get_mut(&text).expect("a table with a name has a state").hidden;
+            let count = hidden.len();
+            hidden.retain(|column| self.options.exposure(&name, column) != Exposure::Plain);
+            if hidden.len() < count {
+                self.migrated(&text, false);
+            }
+            if prefix.is_some_and(|prefix| prefix != self.options.prefix) {
+                self.notice(&text, "has its earlier rows under another topic.prefix");
+            }
+        }
+    }
+
     /// `None` unless the table is captured, and has not stopped.
     pub(in crate::connector::database) fn state(&mut self, name: &str) -> Option<&mut State> {
         self.states.get_mut(name).filter(|state| state.stopped.is_none())
@@ -203,7 +221,12 @@ impl Tables {
             }
             state.columns = now;
         }
-        self.state(&name.to_string()).into_iter().for_each(|state| _ = state.key.get_or_insert(key_hash(columns)));
+        let hidden = columns.0.iter().filter(|field| self.options.exposure(name, &field.name) != Exposure::Plain);
+        let hidden = Vec::from_iter(hidden.map(|field| field.name.to_string()));
+        if let Some(state) = self.state(&name.to_string()) {
+            state.key.get_or_insert(key_hash(columns));
+            state.hidden.extend(hidden);
+        }
         Table::new(&self.options, &self.source, name, columns)
     }
 

@@ -132,6 +132,19 @@ impl Positions {
         database.run(D::COMMIT).await
     }
 
+    /// The table that has got the partition's records for this topic after transforms.
+    pub(super) async fn written_table<D: Database>(
+        &self,
+        database: &mut D,
+        partition: &Partition,
+        topic: &str,
+    ) -> Result<Option<String>, Failure> {
+        let select = sql::<D>(&format!(
+            "SELECT table_name FROM {POSITIONS} {OF_PARTITION} AND routed_topic = ? AND next_offset > 0"
+        ));
+        Ok(database.query(&select, [self.key(partition), vec![text(topic)]].concat()).await?.concat().pop())
+    }
+
     /// Those of all connectors.
     pub(super) async fn claims<D: Database>(database: &mut D, table: &str) -> Result<Vec<Claim>, Failure> {
         let select = sql::<D>(&format!(

@@ -188,6 +188,18 @@ impl<D: Database> Writer<D> {
 
     /// Of two topics that get one table by default, the first keeps it. Two that claim it at once both give way.
     async fn claim(&mut self, partition: &Partition, table: &str, topic: &Arc<str>) -> Result<()> {
+        let earlier = self.positions.written_table(&mut self.database, partition, topic).await?;
+        if let Some(earlier) = earlier.filter(|earlier| earlier != table && self.rules.is_upsert) {
+            let [connector, old, new] = [self.settings.name(), &earlier, table].map(|name| quoted(name, '\''));
+            let rows = format!("WHERE connector = {connector} AND table_name = {old}");
+            return Err(Error::setting(
+                "table",
+                format!(
+                    "the earlier rows of {topic} went to {earlier}. To fill {table}, run `DELETE FROM {POSITIONS} {rows}`. \
+                     If it has them, run `UPDATE {POSITIONS} SET table_name = {new} {rows}`"
+                ),
+            ));
+        }
         for has_claimed in [false, true] {
             let mut claims = Positions::claims(&mut self.database, table).await?;
             claims.retain(|claim| self.positions.is_own(claim) && self.settings.optional("table").is_none());
