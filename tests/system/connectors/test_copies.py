@@ -293,6 +293,18 @@ def test_a_changed_configuration_leaves_no_copy_incomplete(source, target, worke
     until_warned(worker, "moved", "under another topic.prefix")
 
 
+def test_a_truncation_removes_no_row_of_another_table_in_its_topic(source, target, worker):
+    source.sql("CREATE SCHEMA shard")
+    for number in 1, 2:
+        source.sql(f"CREATE TABLE shard.rows{number} (id int PRIMARY KEY); INSERT INTO shard.rows{number} VALUES ({number})")
+    route = {"transforms_all_type": "RegexRouter", "transforms_all_regex": r"(.*)\d", "transforms_all_replacement": "$1"}
+    capture(worker, source, "shard", transforms="all", **route)
+    source.sql("TRUNCATE shard.rows1")
+    copy(worker, target, "shard")
+    until_failed(worker, "shard-copy", "its topic has other tables too")
+    until("both rows", lambda: target.sql("SELECT to_regclass('shard.rows')")[0][0] and len(target.sql("SELECT * FROM shard.rows")) == 2)
+
+
 def test_debeziums_configurations_run(cluster, source, target, worker):
     source.sql("""CREATE SCHEMA inventory; CREATE TABLE inventory.products (id serial PRIMARY KEY, name text, price numeric(8, 2));
         INSERT INTO inventory.products (name, price) VALUES ('scooter', 12.34), ('hammer', 1)""")

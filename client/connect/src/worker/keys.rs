@@ -31,6 +31,9 @@ struct Stored {
     partitions: i32,
     /// Oldest first.
     forms: Vec<Form>,
+    /// The first two topics before transforms that its change events had.
+    #[serde(default)]
+    origins: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,7 +80,7 @@ impl Keys {
                 let key = timeout(READ_TIMEOUT, last_key(worker, &topic.name)).await.map_err(late)??;
                 let forms = Vec::from_iter(key.and_then(|key| Form::of_bytes(&key)));
                 has_changed = !forms.is_empty();
-                Stored { topic_id, partitions, forms }
+                Stored { topic_id, partitions, forms, origins: Vec::new() }
             }
         };
         if wanted == Some(partitions) && stored.partitions != partitions {
@@ -117,6 +120,19 @@ impl Keys {
         };
         let placed = found.map(|(bytes, _)| bytes).or(own.clone());
         Ok((own, placed.map(|bytes| partition_of_key(&bytes, self.stored.partitions))))
+    }
+
+    /// Notes the topic that a change event had before transforms.
+    pub(super) fn add_origin(&mut self, origin: &str) {
+        if !self.is_shared() && self.stored.origins.iter().all(|known| known != origin) {
+            self.stored.origins.push(origin.to_owned());
+            self.has_changed = true;
+        }
+    }
+
+    /// Whether the topic has the rows of several tables.
+    pub(super) fn is_shared(&self) -> bool {
+        self.stored.origins.len() > 1
     }
 
     /// The row to write in the transaction of the last key, if it has changed.
@@ -257,6 +273,7 @@ mod tests {
         let stored = Stored {
             topic_id: String::new(),
             partitions: 1000,
+            origins: Vec::new(),
             forms: vec![Form::of_bytes(DEBEZIUM.as_bytes()).unwrap()],
         };
         let mut keys =

@@ -61,14 +61,17 @@ impl<'a> Output<'a> {
         for record in records {
             let topic = Arc::clone(&record.topic);
             let key = self.config.dead_letters().map(|_| record.key.value.clone());
-            let is_read = self.is_new
-                && record.value.value.field("op").and_then(Value::as_str) == Some("r")
-                && record.is_change();
+            let is_change = record.is_change();
+            let is_read =
+                self.is_new && record.value.value.field("op").and_then(Value::as_str) == Some("r") && is_change;
             let reason = match self.config.transforms.apply(record, None, &mut Budget::default()) {
                 Ok(None) => continue,
                 Ok(Some(record)) => {
                     if !self.topics.contains_key(&record.topic) {
                         self.open(&record.topic, is_read).await?;
+                    }
+                    if is_change {
+                        self.topics.get_mut(&record.topic).expect("the topic was opened").keys.add_origin(&topic);
                     }
                     self.send_one(transaction, record).await?.err()
                 }
@@ -137,7 +140,10 @@ impl<'a> Output<'a> {
                 // A sink waits for all partitions that it may have read from, so the count must be current.
                 let described = worker.client().admin().describe_topic(&name).await.map_err(cluster_error)?;
                 topic.partitions = described.partitions.len() as i32;
-                headers.push((header::PARTITIONS.to_owned(), Some(topic.partitions.to_string().into())));
+                // Without it no sink empties its table, which would also remove the rows of the other tables.
+                if !topic.keys.is_shared() {
+                    headers.push((header::PARTITIONS.to_owned(), Some(topic.partitions.to_string().into())));
+                }
                 Some(0..topic.partitions)
             }
             (Placement::Ordered, _) if key.is_none() => Some(0..1),

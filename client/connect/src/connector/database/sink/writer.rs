@@ -374,7 +374,7 @@ impl<D: Database> Writer<D> {
                     other.topic, other.connector
                 ));
             }
-            (None, _) => return reject("the other partitions do not say which rows preceded that"),
+            (None, _) => return reject("its topic has other tables too, or does not say which rows preceded that"),
             (Some(found), None) => found,
         };
         match self.positions.begin(&mut self.database, partition).await? > record.offset {
