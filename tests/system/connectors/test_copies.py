@@ -305,6 +305,18 @@ def test_a_truncation_removes_no_row_of_another_table_in_its_topic(source, targe
     until("both rows", lambda: target.sql("SELECT to_regclass('shard.rows')")[0][0] and len(target.sql("SELECT * FROM shard.rows")) == 2)
 
 
+def test_a_sink_that_begins_after_retention_warns(cluster, source, target, worker):
+    source.sql("CREATE SCHEMA late; CREATE TABLE late.rows (id int PRIMARY KEY); INSERT INTO late.rows SELECT generate_series(1, 9)")
+    capture(worker, source, "late", topic_creation_default_partitions=1)
+    admin = confluent_kafka.admin.AdminClient({"bootstrap.servers": cluster.bootstrap})
+    for deleted in admin.delete_records([confluent_kafka.TopicPartition("db.late.rows", 0, 5)]).values():
+        deleted.result()
+    copy(worker, target, "late")
+    until_warned(worker, "late-copy", "were deleted before the sink began")
+    request_snapshot(worker, "late")
+    until_same(source, target, "SELECT * FROM late.rows")
+
+
 def test_debeziums_configurations_run(cluster, source, target, worker):
     source.sql("""CREATE SCHEMA inventory; CREATE TABLE inventory.products (id serial PRIMARY KEY, name text, price numeric(8, 2));
         INSERT INTO inventory.products (name, price) VALUES ('scooter', 12.34), ('hammer', 1)""")

@@ -97,6 +97,8 @@ struct Running<'a, S> {
     stalls: BTreeMap<Key, Stall>,
     /// The partitions of which the other system has lost records.
     losses: BTreeSet<Key>,
+    /// The topics whose first records were deleted before the sink began.
+    late: BTreeSet<Str>,
 }
 
 /// Why a record cannot be stored.
@@ -155,6 +157,7 @@ impl<'a, S: Sink> Running<'a, S> {
             checked: (BTreeSet::new(), Instant::now()),
             stalls,
             losses,
+            late: BTreeSet::new(),
         })
     }
 
@@ -243,6 +246,7 @@ impl<'a, S: Sink> Running<'a, S> {
         for key in self.subscription.assignment() {
             let Some(start) = self.start_of(&key) else { continue };
             self.losses.extend((start.lost_for == Some(self.task.generation)).then(|| key.clone()));
+            self.late.extend((start.late_for == Some(self.task.generation)).then(|| key.0.clone()));
             // A write that was not committed may have removed what the receipt names.
             match self.subscription.lag() == Some(0) && self.batches.len() == 0 && !self.stalls.contains_key(&key) {
                 true => _ = self.review(&key, None).await?,
@@ -267,6 +271,17 @@ impl<'a, S: Sink> Running<'a, S> {
             starts::put(&self.task.worker, &self.task.id.connector, (&key.0, key.1), &new).await?;
         }
         Ok(true)
+    }
+
+    /// Whether a new copy of a table cannot get the first records of this partition.
+    async fn is_late(&mut self, (topic, index): &Key) -> Result<bool> {
+        if self.config.settings.optional("insert.mode") != Some("upsert")
+            || matches!(self.subscription.assigned_at(topic, *index), Ok(Some(_)))
+        {
+            return Ok(false);
+        }
+        let offsets = self.task.worker.client().admin().offsets(topic).await.map_err(cluster_error)?;
+        Ok(offsets.get(index).is_some_and(|offsets| offsets.start > 0))
     }
 
     fn start_of(&self, (topic, index): &Key) -> Option<starts::Start> {
@@ -301,7 +316,8 @@ impl<'a, S: Sink> Running<'a, S> {
         self.check_topics()?;
         if self.start_of(key).is_none() {
             let start = ((&*key.0, key.1), self.topic_ids.get(&key.0).cloned(), raws[0].offset);
-            starts::begin(&self.task.worker, &self.task.id.connector, start).await?;
+            let late_for = self.is_late(key).await?.then_some(self.task.generation);
+            starts::begin(&self.task.worker, &self.task.id.connector, start, late_for).await?;
         }
         let partition = self.partition(key);
         self.task.uses_topic(&partition.topic);
@@ -591,7 +607,13 @@ impl<'a, S: Sink> Running<'a, S> {
                  it, stop the connector and delete its offsets. A restart of the connector ends this warning"
             )
         });
-        let warnings = [self.topics.1.clone(), messages(false), losses.collect()].concat();
+        let late = self.late.iter().map(|topic| {
+            format!(
+                "the first records of {topic} were deleted before the sink began, so its table may lack rows: set \
+                 snapshot.request of its source to a new value. A restart of the connector ends this warning"
+            )
+        });
+        let warnings = [self.topics.1.clone(), messages(false), losses.chain(late).collect()].concat();
         self.task.set_health(&self.config.settings, Health { failures: messages(true), warnings, ..Health::default() });
     }
 }

@@ -19,6 +19,8 @@ pub(super) struct Start {
     pub(super) receipt: String,
     /// The tasks for which the other system was found to have lost records.
     pub(super) lost_for: Option<Generation>,
+    /// The tasks that began a copy after the partition's first records were deleted.
+    pub(super) late_for: Option<Generation>,
 }
 
 /// The start in a partition of this topic, as far as the worker has read.
@@ -32,6 +34,7 @@ pub(super) async fn begin(
     worker: &Worker,
     connector: &str,
     ((topic, index), topic_id, offset): ((&str, i32), Option<String>, i64),
+    late_for: Option<Generation>,
 ) -> Result<()> {
     worker.0.offsets.catch_up().await?;
     if get(worker, connector, (topic, index), topic_id.as_deref()).is_some() {
@@ -49,7 +52,7 @@ pub(super) async fn begin(
         .offsets
         .write(vec![row(
             format!("{prefix}{index}"),
-            &Start { topic_id, generation, offset: Some(offset), receipt: String::new(), lost_for: None },
+            &Start { topic_id, generation, offset: Some(offset), receipt: String::new(), lost_for: None, late_for },
         )])
         .await
 }
