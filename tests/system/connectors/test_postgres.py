@@ -191,6 +191,8 @@ def test_mistakes_are_named_before_anything_starts(cluster, database, worker):
     assert_refused(worker, sink | {"foreign.keys": "ignore"}, "GRANT SET ON PARAMETER")
     assert_refused(worker, source | {"tables": "public.foreign_"}, "grant SELECT")
     assert_refused(worker, source | {"tables": "public.derived"}, "generated column id")
+    database.sql("CREATE TABLE rooted (id int PRIMARY KEY) PARTITION BY LIST (id); CREATE PUBLICATION leaves FOR TABLE rooted")
+    assert_refused(worker, source | {"tables": "public.rooted", "publication.name": "leaves"}, "SET (publish_via_partition_root)")
     assert_refused(worker, source | {"column.mask.list": "public.fine.typo"}, "no captured column")
     capture(worker, database, "fine")
     assert_refused(worker, source | {"slot.name": "kauri_fine"}, "the connector fine uses the replication slot")

@@ -192,7 +192,7 @@ impl Tables {
         let gone = Vec::from_iter(self.states.keys().filter(|name| !texts.contains(name)).cloned());
         for name in gone {
             self.states.entry(name.clone()).and_modify(|state| state.snapshot = None);
-            self.notice(&name, "was dropped or renamed");
+            self.notice(&name, "was dropped or renamed (if it is gone for good, leave it out of `tables`, or name it in table.exclude.list)");
         }
     }
 

@@ -56,6 +56,8 @@ impl Connection {
         selected.retain(|(_, name, is_partition)| tables.options.selects(name, *is_partition));
         let facts = self.query(FACTS, &[&Vec::from_iter(selected.iter().map(|(oid, ..)| *oid))]).await?;
         let (mut published, may_add) = self.publication(publication, &selected, prepares).await?;
+        let sql = "SELECT FROM pg_publication WHERE pubname = $1 AND NOT pubviaroot";
+        let lacks_roots = !self.query(sql, &[&publication]).await?.is_empty();
         let (mut found, mut captured, quoted) = (Vec::new(), Vec::new(), quoted(publication, '"'));
         for (oid, name, _) in selected {
             let Some(row) = facts.iter().find(|row| row.get::<_, u32>("oid") == oid) else { continue };
@@ -82,6 +84,8 @@ impl Connection {
                 Some(format!(
                     "has the generated column {column} in its primary key, and the log lacks that: give it another key"
                 ))
+            } else if lacks_roots && row.get("is_partitioned") {
+                Some(format!("is partitioned: run `ALTER PUBLICATION {quoted} SET (publish_via_partition_root)`"))
             } else if !(is_published || may_add && row.get("is_own")) {
                 Some(format!(
                     "is not published. Have its owner run `{add}`, after `CREATE PUBLICATION {quoted} WITH (publish_via_partition_root)` if there is none"
