@@ -317,6 +317,17 @@ def test_a_sink_that_begins_after_retention_warns(cluster, source, target, worke
     until_same(source, target, "SELECT * FROM late.rows")
 
 
+def test_a_source_shows_its_progress_and_its_lag(source, worker):
+    source.sql("CREATE SCHEMA shown; CREATE TABLE shown.first (id serial PRIMARY KEY); CREATE TABLE shown.second (id int PRIMARY KEY)")
+    capture(worker, source, "shown", tables="shown.first")
+    with source.connect() as connection:
+        until("a lag", lambda: connection.execute("INSERT INTO shown.first DEFAULT VALUES") and metric(worker, "lag_milliseconds", "shown") > 0)
+        until("no lag", lambda: metric(worker, "lag_milliseconds", "shown") == 0)
+        connection.execute("BEGIN; INSERT INTO shown.second VALUES (1)")
+        assert worker.rest("PATCH", "/connectors/shown/config", {"tables": "shown.*"})[0] == 200
+        until("the progress", lambda: "shown.second has sent 0 rows, and waits for open transactions" in str(worker.tasks("shown")))
+
+
 def test_debeziums_configurations_run(cluster, source, target, worker):
     source.sql("""CREATE SCHEMA inventory; CREATE TABLE inventory.products (id serial PRIMARY KEY, name text, price numeric(8, 2));
         INSERT INTO inventory.products (name, price) VALUES ('scooter', 12.34), ('hammer', 1)""")
