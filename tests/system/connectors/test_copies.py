@@ -84,6 +84,7 @@ def test_tables_are_created_extended_and_verified(source, target, worker):
 MIGRATIONS = {
     "scaled": "ALTER TABLE {0} ALTER v TYPE bigint USING v * 100",
     "rekeyed": "ALTER TABLE {0} ALTER id TYPE text USING lower(id)",
+    "swapped": "ALTER TABLE {0} DROP id, ADD id text DEFAULT 'Bob' PRIMARY KEY",
     "fraction": "ALTER TABLE {0} ALTER v TYPE numeric(9, 2); UPDATE {0} SET v = 0.25",
     "code": "ALTER TABLE {0} ALTER v TYPE text; UPDATE {0} SET v = '007'",
     "reused": "ALTER TABLE {0} DROP v; ALTER TABLE {0} ADD v int",

@@ -458,6 +458,7 @@ impl MySqlLog {
                 _ if !is_alone => tables.stop(&name, "was used by a session with binlog_format=STATEMENT"),
                 Effect::Truncates => tables.truncated(&name, &transaction.origin(0), |view| transaction.is_in(view)),
                 Effect::Fills => tables.migrated(&name, false),
+                Effect::Rekeys => tables.migrated(&name, true),
                 Effect::Replaces(why) => tables.notice(&name, why),
                 Effect::Mentions => {}
             }

@@ -9,6 +9,8 @@ pub(super) enum Effect {
     Truncates,
     /// It gives all rows a new or another value.
     Fills,
+    /// It gives the table another primary key, which may have the name and the type of the earlier one.
+    Rekeys,
     /// It may add or remove rows. The text completes "the table x".
     Replaces(&'static str),
     /// It has the table's name, and is none of the others.
@@ -97,10 +99,12 @@ impl<'a> Statement<'a> {
             && (["DROP", "TRUNCATE", "EXCHANGE"].iter().any(|verb| has(&[verb, "PARTITION"])) || has(&["IMPORT"]))
         {
             Effect::Replaces("has lost or exchanged a partition or its tablespace")
+        } else if is_altered && named == 2 && has(&["PRIMARY", "KEY"]) {
+            Effect::Rekeys
         } else if is_altered
             && named == 2
             && (has(&["ADD"]) && has_value
-                || [&["MODIFY"][..], &["CHANGE"], &["RENAME", "COLUMN"], &["PRIMARY"]].into_iter().any(has))
+                || [&["MODIFY"][..], &["CHANGE"], &["RENAME", "COLUMN"]].into_iter().any(has))
         {
             Effect::Fills
         } else {
@@ -149,6 +153,7 @@ mod tests {
             ("ALTER TABLE orders ADD state char(3) DEFAULT 'new' NULL", Some(Effect::Fills)),
             ("ALTER TABLE orders ADD rate float DEFAULT .5", Some(Effect::Fills)),
             ("DROP DATABASE IF EXISTS `shop`", Some(Effect::Replaces("was dropped with its database"))),
+            ("ALTER TABLE orders DROP id, ADD id serial PRIMARY KEY", Some(Effect::Rekeys)),
             ("DROP SCHEMA orders", None),
             ("ALTER TABLE orders RENAME COLUMN a TO b", Some(Effect::Fills)),
             ("ALTER TABLE items ADD n int NOT NULL REFERENCES orders (id)", Some(Effect::Mentions)),

@@ -218,6 +218,8 @@ fn compare(tables: &mut Tables, name: &str, row: &tokio_postgres::Row, publicati
 
     let (mut has_other_values, mut has_other_keys, mut has_wider_key) = (has_lost_label, false, false);
     for (at, &column) in columns.iter().enumerate().filter(|(_, column)| **column != 0) {
+        // It may have taken the name and the type of the earlier key.
+        has_other_keys |= column & KEY > old_columns.get(at).map_or(0, |old| old & KEY);
         let Some(&old) = old_columns.get(at) else {
             has_other_values |=
                 filled[at] || is_rewritten || state.former.contains(&(column >> 2)) || state.former.contains(&0);
