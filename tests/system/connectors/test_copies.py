@@ -247,6 +247,10 @@ def test_no_name_or_type_of_a_column_changes_its_values(source, target, worker):
     source.sql("""ALTER TABLE odd.audit ALTER day TYPE date USING day::date, ALTER rates TYPE numeric(5, 3)[];
         UPDATE odd.audit SET rates = '{0.125}'; DELETE FROM odd.audit WHERE id = 2""")
     until_same(source, target, "SELECT id, op, source, after, day::text, rates FROM odd.audit")
+    source.sql("ALTER TABLE odd.audit RENAME id TO number")
+    until_failed(worker, "odd-copy", "give the table the record's key")
+    target.sql("ALTER TABLE odd.audit RENAME id TO number")
+    until_same(source, target, "SELECT number, after FROM odd.audit")
 
 
 def test_migrations_between_two_surveys_are_noticed(source, target, worker):

@@ -393,13 +393,14 @@ impl Target {
                 }
             },
         };
-        let mut cells = after.map(|row| self.cells::<D>(row)).transpose()?.unwrap_or_default();
         let key = match before.filter(|_| self.key.is_empty() && operation != Operation::Insert) {
             Some(before) => self.cells::<D>(before)?,
             None => {
                 self.key.iter().map(|&at| self.key_cell::<D>(at, record, after.or(before))).collect::<Result<_, _>>()?
             }
         };
+        // After the key: if a renamed column of it were added, the user could not rename it in the copy.
+        let mut cells = after.map(|row| self.cells::<D>(row)).transpose()?.unwrap_or_default();
         let count = cells.len();
         cells.retain(|(_, it)| it.as_bytes() != UNAVAILABLE.as_bytes() || record.header(header::LITERAL).is_some());
         if key.is_empty() && (cells.is_empty() || operation != Operation::Insert) {
