@@ -122,6 +122,7 @@ def test_every_kind_of_transaction_is_read_once(cluster, database, worker):
         (["XA START 'y'", insert(10), "XA END 'y'", "XA PREPARE 'y'", "XA ROLLBACK 'y'"], "an XA transaction"),
         (["SET binlog_row_image = MINIMAL", "UPDATE kinds SET day = '2020-01-01'"], "binlog_row_image"),
         (["SET binlog_format = STATEMENT", "UPDATE kinds SET day = NULL"], "binlog_format=STATEMENT"),
+        (["SET sql_mode = ALLOW_INVALID_DATES", "UPDATE kinds SET day = '2021-02-31'", "UPDATE kinds SET day = NULL"], "malformed value of day"),
     ]:
         script(database, *statements)
         until_failed(worker, "kinds", words)

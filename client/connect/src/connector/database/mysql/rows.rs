@@ -81,13 +81,11 @@ impl Rows for MySqlRows {
                 (_, value) => value.as_sql(false),
             };
             let key = shape.key.iter().map(literal).collect();
-            let values = shape
-                .kinds
-                .iter()
-                .zip(row)
-                .map(|((kind, is_nullable), value)| Some(kind.or_epoch(kind.value(value)?, *is_nullable)));
-            let values =
-                values.collect::<Option<_>>().ok_or_else(|| Error::fatal("a value does not fit its column's type"))?;
+            let values = shape.kinds.iter().zip(&shape.fields).zip(row).map(|(((kind, is_nullable), field), value)| {
+                let misfit = || Error::fatal(format!("a value of {} does not fit its type: correct it", field.name));
+                Ok(kind.or_epoch(kind.value(value).ok_or_else(misfit)?, *is_nullable))
+            });
+            let values = values.collect::<Result<_>>()?;
             Ok(Row { values, key })
         };
         Ok(within(STATEMENT_TIMEOUT, "MySQL", found).await?.map(row).boxed())

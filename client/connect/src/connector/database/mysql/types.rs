@@ -164,6 +164,8 @@ impl Kind {
                 let days = calendar::days(year.into(), month.into(), day.into());
                 let micros = days * DAY_MICROS + clock(hours, minutes, seconds, micros);
                 match self {
+                    // ALLOW_INVALID_DATES stores a 31st of February.
+                    _ if day > 28 && calendar::date(days).2 < 28 => return None,
                     Self::Date => Value::Integer(days),
                     Self::DateTime(digits) => temporal::in_unit(micros, *digits),
                     Self::Timestamp(digits) => temporal::zoned_timestamp(micros, *digits),
