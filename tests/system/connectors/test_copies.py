@@ -333,6 +333,21 @@ def test_a_source_shows_its_progress_and_its_lag(source, worker):
         until("the progress", lambda: "shown.second has sent 0 rows, and waits for open transactions" in str(worker.tasks("shown")))
 
 
+@pytest.mark.full
+def test_a_time_or_a_boolean_is_not_stored_as_a_number(source, target, worker):
+    source.sql("CREATE SCHEMA unit; CREATE TABLE unit.rows (id int PRIMARY KEY, at bigint, flag int); INSERT INTO unit.rows VALUES (1, 0, 1)")
+    capture(worker, source, "unit")
+    copy(worker, target, "unit")
+    until_same(source, target, "SELECT * FROM unit.rows")
+    for name, change in ("at", "timestamp USING to_timestamp(at)"), ("flag", "boolean USING flag > 0"):
+        source.sql(f"ALTER TABLE unit.rows ALTER {name} TYPE {change}")
+        assert f"the column {name} has numbers only in the copy" in worker.verify("unit", "unit-copy", wait=1)[1]["unit.rows"]["differences"]
+        until_failed(worker, "unit-copy", f"the field {name} is no number")
+        target.sql(f"ALTER TABLE unit.rows ALTER {name} TYPE {change}")
+        source.sql("UPDATE unit.rows SET id = id + 1")
+        until_same(source, target, "SELECT * FROM unit.rows")
+
+
 def test_debeziums_configurations_run(cluster, source, target, worker):
     source.sql("""CREATE SCHEMA inventory; CREATE TABLE inventory.products (id serial PRIMARY KEY, name text, price numeric(8, 2));
         INSERT INTO inventory.products (name, price) VALUES ('scooter', 12.34), ('hammer', 1)""")

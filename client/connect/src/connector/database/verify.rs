@@ -324,6 +324,13 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
                 continue;
             };
             let column = ColumnType::of(&copy_shape.fields[at].schema);
+            if matches!(
+                column,
+                ColumnType::SmallInt | ColumnType::Integer | ColumnType::BigInt | ColumnType::Decimal(..)
+            ) && ColumnType::of(&field.schema).needs_own_type(C::QUOTE == '`')
+            {
+                report.differences.push(format!("the column {} has numbers only in the copy", field.name));
+            }
             ours.push((index, field.clone(), column.clone()));
             theirs.push((at, copy_shape.fields[at].clone(), column));
         }

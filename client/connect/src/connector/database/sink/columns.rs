@@ -120,6 +120,13 @@ impl ColumnType {
         }
     }
 
+    /// Whether a column of numbers would get only the encoding of such a value. MySQL has no better type for
+    /// booleans and intervals.
+    pub(in crate::connector::database) fn needs_own_type(&self, is_mysql: bool) -> bool {
+        matches!(self, Self::Date | Self::Time | Self::Timestamp)
+            || !is_mysql && matches!(self, Self::Boolean | Self::Interval)
+    }
+
     /// The kind of a column that is read with this type.
     pub(in crate::connector::database) fn kind(&self) -> ColumnKind {
         match self {

@@ -8,9 +8,9 @@ use std::{
     ops::Range,
 };
 
-use super::{Column, ColumnType, Database, Described, Failure, Parameter};
+use super::{Column, ColumnKind, ColumnType, Database, Described, Failure, Limit, Parameter};
 use crate::{
-    Error, Record, Result, Schema, Settings, Value,
+    Error, Record, Result, Schema, Settings, Type, Value,
     connector::database::quoted,
     data::{UNAVAILABLE, header},
 };
@@ -483,7 +483,25 @@ impl Target {
     ) -> Result<Parameter, Misfit> {
         let column @ Column { name, limit, .. } = &self.columns[at];
         let parameter = Parameter::new(value, schema, &column.kind).map_err(|why| format!("the field {name} {why}"))?;
-        let Some(wider) = limit.exceeded_by(&parameter, schema, is_exact || self.rules.owns_types) else {
+        let is_exact = is_exact || self.rules.owns_types;
+        let schema = match (schema.map(|schema| &schema.kind), &column.kind) {
+            (Some(Type::Array(items)), ColumnKind::Array(_)) => Some(&**items),
+            _ => schema,
+        };
+        // Only the user knows what the numbers in the column mean, so this has no cure.
+        if is_exact
+            && matches!(limit, Limit::Bits(_) | Limit::Digits(_))
+            && !value.is_null()
+            && let Some(wanted) = schema.map(ColumnType::of).filter(|it| it.needs_own_type(D::QUOTE == '`'))
+        {
+            let wanted = D::type_name(&wanted, column.is_key);
+            return Err(format!(
+                "the field {name} is no number: convert its column to {wanted}, or keep numbers with the transforms \
+                 ExtractNewRecordState and Cast"
+            )
+            .into());
+        }
+        let Some(wider) = limit.exceeded_by(&parameter, schema, is_exact) else {
             return Ok(parameter);
         };
         let cure = D::retype(column, &D::type_name(&wider, column.is_key))
