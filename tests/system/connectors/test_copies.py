@@ -348,6 +348,22 @@ def test_a_time_or_a_boolean_is_not_stored_as_a_number(source, target, worker):
         until_same(source, target, "SELECT * FROM unit.rows")
 
 
+@pytest.mark.full
+def test_arrays_and_domains_round_nothing(source, target, worker):
+    source.sql("CREATE SCHEMA fine; CREATE TABLE fine.rows (id int PRIMARY KEY, rates numeric[], price numeric, boxes box[])")
+    target.sql("""CREATE SCHEMA fine; CREATE DOMAIN tenths AS numeric(3, 1);
+        CREATE TABLE fine.rows (id int PRIMARY KEY, rates numeric(3, 1)[], price tenths, boxes box[])""")
+    source.sql("INSERT INTO fine.rows VALUES (1, '{0.5,NULL}', 0.5, '{(1,1),(0,0);(3,3),(2,2)}')")
+    capture(worker, source, "fine", array_handling_mode="array")
+    copy(worker, target, "fine")
+    until_same(source, target, "SELECT * FROM fine.rows")
+    source.sql("UPDATE fine.rows SET rates = '{0.5,0.25}', price = 0.25")
+    for name, kind in ("rates", "numeric[]"), ("price", "numeric"):
+        until_failed(worker, "fine-copy", f"the field {name} would be rounded")
+        target.sql(f"ALTER TABLE fine.rows ALTER {name} TYPE {kind}")
+    until_same(source, target, "SELECT * FROM fine.rows")
+
+
 def test_debeziums_configurations_run(cluster, source, target, worker):
     source.sql("""CREATE SCHEMA inventory; CREATE TABLE inventory.products (id serial PRIMARY KEY, name text, price numeric(8, 2));
         INSERT INTO inventory.products (name, price) VALUES ('scooter', 12.34), ('hammer', 1)""")

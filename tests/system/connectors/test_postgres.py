@@ -187,6 +187,7 @@ def test_mistakes_are_named_before_anything_starts(cluster, database, worker):
     assert_refused(worker, source | {"tables": "public.keyless"}, "REPLICA IDENTITY FULL")
     assert_refused(worker, source | {"tables": "public.订单,public.客户"}, "would share a topic")
     assert_refused(worker, sink | {"table": "absent"}, "no table absent")
+    assert_refused(worker, sink | {"table": "é" * 32, "auto.create": "true"}, "63 bytes")
     assert_refused(worker, sink | {"table": "foreign_"}, "cannot write")
     assert_refused(worker, sink | {"foreign.keys": "ignore"}, "GRANT SET ON PARAMETER")
     assert_refused(worker, source | {"tables": "public.foreign_"}, "grant SELECT")

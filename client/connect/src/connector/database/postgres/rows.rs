@@ -51,8 +51,7 @@ impl PostgresRows {
             if let Some(kind) = Kind::built_in(oid, modifier, self.forms) {
                 break kind;
             }
-            let sql =
-                "SELECT typtype::text, typbasetype, typtypmod, typcategory = 'A', typelem FROM pg_type WHERE oid = $1";
+            let sql = "SELECT typtype::text, typbasetype, typtypmod, typcategory = 'A' AND typdelim = ',', typelem FROM pg_type WHERE oid = $1";
             match self.sql.query(sql, &[&oid]).await?.pop() {
                 Some(row) if row.get::<_, &str>(0) == "d" => (oid, modifier) = (row.get(1), row.get(2)),
                 Some(row) if row.get::<_, &str>(0) == "e" => break Kind::ENUM,

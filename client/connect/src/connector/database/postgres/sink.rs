@@ -10,7 +10,7 @@ use tokio_postgres::{
 
 use super::Connection;
 use crate::{
-    Result,
+    Error, Result,
     connector::database::{
         Server, quoted,
         sink::{
@@ -107,7 +107,7 @@ impl Database for PostgresDatabase {
             ColumnType::Interval => "interval",
             ColumnType::Timestamp => "timestamp",
             ColumnType::ZonedTimestamp => "timestamptz",
-            // Items have no `Limit`, so a scale would round them once the source's has grown.
+            // An array keeps its type, so a scale would reject items once the source's has grown.
             ColumnType::Array(items) if matches!(**items, ColumnType::Decimal(..)) => "numeric[]",
             ColumnType::Array(items) => return Self::type_name(items, is_key) + "[]",
         };
@@ -115,16 +115,20 @@ impl Database for PostgresDatabase {
     }
 
     fn retype(column: &Column, type_name: &str) -> Option<String> {
-        Some(format!("ALTER COLUMN {} TYPE {type_name}", quoted(&column.name, '"')))
+        column.is_plain.then(|| format!("ALTER COLUMN {} TYPE {type_name}", quoted(&column.name, '"')))
     }
 
     async fn describe(&mut self, table: &str) -> Result<Described> {
+        if table.splitn(2, '.').any(|part| part.len() > 63) {
+            let advice = "choose a shorter name here, or with RegexRouter";
+            return Err(Error::setting("table", format!("PostgreSQL would cut {table} to 63 bytes: {advice}")));
+        }
         // A prepared statement keeps the types that its parameters had.
         self.statements.clear();
         // It follows domains to their base types, and arrays to their items.
         let sql = "WITH RECURSIVE base (number, id, modifier, is_array) AS (
                        SELECT attnum, atttypid, atttypmod, false FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped
-                       UNION ALL SELECT number, CASE WHEN typtype = 'd' THEN typbasetype ELSE typelem END, typtypmod, is_array OR typtype <> 'd'
+                       UNION ALL SELECT number, CASE WHEN typtype = 'd' THEN typbasetype ELSE typelem END, greatest(typtypmod, modifier), is_array OR typtype <> 'd'
                        FROM base JOIN pg_type t ON t.oid = id WHERE typtype = 'd' OR typcategory = 'A' AND typelem <> 0)
                    SELECT attname, id, modifier, is_array, attgenerated <> '', format_type(atttypid, atttypmod), id = atttypid,
                           EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p' AND attnum = ANY (conkey)) AS is_key,
@@ -147,9 +151,9 @@ impl Database for PostgresDatabase {
                 [(is_key || is_exact).then(|| [format!("{name} = "), String::new()]), (!is_exact).then_some(as_text)];
             Column {
                 name: row.get(0),
-                limit: if row.get(6) { limit } else { Limit::None },
+                limit,
                 is_generated: row.get(4),
-                is_plain: false,
+                is_plain: row.get(6),
                 equals: equals.into_iter().flatten().collect(),
                 kind,
                 is_key,

@@ -46,7 +46,10 @@ impl Kind {
     /// `None` for a type that a user or an extension has defined.
     pub(super) fn built_in(oid: u32, modifier: i32, forms: Forms) -> Option<Self> {
         let (digits, kind) = (u8::try_from(modifier).unwrap_or(6), Pg::from_oid(oid)?);
-        if let (tokio_postgres::types::Kind::Array(item), true) = (kind.kind(), forms.has_arrays) {
+        // An array whose items are not separated by commas stays text.
+        if let (tokio_postgres::types::Kind::Array(item), true) =
+            (kind.kind(), forms.has_arrays && kind != Pg::BOX_ARRAY)
+        {
             return Self::built_in(item.oid(), modifier, forms).map(|item| Self::Array(item.into()));
         }
         Some(match kind {

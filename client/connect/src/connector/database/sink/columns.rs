@@ -18,8 +18,7 @@ pub(in crate::connector::database) struct Column {
     pub(in crate::connector::database) is_generated: bool,
     /// Its `=` ignores case, accents or trailing spaces.
     pub(in crate::connector::database) folds: bool,
-    /// It has no default, no `NOT NULL` but that of a key, and nothing else beside its type.
-    #[cfg_attr(not(feature = "mysql"), expect(dead_code))]
+    /// Another type would lose nothing of it: in MySQL no default or `NOT NULL`, and in PostgreSQL no domain or array.
     pub(in crate::connector::database) is_plain: bool,
     /// The conditions that it has exactly a given value, each as the text before and after that value's placeholder.
     pub(in crate::connector::database) equals: Vec<[String; 2]>,

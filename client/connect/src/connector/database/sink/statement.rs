@@ -501,7 +501,17 @@ impl Target {
             )
             .into());
         }
-        let Some(wider) = limit.exceeded_by(&parameter, schema, is_exact) else {
+        let wider = match (&column.kind, &parameter) {
+            // Numbers and times have none of these characters. The database refuses a text that is too long.
+            (ColumnKind::Array(_), Parameter::Text(text)) => text
+                .split(['{', '}', ',', '"'])
+                .skip(1)
+                .map(str::trim)
+                .filter(|item| !matches!((*item, limit), ("" | "NULL", _) | (_, Limit::None | Limit::Length(_))))
+                .find_map(|item| limit.exceeded_by(&Parameter::Text(item.to_owned()), schema, is_exact)),
+            _ => limit.exceeded_by(&parameter, schema, is_exact),
+        };
+        let Some(wider) = wider else {
             return Ok(parameter);
         };
         let cure = D::retype(column, &D::type_name(&wider, column.is_key))
