@@ -5,6 +5,7 @@ import datetime
 import decimal
 import json
 import random
+import re
 import subprocess
 import uuid
 
@@ -193,6 +194,11 @@ def until_failed(worker, name, words):
         return any(task["state"] == "FAILED" and words in task["trace"] for task in worker.tasks(name))
 
     until(f"{name} fails with '{words}'", has_failed)
+
+
+def advised_delete(worker, name):
+    """The statement that a sink's failure advises."""
+    return until("the advice", lambda: re.search("`(DELETE .*?)`", "".join(task.get("trace", "") for task in worker.tasks(name))))[1]
 
 
 def stop(worker, name):

@@ -10,7 +10,7 @@ import pytest
 
 from harness import PASSWORD, until
 from harness.servers import Postgres
-from tables import PLAIN, Orders, request_snapshot, stop, until_failed, until_same, until_warned
+from tables import PLAIN, Orders, advised_delete, request_snapshot, stop, until_failed, until_same, until_warned
 from workers import Topics, Worker, documented, guide, messages, metric
 
 
@@ -362,6 +362,25 @@ def test_arrays_and_domains_round_nothing(source, target, worker):
         until_failed(worker, "fine-copy", f"the field {name} would be rounded")
         target.sql(f"ALTER TABLE fine.rows ALTER {name} TYPE {kind}")
     until_same(source, target, "SELECT * FROM fine.rows")
+
+
+@pytest.mark.full
+def test_a_copy_that_something_else_empties_stops(source, target, worker):
+    source.sql("CREATE SCHEMA wiped; CREATE TABLE wiped.rows (id int PRIMARY KEY)")
+    capture(worker, source, "wiped")
+    copy(worker, target, "wiped")
+    fill = "INSERT INTO wiped.rows SELECT generate_series(1, 30)"
+    for statement in fill, "DELETE FROM wiped.rows", fill, "TRUNCATE wiped.rows", fill.replace("1, 30", "41, 70"):
+        source.sql(statement)
+        until_same(source, target, "SELECT * FROM wiped.rows")
+        target.sql("VACUUM FULL wiped.rows")
+    assert "wiped.rows was emptied" not in worker.log()
+    for wipe, change in ("TRUNCATE {0}", "SELECT"), ("DROP TABLE {0}; CREATE TABLE {0} (id int PRIMARY KEY)", "INSERT INTO {0} VALUES (31)"):
+        target.sql(wipe.format("wiped.rows"))
+        source.sql(change.format("wiped.rows"))
+        target.sql(advised_delete(worker, "wiped-copy"))
+        until_same(source, target, "SELECT * FROM wiped.rows")
+        until("the sink runs", lambda: all(task["state"] == "RUNNING" for task in worker.tasks("wiped-copy")))
 
 
 def test_debeziums_configurations_run(cluster, source, target, worker):

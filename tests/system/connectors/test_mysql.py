@@ -9,7 +9,7 @@ import pytest
 from harness import PASSWORD, until
 from harness.clusters import Kauri
 from harness.servers import MySql
-from tables import PLAIN, Orders, assert_refused, certificate, duration, follow_through_kills, request_snapshot, restart_without_offsets, stop, summary, until_copied, until_failed, until_warned
+from tables import PLAIN, Orders, advised_delete, assert_refused, certificate, duration, follow_through_kills, request_snapshot, restart_without_offsets, stop, summary, until_copied, until_failed, until_warned
 from workers import Topics, Worker, documented, guide
 
 pytestmark = pytest.mark.full
@@ -198,6 +198,16 @@ def test_a_loaded_dump_is_reported(cluster, database, worker):
     until_failed(worker, "loaded", "changes are missing")
     request_snapshot(worker, "loaded")
     until_copied(database, "loaded", "loaded_copy")
+
+
+def test_a_copy_that_something_else_empties_stops(cluster, database, worker):
+    script(database, "CREATE TABLE wiped (id int PRIMARY KEY)", "CREATE TABLE wiped_copy LIKE wiped", "INSERT INTO wiped VALUES (1)")
+    capture(worker, database, "wiped")
+    copy(worker, database, "wiped")
+    until_copied(database, "wiped", "wiped_copy")
+    script(database, "TRUNCATE wiped_copy", "INSERT INTO wiped VALUES (2)")
+    database.sql(advised_delete(worker, "wiped-copy"))
+    until_copied(database, "wiped", "wiped_copy")
 
 
 def test_the_guides_user_can_capture(cluster, database, worker):

@@ -196,6 +196,11 @@ pub trait Sink: Sized + Send + 'static {
         async { Ok(true) }
     }
 
+    /// What an operator should know while the sink goes on. The worker asks every second.
+    fn health(&self) -> Health {
+        Health::default()
+    }
+
     /// Removes the positions that the other system keeps for this stopped connector, when its offsets are deleted.
     ///
     /// # Errors

@@ -614,7 +614,10 @@ impl<'a, S: Sink> Running<'a, S> {
             )
         });
         let warnings = [self.topics.1.clone(), messages(false), losses.chain(late).collect()].concat();
-        self.task.set_health(&self.config.settings, Health { failures: messages(true), warnings, ..Health::default() });
+        let mut health = self.sink.as_ref().map(S::health).unwrap_or_default();
+        health.failures.extend(messages(true));
+        health.warnings.extend(warnings);
+        self.task.set_health(&self.config.settings, health);
     }
 }
 

@@ -17,7 +17,7 @@ pub(super) use self::{
     writer::table_of,
 };
 use super::{PASSWORD, SSL_MODE, STATEMENT_TIMEOUT, Server, TLS_CA, within};
-use crate::{Class, Error, Partition, Record, Result, Setting, Settings, Sink, Written};
+use crate::{Class, Error, Health, Partition, Record, Result, Setting, Settings, Sink, Written};
 
 /// How many prepared statements a connection keeps.
 pub(super) const STATEMENTS_MAX: usize = 64;
@@ -202,6 +202,15 @@ impl Sink for SqlSink {
 
     async fn advance(&mut self, partition: &Partition, offset: i64) -> Result<()> {
         with_writer!(self, writer => within(STATEMENT_TIMEOUT, "the database", writer.advance(partition, offset)).await)
+    }
+
+    fn health(&self) -> Health {
+        match &self.0 {
+            #[cfg(feature = "postgres")]
+            Backend::Postgres(writer) => writer.health(),
+            #[cfg(feature = "mysql")]
+            Backend::MySql(writer) => writer.health(),
+        }
     }
 
     async fn reset(settings: &Settings) -> Result<()> {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{ColumnKind, Database, Failure, Parameter};
+use super::{ColumnKind, Database, Failure, Parameter, statement::quoted_table};
 use crate::{Error, Partition, Result};
 
 /// In the user's default schema.
@@ -14,6 +14,8 @@ const COLUMNS: &str = "connector varchar(255), topic varchar(255), partition_ind
                        table_name varchar(255) NOT NULL DEFAULT '', routed_topic varchar(255) NOT NULL DEFAULT '', \
                        truncation bigint NOT NULL DEFAULT 0, PRIMARY KEY (connector, topic, partition_index)";
 const OF_PARTITION: &str = "WHERE connector = ? AND topic = ? AND partition_index = ?";
+/// A table's own row has no connector. Its `next_offset` is 1 if the sinks have left rows in the table.
+const MARK: &str = "connector = '' AND topic = ? AND partition_index = 0";
 
 pub(super) struct Positions {
     connector: String,
@@ -48,6 +50,10 @@ fn sql<D: Database>(text: &str) -> String {
 /// The columns have 255 characters.
 fn text(text: &str) -> Parameter {
     Parameter::Text(format!("{text:.255}"))
+}
+
+fn any_row<D: Database>(table: &str) -> String {
+    format!("EXISTS (SELECT 1 FROM {})", quoted_table(table, D::QUOTE))
 }
 
 fn number(text: &str) -> i64 {
@@ -132,23 +138,42 @@ impl Positions {
         database.run(D::COMMIT).await
     }
 
-    /// The table that has got the partition's records for this topic after transforms.
+    /// The table that has got the partition's last records, and their topic after transforms.
     pub(super) async fn written_table<D: Database>(
         &self,
         database: &mut D,
         partition: &Partition,
-        topic: &str,
-    ) -> Result<Option<String>, Failure> {
+    ) -> Result<Option<(String, String)>, Failure> {
         let select = sql::<D>(&format!(
-            "SELECT table_name FROM {POSITIONS} {OF_PARTITION} AND routed_topic = ? AND next_offset > 0"
+            "SELECT table_name, routed_topic FROM {POSITIONS} {OF_PARTITION} AND table_name <> '' AND next_offset > 0"
         ));
-        Ok(database.query(&select, [self.key(partition), vec![text(topic)]].concat()).await?.concat().pop())
+        Ok(database.query(&select, self.key(partition)).await?.first().map(|row| (row[0].clone(), row[1].clone())))
+    }
+
+    /// Whether a table that this connector has written still has rows. `None` if it need not have any.
+    pub(super) async fn has_rows<D: Database>(&self, database: &mut D, table: &str) -> Result<Option<bool>, Failure> {
+        // One statement sees the mark and the rows at the same moment.
+        let select = format!("SELECT CASE WHEN {} THEN '1' ELSE '0' END ", any_row::<D>(table))
+            + &sql::<D>(&format!(
+                "FROM {POSITIONS} WHERE {MARK} AND next_offset = 1 AND EXISTS \
+                 (SELECT 1 FROM {POSITIONS} WHERE connector = ? AND table_name = ? AND next_offset > 0)"
+            ));
+        let rows = database.query(&select, vec![text(table), text(&self.connector), text(table)]).await?;
+        Ok(rows.first().map(|row| row[0] == "1"))
+    }
+
+    /// Notes whether this transaction leaves rows in the table. The lock lets it see the deletes of other tasks.
+    pub(super) async fn mark<D: Database>(database: &mut D, table: &str) -> Result<(), Failure> {
+        database.lock_position(vec![text(""), text(table), Parameter::Integer(0)]).await?;
+        let found = database.query(&format!("SELECT '' WHERE {}", any_row::<D>(table)), Vec::new()).await?;
+        let update = sql::<D>(&format!("UPDATE {POSITIONS} SET next_offset = ?, table_name = topic WHERE {MARK}"));
+        database.execute(&update, vec![Parameter::Integer(found.len() as i64), text(table)]).await.map(drop)
     }
 
     /// Those of all connectors.
     pub(super) async fn claims<D: Database>(database: &mut D, table: &str) -> Result<Vec<Claim>, Failure> {
         let select = sql::<D>(&format!(
-            "SELECT connector, topic, routed_topic, concat(next_offset) FROM {POSITIONS} WHERE table_name = ?"
+            "SELECT connector, topic, routed_topic, concat(next_offset) FROM {POSITIONS} WHERE table_name = ? AND connector <> ''"
         ));
         let claim = |row: Vec<String>| Claim {
             connector: row[0].clone(),

@@ -16,7 +16,7 @@ use super::{
     statement::{Misfit, Rules, Target, quoted_table},
 };
 use crate::{
-    Error, Partition, Record, Result, Settings, Written,
+    Error, Health, Partition, Record, Result, Settings, Written,
     connector::database::{STATEMENT_TIMEOUT, quoted, within},
     data::header,
 };
@@ -33,6 +33,8 @@ pub(super) struct Writer<D> {
     targets: BTreeMap<String, Target>,
     /// The topic after transforms for which each partition has claimed its table.
     claimed: BTreeMap<Partition, Arc<str>>,
+    /// The tables that something else has emptied or dropped.
+    emptied: BTreeSet<String>,
 }
 
 /// Why a transaction has written nothing: because of a record in this range.
@@ -67,6 +69,7 @@ impl<D: Database> Writer<D> {
             positions,
             targets: BTreeMap::new(),
             claimed: BTreeMap::new(),
+            emptied: BTreeSet::new(),
         })
     }
 
@@ -133,8 +136,43 @@ impl<D: Database> Writer<D> {
             Err(error) if !error.is_retriable() && Positions::creation(&mut self.database).await?.is_some() => {
                 Err(Error::retriable(error))
             }
-            position => position,
+            Err(error) => Err(error),
+            Ok(position) => self.find_emptied(partition).await.map(|()| position),
         }
+    }
+
+    /// Whether only records may remove all rows of its tables.
+    fn owns_rows(&self) -> bool {
+        self.rules.is_upsert
+            && self.settings.boolean("delete.enabled")
+            && self.settings.text("foreign.keys") != "cascade"
+    }
+
+    /// Looks at the partition's table, which may get no record for a long time, and at those that were empty.
+    async fn find_emptied(&mut self, partition: &Partition) -> Result<()> {
+        if !self.owns_rows() {
+            return Ok(());
+        }
+        let mut tables = std::mem::take(&mut self.emptied);
+        tables.extend(self.positions.written_table(&mut self.database, partition).await?.map(|(table, _)| table));
+        for table in tables {
+            let is_emptied = match self.positions.has_rows(&mut self.database, &table).await.map_err(Error::from) {
+                Ok(has_rows) => has_rows == Some(false),
+                Err(error) if error.is_retriable() => return Err(error),
+                // A write reports any other cause, and stops only its own partition.
+                Err(_) => {
+                    let claims = Positions::claims(&mut self.database, &table).await?;
+                    claims.iter().any(|claim| claim.has_written && self.positions.is_own(claim))
+                        && matches!(self.describe(&table).await, Ok(None))
+                }
+            };
+            self.emptied.extend(is_emptied.then_some(table));
+        }
+        Ok(())
+    }
+
+    pub(super) fn health(&self) -> Health {
+        Health { failures: self.emptied.iter().map(|table| gone(table)).collect(), ..Health::default() }
     }
 
     pub(super) async fn advance(&mut self, partition: &Partition, offset: i64) -> Result<(), Failure> {
@@ -160,11 +198,7 @@ impl<D: Database> Writer<D> {
         if let Some(target) = self.describe(table).await? {
             return Ok(Ok(Some(target)));
         } else if claims.iter().any(|claim| claim.has_written && self.positions.is_own(claim)) {
-            let advice =
-                format!("to fill it again, run `DELETE FROM {POSITIONS} WHERE table_name = {}`", quoted(table, '\''));
-            return Err(Error::fatal(format!(
-                "the table {table} is gone with the rows that were written to it; {advice}"
-            )));
+            return Err(Error::fatal(gone(table)));
         } else if !self.settings.boolean("auto.create") {
             return Err(missing(table));
         }
@@ -188,8 +222,9 @@ impl<D: Database> Writer<D> {
 
     /// Of two topics that get one table by default, the first keeps it. Two that claim it at once both give way.
     async fn claim(&mut self, partition: &Partition, table: &str, topic: &Arc<str>) -> Result<()> {
-        let earlier = self.positions.written_table(&mut self.database, partition, topic).await?;
-        if let Some(earlier) = earlier.filter(|earlier| earlier != table && self.rules.is_upsert) {
+        let earlier = self.positions.written_table(&mut self.database, partition).await?;
+        let earlier = earlier.filter(|(_, routed)| *routed == **topic);
+        if let Some((earlier, _)) = earlier.filter(|(earlier, _)| earlier != table && self.rules.is_upsert) {
             let [connector, old, new] = [self.settings.name(), &earlier, table].map(|name| quoted(name, '\''));
             let rows = format!("WHERE connector = {connector} AND table_name = {old}");
             return Err(Error::setting(
@@ -260,7 +295,7 @@ impl<D: Database> Writer<D> {
     ) -> Result<Written> {
         let (mut records, mut is_current, mut overwritten, mut altered) = (all, false, None, BTreeMap::new());
         loop {
-            let attempt = self.attempt(target, partition, records, overwritten.as_ref());
+            let attempt = self.attempt((table, target), partition, records, overwritten.as_ref());
             let Refusal { range, misfit, is_conflict } =
                 match within(STATEMENT_TIMEOUT, "a transaction", attempt).await? {
                     Ok(written) => return Ok(written),
@@ -307,7 +342,7 @@ impl<D: Database> Writer<D> {
 
     async fn attempt(
         &mut self,
-        target: &Target,
+        (table, target): (&str, &Target),
         partition: &Partition,
         records: &[Record],
         overwritten: Option<&BTreeSet<i64>>,
@@ -317,6 +352,12 @@ impl<D: Database> Writer<D> {
             self.database.run(D::ROLLBACK).await?;
             return Ok(Ok(Written::until(stored)));
         }
+        // The query also keeps `TRUNCATE` and `DROP` out until the commit.
+        let mut needs_mark = self.owns_rows()
+            && match self.positions.has_rows(&mut self.database, table).await? {
+                Some(false) => return Err(Error::fatal(gone(table))),
+                has_rows => has_rows.is_none(),
+            };
         let (mut range, mut cure) = (0..0, None);
         let written = Written::through(&records[records.len() - 1]);
         let result = async {
@@ -331,8 +372,12 @@ impl<D: Database> Writer<D> {
                 {
                     return Err(Failure::Reference(CASCADES.to_owned()));
                 }
+                needs_mark |= statement.sql.starts_with("DELETE");
                 let matched = self.database.execute(&statement.sql, statement.parameters).await?;
                 statement.expects.filter(|(rows, _)| matched < *rows).map_or(Ok(()), |(_, failure)| Err(failure))?;
+            }
+            if needs_mark {
+                Positions::mark(&mut self.database, table).await?;
             }
             // A deferred constraint can be broken by any record.
             range = 0..records.len();
@@ -402,6 +447,7 @@ impl<D: Database> Writer<D> {
                             return Err(Failure::Reference(CASCADES.to_owned()));
                         }
                         self.database.run(&sql).await?;
+                        Positions::mark(&mut self.database, table).await?;
                     }
                     self.positions.pass(&mut self.database, partition, truncation).await?;
                 }
@@ -423,6 +469,15 @@ impl<D: Database> Writer<D> {
         self.database.run(D::ROLLBACK).await?;
         Ok(written)
     }
+}
+
+fn gone(table: &str) -> String {
+    format!(
+        "the table {table} was emptied, or is gone with the rows that were written to it; to fill it again, run \
+         `DELETE FROM {POSITIONS} WHERE table_name = {}`. If it had rows that the sink did not read from its present \
+         topic, also set snapshot.request of its source to a new value",
+        quoted(table, '\'')
+    )
 }
 
 fn missing(table: &str) -> Error {
