@@ -123,7 +123,8 @@ impl Checked {
 
         let settings = Settings::resolve(&declared, "", config, access).map_err(|found| errors.extend(found));
         let transforms = Transforms::new(config, plugin.direction).map_err(|found| errors.extend(found));
-        let (Ok(settings), Ok(transforms)) = (settings, transforms) else { return Err(errors) };
+        let (Ok(mut settings), Ok(transforms)) = (settings, transforms) else { return Err(errors) };
+        settings.splits_topics = transforms.splits_topics();
 
         let mut refuse_if =
             |is_wrong: bool, name, reason| errors.extend(is_wrong.then(|| Error::setting(name, reason)));

@@ -133,6 +133,9 @@ pub struct Settings {
     /// What references have resolved to.
     secrets: Vec<String>,
     access: Access,
+    /// The transforms may give the records of one topic different topics.
+    #[cfg_attr(not(any(feature = "postgres", feature = "mysql")), allow(dead_code))]
+    pub(crate) splits_topics: bool,
 }
 
 impl Settings {

@@ -50,6 +50,10 @@ def copy(worker, target, schema, **changes):
     worker.create(f"{schema}-copy", documented("copy", url=target.url, **settings))
 
 
+def routed(regex, replacement):
+    return {"transforms": "to", "transforms_to_type": "RegexRouter", "transforms_to_regex": regex, "transforms_to_replacement": replacement}
+
+
 def test_tables_are_created_extended_and_verified(source, target, worker):
     source.sql("CREATE SCHEMA typed; CREATE DOMAIN moment AS timestamp; CREATE DOMAIN deadline AS moment")
     orders = Orders(source, "typed.orders")
@@ -381,6 +385,23 @@ def test_a_copy_that_something_else_empties_stops(source, target, worker):
         target.sql(advised_delete(worker, "wiped-copy"))
         until_same(source, target, "SELECT * FROM wiped.rows")
         until("the sink runs", lambda: all(task["state"] == "RUNNING" for task in worker.tasks("wiped-copy")))
+
+
+@pytest.mark.full
+def test_a_sink_begins_no_second_table_for_a_topic(source, target, worker):
+    source.sql('CREATE SCHEMA twice; CREATE TABLE twice."Rows" (id int PRIMARY KEY); INSERT INTO twice."Rows" VALUES (1)')
+    target.sql("CREATE SCHEMA twice; CREATE TABLE twice.Rows (id int PRIMARY KEY)")
+    capture(worker, source, "twice", topic_creation_default_partitions=1)
+    copy(worker, target, "twice")
+    until_failed(worker, "twice-copy", "but there is twice.rows")
+    target.sql('ALTER TABLE twice.rows RENAME TO "Rows"')
+    until_same(source, target, 'SELECT * FROM twice."Rows"')
+    stop(worker, "twice-copy")
+    copy(worker, target, "twice", **routed("(.*)Rows", "$1other"))
+    worker.rest("PUT", "/connectors/twice-copy/resume")
+    source.sql('INSERT INTO twice."Rows" VALUES (2)')
+    target.sql(advised_delete(worker, "twice-copy"))
+    until("both rows", lambda: len(target.sql("SELECT * FROM twice.other")) == 2)
 
 
 def test_debeziums_configurations_run(cluster, source, target, worker):

@@ -293,6 +293,15 @@ impl Transforms {
         Ok(Some(record))
     }
 
+    /// Whether records of one topic may get different topics.
+    pub(crate) fn splits_topics(&self) -> bool {
+        self.0.iter().any(|step| match step.transform {
+            Transform::Route(_) => !matches!(step.condition, None | Some((Predicate::Topic(_), _))),
+            Transform::RouteByTime(..) | Transform::Outbox(_) => true,
+            _ => false,
+        })
+    }
+
     /// The new name of a table's topic. It fails if the transforms would make a copy differ from its table.
     #[cfg(any(feature = "postgres", feature = "mysql"))]
     pub(crate) fn route(&self, topic: &str) -> Result<Arc<str>> {

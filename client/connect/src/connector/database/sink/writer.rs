@@ -202,6 +202,16 @@ impl<D: Database> Writer<D> {
         } else if !self.settings.boolean("auto.create") {
             return Err(missing(table));
         }
+        // Java's sinks may leave names unquoted, which PostgreSQL turns into lower case.
+        let folded = table.to_ascii_lowercase();
+        if folded != table
+            && !self.database.describe(&folded).await?.columns.is_empty()
+            && Positions::claims(&mut self.database, &folded).await?.is_empty()
+            && self.describe(table).await?.is_none()
+        {
+            let advice = format!("if that is the copy, name it here or rename it; otherwise create {table} yourself");
+            return Err(Error::setting("table", format!("there is no table {table}, but there is {folded}: {advice}")));
+        }
         let sql = match self.rules.creation::<D>(table, record) {
             Ok(Some(sql)) => sql,
             other => return Ok(other.map(|_| None)),
@@ -223,7 +233,7 @@ impl<D: Database> Writer<D> {
     /// Of two topics that get one table by default, the first keeps it. Two that claim it at once both give way.
     async fn claim(&mut self, partition: &Partition, table: &str, topic: &Arc<str>) -> Result<()> {
         let earlier = self.positions.written_table(&mut self.database, partition).await?;
-        let earlier = earlier.filter(|(_, routed)| *routed == **topic);
+        let earlier = earlier.filter(|(_, routed)| *routed == **topic || !self.settings.splits_topics);
         if let Some((earlier, _)) = earlier.filter(|(earlier, _)| earlier != table && self.rules.is_upsert) {
             let [connector, old, new] = [self.settings.name(), &earlier, table].map(|name| quoted(name, '\''));
             let rows = format!("WHERE connector = {connector} AND table_name = {old}");
