@@ -4,6 +4,7 @@ import itertools
 import re
 import uuid
 
+import pymysql
 import pytest
 
 from harness import PASSWORD, until
@@ -208,6 +209,26 @@ def test_a_copy_that_something_else_empties_stops(cluster, database, worker):
     script(database, "TRUNCATE wiped_copy", "INSERT INTO wiped VALUES (2)")
     database.sql(advised_delete(worker, "wiped-copy"))
     until_copied(database, "wiped", "wiped_copy")
+
+
+def test_changes_without_logged_rows_are_reported_or_found(cluster, database, worker):
+    script(database, "CREATE TABLE behind (id int PRIMARY KEY)", "CREATE TABLE behind_copy LIKE behind", "CREATE TABLE front LIKE behind")
+    script(database, "CREATE VIEW shown AS SELECT * FROM behind", "CREATE TRIGGER pass AFTER INSERT ON front FOR EACH ROW INSERT INTO behind VALUES (NEW.id)")
+    database.sql("SET GLOBAL local_infile = ON")
+    capture(worker, database, "behind")
+    copy(worker, database, "behind")
+    (file := database.directory / "rows").write_text("3\n")
+    for statement in "INSERT INTO front VALUES (1)", "INSERT INTO shown VALUES (2)", f"LOAD DATA LOCAL INFILE '{file}' INTO TABLE behind":
+        with pymysql.connect(unix_socket=f"{database.directory}/socket", user="root", database="shop", autocommit=True, local_infile=True) as connection:
+            connection.query("SET binlog_format = STATEMENT")
+            connection.query(statement)
+        until("the report", lambda: "binlog_format=STATEMENT" in str(worker.tasks("behind")))
+        request_snapshot(worker, "behind")
+        until_copied(database, "behind", "behind_copy")
+        assert "STATEMENT" not in str(worker.tasks("behind"))
+
+    script(database, "SET sql_log_bin = 0", "INSERT INTO behind VALUES (4)")
+    assert worker.verify("behind", "behind-copy", wait=1)[1]["shop.behind"]["differences"] == ["the row id=4 is missing in the copy"]
 
 
 def test_the_guides_user_can_capture(cluster, database, worker):

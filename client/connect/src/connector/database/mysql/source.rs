@@ -374,6 +374,7 @@ impl MySqlLog {
             Some(EventData::GtidEvent(gtid)) => self.begin(&gtid)?,
             Some(EventData::XidEvent(_) | EventData::XaPrepareLogEvent(_)) => self.finish(),
             Some(EventData::QueryEvent(statement)) => self.statement(tables, &statement.query(), &statement.schema()),
+            Some(EventData::ExecuteLoadQueryEvent(load)) => self.statement(tables, &load.query(), &load.schema()),
             Some(EventData::TableMapEvent(map)) => self.map_table(tables, &map, event.data())?,
             Some(EventData::RowsEvent(rows)) => self.change(tables, &rows),
             Some(EventData::IncidentEvent(_)) => return Err(changes_lost("the server has logged an incident")),
@@ -465,6 +466,14 @@ impl MySqlLog {
         }
         if is_alone {
             self.finish();
+        } else if !transaction.is_repeated && statement.may_write_others() {
+            // The user sees no triggers, and the catalog may have changed since.
+            for name in Vec::from_iter(tables.captured().map(TableName::to_string)) {
+                tables.notice(
+                    &name,
+                    "may have been changed through a trigger or a view by a session with binlog_format=STATEMENT",
+                );
+            }
         }
     }
 

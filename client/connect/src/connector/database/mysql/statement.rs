@@ -112,6 +112,15 @@ impl<'a> Statement<'a> {
         })
     }
 
+    /// Whether it may change tables that it does not name, through a trigger, a view or a function. The server's own
+    /// tables, where hosted servers write their heartbeats, can have no triggers.
+    pub(super) fn may_write_others(&self) -> bool {
+        let is = |word: &str, all: &str| all.split(' ').any(|it| it.eq_ignore_ascii_case(word));
+        let table = self.words.iter().skip(1).find(|(_, word)| !is(word, "IGNORE INTO FROM"));
+        self.words.first().is_some_and(|(_, verb)| is(verb, "INSERT REPLACE UPDATE DELETE LOAD WITH SELECT DO"))
+            && table.is_some_and(|(schema, _)| schema.as_deref().unwrap_or(self.default_schema) != "mysql")
+    }
+
     /// The names, in lower case, that follow a verb of `ALTER TABLE`, such as those of the columns that it adds.
     pub(super) fn names_after(&self, verb: &'static str) -> impl Iterator<Item = String> {
         let words =
@@ -135,6 +144,13 @@ fn matches(words: &[(Option<String>, String)], phrase: &[&str]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_writes_outside_of_the_servers_schema_may_reach_other_tables() {
+        let all =
+            ["/* x */ update shown SET n = 1", "INSERT INTO mysql.rds_heartbeat2 VALUES (1)", "DROP TEMPORARY TABLE t"];
+        assert_eq!(all.map(|sql| Statement::new(sql, "shop").may_write_others()), [true, false, false]);
+    }
 
     #[test]
     fn statements_are_told_apart_by_their_words_and_their_table() {
