@@ -237,6 +237,8 @@ def test_the_guides_user_can_capture(cluster, database, worker):
     assert_refused(worker, documented("copy", url=database.url.replace("cdc@", "reader@"), table="absent"), "cannot create")
     worker.create("granted", documented("store", url=database.url.replace("cdc@", "reader@"), tables="shop.granted", **PLAIN))
     assert Topics(cluster, "store.shop.granted").take(1)[0][1]["after"] == {"n": 1}
+    database.sql("REVOKE LOCK TABLES ON shop.* FROM reader")
+    assert_refused(worker, documented("store", url=database.url.replace("cdc@", "reader@"), tables="shop.granted"), "grant LOCK TABLES")
 
 
 def test_mistakes_are_named_before_anything_starts(cluster, database, worker):

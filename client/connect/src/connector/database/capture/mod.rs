@@ -148,6 +148,7 @@ impl<L: Log> Source for Capture<L> {
         let (options, mut log) = (Options::new(settings)?, L::connect(settings).await?);
         Patterns::of(settings, "snapshot.request.tables")?;
         let mut tables = Tables::new(options, log.source_fields(), BTreeMap::new());
+        tables.skips_snapshots = settings.text("snapshot.mode") == "no_data";
         log.survey(&mut tables, false).await?;
         if let Some(failure) = tables.health().failures.first() {
             return Err(Error::setting("tables", failure));

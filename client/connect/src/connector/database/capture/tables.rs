@@ -88,7 +88,7 @@ pub(in crate::connector::database) struct Tables {
     /// The columns that the log lacks, as `schema.table.column`.
     pub(in crate::connector::database) unlogged: BTreeSet<String>,
     /// The first survey of a connector with `snapshot.mode=no_data` gives no snapshots.
-    pub(super) skips_snapshots: bool,
+    pub(in crate::connector::database) skips_snapshots: bool,
     findings: Health,
     /// The tables whose snapshots must begin again.
     pub(super) restarted: BTreeSet<String>,

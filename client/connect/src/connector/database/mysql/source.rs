@@ -213,7 +213,7 @@ impl Log for MySqlLog {
             } else if tables.captured().any(|known| *known == name) {
                 None
             } else {
-                self.obstacle(&name).await?
+                self.obstacle(&name, !tables.skips_snapshots).await?
             };
             let warning = cascading.iter().any(|(schema, table)| TableName::new(schema, table) == name).then(|| {
                 "has a cascading foreign key, and MySQL logs those changes only from 9.6 on, without innodb_native_foreign_keys; \
@@ -355,13 +355,27 @@ impl MySqlLog {
     }
 
     /// What keeps a table from being captured. It completes "the table x".
-    async fn obstacle(&mut self, name: &TableName) -> Result<Option<String>> {
+    async fn obstacle(&mut self, name: &TableName, needs_snapshot: bool) -> Result<Option<String>> {
         let (engine, columns) = describe(&mut self.rows.0, Some(&name.schema), &name.table).await?;
         if engine != "InnoDB" {
             return Ok(Some(format!("has no transactions: run `ALTER TABLE {name} ENGINE = InnoDB`")));
         }
         if let Err(error) = self.run(&format!("SELECT * FROM {} LIMIT 0", name.quoted('`'))).await {
             return if error.is_retriable() { Err(error) } else { Ok(Some(format!("may not be read: {error}"))) };
+        }
+        if needs_snapshot && columns.iter().all(|column| !column.is_key) {
+            // The server checks the privilege, which is one of the database, before it misses the table.
+            let absent = TableName::new(&name.schema, "kauri_connect_absent").quoted('`');
+            if self
+                .run(&format!("LOCK TABLES {absent} READ; UNLOCK TABLES"))
+                .await
+                .is_err_and(|error| error.to_string().contains("Access denied"))
+            {
+                return Ok(Some(format!(
+                    "has no key, so its snapshot locks it: grant LOCK TABLES on {}.*",
+                    name.schema
+                )));
+            }
         }
         Ok(columns.iter().find_map(|column| {
             Some(format!("has the column {}, which {}", column.name, Charset::named(column.charset.as_ref()?).err()?))
