@@ -404,6 +404,22 @@ def test_a_sink_begins_no_second_table_for_a_topic(source, target, worker):
     until("both rows", lambda: len(target.sql("SELECT * FROM twice.other")) == 2)
 
 
+@pytest.mark.full
+def test_a_newly_hidden_column_leaves_the_copy(source, target, worker):
+    source.sql("CREATE SCHEMA shy; CREATE TABLE shy.rows (id int PRIMARY KEY, card text, hash text); INSERT INTO shy.rows VALUES (1, 'a', 'b')")
+    capture(worker, source, "shy")
+    copy(worker, target, "shy")
+    until_same(source, target, "SELECT * FROM shy.rows")
+    capture(worker, source, "shy", column_mask_list="1:.*card", column_exclude_list=".*hash")
+    until("the mask", lambda: target.sql("SELECT card FROM shy.rows") == [("*",)])
+    until_warned(worker, "shy", "the column hash before it was excluded")
+    request_snapshot(worker, "shy", **{"snapshot.request.truncate": "false"})
+    until_warned(worker, "shy", "the column hash before it was excluded")
+    request_snapshot(worker, "shy")
+    until("the value is gone", lambda: target.sql("SELECT * FROM shy.rows") == [(1, "*", None)])
+    assert "notice" not in str(worker.rest("GET", "/connectors/shy/offsets"))
+
+
 def test_debeziums_configurations_run(cluster, source, target, worker):
     source.sql("""CREATE SCHEMA inventory; CREATE TABLE inventory.products (id serial PRIMARY KEY, name text, price numeric(8, 2));
         INSERT INTO inventory.products (name, price) VALUES ('scooter', 12.34), ('hammer', 1)""")

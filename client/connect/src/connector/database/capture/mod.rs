@@ -117,6 +117,8 @@ pub(super) struct Stored<P> {
     request: Option<String>,
     /// The last value of `topic.prefix`.
     prefix: Option<String>,
+    /// The last [`Options::column_lists`].
+    column_lists: Option<[Vec<String>; 3]>,
     tables: BTreeMap<String, State>,
     /// See [`Tables::left`].
     left: BTreeSet<String>,
@@ -168,7 +170,21 @@ impl<L: Log> Source for Capture<L> {
         let states = stored.as_ref().map(|stored| stored.tables.clone()).unwrap_or_default();
         let mut tables = Tables::new(options, log.source_fields(), states);
         tables.left.extend(stored.iter().flat_map(|stored| stored.left.clone()));
-        tables.reconfigured(stored.as_ref().and_then(|stored| stored.prefix.as_deref()));
+        let lists =
+            stored.as_ref().and_then(|it| it.column_lists.clone()).filter(|it| *it != tables.options.column_lists);
+        let earlier = lists.map(|lists| Options::with_columns(settings, lists)).transpose()?;
+        for (text, name) in tables.names.clone() {
+            if let Some(earlier) = &earlier {
+                match log.rows().shape(&name).await {
+                    Ok(shape) => tables.reconfigured(&name, &shape.fields, earlier),
+                    Err(error) if error.is_retriable() => return Err(error),
+                    Err(_) => tables.notice(&text, "could not be read when the lists of columns changed"),
+                }
+            }
+            if stored.as_ref().and_then(|it| it.prefix.as_ref()).is_some_and(|it| *it != tables.options.prefix) {
+                tables.notice(&text, "has its earlier rows under another topic.prefix");
+            }
+        }
         tables.skips_snapshots = stored.is_none() && settings.text("snapshot.mode") == "no_data";
         let request = settings.optional(REQUEST).map(str::to_owned);
         let requesting = stored.as_ref().filter(|stored| request.is_some() && stored.request != request);
@@ -178,7 +194,7 @@ impl<L: Log> Source for Capture<L> {
             for name in Vec::from_iter(
                 tables.states.keys().filter(|name| is_lost || requested.is_empty_or_matches(name)).cloned(),
             ) {
-                tables.start_again(&name, settings.boolean("snapshot.request.truncate"));
+                tables.start_again(&name, settings.boolean("snapshot.request.truncate"), is_lost);
             }
         }
         let position = stored.as_ref().map(|stored| stored.log.clone()).filter(|_| !is_lost);
@@ -280,6 +296,7 @@ impl<P: Clone + PartialEq> Output<P> {
             is_lost: false,
             request: self.request.clone(),
             prefix: Some(tables.options.prefix.clone()),
+            column_lists: Some(tables.options.column_lists.clone()),
             tables: tables.states.clone(),
             left: tables.left.clone(),
         };

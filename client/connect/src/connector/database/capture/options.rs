@@ -44,6 +44,8 @@ macro_rules! settings {
 }
 pub(in crate::connector::database) use settings;
 
+const COLUMN_LISTS: [&str; 3] = ["column.include.list", "column.exclude.list", "column.mask.list"];
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::connector::database) enum Decimals {
     String,
@@ -77,6 +79,8 @@ pub(in crate::connector::database) struct Options {
     columns: Patterns,
     excluded_columns: Patterns,
     masks: Vec<(usize, Patterns)>,
+    /// The values of [`COLUMN_LISTS`].
+    pub(super) column_lists: [Vec<String>; 3],
 }
 
 /// Names and regular expressions.
@@ -110,6 +114,15 @@ impl Patterns {
 
 impl Options {
     pub(in crate::connector::database) fn new(settings: &Settings) -> Result<Self> {
+        Self::with_columns(
+            settings,
+            COLUMN_LISTS.map(|name| settings.list(name).into_iter().map(str::to_owned).collect()),
+        )
+    }
+
+    /// With other values of [`COLUMN_LISTS`].
+    pub(super) fn with_columns(settings: &Settings, column_lists: [Vec<String>; 3]) -> Result<Self> {
+        let [included, excluded, masked] = column_lists.each_ref().map(|list| list.iter().map(String::as_str));
         let mask = |item: &str| {
             let sized = item.split_once(':').and_then(|(length, pattern)| Some((length.parse::<u16>().ok()?, pattern)));
             let (length, pattern) = sized.unwrap_or((8, item));
@@ -131,9 +144,10 @@ impl Options {
             excluded_tables: Patterns::of(settings, "table.exclude.list")?,
             schemas: Patterns::of(settings, "schema.include.list")?,
             excluded_schemas: Patterns::of(settings, "schema.exclude.list")?,
-            columns: Patterns::of(settings, "column.include.list")?,
-            excluded_columns: Patterns::of(settings, "column.exclude.list")?,
-            masks: settings.list("column.mask.list").into_iter().map(mask).collect::<Result<_>>()?,
+            columns: Patterns::new("column.include.list", included)?,
+            excluded_columns: Patterns::new("column.exclude.list", excluded)?,
+            masks: masked.map(mask).collect::<Result<_>>()?,
+            column_lists,
         })
     }
 

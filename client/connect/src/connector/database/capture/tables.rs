@@ -1,7 +1,7 @@
 //! The state of each captured table, and the records that the next read returns.
 //!
 //! Invariant: a table whose changes are known to be incomplete has stopped and sends nothing, and one whose changes may
-//! be has a notice. Both are stored with the position, and only a snapshot removes them.
+//! be has a notice. Both are stored with the position, and only a snapshot with a truncation leaves neither.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -46,9 +46,6 @@ pub(in crate::connector::database) struct State {
     /// Its last columns, if the options hide any.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     columns: Vec<String>,
-    /// The columns that were masked or left out of its records.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    hidden: BTreeSet<String>,
     /// The [`name_hash`] of each column that it has lost, and whose values a copy may still have. 0 is any name.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(in crate::connector::database) former: BTreeSet<u32>,
@@ -132,17 +129,16 @@ impl Tables {
         }
     }
 
-    /// Notices what the topics lack because the options have changed. `prefix` is the earlier one.
-    pub(super) fn reconfigured(&mut self, prefix: Option<&str>) {
-        for (text, name) in self.names.clone() {
-            let hidden = &mut self.states.get_mut(&text).expect("a table with a name has a state").hidden;
-            let count = hidden.len();
-            hidden.retain(|column| self.options.exposure(&name, column) != Exposure::Plain);
-            if hidden.len() < count {
-                self.migrated(&text, false);
-            }
-            if prefix.is_some_and(|prefix| prefix != self.options.prefix) {
-                self.notice(&text, "has its earlier rows under another topic.prefix");
+    /// Notices the columns of which the topic has something else than it gets now.
+    pub(super) fn reconfigured(&mut self, name: &TableName, fields: &[Field], earlier: &Options) {
+        for Field { name: column, .. } in fields {
+            match (earlier.exposure(name, column), self.options.exposure(name, column)) {
+                (old, new) if old == new => {}
+                // No record overwrites a column that it lacks.
+                (_, Exposure::Excluded) => {
+                    self.notice(&name.to_string(), format!("may have sent the column {column} before it was excluded"))
+                }
+                _ => self.migrated(&name.to_string(), false),
             }
         }
     }
@@ -221,11 +217,8 @@ impl Tables {
             }
             state.columns = now;
         }
-        let hidden = columns.0.iter().filter(|field| self.options.exposure(name, &field.name) != Exposure::Plain);
-        let hidden = Vec::from_iter(hidden.map(|field| field.name.to_string()));
         if let Some(state) = self.state(&name.to_string()) {
             state.key.get_or_insert(key_hash(columns));
-            state.hidden.extend(hidden);
         }
         Table::new(&self.options, &self.source, name, columns)
     }
@@ -360,11 +353,16 @@ impl Tables {
         self.restarted.insert(name.to_owned());
     }
 
-    /// An operator wants a snapshot, so the table goes on whatever it has missed.
-    pub(super) fn start_again(&mut self, name: &str, truncates: bool) {
-        self.states
-            .entry(name.to_owned())
-            .and_modify(|it| (it.seen, it.stopped, it.notice, it.catalog) = Default::default());
+    /// An operator wants a snapshot, so the table goes on whatever it has missed. Without a truncation, copies keep the
+    /// rows whose deletes it has missed.
+    pub(super) fn start_again(&mut self, name: &str, truncates: bool, is_lost: bool) {
+        let Some(state) = self.states.get_mut(name) else { return };
+        state.seen = None;
+        if state.stopped.take().is_some() || is_lost || truncates {
+            state.catalog.clear();
+            state.notice =
+                (!truncates).then(|| "has missed changes, and was read again without a truncation".to_owned());
+        }
         self.request(name, truncates);
     }
 
