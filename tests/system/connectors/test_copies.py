@@ -420,6 +420,38 @@ def test_a_newly_hidden_column_leaves_the_copy(source, target, worker):
     assert "notice" not in str(worker.rest("GET", "/connectors/shy/offsets"))
 
 
+@pytest.mark.full
+def test_what_comes_and_goes_while_the_source_is_down_is_noticed(source, worker):
+    unlogged = "TRUNCATE {0}", "ALTER TABLE {0} SET UNLOGGED", "INSERT INTO {0} VALUES (1)", "ALTER TABLE {0} SET LOGGED"
+    plain, long, parted = ")", ", note text)", ") PARTITION BY LIST (id)"
+    filled = "CREATE TABLE {0}_1 PARTITION OF {0} DEFAULT; INSERT INTO {0} VALUES (1)"
+    cases = {
+        "fine_cut": (plain, ["TRUNCATE {0}", "GRANT SELECT ON {0} TO public"], None),
+        "fine_packed": (long, ["VACUUM FULL {0}"], None),
+        "fine_grown": (parted, [filled], None),
+        "short": (plain, unlogged, "was rewritten"),
+        "long": (long, [";".join(unlogged)], "was rewritten"),
+        "moved": (plain, ["ALTER TABLE {0} SET SCHEMA public; INSERT INTO moved VALUES (1); ALTER TABLE moved SET SCHEMA away"], "was outside"),
+        "dropped": (parted, [filled, "DROP TABLE {0}_1"], "has a partition"),
+        "loaded": (parted, [filled.replace("TABLE", "UNLOGGED TABLE"), "ALTER TABLE {0}_1 SET LOGGED"], "has a partition"),
+        "back": (f"{parted}; {filled}", ["ALTER TABLE {0} DETACH PARTITION {0}_1; DELETE FROM {0}_1", "VACUUM {0}_1", "ALTER TABLE {0} ATTACH PARTITION {0}_1 DEFAULT"], "has a partition"),
+    }
+    source.sql("CREATE SCHEMA away")
+    source.sql("CREATE PUBLICATION kauri_away FOR TABLES IN SCHEMA away WITH (publish_via_partition_root)", user="postgres")
+    for name, (rest, _, _) in cases.items():
+        source.sql(("CREATE TABLE {0} (id int PRIMARY KEY" + rest).format(f"away.{name}"))
+    capture(worker, source, "away")
+    stop(worker, "away")
+    for name, (_, statements, _) in cases.items():
+        for statement in statements:
+            source.sql(statement.format(f"away.{name}"))
+    worker.rest("PUT", "/connectors/away/resume")
+    for name, (_, _, words) in cases.items():
+        if words:
+            until_warned(worker, "away", f"away.{name} {words}")
+    assert "table away.fine" not in str(worker.tasks("away"))
+
+
 def test_debeziums_configurations_run(cluster, source, target, worker):
     source.sql("""CREATE SCHEMA inventory; CREATE TABLE inventory.products (id serial PRIMARY KEY, name text, price numeric(8, 2));
         INSERT INTO inventory.products (name, price) VALUES ('scooter', 12.34), ('hammer', 1)""")

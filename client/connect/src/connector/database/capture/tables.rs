@@ -54,6 +54,15 @@ pub(in crate::connector::database) struct State {
     /// Numbers by which PostgreSQL's source notices changes that the log lacks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(in crate::connector::database) catalog: Vec<Vec<u32>>,
+    /// The partitions that PostgreSQL's stream has had rows of since the last survey.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(in crate::connector::database) partitions: BTreeSet<u32>,
+    /// The transaction that has given it another file, and the place before which the log must explain that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(in crate::connector::database) rewrite: Option<(u32, u64)>,
+    /// The last transaction of PostgreSQL's stream that has truncated it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(in crate::connector::database) truncated_by: Option<u32>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -336,6 +345,7 @@ impl Tables {
     }
 
     pub(super) fn send_truncation(&mut self, name: &str, origin: &Origin) {
+        self.state(name).into_iter().for_each(|state| state.partitions.clear());
         let table =
             Table::new(&self.options, &self.source, &self.names[name], (&[], &[])).expect("it has no key to hide");
         self.last_truncation = (self.last_truncation + 1).max(now() * 1000);
@@ -359,7 +369,7 @@ impl Tables {
         let Some(state) = self.states.get_mut(name) else { return };
         state.seen = None;
         if state.stopped.take().is_some() || is_lost || truncates {
-            state.catalog.clear();
+            (state.catalog, state.rewrite) = Default::default();
             state.notice =
                 (!truncates).then(|| "has missed changes, and was read again without a truncation".to_owned());
         }

@@ -13,7 +13,7 @@ use crate::{
     },
 };
 
-/// One row for each table of the OIDs in `$1`.
+/// One row for each table of the OIDs in `$1`. `$2` is the publication.
 ///
 /// A partition was attached if another transaction has created it, or if one command has written its link and its columns.
 const FACTS: &str = "
@@ -43,6 +43,15 @@ const FACTS: &str = "
         ARRAY(SELECT EXISTS (SELECT FROM part p JOIN pg_attribute b ON b.attrelid = p.oid WHERE root = c.oid AND b.attname = a.attname AND b.atthasmissing)
               FROM attribute a WHERE attrelid = c.oid ORDER BY attnum) AS filled,
         ARRAY(SELECT p.relfilenode FROM part p WHERE root = c.oid AND p.relkind = 'r' ORDER BY 1) AS files,
+        ARRAY(SELECT p.oid FROM part p WHERE root = c.oid AND p.relkind = 'r' ORDER BY p.relfilenode) AS leaves,
+        ARRAY(SELECT coalesce(i.xmin::text::oid, 0) FROM part p LEFT JOIN pg_inherits i ON inhrelid = p.oid AND p.oid <> c.oid
+              WHERE root = c.oid AND p.relkind = 'r' ORDER BY p.relfilenode) AS links,
+        reltoastrelid AS toast,
+        (SELECT r.xmin::text::oid FROM pg_class r WHERE r.oid = ANY (c.oid || ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = c.oid))
+         ORDER BY age(r.xmin) DESC LIMIT 1) AS rewriter,
+        ARRAY(SELECT unnest(ARRAY[n.oid, d.xmin::text::oid]) FROM pg_publication_namespace n JOIN pg_publication p ON p.oid = pnpubid
+              JOIN pg_depend d ON (classid, objid, refclassid) = ('pg_class'::regclass, c.oid, 'pg_namespace'::regclass)
+              WHERE pubname = $2 AND pnnspid = c.relnamespace) AS schema,
         ARRAY(SELECT p.oid FROM part p JOIN pg_inherits i ON inhrelid = p.oid JOIN pg_type t ON t.oid = p.reltype
               WHERE root = c.oid AND (NOT i.xmin = t.xmin OR EXISTS (
                   SELECT FROM pg_attribute a WHERE attrelid = p.oid AND a.xmin = i.xmin AND a.cmin = i.cmin)) ORDER BY 1) AS attached,
@@ -54,7 +63,7 @@ impl Connection {
     pub(super) async fn survey(&self, publication: &str, tables: &mut Tables, prepares: bool) -> Result<()> {
         let mut selected = self.tables().await?;
         selected.retain(|(_, name, is_partition)| tables.options.selects(name, *is_partition));
-        let facts = self.query(FACTS, &[&Vec::from_iter(selected.iter().map(|(oid, ..)| *oid))]).await?;
+        let facts = self.query(FACTS, &[&Vec::from_iter(selected.iter().map(|(oid, ..)| *oid)), &publication]).await?;
         let (mut published, may_add) = self.publication(publication, &selected, prepares).await?;
         let sql = "SELECT FROM pg_publication WHERE pubname = $1 AND NOT pubviaroot";
         let lacks_roots = !self.query(sql, &[&publication]).await?.is_empty();
@@ -206,11 +215,29 @@ fn compare(tables: &mut Tables, name: &str, row: &tokio_postgres::Row, publicati
         row.get("files"),
         row.get("attached"),
         publication,
+        row.get("links"),
+        vec![row.get("toast")],
+        row.get("schema"),
     ];
     let Some(state) = tables.state(name) else { return };
     let old = std::mem::replace(&mut state.catalog, new.to_vec());
-    let [_, columns, versions, labels, files, attached, publication] = &new;
-    let [_, old_columns, old_versions, old_labels, old_files, old_attached, old_publication] = &old[..] else { return };
+    let [_, columns, versions, labels, files, attached, publication, links, toast, schema] = &new;
+    let (streamed, leaves): (_, Vec<u32>) = (std::mem::take(&mut state.partitions), row.get("leaves"));
+    let [
+        _,
+        old_columns,
+        old_versions,
+        old_labels,
+        old_files,
+        old_attached,
+        old_publication,
+        old_links,
+        old_toast,
+        old_schema,
+    ] = &old[..]
+    else {
+        return;
+    };
     let is_rewritten = old_files.iter().any(|file| !files.contains(file));
     let is_gone = |at: &usize| old_columns.get(*at).map_or(columns[*at] == 0, |old| old >> 2 != columns[*at] >> 2);
     state.former.extend((0..columns.len()).filter(is_gone).map(|at| old_columns.get(at).map_or(0, |old| old >> 2)));
@@ -234,10 +261,27 @@ fn compare(tables: &mut Tables, name: &str, row: &tokio_postgres::Row, publicati
             (true, true, true) => has_wider_key = true,
         }
     }
+    // A table that a publication names cannot become unlogged. `VACUUM FULL` and `TRUNCATE` keep a TOAST table.
+    let (is_named, is_partitioned) = (publication[1] != 0, row.get::<_, bool>("is_partitioned"));
+    if is_rewritten
+        && (toast != old_toast || *toast == [0])
+        && !(is_named || is_partitioned || has_other_keys || has_other_values || has_wider_key)
+    {
+        // Only a later truncation mends what has replaced the TOAST table.
+        state.rewrite = Some((row.get::<_, u32>("rewriter").wrapping_add(u32::from(toast != old_toast)), 0));
+    }
+    // The first file of a table has the table's OID.
+    let is_intact = |oid: &u32| {
+        leaves.iter().zip(files).any(|(leaf, file)| leaf == oid && (file == oid || old_files.contains(file)))
+    };
+    let empty: Vec<u32> = row.get("empty");
+    let earlier_links = BTreeMap::from_iter(old_files.iter().zip(old_links));
+    let has_lost_partition = is_rewritten
+        || !streamed.iter().chain(leaves.iter().filter(|oid| !empty.contains(oid))).all(is_intact)
+        || files.iter().zip(links).any(|(file, link)| earlier_links.get(file).is_some_and(|old| *old != link));
     if has_other_keys || has_other_values {
         tables.migrated(name, has_other_keys);
     }
-    let empty: Vec<u32> = row.get("empty");
     let is_attached = attached.iter().any(|oid| !old_attached.contains(oid) && !empty.contains(oid));
     // A change of the columns rewrites all partitions.
     let is_migrated =
@@ -245,7 +289,7 @@ fn compare(tables: &mut Tables, name: &str, row: &tokio_postgres::Row, publicati
     for (has_happened, what) in [
         (has_lost_label && row.get("has_enum_key"), "has an enum in its key, and a value of an enum was renamed"),
         (
-            row.get("is_partitioned") && is_rewritten && !is_migrated,
+            is_partitioned && has_lost_partition && !is_migrated,
             "has a partition that was dropped, detached, truncated or rewritten",
         ),
         (
@@ -254,6 +298,7 @@ fn compare(tables: &mut Tables, name: &str, row: &tokio_postgres::Row, publicati
         ),
         (is_attached, "has a partition that was attached with its rows"),
         (publication != old_publication, "is in a publication that was altered"),
+        (schema != old_schema && !is_named, "was outside of its published schema"),
     ] {
         if has_happened {
             tables.notice(name, what);

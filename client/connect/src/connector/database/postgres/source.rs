@@ -70,6 +70,8 @@ pub(crate) struct PostgresLog {
     unseen: Vec<u32>,
     /// By OID. A layout is made at the first row that is captured.
     relations: BTreeMap<u32, (Relation, String, Option<Layout>)>,
+    /// The last relation that was described since a row. The server describes a partition after its root.
+    described: Option<u32>,
     silence_max: Duration,
     heard: Instant,
     asked: Instant,
@@ -137,6 +139,7 @@ impl Log for PostgresLog {
             silence_max: Duration::from_millis(about.get::<_, i32>(3).max(3000) as u64),
             replication: Replication::open(&server).await?,
             database: server.database,
+            described: None,
             heard: Instant::now(),
             asked: Instant::now(),
             rows,
@@ -159,9 +162,14 @@ impl Log for PostgresLog {
     }
 
     async fn survey(&mut self, tables: &mut Tables, prepares: bool) -> Result<()> {
+        let names = Vec::from_iter(tables.captured().map(TableName::to_string));
+        if names.iter().any(|name| tables.state(name).is_some_and(|state| !state.partitions.is_empty())) {
+            self.settle().await?;
+        }
         self.rows.sql.survey(&self.rows.publication, tables, prepares).await?;
         self.forget_seen().await?;
-        for name in Vec::from_iter(tables.captured().map(TableName::to_string)) {
+        for name in names {
+            self.check_rewrite(tables, &name).await?;
             let is_passed =
                 |view: &mut String| view.rsplit(' ').next().and_then(|end| end.parse().ok()) <= Some(self.position.lsn);
             tables.state(&name).and_then(|state| state.seen.take_if(is_passed));
@@ -238,9 +246,16 @@ impl Log for PostgresLog {
                     tables.state(name).is_some_and(|it| it.catalog.first().is_some_and(|it| *it == [relation.oid]))
                 };
                 let name = if is_captured { own } else { names.find(is_it).unwrap_or(own) };
+                self.described = Some(relation.oid);
                 self.relations.insert(relation.oid, (relation, name, None));
             }
             Message::Row { lsn, relation, is_update, before, after } => {
+                if let Some(partition) = self.described.take().filter(|oid| *oid != relation)
+                    && let Some(state) = self.relations.get(&relation).and_then(|(_, name, _)| tables.state(name))
+                    && self.transaction.is_some_and(|(it, _)| it.commit_lsn >= self.position.lsn)
+                {
+                    state.partitions.insert(partition);
+                }
                 if let Some((origin, xid)) = self.count_row(lsn).ok_or_else(malformed)? {
                     let mut entry = self.relations.remove(&relation).ok_or_else(malformed)?;
                     self.change(tables, &mut entry, (is_update, before, after), (&origin, xid)).await?;
@@ -248,8 +263,10 @@ impl Log for PostgresLog {
                 }
             }
             Message::Truncate { lsn, relations } => {
+                self.described = None;
                 if let Some((origin, xid)) = self.count_row(lsn).ok_or_else(malformed)? {
                     for (_, name, _) in relations.iter().filter_map(|oid| self.relations.get(oid)) {
+                        tables.state(name).into_iter().for_each(|state| state.truncated_by = Some(xid));
                         tables.truncated(name, &origin, |view| sees(view, xid));
                     }
                 }
@@ -447,6 +464,19 @@ impl PostgresLog {
             (self.position.lsn, self.position.row) = (*commit_lsn, *rows);
             (Origin { time: *time, coordinates: [i64::from(*xid).into(), lsn.cast_signed().into()] }, *xid)
         }))
+    }
+
+    /// Warns of a table's new file once the stream has passed that without a truncation.
+    async fn check_rewrite(&mut self, tables: &mut Tables, name: &str) -> Result<()> {
+        let Some(state) = tables.state(name) else { return Ok(()) };
+        if let Some((_, end @ 0)) = &mut state.rewrite {
+            *end = self.end().await?;
+        } else if let Some((xid, _)) = state.rewrite.take_if(|(_, end)| *end <= self.position.lsn)
+            && state.truncated_by.is_none_or(|last| last.wrapping_sub(xid).cast_signed() < 0)
+        {
+            tables.notice(name, "was rewritten, which does harm only if it was unlogged for a while");
+        }
+        Ok(())
     }
 
     /// Returns whether queries see all streamed transactions.
