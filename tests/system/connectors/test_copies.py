@@ -50,6 +50,11 @@ def copy(worker, target, schema, **changes):
     worker.create(f"{schema}-copy", documented("copy", url=target.url, **settings))
 
 
+def retire(worker, source, name):
+    worker.rest("DELETE", f"/connectors/{name}")
+    until("the slot is free", lambda: source.sql("SELECT 1 FROM pg_replication_slots WHERE slot_name = %s AND NOT active", [f"kauri_{name}"]))
+
+
 def routed(regex, replacement):
     return {"transforms": "to", "transforms_to_type": "RegexRouter", "transforms_to_regex": regex, "transforms_to_replacement": replacement}
 
@@ -450,6 +455,62 @@ def test_what_comes_and_goes_while_the_source_is_down_is_noticed(source, worker)
         if words:
             until_warned(worker, "away", f"away.{name} {words}")
     assert "table away.fine" not in str(worker.tasks("away"))
+
+
+@pytest.mark.full
+def test_a_takeover_with_another_slot_warns_until_it_is_mended(source, target, worker):
+    source.sql("CREATE SCHEMA gap; CREATE TABLE gap.rows (id int PRIMARY KEY); INSERT INTO gap.rows VALUES (1), (2)")
+    capture(worker, source, "gap")
+    copy(worker, target, "gap")
+    retire(worker, source, "gap")
+    source.sql("DELETE FROM gap.rows WHERE id = 1")
+    capture(worker, source, "heir", tables="gap.rows", snapshot_mode="no_data")
+    until_warned(worker, "heir", "had records before")
+    worker.rest("POST", "/connectors/heir/restart")
+    until_warned(worker, "heir", "had records before")
+    request_snapshot(worker, "heir")
+    until_same(source, target, "SELECT * FROM gap.rows")
+    until("no warning", lambda: [(task["state"], task.get("warnings") or []) for task in worker.tasks("heir")] == [("RUNNING", [])])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("schema", ["pair", "taken"])
+def test_a_truncation_spares_the_rows_that_another_connector_has_sent(source, target, worker, schema):
+    source.sql(f"CREATE SCHEMA {schema}")
+    for number in 1, 2:
+        source.sql(f"CREATE TABLE {schema}.rows{number} (id int PRIMARY KEY); INSERT INTO {schema}.rows{number} VALUES ({number})")
+    route = routed(r"(.*)\d", "$1")
+    if schema == "pair":
+        capture(worker, source, "pair", tables="pair.rows2", **route)
+        capture(worker, source, "pair2", tables="pair.rows1", **route)
+    else:
+        capture(worker, source, "taken", **route)
+        retire(worker, source, "taken")
+        capture(worker, source, "taken2", tables="taken.*", slot_name="kauri_taken", snapshot_mode="no_data", **route)
+    source.sql(f"TRUNCATE {schema}.rows1")
+    copy(worker, target, schema)
+    until_failed(worker, f"{schema}-copy", "its topic has other tables too")
+    assert f"db.{schema}.rows had records" not in worker.log()
+
+
+@pytest.mark.full
+def test_a_topic_that_lacks_history_has_a_lasting_warning(cluster, source, worker):
+    source.sql("CREATE SCHEMA anew")
+    for name in "routed", "deleted", "rekeyed":
+        source.sql(f"CREATE TABLE anew.{name} (id int PRIMARY KEY); INSERT INTO anew.{name} VALUES (1)")
+    capture(worker, source, "anew", snapshot_on_migration="false")
+    source.sql("ALTER TABLE anew.rekeyed ALTER id TYPE text; INSERT INTO anew.rekeyed VALUES ('a')")
+    until_warned(worker, "anew", "other fields or types")
+    admin = confluent_kafka.admin.AdminClient({"bootstrap.servers": cluster.bootstrap})
+    admin.delete_topics(["db.anew.deleted"])["db.anew.deleted"].result()
+    admin.create_topics([confluent_kafka.admin.NewTopic("db.anew.deleted", 3)])["db.anew.deleted"].result()
+    until_warned(worker, "anew", "was created again")
+    capture(worker, source, "anew", snapshot_on_migration="false", **routed("(.*)routed", "$1other"))
+    for words in "went to db.anew.routed", "was created again", "other fields or types":
+        until_warned(worker, "anew", words)
+    request_snapshot(worker, "anew")
+    until("the snapshots", lambda: metric(worker, "records_total", "anew") >= 7)
+    until("no warning", lambda: [(task["state"], task.get("warnings") or []) for task in worker.tasks("anew")] == [("RUNNING", [])])
 
 
 def test_debeziums_configurations_run(cluster, source, target, worker):

@@ -302,6 +302,16 @@ impl Transforms {
         })
     }
 
+    /// The topic that all records of this one get, if they get the same.
+    pub(crate) fn destination(&self, topic: &str) -> Option<Arc<str>> {
+        let first = (!self.splits_topics()).then(|| topic.into())?;
+        self.0.iter().try_fold(first, |topic: Arc<str>, step| match (&step.transform, &step.condition) {
+            (_, Some((Predicate::Topic(regex), is_negated))) if regex.is_match(&topic) == *is_negated => Some(topic),
+            (Transform::Route(route), _) => route.apply(&topic).ok(),
+            _ => Some(topic),
+        })
+    }
+
     /// The new name of a table's topic. It fails if the transforms would make a copy differ from its table.
     #[cfg(any(feature = "postgres", feature = "mysql"))]
     pub(crate) fn route(&self, topic: &str) -> Result<Arc<str>> {

@@ -141,6 +141,11 @@ impl Keys {
         std::mem::take(&mut self.has_changed).then(|| (&*self.row, json()))
     }
 
+    /// Whether a key has come that fits no earlier form. The caller then warns of it.
+    pub(super) fn take_move(&mut self) -> bool {
+        std::mem::take(&mut self.has_moved)
+    }
+
     pub(super) fn warning(&self, topic: &str, partitions: i32) -> Option<String> {
         let first = self.stored.partitions;
         if self.has_moved {

@@ -4,6 +4,7 @@
 //! the configs topic and reads that back. The worker uses only the SDK and tokio's timers, so it runs in the simulator.
 
 mod batches;
+mod histories;
 mod keys;
 mod members;
 mod output;

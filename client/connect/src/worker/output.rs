@@ -7,9 +7,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use kauri_client::{NewRecord, NewTopic, Transaction};
 
-use super::{RECORD_BYTES_MAX, Task, cluster_error, ensure_topic, keys::Keys, task::printable};
+use super::{RECORD_BYTES_MAX, Task, cluster_error, ensure_topic, histories::Histories, keys::Keys, task::printable};
 use crate::{
-    Error, Placement, Record, Result, Value,
+    Error, Placement, Record, Result, Source,
     config::{Checked, DEAD_LETTER_TOPIC},
     data::{Budget, header},
 };
@@ -24,10 +24,7 @@ pub(super) struct Output<'a> {
     config: &'a mut Checked,
     /// The topics that are known to exist.
     topics: BTreeMap<Arc<str>, Topic>,
-    /// The source has begun without a position.
-    is_new: bool,
-    /// The topics that had records before its first snapshot.
-    reused: Vec<Arc<str>>,
+    histories: Histories<'a>,
 }
 
 struct Topic {
@@ -38,21 +35,29 @@ struct Topic {
 }
 
 impl<'a> Output<'a> {
-    pub(super) async fn new(task: &'a Task, config: &'a mut Checked, is_new: bool) -> Result<Self> {
+    pub(super) async fn new(task: &'a Task, config: &'a mut Checked, origins: Option<Vec<String>>) -> Result<Self> {
         if let Some(topic) = config.dead_letters() {
             ensure_topic(task.worker.client(), topic, NewTopic::new(topic)).await?;
         }
-        Ok(Self { task, config, topics: BTreeMap::new(), is_new, reused: Vec::new() })
+        let histories = Histories::new(task, &config.transforms, origins);
+        Ok(Self { task, config, topics: BTreeMap::new(), histories })
     }
 
-    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
-        let reused = self.reused.iter().map(|topic| {
-            format!(
-                "{topic} had records before this snapshot, so its copies may keep rows that are gone. To mend them, \
-                 set snapshot.request to a new value, with snapshot.request.truncate=true"
-            )
-        });
-        self.topics.iter().flat_map(|(name, topic)| topic.keys.warning(name, topic.partitions)).chain(reused)
+    pub(super) async fn warnings(&mut self) -> Vec<String> {
+        let mut warnings = self.histories.warnings().await;
+        warnings.extend(self.topics.iter().flat_map(|(name, topic)| topic.keys.warning(name, topic.partitions)));
+        warnings
+    }
+
+    /// See [`Histories::follow`].
+    pub(super) async fn follow<S: Source>(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        position: &S::Position,
+    ) -> Result<()> {
+        self.histories
+            .follow(transaction, &self.config.transforms, (S::table_topics(position), S::takes_over(position)))
+            .await
     }
 
     /// Waits while the send buffer is full, and returns how many records it has sent.
@@ -62,18 +67,22 @@ impl<'a> Output<'a> {
             let topic = Arc::clone(&record.topic);
             let key = self.config.dead_letters().map(|_| record.key.value.clone());
             let is_change = record.is_change();
-            let is_read =
-                self.is_new && record.value.value.field("op").and_then(Value::as_str) == Some("r") && is_change;
             let reason = match self.config.transforms.apply(record, None, &mut Budget::default()) {
                 Ok(None) => continue,
                 Ok(Some(record)) => {
                     if !self.topics.contains_key(&record.topic) {
-                        self.open(&record.topic, is_read).await?;
+                        self.open(&record.topic).await?;
                     }
                     if is_change {
                         self.topics.get_mut(&record.topic).expect("the topic was opened").keys.add_origin(&topic);
                     }
-                    self.send_one(transaction, record).await?.err()
+                    let (name, is_truncation) = (Arc::clone(&record.topic), record.placement == Placement::All);
+                    let reason = self.send_one(transaction, record).await?.err();
+                    if reason.is_none() {
+                        let keys = &mut self.topics.get_mut(&name).expect("the topic was opened").keys;
+                        self.histories.sent(transaction, &topic, is_truncation, || keys.take_move()).await?;
+                    }
+                    reason
                 }
                 Err(reason) => Some(reason),
             };
@@ -141,7 +150,7 @@ impl<'a> Output<'a> {
                 let described = worker.client().admin().describe_topic(&name).await.map_err(cluster_error)?;
                 topic.partitions = described.partitions.len() as i32;
                 // Without it no sink empties its table, which would also remove the rows of the other tables.
-                if !topic.keys.is_shared() {
+                if !topic.keys.is_shared() && !self.histories.is_shared(&name) {
                     headers.push((header::PARTITIONS.to_owned(), Some(topic.partitions.to_string().into())));
                 }
                 Some(0..topic.partitions)
@@ -160,7 +169,7 @@ impl<'a> Output<'a> {
     }
 
     /// Creates the topic if it is missing.
-    async fn open(&mut self, name: &Arc<str>, is_first_snapshot: bool) -> Result<()> {
+    async fn open(&mut self, name: &Arc<str>) -> Result<()> {
         let (settings, mut new) = (&self.config.settings, NewTopic::new(name));
         let default = |key: &str| settings.optional(&format!("topic.creation.default.{key}"));
         let partitions = default("partitions").and_then(|count| count.parse().ok());
@@ -172,10 +181,6 @@ impl<'a> Output<'a> {
         let described = ensure_topic(self.task.worker.client(), name, new).await?;
         self.task.uses_topic(name);
         let keys = Keys::load(&self.task.worker, &self.task.id.connector, &described, partitions).await?;
-        if is_first_snapshot {
-            let offsets = self.task.worker.client().admin().offsets(name).await.map_err(cluster_error)?;
-            self.reused.extend(offsets.values().any(|offsets| offsets.end > 0).then(|| Arc::clone(name)));
-        }
         self.topics
             .insert(Arc::clone(name), Topic { partitions: described.partitions.len() as i32, bytes_max: 0, keys });
         Ok(())

@@ -25,9 +25,10 @@ pub(crate) async fn run<S: Source>(task: &Task, config: &mut Checked) -> Result<
         let position = stored.as_deref().map(serde_json::from_slice).transpose().map_err(|error| {
             Error::fatal(format!("the stored position is not one of this class ({error}); delete the offsets"))
         })?;
-        Ok::<_, Error>((transactions, stored, S::open(&config.settings, position).await?))
+        let origins = position.as_ref().map(S::table_topics);
+        Ok::<_, Error>((transactions, stored, origins, S::open(&config.settings, position).await?))
     };
-    let (mut transactions, mut stored, mut source) = tokio::select! {
+    let (mut transactions, mut stored, origins, mut source) = tokio::select! {
         started = start => started?,
         () = task.stopping() => return Ok(()),
     };
@@ -35,11 +36,11 @@ pub(crate) async fn run<S: Source>(task: &Task, config: &mut Checked) -> Result<
 
     let linger = Duration::from_millis(config.settings.integer("linger.ms"));
     let (settings, mut report_at) = (config.settings.clone(), Instant::now());
-    let mut output = Output::new(task, config, stored.is_none()).await?;
+    let mut output = Output::new(task, config, origins).await?;
     loop {
         if report_at <= Instant::now() {
             let mut health = source.health();
-            health.warnings.extend(output.warnings());
+            health.warnings.extend(output.warnings().await);
             task.set_health(&settings, health);
             report_at = Instant::now() + HEALTH_INTERVAL;
         }
@@ -57,12 +58,16 @@ pub(crate) async fn run<S: Source>(task: &Task, config: &mut Checked) -> Result<
         }
         let mut transaction = transactions.begin().await.map_err(cluster_error)?;
         let (deadline, mut count, mut failure) = (Instant::now() + linger, 0, None);
+        output.follow::<S>(&mut transaction, &position).await?;
         while !records.is_empty() {
             count += output.send(&mut transaction, std::mem::take(&mut records)).await?;
             // A timeout alone would never end the transaction of a source that is always ready.
             if Instant::now() < deadline {
                 match timeout_at(deadline, source.read()).await {
-                    Ok(Ok(read)) => (records, position) = read,
+                    Ok(Ok(read)) => {
+                        (records, position) = read;
+                        output.follow::<S>(&mut transaction, &position).await?;
+                    }
                     Ok(Err(error)) => failure = Some(error),
                     Err(_) => {}
                 }

@@ -56,8 +56,8 @@ pub(super) trait Log: Send + Sized + 'static {
     fn survey(&mut self, tables: &mut Tables, prepares: bool) -> impl Future<Output = Result<()>> + Send;
 
     /// Begins the stream. Without a position it begins now. `is_lost` says that the server's part of an earlier
-    /// position is of no more use.
-    fn start(&mut self, position: Option<Self::Position>, is_lost: bool) -> impl Future<Output = Result<()>> + Send;
+    /// position is of no more use. Returns whether it begins where another reader has stopped instead.
+    fn start(&mut self, position: Option<Self::Position>, is_lost: bool) -> impl Future<Output = Result<bool>> + Send;
 
     /// Gives `tables` the next event, if one comes within `wait`. Returns whether one did.
     fn next(&mut self, tables: &mut Tables, wait: Duration) -> impl Future<Output = Result<bool>> + Send;
@@ -113,6 +113,9 @@ pub(super) struct Stored<P> {
     snapshot: bool,
     /// The last attempt has ended with [`changes_lost`].
     is_lost: bool,
+    /// See [`Log::start`].
+    #[serde(skip)]
+    is_continued: bool,
     /// The last value of `snapshot.request`.
     request: Option<String>,
     /// The last value of `topic.prefix`.
@@ -137,6 +140,7 @@ struct Output<P> {
     reads: mpsc::Sender<(Vec<Record>, Stored<P>)>,
     health: watch::Sender<Health>,
     request: Option<String>,
+    is_continued: bool,
     /// The last that was handed over.
     stored: Option<Stored<P>>,
 }
@@ -201,7 +205,7 @@ impl<L: Log> Source for Capture<L> {
         let ((sender, reads), (health_sender, health)) = (mpsc::channel(1), watch::channel(Health::default()));
         let (confirmed, to_confirm) = watch::channel(position.clone());
         let request = request.or_else(|| stored.as_ref()?.request.clone());
-        let mut output = Output { reads: sender, health: health_sender, request, stored };
+        let mut output = Output { reads: sender, health: health_sender, request, is_continued: false, stored };
         let code = async move {
             let Err(error) = run(&mut log, (position, is_lost), &mut tables, &mut output, to_confirm).await;
             if let (Error::Fatal { setting: Some(setting), .. }, Some(stored)) = (&error, output.stored)
@@ -233,6 +237,16 @@ impl<L: Log> Source for Capture<L> {
         self.health.borrow().clone()
     }
 
+    fn table_topics(position: &Self::Position) -> Vec<String> {
+        let (names, prefix) =
+            (position.tables.keys().filter_map(|text| text.split_once('.')), position.prefix.as_deref());
+        names.filter_map(|(schema, table)| Some(TableName::new(schema, table).topic(prefix?))).collect()
+    }
+
+    fn takes_over(first: &Self::Position) -> bool {
+        first.is_continued && !first.snapshot
+    }
+
     fn resource(settings: &Settings) -> Option<String> {
         L::resource(settings)
     }
@@ -252,7 +266,7 @@ async fn run<L: Log>(
     // Before a slot is created, because decoding fails for changes that are older than the publication.
     log.survey(tables, true).await?;
     let is_new = position.is_none();
-    log.start(position, is_lost).await?;
+    output.is_continued = log.start(position, is_lost).await?;
     if is_new {
         output.flush(log.position(), tables).await;
     }
@@ -294,6 +308,7 @@ impl<P: Clone + PartialEq> Output<P> {
             log,
             snapshot,
             is_lost: false,
+            is_continued: self.is_continued,
             request: self.request.clone(),
             prefix: Some(tables.options.prefix.clone()),
             column_lists: Some(tables.options.column_lists.clone()),

@@ -235,8 +235,9 @@ impl Log for MySqlLog {
         Ok(())
     }
 
-    async fn start(&mut self, position: Option<Position>, is_lost: bool) -> Result<()> {
+    async fn start(&mut self, position: Option<Position>, is_lost: bool) -> Result<bool> {
         let first = self.first_gtids.take().filter(|_| !is_lost);
+        let is_continued = position.is_none() && first.is_some();
         self.position = match (position, first) {
             (Some(position), _) => position,
             (None, Some(gtids)) => Position { gtids, ..Position::default() },
@@ -271,7 +272,7 @@ impl Log for MySqlLog {
             BinlogStreamRequest::new(self.server_id).with_gtid().with_gtid_set(known.sids().map_err(Error::fatal)?);
         self.events = Some(within(STATEMENT_TIMEOUT, "the binary log", connection.get_binlog_stream(request)).await?);
         self.heard = Instant::now();
-        Ok(())
+        Ok(is_continued)
     }
 
     async fn next(&mut self, tables: &mut Tables, wait: Duration) -> Result<bool> {
