@@ -10,7 +10,7 @@ import pytest
 
 from harness import PASSWORD, until
 from harness.servers import Postgres
-from tables import PLAIN, Orders, advised_delete, request_snapshot, stop, until_failed, until_same, until_warned
+from tables import PLAIN, Orders, advised_delete, request_snapshot, stop, until_failed, until_healthy, until_same, until_warned
 from workers import Topics, Worker, documented, guide, messages, metric
 
 
@@ -511,6 +511,39 @@ def test_a_topic_that_lacks_history_has_a_lasting_warning(cluster, source, worke
     request_snapshot(worker, "anew")
     until("the snapshots", lambda: metric(worker, "records_total", "anew") >= 7)
     until("no warning", lambda: [(task["state"], task.get("warnings") or []) for task in worker.tasks("anew")] == [("RUNNING", [])])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("schema, value", [("insert_mode", "insert"), ("foreign_keys", "cascade"), ("delete_enabled", "false")])
+def test_an_emptied_copy_that_goes_on_has_a_warning(source, target, worker, schema, value):
+    table, sink = f"{schema}.rows", f"{schema}-copy"
+    source.sql(f"CREATE SCHEMA {schema}; CREATE TABLE {table} (id int PRIMARY KEY); INSERT INTO {table} VALUES (1)")
+    capture(worker, source, schema)
+    copy(worker, target, schema, **{schema: value})
+    until_same(source, target, f"SELECT * FROM {table}")
+    target.sql(f"TRUNCATE {table}")
+    source.sql(f"INSERT INTO {table} VALUES (2)")
+    until_same(source, target, f"SELECT max(id) FROM {table}")
+    stop(worker, sink)
+    worker.rest("PUT", f"/connectors/{sink}/resume")
+    until_warned(worker, sink, "was emptied")
+    target.sql(f"DELETE FROM kauri_connect_positions WHERE table_name = '{table}'; DELETE FROM {table}")
+    until_same(source, target, f"SELECT * FROM {table}")
+    until_healthy(worker, sink)
+
+
+@pytest.mark.full
+def test_a_cascade_of_the_sink_may_empty_a_copy(source, target, worker):
+    for database in source, target:
+        database.sql("CREATE SCHEMA kin; CREATE TABLE kin.a (id int PRIMARY KEY); CREATE TABLE kin.b (id int PRIMARY KEY REFERENCES kin.a ON DELETE CASCADE)")
+    capture(worker, source, "kin")
+    fill = "INSERT INTO kin.a VALUES ({0}); INSERT INTO kin.b VALUES ({0})"
+    source.sql(fill.format(1))
+    copy(worker, target, "kin", foreign_keys="cascade")
+    for statement in "SELECT", "DELETE FROM kin.a", fill.format(2):
+        source.sql(statement)
+        until_same(source, target, "SELECT * FROM kin.b")
+    assert not target.sql("SELECT 1 FROM kauri_connect_positions WHERE (connector, topic, partition_index) = ('', 'kin.b', 1)")
 
 
 def test_debeziums_configurations_run(cluster, source, target, worker):

@@ -16,6 +16,8 @@ const COLUMNS: &str = "connector varchar(255), topic varchar(255), partition_ind
 const OF_PARTITION: &str = "WHERE connector = ? AND topic = ? AND partition_index = ?";
 /// A table's own row has no connector. Its `next_offset` is 1 if the sinks have left rows in the table.
 const MARK: &str = "connector = '' AND topic = ? AND partition_index = 0";
+/// This row exists if a sink has found the table emptied, and has gone on.
+const LOSS: &str = "connector = '' AND topic = ? AND partition_index = 1";
 
 pub(super) struct Positions {
     connector: String,
@@ -165,9 +167,30 @@ impl Positions {
     /// Notes whether this transaction leaves rows in the table. The lock lets it see the deletes of other tasks.
     pub(super) async fn mark<D: Database>(database: &mut D, table: &str) -> Result<(), Failure> {
         database.lock_position(vec![text(""), text(table), Parameter::Integer(0)]).await?;
-        let found = database.query(&format!("SELECT '' WHERE {}", any_row::<D>(table)), Vec::new()).await?;
+        let is_filled = Self::is_filled(database, table).await?;
         let update = sql::<D>(&format!("UPDATE {POSITIONS} SET next_offset = ?, table_name = topic WHERE {MARK}"));
-        database.execute(&update, vec![Parameter::Integer(found.len() as i64), text(table)]).await.map(drop)
+        database.execute(&update, vec![Parameter::Integer(is_filled.into()), text(table)]).await.map(drop)
+    }
+
+    pub(super) async fn is_filled<D: Database>(database: &mut D, table: &str) -> Result<bool, Failure> {
+        Ok(!database.query(&format!("SELECT '' WHERE {}", any_row::<D>(table)), Vec::new()).await?.is_empty())
+    }
+
+    /// The tables that have a mark.
+    pub(super) async fn marked<D: Database>(database: &mut D) -> Result<Vec<String>, Failure> {
+        let select = format!("SELECT topic FROM {POSITIONS} WHERE connector = '' AND partition_index = 0");
+        Ok(database.query(&select, Vec::new()).await?.concat())
+    }
+
+    pub(super) async fn note_loss<D: Database>(database: &mut D, table: &str) -> Result<(), Failure> {
+        database.lock_position(vec![text(""), text(table), Parameter::Integer(1)]).await?;
+        let update = sql::<D>(&format!("UPDATE {POSITIONS} SET table_name = topic WHERE {LOSS}"));
+        database.execute(&update, vec![text(table)]).await.map(drop)
+    }
+
+    pub(super) async fn has_loss<D: Database>(database: &mut D, table: &str) -> Result<bool, Failure> {
+        let select = sql::<D>(&format!("SELECT '' FROM {POSITIONS} WHERE {LOSS}"));
+        Ok(!database.query(&select, vec![text(table)]).await?.is_empty())
     }
 
     /// Those of all connectors.

@@ -44,6 +44,8 @@ pub(super) struct Target {
     /// Indexes of the primary key's columns. It is empty if that is of no use.
     key: Vec<usize>,
     cascades: Vec<(bool, String)>,
+    /// A foreign key of another table would follow a delete.
+    pub(super) has_dependents: bool,
     rules: Rules,
 }
 
@@ -177,6 +179,7 @@ impl Target {
         {
             return Err(Error::setting("pk.fields", format!("they are not the primary key of {table}")));
         }
+        let has_dependents = cascades.iter().any(|(is_own, _)| !is_own);
         cascades.retain(|_| !rules.has_cascades);
         let name = quoted_table(table, D::QUOTE);
         Ok(Self {
@@ -185,6 +188,7 @@ impl Target {
             columns,
             key,
             cascades,
+            has_dependents,
             rules,
         })
     }

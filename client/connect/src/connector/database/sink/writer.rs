@@ -35,6 +35,8 @@ pub(super) struct Writer<D> {
     claimed: BTreeMap<Partition, Arc<str>>,
     /// The tables that something else has emptied or dropped.
     emptied: BTreeSet<String>,
+    /// The tables that the user may only write.
+    unreadable: BTreeSet<String>,
 }
 
 /// Why a transaction has written nothing: because of a record in this range.
@@ -70,6 +72,7 @@ impl<D: Database> Writer<D> {
             targets: BTreeMap::new(),
             claimed: BTreeMap::new(),
             emptied: BTreeSet::new(),
+            unreadable: BTreeSet::new(),
         })
     }
 
@@ -141,7 +144,7 @@ impl<D: Database> Writer<D> {
         }
     }
 
-    /// Whether only records may remove all rows of its tables.
+    /// Whether only records may remove all rows of its tables. If not, an emptied table only gives a warning.
     fn owns_rows(&self) -> bool {
         self.rules.is_upsert
             && self.settings.boolean("delete.enabled")
@@ -150,14 +153,11 @@ impl<D: Database> Writer<D> {
 
     /// Looks at the partition's table, which may get no record for a long time, and at those that were empty.
     async fn find_emptied(&mut self, partition: &Partition) -> Result<()> {
-        if !self.owns_rows() {
-            return Ok(());
-        }
         let mut tables = std::mem::take(&mut self.emptied);
         tables.extend(self.positions.written_table(&mut self.database, partition).await?.map(|(table, _)| table));
         for table in tables {
-            let is_emptied = match self.positions.has_rows(&mut self.database, &table).await.map_err(Error::from) {
-                Ok(has_rows) => has_rows == Some(false),
+            let is_emptied = match self.has_rows(&table).await {
+                Ok(has_rows) => has_rows == Some(false) || Positions::has_loss(&mut self.database, &table).await?,
                 Err(error) if error.is_retriable() => return Err(error),
                 // A write reports any other cause, and stops only its own partition.
                 Err(_) => {
@@ -171,8 +171,49 @@ impl<D: Database> Writer<D> {
         Ok(())
     }
 
+    /// [`Positions::has_rows`] outside of a transaction. Inserts need no right to read.
+    async fn has_rows(&mut self, table: &str) -> Result<Option<bool>> {
+        self.unreadable.remove(table);
+        match self.positions.has_rows(&mut self.database, table).await.map_err(Error::from) {
+            Err(error) if !self.rules.is_upsert && error.to_string().contains("denied") => {
+                self.unreadable.insert(table.to_owned());
+                Ok(None)
+            }
+            found => found,
+        }
+    }
+
+    /// The tables whose marks a delete from this one renews, in the order of their locks.
+    async fn affected(&mut self, table: &str, has_dependents: bool) -> Result<BTreeSet<String>> {
+        let mut tables = BTreeSet::from([table.to_owned()]);
+        if has_dependents && self.settings.text("foreign.keys") == "cascade" {
+            for other in Positions::marked(&mut self.database).await? {
+                match Positions::is_filled(&mut self.database, &other).await.map_err(Error::from) {
+                    Ok(true) => _ = tables.insert(other),
+                    Err(error) if error.is_retriable() => return Err(error),
+                    _ => {}
+                }
+            }
+        }
+        Ok(tables)
+    }
+
     pub(super) fn health(&self) -> Health {
-        Health { failures: self.emptied.iter().map(|table| gone(table)).collect(), ..Health::default() }
+        if self.owns_rows() {
+            return Health { failures: self.emptied.iter().map(|table| gone(table)).collect(), ..Health::default() };
+        }
+        let emptied = self.emptied.iter().map(|table| {
+            format!(
+                "{}. Delete its newer rows in the same transaction. If it was emptied on purpose, add `AND connector = ''` \
+                 to that statement, and keep them",
+                gone(table)
+            )
+        });
+        let unreadable = self
+            .unreadable
+            .iter()
+            .map(|table| format!("the sink cannot tell whether {table} was emptied: grant SELECT on it"));
+        Health { warnings: emptied.chain(unreadable).collect(), ..Health::default() }
     }
 
     pub(super) async fn advance(&mut self, partition: &Partition, offset: i64) -> Result<(), Failure> {
@@ -261,6 +302,7 @@ impl<D: Database> Writer<D> {
                 self.positions.claim(&mut self.database, partition, table, topic).await?;
             }
         }
+        self.has_rows(table).await?;
         self.claimed.insert(partition.clone(), Arc::clone(topic));
         Ok(())
     }
@@ -357,15 +399,20 @@ impl<D: Database> Writer<D> {
         records: &[Record],
         overwritten: Option<&BTreeSet<i64>>,
     ) -> Result<Result<Written, Refusal>> {
+        let is_delete = |Record { value, .. }: &Record| {
+            value.value.is_null() || value.value.field("op").and_then(|op| op.as_str()) == Some("d")
+        };
+        let affected = self.affected(table, target.has_dependents && records.iter().any(is_delete)).await?;
         let stored = self.positions.begin(&mut self.database, partition).await?;
         if stored > records[0].offset {
             self.database.run(D::ROLLBACK).await?;
             return Ok(Ok(Written::until(stored)));
         }
         // The query also keeps `TRUNCATE` and `DROP` out until the commit.
-        let mut needs_mark = self.owns_rows()
+        let mut needs_mark = !self.unreadable.contains(table)
             && match self.positions.has_rows(&mut self.database, table).await? {
-                Some(false) => return Err(Error::fatal(gone(table))),
+                Some(false) if self.owns_rows() => return Err(Error::fatal(gone(table))),
+                Some(false) => Positions::note_loss(&mut self.database, table).await.map(|()| true)?,
                 has_rows => has_rows.is_none(),
             };
         let (mut range, mut cure) = (0..0, None);
@@ -386,7 +433,7 @@ impl<D: Database> Writer<D> {
                 let matched = self.database.execute(&statement.sql, statement.parameters).await?;
                 statement.expects.filter(|(rows, _)| matched < *rows).map_or(Ok(()), |(_, failure)| Err(failure))?;
             }
-            if needs_mark {
+            for table in affected.iter().filter(|_| needs_mark) {
                 Positions::mark(&mut self.database, table).await?;
             }
             // A deferred constraint can be broken by any record.
@@ -437,6 +484,7 @@ impl<D: Database> Writer<D> {
             false => self.positions.commit(&mut self.database, partition, record.offset, truncation).await?,
         }
 
+        let affected = self.affected(table, true).await?;
         let peers = self.positions.begin_for_topic(&mut self.database, partition).await?;
         let own = peers.iter().find(|peer| peer.index == i64::from(partition.index)).map_or(0, |own| own.next_offset);
         let behind = (0..partitions)
@@ -457,7 +505,9 @@ impl<D: Database> Writer<D> {
                             return Err(Failure::Reference(CASCADES.to_owned()));
                         }
                         self.database.run(&sql).await?;
-                        Positions::mark(&mut self.database, table).await?;
+                        for table in &affected {
+                            Positions::mark(&mut self.database, table).await?;
+                        }
                     }
                     self.positions.pass(&mut self.database, partition, truncation).await?;
                 }
