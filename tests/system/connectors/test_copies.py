@@ -490,7 +490,9 @@ def test_a_truncation_spares_the_rows_that_another_connector_has_sent(source, ta
     source.sql(f"TRUNCATE {schema}.rows1")
     copy(worker, target, schema)
     until_failed(worker, f"{schema}-copy", "its topic has other tables too")
-    assert f"db.{schema}.rows had records" not in worker.log()
+    if schema == "taken":
+        until_warned(worker, "taken2", "had records before")
+    assert "db.pair.rows had records" not in worker.log()
 
 
 @pytest.mark.full
@@ -544,6 +546,49 @@ def test_a_cascade_of_the_sink_may_empty_a_copy(source, target, worker):
         source.sql(statement)
         until_same(source, target, "SELECT * FROM kin.b")
     assert not target.sql("SELECT 1 FROM kauri_connect_positions WHERE (connector, topic, partition_index) = ('', 'kin.b', 1)")
+
+
+@pytest.mark.full
+def test_a_newer_slot_and_a_later_table_warn_until_that_is_cleared(source, worker):
+    source.sql("CREATE SCHEMA stale")
+    for name in "first", "later":
+        source.sql(f"CREATE TABLE stale.{name} (id int PRIMARY KEY); INSERT INTO stale.{name} VALUES (1)")
+    capture(worker, source, "stale")
+    retire(worker, source, "stale")
+    source.sql("DELETE FROM stale.first; DELETE FROM stale.later")
+    source.sql("SELECT pg_replication_slot_advance('kauri_stale', pg_current_wal_lsn())")
+    for name, tables in ("first", "stale.first"), ("later", "stale.*"):
+        capture(worker, source, "stale2", tables=tables, slot_name="kauri_stale", snapshot_mode="no_data", warnings_clear="first")
+        until_warned(worker, "stale2", f"db.stale.{name} had records before")
+        worker.rest("PATCH", "/connectors/stale2/config", {"warnings.clear": f"after {name}"})
+        until_healthy(worker, "stale2")
+
+
+@pytest.mark.full
+def test_the_topics_of_an_outbox_have_histories(cluster, source, worker):
+    source.sql("CREATE SCHEMA box; CREATE TABLE box.events (id serial PRIMARY KEY, aggregatetype text, aggregateid text, payload text)")
+    source.sql("INSERT INTO box.events VALUES (1, 'aborted', '', ''), (2, 'used', '', '')")
+    admin = confluent_kafka.admin.AdminClient({"bootstrap.servers": cluster.bootstrap})
+    producer = confluent_kafka.Producer({"bootstrap.servers": cluster.bootstrap, "transactional.id": "box"})
+    producer.init_transactions()
+    for topic, end in ("outbox.event.used", producer.commit_transaction), ("outbox.event.aborted", producer.abort_transaction):
+        admin.create_topics([confluent_kafka.admin.NewTopic(topic, 1)])[topic].result()
+        producer.begin_transaction()
+        producer.produce(topic, b"1")
+        producer.flush()
+        end()
+    route = {"transforms": "route", "transforms_route_type": "EventRouter"}
+    capture(worker, source, "box", **route)
+    until_warned(worker, "box", "event.used had records before")
+    assert "event.aborted" not in str(worker.tasks("box"))
+    stop(worker, "box")
+    admin.delete_topics([topic])[topic].result()
+    admin.create_topics([confluent_kafka.admin.NewTopic(topic, 1)])[topic].result()
+    worker.rest("PUT", "/connectors/box/resume")
+    until_warned(worker, "box", "event.aborted was created again")
+    retire(worker, source, "box")
+    capture(worker, source, "box2", tables="box.events", slot_name="kauri_box", snapshot_mode="no_data", **route)
+    until_warned(worker, "box2", "event.used had records before")
 
 
 def test_debeziums_configurations_run(cluster, source, target, worker):

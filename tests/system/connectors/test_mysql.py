@@ -231,12 +231,17 @@ def test_changes_without_logged_rows_are_reported_or_found(cluster, database, wo
     assert worker.verify("behind", "behind-copy", wait=1)[1]["shop.behind"]["differences"] == ["the row id=4 is missing in the copy"]
 
 
-def test_a_takeover_without_gtids_warns(cluster, database, worker):
+def test_a_takeover_without_the_right_gtids_warns(cluster, database, worker):
     script(database, "CREATE TABLE gap (id int PRIMARY KEY)", "INSERT INTO gap VALUES (1)")
     capture(worker, database, "gap")
     worker.rest("DELETE", "/connectors/gap")
     worker.create("heir", documented("store", url=database.url, tables="shop.gap", topic_prefix="gap", snapshot_mode="no_data"))
     until_warned(worker, "heir", "had records before")
+    worker.rest("DELETE", "/connectors/heir")
+    script(database, "DELETE FROM gap")
+    ((gtids,),) = database.sql("SELECT @@global.gtid_executed")
+    worker.create("ahead", documented("store", url=database.url, tables="shop.gap", topic_prefix="gap", snapshot_mode="no_data", start_gtids=gtids))
+    until_warned(worker, "ahead", "had records before")
 
 
 def test_the_guides_user_can_capture(cluster, database, worker):

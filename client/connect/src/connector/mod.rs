@@ -110,11 +110,6 @@ pub trait Source: Sized + Send + 'static {
         Vec::new()
     }
 
-    /// For change capture: whether this first position is where the earlier producer of those topics has stopped.
-    fn takes_over(_first: &Self::Position) -> bool {
-        false
-    }
-
     /// Names what the other system keeps for this connector alone, such as a replication slot. The worker refuses a
     /// second connector with the same one, and names it when the connector is deleted.
     fn resource(_settings: &Settings) -> Option<String> {

@@ -1,22 +1,28 @@
 //! Which topic has the history of each captured table, as the row `histories/<connector>/<origin>` of the offsets
-//! topic. The origin is the table's topic before transforms.
+//! topic. The origin is the table's topic before transforms. If the record decides on the topic, each topic has a
+//! row, whose name ends with `<origin>/<topic>`.
 //!
 //! Invariant: a row changes in the transaction of the records that it describes. Only a truncation begins a history
-//! anew, so a warning lasts until then.
+//! anew, so a warning lasts until then, or until an operator clears it.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
-use kauri_client::{ErrorKind, NewRecord, Transaction};
+use kauri_client::{ErrorKind, NewRecord, Start, Transaction};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use super::{Task, cluster_error, plan::config_key};
-use crate::{Result, transform::Transforms};
+use crate::{Result, config::Checked, transform::Transforms};
 
 /// How often the ids of the topics are compared, and how long that may take.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-const REUSED: &str = "had records before this connector began, and lacks the changes in between (a takeover needs \
-                      snapshot.mode=no_data, and the earlier slot.name or start.gtids)";
+const REUSED: &str =
+    "had records before this connector began to write it, and nothing shows whether changes in between are missing";
 const MOVED: &str = "has keys with other fields or types than before, whose rows have other partitions";
 
 #[derive(Serialize, Deserialize)]
@@ -26,28 +32,42 @@ struct History {
     topic_id: Option<String>,
     /// It completes "the topic x".
     warning: Option<String>,
+    /// The topic had records of unknown tables when the history began.
+    #[serde(default)]
+    is_inherited: bool,
+    /// The last value of `warnings.clear`.
+    cleared: Option<String>,
 }
 
 pub(super) struct Histories<'a> {
     task: &'a Task,
-    /// By origin, with the topic that the table's records get now.
+    /// By the name of the row, with the topic that the table's records get now.
     tables: BTreeMap<String, (Arc<str>, History)>,
-    origins: Vec<String>,
-    /// The source has stored no position yet.
-    is_new: bool,
+    origins: BTreeSet<String>,
+    /// The rows are up to date with the configuration.
+    has_followed: bool,
+    cleared: Option<String>,
     /// The ids that the topics had lately, and when to ask again.
     topic_ids: (BTreeMap<String, String>, Instant),
 }
 
 impl<'a> Histories<'a> {
     /// `origins` are those of the stored position.
-    pub(super) fn new(task: &'a Task, transforms: &Transforms, origins: Option<Vec<String>>) -> Self {
-        let tables = origins
-            .iter()
-            .flatten()
-            .filter_map(|origin| Some((origin.clone(), (transforms.destination(origin)?, stored(task, origin)?))));
-        let topic_ids = (BTreeMap::new(), Instant::now());
-        Self { task, tables: tables.collect(), origins: Vec::new(), is_new: origins.is_none(), topic_ids }
+    pub(super) fn new(task: &'a Task, config: &Checked, origins: Vec<String>) -> Self {
+        let origins = BTreeSet::from_iter(origins);
+        let own = committed(task)
+            .into_iter()
+            .filter(|(connector, row, _)| *connector == task.id.connector && origins.contains(origin_of(row)));
+        let tables = own.filter_map(|(_, row, history)| {
+            let topic = match row.split_once('/') {
+                Some((_, topic)) => config.transforms.splits_topics().then(|| topic.into()),
+                None => config.transforms.destination(&row),
+            };
+            Some((row, (topic?, history)))
+        });
+        let (topic_ids, cleared) =
+            ((BTreeMap::new(), Instant::now()), config.settings.optional("warnings.clear").map(str::to_owned));
+        Self { task, tables: tables.collect(), origins, has_followed: false, cleared, topic_ids }
     }
 
     /// Takes the tables of a position, before its records are sent.
@@ -55,37 +75,73 @@ impl<'a> Histories<'a> {
         &mut self,
         transaction: &mut Transaction<'_>,
         transforms: &Transforms,
-        (origins, takes_over): (Vec<String>, bool),
+        origins: Vec<String>,
     ) -> Result<()> {
-        let is_new = std::mem::take(&mut self.is_new);
-        if origins == self.origins {
+        let origins = BTreeSet::from_iter(origins);
+        if std::mem::replace(&mut self.has_followed, true) && origins == self.origins {
             return Ok(());
         }
-        let mut known = std::mem::take(&mut self.tables);
-        for (origin, topic) in origins.iter().filter_map(|origin| Some((origin, transforms.destination(origin)?))) {
-            let earlier = known.remove(origin).map(|(_, history)| history).or_else(|| stored(self.task, origin));
-            let history = match earlier.filter(|_| !is_new) {
-                Some(history) => history,
-                None => {
-                    let topic_id = if is_new && self.has_records(&topic).await? {
-                        Some(topic_id(self.task, &topic).await?)
-                    } else {
-                        None
-                    };
-                    // The records may be those of the other tables that another connector sends there.
-                    let is_foreign = || {
-                        let writers = self.writers(&topic);
-                        !writers.is_empty() && writers.iter().all(|(_, other)| other != origin)
-                    };
-                    let warning = (topic_id.is_some() && !takes_over && !is_foreign()).then(|| REUSED.to_owned());
-                    let history = History { topic: topic.to_string(), topic_id, warning };
-                    store(self.task, transaction, origin, &history).await?;
-                    history
+        self.tables.retain(|row, _| origins.contains(origin_of(row)));
+        for (row, (topic, history)) in &mut self.tables {
+            if self.cleared.is_some() && history.cleared != self.cleared {
+                (history.topic, history.topic_id) = (topic.to_string(), topic_id(self.task, topic).await?);
+                (history.warning, history.cleared) = (None, self.cleared.clone());
+                store(self.task, transaction, row, history).await?;
+            }
+        }
+        for origin in &origins {
+            if let Some(topic) = transforms.destination(origin) {
+                self.begin(transaction, origin, &topic).await?;
+            } else if !self.origins.contains(origin) {
+                // The topics of a predecessor may get no record for a long time.
+                for (_, _, History { topic, .. }) in
+                    committed(self.task).iter().filter(|(_, row, _)| origin_of(row) == origin)
+                {
+                    self.begin(transaction, &format!("{origin}/{topic}"), topic).await?;
                 }
-            };
-            self.tables.insert(origin.clone(), (topic, history));
+            }
         }
         self.origins = origins;
+        Ok(())
+    }
+
+    /// Takes a record that is about to be sent, and returns the name of its row.
+    pub(super) async fn prepare<'b>(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        origin: &'b str,
+        topic: &str,
+    ) -> Result<Cow<'b, str>> {
+        if self.tables.contains_key(origin) || !self.origins.contains(origin) {
+            return Ok(origin.into());
+        }
+        let row = format!("{origin}/{topic}");
+        self.begin(transaction, &row, topic).await?;
+        Ok(row.into())
+    }
+
+    /// Begins a history unless there is one. Nothing tells where an earlier producer of the topic has stopped.
+    async fn begin(&mut self, transaction: &mut Transaction<'_>, row: &str, topic: &str) -> Result<()> {
+        if self.tables.contains_key(row) {
+            return Ok(());
+        }
+        // The records may be those of the other tables that the group sends there.
+        let committed = committed(self.task);
+        let all =
+            committed.iter().map(|(_, row, it)| (row, it)).chain(self.tables.iter().map(|(row, (_, it))| (row, it)));
+        let others = Vec::from_iter(all.filter(|(_, it)| it.topic == topic));
+        let is_explained = !others.is_empty()
+            && others.iter().all(|(other, it)| origin_of(other) != origin_of(row) && !it.is_inherited);
+        let is_inherited = !is_explained && self.has_records(topic).await?;
+        let history = History {
+            topic: topic.to_owned(),
+            topic_id: if is_inherited { topic_id(self.task, topic).await? } else { None },
+            warning: is_inherited.then(|| REUSED.to_owned()),
+            is_inherited,
+            cleared: self.cleared.clone(),
+        };
+        store(self.task, transaction, row, &history).await?;
+        self.tables.insert(row.to_owned(), (topic.into(), history));
         Ok(())
     }
 
@@ -93,34 +149,36 @@ impl<'a> Histories<'a> {
     pub(super) async fn sent(
         &mut self,
         transaction: &mut Transaction<'_>,
-        origin: &str,
+        row: &str,
         is_truncation: bool,
         has_moved: impl FnOnce() -> bool,
     ) -> Result<()> {
-        let Some((topic, history)) = self.tables.get_mut(origin) else { return Ok(()) };
+        let Some((topic, history)) = self.tables.get_mut(row) else { return Ok(()) };
         match (has_moved(), &history.topic_id) {
-            _ if is_truncation => *history = History { topic: topic.to_string(), topic_id: None, warning: None },
+            _ if is_truncation => (history.topic, history.topic_id, history.warning) = (topic.to_string(), None, None),
             (_, None) => {
-                (history.topic, history.topic_id) = (topic.to_string(), Some(topic_id(self.task, topic).await?));
+                (history.topic, history.topic_id) = (topic.to_string(), topic_id(self.task, topic).await?);
                 self.topic_ids.0.remove(&**topic);
             }
             (true, _) => history.warning = Some(MOVED.to_owned()),
             (false, _) => return Ok(()),
         }
-        store(self.task, transaction, origin, history).await
+        store(self.task, transaction, row, history).await
     }
 
     /// Whether the topic has the rows of several tables, also of those of other connectors in the group.
     pub(super) fn is_shared(&self, topic: &str) -> bool {
-        let own = Vec::from_iter(self.tables.iter().filter(|(_, (to, _))| **to == *topic).map(|(origin, _)| origin));
+        let own =
+            Vec::from_iter(self.tables.iter().filter(|(_, (to, _))| **to == *topic).map(|(row, _)| origin_of(row)));
         let (worker, name) = (&self.task.worker, &self.task.id.connector);
         // A deleted connector with the same origin is a predecessor.
-        let is_other = |(connector, origin): &(String, String)| {
-            connector != name
+        let is_other = |(connector, row, history): &(String, String, History)| {
+            history.topic == topic
+                && connector != name
                 && (worker.0.configs.rows().bytes(&config_key(connector)).is_some()
-                    || !own.contains(&origin) && worker.0.offsets.rows().bytes(connector).is_some())
+                    || !own.contains(&origin_of(row)) && worker.0.offsets.rows().bytes(connector).is_some())
         };
-        own.len() > 1 || self.writers(topic).iter().any(is_other)
+        own.len() > 1 || committed(self.task).iter().any(is_other)
     }
 
     pub(super) async fn warnings(&mut self) -> Vec<String> {
@@ -135,7 +193,7 @@ impl<'a> Histories<'a> {
             }
             self.topic_ids.1 = Instant::now() + CHECK_INTERVAL;
         }
-        let warnings = begun().filter_map(|(origin, (topic, history))| {
+        let warnings = begun().filter_map(|(row, (topic, history))| {
             let why = if **topic != history.topic {
                 format!("lacks the earlier rows, which went to {}", history.topic)
             } else if self.topic_ids.0.get(&**topic).is_some_and(|id| Some(id) != history.topic_id.as_ref()) {
@@ -143,46 +201,59 @@ impl<'a> Histories<'a> {
             } else {
                 history.warning.clone()?
             };
+            let advice = match row.contains('/') {
+                true => "Send the missing records again, as snapshot.request does for the rows that the table still has",
+                false => "To mend them, set snapshot.request to a new value, with snapshot.request.truncate=true",
+            };
             Some(format!(
-                "the topic {topic} {why}, so copies of {origin} may differ. To mend them, set snapshot.request to a new \
-                 value, with snapshot.request.truncate=true"
+                "the topic {topic} {why}, so copies of {} may differ. {advice}. If they are right, set warnings.clear to a \
+                 new value", origin_of(row)
             ))
         });
         warnings.collect()
     }
 
-    /// The connectors and the origins of the committed histories in a topic.
-    fn writers(&self, topic: &str) -> Vec<(String, String)> {
-        let rows = self.task.worker.0.offsets.rows();
-        let writer = |key: &str| {
-            let (connector, origin) = key.strip_prefix("histories/")?.split_once('/')?;
-            (rows.get::<History>(key)?.topic == topic).then(|| (connector.to_owned(), origin.to_owned()))
-        };
-        rows.keys().filter_map(writer).collect()
-    }
-
+    /// The aborted records of a killed task do not count. Those that cannot be read do.
     async fn has_records(&self, topic: &str) -> Result<bool> {
-        match self.task.worker.client().admin().offsets(topic).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-            offsets => Ok(offsets.map_err(cluster_error)?.values().any(|offsets| offsets.end > 0)),
-        }
+        let client = self.task.worker.client();
+        let offsets = match client.admin().offsets(topic).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+            offsets => offsets.map_err(cluster_error)?,
+        };
+        let ends =
+            Vec::from_iter(offsets.iter().filter(|(_, it)| it.end > 0).map(|(index, it)| (topic, *index, it.end)));
+        let partitions = Vec::from_iter(ends.iter().map(|(_, index, _)| *index));
+        let first = async {
+            client.subscribe(topic).partitions(partitions).start(Start::Earliest).await?.next_until(&ends).await
+        };
+        let has_expired = offsets.values().any(|it| it.start > 0);
+        Ok(has_expired || !ends.is_empty() && !matches!(timeout(CHECK_INTERVAL, first).await, Ok(Ok(None))))
     }
 }
 
-fn key(task: &Task, origin: &str) -> String {
-    format!("histories/{}/{origin}", task.id.connector)
+fn origin_of(row: &str) -> &str {
+    row.split_once('/').map_or(row, |(origin, _)| origin)
 }
 
-fn stored(task: &Task, origin: &str) -> Option<History> {
-    task.worker.0.offsets.rows().get(&key(task, origin))
+/// The histories of the group, with their connectors and the names of their rows.
+fn committed(task: &Task) -> Vec<(String, String, History)> {
+    let rows = task.worker.0.offsets.rows();
+    let history = |key: &str| {
+        let (connector, row) = key.strip_prefix("histories/")?.split_once('/')?;
+        Some((connector.to_owned(), row.to_owned(), rows.get(key)?))
+    };
+    rows.keys().filter_map(history).collect()
 }
 
-async fn store(task: &Task, transaction: &mut Transaction<'_>, origin: &str, history: &History) -> Result<()> {
-    let (key, json) = super::table::row(key(task, origin), history);
+async fn store(task: &Task, transaction: &mut Transaction<'_>, row: &str, history: &History) -> Result<()> {
+    let (key, json) = super::table::row(format!("histories/{}/{row}", task.id.connector), history);
     let record = NewRecord::new(json).key(key).partition(0);
     transaction.send(&task.worker.topic("offsets"), record).await.map(drop).map_err(cluster_error)
 }
 
-async fn topic_id(task: &Task, topic: &str) -> Result<String> {
-    Ok(task.worker.client().admin().describe_topic(topic).await.map_err(cluster_error)?.id.to_string())
+async fn topic_id(task: &Task, topic: &str) -> Result<Option<String>> {
+    match task.worker.client().admin().describe_topic(topic).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        described => Ok(Some(described.map_err(cluster_error)?.id.to_string())),
+    }
 }

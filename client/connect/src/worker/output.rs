@@ -39,7 +39,7 @@ impl<'a> Output<'a> {
         if let Some(topic) = config.dead_letters() {
             ensure_topic(task.worker.client(), topic, NewTopic::new(topic)).await?;
         }
-        let histories = Histories::new(task, &config.transforms, origins);
+        let histories = Histories::new(task, config, origins.unwrap_or_default());
         Ok(Self { task, config, topics: BTreeMap::new(), histories })
     }
 
@@ -55,9 +55,7 @@ impl<'a> Output<'a> {
         transaction: &mut Transaction<'_>,
         position: &S::Position,
     ) -> Result<()> {
-        self.histories
-            .follow(transaction, &self.config.transforms, (S::table_topics(position), S::takes_over(position)))
-            .await
+        self.histories.follow(transaction, &self.config.transforms, S::table_topics(position)).await
     }
 
     /// Waits while the send buffer is full, and returns how many records it has sent.
@@ -77,10 +75,11 @@ impl<'a> Output<'a> {
                         self.topics.get_mut(&record.topic).expect("the topic was opened").keys.add_origin(&topic);
                     }
                     let (name, is_truncation) = (Arc::clone(&record.topic), record.placement == Placement::All);
+                    let row = self.histories.prepare(transaction, &topic, &name).await?;
                     let reason = self.send_one(transaction, record).await?.err();
                     if reason.is_none() {
                         let keys = &mut self.topics.get_mut(&name).expect("the topic was opened").keys;
-                        self.histories.sent(transaction, &topic, is_truncation, || keys.take_move()).await?;
+                        self.histories.sent(transaction, &row, is_truncation, || keys.take_move()).await?;
                     }
                     reason
                 }

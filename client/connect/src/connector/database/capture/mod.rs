@@ -56,8 +56,8 @@ pub(super) trait Log: Send + Sized + 'static {
     fn survey(&mut self, tables: &mut Tables, prepares: bool) -> impl Future<Output = Result<()>> + Send;
 
     /// Begins the stream. Without a position it begins now. `is_lost` says that the server's part of an earlier
-    /// position is of no more use. Returns whether it begins where another reader has stopped instead.
-    fn start(&mut self, position: Option<Self::Position>, is_lost: bool) -> impl Future<Output = Result<bool>> + Send;
+    /// position is of no more use.
+    fn start(&mut self, position: Option<Self::Position>, is_lost: bool) -> impl Future<Output = Result<()>> + Send;
 
     /// Gives `tables` the next event, if one comes within `wait`. Returns whether one did.
     fn next(&mut self, tables: &mut Tables, wait: Duration) -> impl Future<Output = Result<bool>> + Send;
@@ -113,9 +113,8 @@ pub(super) struct Stored<P> {
     snapshot: bool,
     /// The last attempt has ended with [`changes_lost`].
     is_lost: bool,
-    /// See [`Log::start`].
-    #[serde(skip)]
-    is_continued: bool,
+    /// The last value of `warnings.clear`.
+    cleared: Option<String>,
     /// The last value of `snapshot.request`.
     request: Option<String>,
     /// The last value of `topic.prefix`.
@@ -140,7 +139,7 @@ struct Output<P> {
     reads: mpsc::Sender<(Vec<Record>, Stored<P>)>,
     health: watch::Sender<Health>,
     request: Option<String>,
-    is_continued: bool,
+    cleared: Option<String>,
     /// The last that was handed over.
     stored: Option<Stored<P>>,
 }
@@ -174,6 +173,11 @@ impl<L: Log> Source for Capture<L> {
         let states = stored.as_ref().map(|stored| stored.tables.clone()).unwrap_or_default();
         let mut tables = Tables::new(options, log.source_fields(), states);
         tables.left.extend(stored.iter().flat_map(|stored| stored.left.clone()));
+        let last_cleared = stored.as_ref().and_then(|stored| stored.cleared.as_deref());
+        let cleared = settings.optional("warnings.clear").or(last_cleared).map(str::to_owned);
+        if cleared.as_deref() != last_cleared {
+            tables.states.values_mut().for_each(|state| state.notice = None);
+        }
         let lists =
             stored.as_ref().and_then(|it| it.column_lists.clone()).filter(|it| *it != tables.options.column_lists);
         let earlier = lists.map(|lists| Options::with_columns(settings, lists)).transpose()?;
@@ -205,7 +209,7 @@ impl<L: Log> Source for Capture<L> {
         let ((sender, reads), (health_sender, health)) = (mpsc::channel(1), watch::channel(Health::default()));
         let (confirmed, to_confirm) = watch::channel(position.clone());
         let request = request.or_else(|| stored.as_ref()?.request.clone());
-        let mut output = Output { reads: sender, health: health_sender, request, is_continued: false, stored };
+        let mut output = Output { reads: sender, health: health_sender, request, cleared, stored };
         let code = async move {
             let Err(error) = run(&mut log, (position, is_lost), &mut tables, &mut output, to_confirm).await;
             if let (Error::Fatal { setting: Some(setting), .. }, Some(stored)) = (&error, output.stored)
@@ -243,10 +247,6 @@ impl<L: Log> Source for Capture<L> {
         names.filter_map(|(schema, table)| Some(TableName::new(schema, table).topic(prefix?))).collect()
     }
 
-    fn takes_over(first: &Self::Position) -> bool {
-        first.is_continued && !first.snapshot
-    }
-
     fn resource(settings: &Settings) -> Option<String> {
         L::resource(settings)
     }
@@ -266,7 +266,7 @@ async fn run<L: Log>(
     // Before a slot is created, because decoding fails for changes that are older than the publication.
     log.survey(tables, true).await?;
     let is_new = position.is_none();
-    output.is_continued = log.start(position, is_lost).await?;
+    log.start(position, is_lost).await?;
     if is_new {
         output.flush(log.position(), tables).await;
     }
@@ -308,7 +308,7 @@ impl<P: Clone + PartialEq> Output<P> {
             log,
             snapshot,
             is_lost: false,
-            is_continued: self.is_continued,
+            cleared: self.cleared.clone(),
             request: self.request.clone(),
             prefix: Some(tables.options.prefix.clone()),
             column_lists: Some(tables.options.column_lists.clone()),

@@ -32,6 +32,7 @@ macro_rules! settings {
             Setting::text("snapshot.request", "Any label, such as a date. Each new value takes a snapshot, also of a table that has stopped."),
             Setting::list("snapshot.request.tables", "Patterns of the tables of that snapshot. The default is all."),
             Setting::boolean("snapshot.request.truncate", "Whether a truncation precedes it, so that copies lose the rows that are gone.").default("false"),
+            Setting::text("warnings.clear", "Any label. Each new value ends the present warnings that copies may differ, and mends nothing."),
             Setting::choice("truncate.handling.mode", &["include", "skip"], "`include` sends an event with the `op` `t` to each partition. `skip` only warns.")
                 .default("include"),
             Setting::boolean("tombstones.on.delete", "Whether a tombstone follows each delete.").default("true"),

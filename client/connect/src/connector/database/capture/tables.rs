@@ -1,7 +1,8 @@
 //! The state of each captured table, and the records that the next read returns.
 //!
 //! Invariant: a table whose changes are known to be incomplete has stopped and sends nothing, and one whose changes may
-//! be has a notice. Both are stored with the position, and only a snapshot with a truncation leaves neither.
+//! be has a notice. Both are stored with the position, and only a snapshot with a truncation leaves neither. An
+//! operator can also clear the notices.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,7 +43,7 @@ pub(in crate::connector::database) struct State {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) stopped: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    notice: Option<String>,
+    pub(super) notice: Option<String>,
     /// Its last columns, if the options hide any.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     columns: Vec<String>,
@@ -406,7 +407,7 @@ impl Tables {
                 state
                     .notice
                     .iter()
-                    .map(|why| format!("the table {name} {why}, so its copies may differ. To mend them, {advice}")),
+                    .map(|why| format!("the table {name} {why}, so its copies may differ. To mend them, {advice}. If they are right, set warnings.clear to a new value")),
             );
         }
         health.lag = Duration::from_millis(self.behind_since.map_or(0, |since| (now() - since).max(0).cast_unsigned()));

@@ -235,9 +235,8 @@ impl Log for MySqlLog {
         Ok(())
     }
 
-    async fn start(&mut self, position: Option<Position>, is_lost: bool) -> Result<bool> {
+    async fn start(&mut self, position: Option<Position>, is_lost: bool) -> Result<()> {
         let first = self.first_gtids.take().filter(|_| !is_lost);
-        let is_continued = position.is_none() && first.is_some();
         self.position = match (position, first) {
             (Some(position), _) => position,
             (None, Some(gtids)) => Position { gtids, ..Position::default() },
@@ -272,7 +271,7 @@ impl Log for MySqlLog {
             BinlogStreamRequest::new(self.server_id).with_gtid().with_gtid_set(known.sids().map_err(Error::fatal)?);
         self.events = Some(within(STATEMENT_TIMEOUT, "the binary log", connection.get_binlog_stream(request)).await?);
         self.heard = Instant::now();
-        Ok(is_continued)
+        Ok(())
     }
 
     async fn next(&mut self, tables: &mut Tables, wait: Duration) -> Result<bool> {

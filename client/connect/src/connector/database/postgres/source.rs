@@ -177,11 +177,10 @@ impl Log for PostgresLog {
         Ok(())
     }
 
-    async fn start(&mut self, position: Option<Position>, is_lost: bool) -> Result<bool> {
+    async fn start(&mut self, position: Option<Position>, is_lost: bool) -> Result<()> {
         if is_lost {
             drop_slot(&self.rows.sql, &self.slot).await?;
         }
-        let is_continued = position.is_none() && self.slot_position().await?.is_some();
         self.position = match position {
             Some(position) => position,
             None => Position { lsn: self.create_slot().await?, ..Position::default() },
@@ -202,7 +201,7 @@ impl Log for PostgresLog {
         self.heard = Instant::now();
         // Only now the slot is ours, and cannot move any more.
         if self.check_slot().await? == slot {
-            Ok(is_continued)
+            Ok(())
         } else {
             Err(Error::retriable("an earlier task has just advanced the slot"))
         }
