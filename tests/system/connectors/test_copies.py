@@ -11,7 +11,7 @@ import pytest
 from harness import PASSWORD, until
 from harness.servers import Postgres
 from tables import PLAIN, Orders, advised_delete, request_snapshot, stop, until_failed, until_healthy, until_same, until_warned
-from workers import Topics, Worker, documented, guide, messages, metric
+from workers import Topics, Worker, documented, guide, messages, metric, standalone
 
 
 @pytest.fixture(scope="module")
@@ -589,6 +589,23 @@ def test_the_topics_of_an_outbox_have_histories(cluster, source, worker):
     retire(worker, source, "box")
     capture(worker, source, "box2", tables="box.events", slot_name="kauri_box", snapshot_mode="no_data", **route)
     until_warned(worker, "box2", "event.used had records before")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("group", ["copies", "others"])
+def test_a_truncation_spares_the_rows_of_another_process(cluster, source, target, worker, tmp_path, group):
+    for number, database in enumerate([source, target]):
+        database.sql(f"CREATE SCHEMA {group}; CREATE TABLE {group}.rows (id int PRIMARY KEY); INSERT INTO {group}.rows VALUES ({number})")
+    capture(worker, source, group)
+    config = documented("shop", url=target.url, tables=f"{group}.rows", topic_prefix="db")
+    with standalone(cluster, tmp_path, "--group", group, **{f"{group}2": config}):
+        messages(cluster, f"db.{group}.rows", 2)
+    source.sql(f"TRUNCATE {group}.rows")
+    copy(worker, target, group, table=f"{group}.merged")
+    until_failed(worker, f"{group}-copy", f"also has rows of the source {group}-{group}2")
+    assert len(target.sql(f"SELECT * FROM {group}.merged")) == 2
+    target.sql(advised_delete(worker, f"{group}-copy"))
+    until("the truncation", lambda: not target.sql(f"SELECT * FROM {group}.merged"))
 
 
 def test_debeziums_configurations_run(cluster, source, target, worker):

@@ -68,6 +68,8 @@ pub(crate) mod header {
     pub(crate) const OPERATION: &str = "__op";
     /// See [`Placement::All`](super::Placement::All).
     pub(crate) const PARTITIONS: &str = "__partitions";
+    /// Who has sent a change: `<group>-*`, or `<group>-<connector>` for a standalone worker.
+    pub(crate) const SENDER: &str = "__sender";
     /// The row lacks values that could not be read again, because it is deleted since. That delete follows.
     #[cfg_attr(not(any(feature = "postgres", feature = "mysql", feature = "elasticsearch")), expect(dead_code))]
     pub(crate) const SUPERSEDED: &str = "__superseded";

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use kauri_client::{ErrorKind, NewRecord, Start, Transaction};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
@@ -47,6 +48,8 @@ pub(super) struct Histories<'a> {
     /// The rows are up to date with the configuration.
     has_followed: bool,
     cleared: Option<String>,
+    /// Names the connectors that [`Self::is_shared`] knows. A sink tells them from all others.
+    pub(super) sender: Bytes,
     /// The ids that the topics had lately, and when to ask again.
     topic_ids: (BTreeMap<String, String>, Instant),
 }
@@ -67,7 +70,9 @@ impl<'a> Histories<'a> {
         });
         let (topic_ids, cleared) =
             ((BTreeMap::new(), Instant::now()), config.settings.optional("warnings.clear").map(str::to_owned));
-        Self { task, tables: tables.collect(), origins, has_followed: false, cleared, topic_ids }
+        let sender =
+            task.worker.topic(if task.worker.0.configs.is_in_memory() { &task.id.connector } else { "*" }).into();
+        Self { task, sender, tables: tables.collect(), origins, has_followed: false, cleared, topic_ids }
     }
 
     /// Takes the tables of a position, before its records are sent.

@@ -67,12 +67,13 @@ impl<'a> Output<'a> {
             let is_change = record.is_change();
             let reason = match self.config.transforms.apply(record, None, &mut Budget::default()) {
                 Ok(None) => continue,
-                Ok(Some(record)) => {
+                Ok(Some(mut record)) => {
                     if !self.topics.contains_key(&record.topic) {
                         self.open(&record.topic).await?;
                     }
                     if is_change {
                         self.topics.get_mut(&record.topic).expect("the topic was opened").keys.add_origin(&topic);
+                        record.headers.push((header::SENDER.to_owned(), Some(self.histories.sender.clone())));
                     }
                     let (name, is_truncation) = (Arc::clone(&record.topic), record.placement == Placement::All);
                     let row = self.histories.prepare(transaction, &topic, &name).await?;

@@ -74,6 +74,10 @@ impl Table {
         Self { rows: watch::Sender::default(), topic: None }
     }
 
+    pub(crate) fn is_in_memory(&self) -> bool {
+        self.topic.is_none()
+    }
+
     /// Creates the topic if it is missing, and starts to follow it.
     pub(crate) async fn open(client: &Client, name: String) -> Result<Self> {
         let new = NewTopic::new(&name).partitions(1).config("cleanup.policy", "compact");

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::{ColumnKind, Database, Failure, Parameter, statement::quoted_table};
-use crate::{Error, Partition, Result};
+use crate::{Error, Partition, Result, connector::database::quoted};
 
 /// In the user's default schema.
 pub(in crate::connector::database) const POSITIONS: &str = "kauri_connect_positions";
@@ -191,6 +191,30 @@ impl Positions {
     pub(super) async fn has_loss<D: Database>(database: &mut D, table: &str) -> Result<bool, Failure> {
         let select = sql::<D>(&format!("SELECT '' FROM {POSITIONS} WHERE {LOSS}"));
         Ok(!database.query(&select, vec![text(table)]).await?.is_empty())
+    }
+
+    /// Notes that the table gets rows of this sender. Its row has `/` and the sender in place of a connector.
+    pub(super) async fn add_sender<D: Database>(database: &mut D, table: &str, sender: &str) -> Result<(), Failure> {
+        database.run(D::BEGIN).await?;
+        database.lock_position(vec![text(&format!("/{sender}")), text(table), Parameter::Integer(0)]).await?;
+        database.run(D::COMMIT).await
+    }
+
+    /// Fails if a truncation by this sender would remove the rows of another one.
+    pub(super) async fn check_senders<D: Database>(database: &mut D, table: &str, sender: &str) -> Result<(), Failure> {
+        let select = sql::<D>(&format!(
+            "SELECT connector FROM {POSITIONS} WHERE connector LIKE '/%' AND connector <> ? AND topic = ?"
+        ));
+        let others = database.query(&select, vec![text(&format!("/{sender}")), text(table)]).await?;
+        let Some(other) = others.concat().pop() else { return Ok(()) };
+        Err(Failure::Refused(format!(
+            "the source {sender} has truncated its table, and {table} also has rows of the source {}. \
+             truncate.enabled=false skips that. To remove those too, as after a takeover, run \
+             `DELETE FROM {POSITIONS} WHERE connector = {} AND topic = {}`",
+            &other[1..],
+            quoted(&other, '\''),
+            quoted(table, '\'')
+        )))
     }
 
     /// Those of all connectors.

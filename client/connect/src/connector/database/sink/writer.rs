@@ -35,6 +35,8 @@ pub(super) struct Writer<D> {
     claimed: BTreeMap<Partition, Arc<str>>,
     /// The tables that something else has emptied or dropped.
     emptied: BTreeSet<String>,
+    /// The tables and their senders that were stored lately.
+    senders: BTreeSet<(String, String)>,
     /// The tables that the user may only write.
     unreadable: BTreeSet<String>,
 }
@@ -72,6 +74,7 @@ impl<D: Database> Writer<D> {
             targets: BTreeMap::new(),
             claimed: BTreeMap::new(),
             emptied: BTreeSet::new(),
+            senders: BTreeSet::new(),
             unreadable: BTreeSet::new(),
         })
     }
@@ -135,6 +138,7 @@ impl<D: Database> Writer<D> {
 
     pub(super) async fn position(&mut self, partition: &Partition) -> Result<i64> {
         self.claimed.remove(partition);
+        self.senders.clear();
         match self.positions.read(&mut self.database, partition).await.map_err(Error::from) {
             Err(error) if !error.is_retriable() && Positions::creation(&mut self.database).await?.is_some() => {
                 Err(Error::retriable(error))
@@ -322,6 +326,12 @@ impl<D: Database> Writer<D> {
         if target.is_some() && self.claimed.get(partition) != Some(&first.topic) {
             within(STATEMENT_TIMEOUT, "the database", self.claim(partition, &table, &first.topic)).await?;
         }
+        for sender in BTreeSet::from_iter(records.iter().filter_map(sender_of)) {
+            if self.senders.insert((table.clone(), sender.to_owned())) {
+                within(STATEMENT_TIMEOUT, "the database", Positions::add_sender(&mut self.database, &table, sender))
+                    .await?;
+            }
+        }
         match target {
             _ if records.is_empty() => {
                 within(TABLE_TIMEOUT, "a truncation", self.truncate(partition, &table, first)).await
@@ -495,6 +505,7 @@ impl<D: Database> Writer<D> {
                 Some(_) if peers.iter().any(|peer| peer.truncation > truncation) => {}
                 Some(index) => return Err(Failure::Reference(format!("partition {index} has not come to it"))),
                 None => {
+                    Positions::check_senders(&mut self.database, table, sender_of(record).unwrap_or_default()).await?;
                     // Another task may just have created it.
                     if let Some((sql, guard)) =
                         self.describe(table).await.map_err(Failure::Other)?.map(|it| it.truncation())
@@ -529,6 +540,10 @@ impl<D: Database> Writer<D> {
         self.database.run(D::ROLLBACK).await?;
         Ok(written)
     }
+}
+
+fn sender_of(record: &Record) -> Option<&str> {
+    str::from_utf8(record.header(header::SENDER)?).ok()
 }
 
 fn gone(table: &str) -> String {
