@@ -434,6 +434,8 @@ def test_what_comes_and_goes_while_the_source_is_down_is_noticed(source, worker)
         "fine_cut": (plain, ["TRUNCATE {0}", "GRANT SELECT ON {0} TO public"], None),
         "fine_packed": (long, ["VACUUM FULL {0}"], None),
         "fine_grown": (parted, [filled], None),
+        "fine_reloaded": (plain, ["TRUNCATE {0}; INSERT INTO {0} VALUES (1)"], None),
+        "once": (plain, [";".join(unlogged)], "was rewritten"),
         "short": (plain, unlogged, "was rewritten"),
         "long": (long, [";".join(unlogged)], "was rewritten"),
         "moved": (plain, ["ALTER TABLE {0} SET SCHEMA public; INSERT INTO moved VALUES (1); ALTER TABLE moved SET SCHEMA away"], "was outside"),

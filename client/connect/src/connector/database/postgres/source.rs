@@ -472,11 +472,27 @@ impl PostgresLog {
         if let Some((_, end @ 0)) = &mut state.rewrite {
             *end = self.end().await?;
         } else if let Some((xid, _)) = state.rewrite.take_if(|(_, end)| *end <= self.position.lsn)
-            && state.truncated_by.is_none_or(|last| last.wrapping_sub(xid).cast_signed() < 0)
+            && (state.truncated_by.is_none_or(|last| last.wrapping_sub(xid).cast_signed() < 0)
+                || state.truncated_by == Some(xid) && self.has_rewritten_rows(name, xid).await?)
         {
             tables.notice(name, "was rewritten, which does harm only if it was unlogged for a while");
         }
         Ok(())
+    }
+
+    /// Whether the transaction may have written rows before the command that gave the table its file. A truncation
+    /// leaves no such row, and a rewrite puts them into the first pages.
+    async fn has_rewritten_rows(&self, name: &str, xid: u32) -> Result<bool> {
+        let (schema, table) = name.split_once('.').unwrap_or_default();
+        let sql = format!(
+            "SELECT FROM ONLY {} r JOIN pg_class c ON c.oid = r.tableoid WHERE r.ctid < '(10000,0)' AND r.xmin = '{xid}'::xid
+             AND NOT (c.xmin = r.xmin AND r.cmin::text::int8 > c.cmin::text::int8) LIMIT 1",
+            TableName::new(schema, table).quoted('"')
+        );
+        match self.rows.sql.query(&sql, &[]).await {
+            Err(error) if error.is_retriable() => Err(error),
+            found => Ok(!found.is_ok_and(|rows| rows.is_empty())),
+        }
     }
 
     /// Returns whether queries see all streamed transactions.
