@@ -16,7 +16,7 @@ from workers import Topics, Worker, documented, guide, messages, metric, standal
 
 @pytest.fixture(scope="module")
 def source():
-    with Postgres(fsync="off") as database:
+    with Postgres(fsync="off", max_replication_slots=100) as database:
         yield database
 
 
