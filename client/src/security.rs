@@ -114,7 +114,11 @@ impl TokenSource {
         Self(Arc::new(current))
     }
 
-    pub(crate) fn current(&self) -> Result<Secret, AccessError> {
+    /// The token that a login would use now.
+    ///
+    /// # Errors
+    /// [`AccessError::NoToken`] with the reason of the source.
+    pub fn current(&self) -> Result<Secret, AccessError> {
         self.0().map_err(AccessError::NoToken)
     }
 }

@@ -1,4 +1,4 @@
-//! The HTTP/1 server of the console and of Connect's REST API. It owns their connections.
+//! The HTTP/1 server of the console, of Connect's REST API and of the schema registry. It owns their connections.
 //!
 //! Invariant: connections are bounded in number and in time. Idle ones cannot lock others out: at the limit, the
 //! oldest one is closed.

@@ -1,0 +1,195 @@
+//! Protobuf schemas, as text or as a descriptor in Base64.
+//!
+//! Invariant: an import is a reference or is built in, and never reaches a file.
+
+mod print;
+mod record;
+
+use std::collections::BTreeMap;
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+pub use prost_reflect as reflect;
+use prost_reflect::{
+    DescriptorPool, DynamicMessage, FileDescriptor, MessageDescriptor, ReflectMessage, Value,
+    prost::Message,
+    prost_types::{
+        DescriptorProto, FileDescriptorProto,
+        field_descriptor_proto::{Label, Type},
+    },
+};
+
+pub(crate) use self::record::{check_fields, check_kept, open, read, write, write_indexes};
+pub use self::{
+    print::print,
+    record::{TIMESTAMP, wrapped},
+};
+use crate::{Budget, DEPTH_MAX, Error, NAME_BYTES_MAX, error::brief, schema::too_deep};
+
+/// The name that Confluent's registry gives to the file of a schema.
+const OWN_NAME: &str = "default";
+const IMPORT_STEPS_MAX: usize = 100_000;
+
+/// The references that are not yet in the pool, or on their way there.
+type Texts<'a> = BTreeMap<&'a str, &'a str>;
+
+pub(crate) fn parse(text: &str, used: &[(&str, &str)]) -> Result<FileDescriptor, String> {
+    let (mut pool, mut unused) = (DescriptorPool::new(), used.iter().copied().collect::<Texts<'_>>());
+    if unused.contains_key(OWN_NAME) {
+        return Err(format!("no reference may have the name {OWN_NAME}"));
+    }
+    add(&mut pool, &mut unused, OWN_NAME, text)?;
+    Ok(pool.get_file_by_name(OWN_NAME).expect("the file was added"))
+}
+
+/// The descriptor in a schema that is given in Base64.
+pub fn descriptor_bytes(text: &str) -> Option<Vec<u8>> {
+    BASE64_STANDARD.decode(text).ok()
+}
+
+/// A message of the file by its name, with or without the package, or else the first one.
+pub(crate) fn find(file: &FileDescriptor, name: Option<&str>) -> Result<MessageDescriptor, Error> {
+    let own = |name: &str| file.parent_pool().get_message_by_name(name).filter(|it| it.parent_file() == *file);
+    let found = match name {
+        Some(name) => own(name).or_else(|| own(&format!("{}.{name}", file.package_name()))),
+        None => file.messages().next(),
+    };
+    found.ok_or_else(|| Error::Invalid(format!("the schema has no message {}", name.unwrap_or("at all"))))
+}
+
+fn add(pool: &mut DescriptorPool, unused: &mut Texts<'_>, name: &str, text: &str) -> Result<(), String> {
+    let binary = descriptor_bytes(text);
+    let file = match &binary {
+        Some(bytes) => {
+            record::charge(&FileDescriptorProto::default().descriptor(), &mut &bytes[..], 0, &mut Budget::default())?;
+            FileDescriptorProto::decode(&bytes[..]).map_err(brief)?
+        }
+        None => {
+            check_nesting(text)?;
+            let file = protox_parse::parse(name, text).map_err(|error| {
+                let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or(text);
+                brief(format!("line {}: {error}", 1 + before.matches('\n').count()))
+            })?;
+            FileDescriptorProto { source_code_info: None, ..file }
+        }
+    };
+    if !matches!(file.syntax.as_deref(), None | Some("proto2" | "proto3")) {
+        return Err("editions are not supported; use proto2 or proto3".to_owned());
+    }
+    if !file.package().is_empty() {
+        file.package().split('.').try_for_each(check_identifier)?;
+    }
+    file.message_type.iter().try_for_each(check_maps)?;
+    check_names(&file.transcode_to_dynamic(), file.package().len(), binary.is_some())?;
+    file.dependency.iter().try_for_each(|import| match unused.remove(&**import) {
+        Some(text) => add(pool, unused, import, text).map_err(|why| format!("in {import}: {why}")),
+        None => add_built_in(pool, import),
+    })?;
+    check_public_imports(pool, &file)?;
+    let Some(mut bytes) = binary else { return pool.add_file_descriptor_proto(file).map_err(brief) };
+    // Only the bytes have the options that are extensions. A later name replaces the earlier one.
+    bytes.extend(FileDescriptorProto { name: Some(name.to_owned()), ..Default::default() }.encode_to_vec());
+    pool.decode_file_descriptor_proto(&bytes[..]).map_err(brief)
+}
+
+fn add_built_in(pool: &mut DescriptorPool, name: &str) -> Result<(), String> {
+    if pool.get_file_by_name(name).is_some() {
+        return Ok(());
+    } else if let Some(file) =
+        DescriptorPool::global().get_file_by_name(name).filter(|_| name.starts_with("google/protobuf/"))
+    {
+        file.dependencies().try_for_each(|import| add_built_in(pool, import.name()))?;
+        let file = FileDescriptorProto { source_code_info: None, ..file.file_descriptor_proto().clone() };
+        return pool.add_file_descriptor_proto(file).map_err(brief);
+    }
+    let mut files = include_str!("built_in.proto").split("\n// ").filter_map(|file| file.split_once('\n'));
+    let found = files.find(|(found, _)| *found == name).zip(name.rsplit_once('/'));
+    let ((_, body), (directory, _)) =
+        found.ok_or_else(|| brief(format!("the import {name} is not among its references")))?;
+    add(
+        pool,
+        &mut Texts::new(),
+        name,
+        &format!("syntax = \"proto3\"; package {};\n{body}", directory.replace('/', ".")),
+    )
+}
+
+/// Counts the brackets outside of strings and comments.
+fn check_nesting(text: &str) -> Result<(), String> {
+    let (mut rest, mut depth) = (text.as_bytes(), 0_usize);
+    while let [first, after @ ..] = rest {
+        let end_of = |end: &[u8]| after[1..].windows(end.len()).position(|it| it == end).map(|at| at + 1 + end.len());
+        let mut is_escaped = false;
+        let is_quote = |byte: &u8| {
+            let was_escaped = is_escaped;
+            is_escaped = !was_escaped && *byte == b'\\';
+            !was_escaped && byte == first || *byte == b'\n'
+        };
+        let skipped = match rest {
+            [b'/', b'/', ..] => end_of(b"\n"),
+            [b'/', b'*', ..] => end_of(b"*/"),
+            [b'"' | b'\'', ..] => after.iter().position(is_quote).map(|at| at + 1),
+            [b'#', ..] => return Err("it has a # outside of a string; comments begin with //".to_owned()),
+            _ => Some(0),
+        };
+        depth = (depth + usize::from(b"{<[".contains(first))).saturating_sub(usize::from(b"}>]".contains(first)));
+        if depth > DEPTH_MAX {
+            return Err(too_deep());
+        }
+        rest = &after[skipped.unwrap_or(after.len())..];
+    }
+    Ok(())
+}
+
+/// prost-reflect follows each path of public imports, and their count can double with each file.
+fn check_public_imports(pool: &DescriptorPool, file: &FileDescriptorProto) -> Result<(), String> {
+    let (mut open, mut steps) = (Vec::from_iter(file.dependency.iter().filter_map(|it| pool.get_file_by_name(it))), 0);
+    while let Some(import) = open.pop() {
+        let proto = import.file_descriptor_proto();
+        steps += proto.dependency.len() * (1 + proto.public_dependency.len());
+        if steps > IMPORT_STEPS_MAX {
+            return Err("its public imports repeat each other too often".to_owned());
+        }
+        open.extend(import.public_dependencies());
+    }
+    Ok(())
+}
+
+/// A descriptor may have any text as a name, and prost-reflect panics if it cannot look that up.
+fn check_identifier(name: &str) -> Result<(), String> {
+    let is_valid = !name.is_empty() && name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_');
+    if is_valid { Ok(()) } else { Err(brief(format!("`{name}` is no valid name"))) }
+}
+
+/// prost-reflect trusts the option `map_entry`, and panics when it decodes an entry of another shape.
+fn check_maps(message: &DescriptorProto) -> Result<(), String> {
+    let is_entry = message.options.as_ref().is_some_and(|options| {
+        let set = options.uninterpreted_option.iter().filter(|it| it.identifier_value() != "false");
+        options.map_entry() || set.flat_map(|it| &it.name).any(|it| it.name_part.ends_with("map_entry"))
+    });
+    let field = |number| message.field.iter().find(|it| it.number() == number && it.label() != Label::Repeated);
+    let others = [Type::Double, Type::Float, Type::Bytes, Type::Enum, Type::Message, Type::Group];
+    let has_key = field(1).is_some_and(|key| key.type_name().is_empty() && !others.contains(&key.r#type()));
+    if is_entry && !(has_key && field(2).is_some() && message.field.len() == 2) {
+        return Err(brief(format!("{} is no valid entry of a map", message.name())));
+    }
+    message.nested_type.iter().try_for_each(check_maps)
+}
+
+/// Bounds full names and the paths of options in a part of a descriptor.
+fn check_names(part: &DynamicMessage, mut bytes: usize, is_binary: bool) -> Result<(), String> {
+    match part.get_field_by_name("name").as_deref() {
+        Some(Value::String(_)) if part.descriptor().name() == "FileDescriptorProto" => {}
+        Some(Value::String(name)) => bytes += check_identifier(name).map(|()| name.len())?,
+        // Only an option that is not interpreted has a list as its name. Its text would pass by `check_nesting`.
+        Some(Value::List(_)) if is_binary => return Err("it has an option that is not interpreted".to_owned()),
+        Some(Value::List(path)) if path.len() > DEPTH_MAX / 4 => {
+            return Err("the name of an option is too long".to_owned());
+        }
+        _ => {}
+    }
+    if bytes > NAME_BYTES_MAX {
+        return Err(format!("a full name has more than {NAME_BYTES_MAX} bytes"));
+    }
+    let values = part.fields().flat_map(|(_, value)| value.as_list().unwrap_or(std::slice::from_ref(value)));
+    values.filter_map(Value::as_message).try_for_each(|part| check_names(part, bytes, is_binary))
+}
