@@ -89,6 +89,9 @@ settings! {
         /// Host names under which browsers may open the console.
         /// IP addresses, `localhost` and the host of `console_listen` and the advertised hosts are always allowed.
         ConsoleHosts = text("console_hosts", "HOST,...");
+        /// The schema registry with which the console decodes records.
+        /// Over TLS or loopback it gets the login of the person who looks, unless the URL has one.
+        ConsoleRegistry = text("console_registry", "URL");
     }
     "Resources" {
         /// The memory of this node, from which its budgets derive.
