@@ -87,7 +87,7 @@ impl Error {
     /// Keeps a request to retry, and puts `context` before any other error.
     pub(crate) fn of_codec(error: BoxError, context: impl fmt::Display) -> Self {
         match error.downcast_ref() {
-            Some(retry @ Self::Retry(_)) => retry.clone(),
+            Some(own @ (Self::Retry(_) | Self::Config(_))) => own.clone(),
             _ => Self::Function(format!("{context}: {error}")),
         }
     }

@@ -3,6 +3,8 @@
 //! Invariant: only `Option` admits null. Text and numbers have the bytes of Kafka's serializers for Java.
 
 mod json;
+#[cfg(feature = "schemas")]
+mod registered;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -10,6 +12,9 @@ use kauri_client::{Bytes, Str};
 
 pub use self::json::Json;
 use crate::{BoxError, error::panic_text};
+
+/// Begins the [name](Codec::format) of a format whose bytes have the id of a schema, so that equal keys can differ.
+pub(crate) const REGISTERED: &str = "registered ";
 
 /// A format of keys or values. [`Topic`](crate::Topic) and [`Store`](crate::Store) name codecs, and functions get their
 /// items.
@@ -20,6 +25,7 @@ use crate::{BoxError, error::panic_text};
 /// | `Vec<u8>`, [`Bytes`] | itself | as they are |
 /// | `u8` to `u128`, `i8` to `i128`, `f32`, `f64`, `bool` | itself | big-endian |
 /// | [`Json<T>`] | `T` | JSON, by serde |
+/// | `Avro<T>`, `JsonSchema<T>`, `Protobuf<T>` of `kauri-schema` | `T` | a registry's; needs the feature `schemas` |
 /// | `Option<C>` | `Option<C::Item>` | those of `C`, or null |
 /// | `(A, B)`, `(A, B, C)` | the tuple of their items | each part after its length, an `i32` that is -1 for null |
 /// | [`Windowed<C>`](crate::Windowed) | `Windowed<C::Item>` | end, start, and those of `C` |
@@ -27,7 +33,8 @@ use crate::{BoxError, error::panic_text};
 /// Equal keys must have equal bytes, because partitions and stores compare bytes.
 ///
 /// A codec is a value, so it can have settings or a client; give it to [`Topic::values`](crate::Topic::values). It must
-/// not block. If it has to wait, as for a schema, it returns [`Error::Retry`](crate::Error::Retry).
+/// not block. If it has to wait, as for a schema, it returns [`Error::Retry`](crate::Error::Retry). With
+/// [`Error::Config`](crate::Error::Config) it stops the application, and blames no record.
 ///
 /// ```
 /// use kauri_streams::{BoxError, Codec, Subject, Topic};

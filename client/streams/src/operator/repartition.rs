@@ -133,6 +133,7 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         decode: impl Fn(&Raw) -> Result<Record<L, W>> + Send + Sync + 'static,
     ) -> Stream<L, W> {
         let format = format!("{} to {values}", keys.as_deref().unwrap_or("all partitions"));
+        self.topology.builder().require_stable_keys(&topic, keys.as_deref().unwrap_or_default());
         let sink = self.topology.builder().add_repartition(
             self.node,
             &topic,

@@ -113,6 +113,8 @@ struct Input {
     end: i64,
     /// The partitioners that explain all keys so far, with the topic's partition count, if state depends on that.
     placement: Option<(Partitioners, i32)>,
+    /// The id of the schema of those keys, if they have one.
+    key_schema: Option<u32>,
 }
 
 enum Reader {
@@ -194,7 +196,8 @@ impl Task {
             let allowed = |all| if stores.iter().any(was_repartitioned) { Partitioners::JAVA } else { all };
             let placement =
                 input.partitioners.map(allowed).map(|all| (all.left_by(words), topics.partitions(&input.topic)));
-            inputs.push(Input { index, reader, committed, end: 0, placement });
+            let key_schema = words.get("key-schema").and_then(|id| id.parse().ok());
+            inputs.push(Input { index, reader, committed, end: 0, placement, key_schema });
         }
         let words = || commits.values().map(|committed| Words::of(committed.as_ref()));
         let count = |sink| graph.repartitioner(sink).map_or(0, |_| topics.partitions(sink));
@@ -365,6 +368,7 @@ impl Task {
             }
             let own = self.subtopology().inputs[input.index].has_own_partitioner.then_some(Partitioners::NONE);
             words.extend(input.placement.map(|(left, _)| left).or(own).map(Partitioners::word));
+            words.extend(input.key_schema.map(|id| format!(" key-schema={id}")));
             (self.topic(input), input.reader.offset(), words)
         })
     }
@@ -505,7 +509,7 @@ impl Task {
     }
 
     fn process(&mut self, input: usize, lane: usize) -> Result<()> {
-        let Input { index, reader, placement, .. } = &mut self.inputs[input];
+        let Input { index, reader, placement, key_schema, .. } = &mut self.inputs[input];
         let subtopology = &self.graph.subtopologies[self.id.subtopology];
         let (spec, partition) = (&subtopology.inputs[*index], self.id.partition);
         let Queued { position, own_time, is_passed, offset, record, problem } = match reader {
@@ -514,6 +518,9 @@ impl Task {
         };
         let is_moved = position.time >= 0 && (is_passed || own_time < position.time.max(self.state.time()));
         raise(&mut self.state.watermark, &position);
+        let key = record.key.as_ref().filter(|_| spec.has_key_schemas && placement.is_some_and(|(_, count)| count > 1));
+        let id = key.and_then(|key| key.strip_prefix(&[0])?.first_chunk().copied()).map(u32::from_be_bytes);
+        let has_other_schema = id.is_some_and(|id| id > 0 && *key_schema.get_or_insert(id) != id);
         let keyed = placement.as_mut().zip(record.key.as_ref());
         let is_misplaced = keyed.is_some_and(|((left, count), key)| {
             let normal = spec.normal_key.as_ref().and_then(|normal_key| normal_key(key));
@@ -526,6 +533,7 @@ impl Task {
             state.counts.stragglers += u64::from(is_moved && subtopology.is_ordered);
             match (is_misplaced, &problem) {
                 _ if is_skipped => Ok(()),
+                _ if has_other_schema => Err(Partitioners::other_schema(spec, partition, offset)),
                 (true, _) => Err(Partitioners::misplaced(spec, partition, offset)),
                 (false, Some(problem)) => (spec.on_malformed)(state, problem),
                 (false, None) => run_readers(state, spec, subtopology.is_ordered),

@@ -77,6 +77,14 @@ impl Partitioners {
         })
     }
 
+    pub(super) fn other_schema(Input { topic, .. }: &Input, partition: i32, offset: i64) -> Error {
+        Error::Topics(format!(
+            "topic {topic} has state by key, but the key at offset {offset} of its partition {partition} has another \
+             schema than those before it, so it may have state in another task. Repartition the topic before the store. \
+             If each key has one partition, as with the sources of Kauri Connect, declare that with Topic::own_partitioner"
+        ))
+    }
+
     fn committed(words: Words<'_>) -> u8 {
         words.get("partitioners").and_then(|bits| bits.parse().ok()).unwrap_or(Self::KNOWN.0)
     }

@@ -121,6 +121,8 @@ pub(crate) struct Input {
     pub(crate) normal_key: Option<NormalKey>,
     /// See [`Topic::own_partitioner`](crate::Topic::own_partitioner).
     pub(crate) has_own_partitioner: bool,
+    /// Its keys begin with the id of their schema.
+    pub(crate) has_key_schemas: bool,
     /// A failed step may not become a dead letter.
     pub(crate) is_essential: bool,
 }

@@ -100,6 +100,7 @@ impl Topology {
 
     pub(crate) fn entries<K: Codec, V: Codec>(&self, store: Store<K, V>) -> Arc<Entries<K, V>> {
         let entries = Entries::new(store, &self.builder().graph.changelog(store.name()));
+        self.builder().require_stable_keys(store.name(), &K::format());
         self.check_codecs(&entries.key, &entries.value);
         entries
     }

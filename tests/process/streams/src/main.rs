@@ -8,6 +8,7 @@ mod crashes;
 mod harness;
 mod latency;
 mod nexmark;
+mod totals;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -26,6 +27,8 @@ enum Command {
     Nexmark(nexmark::Options),
     /// Measure how long watermarks delay live results
     Latency,
+    /// Sum the orders of a captured table in Avro, and print the metrics as JSON lines
+    Totals { bootstrap: String, registry: String },
     /// Count the records of NAME-in into NAME-out, and print the metrics as JSON lines
     Instance {
         bootstrap: String,
@@ -46,6 +49,10 @@ fn main() -> kauri_streams::Result<()> {
         Command::Benchmark(options) => benchmark::run(&options),
         Command::Nexmark(options) => nexmark::run(&options),
         Command::Latency => latency::run()?,
+        Command::Totals { bootstrap, registry } => {
+            let registry = kauri_schema::Registry::new(&registry).expect("the registry's address is a URL");
+            instance(&bootstrap, App::new("totals", |t| totals::topology(t, &registry)))?;
+        }
         Command::Instance { bootstrap, name, state, by_value, nexmark } => {
             let app =
                 App::new(&name, |t| if nexmark { nexmark::example::queries(t) } else { count(t, &name, by_value) });

@@ -19,6 +19,7 @@ use super::graph::{
 };
 use crate::{
     Error, Result,
+    codec::REGISTERED,
     record::TIME_MAX,
     task::{Partitioners, Position},
     topic::Rules,
@@ -156,6 +157,14 @@ impl Builder {
         reached.contains(&self.nodes[from.0].subtopology)
     }
 
+    /// A store or a repartition compares the bytes of its keys.
+    pub(crate) fn require_stable_keys(&mut self, name: &str, format: &str) {
+        let mistake = format_args!(
+            "the keys of {name} would change with the id of their schema; give them another codec, such as Json"
+        );
+        self.require(!format.contains(REGISTERED), mistake);
+    }
+
     /// Notes that an operator combines records by key, so the topics that reach it must be partitioned alike.
     pub(crate) fn combine_keys(&mut self, node: NodeId) {
         let topics = self.ancestors(node, |node| node.parents.clone()).into_iter();
@@ -170,6 +179,13 @@ impl Builder {
                     "{own} has its own partitioner, and would miss its matches in {other}; repartition it too"
                 );
                 self.require(false, mistake);
+            }
+            let registered = keys.iter().filter(|(_, format)| format.contains(REGISTERED)).map(|(topic, _)| topic);
+            for topic in registered {
+                let mistake = format_args!(
+                    "the keys of {topic} have the id of their schema, so equal keys of other topics are in other partitions; repartition it before the join"
+                );
+                self.require(self.readers[topic][0].rules.has_own_partitioner, mistake);
             }
             let formats = Vec::from_iter(keys.iter().map(|(topic, format)| format!("{topic} has {format}"))).join(", ");
             let mistake = format_args!("joined topics need the same codec of keys, but {formats}; repartition one");
@@ -311,6 +327,7 @@ impl Builder {
         let is_essential = self.graph.repartitions.get(&topic).is_some_and(|it| it.has_changes);
         let is_loaded_first = has(|rules| rules.is_loaded_first);
         let ahead_max = readers.iter().map(|reader| reader.rules.ahead_max).max();
+        let has_key_schemas = readers.iter().flat_map(|reader| &reader.keys).any(|format| format.contains(REGISTERED));
         let sources = self.ids().filter(|id| self.nodes[id.0].topic.as_ref() == Some(&topic));
         let has_state = |id: NodeId| self.store_nodes.contains(&id) || self.nodes[id.0].is_lookup;
         let with_state = Vec::from_iter(sources.map(|source| self.descendants(source).into_iter().any(has_state)));
@@ -338,6 +355,7 @@ impl Builder {
             partitioners,
             normal_key,
             has_own_partitioner,
+            has_key_schemas,
             is_essential,
         }
     }
