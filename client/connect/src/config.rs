@@ -10,7 +10,7 @@ use crate::{
     Connectors, Error, Result, Setting, Settings,
     access::Access,
     connector::{Direction, Plugin},
-    data::Converter,
+    data::{Converter, Schemas},
     java,
     settings::whole_match,
     transform::Transforms,
@@ -21,7 +21,7 @@ use crate::{
 pub type Config = BTreeMap<String, String>;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(45);
-const CONVERTERS: &[&str] = &["json", "json-base64", "string", "bytes"];
+const CONVERTERS: &[&str] = &["json", "json-base64", "string", "bytes", "avro", "protobuf", "json-schema"];
 pub(crate) const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
 
 pub(crate) const COMMON: &[Setting] = &[
@@ -34,7 +34,7 @@ pub(crate) const COMMON: &[Setting] = &[
     Setting::choice(
         "value.converter",
         CONVERTERS,
-        "The format of values in the topic. `json-base64` writes decimals in Base64, as Java does.",
+        "The format of values in the topic. `json-base64` writes decimals in Base64, as Java does. The last three need a registry; sources write only `avro`.",
     )
     .default("json"),
     Setting::boolean("key.converter.schemas.enable", "Whether JSON keys have `schema` and `payload`.").default("false"),
@@ -51,6 +51,34 @@ pub(crate) const COMMON: &[Setting] = &[
     .default("none"),
     Setting::text(DEAD_LETTER_TOPIC, "The topic for dead letters, which `errors.tolerance=all` requires."),
 ];
+
+macro_rules! for_both_converters {
+    ($($part:literal),*) => {&[$(
+        Setting::url(concat!($part, ".converter.schema.registry.url"), "The registry, or several of its instances with commas."),
+        Setting::secret(concat!($part, ".converter.basic.auth.user.info"), "Its login, as `user:${env:CONNECT_NAME}`."),
+        Setting::secret(
+            concat!($part, ".converter.schema.registry.ssl.truststore.certificates"),
+            "Its certificate authority in PEM, as `${file:/path}`.",
+        ),
+        Setting::boolean(concat!($part, ".converter.auto.register.schemas"), "Whether a source registers its schemas.").default("true"),
+        Setting::boolean(
+            concat!($part, ".converter.use.latest.version"),
+            "Whether a source that does not register writes with the subject's newest schema.",
+        ).default("false"),
+        Setting::choice(
+            concat!($part, ".converter.", $part, ".subject.name.strategy"),
+            &["topic", "record", "topic-record"],
+            "Names a subject after the topic, the Avro record, or both.",
+        ).default("topic"),
+        Setting::choice(
+            concat!($part, ".converter.unknown.ids"),
+            &["wait", "reject"],
+            "What a sink does with a record whose schema the registry lacks.",
+        ).default("wait"),
+    )*]};
+}
+
+pub(crate) const OF_REGISTRY: &[Setting] = for_both_converters!("key", "value");
 
 pub(crate) const OF_SOURCES: &[Setting] = &[
     Setting::integer("linger.ms", 0, 10_000, "How long a transaction gathers records.").default("100"),
@@ -138,9 +166,19 @@ impl Checked {
         let (pattern, is_sink) = (settings.optional("topics.regex"), plugin.direction == Direction::Sink);
         refuse_if(is_sink && topics.is_empty() == pattern.is_none(), "topics", "set either it or `topics.regex`");
         errors.extend(pattern.and_then(|pattern| whole_match("topics.regex", pattern).err()));
-        let converter = |part: &str| {
+        let mut converter = |part: &'static str| {
             let (format, has_schemas) =
                 (format!("{part}.converter"), settings.boolean(&format!("{part}.converter.schemas.enable")));
+            match settings.text(&format) {
+                "protobuf" | "json-schema" if !is_sink => {
+                    errors.push(Error::setting(&format, "only sinks have it; use `avro`"));
+                }
+                "avro" | "protobuf" | "json-schema" => match Schemas::new(&settings, part) {
+                    Ok(schemas) => return Converter::Registry(schemas.into()),
+                    Err(error) => errors.push(error),
+                },
+                _ => {}
+            }
             // The default of a class must not hide the schemas.
             Converter::new(
                 if has_schemas && !config.contains_key(&format) { "json" } else { settings.text(&format) },
@@ -167,6 +205,11 @@ impl Checked {
 
     /// The connector's own check, which asks the other system.
     pub(crate) async fn check(&self) -> Result<()> {
+        for converter in [&self.keys, &self.values] {
+            if let Some(schemas) = converter.schemas() {
+                schemas.check().await?;
+            }
+        }
         let check = timeout(CHECK_TIMEOUT, guarded(&self.settings, (self.plugin.check)(&self.settings)));
         let checked = check
             .await

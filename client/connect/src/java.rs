@@ -35,7 +35,15 @@ struct Class {
     join: fn(&mut Translator<'_>),
 }
 
-const AVRO: &str = "only JSON, strings and bytes are supported";
+const CERTIFICATES: &str = "give the authority in schema.registry.ssl.truststore.certificates";
+const STRATEGIES: &[(&str, &str)] = &[
+    ("topic", "topic"),
+    ("record", "record"),
+    ("topic-record", "topic-record"),
+    ("io.confluent.kafka.serializers.subject.TopicNameStrategy", "topic"),
+    ("io.confluent.kafka.serializers.subject.RecordNameStrategy", "record"),
+    ("io.confluent.kafka.serializers.subject.TopicRecordNameStrategy", "topic-record"),
+];
 
 /// For every configuration.
 const FRAMEWORK: Rules = &[
@@ -67,7 +75,32 @@ const FRAMEWORK: Rules = &[
         Only("false", "null stays null"),
     ),
     ("key.converter.decimal.format value.converter.decimal.format", Part),
-    ("key.converter.schema.registry.* value.converter.schema.registry.*", Lacking(AVRO)),
+    ("key.converter.schema.registry.basic.auth.user.info", Renamed("key.converter.basic.auth.user.info")),
+    ("key.converter.key.subject.name.strategy", Words("key.converter.key.subject.name.strategy", STRATEGIES)),
+    ("value.converter.schema.registry.basic.auth.user.info", Renamed("value.converter.basic.auth.user.info")),
+    ("value.converter.value.subject.name.strategy", Words("value.converter.value.subject.name.strategy", STRATEGIES)),
+    (
+        "key.converter.basic.auth.credentials.source value.converter.basic.auth.credentials.source",
+        Only("USER_INFO URL", "put the login into basic.auth.user.info"),
+    ),
+    (
+        "key.converter.schema.registry.ssl.truststore.type value.converter.schema.registry.ssl.truststore.type",
+        Only("PEM", CERTIFICATES),
+    ),
+    (
+        "key.converter.schema.registry.ssl.truststore.location value.converter.schema.registry.ssl.truststore.location",
+        Lacking(CERTIFICATES),
+    ),
+    ("key.converter.connect.meta.data value.converter.connect.meta.data", Only("true", "sinks need these attributes")),
+    (
+        "key.converter.ignore.default.for.nullables value.converter.ignore.default.for.nullables",
+        Only("true", "null stays null"),
+    ),
+    ("key.converter.enhanced.avro.schema.support value.converter.enhanced.avro.schema.support", Tuning),
+    ("key.converter.scrub.invalid.names value.converter.scrub.invalid.names", Tuning),
+    ("key.converter.normalize.schemas value.converter.normalize.schemas", Tuning),
+    ("key.converter.schemas.cache.config value.converter.schemas.cache.config", Tuning),
+    ("key.converter.latest.* value.converter.latest.*", Tuning),
     ("topic.creation.groups", Lacking("create those topics first, or use topic.creation.default")),
 ];
 
@@ -138,7 +171,10 @@ const DEBEZIUM: Rules = &[
     ("provide.transaction.metadata include.query", Only("false", "`source` names the transaction of each change")),
     ("slot.drop.on.stop", Only("false", "delete the offsets of the stopped connector to drop its slot")),
     ("binary.handling.mode", Only("bytes", "JSON has bytes in Base64")),
-    ("field.name.adjustment.mode sanitize.field.names", Only("none false", "rename fields with ReplaceField")),
+    (
+        "field.name.adjustment.mode sanitize.field.names",
+        Only("none false", "the Avro converter adjusts names by itself; for others use ReplaceField"),
+    ),
     ("hstore.handling.mode", Lacking("an hstore is sent as its text")),
     ("topic.delimiter", Only(".", "rename topics with RegexRouter")),
     ("topic.naming.strategy", Lacking("rename topics with RegexRouter")),
@@ -344,6 +380,9 @@ const CLASSES: &[Class] = &[
 /// By the last part of the class's name.
 const CONVERTERS: &[(&str, &str)] = &[
     ("JsonConverter", "json"),
+    ("AvroConverter", "avro"),
+    ("ProtobufConverter", "protobuf"),
+    ("JsonSchemaConverter", "json-schema"),
     ("StringConverter", "string"),
     ("ByteArrayConverter", "bytes"),
     ("ByteBufferConverter", "bytes"),
@@ -535,7 +574,10 @@ impl<'a> Translator<'a> {
                     Some((_, own)) => own,
                     None => {
                         self.config.remove(&key);
-                        return self.errors.push(Error::setting(&key, AVRO));
+                        return self.errors.push(Error::setting(
+                            &key,
+                            "only JSON, strings, bytes and the formats of Confluent's registry are supported",
+                        ));
                     }
                 }
             }
@@ -794,7 +836,7 @@ mod tests {
             ("column.mask.hash.SHA-256.with.salt.x", "a.b.c", "column.exclude.list"),
             ("skipped.operations", "d", "one of t, none"),
             ("binary.handling.mode", "hex", "it must be bytes"),
-            ("value.converter", "io.confluent.connect.avro.AvroConverter", "only JSON"),
+            ("value.converter", "io.debezium.converters.CloudEventsConverter", "only JSON"),
             ("schema.history.internal.producer.sasl.jaas.config", "hunter2", "would be stored"),
         ] {
             let found = translated(&mysql(&json!({name: value})));

@@ -24,7 +24,12 @@ fn kind<T>(kind: &transform::Kind<T>) -> String {
 }
 
 pub(crate) fn common() -> String {
-    let tables = [("connectors", config::COMMON), ("sources", config::OF_SOURCES), ("sinks", config::OF_SINKS)];
+    let tables = [
+        ("connectors", config::COMMON),
+        ("sources", config::OF_SOURCES),
+        ("sinks", config::OF_SINKS),
+        ("converters with a registry", config::OF_REGISTRY),
+    ];
     tables.map(|(whose, settings)| format!("\n## All {whose}\n{}", table(settings))).concat()
 }
 

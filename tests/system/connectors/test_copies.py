@@ -712,3 +712,25 @@ def test_a_promoted_standby_goes_on_or_is_noticed(target, worker, is_behind):
             until_failed(worker, schema, "changes are missing")
             request_snapshot(worker, schema)
         until_same(standby, target, f"SELECT * FROM {schema}.rows")
+
+
+@pytest.mark.full
+def test_a_truncation_spares_the_rows_of_another_producer(cluster, source, target, worker):
+    source.sql("CREATE SCHEMA mixed; CREATE TABLE mixed.rows (id int PRIMARY KEY); INSERT INTO mixed.rows VALUES (1)")
+    capture(worker, source, "mixed")
+    line = cluster.kauri("consume db.mixed.rows --count 1 --format '%k|%s'").replace('"id":1', '"id":2')
+    cluster.kauri("produce db.mixed.rows --key-separator |", stdin=line)
+    source.sql("TRUNCATE mixed.rows")
+    copy(worker, target, "mixed")
+    until_failed(worker, "mixed-copy", "also has rows of the source unknown")
+    assert len(target.sql("SELECT * FROM mixed.rows")) == 2
+
+
+@pytest.mark.full
+def test_a_table_that_is_split_over_new_topics_warns(source, worker):
+    source.sql("CREATE SCHEMA split; CREATE TABLE split.rows (id serial PRIMARY KEY); INSERT INTO split.rows DEFAULT VALUES")
+    capture(worker, source, "split")
+    stop(worker, "split")
+    assert worker.rest("PATCH", "/connectors/split/config", {"transforms": "day", "transforms.day.type": "TimestampRouter"})[0] == 200
+    worker.rest("PUT", "/connectors/split/resume")
+    until("the source warns", lambda: source.sql("INSERT INTO split.rows DEFAULT VALUES") or "went to db.split.rows" in str(worker.tasks("split")))

@@ -14,7 +14,10 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::web::{self, Response};
-use crate::{Class, Error, Partition, Record, Rejected, Result, Setting, Settings, Sink, Value, Written, data::header};
+use crate::{
+    Class, Error, Partition, Record, Rejected, Result, Setting, Settings, Sink, Value, Written,
+    data::{header, is_placeholder},
+};
 
 /// A longer id makes the server refuse the whole request.
 const ID_BYTES_MAX: usize = 512;
@@ -220,7 +223,7 @@ impl ElasticsearchSink {
             return Err("a document must be a JSON object".to_owned());
         }
         let has_placeholder =
-            matches!(&record.value.value, Value::Struct(fields) if fields.iter().any(|(_, it)| it.is_placeholder()));
+            matches!(&record.value.value, Value::Struct(fields) if fields.iter().any(|(_, it)| is_placeholder(it)));
         if has_placeholder && record.header(header::LITERAL).is_none() {
             return Err(
                 "it lacks a large value that did not change; set unchanged.values=reread for its source".to_owned()

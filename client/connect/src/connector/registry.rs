@@ -90,7 +90,7 @@ impl Plugin {
             Direction::Source => config::OF_SOURCES,
             Direction::Sink => config::OF_SINKS,
         };
-        let mut all = [config::COMMON, of_direction, self.class.settings].concat();
+        let mut all = [config::COMMON, of_direction, self.class.settings, config::OF_REGISTRY].concat();
         for (name, default) in self.class.defaults {
             let setting = all.iter_mut().find(|setting| setting.name == *name);
             setting.unwrap_or_else(|| panic!("{} has a default for the unknown `{name}`", self.class.name)).default =

@@ -2,10 +2,12 @@
 //!
 //! Invariant: null is null in every format, so a tombstone stays one.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::{
-    Budget, Data, Value,
+    Budget, Data, Placement, Schemas, Value,
     envelope::{Envelopes, pack_decimals},
 };
 
@@ -17,6 +19,8 @@ pub(crate) enum Converter {
     /// Writes decimals as Java does, in Base64. Only a schema can tell their scale.
     JsonWithPackedDecimals,
     JsonWithSchemas(Envelopes),
+    /// It converts only the record that was last prepared.
+    Registry(Box<Schemas>),
 }
 
 impl Converter {
@@ -28,6 +32,32 @@ impl Converter {
             _ if has_schemas => Self::JsonWithSchemas(Envelopes::new()),
             "json-base64" => Self::JsonWithPackedDecimals,
             _ => Self::Json,
+        }
+    }
+
+    pub(crate) fn schemas(&self) -> Option<&Schemas> {
+        if let Self::Registry(schemas) = self { Some(schemas) } else { None }
+    }
+
+    /// Must precede [`Converter::encode`].
+    pub(crate) async fn prepare_write(
+        &mut self,
+        topic: &Arc<str>,
+        data: &Data,
+        placement: Placement,
+    ) -> crate::Result<()> {
+        match self {
+            Self::Registry(schemas) if !data.value.is_null() => schemas.prepare_write(topic, data, placement).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Must precede [`Converter::decode`].
+    pub(crate) async fn prepare_read(&mut self, bytes: Option<&Bytes>) -> crate::Result<()> {
+        if let (Self::Registry(schemas), Some(bytes)) = (self, bytes) {
+            schemas.prepare_read(bytes).await
+        } else {
+            Ok(())
         }
     }
 
@@ -43,7 +73,7 @@ impl Converter {
 
     pub(crate) fn encode(&mut self, mut data: Data) -> Result<Option<Bytes>, String> {
         self.pack(&mut data)?;
-        let mut json = Vec::new();
+        let mut out = Vec::new();
         match (self, data.value) {
             (_, Value::Null) => return Ok(None),
             (Self::Bytes | Self::String, Value::Bytes(bytes)) => return Ok(Some(bytes)),
@@ -51,12 +81,16 @@ impl Converter {
             (Self::Bytes, _) => return Err("the converter `bytes` takes only bytes and strings; use `json`".to_owned()),
             (Self::String | Self::Json | Self::JsonWithPackedDecimals, value) => {
                 // Most records then need one allocation.
-                json.reserve(512);
-                value.write_json(&mut json);
+                out.reserve(512);
+                value.write_json(&mut out);
             }
-            (Self::JsonWithSchemas(envelopes), value) => envelopes.write(&Data { value, ..data }, &mut json),
+            (Self::JsonWithSchemas(envelopes), value) => envelopes.write(&Data { value, ..data }, &mut out),
+            (Self::Registry(schemas), value) => {
+                out.reserve(256);
+                schemas.write(&value, &mut out)?;
+            }
         }
-        Ok(Some(json.into()))
+        Ok(Some(out.into()))
     }
 
     pub(crate) fn decode(&mut self, bytes: Option<&Bytes>, budget: &mut Budget) -> Result<Data, String> {
@@ -67,10 +101,13 @@ impl Converter {
                 let text = str::from_utf8(bytes).map_err(|error| format!("it is not UTF-8: {error}"))?;
                 budget.charge_text(text).map(|()| text.into())
             }
-            Self::Json | Self::JsonWithPackedDecimals => {
-                Value::parse(bytes, budget).map(Data::from).map_err(|error| format!("it is not JSON: {error}"))
-            }
+            Self::Json | Self::JsonWithPackedDecimals => Value::parse(bytes, budget).map(Data::from).map_err(|error| {
+                let advice = kauri_schema::schema_id(bytes)
+                    .map_or("", |_| "; it may have a schema in a registry, which `avro` reads");
+                format!("it is not JSON: {error}{advice}")
+            }),
             Self::JsonWithSchemas(envelopes) => envelopes.read(bytes, budget),
+            Self::Registry(schemas) => schemas.read(bytes, budget),
         };
         // The budget's own error comes first, because a record that is too large is not malformed.
         budget.charge(0).and(decoded)

@@ -5,17 +5,13 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use num_bigint::BigInt;
+use kauri_schema::decimal::{SCALE_MAX, unpack_within, unscale};
 use serde::Deserialize;
 use serde_json::{json, value::RawValue};
 
 use super::{Budget, Data, Field, PerSchema, Schema, Type, Value};
 
-const DECIMAL: &str = "org.apache.kafka.connect.data.Decimal";
-/// PostgreSQL's limit. It bounds the zeros that a schema can make the worker write.
-const SCALE_MAX: u32 = 16_383;
-/// Enough for PostgreSQL's largest number. The time to find the digits grows faster than their count.
-const DECIMAL_BYTES_MAX: usize = 64 << 10;
+pub(super) const DECIMAL: &str = "org.apache.kafka.connect.data.Decimal";
 /// The bytes of schemas that are remembered as read.
 const KNOWN_BYTES_MAX: usize = 4 << 20;
 const PRIMITIVES: [(&str, Type); 9] = [
@@ -155,8 +151,8 @@ pub(crate) fn schema_from_json(json: &Value) -> Result<Arc<Schema>, String> {
     Ok(Arc::new(Schema { kind, optional: *part("optional") == Value::Boolean(true), name, parameters }))
 }
 
-/// Turns a value that was parsed as plain JSON into one of this schema, and charges what that adds.
-fn conform(value: Value, schema: &Schema, budget: &mut Budget) -> Result<Value, String> {
+/// Turns a value that was parsed as plain JSON, or read from a registry, into one of this schema, and charges what that adds.
+pub(super) fn conform(value: Value, schema: &Schema, budget: &mut Budget) -> Result<Value, String> {
     let base64 = |text: String| BASE64_STANDARD.decode(text).map_err(|_| "bytes must be in Base64".to_owned());
     let no_number = |_| "it is no number".to_owned();
     Ok(match (&schema.kind, value) {
@@ -164,6 +160,9 @@ fn conform(value: Value, schema: &Schema, budget: &mut Budget) -> Result<Value, 
         (_, Value::Null) => return Err("it is null or missing, and not optional".to_owned()),
         (Type::Boolean, value @ Value::Boolean(_))
         | (Type::Int64, value @ Value::Integer(_))
+        | (Type::Float32, value @ Value::Float32(_))
+        | (Type::Float64, value @ Value::Float64(_))
+        | (Type::Bytes, value @ Value::Bytes(_))
         | (Type::Decimal { .. }, value @ Value::Decimal(_))
         | (Type::String, value @ Value::String(_)) => value,
         (Type::Int8, Value::Integer(number)) if i8::try_from(number).is_ok() => number.into(),
@@ -175,13 +174,9 @@ fn conform(value: Value, schema: &Schema, budget: &mut Budget) -> Result<Value, 
         (Type::Float64, Value::Decimal(text) | Value::String(text)) => Value::Float64(text.parse().map_err(no_number)?),
         (Type::Decimal { .. }, Value::Integer(number)) => Value::Decimal(number.to_string()),
         (Type::Decimal { scale }, Value::String(text)) => {
-            let bytes = base64(text)?;
-            if bytes.len() > DECIMAL_BYTES_MAX {
-                return Err(format!("a decimal has more than {DECIMAL_BYTES_MAX} bytes"));
-            }
-            budget.charge(3 * bytes.len() + scale.unsigned_abs() as usize)?;
-            Value::Decimal(unpack_decimal(&bytes, *scale))
+            Value::Decimal(unpack_within(&base64(text)?, *scale, budget)?)
         }
+        (Type::Decimal { scale }, Value::Bytes(bytes)) => Value::Decimal(unpack_within(&bytes, *scale, budget)?),
         (Type::Bytes, Value::String(text)) => Value::Bytes(base64(text)?.into()),
         (Type::Array(items), Value::Array(values)) => {
             Value::Array(values.into_iter().map(|value| conform(value, items, budget)).collect::<Result<_, _>>()?)
@@ -221,7 +216,7 @@ fn conform(value: Value, schema: &Schema, budget: &mut Budget) -> Result<Value, 
 }
 
 /// Replaces each decimal by Java's form: the bytes of its unscaled value.
-pub(super) fn pack_decimals(value: &mut Value, schema: &Schema) -> Result<(), String> {
+pub(crate) fn pack_decimals(value: &mut Value, schema: &Schema) -> Result<(), String> {
     match (&schema.kind, &mut *value) {
         (Type::Decimal { scale }, Value::Decimal(text)) => {
             let unscaled = unscale(text, *scale).ok_or_else(|| format!("{text} does not have the scale {scale}"))?;
@@ -243,26 +238,4 @@ pub(super) fn pack_decimals(value: &mut Value, schema: &Schema) -> Result<(), St
         _ => {}
     }
     Ok(())
-}
-
-/// The number times ten to the power of `scale`, if that is whole.
-pub(crate) fn unscale(text: &str, scale: i32) -> Option<BigInt> {
-    let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-    let digits: BigInt = format!("{whole}{fraction}").parse().ok()?;
-    let shift = i64::from(scale) + i64::from(exponent.parse::<i32>().ok()?) - i64::try_from(fraction.len()).ok()?;
-    let power = BigInt::from(10).pow(u32::try_from(shift.abs()).ok().filter(|shift| *shift <= 2 * SCALE_MAX)?);
-    if shift >= 0 { Some(digits * power) } else { (&digits % &power == BigInt::ZERO).then(|| digits / power) }
-}
-
-pub(crate) fn unpack_decimal(bytes: &[u8], scale: i32) -> String {
-    let unscaled = BigInt::from_signed_bytes_be(bytes);
-    if scale <= 0 {
-        let zeros = if unscaled == BigInt::ZERO { 0 } else { scale.unsigned_abs() as usize };
-        return format!("{unscaled}{}", "0".repeat(zeros));
-    }
-    let scale = scale.unsigned_abs() as usize;
-    let digits = format!("{:0>1$}", unscaled.magnitude().to_string(), scale + 1);
-    let (whole, fraction) = digits.split_at(digits.len() - scale);
-    format!("{}{whole}.{fraction}", if unscaled < BigInt::ZERO { "-" } else { "" })
 }

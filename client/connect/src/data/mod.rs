@@ -3,27 +3,28 @@
 //! It is Kafka Connect's model, so that JSON with a schema means the same to both. Invariant: a decimal number never
 //! passes through a float.
 
-mod budget;
 mod converter;
 mod envelope;
+mod mapping;
+mod registered;
 mod schema;
-mod value;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub(crate) use kauri_schema::Budget;
+pub use kauri_schema::Value;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
-pub(crate) use self::envelope::{unpack_decimal, unscale};
+pub(crate) use kauri_schema::decimal::{unpack as unpack_decimal, unscale};
+
+pub use self::schema::{Field, Schema, Type};
 pub(crate) use self::{
-    budget::Budget,
     converter::Converter,
-    envelope::{schema_from_json, schema_to_json},
+    envelope::{pack_decimals, schema_from_json, schema_to_json},
+    mapping::from_registry,
+    registered::Schemas,
     schema::PerSchema,
-};
-pub use self::{
-    schema::{Field, Schema, Type},
-    value::Value,
 };
 
 /// A record between a connector and the converters.
@@ -78,12 +79,10 @@ pub(crate) mod header {
 /// Stands for a large value that an update did not change, and that PostgreSQL therefore did not log.
 pub(crate) const UNAVAILABLE: &str = "__debezium_unavailable_value";
 
-impl Value {
-    /// Whether it is [`UNAVAILABLE`], as text or as bytes.
-    #[cfg_attr(not(any(feature = "postgres", feature = "mysql", feature = "elasticsearch")), expect(dead_code))]
-    pub(crate) fn is_placeholder(&self) -> bool {
-        self.as_str() == Some(UNAVAILABLE) || matches!(self, Self::Bytes(bytes) if bytes == UNAVAILABLE)
-    }
+/// Whether it is [`UNAVAILABLE`], as text or as bytes.
+#[cfg_attr(not(any(feature = "postgres", feature = "mysql", feature = "elasticsearch")), expect(dead_code))]
+pub(crate) fn is_placeholder(value: &Value) -> bool {
+    value.as_str() == Some(UNAVAILABLE) || matches!(value, Value::Bytes(bytes) if bytes == UNAVAILABLE)
 }
 
 impl Record {

@@ -115,7 +115,7 @@ impl<T> PerSchema<T> {
         Self { results: BTreeMap::new() }
     }
 
-    pub(crate) fn get(&mut self, schema: &Arc<Schema>, work: impl FnOnce() -> T) -> &T {
+    pub(crate) fn get(&mut self, schema: &Arc<Schema>, work: impl FnOnce() -> T) -> &mut T {
         if self.results.len() > Self::ENTRIES_MAX {
             self.results.clear();
         }
@@ -123,6 +123,6 @@ impl<T> PerSchema<T> {
         if !self.results.contains_key(&address) {
             self.results.retain(|_, (schema, _)| schema.strong_count() > 0);
         }
-        &self.results.entry(address).or_insert_with(|| (Arc::downgrade(schema), work())).1
+        &mut self.results.entry(address).or_insert_with(|| (Arc::downgrade(schema), work())).1
     }
 }

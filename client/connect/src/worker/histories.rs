@@ -24,7 +24,8 @@ use crate::{Result, config::Checked, transform::Transforms};
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const REUSED: &str =
     "had records before this connector began to write it, and nothing shows whether changes in between are missing";
-const MOVED: &str = "has keys with other fields or types than before, whose rows have other partitions";
+const MOVED: &str =
+    "has keys with other fields or types than before, or another format, whose rows may have other partitions";
 
 #[derive(Serialize, Deserialize)]
 struct History {
@@ -138,13 +139,24 @@ impl<'a> Histories<'a> {
         let is_explained = !others.is_empty()
             && others.iter().all(|(other, it)| origin_of(other) != origin_of(row) && !it.is_inherited);
         let is_inherited = !is_explained && self.has_records(topic).await?;
-        let history = History {
+        let mut history = History {
             topic: topic.to_owned(),
             topic_id: if is_inherited { topic_id(self.task, topic).await? } else { None },
             warning: is_inherited.then(|| REUSED.to_owned()),
             is_inherited,
             cleared: self.cleared.clone(),
         };
+        // The table had one topic and now has several, or the reverse.
+        let is_rerouted = |(connector, other, it): &&(String, String, History)| {
+            let is_own = *connector == self.task.id.connector && self.origins.contains(origin_of(row));
+            is_own
+                && origin_of(other) == origin_of(row)
+                && other.contains('/') != row.contains('/')
+                && it.topic_id.is_some()
+        };
+        if let Some((.., earlier)) = committed.iter().find(is_rerouted).filter(|_| !is_inherited) {
+            (history.topic, history.topic_id) = (earlier.topic.clone(), earlier.topic_id.clone());
+        }
         store(self.task, transaction, row, &history).await?;
         self.tables.insert(row.to_owned(), (topic.into(), history));
         Ok(())

@@ -1,13 +1,15 @@
 //! The forms that the keys of a source's topic have had, so that a row keeps its key's bytes and its partition.
 //!
-//! A key in JSON includes the names of its fields, and often its schema, so a migration would move its row to another
-//! partition. Invariant: a key is placed by its bytes in the oldest form that it fits, among the first count of
+//! A key in JSON includes the names of its fields, and often its schema; one in Avro has its schema's id. So a migration
+//! would move its row to another partition.
+//! Invariant: a key is placed by its bytes in the oldest form that it fits, among the first count of
 //! partitions. Unless a field was renamed, it also has those bytes, so compaction and joins see one key.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kauri_client::{Start, admin::TopicDescription, partition_of_key};
+use kauri_schema::{Format, Parsed, Registered, schema_id};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tokio::time::timeout;
@@ -15,7 +17,7 @@ use tokio::time::timeout;
 use super::{Worker, cluster_error};
 use crate::{
     Data, Error, Result, Schema, Type, Value,
-    data::{Converter, PerSchema, schema_from_json, schema_to_json},
+    data::{Converter, PerSchema, from_registry, header, pack_decimals, schema_from_json, schema_to_json},
 };
 
 /// Further forms are not remembered. So many come only from tables that are routed to one topic.
@@ -29,6 +31,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 struct Stored {
     topic_id: String,
     partitions: i32,
+    /// Whether the newest keys have the id of a schema.
+    #[serde(default)]
+    has_ids: bool,
     /// Oldest first.
     forms: Vec<Form>,
     /// The first two topics before transforms that its change events had.
@@ -42,6 +47,9 @@ struct Form {
     names: Vec<String>,
     /// Its exact text, if the key has it.
     schema: Option<String>,
+    /// The id and the text of its schema in Avro, of which `schema` is then the counterpart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    avro: Option<(i32, String)>,
 }
 
 /// How keys of one schema are written in one form.
@@ -49,8 +57,9 @@ struct Fit {
     form: Form,
     /// For each field of the form: the key's field, and the bits of the form's integer.
     fields: Vec<(usize, u32)>,
-    /// The form has the key's own names, and a schema exactly if the converter writes one.
+    /// The form has the key's own names, and the converter's readers can read it.
     is_reusable: bool,
+    avro: Option<Registered>,
 }
 
 pub(super) struct Keys {
@@ -60,6 +69,8 @@ pub(super) struct Keys {
     fits: PerSchema<Vec<Fit>>,
     /// A key has come that fits no earlier form.
     has_moved: bool,
+    /// The ids of forms for which the registry has another schema, or none.
+    lost_ids: Vec<i32>,
 }
 
 impl Keys {
@@ -69,51 +80,83 @@ impl Keys {
         connector: &str,
         topic: &TopicDescription,
         wanted: Option<i32>,
+        converter: &mut Converter,
     ) -> Result<Self> {
         let (row, topic_id) = (format!("keys/{connector}/{}", topic.name), topic.id.to_string());
         let stored = worker.0.offsets.rows().get::<Stored>(&row).filter(|stored| stored.topic_id == topic_id);
         let (partitions, mut has_changed) = (topic.partitions.len() as i32, false);
+        let writes_ids = converter.schemas().is_some();
         let mut stored = match stored {
             Some(stored) => stored,
             None => {
                 let late = |_| Error::retriable(format!("the last keys of {} could not be read", topic.name));
                 let key = timeout(READ_TIMEOUT, last_key(worker, &topic.name)).await.map_err(late)??;
-                let forms = Vec::from_iter(key.and_then(|key| Form::of_bytes(&key)));
+                let has_ids = key
+                    .as_ref()
+                    .filter(|_| !matches!(converter, Converter::Bytes))
+                    .map_or(writes_ids, |key| schema_id(key).is_some());
+                converter.prepare_read(key.as_ref()).await?;
+                let forms =
+                    Vec::from_iter(key.and_then(|key| Form::of_bytes(&key).or_else(|| Form::of_prepared(converter))));
                 has_changed = !forms.is_empty();
-                Stored { topic_id, partitions, forms, origins: Vec::new() }
+                Stored { topic_id, partitions, has_ids, forms, origins: Vec::new() }
             }
         };
         if wanted == Some(partitions) && stored.partitions != partitions {
             (stored.partitions, has_changed) = (partitions, true);
         }
-        Ok(Self { row, stored, has_changed, fits: PerSchema::new(), has_moved: false })
+        let has_moved = std::mem::replace(&mut stored.has_ids, writes_ids) != writes_ids;
+        has_changed |= has_moved;
+        let mut lost_ids = Vec::new();
+        for ((id, text), schemas) in
+            Vec::from_iter(stored.forms.iter().filter_map(|form| form.avro.as_ref().zip(converter.schemas())))
+        {
+            let json = |text| serde_json::from_str::<serde_json::Value>(text).ok();
+            let found = schemas.find(*id).await?;
+            lost_ids.extend(found.as_ref().is_none_or(|it| json(&it.schema.text) != json(text)).then_some(*id));
+        }
+        Ok(Self { row, stored, has_changed, fits: PerSchema::new(), has_moved, lost_ids })
     }
 
     /// The key's bytes, and its partition unless the SDK may choose that.
     pub(super) fn encode(
         &mut self,
-        mut key: Data,
+        key: Data,
         converter: &mut Converter,
     ) -> Result<(Option<Bytes>, Option<i32>), String> {
-        let is_json = !matches!(converter, Converter::Bytes | Converter::String);
-        let Some(schema) = key.schema.clone().filter(|_| is_json && !key.value.is_null()) else {
+        let has_form = !matches!(converter, Converter::Bytes | Converter::String);
+        let Some(schema) = key.schema.clone().filter(|_| has_form && !key.value.is_null()) else {
             return Ok((converter.encode(key)?, None));
         };
         let has_schema = matches!(converter, Converter::JsonWithSchemas(_));
+        let is_readable = |form: &Form| match &form.avro {
+            Some((id, _)) => converter.schemas().is_some() && !self.lost_ids.contains(id),
+            None => converter.schemas().is_none() && form.schema.is_some() == has_schema,
+        };
         let fits = self.fits.get(&schema, || {
             let names = schema.fields().iter().map(|field| field.name.to_string()).collect();
-            let own = Form { names, schema: has_schema.then(|| schema_to_json(&schema).to_string()) };
-            let mut fits = Vec::from_iter(self.stored.forms.iter().filter_map(|form| form.fit(&schema, has_schema)));
+            let json = Form { names, schema: has_schema.then(|| schema_to_json(&schema).to_string()), avro: None };
+            let own = Form::of_prepared(converter).unwrap_or(json);
+            let mut fits =
+                Vec::from_iter(self.stored.forms.iter().filter_map(|form| form.fit(&schema, is_readable(form))));
             self.has_moved |= fits.is_empty() && !self.stored.forms.is_empty();
             if !self.stored.forms.contains(&own) && self.stored.forms.len() < FORMS_MAX {
-                fits.extend(own.fit(&schema, has_schema));
+                fits.extend(own.fit(&schema, is_readable(&own)));
+                self.has_moved |= !self.lost_ids.is_empty();
                 self.stored.forms.push(own);
                 self.has_changed = true;
             }
             fits
         });
-        converter.pack(&mut key)?;
-        let found = fits.iter().find_map(|fit| Some((fit.bytes(&key.value)?, fit.is_reusable)));
+        let found = fits.iter().find_map(|fit| {
+            let mut key = key.clone();
+            match (&fit.avro, &fit.form.schema) {
+                (Some(_), _) => {}
+                (None, Some(_)) => pack_decimals(&mut key.value, &schema).ok()?,
+                (None, None) => converter.pack(&mut key).ok()?,
+            }
+            Some((fit.bytes(&key.value)?, fit.is_reusable))
+        });
         let own = match &found {
             Some((bytes, true)) => Some(bytes.clone()),
             _ => converter.encode(key)?,
@@ -150,8 +193,8 @@ impl Keys {
         let first = self.stored.partitions;
         if self.has_moved {
             Some(format!(
-                "the keys of {topic} have other fields or types than before, so their rows have other partitions; a sink \
-                 that was behind then may have old values, until a new snapshot"
+                "the keys of {topic} have other fields or types than before, or another format, so their rows may \
+                 have other partitions; a sink that was behind then may have old values, until a new snapshot"
             ))
         } else {
             (first != partitions && !self.stored.forms.is_empty()).then(|| {
@@ -178,12 +221,23 @@ impl Form {
         let payload = Value::from_json(envelope.as_ref().map_or(key, |it| it.payload.get().as_bytes())).ok()?;
         let fields = if let Value::Struct(fields) = payload { fields } else { Vec::new() };
         let names = fields.iter().map(|(name, _)| name.to_string()).collect();
-        Some(Self { names, schema: envelope.map(|it| it.schema.get().to_owned()) })
+        Some(Self { names, schema: envelope.map(|it| it.schema.get().to_owned()), avro: None })
             .filter(|it| it.schema.as_deref() != Some("null"))
     }
 
+    /// That of the schema that a converter with a registry has prepared.
+    fn of_prepared(converter: &Converter) -> Option<Self> {
+        let registered = converter.schemas()?.prepared().ok()?;
+        let schema = from_registry(registered, None)?;
+        let (names, avro) = (
+            schema.fields().iter().map(|it| it.name.to_string()).collect(),
+            (registered.id, registered.schema.text.clone()),
+        );
+        Some(Self { names, schema: Some(schema_to_json(&schema).to_string()), avro: Some(avro) })
+    }
+
     /// `None` if the keys of this schema mean something else than those of this form.
-    fn fit(&self, schema: &Arc<Schema>, has_schema: bool) -> Option<Fit> {
+    fn fit(&self, schema: &Arc<Schema>, is_readable: bool) -> Option<Fit> {
         let parts = |schema: &Arc<Schema>| match &schema.kind {
             Type::Struct(fields) => fields.iter().map(|field| Arc::clone(&field.schema)).collect(),
             _ => vec![Arc::clone(schema)],
@@ -198,7 +252,7 @@ impl Form {
         }
         let by_name = self.names.iter().map(|name| named.iter().position(|field| *field.name == **name));
         let by_name = by_name.collect::<Option<Vec<_>>>();
-        let is_reusable = by_name.is_some() && self.schema.is_some() == has_schema;
+        let is_reusable = by_name.is_some() && is_readable;
         let order = by_name.filter(|order| !order.is_empty()).unwrap_or_else(|| (0..new.len()).collect());
         let bits = |kind: &Type| {
             [Type::Int8, Type::Int16, Type::Int32, Type::Int64].iter().position(|it| it == kind).map(|at| 8 << at)
@@ -210,7 +264,12 @@ impl Form {
                 && (old.kind == new.kind || old_bits.and(bits(&new.kind)).is_some());
             (is_same || self.schema.is_none()).then_some((index, old_bits.unwrap_or(64)))
         };
+        let avro = self.avro.as_ref().map(|(id, text)| {
+            let schema = kauri_schema::Schema::new(Format::Avro, text);
+            Parsed::new(&schema, &[]).map(|parsed| Registered { id: *id, schema: schema.into(), parsed })
+        });
         Some(Fit {
+            avro: avro.transpose().ok()?,
             form: self.clone(),
             fields: order.into_iter().zip(&old).map(field).collect::<Option<_>>()?,
             is_reusable,
@@ -221,6 +280,17 @@ impl Form {
 impl Fit {
     /// `None` if a number is too large for the form. No such key was ever written in it.
     fn bytes(&self, key: &Value) -> Option<Bytes> {
+        if let Some(avro) = &self.avro {
+            // Avro takes an array for the fields of a record.
+            let value = match key {
+                Value::Struct(all) => Value::Array(
+                    self.fields.iter().map(|(at, _)| Some(all.get(*at)?.1.clone())).collect::<Option<_>>()?,
+                ),
+                key => key.clone(),
+            };
+            let mut bytes = Vec::with_capacity(32);
+            return avro.encode(&value, None, &mut bytes).ok().map(|()| bytes.into());
+        }
         let mut bytes = Vec::with_capacity(64 + self.form.schema.as_ref().map_or(0, String::len));
         for part in self.form.schema.iter().flat_map(|schema| ["{\"schema\":", schema, ",\"payload\":"]) {
             bytes.extend_from_slice(part.as_bytes());
@@ -252,7 +322,7 @@ async fn last_key(worker: &Worker, topic: &str) -> Result<Option<Bytes>> {
             let mut records = client.subscribe(topic).partitions([partition]).start(start).read_uncommitted().await?;
             let mut key = None;
             while let Some(record) = records.next_until(&[(topic, partition, offsets.end)]).await? {
-                key = record.key.filter(|key| Form::of_bytes(key).is_some()).or(key);
+                key = record.key.clone().filter(|_| record.header(header::TRUNCATE).is_none()).or(key);
             }
             if key.is_some() {
                 return Ok(key);
@@ -278,11 +348,18 @@ mod tests {
         let stored = Stored {
             topic_id: String::new(),
             partitions: 1000,
+            has_ids: false,
             origins: Vec::new(),
             forms: vec![Form::of_bytes(DEBEZIUM.as_bytes()).unwrap()],
         };
-        let mut keys =
-            Keys { row: String::new(), stored, has_changed: false, fits: PerSchema::new(), has_moved: false };
+        let mut keys = Keys {
+            row: String::new(),
+            stored,
+            has_changed: false,
+            fits: PerSchema::new(),
+            has_moved: false,
+            lost_ids: Vec::new(),
+        };
         let mut encode = |name: &str, kind, value: Value| {
             let schema = Arc::new(Schema::required(Type::Struct(vec![Field::new(name, Schema::optional(kind))])));
             let key = Data::new(Value::Struct(vec![(name.into(), value)]), &schema);

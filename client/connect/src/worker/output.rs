@@ -114,6 +114,8 @@ impl<'a> Output<'a> {
     async fn send_one(&mut self, transaction: &mut Transaction<'_>, record: Record) -> Result<Result<(), String>> {
         let Record { topic: name, key, value, timestamp, mut headers, placement, .. } = record;
         let (topic, worker) = (self.topics.get_mut(&name).expect("the topic was opened"), &self.task.worker);
+        self.config.keys.prepare_write(&name, &key, placement).await?;
+        self.config.values.prepare_write(&name, &value, placement).await?;
         let (key, partition) = match topic.keys.encode(key, &mut self.config.keys) {
             Ok(encoded) => encoded,
             Err(why) => return Ok(Err(format!("key.converter: {why}"))),
@@ -180,7 +182,9 @@ impl<'a> Output<'a> {
         }
         let described = ensure_topic(self.task.worker.client(), name, new).await?;
         self.task.uses_topic(name);
-        let keys = Keys::load(&self.task.worker, &self.task.id.connector, &described, partitions).await?;
+        let keys =
+            Keys::load(&self.task.worker, &self.task.id.connector, &described, partitions, &mut self.config.keys)
+                .await?;
         self.topics
             .insert(Arc::clone(name), Topic { partitions: described.partitions.len() as i32, bytes_max: 0, keys });
         Ok(())

@@ -23,7 +23,7 @@ use super::{
 use crate::{
     Error, Health, Partition, Record, Result, Sink, Written,
     config::{Checked, DEAD_LETTER_TOPIC},
-    data::Budget,
+    data::{Budget, Converter},
     settings::whole_match,
 };
 
@@ -321,7 +321,7 @@ impl<'a, S: Sink> Running<'a, S> {
         }
         let partition = self.partition(key);
         self.task.uses_topic(&partition.topic);
-        let (raws, records, mut unreadable) = self.decode(&partition, raws);
+        let (raws, records, mut unreadable) = self.decode(&partition, raws).await?;
         let end = raws[raws.len() - 1].offset + 1;
         if self.dead_letters.is_some() {
             // Before any write, because a sink that stores a position behind them never gets them again.
@@ -368,10 +368,14 @@ impl<'a, S: Sink> Running<'a, S> {
     }
 
     /// Converts and transforms the first records, and returns which. Without dead letters it ends at one that fails.
-    fn decode<'r>(&mut self, partition: &Partition, raws: &'r [Raw]) -> (&'r [Raw], Vec<Record>, Vec<Rejection>) {
+    async fn decode<'r>(
+        &mut self,
+        partition: &Partition,
+        raws: &'r [Raw],
+    ) -> Result<(&'r [Raw], Vec<Record>, Vec<Rejection>)> {
         let Checked { keys, values, transforms, settings, .. } = &mut *self.config;
         let topic: Arc<str> = partition.topic.as_str().into();
-        let mut decode = |raw: &Raw, budget: &mut Budget| {
+        let mut decode = |raw: &Raw, keys: &mut Converter, values: &mut Converter, budget: &mut Budget| {
             let failed = |stage, reason| Rejection { offset: raw.offset, stage, reason, patience: Duration::ZERO };
             if let Some(why) = &raw.refusal {
                 return Err(failed(
@@ -405,19 +409,22 @@ impl<'a, S: Sink> Running<'a, S> {
         let (mut records, mut unreadable, mut bytes) = (Vec::new(), Vec::new(), 0);
         for (index, raw) in raws.iter().enumerate() {
             let mut budget = Budget::new(self.batches.budget_bytes());
-            match decode(raw, &mut budget) {
+            keys.prepare_read(raw.key.as_ref()).await?;
+            values.prepare_read(raw.value.as_ref()).await?;
+            match decode(raw, keys, values, &mut budget) {
                 Ok(record) => records.extend(record),
-                Err(rejection) => {
+                Err(mut rejection) => {
+                    rejection.reason += budget.charge(0).map_or("; batch.bytes raises this limit", |()| "");
                     bytes += rejection.reason.len();
                     unreadable.push(rejection);
                 }
             }
             bytes += budget.used();
             if bytes >= self.batches.decoded_bytes_max() || !unreadable.is_empty() && self.dead_letters.is_none() {
-                return (&raws[..=index], records, unreadable);
+                return Ok((&raws[..=index], records, unreadable));
             }
         }
-        (raws, records, unreadable)
+        Ok((raws, records, unreadable))
     }
 
     /// Calls the sink until that succeeds. `offset` is that of the first record that is not stored yet. Returns `None`

@@ -16,7 +16,7 @@ use crate::{
         decimal::{self, VARIABLE_SCALE},
         temporal,
     },
-    data::{header, unscale},
+    data::{header, is_placeholder, unscale},
 };
 
 /// What happened to a row. Each row has a value for every column that its [`Table`] was made with.
@@ -103,16 +103,23 @@ impl Table {
             vec![("connector", source.connector), ("db", source.database.as_ref().unwrap_or(&name.schema))];
         constants.extend(source.database.as_ref().map(|_| ("schema", &*name.schema)));
         constants.extend([("name", &*options.prefix), ("table", &name.table)]);
-        let source = (constants.iter().map(|(name, _)| text(name)))
-            .chain([time.clone(), text("snapshot")])
-            .chain(source.coordinates.clone().map(|(name, kind)| Field::new(name, Schema::optional(kind))));
-        let source_schema = Arc::new(named(source.collect(), "Source"));
+        // What is optional for Debezium is so here, or a registry would refuse this schema after a takeover.
+        let (optional, source_name) = (
+            |name, kind| Field::new(name, Schema::optional(kind)),
+            format!("io.debezium.connector.{}.Source", source.connector),
+        );
+        let source = (constants
+            .iter()
+            .map(|(name, _)| if *name == "table" { optional(*name, Type::String) } else { text(name) }))
+        .chain([time, optional("snapshot", Type::String)])
+        .chain(source.coordinates.clone().map(|(name, kind)| optional(name, kind)));
+        let source_schema = Arc::new(Schema::required(Type::Struct(source.collect())).named(source_name));
         let envelope = vec![
             Field::new("before", Arc::clone(&row_schema)),
             Field::new("after", Arc::clone(&row_schema)),
             Field::new("source", Arc::clone(&source_schema)),
             text("op"),
-            time,
+            optional("ts_ms", Type::Int64),
         ];
         Ok(Self {
             envelope_schema: Arc::new(named(envelope, "Envelope")),
@@ -183,7 +190,7 @@ impl Table {
             _ => Data::NULL,
         };
         let tombstone = (op == "d" && self.has_key() && self.has_tombstones).then(|| key.clone());
-        let is_literal = after.iter().flatten().any(Value::is_placeholder);
+        let is_literal = after.iter().flatten().any(is_placeholder);
         let headers = Vec::from_iter(is_literal.then(|| (header::LITERAL.to_owned(), None)));
         records.push(Record {
             placement: Placement::Ordered,

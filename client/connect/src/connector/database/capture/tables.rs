@@ -146,7 +146,7 @@ impl Tables {
                 (old, new) if old == new => {}
                 // No record overwrites a column that it lacks.
                 (_, Exposure::Excluded) => {
-                    self.notice(&name.to_string(), format!("may have sent the column {column} before it was excluded"))
+                    self.notice(&name.to_string(), format!("may have sent the column {column} before it was excluded"));
                 }
                 _ => self.migrated(&name.to_string(), false),
             }

@@ -60,6 +60,7 @@ pub(in crate::connector::database) enum Limit {
     /// The characters of a text. Both databases refuse a longer one, unless it is longer only by spaces.
     Length(usize),
     /// JSON whose numbers are 64-bit integers or floats.
+    #[cfg_attr(not(any(test, feature = "mysql")), expect(dead_code))]
     BinaryJson,
 }
 

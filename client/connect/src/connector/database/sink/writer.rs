@@ -542,8 +542,10 @@ impl<D: Database> Writer<D> {
     }
 }
 
+/// Other producers have no such header. Neither has a tombstone, which adds no row.
 fn sender_of(record: &Record) -> Option<&str> {
-    str::from_utf8(record.header(header::SENDER)?).ok()
+    let named = record.header(header::SENDER).and_then(|name| str::from_utf8(name).ok());
+    named.or((!record.value.value.is_null()).then_some("unknown"))
 }
 
 fn gone(table: &str) -> String {
