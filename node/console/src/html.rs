@@ -15,11 +15,12 @@ use crate::{
     visit::{Visit, page_with},
 };
 
-const SECTIONS: [(&str, &str); 6] = [
+const SECTIONS: [(&str, &str); 7] = [
     ("/", "Cluster"),
     ("/topics", "Topics"),
     ("/groups", "Consumer groups"),
     ("/transactions", "Transactions"),
+    ("/schemas", "Schemas"),
     ("/raft", "Raft"),
     ("/access", "Access"),
 ];

@@ -34,6 +34,8 @@ pub struct Setup {
     pub hosts: Vec<String>,
     /// `None`: plain HTTP, and no login.
     pub security: Option<Security>,
+    /// The schema registry. It gets the login of the person who looks, if nobody can read that on the way.
+    pub registry: Option<kauri_schema::Http>,
     pub doctor: Doctor,
     /// Present in `kauri dev`.
     pub dev: Option<DevNodes>,

@@ -70,6 +70,16 @@ impl From<Error> for Problem {
     }
 }
 
+/// The registry's 401 must not end the session.
+impl From<kauri_schema::Error> for Problem {
+    fn from(error: kauri_schema::Error) -> Self {
+        Self::new(
+            if error.status() == Some(404) { StatusCode::NOT_FOUND } else { StatusCode::BAD_GATEWAY },
+            error.to_string(),
+        )
+    }
+}
+
 /// Passes the problem to the guard, which knows in which form to show it.
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {

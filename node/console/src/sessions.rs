@@ -19,6 +19,7 @@ use axum::http::{
 };
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
 use kauri_client::{Builder, Client, Error, Login, Secret, TokenSource, error::AccessError};
+use kauri_schema::{Http, Registry};
 use tokio::{
     sync::Semaphore,
     time::{Instant, timeout},
@@ -42,6 +43,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(4);
 const RECONNECT_PAUSE_MAX: Duration = Duration::from_millis(250);
 /// Enough for the largest batch that a page shows, and for the offsets of the largest group.
 const RESPONSE_BYTES_MAX: usize = 33 << 20;
+/// The parsed schemas of one session.
+const SCHEMAS_BYTES_MAX: usize = 4 << 20;
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct Session {
@@ -52,6 +55,8 @@ pub(crate) struct Session {
     builder: Builder,
     /// Dropped when nobody looks, or it would go on reconnecting, even with a password that has changed.
     client: Mutex<Option<Client>>,
+    /// Has the login too. Its client is dropped with the other.
+    registry: Option<(Http, Mutex<Option<Registry>>)>,
     /// When the cluster last accepted the login.
     confirmed: Mutex<Instant>,
 }
@@ -63,12 +68,20 @@ impl Session {
         Ok(kept.insert(client).clone())
     }
 
+    pub(crate) fn registry(&self) -> Option<Registry> {
+        let (http, kept) = self.registry.as_ref()?;
+        let new = || Registry::with(http.clone()).retry_for(Duration::ZERO).cache_bytes(SCHEMAS_BYTES_MAX);
+        Some(kept.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(new).clone())
+    }
+
     fn disconnect(&self) {
+        self.registry.iter().for_each(|(_, kept)| *kept.lock().unwrap_or_else(PoisonError::into_inner) = None);
         *self.client.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 }
 
 pub(crate) struct Sessions {
+    registry: Option<Http>,
     builder: Builder,
     /// `None` without security. Everybody then shares one session.
     secret: Option<Secret>,
@@ -97,6 +110,7 @@ impl Sessions {
         }
         Self {
             builder: builder.timeout(READ_TIMEOUT).delivery_timeout(DELIVERY_TIMEOUT),
+            registry: setup.registry.clone(),
             secret: setup.security.as_ref().map(|security| security.secret.clone()),
             cookie_name: format!("__Host-kauri-{port}"),
             issued: AtomicU64::new(0),
@@ -167,10 +181,9 @@ impl Sessions {
     }
 
     async fn open(&self, key: Secret, login: Login) -> Result<Arc<Session>, Problem> {
-        let user = if let Login::Plain { user, .. } = &login { Some(user.clone()) } else { None };
-        let builder = self.builder.clone().login(login);
+        let builder = self.builder.clone().login(login.clone());
         self.check_login(&builder).await?;
-        Ok(self.insert(key.expose().to_vec(), user, builder))
+        Ok(self.insert(key.expose().to_vec(), Some(login), builder))
     }
 
     async fn check_login(&self, builder: &Builder) -> Result<(), Problem> {
@@ -197,7 +210,18 @@ impl Sessions {
     }
 
     /// At the limit, the user with the most sessions loses the one that was idle for longest.
-    fn insert(&self, key: Vec<u8>, user: Option<String>, builder: Builder) -> Arc<Session> {
+    fn insert(&self, key: Vec<u8>, login: Option<Login>, builder: Builder) -> Arc<Session> {
+        let registry = self.registry.clone().map(|http| match login.as_ref().filter(|_| http.is_private()) {
+            Some(Login::Plain { user, password } | Login::Scram { user, password, .. }) => {
+                http.login(user, password.expose())
+            }
+            Some(Login::OAuthBearer(tokens)) => {
+                tokens.current().iter().fold(http, |http, token| http.token(token.expose()))
+            }
+            _ => http,
+        });
+        let registry = registry.map(|http| (http, Mutex::default()));
+        let user = if let Some(Login::Plain { user, .. }) = login { Some(user) } else { None };
         let mut entries = self.lock();
         if entries.len() >= SESSIONS_MAX {
             let count = |entry: &Entry| entries.values().filter(|it| it.session.user == entry.session.user).count();
@@ -206,7 +230,8 @@ impl Sessions {
             entries.remove(&evicted);
         }
         let (lags, now) = (LagHistory::default(), Instant::now());
-        let session = Arc::new(Session { user, lags, builder, client: Mutex::default(), confirmed: now.into() });
+        let session =
+            Arc::new(Session { user, lags, builder, registry, client: Mutex::default(), confirmed: now.into() });
         entries.insert(key, Entry { session: Arc::clone(&session), created: now, used: now });
         session
     }
@@ -244,7 +269,14 @@ mod tests {
 
     fn sessions() -> (Sessions, Builder) {
         let doctor = |_, _| unreachable!("these tests never call the doctor");
-        let setup = Setup { bootstrap: "localhost:1".into(), hosts: Vec::new(), security: None, doctor, dev: None };
+        let setup = Setup {
+            bootstrap: "localhost:1".into(),
+            hosts: Vec::new(),
+            security: None,
+            registry: None,
+            doctor,
+            dev: None,
+        };
         let sessions = Sessions::new(&setup, 1);
         let builder = sessions.builder.clone();
         (sessions, builder)
@@ -253,10 +285,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn one_user_cannot_evict_another() {
         let (sessions, builder) = sessions();
-        sessions.insert(vec![], Some("alice".into()), builder.clone());
+        sessions.insert(vec![], Some(password_login("alice", "")), builder.clone());
         for key in 0..=u8::MAX {
             advance(Duration::from_secs(1)).await;
-            sessions.insert(vec![key], Some("bob".into()), builder.clone());
+            sessions.insert(vec![key], Some(password_login("bob", "")), builder.clone());
         }
         assert_eq!(sessions.lock().len(), SESSIONS_MAX);
         assert!(sessions.look_up(&[]).is_some() && sessions.look_up(&[u8::MAX]).is_some());

@@ -17,6 +17,8 @@ pub struct ConsoleSettings {
     pub hosts: Vec<String>,
     /// The authorities of the certificates that the nodes present.
     pub ca: Option<PathBuf>,
+    /// The URL of the schema registry.
+    pub registry: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,6 +45,7 @@ impl ConsoleSettings {
                 .with(Key::ConsoleHosts, "host names without ports, with commas between them", hosts)?
                 .unwrap_or_default(),
             ca: values.optional(Key::ConsoleCa, "a path")?,
+            registry: values.optional(Key::ConsoleRegistry, "a URL")?,
         })
     }
 

@@ -5,6 +5,7 @@
 
 mod access;
 mod cluster;
+mod decoding;
 mod dev;
 mod groups;
 mod login;
@@ -14,6 +15,7 @@ mod raft;
 mod reading;
 mod records;
 mod reset;
+mod schemas;
 mod settings;
 mod topic;
 mod topics;
@@ -67,12 +69,14 @@ fn views() -> Vec<(&'static str, MethodRouter)> {
         ("/groups/{group}", get(groups::show)),
         ("/groups/{group}/reset", get(reset::show)),
         ("/transactions", get(transactions::show)),
+        ("/schemas", get(schemas::show_all)),
+        ("/schemas/{subject}", get(schemas::show)),
         ("/raft", get(raft::show)),
         ("/access", get(access::show)),
     ]
 }
 
-/// The path of every view, as a page and as JSON. `{topic}` and `{group}` stand for names.
+/// The path of every view, as a page and as JSON. `{topic}`, `{group}` and `{subject}` stand for names.
 pub fn view_paths() -> Vec<String> {
     let paths = views().into_iter().flat_map(|(path, _)| [path.to_owned(), format!("/api{path}")]);
     paths.chain(["/", "/api/cluster"].map(str::to_owned)).collect()
@@ -82,7 +86,7 @@ pub fn view_paths() -> Vec<String> {
 pub(crate) fn is_large(path: &str, is_change: bool) -> bool {
     let segments: Vec<&str> = path.strip_prefix("/api").unwrap_or(path).splitn(4, '/').collect();
     match segments[..] {
-        ["", "groups" | "transactions" | "access", ..] => true,
+        ["", "groups" | "transactions" | "access" | "schemas", ..] => true,
         ["", "topics", _, "records"] => !is_change,
         _ => false,
     }

@@ -5,6 +5,7 @@
 use std::fmt::{self, Write};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use kauri_schema::Format;
 use maud::{Markup, html};
 use serde::{
     Deserialize, Deserializer, Serialize,
@@ -27,6 +28,8 @@ pub(super) struct Payload {
     /// The size before truncation.
     bytes: usize,
     content: Content,
+    /// The format and the id of the schema that has made this JSON.
+    schema: Option<(Format, i32)>,
 }
 
 enum Content {
@@ -48,7 +51,11 @@ impl Payload {
         };
         let text = text.filter(|text| !text.contains(|it: char| it.is_control() && !matches!(it, '\t' | '\n' | '\r')));
         let content = text.map_or_else(|| Content::Binary(kept.to_vec()), |text| Content::Text(text.to_owned()));
-        Self { bytes: all.len(), content }
+        Self { bytes: all.len(), content, schema: None }
+    }
+
+    pub(super) fn decoded_with(self, schema: Option<(Format, i32)>) -> Self {
+        Self { schema, ..self }
     }
 
     pub(super) fn kept_bytes(&self) -> usize {
@@ -85,6 +92,7 @@ impl Payload {
                 }
                 Content::Binary(bytes) => pre.dump { (dump(bytes)) },
             }
+            @if let Some((format, id)) = payload.schema { p.muted { (format.to_string()) ", schema " (id) } }
             @if payload.is_truncated() {
                 p.muted { "The first " (size(payload.kept_bytes() as u64)) " of " (size(payload.bytes as u64)) "." }
             }
@@ -94,13 +102,14 @@ impl Payload {
 
 impl Serialize for Payload {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(Some(3))?;
+        let mut map = serializer.serialize_map(None)?;
         match &self.content {
             Content::Text(text) => map.serialize_entry("text", text)?,
             Content::Binary(bytes) => map.serialize_entry("base64", &BASE64_STANDARD.encode(bytes))?,
         }
         map.serialize_entry("bytes", &self.bytes)?;
         map.serialize_entry("truncated", &self.is_truncated())?;
+        self.schema.iter().try_for_each(|(_, id)| map.serialize_entry("schema_id", id))?;
         map.end()
     }
 }

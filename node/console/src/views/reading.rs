@@ -13,7 +13,11 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{offsets, payload::Payload};
+use super::{
+    decoding::{Decoder, Part},
+    offsets,
+    payload::Payload,
+};
 use crate::{format::list, visit::Missing};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(4);
@@ -50,6 +54,7 @@ pub(super) struct Request {
     /// The keys, values and headers on the page. A first record may exceed it.
     pub(super) page_bytes_max: usize,
     pub(super) uncommitted: bool,
+    pub(super) registry: Option<kauri_schema::Registry>,
 }
 
 #[derive(Serialize)]
@@ -146,11 +151,11 @@ pub(super) async fn read(client: &Client, request: &Request, missing: &mut Missi
     }
 
     let deadline = Instant::now() + READ_TIMEOUT;
-    let mut failure = None;
+    let (mut failure, mut decoders) = (None, [(); 2].map(|()| Decoder::new(request.registry.clone())));
     for (partition, range, _) in &plans {
         found.covered.insert(*partition, range.clone());
         let (mut position, scan) = (range.start, Scan { request, partition: *partition, end: range.end });
-        let scanned = timeout_at(deadline, scan.run(&mut subscription, &mut position, &mut found)).await;
+        let scanned = timeout_at(deadline, scan.run(&mut subscription, &mut position, &mut found, &mut decoders)).await;
         match scanned {
             Ok(Ok(())) => {}
             Ok(Err(error)) if error.kind() == kauri_client::ErrorKind::AccessDenied => return Err(error),
@@ -159,6 +164,12 @@ pub(super) async fn read(client: &Client, request: &Request, missing: &mut Missi
         }
         found.stop(*partition, position);
         subscription.pause(topic, *partition)?;
+    }
+    for (parts, decoder) in ["keys", "values"].into_iter().zip(decoders) {
+        decoder
+            .failure
+            .into_iter()
+            .for_each(|why| missing.add(format!("Some {parts} are shown and searched as bytes: {why}")));
     }
     if let Some(reason) = failure {
         missing.add(format!("Some records were not read: {reason}"));
@@ -181,6 +192,7 @@ impl Scan<'_> {
         subscription: &mut Subscription,
         position: &mut i64,
         found: &mut RecordPage,
+        [keys, values]: &mut [Decoder; 2],
     ) -> Result<(), Error> {
         let Self { request, partition, end } = *self;
         let (finder, mut order) = (Finder::new(&request.filter), i64::MIN);
@@ -189,13 +201,13 @@ impl Scan<'_> {
         while *position < found.covered[&partition].end {
             match subscription.take_from(&request.topic, partition) {
                 Head::Record(record) if record.offset < end => {
+                    let parts = [keys.decode(record.key.as_ref()).await, values.decode(record.value.as_ref()).await];
                     (*position, order) = (record.offset + 1, order.max(record.timestamp));
                     if request.filter.is_empty()
-                        || has(record.key.as_deref())
-                        || has(record.value.as_deref())
+                        || parts.iter().flatten().any(|part| has(Some(&part.bytes)))
                         || record.headers.iter().any(|it| has(Some(&it.key)) || has(it.value.as_deref()))
                     {
-                        found.add(shown(&record, order, request.bytes_max));
+                        found.add(shown(&record, parts, order, request.bytes_max));
                     }
                     unyielded_bytes += 1024 + record.bytes().len();
                     if unyielded_bytes > 1 << 20 {
@@ -217,7 +229,7 @@ impl Scan<'_> {
     }
 }
 
-fn shown(record: &kauri_client::Record, order: i64, bytes_max: usize) -> Record {
+fn shown(record: &kauri_client::Record, [key, value]: [Option<Part>; 2], order: i64, bytes_max: usize) -> Record {
     let headers = record.headers.iter().take(HEADERS_MAX).map(|header| Header {
         key: String::from_utf8_lossy(&header.key[..header.key.len().min(HEADER_BYTES_MAX)]).into_owned(),
         value: header.value.map(|value| Payload::new(&value, bytes_max.min(HEADER_BYTES_MAX))),
@@ -226,8 +238,8 @@ fn shown(record: &kauri_client::Record, order: i64, bytes_max: usize) -> Record 
         partition: record.partition,
         offset: record.offset,
         timestamp: record.timestamp,
-        key: record.key.as_ref().map(|key| Payload::new(key, bytes_max)),
-        value: record.value.as_ref().map(|value| Payload::new(value, bytes_max)),
+        key: key.map(|key| key.payload(bytes_max)),
+        value: value.map(|value| value.payload(bytes_max)),
         headers: headers.collect(),
         header_count: record.headers.len(),
         order,

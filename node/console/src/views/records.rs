@@ -47,6 +47,7 @@ struct Options {
     limit: Option<usize>,
     max_bytes: Option<usize>,
     uncommitted: bool,
+    raw: bool,
     follow: bool,
 }
 
@@ -102,6 +103,7 @@ pub(super) async fn show(visit: Visit, Path(topic): Path<String>) -> Reply {
         bytes_max: options.max_bytes.unwrap_or(bytes).min(bytes_max),
         page_bytes_max: if visit.is_api() { API_PAGE_BYTES_MAX } else { PAGE_BYTES_MAX },
         uncommitted: options.uncommitted,
+        registry: visit.session()?.registry().filter(|_| !options.raw),
     };
     let found = read(&client, &request, &mut missing).await?;
     let cursor = |side: fn(&std::ops::Range<i64>) -> i64| {
@@ -227,6 +229,7 @@ fn form(options: &Options) -> Markup {
             label { "Partition" input name="partition" type="number" min="0" placeholder="all" value=[options.partition]; }
             label.wide { "Filter" input name="filter" type="search" placeholder="Text in a key, value or header" value=(options.filter); }
             label.check { input type="checkbox" name="uncommitted" value="true" checked[options.uncommitted]; "Uncommitted" }
+            label.check title="Do not decode records that have a schema" { input type="checkbox" name="raw" value="true" checked[options.raw]; "Raw" }
             @if options.follow { input type="hidden" name="follow" value="true"; }
             button.primary { "Show" }
         }

@@ -38,6 +38,7 @@ pub(super) fn load_views(node: &Rc<RefCell<Node>>, port: &net::TcpListener) -> V
             bootstrap: port.local_addr()?.to_string(),
             hosts: Vec::new(),
             security: None,
+            registry: None,
             // The doctor belongs to the `kauri` command, and reads only the states of replicas.
             doctor: |_, _| {
                 let (partitions, stopped, mirrored, metadata_stopped, findings, balance) = Default::default();
@@ -70,7 +71,7 @@ fn paths() -> Vec<String> {
     let mut paths = Vec::new();
     for route in kauri_console::view_paths() {
         for (topic, group) in [TOPIC, MIRROR, DEAD_LETTERS].into_iter().zip(GROUPS) {
-            let path = route.replace("/reset", "/reset?to=earliest&topic={topic}");
+            let path = route.replace("{subject}", "s").replace("/reset", "/reset?to=earliest&topic={topic}");
             paths.push(path.replace("{topic}", topic).replace("{group}", group));
         }
     }
