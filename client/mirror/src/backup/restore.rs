@@ -76,6 +76,8 @@ pub struct Plan {
     pub group_configs: GroupConfigs,
     pub security: Option<Security>,
     /// Sentences for the operator.
+    /// The topics of the backup that do not come back under their names.
+    pub left_out: Vec<Str>,
     pub warnings: Vec<String>,
 }
 
@@ -242,7 +244,10 @@ impl Repository<'_> {
                 warnings.push(format!("group {group} keeps its configuration here, which differs from the backup's"));
             }
         }
-        Ok(Plan { backup, topics, groups, group_configs, security, warnings })
+        let restored = BTreeSet::from_iter(topics.iter().map(|it| &it.name));
+        let left_out =
+            catalog.topics.into_iter().map(|it| it.topic.name).filter(|name| !restored.contains(name)).collect();
+        Ok(Plan { backup, topics, groups, group_configs, security, left_out, warnings })
     }
 
     /// A sentence for each other topic of these names in the backups before this one.
@@ -277,7 +282,7 @@ impl Repository<'_> {
         Ok(warnings)
     }
 
-    /// A backup, its catalog without the topics, and the selected ones.
+    /// A backup, its catalog without the partitions, and the selected ones.
     async fn choose(
         &self,
         mirrors: &BTreeMap<Str, DescribedMirror>,
@@ -293,7 +298,8 @@ impl Repository<'_> {
                 }
                 catalog => catalog?,
             };
-            let topics = options.select(std::mem::take(&mut catalog.topics));
+            let take = |it: &mut TopicCopy| TopicCopy { partitions: std::mem::take(&mut it.partitions), ..it.clone() };
+            let topics = options.select(catalog.topics.iter_mut().map(take).collect());
             Ok::<_, Error>(topics.map(|topics| (backup, catalog, topics)))
         };
         let used: BTreeSet<Run> = mirrors.values().filter_map(backup_of).collect();

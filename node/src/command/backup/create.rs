@@ -16,6 +16,7 @@ use crate::{
         failure::Failure,
         mirror::rate,
         moves::{count, note, size},
+        registry,
         running::Signals,
         time,
     },
@@ -83,6 +84,7 @@ impl Create {
             keep: self.keep,
             ..CreateOptions::default()
         };
+        registry::warn_unless_copied(&client.admin(), &options.topics).await;
         let mut signals = Signals::new().map_err(Failure::System)?;
         loop {
             let (began, id) = (Instant::now(), u64::from_be_bytes(platform::random().map_err(Failure::System)?));

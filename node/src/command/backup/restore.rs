@@ -13,6 +13,7 @@ use crate::command::{
     cluster::{Cluster, block_on},
     failure::Failure,
     moves::{count, note, size},
+    registry,
     table::table,
     time,
 };
@@ -76,7 +77,10 @@ impl Restore {
             let location = self.common.open(Directory::open)?;
             let repository = location.repository(self.cluster.timeout());
             let destination = Destination::new(&self.cluster.builder()?.client_id("kauri-restore").connect_lazy()?);
-            let plan = repository.plan(&destination, &options).await?;
+            let mut plan = repository.plan(&destination, &options).await?;
+            plan.warnings.extend(
+                plan.left_out.iter().find(|name| **name == kauri_registry::TOPIC).map(|_| registry::left_out()),
+            );
             plan.warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
             let summary = summary(&plan);
             let text = if self.dry_run {

@@ -204,7 +204,7 @@ impl ClusterFlags {
     fn source(&self) -> Result<Client, Failure> {
         let (bootstrap, credentials) = match (&self.from_profile, &self.from_config) {
             (Some(name), _) => {
-                let Profile { bootstrap, access } = Profile::read(name)?;
+                let Profile { bootstrap, access, .. } = Profile::read(name)?;
                 (if self.from.is_empty() { bootstrap } else { self.from.clone() }, access.load_named()?)
             }
             (None, Some(path)) => (self.from.clone(), properties::read(path)?),
@@ -233,6 +233,11 @@ impl Run {
         let source = SourceOptions { bytes_per_second: self.bytes_per_second, allows_stale: self.allow_stale };
         let options = Options { source, position_topics: self.position_topics, ..Options::default() };
         let mirror = self.clusters.mirror(self.copy_flags, options)?;
+        super::registry::warn_unless_copied(
+            &self.clusters.source()?.admin(),
+            &self.clusters.topics.unwrap_or_default(),
+        )
+        .await;
         if self.dry_run {
             mirror.check().await?;
             return status::show(&mirror.status().await?, self.clusters.json);
