@@ -17,7 +17,8 @@ use kauri_client::{
         AccessError, AdminError, ConsumeError, FailureReason, OffsetError, PartitionError, ProduceFailure, RequestError,
     },
 };
-use kauri_core::config::Endpoint;
+use kauri_core::{config::Endpoint, security::ADMIN};
+use kauri_schema::Http;
 use serde_json::Value;
 
 use super::failure::Failure;
@@ -185,7 +186,30 @@ impl Access {
     }
 
     pub(super) fn admin_password(&self) -> Result<Secret, Failure> {
-        Ok(ClusterKey::read(&self.key_path().ok_or(AccessFlagError::NoKey)?)?.admin_password())
+        Ok(self.cluster_key()?.admin_password())
+    }
+
+    pub(super) fn cluster_key(&self) -> Result<ClusterKey, Failure> {
+        Ok(ClusterKey::read(&self.key_path().ok_or(AccessFlagError::NoKey)?)?)
+    }
+
+    /// The flags of whoever has this cluster key, or of a cluster without one.
+    pub(super) fn of_key(cluster_key: Option<PathBuf>) -> Self {
+        Self { plaintext: cluster_key.is_none(), cluster_key, ..Self::default() }
+    }
+
+    /// Gives a registry's client these authorities, and this login unless it has one.
+    pub(super) fn add_to(&self, http: Http) -> Result<Http, Failure> {
+        let Credentials { tls, login, .. } = self.load()?;
+        let http = http.trust(&tls.and_then(|tls| tls.ca_pem).unwrap_or_default());
+        Ok(match login {
+            Some(Login::Scram { user, password, .. } | Login::Plain { user, password }) => {
+                http.login(&user, password.expose())
+            }
+            Some(Login::OAuthBearer(tokens)) => http.token(tokens.current().map_err(Error::Access)?.expose()),
+            None if self.key_path().is_some() => http.login(ADMIN, self.admin_password()?.expose()),
+            _ => http,
+        })
     }
 
     fn requires_tls(&self) -> bool {

@@ -14,12 +14,15 @@ use kauri_client::{
 };
 use kauri_console::inspect;
 use kauri_core::config::Endpoint;
+use kauri_schema::{Http, Registry};
 use tokio::runtime::Builder;
 
 use super::{
     access::{Access, Credentials},
     failure::Failure,
-    profile::{Choice, Origin, Profile},
+    profile::{Choice, Origin, Profile, REGISTRY_VARIABLE, variable},
+    registry,
+    schema::RegistryAddress,
     time,
 };
 
@@ -46,11 +49,11 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// The client configuration. The first call reads the profile and the credential files, and caches the result.
-    fn config(&self) -> Result<ClusterConfig, Failure> {
+    pub(super) fn config(&self) -> Result<ClusterConfig, Failure> {
         if let Some(config) = self.config.get() {
             return Ok(config.clone());
         }
-        let (Profile { bootstrap, access }, origin) = self.choice.resolve()?;
+        let (Profile { bootstrap, access, .. }, origin) = self.choice.resolve()?;
         ORIGIN.get_or_init(|| origin);
         let config = cluster_config(&bootstrap, access.load()?);
         Ok(self.config.get_or_init(|| config).clone())
@@ -58,6 +61,23 @@ impl Cluster {
 
     pub(super) fn access(&self) -> Result<Access, Failure> {
         Ok(self.choice.resolve()?.0.access)
+    }
+
+    /// The schema registry, and whether it was named. The default cluster has that of `kauri dev`, if that runs.
+    pub(super) fn registry(&self, flags: &RegistryAddress) -> Result<Option<(Registry, bool)>, Failure> {
+        let (profile, origin) = self.choice.resolve()?;
+        let mut address = flags.overriding(profile.registry);
+        if address.registry.is_none() && !self.choice.names_profile() && !matches!(origin, Origin::Profile(..)) {
+            address.registry = variable(REGISTRY_VARIABLE)?;
+        }
+        Ok(match (address.load(Some(&profile.access))?, origin) {
+            (Some(http), _) => Some((Registry::with(http).retry_for(self.timeout), true)),
+            (None, Origin::Default) => {
+                let local = Http::new(&format!("http://{}:{}", DEFAULT_BOOTSTRAP.0, registry::PORT))?;
+                Some((Registry::with(local).retry_for(Duration::ZERO), false))
+            }
+            (None, _) => None,
+        })
     }
 
     pub(super) fn timeout(&self) -> Duration {

@@ -13,6 +13,7 @@ use std::{
 use kauri_client::{Secret, Tls};
 use kauri_console::{DevNodes, Security, Setup};
 use kauri_core::config::NodeConfig;
+use kauri_schema::Http;
 use slog::{Discard, Logger, o, warn};
 use tokio::runtime::Builder;
 
@@ -29,6 +30,7 @@ const DEFAULT_PORTS: Range<u16> = 9080..9090;
 pub(super) struct Console {
     settings: ConsoleSettings,
     bootstrap: String,
+    registry: Option<Http>,
     /// Its own copy of a node's certificates, which outlives a node that `kauri dev` kills.
     security: Option<(Arc<NodeSecurity>, Tls)>,
 }
@@ -56,7 +58,14 @@ impl Console {
         };
         let security = security.map(load).transpose()?;
         let bootstrap: Vec<String> = nodes.iter().map(|node| node.advertised().to_string()).collect();
-        Ok(Self { settings, bootstrap: bootstrap.join(","), security })
+        let registry = settings.registry.as_deref().map(Http::new).transpose();
+        let mut registry = registry
+            .map_err(|error| SettingsError::Unusable { key: Key::ConsoleRegistry.name(), reason: error.to_string() })?;
+        if let Some((own, nodes)) = &security {
+            registry = registry
+                .map(|http| http.trust(own.ca_pem().as_bytes()).trust(nodes.ca_pem.as_deref().unwrap_or_default()));
+        }
+        Ok(Self { settings, registry, bootstrap: bootstrap.join(","), security })
     }
 
     /// Starts to serve, and returns the address to open. Only an address that was chosen with `flag` can fail.
@@ -92,8 +101,14 @@ impl Console {
             let certificates = Box::new(move |name: Option<&str>| security.config_for(name));
             Security { certificates, nodes, secret: Secret::new(random_bytes()) }
         });
-        let setup =
-            Setup { bootstrap: self.bootstrap, hosts: self.settings.hosts, security, doctor: doctor::for_console, dev };
+        let setup = Setup {
+            bootstrap: self.bootstrap,
+            hosts: self.settings.hosts,
+            security,
+            registry: self.registry,
+            doctor: doctor::for_console,
+            dev,
+        };
         thread::Builder::new()
             .name("console".to_owned())
             .spawn(move || runtime.block_on(kauri_console::serve(listener, setup)))?;

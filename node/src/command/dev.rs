@@ -21,10 +21,12 @@ use tempfile::TempDir;
 use tokio::sync::mpsc;
 
 use super::{
+    access::Access,
+    cluster::{block_on, cluster_config},
     console::Console,
     dev_nodes::DevNodes,
     failure::Failure,
-    key,
+    key, registry,
     running::{self, Running, Switches},
     say,
     server::is_beyond_loopback,
@@ -32,7 +34,7 @@ use super::{
 use crate::{
     driver::{Core, DataDirectoryError, share_of_machine},
     logging::Log,
-    security::ClusterKey,
+    security::{ClusterKey, single_certificate},
     settings::{ConsoleListen, ConsoleSettings, LogFormat, LogLevel, can_be_dialled, local_cluster},
 };
 
@@ -41,6 +43,7 @@ const HOST: &str = "127.0.0.1";
 const EXTERNAL: &str = "EXTERNAL";
 const KEY_FILE: &str = "cluster.key";
 const CA_FILE: &str = "ca.pem";
+const PORT: u16 = 9092;
 const NODES_DEFAULT: u16 = 3;
 
 /// Runs a whole cluster in this process until Ctrl-C
@@ -58,7 +61,7 @@ pub(super) struct Dev {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     nodes: Option<u16>,
     /// The first node's port on 127.0.0.1; the other nodes use the following ports, and 0 picks free ports
-    #[arg(long, value_name = "PORT", default_value_t = 9092)]
+    #[arg(long, value_name = "PORT", default_value_t = PORT)]
     port: u16,
     /// Where to keep the data of all nodes [default: kauri/dev in the user's state directory]
     #[arg(long, value_name = "DIR", value_parser = one_directory)]
@@ -80,7 +83,11 @@ pub(super) struct Dev {
     /// of 127.0.0.1:9080 to 9089, or any with --port 0]
     #[arg(long, value_name = "HOST:PORT", value_parser = |text: &str| ConsoleListen::parse(text).ok_or("write HOST:PORT or off"))]
     console: Option<ConsoleListen>,
-    /// Let anyone who reaches a port of --external or --console do everything
+    /// Where to serve the schema registry, or off; beyond loopback it needs --secure or --insecure [default:
+    /// 127.0.0.1:8081 beside the default --port, and otherwise a free port]
+    #[arg(long, value_name = "HOST:PORT", value_parser = |text: &str| ConsoleListen::parse(text).ok_or("write HOST:PORT or off"))]
+    registry: Option<ConsoleListen>,
+    /// Let anyone who reaches a port of --external, --console or --registry do everything
     #[arg(long, conflicts_with = "secure")]
     insecure: bool,
     /// The minimum log level: error, warning, info or debug
@@ -99,7 +106,7 @@ impl Dev {
         if self.external.is_some() && !self.secure && !self.insecure {
             return Err(Failure::OpenPort("--external"));
         }
-        let console = self.console_settings()?;
+        let mut console = self.console_settings()?;
         let directory = Directory::choose(self.data_dir.clone(), self.ephemeral)?;
         refuse_server_directory(directory.path())?;
         let ids = self.ids(directory.path())?;
@@ -133,6 +140,8 @@ impl Dev {
         }
         let (switches, requests) = mpsc::channel(1);
         let switchable = kauri_console::DevNodes { running: members.states(), switches, operator: ADMIN };
+        let registry = self.start_registry(&configs, directory.path(), key.as_ref(), &log.logger)?;
+        console.registry.clone_from(&registry);
         let console = Console::new(console, &configs, members.security(&configs[0]).as_ref())?;
         let console = console.start("--console", Some(switchable), &log.logger)?;
         for ((config, sockets), peer_listener) in configs.iter().zip(sockets).zip(peer_listeners) {
@@ -152,7 +161,12 @@ impl Dev {
                 if nodes.is_empty() {
                     Ok(())
                 } else {
-                    say(&directory.greeting(&of_listener(0), &of_listener(1), console.as_deref(), key.as_ref()))
+                    say(&directory.greeting(
+                        &of_listener(0),
+                        &of_listener(1),
+                        [("console", &console), ("schema registry", &registry)],
+                        key.as_ref(),
+                    ))
                 }
             },
             |nodes| {
@@ -167,6 +181,50 @@ impl Dev {
             fs::remove_dir_all(&path).map_err(|error| Failure::Write { path, error })?;
         }
         result
+    }
+
+    /// Serves the registry on a thread of its own, and returns its address.
+    fn start_registry(
+        &self,
+        nodes: &[NodeConfig],
+        directory: &Path,
+        key: Option<&ClusterKey>,
+        logger: &Logger,
+    ) -> Result<Option<String>, Failure> {
+        let listen = |endpoint: &Endpoint| running::listen("--registry", endpoint);
+        let listener = match &self.registry {
+            Some(ConsoleListen::Off) => return Ok(None),
+            Some(ConsoleListen::At(at)) if is_beyond_loopback(at) && !self.secure && !self.insecure => {
+                return Err(Failure::OpenPort("--registry"));
+            }
+            Some(ConsoleListen::At(at)) => listen(at)?,
+            // Commands take the default registry for that of the default cluster.
+            None => listen(&endpoint(if self.port == PORT { registry::PORT } else { 0 })).or_else(|_| {
+                slog::warn!(
+                    logger,
+                    "the schema registry has another port, because its default is taken; give commands --registry"
+                );
+                listen(&endpoint(0))
+            })?,
+        };
+        let own =
+            [HOST.to_owned(), "localhost".to_owned(), listener.local_addr().map_err(Failure::System)?.ip().to_string()];
+        let hosts = Vec::from_iter(own.into_iter().chain(self.external.as_ref().map(|it| it.host.clone())));
+        let bootstrap = Vec::from_iter(nodes.iter().map(|node| node.advertised().clone()));
+        let cluster = cluster_config(&bootstrap, Access::of_key(key.map(|_| directory.join(KEY_FILE))).load()?);
+        let setup = kauri_registry::Setup {
+            cluster,
+            tls: single_certificate(None, key, &hosts)?.map(registry::handshake),
+            hosts,
+        };
+        let (url, logger) = (registry::url(&listener, &setup)?.replace("//0.0.0.0", "//127.0.0.1"), logger.clone());
+        let serve = move || {
+            if let Err(failure) = block_on(registry::serve(listener, setup)) {
+                slog::error!(logger, "the schema registry has stopped"; "error" => %failure);
+            }
+        };
+        std::thread::Builder::new().name("registry".to_owned()).spawn(serve).map_err(Failure::System)?;
+        Ok(Some(url))
     }
 
     fn console_settings(&self) -> Result<ConsoleSettings, Failure> {
@@ -340,7 +398,7 @@ impl Directory {
         &self,
         bootstrap: &[String],
         external: &[String],
-        console: Option<&str>,
+        servers: [(&str, &Option<String>); 2],
         key: Option<&ClusterKey>,
     ) -> String {
         let (count, all, one) = (bootstrap.len(), bootstrap.join(","), &bootstrap[0]);
@@ -351,12 +409,13 @@ impl Directory {
         };
         let external =
             if external.is_empty() { String::new() } else { format!("  from elsewhere     {}\n", external.join(",")) };
-        let console = console.map_or_else(String::new, |url| format!("  console            {url}\n"));
+        let servers: String =
+            servers.iter().filter_map(|(name, url)| Some(format!("  {name:19}{}\n", url.as_ref()?))).collect();
         let examples = key.map_or_else(|| open_examples(one), |key| secure_examples(one, self.path(), key));
         let version = env!("CARGO_PKG_VERSION");
         let build = if cfg!(debug_assertions) { " This build is not optimised; measure with --release." } else { "" };
         format!(
-            "Kauri {version} is ready: {nodes}.{build}\n\n  bootstrap servers  {all}\n{external}{console}  data               {data}\n\n{examples}\nCtrl-C stops it.\n"
+            "Kauri {version} is ready: {nodes}.{build}\n\n  bootstrap servers  {all}\n{external}{servers}  data               {data}\n\n{examples}\nCtrl-C stops it.\n"
         )
     }
 }

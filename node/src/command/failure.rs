@@ -15,7 +15,7 @@ use super::{
 use crate::{
     driver::{DataDirectoryError, NodeEnd},
     identity_file::IdentityError,
-    security::SecretError,
+    security::{CertificateError, SecretError},
     settings::{SettingsError, did_you_mean},
 };
 
@@ -37,6 +37,29 @@ pub(crate) enum Failure {
     Unencrypted { name: String, protocol: &'static str },
     #[error("{0} serves other machines: add --secure, or --insecure on a network that you trust")]
     OpenPort(&'static str),
+    #[error(
+        "--listen serves other machines: add --listen-certificate or --listen-tls, or --insecure on a network that you trust"
+    )]
+    OpenRegistry,
+    #[error("{0}")]
+    Certificate(#[from] CertificateError),
+    #[error("this needs a schema registry: give --registry URL, or save it in the profile")]
+    NoRegistry,
+    #[error("{0}")]
+    Registry(#[from] kauri_schema::Error),
+    #[error("the ending of {} names no format: give --format", .0.display())]
+    NoSchemaFormat(PathBuf),
+    #[error("the schema is incompatible with {0}; change it, or the subject's level with `kauri schema level`")]
+    Incompatible(String),
+    #[error(
+        "nothing was deleted: records with these schemas could no longer be read; give --yes to delete them permanently"
+    )]
+    NoConsentToDeleteSchemas,
+    #[error(
+        "the import is incomplete. Records whose id has another schema here would be misread: delete those subjects \
+         here permanently, or import into an empty registry"
+    )]
+    NotImported,
     #[error("{} exists, and the nodes that have it would be locked out; `kauri key new --help` shows how to rotate a key", .0.display())]
     KeyExists(PathBuf),
     #[error("--data-dir: {0}")]
@@ -239,6 +262,9 @@ impl Failure {
             Self::Settings(_)
             | Self::Secret(_)
             | Self::NoHome
+            | Self::Certificate(_)
+            | Self::NoRegistry
+            | Self::NoSchemaFormat(_)
             | Self::SetAndReset(_)
             | Self::ReplacedWithItself(_)
             | Self::AccessFlags(_)
@@ -261,6 +287,8 @@ impl Failure {
             | Self::Insecure { .. }
             | Self::Unencrypted { .. }
             | Self::OpenPort(_)
+            | Self::OpenRegistry
+            | Self::NoConsentToDeleteSchemas
             | Self::KeyExists(_)
             | Self::NoConsent
             | Self::Backup(kauri_mirror::backup::Error::OtherCluster { .. })
@@ -288,6 +316,9 @@ impl Failure {
             | Self::Topic { .. }
             | Self::Administration { .. }
             | Self::NoRules
+            | Self::Registry(_)
+            | Self::Incompatible(_)
+            | Self::NotImported
             | Self::NoNode(_)
             | Self::RemovalStopped(_)
             | Self::StillLeading { .. }

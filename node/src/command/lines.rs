@@ -2,9 +2,14 @@
 //!
 //! Invariant: any key, value and headers round-trip from `consume --json` to `produce --json`.
 
+use std::collections::BTreeMap;
+
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json, value::RawValue};
+
+/// The members with the key and the value as JSON, if they have a schema.
+const DECODED: [&str; 2] = ["decoded_key", "decoded_value"];
 
 /// The record that one line represents. It has no offset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,6 +40,8 @@ pub(crate) enum LineError {
     UnknownMember(String),
     #[error("{member} must be {expected}")]
     Member { member: &'static str, expected: &'static str },
+    #[error("{0}")]
+    Schema(#[from] kauri_schema::Error),
 }
 
 impl Line {
@@ -58,11 +65,21 @@ impl Line {
     /// MILLISECONDS}`, all optional. BYTES are a text, `{"base64":
     /// TEXT}`, or null. Headers that repeat a name are written `[[NAME, BYTES],
     /// ...]`. `offset` and `topic`, which `consume` prints, are ignored.
-    pub(crate) fn from_json(line: &[u8]) -> Result<Self, LineError> {
-        let object: Map<String, Value> =
-            serde_json::from_slice(line).map_err(|error| LineError::Syntax(error.to_string()))?;
-        let mut record = Self::default();
+    ///
+    /// A key or a value for which `have_schemas` holds is any JSON, and is returned as its text. Only then do
+    /// `decoded_key` and `decoded_value` count, and replace it.
+    pub(crate) fn from_json(line: &[u8], have_schemas: [bool; 2]) -> Result<Self, LineError> {
+        let syntax = |error: serde_json::Error| LineError::Syntax(error.to_string());
+        let mut object: BTreeMap<String, &RawValue> = serde_json::from_slice(line).map_err(syntax)?;
+        let [key, value] = [0, 1].map(|at| {
+            let decoded = object.remove(DECODED[at]);
+            have_schemas[at]
+                .then(|| decoded.or(object.remove(["key", "value"][at])))?
+                .map(|json| json.get().to_owned().into())
+        });
+        let mut record = Self { key, value, ..Self::default() };
         for (name, value) in object {
+            let value: Value = serde_json::from_str(value.get()).map_err(syntax)?;
             match name.as_str() {
                 "key" => record.key = bytes_from(value, "key")?,
                 "value" => record.value = bytes_from(value, "value")?,
@@ -103,7 +120,13 @@ impl Line {
     }
 
     /// One JSON object, see [`Line::from_json`].
-    pub(crate) fn print_json(&self, topic: &str, metadata: RecordMetadata, out: &mut Vec<u8>) {
+    pub(crate) fn print_json(
+        &self,
+        topic: &str,
+        metadata: RecordMetadata,
+        decoded: &[Option<Bytes>],
+        out: &mut Vec<u8>,
+    ) {
         let headers: Vec<Value> =
             self.headers.iter().map(|(name, value)| json!([name, json_from(value.as_deref())])).collect();
         let object = json!({
@@ -116,6 +139,11 @@ impl Line {
             "headers": headers,
         });
         serde_json::to_writer(&mut *out, &object).expect("JSON with string keys can be written to a Vec");
+        // As text, which keeps the order of fields and all digits.
+        for (name, json) in DECODED.iter().zip(decoded).filter_map(|(name, json)| Some((name, json.as_deref()?))) {
+            out.pop();
+            out.extend([b",\"", name.as_bytes(), b"\":", json, b"}"].concat());
+        }
         out.push(b'\n');
     }
 }
@@ -198,14 +226,14 @@ mod tests {
             partition: Some(3),
             timestamp: Some(7),
         };
-        assert_eq!(Line::from_json(line), Ok(expected));
-        assert_eq!(Line::from_json(b"{}"), Ok(Line::default()));
+        assert_eq!(Line::from_json(line, [false; 2]), Ok(expected));
+        assert_eq!(Line::from_json(b"{}", [false; 2]), Ok(Line::default()));
     }
 
     #[test]
     fn invalid_json_lines_have_specific_errors() {
         let check = |line: &str, sentence: &str| {
-            let error = Line::from_json(line.as_bytes()).unwrap_err().to_string();
+            let error = Line::from_json(line.as_bytes(), [false; 2]).unwrap_err().to_string();
             assert!(error.starts_with(sentence), "{line}: {error}");
         };
         check("{", "it is not a JSON object: ");
@@ -234,9 +262,9 @@ mod tests {
         ];
         for line in lines {
             let mut printed = Vec::new();
-            line.print_json("t", metadata, &mut printed);
+            line.print_json("t", metadata, &[None, Some("{}".into())], &mut printed);
             assert_eq!(printed.iter().filter(|&&byte| byte == b'\n').count(), 1, "one line per record");
-            let read = Line::from_json(&printed).unwrap();
+            let read = Line::from_json(&printed, [false; 2]).unwrap();
             assert_eq!(read, Line { partition: Some(3), timestamp: Some(7), ..line });
         }
     }

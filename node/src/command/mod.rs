@@ -35,7 +35,9 @@ mod progress;
 mod quota;
 mod reassign;
 mod recover;
+mod registry;
 mod running;
+mod schema;
 mod server;
 mod status;
 mod table;
@@ -89,6 +91,8 @@ enum Command {
     Ca(key::Ca),
     Produce(produce::Produce),
     Consume(consume::Consume),
+    Schema(schema::SchemaCommand),
+    Registry(registry::RegistryCommand),
     Bench(bench::Bench),
     Mirror(mirror::MirrorCommand),
     Backup(backup::BackupCommand),
@@ -121,6 +125,8 @@ pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 
         Command::Ca(ca) => ca.run(),
         Command::Produce(produce) => produce.run(),
         Command::Consume(consume) => consume.run(),
+        Command::Schema(schema) => schema.run(),
+        Command::Registry(registry) => registry.run(),
         Command::Bench(bench) => bench.run(),
         Command::Mirror(mirror) => mirror.run(),
         Command::Backup(backup) => backup.run(),

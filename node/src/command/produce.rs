@@ -16,6 +16,7 @@ use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
     lines::{Line, name_and_value},
+    schema::Encoding,
     time,
 };
 
@@ -37,6 +38,7 @@ const GROUP_BYTES_MAX: usize = 256 << 10;
                         Examples:\n  \
                         echo hello | kauri produce greetings\n  \
                         printf 'k1:a\\nk2:b\\n' | kauri produce orders --key-separator : --header source=shell\n  \
+                        echo '{\"id\": 7}' | kauri produce orders --schema\n  \
                         kauri consume orders --json --exit | kauri produce copy --json --compression zstd")]
 pub(super) struct Produce {
     topic: String,
@@ -54,6 +56,8 @@ pub(super) struct Produce {
     json: bool,
     #[command(flatten)]
     sending: Sending,
+    #[command(flatten)]
+    encoding: Encoding,
     #[command(flatten)]
     cluster: Cluster,
 }
@@ -97,7 +101,8 @@ impl Produce {
         block_on(self.produce())
     }
 
-    async fn produce(self) -> Result<(), Failure> {
+    async fn produce(mut self) -> Result<(), Failure> {
+        self.encoding.load(&self.cluster, &self.topic).await?;
         let producer = self.sending.connect(&self.cluster)?;
         let mut groups = standard_input()?;
         let mut number = 0;
@@ -106,19 +111,17 @@ impl Produce {
         while let Some(group) = groups.recv().await {
             for line in group.map_err(Failure::Input)? {
                 number += 1;
-                let delivery = self.send(&producer, &mut partitions, number, &line).await?;
-                waiting.push_back((number, delivery));
+                match self.send(&producer, &mut partitions, number, &line).await {
+                    Ok(delivery) => waiting.push_back((number, delivery)),
+                    // Whoever goes on from this line relies on those before it.
+                    Err(failure) => return confirm_all(&producer, &mut waiting).await.and(Err(failure)),
+                }
                 if waiting.len() > WAITING_MAX {
                     confirm(&mut waiting).await?;
                 }
             }
         }
-        // Ignore the flush error: the per-record results below identify the record that failed.
-        drop(producer.flush().await);
-        while !waiting.is_empty() {
-            confirm(&mut waiting).await?;
-        }
-        Ok(())
+        confirm_all(&producer, &mut waiting).await
     }
 
     /// `partitions` caches the topic's number of partitions.
@@ -129,9 +132,14 @@ impl Produce {
         number: u64,
         line: &[u8],
     ) -> Result<Delivery, Failure> {
-        let parsed =
-            if self.json { Line::from_json(line) } else { Line::from_text(line, self.key_separator.as_deref()) };
-        let record = parsed.map_err(|error| Failure::Line { number, error })?;
+        let parsed = if self.json {
+            Line::from_json(line, self.encoding.parts())
+        } else {
+            Line::from_text(line, self.key_separator.as_deref())
+        };
+        let mut record = parsed.map_err(|error| Failure::Line { number, error })?;
+        let encoded = self.encoding.encode([&mut record.key, &mut record.value]);
+        encoded.map_err(|error| Failure::Line { number, error: error.into() })?;
         let mut new = NewRecord::new(record.value.as_deref()).key(record.key.as_deref());
         for (name, value) in &record.headers {
             new = new.header(name, value.as_deref());
@@ -166,6 +174,15 @@ impl Produce {
         }
         Err(Failure::NoPartition { topic: self.topic.clone(), partition, partitions: *partitions })
     }
+}
+
+async fn confirm_all(producer: &Client, waiting: &mut VecDeque<(u64, Delivery)>) -> Result<(), Failure> {
+    // Ignore the flush error: the per-record results below identify the record that failed.
+    drop(producer.flush().await);
+    while !waiting.is_empty() {
+        confirm(waiting).await?;
+    }
+    Ok(())
 }
 
 /// Waits for the oldest record.

@@ -65,7 +65,7 @@ impl CertificateFiles {
 }
 
 impl Certificates {
-    pub(super) fn load(files: &CertificateFiles, cluster: &ClusterKey) -> Result<Self, CertificateError> {
+    pub(super) fn load(files: &CertificateFiles, cluster: Option<&ClusterKey>) -> Result<Self, CertificateError> {
         let verifier = match &files.client_ca {
             None => WebPkiClientVerifier::no_client_auth(),
             Some((path, mode)) => {
@@ -90,7 +90,7 @@ impl Certificates {
             let key = key.map_err(|_| unusable(key_path, &"it holds no unencrypted private key in PEM"))?;
             configs.push(config(chain(chain_path)?, key).map_err(|error: rustls::Error| unusable(chain_path, &error))?);
         }
-        if configs.is_empty() {
+        if let Some(cluster) = cluster.filter(|_| configs.is_empty()) {
             let (chain, key) =
                 cluster.issue("Kauri node", files.names.clone(), vec![ExtendedKeyUsagePurpose::ServerAuth])?;
             configs.push(config(chain, key).expect("a generated certificate matches its key"));
@@ -112,6 +112,16 @@ impl Certificates {
     pub(super) fn expire(&self) -> Option<SystemTime> {
         self.configs.iter().filter_map(|(der, _)| Certificate::from_der(der).ok()).map(|parsed| expiry(&parsed)).min()
     }
+}
+
+/// The TLS of a server that is no node: with a chain and its private key, or else signed by the cluster key for `names`.
+pub fn single_certificate(
+    pair: Option<(PathBuf, PathBuf)>,
+    cluster: Option<&ClusterKey>,
+    names: &[String],
+) -> Result<Option<Arc<ServerConfig>>, CertificateError> {
+    let files = CertificateFiles { pairs: pair.into_iter().collect(), names: names.to_vec(), client_ca: None };
+    Ok(Certificates::load(&files, cluster)?.configs.pop().map(|(_, config)| config))
 }
 
 pub(super) fn expiry(certificate: &Certificate) -> SystemTime {

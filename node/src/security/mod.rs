@@ -14,7 +14,7 @@ use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 
 pub(crate) use self::tls::{Accepted, Socket};
 pub use self::{
-    certificates::{CertificateError, CertificateFiles, ClientCertificate},
+    certificates::{CertificateError, CertificateFiles, ClientCertificate, single_certificate},
     key::{ADMIN_SERVER_NAME, ClusterKey, SecretError, random_bytes, read_secret},
     principal::MappingRules,
     tls::NodeSecurity,

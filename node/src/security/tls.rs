@@ -96,7 +96,7 @@ impl NodeSecurity {
         let connector =
             Arc::new(connector.with_client_auth_cert(chain, private).expect("a generated certificate matches its key"))
                 .into();
-        let certificates = Mutex::new(Arc::new(Certificates::load(&files, &key)?));
+        let certificates = Mutex::new(Arc::new(Certificates::load(&files, Some(&key))?));
         Ok(Self { mode, jwks, key, acceptor, connector, files, certificates, rules })
     }
 
@@ -200,7 +200,7 @@ impl NodeSecurity {
         loop {
             let contents = self.files.contents();
             if contents != loaded {
-                match Certificates::load(&self.files, &self.key) {
+                match Certificates::load(&self.files, Some(&self.key)) {
                     Ok(certificates) => {
                         *self.certificates.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(certificates);
                         loaded = contents;

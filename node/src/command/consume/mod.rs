@@ -33,6 +33,7 @@ use super::{
     failure::Failure,
     lines::{self, Line},
     running::{SIGNAL_DEBOUNCE, Signals},
+    schema::{Decoder, RegistryAddress},
     time,
 };
 use crate::platform;
@@ -45,12 +46,17 @@ const READER_WAIT_MAX: Duration = Duration::from_secs(3);
 /// How long a broker holds a fetch with `--last`. Each of its seeks waits for the fetch that is in flight.
 const SEEKING_WAIT_MAX: Duration = Duration::from_millis(50);
 
+/// Decoding can make the text of a batch far larger than the batch.
+const TEXT_BYTES_MAX: usize = 8 << 20;
+
 /// Prints the records of topics
 #[derive(Debug, Args)]
 #[command(
     group = ArgGroup::new("start"),
     after_help = "Each record is printed as its key (if any), its value and its headers, separated\n\
-                  by tabs. With --json each line is an object that `kauri produce --json` can read.\n\n\
+                  by tabs. With --json each line is an object that `kauri produce --json` can read.\n\
+                  A key or a value with a schema in the registry is printed as JSON. --json keeps its\n\
+                  bytes, and adds decoded_key and decoded_value.\n\n\
                   --format takes the fields of kcat, and %d. It adds no line break of its own:\n  \
                   %s value      %S its length, -1 if null    %R its length as 4 bytes, big-endian\n  \
                   %k key        %K its length, -1 if null    %h headers as NAME=VALUE,...\n  \
@@ -101,6 +107,11 @@ pub(super) struct Consume {
     /// Print JSON objects
     #[arg(long)]
     json: bool,
+    /// Do not decode records that have a schema
+    #[arg(long)]
+    raw: bool,
+    #[command(flatten)]
+    registry: RegistryAddress,
     #[command(flatten)]
     cluster: Cluster,
 }
@@ -148,6 +159,7 @@ impl Consume {
     async fn print_all(&self, reading: &mut Reading, topic_partitions: &[TopicPartition]) -> Result<(), Failure> {
         // `io::stdout` reports success if its descriptor is not open for writing.
         let mut output = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(Failure::Output)?);
+        let mut decoder = if self.raw { Decoder::default() } else { Decoder::new(&self.cluster, &self.registry)? };
         let mut left = self.count.unwrap_or(u64::MAX);
         if self.exit || self.last.is_some() {
             let mut ranges = ranges(&self.cluster, topic_partitions).await?;
@@ -155,7 +167,11 @@ impl Consume {
                 reading.keep_stable(&mut ranges).await?;
             }
             if let Some(count) = self.last {
-                let mut newest = reading.last(&ranges, count, |record| self.text([record])).await?;
+                let render = async |record| {
+                    let mut text = Vec::new();
+                    self.print(record, &mut decoder, &mut text).await.map(|()| text)
+                };
+                let mut newest = reading.last(&ranges, count, render).await?;
                 newest.truncate(left.try_into().unwrap_or(usize::MAX));
                 left -= newest.len() as u64;
                 output.write_all(&newest.concat()).map_err(Failure::Output)?;
@@ -180,7 +196,14 @@ impl Consume {
             };
             let Some(batch) = batch else { break };
             left -= batch.len() as u64;
-            output.write_all(&self.text(batch)).map_err(Failure::Output)?;
+            let mut text = Vec::new();
+            for record in batch {
+                self.print(record, &mut decoder, &mut text).await?;
+                if text.len() > TEXT_BYTES_MAX {
+                    output.write_all(&std::mem::take(&mut text)).map_err(Failure::Output)?;
+                }
+            }
+            output.write_all(&text).map_err(Failure::Output)?;
             if self.group.is_some() {
                 platform::wait_until_read(&output, READER_WAIT_MAX).map_err(Failure::Output)?;
             }
@@ -204,18 +227,15 @@ impl Consume {
         Failure::NoOffset { topic, partition, offset, flag, first, end }
     }
 
-    fn text(&self, records: impl IntoIterator<Item = Record>) -> Vec<u8> {
-        let mut text = Vec::new();
-        for record in records {
-            match &self.format {
-                Some(format) => format.print(&record, &mut text),
-                None => self.print(record, &mut text),
-            }
+    async fn print(&self, mut record: Record, decoder: &mut Decoder, text: &mut Vec<u8>) -> Result<(), Failure> {
+        let mut decoded = decoder.decode(&record).await?;
+        if !self.json {
+            (record.key, record.value) = (decoded[0].take().or(record.key), decoded[1].take().or(record.value));
         }
-        text
-    }
-
-    fn print(&self, record: Record, text: &mut Vec<u8>) {
+        if let Some(format) = &self.format {
+            format.print(&record, text);
+            return Ok(());
+        }
         let metadata =
             lines::RecordMetadata { partition: record.partition, offset: record.offset, timestamp: record.timestamp };
         let headers = record.headers.iter();
@@ -227,7 +247,12 @@ impl Consume {
             partition: None,
             timestamp: None,
         };
-        if self.json { line.print_json(&record.topic, metadata, text) } else { line.print(text) }
+        if self.json {
+            line.print_json(&record.topic, metadata, &decoded, text);
+        } else {
+            line.print(text);
+        }
+        Ok(())
     }
 }
 

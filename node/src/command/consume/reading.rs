@@ -116,7 +116,7 @@ impl Reading {
         &mut self,
         ranges: &Ranges,
         count: usize,
-        render: impl Fn(Record) -> Vec<u8>,
+        mut render: impl AsyncFnMut(Record) -> Result<Vec<u8>, Failure>,
     ) -> Result<Vec<Vec<u8>>, Failure> {
         let mut found: BTreeMap<TopicPartition, VecDeque<(i64, Vec<u8>)>> = BTreeMap::new();
         let (mut unread, mut width) = (ranges.clone(), i64::try_from(count).unwrap_or(i64::MAX));
@@ -135,7 +135,7 @@ impl Reading {
             while let Some(batch) = self.next_batch(u64::MAX).await? {
                 for record in batch {
                     let window = found.entry((record.topic.clone(), record.partition)).or_default();
-                    window.push_back((record.timestamp, render(record)));
+                    window.push_back((record.timestamp, render(record).await?));
                     if window.len() > count {
                         window.pop_front();
                     }

@@ -13,9 +13,10 @@ use serde_json::{Value, json};
 
 pub(super) use self::store::ProfileError;
 use self::store::Store;
-use super::{access::Access, failure::Failure, moves::note, say, table::columns};
+use super::{access::Access, failure::Failure, moves::note, say, schema::RegistryAddress, table::columns};
 
 const BOOTSTRAP_VARIABLE: &str = "KAURI_BOOTSTRAP";
+pub(super) const REGISTRY_VARIABLE: &str = "KAURI_REGISTRY";
 const PROFILE_VARIABLE: &str = "KAURI_PROFILE";
 
 // The flags that a profile holds. A doc comment would replace the description of commands that flatten this.
@@ -27,6 +28,9 @@ pub(super) struct Profile {
     pub(super) bootstrap: Vec<Endpoint>,
     #[command(flatten)]
     pub(super) access: Access,
+    // Only the commands that use a registry have its flags.
+    #[arg(skip)]
+    pub(super) registry: RegistryAddress,
 }
 
 // The flags that choose a cluster.
@@ -60,6 +64,10 @@ impl fmt::Display for Origin {
 }
 
 impl Choice {
+    pub(super) fn names_profile(&self) -> bool {
+        self.profile.is_some()
+    }
+
     /// The addresses and credentials to use. The addresses are empty if nothing names any.
     pub(super) fn resolve(&self) -> Result<(Profile, Origin), Failure> {
         let flags = &self.flags;
@@ -82,18 +90,18 @@ impl Choice {
                 },
             },
         };
-        let Profile { bootstrap, access } = Profile::read(&name)?;
+        let Profile { bootstrap, access, registry } = Profile::read(&name)?;
         let access = flags.access.overriding(access);
         Ok(if flags.bootstrap.is_empty() {
-            (Profile { bootstrap, access }, Origin::Profile(name, chosen_by))
+            (Profile { bootstrap, access, registry }, Origin::Profile(name, chosen_by))
         } else {
-            (Profile { access, ..flags.clone() }, Origin::Flag)
+            (Profile { access, registry, ..flags.clone() }, Origin::Flag)
         })
     }
 }
 
 /// An empty variable is an error: a script that failed to fill it must not act on another cluster.
-fn variable(name: &'static str) -> Result<Option<String>, ProfileError> {
+pub(super) fn variable(name: &'static str) -> Result<Option<String>, ProfileError> {
     match env::var(name) {
         Ok(value) if value.is_empty() => {
             Err(ProfileError::Variable(name, "it is empty; fill it or unset it".to_owned()))
@@ -115,7 +123,11 @@ impl Profile {
 
     /// The keys that are set, with their values.
     fn entries(&self) -> Vec<(&'static str, Value)> {
-        [("bootstrap", self.addresses().into())].into_iter().chain(self.access.entries()).collect()
+        [("bootstrap", self.addresses().into())]
+            .into_iter()
+            .chain(self.access.entries())
+            .chain(self.registry.entries())
+            .collect()
     }
 
     fn json(&self) -> Value {
@@ -163,6 +175,8 @@ struct Save {
     name: String,
     #[command(flatten)]
     profile: Profile,
+    #[command(flatten)]
+    registry: RegistryAddress,
 }
 
 /// Makes a profile the default of all client commands, in every shell
@@ -209,7 +223,9 @@ struct Delete {
 impl ProfileCommand {
     pub(super) fn run(self) -> Result<(), Failure> {
         match self.action {
-            Action::Save(Save { name, profile }) => {
+            Action::Save(Save { name, profile, registry }) => {
+                registry.load(None)?;
+                let profile = Profile { registry, ..profile };
                 let store = Store::find()?;
                 profile.access.load()?;
                 store.write(&name, &profile)?;

@@ -16,7 +16,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::Profile;
 use crate::{
-    command::failure::Failure,
+    command::{failure::Failure, schema::RegistryAddress},
     settings::{did_you_mean, nearest},
 };
 
@@ -138,7 +138,7 @@ fn remove(path: PathBuf) -> Result<bool, Failure> {
 /// The flags that a profile can hold.
 fn flags() -> Command {
     let command = Profile::augment_args(Command::new("profile").no_binary_name(true));
-    command.mut_arg("bootstrap", |flag| flag.required(true))
+    RegistryAddress::augment_args(command).mut_arg("bootstrap", |flag| flag.required(true))
 }
 
 fn is_file(flags: &Command, key: &str) -> bool {
@@ -181,7 +181,9 @@ fn parse(text: &str, directory: &Path) -> Result<Profile, String> {
             _ => return invalid(format!("{key} must be a text in quotes, or true")),
         }
     }
-    let profile = flags.try_get_matches_from(words).and_then(|matches| Profile::from_arg_matches(&matches));
+    let profile = flags.try_get_matches_from(words).and_then(|matches| {
+        Ok(Profile { registry: RegistryAddress::from_arg_matches(&matches)?, ..Profile::from_arg_matches(&matches)? })
+    });
     profile.map_err(|error| {
         // The first paragraph has the mistake, and the others the usage of a command line.
         let error = error.to_string();
