@@ -43,6 +43,17 @@ external:
   # Annotations of the Services. {id} stands for the node's id.
   annotations: {}
 
+# The schema registry, on port 8081 of its own Service. Its pods get the cluster key.
+registry:
+  # 0 for none.
+  replicas: 2
+  # Host names that callers use, besides those of the Service.
+  hosts: []
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+    limits: {memory: 1Gi}
+  podAnnotations: {}
+
 # Further keys of docs/reference/settings.md, such as `default_partitions: 6`.
 settings:
   log_format: json

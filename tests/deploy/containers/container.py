@@ -2,7 +2,7 @@
 
 container.py image [NAME=VALUE...] [-- ARGUMENT...]
 container.py compose FILE SERVICE       FILE is the output of `docker-compose config`
-container.py pod FILE INDEX             FILE is the output of `helm template`
+container.py pod FILE INDEX             FILE is the output of `helm template`; INDEX is that of a node, or `registry`
 container.py ports FILE SERVICE         prints each port that Compose publishes, and its target
 
 The caller provides the namespaces, in which /var/lib/kauri is the container's volume, and `kauri` in the PATH.
@@ -27,9 +27,10 @@ def image(variables, arguments):
 
 
 def pod(file, index):
-    [stateful] = [it for it in yaml.safe_load_all(Path(file).read_text()) if it and it["kind"] == "StatefulSet"]
-    [container] = stateful["spec"]["template"]["spec"]["containers"]
-    fields = {"metadata.name": f"{stateful['metadata']['name']}-{index}", "metadata.labels['apps.kubernetes.io/pod-index']": index}
+    wanted = "Deployment" if index == "registry" else "StatefulSet"
+    [owner] = [it for it in yaml.safe_load_all(Path(file).read_text()) if it and it["kind"] == wanted]
+    [container] = owner["spec"]["template"]["spec"]["containers"]
+    fields = {"metadata.name": f"{owner['metadata']['name']}-{index}", "metadata.labels['apps.kubernetes.io/pod-index']": index}
     variables = {}
 
     def expand(text):
@@ -38,8 +39,8 @@ def pod(file, index):
 
     for it in container["env"]:
         variables[it["name"]] = expand(it["value"]) if "value" in it else fields[it["valueFrom"]["fieldRef"]["fieldPath"]]
-    # Kubernetes sets these for a Service with the name kauri.
-    links = {"KAURI_PORT": "tcp://10.96.0.7:9092", "KAURI_SERVICE_HOST": "10.96.0.7"}
+    # Kubernetes sets these for Services with the names kauri and kauri-registry.
+    links = {"KAURI_PORT": "tcp://10.96.0.7:9092", "KAURI_SERVICE_HOST": "10.96.0.7", "KAURI_REGISTRY_PORT": "tcp://10.96.0.8:8081"}
     # The Secret's mount point does not exist here.
     variables = {name: value.replace("/etc/kauri/", "/var/lib/kauri/") for name, value in variables.items()}
     return links | variables, [expand(word) for word in container["command"]]

@@ -8,6 +8,14 @@
 {{ include "kauri.name" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
+{{- define "kauri.registryDomain" -}}
+{{ include "kauri.name" . }}-registry.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{- define "kauri.registryUrl" -}}
+{{ .Values.insecure | ternary "http" "https" }}://{{ include "kauri.registryDomain" . }}:8081
+{{- end }}
+
 {{- define "kauri.selector" -}}
 app.kubernetes.io/name: kauri
 app.kubernetes.io/instance: {{ .Release.Name | quote }}

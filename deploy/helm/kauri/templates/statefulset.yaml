@@ -55,6 +55,9 @@
 {{- else }}
 {{- $settings = merge $settings (dict "cluster_key" "/etc/kauri/cluster.key" "certificate_names" (join "," $hosts)) }}
 {{- end }}
+{{- if .Values.registry.replicas }}
+{{- $_ := set $settings "console_registry" (include "kauri.registryUrl" .) }}
+{{- end }}
 {{- range $key, $value := .Values.settings }}
 {{- /* Helm reads numbers as floats, and would print a large one with an exponent. */}}
 {{- $text := kindIs "float64" $value | ternary (int64 $value) $value | toString }}
