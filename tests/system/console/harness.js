@@ -52,7 +52,7 @@ async function dev(...args) {
   const [url, brokers] = [field("console"), field("bootstrap servers").split(",")];
   const kafka = (clientId) => new Kafka({ clientId, brokers, logLevel: logLevel.NOTHING, retry: { retries: 20 } });
   const run = (words, ...more) => promisify(execFile)("kauri", [...words.split(" "), "--bootstrap", brokers.join(), ...more]);
-  return { ...running, url, directory: field("data"), kafka, run, ...client(url) };
+  return { ...running, url, directory: field("data"), registry: field("schema registry"), kafka, run, ...client(url) };
 }
 
 // `send` returns any response. `api` returns the JSON of a successful one. Node's fetch cannot set Host.

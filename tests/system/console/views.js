@@ -2,6 +2,7 @@
 "use strict";
 
 const assert = require("node:assert/strict");
+const fs = require("node:fs/promises");
 const { after, afterEach, before, describe, it } = require("node:test");
 const { commit, consume, createTopic, dev, launch, newPage, producer, until } = require("./harness");
 
@@ -15,6 +16,8 @@ const VIEWS = {
   "/groups/audit": "Committed offset",
   "/groups/audit/reset?to=earliest": "After the reset",
   "/transactions": "Open transactions",
+  "/schemas": "parcels-value",
+  "/schemas/parcels-value": "Changes since version 1",
   "/raft": "orders-2",
   "/access": "Security is off",
 };
@@ -37,7 +40,7 @@ describe("the views", () => {
   });
 
   it("say what to do when they are empty", async () => {
-    const advice = { "/": "kauri bench", "/topics": "kauri produce", "/groups": "group.id", "/transactions": "transactional.id" };
+    const advice = { "/": "kauri bench", "/topics": "kauri produce", "/groups": "group.id", "/transactions": "transactional.id", "/schemas": "kauri schema register" };
     for (const [path, text] of Object.entries({ ...advice, "/raft": "kauri topic create", "/access": "--secure", "/topics/x": "Not found" })) {
       await page.goto(path);
       await page.shows(text);
@@ -152,6 +155,50 @@ describe("the views", () => {
     await page.link(attack).click();
     await page.shows(attack, "h1");
     assert.equal(await page.locator("main script, main img").count(), 0);
+  });
+
+  it("decode and filter records of three formats, list their subjects, and show what a version changes", async () => {
+    const avro = (...more) => JSON.stringify({ type: "record", name: "Parcel", fields: [{ name: "grams", type: "long" }, ...more] });
+    const schemas = [
+      ["parcels-value", "avsc", avro()],
+      ["shop/parcel.proto", "proto", 'syntax = "proto3";\n// <img src=x onerror=alert(1)>\nmessage Parcel { int64 grams = 1; }'],
+      ["labels", "json", '{"type": "object"}'],
+      ["parcels-value", "avsc", avro({ name: "town", type: "string", default: "Nelson" })],
+    ];
+    await createTopic(cluster, "parcels", 1);
+    for (const [at, [subject, ending, text]] of schemas.entries()) {
+      const file = `${cluster.directory}/parcel.${ending}`;
+      await fs.writeFile(file, text);
+      await cluster.run(`schema register ${subject} --registry ${cluster.registry}`, file);
+      const producing = cluster.run(`produce parcels --schema=${subject} --registry ${cluster.registry}`);
+      producing.child.stdin.end(`{"grams": ${500 + at}}`);
+      await producing;
+    }
+
+    await page.link("Schemas").click();
+    for (const row of ["parcels-valueAvro24", "shop/parcel.protoProtobuf12", "labelsJSON Schema13"]) await page.shows(row, "tr");
+    await page.link("shop/parcel.proto").click();
+    await page.shows("<img src=x", "#schema");
+    await page.goto("/schemas?filter=value");
+    assert.equal(await page.locator("tbody tr").count(), 1);
+    await page.link("parcels-value").click();
+    await page.shows('"name": "town"', "#schema ins");
+    await page.shows('"name": "grams"', "#schema span");
+    await page.link("1").click();
+    await page.shows("The first version");
+    assert.equal(await page.locator("ins, del").count(), 0);
+
+    await page.link("Records").click();
+    for (const text of ["Avro, schema 1", "Protobuf, schema 2", "JSON Schema, schema 3"]) await page.shows(text);
+    assert.deepEqual(await values(), ['{"grams":503,"town":"Nelson"}', '{"grams":502}', '{"grams":501}', '{"grams":500}']);
+    await page.getByLabel("Filter").fill('"grams":501');
+    await page.button("Show").click();
+    await page.waitForURL(/501/);
+    assert.deepEqual(await values(), ['{"grams":501}']);
+    await page.getByLabel("Raw").check();
+    await page.button("Show").click();
+    await page.waitForURL(/raw=true/);
+    assert.deepEqual(await values(), []);
   });
 
   it("name the consumer that lags, and plot the lag", async () => {
