@@ -3,9 +3,10 @@
 use std::{env, fs, io, path::Path};
 
 /// The module, its page, and the first line of its code blocks.
-const PAGES: [(&str, &str, &str); 5] = [
+const PAGES: [(&str, &str, &str); 6] = [
     ("readme", "../../../README.md", "rust\n"),
     ("readme_streams", "../../../README.md", "rust,streams\n"),
+    ("schemas", "../../../docs/guide/schemas.md", "rust\n"),
     ("sdk_readme", "../../../client/README.md", "rust\n"),
     ("streams", "../../../docs/guide/streams.md", "rust\n"),
     ("testing_your_service", "../../../docs/guide/testing-your-service.md", "rust\n"),
