@@ -1,4 +1,4 @@
-"""Databases and object stores, each on a free loopback port with a temporary directory.
+"""Databases, object stores and the schema registry, each on a free loopback port with a temporary directory.
 
 Use them in `with`. A server owns its process and its directory, and leaves neither behind. `kill` is `kill -9`, and
 `start` then brings it back with the same data and port. `need postgresql` and `need connect-servers` of .ci/tools
@@ -26,10 +26,10 @@ from harness.programs import run
 PROGRAMS = TOOLS / "connect-servers"
 
 
-def http(method, url, body=None):
+def http(method, url, body=None, headers=None):
     """The status and the JSON of the response. The status is None if nothing responds."""
     data = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(url, data, {"Content-Type": "application/json"}, method=method)
+    request = urllib.request.Request(url, data, {"Content-Type": "application/json"} | (headers or {}), method=method)
     try:
         response = urllib.request.urlopen(request, timeout=60)
     except urllib.error.HTTPError as error:
@@ -280,3 +280,26 @@ class OpenSearch(Server):
             found |= {hit["_id"]: hit["_source"] for hit in page["hits"]["hits"]}
             status, page = http("POST", f"{self.url}/_search/scroll", {"scroll": "1m", "scroll_id": page["_scroll_id"]})
         return found
+
+
+class Registry(Server):
+    """`kauri registry`. It is an administrator of the cluster, unless the flags have `--user`."""
+
+    def __init__(self, cluster, *flags):
+        self.cluster, self.flags = cluster, flags
+
+    def prepare(self):
+        self.url = f"http://127.0.0.1:{self.port}"
+        access = ["--bootstrap", self.cluster.login_bootstrap] if "--user" in self.flags else self.cluster.admin()
+        return ["kauri", "registry", "--listen", f"127.0.0.1:{self.port}", *access, *self.flags]
+
+    def ready(self):
+        return self.rest("GET", "/health")[0] == 200
+
+    def rest(self, method, path, body=None, headers=None):
+        """The status and the JSON of the response."""
+        return http(method, self.url + path, body, headers)
+
+    def kauri(self, words, *more, **options):
+        """Runs a command with this registry, as an administrator of its cluster."""
+        return self.cluster.kauri(words, *more, "--registry", self.url, **options)
