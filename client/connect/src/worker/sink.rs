@@ -414,7 +414,9 @@ impl<'a, S: Sink> Running<'a, S> {
             match decode(raw, keys, values, &mut budget) {
                 Ok(record) => records.extend(record),
                 Err(mut rejection) => {
-                    rejection.reason += budget.charge(0).map_or("; batch.bytes raises this limit", |()| "");
+                    if raw.refusal.is_some() || budget.charge(0).is_err() {
+                        rejection.reason += "; batch.bytes raises this limit";
+                    }
                     bytes += rejection.reason.len();
                     unreadable.push(rejection);
                 }
