@@ -1,6 +1,6 @@
 //! Three instances of the schema registry race for the same subjects, under crashes, pauses and broker faults.
 //!
-//! No id may have two schemas, no acknowledged version may be lost or unknown to another instance, and of schemas that
+//! No id may have two schemas, no acknowledged change may be lost or unknown to another instance, and of schemas that
 //! exclude each other exactly one may win. This test must find the planted bugs whose names begin with `registry-`.
 
 use std::{collections::BTreeMap, sync::LazyLock, time::Duration};
@@ -8,10 +8,13 @@ use std::{collections::BTreeMap, sync::LazyLock, time::Duration};
 use kauri_client::Builder;
 use kauri_schema::{Format, Schema, Version};
 use kauri_sim_services::{Outside, Simulation};
+use serde_json::{Value, json};
 use tokio::time::sleep;
 
 const INSTANCES: usize = 3;
 const ROUNDS: usize = 40;
+/// Every so many rounds begin with a race of two settings of one subject. Only the count of changes keeps both.
+const SETTINGS_EVERY: usize = 4;
 
 static WORLD: LazyLock<Outside<World>> = LazyLock::new(|| Outside::new(World::default()));
 
@@ -56,6 +59,10 @@ async fn register(index: usize) -> Result<(), Box<dyn std::error::Error>> {
         while WORLD.lock().round <= round {
             sleep(Duration::from_millis(2)).await;
         }
+        if round % SETTINGS_EVERY == 0 {
+            let setting = if index == 0 { json!({"compatibility": "FULL"}) } else { json!({"normalize": true}) };
+            registry.request::<Value>("PUT", &format!("/config/settings-{round}"), Some(&setting)).await?;
+        }
         let exclusive = record(&format!(r#"{{"name":"f{round}_{index}","type":"int"}}"#));
         let compatible = record(&format!(r#"{{"name":"f{round}_{index}","type":"int","default":0}}"#));
         let shared = record(&format!(r#"{{"name":"f{round}","type":"int","default":0}}"#));
@@ -76,6 +83,11 @@ async fn register(index: usize) -> Result<(), Box<dyn std::error::Error>> {
     while WORLD.lock().next != [ROUNDS; INSTANCES] {
         sleep(Duration::from_millis(500)).await;
     }
+    for round in (0..ROUNDS).step_by(SETTINGS_EVERY) {
+        let found: Value = registry.request("GET", &format!("/config/settings-{round}"), None).await?;
+        let is_lost = found != json!({"compatibilityLevel": "FULL", "normalize": true});
+        WORLD.lock().stale_reads.extend(is_lost.then(|| format!("settings-{round} has {found}")));
+    }
     let listed = registry.request("GET", "/schemas", None).await?;
     WORLD.lock().listed.insert(index, listed);
     Ok(())
@@ -84,7 +96,7 @@ async fn register(index: usize) -> Result<(), Box<dyn std::error::Error>> {
 fn check(world: &World) {
     let listed = &world.listed[&0];
     assert!(world.listed.values().all(|other| other == listed), "the instances differ");
-    assert_eq!(world.stale_reads, [""; 0], "an instance did not know an acknowledged version");
+    assert_eq!(world.stale_reads, [""; 0], "an instance did not know an acknowledged change");
     for (subject, schema, id) in &world.acknowledged {
         let count = listed.iter().filter(|it| (&it.subject, &it.schema, &it.id) == (subject, schema, id)).count();
         assert_eq!(count, 1, "{subject} has acknowledged {schema:?} with the id {id}");
