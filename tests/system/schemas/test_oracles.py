@@ -16,6 +16,8 @@ from harness import ROOT
 from harness.programs import java, run
 from subjects import body, encoded, offer, ok, record, refused, register
 
+TEXT_FOR_DECIMAL = "one side has text, and the other the bytes of a decimal"
+
 
 def pairs(random, original, mutant):
     """Endless pairs of a reader and a writer that differ. Either may be the mutant."""
@@ -47,9 +49,14 @@ def test_avro_pairs_get_the_verdict_of_java(shared, full):
     candidates = [next(endless) for _ in range(2 * count)]
     lines = "".join("\t".join(map(json.dumps, pair)) + "\n" for pair in candidates)
     valid = [it for it in zip(candidates, run(*java("avro jars", "Verdicts"), stdin=lines).split()) if it[1] != "INVALID"][:count]
+    stricter = 0
     for pair, expected in valid:
-        assert (found := verdict(*pair))["is_compatible"] == (expected == "COMPATIBLE"), f"{found} for {json.dumps(pair)}"
-    print(counts := collections.Counter(expected for _, expected in valid))
+        found = verdict(*pair)
+        # Java takes a decimal for text, which would falsify it. Without the logical type the verdicts must agree.
+        if expected == "COMPATIBLE" and found["messages"] and all(TEXT_FOR_DECIMAL in it for it in found["messages"]):
+            found, stricter = verdict(*json.loads(json.dumps(pair).replace('"logicalType": "decimal", ', ""))), stricter + 1
+        assert found["is_compatible"] == (expected == "COMPATIBLE"), f"{found} for {json.dumps(pair)}"
+    print(counts := collections.Counter(expected for _, expected in valid), f"{stricter} refused for a decimal")
     assert counts.total() == count and min(counts["COMPATIBLE"], counts["INCOMPATIBLE"]) > count / 5
 
 
@@ -57,6 +64,7 @@ def test_avro_keeps_scales_and_units(shared):
     decimal, millis = {"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}, {"type": "long", "logicalType": "timestamp-millis"}
     register(shared, "units", record(price=decimal, at=millis))
     refused(offer(shared, "units", record(price=decimal | {"scale": 3})), 40901, "field `price`")
+    refused(offer(shared, "units", record(price="string")), 40901, TEXT_FOR_DECIMAL)
     refused(offer(shared, "units", record(at=millis | {"logicalType": "timestamp-micros"})), 40901, "field `at`")
 
 
@@ -64,11 +72,16 @@ def test_a_compatible_json_schema_accepts_the_documents_of_the_writer(shared, fu
     count, verdict, random, counts = 5000 if full else 200, judge(shared, "JSON"), Random(1), collections.Counter()
     documents = SCALARS + list({json.dumps(it): it for it in (document(random) for _ in range(500))}.values())
 
+    def without_idle_additional_items(part):
+        """The keyword has no effect beside a boolean `items`, but jsonschema raises a TypeError."""
+        return {key: it for key, it in part.items() if key != "additionalItems" or not isinstance(part.get("items"), bool)}
+
     @functools.lru_cache(10)
     def accepted(text):
         """The positions of the documents, or None for an invalid schema."""
         draft = validator_for(schema := json.loads(text))
         if draft(draft.META_SCHEMA).is_valid(schema):
+            schema = json.loads(text, object_hook=without_idle_additional_items)
             return {at for at, is_valid in enumerate(map(draft(schema).is_valid, documents)) if is_valid}
 
     endless = pairs(random, json_schema, json_mutant)
