@@ -728,9 +728,11 @@ def test_a_truncation_spares_the_rows_of_another_producer(cluster, source, targe
 
 @pytest.mark.full
 def test_a_table_that_is_split_over_new_topics_warns(source, worker):
-    source.sql("CREATE SCHEMA split; CREATE TABLE split.rows (id serial PRIMARY KEY); INSERT INTO split.rows DEFAULT VALUES")
+    source.sql("CREATE SCHEMA split; CREATE TABLE split.rows (id int PRIMARY KEY, aggregatetype text, aggregateid text, payload text)")
+    source.sql("INSERT INTO split.rows VALUES (1, 'split', '', '')")
     capture(worker, source, "split")
     stop(worker, "split")
-    assert worker.rest("PATCH", "/connectors/split/config", {"transforms": "day", "transforms.day.type": "TimestampRouter"})[0] == 200
+    assert worker.rest("PATCH", "/connectors/split/config", {"transforms": "route", "transforms.route.type": "EventRouter"})[0] == 200
     worker.rest("PUT", "/connectors/split/resume")
-    until("the source warns", lambda: source.sql("INSERT INTO split.rows DEFAULT VALUES") or "went to db.split.rows" in str(worker.tasks("split")))
+    source.sql("INSERT INTO split.rows VALUES (2, 'split', '', '')")
+    until_warned(worker, "split", "went to db.split.rows")
