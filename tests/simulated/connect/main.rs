@@ -55,6 +55,7 @@ fn every_row_arrives_once_and_in_order() {
         .topic("right", 1)
         .topic("ledger", 2)
         .service("worker", 3, async |instance| work(instance).await)
+        .service("rival", 2, async |instance| rival(instance).await)
         .service("database", 1, async |_| insert_rows().await)
         .service("operator", 1, async |_| operate().await)
         .until(|_| WORLD.lock().is_done)
@@ -79,6 +80,18 @@ async fn work(instance: Instance) -> Result {
         }
     };
     worker.run(watch).await;
+    Ok(())
+}
+
+/// Starts further copies of a source, as a worker does that has missed a rebalance. Faults alone rarely let a task
+/// start while its predecessor still commits.
+async fn rival(instance: Instance) -> Result {
+    while WORLD.lock().rows < ROWS / 2 {
+        let setup = Setup::new(Connectors::default().source::<ModelSource>());
+        let worker =
+            setup.standalone(Builder::from_env()?, "workers", instance.name(), vec![config("right", 1)]).await?;
+        worker.run(sleep(Duration::from_millis(700 + 230 * instance.index() as u64))).await;
+    }
     Ok(())
 }
 
