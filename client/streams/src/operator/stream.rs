@@ -295,6 +295,13 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         })
     }
 
+    /// Only a count is known not to depend on the order of its records.
+    pub(super) fn require_order_to_fold(&self, operator: &str, store: &str) {
+        if matches!(operator, "reduce" | "aggregate") {
+            self.topology.builder().require_order(self.node, &format!("the {operator} of {store}"));
+        }
+    }
+
     pub(super) fn fold<A: Clone + 'static>(
         self,
         operator: &str,
@@ -302,6 +309,7 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         store: Store<impl Codec<Item = K>, impl Codec<Item = A>>,
         add: impl Fn(Option<A>, &K, V) -> A + Send + Sync + 'static,
     ) -> Table<K, A, NoDeletes> {
+        self.require_order_to_fold(operator, store.name());
         let (table, stored) = Table::stored(self.child("aggregate", None), store, kind, operator);
         let skips_null = self.skips_null();
         self.edge.attach(move |state, Record { key, value, timestamp, headers }| {

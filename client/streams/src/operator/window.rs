@@ -383,6 +383,7 @@ impl<K: 'static, A: 'static, D> Windows<K, A, D> {
         wait: i64,
         has_sessions: bool,
     ) -> (Self, Arc<Open<KC, AC>>) {
+        stream.require_order_to_fold(label, store.name());
         let updates = stream.child(&format!("{label} in windows"), None);
         let (topology, node) = (&stream.topology, updates.node);
         let closed = Stream::new(topology.share(), node, Arc::new(Edge::new()));

@@ -134,15 +134,18 @@ fn build(t: &Topology, nodes: &[Node]) {
         let stream = match *node {
             Node::Source(topic) => t.stream(Topic::<u8, u64>::new(INPUTS[topic])),
             Node::Rekey(from) => of(from).rekey(|_, value| key_of(*value)).repartition::<u8, u64>(&name),
-            Node::Fold(from) => of(from).aggregate(store(""), 0, |sum, _, value| mix(sum, *value)).updates(),
+            Node::Fold(from) => {
+                of(from).in_arrival_order().aggregate(store(""), 0, |sum, _, value| mix(sum, *value)).updates()
+            }
             Node::Merge(one, other) => of(one).merge(of(other)),
             Node::Hopping { from, size, step, grace } => {
-                let windowed = of(from).window(Hopping::of(millis(size), millis(step)).grace(millis(grace)));
+                let windowed =
+                    of(from).in_arrival_order().window(Hopping::of(millis(size), millis(step)).grace(millis(grace)));
                 let closed = windowed.aggregate(windows, 0, |sum, _, value| mix(sum, *value)).on_close();
                 closed.rekey(|window, _| window.key).repartition::<u8, u64>(&name)
             }
             Node::Session { from, gap, grace } => {
-                let windowed = of(from).window(Session::with_gap(millis(gap)).grace(millis(grace)));
+                let windowed = of(from).in_arrival_order().window(Session::with_gap(millis(gap)).grace(millis(grace)));
                 let closed = windowed.reduce(windows, |sum, value| sum + value).on_close();
                 closed.rekey(|window, _| window.key).repartition::<u8, u64>(&name)
             }

@@ -384,7 +384,7 @@ fn one_of_two_streams_that_look_each_other_up_must_wait() {
 }
 
 #[test]
-fn a_table_and_a_process_must_wait_for_unmatched_records() {
+fn a_table_an_aggregate_and_a_process_must_wait_for_unmatched_records() {
     fn orders(t: &Topology) -> Stream<String, String> {
         t.stream(A).left_join_within(t.stream(B), Within::of(SECOND).grace(MINUTE), SIDES, |order, _| order.clone())
     }
@@ -393,7 +393,15 @@ fn a_table_and_a_process_must_wait_for_unmatched_records() {
         &[(A, "k", 0), (A, "k", 5_000), (B, "k", 5_000), (B, "end", 900_000)],
         [&["5000", "0"], &["0", "5000"]],
     );
+    needs_order(
+        |t, order| order(orders(t)).reduce(TABLE, |_, latest| latest).updates().to(OUT),
+        &[(A, "k", 0), (A, "k", 5_000), (B, "k", 5_000), (B, "end", 900_000)],
+        [&["5000", "0"], &["0", "5000"]],
+    );
     for stream in [orders, |t: &Topology| closed(t).merge(t.stream(A))] {
+        let windows = Store::<Windowed<String>, String>::new("latest");
+        let refusal = Topology::describe(|t| drop(stream(t).window(Tumbling::of(MINUTE)).reduce(windows, |_, it| it)));
+        assert!(refusal.contains("the reduce of latest would get older records after newer ones"), "{refusal}");
         let refusal = Topology::describe(|t| stream(t).process(TABLE, |_, _, _| Ok(())).without_outputs());
         assert!(refusal.contains("the process of table would get older records after newer ones"), "{refusal}");
     }

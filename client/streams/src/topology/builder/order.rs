@@ -1,4 +1,4 @@
-//! Checks that tables, `process` and lookups get their input in the order of time, and ranks equal times for that.
+//! Checks that tables, aggregates, `process` and lookups get their input in the order of time, and ranks equal times.
 //!
 //! Invariant: only input that is out of order reaches them out of order, unless the application has accepted that.
 
