@@ -1,6 +1,6 @@
-"""The serializers of confluent-kafka, franz-go and KafkaJS, `kauri produce` and `kauri consume` read each other's records.
+"""The serializers of confluent-kafka, franz-go and KafkaJS, our codecs, `kauri produce` and `kauri consume` read each other's records.
 
-The programs for Go and Node respond to each line of JSON with one. The action `write` registers the files of a Case and returns a
+The programs for Go, Node and Rust respond to each line of JSON with one. The action `write` registers the files of a Case and returns a
 record in Base64, and `read` returns the value of such a record. Go can also `compile` a descriptor, in place of protoc.
 """
 
@@ -64,7 +64,8 @@ CASES = {
     "well-known": Case("PROTOBUF", [MONEY, proto("payment", IMPORTS)], PAYMENT, "Payment", [0]),
 }
 # KafkaJS skips leading zeros instead of reading the indexes of a message, and loads no import but the references.
-BEYOND_KAFKAJS = ["second", "nested", "well-known"]
+# The program with our codecs has only that type.
+ONLY_ORDERS = ["kafkajs", "codecs"]
 
 
 class Remote(subprocess.Popen):
@@ -81,7 +82,7 @@ class Remote(subprocess.Popen):
         return self.call("write", topic=topic, **case._asdict())
 
     def read(self, topic, case, data):
-        return self.call("read", record=encoded(data))
+        return self.call("read", record=encoded(data), format=case.format, files=case.files)
 
 
 class Confluent:
@@ -134,12 +135,13 @@ class Commands:
 @pytest.fixture(scope="module")
 def clients(shared):
     with Remote(TOOLS / "franz-go-serde", shared.url) as go, Remote("node", ROOT / "tests/clients/node/serde.js", shared.url) as node:
-        yield {"confluent": Confluent(shared.url, go), "franz-go": go, "kafkajs": node, "kauri": Commands(shared)}
+        with Remote("kauri-streams-tests", "codecs", shared.url) as codecs:
+            yield {"confluent": Confluent(shared.url, go), "franz-go": go, "kafkajs": node, "kauri": Commands(shared), "codecs": codecs}
 
 
 @pytest.mark.parametrize("name", CASES)
 def test_each_client_reads_the_records_of_each(clients, name):
-    case, able = CASES[name], [it for it in clients if it != "kafkajs" or name not in BEYOND_KAFKAJS]
+    case, able = CASES[name], [it for it in clients if it not in ONLY_ORDERS or CASES[name].value == ORDER]
     for writer in able:
         topic = f"{writer}-{name}"
         written = clients[writer].write(topic, case)

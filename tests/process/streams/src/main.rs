@@ -4,6 +4,7 @@
 #![expect(clippy::disallowed_methods, reason = "processes are watched in real time")]
 
 mod benchmark;
+mod codecs;
 mod crashes;
 mod harness;
 mod latency;
@@ -29,6 +30,8 @@ enum Command {
     Latency,
     /// Sum the orders of a captured table in Avro, and print the metrics as JSON lines
     Totals { bootstrap: String, registry: String },
+    /// Write and read orders with the codecs of a registry, one for each line of JSON
+    Codecs { registry: String },
     /// Count the records of NAME-in into NAME-out, and print the metrics as JSON lines
     Instance {
         bootstrap: String,
@@ -49,6 +52,7 @@ fn main() -> kauri_streams::Result<()> {
         Command::Benchmark(options) => benchmark::run(&options),
         Command::Nexmark(options) => nexmark::run(&options),
         Command::Latency => latency::run()?,
+        Command::Codecs { registry } => codecs::run(&registry).expect("each request succeeds"),
         Command::Totals { bootstrap, registry } => {
             let registry = kauri_schema::Registry::new(&registry).expect("the registry's address is a URL");
             instance(&bootstrap, App::new("totals", |t| totals::topology(t, &registry)))?;
