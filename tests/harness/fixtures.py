@@ -30,7 +30,7 @@ def pytest_collection_modifyitems(config, items):
 def pytest_exception_interact(node, report):
     """Adds the logs of a failed test's fixtures to its report. After their teardown they have none."""
     fixtures = getattr(node, "funcargs", {}) if report.when != "teardown" else {}
-    report.sections += [(name, it.log_tail()) for name, it in fixtures.items() if hasattr(it, "log_tail")]
+    report.sections += [(name, it.log_tail()) for name, it in fixtures.items() if hasattr(type(it), "log_tail")]
 
 
 @pytest.fixture(scope="session")
