@@ -114,7 +114,7 @@ impl Certificates {
     }
 }
 
-/// The TLS of a server that is no node: with a chain and its private key, or else signed by the cluster key for `names`.
+/// TLS for a server other than a node. Without a given chain and key, the cluster key signs a certificate for `names`.
 pub fn single_certificate(
     pair: Option<(PathBuf, PathBuf)>,
     cluster: Option<&ClusterKey>,

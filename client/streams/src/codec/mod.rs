@@ -192,7 +192,7 @@ impl<C: Codec> Codec for Option<C> {
     }
 }
 
-/// `$keeps_order` gets the first bit of each bound that has one.
+/// `$keeps_order` gets the top bit of each bound (a number's sign), or `None` for an open or empty bound.
 macro_rules! codecs {
     ($($item:ty),* => $keeps_order:expr, $encode:expr, $decode:expr) => {$(
         impl Codec for $item {

@@ -324,7 +324,7 @@ impl Tables {
         self.options.has_truncations
     }
 
-    /// Its rows have other values or keys than its topic has.
+    /// The table's rows no longer match the values or keys in its topic.
     pub(in crate::connector::database) fn migrated(&mut self, name: &str, has_other_keys: bool) {
         if !self.options.follows_migrations {
             self.notice(name, "was changed by a migration, and snapshot.on.migration is `false`");

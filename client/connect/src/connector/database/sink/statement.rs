@@ -44,7 +44,7 @@ pub(super) struct Target {
     /// Indexes of the primary key's columns. It is empty if that is of no use.
     key: Vec<usize>,
     cascades: Vec<(bool, String)>,
-    /// A foreign key of another table would follow a delete.
+    /// A delete would cascade to another table through a foreign key.
     pub(super) has_dependents: bool,
     rules: Rules,
 }
