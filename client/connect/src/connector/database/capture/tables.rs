@@ -64,6 +64,10 @@ pub(in crate::connector::database) struct State {
     /// The last transaction of PostgreSQL's stream that has truncated it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(in crate::connector::database) truncated_by: Option<u32>,
+    /// The rows that the stream has added since then. Once the table was counted: those minus the counted ones, and
+    /// the view of that count, whose transactions alone change the number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(in crate::connector::database) row_count: Option<(i64, Option<String>)>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -370,7 +374,7 @@ impl Tables {
         let Some(state) = self.states.get_mut(name) else { return };
         state.seen = None;
         if state.stopped.take().is_some() || is_lost || truncates {
-            (state.catalog, state.rewrite) = Default::default();
+            (state.catalog, state.rewrite, state.row_count) = Default::default();
             state.notice =
                 (!truncates).then(|| "has missed changes, and was read again without a truncation".to_owned());
         }
@@ -380,6 +384,12 @@ impl Tables {
     /// The log lacks changes of the table, or they cannot be sent.
     pub(in crate::connector::database) fn stop(&mut self, name: &str, why: impl Display) {
         self.state(name).into_iter().for_each(|state| state.stopped = Some(why.to_string()));
+    }
+
+    /// Adds a warning that lasts until the next survey.
+    #[cfg(feature = "mysql")]
+    pub(in crate::connector::database) fn warn(&mut self, warning: String) {
+        self.findings.warnings.push(warning);
     }
 
     /// The log may lack changes of the table.

@@ -37,6 +37,8 @@ const HEARTBEAT: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// How long the lock of a table without a key is waited for. New writers of that table wait meanwhile.
 const LOCK_WAIT: Duration = Duration::from_millis(300);
+/// The only trace of a session that turns the log off. A row without a digest counts what had no room.
+const DIGESTS: &str = "performance_schema.events_statements_summary_by_digest";
 
 /// The variables that capture needs, with their values and the statements that set them.
 const VARIABLES: [(&str, &str, &str); 7] = [
@@ -59,6 +61,8 @@ pub(crate) struct Position {
     /// The GTID and the commit time of the last transaction that the stream has begun. A server that was restored gives
     /// its GTIDs out again.
     last: Option<(String, u64, u64)>,
+    /// When a session has last set `sql_log_bin`, by the server's statistics.
+    unlogged_at: Option<String>,
 }
 
 pub(crate) struct MySqlLog {
@@ -69,6 +73,7 @@ pub(crate) struct MySqlLog {
     first_gtids: Option<GtidSet>,
     folds_case: bool,
     logs_cascades: bool,
+    watches_sessions: bool,
     events: Option<BinlogStream>,
     heard: Instant,
     charsets: BTreeMap<u16, String>,
@@ -129,6 +134,12 @@ impl Log for MySqlLog {
                 "start.gtids",
                 "The transactions that an earlier connector has read. The first stream begins after them, and not at the end."
             ),
+            Setting::choice(
+                "unlogged.sessions",
+                &["warn", "ignore"],
+                "With `warn`, all tables get a warning when a session sets `sql_log_bin`, whose changes the log may lack."
+            )
+            .default("warn"),
             Setting::integer(
                 "server.id",
                 1,
@@ -172,6 +183,7 @@ impl Log for MySqlLog {
             folds_case: variable("lower_case_table_names") == Some("1"),
             // The variable exists from 9.6 on.
             logs_cascades: variable("innodb_native_foreign_keys") == Some("OFF"),
+            watches_sessions: settings.text("unlogged.sessions") == "warn",
             charsets: charsets.into_iter().collect(),
             heard: Instant::now(),
             is_repeating: false,
@@ -223,6 +235,20 @@ impl Log for MySqlLog {
                 .push((name, failure.map(Finding::Failure).or(warning.map(Finding::Warning)).unwrap_or(Finding::Fine)));
         }
         tables.survey(found);
+        let (unlogged_at, is_complete) = self.unlogged_at().await?;
+        if !is_complete {
+            tables.warn(format!(
+                "a session with sql_log_bin=0 would not be noticed: grant SELECT on {DIGESTS}, which must be enabled \
+                 and not full, or set unlogged.sessions=ignore"
+            ));
+        }
+        // The first survey comes before the position is known.
+        if self.events.is_some() && unlogged_at.is_some() && unlogged_at != self.position.unlogged_at {
+            self.position.unlogged_at = unlogged_at;
+            for name in Vec::from_iter(tables.captured().map(TableName::to_string)) {
+                tables.notice(&name, "may have been changed by a session that has set sql_log_bin");
+            }
+        }
         for name in Vec::from_iter(tables.captured().cloned()) {
             let text = name.to_string();
             if !is_logged(&name.schema) {
@@ -239,8 +265,11 @@ impl Log for MySqlLog {
         let first = self.first_gtids.take().filter(|_| !is_lost);
         self.position = match (position, first) {
             (Some(position), _) => position,
-            (None, Some(gtids)) => Position { gtids, ..Position::default() },
-            (None, None) => Position { gtids: self.end().await?, ..Position::default() },
+            (None, first) => Position {
+                unlogged_at: self.unlogged_at().await?.0,
+                gtids: first.unwrap_or(self.end().await?),
+                ..Position::default()
+            },
         };
         let purged = self.gtids("SELECT @@global.gtid_purged").await?;
         if !self.position.gtids.includes(&purged) {
@@ -352,6 +381,21 @@ impl MySqlLog {
 
     async fn gtids(&mut self, sql: &str) -> Result<GtidSet> {
         query::<String>(&mut self.rows.0, sql).await?.concat().try_into().map_err(Error::fatal)
+    }
+
+    /// The value for [`Position::unlogged_at`], and whether the statistics have all statements.
+    async fn unlogged_at(&mut self) -> Result<(Option<String>, bool)> {
+        if !self.watches_sessions {
+            return Ok((None, true));
+        }
+        let sql = format!(
+            "SELECT CAST(max(IF(digest_text LIKE 'SET %' AND instr(lower(digest_text), 'sql_log_bin') AND count_star > sum_errors,
+                    last_seen, NULL)) AS char), count(*) > 0 AND count(*) = count(digest) FROM {DIGESTS}"
+        );
+        match query(&mut self.rows.0, &sql).await {
+            Err(error) if error.is_retriable() => Err(error),
+            found => Ok(found.unwrap_or_default().pop().unwrap_or_default()),
+        }
     }
 
     /// What keeps a table from being captured. It completes "the table x".

@@ -170,9 +170,7 @@ impl Log for PostgresLog {
         self.forget_seen().await?;
         for name in names {
             self.check_rewrite(tables, &name).await?;
-            let is_passed =
-                |view: &mut String| view.rsplit(' ').next().and_then(|end| end.parse().ok()) <= Some(self.position.lsn);
-            tables.state(&name).and_then(|state| state.seen.take_if(is_passed));
+            tables.state(&name).and_then(|state| state.seen.take_if(|view| self.has_passed(view)));
         }
         Ok(())
     }
@@ -266,7 +264,9 @@ impl Log for PostgresLog {
                 self.described = None;
                 if let Some((origin, xid)) = self.count_row(lsn).ok_or_else(malformed)? {
                     for (_, name, _) in relations.iter().filter_map(|oid| self.relations.get(oid)) {
-                        tables.state(name).into_iter().for_each(|state| state.truncated_by = Some(xid));
+                        if let Some(state) = tables.state(name) {
+                            (state.truncated_by, state.row_count) = (Some(xid), Some((0, None)));
+                        }
                         tables.truncated(name, &origin, |view| sees(view, xid));
                     }
                 }
@@ -334,8 +334,7 @@ impl Log for PostgresLog {
                 name.quoted('"')
             ))
             .await?;
-        let sql = format!("SELECT pg_current_snapshot() || ' ' || {}", END.replace("flush", "insert"));
-        Ok(self.rows.sql.query(&sql, &[]).await?[0].get(0))
+        Ok(self.rows.sql.query(&format!("SELECT {}", current_view()), &[]).await?[0].get(0))
     }
 
     async fn end_view(&mut self) -> Result<()> {
@@ -373,6 +372,11 @@ pub(in crate::connector::database) fn publication_name(settings: &Settings) -> R
     settings.optional("publication.name").map_or_else(|| slot_name(settings), |name| Ok(name.to_owned()))
 }
 
+/// The SQL for a view: the query's snapshot, and the end of the log.
+fn current_view() -> String {
+    format!("pg_current_snapshot() || ' ' || {}", END.replace("flush", "insert"))
+}
+
 /// Whether a snapshot, as `xmin:xmax:open,open`, sees a transaction that has committed.
 fn sees(snapshot: &str, xid: u32) -> bool {
     // The log has only the low 32 bits of an id.
@@ -384,6 +388,9 @@ fn sees(snapshot: &str, xid: u32) -> bool {
         .map(|id| id as u32);
     ids.nth(1).is_some_and(|end| xid.wrapping_sub(end).cast_signed() < 0) && !ids.any(|open| open == xid)
 }
+
+/// Counting a larger table would hold the stream up, so it gets a notice instead.
+const COUNTED_ROWS_MAX: i64 = 20_000_000;
 
 type Cells<'a> = Option<Vec<Cell<'a>>>;
 
@@ -466,33 +473,55 @@ impl PostgresLog {
         }))
     }
 
-    /// Warns of a table's new file once the stream has passed that without a truncation.
+    /// Warns of a table's new file once the stream has passed that without a truncation. The transaction of a
+    /// truncation may have rewritten the table too, so its rows are then compared with those of the stream.
     async fn check_rewrite(&mut self, tables: &mut Tables, name: &str) -> Result<()> {
         let Some(state) = tables.state(name) else { return Ok(()) };
         if let Some((_, end @ 0)) = &mut state.rewrite {
             *end = self.end().await?;
-        } else if let Some((xid, _)) = state.rewrite.take_if(|(_, end)| *end <= self.position.lsn)
-            && (state.truncated_by.is_none_or(|last| last.wrapping_sub(xid).cast_signed() < 0)
-                || state.truncated_by == Some(xid) && self.has_rewritten_rows(name, xid).await?)
-        {
+            return Ok(());
+        }
+        let is_rewritten = match state.rewrite.take_if(|(_, end)| *end <= self.position.lsn) {
+            Some((xid, _)) if state.truncated_by == Some(xid) => match &mut state.row_count {
+                Some((rows @ ..=COUNTED_ROWS_MAX, view @ None)) => self
+                    .count_rows(name, xid)
+                    .await?
+                    .map(|counted| (*rows, *view) = (*rows - counted.0, Some(counted.1)))
+                    .is_none(),
+                _ => true,
+            },
+            Some((xid, _)) => state.truncated_by.is_none_or(|last| last.wrapping_sub(xid).cast_signed() < 0),
+            None => {
+                let counted = state.row_count.take_if(|(_, view)| view.as_ref().is_some_and(|it| self.has_passed(it)));
+                counted.is_some_and(|(missing, _)| missing != 0)
+            }
+        };
+        if is_rewritten {
             tables.notice(name, "was rewritten, which does harm only if it was unlogged for a while");
         }
         Ok(())
     }
 
-    /// Whether the transaction may have written rows before the command that gave the table its file. A truncation
-    /// leaves no such row, and a rewrite puts them into the first pages.
-    async fn has_rewritten_rows(&self, name: &str, xid: u32) -> Result<bool> {
+    /// The number of a table's rows, and the view that has them. `None` if the transaction may have written one before
+    /// the command that gave the table its file: a truncation leaves no such row.
+    async fn count_rows(&mut self, name: &str, xid: u32) -> Result<Option<(i64, String)>> {
+        self.settle().await?;
         let (schema, table) = name.split_once('.').unwrap_or_default();
         let sql = format!(
-            "SELECT FROM ONLY {} r JOIN pg_class c ON c.oid = r.tableoid WHERE r.ctid < '(10000,0)' AND r.xmin = '{xid}'::xid
-             AND NOT (c.xmin = r.xmin AND r.cmin::text::int8 > c.cmin::text::int8) LIMIT 1",
+            "SELECT count(*), {} FROM ONLY {} r JOIN pg_class c ON c.oid = r.tableoid HAVING 0 = count(*) FILTER
+             (WHERE r.xmin = '{xid}'::xid AND NOT (c.xmin = r.xmin AND r.cmin::text::int8 > c.cmin::text::int8))",
+            current_view(),
             TableName::new(schema, table).quoted('"')
         );
         match self.rows.sql.query(&sql, &[]).await {
             Err(error) if error.is_retriable() => Err(error),
-            found => Ok(!found.is_ok_and(|rows| rows.is_empty())),
+            found => Ok(found.unwrap_or_default().first().map(|row| (row.get(0), row.get(1)))),
         }
+    }
+
+    /// Whether the stream has had every transaction that a view sees.
+    fn has_passed(&self, view: &str) -> bool {
+        view.rsplit(' ').next().and_then(|end| end.parse().ok()) <= Some(self.position.lsn)
     }
 
     /// Returns whether queries see all streamed transactions.
@@ -511,9 +540,14 @@ impl PostgresLog {
         (is_update, before, mut after): (bool, Cells<'_>, Cells<'_>),
         (origin, xid): (&Origin, u32),
     ) -> Result<()> {
-        if tables.state(name).is_none() {
-            return Ok(());
-        } else if layout.is_none() {
+        let Some(state) = tables.state(name) else { return Ok(()) };
+        if let Some((rows, view)) = &mut state.row_count
+            && !is_update
+            && view.as_ref().is_none_or(|view| sees(view, xid))
+        {
+            *rows += if after.is_some() { 1 } else { -1 };
+        }
+        if layout.is_none() {
             *layout = self.layout(tables, relation, name).await?;
         }
         let Some(layout) = layout else { return Ok(()) };
