@@ -299,7 +299,17 @@ impl Verify {
         };
         let (source, sink, wait) =
             (resolve(&self.source)?, resolve(&self.sink)?, Duration::from_secs(self.wait.into()));
-        Verification { source, sink, tables: &self.table, wait, tell: &mut tell }.run().await?;
+        Verification {
+            source,
+            sink,
+            tables: &self.table,
+            wait,
+            load_percent: None,
+            may_have_more: false,
+            tell: &mut tell,
+        }
+        .run()
+        .await?;
         match failed {
             0 => Ok(()),
             _ => Err(format!(

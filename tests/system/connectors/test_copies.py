@@ -90,6 +90,27 @@ def test_tables_are_created_extended_and_verified(source, target, worker):
     until_same(source, target, "SELECT * FROM typed.later")
 
 
+def test_a_row_that_is_changed_by_hand_is_a_warning_until_it_is_mended(source, target, worker):
+    source.sql("""CREATE SCHEMA hand; CREATE TABLE hand.keyed (id int PRIMARY KEY, note text); CREATE TABLE hand.keyless (LIKE hand.keyed);
+        ALTER TABLE hand.keyless REPLICA IDENTITY FULL; INSERT INTO hand.keyed VALUES (1, 'private'); INSERT INTO hand.keyless TABLE hand.keyed""")
+    capture(worker, source, "hand")
+    quick = {"verify_wait_ms": 1000, "verify_load_percent": 50}
+
+    def are_equal():
+        return "2 tables were equal" in (status := str(worker.tasks("hand-copy"))) and "warnings" not in status
+
+    copy(worker, target, "hand", **quick)
+    until("both are equal", are_equal)
+    target.sql("UPDATE hand.keyed SET note = 'edited'; INSERT INTO hand.keyless VALUES (2)")
+    until_warned(worker, "hand-copy", "the copy of hand.keyed, hand.keyless differs")
+    copy(worker, target, "hand", verify_wait_ms=86_400_000)
+    until_warned(worker, "hand-copy", "hand.keyless differs from the source hand, or was more than 86400s behind")
+    assert "private" not in str(worker.tasks("hand-copy"))
+    request_snapshot(worker, "hand")
+    copy(worker, target, "hand", **quick)
+    until("both are equal again", are_equal)
+
+
 MIGRATIONS = {
     "scaled": "ALTER TABLE {0} ALTER v TYPE bigint USING v * 100",
     "rekeyed": "ALTER TABLE {0} ALTER id TYPE text USING lower(id)",
@@ -435,6 +456,8 @@ def test_what_comes_and_goes_while_the_source_is_down_is_noticed(source, worker)
         "fine_packed": (long, ["VACUUM FULL {0}"], None),
         "fine_grown": (parted, [filled], None),
         "fine_reloaded": (plain, ["TRUNCATE {0}; INSERT INTO {0} VALUES (1)"], None),
+        "fine_used": (plain, ["TRUNCATE {0}; INSERT INTO {0} VALUES (1), (2)", "DELETE FROM {0} WHERE id = 1; UPDATE {0} SET id = 3"], None),
+        "emptied": (plain, ["TRUNCATE {0}; INSERT INTO {0} VALUES (1); ALTER TABLE {0} SET UNLOGGED; DELETE FROM {0}; ALTER TABLE {0} SET LOGGED", "INSERT INTO {0} VALUES (2)"], "was rewritten"),
         "once": (plain, [";".join(unlogged)], "was rewritten"),
         "short": (plain, unlogged, "was rewritten"),
         "long": (long, [";".join(unlogged)], "was rewritten"),
@@ -569,7 +592,7 @@ def test_a_newer_slot_and_a_later_table_warn_until_that_is_cleared(source, worke
 @pytest.mark.full
 def test_the_topics_of_an_outbox_have_histories(cluster, source, worker):
     source.sql("CREATE SCHEMA box; CREATE TABLE box.events (id serial PRIMARY KEY, aggregatetype text, aggregateid text, payload text)")
-    source.sql("INSERT INTO box.events VALUES (1, 'aborted', '', ''), (2, 'used', '', '')")
+    source.sql("INSERT INTO box.events VALUES (1, 'aborted', '', '')")
     admin = confluent_kafka.admin.AdminClient({"bootstrap.servers": cluster.bootstrap})
     producer = confluent_kafka.Producer({"bootstrap.servers": cluster.bootstrap, "transactional.id": "box"})
     producer.init_transactions()

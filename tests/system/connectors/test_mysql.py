@@ -229,6 +229,16 @@ def test_changes_without_logged_rows_are_reported_or_found(cluster, database, wo
 
     script(database, "SET sql_log_bin = 0", "INSERT INTO behind VALUES (4)")
     assert worker.verify("behind", "behind-copy", wait=1)[1]["shop.behind"]["differences"] == ["the row id=4 is missing in the copy"]
+    until_warned(worker, "behind", "a session that has set sql_log_bin")
+    copy(worker, database, "behind", verify_wait_ms=1000, verify_load_percent=50)
+    until_warned(worker, "behind-copy", "the copy of shop.behind differs")
+    request_snapshot(worker, "behind")
+    until("the copy is equal", lambda: "1 tables were equal" in str(worker.tasks("behind-copy")))
+    assert "warnings" not in str(worker.tasks("behind") + worker.tasks("behind-copy"))
+    digests = "SELECT ON performance_schema.events_statements_summary_by_digest"
+    database.sql(f"REVOKE {digests} FROM cdc")
+    until_warned(worker, "behind", "would not be noticed")
+    database.sql(f"GRANT {digests} TO cdc")
 
 
 def test_a_takeover_without_the_right_gtids_warns(cluster, database, worker):

@@ -28,7 +28,7 @@ enum Deletes {
 #[derive(Debug)]
 pub(super) struct Outbox {
     settings: Settings,
-    route: Route,
+    pub(super) route: Route,
     /// Each has its column, whether it becomes a header, and its new name.
     additions: Vec<(String, bool, Arc<str>)>,
 }

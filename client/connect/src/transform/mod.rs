@@ -302,6 +302,18 @@ impl Transforms {
         })
     }
 
+    /// Patterns that match at least all names that a route or an outbox can give to a topic.
+    pub(crate) fn route_patterns(&self) -> Vec<Regex> {
+        let group = Regex::new(r"\$(\{\w+\}|\w+)").expect("the constant regular expression is valid");
+        let pattern = |step: &Step| {
+            let (Transform::Route(route) | Transform::Outbox(Outbox { route, .. })) = &step.transform else {
+                return None;
+            };
+            whole_match("", &Vec::from_iter(group.split(&route.1).map(regex_lite::escape)).join(".*")).ok()
+        };
+        self.0.iter().filter_map(pattern).collect()
+    }
+
     /// The topic that all records of this one get, if they get the same.
     pub(crate) fn destination(&self, topic: &str) -> Option<Arc<str>> {
         let first = (!self.splits_topics()).then(|| topic.into())?;

@@ -22,6 +22,8 @@ use crate::{Result, config::Checked, transform::Transforms};
 
 /// How often the ids of the topics are compared, and how long that may take.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// A route can match every topic of the cluster. Further ones get their warning with their first record.
+const INHERITED_MAX: usize = 2;
 const REUSED: &str =
     "had records before this connector began to write it, and nothing shows whether changes in between are missing";
 const MOVED: &str =
@@ -107,7 +109,37 @@ impl<'a> Histories<'a> {
                 }
             }
         }
+        if transforms.splits_topics() {
+            let new = Vec::from_iter(origins.difference(&self.origins).cloned());
+            self.inherit(transaction, transforms, &new).await?;
+        }
         self.origins = origins;
+        Ok(())
+    }
+
+    /// Begins the histories of some topics that a producer outside of the group has written, and that records of these
+    /// new tables may be routed to.
+    async fn inherit(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        transforms: &Transforms,
+        new: &[String],
+    ) -> Result<()> {
+        let Some(first) = new.first() else { return Ok(()) };
+        let mut known = BTreeSet::from_iter(committed(self.task).into_iter().map(|(.., history)| history.topic));
+        known.extend(["configs", "offsets", "status"].map(|table| self.task.worker.topic(table)));
+        let (routes, mut count) = (transforms.route_patterns(), 0);
+        for topic in self.task.worker.client().admin().list_topics().await.map_err(cluster_error)? {
+            let is_routed = !topic.starts_with('_') && routes.iter().any(|route| route.is_match(&topic));
+            if let Some(origin) = new.iter().find(|it| ***it == *topic).or(is_routed.then_some(first))
+                && count < INHERITED_MAX
+                && !known.contains(&*topic)
+                && self.has_records(&topic).await?
+            {
+                self.begin(transaction, &format!("{origin}/{topic}"), &topic).await?;
+                count += 1;
+            }
+        }
         Ok(())
     }
 
@@ -260,6 +292,12 @@ fn committed(task: &Task) -> Vec<(String, String, History)> {
         Some((connector.to_owned(), row.to_owned(), rows.get(key)?))
     };
     rows.keys().filter_map(history).collect()
+}
+
+/// Each topic that a connector of the group has captured a table for, after the name of that connector.
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+pub(super) fn writers(task: &Task) -> Vec<(String, String)> {
+    committed(task).into_iter().map(|(connector, _, history)| (connector, history.topic)).collect()
 }
 
 async fn store(task: &Task, transaction: &mut Transaction<'_>, row: &str, history: &History) -> Result<()> {

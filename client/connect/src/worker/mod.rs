@@ -4,6 +4,8 @@
 //! the configs topic and reads that back. The worker uses only the SDK and tokio's timers, so it runs in the simulator.
 
 mod batches;
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+mod comparison;
 mod histories;
 mod keys;
 mod members;
@@ -213,13 +215,14 @@ impl Worker {
             // A dead worker cannot withdraw what it has reported.
             let reported = self.0.statuses.rows().get::<Status>(&id.to_string());
             let reported = reported.filter(|status| status.worker == worker && status.generation == generation);
-            let (trace, warnings, progress, topics) = Default::default();
+            let (trace, warnings, progress, verification, topics) = Default::default();
             reported.unwrap_or(Status {
                 state: State::Unassigned,
                 worker,
                 trace,
                 warnings,
                 progress,
+                verification,
                 topics,
                 generation,
             })

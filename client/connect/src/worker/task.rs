@@ -59,6 +59,8 @@ pub struct Status {
     pub warnings: Vec<String>,
     /// See [`Health::progress`].
     pub progress: Option<String>,
+    /// For the first task of a SQL sink: which of its tables were compared with their sources.
+    pub verification: Option<String>,
     /// The topics that it has written or read since it was started.
     pub topics: BTreeSet<String>,
     pub(super) generation: Generation,
@@ -86,6 +88,8 @@ struct Report {
     /// Set if the connector was opened after the last failure.
     opened_at: Option<Instant>,
     health: Health,
+    /// [`Status::verification`], and the warnings of that comparison.
+    verification: (Option<String>, Vec<String>),
     topics: BTreeSet<String>,
     counters: Counters,
 }
@@ -113,6 +117,18 @@ impl Task {
         for warning in self.worker.setup().warnings(config) {
             tracing::warn!(task = %self.id, "{warning}");
         }
+        #[cfg(any(feature = "postgres", feature = "mysql"))]
+        let comparison = super::comparison::run(self, config);
+        #[cfg(not(any(feature = "postgres", feature = "mysql")))]
+        let comparison = std::future::pending::<std::convert::Infallible>();
+        tokio::select! {
+            biased;
+            () = self.run_with_restarts(config) => {}
+            never = comparison => match never {},
+        }
+    }
+
+    async fn run_with_restarts(&self, config: &Config) {
         loop {
             let result = match self.worker.setup().resolve(config) {
                 Ok(mut checked) => {
@@ -209,6 +225,15 @@ impl Task {
         }
     }
 
+    #[cfg(any(feature = "postgres", feature = "mysql"))]
+    pub(super) fn set_verification(&self, summary: String, warnings: Vec<String>) {
+        let mut report = self.report();
+        for warning in warnings.iter().filter(|it| !report.verification.1.contains(it)) {
+            tracing::warn!(task = %self.id, "{warning}");
+        }
+        report.verification = (Some(summary), warnings);
+    }
+
     pub(super) fn count(&self, change: impl FnOnce(&mut Counters)) {
         change(&mut self.report().counters);
     }
@@ -230,11 +255,22 @@ impl Task {
             _ if !report.health.failures.is_empty() => State::Failed,
             Some(Error::Retriable { .. }) | None => State::Running,
         };
-        let Health { failures, warnings, progress, .. } = report.health.clone();
+        let Health { failures, mut warnings, progress, .. } = report.health.clone();
+        let (verification, differences) = report.verification.clone();
+        warnings.extend(differences);
         let failures = Vec::from_iter(report.failure.iter().map(Error::to_string).chain(failures));
         let (worker, trace) =
             (Some(self.worker.name().to_owned()), (!failures.is_empty()).then(|| failures.join("\n")));
-        Status { state, worker, trace, warnings, progress, topics: report.topics.clone(), generation: self.generation }
+        Status {
+            state,
+            worker,
+            trace,
+            warnings,
+            progress,
+            verification,
+            topics: report.topics.clone(),
+            generation: self.generation,
+        }
     }
 
     fn report(&self) -> MutexGuard<'_, Report> {

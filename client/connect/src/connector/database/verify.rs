@@ -21,7 +21,7 @@ use super::{
     sink::{ColumnKind, ColumnType, POSITIONS, Parameter, is_float, table_of},
     within,
 };
-use crate::{Error, Field, Result, Type, Value, config::Checked, settings::whole_match};
+use crate::{Error, Field, Result, Settings, Type, Value, config::Checked, settings::whole_match};
 
 /// The keys of one query.
 const LOOKUP_KEYS: usize = 256;
@@ -32,6 +32,11 @@ const SUSPECTS_MAX: usize = 100_000;
 /// A row that changes so often before its copy is seen to be equal cannot be compared.
 const CHANGES_MAX: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(1);
+/// In a worker, whose memory is small: the limit of watched rows, and of the rows of a table without a key.
+const BACKGROUND_SUSPECTS_MAX: usize = 256;
+const BACKGROUND_WHOLE_ROWS_MAX: usize = 200_000;
+/// A query that has waited for a lock must not suspend the comparison for hours.
+const REST_MAX: Duration = Duration::from_secs(300);
 
 /// The result for one table.
 #[derive(Debug, Default, Serialize)]
@@ -60,7 +65,17 @@ pub(crate) struct Verification<'a> {
     pub(crate) tables: &'a [String],
     /// How far the copy may be behind.
     pub(crate) wait: Duration,
-    pub(crate) tell: &'a mut dyn FnMut(Event),
+    /// Set in a worker: it works for this share of the time, and leaves a table at its first differences.
+    pub(crate) load_percent: Option<u32>,
+    /// Rows that only the copy has are no difference.
+    pub(crate) may_have_more: bool,
+    pub(crate) tell: &'a mut (dyn FnMut(Event) + Send),
+}
+
+/// Tells whether a sink reads a topic.
+pub(crate) fn topic_filter(sink: &Settings) -> Result<impl Fn(&str) -> bool> {
+    let pattern = sink.optional("topics.regex").map(|pattern| whole_match("topics.regex", pattern)).transpose()?;
+    Ok(move |topic: &str| sink.list("topics").contains(&topic) || pattern.as_ref().is_some_and(|it| it.is_match(topic)))
 }
 
 /// Evaluates `$body` with the rows of either database. Values have the forms that `$source` has chosen.
@@ -101,15 +116,12 @@ impl Verification<'_> {
     async fn all_tables<S: Rows, C: Rows>(&mut self, mut source: S, mut copy: C) -> Result<()> {
         let (options, sink) = (Options::new(&self.source.settings)?, self.sink.settings.clone());
         let wanted = self.tables.iter().map(|pattern| whole_match("--table", pattern)).collect::<Result<Vec<_>>>()?;
-        let pattern = sink.optional("topics.regex").map(|pattern| whole_match("topics.regex", pattern)).transpose()?;
-        let mut pairs = Vec::new();
+        let (is_read, mut pairs) = (topic_filter(&sink)?, Vec::new());
         for (name, _) in
             source.list().await?.into_iter().filter(|(name, is_partition)| options.selects(name, *is_partition))
         {
             let topic = self.source.transforms.route(&name.topic(self.source.settings.text("topic.prefix")))?;
-            if sink.list("topics").contains(&&*topic)
-                || pattern.as_ref().is_some_and(|pattern| pattern.is_match(&topic))
-            {
+            if is_read(&topic) {
                 pairs.push((name, table_of(&sink, &self.sink.transforms.route(&topic)?)));
             }
         }
@@ -157,6 +169,7 @@ struct Pair<'a, 'v, S: Rows, C: Rows> {
     key: Vec<usize>,
     report: &'a mut Report,
     verification: &'a mut Verification<'v>,
+    working_since: Instant,
 }
 
 /// A row that has differed.
@@ -287,6 +300,7 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
         report: &'a mut Report,
         verification: &'a mut Verification<'v>,
     ) -> Result<Self> {
+        let working_since = Instant::now();
         let target = match target.split_once('.') {
             Some((schema, table)) => TableName::new(schema, table),
             None => TableName::new(&copy.schema_of(target).await?, target),
@@ -351,11 +365,16 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
             key,
             report,
             verification,
+            working_since,
         })
     }
 
-    fn progress(&mut self) {
+    /// Tells the progress, and pauses for at least `pause`. No query is open meanwhile.
+    async fn rest(&mut self, pause: Duration) {
         (self.verification.tell)(Event::Progress(self.report.table.clone(), self.report.rows));
+        let percent = self.verification.load_percent.unwrap_or(100);
+        sleep(pause.max(REST_MAX.min(self.working_since.elapsed() * (100 - percent) / percent))).await;
+        self.working_since = Instant::now();
     }
 
     fn describe(&self, columns: impl IntoIterator<Item = usize>, cells: &Cells) -> String {
@@ -368,7 +387,8 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
     async fn compare_by_keys(&mut self) -> Result<()> {
         let (key, mut suspects) = (self.key.clone(), BTreeMap::new());
         let key_of = |cells: &Cells| Vec::from_iter(key.iter().map(|&at| cells[at].clone()));
-        for is_source in [true, false] {
+        let is_background = self.verification.load_percent.is_some();
+        for is_source in [true, false].into_iter().take(if self.verification.may_have_more { 1 } else { 2 }) {
             let mut cursor = Cursor::new(Vec::new());
             while !cursor.is_done {
                 let rows =
@@ -392,9 +412,12 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
                         suspects.insert(key_of(&cells), Suspect { literals, version, changes: 0 });
                     }
                 }
-                self.progress();
-                if suspects.len() >= SUSPECTS_MAX {
+                self.rest(Duration::ZERO).await;
+                if suspects.len() >= if is_background { BACKGROUND_SUSPECTS_MAX } else { SUSPECTS_MAX } {
                     self.settle(std::mem::take(&mut suspects)).await?;
+                    if is_background && !self.report.differences.is_empty() {
+                        return Ok(());
+                    }
                 }
             }
         }
@@ -412,7 +435,7 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
                 (self.copy.look_up(&key, &literals(1)).await?, self.positions().await? != positions);
             for (cells, mut suspect) in std::mem::take(&mut suspects) {
                 let (ours, theirs) = (ours.get(&cells), theirs.get(&cells));
-                if ours == theirs {
+                if ours == theirs || ours.is_none() && self.verification.may_have_more {
                     continue;
                 } else if hash(ours) != suspect.version.0 {
                     (suspect.version, suspect.changes) = ((hash(ours), read_at), suspect.changes + 1);
@@ -439,8 +462,7 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
                     suspects.insert(cells, suspect);
                 }
             }
-            self.progress();
-            sleep(if suspects.is_empty() { Duration::ZERO } else { PAUSE }).await;
+            self.rest(if suspects.is_empty() { Duration::ZERO } else { PAUSE }).await;
         }
         match self.report.differences.len() > DIFFERENCES_MAX {
             true => Err(Error::fatal(format!(
@@ -461,6 +483,14 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
 
     /// Compares as multisets. The copy must have each row as often as the source had it at some time around.
     async fn compare_whole(&mut self) -> Result<()> {
+        if self.verification.load_percent.is_some() {
+            let (beyond, mut is_large) = (format!(" LIMIT 1 OFFSET {BACKGROUND_WHOLE_ROWS_MAX}"), false);
+            self.source.read(&beyond, |_| is_large = true).await?;
+            self.copy.read(&beyond, |_| is_large = true).await?;
+            if is_large {
+                return Err(Error::fatal("it is large and has no key, so only `kauri-connect verify` compares it"));
+            }
+        }
         // By the hash of a row: the least and the most of its counts in the source.
         let mut bounds = BTreeMap::<u64, (u32, u32)>::new();
         self.source
@@ -486,9 +516,10 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
                 let [ours, theirs] = [&ours, &theirs].map(|counts| counts.get(&row).map_or(0, |(count, _)| *count));
                 let (least, most) = bounds.get(&row).copied().unwrap_or_default();
                 let (least, most) = (least.min(ours), most.max(ours));
-                left.extend((!(least..=most).contains(&theirs)).then_some((row, (theirs, least, most))));
+                let differs = theirs < least || theirs > most && !self.verification.may_have_more;
+                left.extend(differs.then_some((row, (theirs, least, most))));
             }
-            self.progress();
+            self.rest(Duration::ZERO).await;
             if left.is_empty() || is_last {
                 for (row, (count, _, most)) in left.iter().take(DIFFERENCES_MAX) {
                     let cells = ours.get(row).or(theirs.get(row)).and_then(|(_, cells)| cells.as_ref());
@@ -502,7 +533,7 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
             }
             bounds = left.iter().map(|(row, (_, least, most))| (*row, (*least, *most))).collect();
             is_first = false;
-            sleep(PAUSE.max(began.elapsed() / 2).min(self.verification.wait.saturating_sub(began.elapsed()))).await;
+            self.rest(PAUSE.max(began.elapsed() / 2).min(self.verification.wait.saturating_sub(began.elapsed()))).await;
         }
     }
 }

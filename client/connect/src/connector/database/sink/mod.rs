@@ -177,6 +177,21 @@ impl Sink for SqlSink {
                 "How long a record waits because of a foreign key or a unique index.",
             )
             .default("60000"),
+            Setting::integer(
+                "verify.load.percent",
+                0,
+                100,
+                "With `upsert`, the share of the time in which one connection to each database compares the tables with \
+                 those of their sources. A difference becomes a warning. 0 turns that off.",
+            )
+            .default("1"),
+            Setting::integer(
+                "verify.wait.ms",
+                1000,
+                86_400_000,
+                "How long a row may differ in that comparison, and the pause before each pass.",
+            )
+            .default("60000"),
         ],
         defaults: &[],
     };
