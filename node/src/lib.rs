@@ -3,7 +3,7 @@
 //!
 //! [`testing`] runs a cluster inside the process of a test.
 //!
-//! Invariant: nothing here knows Kafka's requests or Raft. The core decides, and this crate carries out its effects.
+//! Invariant: the driver knows neither Kafka's requests nor Raft. The core decides, and this crate carries out its effects.
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "cli")]

@@ -12,7 +12,7 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     os::unix::process::CommandExt,
     path::Path,
-    process::Command,
+    process::{self, Child, Command, ExitStatus, Stdio},
     time::Duration,
 };
 
@@ -22,7 +22,9 @@ pub(crate) use rustix::io::Errno;
 use rustix::{
     buffer::spare_capacity,
     io::{pread, pwritev, retry_on_intr},
-    process::{Resource, Rlimit, getrlimit, setrlimit},
+    process::{
+        Pid, Resource, Rlimit, Signal, WaitOptions, getrlimit, kill_process, kill_process_group, setrlimit, waitpid,
+    },
 };
 use tokio::net::TcpSocket;
 
@@ -216,6 +218,131 @@ pub(crate) fn processor_time() -> Option<Duration> {
 pub(crate) fn resident_bytes() -> Option<u64> {
     let pages = number(&fs::read_to_string("/proc/self/statm").ok()?, 1)?;
     Some(pages * rustix::param::page_size() as u64)
+}
+
+// Other processes.
+
+/// A command with all processes that it starts. Dropping it kills them.
+///
+/// They share a process group. On Linux, those that leave it are recognised by a variable in their environment.
+pub(crate) struct ProcessTree {
+    /// Leads the group, so that its id is not reused. It kills the group when its standard input closes, which happens
+    /// even if this process ends by SIGKILL.
+    guard: Child,
+    command: Child,
+}
+
+impl ProcessTree {
+    const VARIABLE: &str = "KAURI_PROCESS_TREE";
+
+    /// Starts a program that writes both of its outputs to `log`. A variable without a value is removed.
+    pub(crate) fn start(
+        program: &str,
+        arguments: &[String],
+        variables: &[(&str, Option<&str>)],
+        log: File,
+    ) -> io::Result<Self> {
+        // Orphans then stay descendants of this process.
+        #[cfg(target_os = "linux")]
+        rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
+        let mut command = Command::new(program);
+        command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        for (name, value) in variables {
+            match value {
+                Some(value) => command.env(name, value),
+                None => command.env_remove(name),
+            };
+        }
+        let mut guard = Command::new("/bin/sh")
+            .args(["-c", "trap '' HUP INT TERM; read -r line; kill -s KILL 0"])
+            .stdin(Stdio::piped())
+            .process_group(0)
+            .spawn()?;
+        command.env(Self::VARIABLE, guard.id().to_string()).process_group(guard.id().cast_signed());
+        match command.spawn() {
+            Ok(command) => Ok(Self { guard, command }),
+            // Waiting closes the guard's input.
+            Err(error) => guard.wait().and(Err(error)),
+        }
+    }
+
+    /// How the command itself has ended, if it has.
+    pub(crate) fn exit_status(&mut self) -> io::Result<Option<ExitStatus>> {
+        self.command.try_wait()
+    }
+
+    pub(crate) fn pause(&self) -> io::Result<()> {
+        self.signal(Signal::STOP)?;
+        Ok(kill_process(self.group(), Signal::CONT)?)
+    }
+
+    pub(crate) fn resume(&self) -> io::Result<()> {
+        self.signal(Signal::CONT)
+    }
+
+    fn group(&self) -> Pid {
+        Pid::from_child(&self.guard)
+    }
+
+    fn signal(&self, signal: Signal) -> io::Result<()> {
+        kill_process_group(self.group(), signal)?;
+        for member in self.members() {
+            // It may have ended meanwhile.
+            kill_process(member, signal).ok();
+        }
+        Ok(())
+    }
+
+    /// The processes of the tree except the guard, parents first. Empty on macOS.
+    fn members(&self) -> Vec<Pid> {
+        struct Process {
+            id: u64,
+            parent: u64,
+            group: u64,
+        }
+        let describe = |entry: fs::DirEntry| {
+            let id = entry.file_name().to_str()?.parse().ok()?;
+            let text = fs::read_to_string(entry.path().join("stat")).ok()?;
+            let (_, after_name) = text.rsplit_once(')')?;
+            Some(Process { id, parent: number(after_name, 1)?, group: number(after_name, 2)? })
+        };
+        let mut others: Vec<Process> =
+            fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(describe).collect();
+        let guard = u64::from(self.guard.id());
+        let marker = format!("{}={guard}", Self::VARIABLE);
+        let is_marked = |id: u64| {
+            let variables = fs::read(format!("/proc/{id}/environ")).unwrap_or_default();
+            variables.split(|byte| *byte == 0).any(|variable| variable == marker.as_bytes())
+        };
+        let mut members = Vec::new();
+        let mut parents = vec![u64::from(process::id())];
+        while let Some(parent) = parents.pop() {
+            for child in others.extract_if(.., |it| it.parent == parent && it.id != guard) {
+                parents.push(child.id);
+                if child.group == guard || members.contains(&parent) || is_marked(child.id) {
+                    members.push(child.id);
+                }
+            }
+        }
+        members.into_iter().filter_map(|id| Pid::from_raw(id.try_into().ok()?)).collect()
+    }
+}
+
+impl Drop for ProcessTree {
+    fn drop(&mut self) {
+        // Stop all first, so that none reacts to the end of another. Errors mean that a process has ended already.
+        self.pause().ok();
+        let mut members = self.members();
+        kill_process_group(self.group(), Signal::KILL).ok();
+        self.command.kill().and_then(|()| self.command.wait()).ok();
+        members.retain(|member| *member != Pid::from_child(&self.command));
+        // Waiting ensures that ports and file locks are free for a successor.
+        let end = |id: Pid| kill_process(id, Signal::KILL).and_then(|()| waitpid(Some(id), WaitOptions::empty()));
+        while members.into_iter().flat_map(end).count() > 0 {
+            members = self.members();
+        }
+        self.guard.wait().ok();
+    }
 }
 
 // The machine.

@@ -9,7 +9,7 @@ use kauri_client::{
 use kauri_core::{config::Endpoint, disaster_recovery::TakeBackError, io::Exit};
 
 use super::{
-    access::AccessFlagError, acl::RulesError, backup::LocationError, cluster::origin, lines::LineError,
+    access::AccessFlagError, acl::RulesError, backup::LocationError, cluster::origin, fault_test, lines::LineError,
     mirror::PropertiesError, moves::list, profile::ProfileError, time::exact,
 };
 use crate::{
@@ -245,6 +245,8 @@ pub(crate) enum Failure {
     Backup(#[from] kauri_mirror::backup::Error),
     #[error("objects that cannot be used: {0}; if the newest backup needs one, run `kauri backup create --full`")]
     BackupDamaged(usize),
+    #[error("{0}")]
+    FaultTest(#[from] fault_test::Error),
 }
 
 /// The message of an administrative error without the SDK's advice, because commands give their own.
@@ -259,6 +261,7 @@ pub(super) fn reason(error: &Error) -> String {
 impl Failure {
     pub(crate) fn exit_code(&self) -> ExitCode {
         ExitCode::from(match self {
+            Self::FaultTest(error) => error.exit_code(),
             Self::Settings(_)
             | Self::Secret(_)
             | Self::NoHome

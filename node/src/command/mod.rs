@@ -20,6 +20,7 @@ mod dev;
 mod dev_nodes;
 mod doctor;
 mod failure;
+mod fault_test;
 mod group;
 mod key;
 mod lines;
@@ -94,6 +95,7 @@ enum Command {
     Schema(schema::SchemaCommand),
     Registry(registry::RegistryCommand),
     Bench(bench::Bench),
+    FaultTest(fault_test::FaultTest),
     Mirror(mirror::MirrorCommand),
     Backup(backup::BackupCommand),
     Restore(backup::Restore),
@@ -128,6 +130,7 @@ pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 
         Command::Schema(schema) => schema.run(),
         Command::Registry(registry) => registry.run(),
         Command::Bench(bench) => bench.run(),
+        Command::FaultTest(test) => test.run(),
         Command::Mirror(mirror) => mirror.run(),
         Command::Backup(backup) => backup.run(),
         Command::Restore(restore) => restore.run(),

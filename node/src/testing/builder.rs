@@ -2,12 +2,12 @@
 //!
 //! Invariant: settings pass the same parser and the same checks as those of `kauri server`.
 
-use std::{fmt::Display, io, path::Path};
+use std::{fmt::Display, io, path::Path, sync::Arc};
 
 use kauri_core::resources::Machine;
-use slog::o;
+use slog::{Logger, o};
 
-use super::{Cluster, Error, member::Member, port::Port};
+use super::{Cluster, Error, Interceptor, member::Member, port::Port};
 use crate::{
     driver::allow_many_files,
     logging,
@@ -37,6 +37,15 @@ pub struct Builder {
     settings: Vec<(String, String)>,
 }
 
+/// What `kauri fault-test` adds to each node.
+pub(crate) struct Interception {
+    pub(crate) interceptor: Arc<dyn Interceptor>,
+    /// Clients are told only the addresses of their own listener, so a listener identifies its clients.
+    pub(crate) extra_listeners: usize,
+    pub(crate) coordinator_partitions: i32,
+    pub(crate) logger: Logger,
+}
+
 impl Builder {
     pub(super) fn new() -> Self {
         Self { nodes: 3, settings: Vec::new() }
@@ -57,6 +66,10 @@ impl Builder {
     /// Starts the nodes, and waits until each of them serves clients and knows all others. If the future is dropped,
     /// the nodes end and their data is removed.
     pub async fn start(self) -> Result<Cluster, Error> {
+        self.start_with(None).await
+    }
+
+    pub(crate) async fn start_with(self, interception: Option<Interception>) -> Result<Cluster, Error> {
         if !(1..=NODES_MAX).contains(&self.nodes) {
             return Err(Error::Nodes(self.nodes));
         }
@@ -73,6 +86,9 @@ impl Builder {
             let logger = logging::captured(settings.log_format, settings.log_level).new(o!("broker" => id));
             allow_many_files(&logger);
             members.push(Member::new(settings.config, client_port, peer_port, logger));
+        }
+        if let Some(interception) = interception {
+            members.iter_mut().try_for_each(|member| member.intercept(&interception))?;
         }
         let cluster = Cluster { members, directory };
         cluster.members.iter().try_for_each(Member::start)?;

@@ -1,8 +1,11 @@
-//! Pauses a node's core, and cuts it off from its peers.
+//! Pauses a node's core, cuts it off from its peers, and shows its traffic to an [`Interceptor`].
 //!
 //! Invariant: like TCP, a cut buffers link traffic and delivers it in order on healing, so open links have no gaps.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::{
+    panic::RefUnwindSafe,
+    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+};
 
 use kauri_core::{
     io::{Effects, Input, Urgency},
@@ -10,6 +13,44 @@ use kauri_core::{
 };
 
 use crate::driver::Core;
+
+/// Sees what passes between the nodes and their drivers, and may delay or drop it. It runs on the cores' threads.
+pub(crate) trait Interceptor: RefUnwindSafe + Send + Sync {
+    /// Returns the input if the node is to handle it now.
+    fn input(&self, node: i32, input: Input) -> Option<Input>;
+
+    /// The delayed inputs that the node is to handle in this turn.
+    fn released(&self, node: i32) -> Vec<Input>;
+
+    fn effects(&self, node: i32, effects: &mut Effects);
+}
+
+/// A core behind an optional [`Interceptor`].
+pub(super) struct Intercepted<C> {
+    pub(super) core: C,
+    pub(super) node: i32,
+    pub(super) interceptor: Option<Arc<dyn Interceptor>>,
+}
+
+impl<C: Core> Core for Intercepted<C> {
+    fn handle(&mut self, now: Now, input: Input) -> Urgency {
+        let Some(interceptor) = &self.interceptor else { return self.core.handle(now, input) };
+        interceptor.input(self.node, input).map_or(Urgency::Now, |input| self.core.handle(now, input))
+    }
+
+    fn poll(&mut self, now: Now, effects: &mut Effects) {
+        let Some(interceptor) = &self.interceptor else { return self.core.poll(now, effects) };
+        for input in interceptor.released(self.node) {
+            self.core.handle(now, input);
+        }
+        self.core.poll(now, effects);
+        interceptor.effects(self.node, effects);
+    }
+
+    fn next_deadline(&self) -> Option<Monotonic> {
+        self.core.next_deadline()
+    }
+}
 
 /// The faults injected into one run of a node. The test cluster sets them, and the core's thread applies them.
 #[derive(Debug, Default)]

@@ -3,19 +3,21 @@
 //! Invariant: its ports and its data directory stay the same, and at most one instance of it runs.
 
 use std::{
+    io, iter,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     thread,
 };
 
 use kauri_core::{
-    config::{NodeConfig, SecurityProtocol},
+    config::{Listener, NodeConfig, SecurityProtocol},
     shard::Shard,
 };
-use slog::{Logger, error, info};
+use slog::{Logger, error, info, o};
 
 use super::{
     Error,
-    faults::{Faults, Faulty, Switches},
+    builder::Interception,
+    faults::{Faults, Faulty, Intercepted, Interceptor, Switches},
     port::Port,
 };
 use crate::driver::{DataDirectory, Node, NodeEnd, NodeSetup, NodeState, random_seed};
@@ -23,7 +25,10 @@ use crate::driver::{DataDirectory, Node, NodeEnd, NodeSetup, NodeState, random_s
 pub(super) struct Member {
     config: NodeConfig,
     pub(super) client_port: Port,
+    /// The ports of the listeners after the first.
+    pub(super) extra_ports: Vec<Port>,
     peer_port: Port,
+    interceptor: Option<Arc<dyn Interceptor>>,
     logger: Logger,
     running: Mutex<Option<Running>>,
 }
@@ -35,7 +40,29 @@ struct Running {
 
 impl Member {
     pub(super) fn new(config: NodeConfig, client_port: Port, peer_port: Port, logger: Logger) -> Self {
-        Self { config, client_port, peer_port, logger, running: Mutex::new(None) }
+        Self {
+            config,
+            client_port,
+            extra_ports: Vec::new(),
+            peer_port,
+            interceptor: None,
+            logger,
+            running: Mutex::new(None),
+        }
+    }
+
+    /// Call this before the first start.
+    pub(super) fn intercept(&mut self, interception: &Interception) -> io::Result<()> {
+        for number in 1..=interception.extra_listeners {
+            let port = Port::reserve()?;
+            let endpoint = port.address.to_string().parse().expect("a socket address is an endpoint");
+            self.config.listeners.push(Listener::new(&format!("EXTRA{number}"), endpoint));
+            self.extra_ports.push(port);
+        }
+        self.config.coordinator_partitions = interception.coordinator_partitions;
+        self.interceptor = Some(Arc::clone(&interception.interceptor));
+        self.logger = interception.logger.new(o!("broker" => self.id()));
+        Ok(())
     }
 
     pub(super) fn id(&self) -> i32 {
@@ -47,10 +74,12 @@ impl Member {
         let mut running = self.lock();
         self.end(&mut running);
         let config = NodeConfig { seed: random_seed()?, ..self.config.clone() };
+        let ports = iter::once(&self.client_port).chain(&self.extra_ports);
+        let listeners = ports.map(|port| Ok((port.listen()?, SecurityProtocol::Plaintext)));
         let setup = NodeSetup {
             name: format!("node-{}", self.id()),
             data_directory: DataDirectory::open_temporary(config.directory.as_ref())?,
-            client_listeners: vec![(self.client_port.listen()?, SecurityProtocol::Plaintext)],
+            client_listeners: listeners.collect::<io::Result<_>>()?,
             peer_listener: self.peer_port.listen()?,
             metrics_listener: None,
             security: None,
@@ -59,7 +88,11 @@ impl Member {
         };
         let switches = Arc::<Switches>::default();
         let (logger, core_switches) = (self.logger.clone(), Arc::clone(&switches));
-        let new_core = move || Faulty::new(Shard::new(config, logger), core_switches);
+        let interceptor = self.interceptor.clone();
+        let new_core = move || {
+            let core = Intercepted { node: config.node.0, core: Shard::new(config, logger), interceptor };
+            Faulty::new(core, core_switches)
+        };
         let node = outside_runtime(|| Node::start(setup, new_core))?;
         *running = Some(Running { node, switches });
         Ok(())

@@ -30,6 +30,9 @@ use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
 pub use self::builder::Builder;
+#[cfg(feature = "cli")]
+pub(crate) use self::builder::Interception;
+pub(crate) use self::faults::Interceptor;
 use self::member::Member;
 use crate::{
     driver::{DataDirectoryError, NodeEnd},
@@ -93,6 +96,13 @@ impl Cluster {
     /// The addresses of all nodes as `host:port,host:port`, for a client's `bootstrap.servers`.
     pub fn bootstrap(&self) -> String {
         self.nodes().into_iter().map(|node| self.address(node)).collect::<Vec<_>>().join(",")
+    }
+
+    /// As [`Cluster::bootstrap`], for one of the [extra listeners](Interception::extra_listeners), counted from 0.
+    #[cfg(feature = "cli")]
+    pub(crate) fn extra_bootstrap(&self, listener: usize) -> String {
+        let addresses = self.members.iter().map(|member| member.extra_ports[listener].address.to_string());
+        addresses.collect::<Vec<_>>().join(",")
     }
 
     /// The ids of all nodes, whether they run or not.
