@@ -49,9 +49,11 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: cargo build --release --locked -p kauri --features cloud
+      # A build of its own, so that the server does not get the feature `simulation`.
+      - run: cargo build --release --locked -p kauri-sim
       - name: The tag names the version
         run: target/release/kauri --version | grep -F "kauri ${GITHUB_REF_NAME#v} "
-      - run: tar -czf "kauri-$GITHUB_REF_NAME-${{ matrix.system }}.tar.gz" LICENSE -C target/release kauri
+      - run: tar -czf "kauri-$GITHUB_REF_NAME-${{ matrix.system }}.tar.gz" LICENSE -C target/release kauri kauri-sim
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.system }}

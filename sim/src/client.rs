@@ -5,43 +5,12 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use bytes::Bytes;
+pub use kauri_sim_client::connection::{ClientEffects, ClientInput, ClientSocket, host, node_of};
 
 use crate::{
     history::{History, Partition},
     time::Instant,
 };
-
-/// One connection of one client, numbered by the client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ClientSocket(pub u64);
-
-#[derive(Debug)]
-pub enum ClientInput {
-    Connected {
-        socket: ClientSocket,
-    },
-    /// A whole frame without its length prefix.
-    Frame {
-        socket: ClientSocket,
-        frame: Bytes,
-    },
-    /// The connection closed or the dial failed. Delivered once per socket, even after [`ClientEffects::closes`].
-    Down {
-        socket: ClientSocket,
-    },
-    /// The chaos is over: the client's operations must succeed from now on.
-    Heal,
-}
-
-/// The actions that a client requests. The world drains them.
-#[derive(Debug, Default)]
-pub struct ClientEffects {
-    /// Sockets to connect, each with a host name that the cluster advertised or that [`host`] returned.
-    pub dials: Vec<(ClientSocket, String)>,
-    pub sends: Vec<(ClientSocket, Vec<Bytes>)>,
-    pub closes: Vec<ClientSocket>,
-}
 
 /// A client's process.
 pub trait Client {
@@ -66,11 +35,6 @@ pub trait Client {
 /// The source address of clients that do not use SASL.
 pub(crate) const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// The host name of a node, as clients and peers dial it.
-pub fn host(node: usize) -> String {
-    format!("node-{node}")
-}
-
 /// The names of every node's listeners. Clients take turns, so every run with two clients uses both.
 pub(crate) const LISTENERS: [&str; 2] = ["INSIDE", "OUTSIDE"];
 
@@ -82,9 +46,4 @@ pub(crate) fn listener_of(client: usize) -> usize {
 /// The host that a node advertises on a listener. Only the clients of that listener can resolve it.
 pub(crate) fn advertised_host(node: usize, listener: &str) -> String {
     format!("{}.{listener}", host(node))
-}
-
-/// The node behind a host name.
-pub fn node_of(host: &str) -> Option<usize> {
-    host.strip_prefix("node-")?.split('.').next()?.parse().ok()
 }

@@ -12,8 +12,9 @@ mod panic;
 pub mod plan;
 pub mod real;
 pub mod report;
-pub mod rng;
 pub mod run;
-pub mod time;
+pub mod services;
 pub mod workload;
 pub mod world;
+
+pub use kauri_sim_client::{rng, time};

@@ -5,7 +5,7 @@
 use std::cell::{Cell, RefCell};
 
 use kauri_client::sans_io::{Driver, Host, Monotonic, Now};
-use kauri_sim::{time::Instant, world::clock::true_wall};
+use kauri_sim_client::time::{Instant, true_wall};
 
 use crate::{outside::Call, watchdog};
 

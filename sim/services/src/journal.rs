@@ -1,4 +1,4 @@
-//! Records a run's broker and service events, the actions of instances, and the first failure.
+//! Records the events and actions of a run's instances, and its first failure.
 //!
 //! Invariant: events are printed immediately, in order with the services' output, so even a hung run has a trace.
 
@@ -8,11 +8,7 @@ use std::{
     fmt::{self, Display},
 };
 
-use kauri_sim::{
-    failure::Failure,
-    report::trace::{Event, Events, Kind},
-    time::Instant,
-};
+use kauri_sim_client::pipe::Verdict;
 use tracing::{Level, Metadata, Subscriber, field::Field, span};
 
 use crate::{
@@ -22,9 +18,10 @@ use crate::{
 };
 
 #[derive(Default)]
-pub(crate) struct Journal {
-    pub(crate) events: Events,
-    pub(crate) failure: Option<Failure>,
+struct Journal {
+    /// The events of the current turn.
+    notes: Vec<String>,
+    verdict: Verdict,
     last_error: Option<String>,
 }
 
@@ -44,16 +41,12 @@ pub(crate) fn open() -> tracing::subscriber::DefaultGuard {
     tracing::subscriber::set_default(Tracing)
 }
 
-pub(crate) fn close() -> Journal {
-    JOURNAL.take()
+pub(crate) fn close() -> Verdict {
+    JOURNAL.take().verdict
 }
 
-pub(crate) fn event(at: Instant, event: Event) {
-    // Replica progress appears only in the HTML timeline.
-    if event.kind() != Kind::Replica {
-        println!("{at} {event}");
-    }
-    JOURNAL.with_borrow_mut(|journal| journal.events.push((at, event)));
+pub(crate) fn take_notes() -> Vec<String> {
+    JOURNAL.with_borrow_mut(|journal| std::mem::take(&mut journal.notes))
 }
 
 /// Adds an event of the running instance to the trace.
@@ -61,7 +54,9 @@ pub(crate) fn note(text: impl Display) {
     if let Some(Turn { instance, now }) = host::turn().filter(|turn| turn.instance != observer::NAME)
         && !host::is_killed()
     {
-        event(now, Event::ClientNote { text: format!("{instance}: {text}") });
+        let note = format!("{instance}: {text}");
+        println!("{now} {note}");
+        JOURNAL.with_borrow_mut(|journal| journal.notes.push(note));
     }
 }
 
@@ -88,8 +83,8 @@ pub(crate) fn fail(headline: impl Display, details: impl Display) {
     }
     let explanation = format!("{headline}\n{}", with_turn(details));
     child::send_to_parent(ChildMessage::Failure, &explanation);
-    let failure = Failure { checker: "failed", at: host::turn().map(|turn| turn.now), explanation };
-    JOURNAL.with_borrow_mut(|journal| journal.failure = Some(failure));
+    let verdict = Verdict::Failed { at: host::turn().map(|turn| turn.now), explanation };
+    JOURNAL.with_borrow_mut(|journal| journal.verdict = verdict);
     let backtrace = Backtrace::capture();
     if backtrace.status() == BacktraceStatus::Captured {
         println!("{backtrace}");
@@ -97,7 +92,7 @@ pub(crate) fn fail(headline: impl Display, details: impl Display) {
 }
 
 pub(crate) fn has_failed() -> bool {
-    JOURNAL.with_borrow(|journal| journal.failure.is_some())
+    JOURNAL.with_borrow(|journal| matches!(journal.verdict, Verdict::Failed { .. }))
 }
 
 fn with_turn(text: impl Display) -> String {

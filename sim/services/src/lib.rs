@@ -16,6 +16,8 @@
 //! timers and channels. Only a database or another system needs a model, which is an [`Outside`]. Start at
 //! [`Simulation`]; the guide is `docs/guide/simulating-your-service.md` in Kauri's repository.
 //!
+//! The cluster runs in the program `kauri-sim`. If that is not installed, the test prints the command that installs it.
+//!
 //! Use this crate only as a dev-dependency, because it replaces five functions of the C library.
 #![deny(unsafe_code)]
 
@@ -27,10 +29,10 @@ mod outside;
 mod run;
 mod simulation;
 
-// The test's process starts one child process for each run.
+// The test's process starts one child process for each run, which starts `kauri-sim`.
 mod child;
-mod faults;
 mod search;
+mod simulator;
 
 // The child process.
 mod host;

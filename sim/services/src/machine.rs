@@ -5,18 +5,16 @@
 use std::{collections::VecDeque, rc::Rc};
 
 use kauri_client::Bytes;
-use kauri_sim::{
-    client::{self, Client, ClientEffects, ClientInput},
-    history::History,
-    plan::Plan,
+use kauri_sim_client::{
+    connection::{self, ClientEffects, ClientInput},
+    digest::Digest,
+    drivers::Drivers,
+    pipe::{CRASH_WITHIN, InstanceFault},
     rng::Rng,
     time::{Instant, Span},
-    workload::sdk::drivers::Drivers,
-    world::digest::Digest,
 };
 
 use crate::{
-    faults::{CRASH_WITHIN, InstanceFault},
     host::{self, Turn},
     journal,
     observer::{self, Progress},
@@ -61,7 +59,8 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub(crate) fn new(
-        plan: &Plan,
+        seed: u64,
+        nodes: usize,
         name: &'static str,
         program: Program,
         progress: Rc<Progress>,
@@ -72,10 +71,10 @@ impl Machine {
             program,
             progress,
             state: State::Down { until: Instant::default() },
-            drivers: Drivers::new(0, Rng::new(plan.seed, &format!("randomness of {name}"), 0, 0)),
-            outside: Link::new(Rng::new(plan.seed, &format!("outside of {name}"), 0, 0)),
-            nodes: plan.nodes.len(),
-            resolver: Rng::new(plan.seed, &format!("resolver of {name}"), 0, 0),
+            drivers: Drivers::new(0, Rng::new(seed, &format!("randomness of {name}"), 0, 0)),
+            outside: Link::new(Rng::new(seed, &format!("outside of {name}"), 0, 0)),
+            nodes,
+            resolver: Rng::new(seed, &format!("resolver of {name}"), 0, 0),
             faults,
             crash: None,
             paused_until: None,
@@ -144,30 +143,27 @@ impl Machine {
             }
         }
     }
-}
 
-impl Client for Machine {
-    fn handle(&mut self, _: Instant, input: ClientInput, _: &mut History) {
-        self.drivers.handle(input);
-    }
-
-    fn poll(&mut self, now: Instant, effects: &mut ClientEffects, _: &mut History) {
+    /// One turn of the machine, after an input or at its deadline.
+    pub(crate) fn poll(&mut self, now: Instant, inputs: Vec<ClientInput>) -> ClientEffects {
+        let mut effects = ClientEffects::default();
+        inputs.into_iter().for_each(|input| self.drivers.handle(input));
         host::set_turn(Some(Turn { instance: self.name, now }));
         self.begin_faults(now);
         self.outside.poll(now);
         self.start_or_resume(now);
-        if let Some(next) = self.run(now, effects) {
+        if let Some(next) = self.run(now, &mut effects) {
             self.progress.set_awaited(self.name, !matches!(next, State::Finished));
             (self.crash, self.paused_until) = (None, None);
             let process = std::mem::replace(&mut self.state, next);
             host::kill(|| {
-                self.drivers.kill(effects);
+                self.drivers.kill(&mut effects);
                 drop(process);
             });
         }
         for (_, host) in &mut effects.dials {
-            if client::node_of(host).is_none_or(|node| node >= self.nodes) {
-                *host = client::host(self.resolver.index(self.nodes));
+            if connection::node_of(host).is_none_or(|node| node >= self.nodes) {
+                *host = connection::host(self.resolver.index(self.nodes));
             }
         }
         for (_, frame) in &effects.sends {
@@ -177,9 +173,10 @@ impl Client for Machine {
             }
         }
         host::set_turn(None);
+        effects
     }
 
-    fn next_deadline(&self) -> Option<Instant> {
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let process = match &self.state {
             State::Down { until } => Some(*until),
             State::Running(_) if self.paused_until.is_some() => self.paused_until,
@@ -188,15 +185,6 @@ impl Client for Machine {
         };
         let (fault, crash) = (self.faults.front().map(|(at, _)| *at), self.crash.as_ref().map(|crash| crash.latest));
         [process, fault, crash, self.outside.next_deadline()].into_iter().flatten().min()
-    }
-
-    // The observer decides when a run ends.
-    fn has_healed(&self, _: &History) -> bool {
-        true
-    }
-
-    fn waits_for(&self, _: &History) -> String {
-        String::new()
     }
 }
 

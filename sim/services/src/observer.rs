@@ -3,7 +3,7 @@
 //! Invariant: it uses only the SDK's public API, and its machine has no faults.
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::{Cell, OnceCell, RefCell},
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
     time::Duration,
@@ -11,7 +11,7 @@ use std::{
 
 use futures_util::future::try_join_all;
 use kauri_client::{Client, NewRecord, NewTopic, Result, admin::GroupOffsets};
-use kauri_sim::{rng::Rng, time::Span};
+use kauri_sim_client::{rng::Rng, time::Span};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{Run, journal, process::Program};
@@ -39,7 +39,7 @@ pub(crate) struct Progress {
     awaited: RefCell<BTreeSet<&'static str>>,
     /// Why the run has not ended yet.
     pub(crate) obstacle: RefCell<String>,
-    pub(crate) result: Cell<Option<Run>>,
+    pub(crate) result: OnceCell<Run>,
 }
 
 impl Progress {
@@ -66,7 +66,7 @@ impl Observer {
             let (observer, progress) = (Rc::clone(&observer), Rc::clone(&progress));
             Box::pin(async move {
                 match observer.run(seed, duration, &progress).await {
-                    Ok(run) => progress.result.set(Some(run)),
+                    Ok(run) => progress.result.set(run).expect("the observer runs once"),
                     Err(error) => journal::fail("the cluster refused a topic or the input of the test", error),
                 }
                 Ok(())

@@ -9,7 +9,7 @@ use std::{
     sync::{Mutex, MutexGuard},
 };
 
-use kauri_sim::{
+use kauri_sim_client::{
     rng::Rng,
     time::{Instant, Span},
 };

@@ -9,7 +9,7 @@ use std::{
     task::{Poll, Waker},
 };
 
-use kauri_sim::time::Instant;
+use kauri_sim_client::time::Instant;
 use tokio::runtime::{Builder, Runtime};
 
 /// The result of a service's main function.

@@ -11,12 +11,15 @@ use std::{
     thread,
 };
 
-use kauri_sim::time::Span;
+use kauri_sim_client::{
+    pipe::{Drawn, ListedFault, Setup, Target},
+    time::Span,
+};
 
 use crate::{
     Simulation,
     child::{self, Case, FAULTS_VARIABLE, Report},
-    faults::{self, Fault, TimedFault},
+    simulator::{self, Simulator},
     watchdog,
 };
 
@@ -50,7 +53,7 @@ pub struct Failure {
 struct Search {
     test: String,
     duration: Span,
-    instances: Vec<&'static str>,
+    instances: Vec<String>,
     /// The faults that the user has chosen for a replay.
     replay: Option<String>,
 }
@@ -66,6 +69,7 @@ pub(crate) fn first_failure(simulation: &Simulation) -> Option<Failure> {
         parse_seeds(&text).unwrap_or_else(|| panic!("{SEEDS_VARIABLE} is `{text}`; set it to 7 or 0..100, for example"))
     });
     assert!(!seeds.is_empty(), "the range of seeds {seeds:?} is empty");
+    simulator::check().unwrap_or_else(|error| panic!("{error}"));
     if search.replay.is_some() {
         return seeds.into_iter().find_map(|seed| search.record(search.case(seed), None));
     }
@@ -86,8 +90,14 @@ pub(crate) fn first_failure(simulation: &Simulation) -> Option<Failure> {
 }
 
 impl Search {
-    fn faults(&self, seed: u64) -> Vec<TimedFault> {
-        faults::draw(seed, self.duration, &self.instances).1
+    fn faults(&self, seed: u64) -> Vec<ListedFault> {
+        let mut simulator = Simulator::start().unwrap_or_else(|error| panic!("{error}"));
+        let drawn = simulator.pipe.exchange::<Drawn>(&Setup {
+            seed,
+            duration: self.duration,
+            instances: self.instances.clone(),
+        });
+        drawn.unwrap_or_else(|error| panic!("kauri-sim did not list the faults of seed {seed}: {error}")).faults
     }
 
     fn case(&self, seed: u64) -> Case {
@@ -129,7 +139,7 @@ impl Search {
         }
         let all = self.faults(case.seed);
         // Most service bugs need no cluster fault, so try without those first.
-        let own = case.faults.iter().copied().filter(|position| !matches!(all[*position].fault, Fault::Cluster(_)));
+        let own = case.faults.iter().copied().filter(|position| !matches!(all[*position].target, Target::Cluster));
         let mut candidates = vec![Vec::new(), own.collect()];
         let mut chunk = usize::MAX;
         loop {
@@ -155,8 +165,7 @@ impl Search {
     /// Writes a case's trace and HTML timeline. `known` is the report of an earlier run of the case.
     fn record(&self, case: Case, known: Option<Report>) -> Option<Failure> {
         let program = env::current_exe().expect("the test executable has a path");
-        // Cargo's test programs are target/PROFILE/deps/NAME-HASH.
-        let profile = program.ancestors().nth(2).unwrap_or(Path::new("."));
+        let profile = simulator::profile_directory();
         let directory = profile.join("simulations").join(self.test.replace("::", "."));
         let [trace, page] = ["txt", "html"].map(|extension| directory.join(format!("seed-{}.{extension}", case.seed)));
         fs::create_dir_all(&directory).unwrap_or_else(|error| panic!("cannot create {}: {error}", directory.display()));
@@ -169,11 +178,12 @@ impl Search {
             println!("{}The trace and the page are in {}", report.trace, directory.display());
         }
         let (seed, all) = (case.seed, self.faults(case.seed));
-        let faults = case.faults.iter().map(|position| all[*position].to_string()).collect();
+        let faults = case.faults.iter().map(|position| &all[*position]);
+        let faults = faults.map(|fault| format!("{} {}", fault.at, fault.description)).collect();
         let replay = format!(
             "{SEEDS_VARIABLE}={seed} {FAULTS_VARIABLE}={} {} -- --exact {} --nocapture",
             case.faults_text(),
-            cargo_command(&program, profile),
+            cargo_command(&program, &profile),
             self.test
         );
         Some(Failure { seed, message: report.failure?, faults, replay, trace, page })

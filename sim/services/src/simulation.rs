@@ -5,7 +5,7 @@
 use std::{fmt::Display, ops::Range, rc::Rc, time::Duration};
 
 use kauri_client::{NewRecord, NewTopic};
-use kauri_sim::time::Span;
+use kauri_sim_client::time::Span;
 
 use crate::{Failure, Run, child::Case, observer::Observer, process::Program, search, world};
 
@@ -22,6 +22,7 @@ const DURATION_MAX: Duration = Duration::from_secs(100);
 /// | `KAURI_SIM_SEEDS=7` or `0..1000` | replaces [`Simulation::seeds`] |
 /// | `KAURI_SIM_FAULTS=3,17`, `all` or `none` | runs with these faults of the seed, and prints the trace |
 /// | `KAURI_SIM_TWICE=1` | checks every seed for determinism, instead of every 16th |
+/// | `KAURI_SIM_PROGRAM=/opt/kauri-sim` | runs the cluster in this program, instead of the `kauri-sim` on the `PATH` |
 #[must_use = "nothing runs until `check` is called"]
 pub struct Simulation {
     pub(crate) observer: Observer,
@@ -157,7 +158,7 @@ impl Simulation {
         }
     }
 
-    pub(crate) fn instance_names(&self) -> Vec<&'static str> {
-        self.instances.iter().map(|(name, _)| *name).collect()
+    pub(crate) fn instance_names(&self) -> Vec<String> {
+        self.instances.iter().map(|(name, _)| (*name).to_owned()).collect()
     }
 }

@@ -9,9 +9,9 @@ use std::{
     ptr,
 };
 
-use kauri_sim::{
-    time::Span,
-    world::{clock::EPOCH_MILLISECONDS, digest::Digest},
+use kauri_sim_client::{
+    digest::Digest,
+    time::{EPOCH_MILLISECONDS, Span},
 };
 
 use crate::{child::SEED_VARIABLE, host, journal, process};

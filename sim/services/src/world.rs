@@ -1,117 +1,137 @@
-//! One run, from the start of the cluster to the check. Each run needs its own process.
+//! One run, from the start of `kauri-sim` to the check. Each run needs its own process.
 //!
 //! Invariant: a run passes only if the check was called and has returned.
 
 use std::{
     collections::VecDeque,
+    error::Error,
+    io,
     panic::{AssertUnwindSafe, catch_unwind},
     rc::Rc,
 };
 
-use kauri_core::shard::Shard;
-use kauri_sim::{
-    client::Client,
-    failure::Failure,
-    report::{
-        page::{self, Window},
-        trace::{Kind, Trace},
-    },
-    run::Outcome,
+use kauri_sim_client::{
+    pipe::{Drawn, Pipe, Polled, Setup, Start, Step, Summary, Target},
     time::{Instant, Span},
-    world::World,
 };
 
 use crate::{
     Run, Simulation,
     child::{self, Case, ChildMessage},
-    faults::{self, Fault, TimedFault},
     host, journal,
     machine::Machine,
     observer::{self, Progress},
+    simulator::Simulator,
     watchdog,
 };
 
 /// The time limit for services after the last fault. An abandoned transaction can block readers for a minute.
 const FINISH_WITHIN: Span = Span::seconds(120);
-/// How often the run checks whether it has failed or ended.
-const SLICE: Span = Span::milliseconds(10);
 
 pub(crate) fn run(simulation: Simulation, case: &Case, check: impl FnOnce(&Run)) -> ! {
-    let (plan, faults) = faults::draw(case.seed, simulation.duration, &simulation.instance_names());
-    let faults: Vec<&TimedFault> = case.faults.iter().map(|position| &faults[*position]).collect();
     watchdog::start(simulation.blocking_max);
     kauri_client::simulate_thread(&host::Sdk);
     let _tracing = journal::open();
-
-    println!("nodes 0, 1 and 2 have the ids 1, 2 and 3 in messages of the SDK");
-    let progress = Rc::<Progress>::default();
-    let mut machines: Vec<Box<dyn Client>> = Vec::new();
-    for (name, program) in simulation.instances {
-        println!("{name} is site {} in network faults", plan.nodes.len() + machines.len());
-        progress.set_awaited(name, true);
-        let own = faults.iter().filter_map(|timed| match timed.fault {
-            Fault::Instance(instance, fault) => (instance == name).then_some((timed.at, fault)),
-            Fault::Cluster(_) | Fault::Network(..) => None,
-        });
-        machines.push(Box::new(Machine::new(&plan, name, program, Rc::clone(&progress), own.collect())));
+    match run_in_simulator(simulation, case, check) {
+        Ok(hash) => child::send_to_parent(ChildMessage::Hash, format_args!("{hash:016x}")),
+        Err(error) => journal::fail(
+            "kauri-sim ended early",
+            format_args!(
+                "Cannot talk to it: {error}\nThe trace ends with its last output. If nothing killed it, please report this."
+            ),
+        ),
     }
-    let observer = simulation.observer.into_program(case.seed, simulation.duration, Rc::clone(&progress));
-    machines.push(Box::new(Machine::new(&plan, observer::NAME, observer, Rc::clone(&progress), VecDeque::new())));
-    let kinds = [Kind::Process, Kind::Fault].into_iter().chain(case.page.is_some().then_some(Kind::Replica));
-    let mut world = World::for_services(plan.clone(), machines, Trace::to(&kinds.collect::<Vec<_>>(), journal::event));
-
-    let deadline = Instant::default() + simulation.duration + FINISH_WITHIN;
-    let ended = catch_unwind(AssertUnwindSafe(|| match advance(&mut world, &faults, &progress, deadline) {
-        Ok(Some(run)) => check(&run),
-        Ok(None) => {
-            let error = journal::last_service_error().map(|error| format!("\nThe last error of a service: {error}"));
-            journal::fail(
-                format_args!("the services are stuck {FINISH_WITHIN} after the faults"),
-                progress.obstacle.take() + &error.unwrap_or_default(),
-            );
-        }
-        Err(failure) => {
-            journal::fail(format_args!("Kauri failed its check {}; please report this", failure.checker), &failure);
-        }
-    }));
-    if ended.is_err() {
-        journal::fail("a service or the check panicked", "The panic hook was replaced or bypassed; see the trace.");
-    }
-    host::set_turn(None);
-
-    if let Some(path) = &case.page {
-        let journal = journal::close();
-        let outcome = Outcome::of(&world, journal.failure, true);
-        let window = Window { from: Instant::default(), to: world.now(), ..Window::of(&outcome) };
-        if let Err(error) = std::fs::write(path, page::page(&plan, &outcome, &journal.events, window)) {
-            println!("cannot write {}: {error}", path.display());
-        }
-    }
-    child::send_to_parent(ChildMessage::Hash, format_args!("{:016x}", world.digest()));
     std::process::exit(0)
 }
 
-/// Runs until the observer has the result. Returns `None` at the deadline, or after a failure in the journal.
-fn advance(
-    world: &mut World<Shard>,
-    faults: &[&TimedFault],
-    progress: &Progress,
-    deadline: Instant,
-) -> Result<Option<Run>, Failure> {
-    let mut faults = faults.iter().peekable();
-    while world.now() < deadline && !journal::has_failed() {
-        if let Some(run) = progress.result.take() {
-            world.check_all_nodes()?;
-            return Ok(Some(run));
-        }
-        let until = world.now() + SLICE;
-        while let Some(timed) = faults.next_if(|timed| timed.at <= until) {
-            if let Fault::Cluster(fault) | Fault::Network(_, fault) = &timed.fault {
-                world.run_until(timed.at)?;
-                world.inject(fault.clone());
+/// Returns the hash of the world.
+fn run_in_simulator(simulation: Simulation, case: &Case, check: impl FnOnce(&Run)) -> Result<u64, Box<dyn Error>> {
+    let mut simulator = Simulator::start()?;
+    let (pipe, duration) = (&mut simulator.pipe, simulation.duration);
+    let drawn = pipe.exchange(&Setup { seed: case.seed, duration, instances: simulation.instance_names() })?;
+    let progress = Rc::<Progress>::default();
+    // Never dropped, because the destructors of services must not run outside of their turns.
+    let machines = machines(simulation, case, &drawn, &progress).leak();
+    pipe.send(&Start {
+        faults: case.faults.clone(),
+        machines: machines.len(),
+        deadline: Instant::default() + duration + FINISH_WITHIN,
+        wants_page: case.page.is_some(),
+    })?;
+    poll_machines(pipe, machines, &progress)?;
+
+    if let Some(run) = progress.result.get() {
+        unless_failed(|| check(run));
+    } else {
+        let error = journal::last_service_error().map(|error| format!("\nThe last error of a service: {error}"));
+        journal::fail(
+            format_args!("the services are stuck {FINISH_WITHIN} after the faults"),
+            progress.obstacle.take() + &error.unwrap_or_default(),
+        );
+    }
+
+    let Summary { hash, page } = pipe.exchange(&journal::close())?;
+    if let (Some(path), Some(page)) = (&case.page, page)
+        && let Err(error) = std::fs::write(path, page)
+    {
+        println!("cannot write {}: {error}", path.display());
+    }
+    Ok(hash)
+}
+
+/// The machines of the instances, and then that of the observer.
+fn machines(simulation: Simulation, case: &Case, drawn: &Drawn, progress: &Rc<Progress>) -> Vec<Machine> {
+    println!("nodes 0, 1 and 2 have the ids 1, 2 and 3 in messages of the SDK");
+    let machine =
+        |name, program, faults| Machine::new(case.seed, drawn.nodes, name, program, Rc::clone(progress), faults);
+    let mut machines = Vec::new();
+    for (instance, (name, program)) in simulation.instances.into_iter().enumerate() {
+        println!("{name} is site {} in network faults", drawn.nodes + instance);
+        progress.set_awaited(name, true);
+        let own =
+            case.faults.iter().map(|position| &drawn.faults[*position]).filter_map(|listed| match listed.target {
+                Target::Instance { index, fault } => (index == instance).then_some((listed.at, fault)),
+                Target::Cluster | Target::Network => None,
+            });
+        machines.push(machine(name, program, own.collect()));
+    }
+    let observer = simulation.observer.into_program(case.seed, simulation.duration, Rc::clone(progress));
+    machines.push(machine(observer::NAME, observer, VecDeque::new()));
+    machines
+}
+
+/// Polls the machine that the world names, until the world ends.
+fn poll_machines(pipe: &mut Pipe, machines: &mut [Machine], progress: &Progress) -> io::Result<()> {
+    loop {
+        match pipe.receive()? {
+            Step::Poll { trace, machine, now, inputs } => {
+                print!("{trace}");
+                let machine = &mut machines[machine];
+                let (effects, deadline) =
+                    unless_failed(|| (machine.poll(now, inputs), machine.next_deadline())).unwrap_or_default();
+                let is_over = journal::has_failed() || progress.result.get().is_some();
+                pipe.send(&Polled { effects, deadline, notes: journal::take_notes(), is_over })?;
+            }
+            Step::End { trace, failure } => {
+                print!("{trace}");
+                if let Some((checker, description)) = failure {
+                    journal::fail(format_args!("Kauri failed its check {checker}; please report this"), description);
+                }
+                return Ok(());
             }
         }
-        world.run_until(until)?;
     }
-    Ok(None)
+}
+
+/// Calls the user's code, unless the run has failed. A panic fails the run.
+fn unless_failed<T>(code: impl FnOnce() -> T) -> Option<T> {
+    if journal::has_failed() {
+        return None;
+    }
+    let result = catch_unwind(AssertUnwindSafe(code));
+    if result.is_err() {
+        journal::fail("a service or the check panicked", "The panic hook was replaced or bypassed; see the trace.");
+        host::set_turn(None);
+    }
+    result.ok()
 }

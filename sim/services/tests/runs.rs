@@ -5,6 +5,7 @@ use std::{
     collections::HashSet,
     env, fs,
     future::pending,
+    path::Path,
     process::Command,
     time::{Duration, Instant, SystemTime},
 };
@@ -199,12 +200,51 @@ fn a_second_simulation_in_one_test_is_refused() {
     simulation_of(async || Ok(())).check(|_| {});
 }
 
+/// Runs a test of this file with another program in place of `kauri-sim`, and returns the output of its failure.
+fn failure_with_program(program: &Path) -> String {
+    let mut test = Command::new(env::current_exe().unwrap());
+    test.args(["--exact", "timers_fire_at_their_virtual_time"]).env("KAURI_SIM_PROGRAM", program);
+    let output = test.env("RUST_BACKTRACE", "0").output().unwrap();
+    assert!(!output.status.success(), "{output:?}");
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+}
+
+#[test]
+fn a_missing_mismatched_or_outdated_program_is_reported_with_a_command() {
+    let directory = tempfile::tempdir().unwrap();
+    let (outdated, rule) = (directory.path().join("outdated"), directory.path().join("outdated.d"));
+    fs::File::create(&outdated).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    fs::write(&rule, format!("outdated: {}\n", rule.display())).unwrap();
+    for (program, problem) in [
+        (directory.path().join("missing"), "missing cannot be started"),
+        ("echo".into(), "but this test needs kauri-sim"),
+        ("false".into(), "is of an unknown version"),
+        (outdated, "is older than"),
+    ] {
+        let output = failure_with_program(&program);
+        assert!(output.contains(problem) && output.contains("cargo build --bin kauri-sim"), "{output}");
+    }
+}
+
+fn dependencies_of(package: &str) -> String {
+    let arguments = ["tree", "--offline", "-p", package, "--edges", "normal,build", "--format", "{p} {f}"];
+    let output = Command::new(env!("CARGO")).args(arguments).output().unwrap();
+    let tree = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(tree.contains("tokio v1"), "{output:?}");
+    tree
+}
+
+#[test]
+fn a_simulated_test_builds_neither_the_broker_nor_c_code() {
+    let tree = dependencies_of("kauri-sim-services");
+    for name in ["kauri-base", "raft", " cc v"] {
+        assert!(!tree.contains(name), "{name} is in {tree}");
+    }
+}
+
 #[test]
 fn the_server_depends_on_neither_the_simulator_nor_streams_nor_connect() {
-    let arguments = ["tree", "--offline", "-p", "kauri", "--edges", "normal,build", "--format", "{p} {f}"];
-    let output = Command::new(env!("CARGO")).args(arguments).output().unwrap();
-    let tree = String::from_utf8_lossy(&output.stdout);
-    assert!(tree.contains("tokio v1"), "{output:?}");
+    let tree = dependencies_of("kauri");
     for name in ["kauri-sim", "test-util", "kauri-streams", "fjall", "kauri-connect"] {
         assert!(!tree.contains(name), "{name} is in {tree}");
     }

@@ -18,6 +18,7 @@ mod print;
 mod real;
 mod replay;
 mod run;
+mod services;
 mod shrink;
 mod source;
 mod trace;
@@ -60,6 +61,8 @@ enum Cli {
     Html(html::Options),
     Disks(disks::Options),
     New(new::Options),
+    #[command(name = kauri_sim_client::pipe::COMMAND, hide = true)]
+    Services,
     #[command(name = with_parent::NAME, hide = true)]
     WithParent(with_parent::Options),
 }
@@ -95,6 +98,7 @@ pub(crate) fn run() -> ExitCode {
         Cli::Html(options) => html::run(options),
         Cli::Disks(options) => disks::run(options),
         Cli::New(options) => new::run(options),
+        Cli::Services => services::run(),
         Cli::WithParent(options) => with_parent::run(options),
     };
     match result {

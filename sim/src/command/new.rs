@@ -13,7 +13,7 @@ const MANIFEST: &str = include_str!("../../template/manifest.toml");
 const MAIN: &str = include_str!("../../template/main.rs");
 const WORKFLOW: &str = include_str!("../../template/workflow.yml");
 /// The directories of the crates that the manifest template refers to with `@DIRECTORY@` placeholders.
-const CRATES: [&str; 3] = ["client", "core/raft-proto", "sim/services"];
+const CRATES: [&str; 2] = ["client", "sim/services"];
 
 /// Where the new crate finds Kauri.
 enum Source {

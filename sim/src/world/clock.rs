@@ -4,17 +4,9 @@
 //! the wall clock may be anything.
 
 use kauri_core::time::{Monotonic, Now, Wall};
+pub use kauri_sim_client::time::{EPOCH_MILLISECONDS, true_wall};
 
 use crate::time::Instant;
-
-/// The true wall clock when a run begins: 2025-01-01 00:00 UTC, in milliseconds.
-pub const EPOCH_MILLISECONDS: i64 = 1_735_689_600_000;
-
-/// The correct Unix time in milliseconds. `now` counts from the start of a simulated run, or else from 1970.
-pub fn true_wall(now: Instant) -> i64 {
-    let milliseconds = i64::try_from(now.0 / 1_000_000).expect("milliseconds fit into i64");
-    if milliseconds < EPOCH_MILLISECONDS { EPOCH_MILLISECONDS + milliseconds } else { milliseconds }
-}
 
 #[derive(Clone, Debug)]
 pub struct Clock {

@@ -169,7 +169,7 @@ impl<C: Core> World<C> {
                 if fatal.is_some() {
                     saw_fatal_error |= matches!(&input, Input::Disk { operation, .. } if Some(*operation) == fatal);
                 }
-                digest.input(&input);
+                super::digest::add_input(digest, &input);
                 urgency = urgency.max(process.core.handle(clocks, input));
             }
             if urgency == Urgency::Now {
@@ -264,7 +264,7 @@ impl<C: Core> World<C> {
         let node = &mut self.nodes[index];
         if !effects.wal.is_empty() || !effects.disk.is_empty() {
             for operation in effects.wal.iter().chain(&effects.disk) {
-                self.digest.operation(operation);
+                super::digest::add_operation(&mut self.digest, operation);
             }
             let writes_wal = !effects.wal.is_empty();
             node.queue.submit(effects.wal.drain(..), effects.disk.drain(..));

@@ -14,6 +14,8 @@ use super::{Failed, Limits, Mutant, SourceCopy, VARIABLE, failed_on, trial};
 
 /// Sets the seeds of a test that uses `kauri-sim-services`.
 const SEEDS_VARIABLE: &str = "KAURI_SIM_SEEDS";
+/// Would make such a test use another `kauri-sim` than the one with the mutants.
+const PROGRAM_VARIABLE: &str = "KAURI_SIM_PROGRAM";
 
 /// An integration test. It has no path, so that its files can move.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,6 +44,10 @@ impl Test {
         // Unlike `--tests`, the pattern also selects programs with `test = false`.
         let arguments = ["--package", &name.package, "--test=*"];
         let artifacts = copy.cargo_build(&arguments, mutants, work)?.map_err(|error| error.report())?;
+        // Simulated services run their world in the `kauri-sim` of the same build directory.
+        if artifacts.contains("kauri_sim_services") {
+            copy.build(mutants, work)?.map_err(|error| error.report())?;
+        }
         let programs = artifacts.lines().filter_map(|line| {
             let artifact = serde_json::from_str::<Json>(line).ok().filter(|it| it["profile"]["test"] == true)?;
             let directory = Path::new(artifact["manifest_path"].as_str()?).parent()?;
@@ -107,7 +113,7 @@ impl Test {
         let mut command = trial::limited(&self.program, limits.time_limit);
         command.args(["--exact", &self.full_name, "--include-ignored"]).current_dir(&self.directory);
         command.env(SEEDS_VARIABLE, format!("{seeds:?}")).env_remove(VARIABLE).envs(mutant.map(|it| (VARIABLE, it)));
-        let output = command.output().map_err(failed_on(&self.program))?;
+        let output = command.env_remove(PROGRAM_VARIABLE).output().map_err(failed_on(&self.program))?;
         let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
         Ok((!output.status.success()).then(|| format!("{stdout}{stderr}{}", output.status)))
     }

@@ -3,35 +3,27 @@
 //! This adapts the SDK's effects and inputs to the simulated network. Invariant: it makes no decision that the SDK's
 //! real driver does not make too.
 
-pub mod drivers;
 pub(super) mod process;
 
 use std::time::Duration;
 
 use kauri_client::{
     ClusterConfig, ConsumerConfig, GroupProtocol,
-    sans_io::{ConnectionId, Effects, Input, Monotonic, Now},
+    sans_io::{Monotonic, Now},
+};
+pub use kauri_sim_client::{
+    drivers,
+    sockets::{Sockets, instant},
 };
 
 use crate::{
-    client::{ClientEffects, ClientInput, ClientSocket, host},
+    client::host,
     plan::{Behaviour, Plan},
     rng::Rng,
     time::{Instant, Span},
 };
 
 const PORT: u16 = 9092;
-
-/// Maps the SDK's connections to simulated sockets, across process restarts.
-///
-/// In a custom client, pass to [`Sockets::input`] each input that [`Client::handle`](crate::client::Client::handle)
-/// gets, and poll the SDK through [`Sockets::poll`].
-#[derive(Debug, Default)]
-pub struct Sockets {
-    pub(super) process: u32,
-    open: Vec<ConnectionId>,
-    effects: Effects,
-}
 
 pub(super) fn duration(span: Span) -> Duration {
     Duration::from_nanos(span.0)
@@ -41,11 +33,6 @@ pub(super) fn duration(span: Span) -> Duration {
 pub(super) fn within_timeout(mut config: ConsumerConfig, cluster: &ClusterConfig) -> ConsumerConfig {
     config.wait_max = config.wait_max.min(cluster.request_timeout * 3 / 4);
     config
-}
-
-/// Converts an SDK deadline to simulated time.
-pub fn instant(at: Monotonic) -> Instant {
-    Instant(at.0)
 }
 
 /// Converts simulated time for the SDK. Wall time starts in 1970, so no broker sees a timestamp as in the future.
@@ -98,77 +85,5 @@ impl ClusterConfigs {
         config.connect_timeout = duration(*rng.pick(&[Span::seconds(1), Span::seconds(5)]));
         config.metadata_age_max = duration(*rng.pick(&[Span::seconds(5), Span::seconds(300)]));
         config
-    }
-}
-
-impl Sockets {
-    /// Converts an input for the SDK. `None` unless it concerns an open socket of the current process.
-    pub fn input(&mut self, input: ClientInput) -> Option<Input> {
-        match input {
-            ClientInput::Connected { socket } => self.name(socket).map(Input::Connected),
-            ClientInput::Frame { socket, frame } => Some(Input::Frame(self.name(socket)?, frame)),
-            ClientInput::Down { socket } => {
-                let name = self.name(socket)?;
-                self.open.retain(|open| *open != name);
-                Some(Input::Closed(name))
-            }
-            ClientInput::Heal => None,
-        }
-    }
-
-    fn name(&self, socket: ClientSocket) -> Option<ConnectionId> {
-        let name = ConnectionId(socket.0 & u64::from(u32::MAX));
-        (socket.0 >> 32 == u64::from(self.process) && self.open.contains(&name)).then_some(name)
-    }
-
-    fn socket(&self, name: ConnectionId) -> ClientSocket {
-        assert!(name.0 <= u64::from(u32::MAX), "a process opens at most 2^32 connections");
-        ClientSocket(u64::from(self.process) << 32 | name.0)
-    }
-
-    /// Polls the SDK and converts its effects.
-    pub fn poll(&mut self, out: &mut ClientEffects, poll: impl FnOnce(&mut Effects)) {
-        let mut effects = std::mem::take(&mut self.effects);
-        poll(&mut effects);
-        for dial in effects.dials.drain(..) {
-            self.open.push(dial.connection);
-            out.dials.push((self.socket(dial.connection), dial.host));
-        }
-        for send in effects.sends.drain(..) {
-            out.sends.push((self.socket(send.connection), send.slices));
-        }
-        for connection in effects.closes.drain(..) {
-            self.open.retain(|open| *open != connection);
-            out.closes.push(self.socket(connection));
-        }
-        self.effects = effects;
-    }
-
-    /// The sockets of process `number`, on a machine with several processes.
-    fn of_process(number: u32) -> Self {
-        Self { process: number << 20, ..Self::default() }
-    }
-
-    /// A new range of sockets for another driver in the same process.
-    fn another(&mut self) -> Self {
-        self.process += 1;
-        Self { process: self.process, ..Self::default() }
-    }
-
-    fn has(&self, input: &ClientInput) -> bool {
-        match input {
-            ClientInput::Connected { socket } | ClientInput::Frame { socket, .. } | ClientInput::Down { socket } => {
-                self.name(*socket).is_some()
-            }
-            ClientInput::Heal => false,
-        }
-    }
-
-    /// Closes all connections, as when the process exits.
-    pub(super) fn restart(&mut self, out: &mut ClientEffects) {
-        for connection in std::mem::take(&mut self.open) {
-            out.closes.push(self.socket(connection));
-        }
-        self.process += 1;
     }
 }

@@ -1,12 +1,21 @@
 //! True simulated time, which nodes never see directly.
 //!
-//! Invariant: [`Instant`] never decreases. Nodes see only the clocks of [`crate::world::clock`], which may be wrong.
+//! Invariant: [`Instant`] never decreases. Nodes see only their own clocks, which may be wrong.
 
 use std::{
     fmt,
     ops::{Add, AddAssign, Mul, Sub},
     str::FromStr,
 };
+
+/// The true wall clock when a run begins: 2025-01-01 00:00 UTC, in milliseconds.
+pub const EPOCH_MILLISECONDS: i64 = 1_735_689_600_000;
+
+/// The correct Unix time in milliseconds. `now` counts from the start of a simulated run, or else from 1970.
+pub fn true_wall(now: Instant) -> i64 {
+    let milliseconds = i64::try_from(now.0 / 1_000_000).expect("milliseconds fit into i64");
+    if milliseconds < EPOCH_MILLISECONDS { EPOCH_MILLISECONDS + milliseconds } else { milliseconds }
+}
 
 /// Nanoseconds since the run began.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -19,14 +28,17 @@ pub struct Span(pub u64);
 impl Span {
     pub const ZERO: Self = Self(0);
 
+    #[inline]
     pub const fn microseconds(microseconds: u64) -> Self {
         Self(microseconds * 1_000)
     }
 
+    #[inline]
     pub const fn milliseconds(milliseconds: u64) -> Self {
         Self(milliseconds * 1_000_000)
     }
 
+    #[inline]
     pub const fn seconds(seconds: u64) -> Self {
         Self(seconds * 1_000_000_000)
     }
@@ -34,6 +46,7 @@ impl Span {
 
 impl Instant {
     /// How long ago `earlier` was; zero if it is in the future.
+    #[inline]
     pub fn since(self, earlier: Self) -> Span {
         Span(self.0.saturating_sub(earlier.0))
     }
@@ -42,6 +55,7 @@ impl Instant {
 impl Add<Span> for Instant {
     type Output = Self;
 
+    #[inline]
     fn add(self, span: Span) -> Self {
         Self(self.0 + span.0)
     }
@@ -50,12 +64,14 @@ impl Add<Span> for Instant {
 impl Add for Span {
     type Output = Self;
 
+    #[inline]
     fn add(self, other: Self) -> Self {
         Self(self.0 + other.0)
     }
 }
 
 impl AddAssign for Span {
+    #[inline]
     fn add_assign(&mut self, other: Self) {
         self.0 += other.0;
     }
@@ -64,6 +80,7 @@ impl AddAssign for Span {
 impl Sub for Span {
     type Output = Self;
 
+    #[inline]
     fn sub(self, other: Self) -> Self {
         Self(self.0.saturating_sub(other.0))
     }
@@ -72,6 +89,7 @@ impl Sub for Span {
 impl Mul<u64> for Span {
     type Output = Self;
 
+    #[inline]
     fn mul(self, factor: u64) -> Self {
         Self(self.0.saturating_mul(factor))
     }

@@ -15,22 +15,22 @@ use kauri_client::{
     sans_io::{Driver, Input},
 };
 
-use super::{Sockets, instant};
 use crate::{
-    client::{ClientEffects, ClientInput},
+    connection::{ClientEffects, ClientInput},
     rng::Rng,
+    sockets::{Sockets, instant},
     time::Instant,
 };
 
 /// The waker of one task. A new task is polled once.
-pub(super) struct Woken(AtomicBool);
+pub struct Woken(AtomicBool);
 
 impl Woken {
-    pub(super) fn new() -> Arc<Self> {
+    pub fn new() -> Arc<Self> {
         Arc::new(Self(true.into()))
     }
 
-    pub(super) fn take(&self) -> bool {
+    pub fn take(&self) -> bool {
         self.0.swap(false, Ordering::Relaxed)
     }
 }
@@ -69,7 +69,7 @@ impl Drivers {
         }
     }
 
-    pub(super) fn has(&self, input: &ClientInput) -> bool {
+    pub fn has(&self, input: &ClientInput) -> bool {
         self.running.iter().any(|running| running.sockets.has(input))
     }
 

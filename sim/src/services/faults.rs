@@ -3,42 +3,30 @@
 //! Invariant: the list depends only on the seed, the duration and the instances, so indexes into it identify a shrunk
 //! run. Every fault ends within the duration.
 
-use std::fmt;
+use kauri_sim_client::pipe::{CRASH_WITHIN, InstanceFault, ListedFault, Target};
 
-use kauri_sim::{
+use crate::{
     plan::{self, Plan},
     rng::Rng,
     time::{Instant, Span},
 };
 
-/// A pending crash fires after this time, even if its instance has not sent enough requests to trigger it.
-pub(crate) const CRASH_WITHIN: Span = Span::seconds(3);
 /// Ranges of fault durations. The last range exceeds the SDK's default session timeout of 15 seconds.
 const LASTING_MILLISECONDS: [(u64, u64); 3] = [(0, 2_000), (2_000, 10_000), (16_000, 30_000)];
 /// The mean time between instance faults.
 const MEAN_GAP: Span = Span::seconds(6);
 const KINDS: [Kind; 6] = [Kind::Crash, Kind::Crash, Kind::Pause, Kind::Outage, Kind::Cut, Kind::LostResponses];
 
-pub(crate) struct TimedFault {
-    pub(crate) at: Instant,
-    pub(crate) fault: Fault,
+pub(super) struct TimedFault {
+    pub(super) at: Instant,
+    pub(super) fault: Fault,
 }
 
-pub(crate) enum Fault {
+pub(super) enum Fault {
     Cluster(plan::Fault),
     /// A network fault of an instance, with a description that omits the simulator's site numbers.
     Network(String, plan::Fault),
-    Instance(&'static str, InstanceFault),
-}
-
-#[derive(Clone, Copy)]
-pub(crate) enum InstanceFault {
-    /// Like SIGKILL, right after `requests` more requests or outside calls.
-    Crash { requests: usize, down: Span },
-    /// Like SIGSTOP.
-    Pause { lasting: Span },
-    /// Outside calls are slow, and some fail.
-    Outage { lasting: Span },
+    Instance(usize, InstanceFault),
 }
 
 #[derive(Clone, Copy)]
@@ -51,7 +39,7 @@ enum Kind {
 }
 
 /// Returns a seed's cluster plan without faults, and all its faults sorted by time.
-pub(crate) fn draw(seed: u64, duration: Span, instances: &[&'static str]) -> (Plan, Vec<TimedFault>) {
+pub(super) fn draw(seed: u64, duration: Span, instances: &[String]) -> (Plan, Vec<TimedFault>) {
     let mut plan = Plan { chaos: duration, ..Plan::draw_for_services(seed) };
     let mut rng = Rng::new(seed, "faults of services", 0, 0);
     // Keep only a sample of the faults: with all of them, consumer groups do too little work to expose bugs.
@@ -78,37 +66,30 @@ pub(crate) fn draw(seed: u64, duration: Span, instances: &[&'static str]) -> (Pl
     (plan, faults)
 }
 
-fn draw_one(kind: Kind, rng: &mut Rng, nodes: usize, instances: &[&'static str], lasting: Span) -> Fault {
+fn draw_one(kind: Kind, rng: &mut Rng, nodes: usize, instances: &[String], lasting: Span) -> Fault {
     let index = rng.index(instances.len());
-    let (name, site) = (instances[index], nodes + index);
+    let (name, site) = (&instances[index], nodes + index);
     let responses = (0..nodes).map(|node| (node, site));
     let cut = |what, ways| Fault::Network(format!("{name}: {what} for {lasting}"), plan::Fault::Cut { ways, lasting });
     match kind {
-        Kind::Crash => Fault::Instance(name, InstanceFault::Crash { requests: rng.index(12), down: lasting }),
-        Kind::Pause => Fault::Instance(name, InstanceFault::Pause { lasting }),
-        Kind::Outage => Fault::Instance(name, InstanceFault::Outage { lasting }),
+        Kind::Crash => Fault::Instance(index, InstanceFault::Crash { requests: rng.index(12), down: lasting }),
+        Kind::Pause => Fault::Instance(index, InstanceFault::Pause { lasting }),
+        Kind::Outage => Fault::Instance(index, InstanceFault::Outage { lasting }),
         Kind::Cut => cut("cut off from the cluster", responses.chain((0..nodes).map(|node| (site, node))).collect()),
         Kind::LostResponses => cut("no responses from the cluster", responses.collect()),
     }
 }
 
-impl fmt::Display for TimedFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.fault {
-            Fault::Cluster(fault) => write!(f, "{} cluster: {fault}", self.at),
-            Fault::Network(text, _) => write!(f, "{} {text}", self.at),
-            Fault::Instance(name, fault) => write!(f, "{} {name}: {fault}", self.at),
-        }
-    }
-}
-
-impl fmt::Display for InstanceFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Crash { requests: 0, down } => write!(f, "crash, down for {down}"),
-            Self::Crash { requests, down } => write!(f, "crash after request {requests} from now, down for {down}"),
-            Self::Pause { lasting } => write!(f, "pause for {lasting}"),
-            Self::Outage { lasting } => write!(f, "outage of outside calls for {lasting}"),
-        }
+impl TimedFault {
+    /// The fault as the test sees it.
+    pub(super) fn listed(&self, instances: &[String]) -> ListedFault {
+        let (description, target) = match &self.fault {
+            Fault::Cluster(fault) => (format!("cluster: {fault}"), Target::Cluster),
+            Fault::Network(text, _) => (text.clone(), Target::Network),
+            &Fault::Instance(index, fault) => {
+                (format!("{}: {fault}", instances[index]), Target::Instance { index, fault })
+            }
+        };
+        ListedFault { at: self.at, description, target }
     }
 }

@@ -5,13 +5,14 @@
 
 use std::fmt;
 
-use kauri_core::{ids::NodeId, rng};
+use rand_chacha::ChaCha8Rng;
+use rand_core::{RngCore, SeedableRng};
 
 use crate::time::Span;
 
 /// One named stream, with the distributions that the simulator uses.
 #[derive(Clone, Debug)]
-pub struct Rng(rng::Rng);
+pub struct Rng(ChaCha8Rng);
 
 /// A chance in parts per million.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,8 +35,17 @@ impl fmt::Display for Chance {
 impl Rng {
     /// The stream of (seed, purpose, a, b): `a` and `b` are for example the two ends of a link.
     pub fn new(seed: u64, purpose: &str, a: usize, b: usize) -> Self {
-        let node = NodeId(i32::try_from(a).expect("a site index fits into i32"));
-        Self(rng::Rng::new(seed, node, purpose, b as u64))
+        let a = u32::try_from(a).expect("a site index fits into u32");
+        // FNV-1a. A collision would make two streams equal, which is harmless.
+        let purpose = purpose
+            .bytes()
+            .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3));
+        let mut key = [0; 32];
+        key[..8].copy_from_slice(&seed.to_le_bytes());
+        key[8..12].copy_from_slice(&a.to_le_bytes());
+        key[12..20].copy_from_slice(&purpose.to_le_bytes());
+        key[20..28].copy_from_slice(&(b as u64).to_le_bytes());
+        Self(ChaCha8Rng::from_seed(key))
     }
 
     pub fn next_u64(&mut self) -> u64 {
@@ -44,7 +54,7 @@ impl Rng {
 
     /// A number below `bound`, which must not be zero.
     pub fn below(&mut self, bound: u64) -> u64 {
-        self.0.below(bound)
+        self.next_u64() % bound
     }
 
     /// A number from `low` to `high`, both included.
