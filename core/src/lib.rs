@@ -32,7 +32,7 @@ mod waits;
 // The lower layers are crates of their own, so that they compile in parallel and an edit recompiles little.
 pub use kauri_base::{codec, config, fair_limits, ids, io, limits, metrics, resources, rng, security, time};
 #[cfg(feature = "simulation")]
-pub use kauri_base::{marks, testing};
+pub use kauri_base::{coverage, testing};
 pub use kauri_log as log;
 pub use kauri_machines::{coordinator, metadata, participant, partition, pattern};
 pub use kauri_replication as replication;

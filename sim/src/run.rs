@@ -2,7 +2,7 @@
 //!
 //! Invariant: the outcome depends on the plan and the build alone.
 
-use kauri_core::marks::{self, Marks};
+use kauri_core::coverage::{self, CoveragePoints};
 use slog::Logger;
 
 use crate::{
@@ -43,8 +43,8 @@ pub struct Outcome {
     pub healed: bool,
     pub events: u64,
     pub turns: u64,
-    /// The coverage marks that the core reached.
-    pub marks: Marks,
+    /// The coverage points that the core reached.
+    pub coverage: CoveragePoints,
 }
 
 impl Outcome {
@@ -66,7 +66,7 @@ impl Outcome {
             healed,
             events,
             turns,
-            marks: marks::reached(),
+            coverage: coverage::reached(),
         };
         for send in world.history().sends() {
             match send.outcome {

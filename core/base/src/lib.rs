@@ -5,12 +5,12 @@
 
 pub mod codec;
 pub mod config;
+#[cfg(feature = "simulation")]
+pub mod coverage;
 pub mod fair_limits;
 pub mod ids;
 pub mod io;
 pub mod limits;
-#[cfg(feature = "simulation")]
-pub mod marks;
 pub mod metrics;
 pub mod resources;
 pub mod rng;
@@ -19,27 +19,27 @@ pub mod security;
 pub mod testing;
 pub mod time;
 
-/// A state that some simulation must reach: see [`marks`]. It expands to nothing in other builds.
+/// A state that some simulation must reach: see [`coverage`]. It expands to nothing in other builds.
 #[cfg(feature = "simulation")]
 #[macro_export]
 macro_rules! sometimes {
-    ($mark:ident) => {
-        $crate::marks::reach($crate::marks::Mark::$mark);
+    ($point:ident) => {
+        $crate::coverage::reach($crate::coverage::CoveragePoint::$point);
     };
 }
 
 #[cfg(not(feature = "simulation"))]
 #[macro_export]
 macro_rules! sometimes {
-    ($mark:ident) => {};
+    ($point:ident) => {};
 }
 
-/// True now and then in simulations that ask for it: see [`marks`]. The constant `false` in other builds.
+/// True now and then in simulations that ask for it: see [`coverage`]. The constant `false` in other builds.
 #[cfg(feature = "simulation")]
 #[macro_export]
 macro_rules! rare {
     ($site:ident) => {
-        $crate::marks::is_taken($crate::marks::Rare::$site)
+        $crate::coverage::is_taken($crate::coverage::Rare::$site)
     };
 }
 

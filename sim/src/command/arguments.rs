@@ -33,26 +33,26 @@ impl Jobs {
 }
 
 #[derive(clap::Args)]
-pub(super) struct Media {
+pub(super) struct DiskFaults {
     /// The damage to disks that seeds may draw: all, none, default, or names such as bit-rot,wipe
     ///
     /// With the suffix +over every seed exceeds the plan's damage budget; with +within none does.
     #[arg(long, value_name = "KINDS", value_parser = swarm)]
-    media: Option<(String, Swarm)>,
+    disk_faults: Option<(String, Swarm)>,
 }
 
 fn swarm(text: &str) -> Result<(String, Swarm), UnknownKind> {
     Ok((text.to_owned(), text.parse()?))
 }
 
-impl Media {
+impl DiskFaults {
     pub(super) fn draw(&self, seed: u64) -> Plan {
-        self.media.as_ref().map_or_else(|| Plan::draw(seed), |(_, swarm)| Plan::draw_with(seed, swarm))
+        self.disk_faults.as_ref().map_or_else(|| Plan::draw(seed), |(_, swarm)| Plan::draw_with(seed, swarm))
     }
 
     /// The option for a replay command, with a leading space. Empty if it was not given.
     pub(super) fn words(&self) -> String {
-        self.media.as_ref().map(|(text, _)| format!(" --media {text}")).unwrap_or_default()
+        self.disk_faults.as_ref().map(|(text, _)| format!(" --disk-faults {text}")).unwrap_or_default()
     }
 }
 

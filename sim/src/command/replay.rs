@@ -12,7 +12,7 @@ use slog::{Logger, o};
 
 use super::{
     Failed,
-    arguments::{ChecksOption, Media},
+    arguments::{ChecksOption, DiskFaults},
     print::say,
     source,
 };
@@ -27,7 +27,7 @@ pub(super) struct Replay {
     /// The seed
     seed: u64,
     #[command(flatten)]
-    media: Media,
+    disk_faults: DiskFaults,
     #[command(flatten)]
     options: Options,
 }
@@ -57,8 +57,8 @@ struct Options {
     json: bool,
 }
 
-pub(super) fn run(Replay { seed, media, options }: Replay) -> Result<(), Failed> {
-    replay(media.draw(seed), &format!("replay {seed}{}", media.words()), &options)
+pub(super) fn run(Replay { seed, disk_faults, options }: Replay) -> Result<(), Failed> {
+    replay(disk_faults.draw(seed), &format!("replay {seed}{}", disk_faults.words()), &options)
 }
 
 pub(super) fn scenario(Scenario { file, options }: Scenario) -> Result<(), Failed> {

@@ -27,7 +27,7 @@ use kauri_sim::{
 
 use super::{
     Failed,
-    arguments::{self, ChecksOption, Jobs, Media},
+    arguments::{self, ChecksOption, DiskFaults, Jobs},
     now,
     print::say,
 };
@@ -81,7 +81,7 @@ pub(super) struct Options {
     #[command(flatten)]
     jobs: Jobs,
     #[command(flatten)]
-    media: Media,
+    disk_faults: DiskFaults,
     #[command(flatten)]
     checks: ChecksOption,
     /// Print JSON, one object per line
@@ -96,12 +96,12 @@ fn workload(word: &str) -> Result<String, &'static str> {
 impl Options {
     fn selects(&self, seed: u64) -> bool {
         (!self.elastic || Plan::is_elastic_seed(seed))
-            && self.with.as_ref().is_none_or(|word| self.media.draw(seed).workload.has(word) == Some(true))
+            && self.with.as_ref().is_none_or(|word| self.disk_faults.draw(seed).workload.has(word) == Some(true))
     }
 
     /// The options that determine a seed's plan, for another command, each with a leading space.
     fn words(&self) -> String {
-        self.media.words() + &self.checks.words()
+        self.disk_faults.words() + &self.checks.words()
     }
 }
 
@@ -220,7 +220,7 @@ fn replay(seed: u64, failure: &Failure, options: &Options) -> String {
 
 fn run_seed(seed: u64, options: &Options) -> Verdict {
     let began = now();
-    let plan = options.checks.apply(options.media.draw(seed));
+    let plan = options.checks.apply(options.disk_faults.draw(seed));
     let mut outcome = cluster::run_quietly(&plan);
     let sampled = seed.is_multiple_of(REPEAT_EVERY);
     let mut repeated = false;
@@ -354,12 +354,12 @@ mod tests {
     #[test]
     fn the_printed_command_reproduces_the_failure() {
         let differs = Failure::new(DETERMINISM, "two runs ended with 1 and 2");
-        let twice = options("--twice --media wipe");
-        assert_eq!(replay(7, &differs, &twice), "kauri-sim run --seeds 7..8 --twice --media wipe");
+        let twice = options("--twice --disk-faults wipe");
+        assert_eq!(replay(7, &differs, &twice), "kauri-sim run --seeds 7..8 --twice --disk-faults wipe");
         assert_eq!(replay(64, &differs, &options("")), "kauri-sim run --seeds 64..65 --twice");
         let against = options("--against old/kauri-sim");
         assert_eq!(replay(7, &differs, &against), "kauri-sim run --seeds 7..8 --against old/kauri-sim");
-        assert_eq!(replay(7, &Failure::new("order", "x"), &twice), "kauri-sim replay 7 --media wipe");
+        assert_eq!(replay(7, &Failure::new("order", "x"), &twice), "kauri-sim replay 7 --disk-faults wipe");
     }
 
     #[test]

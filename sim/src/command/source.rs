@@ -9,7 +9,7 @@ use kauri_sim::{
 
 use super::{
     Failed,
-    arguments::{ChecksOption, Media},
+    arguments::{ChecksOption, DiskFaults},
 };
 
 /// The size limit of a plan file: a hundred times the longest generated plan.
@@ -21,7 +21,7 @@ pub(super) struct Source {
     #[arg(value_name = "SEED|FILE")]
     plan: String,
     #[command(flatten)]
-    media: Media,
+    disk_faults: DiskFaults,
     #[command(flatten)]
     checks: ChecksOption,
 }
@@ -29,9 +29,11 @@ pub(super) struct Source {
 impl Source {
     pub(super) fn plan(&self) -> Result<Plan, Failed> {
         let plan = match self.plan.parse() {
-            Ok(seed) => self.media.draw(seed),
-            Err(_) if self.media.words().is_empty() => read(&self.plan)?,
-            Err(_) => return Err(Failed::Usage("--media is for seeds: a plan says itself what is damaged".to_owned())),
+            Ok(seed) => self.disk_faults.draw(seed),
+            Err(_) if self.disk_faults.words().is_empty() => read(&self.plan)?,
+            Err(_) => {
+                return Err(Failed::Usage("--disk-faults is for seeds: a plan says itself what is damaged".to_owned()));
+            }
         };
         Ok(self.checks.apply(plan))
     }
@@ -48,7 +50,7 @@ impl Source {
 /// Formats the source as command-line arguments.
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}{}", self.plan, self.media.words(), self.checks.words())
+        write!(f, "{}{}{}", self.plan, self.disk_faults.words(), self.checks.words())
     }
 }
 

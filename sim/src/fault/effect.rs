@@ -265,7 +265,7 @@ mod tests {
     fn each_kind_of_fault_has_its_own_counter() {
         let mut kinds = BTreeMap::new();
         for seed in 0..200 {
-            let plan = Plan::draw_with(seed, &"all".parse().expect("`all` names all media faults"));
+            let plan = Plan::draw_with(seed, &"all".parse().expect("`all` names all disk faults"));
             for TimedFault { fault, .. } in plan.faults {
                 let name = fault.name().to_owned();
                 let kind = if let Fault::Crash { kind, .. } = fault { format!("{name} {kind:?}") } else { name };

@@ -13,7 +13,7 @@ plan_line! {
     /// The seed chooses each absent setting, for each client on its own.
     #[derive(Copy, Default)]
     pub struct Behaviour {
-        /// Of the SDK's clients, and of the plain clients that follow partition leaders.
+        /// Of the SDK's clients, and of the raw clients that follow partition leaders.
         pub request_timeout: Option<Span> [TIMEOUTS],
         /// Of the SDK's clients.
         pub connect_timeout: Option<Span> [TIMEOUTS],
@@ -25,9 +25,9 @@ plan_line! {
         pub in_flight: Option<usize> [1..=5],
         /// The chance that a producer's process restarts instead of sending.
         pub restarts: Option<Chance>,
-        /// The chance that a plain producer drops its batches and raises its epoch after a lost response.
+        /// The chance that a raw producer drops its batches and raises its epoch after a lost response.
         pub gives_up: Option<Chance>,
-        /// The chance that a plain producer sends a batch ahead of its predecessor.
+        /// The chance that a raw producer sends a batch ahead of its predecessor.
         pub overtakes: Option<Chance>,
         /// Whether the SDK's consumers pause for some seconds now and then. They do unless this is false.
         pub consumers_pause: Option<bool>,

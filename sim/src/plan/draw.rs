@@ -4,13 +4,13 @@
 //! kind has its own random stream, so changing one kind does not affect the others.
 
 use kauri_core::{
+    coverage::{Rare, RareSites},
     limits::{CHECKPOINT_INTERVAL, PREFERRED_LEADER_AFTER},
-    marks::{Rare, RareSites},
 };
 
 use super::{
-    ClientKind, Configuration, CrashKind, DiskBudget, DiskFault, Fault, MediaKind, Moment, NetworkPlan, NodePlan, Plan,
-    SlowPath, Swarm, TimedFault, TopicPlan, TurnCost, elastic::Shape,
+    ClientKind, Configuration, CrashKind, DiskBudget, DiskFault, DiskFaultKind, Fault, Moment, NetworkPlan, NodePlan,
+    Plan, SlowPath, Swarm, TimedFault, TopicPlan, TurnCost, elastic::Shape,
 };
 use crate::{
     rng::{Chance, Rng},
@@ -56,7 +56,7 @@ impl Plan {
         let shape = Shape::draw(seed);
         let (mut plan, is_fault_free) = Self::draw_sized(seed, shape.map(|shape| shape.nodes));
         if !is_fault_free {
-            plan.add_media_faults(&shape.map_or_else(|| swarm.clone(), |shape| shape.restrict(swarm)));
+            plan.add_disk_faults(&shape.map_or_else(|| swarm.clone(), |shape| shape.restrict(swarm)));
         }
         if let Some(shape) = shape {
             plan.make_elastic(shape);
@@ -76,7 +76,7 @@ impl Plan {
         plan.rare = draw_rare(seed);
         plan.configuration.racks = *Rng::new(seed, "plan racks", 0, 0).pick(&[0, 0, 0, 2, 3, 5]);
         plan.configuration.intruder = Rng::new(seed, "plan intruder", 0, 0).below(3) == 0;
-        let may_fill_disks = !is_fault_free && swarm.media.contains(&MediaKind::FullDisk);
+        let may_fill_disks = !is_fault_free && swarm.kinds.contains(&DiskFaultKind::FullDisk);
         Workload::tune(&mut plan, Tuning { slowness: draw_slowness(seed), may_fill_disks });
         plan.draw_default_timeouts();
         if let Some(shape) = shape {
@@ -308,7 +308,7 @@ fn draw_rare(seed: u64) -> RareSites {
 
 impl ClientKind {
     pub(crate) fn draw(rng: &mut Rng) -> Self {
-        if rng.below(3) == 0 { Self::Plain } else { Self::Sdk }
+        if rng.below(3) == 0 { Self::Raw } else { Self::Sdk }
     }
 }
 
@@ -579,7 +579,7 @@ mod tests {
         let share = |wanted: fn(&Workload) -> bool| plans.iter().filter(|plan| wanted(&plan.workload)).count();
         assert_eq!(share(|clients| clients.members.len() > 1), plans.len());
         assert!(share(|clients| clients.members.iter().any(|member| member.client == ClientKind::Sdk)) > 10);
-        assert!(share(|clients| clients.members.iter().any(|member| member.client == ClientKind::Plain)) > 10);
+        assert!(share(|clients| clients.members.iter().any(|member| member.client == ClientKind::Raw)) > 10);
         assert!(share(|clients| !clients.offset_commits.is_empty()) > 30);
         assert!(share(|clients| !clients.compaction.is_empty()) > 30);
         assert!(share(|clients| !clients.retention.is_empty()) > 30);

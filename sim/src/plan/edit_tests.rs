@@ -2,7 +2,7 @@
 
 use proptest::{prelude::*, sample::Index};
 
-use super::{MediaKind, Plan, Swarm};
+use super::{DiskFaultKind, Plan, Swarm};
 
 /// Replacement values: numeric extremes, and values of the wrong type.
 const VALUES: [&str; 34] = [
@@ -107,12 +107,12 @@ proptest! {
     #[test]
     fn every_plan_that_can_be_drawn_is_within_all_limits(
         seed in any::<u64>(),
-        media in prop::sample::subsequence(MediaKind::ALL.to_vec(), 0..=MediaKind::ALL.len()),
+        kinds in prop::sample::subsequence(DiskFaultKind::ALL.to_vec(), 0..=DiskFaultKind::ALL.len()),
         one_over_budget_in in 0..3_u64,
         nodes in 1..10_usize,
     ) {
         is_read_back(&Plan::draw(seed))?;
-        is_read_back(&Plan::draw_with(seed, &Swarm { media: media.into_iter().collect(), one_over_budget_in }))?;
+        is_read_back(&Plan::draw_with(seed, &Swarm { kinds: kinds.into_iter().collect(), one_over_budget_in }))?;
         is_read_back(&Plan::draw_real(seed, Some(nodes)))?;
     }
 

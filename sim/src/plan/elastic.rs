@@ -9,7 +9,7 @@ use kauri_core::{
 };
 
 use super::{
-    ClientKind, CrashKind, DiskFault, Fault, MediaKind, Plan, Swarm, TimedFault,
+    ClientKind, CrashKind, DiskFault, DiskFaultKind, Fault, Plan, Swarm, TimedFault,
     draw::{CHAOS, LAST_END, QUIET_START},
     limits::{DISK_BYTES_MAX, TIME_MAX},
     line::{plan_entries, plan_line},
@@ -142,11 +142,11 @@ impl Shape {
 
     /// Restricts the kinds of damage for an elastic seed, which is never over budget and has no disaster.
     pub(super) fn restrict(self, swarm: &Swarm) -> Swarm {
-        let is_harmless = |kind: &MediaKind| matches!(kind, MediaKind::FullDisk | MediaKind::Poison);
-        let remains = |kind: &MediaKind| {
-            is_harmless(kind) || self.has_damage && !matches!(kind, MediaKind::Disaster | MediaKind::Restore)
+        let is_harmless = |kind: &DiskFaultKind| matches!(kind, DiskFaultKind::FullDisk | DiskFaultKind::Poison);
+        let remains = |kind: &DiskFaultKind| {
+            is_harmless(kind) || self.has_damage && !matches!(kind, DiskFaultKind::Disaster | DiskFaultKind::Restore)
         };
-        Swarm { media: swarm.media.iter().copied().filter(remains).collect(), one_over_budget_in: 0 }
+        Swarm { kinds: swarm.kinds.iter().copied().filter(remains).collect(), one_over_budget_in: 0 }
     }
 }
 
@@ -438,7 +438,7 @@ impl Plan {
         if self.configuration.racks == 0 || shape.founders < 3 || others.len() < if shape.has_damage { 3 } else { 2 } {
             return;
         }
-        let consumer = ConsumerPlan { client: ClientKind::Plain, fetch_bytes_max: 64 << 10, beside: Some(node) };
+        let consumer = ConsumerPlan { client: ClientKind::Raw, fetch_bytes_max: 64 << 10, beside: Some(node) };
         self.workload.consumers.push(consumer);
         let ways =
             (0..self.nodes.len()).filter(|other| *other != node).flat_map(|other| [(node, other), (other, node)]);

@@ -8,6 +8,7 @@ mod check;
 mod clocks;
 mod disaster;
 mod disk_fault;
+mod disk_fault_kinds;
 pub(crate) mod draw;
 #[cfg(test)]
 mod edit_tests;
@@ -15,7 +16,6 @@ mod elastic;
 mod fault;
 pub(crate) mod limits;
 pub(crate) mod line;
-mod media;
 mod message;
 mod rate;
 mod role;
@@ -27,8 +27,8 @@ mod text;
 mod value;
 
 use kauri_core::{
+    coverage::RareSites,
     limits::{PREFERRED_LEADER_AFTER_MAX, REPLICAS_MAX, SEGMENT_BYTES_MAX},
-    marks::RareSites,
     resources::Resources,
     time::Timeouts,
 };
@@ -50,10 +50,10 @@ use crate::{
 pub use behaviour::Behaviour;
 pub use check::PlanError;
 pub use disk_fault::{DiskFault, DiskRegion};
+pub use disk_fault_kinds::{DiskBudget, DiskFaultKind, Swarm, UnknownKind};
 pub use elastic::{Elastic, Operation, PartitionChoice};
 pub use fault::{CrashKind, Fault, Moment, TimedFault};
 pub use line::{LineError, OutOfRange};
-pub use media::{DiskBudget, MediaKind, Swarm, UnknownKind};
 pub use message::{MessageAction, MessageKind};
 pub use role::{ByRole, GroupName, Role};
 pub use template::{Parameter, Template};
@@ -219,7 +219,7 @@ named_enum! {
         /// Kauri's SDK, with the newest API versions.
         Sdk = "sdk",
         /// The simulator's own client, with randomly chosen API versions.
-        Plain = "plain",
+        Raw = "raw",
     }
 }
 

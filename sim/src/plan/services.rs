@@ -2,7 +2,7 @@
 //!
 //! Invariant: no fault loses an acknowledged record, and wall clocks stay within minutes of the true time.
 
-use super::{Fault, MediaKind, Plan, Swarm};
+use super::{DiskFaultKind, Fault, Plan, Swarm};
 
 const NODES: usize = 3;
 /// Clock errors stay small, because brokers reject records that seem future-dated and delete those that seem old.
@@ -14,8 +14,10 @@ impl Plan {
         let mut plan = Self::draw_for_others(seed, NODES);
         let mut swarm = Swarm { one_over_budget_in: 0, ..Swarm::default() };
         // Poison faults match only the records of the built-in workloads.
-        swarm.media.retain(|kind| !matches!(kind, MediaKind::Disaster | MediaKind::Restore | MediaKind::Poison));
-        plan.add_media_faults(&swarm);
+        swarm
+            .kinds
+            .retain(|kind| !matches!(kind, DiskFaultKind::Disaster | DiskFaultKind::Restore | DiskFaultKind::Poison));
+        plan.add_disk_faults(&swarm);
         plan.configuration.default_timeouts = true;
         let offsets = plan.nodes.iter_mut().map(|node| &mut node.wall_offset_milliseconds);
         let jumps = plan.faults.iter_mut().filter_map(|timed| match &mut timed.fault {

@@ -12,7 +12,7 @@ use std::{
     thread,
 };
 
-use kauri_core::marks::RareSites;
+use kauri_core::coverage::RareSites;
 
 use crate::{failure::Failure, plan::Plan, time::Span};
 

@@ -2,7 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
-use kauri_core::marks::RareSites;
+use kauri_core::coverage::RareSites;
 
 use super::{
     Behaviour, Checks, Configuration, DiskBudget, Elastic, NetworkPlan, NodePlan, Plan, PlanError, SlowPath,

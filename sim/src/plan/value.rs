@@ -4,7 +4,7 @@ use std::fmt;
 
 use kauri_core::{
     config::BalanceMode,
-    marks::{Rare, RareSites},
+    coverage::{Rare, RareSites},
 };
 
 use super::{

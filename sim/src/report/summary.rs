@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
-use kauri_core::marks::Mark;
+use kauri_core::coverage::CoveragePoint;
 use serde_json::{Value as Json, json};
 
 use super::with_schema;
@@ -29,8 +29,8 @@ pub struct Summary {
     pub events: u64,
     pub turns: u64,
     pub fault_effects: FaultEffects,
-    /// How many runs reached each coverage mark.
-    pub marks: BTreeMap<Mark, u64>,
+    /// How many runs reached each coverage point.
+    pub coverage: BTreeMap<CoveragePoint, u64>,
 }
 
 impl Summary {
@@ -46,8 +46,8 @@ impl Summary {
         self.events += outcome.events;
         self.turns += outcome.turns;
         self.fault_effects.merge(&outcome.fault_effects);
-        for mark in outcome.marks.iter() {
-            *self.marks.entry(mark).or_default() += 1;
+        for mark in outcome.coverage.iter() {
+            *self.coverage.entry(mark).or_default() += 1;
         }
     }
 
@@ -72,20 +72,21 @@ impl Summary {
             .map(|effect| format!("{} {}", effect.name(), self.fault_effects.of(*effect)))
             .collect();
         line(format_args!("bites: {}", fault_effects.join(", ")));
-        let unreached: Vec<&str> = self.unreached().into_iter().map(Mark::name).collect();
+        let unreached: Vec<&str> = self.unreached().into_iter().map(CoveragePoint::name).collect();
         let missing = if unreached.is_empty() { String::new() } else { format!("; not: {}", unreached.join(", ")) };
-        line(format_args!("marks: {} of {} reached{missing}", self.marks.len(), Mark::ALL.len()));
+        line(format_args!("marks: {} of {} reached{missing}", self.coverage.len(), CoveragePoint::ALL.len()));
         text
     }
 
-    /// The coverage marks that no run reached.
-    pub fn unreached(&self) -> Vec<Mark> {
-        Mark::ALL.iter().copied().filter(|mark| !self.marks.contains_key(mark)).collect()
+    /// The coverage point that no run reached.
+    pub fn unreached(&self) -> Vec<CoveragePoint> {
+        CoveragePoint::ALL.iter().copied().filter(|mark| !self.coverage.contains_key(mark)).collect()
     }
 
     pub fn json(&self) -> Json {
         let effects = FaultEffect::ALL.map(|effect| (effect.name(), self.fault_effects.of(effect)));
-        let marks = Mark::ALL.iter().map(|mark| (mark.name(), self.marks.get(mark).copied().unwrap_or_default()));
+        let marks =
+            CoveragePoint::ALL.iter().map(|mark| (mark.name(), self.coverage.get(mark).copied().unwrap_or_default()));
         with_schema(json!({
             "seeds": self.seeds,
             "failures": self.failures,
@@ -141,7 +142,7 @@ mod tests {
             healed: true,
             events: 10,
             turns: 5,
-            marks: kauri_core::marks::Marks::default().with(Mark::DiskFull),
+            coverage: kauri_core::coverage::CoveragePoints::default().with(CoveragePoint::DiskFull),
         }
     }
 
@@ -156,7 +157,10 @@ mod tests {
         assert_eq!(json["bites"]["partition"], 0);
         assert_eq!(json["marks"]["disk-full"], 2);
         assert!(summary.text().starts_with("2 seeds, 1 failures, 2 healed"));
-        assert!(!summary.unreached().contains(&Mark::DiskFull) && summary.unreached().contains(&Mark::EntryRepaired));
+        assert!(
+            !summary.unreached().contains(&CoveragePoint::DiskFull)
+                && summary.unreached().contains(&CoveragePoint::EntryRepaired)
+        );
     }
 
     #[test]

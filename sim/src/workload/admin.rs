@@ -9,7 +9,7 @@ use kauri_protocol::{
     },
 };
 
-use super::plain::{
+use super::raw::{
     kafka::{Kafka, version},
     wire::{self, RequestResult},
 };

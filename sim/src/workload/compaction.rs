@@ -18,12 +18,12 @@ use kauri_protocol::{
 
 use super::{
     ClientPlan, Tuning, WorkloadKind,
-    plain::{
+    racks::Racks,
+    raw::{
         operations::Topic,
         program::{AsyncKafka, Pacing},
         requests,
     },
-    racks::Racks,
 };
 use crate::{
     client::Client,

@@ -26,7 +26,7 @@ use self::{
 };
 use super::{
     ClientPlan, WorkloadKind,
-    plain::{
+    raw::{
         operations::first,
         program::{AsyncKafka, CallError, Pacing},
         requests::{self, BROKER_RESOURCE, GROUP_RESOURCE, TOPIC_RESOURCE},

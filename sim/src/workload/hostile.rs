@@ -21,7 +21,7 @@ use kauri_protocol::{
 use super::{
     ClientPlan, WorkloadKind,
     partitions::Partitions,
-    plain::{kafka::version, requests},
+    raw::{kafka::version, requests},
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput, ClientSocket, host},

@@ -17,7 +17,7 @@ use kauri_protocol::{
 
 use super::{
     ClientPlan, Tuning, WorkloadKind,
-    plain::{
+    raw::{
         operations::first,
         program::{AsyncKafka, CallError, Pacing, check},
         requests::GROUP_KEY,

@@ -16,7 +16,7 @@ use kauri_protocol::{
 
 use super::{
     ClientPlan, Tuning, WorkloadKind,
-    plain::{
+    raw::{
         kafka::{Kafka, version},
         routes::Leader,
         wire::{self, RequestResult},

@@ -11,7 +11,7 @@ use kauri_protocol::{
 
 use super::{
     ClientPlan, WorkloadKind,
-    plain::{
+    raw::{
         operations::{first, leader_of},
         program::{AsyncKafka, CallError, Pacing, check},
         requests::{self, TOPIC_RESOURCE},

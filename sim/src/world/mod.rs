@@ -21,9 +21,9 @@ pub(crate) mod upgrades;
 use std::collections::BTreeSet;
 
 use kauri_core::{
+    coverage,
     ids::{GroupId, Offset, ReplicaId, RequestId},
     io::{Effects, Input},
-    marks,
 };
 use slog::Logger;
 
@@ -183,7 +183,7 @@ impl<C: Core> World<C> {
     }
 
     fn assemble(plan: Plan, clients: Vec<Box<dyn Client>>, logger: Logger, trace: Trace) -> Self {
-        marks::begin(plan.rare);
+        coverage::begin(plan.rare);
         let sites = plan.nodes.len() + clients.len();
         let mut schedule = Schedule::default();
         for (entry, fault) in plan.faults.iter().enumerate() {

@@ -21,7 +21,7 @@ const LAYERS: &[&[&str]] = &[
     &["command"],
     &["codec"],
     &["log"],
-    &["config", "io", "limits", "marks", "metrics", "resources", "rng", "security", "fair_limits", "time", "ids"],
+    &["config", "io", "limits", "coverage", "metrics", "resources", "rng", "security", "fair_limits", "time", "ids"],
 ];
 
 /// `path: uses module`, for each use of a module of a higher layer.

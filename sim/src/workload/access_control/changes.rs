@@ -25,7 +25,7 @@ use super::{
     model::{Change, Fact, HOSTS, Model, Rule},
     probes::{GROUPS, TOPICS},
 };
-use crate::{rng::Rng, workload::plain::wire};
+use crate::{rng::Rng, workload::raw::wire};
 
 /// The producer_byte_rate of every user that has one.
 pub(super) const QUOTA_BYTES: u32 = 1_000;

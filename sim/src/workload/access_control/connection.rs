@@ -19,7 +19,7 @@ use crate::{
     client::ClientSocket,
     rng::Rng,
     time::{Instant, Span},
-    workload::plain::{
+    workload::raw::{
         kafka::version,
         wire::{self, Wire},
     },

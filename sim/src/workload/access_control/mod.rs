@@ -21,7 +21,7 @@ use self::{
     model::{Change, Fact, Model},
     probes::{Probe, TOPICS},
 };
-use super::{ClientPlan, Tuning, WorkloadKind, plain::wire::RequestResult};
+use super::{ClientPlan, Tuning, WorkloadKind, raw::wire::RequestResult};
 use crate::{
     client::{Client, ClientEffects, ClientInput, ClientSocket},
     history::History,

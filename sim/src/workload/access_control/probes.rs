@@ -21,7 +21,7 @@ use kauri_protocol::{
 };
 
 use super::connection::Sender;
-use crate::{rng::Rng, workload::plain::wire};
+use crate::{rng::Rng, workload::raw::wire};
 
 /// The topics that probes name. The first two exist in generated plans; the others never do.
 pub(super) const TOPICS: [&str; 5] = ["topic-0", "topic-1", "topic-0-missing", "topaz", "missing"];

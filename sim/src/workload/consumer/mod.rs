@@ -1,6 +1,6 @@
 //! Consumers without a group that read the topics of the plan.
 
-pub(super) mod plain;
+pub(super) mod raw;
 mod sdk;
 
 use super::{ClientPlan, WorkloadKind};
@@ -16,7 +16,7 @@ plan_line! {
     pub struct ConsumerPlan {
         pub client: ClientKind,
         pub fetch_bytes_max: u32 [1..=64 << 20],
-        /// Pins a plain consumer to the rack that this node has, or would have.
+        /// Pins a raw consumer to the rack that this node has, or would have.
         pub beside: Option<usize>,
     }
 }
@@ -48,7 +48,7 @@ impl ClientPlan for ConsumerPlan {
     fn client(&self, plan: &Plan, number: usize, _: &str) -> Box<dyn Client> {
         match self.client {
             ClientKind::Sdk => Box::new(sdk::Reader::new(plan, number, self)),
-            ClientKind::Plain => Box::new(plain::Reader::new(plan, number, self)),
+            ClientKind::Raw => Box::new(raw::Reader::new(plan, number, self)),
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Members of a consumer group. Plain members and those of the SDK form separate groups.
+//! Members of a consumer group. Raw members and those of the SDK form separate groups.
 
-mod plain;
+mod raw;
 mod sdk;
 
 use kauri_core::limits::OFFSETS_RETENTION;
@@ -36,7 +36,7 @@ impl ClientPlan for MemberPlan {
         let pauses = [Span::milliseconds(100), Span::milliseconds(500), Span::seconds(1)];
         let count = if rng.coin() { rng.range(2, 3) } else { 0 };
         let pauses: Vec<Span> = (0..count).map(|_| *rng.pick(&pauses)).collect();
-        let client = if rng.coin() { ClientKind::Sdk } else { ClientKind::Plain };
+        let client = if rng.coin() { ClientKind::Sdk } else { ClientKind::Raw };
         pauses.into_iter().map(|pause| Self { client, pause }).collect()
     }
 
@@ -62,7 +62,7 @@ impl ClientPlan for MemberPlan {
     fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
         match self.client {
             ClientKind::Sdk => Box::new(sdk::Processor::new(plan, number, self, suffix)),
-            ClientKind::Plain => plain::Member::spawn(plan, number, self, suffix),
+            ClientKind::Raw => raw::Member::spawn(plan, number, self, suffix),
         }
     }
 }

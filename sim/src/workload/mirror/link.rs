@@ -18,7 +18,7 @@ use super::{
     Attempt,
     ledger::{Log, Offsets, Scan},
 };
-use crate::workload::plain::requests;
+use crate::workload::raw::requests;
 
 /// The `from_offset` of an import that only asks for the position.
 const POSITION: i64 = -1;

@@ -21,7 +21,7 @@ use super::{
     ledger::{Log, Outcome, WriteId},
     link::{Link, succeeded},
 };
-use crate::{time::Span, workload::plain::requests};
+use crate::{time::Span, workload::raw::requests};
 
 /// How long a batch that may be stored is sent again. A producer expires much later.
 const RETRIES_END: Span = Span::seconds(10);

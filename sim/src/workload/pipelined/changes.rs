@@ -27,7 +27,7 @@ use crate::{
     time::{Instant, Span},
     workload::{
         admin::unlimited_retention,
-        plain::{
+        raw::{
             kafka::version,
             wire::{self, RequestResult, Wire},
         },

@@ -16,7 +16,7 @@ mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kauri_core::{ids::Offset, marks::Rare};
+use kauri_core::{coverage::Rare, ids::Offset};
 use kauri_protocol::{
     ErrorCode, Message as _, Reader, RequestMessage, Str,
     messages::{
@@ -36,8 +36,8 @@ use self::{
 };
 use super::{
     ClientPlan, Tuning, WorkloadKind,
-    consumer::plain::FETCH_BY_NAME_MAX,
-    plain::{
+    consumer::raw::FETCH_BY_NAME_MAX,
+    raw::{
         kafka::{PRODUCE_BY_NAME_MAX, version},
         requests,
         wire::{self, RequestResult, Wire},

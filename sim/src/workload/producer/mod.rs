@@ -1,6 +1,6 @@
 //! Idempotent producers that write to the topics of the plan.
 
-mod plain;
+mod raw;
 mod sdk;
 
 use super::{ClientPlan, Tuning, WorkloadKind};
@@ -82,7 +82,7 @@ impl ClientPlan for ProducerPlan {
     fn client(&self, plan: &Plan, number: usize, _: &str) -> Box<dyn Client> {
         match self.client {
             ClientKind::Sdk => Box::new(sdk::Writer::new(plan, number, self)),
-            ClientKind::Plain => Box::new(plain::Writer::new(plan, number, self)),
+            ClientKind::Raw => Box::new(raw::Writer::new(plan, number, self)),
         }
     }
 }

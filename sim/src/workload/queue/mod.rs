@@ -18,7 +18,7 @@ use kauri_protocol::{ErrorCode, Str, Uuid};
 use self::{ledger::Ledger, owner::Owner, worker::Worker};
 use super::{
     ClientPlan, Tuning, WorkloadKind,
-    plain::{
+    raw::{
         program::{AsyncKafka, CallError, Pacing},
         routes::Leader,
     },

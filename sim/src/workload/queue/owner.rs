@@ -22,7 +22,7 @@ use kauri_protocol::{
 use super::{Shared, ledger::Position};
 use crate::{
     rng::Rng,
-    workload::plain::{
+    workload::raw::{
         kafka::PRODUCE_BY_NAME_MAX,
         operations::{broker_node, decode_batches, first},
         program::{AsyncKafka, CallError, check},

@@ -26,7 +26,7 @@ use super::{
 use crate::{
     rng::Rng,
     time::{Instant, Span},
-    workload::plain::{
+    workload::raw::{
         program::{AsyncKafka, CallError},
         requests::GROUP_KEY,
     },

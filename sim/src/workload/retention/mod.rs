@@ -18,7 +18,7 @@ use kauri_protocol::{
 use self::ages::Ages;
 use super::{
     ClientPlan, Tuning, WorkloadKind,
-    plain::{
+    raw::{
         operations::{Topic, first},
         program::{AsyncKafka, CallError, Pacing, check},
         requests::{self, TOPIC_RESOURCE},

@@ -37,7 +37,7 @@ use crate::{
     time::{Instant, Span},
     workload::{
         partitions::Partitions,
-        plain::{
+        raw::{
             operations::first,
             program::{AsyncKafka, CallError, Pacing, check},
             requests::{GROUP_KEY, GROUP_RESOURCE, config, create_topic, set_configs},

@@ -1,6 +1,6 @@
 //! Members of one consumer group that start again and again, with the protocol of KIP-848 or the classic one.
 //!
-//! They commit increasing numbers as plain members do, so the same checks apply. See [`member`] for what they add.
+//! They commit increasing numbers as raw members do, so the same checks apply. See [`member`] for what they add.
 
 mod classic;
 mod member;

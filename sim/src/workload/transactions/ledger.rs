@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, ops::Range};
 
 use kauri_protocol::{messages::fetch::FetchPartitionData, records::Record};
 
-use crate::workload::plain::operations::decode_batches;
+use crate::workload::raw::operations::decode_batches;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {

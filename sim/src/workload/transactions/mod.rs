@@ -1,7 +1,7 @@
 //! Clients that write to topics of their own in transactions, and read them as read_committed consumers.
 
 mod ledger;
-mod plain;
+mod raw;
 mod sdk;
 mod sdk_ledger;
 
@@ -27,7 +27,7 @@ const WAL_FILE_BYTES_MAX: u64 = 256 << 10;
 
 plan_line! {
     pub struct TransactionsPlan {
-        /// A plain client injects crashes, timeouts and late requests. An SDK client copies a topic exactly once.
+        /// A raw client injects crashes, timeouts and late requests. An SDK client copies a topic exactly once.
         pub client: ClientKind,
         /// The mean pause between requests or input records.
         pub pause: Span [PAUSES],
@@ -43,7 +43,7 @@ impl ClientPlan for TransactionsPlan {
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
         let mut rng = Rng::new(seed, "plan transactors", 0, 0);
         let line = match rng.below(8) {
-            0..=2 => Self { client: ClientKind::Plain, pause: Span::milliseconds(*rng.pick(&[30, 100, 300])) },
+            0..=2 => Self { client: ClientKind::Raw, pause: Span::milliseconds(*rng.pick(&[30, 100, 300])) },
             3 => Self { client: ClientKind::Sdk, pause: Span::milliseconds(*rng.pick(&[200, 1_000])) },
             _ => return Vec::new(),
         };
@@ -72,12 +72,12 @@ impl ClientPlan for TransactionsPlan {
     fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
         match self.client {
             ClientKind::Sdk => Box::new(sdk::Services::new(plan, number, self.pause, suffix)),
-            ClientKind::Plain => plain::TransactionsClient::spawn(plan, number, self.pause, suffix),
+            ClientKind::Raw => raw::TransactionsClient::spawn(plan, number, self.pause, suffix),
         }
     }
 }
 
-/// Enables offset expiry in a third of the seeds in which only a plain client of this workload commits offsets.
+/// Enables offset expiry in a third of the seeds in which only a raw client of this workload commits offsets.
 fn draw_offset_expiry(plan: &mut Plan) {
     let is_possible = !plan.workload.transactions.is_empty() && !plan.workload.relies_on_offsets();
     if is_possible && Rng::new(plan.seed, "plan offset expiry", 0, 0).below(3) == 0 {

@@ -1,4 +1,4 @@
-//! Media faults: bit rot, unreadable sectors, misdirected or lost writes, and rollbacks.
+//! DiskFaults faults: bit rot, unreadable sectors, misdirected or lost writes, and rollbacks.
 //!
 //! Invariant: damage to durable bytes is visible at once, as if the page had just been evicted, unless an unsynced
 //! write covers it. Data that a sync failed to persist stays visible until the cache is evicted. The caller chooses the

@@ -42,8 +42,8 @@ fn plan(seed: u64, sector: u64, mode: char, faults: &str) -> Plan {
          node voter=true operation=50us sync=500us bytes_per_microsecond=500 depth=4 sector={sector} \
          power={mode} wall=0 drift=0 rate=0 turn=10us input=3us inputs_max=1000\n\
          topic name=topic partitions=1 replicas=1\n\
-         producer client=plain pause=300ms value_bytes=2000\n\
-         consumer client=plain fetch_bytes_max=65536\n{faults}"
+         producer client=raw pause=300ms value_bytes=2000\n\
+         consumer client=raw fetch_bytes_max=65536\n{faults}"
     );
     text.parse().unwrap_or_else(|error| panic!("{error} in:\n{text}"))
 }

@@ -204,10 +204,10 @@ fn clients_alone_notice_lost_records_but_not_what_happens_inside() {
 fn lost_records_fail_a_run_whose_clients_are_stuck() {
     // Three seconds are too few to tell a lost end of the log from a stale high watermark.
     for (client, heal, checker) in
-        [("plain", "20s", "acknowledged_lost"), ("sdk", "20s", "acknowledged_lost"), ("plain", "3s", "silent_stop")]
+        [("raw", "20s", "acknowledged_lost"), ("sdk", "20s", "acknowledged_lost"), ("raw", "3s", "silent_stop")]
     {
         let text = include_str!("one-disk-that-forgets.plan").replace("heal 20s", &format!("heal {heal}"));
-        let text = text.replace("consumer client=plain", &format!("consumer client={client}"));
+        let text = text.replace("consumer client=raw", &format!("consumer client={client}"));
         let outcome = cluster::run_quietly(&text.parse().unwrap());
         assert_eq!((outcome.healed, outcome.failure.map(|it| it.checker)), (false, Some(checker)), "{client}");
     }

@@ -96,7 +96,7 @@ fn run(plan: &Plan, trace: Trace) -> History {
 #[test]
 fn history_can_be_rebuilt_from_trace_events() {
     let mut found: BTreeMap<&str, usize> = BTreeMap::new();
-    for members in [ClientKind::Plain, ClientKind::Sdk] {
+    for members in [ClientKind::Raw, ClientKind::Sdk] {
         let has_members = |plan: &Plan| plan.workload.members.first().is_some_and(|member| member.client == members);
         let plan = (0..).map(Plan::draw).find(has_members).expect("half of all seeds have a group");
         let mut plan = plan.ending_at(Span::seconds(14), Span::ZERO);

@@ -39,8 +39,8 @@ network delay=exponential:100us:500us loss=0 fragment=0 bytes_per_microsecond=12
 sockets buffer_bytes=65536 give_up=2s..5s dial_timeout=1s
 node voter=true operation=50us sync=500us bytes_per_microsecond=500 depth=4 sector=512 power=A wall=0 drift=0 rate=0 turn=10us input=1us inputs_max=1000
 topic name=orders partitions=1 replicas=1
-producer client=plain pause=500ms value_bytes=100
-consumer client=plain fetch_bytes_max=1024
+producer client=raw pause=500ms value_bytes=100
+consumer client=raw fetch_bytes_max=1024
 budget disks=0 over=false
 ";
 const SEEDS: Range<u64> = 0..4;

@@ -327,12 +327,12 @@ fn run<const SYNCS: bool>(seed: u64) -> Result<(u64, FaultEffects, History, Worl
     run_with::<SYNCS>(seed, "none")
 }
 
-/// `media` lists the enabled disk faults.
+/// `disk_faults` lists the enabled disk faults.
 fn run_with<const SYNCS: bool>(
     seed: u64,
-    media: &str,
+    disk_faults: &str,
 ) -> Result<(u64, FaultEffects, History, World<Toy<SYNCS>>), Failure> {
-    let plan = Plan::draw_with(seed, &media.parse().expect("the swarm name is valid"));
+    let plan = Plan::draw_with(seed, &disk_faults.parse().expect("the swarm name is valid"));
     let nodes = plan.nodes.len();
     let counters = (0..plan.clients()).map(|client| {
         let counter = Counter {

@@ -1,4 +1,4 @@
-//! The faults that `--media` selects: disk damage, silent disk errors, and builds that cannot apply some entries.
+//! The faults that `--disk-faults` selects: disk damage, silent disk errors, and builds that cannot apply some entries.
 //!
 //! Unlike other faults, these are survived only through redundancy, which the plan's [`DiskBudget`] tracks. Invariant:
 //! toggling a kind changes nothing else in a plan, except that damage raises replication factors.
@@ -14,8 +14,8 @@ use super::{
 use crate::{rng::Rng, time::Span};
 
 named_enum! {
-    /// A kind of fault that `--media` can select.
-    pub enum MediaKind {
+    /// A kind of fault that `--disk-faults` can select.
+    pub enum DiskFaultKind {
         LateSyncError = "late-sync-error",
         FullDisk = "full-disk",
         SectorError = "sector-error",
@@ -49,7 +49,7 @@ named_enum! {
     }
 }
 
-impl MediaKind {
+impl DiskFaultKind {
     /// The fault kinds drawn by default: all that Kauri is known to survive. The other kinds lose durable data
     /// silently, which is detected only if a peer that remembers the data reports it in time.
     pub const DRAWN: [Self; 14] = [
@@ -81,23 +81,23 @@ plan_line! {
     }
 }
 
-/// The kinds of media fault that seeds may draw.
+/// The kinds of disk fault that seeds may draw.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Swarm {
-    pub media: BTreeSet<MediaKind>,
+    pub kinds: BTreeSet<DiskFaultKind>,
     /// One in this many seeds with disk damage is over budget; zero means none.
     pub one_over_budget_in: u64,
 }
 
 impl Default for Swarm {
     fn default() -> Self {
-        Self { media: MediaKind::DRAWN.into_iter().collect(), one_over_budget_in: 4 }
+        Self { kinds: DiskFaultKind::DRAWN.into_iter().collect(), one_over_budget_in: 4 }
     }
 }
 
 /// An unknown name of a kind of fault.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("there is no kind of fault \"{0}\"; there are: {known}", known = MediaKind::ALL.map(MediaKind::name).join(", "))]
+#[error("there is no kind of fault \"{0}\"; there are: {known}", known = DiskFaultKind::ALL.map(DiskFaultKind::name).join(", "))]
 pub struct UnknownKind(String);
 
 impl FromStr for Swarm {
@@ -111,25 +111,25 @@ impl FromStr for Swarm {
             (None, Some(kinds)) => (kinds, 0),
             (None, None) => (text, Self::default().one_over_budget_in),
         };
-        let media = match kinds {
-            "all" => MediaKind::ALL.into_iter().collect(),
+        let kinds = match kinds {
+            "all" => DiskFaultKind::ALL.into_iter().collect(),
             "none" => BTreeSet::new(),
-            "default" => Self::default().media,
+            "default" => Self::default().kinds,
             names => names
                 .split(',')
-                .map(|name| MediaKind::parse(name).ok_or_else(|| UnknownKind(name.to_owned())))
+                .map(|name| DiskFaultKind::parse(name).ok_or_else(|| UnknownKind(name.to_owned())))
                 .collect::<Result<_, _>>()?,
         };
-        Ok(Self { media, one_over_budget_in })
+        Ok(Self { kinds, one_over_budget_in })
     }
 }
 
 impl Plan {
-    /// Draws the media faults, and sets the replication factors and damage budget that they need.
-    pub(super) fn add_media_faults(&mut self, swarm: &Swarm) {
+    /// Draws the disk faults, and sets the replication factors and damage budget that they need.
+    pub(super) fn add_disk_faults(&mut self, swarm: &Swarm) {
         let mut faults = Vec::new();
-        for kind in &swarm.media {
-            faults.extend(self.draw_media_faults(*kind));
+        for kind in &swarm.kinds {
+            faults.extend(self.draw_disk_faults(*kind));
         }
         // Full disks and poisoned builds damage no data.
         let is_damage: fn(&TimedFault) -> bool = |fault| {
@@ -164,43 +164,43 @@ impl Plan {
         self.budget = DiskBudget { disks: (fewest - 1) / 2, over };
     }
 
-    fn draw_media_faults(&self, kind: MediaKind) -> Vec<TimedFault> {
+    fn draw_disk_faults(&self, kind: DiskFaultKind) -> Vec<TimedFault> {
         let mut rng = Rng::new(self.seed, "plan media", 0, kind as usize);
         let mut faults = Vec::new();
         if rng.below(3) > 0 {
             return faults;
         }
-        if kind == MediaKind::LateRot {
+        if kind == DiskFaultKind::LateRot {
             return self.draw_late_rot(&mut rng);
         }
-        if kind == MediaKind::Restore {
+        if kind == DiskFaultKind::Restore {
             return vec![disaster::draw_restore(&mut rng, self.nodes.len())];
         }
-        if kind == MediaKind::Disaster {
+        if kind == DiskFaultKind::Disaster {
             return disaster::draw(&mut rng, self.nodes.len()).into_iter().collect();
         }
         let mean = Span::seconds(*rng.pick(&[8, 20, 40]));
         let mut at = QUIET_START + rng.exponential(mean);
         while at < CHAOS - Span::seconds(10) {
-            if kind == MediaKind::Poison {
+            if kind == DiskFaultKind::Poison {
                 faults.push(TimedFault { at, fault: draw_poison(&mut rng, self.nodes.len(), at) });
                 at += Span::seconds(5) + rng.exponential(mean);
                 continue;
             }
-            if kind == MediaKind::ForkRot {
+            if kind == DiskFaultKind::ForkRot {
                 faults.extend(draw_fork(&mut rng, self.nodes.len(), at));
                 at += Span::seconds(5) + rng.exponential(mean);
                 continue;
             }
             let node = rng.index(self.nodes.len());
             let fault = draw_fault(kind, &mut rng, CHAOS - LAST_END - at);
-            if kind == MediaKind::FullDisk && rng.coin() {
+            if kind == DiskFaultKind::FullDisk && rng.coin() {
                 // Equal disks with the same data fill up at the same time.
                 let others = (0..self.nodes.len()).filter(|other| *other != node);
                 faults.extend(others.map(|node| TimedFault { at, fault: Fault::Disk { node, fault: fault.clone() } }));
             }
             faults.push(TimedFault { at, fault: Fault::Disk { node, fault } });
-            if matches!(kind, MediaKind::EntryRot | MediaKind::HeadRot) {
+            if matches!(kind, DiskFaultKind::EntryRot | DiskFaultKind::HeadRot) {
                 // Restart the node, or its caches would hide the damage.
                 let down = rng.exponential(Span::milliseconds(800)).min(CHAOS - LAST_END - at);
                 let crash = Fault::Crash { nodes: vec![node], kind: CrashKind::Process, down };
@@ -258,7 +258,7 @@ fn draw_poison(rng: &mut Rng, nodes: usize, at: Span) -> Fault {
     Fault::Poison { nodes, number, lasting }
 }
 
-fn draw_fault(kind: MediaKind, rng: &mut Rng, left: Span) -> DiskFault {
+fn draw_fault(kind: DiskFaultKind, rng: &mut Rng, left: Span) -> DiskFault {
     let place = *rng.pick(&[
         DiskRegion::Any,
         DiskRegion::Wal,
@@ -272,19 +272,19 @@ fn draw_fault(kind: MediaKind, rng: &mut Rng, left: Span) -> DiskFault {
     let lasting = rng.heavy_tail(Span::seconds(1), Span::seconds(30)).min(left);
     let draw = rng.next_u64();
     match kind {
-        MediaKind::LateSyncError => DiskFault::LateSyncError { within, draw },
-        MediaKind::FullDisk => DiskFault::Full { room: *rng.pick(&[0, 5_000, 200_000, 2_000_000]), lasting },
-        MediaKind::SectorError => DiskFault::SectorError {
+        DiskFaultKind::LateSyncError => DiskFault::LateSyncError { within, draw },
+        DiskFaultKind::FullDisk => DiskFault::Full { room: *rng.pick(&[0, 5_000, 200_000, 2_000_000]), lasting },
+        DiskFaultKind::SectorError => DiskFault::SectorError {
             place,
             sectors: u32::try_from(rng.range(1, 4)).expect("a small drawn number fits into u32"),
             draw,
         },
-        MediaKind::BitRot => DiskFault::BitRot {
+        DiskFaultKind::BitRot => DiskFault::BitRot {
             place,
             bits: u32::try_from(rng.range(1, 6)).expect("a small drawn number fits into u32"),
             draw,
         },
-        MediaKind::EntryRot => {
+        DiskFaultKind::EntryRot => {
             let hits = u32::try_from(rng.range(1, 12)).expect("a small drawn number fits into u32");
             if rng.coin() {
                 DiskFault::BitRot { place: DiskRegion::Entries, bits: hits, draw }
@@ -292,30 +292,34 @@ fn draw_fault(kind: MediaKind, rng: &mut Rng, left: Span) -> DiskFault {
                 DiskFault::SectorError { place: DiskRegion::Entries, sectors: hits, draw }
             }
         }
-        MediaKind::SegmentRot => DiskFault::BitRot {
+        DiskFaultKind::SegmentRot => DiskFault::BitRot {
             place: *rng.pick(&[DiskRegion::Log, DiskRegion::Log, DiskRegion::Checksums]),
             bits: u32::try_from(rng.range(1, 6)).expect("a small drawn number fits into u32"),
             draw,
         },
-        MediaKind::CompactedRot => DiskFault::BitRot {
+        DiskFaultKind::CompactedRot => DiskFault::BitRot {
             place: DiskRegion::Compacted,
             bits: u32::try_from(rng.range(1, 3)).expect("a small drawn number fits into u32"),
             draw,
         },
-        MediaKind::TwinRot => DiskFault::TwinRot {
+        DiskFaultKind::TwinRot => DiskFault::TwinRot {
             bits: u32::try_from(rng.range(1, 3)).expect("a small drawn number fits into u32"),
             draw,
         },
-        MediaKind::HeadRot => DiskFault::HeadRot { draw },
-        MediaKind::Poison | MediaKind::LateRot | MediaKind::ForkRot | MediaKind::Disaster | MediaKind::Restore => {
+        DiskFaultKind::HeadRot => DiskFault::HeadRot { draw },
+        DiskFaultKind::Poison
+        | DiskFaultKind::LateRot
+        | DiskFaultKind::ForkRot
+        | DiskFaultKind::Disaster
+        | DiskFaultKind::Restore => {
             unreachable!("these kinds of faults have their own generators")
         }
-        MediaKind::MisdirectedWrite => DiskFault::MisdirectedWrite { place, within, draw },
-        MediaKind::MisdirectedRead => DiskFault::MisdirectedRead { place, within, draw },
-        MediaKind::PhantomWrite => DiskFault::PhantomWrite { place, within, draw },
-        MediaKind::StaleRead => DiskFault::StaleRead { place, within, draw },
-        MediaKind::Wipe => DiskFault::Wipe { down },
-        MediaKind::Rollback => {
+        DiskFaultKind::MisdirectedWrite => DiskFault::MisdirectedWrite { place, within, draw },
+        DiskFaultKind::MisdirectedRead => DiskFault::MisdirectedRead { place, within, draw },
+        DiskFaultKind::PhantomWrite => DiskFault::PhantomWrite { place, within, draw },
+        DiskFaultKind::StaleRead => DiskFault::StaleRead { place, within, draw },
+        DiskFaultKind::Wipe => DiskFault::Wipe { down },
+        DiskFaultKind::Rollback => {
             let age = rng.exponential(Span::seconds(5)).min(left - down);
             DiskFault::Rollback { age, down }
         }

@@ -24,11 +24,11 @@ use crate::{
     workload::{
         FINAL_READ_BYTES_MIN, is_first,
         partitions::Partitions,
-        plain::{
+        racks::{RACK_VERSION, Racks},
+        raw::{
             kafka::{Kafka, version},
             wire::{self, RequestResult},
         },
-        racks::{RACK_VERSION, Racks},
     },
     world::node::node_id,
 };

@@ -1,4 +1,4 @@
-//! Coverage marks, and rare branches that simulations make likely. Compiled only with the feature `simulation`.
+//! Coverage points, and rare branches that simulations make likely. Compiled only with the feature `simulation`.
 //!
 //! `sometimes!` marks a state that some run must reach, or that state is untested. `rare!` is occasionally true in runs
 //! that enable it, and selects a legal but unusual branch. Invariant: neither affects correctness. Both are
@@ -67,7 +67,7 @@ macro_rules! sites {
 
 sites! {
     /// A state that some run must reach.
-    Marks of Mark {
+    CoveragePoints of CoveragePoint {
         /// A file of the write-ahead log is used again.
         WalFileReused = "wal-file-reused",
         /// Recovery rewrites a WAL write that may not have been synced.
@@ -193,25 +193,25 @@ sites! {
 const TAKEN_ONE_IN: u32 = 16;
 
 thread_local! {
-    static REACHED: Cell<Marks> = const { Cell::new(Marks(0)) };
+    static REACHED: Cell<CoveragePoints> = const { Cell::new(CoveragePoints(0)) };
     static CHOSEN: Cell<RareSites> = const { Cell::new(RareSites(0)) };
     static PASSED: Cell<u32> = const { Cell::new(0) };
 }
 
 /// Begins a run on this thread, with the `chosen` rare branches enabled.
 pub fn begin(chosen: RareSites) {
-    REACHED.set(Marks::default());
+    REACHED.set(CoveragePoints::default());
     CHOSEN.set(chosen);
     PASSED.set(0);
 }
 
-/// The marks reached on this thread since the last [`begin`].
-pub fn reached() -> Marks {
+/// The points reached on this thread since the last [`begin`].
+pub fn reached() -> CoveragePoints {
     REACHED.get()
 }
 
-pub fn reach(mark: Mark) {
-    REACHED.set(REACHED.get().with(mark));
+pub fn reach(point: CoveragePoint) {
+    REACHED.set(REACHED.get().with(point));
 }
 
 pub fn is_taken(site: Rare) -> bool {
@@ -242,7 +242,7 @@ mod tests {
         begin(RareSites::default().with(Rare::LoneWrite));
         let taken = |site| (0..160).filter(|_| is_taken(site)).count();
         assert_eq!((taken(Rare::LoneWrite), taken(Rare::WindowFull)), (10, 0));
-        reach(Mark::DiskFull);
+        reach(CoveragePoint::DiskFull);
         assert_eq!(reached().to_string(), "disk-full");
         begin(RareSites::default());
         assert!(reached().is_empty() && taken(Rare::LoneWrite) == 0);

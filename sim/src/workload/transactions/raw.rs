@@ -30,12 +30,12 @@ use crate::{
     rng::Rng,
     time::{Instant, Span},
     workload::{
-        plain::{
+        racks::{RACK_VERSION, Racks},
+        raw::{
             operations::{first, leader_of},
             program::{AsyncKafka, CallError, Pacing},
             requests::{self, GROUP_KEY, TRANSACTION_KEY},
         },
-        racks::{RACK_VERSION, Racks},
     },
 };
 

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     client::node_of,
-    workload::{consumer::plain::FETCH_BY_NAME_MAX, racks::Racks},
+    workload::{consumer::raw::FETCH_BY_NAME_MAX, racks::Racks},
 };
 
 impl AsyncKafka {

@@ -28,7 +28,7 @@ use crate::{
     time::Span,
     workload::{
         partitions::Partitions,
-        plain::{
+        raw::{
             program::{AsyncKafka, CallError, Pacing, check},
             requests::GROUP_KEY,
         },

@@ -28,7 +28,7 @@ use crate::{
     time::{Instant, Span},
     workload::{
         partitions::Partitions,
-        plain::{
+        raw::{
             kafka::{Kafka, PRODUCE_BY_NAME_MAX, version},
             wire::{self, RequestResult},
         },

@@ -1,4 +1,4 @@
-//! Connections and leader metadata for the plain clients, which speak Kafka's protocol without the SDK.
+//! Connections and leader metadata for the raw clients, which speak Kafka's protocol without the SDK.
 
 use kauri_protocol::{
     Message as _, RequestMessage, Str, Uuid,
