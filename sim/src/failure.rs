@@ -29,7 +29,7 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.checker)?;
         if let Some(at) = self.at {
-            write!(f, " at {at} s")?;
+            write!(f, " at {at}")?;
         }
         write!(f, ": {}", self.explanation)
     }

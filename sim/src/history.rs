@@ -217,6 +217,8 @@ pub struct History {
     producers_expire: Option<Span>,
     /// When a node last joined or left the cluster, or the voters of the metadata changed.
     nodes_changed: Option<Instant>,
+    /// The names of partitions outside the plan's topics, until the trace takes them.
+    names: Vec<(Partition, String)>,
     /// Pending trace events, if tracing is on. The checks ignore them.
     events: Option<Vec<Event>>,
 }
@@ -241,9 +243,14 @@ impl fmt::Display for Value {
     }
 }
 
+impl Partition {
+    /// Tells this number from a partition's index in its topic, so that reports can replace it with a name.
+    pub(crate) const PREFIX: &str = "partition #";
+}
+
 impl fmt::Display for Partition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "partition {}", self.0)
+        write!(f, "{}{}", Self::PREFIX, self.0)
     }
 }
 
@@ -251,6 +258,15 @@ impl History {
     /// The history of a run in which idle producers expire after `producers_expire`.
     pub fn with_expiry(producers_expire: Option<Span>) -> Self {
         Self { producers_expire, ..Self::default() }
+    }
+
+    /// Tells reports the topic and index of a partition that a client has numbered itself.
+    pub fn name(&mut self, partition: Partition, topic: &str, index: i32) {
+        self.names.push((partition, format!("{topic}/{index}")));
+    }
+
+    pub(crate) fn take_names(&mut self) -> Vec<(Partition, String)> {
+        std::mem::take(&mut self.names)
     }
 
     pub fn producers_expire(&self) -> Option<Span> {

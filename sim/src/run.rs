@@ -13,7 +13,7 @@ use crate::{
     history::Outcome as SendOutcome,
     panic,
     plan::{Checks, Plan, TimedFault},
-    report::trace::Trace,
+    report::{names::Names, trace::Trace},
     time::{Instant, Span},
     world::{World, core::Core, elastic},
 };
@@ -45,6 +45,8 @@ pub struct Outcome {
     pub turns: u64,
     /// The coverage points that the core reached.
     pub coverage: CoveragePoints,
+    /// For the events of the run. `failure` and `not_checked` have them already.
+    pub names: Names,
 }
 
 impl Outcome {
@@ -55,7 +57,7 @@ impl Outcome {
         let mut outcome = Self {
             seed: plan.seed,
             digest: world.digest(),
-            failure,
+            failure: failure.map(|failure| world.names().apply_to(failure)),
             not_checked: Vec::new(),
             simulated: world.now().since(Instant::default()),
             acknowledged: 0,
@@ -67,6 +69,7 @@ impl Outcome {
             events,
             turns,
             coverage: coverage::reached(),
+            names: world.names().clone(),
         };
         for send in world.history().sends() {
             match send.outcome {
@@ -94,6 +97,7 @@ pub fn finish<C: Core>(world: &mut World<C>) -> Outcome {
     let verdict = panic::catch(|| run_and_check(&plan, world, &mut healed))
         .unwrap_or_else(|message| Err(Failure::new("panic", format!("outside of all nodes: {message}"))));
     let not_checked = if verdict.is_ok() { not_checked(world, healed) } else { Vec::new() };
+    let not_checked = not_checked.iter().map(|what| world.names().apply(what)).collect();
     Outcome { not_checked, ..Outcome::of(world, verdict.err(), healed) }
 }
 

@@ -109,14 +109,14 @@ impl fmt::Display for Span {
 }
 
 impl fmt::Display for Instant {
-    /// Seconds with six decimals, as traces show it.
+    /// Seconds with six decimals, which [`Span`] parses.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{:06}", self.0 / 1_000_000_000, self.0 % 1_000_000_000 / 1_000)
+        write!(f, "{}.{:06}s", self.0 / 1_000_000_000, self.0 % 1_000_000_000 / 1_000)
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is not a length of time such as 250us, 10ms or 3s")]
+#[error("\"{0}\" is not a length of time such as 250us, 10ms or 1.5s")]
 pub struct SpanError(String);
 
 impl FromStr for Span {
@@ -124,7 +124,7 @@ impl FromStr for Span {
 
     fn from_str(text: &str) -> Result<Self, SpanError> {
         let error = || SpanError(text.to_owned());
-        let digits = text.find(|c: char| !c.is_ascii_digit()).ok_or_else(error)?;
+        let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(error)?;
         let (number, unit) = text.split_at(digits);
         let factor: u64 = match unit {
             "ns" => 1,
@@ -133,7 +133,12 @@ impl FromStr for Span {
             "s" => 1_000_000_000,
             _ => return Err(error()),
         };
-        number.parse::<u64>().ok().and_then(|number| number.checked_mul(factor)).map(Self).ok_or_else(error)
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let nanoseconds = || {
+            let step = 10_u64.checked_pow(fraction.len().try_into().ok()?).filter(|scale| *scale <= factor)?;
+            format!("{whole}{fraction}").parse::<u64>().ok()?.checked_mul(factor / step)
+        };
+        nanoseconds().map(Self).ok_or_else(error)
     }
 }
 
@@ -146,7 +151,8 @@ mod tests {
         for span in [Span::ZERO, Span(1), Span::microseconds(7), Span::milliseconds(1500), Span::seconds(90)] {
             assert_eq!(span.to_string().parse(), Ok(span));
         }
-        for text in ["", "5", "ms", "5 ms", "5min", "99999999999999999999s"] {
+        assert_eq!(Instant(1_500_001_000).to_string().parse(), Ok(Span::microseconds(1_500_001)));
+        for text in ["", ".s", "1.2.3s", "0.5ns", "5", "ms", "5 ms", "5min", "99999999999999999999s"] {
             assert!(text.parse::<Span>().is_err(), "{text}");
         }
     }

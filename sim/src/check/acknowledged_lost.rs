@@ -90,7 +90,7 @@ mod tests {
             .acknowledged(1, 1, 0)
             .acknowledged(1, 2, 1)
             .read(1, 0, &[(1, 1)], 1)
-            .caught_by(check, "p1-2 was acknowledged at offset 1 of partition 3 and is not there");
+            .caught_by(check, "p1-2 was acknowledged at offset 1 of partition #3 and is not there");
     }
 
     #[test]
@@ -100,7 +100,7 @@ mod tests {
             .acknowledged(1, 2, 1)
             .read(1, 0, &[(1, 1), (1, 2)], 2)
             .read(FINAL_READER, 1, &[(1, 2)], 2)
-            .caught_by(check, "p1-1 was acknowledged at offset 0 of partition 3 and is not there");
+            .caught_by(check, "p1-1 was acknowledged at offset 0 of partition #3 and is not there");
     }
 
     #[test]
@@ -109,7 +109,7 @@ mod tests {
             .acknowledged(1, 1, 0)
             .read(1, 0, &[(1, 1)], 1)
             .read(FINAL_READER, 0, &[], 0)
-            .caught_by(check, "p1-1 was acknowledged at offset 0 of partition 3 and is not there");
+            .caught_by(check, "p1-1 was acknowledged at offset 0 of partition #3 and is not there");
     }
 
     #[test]
@@ -118,7 +118,7 @@ mod tests {
         let send = builder.history.send(P, value(1, 3), Instant(9));
         builder.history.deliver(send);
         builder.clone().read(1, 0, &[(1, 3), (1, 2)], 2).passes(check);
-        let lost = "p1-3 was reported as delivered, and is not in partition 3";
+        let lost = "p1-3 was reported as delivered, and is not in partition #3";
         builder.clone().read(1, 0, &[(1, 1), (1, 2)], 2).caught_by(check, lost);
         builder.history.delete(P);
         builder.read(1, 0, &[], 0).passes(check);

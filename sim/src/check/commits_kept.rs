@@ -23,7 +23,7 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
         let known = acknowledged.map(|commit| commit.position).chain(reported.map(|reported| reported.position)).max();
         if known.is_some_and(|known| *position < known) {
             let known = known.unwrap_or_default();
-            let text = format!("{partition}: {known} was committed, and at {at} s the group is told {position}");
+            let text = format!("{partition}: {known} was committed, and at {at} the group is told {position}");
             return Err(Failure::new("commits_kept", text));
         }
         let is_sent =
@@ -67,8 +67,8 @@ mod tests {
         builder
             .clone()
             .fetched(-1)
-            .caught_by(check, "partition 3: 5 was committed, and at 0.000000 s the group is told -1");
-        builder.fetched(6).caught_by(check, "partition 3: nobody committed 6");
+            .caught_by(check, "partition #3: 5 was committed, and at 0.000000s the group is told -1");
+        builder.fetched(6).caught_by(check, "partition #3: nobody committed 6");
     }
 
     #[test]
@@ -78,6 +78,6 @@ mod tests {
         builder
             .fetched(6)
             .fetched(5)
-            .caught_by(check, "partition 3: 6 was committed, and at 0.000000 s the group is told 5");
+            .caught_by(check, "partition #3: 6 was committed, and at 0.000000s the group is told 5");
     }
 }

@@ -30,7 +30,7 @@ mod tests {
         HistoryBuilder::default()
             .acknowledged(1, 1, 0)
             .read(1, 0, &[(1, 1), (2, 1), (1, 1)], 3)
-            .caught_by(check, "p1-1 is at offset 0 of partition 3 and again at offset 2 of partition 3");
+            .caught_by(check, "p1-1 is at offset 0 of partition #3 and again at offset 2 of partition #3");
     }
 
     #[test]
@@ -48,7 +48,7 @@ mod tests {
             let builder = builder.unknown(1, 1).read(1, 0, &[(1, 1)], 1);
             (0..seconds * 1_000).fold(builder, |builder, _| builder.later()).read(1, 1, &[(1, 1)], 2)
         };
-        builder(20).caught_by(check, "p1-1 is at offset 0 of partition 3 and again at offset 1 of partition 3");
+        builder(20).caught_by(check, "p1-1 is at offset 0 of partition #3 and again at offset 1 of partition #3");
         builder(41).passes(check);
     }
 

@@ -33,7 +33,7 @@ mod tests {
         HistoryBuilder::default()
             .failed(1, 1)
             .read(1, 0, &[(1, 1)], 1)
-            .caught_by(check, "p1-1 failed, and is at offset 0 of partition 3");
+            .caught_by(check, "p1-1 failed, and is at offset 0 of partition #3");
     }
 
     #[test]

@@ -54,14 +54,14 @@ mod tests {
         HistoryBuilder::default()
             .read(1, 0, &[], 5)
             .read(1, 0, &[], 4)
-            .caught_by(check, "consumer 1 of partition 3 was told the high watermark 5 and then 4");
+            .caught_by(check, "consumer 1 of partition #3 was told the high watermark 5 and then 4");
     }
 
     #[test]
     fn a_record_beyond_the_high_watermark_is_caught() {
         HistoryBuilder::default()
             .read(1, 0, &[(1, 1), (1, 2)], 1)
-            .caught_by(check, "consumer 1 of partition 3 got p1-2 at offset 1 with a high watermark of 1");
+            .caught_by(check, "consumer 1 of partition #3 got p1-2 at offset 1 with a high watermark of 1");
     }
 
     #[test]
@@ -83,7 +83,7 @@ mod tests {
         HistoryBuilder::default()
             .read_of(Source::Leader { epoch: 2 }, 1, 0, &[], 5)
             .read_of(Source::Leader { epoch: 3 }, 1, 0, &[], 4)
-            .caught_by(check, "consumer 1 of partition 3 was told the high watermark 5 and then 4");
+            .caught_by(check, "consumer 1 of partition #3 was told the high watermark 5 and then 4");
     }
 
     #[test]
@@ -92,6 +92,6 @@ mod tests {
             .read_of(Source::Node(0), 1, 0, &[], 5)
             .read_of(Source::Node(1), 1, 0, &[], 3)
             .read_of(Source::Node(1), 1, 0, &[], 2)
-            .caught_by(check, "consumer 1 of partition 3 was told the high watermark 3 and then 2");
+            .caught_by(check, "consumer 1 of partition #3 was told the high watermark 3 and then 2");
     }
 }

@@ -45,7 +45,7 @@ mod tests {
         HistoryBuilder::default()
             .read(1, 0, &[(1, 1), (1, 2)], 2)
             .read(2, 0, &[(1, 1), (2, 1)], 2)
-            .caught_by(check, "offset 1 of partition 3 is p1-2 and p2-1");
+            .caught_by(check, "offset 1 of partition #3 is p1-2 and p2-1");
     }
 
     #[test]
@@ -53,7 +53,7 @@ mod tests {
         HistoryBuilder::default()
             .acknowledged(1, 1, 0)
             .read(1, 0, &[(2, 1), (1, 1)], 2)
-            .caught_by(check, "offset 0 of partition 3 is p1-1 and p2-1");
+            .caught_by(check, "offset 0 of partition #3 is p1-1 and p2-1");
     }
 
     #[test]
@@ -62,7 +62,7 @@ mod tests {
         builder.history.process(P, Offset(0), value(1, 1));
         builder.clone().passes(check);
         builder.history.process(P, Offset(1), value(1, 2));
-        builder.read(2, 0, &[(1, 1), (1, 3)], 2).caught_by(check, "offset 1 of partition 3 is p1-2 and p1-3");
+        builder.read(2, 0, &[(1, 1), (1, 3)], 2).caught_by(check, "offset 1 of partition #3 is p1-2 and p1-3");
     }
 
     #[test]

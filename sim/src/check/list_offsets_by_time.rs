@@ -138,7 +138,7 @@ mod tests {
     fn a_response_that_skips_an_earlier_record_is_caught() {
         builder().searched(SearchTarget::Since(1), Some((3, 1))).caught_by(
             check,
-            "asked for the first record since 1 ms of partition 3, the answer was: it is at offset 3, of 1 ms; but p1-3 of \
+            "asked for the first record since 1 ms of partition #3, the answer was: it is at offset 3, of 1 ms; but p1-3 of \
              1 ms is at offset 2",
         );
     }
@@ -147,7 +147,7 @@ mod tests {
     fn an_empty_response_despite_an_acknowledged_match_is_caught() {
         builder().searched(SearchTarget::Since(1), None).caught_by(
             check,
-            "asked for the first record since 1 ms of partition 3, the answer was: there is none; but p1-3 of 1 ms is at \
+            "asked for the first record since 1 ms of partition #3, the answer was: there is none; but p1-3 of 1 ms is at \
              offset 2",
         );
     }
@@ -156,7 +156,7 @@ mod tests {
     fn a_wrong_timestamp_is_caught() {
         builder().searched(SearchTarget::Since(1), Some((1, 1))).caught_by(
             check,
-            "asked for the first record since 1 ms of partition 3, the answer was: it is at offset 1, of 1 ms; but p1-2, \
+            "asked for the first record since 1 ms of partition #3, the answer was: it is at offset 1, of 1 ms; but p1-2, \
              which is there, is of 0 ms",
         );
     }
@@ -166,15 +166,15 @@ mod tests {
         let response_text = "the answer was: it is at offset 99, of 7 ms; but no record of that time can be there";
         builder()
             .searched(SearchTarget::Since(5), Some((99, 7)))
-            .caught_by(check, &format!("asked for the first record since 5 ms of partition 3, {response_text}"));
+            .caught_by(check, &format!("asked for the first record since 5 ms of partition #3, {response_text}"));
         builder()
             .searched(SearchTarget::Latest, Some((99, 7)))
-            .caught_by(check, &format!("asked for the latest record of partition 3, {response_text}"));
+            .caught_by(check, &format!("asked for the latest record of partition #3, {response_text}"));
     }
 
     #[test]
     fn an_impossible_offset_is_caught() {
-        let request_text = "asked for the latest record of partition 3, the answer was: it is at offset";
+        let request_text = "asked for the latest record of partition #3, the answer was: it is at offset";
         // Records with that timestamp were sent, but all have other offsets.
         builder()
             .searched(SearchTarget::Latest, Some((99, 1)))
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_record_that_was_not_sent_yet_is_caught() {
-        let request_text = "asked for the latest record of partition 3, the answer was: it is at offset";
+        let request_text = "asked for the latest record of partition #3, the answer was: it is at offset";
         builder().searched(SearchTarget::Latest, Some((4, 1))).acknowledged(1, 5, 4).caught_by(
             check,
             &format!("{request_text} 4, of 1 ms; but p1-5, which is at offset 4, was sent after that"),
@@ -207,13 +207,13 @@ mod tests {
             .read(1, 0, &[(2, 1), (1, 1)], 2)
             .caught_by(
                 check,
-                "asked for the first record since 1 ms of partition 3, the answer was: it is at offset 1, of 2 ms; but p2-1 \
+                "asked for the first record since 1 ms of partition #3, the answer was: it is at offset 1, of 2 ms; but p2-1 \
                  of 1 ms is at offset 0",
             );
         // A record below a returned latest offset exists, even if it was never acknowledged.
         HistoryBuilder::default().later().unknown(2, 1).probed(1).searched(SearchTarget::Since(1), None).read(1, 0, &[(2, 1)], 1).caught_by(
             check,
-            "asked for the first record since 1 ms of partition 3, the answer was: there is none; but p2-1 of 1 ms is at \
+            "asked for the first record since 1 ms of partition #3, the answer was: there is none; but p2-1 of 1 ms is at \
              offset 0",
         );
     }
@@ -222,7 +222,7 @@ mod tests {
     fn a_record_that_is_too_early_is_caught() {
         builder().searched(SearchTarget::Since(1), Some((1, 0))).caught_by(
             check,
-            "asked for the first record since 1 ms of partition 3, the answer was: it is at offset 1, of 0 ms; but that is \
+            "asked for the first record since 1 ms of partition #3, the answer was: it is at offset 1, of 0 ms; but that is \
              too early",
         );
     }
@@ -231,7 +231,7 @@ mod tests {
     fn a_wrong_maximum_timestamp_is_caught() {
         builder().searched(SearchTarget::Latest, Some((0, 0))).caught_by(
             check,
-            "asked for the latest record of partition 3, the answer was: it is at offset 0, of 0 ms; but p1-3 of 1 ms is at \
+            "asked for the latest record of partition #3, the answer was: it is at offset 0, of 0 ms; but p1-3 of 1 ms is at \
              offset 2",
         );
     }
@@ -249,9 +249,9 @@ mod tests {
         };
         searched(&[found(2, 1, 5), found(0, 0, 4), found(2, 1, 5)]).passes(check);
         searched(&[found(2, 1, 5), found(0, 0, 6)])
-            .caught_by(check, "offset 0 of partition 3 is of epoch 6, and offset 2 of epoch 5");
+            .caught_by(check, "offset 0 of partition #3 is of epoch 6, and offset 2 of epoch 5");
         searched(&[found(2, 1, 5), found(2, 1, 6)])
-            .caught_by(check, "offset 2 of partition 3 is of epoch 5, and offset 2 of epoch 6");
+            .caught_by(check, "offset 2 of partition #3 is of epoch 5, and offset 2 of epoch 6");
     }
 
     #[test]

@@ -58,7 +58,7 @@ mod tests {
     fn a_response_that_misses_an_acknowledged_record_is_caught() {
         HistoryBuilder::default().acknowledged(1, 1, 0).acknowledged(1, 2, 1).probed(1).caught_by(
             check,
-            "the latest offset of partition 3 was 1 although before p1-2 was acknowledged at offset 1",
+            "the latest offset of partition #3 was 1 although before p1-2 was acknowledged at offset 1",
         );
     }
 
@@ -68,7 +68,7 @@ mod tests {
             .unknown(1, 1)
             .probed(1)
             .probed(0)
-            .caught_by(check, "the latest offset of partition 3 was 0 although before an earlier answer was 1");
+            .caught_by(check, "the latest offset of partition #3 was 0 although before an earlier answer was 1");
     }
 
     #[test]
@@ -76,14 +76,14 @@ mod tests {
         HistoryBuilder::default()
             .unknown(1, 1)
             .probed(2)
-            .caught_by(check, "the latest offset of partition 3 was 2 when 1 records had been sent");
+            .caught_by(check, "the latest offset of partition #3 was 2 when 1 records had been sent");
     }
 
     #[test]
     fn a_response_that_covers_a_record_sent_later_is_caught() {
         HistoryBuilder::default().unknown(1, 1).unknown(1, 2).probed(2).acknowledged(2, 1, 1).caught_by(
             check,
-            "the latest offset of partition 3 was 2, and p2-1 was sent after that and stands at offset 1",
+            "the latest offset of partition #3 was 2, and p2-1 was sent after that and stands at offset 1",
         );
         HistoryBuilder::default().unknown(1, 1).unknown(1, 2).probed(2).acknowledged(2, 1, 2).passes(check);
     }

@@ -9,6 +9,7 @@ mod ends;
 mod kept_segments;
 mod log;
 mod record_offsets;
+mod rules;
 pub(crate) mod sent_frames;
 
 pub mod inside;
@@ -43,6 +44,7 @@ pub mod segments_verify;
 pub mod verifier_is_right;
 
 pub use log::Log;
+pub use rules::rule;
 
 use crate::{failure::Failure, history::History};
 

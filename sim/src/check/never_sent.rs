@@ -29,7 +29,7 @@ mod tests {
         HistoryBuilder::default()
             .acknowledged(1, 1, 0)
             .read(1, 0, &[(1, 1), (1, 2)], 2)
-            .caught_by(check, "p1-2 at offset 1 of partition 3 was never sent there");
+            .caught_by(check, "p1-2 at offset 1 of partition #3 was never sent there");
     }
 
     #[test]

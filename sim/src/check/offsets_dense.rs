@@ -34,7 +34,7 @@ mod tests {
         HistoryBuilder::default()
             .read(1, 0, &[(1, 1)], 3)
             .read(1, 2, &[(1, 3)], 3)
-            .caught_by(check, "consumer 1 of partition 3 got offset 2 where 1 follows");
+            .caught_by(check, "consumer 1 of partition #3 got offset 2 where 1 follows");
     }
 
     #[test]
@@ -42,7 +42,7 @@ mod tests {
         HistoryBuilder::default()
             .read(1, 0, &[(1, 1), (1, 2)], 2)
             .read(1, 1, &[(1, 2)], 2)
-            .caught_by(check, "consumer 1 of partition 3 got offset 1 where 2 follows");
+            .caught_by(check, "consumer 1 of partition #3 got offset 1 where 2 follows");
     }
 
     #[test]

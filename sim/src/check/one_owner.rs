@@ -63,7 +63,7 @@ mod tests {
     fn two_owners_in_one_generation_are_caught() {
         let builder = HistoryBuilder::default().owns("g", 1, "a").owns("g", 1, "a").owns("g", 2, "b").owns("h", 2, "a");
         builder.clone().passes(check);
-        builder.owns("g", 2, "a").caught_by(check, "partition 3 belongs to b and to a in generation 2 of g");
+        builder.owns("g", 2, "a").caught_by(check, "partition #3 belongs to b and to a in generation 2 of g");
     }
 
     #[test]
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn a_group_with_committed_offsets_is_not_deleted() {
-        let caught = "partition 3 belongs to a and to b in generation 1 of g";
+        let caught = "partition #3 belongs to a and to b in generation 1 of g";
         let mut builder = HistoryBuilder::default().owns("g", 1, "a");
         let at = builder.now();
         builder.history.record_committer("g", "a", at);
@@ -111,7 +111,7 @@ mod tests {
         for _ in 0..60_000 {
             builder = builder.later();
         }
-        builder.owns("g", 2, "b").caught_by(check, "partition 3 belongs to a and to b in generation 2 of g");
+        builder.owns("g", 2, "b").caught_by(check, "partition #3 belongs to a and to b in generation 2 of g");
     }
 
     #[test]
@@ -120,6 +120,6 @@ mod tests {
         builder.clone().passes(check);
         let at = builder.now();
         builder.history.record_committer("g", "a", at);
-        builder.caught_by(check, "partition 3 belongs to a and to b in generation 1 of g");
+        builder.caught_by(check, "partition #3 belongs to a and to b in generation 1 of g");
     }
 }

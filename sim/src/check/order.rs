@@ -29,7 +29,7 @@ mod tests {
     fn reordered_records_of_one_producer_are_caught() {
         HistoryBuilder::default()
             .read(1, 0, &[(1, 1), (1, 3), (1, 2)], 3)
-            .caught_by(check, "in partition 3, p1-3 at offset 1 stands before p1-2 at offset 2");
+            .caught_by(check, "in partition #3, p1-3 at offset 1 stands before p1-2 at offset 2");
     }
 
     #[test]

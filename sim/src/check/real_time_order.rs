@@ -43,7 +43,7 @@ mod tests {
             .read(1, 0, &[(2, 1), (1, 1)], 2)
             .caught_by(
                 check,
-                "p2-1 stands at offset 0 of partition 3, and was sent after p1-1 was acknowledged at offset 1",
+                "p2-1 stands at offset 0 of partition #3, and was sent after p1-1 was acknowledged at offset 1",
             );
     }
 
@@ -53,7 +53,7 @@ mod tests {
             .unknown(1, 1)
             .probed(1)
             .acknowledged(1, 2, 0)
-            .caught_by(check, "p1-2 stands at offset 0 of partition 3, and was sent after an earlier answer was 1");
+            .caught_by(check, "p1-2 stands at offset 0 of partition #3, and was sent after an earlier answer was 1");
     }
 
     #[test]
@@ -63,7 +63,7 @@ mod tests {
             .read(1, 1, &[(1, 1)], 2)
             .unknown(2, 1)
             .read(2, 0, &[(2, 1), (1, 1)], 2)
-            .caught_by(check, "p2-1 stands at offset 0 of partition 3, and was sent after p1-1 was read at offset 1");
+            .caught_by(check, "p2-1 stands at offset 0 of partition #3, and was sent after p1-1 was read at offset 1");
     }
 
     #[test]

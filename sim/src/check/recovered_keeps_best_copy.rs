@@ -40,7 +40,7 @@ mod tests {
 
     #[test]
     fn losing_a_record_of_a_surviving_disk_is_caught() {
-        let explanation = "p1-2 was at offset 1 of partition 3 and on a disk that was left; now there is nothing";
+        let explanation = "p1-2 was at offset 1 of partition #3 and on a disk that was left; now there is nothing";
         builder(&[1, 2]).read(2, 0, &[(1, 1)], 1).caught_by(check, explanation);
     }
 

@@ -1,6 +1,7 @@
 //! The options that several commands share.
 
 use std::{
+    collections::BTreeSet,
     num::NonZeroUsize,
     ops::Range,
     sync::atomic::{AtomicU64, Ordering},
@@ -8,8 +9,11 @@ use std::{
 
 use kauri_sim::{
     plan::{Checks, Plan, Swarm, UnknownKind},
-    time::Instant,
+    report::names::Names,
+    time::{Instant, Span},
 };
+
+use super::Failed;
 
 /// More threads than this would only compete for cores, and might fail to start.
 const JOBS_MAX: usize = 1_024;
@@ -32,7 +36,7 @@ impl Jobs {
     }
 }
 
-#[derive(clap::Args)]
+#[derive(Clone, clap::Args)]
 pub(super) struct DiskFaults {
     /// The damage to disks that seeds may draw: all, none, default, or names such as bit-rot,wipe
     ///
@@ -56,7 +60,7 @@ impl DiskFaults {
     }
 }
 
-#[derive(clap::Args)]
+#[derive(Clone, clap::Args)]
 pub(super) struct ChecksOption {
     /// Which checks judge a run: all, or only those of what clients see [default: as in the plan, or all]
     #[arg(long, value_name = "all|client", value_parser = checks)]
@@ -78,10 +82,24 @@ impl ChecksOption {
     }
 }
 
-/// Parses a time in seconds, with optional decimals, as traces print it.
+/// Parses a time since the run began, as plans and traces print it. A bare number means seconds.
 pub(super) fn instant(text: &str) -> Result<Instant, &'static str> {
-    let seconds = text.parse::<f64>().ok().filter(|seconds| (0.0..1e9).contains(seconds));
-    seconds.map(|seconds| Instant((seconds * 1e9) as u64)).ok_or("expected seconds since the run began, such as 12.5")
+    let span = text.parse::<Span>().or_else(|_| format!("{text}s").parse()).ok();
+    let span = span.filter(|span| *span < Span::seconds(1_000_000_000));
+    span.map(|span| Instant::default() + span).ok_or("expected a time since the run began, such as 20s or 1500ms")
+}
+
+/// Parses the name of a Raft group, as traces print it.
+pub(super) fn group(text: &str) -> Result<String, &'static str> {
+    let is_name = text == "metadata" || text.split_once('/').is_some_and(|(_, index)| index.parse::<u32>().is_ok());
+    if is_name { Ok(text.to_owned()) } else { Err("expected TOPIC/INDEX such as orders/0, or metadata") }
+}
+
+/// Refuses a group that the run has never had.
+pub(super) fn check_group(group: Option<&str>, names: &Names) -> Result<(), Failed> {
+    let known = BTreeSet::from_iter(names.groups());
+    let Some(unknown) = group.filter(|group| !known.contains(group)) else { return Ok(()) };
+    Err(Failed::Usage(format!("the run has no partition {unknown}; it has: {}", Vec::from_iter(known).join(", "))))
 }
 
 /// Claims the next seed. The counter stops at `end`, so it cannot wrap around.

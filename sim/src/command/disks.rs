@@ -20,7 +20,7 @@ use super::{Failed, arguments, source::Source};
 /// `kauri log dump` and `kauri log verify` can read the directories. If the run fails sooner, they show that
 /// moment.
 #[derive(clap::Args)]
-#[command(after_help = "Example:\n  kauri-sim disks 7 --out disks --at 30")]
+#[command(after_help = "Example:\n  kauri-sim disks 7 --out disks --at 30s")]
 pub(super) struct Options {
     #[command(flatten)]
     source: Source,
@@ -28,7 +28,7 @@ pub(super) struct Options {
     #[arg(long, value_name = "DIRECTORY")]
     out: String,
     /// When the power fails [default: 20 s after the chaos]
-    #[arg(long, value_name = "SECONDS", value_parser = arguments::instant)]
+    #[arg(long, value_name = "TIME", value_parser = arguments::instant)]
     at: Option<Instant>,
 }
 
@@ -41,12 +41,12 @@ pub(super) fn run(Options { source, out, at }: Options) -> Result<(), Failed> {
     let last = by_default.max(Instant::default() + plan.chaos + plan.heal);
     let end = at.unwrap_or(by_default);
     if end > last {
-        return Err(Failed::Usage(format!("--at lies behind the end of the run, which is at {last} s")));
+        return Err(Failed::Usage(format!("--at lies behind the end of the run, which is at {last}")));
     }
     let clients = workload::clients(&plan);
     let mut world = World::<Shard>::new(plan.clone(), clients, Logger::root(slog::Discard, o!()), Trace::default());
     if let Err(failure) = world.run_until(end) {
-        eprintln!("the run fails, and these are the disks of that moment: {failure}");
+        eprintln!("the run fails, and these are the disks of that moment: {}", world.names().apply_to(failure));
     }
     for node in 0..plan.nodes.len() {
         let directory = Path::new(&out).join(format!("node-{node}"));
@@ -57,6 +57,6 @@ pub(super) fn run(Options { source, out, at }: Options) -> Result<(), Failed> {
             written.map_err(|error| Failed::Usage(format!("{}: {error}", path.display())))?;
         }
     }
-    eprintln!("{out} holds the disks at {} s; look at them with `kauri log dump --data-dir {out}/node-0`", world.now());
+    eprintln!("{out} holds the disks at {}; look at them with `kauri log dump --data-dir {out}/node-0`", world.now());
     Ok(())
 }

@@ -26,7 +26,7 @@ use super::{
     Failed,
     arguments::{self, ChecksOption, Jobs},
     print::say,
-    run::Progress,
+    progress::Progress,
     source,
 };
 
@@ -40,8 +40,9 @@ const COLUMNS: [&str; 4] = ["run", "seed", "hash", "failure"];
 /// one measure go to standard error. docs/simulator/experiments.md defines the columns.
 #[derive(clap::Args)]
 #[command(after_help = "Examples:
-  kauri-sim experiment sim/experiments/detector.plan --seeds 0..8 --plot outage.svg > runs.csv
-  kauri-sim experiment sim/experiments/detector.plan --vary cuts_per_minute=0,60 --measure elections --json")]
+  kauri-sim plan --example detector > detector.plan
+  kauri-sim experiment detector.plan --seeds 0..8 --plot outage.svg > runs.csv
+  kauri-sim experiment detector.plan --vary cuts_per_minute=0,60 --measure elections --json")]
 pub(super) struct Options {
     /// A plan with parameters
     file: String,
@@ -55,7 +56,7 @@ pub(super) struct Options {
     #[arg(long, value_name = "COLUMN", default_value = "longest_outage_ms")]
     measure: String,
     /// Draw the measure over the first parameter as SVG, with a line for each combination of the others
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE.svg", value_parser = svg_file)]
     plot: Option<PathBuf>,
     /// Write the plan of each run to this directory, as RUN.plan
     #[arg(long, value_name = "DIRECTORY")]
@@ -70,6 +71,10 @@ pub(super) struct Options {
     /// Print JSON, one object per line
     #[arg(long)]
     json: bool,
+}
+
+fn svg_file(text: &str) -> Result<PathBuf, &'static str> {
+    text.to_lowercase().ends_with(".svg").then(|| text.into()).ok_or("the plot is SVG, so its name must end with .svg")
 }
 
 fn parameter(text: &str) -> Result<Parameter, &'static str> {

@@ -15,13 +15,14 @@ mod mutation;
 mod new;
 mod plan;
 mod print;
+mod progress;
 mod real;
-mod replay;
 mod run;
 mod services;
 mod shrink;
 mod source;
 mod trace;
+mod verdict;
 mod why;
 mod with_parent;
 
@@ -31,10 +32,11 @@ use clap::Parser;
 
 const AFTER_HELP: &str = "\
 Examples:
-  kauri-sim run --seeds 0..500 --junit report.xml
+  kauri-sim plan --example > my.plan && kauri-sim run my.plan
+  kauri-sim run 0..500 --junit report.xml
   kauri-sim shrink 4711 --out small.plan && kauri-sim html small.plan
   kauri-sim why 3 --record topic-0/0/5
-  kauri-sim experiment sim/experiments/detector.plan --plot outage.svg > runs.csv
+  kauri-sim plan --example detector > detector.plan && kauri-sim experiment detector.plan --plot outage.svg
   kauri-sim real --seeds 0..6 --nodes 3
   kauri-sim new my-tests && cd my-tests && cargo test
 
@@ -43,23 +45,21 @@ Exit code: 0 if all checks passed, 1 if one failed, 2 if the command line was wr
 
 /// Deterministic simulation of complete Kauri clusters
 #[derive(Parser)]
-#[command(name = "kauri-sim", after_help = AFTER_HELP)]
+#[command(name = "kauri-sim", version, after_help = AFTER_HELP)]
 enum Cli {
     Run(run::Options),
+    Plan(plan::Options),
+    Shrink(shrink::Options),
+    Html(html::Options),
+    Trace(trace::Options),
+    Why(why::Options),
+    Disks(disks::Options),
+    History(history::Options),
     Experiment(experiment::Options),
+    Real(real::Options),
     Mutants(mutants::Options),
     Mutate(mutate::Options),
     Bench(bench::Options),
-    Real(real::Options),
-    Plan(plan::Options),
-    Replay(replay::Replay),
-    Scenario(replay::Scenario),
-    Shrink(shrink::Options),
-    Trace(trace::Options),
-    History(history::Options),
-    Why(why::Options),
-    Html(html::Options),
-    Disks(disks::Options),
     New(new::Options),
     #[command(name = kauri_sim_client::pipe::COMMAND, hide = true)]
     Services,
@@ -89,8 +89,6 @@ pub(crate) fn run() -> ExitCode {
         Cli::Bench(options) => bench::run(options),
         Cli::Real(options) => real::run(options),
         Cli::Plan(options) => plan::run(options),
-        Cli::Replay(options) => replay::run(options),
-        Cli::Scenario(options) => replay::scenario(options),
         Cli::Shrink(options) => shrink::run(options),
         Cli::Trace(options) => trace::run(options),
         Cli::History(options) => history::run(options),

@@ -50,7 +50,7 @@ pub(super) fn run(Options { source, out, seconds, jobs }: Options) -> Result<(),
                 say!("{plan}");
                 return Err(Failed::Usage(format!("{file} cannot be written: {error}")));
             }
-            eprintln!("run it with: kauri-sim scenario {file}");
+            eprintln!("run it with: kauri-sim run {file}");
         }
     }
     Ok(())

@@ -10,6 +10,7 @@ use kauri_sim::{
 use super::{
     Failed,
     arguments::{ChecksOption, DiskFaults},
+    verdict,
 };
 
 /// The size limit of a plan file: a hundred times the longest generated plan.
@@ -19,30 +20,54 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 pub(super) struct Source {
     /// A seed, or a file with a plan
     #[arg(value_name = "SEED|FILE")]
-    plan: String,
+    pub(super) plan: String,
+    #[command(flatten)]
+    pub(super) options: PlanOptions,
+}
+
+/// What determines a plan beside its seed or its file.
+#[derive(Clone, clap::Args)]
+pub(super) struct PlanOptions {
     #[command(flatten)]
     disk_faults: DiskFaults,
     #[command(flatten)]
     checks: ChecksOption,
 }
 
+impl PlanOptions {
+    pub(super) fn draw(&self, seed: u64) -> Plan {
+        self.checks.apply(self.disk_faults.draw(seed))
+    }
+
+    pub(super) fn with(&self, plan: impl ToString) -> Source {
+        Source { plan: plan.to_string(), options: self.clone() }
+    }
+
+    /// The options for another command, each with a leading space.
+    pub(super) fn words(&self) -> String {
+        self.disk_faults.words() + &self.checks.words()
+    }
+}
+
 impl Source {
     pub(super) fn plan(&self) -> Result<Plan, Failed> {
-        let plan = match self.plan.parse() {
-            Ok(seed) => self.disk_faults.draw(seed),
-            Err(_) if self.disk_faults.words().is_empty() => read(&self.plan)?,
-            Err(_) => {
-                return Err(Failed::Usage("--disk-faults is for seeds: a plan says itself what is damaged".to_owned()));
-            }
-        };
-        Ok(self.checks.apply(plan))
+        match self.plan.parse() {
+            Ok(seed) => Ok(self.options.draw(seed)),
+            Err(_) if self.options.disk_faults.words().is_empty() => Ok(self.options.checks.apply(read(&self.plan)?)),
+            Err(_) => Err(Failed::Usage("--disk-faults is for seeds: a plan lists its own faults".to_owned())),
+        }
+    }
+
+    /// `seed 7`, or the file.
+    pub(super) fn name(&self) -> String {
+        self.plan.parse::<u64>().map_or_else(|_| self.plan.clone(), |seed| format!("seed {seed}"))
     }
 
     /// Reports the failure of this plan's run, or what it did not check, on standard error.
     pub(super) fn verdict(&self, outcome: &Outcome) -> Result<(), Failed> {
         outcome.not_checked.iter().for_each(|what| eprintln!("not checked: {what}"));
         let Some(failure) = &outcome.failure else { return Ok(()) };
-        eprintln!("{self} fails: {failure}");
+        eprintln!("{}", verdict::failed(self, failure, None));
         Err(Failed::Verdict)
     }
 }
@@ -50,7 +75,9 @@ impl Source {
 /// Formats the source as command-line arguments.
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}{}", self.plan, self.disk_faults.words(), self.checks.words())
+        let is_plain = self.plan.chars().all(|it| it.is_alphanumeric() || "-_./".contains(it));
+        let quoted = if is_plain { self.plan.clone() } else { format!("'{}'", self.plan.replace('\'', "'\\''")) };
+        write!(f, "{quoted}{}", self.options.words())
     }
 }
 

@@ -1,6 +1,5 @@
 //! `kauri-sim trace`: what happens in a run, one line for each event.
 
-use kauri_core::ids::GroupId;
 use kauri_sim::{
     cluster,
     report::trace::{Kind, Trace},
@@ -12,7 +11,7 @@ use super::{Failed, arguments, print::say, source::Source};
 
 /// Prints one line for each event of a run
 #[derive(clap::Args)]
-#[command(after_help = "Example:\n  kauri-sim trace 7 --kind fault,replica --node 1 --to 12.5")]
+#[command(after_help = "Example:\n  kauri-sim trace 7 --kind fault,replica --group topic-0/0 --from 10s --to 12.5s")]
 pub(super) struct Options {
     #[command(flatten)]
     source: Source,
@@ -23,14 +22,14 @@ pub(super) struct Options {
     /// Only events of this node
     #[arg(long)]
     node: Option<usize>,
-    /// Only events of this Raft group
-    #[arg(long)]
-    group: Option<u64>,
+    /// Leave out the events of other partitions
+    #[arg(long, value_name = "TOPIC/INDEX|metadata", value_parser = arguments::group)]
+    group: Option<String>,
     /// Begin at this time
-    #[arg(long, value_name = "SECONDS", value_parser = arguments::instant)]
+    #[arg(long, value_name = "TIME", value_parser = arguments::instant)]
     from: Option<Instant>,
     /// End at this time
-    #[arg(long, value_name = "SECONDS", value_parser = arguments::instant)]
+    #[arg(long, value_name = "TIME", value_parser = arguments::instant)]
     to: Option<Instant>,
     /// Print JSON, one object per line
     #[arg(long)]
@@ -43,16 +42,21 @@ pub(super) fn run(Options { source, kind, node, group, from, to, json }: Options
     let kinds: Vec<Kind> = Kind::ALL.into_iter().filter(is_named).collect();
     // Times are printed in microseconds, so include the whole last microsecond.
     let (from, to) = (from.unwrap_or_default(), to.map_or(Instant(u64::MAX), |to| to + Span(999)));
-    let trace = Trace::to(&kinds, move |at, event| {
-        let is_wanted = (from..=to).contains(&at)
-            && node.is_none_or(|node| event.is_of_node(node))
-            && group.is_none_or(|group| event.is_of_group(GroupId(group)));
+    if let Some(node) = node.filter(|node| *node >= plan.nodes.len()) {
+        return Err(Failed::Usage(format!("there is no node {node}; the last is {}", plan.nodes.len() - 1)));
+    }
+    let wanted = group.clone();
+    let trace = Trace::to(&kinds, move |traced| {
+        let is_wanted = (from..=to).contains(&traced.at)
+            && node.is_none_or(|node| traced.event.is_of_node(node))
+            && wanted.as_ref().is_none_or(|group| traced.is_of_group(group));
         match (is_wanted, json) {
             (false, _) => {}
-            (true, false) => say!("{at} {event}"),
-            (true, true) => say!("{}", event.json(at)),
+            (true, false) => say!("{traced}"),
+            (true, true) => say!("{}", traced.json()),
         }
     });
     let outcome = cluster::run(&plan, Logger::root(slog::Discard, o!()), trace);
+    arguments::check_group(group.as_deref(), &outcome.names)?;
     source.verdict(&outcome)
 }

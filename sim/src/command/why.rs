@@ -1,13 +1,7 @@
 //! `kauri-sim why`: prints the events in the history of one record.
 
 use kauri_core::ids::Offset;
-use kauri_sim::{
-    cluster,
-    history::{Partition, Value},
-    report::why,
-    time::Instant,
-    workload,
-};
+use kauri_sim::{cluster, history::Value, report::why, time::Instant, workload};
 
 use super::{Failed, print::say, source::Source};
 
@@ -17,7 +11,7 @@ use super::{Failed, print::say, source::Source};
 pub(super) struct Options {
     #[command(flatten)]
     source: Source,
-    /// The record; or, as in traces, partition number and offset (2/5), or its value (p0-17)
+    /// The record, or its value as in traces (p0-17)
     #[arg(long, value_name = "TOPIC/PARTITION/OFFSET")]
     record: String,
 }
@@ -26,17 +20,12 @@ pub(super) fn run(Options { source, record }: Options) -> Result<(), Failed> {
     let plan = source.plan()?;
     let refused = || {
         Failed::Usage(format!(
-            "\"{record}\" names no record: use TOPIC/PARTITION/OFFSET as in topic-0/2/17, PARTITION/OFFSET with the number that \
-             traces give a partition, or a value as in p1-40"
+            "\"{record}\" names no record: use TOPIC/PARTITION/OFFSET as in topic-0/2/17, or a value as in p1-40"
         ))
     };
     let position = || {
-        let (partition, offset) = record.rsplit_once('/')?;
-        let partition = match partition.split_once('/') {
-            Some((topic, index)) => workload::partition(&plan, topic, index.parse().ok()?)?,
-            None => Partition(partition.parse().ok().filter(|number| *number < plan.partitions())?),
-        };
-        Some((partition, Offset(offset.parse().ok()?)))
+        let [topic, index, offset] = Vec::from_iter(record.split('/'))[..] else { return None };
+        Some((workload::partition(&plan, topic, index.parse().ok()?)?, Offset(offset.parse().ok()?)))
     };
     let value = || {
         let (producer, number) = record.strip_prefix('p')?.split_once('-')?;
@@ -61,7 +50,7 @@ pub(super) fn run(Options { source, record }: Options) -> Result<(), Failed> {
         for step in steps {
             let since =
                 before.map(|before| format!("+{:.3} ms", step.at.since(before).0 as f64 / 1e6)).unwrap_or_default();
-            say!("{} {since:>14}  {}", step.at, step.text);
+            say!("{} {since:>14}  {}", step.at, outcome.names.apply(&step.text));
             before = Some(step.at);
         }
     }

@@ -74,7 +74,7 @@ pub fn measure(plan: &Plan, outage: Span) -> Measured {
     let leaders = Rc::new(RefCell::new(Leaders::default()));
     let sink = Rc::clone(&leaders);
     let trace =
-        Trace::to(&[Kind::Process, Kind::Fault, Kind::Replica], move |at, event| sink.borrow_mut().observe(at, &event));
+        Trace::to(&[Kind::Process, Kind::Fault, Kind::Replica], move |it| sink.borrow_mut().observe(it.at, &it.event));
     let logger = slog::Logger::root(slog::Discard, slog::o!());
     let mut world = World::<Shard>::new(plan.clone(), workload::clients(plan), logger, trace);
     let outcome = run::finish(&mut world);

@@ -23,8 +23,6 @@ const LATE_MAX: Span = Span::seconds(10);
 pub enum PlanError {
     #[error("line {line}: {error}")]
     Line { line: usize, error: LineError },
-    #[error("no line begins with \"{0}\"")]
-    Missing(&'static str),
     #[error("\"{line}\" names node or site {site}, which does not exist")]
     NoSuchSite { site: usize, line: String },
     #[error("\"{line}\" names {group}, which is no partition of the plan's topics")]
@@ -33,9 +31,9 @@ pub enum PlanError {
     NodeTwice(String),
     #[error("\"path way={from}>{to}\" is there twice")]
     PathTwice { from: usize, to: usize },
-    #[error("a plan needs at least one node that votes, one topic, one producer and one consumer")]
+    #[error("a plan needs a node that votes, a topic, a producer and a consumer, as `kauri-sim plan --example` shows")]
     Empty,
-    #[error("topic \"{0}\" has no legal name, or more replicas than there are nodes")]
+    #[error("topic \"{0}\" has no legal name, or more replicas than there are nodes: without replicas=N it has 3")]
     Topic(String),
     #[error(
         "the name \"{0}\" is taken: by another topic, from which it may differ in '.' and '_' alone, by the cluster itself, or by \
@@ -233,7 +231,7 @@ mod tests {
 
     #[test]
     fn clients_and_sectors_that_do_not_fit_are_refused() {
-        let text = include_str!("../../scenarios/bridge.plan");
+        let text = Plan::example("bridge").to_string();
         for (setting, lines, error) in [
             ("", "topic_lifecycle pause=1s\nat 9s disaster left=0", "topic_lifecycle 0: its checks do not hold"),
             ("offsets_expire=8s", "transactions client=sdk pause=1s", "transactions 0: it relies on"),
@@ -263,7 +261,7 @@ mod tests {
 
     #[test]
     fn unknown_sites_and_repeated_nodes_are_refused() {
-        let text = include_str!("../../scenarios/bridge.plan");
+        let text = Plan::example("bridge").to_string();
         for line in ["path way=0>99 delay=constant:1ms", "at 9s cut ways=99>0 for=1s", "at 9s disaster left=0,99"] {
             let message = format!("{text}{line}\n").parse::<Plan>().expect_err(line).to_string();
             assert!(message.contains("names node or site 99, which does not exist"), "{message}");

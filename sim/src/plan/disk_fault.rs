@@ -6,6 +6,7 @@
 use kauri_core::io::{FileName, SegmentFile};
 
 use super::{
+    fault::DOWN,
     limits::{DAMAGED_MAX, DISK_BYTES_MAX},
     line::{named_enum, plan_entries},
 };
@@ -37,33 +38,33 @@ plan_entries! {
     pub enum DiskFault {
         /// The next sync with unsynced data fails. The data is marked clean: it stays in the page cache but reaches the
         /// disk only in part, if at all. The following sync succeeds.
-        SyncError = "sync-error" { within: Span, draw: u64 },
+        SyncError = "sync-error" { within: Span, draw: u64 = Default(0) },
         /// Like `SyncError`, but the sync that drops the data reports success, and the next sync of any file fails.
-        LateSyncError = "late-sync-error" { within: Span, draw: u64 },
+        LateSyncError = "late-sync-error" { within: Span, draw: u64 = Default(0) },
         /// All writes and syncs fail; reads succeed.
         Broken = "broken-disk" { read_only: bool, lasting: Span as "for" },
         /// Files cannot grow by more than `room` bytes in all.
         Full = "full-disk" { room: u64 [0..=DISK_BYTES_MAX], lasting: Span as "for" },
         /// Sectors that cannot be read until they are written again.
-        SectorError = "sector-error" { place: DiskRegion, sectors: u32 [1..=DAMAGED_MAX], draw: u64 },
+        SectorError = "sector-error" { place: DiskRegion, sectors: u32 [1..=DAMAGED_MAX], draw: u64 = Default(0) },
         /// Bits that flipped.
-        BitRot = "bit-rot" { place: DiskRegion, bits: u32 [1..=DAMAGED_MAX], draw: u64 },
+        BitRot = "bit-rot" { place: DiskRegion, bits: u32 [1..=DAMAGED_MAX], draw: u64 = Default(0) },
         /// Bits that flipped in segments, each in a byte that is damaged on another disk, too.
-        TwinRot = "twin-rot" { bits: u32 [1..=DAMAGED_MAX], draw: u64 },
+        TwinRot = "twin-rot" { bits: u32 [1..=DAMAGED_MAX], draw: u64 = Default(0) },
         /// The headers of two consecutive WAL writes are damaged, so their records cannot be identified.
-        HeadRot = "head-rot" { draw: u64 },
+        HeadRot = "head-rot" { draw: u64 = Default(0) },
         /// The next write to a matching file goes to the wrong position, and the intended one keeps its old data.
-        MisdirectedWrite = "misdirected-write" { place: DiskRegion, within: Span, draw: u64 },
+        MisdirectedWrite = "misdirected-write" { place: DiskRegion, within: Span, draw: u64 = Default(0) },
         /// The next read of a matching file returns some sectors from the wrong position.
-        MisdirectedRead = "misdirected-read" { place: DiskRegion, within: Span, draw: u64 },
+        MisdirectedRead = "misdirected-read" { place: DiskRegion, within: Span, draw: u64 = Default(0) },
         /// The next sync of a matching file succeeds without making anything durable.
-        PhantomWrite = "phantom-write" { place: DiskRegion, within: Span, draw: u64 },
+        PhantomWrite = "phantom-write" { place: DiskRegion, within: Span, draw: u64 = Default(0) },
         /// The next read of a matching file returns some sectors as they were when the fault began.
-        StaleRead = "stale-read" { place: DiskRegion, within: Span, draw: u64 },
+        StaleRead = "stale-read" { place: DiskRegion, within: Span, draw: u64 = Default(0) },
         /// The node crashes, and its disk is empty when it starts again.
-        Wipe = "wipe" { down: Span },
+        Wipe = "wipe" { down: Span = Default(DOWN) },
         /// The disk is copied now; after `age` the node crashes, and starts again from the copy.
-        Rollback = "rollback" { age: Span, down: Span },
+        Rollback = "rollback" { age: Span, down: Span = Default(DOWN) },
     }
 }
 

@@ -25,7 +25,7 @@ use crate::{
 /// The length of the chaos, the phase with faults. With the healing phase, a run lasts at least 120 simulated seconds.
 pub(crate) const CHAOS: Span = Span::seconds(100);
 /// The time limit for healing. It leaves ample room for elections, retry backoff and the final re-read.
-const HEAL: Span = Span::seconds(60);
+pub(super) const HEAL: Span = Span::seconds(60);
 /// With default timeouts, a member that crashes at the end of the chaos blocks its consumer group for one session
 /// timeout of 45 s, or for two if the coordinator keeps changing.
 const DEAD_MEMBER: Span = Span::seconds(90);

@@ -20,10 +20,10 @@ plan_line! {
     /// The settings of an elastic cluster. A plan without them runs with `balance = off` and has no operator.
     #[derive(Copy)]
     pub struct Elastic {
-        pub balance: BalanceMode,
-        pub replace_down_after: Span [Span::seconds(3)..=TIME_MAX],
+        pub balance: BalanceMode = Default(BalanceMode::Auto),
+        pub replace_down_after: Span [Span::seconds(3)..=TIME_MAX] = Default(Span::seconds(30)),
         /// The size of each node's file system, in addition to the WAL budget. It is reported but not enforced.
-        pub disk_bytes: u64 [0..=DISK_BYTES_MAX],
+        pub disk_bytes: u64 [0..=DISK_BYTES_MAX] = Default(128 << 20),
         /// If nonzero, traffic is balanced over this window, and every third node has half the capacity.
         pub traffic_window: Span = Implied(Span::ZERO),
     }

@@ -9,6 +9,9 @@ use super::{
 };
 use crate::{rng::Chance, time::Span};
 
+/// How long a node stays down, unless its fault says so.
+pub(super) const DOWN: Span = Span::seconds(1);
+
 /// A fault and when it begins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TimedFault {
@@ -57,18 +60,22 @@ plan_entries! {
     /// One fault, including its duration.
     pub enum Fault {
         /// Some nodes crash at once and start again after `down`.
-        Crash = "crash" { nodes: Vec<usize>, kind: CrashKind, down: Span },
+        Crash = "crash" {
+            nodes: Vec<usize>,
+            kind: CrashKind = Default(CrashKind::Process),
+            down: Span = Default(DOWN),
+        },
         /// A node crashes at the `count`-th occurrence of `moment`, unless `within` elapses first.
         Aimed = "aimed" {
             node: usize,
             moment: Moment,
-            count: u32 [1..=u32::MAX],
-            kind: CrashKind,
-            down: Span,
+            count: u32 [1..=u32::MAX] = Default(1),
+            kind: CrashKind = Default(CrashKind::Process),
+            down: Span = Default(DOWN),
             within: Span,
         },
         /// A node shuts down gracefully, and restarts `down` after it has exited.
-        Shutdown = "shutdown" { node: usize, down: Span },
+        Shutdown = "shutdown" { node: usize, down: Span = Default(DOWN) },
         /// A process does nothing for a while.
         Pause = "pause" { node: usize, lasting: Span as "for" },
         /// The node's CPU is `factor` times slower.

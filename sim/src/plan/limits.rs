@@ -46,7 +46,6 @@ pub(crate) const DISK_BYTES_MAX: u64 = 1 << 36;
 
 /// Fails at the first number outside its allowed range.
 pub(super) fn check(plan: &Plan) -> Result<(), PlanError> {
-    let of = |part: &dyn fmt::Display, error| PlanError::OutOfRange { part: part.to_string(), error };
     for (word, number, line) in plan.lines() {
         line.check_limits("").map_err(|error| match number {
             Some(number) => of(&format_args!("{word} {number}"), error),
@@ -54,7 +53,15 @@ pub(super) fn check(plan: &Plan) -> Result<(), PlanError> {
         })?;
     }
     check_totals(plan).map_err(|error| of(&"the plan", error))?;
+    check_faults(plan)
+}
+
+pub(super) fn check_faults(plan: &Plan) -> Result<(), PlanError> {
     plan.faults.iter().try_for_each(|timed| check_fault(timed).map_err(|error| of(timed, error)))
+}
+
+fn of(part: &dyn fmt::Display, error: OutOfRange) -> PlanError {
+    PlanError::OutOfRange { part: part.to_string(), error }
 }
 
 /// Checks plan-wide totals. Call after checking each line's limits, so that no sum overflows.
@@ -83,7 +90,7 @@ mod tests {
     /// The parse error after replacing the first line that starts with `begins` by `line`.
     #[track_caller]
     fn refused(begins: &str, line: &str) -> String {
-        let text = include_str!("../../scenarios/bridge.plan");
+        let text = Plan::example("bridge").to_string();
         let old = text.lines().find(|old| old.starts_with(begins)).expect("the plan has such a line");
         text.replacen(old, line, 1).parse::<Plan>().expect_err(line).to_string()
     }

@@ -13,6 +13,7 @@ pub(crate) mod draw;
 #[cfg(test)]
 mod edit_tests;
 mod elastic;
+mod examples;
 mod fault;
 pub(crate) mod limits;
 pub(crate) mod line;
@@ -52,6 +53,7 @@ pub use check::PlanError;
 pub use disk_fault::{DiskFault, DiskRegion};
 pub use disk_fault_kinds::{DiskBudget, DiskFaultKind, Swarm, UnknownKind};
 pub use elastic::{Elastic, Operation, PartitionChoice};
+pub use examples::EXAMPLES;
 pub use fault::{CrashKind, Fault, Moment, TimedFault};
 pub use line::{LineError, OutOfRange};
 pub use message::{MessageAction, MessageKind};
@@ -84,12 +86,12 @@ plan_line! {
     /// One node and its machine.
     pub struct NodePlan {
         /// Votes in the metadata group.
-        pub voter: bool,
+        pub voter: bool = Default(true),
         pub disk: DiskSpeed,
-        pub power: PowerMode,
-        pub wall_offset_milliseconds: i64 as "wall" [CLOCK_MILLISECONDS],
-        pub wall_drift_ppm: i64 as "drift" [CLOCK_PPM],
-        pub monotonic_rate_ppm: i64 as "rate" [CLOCK_PPM],
+        pub power: PowerMode = Default(PowerMode::ALL[0]),
+        pub wall_offset_milliseconds: i64 as "wall" [CLOCK_MILLISECONDS] = Default(0),
+        pub wall_drift_ppm: i64 as "drift" [CLOCK_PPM] = Default(0),
+        pub monotonic_rate_ppm: i64 as "rate" [CLOCK_PPM] = Default(0),
         pub turns: TurnCost,
         /// If set, the node is not in the initial cluster; it starts at this time and joins.
         pub joins: Option<Span>,
@@ -102,25 +104,25 @@ plan_line! {
     /// The simulated processor of a node.
     pub struct TurnCost {
         /// The base cost of an event loop turn. Never zero, or turns could repeat forever at one instant.
-        pub turn: Span [Span::microseconds(1)..=TURN_MAX],
-        pub input: Span [Span::ZERO..=TURN_MAX],
+        pub turn: Span [Span::microseconds(1)..=TURN_MAX] = Default(Span::microseconds(10)),
+        pub input: Span [Span::ZERO..=TURN_MAX] = Default(Span::microseconds(1)),
         /// The maximum inputs per turn. Some turns take only a few, so that the rest must wait.
-        pub inputs_max: u64 [1..=1_000_000],
+        pub inputs_max: u64 [1..=1_000_000] = Default(1_000),
     }
 }
 
 plan_line! {
     /// The settings shared by all nodes.
     pub struct Configuration {
-        pub wal_file_bytes: u64 [0..=FILE_BYTES_MAX],
+        pub wal_file_bytes: u64 [0..=FILE_BYTES_MAX] = Default(256 << 10),
         /// The limit on the total size of the WAL files.
-        pub wal_budget_bytes: u64 [0..=DISK_BYTES_MAX],
+        pub wal_budget_bytes: u64 [0..=DISK_BYTES_MAX] = Default(u64::saturating_mul(wal_file_bytes, 8)),
         /// A checkpoint is taken after this time if anything changed.
-        pub checkpoint_interval: Span [Span::milliseconds(10)..=TIME_MAX],
+        pub checkpoint_interval: Span [Span::milliseconds(10)..=TIME_MAX] = Default(Span::seconds(10)),
         /// The bytes of applied batches that a checkpoint may store itself instead of flushing them to segments.
         pub checkpoint_tail_bytes: u64 [0..=Resources::REFERENCE.tail_bytes as u64]
             = Default(Resources::REFERENCE.checkpoint_tail_bytes()),
-        pub segment_bytes: u64 [0..=SEGMENT_BYTES_MAX],
+        pub segment_bytes: u64 [0..=SEGMENT_BYTES_MAX] = Default(1 << 20),
         /// The delay before a preferred leader takes its leadership back.
         pub preferred_leader_after: Span [Span::ZERO..=Span::seconds(PREFERRED_LEADER_AFTER_MAX.as_secs())]
             = Default(Span::seconds(2)),
@@ -206,8 +208,8 @@ impl NetworkPlan {
 plan_line! {
     pub struct TopicPlan {
         pub name: String,
-        pub partitions: u32 [1..=PARTITIONS_MAX],
-        pub replicas: u32 [1..=REPLICAS_MAX as u32],
+        pub partitions: u32 [1..=PARTITIONS_MAX] = Default(3),
+        pub replicas: u32 [1..=REPLICAS_MAX as u32] = Default(3),
         /// The number of partitions at creation. The rest are added later.
         pub first: u32 [1..=partitions] = Implied(partitions),
     }

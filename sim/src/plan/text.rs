@@ -7,7 +7,9 @@ use kauri_core::coverage::RareSites;
 use super::{
     Behaviour, Checks, Configuration, DiskBudget, Elastic, NetworkPlan, NodePlan, Plan, PlanError, SlowPath,
     TimedFault,
-    line::{Field, LineError, Pairs, parse_value},
+    draw::HEAL,
+    limits::{self, NODES_MAX},
+    line::{Field, LineError, Pairs, parse_value, plan_line},
     rate::Rate,
     role,
 };
@@ -16,6 +18,9 @@ use crate::{
     workload::Workload,
     world::network::{PathQuality, SocketLimits},
 };
+
+/// Without a line `chaos`, it lasts until the last fault has ended, and at least this long.
+const CHAOS_MIN: Span = Span::seconds(30);
 
 /// The first words of all lines but those of clients.
 const WORDS: [&str; 16] = [
@@ -71,6 +76,15 @@ impl fmt::Display for Plan {
             writeln!(f, "rare sites={}", self.rare)?;
         }
         self.faults.iter().try_for_each(|timed| writeln!(f, "{timed}"))
+    }
+}
+
+plan_line! {
+    /// Nodes with equal settings.
+    #[expect(unreachable_pub, reason = "the macro declares only public lines")]
+    pub struct Nodes {
+        pub count: usize = Default(1),
+        pub node: NodePlan,
     }
 }
 
@@ -134,7 +148,11 @@ impl Parts {
             "budget" => once(&mut self.budget, word, pairs.parse()?)?,
             "rare" => once(&mut self.rare, word, pairs.end_with("sites")?)?,
             "path" => self.delays.push(pairs.parse()?),
-            "node" => self.nodes.push(pairs.parse()?),
+            "node" => {
+                let Nodes { count, node } = pairs.parse()?;
+                // One node too many is enough for the error.
+                self.nodes.extend(vec![node; count.min(NODES_MAX + 1)]);
+            }
             "topic" => self.workload.topics.push(pairs.parse()?),
             _ => self.workload.parse_line(pairs)?,
         }
@@ -150,6 +168,11 @@ fn once<T>(part: &mut Option<T>, name: &str, value: T) -> Result<(), LineError> 
     }
 }
 
+/// The line, or the defaults of all its keys.
+fn or_defaults<T: Field>(line: Option<T>) -> T {
+    line.unwrap_or_else(|| Pairs::split("", &[]).and_then(Pairs::parse).expect("each key of the line has a default"))
+}
+
 impl FromStr for Plan {
     type Err = PlanError;
 
@@ -163,20 +186,20 @@ impl FromStr for Plan {
             }
         }
         let mut plan = Self {
-            seed: parts.seed.ok_or(PlanError::Missing("seed"))?,
+            seed: parts.seed.unwrap_or(1),
             nodes: parts.nodes,
-            configuration: parts.configuration.ok_or(PlanError::Missing("configuration"))?,
+            configuration: or_defaults(parts.configuration),
             elastic: parts.elastic,
             network: NetworkPlan {
-                quality: parts.quality.ok_or(PlanError::Missing("network"))?,
+                quality: or_defaults(parts.quality),
                 delays: parts.delays,
-                sockets: parts.sockets.ok_or(PlanError::Missing("sockets"))?,
+                sockets: or_defaults(parts.sockets),
             },
             workload: parts.workload,
             budget: parts.budget.unwrap_or_default(),
             rare: parts.rare.unwrap_or_default(),
-            chaos: parts.chaos.ok_or(PlanError::Missing("chaos"))?,
-            heal: parts.heal.ok_or(PlanError::Missing("heal"))?,
+            chaos: parts.chaos.unwrap_or(CHAOS_MIN),
+            heal: parts.heal.unwrap_or(HEAL),
             faults: parts.faults,
             behaviour: parts.behaviour.unwrap_or_default(),
             checks: parts.checks.unwrap_or(Checks::All),
@@ -185,6 +208,10 @@ impl FromStr for Plan {
             plan.faults.extend(rate.draw(plan.seed, number));
         }
         plan.faults.sort_by_key(|fault| fault.at);
+        if parts.chaos.is_none() {
+            limits::check_faults(&plan)?;
+            plan.chaos = plan.faults.iter().map(|timed| timed.at + timed.fault.lasting()).fold(CHAOS_MIN, Span::max);
+        }
         plan.check()?;
         Ok(plan)
     }
@@ -203,6 +230,21 @@ mod tests {
     }
 
     #[test]
+    fn absent_lines_and_keys_have_defaults() {
+        let short = "node count=3\ntopic name=orders\nproducer\nconsumer\nat 40s crash nodes=0\n";
+        let plan: Plan = short.parse().unwrap();
+        assert_eq!((plan.nodes.len(), plan.partitions(), plan.chaos), (3, 3, Span::seconds(41)));
+        assert_eq!(plan.to_string().parse(), Ok(plan.clone()));
+        assert_eq!(short.replace("node count=3", "node\nnode\nnode").parse(), Ok(plan));
+        for (kind, _) in Workload::default().kinds() {
+            let text = format!("{short}configuration security=true\n{}", kind.word);
+            assert_eq!(text.parse::<Plan>().map(drop), Ok(()), "{}", kind.word);
+        }
+        let error = short.replace("count=3", "count=18446744073709551615").parse::<Plan>().unwrap_err();
+        assert!(error.to_string().contains("the number of nodes"), "{error}");
+    }
+
+    #[test]
     fn an_error_names_its_line() {
         let text = Plan::draw(1).to_string();
         let broken = text.replace("seed 1\n", "seed 1\n\n# a comment\nat 3s pause node=0\n");
@@ -215,7 +257,7 @@ mod tests {
 
     #[test]
     fn duplicate_lines_and_keys_are_refused() {
-        let text = include_str!("../../scenarios/bridge.plan");
+        let text = Plan::example("bridge").to_string();
         let is_single = |line: &&str| {
             ["seed", "chaos", "heal", "configuration", "network", "sockets", "budget"].contains(&first_word(line))
         };

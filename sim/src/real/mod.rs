@@ -138,7 +138,7 @@ pub fn run(plan: &Plan, target: &Target, on_progress: ProgressCallback<'_>) -> R
     }
     let mut report = Report {
         seed: plan.seed,
-        failure: verdict.err(),
+        failure: verdict.err().map(|failure| crate::report::names::Names::of(&plan).apply_to(failure)),
         lasted: clock.elapsed(),
         acknowledged: 0,
         failed: 0,

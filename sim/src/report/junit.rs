@@ -6,6 +6,8 @@ use crate::failure::Failure;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Case {
     pub seed: u64,
+    /// `seed 7`, or the file of the plan.
+    pub name: String,
     /// The real time that the seed took.
     pub seconds: f64,
     /// The failure, and the command that reproduces it.
@@ -24,7 +26,7 @@ pub fn report(mut cases: Vec<Case>) -> String {
          time=\"{seconds:.3}\">\n",
         cases.len()
     );
-    for Case { seed, seconds, failure, not_checked } in cases {
+    for Case { name, seconds, failure, not_checked, .. } in cases {
         let mut body = String::new();
         if let Some((failure, replay)) = failure {
             let [checker, message, replay] = [failure.checker, &failure.explanation, &replay].map(escaped);
@@ -34,7 +36,7 @@ pub fn report(mut cases: Vec<Case>) -> String {
             body += &format!("    <system-out>not checked: {}</system-out>\n", escaped(&not_checked.join("; ")));
         }
         let end = if body.is_empty() { "/>".to_owned() } else { format!(">\n{body}  </testcase>") };
-        xml += &format!("  <testcase classname=\"kauri-sim\" name=\"seed {seed}\" time=\"{seconds:.3}\"{end}\n");
+        xml += &format!("  <testcase classname=\"kauri-sim\" name=\"{}\" time=\"{seconds:.3}\"{end}\n", escaped(&name));
     }
     xml.push_str("</testsuite>\n");
     xml
@@ -65,18 +67,24 @@ mod tests {
         let failure = Failure::new("order", "\"a\" < b & c\n");
         let failed = Case {
             seed: 2,
+            name: "seed 2".to_owned(),
             seconds: 0.5,
-            failure: Some((failure, "kauri-sim replay 2".to_owned())),
+            failure: Some((failure, "kauri-sim run 2".to_owned())),
             not_checked: Vec::new(),
         };
-        let passed = Case { seed: 1, seconds: 0.25, failure: None, not_checked: Vec::new() };
-        let partial = Case { seed: 3, not_checked: vec!["a < b".into(), "progress".into()], ..passed.clone() };
+        let passed = Case { seed: 1, name: "seed 1".to_owned(), seconds: 0.25, failure: None, not_checked: Vec::new() };
+        let partial = Case {
+            seed: 3,
+            name: "seed 3".to_owned(),
+            not_checked: vec!["a < b".into(), "progress".into()],
+            ..passed.clone()
+        };
         let expected = "\
 <?xml version=\"1.0\" encoding=\"UTF-8\"?>
 <testsuite name=\"kauri-sim\" tests=\"3\" failures=\"1\" time=\"1.000\">
   <testcase classname=\"kauri-sim\" name=\"seed 1\" time=\"0.250\"/>
   <testcase classname=\"kauri-sim\" name=\"seed 2\" time=\"0.500\">
-    <failure type=\"order\" message=\"&quot;a&quot; &lt; b &amp; c \">kauri-sim replay 2</failure>
+    <failure type=\"order\" message=\"&quot;a&quot; &lt; b &amp; c \">kauri-sim run 2</failure>
   </testcase>
   <testcase classname=\"kauri-sim\" name=\"seed 3\" time=\"0.250\">
     <system-out>not checked: a &lt; b; progress</system-out>

@@ -4,6 +4,7 @@
 
 pub mod jepsen;
 pub mod junit;
+pub mod names;
 pub(crate) mod observer;
 pub mod page;
 pub mod summary;

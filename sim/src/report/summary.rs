@@ -1,12 +1,13 @@
 //! Aggregates the results of many runs.
 
-use std::{collections::BTreeMap, fmt::Write as _};
+use std::collections::BTreeMap;
 
 use kauri_core::coverage::CoveragePoint;
 use serde_json::{Value as Json, json};
 
 use super::with_schema;
 use crate::{
+    check,
     failure::Failure,
     fault::effect::{FaultEffect, FaultEffects},
     run::Outcome,
@@ -46,47 +47,48 @@ impl Summary {
         self.events += outcome.events;
         self.turns += outcome.turns;
         self.fault_effects.merge(&outcome.fault_effects);
-        for mark in outcome.coverage.iter() {
-            *self.coverage.entry(mark).or_default() += 1;
+        for point in outcome.coverage.iter() {
+            *self.coverage.entry(point).or_default() += 1;
         }
     }
 
-    pub fn text(&self) -> String {
-        let mut text = String::new();
-        let Self { seeds, failures, simulated_seconds, acknowledged, failed, unknown, healed, repeated, .. } = self;
-        let mut line =
-            |line: std::fmt::Arguments<'_>| writeln!(text, "{line}").expect("writing to a String cannot fail");
-        line(format_args!(
-            "{seeds} seeds, {failures} failures, {healed} healed, {repeated} repeated with the same hash"
-        ));
-        if self.partly_checked > 0 {
-            line(format_args!(
-                "{} passed without some checks, which `replay` and `scenario` name",
-                self.partly_checked
-            ));
-        }
-        line(format_args!("{simulated_seconds} simulated seconds, {} events, {} turns", self.events, self.turns));
-        line(format_args!("records: {acknowledged} acknowledged, {failed} failed, {unknown} unknown"));
-        let fault_effects: Vec<String> = FaultEffect::ALL
-            .iter()
-            .map(|effect| format!("{} {}", effect.name(), self.fault_effects.of(*effect)))
-            .collect();
-        line(format_args!("bites: {}", fault_effects.join(", ")));
-        let unreached: Vec<&str> = self.unreached().into_iter().map(CoveragePoint::name).collect();
-        let missing = if unreached.is_empty() { String::new() } else { format!("; not: {}", unreached.join(", ")) };
-        line(format_args!("marks: {} of {} reached{missing}", self.coverage.len(), CoveragePoint::ALL.len()));
-        text
+    /// The verdict of many seeds, in one line. tests/soak reads it.
+    pub fn verdict(&self) -> String {
+        let Self { seeds, failures, acknowledged, simulated_seconds, .. } = self;
+        let word = if *failures == 0 { "ok  " } else { "FAIL" };
+        format!(
+            "{word}  {failures} of {seeds} seeds failed; {acknowledged} records in {simulated_seconds} simulated seconds"
+        )
     }
 
-    /// The coverage point that no run reached.
+    /// The counters, for `--verbose`. Effects that never occurred are left out.
+    pub fn counters(&self) -> String {
+        let Self { acknowledged, failed, unknown, healed, repeated, events, turns, .. } = self;
+        let effects = FaultEffect::ALL.iter().filter(|effect| self.fault_effects.of(**effect) > 0);
+        let effects = Vec::from_iter(effects.map(|it| format!("{} {}", it.name(), self.fault_effects.of(*it))));
+        let unreached = Vec::from_iter(self.unreached().into_iter().map(CoveragePoint::name));
+        let [effects, unreached] = [effects.join(", "), unreached.join(", ")]
+            .map(|list| if list.is_empty() { "none".to_owned() } else { list });
+        format!(
+            "runs: {healed} healed, {repeated} repeated with the same hash; {events} events, {turns} turns\n\
+             records: {acknowledged} acknowledged, {failed} failed, {unknown} unknown\n\
+             fault effects: {effects}\n\
+             coverage points: {} of {} reached; not reached: {unreached}",
+            self.coverage.len(),
+            CoveragePoint::ALL.len()
+        )
+    }
+
+    /// The coverage points that no run reached.
     pub fn unreached(&self) -> Vec<CoveragePoint> {
-        CoveragePoint::ALL.iter().copied().filter(|mark| !self.coverage.contains_key(mark)).collect()
+        CoveragePoint::ALL.iter().copied().filter(|point| !self.coverage.contains_key(point)).collect()
     }
 
     pub fn json(&self) -> Json {
         let effects = FaultEffect::ALL.map(|effect| (effect.name(), self.fault_effects.of(effect)));
-        let marks =
-            CoveragePoint::ALL.iter().map(|mark| (mark.name(), self.coverage.get(mark).copied().unwrap_or_default()));
+        let points = CoveragePoint::ALL
+            .iter()
+            .map(|point| (point.name(), self.coverage.get(point).copied().unwrap_or_default()));
         with_schema(json!({
             "seeds": self.seeds,
             "failures": self.failures,
@@ -97,14 +99,19 @@ impl Summary {
             "healed": self.healed,
             "partly_checked": self.partly_checked,
             "repeated": self.repeated,
-            "bites": Json::from_iter(effects),
-            "marks": Json::from_iter(marks),
+            "fault_effects": Json::from_iter(effects),
+            "coverage_points": Json::from_iter(points),
         }))
     }
 }
 
 pub fn failure_json(failure: &Failure) -> Json {
-    json!({ "checker": failure.checker, "explanation": failure.explanation, "at": failure.at.map(|at| at.0) })
+    json!({
+        "checker": failure.checker,
+        "rule": check::rule(failure.checker),
+        "explanation": failure.explanation,
+        "at": failure.at.map(|at| at.0),
+    })
 }
 
 pub fn outcome_json(outcome: &Outcome) -> Json {
@@ -143,6 +150,7 @@ mod tests {
             events: 10,
             turns: 5,
             coverage: kauri_core::coverage::CoveragePoints::default().with(CoveragePoint::DiskFull),
+            names: crate::report::names::Names::default(),
         }
     }
 
@@ -154,9 +162,9 @@ mod tests {
         let json = summary.json();
         let keys = "schema seeds failures simulated_seconds acknowledged failed unknown healed repeated".split(' ');
         assert_eq!(keys.map(|key| json[key].clone()).collect::<Json>(), json!([1, 2, 1, 240, 1200, 2, 4, 2, 0]));
-        assert_eq!(json["bites"]["partition"], 0);
-        assert_eq!(json["marks"]["disk-full"], 2);
-        assert!(summary.text().starts_with("2 seeds, 1 failures, 2 healed"));
+        assert_eq!(json["fault_effects"]["partition"], 0);
+        assert_eq!(json["coverage_points"]["disk-full"], 2);
+        assert!(summary.verdict().starts_with("FAIL  1 of 2 seeds failed; 1200 records in 240"));
         assert!(
             !summary.unreached().contains(&CoveragePoint::DiskFull)
                 && summary.unreached().contains(&CoveragePoint::EntryRepaired)

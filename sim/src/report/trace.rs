@@ -17,7 +17,7 @@ use slog::{Drain, KV, Key, Logger, OwnedKVList, Record, Serializer, o};
 use crate::{
     history::{Found, Partition, SearchTarget, Source, Value},
     plan::{CrashKind, Fault, line::named_enum},
-    report::trace_groups::GroupEvent,
+    report::{names::Names, trace_groups::GroupEvent},
     time::{Instant, Span},
 };
 
@@ -209,30 +209,13 @@ impl Event {
         }
     }
 
-    /// Whether the event concerns this Raft group. Events without a group match every group.
-    pub fn is_of_group(&self, wanted: GroupId) -> bool {
+    /// The Raft groups that the event is about.
+    pub fn groups(&self) -> Vec<GroupId> {
         match self {
-            Self::Replica { replica, .. } => replica.group == wanted,
-            Self::Message { spoken, .. } => spoken.envelope.group == wanted,
-            Self::Durable { entries, .. } => entries.iter().any(|entry| entry.group == wanted),
-            Self::Started { .. }
-            | Self::Reached { .. }
-            | Self::Crashed { .. }
-            | Self::Exited { .. }
-            | Self::FaultBegan { .. }
-            | Self::FaultOver { .. }
-            | Self::Healed
-            | Self::Note { .. }
-            | Self::Sent { .. }
-            | Self::Acknowledged { .. }
-            | Self::Failed { .. }
-            | Self::Read { .. }
-            | Self::LatestOffset { .. }
-            | Self::OffsetForTimestamp { .. }
-            | Self::Group(_)
-            | Self::Refused { .. }
-            | Self::HistoryRestarted { .. }
-            | Self::ClientNote { .. } => true,
+            Self::Replica { replica, .. } => vec![replica.group],
+            Self::Message { spoken, .. } => vec![spoken.envelope.group],
+            Self::Durable { entries, .. } => entries.iter().map(|entry| entry.group).collect(),
+            _ => Vec::new(),
         }
     }
 }
@@ -307,7 +290,46 @@ impl fmt::Display for Event {
     }
 }
 
-type Sink = Box<dyn FnMut(Instant, Event)>;
+/// An event as a [`Trace`] delivers it. `Display` gives its line in a trace.
+pub struct Traced<'a> {
+    pub at: Instant,
+    pub event: Event,
+    /// The index of the client whose event it is.
+    pub client: Option<usize>,
+    pub names: &'a Names,
+}
+
+impl Traced<'_> {
+    pub fn client_name(&self) -> Option<&str> {
+        Some(self.names.clients().get(self.client?)?)
+    }
+
+    /// Events that are about no group match every group.
+    pub fn is_of_group(&self, name: &str) -> bool {
+        let groups = self.event.groups();
+        if self.client.is_some() {
+            return self.names.first_in(&self.text()).is_none_or(|named| named == name);
+        }
+        groups.is_empty() || groups.into_iter().any(|group| self.names.group(group) == name)
+    }
+
+    /// The event in words, with names in place of numbers.
+    pub fn text(&self) -> String {
+        self.names.apply(&self.event.to_string())
+    }
+}
+
+impl fmt::Display for Traced<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = self.text();
+        match self.client_name().filter(|client| !text.starts_with(client)) {
+            Some(client) => write!(f, "{} {client}: {text}", self.at),
+            None => write!(f, "{} {text}", self.at),
+        }
+    }
+}
+
+type Sink = Box<dyn FnMut(Traced<'_>)>;
 
 /// Timestamped events, in order.
 pub type Events = Vec<(Instant, Event)>;
@@ -317,42 +339,51 @@ thread_local! {
     static NOW: Cell<Instant> = const { Cell::new(Instant(0)) };
 }
 
-/// Where events go, if anywhere.
+/// Where events go, if anywhere, and the names for them.
 #[derive(Default)]
-pub struct Trace(Option<(Vec<Kind>, Sink)>);
+pub struct Trace {
+    sink: Option<(Vec<Kind>, Sink)>,
+    /// Kept without a sink too, for the explanation of a failure.
+    pub(crate) names: Names,
+}
 
 impl Trace {
     /// Events of these kinds go to `sink`.
-    pub fn to(kinds: &[Kind], sink: impl FnMut(Instant, Event) + 'static) -> Self {
-        Self(Some((kinds.to_vec(), Box::new(sink))))
+    pub fn to(kinds: &[Kind], sink: impl FnMut(Traced<'_>) + 'static) -> Self {
+        Self { sink: Some((kinds.to_vec(), Box::new(sink))), names: Names::default() }
     }
 
     /// A trace that records events of these kinds.
     pub fn recording(kinds: &[Kind]) -> (Self, Rc<RefCell<Events>>) {
         let events = Rc::<RefCell<Vec<_>>>::default();
         let sink = Rc::clone(&events);
-        (Self::to(kinds, move |at, event| sink.borrow_mut().push((at, event))), events)
+        (Self::to(kinds, move |traced| sink.borrow_mut().push((traced.at, traced.event))), events)
     }
 
     pub fn wants(&self, kind: Kind) -> bool {
-        self.0.as_ref().is_some_and(|(kinds, _)| kinds.contains(&kind))
+        self.sink.as_ref().is_some_and(|(kinds, _)| kinds.contains(&kind))
     }
 
     /// Emits an event. `event` is called only if `kind` is enabled.
     pub(crate) fn event(&mut self, at: Instant, kind: Kind, event: impl FnOnce() -> Event) {
-        if let Some((kinds, sink)) = &mut self.0
-            && kinds.contains(&kind)
-        {
+        if self.wants(kind) {
             let event = event();
             debug_assert_eq!(event.kind(), kind);
-            sink(at, event);
+            self.emit(at, None, event);
+        }
+    }
+
+    /// Emits an event of an enabled kind.
+    pub(crate) fn emit(&mut self, at: Instant, client: Option<usize>, event: Event) {
+        if let Some((_, sink)) = &mut self.sink {
+            sink(Traced { at, event, client, names: &self.names });
         }
     }
 }
 
 impl fmt::Debug for Trace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
+        match &self.sink {
             Some((kinds, _)) => write!(f, "Trace({kinds:?})"),
             None => f.write_str("Trace(off)"),
         }
@@ -374,6 +405,8 @@ struct Pairs<'a>(&'a mut String);
 
 impl Serializer for Pairs<'_> {
     fn emit_arguments(&mut self, key: Key, value: &fmt::Arguments<'_>) -> slog::Result {
+        // The core knows nodes by their broker ids, which are one higher than the indexes of plans and traces.
+        let key = if key == "node" { "broker_id" } else { key };
         Ok(write!(self.0, " {key}={value}")?)
     }
 }

@@ -77,8 +77,8 @@ impl fmt::Display for GroupEvent {
             Self::Committed { partition, position, .. } => write!(f, "{position} is committed for {partition}"),
             Self::CommitFetched { partition, position, .. } => write!(f, "{position} was committed for {partition}"),
             Self::Owned { group, generation, member, partitions } => {
-                let numbers: Vec<String> = partitions.iter().map(|partition| partition.0.to_string()).collect();
-                write!(f, "{member} owns partitions {} in generation {generation} of {group}", numbers.join(" "))
+                let numbers: Vec<String> = partitions.iter().map(Partition::to_string).collect();
+                write!(f, "{member} owns [{}] in generation {generation} of {group}", numbers.join(", "))
             }
             Self::Left { member } => write!(f, "{member} leaves its group"),
             Self::HasOffsets { group } => write!(f, "group {group} has committed something"),

@@ -1,19 +1,35 @@
 //! Serializes trace events as JSON: one object each, with structured fields and a readable text.
 
-use kauri_core::ids::Offset;
+use kauri_core::ids::{GroupId, Offset};
 use serde_json::{Value as Json, json};
 
 use crate::{
     history::{Found, Partition, SearchTarget, Source, Value},
     report::{
-        trace::{Durable, Event, Replica},
+        trace::{Durable, Event, Replica, Traced},
         with_schema,
     },
     time::Instant,
 };
 
-impl Event {
+impl Traced<'_> {
     /// Times are nanoseconds since the run began.
+    pub fn json(&self) -> Json {
+        let mut object = self.event.json(self.at);
+        object["text"] = self.text().into();
+        if let Some(client) = self.client_name() {
+            object["client"] = client.into();
+        }
+        let partition = object["partition"].as_u64().map(|number| self.names.partition(Partition(number as u32)));
+        if let Some(name) = partition.or_else(|| Some(self.names.group(GroupId(object["group"].as_u64()?)))) {
+            object["name"] = name.into();
+        }
+        object
+    }
+}
+
+impl Event {
+    /// As [`Traced::json`], without names.
     pub fn json(&self, at: Instant) -> Json {
         let mut object = self.fields();
         object["at"] = at.0.into();
@@ -144,7 +160,7 @@ mod tests {
             json!({
                 "schema": 1, "at": 5, "kind": "client", "event": "read", "consumer": 0, "partition": 3,
                 "records": [{"offset": 4, "value": "p1-2"}], "high_watermark": 9, "source": "leader",
-                "epoch": 6, "node": null, "text": "consumer 0 reads 4 to 4 of partition 3"
+                "epoch": 6, "node": null, "text": "consumer 0 reads 4 to 4 of partition #3"
             })
         );
     }

@@ -15,8 +15,8 @@ use crate::{
     failure::Failure,
     history::History,
     report::{
-        page::{self, Window},
-        trace::{Event, Events, Kind, Trace},
+        page::{self, Recording, Window},
+        trace::{Event, Kind, Trace},
     },
     run::Outcome,
     time::{Instant, Span},
@@ -30,7 +30,7 @@ const SLICE: Span = Span::milliseconds(10);
 struct Test {
     pipe: Pipe,
     unsent_trace: String,
-    events: Events,
+    recording: Recording,
     is_over: bool,
 }
 
@@ -49,15 +49,16 @@ pub fn serve(mut pipe: Pipe) -> io::Result<()> {
     let listed = faults.iter().map(|timed| timed.listed(&instances)).collect();
     let start: Start = pipe.exchange(&Drawn { nodes: plan.nodes.len(), faults: listed })?;
 
-    let test = Rc::new(RefCell::new(Test { pipe, unsent_trace: String::new(), events: Events::new(), is_over: false }));
+    let recording = Recording::new(instances);
+    let test = Rc::new(RefCell::new(Test { pipe, unsent_trace: String::new(), recording, is_over: false }));
     let machines = (0..start.machines).map(|index| -> Box<dyn Client> {
         Box::new(RemoteMachine { test: Rc::clone(&test), index, inputs: Vec::new(), deadline: None })
     });
     let mut world = World::for_services(plan.clone(), machines.collect(), trace(Rc::clone(&test), start.wants_page));
     let enabled = start.faults.iter().map(|position| &faults[*position]);
-    let failure = advance(&mut world, enabled, &test, start.deadline).err();
+    let failure = advance(&mut world, enabled, &test, start.deadline).err().map(|it| world.names().apply_to(it));
 
-    let Test { pipe, unsent_trace, events, .. } = &mut *test.borrow_mut();
+    let Test { pipe, unsent_trace, recording, .. } = &mut *test.borrow_mut();
     let failure = failure.map(|failure| (failure.checker.to_owned(), failure.to_string()));
     let failure = match pipe.exchange(&Step::End { trace: mem::take(unsent_trace), failure })? {
         Verdict::Passed => None,
@@ -65,8 +66,8 @@ pub fn serve(mut pipe: Pipe) -> io::Result<()> {
     };
     let page = start.wants_page.then(|| {
         let outcome = Outcome::of(&world, failure, true);
-        let window = Window { from: Instant::default(), to: world.now(), ..Window::of(&outcome) };
-        page::page(&plan, &outcome, events, window)
+        let window = Window { from: Instant::default(), to: world.now(), ..Window::of(&plan, &outcome) };
+        page::page(&plan, &outcome, recording, &window)
     });
     pipe.send(&Summary { hash: world.digest(), page })
 }
@@ -74,13 +75,13 @@ pub fn serve(mut pipe: Pipe) -> io::Result<()> {
 fn trace(test: Rc<RefCell<Test>>, wants_page: bool) -> Trace {
     let kinds: Vec<Kind> =
         [Kind::Process, Kind::Fault].into_iter().chain(wants_page.then_some(Kind::Replica)).collect();
-    Trace::to(&kinds, move |at, event| {
+    Trace::to(&kinds, move |traced| {
         let mut test = test.borrow_mut();
         // Replica progress appears only on the page.
-        if event.kind() != Kind::Replica {
-            test.unsent_trace += &format!("{at} {event}\n");
+        if traced.event.kind() != Kind::Replica {
+            test.unsent_trace += &format!("{traced}\n");
         }
-        test.events.push((at, event));
+        test.recording.add(traced.at, None, traced.event);
     })
 }
 
@@ -116,7 +117,7 @@ impl Client for RemoteMachine {
         let polled = test.pipe.exchange(&Step::Poll { trace, machine: self.index, now, inputs });
         // A closed pipe ends the run. `serve` then gets the error too.
         let polled = polled.unwrap_or_else(|_| Polled { is_over: true, ..Polled::default() });
-        test.events.extend(polled.notes.into_iter().map(|text| (now, Event::ClientNote { text })));
+        polled.notes.into_iter().for_each(|text| test.recording.add(now, Some(self.index), Event::ClientNote { text }));
         test.is_over |= polled.is_over;
         (*effects, self.deadline) = (polled.effects, polled.deadline);
     }

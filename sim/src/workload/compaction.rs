@@ -45,11 +45,11 @@ type Value = Option<u64>;
 plan_line! {
     pub struct CompactionPlan {
         /// The mean pause between requests.
-        pub pause: Span [PAUSES],
-        pub keys: u64 [1..=255],
-        pub value_bytes: u64 [0..=BATCH_BYTES_MAX / 10],
+        pub pause: Span [PAUSES] = Default(Span::milliseconds(100)),
+        pub keys: u64 [1..=255] = Default(10),
+        pub value_bytes: u64 [0..=BATCH_BYTES_MAX / 10] = Default(500),
         /// Whether tombstones are retained for the whole run.
-        pub keeps_tombstones: bool,
+        pub keeps_tombstones: bool = Default(true),
     }
 }
 

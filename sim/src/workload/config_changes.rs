@@ -47,7 +47,7 @@ use crate::{
 plan_line! {
     pub struct ConfigChangesPlan {
         /// The mean pause between requests.
-        pub pause: Span [PAUSES],
+        pub pause: Span [PAUSES] = Default(Span::milliseconds(300)),
     }
 }
 

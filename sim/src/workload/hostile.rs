@@ -45,7 +45,7 @@ const FIRST_PRODUCER: u32 = 900_000_000;
 plan_line! {
     pub struct HostilePlan {
         /// The mean pause between attacks.
-        pub pause: Span [PAUSES],
+        pub pause: Span [PAUSES] = Default(Span::milliseconds(300)),
     }
 }
 

@@ -41,6 +41,12 @@ pub fn partition(plan: &Plan, topic: &str, index: i32) -> Option<Partition> {
     partitions::Partitions::of(&plan.workload).find(topic, index)
 }
 
+/// The names of a plan's clients in reports, in the order of their sites.
+pub(crate) fn names(plan: &Plan) -> Vec<String> {
+    let lines = plan.workload.lines().map(|(kind, number, _)| format!("{} {number}", kind.word));
+    ["admin".to_owned()].into_iter().chain(lines).chain(plan.elastic.map(|_| "operator".to_owned())).collect()
+}
+
 /// All clients of a plan, in the order of their sites.
 pub fn clients(plan: &Plan) -> Vec<Box<dyn Client>> {
     clients_with_names(plan, "")

@@ -40,7 +40,7 @@ const NONE: i64 = -1;
 plan_line! {
     pub struct OffsetCommitsPlan {
         /// The mean pause between requests.
-        pub pause: Span [PAUSES],
+        pub pause: Span [PAUSES] = Default(Span::milliseconds(300)),
     }
 }
 

@@ -42,7 +42,7 @@ const HEAL_PAUSE: Span = Span::milliseconds(500);
 
 plan_line! {
     pub struct ProbePlan {
-        pub pause: Span [PAUSES],
+        pub pause: Span [PAUSES] = Default(Span::milliseconds(500)),
     }
 }
 

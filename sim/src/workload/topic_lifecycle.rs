@@ -33,7 +33,7 @@ const RETRY: Span = Span::milliseconds(200);
 plan_line! {
     pub struct TopicLifecyclePlan {
         /// The mean pause between topics.
-        pub pause: Span [PAUSES],
+        pub pause: Span [PAUSES] = Default(Span::milliseconds(300)),
     }
 }
 

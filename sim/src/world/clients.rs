@@ -6,7 +6,6 @@ use super::World;
 use crate::{
     client::{self, ClientInput},
     history::Partition,
-    report::trace::Kind,
     time::Span,
     workload,
     world::{
@@ -90,8 +89,9 @@ impl<C: Core> World<C> {
                 closed.push(name);
             }
         }
+        self.trace.names.learn_partitions(self.history.take_names());
         for event in self.history.take_events() {
-            self.trace.event(now, Kind::Client, || event);
+            self.trace.emit(now, Some(client), event);
         }
         let deadline = site.client.next_deadline();
         self.client_effects = effects;

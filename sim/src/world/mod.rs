@@ -38,6 +38,7 @@ use crate::{
     history::History,
     plan::{Fault, Plan, TimedFault},
     report::{
+        names::Names,
         observer::TraceState,
         trace::{self, Kind, Trace},
     },
@@ -182,8 +183,9 @@ impl<C: Core> World<C> {
         world
     }
 
-    fn assemble(plan: Plan, clients: Vec<Box<dyn Client>>, logger: Logger, trace: Trace) -> Self {
+    fn assemble(plan: Plan, clients: Vec<Box<dyn Client>>, logger: Logger, mut trace: Trace) -> Self {
         coverage::begin(plan.rare);
+        trace.names = Names::of(&plan);
         let sites = plan.nodes.len() + clients.len();
         let mut schedule = Schedule::default();
         for (entry, fault) in plan.faults.iter().enumerate() {
@@ -246,6 +248,11 @@ impl<C: Core> World<C> {
 
     pub fn now(&self) -> Instant {
         self.schedule.now()
+    }
+
+    /// The names of groups, partitions and clients so far.
+    pub fn names(&self) -> &Names {
+        &self.trace.names
     }
 
     pub fn history(&self) -> &History {

@@ -49,7 +49,7 @@ impl<C: Core> World<C> {
         let start = self.nodes[node].starts;
         self.trace.event(now, Kind::Process, || trace::Event::Started { node, start });
         self.digest.numbers([1, node as u64, u64::from(start)]);
-        let logger = self.logger.new(slog::o!("node" => node, "start" => start));
+        let logger = self.logger.new(slog::o!("node_index" => node, "start" => start));
         let logger = self.inside.no_false_alarm.listen(node, logger);
         self.nodes[node].start(C::start(configuration, logger), now);
         self.inside.node_started(node);
@@ -187,6 +187,9 @@ impl<C: Core> World<C> {
         let (left, deadline) = (process.inbox.len(), process.deadline);
         let checks = self.plan.checks;
         if urgency == Urgency::Now {
+            if let Some(image) = process.core.image() {
+                self.trace.names.learn_groups(index, image);
+            }
             let is_idle_turn = taken == 0 && effects.is_empty();
             checks
                 .inside(self.inside.rests_when_idle.turn(index, now, is_idle_turn))

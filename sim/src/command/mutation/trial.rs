@@ -49,8 +49,8 @@ pub(in crate::command) enum Input {
 impl fmt::Display for Input {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Seed(seed) => write!(f, "replay {seed}"),
-            Self::Plan(file) => write!(f, "scenario {}", file.display()),
+            Self::Seed(seed) => write!(f, "run {seed}"),
+            Self::Plan(file) => write!(f, "run {}", file.display()),
         }
     }
 }
@@ -163,8 +163,8 @@ impl<'a> Runner<'a> {
         let mut command = limited(&self.program, seconds);
         command.env(VARIABLE, selected);
         match &self.inputs[input] {
-            Input::Seed(seed) => command.args(["replay", &seed.to_string()]),
-            Input::Plan(file) => command.arg("scenario").arg(file),
+            Input::Seed(seed) => command.args(["run", &seed.to_string()]),
+            Input::Plan(file) => command.arg("run").arg(file),
         };
         let output = command.arg("--json").output().map_err(failed_on(Path::new("sh")))?;
         let errors = String::from_utf8_lossy(&output.stderr);

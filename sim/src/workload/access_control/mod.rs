@@ -44,7 +44,7 @@ const HEAL_PAUSE: Span = Span::milliseconds(500);
 plan_line! {
     pub struct AccessControlPlan {
         /// The mean pause between changes, and between requests on one connection.
-        pub pause: Span [PAUSES],
+        pub pause: Span [PAUSES] = Default(Span::milliseconds(300)),
     }
 }
 

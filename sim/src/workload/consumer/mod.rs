@@ -14,8 +14,8 @@ use crate::{
 plan_line! {
     /// A consumer that reads all partitions continuously from the beginning.
     pub struct ConsumerPlan {
-        pub client: ClientKind,
-        pub fetch_bytes_max: u32 [1..=64 << 20],
+        pub client: ClientKind = Default(ClientKind::Sdk),
+        pub fetch_bytes_max: u32 [1..=64 << 20] = Default(1 << 20),
         /// Pins a raw consumer to the rack that this node has, or would have.
         pub beside: Option<usize>,
     }

@@ -19,9 +19,9 @@ use crate::{
 
 plan_line! {
     pub struct MemberPlan {
-        pub client: ClientKind,
+        pub client: ClientKind = Default(ClientKind::Sdk),
         /// The mean pause between requests, or the processing time of some records.
-        pub pause: Span [PAUSES],
+        pub pause: Span [PAUSES] = Default(Span::milliseconds(100)),
     }
 }
 

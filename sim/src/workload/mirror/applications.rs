@@ -54,7 +54,7 @@ pub(super) type JobId = (i64, i64);
 plan_line! {
     pub struct ApplicationsPlan {
         /// The mean pause between two steps of each application.
-        pub pause: Span [PAUSES],
+        pub pause: Span [PAUSES] = Default(Span::milliseconds(300)),
         /// The `delete.retention.ms` of the changelog. `None`: longer than any run.
         pub tombstones: Option<Span> [Span::seconds(5)..=TIME_MAX],
         /// The backups use the method for Apache Kafka, which is not exact. No seed draws this.

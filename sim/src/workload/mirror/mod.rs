@@ -67,7 +67,7 @@ type Attempt<T = ()> = Result<T, Box<dyn std::error::Error>>;
 plan_line! {
     pub struct MirrorPlan {
         /// The mean pause between the batches or transactions of each producer.
-        pub pause: Span [PAUSES],
+        pub pause: Span [PAUSES] = Default(Span::milliseconds(300)),
         /// The `delete.retention.ms` of the compacted topic. `None`: longer than any run.
         pub tombstones: Option<Span> [Span::seconds(5)..=TIME_MAX],
         /// The topics are backed up and restored, and not mirrored.

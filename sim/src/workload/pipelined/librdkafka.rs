@@ -210,6 +210,6 @@ mod tests {
         producer.write::<1>(0);
         let sent = producer.send(0, 1);
         let reports = producer.on_response(&sent[0], OUT_OF_ORDER);
-        assert!(reports[0].starts_with("librdkafka gives up sequence 0 of partition 0"), "{reports:?}");
+        assert!(reports[0].starts_with("librdkafka gives up sequence 0 of partition #0"), "{reports:?}");
     }
 }

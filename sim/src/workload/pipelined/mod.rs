@@ -79,12 +79,12 @@ const METADATA_LAG: Span = Span::seconds(1);
 
 plan_line! {
     pub struct PipelinedPlan {
-        pub library: ClientLibrary,
+        pub library: ClientLibrary = Default(ClientLibrary::Librdkafka),
         /// The mean pause between bursts of batches.
-        pub pause: Span [PAUSES],
+        pub pause: Span [PAUSES] = Default(Span::milliseconds(100)),
         /// The mean pause between changes to the producer's topics.
-        pub changes: Span [PAUSES],
-        pub value_bytes: u64 [0..=BATCH_BYTES_MAX / 10],
+        pub changes: Span [PAUSES] = Default(Span::seconds(5)),
+        pub value_bytes: u64 [0..=BATCH_BYTES_MAX / 10] = Default(100),
     }
 }
 
@@ -419,6 +419,8 @@ impl PipelinedProducer {
                     }
                 }
                 TopicUpdate::Partition(partition) => {
+                    let (topic, index) = self.topics.name(partition);
+                    history.name(partition, topic, *index);
                     if self.phase == Phase::Changing && has_leader(&self.topics, partition) {
                         self.announced.insert(partition);
                     }

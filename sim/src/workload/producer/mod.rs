@@ -19,12 +19,12 @@ use crate::{
 plan_line! {
     /// An idempotent producer with acks=all that writes to all partitions.
     pub struct ProducerPlan {
-        pub client: ClientKind,
+        pub client: ClientKind = Default(ClientKind::Sdk),
         /// The mean pause between sends.
-        pub pause: Span [PAUSES],
+        pub pause: Span [PAUSES] = Default(Span::milliseconds(60)),
         /// The records per send; some sends have more.
         pub records: u64 [1..=BATCH_BYTES_MAX / REQUEST_BYTES] = Default(1),
-        pub value_bytes: usize [0..=BATCH_BYTES_MAX as usize],
+        pub value_bytes: usize [0..=BATCH_BYTES_MAX as usize] = Default(100),
     }
 }
 

@@ -43,16 +43,16 @@ const SOCKET_BITS: u32 = 32;
 plan_line! {
     pub struct QueuePlan {
         /// The mean pause between two requests of the owner, and of each worker.
-        pub pause: Span [PAUSES],
-        pub workers: u64 [1..=16],
+        pub pause: Span [PAUSES] = Default(Span::milliseconds(100)),
+        pub workers: u64 [1..=16] = Default(2),
         /// `share.record.lock.duration.ms`.
-        pub lock_ms: u64 [1_000..=10_000],
+        pub lock_ms: u64 [1_000..=10_000] = Default(2_000),
         /// `share.delivery.count.limit`.
-        pub deliveries: u64 [2..=10],
+        pub deliveries: u64 [2..=10] = Default(3),
         /// `kauri.share.backoff.ms`.
-        pub backoff_ms: u64 [0..=1_000],
+        pub backoff_ms: u64 [0..=1_000] = Default(0),
         /// Whether the topic is compacted.
-        pub compacts: bool,
+        pub compacts: bool = Default(false),
         /// Whether some records are written in transactions, and the group reads only committed ones.
         pub transacts: bool = Implied(false),
     }

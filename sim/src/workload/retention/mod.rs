@@ -41,10 +41,10 @@ const RETENTION_BYTES: u64 = 300_000;
 plan_line! {
     pub struct RetentionPlan {
         /// The mean pause between requests.
-        pub pause: Span [PAUSES],
-        pub value_bytes: u64 [8..=BATCH_BYTES_MAX / 10],
+        pub pause: Span [PAUSES] = Default(Span::milliseconds(100)),
+        pub value_bytes: u64 [8..=BATCH_BYTES_MAX / 10] = Default(1_000),
         /// Whether the topic has size-based retention.
-        pub size_retention: bool,
+        pub size_retention: bool = Default(false),
         pub dated: Dated = Default(Dated::Never),
     }
 }

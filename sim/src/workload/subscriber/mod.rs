@@ -23,9 +23,9 @@ use crate::{
 plan_line! {
     pub struct SubscriberPlan {
         /// The mean pause between requests.
-        pub pause: Span [PAUSES],
+        pub pause: Span [PAUSES] = Default(Span::milliseconds(100)),
         /// Whether the member uses the classic protocol after half of its restarts, so that the group migrates.
-        pub migrates: bool,
+        pub migrates: bool = Default(false),
     }
 }
 

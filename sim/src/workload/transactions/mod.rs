@@ -28,9 +28,9 @@ const WAL_FILE_BYTES_MAX: u64 = 256 << 10;
 plan_line! {
     pub struct TransactionsPlan {
         /// A raw client injects crashes, timeouts and late requests. An SDK client copies a topic exactly once.
-        pub client: ClientKind,
+        pub client: ClientKind = Default(ClientKind::Sdk),
         /// The mean pause between requests or input records.
-        pub pause: Span [PAUSES],
+        pub pause: Span [PAUSES] = Default(Span::milliseconds(100)),
     }
 }
 

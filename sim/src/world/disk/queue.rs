@@ -24,14 +24,14 @@ use crate::{
 plan_line! {
     pub struct DiskSpeed {
         /// The mean latency of a write, a read or a directory operation.
-        pub operation: Span [Span::ZERO..=DISK_TIME_MAX],
+        pub operation: Span [Span::ZERO..=DISK_TIME_MAX] = Default(Span::microseconds(50)),
         /// The mean latency of a file or directory sync.
-        pub sync: Span [Span::ZERO..=DISK_TIME_MAX],
-        pub bytes_per_microsecond: u64 [1..=SPEED_MAX],
+        pub sync: Span [Span::ZERO..=DISK_TIME_MAX] = Default(Span::microseconds(500)),
+        pub bytes_per_microsecond: u64 [1..=SPEED_MAX] = Default(500),
         /// How many non-WAL operations run concurrently.
-        pub depth: usize [1..=1_024],
+        pub depth: usize [1..=1_024] = Default(4),
         /// The unit of atomicity: 512 or 4096.
-        pub sector_bytes: u64 as "sector",
+        pub sector_bytes: u64 as "sector" = Default(512),
     }
 }
 

@@ -117,10 +117,10 @@ plan_line! {
     /// The buffer size and timeouts of all connections.
     pub struct SocketLimits {
         /// The combined send and receive buffer size of one direction.
-        pub buffer_bytes: usize [4_096..=1 << 30],
+        pub buffer_bytes: usize [4_096..=1 << 30] = Default(64 << 10),
         /// The range from which the timeout for unacknowledged bytes is drawn.
-        pub give_up: (Span, Span),
-        pub dial_timeout: Span [SOCKET_TIMEOUTS],
+        pub give_up: (Span, Span) = Default((Span::seconds(2), Span::seconds(5))),
+        pub dial_timeout: Span [SOCKET_TIMEOUTS] = Default(Span::seconds(1)),
     }
 }
 

@@ -21,12 +21,12 @@ const LOSSES_MAX: u32 = 5;
 plan_line! {
     /// The delay, loss and bandwidth of a path.
     pub struct PathQuality {
-        pub delay: Delay,
+        pub delay: Delay = Default(Delay::Exponential { least: Span::microseconds(100), mean: Span::microseconds(500) }),
         /// The probability of packet loss.
-        pub loss: Chance [Chance::NEVER..=USUAL_LOSS_MAX],
+        pub loss: Chance [Chance::NEVER..=USUAL_LOSS_MAX] = Default(Chance::NEVER),
         /// The chance that a TCP segment arrives in two parts.
-        pub fragment: Chance,
-        pub bytes_per_microsecond: u64 [1..=SPEED_MAX],
+        pub fragment: Chance = Default(Chance::NEVER),
+        pub bytes_per_microsecond: u64 [1..=SPEED_MAX] = Default(125),
     }
 }
 

@@ -19,7 +19,7 @@ fn quiet() -> Logger {
 fn a_cluster_in_a_test() {
     let plan = Plan::draw(7);
     let outcome = cluster::run(&plan, quiet(), Trace::default());
-    assert_eq!(outcome.failure, None, "kauri-sim replay {}", plan.seed);
+    assert_eq!(outcome.failure, None, "kauri-sim run {}", plan.seed);
     assert!(outcome.acknowledged >= 500 && outcome.healed);
 }
 

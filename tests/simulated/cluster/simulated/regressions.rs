@@ -30,7 +30,7 @@ fn regression_plans_pass() {
         let outcome = cluster::run(&plan, Logger::root(slog::Discard, o!()), Trace::default());
         assert!(
             outcome.failure.is_none() && outcome.healed,
-            "{name}: {:?}; kauri-sim scenario {}",
+            "{name}: {:?}; kauri-sim run {}",
             outcome.failure,
             file.display()
         );

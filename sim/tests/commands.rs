@@ -1,0 +1,40 @@
+//! The path of a new user through the commands, in an empty directory.
+
+use std::{fs, path::Path, process::Command};
+
+/// Returns standard output and standard error.
+#[track_caller]
+fn kauri_sim(directory: &Path, line: &str, code: i32) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kauri-sim"));
+    let output = command.args(line.split(' ')).current_dir(directory).output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert_eq!(output.status.code(), Some(code), "kauri-sim {line}: {text}");
+    text
+}
+
+#[test]
+fn a_plan_of_six_lines_runs_and_is_traced_with_names() {
+    let directory = tempfile::tempdir().unwrap();
+    let run = |line, code| kauri_sim(directory.path(), line, code);
+    let plan = run("plan --example", 0);
+    assert_eq!(plan.lines().count(), 6);
+    fs::write(directory.path().join("my.plan"), plan).unwrap();
+    let verdict = run("run my.plan", 0);
+    assert!(verdict.starts_with("ok    my.plan: ") && verdict.lines().count() == 1, "{verdict}");
+
+    let trace = run("trace my.plan --group orders/0 --from 10s --to 12500ms --kind replica,client", 0);
+    assert!(trace.lines().all(|line| ("10.0".."12.6").contains(&line) && !line.contains("orders/1")), "{trace}");
+    assert!(trace.contains("of orders/0 leads") && trace.contains("s producer 0: "), "{trace}");
+    assert!(run("experiment my.plan --plot p.png", 2).contains(".svg"));
+}
+
+#[test]
+fn a_failure_comes_first_with_its_rule_and_a_command_that_shrinks_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let run = |line, code| kauri_sim(directory.path(), line, code);
+    fs::write(directory.path().join("my.plan"), run("plan --example disks-that-forget", 0)).unwrap();
+    let verdict = run("run my.plan --checks client", 1);
+    assert!(verdict.starts_with("FAIL  my.plan: ") && verdict.contains(" orders/"), "{verdict}");
+    assert!(verdict.contains("The rule: ") && !verdict.contains("fault effects"), "{verdict}");
+    assert!(verdict.contains("kauri-sim shrink my.plan --checks client --out small.plan"), "{verdict}");
+}
