@@ -160,7 +160,7 @@ fn run_and_check<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) 
     *healed = world.have_clients_healed();
     let mut leftovers = Leftovers::of(world);
     if *healed {
-        let floor = Instant::default() + check::floor::SIMULATED;
+        let floor = Instant::default() + if plan.focus.is_some() { Span::ZERO } else { check::floor::SIMULATED };
         until = (until + SETTLE).max(floor);
         world.run_until(until)?;
     }

@@ -1,8 +1,9 @@
-//! Coverage points, and rare branches that simulations make likely. Compiled only with the feature `simulation`.
+//! What simulations add to the core: coverage points, rare branches, small limits and round trips of stored structures.
+//! Compiled only with the feature `simulation`.
 //!
-//! `sometimes!` marks a state that some run must reach, or that state is untested. `rare!` is occasionally true in runs
-//! that enable it, and selects a legal but unusual branch. Invariant: neither affects correctness. Both are
-//! thread-local, and a thread executes one run at a time.
+//! `sometimes!` declares a state that some run must reach, or that state is untested. `rare!` is occasionally true in
+//! runs that enable it, and selects a legal but unusual branch. `limit!` is far below its constant in runs that enable
+//! it. Invariant: none affects correctness. All are thread-local, and a thread executes one run at a time.
 
 use std::{cell::Cell, fmt};
 
@@ -25,6 +26,10 @@ macro_rules! sites {
                 }
             }
 
+            pub fn parse(text: &str) -> Option<Self> {
+                Self::ALL.iter().copied().find(|site| site.name() == text)
+            }
+
             /// A description in one sentence.
             pub fn description(self) -> &'static str {
                 match self {
@@ -35,24 +40,33 @@ macro_rules! sites {
 
         /// A set of sites.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-        pub struct $set(u64);
+        pub struct $set([u64; $site::ALL.len().div_ceil(64)]);
 
         impl $set {
+            const EMPTY: Self = Self([0; $site::ALL.len().div_ceil(64)]);
+
             #[must_use]
-            pub fn with(self, site: $site) -> Self {
-                Self(self.0 | 1 << site as u8)
+            pub fn with(mut self, site: $site) -> Self {
+                self.0[site as usize / 64] |= 1 << (site as usize % 64);
+                self
             }
 
             pub fn contains(self, site: $site) -> bool {
-                self.0 & 1 << site as u8 != 0
+                self.0[site as usize / 64] & 1 << (site as usize % 64) != 0
             }
 
             pub fn is_empty(self) -> bool {
-                self.0 == 0
+                self == Self::EMPTY
             }
 
             pub fn iter(self) -> impl Iterator<Item = $site> {
                 $site::ALL.iter().copied().filter(move |site| self.contains(*site))
+            }
+        }
+
+        impl FromIterator<$site> for $set {
+            fn from_iter<I: IntoIterator<Item = $site>>(sites: I) -> Self {
+                sites.into_iter().fold(Self::EMPTY, Self::with)
             }
         }
 
@@ -158,6 +172,18 @@ sites! {
         AbortedPageRead = "aborted-page-read",
         /// A job has validated a compressed batch.
         BatchValidatedByJob = "batch-validated-by-job",
+        /// A checkpoint is done, and frees older WAL files.
+        CheckpointDone = "checkpoint-done",
+        /// A checkpoint writes an image to a file of its own.
+        ImageFileWritten = "image-file-written",
+        /// A starting node has loaded a checkpoint.
+        CheckpointRestored = "checkpoint-restored",
+        /// A starting node has recovered its write-ahead log.
+        WalRecovered = "wal-recovered",
+        /// A replica begins to fetch a snapshot, because it is behind its leader's log.
+        TransferBegun = "transfer-begun",
+        /// A leader learns that a replica has installed its snapshot.
+        TransferFinished = "transfer-finished",
     }
 }
 
@@ -189,20 +215,83 @@ sites! {
     }
 }
 
-/// An enabled branch is taken once in this many opportunities.
-const TAKEN_ONE_IN: u32 = 16;
-
-thread_local! {
-    static REACHED: Cell<CoveragePoints> = const { Cell::new(CoveragePoints(0)) };
-    static CHOSEN: Cell<RareSites> = const { Cell::new(RareSites(0)) };
-    static PASSED: Cell<u32> = const { Cell::new(0) };
+sites! {
+    /// A size that only divides work, so that any value is safe. Runs write too little to reach the real one.
+    SmallLimits of Limit {
+        /// The largest image that a checkpoint holds itself.
+        InlineImage = "inline-image",
+        /// One write of a checkpoint.
+        CheckpointWrite = "checkpoint-write",
+        /// One read of a checkpoint, at a start or by the scrubber.
+        CheckpointRead = "checkpoint-read",
+        /// One read of the write-ahead log at a start.
+        WalRead = "wal-read",
+        /// The unwritten bytes at which a partition is written to its segment.
+        SegmentFlush = "segment-flush",
+        /// The flushed batches that a partition keeps in memory.
+        TailKept = "tail-kept",
+        /// The entries of one Raft message.
+        RaftMessage = "raft-message",
+        /// The largest append that takes the lane for small messages.
+        RaftLane = "raft-lane",
+        /// The messages of one frame to a peer.
+        PeerFrame = "peer-frame",
+        /// The entries that are applied at once.
+        Apply = "apply",
+        /// One response of a snapshot transfer.
+        TransferResponse = "transfer-response",
+        /// The distance from its leader at which a replica requests the snapshot.
+        TransferDelta = "transfer-delta",
+        /// One read of a compaction pass.
+        CompactionRead = "compaction-read",
+        /// One write of a compacted file.
+        CompactionWrite = "compaction-write",
+        /// The buckets of a compaction's scratch file.
+        SpillBuckets = "spill-buckets",
+        /// The records that searches by time read in one turn.
+        SearchTurn = "search-turn",
+        /// One response with the report of a backup's cut.
+        CutPage = "cut-page",
+    }
 }
 
-/// Begins a run on this thread, with the `chosen` rare branches enabled.
-pub fn begin(chosen: RareSites) {
-    REACHED.set(CoveragePoints::default());
+impl Limit {
+    /// In bytes, except for the buckets.
+    fn small(self) -> usize {
+        match self {
+            Self::SpillBuckets => 2,
+            Self::InlineImage | Self::PeerFrame | Self::RaftLane | Self::CutPage => 256,
+            Self::CheckpointWrite | Self::TailKept | Self::Apply | Self::CompactionWrite => 1 << 10,
+            Self::CheckpointRead | Self::CompactionRead | Self::SearchTurn | Self::TransferDelta => 4 << 10,
+            Self::RaftMessage | Self::WalRead | Self::SegmentFlush => 8 << 10,
+            Self::TransferResponse => crate::limits::TRANSFER_RESPONSE_BYTES_MIN,
+        }
+    }
+}
+
+/// An enabled branch is taken once in this many opportunities.
+const TAKEN_ONE_IN: u32 = 16;
+/// One in this many stored structures is also decoded with a flipped bit.
+const FLIPPED_ONE_IN: u64 = 3;
+
+thread_local! {
+    static REACHED: Cell<CoveragePoints> = const { Cell::new(CoveragePoints::EMPTY) };
+    static RECENT: Cell<CoveragePoints> = const { Cell::new(CoveragePoints::EMPTY) };
+    static CHOSEN: Cell<RareSites> = const { Cell::new(RareSites::EMPTY) };
+    static SMALL: Cell<SmallLimits> = const { Cell::new(SmallLimits::EMPTY) };
+    static PASSED: Cell<u32> = const { Cell::new(0) };
+    /// The round trips of this run. `None` on a thread without a run, and during a round trip.
+    static ROUND_TRIPS: Cell<Option<u64>> = const { Cell::new(None) };
+}
+
+/// Begins a run on this thread, with the `chosen` rare branches and the `small` limits enabled.
+pub fn begin(chosen: RareSites, small: SmallLimits) {
+    REACHED.take();
+    RECENT.take();
     CHOSEN.set(chosen);
+    SMALL.set(small);
     PASSED.set(0);
+    ROUND_TRIPS.set(Some(0));
 }
 
 /// The points reached on this thread since the last [`begin`].
@@ -210,8 +299,37 @@ pub fn reached() -> CoveragePoints {
     REACHED.get()
 }
 
+/// The points reached on this thread since the last call.
+pub fn take_recent() -> CoveragePoints {
+    RECENT.take()
+}
+
 pub fn reach(point: CoveragePoint) {
     REACHED.set(REACHED.get().with(point));
+    RECENT.set(RECENT.get().with(point));
+}
+
+pub fn limit(limit: Limit, real: usize) -> usize {
+    if SMALL.get().contains(limit) { real.min(limit.small()) } else { real }
+}
+
+/// Panics unless `bytes` decode to `value`. If they have a checksum, a sample with one flipped bit must be refused.
+pub fn round_trip<T: PartialEq + fmt::Debug>(
+    value: &T,
+    bytes: &[u8],
+    has_checksum: bool,
+    decode: impl Fn(&[u8]) -> Option<T>,
+) {
+    // A decoder may encode, to compare.
+    let Some(count) = ROUND_TRIPS.take() else { return };
+    assert_eq!(decode(bytes).as_ref(), Some(value), "a stored structure decodes to what was encoded");
+    let random = count.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16;
+    if has_checksum && random.is_multiple_of(FLIPPED_ONE_IN) {
+        let (bit, mut flipped) = ((random / FLIPPED_ONE_IN) as usize % (8 * bytes.len()), bytes.to_vec());
+        flipped[bit / 8] ^= 1 << (bit % 8);
+        assert_eq!(decode(&flipped), None, "{value:?} is refused when bit {bit} is flipped");
+    }
+    ROUND_TRIPS.set(Some(count + 1));
 }
 
 pub fn is_taken(site: Rare) -> bool {
@@ -227,24 +345,27 @@ pub fn is_taken(site: Rare) -> bool {
     PASSED.get().is_multiple_of(TAKEN_ONE_IN)
 }
 
-impl Rare {
-    pub fn parse(text: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|site| site.name() == text)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_rare_branch_is_taken_only_if_enabled() {
-        begin(RareSites::default().with(Rare::LoneWrite));
+    fn rare_branches_and_small_limits_apply_only_if_enabled() {
+        begin(RareSites::default().with(Rare::LoneWrite), SmallLimits::from_iter([Limit::Apply]));
+        assert_eq!([Limit::Apply, Limit::WalRead].map(|it| limit(it, 1 << 20)), [1 << 10, 1 << 20]);
         let taken = |site| (0..160).filter(|_| is_taken(site)).count();
         assert_eq!((taken(Rare::LoneWrite), taken(Rare::WindowFull)), (10, 0));
         reach(CoveragePoint::DiskFull);
         assert_eq!(reached().to_string(), "disk-full");
-        begin(RareSites::default());
+        assert!(take_recent() == reached() && take_recent().is_empty());
+        begin(RareSites::default(), SmallLimits::default());
         assert!(reached().is_empty() && taken(Rare::LoneWrite) == 0);
+    }
+
+    #[test]
+    #[should_panic(expected = "is flipped")]
+    fn a_decoder_that_ignores_its_checksum_is_caught() {
+        begin(RareSites::default(), SmallLimits::default());
+        round_trip(&7, &[7, 7], true, |bytes| Some(bytes[0]));
     }
 }

@@ -50,3 +50,38 @@ macro_rules! rare {
         false
     };
 }
+
+/// A size, or a small one in simulations that ask for it: see [`coverage`]. The constant itself in other builds.
+#[cfg(feature = "simulation")]
+#[macro_export]
+macro_rules! limit {
+    ($limit:ident, $real:expr) => {
+        $crate::coverage::limit($crate::coverage::Limit::$limit, $real)
+    };
+}
+
+#[cfg(not(feature = "simulation"))]
+#[macro_export]
+macro_rules! limit {
+    ($limit:ident, $real:expr) => {
+        $real
+    };
+}
+
+/// Decodes a structure that was just encoded: see [`coverage::round_trip`]. It expands to nothing in other builds.
+#[cfg(feature = "simulation")]
+#[macro_export]
+macro_rules! round_trip {
+    (unchecked $value:expr, $bytes:expr, $decode:expr) => {
+        $crate::coverage::round_trip($value, $bytes, false, $decode)
+    };
+    ($value:expr, $bytes:expr, $decode:expr) => {
+        $crate::coverage::round_trip($value, $bytes, true, $decode)
+    };
+}
+
+#[cfg(not(feature = "simulation"))]
+#[macro_export]
+macro_rules! round_trip {
+    ($($any:tt)*) => {};
+}

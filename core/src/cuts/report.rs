@@ -99,7 +99,8 @@ fn add_offsets(report: &mut CutReport, group: &GroupName, (producer, number): (P
 /// Takes out the rows of one response, in no particular order.
 pub(super) fn take_page(report: &mut CutReport) -> CutReport {
     fn take<T>(rows: &mut Vec<T>, total: &mut usize, bytes: impl Fn(&T) -> usize) -> Vec<T> {
-        let next = || rows.pop_if(|_| *total < PAGE_BYTES).inspect(|row| *total += ROW_BYTES + bytes(row));
+        let next =
+            || rows.pop_if(|_| *total < limit!(CutPage, PAGE_BYTES)).inspect(|row| *total += ROW_BYTES + bytes(row));
         std::iter::from_fn(next).collect()
     }
     let of_share = |it: &ShareProgress| ROW_BYTES + it.group.len() + it.ranges.len();

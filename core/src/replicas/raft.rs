@@ -236,7 +236,7 @@ impl Replicas {
             self.schedule.pause_apply(id);
             return Ok(Vec::new());
         }
-        match replica.group.next_committed(APPLY_BYTES) {
+        match replica.group.next_committed(limit!(Apply, APPLY_BYTES)) {
             Ok(Committed::Entries(entries)) => Ok(entries),
             Ok(Committed::Reading | Committed::None) => Ok(Vec::new()),
             Err(ApplyError::Header { index, error }) => {

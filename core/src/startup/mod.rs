@@ -297,6 +297,7 @@ impl Startup {
                     }
                     let RecoveryAttempt { candidates, candidate, mut found } = *base;
                     let checkpoints = candidate.start(&candidates, found.newest_checkpoint());
+                    sometimes!(WalRecovered);
                     info!(self.logger, "the write-ahead log is recovered"; "groups" => found.groups.len(), "last_write" => recovered.last.0);
                     let mut opening = Box::<OpeningLogs>::default();
                     let logs = Box::new(Replaying::new(&self.config));
@@ -415,6 +416,7 @@ impl Startup {
         if names_checkpoint(&recovery, &base) {
             self.has_written = true;
             if let Some(done) = base.candidate.done() {
+                sometimes!(CheckpointRestored);
                 info!(self.logger, "restored from a checkpoint"; "number" => done.number.0, "from" => done.from.write.0);
             }
             base.candidates.settle();

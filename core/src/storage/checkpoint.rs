@@ -457,7 +457,8 @@ impl Checkpoints {
             Some((_, file)) => MachineImage::File(*file),
             None => {
                 let bytes = encode_image(&replica.machine);
-                if bytes.len() > IMAGE_INLINE_BYTES_MAX {
+                if bytes.len() > limit!(InlineImage, IMAGE_INLINE_BYTES_MAX) {
+                    sometimes!(ImageFileWritten);
                     MachineImage::File(capture.writer.add_image(id, bytes))
                 } else {
                     MachineImage::Inline(bytes)
@@ -500,6 +501,7 @@ impl Checkpoints {
     fn finish(&mut self, host: &mut Host<'_>, now: Now, capture: Capture) {
         let Capture { writer, entries, images, needs, .. } = capture;
         let (number, from, done) = (writer.number(), writer.from(), writer.done());
+        sometimes!(CheckpointDone);
         info!(host.logger, "a checkpoint is done"; "number" => number.0, "groups" => host.replicas.len(), "from" => from.write.0);
         host.replicas.on_checkpoint_done(number);
         self.has_begun = true;

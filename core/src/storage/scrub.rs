@@ -344,7 +344,7 @@ impl Scrub {
             debug!(host.logger, "everything was looked at"; "bytes" => self.counts.bytes);
             return self.end_round(now.monotonic);
         };
-        let length = (written.length - walk.at).min(SCRUB_READ_BYTES as u64);
+        let length = (written.length - walk.at).min(limit!(CheckpointRead, SCRUB_READ_BYTES) as u64);
         let action = DiskAction::Read {
             file: written.file,
             offset: walk.at,

@@ -72,7 +72,7 @@ impl Searches {
     }
 
     fn pop(&mut self) -> Option<Search> {
-        if self.reads.len() >= READS_MAX || self.turn_bytes >= TURN_BYTES {
+        if self.reads.len() >= READS_MAX || self.turn_bytes >= limit!(SearchTurn, TURN_BYTES) {
             return None;
         }
         let later = self.queued.range((self.served.map_or(Unbounded, Excluded), Unbounded));

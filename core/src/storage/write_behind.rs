@@ -82,7 +82,7 @@ impl WriteBehind {
                 writer.write(now.monotonic, log, 0, effects, ids);
                 let last = writer.scheduler.last_append(id);
                 let idle = last.is_some_and(|at| now.monotonic.since(at) >= IDLE_AFTER);
-                log.release(if is_memory_short || idle { 0 } else { TAIL_KEEP_BYTES });
+                log.release(if is_memory_short || idle { 0 } else { limit!(TailKept, TAIL_KEEP_BYTES) });
             }
             writer.scheduler.record_sizes(id, log.as_deref());
         }

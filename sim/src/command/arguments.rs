@@ -51,7 +51,7 @@ fn swarm(text: &str) -> Result<(String, Swarm), UnknownKind> {
 
 impl DiskFaults {
     pub(super) fn draw(&self, seed: u64) -> Plan {
-        self.disk_faults.as_ref().map_or_else(|| Plan::draw(seed), |(_, swarm)| Plan::draw_with(seed, swarm))
+        Plan::of_seed(seed, &self.disk_faults.clone().map(|(_, swarm)| swarm).unwrap_or_default())
     }
 
     /// The option for a replay command, with a leading space. Empty if it was not given.

@@ -15,7 +15,7 @@ use std::{
 use kauri_sim::{
     cluster,
     failure::Failure,
-    plan::Plan,
+    plan::{Focus, Plan},
     report::{
         junit::{self, Case},
         summary::{self, Summary},
@@ -76,6 +76,9 @@ pub(super) struct Options {
     /// Run only the seeds that have this workload, named by the first word of its line in a plan
     #[arg(long, value_name = "WORD", value_parser = workload)]
     with: Option<String>,
+    /// Run only the seeds with a small plan of this focus, or with none
+    #[arg(long, value_parser = [&Focus::ALL.map(Focus::name)[..], &["none"]].concat())]
+    focus: Option<String>,
     /// Run everything twice and compare the hashes
     #[arg(long)]
     twice: bool,
@@ -163,8 +166,10 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
 
 impl Options {
     fn run_one(&self, source: Source) -> Result<Results, Failed> {
-        if self.elastic || self.with.is_some() {
-            return Err(Failed::Usage("--elastic and --with choose among seeds: give a range A..B".to_owned()));
+        if self.elastic || self.with.is_some() || self.focus.is_some() {
+            return Err(Failed::Usage(
+                "--elastic, --with and --focus choose among seeds: give a range A..B".to_owned(),
+            ));
         }
         let finished = self.finish(&source.plan()?, source, false);
         let Finished { source, outcome, .. } = &finished;
@@ -238,6 +243,7 @@ impl Options {
     fn selects(&self, seed: u64) -> bool {
         (!self.elastic || Plan::is_elastic_seed(seed))
             && self.with.as_ref().is_none_or(|word| self.plans.draw(seed).workload.has(word) == Some(true))
+            && self.focus.as_ref().is_none_or(|name| self.plans.draw(seed).focus.map_or("none", Focus::name) == name)
     }
 
     /// Runs a plan, and repeats it as the options say. A sampled one also runs in another process.

@@ -42,11 +42,11 @@ impl<C: Core> World<C> {
                 self.deliver();
                 None
             }
-            Fault::Aimed { node, moment, count, kind, down, within } => {
+            Fault::Aimed { node, moment, count, kind, cuts, down, within } => {
                 let until = self.schedule.now() + within;
                 let terms = self.terms(node);
                 self.nodes[node].armed_crash =
-                    Some(ArmedCrash { moment, left: count, kind, down, until, terms, vote_in_flight: false });
+                    Some(ArmedCrash { moment, left: count, kind, cuts, down, until, terms, vote_in_flight: false });
                 None
             }
             Fault::Shutdown { node, down } => {

@@ -4,13 +4,13 @@
 //! kind has its own random stream, so changing one kind does not affect the others.
 
 use kauri_core::{
-    coverage::{Rare, RareSites},
+    coverage::{Rare, RareSites, SmallLimits},
     limits::{CHECKPOINT_INTERVAL, PREFERRED_LEADER_AFTER},
 };
 
 use super::{
-    ClientKind, Configuration, CrashKind, DiskBudget, DiskFault, DiskFaultKind, Fault, Moment, NetworkPlan, NodePlan,
-    Plan, SlowPath, Swarm, TimedFault, TopicPlan, TurnCost, elastic::Shape,
+    Aim, ClientKind, Configuration, CrashKind, DiskBudget, DiskFault, DiskFaultKind, Fault, Moment, NetworkPlan,
+    NodePlan, Plan, SlowPath, Swarm, TimedFault, TopicPlan, TurnCost, elastic::Shape,
 };
 use crate::{
     rng::{Chance, Rng},
@@ -46,13 +46,17 @@ struct Sites {
 }
 
 impl Plan {
-    /// The plan of a seed.
+    /// The whole plan of a seed. See [`Plan::of_seed`] for the one that the commands run.
     pub fn draw(seed: u64) -> Self {
         Self::draw_with(seed, &Swarm::default())
     }
 
-    /// The plan of a seed with these kinds of damage to disks.
+    /// The whole plan of a seed with these kinds of damage to disks.
     pub fn draw_with(seed: u64, swarm: &Swarm) -> Self {
+        Self::draw_at_pace(seed, swarm, draw_slowness(seed))
+    }
+
+    pub(super) fn draw_at_pace(seed: u64, swarm: &Swarm, slowness: u64) -> Self {
         let shape = Shape::draw(seed);
         let (mut plan, is_fault_free) = Self::draw_sized(seed, shape.map(|shape| shape.nodes));
         if !is_fault_free {
@@ -77,7 +81,7 @@ impl Plan {
         plan.configuration.racks = *Rng::new(seed, "plan racks", 0, 0).pick(&[0, 0, 0, 2, 3, 5]);
         plan.configuration.intruder = Rng::new(seed, "plan intruder", 0, 0).below(3) == 0;
         let may_fill_disks = !is_fault_free && swarm.kinds.contains(&DiskFaultKind::FullDisk);
-        Workload::tune(&mut plan, Tuning { slowness: draw_slowness(seed), may_fill_disks });
+        Workload::tune(&mut plan, Tuning { slowness, may_fill_disks });
         plan.draw_default_timeouts();
         if let Some(shape) = shape {
             plan.draw_removal_while_isolated(shape);
@@ -155,6 +159,8 @@ impl Plan {
             checks: super::Checks::All,
             budget: DiskBudget::default(),
             rare: RareSites::default(),
+            small: SmallLimits::default(),
+            focus: None,
             chaos: CHAOS,
             heal: HEAL,
             faults: Vec::new(),
@@ -302,8 +308,7 @@ fn draw_slowness(seed: u64) -> u64 {
 
 fn draw_rare(seed: u64) -> RareSites {
     let mut rng = Rng::new(seed, "plan rare sites", 0, 0);
-    let chosen = Rare::ALL.iter().filter(|_| rng.below(5) == 0);
-    chosen.fold(RareSites::default(), |sites, site| sites.with(*site))
+    Rare::ALL.iter().copied().filter(|_| rng.below(5) == 0).collect()
 }
 
 impl ClientKind {
@@ -413,7 +418,8 @@ fn draw_fault(kind: Kind, rng: &mut Rng, sites: &Sites, left: Span) -> Option<Fa
             let is_vote = matches!(moment, Moment::VoteWritten | Moment::VoteSynced);
             Fault::Aimed {
                 node,
-                moment,
+                moment: Aim::Disk(moment),
+                cuts: false,
                 // Votes are rare, so crash at the first vote, and keep the trigger armed for longer.
                 count: if is_vote {
                     1

@@ -2,10 +2,12 @@
 
 use std::{cell::RefCell, fmt};
 
+use kauri_core::coverage::CoveragePoint;
+
 use super::{
     ByRole, DiskFault, GroupName, MessageAction, MessageKind, Operation,
     limits::{CLOCK_MILLISECONDS, DISK_BYTES_MAX, FACTORS},
-    line::{named_enum, plan_entries},
+    line::{Value, named_enum, plan_entries},
 };
 use crate::{rng::Chance, time::Span};
 
@@ -56,6 +58,31 @@ named_enum! {
     }
 }
 
+/// What an aimed fault waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Aim {
+    Disk(Moment),
+    /// The end of the turn in which the node reaches it.
+    Point(CoveragePoint),
+}
+
+impl Value for Aim {
+    fn parse(text: &str) -> Option<Self> {
+        Moment::parse(text).map(Self::Disk).or(CoveragePoint::parse(text).map(Self::Point))
+    }
+
+    fn print(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Disk(moment) => moment.name(),
+            Self::Point(point) => point.name(),
+        })
+    }
+
+    fn words() -> Vec<&'static str> {
+        Moment::words().into_iter().chain(CoveragePoint::ALL.iter().map(|point| point.name())).collect()
+    }
+}
+
 plan_entries! {
     /// One fault, including its duration.
     pub enum Fault {
@@ -66,11 +93,13 @@ plan_entries! {
             down: Span = Default(DOWN),
         },
         /// A node crashes at the `count`-th occurrence of `moment`, unless `within` elapses first.
+        /// With `cuts` it is cut off from the other nodes for `down` instead.
         Aimed = "aimed" {
             node: usize,
-            moment: Moment,
+            moment: Aim,
             count: u32 [1..=u32::MAX] = Default(1),
             kind: CrashKind = Default(CrashKind::Process),
+            cuts: bool = Implied(false),
             down: Span = Default(DOWN),
             within: Span,
         },

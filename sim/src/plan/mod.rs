@@ -15,6 +15,7 @@ mod edit_tests;
 mod elastic;
 mod examples;
 mod fault;
+mod focus;
 pub(crate) mod limits;
 pub(crate) mod line;
 mod message;
@@ -28,7 +29,7 @@ mod text;
 mod value;
 
 use kauri_core::{
-    coverage::RareSites,
+    coverage::{RareSites, SmallLimits},
     limits::{PREFERRED_LEADER_AFTER_MAX, REPLICAS_MAX, SEGMENT_BYTES_MAX},
     resources::Resources,
     time::Timeouts,
@@ -54,7 +55,8 @@ pub use disk_fault::{DiskFault, DiskRegion};
 pub use disk_fault_kinds::{DiskBudget, DiskFaultKind, Swarm, UnknownKind};
 pub use elastic::{Elastic, Operation, PartitionChoice};
 pub use examples::EXAMPLES;
-pub use fault::{CrashKind, Fault, Moment, TimedFault};
+pub use fault::{Aim, CrashKind, Fault, Moment, TimedFault};
+pub use focus::Focus;
 pub use line::{LineError, OutOfRange};
 pub use message::{MessageAction, MessageKind};
 pub use role::{ByRole, GroupName, Role};
@@ -74,6 +76,10 @@ pub struct Plan {
     pub budget: DiskBudget,
     /// Rarely taken branches of the core that this run enables.
     pub rare: RareSites,
+    /// Sizes in the core that are far below their real values in this run.
+    pub small: SmallLimits,
+    /// A plan with a focus ends as soon as the cluster rests.
+    pub focus: Option<Focus>,
     /// Faults begin within this time.
     pub chaos: Span,
     /// Progress must be made within this time after the chaos.
@@ -238,7 +244,8 @@ impl Plan {
 
     /// Whether the plan is as large as a generated one. Only such plans must pass the minimum-work check.
     pub fn is_full(&self) -> bool {
-        u64::from(self.partitions()) + 1 >= draw::GROUPS_MIN
+        self.focus.is_none()
+            && u64::from(self.partitions()) + 1 >= draw::GROUPS_MIN
             && self.workload.producers.len() >= 2
             && self.chaos >= draw::CHAOS
     }

@@ -101,9 +101,13 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Removes as many rare branches, nodes, clients, topics and partitions as possible.
+    /// Removes as many small limits, rare branches, nodes, clients, topics and partitions as possible.
     fn remove_parts(&mut self, failing: &mut Failing) {
-        let smaller: [fn(&Plan) -> Vec<Plan>; 5] = [
+        let smaller: [fn(&Plan) -> Vec<Plan>; 6] = [
+            |plan| {
+                let without = |limit| plan.small.iter().filter(|other| *other != limit).collect();
+                plan.small.iter().map(|limit| Plan { small: without(limit), ..plan.clone() }).collect()
+            },
             |plan| vec![Plan { rare: RareSites::default(), ..plan.clone() }],
             |plan| (0..plan.nodes.len()).rev().filter_map(|node| plan.without_node(node)).collect(),
             |plan| (0..plan.clients()).rev().filter_map(|client| plan.without_client(client)).collect(),

@@ -2,10 +2,10 @@
 
 use std::{fmt, str::FromStr};
 
-use kauri_core::coverage::RareSites;
+use kauri_core::coverage::{RareSites, SmallLimits};
 
 use super::{
-    Behaviour, Checks, Configuration, DiskBudget, Elastic, NetworkPlan, NodePlan, Plan, PlanError, SlowPath,
+    Behaviour, Checks, Configuration, DiskBudget, Elastic, Focus, NetworkPlan, NodePlan, Plan, PlanError, SlowPath,
     TimedFault,
     draw::HEAL,
     limits::{self, NODES_MAX},
@@ -23,11 +23,12 @@ use crate::{
 const CHAOS_MIN: Span = Span::seconds(30);
 
 /// The first words of all lines but those of clients.
-const WORDS: [&str; 16] = [
+const WORDS: [&str; 18] = [
     "seed",
     "chaos",
     "heal",
     "checks",
+    "focus",
     "configuration",
     "elastic",
     "network",
@@ -38,6 +39,7 @@ const WORDS: [&str; 16] = [
     "clients",
     "budget",
     "rare",
+    "small",
     "at",
     "during",
 ];
@@ -67,6 +69,7 @@ impl fmt::Display for Plan {
         if self.checks != Checks::All {
             writeln!(f, "checks {}", self.checks.name())?;
         }
+        self.focus.iter().try_for_each(|focus| writeln!(f, "focus {}", focus.name()))?;
         for (word, _, line) in self.lines() {
             f.write_str(word)?;
             line.write("", f)?;
@@ -74,6 +77,9 @@ impl fmt::Display for Plan {
         }
         if !self.rare.is_empty() {
             writeln!(f, "rare sites={}", self.rare)?;
+        }
+        if !self.small.is_empty() {
+            writeln!(f, "small limits={}", self.small)?;
         }
         self.faults.iter().try_for_each(|timed| writeln!(f, "{timed}"))
     }
@@ -103,6 +109,8 @@ struct Parts {
     workload: Workload,
     budget: Option<DiskBudget>,
     rare: Option<RareSites>,
+    small: Option<SmallLimits>,
+    focus: Option<Focus>,
     faults: Vec<TimedFault>,
     rates: Vec<Rate>,
     behaviour: Option<Behaviour>,
@@ -116,7 +124,8 @@ impl Parts {
             ["chaos", value] => once(&mut self.chaos, "chaos", parse_value("chaos", value)?),
             ["heal", value] => once(&mut self.heal, "heal", parse_value("heal", value)?),
             ["checks", value] => once(&mut self.checks, "checks", parse_value("checks", value)?),
-            ["seed" | "chaos" | "heal" | "checks", _, extra, ..] => Err(LineError::Extra(extra.to_owned())),
+            ["focus", value] => once(&mut self.focus, "focus", parse_value("focus", value)?),
+            ["seed" | "chaos" | "heal" | "checks" | "focus", _, extra, ..] => Err(LineError::Extra(extra.to_owned())),
             ["at", at, word, ref rest @ ..] => {
                 self.faults.push(TimedFault { at: parse_value("at", at)?, fault: role::parse_fault(word, rest)? });
                 Ok(())
@@ -125,7 +134,7 @@ impl Parts {
                 self.rates.push(Rate::parse(window, rate, role::parse_fault(word, rest)?)?);
                 Ok(())
             }
-            [] | ["seed" | "chaos" | "heal" | "checks" | "at" | "during", ..] => Err(LineError::Short),
+            [] | ["seed" | "chaos" | "heal" | "checks" | "focus" | "at" | "during", ..] => Err(LineError::Short),
             [word, ref rest @ ..] => {
                 let known = WORDS.into_iter().chain(self.workload.kinds().map(|(kind, _)| kind.word));
                 let known: Vec<&str> = known.collect();
@@ -147,6 +156,7 @@ impl Parts {
             "clients" => once(&mut self.behaviour, word, pairs.parse()?)?,
             "budget" => once(&mut self.budget, word, pairs.parse()?)?,
             "rare" => once(&mut self.rare, word, pairs.end_with("sites")?)?,
+            "small" => once(&mut self.small, word, pairs.end_with("limits")?)?,
             "path" => self.delays.push(pairs.parse()?),
             "node" => {
                 let Nodes { count, node } = pairs.parse()?;
@@ -198,6 +208,8 @@ impl FromStr for Plan {
             workload: parts.workload,
             budget: parts.budget.unwrap_or_default(),
             rare: parts.rare.unwrap_or_default(),
+            small: parts.small.unwrap_or_default(),
+            focus: parts.focus,
             chaos: parts.chaos.unwrap_or(CHAOS_MIN),
             heal: parts.heal.unwrap_or(HEAL),
             faults: parts.faults,

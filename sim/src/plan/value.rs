@@ -4,7 +4,7 @@ use std::fmt;
 
 use kauri_core::{
     config::BalanceMode,
-    coverage::{Rare, RareSites},
+    coverage::{Limit, Rare, RareSites, SmallLimits},
 };
 
 use super::{
@@ -116,19 +116,25 @@ impl Value for BalanceMode {
     }
 }
 
-impl Value for RareSites {
-    fn parse(text: &str) -> Option<Self> {
-        text.split(',').try_fold(Self::default(), |sites, name| Some(sites.with(Rare::parse(name)?)))
-    }
+macro_rules! sets_of_sites {
+    ($($set:ident of $site:ident),*) => {$(
+        impl Value for $set {
+            fn parse(text: &str) -> Option<Self> {
+                text.split(',').map($site::parse).collect()
+            }
 
-    fn print(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{self}")
-    }
+            fn print(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, "{self}")
+            }
 
-    fn words() -> Vec<&'static str> {
-        Rare::ALL.iter().map(|site| site.name()).collect()
-    }
+            fn words() -> Vec<&'static str> {
+                $site::ALL.iter().map(|site| site.name()).collect()
+            }
+        }
+    )*};
 }
+
+sets_of_sites!(RareSites of Rare, SmallLimits of Limit);
 
 /// A one-way path between two sites, written `from>to`.
 impl Value for (usize, usize) {

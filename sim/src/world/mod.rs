@@ -184,7 +184,7 @@ impl<C: Core> World<C> {
     }
 
     fn assemble(plan: Plan, clients: Vec<Box<dyn Client>>, logger: Logger, mut trace: Trace) -> Self {
-        coverage::begin(plan.rare);
+        coverage::begin(plan.rare, plan.small);
         trace.names = Names::of(&plan);
         let sites = plan.nodes.len() + clients.len();
         let mut schedule = Schedule::default();

@@ -15,7 +15,7 @@ use kauri_core::{
 use crate::{
     client,
     fault::budget::WalCache,
-    plan::{Configuration, CrashKind, Moment, NodePlan, Plan, TurnCost},
+    plan::{Aim, Configuration, CrashKind, NodePlan, Plan, TurnCost},
     rng::Rng,
     time::{Instant, Span},
     world::{
@@ -44,9 +44,11 @@ pub(crate) enum SocketOwner {
 /// A crash that is waiting for its trigger.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ArmedCrash {
-    pub(crate) moment: Moment,
+    pub(crate) moment: Aim,
     pub(crate) left: u32,
     pub(crate) kind: CrashKind,
+    /// The node is cut off from the others instead.
+    pub(crate) cuts: bool,
     pub(crate) down: Span,
     pub(crate) until: Instant,
     /// The sum of the node's Raft terms when the crash was armed. Once it grows, the next WAL write counts as a vote.

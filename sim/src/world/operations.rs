@@ -1,14 +1,17 @@
-//! Starts and completes disk operations, and triggers the crashes aimed at them.
+//! Starts and completes disk operations, and triggers the faults that aim at them or at coverage points.
 //!
 //! Invariant: a node that crashes as an operation completes never sees its result. Latencies and effects are modelled
 //! in [`crate::world::disk`].
 
-use kauri_core::io::{DiskError, Input};
+use kauri_core::{
+    coverage::CoveragePoints,
+    io::{DiskError, Input},
+};
 
 use super::{Event, World};
 use crate::{
     fault::effect::FaultEffect,
-    plan::Moment,
+    plan::{Aim, Fault, Moment},
     world::{
         core::{Core, Depth},
         disk::queue::{Boundary, Completion, Slot},
@@ -23,7 +26,7 @@ impl<C: Core> World<C> {
         let schedule = &mut self.schedule;
         let now = schedule.now();
         let mut begun = Vec::new();
-        let is_armed = node.armed_crash.is_some_and(|armed_crash| armed_crash.moment == Moment::AnyBegun);
+        let is_armed = node.armed_crash.is_some_and(|armed_crash| armed_crash.moment == Aim::Disk(Moment::AnyBegun));
         node.queue.start(now, &mut self.fault_effects, |done, slot| {
             schedule.at(done, Event::Disk { node: index, start, slot });
             if is_armed {
@@ -63,13 +66,10 @@ impl<C: Core> World<C> {
 
     /// Crashes the node if it has a crash armed for this point of a disk operation. Returns whether it crashed.
     fn triggers_crash(&mut self, index: usize, boundary: Boundary) -> bool {
-        let now = self.schedule.now();
-        let Some(armed_crash) = &mut self.nodes[index].armed_crash else { return false };
-        if now > armed_crash.until {
-            self.nodes[index].armed_crash = None;
+        let Some(armed_crash @ ArmedCrash { moment: Aim::Disk(moment), .. }) = self.nodes[index].armed_crash else {
             return false;
-        }
-        let hit = match (armed_crash.moment, boundary) {
+        };
+        let hit = match (moment, boundary) {
             (Moment::WalWritten, Boundary::WalWritten)
             | (Moment::WalSynced, Boundary::WalSynced)
             | (Moment::OtherDone, Boundary::OtherDone)
@@ -89,16 +89,37 @@ impl<C: Core> World<C> {
                 Boundary::WalWritten | Boundary::WalSynced | Boundary::OtherDone | Boundary::Begun,
             ) => false,
         };
-        if !hit {
+        hit && self.count_hit(index)
+    }
+
+    /// Triggers a fault that aims at one of the points that the node has just reached.
+    pub(super) fn reached(&mut self, index: usize, points: CoveragePoints) {
+        if let Some(ArmedCrash { moment: Aim::Point(point), .. }) = self.nodes[index].armed_crash
+            && points.contains(point)
+        {
+            self.count_hit(index);
+        }
+    }
+
+    /// Carries out the node's armed fault at its last hit. Returns whether the node has crashed.
+    fn count_hit(&mut self, index: usize) -> bool {
+        let now = self.schedule.now();
+        let Some(mut armed) = self.nodes[index].armed_crash.take().filter(|armed| now <= armed.until) else {
+            return false;
+        };
+        armed.left -= 1;
+        if armed.left > 0 {
+            self.nodes[index].armed_crash = Some(armed);
             return false;
         }
-        armed_crash.left -= 1;
-        if armed_crash.left > 0 {
-            return false;
-        }
-        let armed_crash = *armed_crash;
         self.fault_effects.add(FaultEffect::AimedCrash);
-        self.crash(index, armed_crash.kind, armed_crash.down);
+        if armed.cuts {
+            let others = (0..self.nodes.len()).filter(|other| *other != index);
+            let ways = others.flat_map(|other| [(index, other), (other, index)]).collect();
+            self.inject(Fault::Cut { ways, lasting: armed.down });
+            return false;
+        }
+        self.crash(index, armed.kind, armed.down);
         self.deliver();
         true
     }
@@ -114,7 +135,7 @@ impl<C: Core> World<C> {
     /// Called at each WAL write. Treats the write as a vote if a Raft term has grown since the crash was armed.
     pub(super) fn watch_votes(&mut self, index: usize) {
         let Some(armed_crash) = self.nodes[index].armed_crash else { return };
-        if matches!(armed_crash.moment, Moment::VoteWritten | Moment::VoteSynced)
+        if matches!(armed_crash.moment, Aim::Disk(Moment::VoteWritten | Moment::VoteSynced))
             && self.terms(index) > armed_crash.terms
         {
             self.nodes[index].armed_crash = Some(ArmedCrash { vote_in_flight: true, ..armed_crash });

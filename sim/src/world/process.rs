@@ -4,6 +4,7 @@
 //! every effect. Disk operations are handled separately.
 
 use kauri_core::{
+    coverage,
     ids::{OperationId, RequestId},
     io::{Effects, Exit, Input, Notice, Urgency},
     security::Verification,
@@ -164,6 +165,8 @@ impl<C: Core> World<C> {
         let mut saw_fatal_error = false;
         let is_due = process.deadline.is_some_and(|at| at <= clocks.monotonic);
         let mut urgency = if is_due { Urgency::Now } else { Urgency::CanWait };
+        // The checks and the jobs reach points too.
+        coverage::take_recent();
         let result = panic::catch(|| {
             for input in process.inbox.drain(..taken) {
                 if fatal.is_some() {
@@ -184,7 +187,7 @@ impl<C: Core> World<C> {
                 return self.on_unexpected_exit(index, Failure::new("panic", format!("node {index}: {message}")));
             }
         }
-        let (left, deadline) = (process.inbox.len(), process.deadline);
+        let (left, deadline, points) = (process.inbox.len(), process.deadline, coverage::take_recent());
         let checks = self.plan.checks;
         if urgency == Urgency::Now {
             if let Some(image) = process.core.image() {
@@ -202,6 +205,7 @@ impl<C: Core> World<C> {
         if saw_fatal_error {
             checks.inside(self.check_exited(index, start))?;
         }
+        self.reached(index, points);
         if left > 0 {
             self.schedule_turn(index, now + cost);
         }

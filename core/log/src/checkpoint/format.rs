@@ -105,6 +105,7 @@ impl Header {
         out.put_i64_le(self.scrub.progress);
         let crc = header_crc(&bytes);
         bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
+        round_trip!(self, &bytes, |bytes| Self::decode(bytes, self.key).ok());
         bytes
     }
 
@@ -140,6 +141,7 @@ impl ImageHeader {
         out.put_u64_le(self.checkpoint.0);
         let crc = header_crc(&bytes);
         bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
+        round_trip!(self, &bytes, |bytes| Self::decode(bytes, self.key).ok());
         bytes
     }
 
@@ -197,7 +199,12 @@ impl FrameHeader {
         let length = body.iter().map(Bytes::len).sum::<usize>();
         let length = u32::try_from(length).expect("limits keep a section below 4 GiB");
         let crc = body.iter().fold(seed(length, kind), |crc, slice| crc::append(crc, slice));
-        Self { length, crc, kind }
+        let header = Self { length, crc, kind };
+        round_trip!(&header, &[&header.encode()[..], &body.concat()].concat(), |frame| {
+            let body = Bytes::copy_from_slice(&frame[FRAME_HEADER_BYTES..]);
+            Self::decode(frame).ok().filter(|header| header.open(&body).is_ok())
+        });
+        header
     }
 
     pub(crate) fn encode(&self) -> [u8; FRAME_HEADER_BYTES] {
@@ -240,6 +247,7 @@ impl Closing {
             out.put_u64_le(group.0);
             out.put_u64_le(replica.0);
         }
+        round_trip!(unchecked self, &out, |bytes| Self::decode(bytes).ok());
         out.into()
     }
 
@@ -265,6 +273,7 @@ impl CheckpointDone {
         out.put_u32_le(self.crc);
         out.put_u64_le(self.from.file.0);
         out.put_u64_le(self.from.write.0);
+        round_trip!(unchecked self, &out, |bytes| Self::decode(bytes).ok());
         out.into()
     }
 

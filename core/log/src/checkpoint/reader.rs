@@ -90,7 +90,7 @@ impl Reader {
         Self {
             key,
             number,
-            window: Window::new(Issuer::CheckpointReader, CHECKPOINT_READ_BYTES),
+            window: Window::new(Issuer::CheckpointReader, limit!(CheckpointRead, CHECKPOINT_READ_BYTES)),
             offset: 0,
             crc: 0,
             from: None,
@@ -228,7 +228,8 @@ impl Reader {
             if read == total {
                 break;
             }
-            let wanted = usize::try_from(total - read).unwrap_or(usize::MAX).min(CHECKPOINT_READ_BYTES);
+            let wanted =
+                usize::try_from(total - read).unwrap_or(usize::MAX).min(limit!(CheckpointRead, CHECKPOINT_READ_BYTES));
             match self.window.bytes(file, read, wanted) {
                 Fetched::Wait => return Ok(false),
                 Fetched::Failed(error) => return Err(Unusable::Disk { file: file.path(), error }),

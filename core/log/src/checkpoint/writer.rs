@@ -100,7 +100,9 @@ impl Writer {
 
     /// Backpressure: whether the next section may be added.
     pub fn has_room(&self) -> bool {
-        self.stage == Stage::Open && self.actions.is_empty() && self.open_bytes < CHECKPOINT_SLICE_BYTES
+        self.stage == Stage::Open
+            && self.actions.is_empty()
+            && self.open_bytes < limit!(CheckpointWrite, CHECKPOINT_SLICE_BYTES)
     }
 
     /// Writes a state machine's image to its own file. Returns the reference for the group's section.
@@ -115,7 +117,7 @@ impl Writer {
         self.actions.push_back(DiskAction::Write { file, offset: 0, slices });
         let mut rest = image;
         while !rest.is_empty() {
-            let slice = rest.split_to(rest.len().min(CHECKPOINT_SLICE_BYTES));
+            let slice = rest.split_to(rest.len().min(limit!(CheckpointWrite, CHECKPOINT_SLICE_BYTES)));
             let next = offset + slice.len() as u64;
             self.actions.push_back(DiskAction::Write { file, offset, slices: vec![slice] });
             offset = next;

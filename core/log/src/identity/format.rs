@@ -72,6 +72,7 @@ impl Identity {
         out.resize(out.len().next_multiple_of(BLOCK_BYTES), 0);
         let crc = crc(&out);
         out[PREFIX_BYTES - 4..PREFIX_BYTES].copy_from_slice(&crc.to_le_bytes());
+        round_trip!(self, &out, |copy| decode_copy(&Bytes::copy_from_slice(copy), 0).ok());
         out.extend_from_within(..);
         out.into()
     }

@@ -252,7 +252,7 @@ impl Reading {
 
     fn advance(&mut self, records: &mut Vec<RecoveredRecord>) -> Result<Advance, Exit> {
         let mut bytes = 0;
-        while bytes < WAL_READ_BYTES {
+        while bytes < limit!(WalRead, WAL_READ_BYTES) {
             match self.reader.next()? {
                 Next::Record(record) => match &self.part {
                     Part::Proven => {

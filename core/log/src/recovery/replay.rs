@@ -50,7 +50,7 @@ impl Replay {
         entries: &mut Vec<RecoveredRecord>,
     ) -> Result<Progress, Exit> {
         let mut bytes = 0;
-        while bytes < WAL_READ_BYTES {
+        while bytes < limit!(WalRead, WAL_READ_BYTES) {
             match self.reader.next()? {
                 Next::Record(record) => match &record.record {
                     WalRecord::Entry(_) | WalRecord::Fill(_) => {

@@ -557,7 +557,7 @@ impl Check {
                         *item = None;
                         continue;
                     }
-                    let length = partial.left.min(WAL_READ_BYTES as u64);
+                    let length = partial.left.min(limit!(WalRead, WAL_READ_BYTES) as u64);
                     let wanted = usize::try_from(length).expect("the length is at most that of one WAL read");
                     let Some(bytes) = window.readable_bytes(file, partial.offset, wanted)? else { return Ok(None) };
                     if bytes.len() != wanted {

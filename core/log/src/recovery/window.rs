@@ -24,8 +24,8 @@ pub(super) struct Window {
 
 impl Default for Window {
     fn default() -> Self {
-        let window =
-            window::Window::new(Issuer::Recovery, WAL_READ_BYTES).with_rescue(SECTOR_BYTES, WAL_UNREADABLE_SECTORS_MAX);
+        let window = window::Window::new(Issuer::Recovery, limit!(WalRead, WAL_READ_BYTES))
+            .with_rescue(SECTOR_BYTES, WAL_UNREADABLE_SECTORS_MAX);
         Self { window, unreadable: BTreeSet::new() }
     }
 }

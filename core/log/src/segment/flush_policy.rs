@@ -64,10 +64,15 @@ pub fn writes_due(unwritten: &[Unwritten], memory: usize, budget: usize, held: b
             groups.extend(fewest_to_write(sizes(), left));
         }
     } else {
-        groups.extend(fewest_to_write(sizes().filter(|(_, bytes)| *bytes >= SEGMENT_FLUSH_BYTES as u64), u64::MAX));
+        groups.extend(fewest_to_write(
+            sizes().filter(|(_, bytes)| *bytes >= limit!(SegmentFlush, SEGMENT_FLUSH_BYTES) as u64),
+            u64::MAX,
+        ));
         let mut old: Vec<_> = others
             .clone()
-            .filter(|candidate| candidate.bytes > 0 && candidate.bytes < SEGMENT_FLUSH_BYTES as u64)
+            .filter(|candidate| {
+                candidate.bytes > 0 && candidate.bytes < limit!(SegmentFlush, SEGMENT_FLUSH_BYTES) as u64
+            })
             .filter_map(|candidate| Some((candidate.since?, candidate)))
             .filter(|(since, candidate)| candidate.repairs || now.since(*since) >= DIRTY_MAX)
             .map(|(since, candidate)| (since, candidate.group))

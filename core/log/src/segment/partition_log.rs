@@ -256,7 +256,7 @@ impl PartitionLog {
 
     /// Whether enough bytes are unwritten to justify a sync.
     pub fn wants_flush(&self) -> bool {
-        self.unwritten_bytes() >= SEGMENT_FLUSH_BYTES as u64
+        self.unwritten_bytes() >= limit!(SegmentFlush, SEGMENT_FLUSH_BYTES) as u64
     }
 
     /// Whether the last write found the disk full. A poll with a budget retries it.

@@ -114,6 +114,7 @@ impl Header {
         out.put_u64_le(self.file_bytes);
         let crc = header_crc(&bytes);
         bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
+        round_trip!(&(*self, crc), &bytes, |bytes| Self::decode(bytes, self.key).ok());
         (bytes, crc)
     }
 
@@ -313,6 +314,7 @@ impl Item {
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        let _start = out.len();
         match *self {
             Self::Entry(entry) => entry.encode(KIND_ENTRY, out),
             Self::Fill(entry) => entry.encode(KIND_FILL, out),
@@ -352,6 +354,7 @@ impl Item {
                 origin.words().into_iter().for_each(|word| out.put_u64_le(word));
             }
         }
+        round_trip!(unchecked self, &out[_start..], |bytes| Self::decode(&mut Fields(bytes)).ok());
     }
 
     fn decode(input: &mut Fields<'_>) -> Result<Self, DirectoryError> {

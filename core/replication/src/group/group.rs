@@ -90,7 +90,7 @@ impl Group {
             min_election_tick: limits::ELECTION_TICKS,
             max_election_tick: 2 * limits::ELECTION_TICKS,
             applied: start.applied.0,
-            max_size_per_msg: limits::RAFT_MESSAGE_BYTES_MAX,
+            max_size_per_msg: limit!(RaftMessage, limits::RAFT_MESSAGE_BYTES_MAX as usize) as u64,
             max_inflight_msgs: RAFT_INFLIGHT_MESSAGES_MAX,
             check_quorum: true,
             pre_vote: true,

@@ -74,7 +74,7 @@ impl Group {
             return;
         }
         let log = self.node.store();
-        let locations = log.locations(first, limits::RAFT_MESSAGE_BYTES_MAX);
+        let locations = log.locations(first, limit!(RaftMessage, limits::RAFT_MESSAGE_BYTES_MAX as usize) as u64);
         if locations.is_empty() {
             // The entry is faulty here. Another leader will send it.
             return;

@@ -172,7 +172,8 @@ impl Outgoing {
         assert!(self.established().is_some(), "nothing is queued without a link");
         self.largest_bytes = self.largest_bytes.max(section_bytes);
         let full = self.open.as_ref().is_some_and(|open| {
-            open.bytes() > PREFIX_BYTES + HEADER_BYTES && open.bytes() + section_bytes > limits::PEER_FRAME_BYTES_TARGET
+            open.bytes() > PREFIX_BYTES + HEADER_BYTES
+                && open.bytes() + section_bytes > limit!(PeerFrame, limits::PEER_FRAME_BYTES_TARGET)
         });
         if full {
             self.complete();

@@ -414,7 +414,7 @@ impl Peers {
         let append = message.msg_type == MessageType::MsgAppend as i32;
         let section = RaftSection::new(envelope, message).ok_or(NotSent::TooLarge)?;
         // Stay behind the group's appends on the bulk lane: the follower would reject an append that overtakes them.
-        let large = section.payload_bytes() > limits::RAFT_LANE_PAYLOAD_BYTES_MAX;
+        let large = section.payload_bytes() > limit!(RaftLane, limits::RAFT_LANE_PAYLOAD_BYTES_MAX);
         let follows = append && peer.window.holds(Lane::Bulk, envelope.group);
         let lane = if large || follows { Lane::Bulk } else { Lane::Raft };
         let group = append.then_some(envelope.group);

@@ -155,7 +155,7 @@ impl Receiver {
             open: None,
             throttle: Throttle::default(),
             choice: SourceChoice::new(now),
-            response_limit: TRANSFER_RESPONSE_BYTES_MAX,
+            response_limit: limit!(TransferResponse, TRANSFER_RESPONSE_BYTES_MAX),
             pause_until: now,
             progressed: now,
             reached: Offset(0),
@@ -282,7 +282,8 @@ impl Receiver {
             (response.group, response.from, response.to) == (self.group, open.to, self.replica)
                 && (response.number == open.number || is_large_and_next)
         })?;
-        self.response_limit = (self.response_limit + TRANSFER_RESPONSE_BYTES_MIN).min(TRANSFER_RESPONSE_BYTES_MAX);
+        self.response_limit = (self.response_limit + TRANSFER_RESPONSE_BYTES_MIN)
+            .min(limit!(TransferResponse, TRANSFER_RESPONSE_BYTES_MAX));
         match (response.reply, expected) {
             (
                 Reply::Batches { from, end, origin, batches },
@@ -362,7 +363,9 @@ impl Receiver {
                     self.pause_until = now + TRANSFER_PAUSE;
                 }
             }
-            Stage::Behind if gap <= TRANSFER_DELTA_BYTES_MAX || bytes == 0 => self.stage = Stage::Snapshot,
+            Stage::Behind if gap <= limit!(TransferDelta, TRANSFER_DELTA_BYTES_MAX as usize) as u64 || bytes == 0 => {
+                self.stage = Stage::Snapshot;
+            }
             // The snapshot includes batches that the source did not send. Retry after a pause.
             Stage::Delta(_) if bytes == 0 => self.pause_until = now + TRANSFER_PAUSE,
             Stage::Behind | Stage::Snapshot | Stage::Delta(_) | Stage::Switching | Stage::Reporting { .. } => {}

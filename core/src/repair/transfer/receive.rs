@@ -44,6 +44,7 @@ impl Repair {
             receiver.announced(target);
             return;
         }
+        sometimes!(TransferBegun);
         info!(host.logger, "a replica is behind its leader's log: fetching a snapshot"; "group" => id.0,
             "leader" => offer.from.0, "index" => target.0, "next_offset" => announcement.end.next_offset.0);
         let purpose = self.purpose_of(host, id);

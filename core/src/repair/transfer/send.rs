@@ -112,6 +112,7 @@ impl Repair {
                 })
             }
             RequestKind::Installed { position } => {
+                sometimes!(TransferFinished);
                 info!(host.logger, "a replica caught up from a snapshot"; "group" => id.0, "replica" => requester.0,
                     "index" => position.index.0);
                 Some(self.transfer_ended(host.replicas, id, requester, Ended::Installed(position)))

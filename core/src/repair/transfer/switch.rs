@@ -43,7 +43,7 @@ impl Repair {
         let head = receiver.head().expect("a complete transfer has a snapshot header");
         let position = head.position;
         if let Some(partition) = replica.partition()
-            && partition.log.unsynced_bytes() >= SEGMENT_FLUSH_BYTES as u64
+            && partition.log.unsynced_bytes() >= limit!(SegmentFlush, SEGMENT_FLUSH_BYTES) as u64
         {
             // Flush with priority, because the leader's log keeps growing.
             host.storage.flush(id);

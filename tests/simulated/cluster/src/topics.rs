@@ -441,19 +441,19 @@ fn an_idle_partition_goes_back_to_its_preferred_leader_after_a_link_broke() {
 /// The response to a forwarded command is sent only once, so it must not be dropped when the send window is full.
 #[test]
 fn forwarded_topic_creation_succeeds_with_full_send_windows() {
-    use kauri_core::coverage::{Rare, RareSites};
+    use kauri_core::coverage::{Rare, RareSites, SmallLimits};
 
     let mut world = World::formed(3);
     let leader = world.run_until_led(GroupId::METADATA);
     let other = *world.nodes.keys().find(|node| **node != leader).unwrap();
     let connection = world.connect(other);
     world.fakes_full_windows = true;
-    kauri_core::coverage::begin(RareSites::default().with(Rare::WindowFull));
+    kauri_core::coverage::begin(RareSites::default().with(Rare::WindowFull), SmallLimits::default());
     for round in 0..100 {
         let response = world.call(connection, &create_request(&[&format!("{TOPIC}{round}")], 1 + round % 7, 3), 7);
         assert_eq!(response.topics[0].error_code, ErrorCode::None, "round {round}: {response:?}");
     }
-    kauri_core::coverage::begin(RareSites::default());
+    kauri_core::coverage::begin(RareSites::default(), SmallLimits::default());
 }
 
 #[test]

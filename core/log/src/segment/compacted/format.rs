@@ -75,6 +75,10 @@ pub(super) fn encode(group: GroupId, head: Trailer, chunks: &[Chunk]) -> Bytes {
     out.put_u32_le(index_crc);
     let crc = crc::of(&out[index..]);
     out.put_u32_le(crc);
+    round_trip!(&(head, chunks.to_vec()), &out, |tail| {
+        let decoded = decode_head(group, tail, head.data_bytes + tail.len() as u64)?;
+        Some((decoded, decode_index(decoded, tail)?))
+    });
     out.freeze()
 }
 

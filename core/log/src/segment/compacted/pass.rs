@@ -124,7 +124,7 @@ impl Pass {
         PassInput::Batches {
             from: self.from,
             upper,
-            max_bytes: self.settings.memory_bytes.clamp(READ_BYTES_MIN, READ_BYTES_MAX),
+            max_bytes: limit!(CompactionRead, self.settings.memory_bytes.clamp(READ_BYTES_MIN, READ_BYTES_MAX)),
         }
     }
 

@@ -81,7 +81,7 @@ impl Bucket {
 impl Spill {
     /// The most uncompacted records that one join can handle: two billion with 128 MiB.
     pub(super) fn records_max(memory_bytes: usize) -> usize {
-        keys::capacity(memory_bytes / 2).saturating_mul(BUCKETS_MAX)
+        keys::capacity(memory_bytes / 2).saturating_mul(limit!(SpillBuckets, BUCKETS_MAX))
     }
 
     /// Sizes the join for at most `records` records from offset `compacted` on, and any number below that offset.

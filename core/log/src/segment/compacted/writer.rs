@@ -63,7 +63,7 @@ impl Writer {
     /// Backpressure: whether more bytes may be appended.
     pub(super) fn has_room(&self) -> bool {
         // Without a write in flight, the next poll takes all that is pending.
-        self.is_open() && (self.pending_bytes < WRITE_BYTES || !self.in_flight())
+        self.is_open() && (self.pending_bytes < limit!(CompactionWrite, WRITE_BYTES) || !self.in_flight())
     }
 
     pub(super) fn append(&mut self, slice: Bytes) {
@@ -99,7 +99,7 @@ impl Writer {
             return;
         }
         match self.stage {
-            Stage::Open if self.pending_bytes < WRITE_BYTES => {}
+            Stage::Open if self.pending_bytes < limit!(CompactionWrite, WRITE_BYTES) => {}
             Stage::Open | Stage::Closed if self.pending_bytes > 0 => {
                 let (file, offset) = (self.file, self.written);
                 self.written += std::mem::take(&mut self.pending_bytes) as u64;

@@ -146,6 +146,7 @@ pub(crate) fn encode_header(group: GroupId, base: Offset, discarded: Discarded) 
         }
     }
     header.put_u32_le(crc::of(&header));
+    round_trip!(&discarded, &header, |bytes| decode_header(group, base, bytes).ok());
     header.freeze()
 }
 
@@ -158,6 +159,7 @@ pub(crate) fn encode_entries(group: GroupId, base: Offset, first: usize, entries
         entry.encode(&mut out);
         let check = entry_check(group, base, number, &out[start..]);
         out.put_u32_le(check);
+        round_trip!(entry, &out[start..], |bytes| Some(Entry::decode(group, base, number, bytes)?.chunk));
     }
     out.freeze()
 }
