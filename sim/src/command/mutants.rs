@@ -98,7 +98,9 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
             if options.survey {
                 runner.survey()?;
             }
-            runner.search(&selected, usize::MAX, options.json)?
+            let searches = runner.search(&selected, f64::INFINITY)?;
+            selected.iter().zip(&searches).for_each(|(mutant, search)| search.print(mutant, "seed", options.json));
+            searches.iter().filter(|search| search.found.is_some()).count()
         };
     }
     if options.json {

@@ -1,21 +1,21 @@
-//! `kauri-sim mutate`: measures which share of randomly chosen mutants the simulator finds.
+//! `kauri-sim mutate`: measures which share of randomly chosen mutants the simulator finds, and which the tests add.
 
-use std::{collections::BTreeSet, num::NonZeroUsize, ops::Range};
+use std::{collections::BTreeSet, ops::Range};
 
 use kauri_sim::report::with_schema;
 use serde_json::json;
 
 use super::{
     Failed, arguments,
-    mutation::{self, Directories, Input, Limits, Mutant, Runner, SourceCopy},
+    mutation::{self, Directories, Input, Limits, Mutant, Runner, Search, SourceCopy, Test},
     print::say,
 };
 
 /// Draws random mutants of the source, builds one copy with all of them, and reports which ones the seeds find
 ///
 /// A mutant changes a comparison, a condition or a constant, or drops a statement. It runs only on seeds that reach
-/// it. Needs cargo. The sample is kept in the work directory, for `kauri-sim mutants --from`. Exits with 0 whatever the
-/// score is.
+/// it, and if it survives, on the unit and cluster tests that do. Needs cargo. The sample is kept in the work
+/// directory, for `kauri-sim mutants --from`. Exits with 0 whatever the score is.
 #[derive(clap::Args)]
 #[command(after_help = "Examples:\n  kauri-sim mutate --sample 7\n  \
     kauri-sim mutate --in core/log/src/wal --count 20 --json")]
@@ -33,9 +33,12 @@ pub(super) struct Options {
     /// The seeds that run once without a mutant, to see which mutants they reach
     #[arg(long, value_name = "A..B", default_value = "0..200", value_parser = arguments::few_seeds)]
     seeds: Range<u64>,
-    /// On how many of those seeds a mutant runs at most
-    #[arg(long, value_name = "N", default_value = "30")]
-    runs: NonZeroUsize,
+    /// The processor time that seeds get for each mutant
+    #[arg(long, value_name = "SECONDS", default_value_t = 20)]
+    seed_seconds: u32,
+    /// The processor time that tests get for each survivor; 0 builds and runs no test
+    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
+    test_seconds: u32,
     #[command(flatten)]
     directories: Directories,
     #[command(flatten)]
@@ -55,9 +58,13 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
         return Err(Failed::Usage(format!("there is nothing to mutate in {paths}; name a path such as core/log")));
     }
     let mut invalid = BTreeSet::new();
-    let program = loop {
-        match original.with(&mutants, &invalid)?.build(&mutants, work)? {
-            Ok(program) => break program,
+    // One build for both, because the cluster tests enable other features of the simulator's dependencies.
+    let targets = ["--package=kauri-sim", "--bin=kauri-sim", "--package=kauri-cluster-tests", "--test=cluster"];
+    let targets = if options.test_seconds == 0 { &targets[..2] } else { &targets };
+    let (copy, artifacts) = loop {
+        let copy = original.with(&mutants, &invalid)?;
+        match copy.cargo_build(targets, &mutants, work)? {
+            Ok(artifacts) => break (copy, artifacts),
             Err(error) if error.suspects.is_empty() => return Err(error.report()),
             Err(error) => {
                 eprintln!("these mutants do not compile, and are replaced: {:?}", error.suspects);
@@ -65,20 +72,52 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
             }
         }
     };
+    let compiled = mutants.clone();
     mutants.retain(|mutant| !invalid.contains(&mutant.name));
     mutants.truncate(count);
     Mutant::write_all(&mutants, &work.join("sample"))?;
 
-    let runner = Runner::new(program, &options.limits, options.seeds.map(Input::Seed).collect());
-    runner.survey()?;
-    let (drawn, found) = (mutants.len(), runner.search(&mutants, options.runs.get(), options.json)?);
-    if options.json {
-        say!("{}", with_schema(json!({ "mutants": drawn, "missed": drawn - found, "places": candidates })));
-    } else {
-        say!(
-            "{found} of {drawn} mutants found, drawn from {candidates} places. Some survivors may be equivalent or \
-             harmless."
-        );
+    let search = |mutants: &[Mutant], inputs, seconds: u32| {
+        let runner = Runner::new(SourceCopy::program(work), &options.limits, inputs);
+        runner.survey()?;
+        runner.search(mutants, seconds.into())
+    };
+    let by_seeds = search(&mutants, options.seeds.clone().map(Input::Seed).collect(), options.seed_seconds)?;
+    mutants.iter().zip(&by_seeds).for_each(|(mutant, search)| search.print(mutant, "seed", options.json));
+    let survivors = mutants.iter().zip(&by_seeds).filter(|(_, search)| search.found.is_none());
+    let survivors = Vec::from_iter(survivors.map(|(mutant, _)| mutant.clone()));
+
+    let mut by_tests = Vec::new();
+    if options.test_seconds > 0 && !survivors.is_empty() {
+        let packages = copy.packages(&survivors).into_iter().flat_map(|package| ["--package", package]);
+        let unit_tests = copy.cargo_build(&Vec::from_iter(packages.chain(["--tests"])), &compiled, work)?;
+        let tests = Test::all(&(unit_tests.map_err(|error| error.report())? + &artifacts))?;
+        by_tests = search(&survivors, tests.into_iter().map(Input::Test).collect(), options.test_seconds)?;
+        survivors.iter().zip(&by_tests).for_each(|(mutant, search)| search.print(mutant, "test", options.json));
     }
+    print_scores(&by_seeds, &by_tests, candidates, options.json);
     Ok(())
+}
+
+fn print_scores(by_seeds: &[Search], by_tests: &[Search], places: usize, json: bool) {
+    // The runs without a mutant do not count.
+    let [(seeds, seeds_rate), (tests, tests_rate)] = [by_seeds, by_tests].map(|searches| {
+        let found = searches.iter().filter(|search| search.found.is_some()).count();
+        let minutes = searches.iter().map(|search| search.seconds).sum::<f64>() / 60.0;
+        (found, if minutes > 0.0 { found as f64 / minutes } else { 0.0 })
+    });
+    let (drawn, both) = (by_seeds.len(), seeds + tests);
+    if json {
+        let scores = json!({
+            "mutants": drawn, "missed": drawn - both, "places": places, "by_seeds": seeds, "by_tests": tests,
+            "seed_kills_per_cpu_minute": seeds_rate, "test_kills_per_cpu_minute": tests_rate,
+        });
+        say!("{}", with_schema(scores));
+        return;
+    }
+    say!("seeds find {seeds} of {drawn} mutants, {seeds_rate:.1} per CPU minute");
+    if !by_tests.is_empty() {
+        say!("seeds and tests find {both} of {drawn}; tests find {tests_rate:.1} per CPU minute");
+    }
+    say!("The mutants were drawn from {places} places. Some survivors may be equivalent or harmless.");
 }

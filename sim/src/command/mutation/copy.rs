@@ -133,11 +133,24 @@ impl SourceCopy {
         work: &Path,
     ) -> Result<Result<PathBuf, BuildError>, Failed> {
         let built = self.cargo_build(&["--package=kauri-sim"], mutants, work)?;
-        Ok(built.map(|_| work.join("build/release/kauri-sim")))
+        Ok(built.map(|_| Self::program(work)))
+    }
+
+    pub(in crate::command) fn program(work: &Path) -> PathBuf {
+        work.join("build/release/kauri-sim")
+    }
+
+    /// The names of the packages that these mutants edit.
+    pub(in crate::command) fn packages(&self, mutants: &[Mutant]) -> BTreeSet<&str> {
+        let package = |edit: &super::Edit| {
+            let manifest = self.files.get(&format!("{}Cargo.toml", edit.path.split_once("src/")?.0))?;
+            str::from_utf8(manifest).ok()?.split_once("name = \"")?.1.split('"').next()
+        };
+        mutants.iter().flat_map(|mutant| &mutant.edits).filter_map(package).collect()
     }
 
     /// Writes the copy and builds the targets that `arguments` select. Returns Cargo's artifacts as lines of JSON.
-    pub(super) fn cargo_build(
+    pub(in crate::command) fn cargo_build(
         &self,
         arguments: &[&str],
         mutants: &[Mutant],

@@ -13,7 +13,7 @@ pub(super) use self::{
     candidates::draw,
     copy::{Directories, SourceCopy, VARIABLE, is_a_copy},
     named_test::{Test, TestName},
-    trial::{Input, Limits, Runner},
+    trial::{Input, Limits, Runner, Search},
 };
 use super::Failed;
 

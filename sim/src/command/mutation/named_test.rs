@@ -10,7 +10,7 @@ use std::{
 
 use serde_json::{Value as Json, json};
 
-use super::{Failed, Limits, Mutant, SourceCopy, VARIABLE, failed_on, trial};
+use super::{Failed, Limits, Mutant, Search, SourceCopy, VARIABLE, failed_on, trial};
 
 /// Sets the seeds of a test that uses `kauri-sim-services`.
 const SEEDS_VARIABLE: &str = "KAURI_SIM_SEEDS";
@@ -26,11 +26,12 @@ pub(in crate::command) struct TestName {
 }
 
 /// A test in a compiled test program.
+#[derive(Clone)]
 pub(in crate::command) struct Test {
-    program: PathBuf,
+    pub(super) program: PathBuf,
     /// The package's directory, where Cargo would run the test.
-    directory: PathBuf,
-    full_name: String,
+    pub(super) directory: PathBuf,
+    pub(super) full_name: String,
 }
 
 impl Test {
@@ -48,26 +49,32 @@ impl Test {
         if artifacts.contains("kauri_sim_services") {
             copy.build(mutants, work)?.map_err(|error| error.report())?;
         }
-        let programs = artifacts.lines().filter_map(|line| {
+        Self::find(name, Self::all(&artifacts)?)
+    }
+
+    /// The tests of the programs among Cargo's artifacts.
+    pub(in crate::command) fn all(artifacts: &str) -> Result<Vec<Self>, Failed> {
+        Self::list(artifacts.lines().filter_map(|line| {
             let artifact = serde_json::from_str::<Json>(line).ok().filter(|it| it["profile"]["test"] == true)?;
             let directory = Path::new(artifact["manifest_path"].as_str()?).parent()?;
             Some((artifact["executable"].as_str()?.into(), directory.into()))
-        });
-        Self::find(name, programs)
+        }))
     }
 
-    /// Searches test programs, each given with its working directory.
-    fn find(name: &TestName, programs: impl IntoIterator<Item = (PathBuf, PathBuf)>) -> Result<Self, Failed> {
-        let TestName { package, function } = name;
+    /// The tests of these programs, each given with its working directory.
+    pub(super) fn list(programs: impl IntoIterator<Item = (PathBuf, PathBuf)>) -> Result<Vec<Self>, Failed> {
         let mut tests = Vec::new();
         for (program, directory) in programs {
             let list = Command::new(&program).arg("--list").output().map_err(failed_on(&program))?;
             for name in String::from_utf8_lossy(&list.stdout).lines().filter_map(|line| line.strip_suffix(": test")) {
-                if name == function || name.ends_with(&format!("::{function}")) {
-                    tests.push(Self { program: program.clone(), directory: directory.clone(), full_name: name.into() });
-                }
+                tests.push(Self { program: program.clone(), directory: directory.clone(), full_name: name.into() });
             }
         }
+        Ok(tests)
+    }
+
+    fn find(TestName { package, function }: &TestName, mut tests: Vec<Self>) -> Result<Self, Failed> {
+        tests.retain(|test| test.full_name == *function || test.full_name.ends_with(&format!("::{function}")));
         match tests.len() {
             1 => Ok(tests.remove(0)),
             count => Err(Failed::Usage(format!(
@@ -102,7 +109,7 @@ impl Test {
                 Some((command, json!({ "checker": test, "explanation": format!("{:.300}", lines.join(" ")) })))
             });
             count += usize::from(found.is_some());
-            trial::print(mutant, 1, found, None, json);
+            Search { tried: 1, found, ..Search::default() }.print(mutant, "test", json);
         }
         Ok(count)
     }
@@ -129,7 +136,7 @@ mod tests {
 
     fn find(function: &str, programs: usize) -> Result<Test, Failed> {
         let name = TestName { package: "kauri-sim".into(), function: function.into() };
-        Test::find(&name, vec![(env::current_exe().unwrap(), PathBuf::from(".")); programs])
+        Test::find(&name, Test::list(vec![(env::current_exe().unwrap(), PathBuf::from(".")); programs])?)
     }
 
     /// The other tests run this one in a child process.
