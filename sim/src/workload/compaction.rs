@@ -3,7 +3,7 @@
 //! No other client writes there, so it knows each key's newest value, except for writes with an unknown outcome. It
 //! reports missing or stale values, tombstones removed too early, and deleted keys that reappear. With a short
 //! tombstone retention, a read concurrent with compaction may miss a deletion, so only a read after the chaos must
-//! match exactly.
+//! match exactly. Then it goes on writing until compaction has removed every record that was replaced in the chaos.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -90,9 +90,10 @@ impl ClientPlan for CompactionPlan {
             plan: self.clone(),
             last_value: 0,
             timestamp: 0,
+            replaced_before: 0,
             model: Model { may_lose_tombstones, ..Model::default() },
         };
-        kafka.spawn(client.run(plan.replication_factor()))
+        kafka.spawn(client.run(plan.replication_factor(), plan.agreed_time().ends_right()))
     }
 }
 
@@ -105,11 +106,14 @@ struct CompactionClient {
     last_value: u64,
     /// The next record's timestamp. Raising it rolls the segment.
     timestamp: i64,
+    /// In the end, no key may have two records before this offset.
+    replaced_before: i64,
     model: Model,
 }
 
 impl CompactionClient {
-    async fn run(mut self, replicas: i16) -> Result<(), String> {
+    /// A leader begins a compaction only while a majority of the clocks agree, so `must_compact` depends on them.
+    async fn run(mut self, replicas: i16, must_compact: bool) -> Result<(), String> {
         let tombstone_retention = if self.plan.keeps_tombstones { TOMBSTONE_RETENTION } else { Duration::ZERO };
         let configs = vec![
             requests::config("cleanup.policy", "compact"),
@@ -125,12 +129,16 @@ impl CompactionClient {
                 self.write().await?;
             }
         }
-        // Write enough to trigger another compaction.
-        for _ in 0..30 {
-            while !self.write().await? {}
+        self.replaced_before = if must_compact { self.model.end } else { 0 };
+        loop {
+            // Write enough to trigger another compaction.
+            for _ in 0..30 {
+                while !self.write().await? {}
+            }
+            if self.scan().await? {
+                return Ok(());
+            }
         }
-        while !self.scan().await? {}
-        Ok(())
     }
 
     /// Writes a batch of values and tombstones. Returns whether it was acknowledged.
@@ -157,9 +165,11 @@ impl CompactionClient {
         Ok(offset.is_some())
     }
 
-    /// Reads and checks the whole log, unless the chaos ends meanwhile. Returns whether it matches the model exactly.
+    /// Reads and checks the whole log, unless the chaos ends meanwhile. Returns whether it matches the model exactly,
+    /// and is compacted.
     async fn scan(&mut self) -> Result<bool, String> {
         let (is_final, mut next, mut seen) = (self.kafka.is_healed(), 0, BTreeMap::new());
+        let mut is_compacted = true;
         while is_final || !self.kafka.is_healed() {
             // Read from followers too, because replicas compact at different times.
             let result = self.topic.fetch(next, (!is_final).then_some(&mut self.racks)).await;
@@ -170,12 +180,13 @@ impl CompactionClient {
                 }
                 for record in records.iter().filter(|record| record.offset >= next) {
                     let (key, value) = decode(record, self.plan.value_bytes as usize).ok_or("a record is corrupt")?;
-                    seen.insert(key, (record.offset, value));
+                    let is_repeated = seen.insert(key, (record.offset, value)).is_some();
+                    is_compacted &= !is_repeated || record.offset >= self.replaced_before;
                 }
                 next = header.next_offset();
             }
             if next >= self.model.end {
-                return self.model.check(&seen);
+                return Ok(self.model.check(&seen)? && is_compacted);
             }
         }
         Ok(false)
