@@ -339,11 +339,22 @@ impl ManagedGroup {
     pub(super) fn respond_to_joins(&mut self, epoch: i32, out: &mut Replies) {
         let held = self.members.iter().filter_map(|(id, member)| Some((id, member.deferred_join?)));
         let due: Vec<_> = held.filter(|(_, held)| held.epoch <= epoch).map(|(id, held)| (id.clone(), held)).collect();
+        if due.iter().any(|(id, _)| self.may_repeat_epoch(id)) {
+            self.header.target_epoch += 1;
+        }
         for (id, held) in due {
             let member = Member { deferred_join: None, ..self.take(&id) };
             self.put(id.clone(), member);
             self.respond_to_join(&id, held.waiter, out);
         }
+    }
+
+    /// Whether the target's epoch may be one that this new member had before it left and rejoined. Its commits from that
+    /// time would be valid again, so the target must take the next epoch first. The leave and the join took one each.
+    fn may_repeat_epoch(&self, id: &MemberId) -> bool {
+        let member = &self.members[id];
+        let is_new = self.header.is_exclusive && member.epoch == 0 && !member.is_classic();
+        is_new && member.deferred_join.is_some_and(|held| held.epoch - 1 > self.header.target_epoch)
     }
 
     fn respond_to_join(&mut self, id: &MemberId, waiter: Waiter, out: &mut Replies) {
@@ -359,6 +370,9 @@ impl ManagedGroup {
 
     /// A static member leaves. Its successor gets its partitions, unless its session ends first.
     pub(super) fn suspend(&mut self, id: &MemberId, index: LogIndex, out: &mut Replies) {
+        if self.may_repeat_epoch(id) {
+            self.header.target_epoch += 1;
+        }
         let mut member = Member { is_away: true, active: index, ..self.take(id) };
         if let Some(held) = member.deferred_join.take() {
             held.waiter.respond(Err(Refusal::UnknownMember), out);

@@ -7,14 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kauri_base::{
     codec::Codec,
-    ids::{GroupId, LeaderEpoch, LogIndex, Offset, PartitionIndex, ReplicaId, Term, UserId},
+    ids::{GroupId, ImageVersion, LeaderEpoch, LogIndex, Offset, PartitionIndex, ReplicaId, Term, UserId},
     time::Wall,
 };
+use kauri_protocol::messages::consumer_group_heartbeat::{JOIN_EPOCH, LEAVE_EPOCH};
 use kauri_replication::command::{CommandHeader, Entry, StateMachine, WaiterToken};
 use proptest::prelude::*;
 
 use super::{
-    any_group::Group,
+    any_group::{Group, GroupType},
     classic::{ClassicGroup, Phase},
     commands::*,
     member::{Profile, Protocol, RebalanceStep},
@@ -61,8 +62,8 @@ impl Coordinator {
             let before = self.responses.insert(response.token.0, response.response);
             assert_eq!(before, None, "a request gets only one response");
         }
-        for (_, group) in self.state.iter() {
-            assert_eq!(group.classic().map(ClassicGroup::check), Some(Ok(())));
+        for classic in self.state.iter().filter_map(|(_, group)| group.classic()) {
+            assert_eq!(classic.check(), Ok(()));
         }
         let mut image = Vec::new();
         self.state.encode_image(&mut image);
@@ -70,7 +71,12 @@ impl Coordinator {
         // `bytes` excludes the snapshot's 21 fixed bytes (feature level, group count, time, two empty transaction
         // lists) and one flag byte per group without an owner.
         let unowned = self.state.iter().filter(|(_, group)| group.owner.is_none());
-        assert_eq!(self.state.bytes(), image.len() - 21 - unowned.count());
+        let encoded = image.len() - 21 - unowned.count();
+        if self.state.iter().all(|(_, group)| group.classic().is_some()) {
+            assert_eq!(self.state.bytes(), encoded);
+        } else {
+            assert!(self.state.bytes() >= encoded, "a managed group is charged at least its encoded size");
+        }
         self.index
     }
 
@@ -193,6 +199,29 @@ fn committed(coordinator: &Coordinator) -> Option<i64> {
 
 fn leave(member: &str) -> Action {
     Action::Leave(Leave { members: vec![Leaving { member: Some(id(member)), instance: None }] })
+}
+
+/// A ConsumerGroupHeartbeat that reports nothing.
+fn heartbeat(member: &str, epoch: i32) -> Heartbeat {
+    Heartbeat {
+        group_type: GroupType::Consumer,
+        member: id(member),
+        epoch,
+        instance: None,
+        client: "client".into(),
+        host: "host".into(),
+        rack: None,
+        session_timeout: 45_000,
+        rebalance_timeout: None,
+        members_max: u32::MAX,
+        topics: None,
+        regex: None,
+        viewer: None,
+        assignor: None,
+        owned: None,
+        wants_assignment: false,
+        topic_ids: TopicIds::new(),
+    }
 }
 
 #[test]
@@ -466,6 +495,24 @@ fn offsets_of_deleted_partitions_and_unused_groups_expire() {
     group.execute(leave("a")).unwrap();
     tidy(&mut group);
     assert!(group.state.get(&Coordinator::name()).is_none());
+}
+
+#[test]
+fn a_member_that_rejoins_before_the_next_target_gets_a_new_epoch() {
+    let mut group = Coordinator::default();
+    for member in ["a", "b"] {
+        group.submit(Action::Heartbeat(heartbeat(member, JOIN_EPOCH)));
+    }
+    let target =
+        SetTarget { base: LogIndex(1), epoch: 3, metadata_version: ImageVersion(0), topics: None, changes: Vec::new() };
+    group.execute(Action::SetTarget(target)).unwrap();
+    group.execute(commit(Some("a"), 3, 10)).unwrap();
+    for epoch in [LEAVE_EPOCH, JOIN_EPOCH] {
+        group.submit(Action::Heartbeat(heartbeat("a", epoch)));
+    }
+    group.execute(Action::RespondToJoins(RespondToJoins)).unwrap();
+    assert_eq!(group.execute(commit(Some("a"), 3, 5)), Err(Refusal::StaleEpoch));
+    assert_eq!(group.any_group().state_name(), "Assigning");
 }
 
 /// Entries on disk hold these bytes: after a release, a change needs a new feature level.
