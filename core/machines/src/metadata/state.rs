@@ -394,4 +394,4 @@ impl StateMachine for MetadataState {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

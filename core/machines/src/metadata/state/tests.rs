@@ -25,7 +25,7 @@ fn directory(node: i32) -> DirectoryId {
     DirectoryId(Uuid([node as u8; 16]))
 }
 
-fn topic_id(number: u8) -> TopicId {
+pub(crate) fn topic_id(number: u8) -> TopicId {
     TopicId(Uuid([number; 16]))
 }
 
@@ -55,7 +55,7 @@ fn down(node: i32, boot: u64) -> MetadataCommand {
     MetadataCommand::SetNodeLiveness(SetNodeLiveness { node: NodeId(node), boot, up: false })
 }
 
-fn create(name: &str, id: u8, partitions: &[&[i32]]) -> MetadataCommand {
+pub(crate) fn create(name: &str, id: u8, partitions: &[&[i32]]) -> MetadataCommand {
     MetadataCommand::CreateTopic(CreateTopic {
         machine: MachineKind::PARTITION,
         name: name.to_owned(),
@@ -67,14 +67,14 @@ fn create(name: &str, id: u8, partitions: &[&[i32]]) -> MetadataCommand {
     })
 }
 
-fn add(id: u8, to: u32, partitions: &[&[i32]]) -> MetadataCommand {
+pub(crate) fn add(id: u8, to: u32, partitions: &[&[i32]]) -> MetadataCommand {
     let MetadataCommand::CreateTopic(CreateTopic { partitions, .. }) = create("", 0, partitions) else {
         unreachable!()
     };
     MetadataCommand::AddPartitions(AddPartitions { topic: topic_id(id), to, partitions, are_pinned: false, user: None })
 }
 
-fn delete(id: u8) -> MetadataCommand {
+pub(crate) fn delete(id: u8) -> MetadataCommand {
     MetadataCommand::DeleteTopic(DeleteTopic { topic: topic_id(id), last_term: Term(5) })
 }
 
@@ -94,7 +94,7 @@ fn the_transaction_version_is_final_when_every_node_serves_it() {
     assert_eq!(replica.apply(old(3, 3)), Err(Refusal::OldBuild { transaction_version: 2 }));
 }
 
-struct Replica {
+pub(crate) struct Replica {
     state: MetadataState,
     index: u64,
 }
@@ -104,13 +104,13 @@ impl Replica {
         Self { state: MetadataState::new(), index: 1 }
     }
 
-    fn formed(nodes: i32) -> Self {
+    pub(crate) fn formed(nodes: i32) -> Self {
         let mut replica = Self::new();
         replica.apply(form(nodes)).unwrap();
         replica
     }
 
-    fn apply(&mut self, command: MetadataCommand) -> Result<MetadataOutcome, Refusal> {
+    pub(crate) fn apply(&mut self, command: MetadataCommand) -> Result<MetadataOutcome, Refusal> {
         self.index += 1;
         let entry = Entry {
             index: LogIndex(self.index),
@@ -132,7 +132,7 @@ impl Replica {
         response.result.clone()
     }
 
-    fn image(&self) -> MetadataImage {
+    pub(crate) fn image(&self) -> MetadataImage {
         self.state.image().clone()
     }
 }

@@ -1,5 +1,6 @@
 //! Groups as their clients see them, one command at a time.
 
+mod model;
 mod timers;
 
 use std::collections::{BTreeMap, BTreeSet};
