@@ -7,6 +7,8 @@ mod delays;
 mod locks;
 mod ranges;
 mod state;
+#[cfg(test)]
+mod tests;
 
 pub use locks::{Acknowledgement, Demand, Holder, Locks, Room, Selection, Settings};
 pub use ranges::{Ranges, Span};
