@@ -84,7 +84,8 @@ impl ChecksOption {
 
 /// Parses a time since the run began, as plans and traces print it. A bare number means seconds.
 pub(super) fn instant(text: &str) -> Result<Instant, &'static str> {
-    let span = text.parse::<Span>().or_else(|_| format!("{text}s").parse()).ok();
+    let unit = if text.ends_with(|last: char| last.is_ascii_digit()) { "s" } else { "" };
+    let span = format!("{text}{unit}").parse::<Span>().ok();
     let span = span.filter(|span| *span < Span::seconds(1_000_000_000));
     span.map(|span| Instant::default() + span).ok_or("expected a time since the run began, such as 20s or 1500ms")
 }
@@ -132,6 +133,12 @@ mod tests {
         let next = AtomicU64::new(u64::MAX - 1);
         let taken: Vec<u64> = std::iter::repeat_with(|| take_seed(&next, u64::MAX)).take(5).flatten().collect();
         assert_eq!(taken, [u64::MAX - 1]);
+    }
+
+    #[test]
+    fn a_time_has_a_known_unit_or_is_in_seconds() {
+        assert_eq!(["1.5", "1.5s", "1500ms"].map(instant), [Ok(Instant(1_500_000_000)); 3]);
+        assert!(instant("1m").is_err());
     }
 
     #[test]

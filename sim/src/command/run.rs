@@ -15,7 +15,7 @@ use std::{
 use kauri_sim::{
     cluster,
     failure::Failure,
-    plan::{Focus, Plan},
+    plan::{Fault, Focus, Plan},
     report::{
         junit::{self, Case},
         summary::{self, Summary},
@@ -180,6 +180,13 @@ impl Options {
             // A seed has dozens of faults, but the author of a plan meant each one.
             if outcome.failure.is_none() && source.name() == source.plan || self.verbose {
                 outcome.idle.iter().for_each(|timed| say!("      changed nothing: {timed}"));
+            }
+            if outcome
+                .idle
+                .iter()
+                .any(|timed| source.name() == source.plan && matches!(timed.fault, Fault::Disk { .. }))
+            {
+                say!("      a disk may lose data only with a line such as `budget disks=1`, or `budget over=true`");
             }
             if self.verbose {
                 say!("hash: {:016x}", outcome.digest);

@@ -58,5 +58,9 @@ pub(super) fn run(Options { source, kind, node, group, from, to, json }: Options
     });
     let outcome = cluster::run(&plan, Logger::root(slog::Discard, o!()), trace);
     arguments::check_group(group.as_deref(), &outcome.names)?;
+    let end = Instant::default() + outcome.simulated;
+    if from > to.min(end) {
+        return Err(Failed::Usage(format!("--from is after --to, or after the end of the run at {end}")));
+    }
     source.verdict(&outcome)
 }

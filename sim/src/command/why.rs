@@ -19,8 +19,9 @@ pub(super) struct Options {
 pub(super) fn run(Options { source, record }: Options) -> Result<(), Failed> {
     let plan = source.plan()?;
     let refused = || {
+        let topics = Vec::from_iter(plan.workload.topics.iter().map(|topic| topic.name.as_str())).join(", ");
         Failed::Usage(format!(
-            "\"{record}\" names no record: use TOPIC/PARTITION/OFFSET as in topic-0/2/17, or a value as in p1-40"
+            "\"{record}\" names no record: use TOPIC/PARTITION/OFFSET or a value such as p1-40; the topics are {topics}"
         ))
     };
     let position = || {

@@ -33,8 +33,10 @@ pub enum PlanError {
     PathTwice { from: usize, to: usize },
     #[error("a plan needs a node that votes, a topic, a producer and a consumer, as `kauri-sim plan --example` shows")]
     Empty,
-    #[error("topic \"{0}\" has no legal name, or more replicas than there are nodes: without replicas=N it has 3")]
+    #[error("topic \"{0}\" has no legal name")]
     Topic(String),
+    #[error("topic \"{0}\" has more replicas than there are nodes: give it a lower replicas=N; the default is 3")]
+    Replicas(String),
     #[error(
         "the name \"{0}\" is taken: by another topic, from which it may differ in '.' and '_' alone, by the cluster itself, or by \
          the topics that a workload creates"
@@ -110,7 +112,7 @@ impl Plan {
         for topic in &self.workload.topics {
             let name = TopicName::new(&topic.name).map_err(|_| PlanError::Topic(topic.name.clone()))?;
             if topic.replicas as usize > self.founders() {
-                return Err(PlanError::Topic(topic.name.clone()));
+                return Err(PlanError::Replicas(topic.name.clone()));
             }
             let prefix = topic.name.split_once('-').map(|(prefix, _)| prefix);
             let is_of_a_client = self.workload.kinds().any(|(kind, _)| kind.owns_topics && prefix == Some(kind.word));

@@ -145,6 +145,8 @@ pub(crate) trait Field {
 pub(super) fn parse_value<T: Value>(key: &'static str, text: &str) -> Result<T, LineError> {
     T::parse(text).ok_or_else(|| match T::words() {
         words if words.is_empty() => LineError::Value { key, value: text.to_owned() },
+        // These lines have a value without a key.
+        words if ["at", "chaos", "heal", "checks", "focus"].contains(&key) => LineError::unknown(text, words),
         words => LineError::unknown(&format!("{key}={text}"), words),
     })
 }

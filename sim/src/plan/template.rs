@@ -28,7 +28,7 @@ impl Template {
     pub fn new(text: &str) -> Result<Self, PlanError> {
         let (mut lines, mut parameters) = (Vec::new(), Vec::<Parameter>::new());
         let mut declared = Vec::new();
-        for (index, line) in text.lines().map(str::trim).enumerate() {
+        for (index, line) in text.lines().map(super::text::without_comment).enumerate() {
             let refused = |error| Err(PlanError::Line { line: index + 1, error });
             let words: Vec<&str> = line.split_whitespace().collect();
             match words[..] {
@@ -45,7 +45,7 @@ impl Template {
                     declared.push(index + 1);
                     lines.push(String::new());
                 }
-                _ => lines.push(if line.starts_with('#') { String::new() } else { line.to_owned() }),
+                _ => lines.push(line.to_owned()),
             }
         }
         let template = Self { lines, parameters };

@@ -178,6 +178,10 @@ fn once<T>(part: &mut Option<T>, name: &str, value: T) -> Result<(), LineError> 
     }
 }
 
+pub(super) fn without_comment(line: &str) -> &str {
+    line.split('#').next().unwrap_or_default().trim()
+}
+
 /// The line, or the defaults of all its keys.
 fn or_defaults<T: Field>(line: Option<T>) -> T {
     line.unwrap_or_else(|| Pairs::split("", &[]).and_then(Pairs::parse).expect("each key of the line has a default"))
@@ -190,8 +194,8 @@ impl FromStr for Plan {
     fn from_str(text: &str) -> Result<Self, PlanError> {
         let mut parts = Parts::default();
         for (number, line) in text.lines().enumerate() {
-            let line = line.trim();
-            if !line.is_empty() && !line.starts_with('#') {
+            let line = without_comment(line);
+            if !line.is_empty() {
                 parts.line(line).map_err(|error| PlanError::Line { line: number + 1, error })?;
             }
         }
@@ -243,7 +247,7 @@ mod tests {
 
     #[test]
     fn absent_lines_and_keys_have_defaults() {
-        let short = "node count=3\ntopic name=orders\nproducer\nconsumer\nat 40s crash nodes=0\n";
+        let short = "node count=3\ntopic name=orders # why\nproducer\nconsumer\nat 40s crash nodes=0\n";
         let plan: Plan = short.parse().unwrap();
         assert_eq!((plan.nodes.len(), plan.partitions(), plan.chaos), (3, 3, Span::seconds(41)));
         assert_eq!(plan.to_string().parse(), Ok(plan.clone()));
