@@ -232,6 +232,18 @@ pub(crate) struct ProcessTree {
     command: Child,
 }
 
+/// Suspends most of a [`ProcessTree`] from another thread, without searching for its processes.
+#[derive(Clone, Copy)]
+pub(crate) struct ProcessGroup(Pid);
+
+impl ProcessGroup {
+    /// Has no effect once the processes have ended.
+    pub(crate) fn set_paused(self, is_paused: bool) {
+        kill_process_group(self.0, if is_paused { Signal::STOP } else { Signal::CONT }).ok();
+        kill_process(self.0, Signal::CONT).ok();
+    }
+}
+
 impl ProcessTree {
     const VARIABLE: &str = "KAURI_PROCESS_TREE";
 
@@ -278,6 +290,10 @@ impl ProcessTree {
 
     pub(crate) fn resume(&self) -> io::Result<()> {
         self.signal(Signal::CONT)
+    }
+
+    pub(crate) fn process_group(&self) -> ProcessGroup {
+        ProcessGroup(self.group())
     }
 
     fn group(&self) -> Pid {

@@ -109,6 +109,42 @@ def charge(database):
         commit()
 
 
+def out_of_order():
+    """Commits the highest order whose invoice is stored, although an earlier one may not be."""
+    consumer, highest = Consumer(CLUSTER | GROUP), {}
+    consumer.subscribe(["orders"])
+
+    def commit(order):
+        if order.offset() > highest.get(order.partition(), -1):
+            highest[order.partition()] = order.offset()
+            consumer.commit(order, asynchronous=False)
+
+    while True:
+        producer.poll(0)
+        if (order := consumer.poll(0.05)) is not None and not order.error():
+            producer.produce("invoices", order.value(), order.value(), on_delivery=lambda error, _, order=order: error or commit(order))
+
+
+def buffered(file):
+    """Commits automatically, and stores its orders only when no more have come for half a second."""
+    consumer, waiting = Consumer(CLUSTER | GROUP | {"enable.auto.commit": True, "auto.commit.interval.ms": 1000}), []
+    consumer.subscribe(["orders"])
+    while True:
+        if (order := consumer.poll(0.5)) is None:
+            with open(file, "ab") as stored:
+                stored.write(b"".join(waiting))
+            waiting.clear()
+        elif not order.error():
+            waiting.append(order.value() + b"\n")
+
+
+def with_table():
+    """Reads all prices in a group that never commits."""
+    prices = orders({"group.id": f"prices-{os.getpid()}"}, "prices")
+    next(prices)
+    no_transaction()
+
+
 def job():
     """Writes a record that differs in each run, and exits."""
     write(json.dumps({"id": 1, "time": time.time()}))

@@ -90,6 +90,12 @@ MISTAKES = {
     "java": (EXACTLY_ONCE, jvm("no-transaction"), TWICE),
     "go": (AT_LEAST_ONCE, go("commit-first"), MISSING),
     "auto_commit": (f"{AT_LEAST_ONCE} --only kill-before:Produce:invoices", python("auto_commit"), MISSING),
+    "out_of_order": (f"{AT_LEAST_ONCE} --only kill-before:Produce:invoices", python("out_of_order"), MISSING),
+    "buffered": (
+        "--input orders=orders.jsonl --check 'sort -u {directory}/stored | wc -l | grep -x 24'",
+        python("buffered", "{directory}/stored"),
+        "--check failed",
+    ),
     # These show that each of the other faults has its effect.
     "lost_response": (f"{EXACTLY_ONCE} --only lose-response:Produce:invoices", python("no_idempotence"), TWICE),
     "killed_node": (f"{EXACTLY_ONCE} --only kill-node:Produce:invoices", python("no_idempotence"), TWICE),
@@ -112,6 +118,7 @@ CORRECT = {
     "go": (EXACTLY_ONCE, go("correct"), 15),
     "manual_assignment": (f"{AT_LEAST_ONCE} --only kill-before:OffsetCommit --only pause:OffsetCommit", python("manual_assignment"), 2),
     "two_stages": (f"{AT_LEAST_ONCE} --setup 'kauri topic create priced' --only kill-before:Produce:invoices", python("two_stages"), 1),
+    "table": (f"{AT_LEAST_ONCE} --setup 'seq 40 | kauri produce prices' --only kill-after:OffsetCommit", python("with_table"), 1),
     "queue": (f"{AT_LEAST_ONCE} --only kill-after:ShareAcknowledge --only pause:ShareAcknowledge", python("queue"), 2),
 }
 
@@ -122,6 +129,7 @@ def test_a_correct_service_passes(name):
     flags, service, cases = CORRECT[name]
     _, totals = fault_test(flags, service, code=0)
     assert totals["passed"] == cases
+    assert any("also writes priced" in warning for warning in totals["warnings"]) == (name == "two_stages")
 
 
 @pytest.mark.full
@@ -166,6 +174,13 @@ def test_an_error_says_what_is_wrong(message, code, flags, service):
     run(*command(flags, service), code=code, prints=message)
 
 
+def test_an_error_replaces_the_report_of_an_earlier_test():
+    (report := WORK / "fault-test-report").mkdir(exist_ok=True)
+    (report / "junit.xml").write_text("<testsuite/>")
+    run(*command(f"{JOB} --input orders=absent", ["true"]), code=2)
+    assert "cannot read absent" in junit("error")[0].get("message")
+
+
 def is_alive(pid):
     try:
         return pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
@@ -173,7 +188,7 @@ def is_alive(pid):
         return False
 
 
-@pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
 def test_no_process_is_left(ending):
     # After SIGKILL only the process group can be ended.
     detach = "" if ending == signal.SIGKILL else "setsid"

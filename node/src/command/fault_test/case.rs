@@ -9,8 +9,10 @@ use kauri_core::{ids::NodeId, metadata::TopicName, rng::Rng};
 /// Each of these can also happen with Apache Kafka. None invents an error code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// The request is executed, and its sender is killed before the response arrives.
+    /// The sender stops as soon as its request is sent. The request is executed, and the sender is killed.
     KillAfter,
+    /// As [`Fault::KillAfter`], at a periodic commit that comes just after new input.
+    KillBusy,
     /// The request is delayed and then lost, because its sender is killed.
     KillBefore,
     /// The request is executed, and its connection breaks.
@@ -49,16 +51,21 @@ pub(super) struct Selection {
 }
 
 impl Fault {
-    pub(super) const ALL: [Self; 5] =
-        [Self::KillAfter, Self::KillBefore, Self::LoseResponse, Self::Pause, Self::KillNode];
+    pub(super) const ALL: [Self; 6] =
+        [Self::KillAfter, Self::KillBusy, Self::KillBefore, Self::LoseResponse, Self::Pause, Self::KillNode];
 
     pub(super) fn precedes_execution(self) -> bool {
         matches!(self, Self::KillBefore | Self::Pause)
     }
 
+    pub(super) fn kills_after_execution(self) -> bool {
+        matches!(self, Self::KillAfter | Self::KillBusy)
+    }
+
     fn name(self) -> &'static str {
         match self {
             Self::KillAfter => "kill-after",
+            Self::KillBusy => "kill-busy",
             Self::KillBefore => "kill-before",
             Self::LoseResponse => "lose-response",
             Self::Pause => "pause",
@@ -68,6 +75,10 @@ impl Fault {
 }
 
 impl Target {
+    pub(super) fn topic(&self) -> Option<&String> {
+        if let Self::Produce(topic) = self { Some(topic) } else { None }
+    }
+
     pub(super) fn commits_without_transaction(&self) -> bool {
         matches!(self, Self::OffsetCommit | Self::ShareAcknowledge)
     }
@@ -86,6 +97,7 @@ impl Case {
     pub(super) fn describe(&self) -> String {
         let fault = match self.fault {
             Fault::KillAfter => "killed after",
+            Fault::KillBusy => return "killed after a periodic OffsetCommit that followed new input".to_owned(),
             Fault::KillBefore => "killed before",
             Fault::LoseResponse => "lost the response to",
             Fault::Pause => "paused at",
@@ -109,7 +121,8 @@ impl Selection {
     /// service should have work left after the fault.
     pub(super) fn case(&self, seed: u64, count: u64) -> Case {
         let mut rng = Rng::new(seed, NodeId(0), &self.target.to_string(), self.fault as u64);
-        let occurrence = self.occurrence.unwrap_or_else(|| 1 + rng.below(count.div_ceil(2)));
+        let first_half = if self.fault == Fault::KillBusy { 1 } else { count.div_ceil(2) };
+        let occurrence = self.occurrence.unwrap_or_else(|| 1 + rng.below(first_half));
         Case { fault: self.fault, target: self.target.clone(), occurrence }
     }
 }
@@ -133,6 +146,9 @@ impl FromStr for Selection {
                 return Err(format!("the fault must be followed by {requests}"));
             }
         };
+        if fault == Fault::KillBusy && target != Target::OffsetCommit {
+            return Err("kill-busy must be followed by :OffsetCommit".to_owned());
+        }
         let occurrence = rest.join(":").parse().ok().filter(|number| *number > 0);
         if occurrence.is_none() && !rest.is_empty() {
             return Err("only a number from 1 on may follow the request".to_owned());

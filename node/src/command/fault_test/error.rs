@@ -21,7 +21,10 @@ pub(crate) enum Error {
     InputRefused { topic: String, error: kauri_client::Error },
     #[error("{0} is an input, so checking it says nothing about the service: name a topic that the service writes")]
     InputIsOutput(String),
-    #[error("cannot start {program}: {error}; after --, give a program and its arguments as separate words")]
+    #[error(
+        "cannot start {program}: {error}; after --, give a program and its arguments as separate words, and variables \
+         as `env NAME=VALUE program`"
+    )]
     Start { program: String, error: io::Error },
     #[error("--only names {request}, which the service did not send: choose from {}", sent.join(", "))]
     NotSent { request: String, sent: Vec<String> },

@@ -57,7 +57,9 @@ impl Groups {
     }
 
     /// Says what a group has yet to do. This covers the topics between the stages of a service too.
-    pub(super) async fn unfinished_work(&self, client: &Client) -> Result<Option<String>, Error> {
+    ///
+    /// `written` are the input and what the service has produced to. Another topic may be a table that is never committed.
+    pub(super) async fn unfinished_work(&self, client: &Client, written: &[String]) -> Result<Option<String>, Error> {
         let admin = client.admin();
         for description in self.describe(&admin).await? {
             let group = &description.group;
@@ -66,7 +68,10 @@ impl Groups {
             }
             let committed = self.offsets(&admin, group).await?;
             let assigned = description.members.iter().flat_map(|member| &member.assignment);
-            for topic in assigned.map(|(topic, _)| topic).collect::<BTreeSet<_>>() {
+            let is_work = |topic: &&Str| {
+                written.iter().any(|it| it == topic.as_str()) || committed.keys().any(|(it, _)| it == *topic)
+            };
+            for topic in assigned.map(|(topic, _)| topic).filter(is_work).collect::<BTreeSet<_>>() {
                 // End offsets would count markers and aborted records, which a consumer need not commit.
                 let Some(records) = read_topic(client, topic).await? else {
                     return Ok(Some(format!("a transaction in {topic} is still open")));

@@ -74,6 +74,18 @@ impl<'a> Feed<'a> {
         self.portions.is_empty()
     }
 
+    /// Writes all portions that are left except the last, which is work for after the fault. At least one, if it can.
+    pub(super) async fn write_most(&mut self, client: &Client) -> Result<(), Error> {
+        let last = if self.portions.len() > 1 { self.portions.pop_last() } else { None };
+        let most = Vec::from_iter(std::mem::take(&mut self.portions).into_values().flatten());
+        self.portions.extend(last);
+        self.write(client, most).await
+    }
+
+    pub(super) fn portions_left(&self) -> usize {
+        self.portions.len()
+    }
+
     /// The partitions that will get more records.
     pub(super) fn remaining(&self) -> impl Iterator<Item = &Partition> {
         self.portions.values().flatten().map(|(partition, _)| partition)
@@ -85,7 +97,11 @@ impl<'a> Feed<'a> {
     }
 
     pub(super) async fn write_portion(&mut self, client: &Client) -> Result<(), Error> {
-        let Some((_, portion)) = self.portions.pop_first() else { return Ok(()) };
+        let portion = self.portions.pop_first().unwrap_or_default().1;
+        self.write(client, portion).await
+    }
+
+    async fn write(&mut self, client: &Client, portion: Vec<(Partition, &'a Line)>) -> Result<(), Error> {
         let refused = |topic: &str, error| Error::InputRefused { topic: topic.to_owned(), error };
         let mut deliveries = Vec::new();
         for ((topic, partition), line) in &portion {

@@ -19,7 +19,10 @@ mod traffic;
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use clap::{ArgGroup, Args, builder::NonEmptyStringValueParser, value_parser};
-use tokio::time::Instant;
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    time::Instant,
+};
 
 pub(super) use self::error::Error;
 use self::{
@@ -33,13 +36,18 @@ use super::{cluster::block_on, failure::Failure, running::Signals, time};
 
 /// How often a failed case is run again. Runs are not deterministic, so the count tells how well the failure repeats.
 const REPEATS: usize = 3;
+/// A service whose commits are never closer than this commits by a timer.
+const PERIOD_MIN: Duration = Duration::from_millis(200);
+/// The clients' default for `auto.commit.interval.ms`, assumed for a service that commits only once in a run.
+const DEFAULT_PERIOD: Duration = Duration::from_secs(5);
 
 /// Tests a service in any language: injects faults at its requests, and checks its output
 #[derive(Debug, Args)]
 #[command(
     group = ArgGroup::new("checks").required(true).multiple(true),
     after_help = "Each run has a new cluster of three nodes. Two runs without faults define the expected output. Then \
-        each kind of write and commit meets each fault: kill-before, kill-after, lose-response, pause and kill-node.\n\n\
+        each kind of write and commit meets each fault: kill-before, kill-after, lose-response, pause and kill-node. \
+        Periodic commits also meet kill-busy.\n\n\
         These are replaced in COMMAND, --setup and --check, and set in their environment:\n  \
         {bootstrap}  KAURI_BOOTSTRAP  the value for bootstrap.servers\n  \
         {instance}   KAURI_INSTANCE   1, 2, ...; the same after a restart\n  \
@@ -111,21 +119,21 @@ struct Baseline {
     output: Output,
     /// The requests that occurred in both runs, with the lower of their counts.
     requests: BTreeMap<Target, u64>,
+    /// Set if the service commits its offsets by a timer.
+    commit_period: Option<Duration>,
 }
 
 impl FaultTest {
     pub(super) fn run(self) -> Result<(), Failure> {
-        if let Some(topic) = self.outputs().find(|topic| self.input.iter().any(|(input, _)| input == *topic)) {
-            return Err(Error::InputIsOutput(topic.clone()).into());
-        }
-        let inputs = InputFile::read_all(&self)?;
         block_on(async {
             let mut signals = Signals::new().map_err(Failure::System)?;
+            let mut hangup = signal(SignalKind::hangup()).map_err(Failure::System)?;
             let mut report = Report::new(&self)?;
             // Dropping a run ends its processes and its nodes.
             let result = tokio::select! {
-                result = self.run_cases(&inputs, &mut report) => result,
+                result = self.run_cases(&mut report) => result,
                 () = signals.next() => Err(Error::Interrupted),
+                _ = hangup.recv() => Err(Error::Interrupted),
             };
             Ok(report.finish(result)?)
         })
@@ -136,7 +144,11 @@ impl FaultTest {
         self.exactly_once.iter().chain(&self.at_least_once)
     }
 
-    async fn run_cases(&self, inputs: &[InputFile], report: &mut Report<'_>) -> Result<(), Error> {
+    async fn run_cases(&self, report: &mut Report<'_>) -> Result<(), Error> {
+        if let Some(topic) = self.outputs().find(|topic| self.input.iter().any(|(input, _)| input == *topic)) {
+            return Err(Error::InputIsOutput(topic.clone()));
+        }
+        let inputs = &InputFile::read_all(self)?;
         let baseline = self.baseline(inputs, report).await?;
         let selections = self.selections(&baseline)?;
         for (number, selection) in (1..).zip(&selections) {
@@ -192,7 +204,15 @@ impl FaultTest {
                 report.warn(format!("{target} is not tested, because only one of two runs without faults sent it"));
             }
         }
-        let baseline = Baseline { output: first.output, requests };
+        let written = requests.keys().filter_map(Target::topic);
+        let unchecked = Vec::from_iter(written.filter(|topic| self.outputs().all(|it| it != *topic)).cloned());
+        if !unchecked.is_empty() {
+            let topics = unchecked.join(", ");
+            report.warn(format!("the service also writes {topics}, which no --exactly-once or --at-least-once checks"));
+        }
+        let gap = first.commit_gap.into_iter().chain(second.commit_gap).min().unwrap_or(DEFAULT_PERIOD);
+        let commit_period = Some(gap).filter(|gap| *gap >= PERIOD_MIN && !inputs.is_empty());
+        let baseline = Baseline { output: first.output, requests, commit_period };
         report.show_baseline(&baseline);
         Ok(baseline)
     }
@@ -221,6 +241,9 @@ impl FaultTest {
         let at_each_request = |fault| {
             baseline.requests.keys().map(move |target| Selection { fault, target: target.clone(), occurrence: None })
         };
-        Ok(Fault::ALL.into_iter().flat_map(at_each_request).collect())
+        let applies = |it: &Selection| {
+            it.fault != Fault::KillBusy || it.target == Target::OffsetCommit && baseline.commit_period.is_some()
+        };
+        Ok(Fault::ALL.into_iter().flat_map(at_each_request).filter(applies).collect())
     }
 }

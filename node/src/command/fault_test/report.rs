@@ -128,6 +128,15 @@ impl<'a> Report<'a> {
         if not_run > 0 {
             text += &format!("; --keep-going runs the other {not_run}");
         }
+        if passed > 0 && failed == 0 {
+            text += "\nEach case met one request of its kind. Another --seed chooses others";
+            // The test cannot see which records a database has stored.
+            text += if self.test.check.is_some() {
+                ", and --check notices only those whose records leave a trace."
+            } else {
+                "."
+            };
+        }
         text.push('\n');
         let object = json!({
             "passed": passed, "failed": failed, "not_reached": not_reached, "not_run": not_run,

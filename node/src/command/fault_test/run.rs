@@ -13,7 +13,7 @@ use std::{
 
 use kauri_client::Client;
 use slog::Level;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
     Baseline, Error, FaultTest,
@@ -41,6 +41,8 @@ const PORTION_INTERVAL: Duration = Duration::from_secs(1);
 const HOLD: Duration = Duration::from_millis(500);
 /// As [`HOLD`], if an automatic commit could overtake the request. Clients send one every five seconds.
 const HOLD_FOR_COMMIT: Duration = Duration::from_secs(6);
+/// How long before a periodic commit the input of `kill-busy` is written: enough to fetch it, but not to work it off.
+const BUSY_LEAD: Duration = Duration::from_millis(100);
 /// How long a killed node stays down. The others elect new leaders meanwhile.
 const NODE_DOWNTIME: Duration = Duration::from_secs(1);
 /// How long the new owners of a paused instance's partitions may work. Its open transaction can block them.
@@ -69,6 +71,7 @@ pub(super) struct Outcome {
     pub(super) has_fired: bool,
     pub(super) output: Output,
     pub(super) requests: BTreeMap<Target, u64>,
+    pub(super) commit_gap: Option<Duration>,
     pub(super) crashes: usize,
     /// The lines of the timeline that explain the problem.
     pub(super) excerpt: Vec<String>,
@@ -120,6 +123,9 @@ impl<'a> Run<'a> {
         let result = run.until_end().await;
         log.flush();
 
+        let Run { service, output, is_fault_over, .. } = run;
+        let crashes = service.crashes().len();
+        drop(service);
         let traffic = traffic.lock();
         fs::write(plan.logs.join("timeline.txt"), traffic.timeline.to_string()).map_err(Error::writing(&plan.logs))?;
         let problem = result?;
@@ -127,10 +133,11 @@ impl<'a> Run<'a> {
         Ok(Outcome {
             excerpt: traffic.hit().map(|hit| traffic.timeline.excerpt(hit.event, record)).unwrap_or_default(),
             problem,
-            has_fired: run.is_fault_over,
-            output: run.output,
+            has_fired: is_fault_over,
+            output,
             requests: traffic.executed().clone(),
-            crashes: run.service.crashes().len(),
+            commit_gap: traffic.commit_gap(),
+            crashes,
             logs: plan.logs.clone(),
         })
     }
@@ -243,13 +250,16 @@ impl<'a> Run<'a> {
             if self.feed.is_complete() && (lag.is_none() || committed.is_empty() && !self.commits_input()) {
                 return Ok(None);
             }
+            self.traffic.lock().end_preparation();
             while !self.feed.is_complete() {
                 self.feed.write_portion(&self.client).await?;
             }
             self.service.start_again();
         }
         if let Some(instance) = self.service.unready() {
-            return Ok(Some(lag.unwrap_or_else(|| format!("{instance} does not join its group or does not fetch"))));
+            let topics = Vec::from_iter(self.plan.inputs.iter().map(|input| input.topic.as_str())).join(", ");
+            let unready = format!("{instance} does not join its group or does not fetch; --input fills {topics}");
+            return Ok(Some(lag.unwrap_or(unready)));
         }
         if self.feed.is_complete() {
             return Ok(lag.map(|lag| format!("{lag}, and the service must read and commit all input")));
@@ -264,7 +274,15 @@ impl<'a> Run<'a> {
                 return Ok(Some(format!("no instance fetches {topic}/{index}, which --input fills")));
             }
         }
-        if lag.is_none() || self.last_progress.elapsed() >= PORTION_INTERVAL {
+        let is_preparing = self.traffic.lock().is_preparing();
+        let period = self.plan.case.and_then(|(_, baseline)| baseline.commit_period).filter(|_| is_preparing);
+        if is_preparing && (lag.is_none() && self.committed > 0 || self.feed.portions_left() <= 2) {
+            let next_commit = self.traffic.lock().last_commit().zip(period).map(|(last, period)| last + period);
+            sleep_until(next_commit.map_or_else(Instant::now, |at| at - BUSY_LEAD)).await;
+            self.traffic.lock().end_preparation();
+            self.feed.write_most(&self.client).await?;
+            self.last_progress = Instant::now();
+        } else if lag.is_none() || self.last_progress.elapsed() >= PORTION_INTERVAL + 2 * period.unwrap_or_default() {
             self.feed.write_portion(&self.client).await?;
             self.last_progress = Instant::now();
         }
@@ -290,7 +308,9 @@ impl<'a> Run<'a> {
 
     async fn judge(&mut self, quiet_since: Instant) -> Result<Step, Error> {
         let test = self.plan.test;
-        if let Some(reason) = self.traffic.groups().unfinished_work(&self.client).await? {
+        let mut written = Vec::from_iter(self.plan.inputs.iter().map(|input| input.topic.clone()));
+        written.extend(self.traffic.lock().executed().keys().filter_map(Target::topic).cloned());
+        if let Some(reason) = self.traffic.groups().unfinished_work(&self.client, &written).await? {
             return Ok(Step::Waiting(reason));
         }
         for topic in test.outputs() {
@@ -325,10 +345,12 @@ impl<'a> Run<'a> {
     /// Carries out the rest of the fault, after its request or response was blocked.
     async fn inject(&mut self, hit: Hit, case: &Case, baseline: &Baseline) -> Result<(), Error> {
         match case.fault {
-            Fault::KillAfter => self.service.kill(hit.sender).await?,
+            Fault::KillAfter | Fault::KillBusy => self.service.kill(hit.sender).await?,
             Fault::KillBefore => {
                 let can_be_overtaken = !case.target.commits_without_transaction()
                     && baseline.requests.keys().any(Target::commits_without_transaction);
+                // Later records may overtake the held one, and be committed past it.
+                self.feed.write_most(&self.client).await?;
                 sleep(HOLD).await;
                 while can_be_overtaken
                     && hit.time.elapsed() < HOLD_FOR_COMMIT

@@ -120,6 +120,7 @@ impl<'a> Service<'a> {
             if matches!(self.states[&instance], State::StartsAt(time) if time <= Instant::now()) {
                 let bootstrap = self.cluster.extra_bootstrap(instance.0 - 1);
                 let tree = self.spawn(&self.test.command, &bootstrap, &instance.0.to_string(), &self.log(instance))?;
+                self.traffic.lock().set_processes(instance, Some(tree.process_group()));
                 let process = Process { tree, earlier_connects: connects, active_since: None };
                 self.states.insert(instance, State::Running(process));
                 self.traffic.note(format!("starts {instance}"));
@@ -212,6 +213,7 @@ impl<'a> Service<'a> {
     }
 
     async fn end(&mut self, instance: Instance, next: State) -> Result<(), Error> {
+        self.traffic.lock().set_processes(instance, None);
         // Dropping the old state kills the processes.
         self.states.insert(instance, next);
         let killed = Instant::now();
@@ -282,6 +284,12 @@ impl<'a> Service<'a> {
 
     fn log(&self, instance: Instance) -> PathBuf {
         self.logs.join(format!("instance-{}.log", instance.0))
+    }
+}
+
+impl Drop for Service<'_> {
+    fn drop(&mut self) {
+        self.states.keys().for_each(|instance| self.traffic.lock().set_processes(*instance, None));
     }
 }
 

@@ -9,6 +9,7 @@ use std::{
     collections::BTreeMap,
     mem,
     sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use bytes::{Buf, Bytes};
@@ -31,7 +32,7 @@ use super::{
     service::Instance,
     timeline::Timeline,
 };
-use crate::testing::Interceptor;
+use crate::{platform::ProcessGroup, testing::Interceptor};
 
 pub(super) struct SharedTraffic(Mutex<Traffic>);
 
@@ -50,6 +51,15 @@ pub(super) struct Traffic {
     executed: BTreeMap<Target, u64>,
     /// The requests so far that the case could have hit.
     candidates: u64,
+    /// The case hits no request while the run prepares its moment.
+    is_preparing: bool,
+    processes: BTreeMap<Instance, ProcessGroup>,
+    /// The request whose sender is stopped until its response shows whether it is the hit, by connection and event.
+    stopped: Option<(Route, usize)>,
+    /// When each instance last sent a new offset outside of a transaction.
+    last_commits: BTreeMap<Instance, Instant>,
+    /// The shortest time between two of those from one instance.
+    commit_gap: Option<Duration>,
     last_write: Instant,
     hit: Option<Hit>,
     blocked: Option<(Route, Block)>,
@@ -89,6 +99,11 @@ impl SharedTraffic {
         Self(Mutex::new(Traffic {
             observed: Observations::default(),
             timeline: Timeline::new(),
+            is_preparing: case.as_ref().is_some_and(|case| case.fault == Fault::KillBusy),
+            processes: BTreeMap::new(),
+            stopped: None,
+            last_commits: BTreeMap::new(),
+            commit_gap: None,
             case,
             identify: test.identify.clone(),
             outputs: test.outputs().cloned().collect(),
@@ -181,6 +196,30 @@ impl Traffic {
         self.last_write
     }
 
+    pub(super) fn last_commit(&self) -> Option<Instant> {
+        self.last_commits.values().max().copied()
+    }
+
+    /// `None` if no instance has committed twice.
+    pub(super) fn commit_gap(&self) -> Option<Duration> {
+        self.commit_gap
+    }
+
+    pub(super) fn is_preparing(&self) -> bool {
+        self.is_preparing
+    }
+
+    /// The case may hit from now on.
+    pub(super) fn end_preparation(&mut self) {
+        self.is_preparing = false;
+    }
+
+    /// `None` before the instance's processes end, so that no signal goes to a stranger with their id.
+    pub(super) fn set_processes(&mut self, instance: Instance, group: Option<ProcessGroup>) {
+        self.processes.remove(&instance);
+        self.processes.extend(group.map(|group| (instance, group)));
+    }
+
     pub(super) fn connects(&self, instance: Instance) -> usize {
         self.connects.get(&instance).copied().unwrap_or(0)
     }
@@ -202,9 +241,16 @@ impl Traffic {
     }
 
     fn forget(&mut self, is_closed: impl Fn(Route) -> bool) {
+        if let Some((route, _)) = self.stopped.take_if(|(route, _)| is_closed(*route)) {
+            self.set_paused(route, false);
+        }
         self.connections.retain(|route, _| !is_closed(*route));
         self.pending.retain(|(route, _), _| !is_closed(*route));
         self.blocked.take_if(|(route, _)| is_closed(*route));
+    }
+
+    fn set_paused(&self, route: Route, is_paused: bool) {
+        self.processes.get(&self.connections[&route]).into_iter().for_each(|group| group.set_paused(is_paused));
     }
 
     fn unless_held(&mut self, route: Route, input: Input) -> Option<Input> {
@@ -233,8 +279,19 @@ impl Traffic {
         };
         let event = self.timeline.add(Some(sender), mem::take(&mut summary.text), mem::take(&mut summary.records));
         self.note_write(&summary);
-        if self.case.as_ref().is_some_and(|case| case.fault.precedes_execution()) {
-            self.aim(route, &summary, event);
+        if summary.targets.contains(&Target::OffsetCommit)
+            && let Some(gap) = self.last_commits.insert(sender, Instant::now()).map(|last| last.elapsed())
+        {
+            self.commit_gap = Some(self.commit_gap.map_or(gap, |shortest| shortest.min(gap)));
+        }
+        match self.case_at(&summary) {
+            Some(case) if case.fault.precedes_execution() => self.aim(route, &summary, event),
+            // A service that does not wait for the response would finish its work before the kill.
+            Some(case) if case.fault.kills_after_execution() && case.occurrence == self.candidates + 1 => {
+                self.stopped = Some((route, event));
+                self.set_paused(route, true);
+            }
+            _ => {}
         }
         if matches!(request, Request::Produce(produce) if produce.acks == 0) {
             // No response will tell whether it has succeeded.
@@ -262,6 +319,8 @@ impl Traffic {
             self.timeline.add_result(event, error.map_or("ok", |error| error.name()));
             if error.is_none() {
                 self.succeeded(route, &summary, event);
+            } else if self.stopped.take_if(|stopped| *stopped == (route, event)).is_some() {
+                self.set_paused(route, false);
             }
         }
     }
@@ -278,7 +337,8 @@ impl Traffic {
         {
             hit.is_overtaken |= request.targets.iter().any(Target::commits_without_transaction);
         }
-        if self.case.as_ref().is_some_and(|case| !case.fault.precedes_execution()) {
+        self.stopped.take_if(|stopped| *stopped == (route, event));
+        if self.case_at(request).is_some_and(|case| !case.fault.precedes_execution()) {
             self.aim(route, request, event);
         }
     }
@@ -291,19 +351,25 @@ impl Traffic {
         }
     }
 
-    /// Fires the fault if this is the request of the case.
+    /// The case, if it counts this request.
+    fn case_at(&self, request: &Summary) -> Option<&Case> {
+        let is_counting = !self.is_preparing && self.stopped.is_none();
+        self.case.as_ref().filter(|case| is_counting && request.targets.contains(&case.target))
+    }
+
+    /// Counts a request, and fires the fault if this is the one of the case.
     fn aim(&mut self, route: Route, request: &Summary, event: usize) {
-        let Some(case) = self.case.as_ref().filter(|case| request.targets.contains(&case.target)) else { return };
+        let Some(&Case { fault, occurrence, .. }) = self.case_at(request) else { return };
         self.candidates += 1;
-        if self.candidates != case.occurrence {
+        if self.candidates != occurrence {
             return;
         }
-        let block = if case.fault.precedes_execution() {
+        let block = if fault.precedes_execution() {
             self.timeline.add_result(event, "FAULT: the request is held back");
             Block::Requests { held: Vec::new(), is_released: false }
         } else {
             self.timeline.add_result(event, "FAULT: the response is lost");
-            Block::Responses { must_close: case.fault == Fault::LoseResponse }
+            Block::Responses { must_close: fault == Fault::LoseResponse }
         };
         self.blocked = Some((route, block));
         let sender = self.connections[&route];
