@@ -208,6 +208,7 @@ class MySql(Database):
         self.sql("GRANT ALL ON shop.* TO cdc")
         self.sql("GRANT REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO cdc")
         self.sql("GRANT SELECT ON performance_schema.events_statements_summary_by_digest TO cdc")
+        self.sql("GRANT SELECT ON performance_schema.variables_by_thread TO cdc")
 
 
 class Minio(Server):

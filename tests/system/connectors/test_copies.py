@@ -111,6 +111,33 @@ def test_a_row_that_is_changed_by_hand_is_a_warning_until_it_is_mended(source, t
     until("both are equal again", are_equal)
 
 
+@pytest.mark.full
+def test_the_comparison_gets_past_a_lock_and_a_key_of_another_type(source, target, worker):
+    source.sql("""CREATE SCHEMA odd; CREATE TABLE odd.held (id int PRIMARY KEY); CREATE TABLE odd.hosts (id inet PRIMARY KEY);
+        CREATE TABLE odd.plain (id int PRIMARY KEY); INSERT INTO odd.held VALUES (1); INSERT INTO odd.hosts VALUES ('::1'); INSERT INTO odd.plain VALUES (1)""")
+    capture(worker, source, "odd")
+    copy(worker, target, "odd", verify_wait_ms=1000, verify_load_percent=100)
+    until("all are equal", lambda: "3 tables were equal in the last pass'" in str(worker.tasks("odd-copy")))
+    with source.connect() as connection:
+        connection.execute("BEGIN; LOCK odd.held")
+        target.sql("INSERT INTO odd.hosts VALUES ('private'); INSERT INTO odd.plain VALUES (2)")
+        until_warned(worker, "odd-copy", "the copy of odd.hosts, odd.plain differs")
+        until("the lock is named", lambda: "not compared: odd.held" in str(worker.tasks("odd-copy")))
+    assert "private" not in str(worker.tasks("odd-copy"))
+
+
+@pytest.mark.full
+def test_a_table_with_two_sinks_is_no_difference(source, target, worker):
+    for name, id in (("east", 1), ("west", 2)):
+        source.sql(f"CREATE SCHEMA {name}; CREATE TABLE {name}.rows (id int PRIMARY KEY); INSERT INTO {name}.rows VALUES ({id})")
+        capture(worker, source, name)
+        copy(worker, target, name, table="merged", verify_wait_ms=1000, verify_load_percent=50)
+        until("its row is there", lambda: target.sql("SELECT 1 FROM pg_tables WHERE tablename = 'merged'") and target.sql(f"SELECT 1 FROM merged WHERE id = {id}"))
+    for name in ("east", "west"):
+        until("it is compared", lambda: f"rows that only the copy of {name}.rows has" in str(worker.tasks(f"{name}-copy")))
+        assert "warnings" not in str(worker.tasks(f"{name}-copy"))
+
+
 MIGRATIONS = {
     "scaled": "ALTER TABLE {0} ALTER v TYPE bigint USING v * 100",
     "rekeyed": "ALTER TABLE {0} ALTER id TYPE text USING lower(id)",
@@ -458,6 +485,8 @@ def test_what_comes_and_goes_while_the_source_is_down_is_noticed(source, worker)
         "fine_reloaded": (plain, ["TRUNCATE {0}; INSERT INTO {0} VALUES (1)"], None),
         "fine_used": (plain, ["TRUNCATE {0}; INSERT INTO {0} VALUES (1), (2)", "DELETE FROM {0} WHERE id = 1; UPDATE {0} SET id = 3"], None),
         "emptied": (plain, ["TRUNCATE {0}; INSERT INTO {0} VALUES (1); ALTER TABLE {0} SET UNLOGGED; DELETE FROM {0}; ALTER TABLE {0} SET LOGGED", "INSERT INTO {0} VALUES (2)"], "was rewritten"),
+        "fine_wide": (", b bool, c char(3)); ALTER TABLE {0} REPLICA IDENTITY FULL", ["TRUNCATE {0}; INSERT INTO {0} VALUES (1, true, 'é'), (2, NULL, '')", "UPDATE {0} SET b = false WHERE id = 2"], None),
+        "rekeyed": (plain, ["TRUNCATE {0}; INSERT INTO {0} VALUES (1); ALTER TABLE {0} SET UNLOGGED; UPDATE {0} SET id = 5; ALTER TABLE {0} SET LOGGED", "UPDATE {0} SET id = id"], "was rewritten"),
         "once": (plain, [";".join(unlogged)], "was rewritten"),
         "short": (plain, unlogged, "was rewritten"),
         "long": (long, [";".join(unlogged)], "was rewritten"),
@@ -470,7 +499,9 @@ def test_what_comes_and_goes_while_the_source_is_down_is_noticed(source, worker)
     source.sql("CREATE PUBLICATION kauri_away FOR TABLES IN SCHEMA away WITH (publish_via_partition_root)", user="postgres")
     for name, (rest, _, _) in cases.items():
         source.sql(("CREATE TABLE {0} (id int PRIMARY KEY" + rest).format(f"away.{name}"))
+    source.sql("CREATE UNLOGGED TABLE away.born (id int PRIMARY KEY)")
     capture(worker, source, "away")
+    until_warned(worker, "away", "away.born is not captured")
     stop(worker, "away")
     for name, (_, statements, _) in cases.items():
         for statement in statements:

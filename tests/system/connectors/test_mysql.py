@@ -235,6 +235,15 @@ def test_changes_without_logged_rows_are_reported_or_found(cluster, database, wo
     request_snapshot(worker, "behind")
     until("the copy is equal", lambda: "1 tables were equal" in str(worker.tasks("behind-copy")))
     assert "warnings" not in str(worker.tasks("behind") + worker.tasks("behind-copy"))
+    with database.connect() as connection:
+        # The statistics of 8.4 lack the text of a prepared statement.
+        prepared = "PREPARE off FROM 'SET sql_log_bin = 0'", "EXECUTE off"
+        for statement in ["SET sql_log_bin = 0"] if connection.get_server_info().startswith("8.") else prepared:
+            connection.cursor().execute(statement)
+        until_warned(worker, "behind", "a session that has set sql_log_bin")
+        worker.rest("PATCH", "/connectors/behind/config", {"warnings.clear": "while it is open"})
+        until("the task has cleared them", lambda: "while it is open" in str(worker.rest("GET", "/connectors/behind/offsets")))
+        until_warned(worker, "behind", "a session that has set sql_log_bin")
     digests = "SELECT ON performance_schema.events_statements_summary_by_digest"
     database.sql(f"REVOKE {digests} FROM cdc")
     until_warned(worker, "behind", "would not be noticed")

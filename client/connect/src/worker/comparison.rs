@@ -27,7 +27,8 @@ const NAMED_MAX: usize = 10;
 struct Outcome {
     /// The tables that differ, by their source.
     different: BTreeMap<String, BTreeSet<String>>,
-    /// Describes the last complete pass.
+    /// Describes the last complete pass of this task. Its configuration may differ from that of an earlier one.
+    #[serde(skip)]
     summary: Option<String>,
 }
 
@@ -87,10 +88,9 @@ async fn pass(task: &Task, (config, sink): (&Config, &Settings), wait: Duration,
     let sources = BTreeSet::from_iter(writers.iter().map(|(source, _)| source.clone()));
     let mut foreign = BTreeSet::from_iter(task.worker.statuses(sink.name()).into_iter().flat_map(|it| it.topics));
     foreign.retain(|topic| writers.iter().all(|(_, own)| own != topic));
-    let may_have_more = sources.len() > 1 || !sink.boolean("delete.enabled") || !sink.boolean("truncate.enabled");
+    let may_have_more = !sink.boolean("delete.enabled") || !sink.boolean("truncate.enabled");
     let mut skipped =
         BTreeSet::from_iter(foreign.iter().map(|it| format!("{it} (no source of these workers writes it)")));
-    skipped.extend(may_have_more.then(|| "rows that only the copy has".to_owned()));
     let mut equal = 0;
     for name in &sources {
         let mut seen = BTreeSet::new();
@@ -102,12 +102,17 @@ async fn pass(task: &Task, (config, sink): (&Config, &Settings), wait: Duration,
                 if !report.differences.is_empty() {
                     return different.insert(report.table);
                 } else if let Some(why) = report.error {
+                    // What follows a colon may be the server's message, with a value in it.
+                    let why = why.split_once(": ").map_or(why.clone(), |(what, _)| format!("{what}: run `verify`"));
                     skipped.insert(format!("{} ({why:.200})", report.table));
                     return false;
                 }
-                skipped.extend(
-                    (report.changing > 0).then(|| format!("{} busy rows of {}", report.changing, report.table)),
-                );
+                skipped
+                    .extend(report.may_have_more.then(|| format!("rows that only the copy of {} has", report.table)));
+                if report.changing > 0 {
+                    skipped.insert(format!("{} busy rows of {}", report.changing, report.table));
+                    return false;
+                }
                 equal += 1;
                 different.remove(&report.table)
             });
@@ -128,7 +133,7 @@ async fn pass(task: &Task, (config, sink): (&Config, &Settings), wait: Duration,
         .await;
         match compared {
             Ok(()) => {
-                outcome.send_modify(|it| it.different.entry(name.clone()).or_default().retain(|it| seen.contains(it)))
+                outcome.send_modify(|it| it.different.entry(name.clone()).or_default().retain(|it| seen.contains(it)));
             }
             Err(why) => _ = skipped.insert(format!("the source {name} ({why})")),
         }

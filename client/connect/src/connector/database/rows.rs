@@ -2,6 +2,8 @@
 //!
 //! Invariant: a chunk is chosen and ordered by the database, so no collation is imitated here.
 
+use std::time::Duration;
+
 use futures_util::{TryStreamExt, stream::BoxStream};
 
 use super::{STATEMENT_TIMEOUT, TableName, quoted, sink::Parameter, within};
@@ -19,6 +21,9 @@ pub(super) trait Rows: Send + Sized + 'static {
 
     /// The tables outside of the server's own schemas. A partition has `true`, because no pattern selects it.
     fn list(&mut self) -> impl Future<Output = Result<Vec<(TableName, bool)>>> + Send;
+
+    /// Makes a query fail that has waited so long for the lock of a table.
+    fn limit_lock_waits(&mut self, wait: Duration) -> impl Future<Output = Result<()>> + Send;
 
     /// The schema in which a table is found that is named without one.
     fn schema_of(&mut self, table: &str) -> impl Future<Output = Result<String>> + Send;

@@ -31,6 +31,8 @@ const DIFFERENCES_MAX: usize = 10_000;
 const SUSPECTS_MAX: usize = 100_000;
 /// A row that changes so often before its copy is seen to be equal cannot be compared.
 const CHANGES_MAX: u32 = 3;
+/// The server ends a query that waits longer for a lock, so that the connection can go on with the next table.
+const LOCK_WAIT: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_secs(1);
 /// In a worker, whose memory is small: the limit of watched rows, and of the rows of a table without a key.
 const BACKGROUND_SUSPECTS_MAX: usize = 256;
@@ -48,6 +50,9 @@ pub(crate) struct Report {
     /// The rows that changed faster than they could be compared, while the sink wrote their table.
     pub(crate) changing: u64,
     pub(crate) differences: Vec<String>,
+    /// Rows that only the copy has were not looked for.
+    #[serde(skip)]
+    pub(crate) may_have_more: bool,
     /// Why the comparison is incomplete.
     pub(crate) error: Option<String>,
 }
@@ -67,7 +72,7 @@ pub(crate) struct Verification<'a> {
     pub(crate) wait: Duration,
     /// Set in a worker: it works for this share of the time, and leaves a table at its first differences.
     pub(crate) load_percent: Option<u32>,
-    /// Rows that only the copy has are no difference.
+    /// Rows that only the copy has are no difference. A worker assumes that too for a table with several writers.
     pub(crate) may_have_more: bool,
     pub(crate) tell: &'a mut (dyn FnMut(Event) + Send),
 }
@@ -117,10 +122,16 @@ impl Verification<'_> {
         let (options, sink) = (Options::new(&self.source.settings)?, self.sink.settings.clone());
         let wanted = self.tables.iter().map(|pattern| whole_match("--table", pattern)).collect::<Result<Vec<_>>>()?;
         let (is_read, mut pairs) = (topic_filter(&sink)?, Vec::new());
+        source.limit_lock_waits(LOCK_WAIT).await?;
+        copy.limit_lock_waits(LOCK_WAIT).await?;
         for (name, _) in
             source.list().await?.into_iter().filter(|(name, is_partition)| options.selects(name, *is_partition))
         {
-            let topic = self.source.transforms.route(&name.topic(self.source.settings.text("topic.prefix")))?;
+            let own = name.topic(self.source.settings.text("topic.prefix"));
+            if self.source.transforms.destination(&own).is_some_and(|topic| !is_read(&topic)) {
+                continue;
+            }
+            let topic = self.source.transforms.route(&own)?;
             if is_read(&topic) {
                 pairs.push((name, table_of(&sink, &self.sink.transforms.route(&topic)?)));
             }
@@ -137,6 +148,8 @@ impl Verification<'_> {
                     return Err(Error::fatal(format!("its copy also has the rows of {other}")));
                 }
                 let mut pair = Pair::new((&mut source, name), (&mut copy, target), &options, &mut report, self).await?;
+                pair.report.may_have_more = pair.verification.may_have_more
+                    || pair.verification.load_percent.is_some() && pair.has_several_writers().await?;
                 if pair.key.is_empty() { pair.compare_whole().await } else { pair.compare_by_keys().await }
             };
             report.error =
@@ -388,7 +401,7 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
         let (key, mut suspects) = (self.key.clone(), BTreeMap::new());
         let key_of = |cells: &Cells| Vec::from_iter(key.iter().map(|&at| cells[at].clone()));
         let is_background = self.verification.load_percent.is_some();
-        for is_source in [true, false].into_iter().take(if self.verification.may_have_more { 1 } else { 2 }) {
+        for is_source in [true, false].into_iter().take(if self.report.may_have_more { 1 } else { 2 }) {
             let mut cursor = Cursor::new(Vec::new());
             while !cursor.is_done {
                 let rows =
@@ -402,7 +415,11 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
                 let found = if is_source {
                     self.copy.look_up(&key, &others).await?
                 } else {
-                    self.source.look_up(&key, &others).await?
+                    self.source.look_up(&key, &others).await.inspect_err(|error| {
+                        // The first pass could read the source, so it is the keys that the server refuses.
+                        let misfit = "the copy has a key that does not fit the type of the source's key";
+                        self.report.differences.extend((!error.is_retriable()).then(|| misfit.to_owned()));
+                    })?
                 };
                 self.report.rows += if is_source { rows.len() as u64 } else { 0 };
                 for ((cells, _), literals) in rows.into_iter().zip(literals) {
@@ -413,7 +430,9 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
                     }
                 }
                 self.rest(Duration::ZERO).await;
-                if suspects.len() >= if is_background { BACKGROUND_SUSPECTS_MAX } else { SUSPECTS_MAX } {
+                if cursor.is_done
+                    || suspects.len() >= if is_background { BACKGROUND_SUSPECTS_MAX } else { SUSPECTS_MAX }
+                {
                     self.settle(std::mem::take(&mut suspects)).await?;
                     if is_background && !self.report.differences.is_empty() {
                         return Ok(());
@@ -421,7 +440,7 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
                 }
             }
         }
-        self.settle(suspects).await
+        Ok(())
     }
 
     /// Looks at rows again, until each was equal once or has differed for the whole wait.
@@ -435,7 +454,7 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
                 (self.copy.look_up(&key, &literals(1)).await?, self.positions().await? != positions);
             for (cells, mut suspect) in std::mem::take(&mut suspects) {
                 let (ours, theirs) = (ours.get(&cells), theirs.get(&cells));
-                if ours == theirs || ours.is_none() && self.verification.may_have_more {
+                if ours == theirs || ours.is_none() && self.report.may_have_more {
                     continue;
                 } else if hash(ours) != suspect.version.0 {
                     (suspect.version, suspect.changes) = ((hash(ours), read_at), suspect.changes + 1);
@@ -474,10 +493,27 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
 
     /// The sink's rows of positions for this table, which change while it writes.
     async fn positions(&mut self) -> Result<Vec<Vec<Value>>> {
+        self.bookkeeping("table_name = ?").await
+    }
+
+    /// Whether the copy has had rows from several sinks, topics or sources.
+    async fn has_several_writers(&mut self) -> Result<bool> {
+        let claims = self.bookkeeping("table_name = ? AND connector <> ''").await?;
+        // Only the id after `@` differs between the incarnations of a topic.
+        let name = |value: &Value| match value {
+            Value::String(text) => text.split('@').next().map(str::to_owned),
+            _ => None,
+        };
+        let writers = BTreeSet::from_iter(claims.iter().map(|row| Vec::from_iter(row.iter().take(2).map(name))));
+        Ok(writers.len() > 1 || self.bookkeeping("topic = ? AND connector LIKE '/%'").await?.len() > 1)
+    }
+
+    /// Rows of the table of positions. `?` stands for the name of the copy.
+    async fn bookkeeping(&mut self, condition: &str) -> Result<Vec<Vec<Value>>> {
         let name = TableName::new(&self.copy.rows.schema_of(POSITIONS).await?, POSITIONS);
         let Ok(shape) = self.copy.rows.shape(&name).await else { return Ok(Vec::new()) };
-        let rest =
-            format!(" AND table_name = {} ORDER BY 1, 2, 3", C::literal(&Parameter::Text(self.report.copy.clone())));
+        let condition = condition.replace('?', &C::literal(&Parameter::Text(self.report.copy.clone())));
+        let rest = format!(" AND {condition} ORDER BY 1, 2, 3");
         self.copy.rows.select(&shape, &rest).await?.map_ok(|row| row.values).try_collect().await
     }
 
@@ -516,7 +552,7 @@ impl<'a, 'v, S: Rows, C: Rows> Pair<'a, 'v, S, C> {
                 let [ours, theirs] = [&ours, &theirs].map(|counts| counts.get(&row).map_or(0, |(count, _)| *count));
                 let (least, most) = bounds.get(&row).copied().unwrap_or_default();
                 let (least, most) = (least.min(ours), most.max(ours));
-                let differs = theirs < least || theirs > most && !self.verification.may_have_more;
+                let differs = theirs < least || theirs > most && !self.report.may_have_more;
                 left.extend(differs.then_some((row, (theirs, least, most))));
             }
             self.rest(Duration::ZERO).await;

@@ -64,10 +64,10 @@ pub(in crate::connector::database) struct State {
     /// The last transaction of PostgreSQL's stream that has truncated it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(in crate::connector::database) truncated_by: Option<u32>,
-    /// The rows that the stream has added since then. Once the table was counted: those minus the counted ones, and
-    /// the view of that count, whose transactions alone change the number.
+    /// The sum of the hashes of the keys that the stream has added since then. Once the table was read: that minus the
+    /// table's sum, and the view of that query, whose transactions alone change the number.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(in crate::connector::database) row_count: Option<(i64, Option<String>)>,
+    pub(in crate::connector::database) key_sum: Option<(i64, Option<String>)>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -374,7 +374,7 @@ impl Tables {
         let Some(state) = self.states.get_mut(name) else { return };
         state.seen = None;
         if state.stopped.take().is_some() || is_lost || truncates {
-            (state.catalog, state.rewrite, state.row_count) = Default::default();
+            (state.catalog, state.rewrite, state.key_sum) = Default::default();
             state.notice =
                 (!truncates).then(|| "has missed changes, and was read again without a truncation".to_owned());
         }
@@ -387,7 +387,6 @@ impl Tables {
     }
 
     /// Adds a warning that lasts until the next survey.
-    #[cfg(feature = "mysql")]
     pub(in crate::connector::database) fn warn(&mut self, warning: String) {
         self.findings.warnings.push(warning);
     }

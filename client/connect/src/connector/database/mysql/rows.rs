@@ -1,5 +1,7 @@
 //! Reads the rows of MySQL's tables, in the binary protocol.
 
+use std::time::Duration;
+
 use futures_util::{StreamExt, stream::BoxStream};
 use mysql_async::{Conn, Value as Sql, prelude::*};
 
@@ -42,6 +44,10 @@ impl Rows for MySqlRows {
             .iter()
             .map(|(schema, table)| (TableName::new(schema, table), false))
             .collect())
+    }
+
+    async fn limit_lock_waits(&mut self, wait: Duration) -> Result<()> {
+        query::<mysql_async::Row>(&mut self.0, &format!("SET lock_wait_timeout = {}", wait.as_secs())).await.map(drop)
     }
 
     async fn schema_of(&mut self, _: &str) -> Result<String> {

@@ -37,8 +37,9 @@ const HEARTBEAT: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// How long the lock of a table without a key is waited for. New writers of that table wait meanwhile.
 const LOCK_WAIT: Duration = Duration::from_millis(300);
-/// The only trace of a session that turns the log off. A row without a digest counts what had no room.
+/// The only lasting trace of a session that turns the log off. A row without a digest counts what had no room.
 const DIGESTS: &str = "performance_schema.events_statements_summary_by_digest";
+const SESSIONS: &str = "performance_schema.variables_by_thread";
 
 /// The variables that capture needs, with their values and the statements that set them.
 const VARIABLES: [(&str, &str, &str); 7] = [
@@ -74,6 +75,8 @@ pub(crate) struct MySqlLog {
     folds_case: bool,
     logs_cascades: bool,
     watches_sessions: bool,
+    /// Until it was seen that no open session has the log off. The statistics show those that come later.
+    may_have_unlogged: bool,
     events: Option<BinlogStream>,
     heard: Instant,
     charsets: BTreeMap<u16, String>,
@@ -184,6 +187,7 @@ impl Log for MySqlLog {
             // The variable exists from 9.6 on.
             logs_cascades: variable("innodb_native_foreign_keys") == Some("OFF"),
             watches_sessions: settings.text("unlogged.sessions") == "warn",
+            may_have_unlogged: settings.text("unlogged.sessions") == "warn",
             charsets: charsets.into_iter().collect(),
             heard: Instant::now(),
             is_repeating: false,
@@ -236,14 +240,16 @@ impl Log for MySqlLog {
         }
         tables.survey(found);
         let (unlogged_at, is_complete) = self.unlogged_at().await?;
-        if !is_complete {
+        let is_open = self.has_unlogged_session().await?;
+        if !is_complete || is_open.is_none() {
             tables.warn(format!(
-                "a session with sql_log_bin=0 would not be noticed: grant SELECT on {DIGESTS}, which must be enabled \
-                 and not full, or set unlogged.sessions=ignore"
+                "a session with sql_log_bin=0 would not be noticed: grant SELECT on {SESSIONS} and on {DIGESTS}, which \
+                 must be enabled and not full, or set unlogged.sessions=ignore"
             ));
         }
         // The first survey comes before the position is known.
-        if self.events.is_some() && unlogged_at.is_some() && unlogged_at != self.position.unlogged_at {
+        let is_new = unlogged_at.is_some() && unlogged_at != self.position.unlogged_at;
+        if self.events.is_some() && (is_new || is_open == Some(true)) {
             self.position.unlogged_at = unlogged_at;
             for name in Vec::from_iter(tables.captured().map(TableName::to_string)) {
                 tables.notice(&name, "may have been changed by a session that has set sql_log_bin");
@@ -389,13 +395,28 @@ impl MySqlLog {
             return Ok((None, true));
         }
         let sql = format!(
-            "SELECT CAST(max(IF(digest_text LIKE 'SET %' AND instr(lower(digest_text), 'sql_log_bin') AND count_star > sum_errors,
+            "SELECT CAST(max(IF(digest_text RLIKE '^(EXECUTE )?SET ' AND instr(lower(digest_text), 'sql_log_bin') AND count_star > sum_errors,
                     last_seen, NULL)) AS char), count(*) > 0 AND count(*) = count(digest) FROM {DIGESTS}"
         );
         match query(&mut self.rows.0, &sql).await {
             Err(error) if error.is_retriable() => Err(error),
             found => Ok(found.unwrap_or_default().pop().unwrap_or_default()),
         }
+    }
+
+    /// Whether an open session has the log off. `None` if the user may not see that.
+    async fn has_unlogged_session(&mut self) -> Result<Option<bool>> {
+        // The server collects all variables of all sessions for this, so it is not asked without a reason.
+        if self.may_have_unlogged {
+            let sql =
+                format!("SELECT 1 FROM {SESSIONS} WHERE variable_name = 'sql_log_bin' AND variable_value = 'OFF'");
+            match query::<Row>(&mut self.rows.0, &sql).await {
+                Err(error) if error.is_retriable() => return Err(error),
+                Err(_) => return Ok(None),
+                Ok(sessions) => self.may_have_unlogged = !sessions.is_empty(),
+            }
+        }
+        Ok(Some(self.may_have_unlogged))
     }
 
     /// What keeps a table from being captured. It completes "the table x".

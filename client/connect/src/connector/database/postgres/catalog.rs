@@ -61,7 +61,7 @@ const FACTS: &str = "
 impl Connection {
     /// See [`Log::survey`](crate::connector::database::capture::Log::survey).
     pub(super) async fn survey(&self, publication: &str, tables: &mut Tables, prepares: bool) -> Result<()> {
-        let mut selected = self.tables().await?;
+        let mut selected = self.tables(true).await?;
         selected.retain(|(_, name, is_partition)| tables.options.selects(name, *is_partition));
         let facts = self.query(FACTS, &[&Vec::from_iter(selected.iter().map(|(oid, ..)| *oid)), &publication]).await?;
         let (mut published, may_add) = self.publication(publication, &selected, prepares).await?;
@@ -129,6 +129,12 @@ impl Connection {
                 .push((name, failure.map(Finding::Failure).or(warning.map(Finding::Warning)).unwrap_or(Finding::Fine)));
         }
         tables.survey(found);
+        for (_, name, _) in self.tables(false).await?.into_iter().filter(|(.., is_partition)| !is_partition) {
+            if tables.options.selects(&name, false) {
+                let advice = format!("run `ALTER TABLE {name} SET LOGGED`, or exclude it");
+                tables.warn(format!("the table {name} is not captured, because the log lacks its changes: {advice}"));
+            }
+        }
         // A new row filter or column list gives a table another row there.
         let sql = "SELECT coalesce(prrelid, 0), p.xmin::text::oid, coalesce(r.oid, 0) FROM pg_publication p
                    LEFT JOIN pg_publication_rel r ON prpubid = p.oid WHERE pubname = $1";

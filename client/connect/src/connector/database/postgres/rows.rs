@@ -1,5 +1,7 @@
 //! Reads the rows of PostgreSQL's tables, as text, with the columns and rows that a publication has.
 
+use std::time::Duration;
+
 use futures_util::{StreamExt, TryStreamExt, future::ready, stream::BoxStream};
 use tokio_postgres::SimpleQueryMessage;
 
@@ -64,12 +66,14 @@ impl PostgresRows {
 }
 
 impl Connection {
-    /// The logged tables with their OIDs, and whether each is a partition.
-    pub(super) async fn tables(&self) -> Result<Vec<(u32, TableName, bool)>> {
-        let sql = "SELECT c.oid, nspname, relname, relispartition FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-                   WHERE relkind IN ('r', 'p') AND relpersistence = 'p' AND nspname NOT IN ('pg_catalog', 'information_schema') ORDER BY 2, 3";
+    /// The logged or the unlogged tables with their OIDs, and whether each is a partition.
+    pub(super) async fn tables(&self, are_logged: bool) -> Result<Vec<(u32, TableName, bool)>> {
+        let sql =
+            "SELECT c.oid, nspname, relname, relispartition FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+                   WHERE relkind IN ('r', 'p') AND relpersistence = CASE WHEN $1 THEN 'p' ELSE 'u' END::\"char\"
+                     AND nspname NOT IN ('pg_catalog', 'information_schema') ORDER BY 2, 3";
         Ok(self
-            .query(sql, &[])
+            .query(sql, &[&are_logged])
             .await?
             .iter()
             .map(|row| (row.get(0), TableName::new(row.get(1), row.get(2)), row.get(3)))
@@ -82,7 +86,11 @@ impl Rows for PostgresRows {
     type Kind = Kind;
 
     async fn list(&mut self) -> Result<Vec<(TableName, bool)>> {
-        Ok(self.sql.tables().await?.into_iter().map(|(_, name, is_partition)| (name, is_partition)).collect())
+        Ok(self.sql.tables(true).await?.into_iter().map(|(_, name, is_partition)| (name, is_partition)).collect())
+    }
+
+    async fn limit_lock_waits(&mut self, wait: Duration) -> Result<()> {
+        self.sql.run(&format!("SET lock_timeout = {}", wait.as_millis())).await
     }
 
     async fn schema_of(&mut self, table: &str) -> Result<String> {

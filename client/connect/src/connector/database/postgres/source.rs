@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::{FutureExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::types::PgLsn;
 
@@ -265,7 +266,7 @@ impl Log for PostgresLog {
                 if let Some((origin, xid)) = self.count_row(lsn).ok_or_else(malformed)? {
                     for (_, name, _) in relations.iter().filter_map(|oid| self.relations.get(oid)) {
                         if let Some(state) = tables.state(name) {
-                            (state.truncated_by, state.row_count) = (Some(xid), Some((0, None)));
+                            (state.truncated_by, state.key_sum) = (Some(xid), Some((0, None)));
                         }
                         tables.truncated(name, &origin, |view| sees(view, xid));
                     }
@@ -389,8 +390,18 @@ fn sees(snapshot: &str, xid: u32) -> bool {
     ids.nth(1).is_some_and(|end| xid.wrapping_sub(end).cast_signed() < 0) && !ids.any(|open| open == xid)
 }
 
-/// Counting a larger table would hold the stream up, so it gets a notice instead.
-const COUNTED_ROWS_MAX: i64 = 20_000_000;
+/// The sum of about five million keys. Reading a larger table would hold the stream up, so it gets a notice instead.
+const KEY_SUM_MAX: i64 = 5_000_000 << 27;
+
+/// 28 bits of the hash of a row's replica identity, as [`PostgresLog::sum_keys`] computes them in SQL.
+fn key_hash(relation: &Relation, cells: &[Cell<'_>]) -> i64 {
+    let texts = relation.columns.iter().zip(cells).filter_map(|(column, cell)| match cell {
+        Cell::Text(text) if column.is_key => Some(*text),
+        _ => None,
+    });
+    let hash = Sha256::digest(Vec::from_iter(texts).join(" "));
+    (u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]) >> 4).into()
+}
 
 type Cells<'a> = Option<Vec<Cell<'a>>>;
 
@@ -474,7 +485,8 @@ impl PostgresLog {
     }
 
     /// Warns of a table's new file once the stream has passed that without a truncation. The transaction of a
-    /// truncation may have rewritten the table too, so its rows are then compared with those of the stream.
+    /// truncation may have rewritten the table too, so its keys are then compared with those of the stream. Their
+    /// values need no comparison: each row is as that transaction wrote it after the truncation, or was sent again.
     async fn check_rewrite(&mut self, tables: &mut Tables, name: &str) -> Result<()> {
         let Some(state) = tables.state(name) else { return Ok(()) };
         if let Some((_, end @ 0)) = &mut state.rewrite {
@@ -482,17 +494,17 @@ impl PostgresLog {
             return Ok(());
         }
         let is_rewritten = match state.rewrite.take_if(|(_, end)| *end <= self.position.lsn) {
-            Some((xid, _)) if state.truncated_by == Some(xid) => match &mut state.row_count {
-                Some((rows @ ..=COUNTED_ROWS_MAX, view @ None)) => self
-                    .count_rows(name, xid)
+            Some((xid, _)) if state.truncated_by == Some(xid) => match &mut state.key_sum {
+                Some((sum @ ..=KEY_SUM_MAX, view @ None)) => self
+                    .sum_keys(name, xid)
                     .await?
-                    .map(|counted| (*rows, *view) = (*rows - counted.0, Some(counted.1)))
+                    .map(|found| (*sum, *view) = (sum.saturating_sub(found.0), Some(found.1)))
                     .is_none(),
                 _ => true,
             },
             Some((xid, _)) => state.truncated_by.is_none_or(|last| last.wrapping_sub(xid).cast_signed() < 0),
             None => {
-                let counted = state.row_count.take_if(|(_, view)| view.as_ref().is_some_and(|it| self.has_passed(it)));
+                let counted = state.key_sum.take_if(|(_, view)| view.as_ref().is_some_and(|it| self.has_passed(it)));
                 counted.is_some_and(|(missing, _)| missing != 0)
             }
         };
@@ -502,16 +514,23 @@ impl PostgresLog {
         Ok(())
     }
 
-    /// The number of a table's rows, and the view that has them. `None` if the transaction may have written one before
-    /// the command that gave the table its file: a truncation leaves no such row.
-    async fn count_rows(&mut self, name: &str, xid: u32) -> Result<Option<(i64, String)>> {
+    /// The sum of the hashes of a table's keys, and the view that has them. `None` if the transaction may have written
+    /// a row before the command that gave the table its file: a truncation leaves no such row.
+    async fn sum_keys(&mut self, name: &str, xid: u32) -> Result<Option<(i64, String)>> {
         self.settle().await?;
         let (schema, table) = name.split_once('.').unwrap_or_default();
+        let table = TableName::new(schema, table).quoted('"');
+        let sql = "SELECT attname FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
+                   WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+                     AND (relreplident = 'f' OR attnum = ANY (SELECT unnest((indkey::int2[])[:indnkeyatts - 1])
+                          FROM pg_index WHERE indexrelid = pg_get_replica_identity_index(c.oid))) ORDER BY attnum";
+        let key = self.rows.sql.query(sql, &[&table]).await?;
+        let key = String::from_iter(key.iter().flat_map(|row| [", r.".to_owned(), quoted(row.get(0), '"')]));
         let sql = format!(
-            "SELECT count(*), {} FROM ONLY {} r JOIN pg_class c ON c.oid = r.tableoid HAVING 0 = count(*) FILTER
+            "SELECT coalesce(sum(('x' || left(encode(sha256(convert_to(concat_ws(' ', NULL{key}), 'UTF8')), 'hex'), 7))::bit(28)::int), 0), {}
+             FROM ONLY {table} r JOIN pg_class c ON c.oid = r.tableoid HAVING 0 = count(*) FILTER
              (WHERE r.xmin = '{xid}'::xid AND NOT (c.xmin = r.xmin AND r.cmin::text::int8 > c.cmin::text::int8))",
-            current_view(),
-            TableName::new(schema, table).quoted('"')
+            current_view()
         );
         match self.rows.sql.query(&sql, &[]).await {
             Err(error) if error.is_retriable() => Err(error),
@@ -541,21 +560,23 @@ impl PostgresLog {
         (origin, xid): (&Origin, u32),
     ) -> Result<()> {
         let Some(state) = tables.state(name) else { return Ok(()) };
-        if let Some((rows, view)) = &mut state.row_count
-            && !is_update
-            && view.as_ref().is_none_or(|view| sees(view, xid))
-        {
-            *rows += if after.is_some() { 1 } else { -1 };
-        }
-        if layout.is_none() {
-            *layout = self.layout(tables, relation, name).await?;
-        }
-        let Some(layout) = layout else { return Ok(()) };
         for (new, old) in after.iter_mut().flatten().zip(before.iter().flatten()) {
             if let (Cell::Unchanged, Cell::Text(_)) = (*new, old) {
                 *new = *old;
             }
         }
+        // An update has its old key only if that may have changed.
+        if let Some((sum, view)) = &mut state.key_sum
+            && (!is_update || before.is_some())
+            && view.as_ref().is_none_or(|view| sees(view, xid))
+        {
+            let [old, new] = [&before, &after].map(|cells| cells.as_ref().map_or(0, |it| key_hash(relation, it)));
+            *sum = sum.saturating_add(new - old);
+        }
+        if layout.is_none() {
+            *layout = self.layout(tables, relation, name).await?;
+        }
+        let Some(layout) = layout else { return Ok(()) };
         let rows = [&before, &after].map(|cells| cells.as_ref().map(|cells| layout.row(relation, cells)).transpose());
         let (old, mut new) = match rows {
             [Ok(old), Ok(new)] => (old, new),
