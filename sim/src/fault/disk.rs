@@ -11,7 +11,7 @@ use kauri_core::{
 };
 
 use crate::{
-    check::{may_stop::Stopped, refilled},
+    check::{inside::no_false_alarm::Cause, may_stop::Stopped, refilled},
     failure::Failure,
     fault::{
         budget::{DamageKind, DurableBytes, HEADER_BYTES},
@@ -91,6 +91,7 @@ impl<C: Core> World<C> {
             }
             DiskFault::Full { room, lasting } => {
                 queue.set_free_bytes(Some(room));
+                self.inside.no_false_alarm.injected(Cause::FullDisk);
                 return Some(lasting);
             }
             DiskFault::SectorError { place, sectors, draw } => {

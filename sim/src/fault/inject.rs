@@ -6,6 +6,7 @@
 use kauri_core::{config::NodeConfig, io::Input};
 
 use crate::{
+    check::inside::no_false_alarm::Cause,
     fault::effect::FaultEffect,
     plan::{CrashKind, Fault},
     report::trace::{self, Kind},
@@ -109,6 +110,7 @@ impl<C: Core> World<C> {
                 None
             }
             Fault::Poison { nodes, number, lasting } => {
+                self.inside.no_false_alarm.injected(Cause::PoisonedBuild);
                 for node in nodes {
                     let configuration = &mut self.nodes[node].configuration;
                     configuration.build = poisoned(entry);
@@ -118,8 +120,11 @@ impl<C: Core> World<C> {
                 self.deliver();
                 Some(lasting)
             }
-            // Nothing to do here: each disk space report checks whether this fault is active.
-            Fault::LowDisk { lasting, .. } => Some(lasting),
+            // Each disk space report checks whether this fault is active.
+            Fault::LowDisk { lasting, .. } => {
+                self.inside.no_false_alarm.injected(Cause::FullDisk);
+                Some(lasting)
+            }
             // The operator is a client, and reads the plan itself.
             Fault::Operator(_) => None,
             Fault::Restore { .. } => {

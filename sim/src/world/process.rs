@@ -252,9 +252,8 @@ impl<C: Core> World<C> {
     }
 
     fn check_deep_state(&self, index: usize) -> Result<(), Failure> {
-        if (0..self.nodes.len()).all(|node| self.is_undamaged(node)) {
-            self.inside.no_false_alarm.check()?;
-        }
+        let harmed = Vec::from_iter((0..self.nodes.len()).filter(|node| !self.is_undamaged(*node)));
+        self.inside.no_false_alarm.check(&harmed)?;
         // Replicas have equal states, so the nodes take turns.
         let has_turn = self.now().0 / DEEP_CHECK_INTERVAL.0 % self.nodes.len() as u64 == index as u64;
         let process = self.nodes[index].process.as_ref().filter(|_| has_turn);

@@ -1,40 +1,76 @@
-//! Until a fault harms a disk, no node reports damaged data, malformed messages or replicas that differ.
+//! Each alarm in the log of a node has an injected fault that explains it.
 //!
 //! A cluster repairs much of what a defect breaks, so that clients notice nothing. Its log still tells.
 
-use std::sync::{Arc, OnceLock};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex},
+};
 
 use slog::{Drain, Level, Logger, Never, OwnedKVList, Record};
 
 use crate::failure::Failure;
 
-/// A warning or an error with one of these words is an alarm.
-const WORDS: [&str; 6] = ["damaged", "malformed", "differ", "diverged", "is lost", "unknown kind"];
+/// What must have happened before a node raises an alarm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cause {
+    OwnDiskHarmed,
+    AnyDiskHarmed,
+    FullDisk,
+    PoisonedBuild,
+    /// No fault explains it.
+    Defect,
+}
+
+/// A warning or an error with one of these words is an alarm. The first match counts.
+const ALARMS: [(Cause, &[&str]); 5] = [
+    (Cause::OwnDiskHarmed, &["damaged", "is lost", "is inconsistent", "are missing", "for a snapshot failed"]),
+    (Cause::AnyDiskHarmed, &["differ", "diverged", "does not match", "batches are refused", "no majority of other"]),
+    (Cause::FullDisk, &["disk is full", "disk is nearly full", "there is no room"]),
+    (Cause::PoisonedBuild, &["quarantined"]),
+    (Cause::Defect, &["malformed", "unknown kind", "cannot be created", "is too large to", "larger than requested"]),
+];
 /// Start-up cannot tell a damaged checkpoint from one that a crash has left unfinished.
 const EXEMPT: &str = "skipping a damaged checkpoint";
 
-/// The first alarm of any node.
+/// The first alarm of each node for each cause.
+type Alarms = Arc<Mutex<BTreeMap<(usize, Cause), String>>>;
+
 #[derive(Debug, Default)]
-pub struct NoFalseAlarm(Arc<OnceLock<String>>);
+pub struct NoFalseAlarm {
+    alarms: Alarms,
+    injected: BTreeSet<Cause>,
+}
 
 impl NoFalseAlarm {
     /// A logger for a process of `node` that passes everything on to `logger`.
     pub fn listen(&self, node: usize, logger: Logger) -> Logger {
-        Logger::root(Listener { node, logger, first: Arc::clone(&self.0) }, slog::o!())
+        Logger::root(Listener { node, logger, alarms: Arc::clone(&self.alarms) }, slog::o!())
     }
 
-    /// Call only while no disk is harmed.
-    pub fn check(&self) -> Result<(), Failure> {
-        self.0
-            .get()
-            .map_or(Ok(()), |alarm| Err(Failure::new("no_false_alarm", format!("no disk is harmed, but {alarm}"))))
+    /// Notes a fault other than harm to a disk.
+    pub fn injected(&mut self, cause: Cause) {
+        self.injected.insert(cause);
+    }
+
+    /// `harmed` has the nodes whose disks are harmed.
+    pub fn check(&self, harmed: &[usize]) -> Result<(), Failure> {
+        let is_explained = |node, cause| match cause {
+            Cause::OwnDiskHarmed => harmed.contains(&node),
+            Cause::AnyDiskHarmed => !harmed.is_empty(),
+            other => self.injected.contains(&other),
+        };
+        let alarms = self.alarms.lock().expect("no holder of this lock panics");
+        alarms.iter().find(|((node, cause), _)| !is_explained(*node, *cause)).map_or(Ok(()), |((node, _), alarm)| {
+            Err(Failure::new("no_false_alarm", format!("no fault explains that node {node} logs: {alarm}")))
+        })
     }
 }
 
 struct Listener {
     node: usize,
     logger: Logger,
-    first: Arc<OnceLock<String>>,
+    alarms: Alarms,
 }
 
 impl Drain for Listener {
@@ -44,10 +80,35 @@ impl Drain for Listener {
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
         if record.level().is_at_least(Level::Warning) {
             let message = record.msg().to_string();
-            if message != EXEMPT && WORDS.iter().any(|word| message.contains(word)) {
-                self.first.get_or_init(|| format!("node {} logs: {message}", self.node));
+            let alarm = ALARMS.iter().find(|(_, words)| words.iter().any(|word| message.contains(word)));
+            if let Some((cause, _)) = alarm.filter(|_| message != EXEMPT) {
+                let mut alarms = self.alarms.lock().expect("no holder of this lock panics");
+                alarms.entry((self.node, *cause)).or_insert(message);
             }
         }
         Drain::log(&self.logger, record, values)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after(message: &str) -> NoFalseAlarm {
+        let check = NoFalseAlarm::default();
+        slog::warn!(check.listen(1, Logger::root(slog::Discard, slog::o!())), "{message}");
+        check
+    }
+
+    #[test]
+    fn only_the_right_fault_explains_an_alarm() {
+        assert!(after("a segment is damaged").check(&[0]).is_err());
+        assert_eq!(after("a segment is damaged").check(&[1]), Ok(()));
+        assert_eq!(after("a replica has diverged").check(&[0]), Ok(()));
+        assert!(after("malformed message").check(&[0, 1]).is_err());
+        let mut full = after("the disk is full");
+        assert!(full.check(&[1]).is_err());
+        full.injected(Cause::FullDisk);
+        assert_eq!(full.check(&[]), Ok(()));
     }
 }
