@@ -16,7 +16,7 @@ use crate::{
     ids::{ConnectionId, GroupId, LinkId, OperationId, RequestId},
     io::{DiskResult, Effects, Exit, Input, Issuer, Urgency},
     limits,
-    metadata::MetadataImage,
+    metadata::{Leaders, MetadataImage},
     metrics::{
         Family,
         Kind::{Counter, Gauge},
@@ -453,6 +453,14 @@ impl Shard {
     pub fn image(&self) -> Option<&MetadataImage> {
         match &self.phase {
             Phase::Running(broker) => Some(broker.image()),
+            Phase::Starting(_) | Phase::Over(_) => None,
+        }
+    }
+
+    /// The leaders that this node names to clients, for the simulator's checks; `None` unless it runs.
+    pub fn leaders(&self) -> Option<&Leaders> {
+        match &self.phase {
+            Phase::Running(broker) => Some(broker.cluster.leaders()),
             Phase::Starting(_) | Phase::Over(_) => None,
         }
     }

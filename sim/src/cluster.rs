@@ -6,7 +6,7 @@ use kauri_core::{
     config::NodeConfig,
     ids::GroupId,
     io::{Effects, Input, Urgency},
-    metadata::{MetadataImage, Topic},
+    metadata::{Leaders, MetadataImage, Topic},
     replication::group::{Membership, Role},
     shard::Shard,
     status::{self, GroupInspection, Inspection, MachineState, NotReady, PlacementCounts},
@@ -116,6 +116,10 @@ impl Core for Shard {
 
     fn image(&self) -> Option<&MetadataImage> {
         Self::image(self)
+    }
+
+    fn leaders(&self) -> Option<&Leaders> {
+        Self::leaders(self)
     }
 
     fn states(&self) -> Vec<(GroupId, MachineState<'_>)> {

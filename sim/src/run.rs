@@ -114,14 +114,15 @@ fn not_checked<C: Core>(world: &World<C>, healed: bool) -> Vec<String> {
         return skipped;
     }
     if world.is_over_budget() {
-        skipped.push("segments, refills, readiness and leftovers, because the damage is over budget".to_owned());
+        skipped
+            .push("segments, refills, leaders, readiness and leftovers, because the damage is over budget".to_owned());
         return skipped;
     }
     for node in (0..world.plan.nodes.len()).filter(|node| world.nodes_with_intact_wal().all(|it| it != *node)) {
         skipped.push(format!("the segments of node {node}, which had damage in other files"));
     }
     if world.plan.heal == Span::ZERO {
-        skipped.push("readiness and leftovers, because the plan has no healing phase".to_owned());
+        skipped.push("leaders, readiness and leftovers, because the plan has no healing phase".to_owned());
     }
     skipped
 }
@@ -145,6 +146,7 @@ fn run_and_check<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) 
     let is_quiet = |world: &World<C>| {
         world.have_clients_healed()
             && (plan.budget.over || world.check_replicas_restored().is_ok() && world.are_all_ready().is_ok())
+            && (world.is_over_budget() || world.are_leaders_known().is_ok())
             && world.check_converged().is_ok()
     };
     // Allow extra time, because the last replica move may start at the end of the healing phase.
@@ -186,6 +188,7 @@ fn run_and_check<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) 
         world.check_replicas_restored()?;
         if plan.heal > Span::ZERO {
             world.are_all_ready()?;
+            world.are_leaders_known()?;
             leftovers.check(world)?;
         }
     }

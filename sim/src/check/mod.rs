@@ -24,6 +24,7 @@ pub mod failed_yet_written;
 pub mod floor;
 pub mod high_watermark_monotonic;
 pub mod inconsistent_offsets;
+pub(crate) mod leaders_are_known;
 pub mod list_offsets_by_time;
 pub mod list_offsets_linearizable;
 pub mod may_stop;

@@ -9,10 +9,10 @@ macro_rules! files {
 
 const FILES: &[(&str, &str)] = files! {
     "access_enforced" "acknowledged_lost" "commits_kept" "compacted_files" "duplicate" "equal_segment_bytes"
-    "failed_yet_written" "floor" "high_watermark_monotonic" "inconsistent_offsets" "list_offsets_by_time"
-    "list_offsets_linearizable" "may_stop" "never_refused" "never_sent" "nothing_left_over" "offsets_dense" "one_owner"
-    "order" "placement_converges" "progress_after_heal" "real_time_order" "recovered_keeps_best_copy" "refilled"
-    "removed_replica_stops" "segments_verify" "verifier_is_right"
+    "failed_yet_written" "floor" "high_watermark_monotonic" "inconsistent_offsets" "leaders_are_known"
+    "list_offsets_by_time" "list_offsets_linearizable" "may_stop" "never_refused" "never_sent" "nothing_left_over"
+    "offsets_dense" "one_owner" "order" "placement_converges" "progress_after_heal" "real_time_order"
+    "recovered_keeps_best_copy" "refilled" "removed_replica_stops" "segments_verify" "verifier_is_right"
     "inside/acknowledged_is_intact" "inside/applied_is_durable" "inside/bounded_memory" "inside/committed_is_durable"
     "inside/election_safety" "inside/equal_state_hash" "inside/image_restores_state" "inside/log_matching"
     "inside/markers_are_written" "inside/missing_only_if_lost" "inside/no_false_alarm" "inside/positions_monotonic"
@@ -20,6 +20,7 @@ const FILES: &[(&str, &str)] = files! {
 };
 
 const OTHERS: &[(&str, &str)] = &[
+    ("announces_only_led", "A node announces only the groups that it leads."),
     ("balance_evens", "Moves that balance replica counts never make a topic less even."),
     ("balancer_keeps_its_rules", "The balancer uses only active nodes, keeps racks and pins, and overlooks nothing."),
     ("changes_are_complete", "The reported changes between two metadata images are the real ones."),

@@ -8,7 +8,7 @@ use kauri_core::{
     config::NodeConfig,
     ids::{GroupId, LogIndex, Offset, ReplicaId, Term},
     io::{Effects, Input, Urgency},
-    metadata::MetadataImage,
+    metadata::{Leaders, MetadataImage},
     status::{AwaitedMarker, Inspection, MachineState, NotReady, PlacementCounts},
     time::{Monotonic, Now},
 };
@@ -35,6 +35,10 @@ pub trait Core: Sized {
     }
     /// The metadata that the node has applied.
     fn image(&self) -> Option<&MetadataImage> {
+        None
+    }
+    /// The leaders that the node names to clients.
+    fn leaders(&self) -> Option<&Leaders> {
         None
     }
     /// The state machines of the node's replicas.

@@ -12,7 +12,7 @@ use kauri_core::{
 
 use super::{Event, World};
 use crate::{
-    check::inside::image_restores_state,
+    check::{inside::image_restores_state, leaders_are_known::announces_only_led},
     client,
     failure::Failure,
     fault::effect::FaultEffect,
@@ -239,6 +239,9 @@ impl<C: Core> World<C> {
             self.elasticity.moves.observe(index, &node.view).map_err(|failure| failure.at(self.schedule.now()))?;
         }
         let now = self.schedule.now();
+        if let Some(leaders) = process.core.leaders() {
+            announces_only_led(index, &node.view, leaders).map_err(|failure| failure.at(now))?;
+        }
         self.inside.markers_are_written.observe(index, now, &node.view).map_err(|failure| failure.at(now))?;
         let is_damaged = self.copies.is_node_damaged(index) || self.copies.is_over_budget();
         let checked_view = self.restore.without_restored(&node.view);

@@ -93,12 +93,12 @@ impl InternalChecks {
 
 /// Views written by hand, for the tests of the checks.
 #[cfg(test)]
-mod fixtures {
+pub(super) mod fixtures {
     use kauri_core::ids::{GroupId, LogIndex, Offset, ReplicaId, Term};
 
     use crate::world::core::{GroupView, NodeView, PartitionView};
 
-    pub(super) fn group() -> GroupView {
+    pub(crate) fn group() -> GroupView {
         GroupView {
             group: GroupId(7),
             replica: ReplicaId(1),
@@ -114,7 +114,7 @@ mod fixtures {
         }
     }
 
-    pub(super) fn node(group: GroupView) -> NodeView {
+    pub(crate) fn node(group: GroupView) -> NodeView {
         NodeView { groups: vec![group], ..NodeView::default() }
     }
 }
