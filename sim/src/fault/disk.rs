@@ -251,6 +251,7 @@ impl<C: Core> World<C> {
     }
 
     fn flip(&mut self, node: usize, file: FileName, at: u64, bit: u64) {
+        self.nodes[node].has_disk_fault = true;
         let disk = self.nodes[node].queue.disk_mut();
         let byte = disk.durable_content(file, at, 1).expect("the chosen file is durable")[0];
         disk.overwrite(file, at, &[byte ^ (1 << bit)]);

@@ -92,8 +92,10 @@ impl<C: Core> World<C> {
         self.deliver();
         check::history(&self.history, false)?;
         self.history.restart_from(&self.restore.survivors);
-        // Terms and indexes may repeat, so reset the checks.
+        // Terms and indexes may repeat, so reset the checks. A fault that explains alarms may still last.
+        let no_false_alarm = std::mem::take(&mut self.inside.no_false_alarm);
         self.inside = InternalChecks::new(self.nodes.len());
+        self.inside.no_false_alarm = no_false_alarm;
         (self.restore.has_happened, self.disaster_recovery.has_happened) = (true, true);
         self.replace_clients();
         Ok(())
