@@ -232,7 +232,7 @@ pub(crate) struct ProcessTree {
     command: Child,
 }
 
-/// Suspends most of a [`ProcessTree`] from another thread, without searching for its processes.
+/// The process group of a [`ProcessTree`], which any thread can pause at once. It lacks children that have left it.
 #[derive(Clone, Copy)]
 pub(crate) struct ProcessGroup(Pid);
 

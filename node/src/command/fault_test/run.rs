@@ -156,7 +156,7 @@ impl<'a> Run<'a> {
         tokio::try_join!(admin.group_offsets(OWN_NAME), admin.fence_producer(OWN_NAME))?;
         for topic in plan.inputs.iter().map(|input| &input.topic).chain(test.outputs()) {
             admin.ensure_topic(topic.as_str()).await?;
-            // A client that asks a node which does not know the topic yet may not ask again for minutes.
+            // If a node does not know the topic yet, a client may wait minutes before it asks again.
             cluster.leader(topic, 0).await?;
         }
         if let Some(check) = &test.check

@@ -72,7 +72,7 @@ pub(crate) struct Verification<'a> {
     pub(crate) wait: Duration,
     /// Set in a worker: it works for this share of the time, and leaves a table at its first differences.
     pub(crate) load_percent: Option<u32>,
-    /// Rows that only the copy has are no difference. A worker assumes that too for a table with several writers.
+    /// Whether the copy may have extra rows. A worker also allows them in a table with several writers.
     pub(crate) may_have_more: bool,
     pub(crate) tell: &'a mut (dyn FnMut(Event) + Send),
 }

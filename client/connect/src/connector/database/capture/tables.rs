@@ -386,7 +386,7 @@ impl Tables {
         self.state(name).into_iter().for_each(|state| state.stopped = Some(why.to_string()));
     }
 
-    /// Adds a warning that lasts until the next survey.
+    /// Adds a warning that lasts until the source next reads the database's catalog.
     pub(in crate::connector::database) fn warn(&mut self, warning: String) {
         self.findings.warnings.push(warning);
     }
