@@ -207,8 +207,8 @@ class MySql(Database):
         self.sql(f"CREATE USER cdc IDENTIFIED BY '{PASSWORD}'")
         self.sql("GRANT ALL ON shop.* TO cdc")
         self.sql("GRANT REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO cdc")
-        self.sql("GRANT SELECT ON performance_schema.events_statements_summary_by_digest TO cdc")
-        self.sql("GRANT SELECT ON performance_schema.variables_by_thread TO cdc")
+        for table in "events_statements_summary_by_digest", "events_statements_summary_global_by_event_name", "variables_by_thread":
+            self.sql(f"GRANT SELECT ON performance_schema.{table} TO cdc")
 
 
 class Minio(Server):

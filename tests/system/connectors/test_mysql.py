@@ -10,7 +10,7 @@ import pytest
 from harness import PASSWORD, until
 from harness.clusters import Kauri
 from harness.servers import MySql
-from tables import PLAIN, Orders, advised_delete, assert_refused, certificate, duration, follow_through_kills, request_snapshot, restart_without_offsets, stop, summary, until_copied, until_failed, until_warned
+from tables import PLAIN, Orders, advised_delete, assert_refused, certificate, duration, follow_through_kills, request_snapshot, restart_without_offsets, stop, summary, until_copied, until_failed, until_healthy, until_warned
 from workers import Topics, Worker, documented, guide
 
 pytestmark = pytest.mark.full
@@ -236,10 +236,7 @@ def test_changes_without_logged_rows_are_reported_or_found(cluster, database, wo
     until("the copy is equal", lambda: "1 tables were equal" in str(worker.tasks("behind-copy")))
     assert "warnings" not in str(worker.tasks("behind") + worker.tasks("behind-copy"))
     with database.connect() as connection:
-        # The statistics of 8.4 lack the text of a prepared statement.
-        prepared = "PREPARE off FROM 'SET sql_log_bin = 0'", "EXECUTE off"
-        for statement in ["SET sql_log_bin = 0"] if connection.get_server_info().startswith("8.") else prepared:
-            connection.cursor().execute(statement)
+        connection.query("SET sql_log_bin = 0")
         until_warned(worker, "behind", "a session that has set sql_log_bin")
         worker.rest("PATCH", "/connectors/behind/config", {"warnings.clear": "while it is open"})
         until("the task has cleared them", lambda: "while it is open" in str(worker.rest("GET", "/connectors/behind/offsets")))
@@ -248,6 +245,43 @@ def test_changes_without_logged_rows_are_reported_or_found(cluster, database, wo
     database.sql(f"REVOKE {digests} FROM cdc")
     until_warned(worker, "behind", "would not be noticed")
     database.sql(f"GRANT {digests} TO cdc")
+
+
+def test_a_session_that_may_have_hidden_its_changes_is_reported(cluster, database, worker):
+    script(database, "CREATE TABLE hidden (id int PRIMARY KEY)")
+    script(database, "CREATE PROCEDURE hide() BEGIN SET sql_log_bin = 0; INSERT INTO hidden VALUES (1); SET sql_log_bin = 1; END")
+    for name, mode in ("hidden", "warn"), ("trusting", "seen"):
+        worker.create(name, documented("store", url=database.url, tables="shop.hidden.*", topic_prefix=name, unlogged_sessions=mode))
+        until("the end of the snapshot", lambda: worker.has_read_snapshots(name))
+
+    def clear(value):
+        worker.rest("PATCH", "/connectors/hidden/config", {"warnings.clear": value})
+        until("the task has cleared them", lambda: value in str(worker.rest("GET", "/connectors/hidden/offsets")))
+        until_healthy(worker, "hidden")
+
+    # Drivers run SET all the time. The source has checked its tables when it names the new one.
+    with database.connect() as connection:
+        for table in "hidden_first", "hidden_second":
+            connection.query(f"CREATE TABLE {table} (id int PRIMARY KEY)")
+
+            def is_captured():
+                for number in range(200):
+                    connection.query(f"SET autocommit = {number % 2}")
+                return table in str(worker.rest("GET", "/connectors/hidden/offsets"))
+
+            until("the new table is captured", is_captured)
+    until_healthy(worker, "hidden")
+
+    script(database, "CALL hide()")
+    until_warned(worker, "hidden", "a stored program or a prepared statement")
+    clear("after the procedure")
+    database.kill()
+    database.start()
+    until_warned(worker, "hidden", "has emptied the server's statistics")
+    until_healthy(worker, "trusting")
+    clear("after the restart")
+    script(database, "PREPARE off FROM 'SET sql_log_bin = 0'", "EXECUTE off", "INSERT INTO hidden VALUES (2)")
+    until_warned(worker, "hidden", "sql_log_bin")
 
 
 def test_a_takeover_without_the_right_gtids_warns(cluster, database, worker):

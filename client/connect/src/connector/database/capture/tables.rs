@@ -396,6 +396,11 @@ impl Tables {
         self.state(name).into_iter().for_each(|state| state.notice = Some(why.to_string()));
     }
 
+    /// The log may lack changes of any captured table.
+    pub(in crate::connector::database) fn notice_all(&mut self, why: &str) {
+        Vec::from_iter(self.captured().map(TableName::to_string)).iter().for_each(|name| self.notice(name, why));
+    }
+
     pub(super) fn is_full(&self) -> bool {
         self.bytes >= READ_BYTES
     }

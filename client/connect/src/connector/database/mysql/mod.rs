@@ -9,6 +9,7 @@ mod sink;
 mod source;
 mod statement;
 mod types;
+mod unlogged;
 
 use mysql_async::{Conn, DriverError, OptsBuilder, SslOpts, prelude::*};
 

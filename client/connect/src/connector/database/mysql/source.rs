@@ -21,6 +21,7 @@ use super::{
     query,
     statement::{Effect, Statement},
     types::Charset,
+    unlogged::{Statistics, Unlogged},
 };
 use crate::{
     Class, Error, Result, Settings, Type,
@@ -37,9 +38,6 @@ const HEARTBEAT: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// How long the lock of a table without a key is waited for. New writers of that table wait meanwhile.
 const LOCK_WAIT: Duration = Duration::from_millis(300);
-/// The only lasting trace of a session that turns the log off. A row without a digest counts what had no room.
-const DIGESTS: &str = "performance_schema.events_statements_summary_by_digest";
-const SESSIONS: &str = "performance_schema.variables_by_thread";
 
 /// The variables that capture needs, with their values and the statements that set them.
 const VARIABLES: [(&str, &str, &str); 7] = [
@@ -62,8 +60,7 @@ pub(crate) struct Position {
     /// The GTID and the commit time of the last transaction that the stream has begun. A server that was restored gives
     /// its GTIDs out again.
     last: Option<(String, u64, u64)>,
-    /// When a session has last set `sql_log_bin`, by the server's statistics.
-    unlogged_at: Option<String>,
+    statistics: Statistics,
 }
 
 pub(crate) struct MySqlLog {
@@ -74,9 +71,7 @@ pub(crate) struct MySqlLog {
     first_gtids: Option<GtidSet>,
     folds_case: bool,
     logs_cascades: bool,
-    watches_sessions: bool,
-    /// Until it was seen that no open session has the log off. The statistics show those that come later.
-    may_have_unlogged: bool,
+    unlogged: Unlogged,
     events: Option<BinlogStream>,
     heard: Instant,
     charsets: BTreeMap<u16, String>,
@@ -139,8 +134,10 @@ impl Log for MySqlLog {
             ),
             Setting::choice(
                 "unlogged.sessions",
-                &["warn", "ignore"],
-                "With `warn`, all tables get a warning when a session sets `sql_log_bin`, whose changes the log may lack."
+                &["warn", "seen", "ignore"],
+                "With `seen`, all tables get a warning when a client sets `sql_log_bin`, whose changes the log may lack. \
+                 With `warn`, they also get one when that cannot be ruled out: after a restart or a failover, and \
+                 after a `SET` in a stored program or a prepared statement."
             )
             .default("warn"),
             Setting::integer(
@@ -186,8 +183,7 @@ impl Log for MySqlLog {
             folds_case: variable("lower_case_table_names") == Some("1"),
             // The variable exists from 9.6 on.
             logs_cascades: variable("innodb_native_foreign_keys") == Some("OFF"),
-            watches_sessions: settings.text("unlogged.sessions") == "warn",
-            may_have_unlogged: settings.text("unlogged.sessions") == "warn",
+            unlogged: Unlogged::new(settings),
             charsets: charsets.into_iter().collect(),
             heard: Instant::now(),
             is_repeating: false,
@@ -239,21 +235,12 @@ impl Log for MySqlLog {
                 .push((name, failure.map(Finding::Failure).or(warning.map(Finding::Warning)).unwrap_or(Finding::Fine)));
         }
         tables.survey(found);
-        let (unlogged_at, is_complete) = self.unlogged_at().await?;
-        let is_open = self.has_unlogged_session().await?;
-        if !is_complete || is_open.is_none() {
-            tables.warn(format!(
-                "a session with sql_log_bin=0 would not be noticed: grant SELECT on {SESSIONS} and on {DIGESTS}, which \
-                 must be enabled and not full, or set unlogged.sessions=ignore"
-            ));
-        }
+        let check = self.unlogged.check(&mut self.rows.0, &self.position.statistics).await?;
+        check.warning.into_iter().for_each(|warning| tables.warn(warning));
         // The first survey comes before the position is known.
-        let is_new = unlogged_at.is_some() && unlogged_at != self.position.unlogged_at;
-        if self.events.is_some() && (is_new || is_open == Some(true)) {
-            self.position.unlogged_at = unlogged_at;
-            for name in Vec::from_iter(tables.captured().map(TableName::to_string)) {
-                tables.notice(&name, "may have been changed by a session that has set sql_log_bin");
-            }
+        if self.events.is_some() {
+            self.position.statistics = check.statistics;
+            check.notice.into_iter().for_each(|why| tables.notice_all(why));
         }
         for name in Vec::from_iter(tables.captured().cloned()) {
             let text = name.to_string();
@@ -272,7 +259,7 @@ impl Log for MySqlLog {
         self.position = match (position, first) {
             (Some(position), _) => position,
             (None, first) => Position {
-                unlogged_at: self.unlogged_at().await?.0,
+                statistics: self.unlogged.check(&mut self.rows.0, &Statistics::default()).await?.statistics,
                 gtids: first.unwrap_or(self.end().await?),
                 ..Position::default()
             },
@@ -387,36 +374,6 @@ impl MySqlLog {
 
     async fn gtids(&mut self, sql: &str) -> Result<GtidSet> {
         query::<String>(&mut self.rows.0, sql).await?.concat().try_into().map_err(Error::fatal)
-    }
-
-    /// The value for [`Position::unlogged_at`], and whether the statistics have all statements.
-    async fn unlogged_at(&mut self) -> Result<(Option<String>, bool)> {
-        if !self.watches_sessions {
-            return Ok((None, true));
-        }
-        let sql = format!(
-            "SELECT CAST(max(IF(digest_text RLIKE '^(EXECUTE )?SET ' AND instr(lower(digest_text), 'sql_log_bin') AND count_star > sum_errors,
-                    last_seen, NULL)) AS char), count(*) > 0 AND count(*) = count(digest) FROM {DIGESTS}"
-        );
-        match query(&mut self.rows.0, &sql).await {
-            Err(error) if error.is_retriable() => Err(error),
-            found => Ok(found.unwrap_or_default().pop().unwrap_or_default()),
-        }
-    }
-
-    /// Whether an open session has the log off. `None` if the user may not see that.
-    async fn has_unlogged_session(&mut self) -> Result<Option<bool>> {
-        // The server collects all variables of all sessions for this, so it is not asked without a reason.
-        if self.may_have_unlogged {
-            let sql =
-                format!("SELECT 1 FROM {SESSIONS} WHERE variable_name = 'sql_log_bin' AND variable_value = 'OFF'");
-            match query::<Row>(&mut self.rows.0, &sql).await {
-                Err(error) if error.is_retriable() => return Err(error),
-                Err(_) => return Ok(None),
-                Ok(sessions) => self.may_have_unlogged = !sessions.is_empty(),
-            }
-        }
-        Ok(Some(self.may_have_unlogged))
     }
 
     /// What keeps a table from being captured. It completes "the table x".
@@ -547,12 +504,9 @@ impl MySqlLog {
             self.finish();
         } else if !transaction.is_repeated && statement.may_write_others() {
             // The user sees no triggers, and the catalog may have changed since.
-            for name in Vec::from_iter(tables.captured().map(TableName::to_string)) {
-                tables.notice(
-                    &name,
-                    "may have been changed through a trigger or a view by a session with binlog_format=STATEMENT",
-                );
-            }
+            tables.notice_all(
+                "may have been changed through a trigger or a view by a session with binlog_format=STATEMENT",
+            );
         }
     }
 
