@@ -93,8 +93,8 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
                 options.json,
             )?
         } else {
-            let program = copy.build(&mutants, work)?.map_err(|error| error.report())?;
-            let runner = Runner::new(program, &options.limits, inputs.clone());
+            copy.build(&mutants, work)?.map_err(|error| error.report())?;
+            let runner = Runner::new(SourceCopy::program(work), &options.limits, inputs.clone());
             if options.survey {
                 runner.survey()?;
             }

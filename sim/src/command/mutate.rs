@@ -1,6 +1,6 @@
 //! `kauri-sim mutate`: measures which share of randomly chosen mutants the simulator finds, and which the tests add.
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{collections::BTreeSet, ops::Range, path::PathBuf};
 
 use kauri_sim::report::with_schema;
 use serde_json::json;
@@ -30,13 +30,16 @@ pub(super) struct Options {
     #[arg(long = "in", value_name = "PATH[,...]", value_delimiter = ',')]
     #[arg(default_value = "core/log,core/replication,core/machines")]
     paths: Vec<String>,
+    /// Also run the mutants in this directory, such as the survivors of an earlier sample; they count for no score
+    #[arg(long, value_name = "DIRECTORY")]
+    also: Option<PathBuf>,
     /// The seeds that run once without a mutant, to see which mutants they reach
-    #[arg(long, value_name = "A..B", default_value = "0..200", value_parser = arguments::few_seeds)]
+    #[arg(long, value_name = "A..B", default_value = "0..300", value_parser = arguments::few_seeds)]
     seeds: Range<u64>,
     /// The processor time that seeds get for each mutant
     #[arg(long, value_name = "SECONDS", default_value_t = 20)]
     seed_seconds: u32,
-    /// The processor time that tests get for each survivor; 0 builds and runs no test
+    /// The processor time that tests get for each survivor; 0 runs no test
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     test_seconds: u32,
     #[command(flatten)]
@@ -51,19 +54,18 @@ pub(super) struct Options {
 pub(super) fn run(options: Options) -> Result<(), Failed> {
     let Directories { source, work } = &options.directories;
     let (original, count) = (SourceCopy::read(source)?, usize::from(options.count));
+    let earlier = options.also.as_deref().map(Mutant::read_all).transpose()?.unwrap_or_default();
     // The spare ones replace mutants that do not compile.
-    let (mut mutants, candidates) = mutation::draw(&original, &options.paths, options.sample, count + count / 10 + 3)?;
-    if mutants.is_empty() {
+    let (drawn, candidates) =
+        mutation::draw(&original, &options.paths, options.sample, count + count / 10 + 3, &earlier)?;
+    if drawn.is_empty() {
         let paths = options.paths.join(", ");
         return Err(Failed::Usage(format!("there is nothing to mutate in {paths}; name a path such as core/log")));
     }
-    let mut invalid = BTreeSet::new();
-    // One build for both, because the cluster tests enable other features of the simulator's dependencies.
-    let targets = ["--package=kauri-sim", "--bin=kauri-sim", "--package=kauri-cluster-tests", "--test=cluster"];
-    let targets = if options.test_seconds == 0 { &targets[..2] } else { &targets };
+    let (compiled, mut invalid) = ([&earlier[..], &drawn].concat(), BTreeSet::new());
     let (copy, artifacts) = loop {
-        let copy = original.with(&mutants, &invalid)?;
-        match copy.cargo_build(targets, &mutants, work)? {
+        let copy = original.with(&compiled, &invalid)?;
+        match copy.build(&compiled, work)? {
             Ok(artifacts) => break (copy, artifacts),
             Err(error) if error.suspects.is_empty() => return Err(error.report()),
             Err(error) => {
@@ -72,10 +74,10 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
             }
         }
     };
-    let compiled = mutants.clone();
-    mutants.retain(|mutant| !invalid.contains(&mutant.name));
-    mutants.truncate(count);
-    Mutant::write_all(&mutants, &work.join("sample"))?;
+    let is_valid = |mutant: &Mutant| !invalid.contains(&mutant.name);
+    let sample = Vec::from_iter(drawn.into_iter().filter(is_valid).take(count));
+    Mutant::write_all(&sample, &work.join("sample"))?;
+    let mutants = Vec::from_iter(sample.iter().cloned().chain(earlier.into_iter().filter(is_valid)));
 
     let search = |mutants: &[Mutant], inputs, seconds: u32| {
         let runner = Runner::new(SourceCopy::program(work), &options.limits, inputs);
@@ -95,7 +97,10 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
         by_tests = search(&survivors, tests.into_iter().map(Input::Test).collect(), options.test_seconds)?;
         survivors.iter().zip(&by_tests).for_each(|(mutant, search)| search.print(mutant, "test", options.json));
     }
-    print_scores(&by_seeds, &by_tests, candidates, options.json);
+    // The sample comes first in both lists.
+    let by_seeds = &by_seeds[..sample.len()];
+    by_tests.truncate(by_seeds.iter().filter(|search| search.found.is_none()).count());
+    print_scores(by_seeds, &by_tests, candidates, options.json);
     Ok(())
 }
 

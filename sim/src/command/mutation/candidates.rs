@@ -24,12 +24,13 @@ struct Candidate<'a> {
 }
 
 /// Draws up to `count` mutants from the files whose paths begin with one of `prefixes`. Also returns the number of
-/// places.
+/// places. None is on the lines of a mutant in `taken`.
 pub(in crate::command) fn draw(
     source: &SourceCopy,
     prefixes: &[String],
     seed: u64,
     count: usize,
+    taken: &[Mutant],
 ) -> Result<(Vec<Mutant>, usize), Failed> {
     let mut candidates = Vec::new();
     if let Some(prefix) = prefixes.iter().find(|prefix| source.rust_files(prefix).next().is_none()) {
@@ -43,7 +44,7 @@ pub(in crate::command) fn draw(
         Finder { path, file, candidates: &mut candidates }.visit_file(&parsed);
     }
     Rng::new(seed, "mutants", 0, 0).shuffle(&mut candidates);
-    let mut copy = source.clone();
+    let mut copy = source.with(taken, &BTreeSet::new())?;
     let mut mutants = Vec::new();
     for candidate in &candidates {
         if mutants.len() == count {
@@ -257,7 +258,7 @@ mod tests {
     fn a_seed_always_draws_the_same_sample() {
         let file: String = (0..50).map(|number| format!("fn f{number}() {{ g(); }}\n")).collect();
         let sample = |seed| {
-            let (mutants, _) = draw(&SourceCopy::of("src/a.rs", &file), &["src".into()], seed, 5).unwrap();
+            let (mutants, _) = draw(&SourceCopy::of("src/a.rs", &file), &["src".into()], seed, 5, &[]).unwrap();
             mutants.into_iter().map(|mutant| mutant.description).collect::<Vec<_>>()
         };
         assert_eq!((sample(1).len(), sample(1)), (5, sample(1)));

@@ -126,14 +126,16 @@ impl SourceCopy {
         Ok(root)
     }
 
-    /// Writes the copy and builds its `kauri-sim`, whose path it returns. `mutants` are those given to [`Self::with`].
+    /// Writes the copy and builds its [`Self::program`] and the cluster tests, like [`Self::cargo_build`].
+    ///
+    /// The tests enable other features of the simulator's dependencies, so a build without them would share nothing.
     pub(in crate::command) fn build(
         &self,
         mutants: &[Mutant],
         work: &Path,
-    ) -> Result<Result<PathBuf, BuildError>, Failed> {
-        let built = self.cargo_build(&["--package=kauri-sim"], mutants, work)?;
-        Ok(built.map(|_| Self::program(work)))
+    ) -> Result<Result<String, BuildError>, Failed> {
+        let targets = ["--package=kauri-sim", "--bin=kauri-sim", "--package=kauri-cluster-tests", "--test=cluster"];
+        self.cargo_build(&targets, mutants, work)
     }
 
     pub(in crate::command) fn program(work: &Path) -> PathBuf {
