@@ -427,10 +427,12 @@ pub fn carry_out(
     logger: &Logger,
 ) -> Result<BTreeMap<GroupId, Result<Rebuilt, RebuildError>>, (usize, Exit)> {
     let mut done = BTreeMap::new();
-    let start = |number: usize, disks: &mut Disks<'_>| {
+    let start = |number: usize, groups: Vec<GroupId>, disks: &mut Disks<'_>| {
         let config = node_config(&directories[number].identity, number, disks);
         let mut driver = Driver { now: Now { monotonic: Monotonic(0), wall }, pending: Vec::new() };
-        driver.drive(Startup::new(config, logger.clone()), number, disks).map(|start| (driver, start))
+        driver
+            .drive(Startup::new(config, logger.clone()).rebuilding(groups), number, disks)
+            .map(|start| (driver, start))
     };
     // Rebuild the metadata group first, so that a crash leaves no restored partition without its new assignment.
     let mut ordered: Vec<_> = directories.iter().enumerate().collect();
@@ -457,7 +459,8 @@ pub fn carry_out(
         if let Some(cut) = &directory.cut {
             cut.carry_out(number, disks).map_err(failed)?;
         }
-        let (mut driver, start) = start(number, disks).map_err(failed)?;
+        let (mut driver, start) =
+            start(number, orders.iter().map(|order| order.group).collect(), disks).map_err(failed)?;
         done.extend(driver.drive(QuorumLossRecovery::new(start, orders, &retried), number, disks).map_err(failed)?);
     }
     for number in 0..directories.len() {
@@ -467,7 +470,8 @@ pub fn carry_out(
             continue;
         }
         let failed = |exit| (number, exit);
-        let (mut driver, start) = start(number, disks).map_err(failed)?;
+        let (mut driver, start) =
+            start(number, demoted.iter().map(|(group, _)| *group).collect(), disks).map_err(failed)?;
         let mut recovery = QuorumLossRecovery::new(start, [], &[]);
         for (group, sole) in demoted {
             recovery.demote(group, sole.replica);

@@ -23,7 +23,7 @@ use self::{
 use crate::{
     broker::Start,
     config::NodeConfig,
-    ids::OperationId,
+    ids::{GroupId, OperationId},
     io::{DiskResult, Effects, Exit, Issuer, Notice, OperationIds},
     log::{
         checkpoint::CheckpointDone,
@@ -56,6 +56,8 @@ pub(crate) struct Startup {
     has_written: bool,
     /// Start-up has failed, and only waits for the identity file to record that.
     has_failed: bool,
+    /// The groups whose history `kauri recover` is about to replace.
+    rebuilt: Vec<GroupId>,
 }
 
 enum Stage {
@@ -119,7 +121,14 @@ impl Startup {
             has_reread: false,
             has_written: false,
             has_failed: false,
+            rebuilt: Vec::new(),
         }
+    }
+
+    /// Keeps only those batches of `groups` that their checkpoint or the WAL has. Their segments may hold later ones,
+    /// from a state transfer or from discarded entries, which a new history would contradict.
+    pub(crate) fn rebuilding(self, groups: Vec<GroupId>) -> Self {
+        Self { rebuilt: groups, ..self }
     }
 
     pub(crate) fn handle(&mut self, now: Now, operation: OperationId, result: DiskResult) -> Result<(), Exit> {
@@ -303,10 +312,13 @@ impl Startup {
                     let logs = Box::new(Replaying::new(&self.config));
                     for (id, group) in &mut found.groups {
                         let Some(settings) = group.settings(&self.config) else { continue };
-                        let log = match group.take_log() {
+                        let mut log = match group.take_log() {
                             Some(image) => LogRecovery::new(settings, image),
                             None => LogRecovery::without_image(settings),
                         };
+                        if self.rebuilt.contains(id) {
+                            log.discard_after_image();
+                        }
                         opening.add(*id, log);
                     }
                     Stage::Files { recovered, found, opening, logs, checkpoints }

@@ -29,6 +29,8 @@ use super::{
 pub struct LogRecovery {
     settings: LogSettings,
     image: LogImage,
+    /// False after [`LogRecovery::discard_after_image`].
+    keeps_later_chunks: bool,
     found: VecDeque<Found>,
     compacted: Compacted,
     stage: Stage,
@@ -120,7 +122,13 @@ impl LogRecovery {
     /// truncated to the bytes that this image and the checksum files cover.
     pub fn new(settings: LogSettings, image: LogImage) -> Self {
         let (found, compacted, operations) = Default::default();
-        Self { settings, image, found, compacted, stage: Stage::Start, operations }
+        Self { settings, image, keeps_later_chunks: true, found, compacted, stage: Stage::Start, operations }
+    }
+
+    /// Also truncates the checksummed chunks that follow the image, for a log that will continue with other batches
+    /// than the ones that were written there. Call it before the first [`LogRecovery::poll`].
+    pub fn discard_after_image(&mut self) {
+        self.keeps_later_chunks = false;
     }
 
     /// Returns the log once, when recovery is done. Fails if the image and the checksum files contradict each other.
@@ -212,8 +220,15 @@ impl LogRecovery {
             let bytes = result.map(read_bytes).unwrap_or_default();
             let base = self.found[number].base;
             let file = self.file(base, SegmentFile::Checksums);
-            self.found[number].crc_file =
+            let mut crc_file =
                 checksums::salvage(self.settings.group, base, &bytes).map_err(|kind| Damage::whole(file, kind))?;
+            match self.image.segments.last() {
+                _ if self.keeps_later_chunks => {}
+                Some(last) if base < last.base => {}
+                Some(last) if base == last.base => crc_file.entries.truncate(last.recorded_entries()),
+                Some(_) | None => crc_file.entries.clear(),
+            }
+            self.found[number].crc_file = crc_file;
             self.next_read(number + 1)?;
             return Ok(());
         }
@@ -370,8 +385,8 @@ impl Decision {
         let file = |kind| FileName::Segment { group: settings.group, base: listed.base, kind };
         let (log, checksums) = (file(SegmentFile::Log), file(SegmentFile::Checksums));
         let last = image.segments.last().is_some_and(|last| last.base == listed.base);
-        let recorded = listed.proven_chunks as usize + usize::from(listed.closed);
-        let rest = u32::try_from(u64::from(listed.bytes) % CHUNK).expect("a chunk is below 4 GiB");
+        let recorded = listed.recorded_entries();
+        let rest = u32::try_from(u64::from(listed.bytes) % chunk_size()).expect("a chunk is below 4 GiB");
         let (mut proof, lost) = found.crc_file.fill(recorded, listed.closed.then_some(rest));
         if let Some(closing) =
             proof.closing.as_mut().filter(|_| listed.closed && last && lost.contains(&(recorded - 1)))

@@ -104,9 +104,14 @@ pub enum LogImageError {
 }
 
 impl SegmentImage {
+    /// The number of entries that the checksum file had when the image was taken.
+    pub(crate) fn recorded_entries(&self) -> usize {
+        self.proven_chunks as usize + usize::from(self.closed)
+    }
+
     /// The unfinished chunk, if its entry is not in the checksum file.
     pub(crate) fn rest(&self) -> Option<ChunkEntry> {
-        self.entries.last().copied().filter(|entry| (entry.bytes as usize) < SEGMENT_CHUNK_BYTES)
+        self.entries.last().copied().filter(|entry| (entry.bytes as usize) < segment_chunk_bytes())
     }
 }
 

@@ -119,6 +119,28 @@ fn apply_that_differs_from_a_transfer_is_damage() {
 }
 
 #[test]
+fn another_history_can_replace_a_transfer_that_no_image_has() {
+    let batches = transferred();
+    for kept in [0, 2, 3, 50, batches.len() - 2] {
+        let mut world = World::new(SEGMENT_BYTES, 1);
+        world.append_all(&batches[..kept]);
+        world.flush();
+        let image = image(&mut world.log);
+        world.log.append_ahead(Monotonic(0), &concatenated(&batches[kept..]).into()).expect("valid batches");
+        world.flush();
+
+        let mut recovery = LogRecovery::new(settings(SEGMENT_BYTES), image.clone());
+        recovery.discard_after_image();
+        run_recovery(&mut world.disk, recovery, 1).expect("no damage");
+        let mut world = World::restore(world.disk, SEGMENT_BYTES, image, 1).expect("no damage");
+        let mut own = batches.clone();
+        own[kept..].iter_mut().for_each(|batch| batch.body = Vec::from_iter(batch.body.iter().map(|it| !it)).into());
+        world.append_all(&own[kept..]);
+        check_whole(&mut world, &own);
+    }
+}
+
+#[test]
 fn a_snapshot_at_the_log_end_stops_the_comparison() {
     let batches = transferred();
     let mut world = World::new(SEGMENT_BYTES, 1);

@@ -229,10 +229,13 @@ fn recover(disk: &mut Disk, segment_bytes: u64, seed: u64) -> Result<PartitionLo
 }
 
 fn restore(disk: &mut Disk, segment_bytes: u64, image: LogImage, seed: u64) -> Result<PartitionLog, Exit> {
+    run_recovery(disk, LogRecovery::new(settings(segment_bytes), image), seed)
+}
+
+fn run_recovery(disk: &mut Disk, mut recovery: LogRecovery, seed: u64) -> Result<PartitionLog, Exit> {
     let mut rng = rng(seed);
     let mut ids = OperationIds::default();
     let mut effects = Effects::default();
-    let mut recovery = LogRecovery::new(settings(segment_bytes), image);
     loop {
         recovery.poll(&mut effects, &mut ids);
         disk.issue(effects.disk.drain(..));
