@@ -245,8 +245,9 @@ enum Advance {
 impl Reading {
     fn new(rules: Rules, findings: Findings) -> Self {
         let deferred_files = usize::from(findings.may_be_carried);
-        let write_ranges = &findings.proven[..findings.proven.len() - deferred_files];
-        let reader = Reader::new(rules, write_ranges.iter().copied());
+        let (write_ranges, deferred) = findings.proven.split_at(findings.proven.len() - deferred_files);
+        let later_files = deferred.iter().map(|range| range.file).chain(findings.unproven.map(|header| header.file));
+        let reader = Reader::new(rules, write_ranges.iter().copied()).followed_by(later_files);
         Self { reader, findings, part: Part::Proven, carried: Vec::new(), unproven: Vec::new() }
     }
 

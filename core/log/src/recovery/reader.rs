@@ -41,6 +41,8 @@ pub(super) struct Reader {
     rules: Rules,
     window: Window,
     write_ranges: VecDeque<WriteRange>,
+    /// The files of ranges that [`Reader::extend`] will add, in order.
+    later_files: Vec<FileSequence>,
     /// The last write read. When starting from a checkpoint, `None` until the first header is read.
     tail: Option<Tail>,
     /// The file's size according to the last header.
@@ -114,10 +116,16 @@ impl Reader {
             rules,
             window: Window::default(),
             write_ranges: write_ranges.into_iter().collect(),
+            later_files: Vec::new(),
             tail: rules.base.is_none().then(Tail::default),
             file_bytes: None,
             step: Step::Header,
         }
+    }
+
+    /// Announces the files of later ranges. The first write of each can repair the last write before it.
+    pub(super) fn followed_by(self, files: impl IntoIterator<Item = FileSequence>) -> Self {
+        Self { later_files: files.into_iter().collect(), ..self }
     }
 
     /// Adds more writes to read after [`Next::End`].
@@ -216,18 +224,20 @@ impl Reader {
         Ok(Flow::Continue)
     }
 
+    fn file_after(&self, file: FileSequence) -> Option<FileSequence> {
+        self.write_ranges.iter().map(|range| range.file).chain(self.later_files.iter().copied()).find(|it| *it > file)
+    }
+
     /// Finds the write after a damaged header.
     fn search(&mut self, range: WriteRange) -> Result<Flow, Exit> {
+        let next_file = self.file_after(range.file);
         let Step::Search { offset, damage } = &mut self.step else { panic!("the WAL reader is not searching") };
         loop {
             // The next write need not be known to be synced, because the header rebuilt from it is verified by CRC.
             let (file, at) = if *offset <= range.end {
                 (range.file, *offset)
             } else {
-                match self.write_ranges.get(1) {
-                    Some(next) => (next.file, next.start),
-                    None => return Err(damage.clone()),
-                }
+                (next_file.ok_or_else(|| damage.clone())?, 0)
             };
             let Some(bytes) = self.window.bytes(file, at, HEADER_BYTES) else { return Ok(Flow::Wait) };
             match Header::decode(&bytes, self.rules.key) {
@@ -288,7 +298,7 @@ impl Reader {
     ) -> Result<Flow, Exit> {
         let location = match following {
             CopyLocation::InThisFile => Some((range.file, header.end())),
-            CopyLocation::InNextFile => self.write_ranges.get(1).map(|next| (next.file, next.start)),
+            CopyLocation::InNextFile => self.file_after(range.file).map(|file| (file, 0)),
         };
         let Some((file, offset)) = location else { return self.reject_directory(range, &header) };
         let Some(bytes) = self.window.bytes(file, offset, HEADER_BYTES) else { return Ok(Flow::Wait) };

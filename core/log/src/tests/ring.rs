@@ -392,6 +392,33 @@ fn a_damaged_header_or_directory_is_restored_from_the_next_write() {
 }
 
 #[test]
+fn the_last_write_of_a_file_is_restored_from_a_newest_file_with_few_writes() {
+    for is_settled in [false, true] {
+        let mut machine = Machine::new(69);
+        let mut process = machine.start_and_check().unwrap();
+        for index in 1..4 {
+            machine.append(&mut process, vec![entry(index, FILE_BYTES / 8)]);
+            machine.settle(&mut process).unwrap();
+        }
+        let older = process.wal.current_file();
+        let mut process = machine.start_and_check().unwrap();
+        if is_settled {
+            machine.settle(&mut process).unwrap();
+        }
+        let file = FileName::Wal(process.wal.current_file());
+        let (first, _) = Header::decode(machine.disk.content(file), CONFIG.key).unwrap();
+        assert_eq!(first.previous.file, older);
+        let bytes = machine.disk.content(FileName::Wal(older)).to_vec();
+        let header_at = |at: usize| Some(Header::decode(&bytes[at..], CONFIG.key).ok()?.0);
+        let mut headers = (0..bytes.len()).step_by(WAL_BLOCK_BYTES).filter_map(header_at);
+        let last = headers.find(|header| header.end() == first.previous.end).unwrap();
+        let (_, expected) = machine.clone().start().unwrap();
+        machine.disk.flip_bit(FileName::Wal(older), last.offset as usize + 20, 3);
+        assert_eq!(machine.start().unwrap().1, expected);
+    }
+}
+
+#[test]
 fn a_large_write_is_rewritten_by_each_restart() {
     let mut machine = Machine::new(67);
     let mut process = machine.start_and_check().unwrap();
