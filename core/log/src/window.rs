@@ -191,3 +191,24 @@ impl Wanted {
         (at, (blocks.block_bytes - in_block).min(self.length - blocks.bytes.len()))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_range_that_overlaps_a_bad_block_is_unreadable() {
+        let (file, error) = (FileName::Identity, DiskError::Io { errno: 5 });
+        let mut window = Window::new(Issuer::Recovery, 12).with_rescue(4, 1);
+        let (mut effects, mut ids) = (Effects::default(), OperationIds::default());
+        while matches!(window.bytes(file, 0, 12), Fetched::Wait) {
+            window.poll(&mut effects, &mut ids);
+            let DiskOperation { id, action } = effects.disk.pop().expect("the window reads");
+            let DiskAction::Read { offset, length, .. } = action else { panic!("expected a read, got {action:?}") };
+            let is_bad = (offset..offset + length as u64).contains(&4);
+            window.handle(id, &if is_bad { Err(error) } else { Ok(DiskOutput::Read(vec![1; length].into())) });
+        }
+        let is_unreadable = [(0, 4), (0, 5), (7, 1), (8, 4)].map(|(at, bytes)| window.unreadable(at, bytes).is_some());
+        assert_eq!(is_unreadable, [false, true, true, false]);
+    }
+}

@@ -139,6 +139,17 @@ fn a_flipped_bit_in_one_copy_is_harmless() {
 }
 
 #[test]
+fn every_state_of_a_directory_and_the_first_incarnation_are_stored() {
+    use DirectoryState::{AcksLost, NeedsOperator, Sound, Suspect, Unexplained};
+    let first = started(&mut Disk::default(), 1).identity().cloned().unwrap();
+    let before = Some(PreviousIncarnation { directory: first.directory, wal_key: first.wal_key, boot: first.boot });
+    for trust in [Sound, Suspect, Unexplained, AcksLost, NeedsOperator] {
+        let identity = Identity { trust, before, boot: BootNumber(2), ..first.clone() };
+        assert_eq!(Identity::decode(&identity.encode()).ok(), Some(identity));
+    }
+}
+
+#[test]
 fn damage_of_both_copies_is_noticed() {
     let mut disk = Disk::default();
     started(&mut disk, 1);

@@ -320,6 +320,30 @@ fn records_are_found_by_their_time_among_gaps() {
 }
 
 #[test]
+fn of_several_chunks_with_the_largest_timestamp_the_first_counts() {
+    let mut node = Node::new(0);
+    for key in 0..8_u64 {
+        let mut builder = BatchBuilder::new(Compression::None);
+        builder.append(7, Some(&key.to_le_bytes()), Some(&[0; CHUNK_BYTES / 2]), &[]).unwrap();
+        node.world.append(&applied(node.world.log.next_offset(), builder, Producer::default()));
+    }
+    let target = node.decide(false).unwrap();
+    node.compact(target);
+    assert!(target.until > Offset(4));
+    assert_eq!(node.world.log.max_timestamp(Offset(0)), Some((7, Offset(0))));
+}
+
+#[test]
+fn more_records_than_a_scratch_file_takes_need_several_passes() {
+    let mut node = Node::new(1);
+    node.settings.memory_bytes = 64;
+    node.write(600, 300);
+    let target = node.decide(false).unwrap();
+    assert!(node.compact(target) > 1);
+    assert_eq!(node.read(), node.expected(target));
+}
+
+#[test]
 fn another_replica_accepts_only_an_exact_copy() {
     let mut node = Node::new(8);
     node.write(300, 200);

@@ -97,11 +97,12 @@ fn the_transaction_version_is_final_when_every_node_serves_it() {
 pub(crate) struct Replica {
     state: MetadataState,
     index: u64,
+    now: Wall,
 }
 
 impl Replica {
     fn new() -> Self {
-        Self { state: MetadataState::new(), index: 1 }
+        Self { state: MetadataState::new(), index: 1, now: Wall(0) }
     }
 
     pub(crate) fn formed(nodes: i32) -> Self {
@@ -119,7 +120,7 @@ impl Replica {
                 kind: command.kind(),
                 origin: ReplicaId(1),
                 token: WaiterToken(self.index),
-                stamp: Wall(0),
+                stamp: self.now,
                 ..CommandHeader::default()
             },
             data: command.encode(),
@@ -335,6 +336,23 @@ fn invalid_topics_get_specific_refusals() {
     assert_eq!(replica.apply(delete(2)), Err(Refusal::UnknownTopic(topic_id(2))));
     replica.apply(delete(1)).unwrap();
     replica.apply(create("a_b", 2, &[&[1]])).expect("the name that collided is gone");
+}
+
+#[test]
+fn a_restored_backup_does_not_repeat_the_ids_that_were_handed_out_since() {
+    let allocate = |replica: &mut Replica, seconds: i64| {
+        replica.now = Wall(1_700_000_000_000 + 1_000 * seconds);
+        match replica.apply(MetadataCommand::AllocateProducerIds(AllocateProducerIds { node: NodeId(1), count: 1000 }))
+        {
+            Ok(MetadataOutcome::ProducerIds { first, .. }) => first.0,
+            other => panic!("expected producer ids, got {other:?}"),
+        }
+    };
+    let [mut lost, mut restored] = [(); 2].map(|()| Replica::formed(1));
+    assert_eq!([allocate(&mut lost, 0), allocate(&mut restored, 0)], [0, 0]);
+    let last = (1..=10).map(|seconds| allocate(&mut lost, seconds)).max().unwrap();
+    assert!(allocate(&mut restored, 20) >= last + 1000);
+    assert!(restored.state.next_replica > lost.state.next_replica);
 }
 
 #[test]

@@ -345,6 +345,15 @@ fn a_corrupt_image_is_fetched_again() {
 }
 
 #[test]
+fn a_discarded_snapshot_is_fetched_again() {
+    let mut pair = Pair::new(1, b"0123456789");
+    pair.run_until_complete();
+    pair.receiver.discard(pair.now);
+    pair.run_until_complete();
+    assert_eq!(pair.snapshots, 2);
+}
+
+#[test]
 fn nothing_is_fetched_while_there_is_no_room_or_faster_than_allowed() {
     let mut pair = Pair::new(100, b"");
     pair.local.room = false;

@@ -215,6 +215,9 @@ fn only_removals_start_moves_outside_of_auto_mode() {
     );
     cluster.settle();
     assert_eq!(cluster.replicas(), [8, 0, 8, 8]);
+    cluster.set_intent(&[2], NodeIntent::Active, false).unwrap();
+    assert!(cluster.apply(MetadataCommand::RemoveNode(RemoveNode(NodeId(2)))).is_err(), "the removal was undone");
+    cluster.set_intent(&[2], NodeIntent::Leaving, false).unwrap();
     cluster.apply(MetadataCommand::RemoveNode(RemoveNode(NodeId(2)))).unwrap();
     let again = MetadataCommand::JoinNode(JoinNode(registration(2, "")));
     assert_eq!(cluster.apply(again), Err(Refusal::NodeRemoved(NodeId(2))));
