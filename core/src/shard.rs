@@ -345,6 +345,17 @@ impl Shard {
         }
     }
 
+    /// Panics if a counter of a log or of a peer differs from what it counts. Visits all entries and segments, so
+    /// simulations call it only now and then.
+    pub fn assert_sums(&self) {
+        let Phase::Running(broker) = &self.phase else { return };
+        broker.network.assert_sums();
+        for replica in broker.replicas.values() {
+            replica.group.assert_invariants();
+            replica.partition().into_iter().for_each(|partition| partition.log.assert_invariants());
+        }
+    }
+
     /// Panics if a component's state is inconsistent. Simulations call it after every [`Shard::poll`]. A check visits
     /// all replicas, so a node with n replicas is checked once in n turns.
     pub fn assert_invariants(&mut self) {

@@ -184,6 +184,26 @@ sites! {
         TransferBegun = "transfer-begun",
         /// A leader learns that a replica has installed its snapshot.
         TransferFinished = "transfer-finished",
+        /// All members of a classic group have joined its next generation.
+        GenerationBegun = "generation-begun",
+        /// A classic group changes to the protocol of KIP-848.
+        GroupUpgraded = "group-upgraded",
+        /// A group changes back to the classic protocol.
+        GroupDowngraded = "group-downgraded",
+        /// A group gets a new target assignment.
+        TargetAssigned = "target-assigned",
+        /// A member's assignment or epoch moves towards its target.
+        MemberReconciled = "member-reconciled",
+        /// A committed offset expires.
+        OffsetExpired = "offset-expired",
+        /// The acquisition locks of a share partition are checked, because one is due.
+        LockExpired = "lock-expired",
+        /// A coordinator decides to commit or to abort a transaction.
+        TransactionDecided = "transaction-decided",
+        /// All participants of a transaction have its marker.
+        TransactionCompleted = "transaction-completed",
+        /// A participant or an operator asks the coordinator about an open transaction.
+        TransactionResolved = "transaction-resolved",
     }
 }
 
@@ -212,6 +232,16 @@ sites! {
         FewEpochsLeft = "few-epochs-left",
         /// A job validates a compressed batch that is small.
         SmallBatchOffloaded = "small-batch-offloaded",
+        /// A request for a snapshot or a lost entry cannot be sent.
+        RequestNotSent = "request-not-sent",
+        /// A replica refuses transferred batches, and requests them again.
+        BatchesRefused = "batches-refused",
+        /// A replica discards a fetched snapshot, and requests it again.
+        SnapshotDiscarded = "snapshot-discarded",
+        /// A checkpoint is abandoned, as if the disk were full.
+        CheckpointAbandoned = "checkpoint-abandoned",
+        /// A compaction pass is abandoned between two steps.
+        CompactionAbandoned = "compaction-abandoned",
     }
 }
 
@@ -252,6 +282,8 @@ sites! {
         SearchTurn = "search-turn",
         /// One response with the report of a backup's cut.
         CutPage = "cut-page",
+        /// The part of a segment that has one checksum. It is the same on all nodes, because it is part of the format.
+        SegmentChunk = "segment-chunk",
     }
 }
 
@@ -263,6 +295,7 @@ impl Limit {
             Self::InlineImage | Self::PeerFrame | Self::RaftLane | Self::CutPage => 256,
             Self::CheckpointWrite | Self::TailKept | Self::Apply | Self::CompactionWrite => 1 << 10,
             Self::CheckpointRead | Self::CompactionRead | Self::SearchTurn | Self::TransferDelta => 4 << 10,
+            Self::SegmentChunk => 4 << 10,
             Self::RaftMessage | Self::WalRead | Self::SegmentFlush => 8 << 10,
             Self::TransferResponse => crate::limits::TRANSFER_RESPONSE_BYTES_MIN,
         }
@@ -271,6 +304,8 @@ impl Limit {
 
 /// An enabled branch is taken once in this many opportunities.
 const TAKEN_ONE_IN: u32 = 16;
+/// A branch that discards work is taken at most this often in a run, so that the work gets done in the end.
+const DISCARDS_MAX: u8 = 4;
 /// One in this many stored structures is also decoded with a flipped bit.
 const FLIPPED_ONE_IN: u64 = 3;
 
@@ -280,6 +315,7 @@ thread_local! {
     static CHOSEN: Cell<RareSites> = const { Cell::new(RareSites::EMPTY) };
     static SMALL: Cell<SmallLimits> = const { Cell::new(SmallLimits::EMPTY) };
     static PASSED: Cell<u32> = const { Cell::new(0) };
+    static DISCARDS: Cell<[u8; Rare::ALL.len()]> = const { Cell::new([0; Rare::ALL.len()]) };
     /// The round trips of this run. `None` on a thread without a run, and during a round trip.
     static ROUND_TRIPS: Cell<Option<u64>> = const { Cell::new(None) };
 }
@@ -291,6 +327,7 @@ pub fn begin(chosen: RareSites, small: SmallLimits) {
     CHOSEN.set(chosen);
     SMALL.set(small);
     PASSED.set(0);
+    DISCARDS.take();
     ROUND_TRIPS.set(Some(0));
 }
 
@@ -311,6 +348,11 @@ pub fn reach(point: CoveragePoint) {
 
 pub fn limit(limit: Limit, real: usize) -> usize {
     if SMALL.get().contains(limit) { real.min(limit.small()) } else { real }
+}
+
+/// False outside of a run, so that a real node of a build with this feature does not prepare their arguments.
+pub fn has_round_trips() -> bool {
+    ROUND_TRIPS.get().is_some()
 }
 
 /// Panics unless `bytes` decode to `value`. If they have a checksum, a sample with one flipped bit must be refused.
@@ -337,12 +379,24 @@ pub fn is_taken(site: Rare) -> bool {
         return false;
     }
     PASSED.set(PASSED.get().wrapping_add(1));
-    if matches!(site, Rare::FirstBatchRefused | Rare::FewEpochsLeft) {
-        // A partition is empty only once, and an id is new only once, so half of the chances are used. This sequence
-        // has no period that retries could fall in step with.
-        return PASSED.get().count_ones().is_multiple_of(2);
+    // This sequence has no period that retries could fall in step with.
+    let every_other = PASSED.get().count_ones().is_multiple_of(2);
+    match site {
+        // A partition is empty only once, and an id is new only once.
+        Rare::FirstBatchRefused | Rare::FewEpochsLeft => every_other,
+        Rare::RequestNotSent | Rare::BatchesRefused | Rare::SnapshotDiscarded => every_other && may_discard(site),
+        Rare::CheckpointAbandoned | Rare::CompactionAbandoned => {
+            PASSED.get().is_multiple_of(TAKEN_ONE_IN) && may_discard(site)
+        }
+        _ => PASSED.get().is_multiple_of(TAKEN_ONE_IN),
     }
-    PASSED.get().is_multiple_of(TAKEN_ONE_IN)
+}
+
+fn may_discard(site: Rare) -> bool {
+    let mut discards = DISCARDS.get();
+    discards[site as usize] = discards[site as usize].saturating_add(1);
+    DISCARDS.set(discards);
+    discards[site as usize] <= DISCARDS_MAX
 }
 
 #[cfg(test)]

@@ -73,10 +73,14 @@ macro_rules! limit {
 #[macro_export]
 macro_rules! round_trip {
     (unchecked $value:expr, $bytes:expr, $decode:expr) => {
-        $crate::coverage::round_trip($value, $bytes, false, $decode)
+        if $crate::coverage::has_round_trips() {
+            $crate::coverage::round_trip($value, $bytes, false, $decode);
+        }
     };
     ($value:expr, $bytes:expr, $decode:expr) => {
-        $crate::coverage::round_trip($value, $bytes, true, $decode)
+        if $crate::coverage::has_round_trips() {
+            $crate::coverage::round_trip($value, $bytes, true, $decode);
+        }
     };
 }
 

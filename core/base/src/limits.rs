@@ -88,6 +88,13 @@ pub const START_WAIT_MAX: Duration = Duration::from_secs(5);
 /// A segment's `.crc` file has a checksum and a batch position for each chunk of this size. Disk reads verify whole
 /// chunks anyway, so a finer index would cost memory and save no read.
 pub const SEGMENT_CHUNK_BYTES: usize = 64 << 10;
+
+/// [`SEGMENT_CHUNK_BYTES`], or less in a simulation. Code that reads or writes the format uses this.
+#[inline]
+pub fn segment_chunk_bytes() -> usize {
+    crate::limit!(SegmentChunk, SEGMENT_CHUNK_BYTES)
+}
+
 /// Bounds the bytes ever written to a partition. No disk reaches it.
 pub const PARTITION_BYTES_MAX: u64 = 1 << 60;
 /// Kafka's default of producer.id.expiration.ms.

@@ -124,13 +124,17 @@ impl Network {
         self.peers.is_connected(node)
     }
 
+    pub(crate) fn assert_sums(&self) {
+        self.peers.assert_invariants();
+    }
+
     pub(crate) fn assert_invariants(&self) {
         assert!(self.outbox.waiting.values().all(|queue| !queue.is_empty()), "the outbox keeps no empty queue");
     }
 
     /// Like [`Self::try_send`], for a replica that may have no node. Returns whether the request was sent.
     pub(crate) fn try_request(&mut self, now: Now, to: Option<NodeId>, kind: PeerMessage, bytes: Bytes) -> bool {
-        to.is_some_and(|node| self.try_send(now, node, kind, bytes).is_ok())
+        to.is_some_and(|node| !rare!(RequestNotSent) && self.try_send(now, node, kind, bytes).is_ok())
     }
 
     pub(crate) fn peers_mut(&mut self) -> &mut Peers {

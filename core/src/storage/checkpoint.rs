@@ -480,6 +480,9 @@ impl Checkpoints {
     }
 
     fn record(&mut self, host: &mut Host<'_>, now: Now, mut capture: Capture, effects: &mut Effects) -> (Stage, bool) {
+        if rare!(CheckpointAbandoned) {
+            capture.writer.abandon();
+        }
         capture.writer.poll(effects, host.ids);
         if capture.writer.is_abandoned() {
             return (self.retry_later(host.logger, now), false);

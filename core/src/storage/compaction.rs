@@ -232,7 +232,7 @@ impl Compactions {
 
     fn begin_step(&mut self, host: &mut Host<'_>, queues: &mut Queues, now: Monotonic, group: GroupId) {
         let (pass, log) = (self.pass(group), queues.writer.change(log_of_pass(host.replicas, group)));
-        if pass.target.until <= log.log_start() {
+        if pass.target.until <= log.log_start() || rare!(CompactionAbandoned) {
             // All records up to the target have been deleted.
             log.abandon_compaction();
         }

@@ -260,6 +260,10 @@ impl GroupSection {
             out.put_counted(build);
         }
         out.close();
+        // A decoded section has its log in one slice.
+        let _joined = || Self { log: self.log.as_ref().map(|log| vec![log.concat().into()]), ..self.clone() };
+        let _decode = |bytes: &[u8]| Self::decode(&Bytes::copy_from_slice(bytes)).ok();
+        round_trip!(unchecked & (_joined(), payloads.clone()), &out.slices.concat(), _decode);
         EncodedSection { slices: out.slices, length: out.length, payloads }
     }
 

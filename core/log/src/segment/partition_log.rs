@@ -603,6 +603,15 @@ impl PartitionLog {
         self.trimming.add_obsolete(unlisted);
     }
 
+    /// Panics unless the segments and the tail have no gaps, and their counters are right.
+    pub fn assert_invariants(&self) {
+        self.tail.assert_invariants();
+        for (segment, next) in self.segments.iter().zip(self.segments.iter().skip(1)) {
+            let continues = segment.start + segment.bytes == next.start && segment.next_offset <= next.base;
+            assert!(segment.rolled && continues, "segment {} ends where the next one begins", segment.base);
+        }
+    }
+
     /// The log start offset that retention allows, never below the current one. Records in segments without timestamps
     /// expire below `untimed_until`, even mid-segment, because such segments never roll by age.
     pub fn start_to_keep(&self, retention: Retention, untimed_until: Offset) -> Offset {

@@ -16,8 +16,8 @@ use kauri_base::{
 use super::{
     compacted::{Compacted, Opening},
     format::{
-        CHUNK, Damage, DamageKind, LogImage, Position, ProvenChunks, ProvenSegment, RecoveryError, Salvaged,
-        SegmentImage, checksums, chunks_in,
+        Damage, DamageKind, LogImage, Position, ProvenChunks, ProvenSegment, RecoveryError, Salvaged, SegmentImage,
+        checksums, chunk_size, chunks_in,
     },
     partition_log::PartitionLog,
     store::{LogSettings, Operations, Segment, read_bytes},

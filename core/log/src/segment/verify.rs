@@ -5,7 +5,7 @@
 use kauri_base::{
     ids::{GroupId, Offset},
     io::{FileName, SegmentFile},
-    limits::SEGMENT_CHUNK_BYTES,
+    limits::segment_chunk_bytes,
 };
 
 use super::format::{ChunkEntry, DamageKind, Discarded, LogImage, checksums};
@@ -59,7 +59,7 @@ impl SegmentCheck {
         };
         if let Some((offset, kind)) = missing {
             check.findings.push(Finding { file: check.log_file, offset, what: kind.to_string(), entry: None });
-            let stored_chunks = log_bytes.unwrap_or(0) / SEGMENT_CHUNK_BYTES as u64;
+            let stored_chunks = log_bytes.unwrap_or(0) / segment_chunk_bytes() as u64;
             check.chunks.truncate(usize::try_from(stored_chunks).expect("fewer chunks than were recorded"));
         }
         check
@@ -68,7 +68,7 @@ impl SegmentCheck {
     /// The offset and length of the next chunk to read, or `None` when done.
     pub fn wanted(&self) -> Option<(u64, usize)> {
         let chunk = self.chunks.get(self.checked)?;
-        Some(((self.checked * SEGMENT_CHUNK_BYTES) as u64, chunk.bytes as usize))
+        Some(((self.checked * segment_chunk_bytes()) as u64, chunk.bytes as usize))
     }
 
     /// Checks the requested bytes, which may be short at the end of the file.
@@ -77,7 +77,7 @@ impl SegmentCheck {
         if bytes.len() != chunk.bytes as usize || !self.discarded.verifies(self.checked, bytes, chunk.crc) {
             self.findings.push(Finding {
                 file: self.log_file,
-                offset: (self.checked * SEGMENT_CHUNK_BYTES) as u64,
+                offset: (self.checked * segment_chunk_bytes()) as u64,
                 what: DamageKind::ChunkChecksum.to_string(),
                 entry: None,
             });

@@ -365,6 +365,12 @@ impl Group {
         self.node.store()
     }
 
+    /// Panics unless the counters equal what they count. Visits the whole log.
+    pub fn assert_invariants(&self) {
+        self.log().assert_invariants();
+        self.reads.assert_invariants();
+    }
+
     /// Payload bytes that are in the log but not applied. They count against the proposal budget.
     pub fn unapplied_bytes(&self) -> usize {
         self.log().unapplied_bytes() + self.node.raft.raft_log.unstable.entries_size

@@ -470,6 +470,16 @@ impl LogView {
         None
     }
 
+    pub(super) fn assert_invariants(&self) {
+        let (first, last) = (self.truncated.next(), self.last_log_index());
+        let unapplied = (self.applied.next().max(first).0..=last.0).map(|index| self.entry_bytes(LogIndex(index)));
+        assert_eq!(self.unapplied_bytes, unapplied.sum::<usize>(), "the unapplied bytes are those of the entries");
+        assert_eq!(self.recent_bytes, self.recent.iter().map(Payload::bytes).sum::<usize>(), "the cached bytes add up");
+        assert!(self.recent.len() <= self.items.len() && self.hashes.last() <= last, "no part outlasts the log");
+        let is_in_log = |index: &LogIndex| (first..=last).contains(index);
+        assert!(self.faulty.iter().chain(self.fetched.keys()).all(is_in_log), "only entries of the log are tracked");
+    }
+
     pub(super) fn entry_bytes(&self, index: LogIndex) -> usize {
         self.item(index).bytes()
     }

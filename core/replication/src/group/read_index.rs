@@ -42,6 +42,11 @@ pub(super) struct ReadIndex {
 }
 
 impl ReadIndex {
+    pub(super) fn assert_invariants(&self) {
+        let reads = self.in_flight.iter().chain([&self.joining]).chain(self.confirmed.values());
+        assert_eq!(self.waiting, reads.map(Vec::len).sum::<usize>(), "the waiting reads add up");
+    }
+
     pub(super) fn join(&mut self, token: ReadToken) -> Result<(), ReadError> {
         if self.waiting >= RAFT_READS_WAITING_MAX || rare!(ReadsBusy) {
             return Err(ReadError::Busy);

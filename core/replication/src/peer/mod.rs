@@ -334,6 +334,15 @@ impl Peers {
         }
     }
 
+    /// Panics unless the counters equal what they count, and every link that a peer has is known.
+    pub fn assert_invariants(&self) {
+        for peer in self.peers.values() {
+            peer.window.assert_invariants();
+            let is_open = |link: &LinkId| self.incoming.contains_key(link);
+            assert!(peer.incoming.iter().flatten().all(is_open), "a peer's incoming links are open");
+        }
+    }
+
     /// The cluster is formed or joined: frames carry its id from now on.
     pub fn set_cluster(&mut self, cluster: ClusterId) {
         assert!(self.own.cluster.is_none_or(|known| known == cluster), "a node's cluster id never changes");

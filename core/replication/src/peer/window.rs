@@ -30,6 +30,17 @@ struct Charge {
 }
 
 impl SendWindow {
+    pub(super) fn assert_invariants(&self) {
+        let mut groups = BTreeMap::<GroupId, [usize; 2]>::new();
+        for (lane, charges) in self.charges.iter().enumerate() {
+            for (group, bytes) in charges.iter().filter_map(|charge| Some((charge.group?, charge.bytes))) {
+                groups.entry(group).or_default()[lane] += bytes;
+            }
+        }
+        let total: usize = self.charges.iter().flatten().map(|charge| charge.bytes).sum();
+        assert_eq!((self.total, &self.groups), (total, &groups), "the bytes in flight are those of the messages");
+    }
+
     /// Whether the window has room for another message. `group` is `None` if the message belongs to no group.
     pub(super) fn admits(&self, group: Option<GroupId>) -> bool {
         let of_group = group.and_then(|group| self.groups.get(&group)).map_or(0, |lanes| lanes.iter().sum());

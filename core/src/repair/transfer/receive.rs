@@ -215,6 +215,10 @@ impl Repair {
             host.replicas.record_fetched(id, origin);
         }
         let batches = match action {
+            Some(ReceiverAction::Append { .. }) if rare!(BatchesRefused) => {
+                receiver.reject(now.monotonic);
+                return Ok(());
+            }
             Some(ReceiverAction::Append { batches, .. }) => batches,
             Some(ReceiverAction::Begin(at, _)) => {
                 self.begin_log(host, now, id, at);

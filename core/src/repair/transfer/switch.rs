@@ -53,6 +53,9 @@ impl Repair {
         if !replica.group.may_switch(position) || host.storage.reads_entries_of(id) {
             return;
         }
+        if rare!(SnapshotDiscarded) {
+            return receiver.discard(now.monotonic);
+        }
         let Complete { head, image } = receiver.complete();
         let state = match State::restore(replica.creation.machine, &image) {
             Ok(state) => state,

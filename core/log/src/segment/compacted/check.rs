@@ -1,6 +1,6 @@
 //! Checks a compacted file, offline.
 
-use kauri_base::{ids::GroupId, io::FileName, limits::SEGMENT_CHUNK_BYTES};
+use kauri_base::{ids::GroupId, io::FileName, limits::segment_chunk_bytes};
 use kauri_protocol::crc;
 
 use super::{
@@ -52,8 +52,8 @@ impl CompactedCheck {
             Stage::End => Some(tail(TRAILER_BYTES as u64)),
             Stage::Index(head) => Some(tail(tail_bytes(head.data_bytes))),
             Stage::Chunks { head, chunks, checked } if *checked < chunks.len() => {
-                let file_pos = (checked * SEGMENT_CHUNK_BYTES) as u64;
-                let length = (head.data_bytes - file_pos).min(SEGMENT_CHUNK_BYTES as u64);
+                let file_pos = (checked * segment_chunk_bytes()) as u64;
+                let length = (head.data_bytes - file_pos).min(segment_chunk_bytes() as u64);
                 Some((file_pos, usize::try_from(length).expect("a chunk's size fits into usize")))
             }
             Stage::Chunks { .. } | Stage::Unknown => None,
@@ -69,9 +69,10 @@ impl CompactedCheck {
                 None => Stage::Unknown,
             },
             Stage::Chunks { head, chunks, checked } => {
-                let wanted = (head.data_bytes - (checked * SEGMENT_CHUNK_BYTES) as u64).min(SEGMENT_CHUNK_BYTES as u64);
+                let wanted =
+                    (head.data_bytes - (checked * segment_chunk_bytes()) as u64).min(segment_chunk_bytes() as u64);
                 if bytes.len() as u64 != wanted || crc::of(bytes) != chunks[checked].crc {
-                    self.find((checked * SEGMENT_CHUNK_BYTES) as u64, DamageKind::ChunkChecksum);
+                    self.find((checked * segment_chunk_bytes()) as u64, DamageKind::ChunkChecksum);
                 }
                 Stage::Chunks { head, chunks, checked: checked + 1 }
             }

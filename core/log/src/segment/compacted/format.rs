@@ -6,7 +6,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use kauri_base::{
     ids::{GroupId, Offset},
-    limits::SEGMENT_CHUNK_BYTES,
+    limits::segment_chunk_bytes,
 };
 use kauri_protocol::crc;
 
@@ -47,7 +47,7 @@ pub(super) struct FirstBatch {
 
 /// The size of index and trailer for `data_bytes` of batches.
 pub(super) fn tail_bytes(data_bytes: u64) -> u64 {
-    data_bytes.div_ceil(SEGMENT_CHUNK_BYTES as u64) * ENTRY_BYTES as u64 + TRAILER_BYTES as u64
+    data_bytes.div_ceil(segment_chunk_bytes() as u64) * ENTRY_BYTES as u64 + TRAILER_BYTES as u64
 }
 
 /// Encodes the index and trailer.
@@ -64,7 +64,7 @@ pub(super) fn encode(group: GroupId, head: Trailer, chunks: &[Chunk]) -> Bytes {
     out.put_slice(&MAGIC);
     out.put_u16_le(VERSION);
     out.put_u16_le(0);
-    out.put_u32_le(SEGMENT_CHUNK_BYTES as u32);
+    out.put_u32_le(segment_chunk_bytes() as u32);
     out.put_u32_le(u32::try_from(chunks.len()).expect("a partition has fewer than 2^32 chunks"));
     out.put_u64_le(group.0);
     out.put_i64_le(head.compaction.until.0);
@@ -90,7 +90,7 @@ pub(super) fn decode_head(group: GroupId, tail: &[u8], file_bytes: u64) -> Optio
     let checked = TRAILER_BYTES - 4;
     let is_ours = trailer[..4] == MAGIC
         && trailer[4..8] == [VERSION as u8, (VERSION >> 8) as u8, 0, 0]
-        && u32_at(8) == SEGMENT_CHUNK_BYTES as u32
+        && u32_at(8) == segment_chunk_bytes() as u32
         && u64_at(16) == group.0
         && u32_at(checked) == crc::of(&trailer[..checked]);
     let offset_at = |at: usize| Offset(u64_at(at).cast_signed());
@@ -124,8 +124,8 @@ pub(super) fn decode_index(head: Trailer, tail: &[u8]) -> Option<Vec<Chunk>> {
     // The index may come from another replica, so validate the properties that lookups rely on.
     let first_batches = || chunks.iter().enumerate().filter_map(|(number, chunk)| Some((number, chunk.first?)));
     let is_inside = |(number, first): (usize, FirstBatch)| {
-        let file_pos = (number * SEGMENT_CHUNK_BYTES) as u64 + u64::from(first.file_pos);
-        (first.file_pos as usize) < SEGMENT_CHUNK_BYTES && file_pos < head.data_bytes
+        let file_pos = (number * segment_chunk_bytes()) as u64 + u64::from(first.file_pos);
+        (first.file_pos as usize) < segment_chunk_bytes() && file_pos < head.data_bytes
     };
     let begins = chunks.first().is_none_or(|chunk| chunk.first.is_some_and(|first| first.file_pos == 0));
     let is_sorted = first_batches().is_sorted_by(|(_, one), (_, next)| one.offset < next.offset);
@@ -139,7 +139,7 @@ mod tests {
     const HEAD: Trailer = Trailer {
         compaction: Compaction { until: Offset(1000), tombstones: Offset(90) },
         end: Offset(980),
-        data_bytes: SEGMENT_CHUNK_BYTES as u64 + 5,
+        data_bytes: kauri_base::limits::SEGMENT_CHUNK_BYTES as u64 + 5,
     };
 
     fn chunks() -> Vec<Chunk> {

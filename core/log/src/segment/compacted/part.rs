@@ -14,7 +14,7 @@ use kauri_protocol::crc;
 
 use super::format::{Chunk, FirstBatch, Trailer, decode_head, decode_index, encode};
 use crate::segment::{
-    format::{CHUNK, chunks_in},
+    format::{chunk_size, chunks_in},
     store::{Goal, ReadPlan},
 };
 
@@ -90,16 +90,16 @@ impl CompactedFile {
             Goal::Batches(allowance) => allowance.max_bytes.min(FETCH_BYTES_MAX).max(needed),
             Goal::Timestamp { .. } => needed,
         };
-        let begin = file_pos / CHUNK * CHUNK;
+        let begin = file_pos / chunk_size() * chunk_size();
         let needed_end = (file_pos + needed.max(1) as u64).min(self.head.data_bytes);
-        let end = (file_pos + wanted.max(1) as u64).next_multiple_of(CHUNK).min(self.head.data_bytes);
+        let end = (file_pos + wanted.max(1) as u64).next_multiple_of(chunk_size()).min(self.head.data_bytes);
         let first = chunks_in(begin);
-        let intact_end = self.damaged.range(first..).next().map_or(u64::MAX, |chunk| *chunk as u64 * CHUNK);
+        let intact_end = self.damaged.range(first..).next().map_or(u64::MAX, |chunk| *chunk as u64 * chunk_size());
         if intact_end < needed_end {
             return None;
         }
         let end = end.min(intact_end);
-        let checksums = self.crcs[first..chunks_in(end.next_multiple_of(CHUNK))].to_vec();
+        let checksums = self.crcs[first..chunks_in(end.next_multiple_of(chunk_size()))].to_vec();
         Some(ReadPlan::of_compacted(self.file, self.group, begin..end, checksums, file_pos, from, goal))
     }
 
@@ -133,7 +133,7 @@ impl CompactedFile {
         if chunk == self.crcs.len() {
             return self.head.data_bytes..self.file_bytes();
         }
-        chunk as u64 * CHUNK..((chunk as u64 + 1) * CHUNK).min(self.head.data_bytes)
+        chunk as u64 * chunk_size()..((chunk as u64 + 1) * chunk_size()).min(self.head.data_bytes)
     }
 
     /// Verifies a read at `at` for another replica. `None` if batches are damaged. Index and trailer are re-encoded
@@ -180,5 +180,5 @@ impl CompactedFile {
 }
 
 fn file_pos((number, first): (usize, FirstBatch)) -> u64 {
-    number as u64 * CHUNK + u64::from(first.file_pos)
+    number as u64 * chunk_size() + u64::from(first.file_pos)
 }

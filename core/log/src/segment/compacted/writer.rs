@@ -10,7 +10,7 @@ use kauri_base::{
         CompactionFile, Directory, DiskAction, DiskError, DiskResult, Effects, Exit, FileName, Issuer, LogComponent,
         OperationIds,
     },
-    limits::SEGMENT_CHUNK_BYTES,
+    limits::segment_chunk_bytes,
 };
 use kauri_protocol::crc;
 
@@ -168,11 +168,11 @@ impl Chunks {
     pub(super) fn append(&mut self, mut bytes: &[u8]) {
         self.data_bytes += bytes.len() as u64;
         while !bytes.is_empty() {
-            let (now, later) = bytes.split_at(bytes.len().min(SEGMENT_CHUNK_BYTES - self.open.bytes));
+            let (now, later) = bytes.split_at(bytes.len().min(segment_chunk_bytes() - self.open.bytes));
             self.open.crc = crc::append(self.open.crc, now);
             self.open.bytes += now.len();
             bytes = later;
-            if self.open.bytes == SEGMENT_CHUNK_BYTES {
+            if self.open.bytes == segment_chunk_bytes() {
                 self.finish();
             }
         }

@@ -12,7 +12,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use kauri_base::{
     ids::{GroupId, Offset},
     io::{FileName, SegmentFile},
-    limits::{SEGMENT_BYTES_MAX, SEGMENT_CHUNK_BYTES},
+    limits::{SEGMENT_BYTES_MAX, SEGMENT_CHUNK_BYTES, segment_chunk_bytes},
 };
 use kauri_protocol::crc;
 
@@ -70,7 +70,7 @@ impl ChunkEntry {
         match self.index_entry {
             Some(index_entry) => {
                 let flags = if index_entry.has_control { HAS_CONTROL } else { 0 };
-                out.put_u32_le(flags | (index_entry.file_pos % SEGMENT_CHUNK_BYTES as u32));
+                out.put_u32_le(flags | (index_entry.file_pos % segment_chunk_bytes() as u32));
                 out.put_u32_le(index_entry.offset_delta);
                 out.put_i64_le(index_entry.max_timestamp);
             }
@@ -91,12 +91,12 @@ impl ChunkEntry {
         let index_entry = match file_pos & !HAS_CONTROL {
             _ if file_pos == NO_BATCH => None,
             file_pos if file_pos < bytes => {
-                let file_pos = u32::try_from(number * SEGMENT_CHUNK_BYTES + file_pos as usize).ok()?;
+                let file_pos = u32::try_from(number * segment_chunk_bytes() + file_pos as usize).ok()?;
                 Some(IndexEntry { offset_delta, file_pos, max_timestamp, has_control })
             }
             _ => return None,
         };
-        (bytes as usize <= SEGMENT_CHUNK_BYTES).then_some(Self { bytes, crc, index_entry })
+        (bytes as usize <= segment_chunk_bytes()).then_some(Self { bytes, crc, index_entry })
     }
 }
 
@@ -107,7 +107,7 @@ impl ProvenChunks {
 
     /// The segment bytes that the entries cover.
     pub(crate) fn segment_bytes(&self) -> u64 {
-        (self.chunks.len() * SEGMENT_CHUNK_BYTES) as u64 + self.closing.map_or(0, |closing| u64::from(closing.bytes))
+        (self.chunks.len() * segment_chunk_bytes()) as u64 + self.closing.map_or(0, |closing| u64::from(closing.bytes))
     }
 
     /// Keeps the first `chunks` entries, and the closing entry if `closed`.
@@ -135,7 +135,7 @@ pub(crate) fn encode_header(group: GroupId, base: Offset, discarded: Discarded) 
     header.put_u16_le(VERSION);
     if discarded == Discarded::default() {
         header.put_u16_le(0);
-        header.put_u32_le(u32::try_from(SEGMENT_CHUNK_BYTES).expect("a chunk is below 4 GiB"));
+        header.put_u32_le(u32::try_from(segment_chunk_bytes()).expect("a chunk is below 4 GiB"));
         header.put_u64_le(group.0);
         header.put_i64_le(base.0);
     } else {
@@ -180,7 +180,7 @@ impl Salvaged {
         let (mut proof, mut lost) = (ProvenChunks { discarded: self.discarded, ..ProvenChunks::default() }, Vec::new());
         let closing = rest.map(|_| recorded - 1);
         for number in 0..recorded.max(self.entries.len()) {
-            let bytes = rest.filter(|_| closing == Some(number)).unwrap_or(SEGMENT_CHUNK_BYTES as u32);
+            let bytes = rest.filter(|_| closing == Some(number)).unwrap_or(segment_chunk_bytes() as u32);
             let found = self.entries.get(number).copied().flatten();
             let entry = match found {
                 Some(entry) if number >= recorded || entry.bytes == bytes => entry,
@@ -190,7 +190,7 @@ impl Salvaged {
                     ChunkEntry { bytes, crc: 0, index_entry: None }
                 }
             };
-            if entry.bytes as usize == SEGMENT_CHUNK_BYTES {
+            if entry.bytes as usize == segment_chunk_bytes() {
                 proof.chunks.push(entry);
             } else {
                 proof.closing = Some(entry);
@@ -228,7 +228,7 @@ pub(crate) fn decode(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Prove
         if proof.closing.is_some() {
             return Err((Some(entry.number), DamageKind::ChecksumBehindClosing));
         }
-        if entry.chunk.bytes as usize == SEGMENT_CHUNK_BYTES {
+        if entry.chunk.bytes as usize == segment_chunk_bytes() {
             proof.chunks.push(entry.chunk);
         } else {
             proof.closing = Some(entry.chunk);
@@ -317,7 +317,7 @@ impl Damage {
         let end = self.offset + self.bytes;
         match kind {
             SegmentFile::Log if self.bytes > 0 => {
-                let chunk = SEGMENT_CHUNK_BYTES as u64;
+                let chunk = segment_chunk_bytes() as u64;
                 Some(self.offset / chunk..end.div_ceil(chunk))
             }
             SegmentFile::Checksums if self.bytes > 0 && self.offset >= entry_offset(0) => {

@@ -5,10 +5,11 @@
 
 use std::sync::LazyLock;
 
-use kauri_base::ids::Offset;
+use kauri_base::{
+    ids::Offset,
+    limits::{SEGMENT_CHUNK_BYTES, segment_chunk_bytes},
+};
 use kauri_protocol::crc;
-
-use super::position::CHUNK;
 
 /// A log's fingerprint. It is equal on replicas with the same `next_offset` and `counted_from`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +24,7 @@ pub struct Content {
 
 /// The matrix that advances a CRC over one chunk of zeros, one row per input bit.
 static CHUNK_SHIFT: LazyLock<[u32; 32]> =
-    LazyLock::new(|| std::array::from_fn(|bit| crc::combine(1 << bit, 0, CHUNK as usize)));
+    LazyLock::new(|| std::array::from_fn(|bit| crc::combine(1 << bit, 0, SEGMENT_CHUNK_BYTES)));
 
 /// The CRC of a log up to a chunk boundary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,6 +36,10 @@ impl ContentCrc {
     }
 
     pub(crate) fn append_chunk(&mut self, crc: u32) {
+        if segment_chunk_bytes() != SEGMENT_CHUNK_BYTES {
+            self.0 = crc::combine(self.0, crc, segment_chunk_bytes());
+            return;
+        }
         let shifted = CHUNK_SHIFT.iter().enumerate().filter(|(bit, _)| self.0 >> bit & 1 == 1);
         self.0 = shifted.fold(crc, |sum, (_, shift)| sum ^ shift);
     }

@@ -7,7 +7,7 @@ use std::{fmt, ops::Range};
 use kauri_base::{
     ids::{GroupId, Offset},
     io::{DiskError, Exit, FileName},
-    limits::SEGMENT_CHUNK_BYTES,
+    limits::segment_chunk_bytes,
 };
 
 /// A damaged range of a segment's file.
@@ -75,7 +75,7 @@ impl Damage {
     }
 
     pub(crate) fn chunks(file: FileName, chunks: Range<usize>, kind: DamageKind) -> Self {
-        let bytes = |chunks: usize| (chunks * SEGMENT_CHUNK_BYTES) as u64;
+        let bytes = |chunks: usize| (chunks * segment_chunk_bytes()) as u64;
         Self { file, offset: bytes(chunks.start), bytes: bytes(chunks.len()), kind }
     }
 

@@ -12,7 +12,7 @@ use kauri_protocol::crc;
 
 use super::{
     content::without_end,
-    position::{CHUNK, chunks_in},
+    position::{chunk_size, chunks_in},
 };
 
 /// The discarded start of a segment. The default is empty.
@@ -37,7 +37,7 @@ impl Discarded {
 
     /// How many of the first `bytes` of a chunk are not verified.
     pub(crate) fn skipped(self, chunk: usize, bytes: usize) -> usize {
-        let skipped = u64::from(self.verified_from).saturating_sub(chunk as u64 * CHUNK);
+        let skipped = u64::from(self.verified_from).saturating_sub(chunk as u64 * chunk_size());
         usize::try_from(skipped).unwrap_or(usize::MAX).min(bytes)
     }
 

@@ -7,7 +7,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kauri_base::{
     ids::Offset,
-    limits::{PARTITION_BYTES_MAX, SEGMENT_BYTES_MAX, SEGMENT_CHUNK_BYTES},
+    limits::{PARTITION_BYTES_MAX, SEGMENT_BYTES_MAX, segment_chunk_bytes},
 };
 use kauri_protocol::crc;
 
@@ -16,7 +16,7 @@ use super::{
     checksums::{ChunkEntry, ENTRY_FIELDS_BYTES},
     content::{Content, ContentCrc, without_end},
     last_block::BLOCK,
-    position::{Begin, CHUNK, Position, chunks_in},
+    position::{Begin, Position, chunk_size, chunks_in},
 };
 
 const VERSION: u16 = 2;
@@ -345,7 +345,7 @@ impl LogImage {
         let tail = self.tail.concat();
         let after_overlap = &tail[self.overlap as usize..];
         let on_disk = without_end(self.content.crc, crc::of(after_overlap), after_overlap.len());
-        let rest = self.segments.last().map_or(0, |last| u64::from(last.bytes) % CHUNK);
+        let rest = self.segments.last().map_or(0, |last| u64::from(last.bytes) % chunk_size());
         self.content_crc.rest_of(on_disk, usize::try_from(rest).expect("a chunk is below 4 GiB"))
     }
 
@@ -479,7 +479,7 @@ impl SegmentImage {
         let closed = flags & CLOSED != 0;
         let wanted = match full.checked_sub(proven_chunks as usize) {
             Some(0) if closed => 0,
-            Some(missing) if !closed => missing + usize::from(!u64::from(length).is_multiple_of(CHUNK)),
+            Some(missing) if !closed => missing + usize::from(!u64::from(length).is_multiple_of(chunk_size())),
             Some(_) | None => return Err(invalid),
         };
         if length == 0 || u64::from(length) > 2 * SEGMENT_BYTES_MAX || entries != wanted {
@@ -490,7 +490,7 @@ impl SegmentImage {
         }
         let decoded = (proven_chunks as usize..).take(entries).map(|chunk| {
             let fields = bytes.split_to(ENTRY_FIELDS_BYTES);
-            let wanted = if chunk < full { CHUNK } else { u64::from(length) % CHUNK };
+            let wanted = if chunk < full { chunk_size() } else { u64::from(length) % chunk_size() };
             ChunkEntry::decode(chunk, &fields).filter(|entry| u64::from(entry.bytes) == wanted)
         });
         let entries: Option<Vec<ChunkEntry>> = decoded.collect();

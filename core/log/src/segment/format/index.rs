@@ -3,7 +3,7 @@
 //! The index has one entry per chunk in which a batch starts. It is built while appending and stored in the checksum
 //! file, so a restored segment has it without reading any batches.
 
-use kauri_base::{ids::Offset, limits::SEGMENT_CHUNK_BYTES};
+use kauri_base::{ids::Offset, limits::segment_chunk_bytes};
 
 #[derive(Debug, Default)]
 pub(crate) struct Index {
@@ -120,5 +120,5 @@ impl IndexEntry {
 }
 
 fn chunk_of(file_pos: u32) -> usize {
-    file_pos as usize / SEGMENT_CHUNK_BYTES
+    file_pos as usize / segment_chunk_bytes()
 }

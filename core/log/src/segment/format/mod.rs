@@ -25,5 +25,5 @@ pub(super) use self::{
     image::{AppliedImage, SegmentImage},
     index::{Entry, Index, IndexEntry},
     last_block::partial_block,
-    position::{Begin, CHUNK, Position, chunks_in},
+    position::{Begin, Position, chunk_size, chunks_in},
 };

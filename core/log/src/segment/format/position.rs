@@ -2,7 +2,7 @@
 
 use std::ops::{Add, Sub};
 
-use kauri_base::{ids::Offset, limits::SEGMENT_CHUNK_BYTES};
+use kauri_base::{ids::Offset, limits::segment_chunk_bytes};
 
 /// A byte position in a partition, counted across all segments ever written. Not a file position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,11 +32,14 @@ impl Sub for Position {
     }
 }
 
-pub(crate) const CHUNK: u64 = SEGMENT_CHUNK_BYTES as u64;
+/// [`segment_chunk_bytes`] for positions in files.
+pub(crate) fn chunk_size() -> u64 {
+    segment_chunk_bytes() as u64
+}
 
 /// The number of full chunks in `bytes`.
 pub(crate) fn chunks_in(bytes: u64) -> usize {
-    usize::try_from(bytes / CHUNK).expect("a segment is smaller than 4 GiB")
+    usize::try_from(bytes / chunk_size()).expect("a segment is smaller than 4 GiB")
 }
 
 /// The start of a log's first segment, or of the next one if there is none. Positions include deleted bytes, so they

@@ -17,7 +17,7 @@ use kauri_protocol::{
 };
 
 use crate::segment::{
-    format::{BatchHeader, CHUNK, ChunkEntry, IndexEntry, chunks_in},
+    format::{BatchHeader, ChunkEntry, IndexEntry, chunk_size, chunks_in},
     store::Segment,
 };
 
@@ -96,7 +96,7 @@ impl Rebuild {
 
     /// Scans the next chunk. The caller has verified it if its checksum is known.
     pub(crate) fn take(&mut self, segment: &Segment, bytes: &Bytes) -> Step {
-        let start = self.chunk as u64 * CHUNK;
+        let start = self.chunk as u64 * chunk_size();
         let mut index_entry: Option<IndexEntry> = None;
         let mut at = start.max(if self.batch.is_some() || !self.header.is_empty() { start } else { self.file_pos });
         let end = start + bytes.len() as u64;

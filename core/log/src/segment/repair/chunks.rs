@@ -9,12 +9,12 @@ use bytes::Bytes;
 use kauri_base::{
     ids::Offset,
     io::{DiskAction, DiskError, DiskOutput, DiskResult, FileName, SegmentFile},
-    limits::{SEGMENT_CHUNK_BYTES, SEGMENT_SALVAGE_BYTES},
+    limits::{SEGMENT_SALVAGE_BYTES, segment_chunk_bytes},
 };
 
 use super::writes::RepairWriter;
 use crate::segment::{
-    format::{CHUNK, Damage, DamageKind, Position, ReadError, chunks_in},
+    format::{Damage, DamageKind, Position, ReadError, chunk_size, chunks_in},
     store::{ReadPlan, Segment, Segments, Tail, read_bytes},
 };
 
@@ -94,8 +94,8 @@ impl ChunkPlan {
         segments.pin(number);
         let segment = &segments[number];
         assert!(segment.is_loaded, "a segment's checksums are loaded before its data is read");
-        let end = (chunks.end as u64 * CHUNK).min(segment.disk_bytes);
-        let start = chunks.start as u64 * CHUNK;
+        let end = (chunks.end as u64 * chunk_size()).min(segment.disk_bytes);
+        let start = chunks.start as u64 * chunk_size();
         assert!(start < end, "a chunk read covers bytes that are on disk");
         Self {
             file: segment.log_file(),
@@ -109,11 +109,11 @@ impl ChunkPlan {
 
     /// Uses the caller's checksums, so the segment's own need not be loaded.
     pub(super) fn with(segment: &Segment, chunks: Range<usize>, checksums: &[u32]) -> Self {
-        let end = (chunks.end as u64 * CHUNK).min(segment.disk_bytes);
+        let end = (chunks.end as u64 * chunk_size()).min(segment.disk_bytes);
         Self {
             file: segment.log_file(),
             base: segment.base,
-            length: usize::try_from(end - chunks.start as u64 * CHUNK).expect("a read fits into memory"),
+            length: usize::try_from(end - chunks.start as u64 * chunk_size()).expect("a read fits into memory"),
             checksums: checksums.iter().copied().map(Some).collect(),
             chunks,
             salvage: None,
@@ -121,7 +121,7 @@ impl ChunkPlan {
     }
 
     pub fn action(&self) -> DiskAction {
-        let offset = self.chunks.start as u64 * CHUNK;
+        let offset = self.chunks.start as u64 * chunk_size();
         match &self.salvage {
             None => DiskAction::Read { file: self.file, offset, length: self.length },
             Some(salvage) => {
@@ -161,7 +161,7 @@ impl ChunkPlan {
         };
         let mut damage = None;
         for (nth, (chunk, checksum)) in chunks.clone().zip(checksums).enumerate() {
-            let whole = nth * SEGMENT_CHUNK_BYTES..((nth + 1) * SEGMENT_CHUNK_BYTES).min(length);
+            let whole = nth * segment_chunk_bytes()..((nth + 1) * segment_chunk_bytes()).min(length);
             let found = bytes.get(whole);
             // The repair in flight clears the mark itself.
             if repairs.is_repairing(number, chunk) {
@@ -196,7 +196,8 @@ impl ChunkPlan {
             Ok(bytes) => salvage.bytes.extend_from_slice(&bytes),
             Err(error) => {
                 salvage.error = salvage.error.or(Some(error));
-                let (number, chunk) = (segments.segment_of(self.base), self.chunks.start + start / SEGMENT_CHUNK_BYTES);
+                let (number, chunk) =
+                    (segments.segment_of(self.base), self.chunks.start + start / segment_chunk_bytes());
                 if !repairs.is_repairing(number, chunk) {
                     segments[number].marks.damage(chunk);
                 }
@@ -234,7 +235,7 @@ impl ServePlan {
 }
 
 fn chunks_of(offset: u64, bytes: u64) -> Range<usize> {
-    chunks_in(offset)..chunks_in(offset + bytes + CHUNK - 1)
+    chunks_in(offset)..chunks_in(offset + bytes + chunk_size() - 1)
 }
 
 pub(crate) fn serve(
@@ -260,7 +261,7 @@ pub(crate) fn serve(
     }
     let first = chunks_in(file_pos);
     let end = (file_pos + length as u64).min(segment.disk_bytes);
-    let chunks = first..chunks_in(end + CHUNK - 1);
+    let chunks = first..chunks_in(end + chunk_size() - 1);
     let marked = segment.marks.next_marked(first).filter(|_| mode == ServeMode::Verified);
     let intact = marked.unwrap_or(usize::MAX).min(chunks.end);
     if intact <= first {
@@ -318,7 +319,7 @@ impl ChunkRead {
         mode: ServeMode,
     ) -> Serving {
         let segment = &segments[segments.segment_of(self.base)];
-        let start = segment.start + self.chunks.start as u64 * CHUNK;
+        let start = segment.start + self.chunks.start as u64 * chunk_size();
         let skip = usize::try_from(Position(position) - start).expect("the position is in the first chunk");
         let is_refused = self.damage.is_some() && mode == ServeMode::Verified;
         let is_discarded = Position(position) - segment.start < u64::from(segment.discarded.verified_from);

@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use kauri_base::{ids::Offset, limits::SEGMENT_CHUNK_BYTES};
+use kauri_base::{ids::Offset, limits::segment_chunk_bytes};
 use kauri_protocol::records::HEADER_BYTES;
 
 use super::{
@@ -15,7 +15,7 @@ use super::{
     writes::RepairWriter,
 };
 use crate::segment::{
-    format::{CHUNK, Discarded},
+    format::{Discarded, chunk_size},
     store::Segments,
 };
 
@@ -84,7 +84,8 @@ impl DamagedRange {
         let (offset, position) = indexed.into_iter().chain(peer_begin).chain([own]).find(is_usable)?;
         let file_pos = position - segment.start.0;
         // The recorded checksum covers only what is on disk.
-        let verified_from = file_pos.min(chunk as u64 * CHUNK + self.bytes as u64).max(file_pos / CHUNK * CHUNK);
+        let verified_from =
+            file_pos.min(chunk as u64 * chunk_size() + self.bytes as u64).max(file_pos / chunk_size() * chunk_size());
         Some(Discarded {
             file_pos: u32::try_from(file_pos).ok()?,
             offset_delta: u32::try_from(offset.0 - segment.base.0).ok()?,
@@ -155,7 +156,7 @@ impl DamagedRange {
             let indexed = segment.index.of_chunk(chunk).map(|first| (first.file_pos, first.offset_delta));
             let first = indexed.map(|first| first.max((segment.discarded.file_pos, segment.discarded.offset_delta)));
             let first =
-                first.map(|(file_pos, delta)| (file_pos as usize % SEGMENT_CHUNK_BYTES, segment.base.plus(delta)));
+                first.map(|(file_pos, delta)| (file_pos as usize % segment_chunk_bytes(), segment.base.plus(delta)));
             let chunk = merge(&copies, length, first, |bytes| segment.discarded.verifies(chunk, bytes, crc))?;
             merged.extend(chunk);
         }
@@ -185,8 +186,8 @@ pub(crate) fn still_damaged(segments: &Segments, read: &ChunkRead) -> Option<Dam
         return None;
     }
     let bytes: u64 = chunks.clone().map(|chunk| segment.chunk_bytes(chunk)).sum();
-    let position = (segment.start + chunks.start as u64 * CHUNK).0;
-    let skip = (chunks.start - read.chunks.start) * SEGMENT_CHUNK_BYTES;
+    let position = (segment.start + chunks.start as u64 * chunk_size()).0;
+    let skip = (chunks.start - read.chunks.start) * segment_chunk_bytes();
     let own = read.bytes.slice(skip.min(read.bytes.len())..);
     let is_known = segment.marks.knows_checksum(chunks.start);
     let bytes = usize::try_from(bytes).expect("a damaged range fits into memory");

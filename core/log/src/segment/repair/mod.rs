@@ -5,7 +5,7 @@ mod chunks;
 mod damaged_range;
 pub(super) mod merge;
 mod planner;
-mod rescue;
+pub(super) mod rescue;
 mod scrub;
 mod writes;
 

@@ -4,7 +4,7 @@
 
 use kauri_base::{
     io::DiskResult,
-    limits::{SEGMENT_CHUNK_BYTES, SEGMENT_REPAIR_CHUNKS_MAX},
+    limits::{SEGMENT_REPAIR_CHUNKS_MAX, segment_chunk_bytes},
 };
 
 use super::{
@@ -13,7 +13,7 @@ use super::{
     writes::RepairWriter,
 };
 use crate::segment::{
-    format::{CHUNK, chunks_in},
+    format::{chunk_size, chunks_in},
     store::{ReadPlan, Segments},
 };
 
@@ -106,7 +106,7 @@ impl RepairPlanner {
         }
         let mut rest = read.bytes;
         while !rest.is_empty() {
-            let chunk = rest.split_to(rest.len().min(SEGMENT_CHUNK_BYTES));
+            let chunk = rest.split_to(rest.len().min(segment_chunk_bytes()));
             match rebuild.take(segment, &chunk) {
                 Step::More => {}
                 Step::Done(entries) => {
@@ -137,7 +137,7 @@ fn plan_reread(segments: &mut Segments, from: u64, is_known: bool) -> Option<Rep
     // each other a larger range.
     let run = |from: u64| {
         segments.iter().enumerate().find_map(|(number, segment)| {
-            let first = chunks_in(from.saturating_sub(segment.start.0) + CHUNK - 1);
+            let first = chunks_in(from.saturating_sub(segment.start.0) + chunk_size() - 1);
             Some((number, segment.marks.damaged_run(first, 1, is_known)?))
         })
     };
@@ -148,7 +148,7 @@ fn plan_reread(segments: &mut Segments, from: u64, is_known: bool) -> Option<Rep
         segments.pin(number);
         return Some(RepairStep::LoadChecksums(plan));
     }
-    let position = (segment.start + chunks.end as u64 * CHUNK).0;
+    let position = (segment.start + chunks.end as u64 * chunk_size()).0;
     let is_last = run(position).is_none();
     Some(RepairStep::Chunks { plan: ChunkPlan::new(segments, number, chunks), position, is_last })
 }

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::segment::{
     compacted::Compacted,
-    format::{BatchHeader, CHUNK, Entry, chunks_in},
+    format::{BatchHeader, Entry, chunk_size, chunks_in},
     store::{Batches, Read, ReadLimits, Segments, Selection, Tail},
 };
 
@@ -32,7 +32,12 @@ fn copied_bytes(range: &DamagedRange) -> usize {
 
 /// Finds intact batches in `sources`, which are copies of the range `first..end`. Scans backwards from `end`, and also
 /// forwards from `first` if `is_anchored`.
-fn intact_batches(sources: &[Bytes], first: Entry, is_anchored: bool, end: Offset) -> Vec<(BatchHeader, Bytes)> {
+pub(crate) fn intact_batches(
+    sources: &[Bytes],
+    first: Entry,
+    is_anchored: bool,
+    end: Offset,
+) -> Vec<(BatchHeader, Bytes)> {
     let length = sources.first().map_or(0, Bytes::len);
     let headers = |at: usize| sources.iter().filter_map(move |source| BatchHeader::read(source.get(at..)?).ok()?);
     let intact = |at, offset| {
@@ -75,7 +80,7 @@ pub(crate) fn plan_rescue(segments: &mut Segments, range: &DamagedRange) -> Opti
     {
         return None;
     }
-    let chunks = chunks_in(first.file_pos)..chunks_in(end.file_pos + CHUNK - 1).min(segment.disk_chunks());
+    let chunks = chunks_in(first.file_pos)..chunks_in(end.file_pos + chunk_size() - 1).min(segment.disk_chunks());
     DamagedRange { chunks, ..range.clone() }.plan_salvage(segments)
 }
 
@@ -91,13 +96,13 @@ pub(crate) fn rescue_batches(
     let number = segments.segment_at(range.position)?;
     let segment = &mut segments[number];
     let (first, end) = segment.span(&range.chunks);
-    let read_from = read.chunks.start as u64 * CHUNK;
+    let read_from = read.chunks.start as u64 * chunk_size();
     let mut own = read.bytes.to_vec();
     if end.file_pos > segment.disk_bytes && read_from + own.len() as u64 == segment.disk_bytes {
         own.extend(tail.slices(segment.disk_end()..segment.start + end.file_pos).concat());
     }
     let own = own.get(first.file_pos.checked_sub(read_from)? as usize..(end.file_pos - read_from) as usize)?;
-    let at = (range.chunks.start as u64 * CHUNK - first.file_pos) as usize;
+    let at = (range.chunks.start as u64 * chunk_size() - first.file_pos) as usize;
     let sources =
         range.copies.iter().map(|copy| Some([own.get(..at)?, copy, own.get(at + copy.len()..)?].concat().into()));
     let sources: Vec<Bytes> = sources.collect::<Option<_>>()?;

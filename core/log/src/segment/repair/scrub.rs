@@ -13,7 +13,7 @@ use kauri_protocol::crc;
 use super::{chunks::ChunkPlan, writes::RepairWriter};
 use crate::segment::{
     compacted::{Compacted, CompactedPlan},
-    format::{CHUNK, ContentCrc, Damage, DamageKind, ReadError, checksums, chunks_in},
+    format::{ContentCrc, Damage, DamageKind, ReadError, checksums, chunk_size, chunks_in},
     store::{Segments, read_bytes},
 };
 
@@ -107,7 +107,7 @@ impl ScrubCursor {
                 let end = finished.min(known.len()).min(self.chunk + SEGMENT_REPAIR_CHUNKS_MAX);
                 if self.chunk >= end {
                     let chunks = segment.disk_chunks();
-                    let grows = segment.proven_closing.is_none() && !segment.disk_bytes.is_multiple_of(CHUNK);
+                    let grows = segment.proven_closing.is_none() && !segment.disk_bytes.is_multiple_of(chunk_size());
                     if !self.has_rest && grows && segment.marks.is_empty() {
                         // Use the current checksum: the chunk may have grown since the checksum file was read.
                         self.has_rest = true;
@@ -176,7 +176,7 @@ impl ScrubCursor {
         let lost = if segment.is_loaded {
             segment.compare_checksum_file(&found, entries)
         } else {
-            let rest = u32::try_from(segment.bytes % CHUNK).expect("a chunk is below 4 GiB");
+            let rest = u32::try_from(segment.bytes % chunk_size()).expect("a chunk is below 4 GiB");
             let (proof, lost) = found.fill(chunks_in(segment.bytes) + 1, Some(rest));
             if lost.is_empty() && found.has_header && found.discarded.file_pos == 0 {
                 self.checksums = Some(proof.chunks.iter().chain(&proof.closing).map(|entry| entry.crc).collect());
@@ -211,7 +211,7 @@ impl ScrubCursor {
             return Scrubbed { damage: read.damage, digest: None };
         }
         for chunk in read.chunks.clone() {
-            if (chunk as u64 + 1) * CHUNK <= segment.disk_bytes {
+            if (chunk as u64 + 1) * chunk_size() <= segment.disk_bytes {
                 self.crc.append_chunk(known[chunk]);
             }
         }
@@ -221,7 +221,7 @@ impl ScrubCursor {
         if !is_closed || !self.is_whole {
             return Scrubbed { damage: read.damage, digest: None };
         }
-        let rest = usize::try_from(segment.disk_bytes % CHUNK).expect("a chunk is below 4 GiB");
+        let rest = usize::try_from(segment.disk_bytes % chunk_size()).expect("a chunk is below 4 GiB");
         let last = if rest > 0 { known[self.chunk - 1] } else { 0 };
         let crc = crc::combine(self.crc.value(), last, rest);
         segment.digest = Some(crc);

@@ -12,7 +12,7 @@ use kauri_base::{
 };
 
 use crate::segment::{
-    format::{CHUNK, checksums},
+    format::{checksums, chunk_size},
     store::{Operations, Segment},
 };
 
@@ -107,7 +107,7 @@ impl RepairWriter {
     pub(super) fn write_chunks(&mut self, number: usize, segment: &Segment, chunks: Range<usize>, bytes: Vec<Bytes>) {
         assert!(self.is_idle(), "a log writes one repair at a time");
         self.disk_full = false;
-        let offset = chunks.start as u64 * CHUNK;
+        let offset = chunks.start as u64 * chunk_size();
         let job = RepairWrite { segment: number, file: segment.log_file(), offset, what: RepairTarget::Chunks(chunks) };
         self.stage = Stage::Wanted(job, bytes);
     }

@@ -8,14 +8,14 @@ use std::ops::Range;
 use kauri_base::{
     ids::{GroupId, Offset, ReplicaId},
     io::{FileName, SegmentFile},
-    limits::SEGMENT_CHUNK_BYTES,
+    limits::segment_chunk_bytes,
 };
 use kauri_protocol::crc;
 
 use super::damage_marks::Marks;
 use crate::segment::format::{
-    BatchHeader, CHUNK, ChunkEntry, Closing, ContentCrc, Damage, DamageKind, Discarded, Entry, Index, IndexEntry,
-    Position, ProvenChunks, Salvaged, SegmentImage, checksums, chunks_in,
+    BatchHeader, ChunkEntry, Closing, ContentCrc, Damage, DamageKind, Discarded, Entry, Index, IndexEntry, Position,
+    ProvenChunks, Salvaged, SegmentImage, checksums, chunk_size, chunks_in,
 };
 
 #[derive(Debug)]
@@ -136,7 +136,7 @@ impl Segment {
     /// Restores a closed segment. Its checksum file is loaded on demand.
     pub(crate) fn settled(group: GroupId, image: &SegmentImage, start: Position, next_offset: Offset) -> Self {
         let bytes = u64::from(image.bytes);
-        let rest = u32::try_from(bytes % CHUNK).expect("a chunk is below 4 GiB");
+        let rest = u32::try_from(bytes % chunk_size()).expect("a chunk is below 4 GiB");
         Self {
             bytes,
             disk_bytes: bytes,
@@ -163,7 +163,7 @@ impl Segment {
         if self.is_loaded {
             return;
         }
-        let rest = u32::try_from(self.bytes % CHUNK).expect("a chunk is below 4 GiB");
+        let rest = u32::try_from(self.bytes % chunk_size()).expect("a chunk is below 4 GiB");
         let (proof, lost) = found.fill(self.full_chunks() + 1, Some(rest));
         let closing = proof.closing.expect("a closed segment has a closing checksum entry");
         self.crcs = proof.chunks.iter().map(|chunk| chunk.crc).collect();
@@ -192,7 +192,7 @@ impl Segment {
         for entry in entries {
             self.marks.mark_entry_lost(*entry);
             // A closing entry may cover zero bytes, and then no checksum is lost.
-            if (*entry as u64) * CHUNK < self.disk_bytes {
+            if (*entry as u64) * chunk_size() < self.disk_bytes {
                 self.marks.forget_checksum(*entry);
             }
         }
@@ -305,12 +305,13 @@ impl Segment {
 
     fn extend(&mut self, mut slice: &[u8], content: &mut ContentCrc) -> Result<(), Damage> {
         while !slice.is_empty() {
-            let room = usize::try_from(CHUNK - self.bytes % CHUNK).expect("a chunk's size fits into usize");
+            let room =
+                usize::try_from(chunk_size() - self.bytes % chunk_size()).expect("a chunk's size fits into usize");
             let (now, later) = slice.split_at(room.min(slice.len()));
             self.rest_crc = crc::append(self.rest_crc, now);
             self.bytes += now.len() as u64;
             slice = later;
-            if self.bytes.is_multiple_of(CHUNK) {
+            if self.bytes.is_multiple_of(chunk_size()) {
                 let chunk = self.full_chunks() - 1;
                 let crc = std::mem::take(&mut self.rest_crc);
                 match self.crcs.get(chunk) {
@@ -329,7 +330,7 @@ impl Segment {
     /// The partial chunk at the end of the appended bytes.
     pub(crate) fn rest(&self) -> Closing {
         assert!(self.is_loaded, "a segment's checksums are loaded before its last chunk is used");
-        Closing { bytes: u32::try_from(self.bytes % CHUNK).expect("a chunk is below 4 GiB"), crc: self.rest_crc }
+        Closing { bytes: u32::try_from(self.bytes % chunk_size()).expect("a chunk is below 4 GiB"), crc: self.rest_crc }
     }
 
     fn full_chunks(&self) -> usize {
@@ -357,12 +358,16 @@ impl Segment {
 
     /// The entry of a full chunk.
     fn entry(&self, chunk: usize) -> ChunkEntry {
-        ChunkEntry { bytes: SEGMENT_CHUNK_BYTES as u32, crc: self.crcs[chunk], index_entry: self.index.of_chunk(chunk) }
+        ChunkEntry {
+            bytes: segment_chunk_bytes() as u32,
+            crc: self.crcs[chunk],
+            index_entry: self.index.of_chunk(chunk),
+        }
     }
 
     /// The entry of the partial chunk that ends at `length`.
     fn rest_entry(&self, length: u64, crc: u32) -> ChunkEntry {
-        let bytes = u32::try_from(length % CHUNK).expect("a chunk is below 4 GiB");
+        let bytes = u32::try_from(length % chunk_size()).expect("a chunk is below 4 GiB");
         let begun =
             self.index.of_chunk(chunks_in(length)).filter(|index_entry| u64::from(index_entry.file_pos) < length);
         ChunkEntry { bytes, crc, index_entry: begun }
@@ -375,7 +380,7 @@ impl Segment {
         let proven = self.proven_chunks.min(full);
         let closed = self.proven_closing.is_some() && length == self.disk_bytes;
         let mut entries: Vec<ChunkEntry> = (proven..full).map(|chunk| self.entry(chunk)).collect();
-        if !closed && !length.is_multiple_of(CHUNK) {
+        if !closed && !length.is_multiple_of(chunk_size()) {
             assert!(length == self.bytes || length == self.disk_bytes, "the CRC of the unfinished chunk is known here");
             let crc = if length == self.bytes { self.rest_crc } else { self.disk_rest_crc };
             entries.push(self.rest_entry(length, crc));
@@ -415,21 +420,24 @@ impl Segment {
 
     /// The bytes covered by synced entries of the checksum file.
     pub(crate) fn proven_bytes(&self) -> u64 {
-        self.proven_chunks as u64 * CHUNK + self.proven_closing.map_or(0, |closing| u64::from(closing.bytes))
+        self.proven_chunks as u64 * chunk_size() + self.proven_closing.map_or(0, |closing| u64::from(closing.bytes))
     }
 
     /// The file position of the next marked chunk from `from` on, or `u64::MAX`.
     pub(crate) fn intact_until(&self, from: u64) -> u64 {
-        self.marks.next_marked(chunks_in(from)).map_or(u64::MAX, |chunk| chunk as u64 * CHUNK)
+        self.marks.next_marked(chunks_in(from)).map_or(u64::MAX, |chunk| chunk as u64 * chunk_size())
     }
 
     /// The CRCs for a read of `from..to`. Both are chunk boundaries, or `to` is the end of the file.
     pub(crate) fn checksums(&self, from: u64, to: u64) -> Vec<u32> {
         assert!(self.is_loaded, "a segment's checksums are loaded before its data is read");
-        assert!(from.is_multiple_of(CHUNK) && from < to && to <= self.disk_bytes, "a read covers what is on disk");
+        assert!(
+            from.is_multiple_of(chunk_size()) && from < to && to <= self.disk_bytes,
+            "a read covers what is on disk"
+        );
         assert!(self.intact_until(from) >= to, "damaged chunks are not read");
         let mut crcs = self.crcs[chunks_in(from)..chunks_in(to)].to_vec();
-        if !to.is_multiple_of(CHUNK) {
+        if !to.is_multiple_of(chunk_size()) {
             assert_eq!(to, self.disk_bytes, "a read ends with a chunk or with what is on disk");
             crcs.push(self.disk_rest_crc);
         }
@@ -438,12 +446,12 @@ impl Segment {
 
     /// The number of chunks on disk, including a partial one.
     pub(crate) fn disk_chunks(&self) -> usize {
-        chunks_in(self.disk_bytes + CHUNK - 1)
+        chunks_in(self.disk_bytes + chunk_size() - 1)
     }
 
     /// Bytes of a chunk that are on disk.
     pub(crate) fn chunk_bytes(&self, chunk: usize) -> u64 {
-        (self.disk_bytes - chunk as u64 * CHUNK).min(CHUNK)
+        (self.disk_bytes - chunk as u64 * chunk_size()).min(chunk_size())
     }
 
     /// The checksum of the chunk's bytes on disk, or `None` if it is lost.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, Offset},
     io::{DiskAction, DiskResult, FileName},
-    limits::{FETCH_BYTES_MAX, SEGMENT_CHUNK_BYTES},
+    limits::{FETCH_BYTES_MAX, segment_chunk_bytes},
 };
 use kauri_protocol::records::HEADER_BYTES;
 
@@ -19,7 +19,7 @@ use super::{
     selection::{Batches, ReadLimits, Selection},
 };
 use crate::segment::format::{
-    BatchHeader, CHUNK, Damage, DamageKind, Discarded, ReadError, Salvaged, checksums, chunks_in,
+    BatchHeader, Damage, DamageKind, Discarded, ReadError, Salvaged, checksums, chunk_size, chunks_in,
 };
 
 /// A disk read for the caller to execute. It pins its file, so it must be returned to its log, even if cancelled.
@@ -85,8 +85,8 @@ impl ReadPlan {
             Goal::Batches(allowance) => allowance.max_bytes.min(FETCH_BYTES_MAX).max(needed),
             Goal::Timestamp { .. } => needed,
         };
-        let offset = file_pos / CHUNK * CHUNK;
-        let end = (file_pos + wanted.max(1) as u64).next_multiple_of(CHUNK).min(segment.disk_bytes);
+        let offset = file_pos / chunk_size() * chunk_size();
+        let end = (file_pos + wanted.max(1) as u64).next_multiple_of(chunk_size()).min(segment.disk_bytes);
         let intact = segment.intact_until(offset);
         if intact < file_pos + needed.max(1) as u64 {
             return None;
@@ -152,7 +152,7 @@ impl ReadPlan {
     }
 
     pub(crate) fn chunks(&self) -> Range<usize> {
-        chunks_in(self.offset)..chunks_in(self.offset + self.length as u64 + CHUNK - 1)
+        chunks_in(self.offset)..chunks_in(self.offset + self.length as u64 + chunk_size() - 1)
     }
 
     pub(super) fn is_of_checksum_file(&self) -> bool {
@@ -188,7 +188,7 @@ impl ReadPlan {
     }
 
     fn verify(&self, bytes: &[u8], checksums: &[u32], discarded: Discarded) -> Result<(), Damage> {
-        let chunks = bytes.chunks(SEGMENT_CHUNK_BYTES);
+        let chunks = bytes.chunks(segment_chunk_bytes());
         assert_eq!(chunks.len(), checksums.len(), "a plan has a checksum for each chunk");
         let mut intact = chunks
             .zip(checksums)

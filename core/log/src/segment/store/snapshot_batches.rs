@@ -19,7 +19,7 @@ use super::{
     segments::Segments,
 };
 use crate::segment::format::{
-    AppliedBatch, AppliedImage, BatchHeader, Begin, CHUNK, Damage, DamageKind, Position, chunks_in,
+    AppliedBatch, AppliedImage, BatchHeader, Begin, Damage, DamageKind, Position, chunk_size, chunks_in,
 };
 
 /// Why transferred batches were rejected.
@@ -126,12 +126,13 @@ impl Within {
         }
         for mut slice in slices {
             while !slice.is_empty() {
-                let room = usize::try_from(CHUNK - self.bytes % CHUNK).expect("a chunk's size fits into usize");
+                let room =
+                    usize::try_from(chunk_size() - self.bytes % chunk_size()).expect("a chunk's size fits into usize");
                 let (now, later) = slice.split_at(room.min(slice.len()));
                 self.rest_crc = self.rest_crc.map(|crc| crc::append(crc, now));
                 self.bytes += now.len() as u64;
                 slice = later;
-                if self.bytes.is_multiple_of(CHUNK) {
+                if self.bytes.is_multiple_of(chunk_size()) {
                     let chunk = chunks_in(self.bytes) - 1;
                     let crc = self.rest_crc.replace(0).filter(|_| segment.marks.knows_checksum(chunk));
                     if crc.is_some_and(|crc| crc != segment.chunk_crc(chunk)) {

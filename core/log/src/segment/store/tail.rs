@@ -90,6 +90,12 @@ impl Default for Tail {
 }
 
 impl Tail {
+    pub(crate) fn assert_invariants(&self) {
+        assert_eq!(self.bytes, self.pieces.iter().map(|piece| piece.charge).sum::<usize>(), "the tail's bytes add up");
+        let mut pairs = self.pieces.iter().zip(self.pieces.iter().skip(1));
+        assert!(pairs.all(|(piece, next)| piece.end == next.start), "the tail has no gap");
+    }
+
     /// Memory kept alive.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes

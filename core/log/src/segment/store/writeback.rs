@@ -20,7 +20,7 @@ use super::{
     operations::Operations,
     tail::Tail,
 };
-use crate::segment::format::{CHUNK, Closing, Position, checksums, partial_block};
+use crate::segment::format::{Closing, Position, checksums, chunk_size, partial_block};
 
 const DATA: Issuer = Issuer::Log(LogComponent::SegmentData);
 const CHECKSUMS: Issuer = Issuer::Log(LogComponent::SegmentChecksums);
@@ -366,7 +366,7 @@ fn job(number: usize, segment: &Segment, from: Position, budget: usize) -> Job {
     let (target, rest_crc) = if rest <= budget {
         (segment.end(), segment.rest().crc)
     } else {
-        let boundary = ((begin + budget) / CHUNK).max(begin / CHUNK + 1) * CHUNK;
+        let boundary = ((begin + budget) / chunk_size()).max(begin / chunk_size() + 1) * chunk_size();
         if boundary >= segment.bytes { (segment.end(), segment.rest().crc) } else { (segment.start + boundary, 0) }
     };
     Job { segment: number, target, rest_crc, new_file: !segment.created, with_partial_block: false }

@@ -1,7 +1,10 @@
 //! Chunks that are damaged in every copy.
 
 use super::{ahead::sealed, *};
-use crate::segment::repair::merge::merge;
+use crate::segment::{
+    format::Entry,
+    repair::{merge::merge, rescue::intact_batches},
+};
 
 const BATCH: usize = 1_000;
 /// Where the first batch starts in the second chunk.
@@ -55,4 +58,19 @@ fn a_batch_that_is_damaged_in_every_copy_is_not_guessed() {
         one[FIRST + 100] ^= 1;
         other[FIRST + 900] ^= 1;
     }));
+}
+
+/// The search from the front stops at a damaged header, and so does the search from the end.
+#[test]
+fn a_rescue_finds_all_batches_before_and_after_a_damaged_one() {
+    let batches = sealed(batches_of(&[BATCH; 5], 1));
+    let (first, end) = (Entry { offset: Offset(0), file_pos: 0 }, batches[4].base_offset.plus(batches[4].records));
+    for (damaged, byte) in (0..5).flat_map(|batch| [7, 11, 30, BATCH - 1].map(|byte| (batch, byte))) {
+        let mut copy = concatenated(&batches);
+        copy[damaged * BATCH + byte] ^= 0x40;
+        let mut found = intact_batches(&[copy.into()], first, true, end);
+        found.sort_by_key(|(header, _)| header.base_offset);
+        let others = batches.iter().enumerate().filter(|(number, _)| *number != damaged).map(|(_, batch)| whole(batch));
+        assert!(found.into_iter().map(|(_, bytes)| bytes).eq(others), "byte {byte} of batch {damaged}");
+    }
 }

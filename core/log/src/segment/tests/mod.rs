@@ -35,7 +35,7 @@ use kauri_base::{
 use kauri_protocol::records::{self, Attributes, Compression, HEADER_BYTES, NO_PRODUCER};
 
 use super::{
-    format::{CHUNK, checksums, chunks_in},
+    format::{checksums, chunks_in},
     store::Segment,
     *,
 };
@@ -44,7 +44,8 @@ const GROUP: GroupId = GroupId(7);
 /// The crashes that leave synced bytes intact.
 const CRASHES: [Crash; 5] = [Crash::Process, Crash::Nothing, Crash::FilePrefix, Crash::Subset, Crash::Torn];
 const KIB: usize = 1 << 10;
-const CHUNK_BYTES: usize = CHUNK as usize;
+const CHUNK_BYTES: usize = SEGMENT_CHUNK_BYTES;
+const CHUNK: u64 = CHUNK_BYTES as u64;
 
 fn settings(segment_bytes: u64) -> LogSettings {
     let (replica, start) = (ReplicaId(1), Offset(0));

@@ -281,6 +281,7 @@ impl Group {
         if let Kind::Consumer(group) = &self.kind
             && group.has_only_classic_members()
         {
+            sometimes!(GroupDowngraded);
             self.kind = Kind::Classic(migration::downgrade(group, None, out));
         }
     }

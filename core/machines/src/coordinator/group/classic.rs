@@ -245,6 +245,7 @@ impl ClassicGroup {
     /// Ends the join phase. Members that did not rejoin are removed, unless they are static. If only absent static
     /// members remain, the phase continues until a member joins.
     pub(super) fn complete_join(&mut self, out: &mut Replies) {
+        sometimes!(GenerationBegun);
         self.members.retain(|_, member| member.has_joined() || member.profile.instance.is_some());
         self.leader = self.leader.take().filter(|leader| self.members.contains_key(leader));
         if self.members.is_empty() {

@@ -93,6 +93,7 @@ impl TransactionsState {
             }
             Action::End { producer, is_commit, spare } => return known.end(producer, is_commit, spare, term),
             Action::Resolve { producer, number, aborts } => {
+                sometimes!(TransactionResolved);
                 if number > known.number || producer.id == known.producer.id && producer.epoch > known.producer.epoch {
                     // The participant is ahead, so this coordinator was restored from an older backup. The producer's
                     // next epochs and transaction numbers were already used, so retire its id.

@@ -231,6 +231,7 @@ impl Transaction {
         if let Phase::Ending(Marker { is_commit, .. }) = self.phase
             && self.number == number
         {
+            sometimes!(TransactionCompleted);
             self.phase = Phase::Complete { is_commit };
             self.participants.clear();
         }
@@ -284,6 +285,7 @@ impl Transaction {
     }
 
     fn decide(&mut self, is_commit: bool, fences: bool, coordinator_epoch: i32) {
+        sometimes!(TransactionDecided);
         if fences {
             self.raise_epoch();
         }

@@ -340,6 +340,7 @@ impl Locks {
     /// Fails the deliveries whose locks have expired, and ends delays. Returns whether records became available.
     pub fn expire(&mut self, (settings, now): (&Settings, Monotonic), changes: &mut Changes) -> bool {
         if self.next_expiry.is_some_and(|expiry| expiry <= now) {
+            sometimes!(LockExpired);
             self.fail_where(|lock| lock.until <= now, settings, changes);
             self.next_expiry = self.locked.iter().map(|(_, lock)| lock.until).min();
         }

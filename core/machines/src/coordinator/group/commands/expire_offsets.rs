@@ -41,6 +41,7 @@ impl ExpireOffsets {
             for seen in self.seen {
                 let known = group.offsets.get(&seen.topic, seen.partition);
                 if known.is_some_and(|known| known.committed == seen.committed) {
+                    sometimes!(OffsetExpired);
                     group.offsets.forget(&seen.topic, seen.partition);
                 }
             }

@@ -140,6 +140,7 @@ pub(in crate::coordinator::group) fn upgrade(
     ids: &TopicIds,
     index: LogIndex,
 ) -> Result<ManagedGroup, Refusal> {
+    sometimes!(GroupUpgraded);
     let mut group = ManagedGroup::new(true, classic.generation, index);
     let existing = ids.values().flatten().filter_map(|(name, found)| Some((found.as_ref()?.0, name.clone())));
     group.set_topics(existing.map(|(id, name)| (id, AssignedTopic { name, partitions: 0 })).collect());

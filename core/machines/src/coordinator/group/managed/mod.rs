@@ -316,6 +316,7 @@ impl ManagedGroup {
         if !self.can_reconcile(&self.members[id], owned) {
             return false;
         }
+        sometimes!(MemberReconciled);
         let nothing = Partitions::new();
         let owned = if self.header.is_exclusive { owned } else { Some(&nothing) };
         let mut member = self.take(id);
@@ -433,6 +434,7 @@ impl ManagedGroup {
         {
             return;
         }
+        sometimes!(TargetAssigned);
         if needs_epoch {
             self.raise_epoch();
         }
