@@ -57,6 +57,9 @@ impl Core for Shard {
     }
 
     fn view(&self, depth: Depth, view: &mut NodeView) {
+        if depth == Depth::Deep {
+            self.assert_sums();
+        }
         view.groups.clear();
         view.led.clear();
         view.awaited_markers = self.awaited_markers();

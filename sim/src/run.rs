@@ -139,9 +139,30 @@ fn check_segments<C: Core>(world: &World<C>, healed: bool) -> Result<(), Failure
     Ok(())
 }
 
-fn run_and_check<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Result<(), Failure> {
+/// Lets the clients finish while some nodes stay down, and then starts those. Returns when the last fault has ended.
+fn finish_without_minority<C: Core>(plan: &Plan, world: &mut World<C>) -> Result<Instant, Failure> {
     let chaos_ends = Instant::default() + plan.chaos;
-    world.run_until(chaos_ends)?;
+    let mut until = chaos_ends;
+    if plan.heal == Span::ZERO || plan.staying_down().is_empty() {
+        return Ok(until);
+    }
+    while until < chaos_ends + plan.heal && !world.have_clients_healed() {
+        until = until + HEAL_STEP;
+        world.run_until(until)?;
+    }
+    check::history(world.history(), false)?;
+    check::progress_after_heal::check(&world.clients_wait_for()).map_err(|failure| {
+        let explanation = format!("while the nodes {:?} stay down, {}", plan.staying_down(), failure.explanation);
+        Failure { explanation, ..failure }
+    })?;
+    world.end_staying_down();
+    Ok(until)
+}
+
+fn run_and_check<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Result<(), Failure> {
+    world.run_until(Instant::default() + plan.chaos)?;
+    world.check_calm()?;
+    let chaos_ends = finish_without_minority(plan, world)?;
     let mut until = chaos_ends;
     let is_quiet = |world: &World<C>| {
         world.have_clients_healed()

@@ -4,7 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use kauri_core::ids::{GroupId, LogIndex};
+use kauri_core::{
+    ids::{GroupId, LogIndex},
+    io::{DiskAction, DiskOperation, FileName},
+};
 
 use crate::{
     check::{
@@ -17,6 +20,7 @@ use crate::{
     world::{
         World,
         core::{Core, Depth, NodeView},
+        disk::Disk,
         node::Node,
     },
 };
@@ -31,6 +35,19 @@ struct Committed {
     group: GroupId,
     newest: LogIndex,
     voters: usize,
+}
+
+/// Checks the operations that a node is about to start.
+pub(crate) fn truncates_only_excess(node: usize, disk: &Disk, operations: &[DiskOperation]) -> Result<(), Failure> {
+    for operation in operations {
+        if let DiskAction::Truncate { file: file @ FileName::Segment { .. }, length } = operation.action
+            && !disk.list(file.directory()).iter().any(|(name, bytes)| *name == file && *bytes > length)
+        {
+            let explanation = format!("node {node} truncates {} to {length} bytes, and it is no longer", file.path());
+            return Err(Failure::new("truncates_only_excess", explanation));
+        }
+    }
+    Ok(())
 }
 
 impl<C: Core> World<C> {

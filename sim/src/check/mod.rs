@@ -4,6 +4,7 @@
 //! reports its first violation. Invariant: an operation with an unknown outcome may or may not have taken effect, and
 //! every check accepts both.
 
+mod calm;
 pub(crate) mod disk_audit;
 mod ends;
 mod kept_segments;

@@ -68,8 +68,11 @@ fn obsolete_files<C: Core>(world: &World<C>, node: &Node<C>) -> Vec<FileName> {
     };
     let files: BTreeSet<FileName> = node.queue.disk().names().collect();
     let wal_files = files.iter().filter(|file| matches!(file, FileName::Wal(_))).count() as u64;
-    let log_start =
-        |group| view.groups.iter().find(|it| it.group == group).map(|it| it.partition.map(|it| it.log_start));
+    // Segments are needed from this offset on.
+    let needed_from = |group| {
+        let replica = view.groups.iter().find(|it| it.group == group)?;
+        Some(replica.partition.map_or(Offset(0), |it| it.log_start.max(it.compacted_until)))
+    };
     let replaces = |newer: FileName, file: FileName| match (file, newer) {
         // The oldest free file is reused first, so the sequence numbers have few gaps.
         (FileName::Wal(old), FileName::Wal(new)) => {
@@ -80,12 +83,12 @@ fn obsolete_files<C: Core>(world: &World<C>, node: &Node<C>) -> Vec<FileName> {
         }
         (FileName::Compacted { group, .. }, FileName::Compacted { group: of, .. }) => group == of,
         (FileName::Segment { group, base: old, .. }, FileName::Segment { group: of, base, kind: SegmentFile::Log }) => {
-            group == of && old < base && base <= log_start(group).flatten().unwrap_or(Offset(0))
+            group == of && old < base && Some(base) <= needed_from(group)
         }
         _ => false,
     };
     let is_obsolete = |file: &FileName| match *file {
-        FileName::Segment { group, .. } | FileName::Compacted { group, .. } if log_start(group).is_none() => true,
+        FileName::Segment { group, .. } | FileName::Compacted { group, .. } if needed_from(group).is_none() => true,
         _ => files.range(file..).skip(1).any(|newer| replaces(*newer, *file)),
     };
     files.iter().copied().filter(is_obsolete).collect()

@@ -2,9 +2,9 @@
 //!
 //! Nothing is marked as moving, and every node is active. Each group has exactly the replicas of its target, and all of
 //! them know that membership. No node has a replica or a file of a partition that is not on it. The voters of the
-//! metadata group are the chosen ones. A partition has regained the replicas that it lost to node removals, if there
-//! are enough nodes. The metadata voters are spread evenly over the racks. With `balance = auto` so is each partition
-//! that no operator placed.
+//! metadata group are the chosen ones, and at least three if the cluster has grown that far. A partition has regained
+//! the replicas that it lost to node removals, if there are enough nodes. The metadata voters are spread evenly over
+//! the racks. With `balance = auto` so is each partition that no operator placed.
 
 use std::collections::BTreeSet;
 
@@ -53,6 +53,9 @@ fn check_targets(image: &MetadataImage, is_balanced: bool) -> Result<(), String>
     let chosen = choose_voters(image, |_| false);
     if voters != chosen {
         return Err(format!("the voters of the metadata group are {voters:?}, and should be {chosen:?}"));
+    }
+    if image.has_resized() && voters.len() < 3 && image.nodes().len() >= 3 {
+        return Err(format!("the cluster has {} nodes, and only {voters:?} vote", image.nodes().len()));
     }
     if let Some(it) = image.partitions().find(|it| it.is_lowered() && it.replicas.len() < image.nodes().len()) {
         return Err(format!(

@@ -17,12 +17,12 @@ const FILES: &[(&str, &str)] = files! {
     "inside/election_safety" "inside/equal_state_hash" "inside/image_restores_state" "inside/log_matching"
     "inside/markers_are_written" "inside/missing_only_if_lost" "inside/no_false_alarm" "inside/positions_monotonic"
     "inside/promoted_has_caught_up" "inside/rests_when_idle" "inside/serving_has_applied"
+    "inside/balancer_rules" "calm"
 };
 
 const OTHERS: &[(&str, &str)] = &[
     ("announces_only_led", "A node announces only the groups that it leads."),
     ("balance_evens", "Moves that balance replica counts never make a topic less even."),
-    ("balancer_keeps_its_rules", "The balancer uses only active nodes, keeps racks and pins, and overlooks nothing."),
     ("changes_are_complete", "The reported changes between two metadata images are the real ones."),
     ("deleted_only_if_retired", "No node deletes a replica that votes, or that the metadata names."),
     ("determinism", "Two runs of one plan are equal, event by event."),
@@ -50,6 +50,7 @@ const OTHERS: &[(&str, &str)] = &[
     ("stopped_within_budget", "No node or partition stays stopped while each record has an intact copy."),
     ("stops_when_asked", "A process exits when it is asked to."),
     ("traffic_moves_once", "A partition moves for traffic at most once in six hours."),
+    ("truncates_only_excess", "A node truncates a segment only if it is too long."),
     ("unexpected_exit", "A process exits only because of a fault."),
     ("voters_are_the_fittest", "The fittest nodes vote for the metadata."),
 ];

@@ -30,9 +30,15 @@ fn verify(disk: &Disk, rng: &mut Rng) -> Result<(), String> {
     let key = identity.wal_key;
     let content = |file| disk.content(file).expect("a listed file exists");
     let (mut wal, mut done) = (Vec::<WalFile>::new(), BTreeMap::new());
+    // Where the first payload of a write begins. Its header and directories come before that.
+    let mut payloads = BTreeMap::new();
     for file in disk.names() {
         let FileName::Wal(sequence) = file else { continue };
         wal.push(scan(key, sequence, &content(file), |item| {
+            if item.length > 0 {
+                let first = payloads.entry(item.write).or_insert(item.offset);
+                *first = item.offset.min(*first);
+            }
             if item.kind == WalItemKind::CheckpointDone
                 && let Ok(record) = CheckpointDone::decode(&item.payload)
             {
@@ -62,7 +68,8 @@ fn verify(disk: &Disk, rng: &mut Rng) -> Result<(), String> {
     }
     // Spare the last write, which may be torn.
     if let Some(newest) = wal.iter_mut().rfind(|file| !file.writes.is_empty()).filter(|file| file.writes.len() > 1) {
-        let at = newest.writes[rng.index(newest.writes.len() - 1)].offset + rng.below(HEADER_BYTES);
+        let write = &newest.writes[rng.index(newest.writes.len() - 1)];
+        let at = rng.range(write.offset, payloads.get(&write.number).unwrap_or(&(write.offset + HEADER_BYTES)) - 1);
         let file = FileName::Wal(newest.file);
         *newest = scan(key, newest.file, &flipped(file, at), |_| {});
         if damage(&wal, base, checkpoints.last()).is_empty() {

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, ops::Range};
 
 use kauri_core::{
     io::{DiskError, Exit, FileName},
-    limits::SEGMENT_CHUNK_BYTES,
+    limits::segment_chunk_bytes,
 };
 
 use crate::{
@@ -85,8 +85,9 @@ impl<C: Core> World<C> {
                 let before = Box::new(queue.disk().durable_state());
                 queue.arm(OneShotFault::StaleRead(place, before), now + within, rng(draw));
             }
-            DiskFault::Broken { read_only, lasting } => {
+            DiskFault::Broken { read_only, after, lasting } => {
                 queue.set_broken(Some(read_only));
+                queue.spare(after);
                 return Some(lasting);
             }
             DiskFault::Full { room, lasting } => {
@@ -228,6 +229,10 @@ impl<C: Core> World<C> {
             let (file, at) = match region {
                 DiskRegion::Entries => durable_bytes.pick_payload(node, unit_bytes, rng)?,
                 DiskRegion::Forks => durable_bytes.pick_fork(node, unit_bytes, rng)?,
+                DiskRegion::Headers => {
+                    let (file, [_, head]) = durable_bytes.pick_heads(node, rng)?;
+                    (file, head + rng.below(HEADER_BYTES))
+                }
                 DiskRegion::LastChunk => pick_last_chunk(self.nodes[node].queue.disk(), rng)?,
                 DiskRegion::Any
                 | DiskRegion::Identity
@@ -404,7 +409,7 @@ fn pick_position(disk: &Disk, region: DiskRegion, rng: &mut Rng) -> Option<(File
 /// Picks a position in the last finished chunk of a segment.
 fn pick_last_chunk(disk: &Disk, rng: &mut Rng) -> Option<(FileName, u64)> {
     let files: Vec<FileName> = disk.durable_files(DiskRegion::LastChunk).into_iter().map(|(file, _)| file).collect();
-    let chunk_bytes = SEGMENT_CHUNK_BYTES as u64;
+    let chunk_bytes = segment_chunk_bytes() as u64;
     let chunks: Vec<(FileName, Range<u64>)> = files
         .iter()
         .filter_map(|file| {
@@ -433,6 +438,7 @@ fn is_behind(later: FileName, file: FileName) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use kauri_core::limits::SEGMENT_CHUNK_BYTES;
     use std::collections::BTreeSet;
 
     use bytes::Bytes;

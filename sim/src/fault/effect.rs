@@ -52,7 +52,7 @@ named_enum! {
         Restore = "restore",
         /// A node found that a replica's log has diverged from its group's.
         Diverged = "diverged",
-        /// Inputs waited for a paused process.
+        /// A running process was paused.
         Pause = "pause",
         /// A turn took longer because its node was slow.
         SlowNode = "slow_node",
@@ -158,6 +158,7 @@ impl Fault {
             Self::Crash { kind: CrashKind::Process, .. } => FaultEffect::Kill,
             Self::Crash { kind: CrashKind::Power, .. } => FaultEffect::PowerOff,
             Self::Aimed { .. } => FaultEffect::AimedCrash,
+            Self::StaysDown { .. } => FaultEffect::Kill,
             Self::Shutdown { .. } => FaultEffect::Shutdown,
             Self::Pause { .. } => FaultEffect::Pause,
             Self::SlowNode { .. } => FaultEffect::SlowNode,

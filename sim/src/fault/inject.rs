@@ -1,7 +1,7 @@
 //! Injects a plan's faults at their scheduled times, and reverts them when they end.
 //!
-//! Invariant: each fault reverts only its own effect; where several overlap, the most severe applies. No fault lasts
-//! beyond the end of the chaos.
+//! Invariant: each fault reverts only its own effect; where several overlap, the most severe applies. Only a node that
+//! stays down outlasts the chaos.
 
 use kauri_core::{config::NodeConfig, io::Input};
 
@@ -12,7 +12,12 @@ use crate::{
     report::trace::{self, Kind},
     rng::Chance,
     time::Span,
-    world::{Event, World, core::Core, network::Site, node::ArmedCrash},
+    world::{
+        Event, World,
+        core::Core,
+        network::Site,
+        node::{ArmedCrash, NEVER},
+    },
 };
 
 /// The downtime of a restart with a different build.
@@ -28,6 +33,7 @@ impl<C: Core> World<C> {
         let fault = self.plan.faults[entry].fault.clone();
         self.trace.event(self.schedule.now(), Kind::Fault, || trace::Event::FaultBegan { entry, fault: fault.clone() });
         self.digest.numbers([4, entry as u64]);
+        self.inside.no_false_alarm.injected(Cause::AnyFault);
         let lasting = match fault {
             Fault::Crash { nodes, kind, down } => {
                 let running = nodes.iter().filter(|node| self.nodes[**node].process.is_some()).count();
@@ -50,6 +56,13 @@ impl<C: Core> World<C> {
                     Some(ArmedCrash { moment, left: count, kind, cuts, down, until, terms, vote_in_flight: false });
                 None
             }
+            Fault::StaysDown { node } => {
+                self.fault_effects.add(FaultEffect::Kill);
+                self.nodes[node].off_until = NEVER;
+                self.crash(node, CrashKind::Process, Span::ZERO);
+                self.deliver();
+                None
+            }
             Fault::Shutdown { node, down } => {
                 if self.nodes[node].process.is_some() {
                     self.nodes[node].stopping = Some(down);
@@ -58,6 +71,7 @@ impl<C: Core> World<C> {
                 None
             }
             Fault::Pause { node, lasting } => {
+                self.fault_effects.add_if(self.nodes[node].process.is_some(), FaultEffect::Pause);
                 self.nodes[node].paused_until = self.nodes[node].paused_until.max(self.schedule.now() + lasting);
                 None
             }
@@ -147,6 +161,14 @@ impl<C: Core> World<C> {
         }
     }
 
+    /// Starts the nodes that the plan has kept down beyond the chaos.
+    pub(crate) fn end_staying_down(&mut self) {
+        for node in self.plan.staying_down() {
+            self.nodes[node].off_until = self.schedule.now();
+            self.schedule.after(Span::ZERO, Event::Boot { node });
+        }
+    }
+
     /// The active faults that must be ended explicitly.
     pub(crate) fn active_faults(&self) -> impl Iterator<Item = &Fault> {
         self.active_faults.iter().map(|entry| &self.plan.faults[*entry].fault)
@@ -216,6 +238,7 @@ impl<C: Core> World<C> {
             Fault::Crash { .. }
             | Fault::Operator(_)
             | Fault::Aimed { .. }
+            | Fault::StaysDown { .. }
             | Fault::Shutdown { .. }
             | Fault::Pause { .. }
             | Fault::DiskStall { .. }

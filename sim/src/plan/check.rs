@@ -60,6 +60,8 @@ pub enum PlanError {
     Client { word: &'static str, number: usize, reason: String },
     #[error("one disaster is all that a run can judge")]
     Disasters,
+    #[error("stays-down must begin within the chaos of a plan that is not elastic and has no disaster or restore")]
+    StaysDown,
     #[error("joining nodes, low-disk and the operator's entries need a line that begins with \"elastic\"")]
     NotElastic,
     #[error("an elastic plan has no disaster and is not over budget, and a node that joins has voter=false")]
@@ -161,6 +163,10 @@ impl Plan {
             // A plan without a healing phase is checked only during the chaos, so its faults may end later.
             if self.heal > Span::ZERO && *at + fault.lasting() > self.chaos + LATE_MAX {
                 return Err(PlanError::Late(*at));
+            }
+            let restarts_nodes = || self.elastic.is_some() || self.faults.iter().any(|it| it.fault.loses_records());
+            if matches!(fault, Fault::StaysDown { .. }) && (*at > self.chaos || restarts_nodes()) {
+                return Err(PlanError::StaysDown);
             }
             let sites = fault.sites();
             let repeats = |nodes: &[usize]| nodes.iter().collect::<BTreeSet<_>>().len() < nodes.len();

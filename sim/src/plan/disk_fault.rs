@@ -22,6 +22,8 @@ named_enum! {
         Entries = "entries",
         /// Like [`DiskRegion::Entries`], but only entries that conflict with another node's log.
         Forks = "forks",
+        /// The header of one recent WAL write, which the next write can restore.
+        Headers = "headers",
         /// Record batches in segments.
         Log = "log",
         /// Record batches in the last finished chunk of a segment, which usually stays unchanged until the next append.
@@ -41,8 +43,9 @@ plan_entries! {
         SyncError = "sync-error" { within: Span, draw: u64 = Default(0) },
         /// Like `SyncError`, but the sync that drops the data reports success, and the next sync of any file fails.
         LateSyncError = "late-sync-error" { within: Span, draw: u64 = Default(0) },
-        /// All writes and syncs fail; reads succeed.
-        Broken = "broken-disk" { read_only: bool, lasting: Span as "for" },
+        /// All writes and syncs fail; reads succeed. Each process is spared a varying number of up to `after` of them,
+        /// so that the error meets different steps of its start.
+        Broken = "broken-disk" { read_only: bool, after: u32 = Implied(0), lasting: Span as "for" },
         /// Files cannot grow by more than `room` bytes in all.
         Full = "full-disk" { room: u64 [0..=DISK_BYTES_MAX], lasting: Span as "for" },
         /// Sectors that cannot be read until they are written again.
@@ -73,7 +76,7 @@ impl DiskRegion {
         match self {
             Self::Any => true,
             Self::Identity => matches!(file, FileName::Identity | FileName::IdentityNew),
-            Self::Wal | Self::Entries | Self::Forks => matches!(file, FileName::Wal(_)),
+            Self::Wal | Self::Headers | Self::Entries | Self::Forks => matches!(file, FileName::Wal(_)),
             Self::Log | Self::LastChunk => matches!(file, FileName::Segment { kind: SegmentFile::Log, .. }),
             Self::Checksums => matches!(file, FileName::Segment { kind: SegmentFile::Checksums, .. }),
             Self::Compacted => matches!(file, FileName::Compacted { .. }),
@@ -103,7 +106,7 @@ impl DiskFault {
         match self {
             Self::SyncError { .. } | Self::Broken { .. } | Self::Full { .. } | Self::TwinRot { .. } => false,
             Self::SectorError { place, .. } | Self::BitRot { place, .. } => match place {
-                DiskRegion::Any | DiskRegion::Identity | DiskRegion::Wal => true,
+                DiskRegion::Any | DiskRegion::Identity | DiskRegion::Wal | DiskRegion::Headers => true,
                 DiskRegion::Entries
                 | DiskRegion::Forks
                 | DiskRegion::Log

@@ -38,7 +38,8 @@ named_enum! {
         LateRot = "late-rot",
         /// An isolated node's log diverges, and some conflicting entries are damaged before it returns.
         ForkRot = "fork-rot",
-        /// WAL headers are damaged and the node restarts, possibly having lost votes or acknowledgements.
+        /// One or two WAL headers are damaged and the node restarts. With two it may have lost votes or
+        /// acknowledgements.
         HeadRot = "head-rot",
         /// A majority of the disks is lost at once.
         Disaster = "disaster",
@@ -87,11 +88,13 @@ pub struct Swarm {
     pub kinds: BTreeSet<DiskFaultKind>,
     /// One in this many seeds with disk damage is over budget; zero means none.
     pub one_over_budget_in: u64,
+    /// Every kind occurs, and often. Otherwise a seed has a third of the kinds.
+    pub is_dense: bool,
 }
 
 impl Default for Swarm {
     fn default() -> Self {
-        Self { kinds: DiskFaultKind::DRAWN.into_iter().collect(), one_over_budget_in: 4 }
+        Self { kinds: DiskFaultKind::DRAWN.into_iter().collect(), one_over_budget_in: 4, is_dense: false }
     }
 }
 
@@ -120,7 +123,7 @@ impl FromStr for Swarm {
                 .map(|name| DiskFaultKind::parse(name).ok_or_else(|| UnknownKind(name.to_owned())))
                 .collect::<Result<_, _>>()?,
         };
-        Ok(Self { kinds, one_over_budget_in })
+        Ok(Self { kinds, one_over_budget_in, is_dense: false })
     }
 }
 
@@ -129,7 +132,7 @@ impl Plan {
     pub(super) fn add_disk_faults(&mut self, swarm: &Swarm) {
         let mut faults = Vec::new();
         for kind in &swarm.kinds {
-            faults.extend(self.draw_disk_faults(*kind));
+            faults.extend(self.draw_disk_faults(*kind, swarm.is_dense));
         }
         // Full disks and poisoned builds damage no data.
         let is_damage: fn(&TimedFault) -> bool = |fault| {
@@ -164,10 +167,10 @@ impl Plan {
         self.budget = DiskBudget { disks: (fewest - 1) / 2, over };
     }
 
-    fn draw_disk_faults(&self, kind: DiskFaultKind) -> Vec<TimedFault> {
+    fn draw_disk_faults(&self, kind: DiskFaultKind, is_dense: bool) -> Vec<TimedFault> {
         let mut rng = Rng::new(self.seed, "plan media", 0, kind as usize);
         let mut faults = Vec::new();
-        if rng.below(3) > 0 {
+        if rng.below(3) > 0 && !is_dense {
             return faults;
         }
         if kind == DiskFaultKind::LateRot {
@@ -179,7 +182,7 @@ impl Plan {
         if kind == DiskFaultKind::Disaster {
             return disaster::draw(&mut rng, self.nodes.len()).into_iter().collect();
         }
-        let mean = Span::seconds(*rng.pick(&[8, 20, 40]));
+        let mean = Span::seconds(*rng.pick(if is_dense { &[3, 5, 8] } else { &[8, 20, 40] }));
         let mut at = QUIET_START + rng.exponential(mean);
         while at < CHAOS - Span::seconds(10) {
             if kind == DiskFaultKind::Poison {
@@ -306,6 +309,7 @@ fn draw_fault(kind: DiskFaultKind, rng: &mut Rng, left: Span) -> DiskFault {
             bits: u32::try_from(rng.range(1, 3)).expect("a small drawn number fits into u32"),
             draw,
         },
+        DiskFaultKind::HeadRot if rng.coin() => DiskFault::BitRot { place: DiskRegion::Headers, bits: 1, draw },
         DiskFaultKind::HeadRot => DiskFault::HeadRot { draw },
         DiskFaultKind::Poison
         | DiskFaultKind::LateRot

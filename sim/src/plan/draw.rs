@@ -116,6 +116,7 @@ impl Plan {
         plan.workload.access_control.clear();
         // The cluster may be shared, so leave its configuration alone.
         plan.workload.config_changes.clear();
+        plan.workload.administration.clear();
         // Their checks rely on the simulator's settings for compaction.
         plan.workload.mirrors.clear();
         plan.workload.applications.clear();
@@ -221,6 +222,7 @@ fn draw_configuration(seed: u64) -> Configuration {
         security: false,
         racks: 0,
         intruder: false,
+        calm: false,
         default_timeouts: false,
         election_timeout: Configuration::ELECTION_TIMEOUT,
         peer_down_after: Configuration::PEER_DOWN_AFTER,
@@ -444,7 +446,11 @@ fn draw_fault(kind: Kind, rng: &mut Rng, sites: &Sites, left: Span) -> Option<Fa
             let within = Span::seconds(5).min(left);
             Fault::Disk { node, fault: DiskFault::SyncError { within, draw: rng.next_u64() } }
         }
-        Kind::BrokenDisk => Fault::Disk { node, fault: DiskFault::Broken { read_only: rng.coin(), lasting: long } },
+        Kind::BrokenDisk => {
+            let (read_only, after) = (rng.coin(), *rng.pick(&[0, 12, 12, 60]));
+            let lasting = if after > 0 { (long + Span::seconds(5)).min(left) } else { long };
+            Fault::Disk { node, fault: DiskFault::Broken { read_only, after, lasting } }
+        }
         Kind::CutPair => {
             let (a, b) = pair(rng, sites.nodes)?;
             Fault::Cut { ways: both(&[(a, b)]), lasting: long }

@@ -112,7 +112,8 @@ proptest! {
         nodes in 1..10_usize,
     ) {
         is_read_back(&Plan::draw(seed))?;
-        is_read_back(&Plan::draw_with(seed, &Swarm { kinds: kinds.into_iter().collect(), one_over_budget_in }))?;
+        let swarm = Swarm { kinds: kinds.into_iter().collect(), one_over_budget_in, is_dense: false };
+        is_read_back(&Plan::draw_with(seed, &swarm))?;
         is_read_back(&Plan::draw_real(seed, Some(nodes)))?;
     }
 

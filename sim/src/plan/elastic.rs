@@ -146,7 +146,7 @@ impl Shape {
         let remains = |kind: &DiskFaultKind| {
             is_harmless(kind) || self.has_damage && !matches!(kind, DiskFaultKind::Disaster | DiskFaultKind::Restore)
         };
-        Swarm { kinds: swarm.kinds.iter().copied().filter(remains).collect(), one_over_budget_in: 0 }
+        Swarm { kinds: swarm.kinds.iter().copied().filter(remains).collect(), one_over_budget_in: 0, ..*swarm }
     }
 }
 
@@ -368,7 +368,7 @@ impl Plan {
             let fault = match rng.below(4) {
                 0 => Fault::Crash { nodes, kind: CrashKind::Process, down: lasting },
                 1 => Fault::Crash { nodes, kind: CrashKind::Power, down: lasting },
-                2 => Fault::Disk { node, fault: DiskFault::Broken { read_only: false, lasting } },
+                2 => Fault::Disk { node, fault: DiskFault::Broken { read_only: false, after: 0, lasting } },
                 _ => Fault::Pause { node, lasting: lasting * 3 },
             };
             self.add(at, fault);

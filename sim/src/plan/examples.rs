@@ -13,6 +13,7 @@ pub const EXAMPLES: &[(&str, &str)] = examples! {
     "scenarios" / "power-loss-in-an-election",
     "scenarios" / "a-disk-that-lies",
     "scenarios" / "logins-without-a-controller",
+    "scenarios" / "a-node-stays-down",
     "scenarios" / "three-processes",
     "experiments" / "disks-that-forget",
     "experiments" / "leaders-under-fire",

@@ -103,6 +103,8 @@ plan_entries! {
             down: Span = Default(DOWN),
             within: Span,
         },
+        /// A node is killed, and starts again only when the clients have finished their work after the chaos.
+        StaysDown = "stays-down" { node: usize },
         /// A node shuts down gracefully, and restarts `down` after it has exited.
         Shutdown = "shutdown" { node: usize, down: Span = Default(DOWN) },
         /// A process does nothing for a while.
@@ -173,7 +175,7 @@ impl Fault {
             | Self::Poison { lasting, .. } => *lasting,
             Self::Operator(operation) => operation.lasting().unwrap_or_default(),
             Self::Disk { fault, .. } => fault.lasting(),
-            Self::Disaster { .. } | Self::Reset { .. } | Self::ClockJump { .. } => Span::ZERO,
+            Self::Disaster { .. } | Self::Reset { .. } | Self::ClockJump { .. } | Self::StaysDown { .. } => Span::ZERO,
             Self::Restore { copied, apart, started, late } => {
                 *apart * copied.len() as u64 + crate::fault::restore::DOWN + *late * started.len() as u64
             }
@@ -215,6 +217,7 @@ impl Fault {
             Self::Restore { copied, started, .. } => all(copied) && all(started),
             Self::Crash { nodes, .. } | Self::Poison { nodes, .. } | Self::Disaster { left: nodes } => all(nodes),
             Self::Aimed { node, .. }
+            | Self::StaysDown { node }
             | Self::Shutdown { node, .. }
             | Self::Pause { node, .. }
             | Self::SlowNode { node, .. }

@@ -147,6 +147,8 @@ plan_line! {
         pub racks: usize = Implied(0),
         /// During the chaos, nodes also get forged peer frames, which they must refuse.
         pub intruder: bool = Implied(false),
+        /// The network and the disks are fast, and at most one node fails, so the check `calm` applies.
+        pub calm: bool = Implied(false),
         /// Raft's election timeout. The interval of heartbeats is a fifth of it.
         pub election_timeout: Span [Span::milliseconds(500)..=Span::seconds(10)] = Implied(Self::ELECTION_TIMEOUT),
         /// The failure detector's timeout. It must exceed the interval of pings.
@@ -248,6 +250,12 @@ impl Plan {
             && u64::from(self.partitions()) + 1 >= draw::GROUPS_MIN
             && self.workload.producers.len() >= 2
             && self.chaos >= draw::CHAOS
+    }
+
+    /// The nodes that stay down beyond the chaos.
+    pub(crate) fn staying_down(&self) -> Vec<usize> {
+        let faults = self.faults.iter().filter(|timed| matches!(timed.fault, Fault::StaysDown { .. }));
+        faults.flat_map(|timed| timed.fault.sites()).collect()
     }
 
     pub fn partitions(&self) -> u32 {

@@ -156,7 +156,7 @@ pub(super) fn parse_fault(word: &str, pairs: &[&str]) -> Result<Fault, LineError
         }
         _ if roles.is_empty() => Ok(fault),
         // Clients and the checks of a plan read the nodes of these before the run.
-        Fault::ClockJump { .. } | Fault::LowDisk { .. } | Fault::Operator(_) => {
+        Fault::ClockJump { .. } | Fault::LowDisk { .. } | Fault::StaysDown { .. } | Fault::Operator(_) => {
             Err(LineError::Refused("this fault needs the numbers of its nodes, not roles"))
         }
         _ => Ok(Fault::ByRole(ByRole { roles, fault: Box::new(fault) })),

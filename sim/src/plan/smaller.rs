@@ -27,17 +27,17 @@ impl Plan {
         Self { chaos: over.unwrap_or_default().max(self.chaos), heal, ..self.clone() }
     }
 
-    /// A copy without `node`. `None` if no voter would remain or the plan has a disaster.
+    /// A copy without `node`. `None` if no voter would remain, or the plan has a disaster or a node that stays down.
     pub fn without_node(&self, node: usize) -> Option<Self> {
-        // A disaster's surviving disks were chosen for the original set of nodes.
-        let is_disaster = |fault: &TimedFault| fault.fault.loses_records();
+        // These faults were chosen for the original set of nodes.
+        let needs_all = !self.staying_down().is_empty() || self.faults.iter().any(|timed| timed.fault.loses_records());
         let mut plan = self.without_site(node)?;
         plan.nodes.remove(node);
         let nodes = u32::try_from(plan.founders()).expect("the node count fits into u32");
         for topic in &mut plan.workload.topics {
             topic.replicas = topic.replicas.min(nodes);
         }
-        (plan.nodes.iter().any(|node| node.voter) && !self.faults.iter().any(is_disaster)).then_some(plan)
+        (plan.nodes.iter().any(|node| node.voter) && !needs_all).then_some(plan)
     }
 
     /// A copy without one client. `None` for the topic creator, the operator, and the last producer or consumer.

@@ -54,8 +54,16 @@ impl ExternalCluster {
         for topic in &mut plan.workload.topics {
             topic.name += suffix;
         }
-        let Workload { topic_lifecycle, retention, hostiles, config_changes, mirrors, applications, .. } =
-            &mut plan.workload;
+        let Workload {
+            topic_lifecycle,
+            retention,
+            hostiles,
+            config_changes,
+            administration,
+            mirrors,
+            applications,
+            ..
+        } = &mut plan.workload;
         // Kafka checks retention only every five minutes, which is longer than a run.
         retention.iter_mut().for_each(|line| line.dated = Dated::Never);
         let mut left_out = Vec::new();
@@ -68,6 +76,9 @@ impl ExternalCluster {
             left_out.push("hostile");
         }
         // Nor change its configuration.
+        if !std::mem::take(administration).is_empty() {
+            left_out.push("administration");
+        }
         if !std::mem::take(config_changes).is_empty() {
             left_out.push("config_changes");
         }

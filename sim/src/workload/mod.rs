@@ -6,6 +6,7 @@
 
 pub mod access_control;
 mod admin;
+pub mod administration;
 pub mod compaction;
 pub mod config_changes;
 pub mod consumer;

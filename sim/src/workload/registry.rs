@@ -173,6 +173,7 @@ workloads! {
     queues: queue::QueuePlan,
     /// The client that changes configurations, and sends administrative requests that must be refused.
     config_changes: config_changes::ConfigChangesPlan,
+    administration: administration::AdministrationPlan,
     /// Topics with their producers, which are mirrored or backed up within the cluster.
     mirrors: mirror::MirrorPlan,
     /// A source, a pipeline and a queue, which go on in restored backups.

@@ -13,7 +13,7 @@ use kauri_core::{
 
 use crate::{
     check::{
-        inside::{committed_is_durable, moves::Moves},
+        inside::{balancer_rules, committed_is_durable, moves::Moves},
         placement_converges::{self, Machine},
         removed_replica_stops::RemovedReplicaStops,
     },
@@ -29,7 +29,7 @@ use crate::{
     world::{
         Event, World,
         core::{Core, NodeView},
-        node::{self, Node, node_id},
+        node::{self, NEVER, Node, node_id},
     },
 };
 
@@ -39,7 +39,6 @@ pub(crate) const DISK_REPORT: Span = Span::seconds(2);
 pub(crate) const STABLE_AFTER: Span = Span::seconds(15);
 /// The supervisor's restart delay for a removed node.
 const RESTART: Span = Span::seconds(2);
-const NEVER: Instant = Instant(u64::MAX);
 
 /// The simulator's state for an elastic cluster.
 #[derive(Debug, Default)]
@@ -76,6 +75,10 @@ impl<C: Core> World<C> {
         if image.version() > state.moves.image().version() {
             let old = state.moves.follow_image(image)?;
             count_changes(&old, image, &mut self.fault_effects);
+            // Most moves begin and end between two audits.
+            if image.partitions().any(|partition| partition.moving.is_some()) {
+                balancer_rules::check(image, &mut Rng::new(self.plan.seed, "balancer", image.version().0 as usize, 0))?;
+            }
             let is_moved =
                 |new: &Partition| old.partition_of_group(new.group).is_some_and(|it| it.assignment != new.assignment);
             let have_nodes_changed = old.metadata_assignment() != image.metadata_assignment();

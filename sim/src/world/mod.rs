@@ -215,8 +215,10 @@ impl<C: Core> World<C> {
         if trace.wants(Kind::Client) {
             history.listen();
         }
+        let mut inside = InternalChecks::new(plan.nodes.len());
+        inside.no_false_alarm.begin(&plan);
         Self {
-            inside: InternalChecks::new(plan.nodes.len()),
+            inside,
             copies: DamageBudget::new(plan.budget),
             lost: BTreeSet::new(),
             disaster_recovery: DisasterRecovery::default(),

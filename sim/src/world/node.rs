@@ -31,6 +31,9 @@ use crate::{
 const CLIENT_PORT: u16 = 9092;
 const PEER_PORT: u16 = 9192;
 
+/// The start of a machine that is switched off.
+pub(crate) const NEVER: Instant = Instant(u64::MAX);
+
 /// The first id for accepted peer links. Outgoing links have the top bit set in their ids, so ids never collide.
 const FIRST_ACCEPTED_LINK: u64 = 1;
 
@@ -319,6 +322,7 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
         security,
         racks: _,
         intruder: _,
+        calm: _,
         default_timeouts,
         election_timeout,
         peer_down_after,

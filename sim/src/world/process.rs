@@ -12,7 +12,7 @@ use kauri_core::{
 
 use super::{Event, World};
 use crate::{
-    check::{inside::image_restores_state, leaders_are_known::announces_only_led},
+    check::{disk_audit::truncates_only_excess, inside::image_restores_state, leaders_are_known::announces_only_led},
     client,
     failure::Failure,
     fault::effect::FaultEffect,
@@ -144,7 +144,6 @@ impl<C: Core> World<C> {
         let waiting = node.process.as_ref().expect("only a running process has turns").inbox.len();
         if now < node.paused_until {
             // A pause began after this turn was scheduled.
-            self.fault_effects.add_if(waiting > 0, FaultEffect::Pause);
             let until = node.paused_until;
             self.schedule_turn(index, until);
             return Ok(());
@@ -275,6 +274,7 @@ impl<C: Core> World<C> {
             for operation in effects.wal.iter().chain(&effects.disk) {
                 super::digest::add_operation(&mut self.digest, operation);
             }
+            self.plan.checks.inside(truncates_only_excess(index, node.queue.disk(), &effects.disk))?;
             let writes_wal = !effects.wal.is_empty();
             node.queue.submit(effects.wal.drain(..), effects.disk.drain(..));
             if writes_wal {

@@ -12,6 +12,12 @@ pub struct ElectionSafety {
 }
 
 impl ElectionSafety {
+    /// The group that has had a leader in the most terms, with their number.
+    pub fn most_elected(&self) -> Option<(GroupId, usize)> {
+        let groups = Vec::from_iter(self.leaders.keys().map(|(group, _)| *group));
+        groups.chunk_by(PartialEq::eq).map(|terms| (terms[0], terms.len())).max_by_key(|(_, terms)| *terms)
+    }
+
     pub fn observe(&mut self, _node: usize, view: &NodeView) -> Result<(), Failure> {
         for group in view.groups.iter().filter(|group| group.is_leader) {
             let leader = *self.leaders.entry((group.group, group.term)).or_insert(group.replica);

@@ -6,33 +6,32 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
 };
 
 use kauri_core::{
-    config::BalanceMode,
     ids::{GroupId, NodeId},
     limits::REPLICAS_MAX,
     metadata::{
-        MetadataDelta, MetadataImage, MoveCause, Node, NodeIntent, Partition, Topic,
-        balancer::{self, Traffic},
+        MetadataDelta, MetadataImage, Node, NodeIntent,
         outage::{self, Outage},
         placement::{PlacementRequest, place},
         voters::choose_voters,
     },
-    time::Wall,
 };
 
+use super::balancer_rules;
 use crate::{failure::Failure, rng::Rng};
 
 type Rule = fn(&MetadataImage, &mut Rng) -> Result<(), String>;
 
-const RULES: [(&str, Rule); 4] = [
+const RULES: [(&str, Rule); 3] = [
     ("placement_is_even", placement_is_even),
     ("outage_is_explained", outage_is_explained),
     ("voters_are_the_fittest", voters_are_the_fittest),
-    ("balancer_keeps_its_rules", balancer_keeps_its_rules),
 ];
+
+/// The balancer has many more inputs than the other functions.
+const BALANCER_PLANS: usize = 16;
 
 /// The image of the last audit.
 #[derive(Debug, Default)]
@@ -51,6 +50,7 @@ impl MetadataRules {
         if image.cluster().is_none() {
             return Ok(());
         }
+        (0..BALANCER_PLANS).try_for_each(|_| balancer_rules::check(image, rng))?;
         RULES.iter().try_for_each(|(name, rule)| rule(image, rng).map_err(|why| Failure::new(name, why)))
     }
 }
@@ -70,12 +70,12 @@ fn changes(old: &MetadataImage, new: &MetadataImage) -> MetadataDelta {
 }
 
 /// The nodes that may get replicas.
-fn open_nodes(image: &MetadataImage) -> Vec<NodeId> {
+pub(super) fn open_nodes(image: &MetadataImage) -> Vec<NodeId> {
     image.nodes().filter(|node| node.is_live() && node.intent == NodeIntent::Active).map(|node| node.id).collect()
 }
 
 /// The number of racks of these nodes. A node without a rack is its own.
-fn racks(image: &MetadataImage, nodes: &[NodeId]) -> usize {
+pub(super) fn racks(image: &MetadataImage, nodes: &[NodeId]) -> usize {
     nodes.iter().map(|id| image.node(*id).and_then(Node::rack).ok_or(*id)).collect::<BTreeSet<_>>().len()
 }
 
@@ -85,7 +85,7 @@ fn same_rack_pairs(image: &MetadataImage, nodes: &[NodeId]) -> usize {
 }
 
 /// Whether all of `nodes` occur equally often in `uses`, to within one.
-fn is_even(nodes: &[NodeId], uses: &[NodeId]) -> bool {
+pub(super) fn is_even(nodes: &[NodeId], uses: &[NodeId]) -> bool {
     let counts = || nodes.iter().map(|node| uses.iter().filter(|used| *used == node).count());
     counts().max().unwrap_or(0) <= counts().min().unwrap_or(0) + 1
 }
@@ -171,52 +171,5 @@ fn voters_are_the_fittest(image: &MetadataImage, rng: &mut Rng) -> Result<(), St
         Some(Node { id, .. }) => Err(format!(
             "with {dead} dead and {in_maintenance} in maintenance, {chosen:?} vote, and node id {id} does not"
         )),
-    }
-}
-
-/// Plans without traffic and disks, in any mode, and sometimes with a node that begins to leave.
-fn balancer_keeps_its_rules(image: &MetadataImage, rng: &mut Rng) -> Result<(), String> {
-    let leaving = image.nodes().nth(rng.index(2 * image.nodes().len())).map(|node| node.id);
-    let image = &image.with_intent(leaving.as_slice(), NodeIntent::Leaving);
-    let mode = *rng.pick(&[BalanceMode::Auto, BalanceMode::Suggest, BalanceMode::Off]);
-    let facts = balancer::Facts {
-        now: Wall(0),
-        mode,
-        replace_down_after: Duration::from_secs(60),
-        default_factor: 1,
-        traffic: &Traffic::default(),
-        traffic_floor: 1,
-        nodes: BTreeMap::new(),
-        has_leader: &|_| true,
-    };
-    let (plan, open) = (balancer::plan(image, &facts), open_nodes(image));
-    let planned = |partition: &Partition| plan.moves.iter().find(|planned| planned.group == partition.group);
-    let started: Vec<GroupId> = plan.next(image, &facts).iter().map(|started| started.group).collect();
-    for partition in image.partitions().filter(|partition| partition.moving.is_none()) {
-        let (group, from, planned) = (partition.group, partition.nodes(), planned(partition));
-        let to = planned.map_or(&from, |planned| &planned.to);
-        let is_required = planned.is_some_and(|it| matches!(it.cause, MoveCause::Removal | MoveCause::Restore));
-        let is_blocked = plan.blocked.iter().any(|(blocked, ..)| *blocked == group);
-        let defects = [
-            (to.iter().any(|node| !from.contains(node) && !open.contains(node)), "uses a node that is not active"),
-            (to.iter().collect::<BTreeSet<_>>().len() < to.len(), "uses a node twice"),
-            (leaving.is_some_and(|node| to.contains(&node)) && !is_blocked, "stays on a leaving node"),
-            (!is_required && racks(image, to) < racks(image, &from), "loses a rack"),
-            (!is_required && partition.is_pinned && planned.is_some(), "is pinned"),
-            (!is_required && mode != BalanceMode::Auto && started.contains(&group), "starts unasked"),
-        ];
-        if let Some((_, defect)) = defects.into_iter().find(|(has, _)| *has) {
-            return Err(format!("in mode {mode:?}, group {group} on {from:?} gets {planned:?}, but it {defect}"));
-        }
-    }
-    let is_free = |it: &Partition| {
-        it.moving.is_none() && !it.is_pinned && it.moved_for_traffic.is_none() && planned(it).is_none()
-    };
-    let is_uneven =
-        |topic: &&Arc<Topic>| !is_even(&open, &topic.partitions.iter().flat_map(Partition::nodes).collect::<Vec<_>>());
-    let may_rebalance = mode != BalanceMode::Off && racks(image, &open) == image.nodes().len();
-    match image.topics().find(is_uneven).filter(|_| may_rebalance && image.partitions().all(is_free)) {
-        None => Ok(()),
-        Some(topic) => Err(format!("the replicas of {} are uneven, and nothing is planned", topic.name)),
     }
 }

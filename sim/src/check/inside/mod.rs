@@ -4,6 +4,7 @@
 
 pub mod acknowledged_is_intact;
 pub mod applied_is_durable;
+pub mod balancer_rules;
 pub mod bounded_memory;
 pub mod committed_is_durable;
 pub mod election_safety;
@@ -31,7 +32,7 @@ use crate::{failure::Failure, world::core::NodeView};
 /// All checks of the nodes' internal state.
 #[derive(Debug)]
 pub struct InternalChecks {
-    election_safety: ElectionSafety,
+    pub election_safety: ElectionSafety,
     equal_state_hash: EqualStateHash,
     positions_monotonic: PositionsMonotonic,
     bounded_memory: BoundedMemory,

@@ -7,9 +7,10 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use kauri_core::coverage::Rare;
 use slog::{Drain, Level, Logger, Never, OwnedKVList, Record};
 
-use crate::failure::Failure;
+use crate::{failure::Failure, plan::Plan};
 
 /// What must have happened before a node raises an alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,17 +19,23 @@ pub enum Cause {
     AnyDiskHarmed,
     FullDisk,
     PoisonedBuild,
+    /// The workload `queue` makes its dead letter topic refuse letters for a while.
+    RefusingTopic,
+    /// In a calm plan, every other warning needs some fault.
+    AnyFault,
     /// No fault explains it.
     Defect,
 }
 
 /// A warning or an error with one of these words is an alarm. The first match counts.
-const ALARMS: [(Cause, &[&str]); 5] = [
+const ALARMS: [(Cause, &[&str]); 7] = [
     (Cause::OwnDiskHarmed, &["damaged", "is lost", "is inconsistent", "are missing", "for a snapshot failed"]),
     (Cause::AnyDiskHarmed, &["differ", "diverged", "does not match", "batches are refused", "no majority of other"]),
     (Cause::FullDisk, &["disk is full", "disk is nearly full", "there is no room"]),
     (Cause::PoisonedBuild, &["quarantined"]),
     (Cause::Defect, &["malformed", "unknown kind", "cannot be created", "is too large to", "larger than requested"]),
+    (Cause::RefusingTopic, &["dead letters cannot be stored"]),
+    (Cause::AnyFault, &[""]),
 ];
 /// Start-up cannot tell a damaged checkpoint from one that a crash has left unfinished.
 const EXEMPT: &str = "skipping a damaged checkpoint";
@@ -43,6 +50,14 @@ pub struct NoFalseAlarm {
 }
 
 impl NoFalseAlarm {
+    /// Notes the causes that a plan has from its start.
+    pub fn begin(&mut self, plan: &Plan) {
+        let is_calm = plan.configuration.calm && plan.rare.is_empty() && plan.workload.hostiles.is_empty();
+        self.injected.extend((!is_calm).then_some(Cause::AnyFault));
+        self.injected.extend((!is_calm || plan.workload.has("queue") == Some(true)).then_some(Cause::RefusingTopic));
+        self.injected.extend(plan.rare.contains(Rare::CheckpointAbandoned).then_some(Cause::FullDisk));
+    }
+
     /// A logger for a process of `node` that passes everything on to `logger`.
     pub fn listen(&self, node: usize, logger: Logger) -> Logger {
         Logger::root(Listener { node, logger, alarms: Arc::clone(&self.alarms) }, slog::o!())

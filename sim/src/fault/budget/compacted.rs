@@ -8,13 +8,13 @@ use bytes::Bytes;
 use kauri_core::{
     ids::{GroupId, Offset},
     io::FileName,
+    limits::segment_chunk_bytes,
 };
 
 use crate::{plan::DiskRegion, world::disk::Disk};
 
 const TRAILER_BYTES: usize = 72;
 const ENTRY_BYTES: usize = 24;
-const CHUNK_BYTES: usize = 64 << 10;
 
 /// A group's newest intact compacted file, and the offset up to which it covers the log.
 pub(super) fn newest(disk: &Disk, group: GroupId) -> Option<(FileName, Offset)> {
@@ -35,7 +35,7 @@ fn until(bytes: &Bytes) -> Option<Offset> {
     let data_bytes = usize::try_from(u64_at(48)).ok()?;
     let index = bytes.get(data_bytes..bytes.len() - TRAILER_BYTES)?;
     let is_sound = crc32c::crc32c(&trailer[..68]) == u32_at(68) && crc32c::crc32c(index) == u32_at(64);
-    let chunks = bytes[..data_bytes].chunks(CHUNK_BYTES);
+    let chunks = bytes[..data_bytes].chunks(segment_chunk_bytes());
     let is_whole = chunks.len() == index.len() / ENTRY_BYTES
         && chunks
             .zip(index.chunks(ENTRY_BYTES))

@@ -34,6 +34,7 @@ use bytes::Bytes;
 use kauri_core::{
     ids::{GroupId, LogIndex, Offset},
     io::{Directory, FileName, SegmentFile},
+    limits::segment_chunk_bytes,
 };
 use kauri_protocol::records::Batches;
 
@@ -48,8 +49,7 @@ use crate::{
 
 /// The header size of a WAL write, from the format reference.
 pub(crate) const HEADER_BYTES: u64 = 128;
-/// Sizes in segments and their checksum files, from the format reference.
-const CHUNK_BYTES: u64 = 64 << 10;
+/// Sizes in checksum files, from the format reference.
 const SIDE_HEADER_BYTES: u64 = 32;
 const SIDE_ENTRY_BYTES: u64 = 32;
 /// How many of a WAL's last payloads count as recent.
@@ -342,7 +342,7 @@ impl<'a> DurableBytes<'a> {
     pub(crate) fn names_chunk(&self, node: usize, file: FileName, at: u64) -> bool {
         let FileName::Segment { group, base, .. } = file else { return false };
         let side = FileName::Segment { group, base, kind: SegmentFile::Checksums };
-        let end = SIDE_HEADER_BYTES + (at / CHUNK_BYTES + 1) * SIDE_ENTRY_BYTES;
+        let end = SIDE_HEADER_BYTES + (at / segment_chunk_bytes() as u64 + 1) * SIDE_ENTRY_BYTES;
         self.disks[node].durable_content(side, 0, usize::MAX).is_some_and(|side| side.len() as u64 >= end)
     }
 
@@ -362,7 +362,8 @@ impl<'a> DurableBytes<'a> {
         let DamagedData::Segment { file, offset, bytes, .. } = piece else { return };
         let content = self.disks[node].durable_content(*file, 0, usize::MAX).unwrap_or_default();
         let range = *offset..*offset + bytes.len() as u64;
-        let (mut start, mut end) = (range.start / CHUNK_BYTES * CHUNK_BYTES, range.end.next_multiple_of(CHUNK_BYTES));
+        let chunk = segment_chunk_bytes() as u64;
+        let (mut start, mut end) = (range.start / chunk * chunk, range.end.next_multiple_of(chunk));
         let mut boundary = 0;
         for batch in Batches::new(content).map_while(Result::ok) {
             boundary += batch.header().batch_bytes as u64;

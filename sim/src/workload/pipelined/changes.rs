@@ -145,7 +145,7 @@ impl Changes {
             name: name.to_owned(),
             results: Vec::new(),
             nodes: plan.nodes.len(),
-            may_lose_nodes: plan.elastic.is_some(),
+            may_lose_nodes: plan.elastic.is_some() || !plan.staying_down().is_empty(),
             replicas: plan.replication_factor(),
             pause,
             create_version: version(&mut rng, CreateTopicsRequest::API),

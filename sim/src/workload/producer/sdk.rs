@@ -18,7 +18,7 @@ use crate::{
     check::floor,
     client::{Client, ClientEffects, ClientInput},
     history::{History, Partition, SendNumber, Value},
-    plan::Plan,
+    plan::{Fault, Plan},
     rng::{Chance, Rng},
     time::{Instant, Span},
     workload::{
@@ -59,6 +59,8 @@ pub(crate) struct Writer {
     healing: Option<BTreeMap<Partition, Option<SendId>>>,
     next_record_at: Instant,
     last_failure: Option<String>,
+    /// The process has run through a restore, so it may wait for a leader epoch that the cluster has lost.
+    outlived_restore: bool,
 }
 
 impl Writer {
@@ -74,7 +76,8 @@ impl Writer {
         ];
         let mut config = ProducerConfig::default();
         config.compression = *rng.pick(&compressions);
-        config.linger = duration(*rng.pick(&[Span::ZERO, Span::milliseconds(5), Span::milliseconds(100)]));
+        let longest = Span::milliseconds(if plan.configuration.calm { 5 } else { 100 });
+        config.linger = duration(*rng.pick(&[Span::ZERO, Span::milliseconds(5), longest]));
         config.batch_bytes = *rng.pick(&[500, 4 << 10, 128 << 10]);
         config.in_flight_max = usize::try_from(rng.range(1, 5)).expect("a count of at most five fits in any integer");
         config.delivery_timeout = match plan.configuration.default_timeouts {
@@ -109,6 +112,7 @@ impl Writer {
             healing: None,
             next_record_at: Instant::default() + Span::seconds(1),
             last_failure: None,
+            outlived_restore: plan.faults.iter().any(|timed| matches!(timed.fault, Fault::Restore { .. })),
             rng,
         }
     }
@@ -189,6 +193,12 @@ impl Writer {
 
     fn act(&mut self, at: Instant, effects: &mut ClientEffects, history: &mut History) {
         match &self.healing {
+            // An operator restarts clients after a restore. Here only those that fail, so that the others stay tested.
+            Some(_) if self.outlived_restore && self.last_failure.is_some() => {
+                self.outlived_restore = false;
+                self.restart(effects);
+                self.heal(at);
+            }
             Some(partitions) => {
                 let missing: Vec<Partition> =
                     partitions.iter().filter(|(_, sent)| sent.is_none()).map(|(partition, _)| *partition).collect();
@@ -227,6 +237,7 @@ impl Client for Writer {
             } else {
                 self.records = 1;
             }
+            self.last_failure = None;
             self.heal(at);
         }
         if let Some(input) = self.sockets.input(input) {

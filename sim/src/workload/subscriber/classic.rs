@@ -11,7 +11,7 @@ use kauri_protocol::{
 
 use super::requests::{NamedPartitions, by_topic};
 
-pub(super) fn subscription(topics: &[Str], owned: &NamedPartitions) -> Bytes {
+pub(in crate::workload) fn subscription(topics: &[Str], owned: &NamedPartitions) -> Bytes {
     let mut out = Vec::new();
     out.put_i16(1);
     out.put_count(topics.len());

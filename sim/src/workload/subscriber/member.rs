@@ -5,11 +5,13 @@
 //!
 //! - another member's accepted commit between two of its own on a partition that it owned all the time;
 //! - an accepted commit with an epoch from before it gave the partition up;
-//! - FENCED_MEMBER_EPOCH, which lost responses and failovers must not cause.
+//! - FENCED_MEMBER_EPOCH, which lost responses and failovers must not cause;
+//! - its removal from the group before its session or rebalance timeout could have ended.
 //!
-//! After the chaos it needs a commit, and a stable group in which every partition has one owner.
+//! After the chaos it needs a commit, and a stable group without dead members in which every partition has one owner
+//! and the members have even shares.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_protocol::{
     ErrorCode, RequestMessage, Str, Uuid,
@@ -17,6 +19,7 @@ use kauri_protocol::{
         ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest, DeleteTopicsRequest, HeartbeatRequest,
         JoinGroupRequest, LeaveGroupRequest, OffsetCommitRequest, OffsetCommitResponse, OffsetFetchRequest,
         SyncGroupRequest,
+        consumer_group_describe::{DescribedConsumerGroup, DescribedTopicPartitions},
         consumer_group_heartbeat::{JOIN_EPOCH, LEAVE_EPOCH, STATIC_LEAVE_EPOCH, TopicPartitions},
         join_group::JoinGroupRequestProtocol,
         offset_commit::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
@@ -45,6 +48,7 @@ use crate::{
     },
 };
 
+const EXTRA_TOPIC: &str = "subscriber-extra";
 const SESSION_MS: i32 = 6_000;
 const REBALANCE_MS: i32 = 10_000;
 const RETRY: Span = Span::milliseconds(100);
@@ -87,6 +91,9 @@ struct Membership {
     must_send_all: bool,
     /// A classic member must join the next generation.
     must_join: bool,
+    /// When it sent its last accepted heartbeat, and the last one after which it had nothing to revoke.
+    heard_at: Option<Instant>,
+    settled_at: Instant,
 }
 
 pub(super) struct Subscriber {
@@ -94,6 +101,7 @@ pub(super) struct Subscriber {
     rng: Rng,
     partitions: Partitions,
     number: usize,
+    subscribers: usize,
     plan: SubscriberPlan,
     group: Str,
     topics: Vec<Str>,
@@ -128,9 +136,10 @@ impl Subscriber {
             topics: partitions.topics().cloned().collect(),
             partitions,
             number,
+            subscribers: plan.workload.subscribers.len(),
             plan: line.clone(),
             group: Str::from(format!("subscribers{suffix}")),
-            extra_topic: Str::from(format!("subscriber-extra{suffix}")),
+            extra_topic: Str::from(format!("{EXTRA_TOPIC}{suffix}")),
             ids: BTreeMap::new(),
             existing: NamedPartitions::new(),
             coordinator: None,
@@ -231,7 +240,10 @@ impl Subscriber {
             ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable | ErrorCode::CoordinatorLoadInProgress => {
                 self.coordinator = None;
             }
-            ErrorCode::UnknownMemberId | ErrorCode::FencedInstanceId => self.restart(),
+            ErrorCode::UnknownMemberId | ErrorCode::FencedInstanceId => {
+                self.check_removal()?;
+                self.restart();
+            }
             ErrorCode::RebalanceInProgress if self.is_classic() => self.member.must_join = true,
             ErrorCode::IllegalGeneration if self.is_classic() => {
                 self.member.owned.clear();
@@ -244,6 +256,33 @@ impl Subscriber {
             error => return Err(self.kafka.unexpected(error)),
         }
         Ok(())
+    }
+
+    /// Checks that the member's removal from the group has a cause.
+    fn check_removal(&self) -> Result<(), String> {
+        // A late request of its predecessor may replace a static member at any time.
+        let Some(heard_at) = self.member.heard_at.filter(|_| self.member.instance.is_none()) else { return Ok(()) };
+        if self.may_have_timed_out(heard_at) {
+            return Ok(());
+        }
+        Err(format!("member {} is removed, though its heartbeat of {heard_at} was accepted", self.member.id))
+    }
+
+    fn may_have_timed_out(&self, heard_at: Instant) -> bool {
+        // No plan has a clock that is more than a tenth too fast.
+        let has_passed = |since, ms: i32| self.kafka.now().since(since) >= Span::milliseconds(ms as u64 / 10 * 9);
+        has_passed(heard_at, SESSION_MS) || has_passed(self.member.settled_at, REBALANCE_MS)
+    }
+
+    fn heartbeat_accepted(&mut self, sent_at: Instant) {
+        // A late heartbeat is accepted until the member's removal is committed, and does not prevent it.
+        if self.may_have_timed_out(self.member.heard_at.unwrap_or(self.member.settled_at)) {
+            return;
+        }
+        self.member.heard_at = Some(sent_at);
+        if self.member.owned.is_subset(&self.member.assigned) {
+            self.member.settled_at = sent_at;
+        }
     }
 
     /// Forgets the membership, as a process does that ends.
@@ -259,6 +298,7 @@ impl Subscriber {
             instance: (protocol != Protocol::Cooperative && self.number % 2 == 1).then_some(name),
             assignor: rng.pick(&[None, None, Some("uniform"), Some("range")]).map(Str::from_static),
             must_join: is_classic,
+            settled_at: self.kafka.now(),
             ..Membership::default()
         };
         self.subscribe();
@@ -332,7 +372,10 @@ impl Subscriber {
         if self.is_classic() {
             let (group_id, member_id, group_instance_id, generation_id) = self.identity();
             let request = HeartbeatRequest { group_id, generation_id, member_id, group_instance_id };
-            return check(self.call(&request, 4).await?.error_code);
+            let sent_at = self.kafka.pause().await;
+            check(self.call(&request, 4).await?.error_code)?;
+            self.heartbeat_accepted(sent_at);
+            return Ok(());
         }
         if self.member.owned.len() > self.member.assigned.len() && self.rng.below(3) == 0 {
             let revoked: NamedPartitions = self.member.owned.difference(&self.member.assigned).cloned().collect();
@@ -373,6 +416,7 @@ impl Subscriber {
             }
             self.apply_assignment(sent_at, assigned);
         }
+        self.heartbeat_accepted(sent_at);
         Ok(())
     }
 
@@ -499,7 +543,8 @@ impl Subscriber {
             topics.flat_map(|it| it.partitions.iter().map(|index| (it.topic_name.clone(), *index))).collect();
         let has_one_owner = |partition| assigned.iter().filter(|it| *it == partition).count() == 1;
         let is_classic = group.error_code == ErrorCode::GroupIdNotFound && self.is_classic();
-        if is_classic || group.group_state == "Stable" && self.existing.iter().all(has_one_owner) {
+        let is_stable = group.group_state == "Stable" && group.members.len() <= self.subscribers;
+        if is_classic || is_stable && self.existing.iter().all(has_one_owner) && is_even(&group) {
             self.progress = Progress::GroupIsStable;
             self.kafka.mark_done();
         }
@@ -538,6 +583,25 @@ impl Subscriber {
     fn name(&self, partition: Partition) -> (Str, i32) {
         let (topic, index) = self.partitions.name(partition);
         (topic.clone(), index)
+    }
+}
+
+/// Whether the members' shares differ by at most one partition: of each topic with `range`, and in total otherwise.
+/// Classic members do not subscribe to the extra topic, so a group with one is judged only while that is unassigned.
+fn is_even(group: &DescribedConsumerGroup) -> bool {
+    let assigned = || group.members.iter().map(|member| &member.assignment.topic_partitions);
+    let names = BTreeSet::from_iter(assigned().flatten().map(|topic| &topic.topic_name));
+    let is_even_in = |names: &[&Str]| {
+        let count = |topics: &Vec<DescribedTopicPartitions>| {
+            topics.iter().filter(|it| names.contains(&&it.topic_name)).map(|it| it.partitions.len()).sum::<usize>()
+        };
+        assigned().map(count).max() <= assigned().map(count).min().map(|fewest| fewest + 1)
+    };
+    let has_classic = group.members.iter().any(|member| member.member_type == 0);
+    match group.assignor_name.as_str() {
+        _ if has_classic && names.iter().any(|name| name.starts_with(EXTRA_TOPIC)) => true,
+        "range" => names.iter().all(|name| is_even_in(&[name])),
+        _ => is_even_in(&Vec::from_iter(names.iter().copied())),
     }
 }
 

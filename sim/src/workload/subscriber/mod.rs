@@ -2,7 +2,7 @@
 //!
 //! They commit increasing numbers as raw members do, so the same checks apply. See [`member`] for what they add.
 
-mod classic;
+pub(super) mod classic;
 mod member;
 mod requests;
 

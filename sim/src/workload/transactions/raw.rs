@@ -5,8 +5,11 @@
 //! replayed later on a separate connection. A batch may race the marker of its aborted transaction, and a producer may
 //! repeat a batch after a pause in which partitions forget idle producers. The [`ledger`] checks the results.
 //!
-//! The producers also check that only fencing aborts a transaction before its timeout, and that a group's committed
-//! offset does not expire while a transaction has a newer offset pending: after an abort, the old offset applies.
+//! An operator sometimes aborts an open transaction, whose producer must then fail to commit it.
+//!
+//! The producers also check that nothing else but fencing aborts a transaction before its timeout, and that a group's
+//! committed offset does not expire while a transaction has a newer offset pending: after an abort, the old offset
+//! applies.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,6 +21,7 @@ use kauri_protocol::{
         fetch::{FetchPartition, FetchTopic},
         offset_fetch::OffsetFetchRequestTopic,
         txn_offset_commit::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
+        write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic},
         *,
     },
     records::{BatchBuilder, BatchKind, Compression, Producer},
@@ -33,7 +37,7 @@ use crate::{
         racks::{RACK_VERSION, Racks},
         raw::{
             operations::{first, leader_of},
-            program::{AsyncKafka, CallError, Pacing},
+            program::{AsyncKafka, CallError, Pacing, check},
             requests::{self, GROUP_KEY, TRANSACTION_KEY},
         },
     },
@@ -112,8 +116,12 @@ struct Instance {
     last_offset: i64,
     /// When the transaction's first request was sent. The coordinator's timer cannot start earlier.
     began: Option<Instant>,
-    /// An InitProducerId got no response, and may fence the producer at any time.
-    has_lost_init: bool,
+    /// An InitProducerId or the operator's abort got no response, and may fence the producer at any time.
+    may_be_fenced: bool,
+    /// A partition that has acknowledged a record of the current transaction.
+    written_to: Option<i32>,
+    /// The operator has aborted the current transaction.
+    is_aborted: bool,
     /// The offsets that [`Operation::WatchOffset`] returned during the current transaction.
     watched: Vec<i64>,
 }
@@ -137,7 +145,7 @@ impl Instance {
         // No plan has a clock that is more than a tenth too fast.
         let earliest = Span(timeout.0 / 10 * 9);
         match self.began.map(|began| now.since(began)) {
-            Some(age) if age < earliest && !self.has_lost_init => Err(format!(
+            Some(age) if age < earliest && !self.may_be_fenced && !self.is_aborted => Err(format!(
                 "transaction {} is aborted after {age}, but its timeout is {timeout} and nobody has fenced it",
                 self.transaction
             )),
@@ -269,6 +277,7 @@ impl TransactionsClient {
                 }
                 self.restart(producer, false);
             }
+            3 | 4 => return self.abort_as_operator(producer).await,
             _ => {}
         }
         if self.instances[producer].todo.is_empty() {
@@ -286,6 +295,29 @@ impl TransactionsClient {
         Ok(())
     }
 
+    /// Aborts a producer's transaction with WriteTxnMarkers (KIP-664), if it has a record and is not ending.
+    async fn abort_as_operator(&mut self, producer: usize) -> Result<(), String> {
+        let Instance { id: producer_id, epoch: producer_epoch, transaction, written_to, .. } = self.instances[producer];
+        let Some(partition) = written_to else { return Ok(()) };
+        let Some(node) = self.find(Target::Leader(partition)).await? else { return Ok(()) };
+        let topics = vec![WritableTxnMarkerTopic { name: self.kafka.name(), partition_indexes: vec![partition] }];
+        let markers = vec![WritableTxnMarker { producer_id, producer_epoch, topics, ..Default::default() }];
+        let response = self.kafka.call_version(node, &WriteTxnMarkersRequest { markers }, 1).await;
+        let result = response.and_then(|it| check(first(first(first(it.markers)?.topics)?.partitions)?.error_code));
+        match result {
+            // The transaction has timed out, or its producer was fenced.
+            Err(CallError::Code(ErrorCode::InvalidTxnState | ErrorCode::InvalidProducerEpoch)) => Ok(()),
+            Ok(()) => {
+                self.instances[producer].is_aborted = true;
+                self.ledger.record_outcome(transaction, false, || "the operator's abort was acknowledged".to_owned())
+            }
+            Err(_) => {
+                self.instances[producer].may_be_fenced = true;
+                self.tolerate(Target::Leader(partition), result).map(drop)
+            }
+        }
+    }
+
     /// Tries a producer's next operation once.
     async fn advance(&mut self, producer: usize) -> Result<(), String> {
         let operation = self.instances[producer].todo[0];
@@ -296,13 +328,14 @@ impl TransactionsClient {
             self.instances[producer].began.get_or_insert(now);
         }
         if matches!(operation, Operation::End { .. }) {
+            self.instances[producer].written_to = None;
             self.sometimes_reconnect();
         }
         let request = self.request(producer, operation);
         if let Some(outcome) = self.tolerate(target, self.send(node, &request).await)? {
             return self.on_response(producer, operation, request, outcome);
         }
-        self.instances[producer].has_lost_init |= matches!(operation, Operation::Init { .. });
+        self.instances[producer].may_be_fenced |= matches!(operation, Operation::Init { .. });
         self.instances[producer].on_failure();
         Ok(())
     }
@@ -378,6 +411,7 @@ impl TransactionsClient {
     fn plan(&mut self, producer: usize, is_commit: bool) {
         let (instance, rng) = (&mut self.instances[producer], &mut self.rng);
         (instance.transaction, instance.began, instance.watched) = (self.ledger.begin(), None, Vec::new());
+        instance.is_aborted = false;
         let mut partition = 0;
         for _ in 0..rng.range(1, 4) {
             partition = rng.below(self.partitions as u64) as i32;
@@ -405,7 +439,7 @@ impl TransactionsClient {
 
     fn restart(&mut self, producer: usize, resumes: bool) {
         let instance = &mut self.instances[producer];
-        instance.missed_offset = None;
+        (instance.missed_offset, instance.written_to) = (None, None);
         (instance.todo, instance.is_repeated) = ([Operation::Init { resumes }, Operation::FetchOffset].into(), false);
     }
 
@@ -569,7 +603,7 @@ impl TransactionsClient {
             ErrorCode::None => {}
             // Without the producer, the epoch rises at most once. The previous one is still accepted (KIP-360).
             ErrorCode::ProducerFenced | ErrorCode::InvalidProducerEpoch
-                if matches!(operation, Operation::Init { .. }) && !instance.has_lost_init && !self.may_expire =>
+                if matches!(operation, Operation::Init { .. }) && !instance.may_be_fenced && !self.may_expire =>
             {
                 return Err(format!("{operation:?} is fenced, but there is no other instance of the producer"));
             }
@@ -617,6 +651,7 @@ impl TransactionsClient {
                     return Err(format!("a batch of transaction {transaction} is stored at {first} and at {number}"));
                 }
                 *instance.sequences.entry(partition).or_default() += 1;
+                instance.written_to = Some(partition).filter(|_| !is_sent_once);
                 self.ledger.wrote(partition, number, Written { producer_id: instance.id, transaction, key })?;
             }
             Operation::CommitOffset(offset) => self.ledger.sent_offset(transaction, producer, offset),

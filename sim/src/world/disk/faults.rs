@@ -47,6 +47,10 @@ pub(super) struct OperationFaults {
     armed: Vec<ArmedFault>,
     /// The error with which all modifying operations fail.
     broken: Option<DiskError>,
+    /// How many changes of the current process still succeed, the limit for any process, and the processes so far.
+    spared: u32,
+    spared_max: u32,
+    processes: u32,
     /// The limit on the total size of all files.
     capacity: Option<u64>,
     /// Whether a sync error is waiting to be reported.
@@ -62,6 +66,10 @@ impl OperationFaults {
         self.broken = read_only.map(|read_only| if read_only { READ_ONLY } else { DEVICE_ERROR });
     }
 
+    pub(super) fn spare(&mut self, most: u32) {
+        (self.spared, self.spared_max) = (most, most);
+    }
+
     pub(super) fn set_capacity(&mut self, capacity: Option<u64>) {
         self.capacity = capacity.map(|capacity| self.capacity.map_or(capacity, |known| known.min(capacity)));
     }
@@ -73,6 +81,9 @@ impl OperationFaults {
     /// Drops an unreported error, because the process's file descriptors are gone.
     pub(super) fn process_ended(&mut self) {
         self.unreported = false;
+        self.processes += 1;
+        // A prime step visits all numbers.
+        self.spared = (7 * self.processes).checked_rem(self.spared_max).unwrap_or(0);
     }
 
     pub(super) fn is_broken(&self) -> bool {
@@ -91,11 +102,14 @@ impl OperationFaults {
         if let Some(error) = self.broken
             && is_change(&action)
         {
-            fault_effects.add(FaultEffect::BrokenDisk);
-            if let DiskAction::Sync { file } = action {
-                disk.drop_unsynced(file, through, |_| false);
+            if self.spared == 0 {
+                fault_effects.add(FaultEffect::BrokenDisk);
+                if let DiskAction::Sync { file } = action {
+                    disk.drop_unsynced(file, through, |_| false);
+                }
+                return Err(error);
             }
-            return Err(error);
+            self.spared -= 1;
         }
         if let Some(capacity) = self.capacity
             && let Some(refused) = refuse(disk, &action, capacity)

@@ -254,6 +254,11 @@ impl Queue {
         self.faults.set_broken(read_only);
     }
 
+    /// Lets a broken disk carry out up to `most` changes for each process.
+    pub(crate) fn spare(&mut self, most: u32) {
+        self.faults.spare(most);
+    }
+
     /// Limits the total growth of all files to `room` bytes, unless an earlier limit is lower. `None` lifts it.
     pub fn set_free_bytes(&mut self, room: Option<u64>) {
         let used = self.disk.used_bytes();

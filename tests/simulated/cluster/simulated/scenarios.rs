@@ -67,3 +67,15 @@ fn users_log_in_while_the_metadata_group_has_no_leader() {
         |event: &Event| matches!(event, Event::ClientNote { text } if text.starts_with("access_control: user-"));
     assert!(events.iter().any(|(at, event)| leaderless.contains(at) && is_login(event)));
 }
+
+#[test]
+fn a_majority_finishes_promptly_without_the_other_nodes() {
+    scenario("a-node-stays-down.plan");
+    let failure_with = |line: &str| {
+        let plan = format!("{}{line}", include_str!("../../../../sim/scenarios/a-node-stays-down.plan"));
+        cluster::record(&plan.parse().unwrap(), &[]).0.failure.map(|failure| failure.checker)
+    };
+    assert_eq!(failure_with("at 29s stays-down node=1"), Some("progress_after_heal"));
+    assert_eq!(failure_with("at 6s cut ways=0>1,1>0,0>2,2>0,1>2,2>1 for=24s"), Some("calm"));
+    assert_eq!(failure_with("network delay=constant:30ms"), Some("calm"));
+}
