@@ -397,6 +397,7 @@ impl Tables {
     }
 
     /// The log may lack changes of any captured table.
+    #[cfg(feature = "mysql")]
     pub(in crate::connector::database) fn notice_all(&mut self, why: &str) {
         Vec::from_iter(self.captured().map(TableName::to_string)).iter().for_each(|name| self.notice(name, why));
     }
