@@ -186,7 +186,7 @@ sites! {
         TransferFinished = "transfer-finished",
         /// All members of a classic group have joined its next generation.
         GenerationBegun = "generation-begun",
-        /// A classic group changes to the protocol of KIP-848.
+        /// A consumer group migrates from the classic rebalance protocol to that of KIP-848.
         GroupUpgraded = "group-upgraded",
         /// A group changes back to the classic protocol.
         GroupDowngraded = "group-downgraded",

@@ -125,8 +125,8 @@ impl Startup {
         }
     }
 
-    /// Keeps only those batches of `groups` that their checkpoint or the WAL has. Their segments may hold later ones,
-    /// from a state transfer or from discarded entries, which a new history would contradict.
+    /// Truncates the segments of `groups` to their checkpoint; replay restores the rest from the WAL. Otherwise batches
+    /// of an unfinished state transfer or of discarded entries would conflict with those written after the recovery.
     pub(crate) fn rebuilding(self, groups: Vec<GroupId>) -> Self {
         Self { rebuilt: groups, ..self }
     }

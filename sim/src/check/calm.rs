@@ -1,4 +1,4 @@
-//! A calm cluster is fast and steady: few elections, no warnings, and records are acknowledged promptly.
+//! Checks that a nearly fault-free cluster has few elections and no warnings, and acknowledges records promptly.
 //!
 //! Retries hide most defects that only cost time. This check applies to plans with `calm=true`, whose only possible
 //! fault is a node that stays down.

@@ -88,7 +88,7 @@ pub struct Swarm {
     pub kinds: BTreeSet<DiskFaultKind>,
     /// One in this many seeds with disk damage is over budget; zero means none.
     pub one_over_budget_in: u64,
-    /// Every kind occurs, and often. Otherwise a seed has a third of the kinds.
+    /// If true, a seed injects every kind of disk fault, frequently. If false, it picks a third of the kinds.
     pub is_dense: bool,
 }
 

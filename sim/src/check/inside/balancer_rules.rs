@@ -1,4 +1,4 @@
-//! The balancer does its work, and no harm: each move has a cause, and each cause has its move.
+//! Checks that the balancer plans a move only with a reason, and plans one whenever there is a reason.
 //!
 //! Real runs have little traffic and nearly empty disks, and nobody knows from which inputs a controller planned. So
 //! the check invents the reports of nodes for a real image, and judges the plan with its own sums.
@@ -196,7 +196,7 @@ impl Case<'_> {
         if reported != now {
             return Err(format!("the traffic of the nodes is {now:?}, and not {reported:?}"));
         }
-        // The moves of more urgent goals change the traffic before it is looked at.
+        // Skip plans with higher-priority moves: the balancer judges traffic as it will be after those.
         let is_later =
             |it: &PlannedMove| matches!(it.cause, MoveCause::Traffic | MoveCause::Replicas | MoveCause::Leaders);
         if !plan.moves.iter().all(is_later) {

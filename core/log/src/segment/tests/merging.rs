@@ -60,7 +60,7 @@ fn a_batch_that_is_damaged_in_every_copy_is_not_guessed() {
     }));
 }
 
-/// The search from the front stops at a damaged header, and so does the search from the end.
+/// The rescue scans forwards and backwards, and both scans stop at the damaged batch header.
 #[test]
 fn a_rescue_finds_all_batches_before_and_after_a_damaged_one() {
     let batches = sealed(batches_of(&[BATCH; 5], 1));

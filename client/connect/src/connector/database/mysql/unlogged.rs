@@ -1,6 +1,7 @@
 //! Notices sessions that turn the binary log off with `sql_log_bin`. Only the server's statistics have traces of them.
 //!
 //! Invariant: with `unlogged.sessions=warn`, a check finds nothing only if no such session has run since the last one.
+//! Known gap: if concurrent `SET` statements inflated the last count of [`hidden_sets`], a small increase is missed.
 
 use mysql_async::{Conn, Row, prelude::FromRow};
 use serde::{Deserialize, Serialize};
@@ -8,12 +9,12 @@ use serde::{Deserialize, Serialize};
 use super::query;
 use crate::{Result, Settings};
 
-/// Has the text of statements that clients send as text. A row without a digest counts those that had no room.
+/// Summarises the statements that clients send as text. Once it is full, a row without a digest counts new ones.
 const DIGESTS: &str = "performance_schema.events_statements_summary_by_digest";
 /// Counts the same statements by their kind.
 const COUNTS: &str = "performance_schema.events_statements_summary_global_by_event_name";
 const SESSIONS: &str = "performance_schema.variables_by_thread";
-/// How often two counters are read, to find a moment in which no client runs a `SET`.
+/// The most attempts of [`hidden_sets`] to read its two counters without a concurrent `SET`.
 const READINGS_MAX: usize = 20;
 
 /// What the statistics showed at the last check. It is stored with the position, to cover the time without a task.
@@ -31,7 +32,7 @@ pub(super) struct Unlogged {
     is_ignored: bool,
     /// Whether to report what cannot be ruled out, beside what was seen.
     is_strict: bool,
-    /// Until it was seen that no open session has the log off. The statistics show those that come later.
+    /// True until a query finds no open session with the binary log off. Later sessions appear in the statistics.
     may_be_open: bool,
 }
 
@@ -41,7 +42,7 @@ pub(super) struct Check {
     pub(super) statistics: Statistics,
     /// Completes "the table x", if the log may lack changes.
     pub(super) notice: Option<&'static str>,
-    /// Says what to do if the check itself was not possible.
+    /// Set if the statistics are unreadable or incomplete. Names the grants and the setting that help.
     pub(super) warning: Option<String>,
 }
 
