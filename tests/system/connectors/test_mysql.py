@@ -2,7 +2,9 @@
 
 import itertools
 import re
+import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 import pymysql
 import pytest
@@ -282,6 +284,35 @@ def test_a_session_that_may_have_hidden_its_changes_is_reported(cluster, databas
     clear("after the restart")
     script(database, "PREPARE off FROM 'SET sql_log_bin = 0'", "EXECUTE off", "INSERT INTO hidden VALUES (2)")
     until_warned(worker, "hidden", "sql_log_bin")
+
+
+def test_concurrent_set_statements_hide_no_unlogged_change(cluster, database, worker):
+    script(database, "CREATE TABLE masked (id int PRIMARY KEY)")
+    script(database, "CREATE PROCEDURE mask() BEGIN SET sql_log_bin = 0; INSERT INTO masked VALUES (1); END")
+    is_done = threading.Event()
+
+    def keep_setting(statement):
+        with database.connect() as connection:
+            while not is_done.is_set():
+                connection.query(statement)
+
+    # The source takes its first count while some SET statements wait, and others follow each other without a pause.
+    with ThreadPoolExecutor(8) as pool, database.connect() as holder:
+        holder.query("DO get_lock('masked', 0)")
+        loads = [pool.submit(keep_setting, statement) for statement in ["SET @it = get_lock('masked', 300) + release_lock('masked')"] * 5 + ["SET @it = 1"] * 3]
+        try:
+            until("the statements wait", lambda: len(database.sql("SELECT 1 FROM performance_schema.threads WHERE processlist_state = 'User lock'")) == 5)
+            worker.create("masked", documented("store", url=database.url, tables="shop.masked", topic_prefix="masked"))
+            until("the end of the snapshot", lambda: worker.has_read_snapshots("masked"))
+            stop(worker, "masked")
+        finally:
+            is_done.set()
+            holder.query("DO release_lock('masked')")
+    for load in loads:
+        load.result()
+    script(database, "CALL mask()")
+    worker.rest("PUT", "/connectors/masked/resume")
+    until_warned(worker, "masked", "may have been changed without the log, because a stored program")
 
 
 def test_a_takeover_without_the_right_gtids_warns(cluster, database, worker):

@@ -1,21 +1,24 @@
 //! Notices sessions that turn the binary log off with `sql_log_bin`. Only the server's statistics have traces of them.
 //!
 //! Invariant: with `unlogged.sessions=warn`, a check finds nothing only if no such session has run since the last one.
-//! Known gap: if concurrent `SET` statements inflated the last count of [`hidden_sets`], a small increase is missed.
+
+use std::ops::RangeInclusive;
 
 use mysql_async::{Conn, Row, prelude::FromRow};
 use serde::{Deserialize, Serialize};
 
 use super::query;
-use crate::{Result, Settings};
+use crate::{Error, Result, Settings};
 
 /// Summarises the statements that clients send as text. Once it is full, a row without a digest counts new ones.
 const DIGESTS: &str = "performance_schema.events_statements_summary_by_digest";
 /// Counts the same statements by their kind.
 const COUNTS: &str = "performance_schema.events_statements_summary_global_by_event_name";
+/// The statements that are running, which [`COUNTS`] does not include yet.
+const RUNNING: &str = "performance_schema.events_statements_current";
 const SESSIONS: &str = "performance_schema.variables_by_thread";
-/// The most attempts of [`hidden_sets`] to read its two counters without a concurrent `SET`.
-const READINGS_MAX: usize = 20;
+/// The most attempts of [`hidden_sets`] to read its counters without a concurrent `SET`.
+const READINGS_MAX: usize = 100;
 
 /// What the statistics showed at the last check. It is stored with the position, to cover the time without a task.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +27,7 @@ pub(super) struct Statistics {
     began_at: Option<String>,
     /// When a statement that is known by its text has last set `sql_log_bin`.
     unlogged_at: Option<String>,
-    /// How many `SET` statements have run in stored programs or as prepared statements.
+    /// At least this many `SET` statements have run in stored programs or as prepared statements.
     hidden_sets: Option<i64>,
 }
 
@@ -68,6 +71,7 @@ impl Unlogged {
         let is_continued = last.began_at.is_some() && began_at == last.began_at;
         let known = last.hidden_sets.filter(|_| is_continued);
         let hidden = if self.is_strict { hidden_sets(connection, known).await? } else { None };
+        let (least, most) = hidden.map(RangeInclusive::into_inner).unzip();
         self.may_be_open |= !is_continued;
         let is_open = self.has_open_session(connection).await?;
 
@@ -79,21 +83,29 @@ impl Unlogged {
                  server's statistics (if nobody sets sql_log_bin or starts the server without its log, set \
                  unlogged.sessions=seen)",
             )
-        } else if known.zip(hidden).is_some_and(|(known, hidden)| hidden > known) {
+        } else if known.is_some() && least > known {
             Some(
-                "may have been changed without the log, because a stored program or a prepared statement has run a \
-                 SET whose text is not known (if none of them sets sql_log_bin, set unlogged.sessions=seen)",
+                "may have been changed without the log, because a stored program or a prepared statement may have \
+                 run a SET whose text is not known (if none of them sets sql_log_bin, set unlogged.sessions=seen)",
             )
         } else {
             None
         };
-        let warning = (!has_all_texts || self.is_strict && hidden.is_none() || is_open.is_none()).then(|| {
-            format!(
-                "a session with sql_log_bin=0 would not be noticed: grant SELECT on {SESSIONS}, {COUNTS} and {DIGESTS}, \
-                 which must be enabled and not full, or set unlogged.sessions=ignore"
-            )
-        });
-        let hidden_sets = hidden.or(known.filter(|_| self.is_strict));
+        // A number that is too high would hide a later `SET`, so only the lower bound is stored.
+        let hidden_sets = least.max(known.filter(|_| self.is_strict)).min(most.or(known));
+        let warning = if !has_all_texts || self.is_strict && least.is_none() || is_open.is_none() {
+            Some(format!(
+                "a session with sql_log_bin=0 would not be noticed: grant SELECT on {SESSIONS}, {COUNTS}, {RUNNING} \
+                 and {DIGESTS}, which must be enabled and not full, or set unlogged.sessions=ignore"
+            ))
+        } else if most > hidden_sets {
+            Some(String::from(
+                "a SET of sql_log_bin in a stored program or a prepared statement cannot be ruled out until other \
+                 clients pause their SET statements (if none of them sets sql_log_bin, set unlogged.sessions=seen)",
+            ))
+        } else {
+            None
+        };
         Ok(Check { statistics: Statistics { began_at, unlogged_at, hidden_sets }, notice, warning })
     }
 
@@ -110,23 +122,38 @@ impl Unlogged {
     }
 }
 
-/// The number of `SET` statements that the server has run and [`COUNTS`] lacks, or `None` if the user may not read it.
+/// Bounds the number of `SET` statements that the server has run and [`COUNTS`] lacks. `None` if the user may not read
+/// that. The readings end when the number is exact, or proved to be still the `known` one of an earlier check.
 ///
-/// A statement that runs between the two queries makes a reading too high, so the lowest reading counts. It cannot be
-/// below the `known` number of an earlier check.
-async fn hidden_sets(connection: &mut Conn, known: Option<i64>) -> Result<Option<i64>> {
-    let sql = format!("SELECT count_star FROM {COUNTS} WHERE event_name = 'statement/sql/set_option'");
-    let mut lowest = i64::MAX;
+/// The server's status counts a statement when it starts, and [`COUNTS`] when it ends. So what [`COUNTS`] shows before
+/// the status is read gives an upper bound. What it shows afterwards, with the running statements, gives a lower one.
+async fn hidden_sets(connection: &mut Conn, known: Option<i64>) -> Result<Option<RangeInclusive<i64>>> {
+    let is_set = "event_name = 'statement/sql/set_option'";
+    let ended = format!("SELECT count_star FROM {COUNTS} WHERE {is_set}");
+    // The result is NULL if the table is disabled, because it then lacks this query too.
+    let running = format!("SELECT sum({is_set}) FROM {RUNNING} WHERE end_event_id IS NULL");
+    let number = async |connection: &mut Conn, sql: &str| {
+        Ok::<_, Error>(granted::<Option<i64>>(connection, sql).await?.and_then(|mut rows| rows.pop()?))
+    };
+    let Some(mut ended_before) = number(connection, &ended).await? else { return Ok(None) };
+    let (mut least, mut highest_lower_bound, mut most) = (i64::MIN, i64::MIN, i64::MAX);
     for _ in 0..READINGS_MAX {
-        let visible = granted::<i64>(connection, &sql).await?.unwrap_or_default();
-        let all = query::<(String, i64)>(connection, "SHOW GLOBAL STATUS LIKE 'Com_set_option'").await?;
-        let ([visible], [(_, all)]) = (&visible[..], &all[..]) else { return Ok(None) };
-        lowest = lowest.min(all - visible);
-        if Some(lowest) <= known {
-            break;
+        let status = query::<(String, i64)>(connection, "SHOW GLOBAL STATUS LIKE 'Com_set_option'").await?;
+        let [(_, started)] = status[..] else { return Ok(None) };
+        let (Some(running), Some(ended)) = (number(connection, &running).await?, number(connection, &ended).await?)
+        else {
+            return Ok(None);
+        };
+        most = most.min(started - std::mem::replace(&mut ended_before, ended));
+        // A statement leaves one table an instant before it enters the other, so a lower bound needs two readings.
+        let lower_bound = started - running - ended;
+        least = least.max(lower_bound.min(highest_lower_bound));
+        highest_lower_bound = highest_lower_bound.max(lower_bound);
+        if Some(most) <= known || least >= most {
+            return Ok(Some(most..=most));
         }
     }
-    Ok(Some(lowest))
+    Ok(Some(least..=most))
 }
 
 /// The rows of a query, or `None` if the server refuses it.
