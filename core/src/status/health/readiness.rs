@@ -119,10 +119,13 @@ fn group_readiness(broker: &Broker, assignment: &Assignment, may_be_successor: b
     let is_announced = leader.zip(own).is_some_and(|(leader, own)| leader.voters.contains(&own));
 
     if !is_required && !is_announced {
+        let has_lost_voter = leader.is_some_and(|leader| leader.voters.iter().any(|voter| assignment.is_lost(*voter)));
         match leader {
-            Some(leader) if may_be_successor && leader.voters.iter().any(|voter| assignment.is_lost(*voter)) => {
-                return GroupReadiness::Unconfirmed;
+            // A move brings this replica in place of the lost one, whose node may have left the cluster by now.
+            Some(_) if has_lost_voter && own.is_some() && assignment.required.is_empty() => {
+                return GroupReadiness::Behind;
             }
+            Some(_) if has_lost_voter && may_be_successor => return GroupReadiness::Unconfirmed,
             Some(_) => return GroupReadiness::Confirmed,
             None if own.is_none() && !may_be_successor => return GroupReadiness::Confirmed,
             None => {}
