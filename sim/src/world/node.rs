@@ -81,6 +81,8 @@ pub(crate) struct Node<C> {
     pub(crate) disk_exit: Option<String>,
     /// Whether a fault has tried to change or lose synced data of this machine.
     pub(crate) has_disk_fault: bool,
+    /// See [`Disk::has_torn_segment`]. It stays set when the disk is replaced.
+    pub(crate) has_torn_segment: bool,
     /// The downtime that follows a requested shutdown.
     pub(crate) stopping: Option<Span>,
     rng: Rng,
@@ -146,6 +148,7 @@ impl<C> Node<C> {
             copies: BTreeMap::new(),
             disk_exit: None,
             has_disk_fault: false,
+            has_torn_segment: false,
             stopping: None,
             rng: Rng::new(plan.seed, "turns", index, 0),
             crashes: Rng::new(plan.seed, "crashes", index, 0),
@@ -204,6 +207,7 @@ impl<C> Node<C> {
             CrashKind::Process => {}
             CrashKind::Power => self.queue.lose_power(&mut self.crashes, self.power, fault_effects),
         }
+        self.has_torn_segment |= self.queue.disk().has_torn_segment();
     }
 
     /// How many of the waiting inputs the next turn takes.

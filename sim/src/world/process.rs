@@ -254,7 +254,8 @@ impl<C: Core> World<C> {
     }
 
     fn check_deep_state(&self, index: usize) -> Result<(), Failure> {
-        let harmed = Vec::from_iter((0..self.nodes.len()).filter(|node| !self.is_undamaged(*node)));
+        let is_harmed = |node: &usize| !self.is_undamaged(*node) || self.nodes[*node].has_torn_segment;
+        let harmed = Vec::from_iter((0..self.nodes.len()).filter(is_harmed));
         self.inside.no_false_alarm.check(&harmed)?;
         // Replicas have equal states, so the nodes take turns.
         let has_turn = self.now().0 / DEEP_CHECK_INTERVAL.0 % self.nodes.len() as u64 == index as u64;

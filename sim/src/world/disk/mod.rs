@@ -55,9 +55,15 @@ pub struct Disk {
     last_read: Option<Bytes>,
     /// The contents of removed files, whose blocks are reused without being cleared.
     stale_data: VecDeque<Pages>,
+    has_torn_segment: bool,
 }
 
 impl Disk {
+    /// Whether a power loss during an append has ever destroyed synced bytes of a segment.
+    pub(crate) fn has_torn_segment(&self) -> bool {
+        self.has_torn_segment
+    }
+
     /// The sequence number of the newest operation. A sync covers only operations completed before it was issued.
     pub(crate) fn sequence(&self) -> Sequence {
         self.sequence

@@ -4,6 +4,8 @@
 //! being written may hold garbage, even in its synced bytes. So the core must not rewrite a sector that holds data it
 //! needs.
 
+use kauri_core::io::{FileName, SegmentFile};
+
 use super::{
     Disk, STALE_FILES_MAX,
     directory::Surviving,
@@ -91,9 +93,16 @@ impl Disk {
         };
         let mut outage =
             Outage { rng, fault_effects, mode, sector_bytes, cut, survive_percent, lost_before: false, stale_data };
+        let segments =
+            self.entries.all().filter(|(name, _)| matches!(name, FileName::Segment { kind: SegmentFile::Log, .. }));
+        let synced = Vec::from_iter(segments.map(|(_, inode)| (inode, self.files[&inode].durable_content().clone())));
         for file in self.files.values_mut() {
             file.lose_power(|durable, pending| outage.apply_to(durable, pending));
         }
+        self.has_torn_segment |= synced.iter().any(|(inode, before)| {
+            let last_page = before.size().saturating_sub(PAGE_BYTES as u64);
+            !self.files[inode].read(last_page, PAGE_BYTES).starts_with(&before.read(last_page, PAGE_BYTES))
+        });
         self.entries.lose_power(|sequences| outage.surviving_names(sequences));
         self.forget_unlinked();
     }
