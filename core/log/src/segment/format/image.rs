@@ -399,7 +399,7 @@ impl LogImage {
         let mut tail = Bytes::from(self.tail.concat());
         let counted = if before > end.next_offset {
             let applied = AppliedImage { next_offset: end.next_offset, position: end.bytes, rest_crc: None };
-            self.only_trimmed = self.applied.is_none();
+            self.only_trimmed |= self.applied.is_none();
             self.applied.get_or_insert(applied);
             self.content = Content { next_offset: before, bytes: position.0, counted_from: position.0, crc: 0 };
             self.content_crc = ContentCrc::default();

@@ -195,3 +195,13 @@ proptest! {
         }
     }
 }
+
+/// `kauri recover` leaves out a copy that is being filled, even if it is the last one.
+#[test]
+fn trims_beyond_an_image_do_not_look_like_a_state_transfer() {
+    let (_, _, mut image) = written();
+    for _ in 0..2 {
+        image.trim(image.end_offset().plus(10), image.content().bytes + 1000);
+        assert!(image.is_ahead() && !image.is_being_filled());
+    }
+}
