@@ -144,7 +144,7 @@ impl Broker {
                 &replicas,
                 writer,
                 checkpoints,
-                stream("compaction"),
+                (stream("compaction"), stream("tier")),
             ),
             cluster: Cluster::new(now, &config, logger.clone(), &mut process, &replicas, stream("formation"))?,
             leadership: Leadership::default(),
@@ -195,6 +195,9 @@ impl Broker {
             Input::JobDone { job, output } => {
                 self.with_storage(|storage, host| storage.job_done(host, now, job, output));
             }
+            Input::Store { operation, result } => {
+                self.with_storage(|storage, host| storage.on_store_result(host, now, operation, result));
+            }
             Input::Shutdown if self.process.is_stopping() => {}
             Input::Shutdown => {
                 self.follower_fetch.stop_serving_as_follower(&self.config, &mut self.waits, &self.network);
@@ -240,7 +243,9 @@ impl Broker {
             Issuer::DivergedFiles => self.repair.on_diverged_files_result(now, &result)?,
             // Start-up may have abandoned an attempt while one of its reads was in flight.
             Issuer::Recovery => {}
-            Issuer::ValidationJob | Issuer::CompactionJob => unreachable!("a job ends with `Input::JobDone`"),
+            Issuer::ValidationJob | Issuer::CompactionJob | Issuer::UploadJob | Issuer::Store(_) => {
+                unreachable!("jobs and requests to the store have inputs of their own")
+            }
         }
         Ok(Urgency::Now)
     }
@@ -513,6 +518,20 @@ impl Broker {
                 StorageEvent::Propose(group, command) => {
                     self.replicas.propose_to_partition(&self.network, group, command, ProposalOrigin::Nobody);
                 }
+                StorageEvent::Loaded(group) => self.waits.wake(group),
+                StorageEvent::Call(now, command, None) => self.cluster.controller_client_mut().send(now, command),
+                StorageEvent::Call(now, command, Some(waiter)) => {
+                    if let Err(error) = self.cluster.controller_client_mut().call(now, command, waiter) {
+                        self.waits.notify(waiter.request, Event::Controller { part: waiter.part, outcome: Err(error) });
+                    }
+                }
+                StorageEvent::Refused(Waiter { request, part }, error) => {
+                    self.waits.notify(request, Event::Controller { part, outcome: Err(error) });
+                }
+                StorageEvent::ConfirmMetadata(since) => {
+                    let version = self.cluster.image().version();
+                    self.cluster.controller_client_mut().is_current(version, since);
+                }
                 StorageEvent::EntriesRead(group, first, payloads) => {
                     self.replicas.on_entries_read(group, first, payloads);
                 }
@@ -593,6 +612,7 @@ impl Broker {
                 self.waits.wake(id);
                 self.coordinators.begin_coordinating(host!(self, coordinators), now, id);
                 self.share_groups.resume_letters(&self.replicas, now, id);
+                self.storage.tier_mut().review();
                 self.cuts.watch_holds(&self.replicas, now.monotonic, id);
             }
             for (token, _) in out.reads_ready.drain(..) {
@@ -713,6 +733,7 @@ impl Broker {
         self.waits.wake(id);
         self.coordinators.resign(&mut self.waits, id);
         self.share_groups.resign(&mut self.waits, id);
+        self.storage.tier_mut().resign(id);
         // A new leader is announced when it serves.
         if change.role != Role::Leader {
             self.repair.stop_sending(id);
@@ -861,6 +882,7 @@ impl Broker {
         self.security.follow(self.cluster.image().security(), image.security());
         let is_starting = !self.accepts_requests();
         let earlier = self.cluster.replace_image(host!(self, cluster), now, image, &delta, is_starting);
+        self.storage.tier_mut().review();
         self.controller.forget_removed_nodes(&self.cluster, &delta);
         self.coordinators.on_topics_changed(now, &earlier, self.cluster.image(), &delta);
         let partitions = delta.changed.iter().chain(&delta.created).flat_map(|topic| {
@@ -948,8 +970,10 @@ impl Broker {
     /// Lends [`Storage`] the components that it may call, and then routes its events.
     pub(crate) fn with_storage<T>(&mut self, work: impl FnOnce(&mut Storage, &mut storage::Host<'_>) -> T) -> T {
         let (image, is_catching_up) = (self.cluster.image(), !self.accepts_requests() || self.repair.receiving() > 0);
+        let image_as_of = self.cluster.controller_client().current_as_of(image.version());
         let Self { config, logger, ids, network, process, replicas, .. } = self;
-        let host = &mut storage::Host { config, logger, ids, network, process, replicas, image, is_catching_up };
+        let host =
+            &mut storage::Host { config, logger, ids, network, process, replicas, image, image_as_of, is_catching_up };
         let result = work(&mut self.storage, host);
         self.route_storage_events();
         result

@@ -121,6 +121,7 @@ impl Shard {
             | Input::LinkWritten { .. }
             | Input::LinkDown { .. }
             | Input::Verified { .. }
+            | Input::Store { .. }
             | Input::DiskSpace(_)
             | Input::Shutdown => match &mut self.phase {
                 Phase::Running(broker) => return broker.handle(now, input),

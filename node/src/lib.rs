@@ -15,4 +15,5 @@ pub mod logging;
 mod platform;
 pub mod security;
 pub mod settings;
+pub mod store;
 pub mod testing;

@@ -204,6 +204,18 @@ sites! {
         TransactionCompleted = "transaction-completed",
         /// A participant or an operator asks the coordinator about an open transaction.
         TransactionResolved = "transaction-resolved",
+        /// A leader has stored an object in the tier, and is about to propose its row.
+        ObjectUploaded = "object-uploaded",
+        /// An object cannot be read back, and is uploaded again.
+        ObjectReplaced = "object-replaced",
+        /// A node deletes an object of the tier.
+        ObjectDeleted = "object-deleted",
+        /// A replica applies a new local start offset.
+        LocalStartAdvanced = "local-start-advanced",
+        /// A page takes the place of objects in a manifest.
+        PageAdded = "page-added",
+        /// A read gets batches from the tier.
+        RemoteRead = "remote-read",
     }
 }
 
@@ -284,18 +296,29 @@ sites! {
         CutPage = "cut-page",
         /// The part of a segment that has one checksum. It is the same on all nodes, because it is part of the format.
         SegmentChunk = "segment-chunk",
+        /// An object of the tier.
+        TierObject = "tier-object",
+        /// The objects that a page lists.
+        TierPage = "tier-page",
+        /// One read of an object.
+        TierBlock = "tier-block",
+        /// The cache of the tier.
+        TierCache = "tier-cache",
     }
 }
 
 impl Limit {
-    /// In bytes, except for the buckets.
+    /// In bytes, except for the buckets and the page.
     fn small(self) -> usize {
         match self {
             Self::SpillBuckets => 2,
             Self::InlineImage | Self::PeerFrame | Self::RaftLane | Self::CutPage => 256,
             Self::CheckpointWrite | Self::TailKept | Self::Apply | Self::CompactionWrite => 1 << 10,
             Self::CheckpointRead | Self::CompactionRead | Self::SearchTurn | Self::TransferDelta => 4 << 10,
-            Self::SegmentChunk => 4 << 10,
+            Self::SegmentChunk | Self::TierObject => 4 << 10,
+            Self::TierPage => 4,
+            Self::TierBlock => 1 << 10,
+            Self::TierCache => 128 << 10,
             Self::RaftMessage | Self::WalRead | Self::SegmentFlush => 8 << 10,
             Self::TransferResponse => crate::limits::TRANSFER_RESPONSE_BYTES_MIN,
         }

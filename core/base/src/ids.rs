@@ -208,6 +208,10 @@ uuid!(
     /// One topic. A topic re-created under the same name has another id.
     TopicId
 );
+uuid!(
+    /// The directory in the object store that holds a cluster's tiered records.
+    TierId
+);
 
 impl GroupId {
     pub const METADATA: Self = Self(0);

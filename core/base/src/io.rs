@@ -8,7 +8,7 @@
 //! other operation depends on an earlier one, the core issues it only after that one completes. So a driver may run
 //! [`Effects::disk`] in any order.
 
-use core::{any::Any, fmt, net::IpAddr};
+use core::{any::Any, fmt, net::IpAddr, ops::Range};
 
 use bytes::Bytes;
 
@@ -55,6 +55,8 @@ pub enum Input {
     DiskSpace(DiskSpace),
     /// One of [`Effects::jobs`] ended.
     JobDone { job: OperationId, output: JobOutput },
+    /// One of [`Effects::store`] ended.
+    Store { operation: OperationId, result: StoreResult },
 
     /// Hand over leaderships, then ask for [`Exit::Stopped`].
     Shutdown,
@@ -98,6 +100,8 @@ pub struct Effects {
     pub served: Vec<GroupId>,
     /// Computations for other threads, in any order and with any concurrency.
     pub jobs: Vec<Job>,
+    /// Requests to the object store of tiered storage, in any order and with any concurrency.
+    pub store: Vec<StoreOperation>,
     pub client_sends: Vec<ClientSend>,
     /// Additional bytes of frames that the driver may read from each connection.
     pub client_credits: Vec<(ConnectionId, usize)>,
@@ -127,6 +131,7 @@ impl Effects {
             && self.disk.is_empty()
             && self.served.is_empty()
             && self.jobs.is_empty()
+            && self.store.is_empty()
             && self.client_sends.is_empty()
             && self.client_credits.is_empty()
             && self.client_recalls.is_empty()
@@ -170,6 +175,59 @@ pub struct PeerDial {
 pub struct DiskOperation {
     pub id: OperationId,
     pub action: DiskAction,
+}
+
+/// A request to the object store. It ends within a bounded time, and the driver does not repeat it.
+#[derive(Clone, Debug)]
+pub struct StoreOperation {
+    pub id: OperationId,
+    pub action: StoreAction,
+}
+
+/// Names are relative to the `remote_storage` location, with `/` between their parts.
+#[derive(Clone, Debug)]
+pub enum StoreAction {
+    /// Store all slices durably, or nothing. Once it has succeeded, every read and list shows the object.
+    Put { name: String, slices: Vec<Bytes> },
+    /// Read a range that is not empty; less of it only at the end of the object.
+    Get { name: String, range: Range<u64> },
+    /// List one page of a directory. `page` is the [`StorePage::next`] of the one before. A missing directory is empty.
+    List { directory: String, page: Option<String> },
+    /// Remove an object; not an error if it does not exist.
+    Delete { name: String },
+}
+
+/// How a [`StoreOperation`] ended.
+pub type StoreResult = Result<StoreOutput, StoreError>;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StoreOutput {
+    Done,
+    Bytes(Bytes),
+    Page(StorePage),
+}
+
+/// A part of a directory. Names are sorted, also across pages, and lack the directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StorePage {
+    /// With their sizes in bytes.
+    pub objects: Vec<(String, u64)>,
+    pub directories: Vec<String>,
+    /// `None` on the last page.
+    pub next: Option<String>,
+}
+
+/// The messages contain no secret.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StoreError {
+    #[error("the object does not exist")]
+    NotFound,
+    /// The request had no effect, and will fail again until somebody changes the store or the credentials.
+    #[error("{0}")]
+    Denied(String),
+    /// A write may have taken effect, or may still do so.
+    #[error("{0}")]
+    Unavailable(String),
 }
 
 /// A pure computation that is too slow for the core's thread. It owns its inputs.
@@ -239,6 +297,18 @@ pub enum Issuer {
     DivergedFiles,
     ValidationJob,
     CompactionJob,
+    UploadJob,
+    Store(StoreUser),
+}
+
+/// The part of tiered storage that waits for the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StoreUser {
+    Cache,
+    Upload,
+    LocalStart,
+    Deletion,
+    Ownership,
 }
 
 /// The part of a partition log that changes a file.
@@ -272,6 +342,7 @@ pub enum LogReader {
     Scrub,
     Compaction,
     CompactedCopy,
+    Upload,
 }
 
 /// A disk operation. Files and directories are named relative to the data directory (see [`FileName::path`]).

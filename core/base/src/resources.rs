@@ -44,6 +44,10 @@ pub struct Resources {
     pub segment_index_bytes: usize,
     /// Keys that compaction remembers (Kafka's log.cleaner.dedupe.buffer.size).
     pub compaction_key_bytes: usize,
+    /// Records of tiered storage that are loaded for consumers, with their indexes.
+    pub tier_cache_bytes: usize,
+    /// Objects that are being built or uploaded.
+    pub tier_upload_bytes: usize,
     /// Consumer groups and share groups, with their offsets.
     pub group_bytes: usize,
     /// The replicas of partitions that this node adds to the cluster's limit.
@@ -85,6 +89,8 @@ impl Resources {
             tail_bytes: clamp(memory / 16, 0, 256 * MIB),
             segment_index_bytes: memory / 32,
             compaction_key_bytes: memory / 8,
+            tier_cache_bytes: memory / 16,
+            tier_upload_bytes: memory / 32,
             group_bytes: memory / 4,
             replicas: memory / Self::REPLICA_BYTES,
             compaction_threads: clamp(machine.cores / 2, 1, 8),

@@ -163,6 +163,10 @@ macro_rules! with_api_table {
                 import_security::{ImportSecurityRequest, ImportSecurityResponse};
             Cut = 21010, supported 0..=0, advertised from 0, flexible from 0, records No,
                 cut::{CutRequest, CutResponse};
+            DescribeTier = 21011, supported 0..=0, advertised from 0, flexible from 0, records No,
+                describe_tier::{DescribeTierRequest, DescribeTierResponse};
+            AdoptTier = 21012, supported 0..=0, advertised from 0, flexible from 0, records No,
+                adopt_tier::{AdoptTierRequest, AdoptTierResponse};
         }
     };
 }

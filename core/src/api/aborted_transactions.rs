@@ -99,7 +99,9 @@ impl AbortedTransactions {
             match broker.with_storage(|storage, host| storage.read(host, view.group, read, waiter)) {
                 ReadStart::Waiting { .. } => return false,
                 ReadStart::Ready(batches) => self.page_read(responses, ReadOutcome::Records(batches)),
-                ReadStart::Empty | ReadStart::OutOfRange => self.fail_partition(responses, ErrorCode::None),
+                ReadStart::Loading | ReadStart::Empty | ReadStart::OutOfRange => {
+                    self.fail_partition(responses, ErrorCode::None)
+                }
                 ReadStart::Failed(error) => self.fail_partition(responses, error),
             }
         }

@@ -249,7 +249,7 @@ fn command(
             let topic = broker.image().topic_by_name(&requested.name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
             changes.retain(|change| !is_deletion(change) || topic_config::find(&change.name).is_some());
             let command = AlterTopicConfigs { topic: topic.id, replaces, changes, user: context.client.owner() };
-            command.outcome(&topic.configs)?;
+            command.outcome(broker.image(), &topic.configs)?;
             Ok(MetadataCommand::AlterTopicConfigs(command))
         }
         BROKER => {

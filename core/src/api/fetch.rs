@@ -4,6 +4,7 @@
 //! A fetch that finds fewer bytes than its minimum waits. It watches its partitions, is evaluated again at most once
 //! per turn when a high watermark moves, and returns the available records at its deadline. Records that are no longer
 //! in memory are read from segments asynchronously, with one read per partition and within the response's limits.
+//! Records of the tier count as not there until they are loaded, so a slow store delays no other partition.
 //!
 //! A new partition error ends the wait, because the client must look for another leader. An error that the client has
 //! already received does not: Java's consumer would fetch a deleted topic in a tight loop.
@@ -223,7 +224,7 @@ struct Evaluated {
     /// Memory that the reads under way will take.
     read_bytes: usize,
     reads: usize,
-    /// A partition has a new error or a redirect for the client.
+    /// A partition has a new error, a redirect or records of the tier for the client.
     has_update: bool,
     /// A partition has an error that the client has already received.
     repeats: bool,
@@ -371,7 +372,10 @@ impl Pending {
                             ReadStart::OutOfRange
                         }
                         Route::Leader | Route::Follower => {
-                            broker.with_storage(|storage, host| storage.read(host, view.group, read, waiter))
+                            let is_committed = self.read_committed;
+                            broker.with_storage(|storage, host| {
+                                storage.read_isolated(host, view.group, read, is_committed, waiter)
+                            })
                         }
                         Route::Redirect(follower) => {
                             response.preferred_read_replica = follower.0;
@@ -383,6 +387,8 @@ impl Pending {
                     match started {
                         ReadStart::Ready(batches) => {
                             self.aborted.records_read(waiter.part, &batches);
+                            // The tier returns one block, and waiting for the minimum would not add the next.
+                            sum.has_update |= read.from < view.local_start;
                             sum.bytes += batches.bytes;
                             self.held_bytes += batches.held_bytes;
                             response.records = Some(batches.slices.into_iter().collect());
@@ -392,7 +398,7 @@ impl Pending {
                             sum.read_bytes += read_bytes;
                             sum.reads += 1;
                         }
-                        ReadStart::Empty => {}
+                        ReadStart::Empty | ReadStart::Loading => {}
                         // The offset is valid, but this follower lacks it, because installing a snapshot moved the
                         // start of its log.
                         ReadStart::OutOfRange if route == Route::Follower && read.from >= view.log_start => {

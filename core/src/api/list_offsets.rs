@@ -137,7 +137,8 @@ fn wait_for_leaders(
 fn start_lookups(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOffsetsRequest) -> Progress {
     let read_committed = request.isolation_level == 1;
     let mut pending = Lookups { response: ListOffsetsResponse::default(), parts: Vec::new(), open: 0, read_committed };
-    let mut searched = BTreeSet::new();
+    let (mut searched, mut wait_max) = (BTreeSet::new(), WAIT_MAX);
+    let remote_timeout = u64::try_from(request.timeout_ms).ok().filter(|it| *it > 0).map(Duration::from_millis);
     for topic in request.topics {
         let authorized = access(broker, context).topic(Operation::Describe, &topic.name);
         let topic_slot = pending.response.topics.len();
@@ -152,8 +153,12 @@ fn start_lookups(broker: &mut Broker, now: Now, context: &RequestContext, reques
                     .map_err(|refusal| not_available(context.version, refusal.error))?;
                 // Allow one search per partition, since each reads a batch or more. Kafka refuses any partition that a
                 // request lists twice.
-                if matches!(partition.timestamp, MAX_TIMESTAMP | 0..) && !searched.insert(view.group) {
+                let is_search = matches!(partition.timestamp, MAX_TIMESTAMP | 0..);
+                if is_search && !searched.insert(view.group) {
                     return Err(ErrorCode::InvalidRequest);
+                }
+                if is_search && view.local_start > view.log_start {
+                    wait_max = wait_max.min(remote_timeout.unwrap_or(WAIT_MAX));
                 }
                 broker.replicas.confirm(view.group, Waiter { request: context.id, part })?;
                 Ok(view.group)
@@ -182,7 +187,7 @@ fn start_lookups(broker: &mut Broker, now: Now, context: &RequestContext, reques
     if pending.open == 0 {
         return done(context, &pending.response);
     }
-    broker.waits.set_deadline(context.id, now.monotonic + WAIT_MAX);
+    broker.waits.set_deadline(context.id, now.monotonic + wait_max);
     wait(Pending::Lookups(pending), resume)
 }
 
@@ -245,14 +250,29 @@ impl Lookups {
                     entry.leader_epoch = view.leader_epoch.0;
                 });
             }
-            EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => {
+            EARLIEST_TIMESTAMP => {
                 return self.close(part, |entry| {
                     entry.offset = view.log_start.0;
                     entry.leader_epoch = view.log_start_epoch.0;
                 });
             }
-            // Kauri has no tiered storage, so return no offset, as if nothing had been uploaded yet.
-            LATEST_TIERED_TIMESTAMP | EARLIEST_PENDING_UPLOAD_TIMESTAMP => return self.close(part, |_| {}),
+            wanted @ (EARLIEST_LOCAL_TIMESTAMP | LATEST_TIERED_TIMESTAMP | EARLIEST_PENDING_UPLOAD_TIMESTAMP) => {
+                let state = broker.replicas.partition_state(view.group);
+                // As in Kafka, a partition without records in the tier has neither of its ends.
+                let uploaded = state.map(|state| state.uploaded_end()).filter(|end| *end > view.log_start);
+                let offset = match wanted {
+                    EARLIEST_LOCAL_TIMESTAMP => Some(view.local_start.max(view.log_start)),
+                    LATEST_TIERED_TIMESTAMP => uploaded.map(|end| end.plus(-1)),
+                    _ => uploaded,
+                };
+                return self.close(part, |entry| {
+                    if let Some(offset) = offset {
+                        entry.offset = offset.0;
+                        let epoch = state.and_then(|state| state.epochs().epoch_at(offset));
+                        entry.leader_epoch = epoch.unwrap_or(view.leader_epoch).0;
+                    }
+                });
+            }
             MAX_TIMESTAMP => TimeQuery::Max,
             timestamp => TimeQuery::AtLeast(Wall(timestamp)),
         };

@@ -31,6 +31,7 @@ use crate::{
         commands::AlterMirror,
         placement::{PlacementRequest, Placer},
         topic::{MirrorSource, MirrorState},
+        topic_config::REMOTE_STORAGE_ENABLE,
     },
     replicas::Machine,
     time::Now,
@@ -187,6 +188,14 @@ impl Planner {
             configs.inherit(&broker.image().dynamic_configs().topic_defaults());
             let refused = sent.iter().filter(|it| !configs.adopt(&it.name, &it.value, it.is_override));
             skipped.extend(refused.map(|it| it.name.clone()));
+            let known = broker.image().topic_by_name(&requested.name);
+            let own = known.map_or_else(|| configs.clone(), |known| known.mirrored_configs(configs.clone()));
+            if known.is_none_or(|known| !known.configs.is_tiered())
+                && let Err(Refusal::InvalidTiering(_)) = broker.image().check_tiering(None, &own)
+            {
+                configs.copy_from(&TopicConfigs::default(), REMOTE_STORAGE_ENABLE);
+                skipped.push(REMOTE_STORAGE_ENABLE.into());
+            }
             configs
         });
         let mut command = AlterMirror {

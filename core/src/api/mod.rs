@@ -70,6 +70,7 @@ mod share_group_heartbeat;
 mod share_group_offsets;
 mod sync_group;
 pub mod table;
+mod tier;
 mod topics;
 mod transactions;
 mod txn_offset_commit;

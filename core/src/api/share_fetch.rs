@@ -352,7 +352,8 @@ impl Pending {
 
     fn read(&mut self, broker: &mut Broker, now: Now, context: &RequestContext, reading: Reading) {
         let waiter = Waiter { request: context.id, part: 0 };
-        match broker.with_storage(|storage, host| storage.read(host, reading.key.0, reading.read, waiter)) {
+        let Reading { key: (group, _), read, is_committed, .. } = reading;
+        match broker.with_storage(|storage, host| storage.read_isolated(host, group, read, is_committed, waiter)) {
             ReadStart::Ready(batches) => self.on_batches(broker, now, context, reading, batches),
             ReadStart::Empty => self.on_batches(broker, now, context, reading, Batches::default()),
             ReadStart::Waiting { read_bytes, .. } => {
@@ -360,6 +361,8 @@ impl Pending {
                 broker.share_groups.begin_read(context.id, &reading.key);
                 self.phase = Phase::Reading(reading);
             }
+            // A miss proves no gap, so nothing is settled.
+            ReadStart::Loading => self.next_place(),
             ReadStart::OutOfRange => self.fail(ErrorCode::NotLeaderOrFollower),
             ReadStart::Failed(error) => self.fail(error),
         }

@@ -127,6 +127,8 @@ table! {
     ExportUsers: users::export, [Alter Cluster], Responses, Search, Drop;
     ImportSecurity: import_security::start, [Alter Cluster, AlterConfigs Cluster], Responses, AllSecurity, Drop;
     Cut: cut::start, [Alter Cluster, Describe Topic], Responses, AllPartitions, Drop;
+    DescribeTier: tier::describe, [Describe Cluster], Responses, AllPartitions, Drop;
+    AdoptTier: tier::adopt, [Alter Cluster], Responses, Light, Drop;
 }
 
 #[cfg(test)]

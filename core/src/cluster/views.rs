@@ -40,6 +40,8 @@ pub(crate) struct View {
     /// This replica's log has no markers or aborted batches before this offset.
     pub(crate) compacted: Offset,
     pub(crate) log_start: Offset,
+    /// Earlier records are read from the tier.
+    pub(crate) local_start: Offset,
     /// The epoch of the record at the log start; the current epoch if there is none.
     pub(crate) log_start_epoch: LeaderEpoch,
     pub(crate) leader_epoch: LeaderEpoch,
@@ -55,6 +57,7 @@ impl View {
             last_stable_offset: partition.state.last_stable_offset(),
             compacted: partition.log.compacted_until(),
             log_start,
+            local_start: partition.state.local_start(),
             log_start_epoch: partition.state.epochs().epoch_at(log_start).unwrap_or(leader_epoch),
             leader_epoch,
         }
@@ -153,6 +156,7 @@ impl Cluster {
                 last_stable_offset,
                 compacted,
                 log_start,
+                local_start: log_start,
                 log_start_epoch: leader_epoch,
                 leader_epoch,
             });

@@ -325,6 +325,7 @@ impl QuorumLossRecovery {
         let next_offset = match &mut replica.machine {
             Machine::Metadata(state) => {
                 state.skip_ids();
+                state.disown_tier(ImageVersion(order.end.0.next().0));
                 if let Some(restore) = &order.restore {
                     state.continue_after(restore, ImageVersion(order.end.0.next().0));
                 }

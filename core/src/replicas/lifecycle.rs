@@ -176,7 +176,10 @@ pub(crate) fn settings(creation: &GroupCreation, replica: ReplicaId, config: &No
 
 /// How large a segment of a topic may become on this node.
 pub(crate) fn segment_bytes(configs: &TopicConfigs, config: &NodeConfig) -> u64 {
-    configs.segment_bytes().unwrap_or(config.segment_bytes)
+    /// Local retention drops whole segments.
+    const TIERED_BYTES_MAX: u64 = 128 << 20;
+    let bytes = configs.segment_bytes().unwrap_or(config.segment_bytes);
+    if configs.is_tiered() { bytes.min(TIERED_BYTES_MAX) } else { bytes }
 }
 
 /// The Raft state of a new replica. An initial member starts with the initial membership. A later one starts without a

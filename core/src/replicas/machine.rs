@@ -143,7 +143,7 @@ impl Machine {
             }
             // Compare with the applied offset: after a snapshot transfer, the log may hold unapplied batches.
             assert_eq!(partition.state.next_offset(), partition.log.applied_offset(), "state and log offsets agree");
-            partition.log.advance_log_start(partition.state.kept_start());
+            partition.log.advance_local_start(partition.state.local_start());
         }
         Ok(applied)
     }

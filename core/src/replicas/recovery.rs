@@ -164,7 +164,7 @@ impl Replicas {
         self.image_changed |= id == GroupId::METADATA;
         if let Some(partition) = replica.machine.partition_mut() {
             assert!(partition.state.next_offset() == partition.log.applied_offset(), "state and log offsets agree");
-            partition.log.advance_log_start(partition.state.kept_start());
+            partition.log.advance_local_start(partition.state.local_start());
         }
         self.schedule.mark(id);
         Ok(())
@@ -242,6 +242,6 @@ pub(crate) fn end_of(log: &crate::log::segment::PartitionLog, state: &crate::par
 pub(crate) fn log_bounds(replica: &Replica) -> (Offset, LogEnd) {
     replica
         .partition()
-        .map(|partition| (partition.state.kept_start(), end_of(&partition.log, &partition.state)))
+        .map(|partition| (partition.state.local_start(), end_of(&partition.log, &partition.state)))
         .unwrap_or_default()
 }

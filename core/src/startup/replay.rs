@@ -68,7 +68,7 @@ impl Replaying {
             return Err(contradiction(&group, &what));
         }
         // A snapshot's log start offset may be later than that of the local log.
-        log.advance_log_start(state.kept_start());
+        log.advance_local_start(state.local_start());
         let machine = Machine::Partition(Box::new(Partition { state, log }));
         self.writer.wake(group.creation.group);
         self.groups.insert(group.creation.group, (group, machine));

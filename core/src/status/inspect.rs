@@ -167,7 +167,7 @@ pub(crate) fn inspect(broker: &Broker, depth: Depth, requests: usize) -> Inspect
         let (log_start, next_offset, content) = match replica.partition() {
             None => (Offset(0), Offset(0), None),
             Some(partition) => (
-                partition.state.kept_start(),
+                partition.state.local_start(),
                 if is_rebuilding { partition.log.applied_offset() } else { partition.state.next_offset() },
                 deep.then(|| partition.log.content()),
             ),

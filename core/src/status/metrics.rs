@@ -18,7 +18,7 @@ use crate::{
     },
     replicas::{Replica, in_sync},
     resources::Resources,
-    storage::compaction_backlog,
+    storage::{TierProblem, compaction_backlog},
     time::Now,
 };
 
@@ -32,6 +32,7 @@ pub(crate) fn measure(broker: &Broker, now: Now, families: &mut Vec<Family>) {
     measure_share_groups(broker, families);
     measure_transactions(broker, now, families);
     measure_storage(broker, now, families);
+    measure_tier(broker, now, families);
     broker.controller.measure_moves(&broker.config, &broker.network, &broker.replicas, &broker.cluster, now, families);
     measure_move_budgets(broker, families);
     let mut up = Family::new(Gauge, "kauri_peer_up", "1 if this node reaches that other member of the cluster.");
@@ -93,6 +94,69 @@ fn measure_partitions(broker: &Broker, now: Now, families: &mut Vec<Family>) {
                 .keys()
                 .filter(|id| !broker.cluster.is_served(&broker.network, &broker.replicas, **id))
                 .count(),
+        ),
+    ]);
+}
+
+fn measure_tier(broker: &Broker, now: Now, families: &mut Vec<Family>) {
+    let (tier, image) = (broker.storage.tier(), broker.image());
+    let (counts, mut remote_bytes, mut waiting_bytes) = (tier.counts(), 0u64, 0u64);
+    for (id, replica) in broker.replicas.iter().filter(|(_, replica)| image.tier().is_some() && replica.is_serving()) {
+        let Some(partition) = replica.partition() else { continue };
+        remote_bytes += partition.state.manifest().bytes();
+        if image.topic_of_group(*id).is_some_and(|(topic, _)| topic.configs.is_tiered()) {
+            waiting_bytes += partition.log.bytes_from(partition.state.uploaded_end()).end();
+        }
+    }
+    let (mut failing, mut lost, mut is_unusable) = (0.0f64, 0, false);
+    for (_, problem) in tier.problems(&broker.config, image, broker.process.cluster_id(), now.monotonic) {
+        match problem {
+            TierProblem::Failing { lasting, .. } | TierProblem::Compacted { lasting, .. } => {
+                failing = failing.max(lasting.as_secs_f64())
+            }
+            TierProblem::Lost { .. } => lost += 1,
+            TierProblem::NoStore
+            | TierProblem::OtherStore
+            | TierProblem::Recovered
+            | TierProblem::OtherCluster(_)
+            | TierProblem::Superseded => is_unusable = true,
+        }
+    }
+    let mut requests = Family::new(Counter, "kauri_tier_requests_total", "Requests to remote storage.");
+    for (request, count) in ["put", "get", "list", "delete"].into_iter().zip(counts.store.requests) {
+        requests.add([("request", request.into())], count as f64);
+    }
+    let total = |name, help, count: u64| Family::single(Counter, name, help, count as f64);
+    families.extend([
+        requests,
+        total("kauri_tier_errors_total", "Requests to remote storage that failed.", counts.store.errors),
+        total("kauri_tier_uploaded_bytes_total", "Bytes sent to remote storage.", counts.store.uploaded_bytes),
+        total("kauri_tier_fetched_bytes_total", "Bytes read from remote storage.", counts.store.fetched_bytes),
+        total("kauri_tier_cache_hits_total", "Reads of tiered records that found them in memory.", counts.hits),
+        total("kauri_tier_cache_misses_total", "Reads of tiered records that did not.", counts.misses),
+        gauge("kauri_tier_cache_bytes", "Memory for reads of tiered records.", counts.cache_bytes),
+        gauge("kauri_tier_upload_memory_bytes", "Memory for objects that are being uploaded.", counts.upload_bytes),
+        gauge(
+            "kauri_tier_remote_bytes",
+            "Records in remote storage, of the partitions led here.",
+            remote_bytes as usize,
+        ),
+        gauge(
+            "kauri_tier_waiting_bytes",
+            "Records of tiered partitions led here that are not uploaded yet.",
+            waiting_bytes as usize,
+        ),
+        gauge("kauri_tier_lost_objects", "Objects, or blocks of them, that reads found missing or damaged.", lost),
+        gauge(
+            "kauri_tier_read_only",
+            "1 if this node neither uploads nor deletes, because it does not own or does not find the tier.",
+            usize::from(is_unusable),
+        ),
+        Family::single(
+            Gauge,
+            "kauri_tier_failing_seconds",
+            "How long uploads or deletions have been failing.",
+            failing,
         ),
     ]);
 }

@@ -329,7 +329,7 @@ impl CompactedCopies {
         let Some(partition) = host.replicas.partition_mut(request.group) else { return };
         let reply = match request.body {
             RequestKind::Before(before) => match partition.log.offer(before) {
-                _ if partition.state.kept_start() >= before => Reply::Deleted,
+                _ if partition.state.local_start() >= before => Reply::Deleted,
                 Some(offer) if partition.log.missing_before().is_none() => Reply::Offer(offer),
                 Some(_) | None => Reply::Unavailable,
             },

@@ -166,7 +166,7 @@ impl Compactions {
             self.done += 1;
             info!(logger, "a partition is compacted"; "group" => group.0, "until" => log.compacted_until().0,
                 "of" => pass.target.until.0, "bytes" => log.kept_bytes(), "ms" => now.since(pass.began).as_millis() as u64);
-        } else if log.log_start() < pass.target.until {
+        } else if log.local_start() < pass.target.until {
             warn!(logger, "a compaction pass met damage or a full disk: it will be repeated"; "group" => group.0);
             return self.due.push_failed(group, now, PAUSES);
         }
@@ -232,7 +232,7 @@ impl Compactions {
 
     fn begin_step(&mut self, host: &mut Host<'_>, queues: &mut Queues, now: Monotonic, group: GroupId) {
         let (pass, log) = (self.pass(group), queues.writer.change(log_of_pass(host.replicas, group)));
-        if pass.target.until <= log.log_start() || rare!(CompactionAbandoned) {
+        if pass.target.until <= log.local_start() || rare!(CompactionAbandoned) {
             // All records up to the target have been deleted.
             log.abandon_compaction();
         }
@@ -330,7 +330,7 @@ pub(crate) fn compaction_backlog(replicas: &BTreeMap<GroupId, Replica>, image: &
 /// The replica's compaction target, if a pass is due and can start.
 fn due_target(partition: &Partition) -> Option<Compaction> {
     let newest = partition.state.compactions().newest();
-    let is_due = newest.until > partition.log.compacted_until().max(partition.log.log_start());
+    let is_due = newest.until > partition.log.compacted_until().max(partition.log.local_start());
     let is_complete = || {
         // Postpone a log that lacks its beginning or is receiving a snapshot.
         partition.state.next_offset() == partition.log.next_offset()
@@ -342,7 +342,8 @@ fn due_target(partition: &Partition) -> Option<Compaction> {
 
 /// The next compaction for the leader to propose, if one is due.
 fn next_compaction(configs: &TopicConfigs, partition: &Partition, now: Wall) -> Option<Compaction> {
-    if !configs.compacts() {
+    // Apply refuses a compaction while the tier has records.
+    if !configs.compacts() || !partition.state.manifest().rows().is_empty() {
         return None;
     }
     let ago = |milliseconds: i64| now.0.saturating_sub(milliseconds);

@@ -1,4 +1,5 @@
 //! Checkpoints, and all disk work on partition logs: writes, reads, retention, compaction, scrubbing, repair, removal.
+//! Also tiered storage, which moves old records to an object store.
 //!
 //! Each kind of work has an owner in its own file, which holds its schedule and finishes its own reads. [`Storage`]
 //! only routes between them. They share the [`Queues`], reach the rest of the node through a [`Host`] and report
@@ -29,6 +30,7 @@ mod scrub;
 mod searches;
 mod segment_repair;
 mod small_segments;
+mod tier;
 mod verification;
 mod work_queue;
 mod write_behind;
@@ -48,6 +50,7 @@ pub(crate) use self::{
     opening::OpeningLogs,
     reads::ReadStart,
     searches::TimeQuery,
+    tier::{Tier, TierProblem},
     writer::{HasLog, LogWriter},
 };
 use self::{
@@ -71,13 +74,15 @@ use crate::{
     ids::{
         CheckpointNumber, GroupId, LogIndex, NodeId, Offset, OperationId, ReplicaId, RequestId, Waiter, WriteNumber,
     },
-    io::{DiskOperation, DiskResult, DiskSpace, Effects, Exit, JobOutput, LogReader, OperationIds},
+    io::{
+        DiskOperation, DiskResult, DiskSpace, Effects, Exit, Issuer, JobOutput, LogReader, OperationIds, StoreResult,
+    },
     log::{
         read::EntryRead,
         record::BatchOrigin,
         segment::{Read, ReadError, ReadPlan},
     },
-    metadata::MetadataImage,
+    metadata::{MetadataCommand, MetadataImage},
     network::{Decoded, Network},
     partition::PartitionCommand,
     process::Process,
@@ -91,7 +96,7 @@ use crate::{
     },
     rng::Rng,
     time::{Monotonic, Now},
-    waits::ReadOutcome,
+    waits::{ControllerError, ReadOutcome},
 };
 
 /// The schedules, budgets and pending operations of checkpoints and partition logs.
@@ -115,6 +120,7 @@ pub struct Storage {
     segment_repairs: SegmentRepairs,
     verifications: verification::Verifications,
     removals: Removals,
+    tier: Tier,
 }
 
 /// The parts of the node that [`Storage`] may read and call.
@@ -123,6 +129,8 @@ pub(crate) struct Host<'a> {
     pub(crate) logger: &'a Logger,
     pub(crate) ids: &'a mut OperationIds,
     pub(crate) image: &'a MetadataImage,
+    /// A time at which `image` held everything that was committed.
+    pub(crate) image_as_of: Option<Monotonic>,
     pub(crate) network: &'a mut Network,
     pub(crate) process: &'a Process,
     pub(crate) replicas: &'a mut Replicas,
@@ -140,8 +148,16 @@ impl Host<'_> {
 /// An event that the broker must handle.
 pub(crate) enum StorageEvent {
     Read(Waiter, ReadOutcome),
-    /// Retention or compaction is due in a partition that this node leads.
+    /// Retention, compaction or the tier has a command for a partition that this node leads.
     Propose(GroupId, PartitionCommand),
+    /// Reads of the partition that got [`ReadStart::Loading`] should be tried again.
+    Loaded(GroupId),
+    /// The tier has a command for the controller. The waiter gets its result.
+    Call(Monotonic, MetadataCommand, Option<Waiter>),
+    /// An adoption of the tier has failed.
+    Refused(Waiter, ControllerError),
+    /// [`Host::image_as_of`] must pass this time.
+    ConfirmMetadata(Monotonic),
     /// The payloads of Raft entries from this index on; `None` for damaged ones.
     EntriesRead(GroupId, LogIndex, Vec<Option<Payload>>),
     EntryDamaged(EntryRead),
@@ -190,7 +206,7 @@ impl Storage {
         replicas: &Replicas,
         writer: LogWriter,
         checkpoints: CheckpointStart,
-        random: Rng,
+        (random, tier_random): (Rng, Rng),
     ) -> Self {
         let is_damaged = |replica: &Replica| replica.partition().is_some_and(|partition| partition.log.is_damaged());
         let damaged = replicas.iter().filter(|(_, replica)| is_damaged(replica)).map(|(group, _)| *group).collect();
@@ -218,6 +234,7 @@ impl Storage {
             segment_repairs: SegmentRepairs::new(),
             verifications: verification::Verifications::default(),
             removals: Removals::new(removed),
+            tier: Tier::new(now, config, tier_random),
         }
     }
 
@@ -246,6 +263,7 @@ impl Storage {
             LogReader::Verification => self.verifications.finish_read(queues, log, read),
             LogReader::Compaction => self.compactions.finish_read(queues, ids, log, read),
             LogReader::CompactedCopy => self.compacted_copies.finish_read(queues, log, read),
+            LogReader::Upload => self.tier.finish_read(host, queues, now.monotonic, read),
             LogReader::Scrub => {
                 if let Some(digest) = self.scrub.finish_read(queues, log, read) {
                     self.scrub.compare(host, &mut self.segment_repairs, now, group, digest);
@@ -292,7 +310,15 @@ impl Storage {
     }
 
     pub(crate) fn job_done(&mut self, host: &mut Host<'_>, now: Now, job: OperationId, output: JobOutput) {
-        self.compactions.job_done(host, &mut self.queues, now, job, output);
+        if job.issuer == Issuer::UploadJob {
+            self.tier.job_done(host, &mut self.queues, now.monotonic, job, output);
+        } else {
+            self.compactions.job_done(host, &mut self.queues, now, job, output);
+        }
+    }
+
+    pub(crate) fn on_store_result(&mut self, host: &mut Host<'_>, now: Now, id: OperationId, result: StoreResult) {
+        self.tier.on_result(host, &mut self.queues, now.monotonic, id, result);
     }
 
     pub(crate) fn on_copy_request(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) -> Decoded {
@@ -333,10 +359,15 @@ impl Storage {
         Ok(())
     }
 
-    /// Continues searches, repairs, scrubbing and compaction.
+    /// Continues the tier, searches, repairs, scrubbing and compaction.
     pub(crate) fn poll(&mut self, host: &mut Host<'_>, now: Now) {
         let queues = &mut self.queues;
-        self.searches.poll(host, queues);
+        self.tier.poll(host, queues, now.monotonic);
+        for group in std::mem::take(&mut queues.loaded) {
+            self.searches.resume(group);
+            queues.events.push(StorageEvent::Loaded(group));
+        }
+        self.searches.poll(host, queues, &mut self.tier);
         self.segment_repairs.poll(host, queues, now);
         self.verifications.poll(host, queues, now);
         let has_client_load = self.write_behind.is_memory_full() || self.fetches.bytes() > 0;
@@ -349,7 +380,7 @@ impl Storage {
     }
 
     pub(crate) fn check_retention(&mut self, host: &mut Host<'_>, now: Now) {
-        self.queues.events.extend(self.retention.check(host, &mut self.queues.writer, now));
+        self.queues.events.extend(self.retention.check(host, &mut self.queues.writer, &mut self.tier, now));
     }
 
     pub(crate) fn poll_logs(&mut self, host: &mut Host<'_>, now: Now, effects: &mut Effects) {
@@ -380,6 +411,7 @@ impl Storage {
         self.fetches.take_served(effects);
         self.searches.end_turn();
         self.compactions.take_jobs(effects);
+        self.tier.take_effects(effects);
         self.removals.poll(host.replicas.wal().durable(), effects, host.ids);
     }
 
@@ -397,6 +429,7 @@ impl Storage {
             self.retention.next_deadline(),
             self.compactions.next_deadline(),
             self.compacted_copies.next_deadline(),
+            self.tier.next_deadline(),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -409,6 +442,7 @@ impl Storage {
         self.retention.check_within(now, config.retention_check);
         self.compactions.reconfigure(now, config);
         self.moves.configure(config);
+        self.tier.reconfigure();
     }
 
     /// Schedules flushing and compaction after a partition applied an entry.
@@ -416,6 +450,7 @@ impl Storage {
         self.appended(now, group);
         if let Some(partition) = host.replicas.get(&group).and_then(Replica::partition) {
             self.compactions.applied(partition);
+            self.tier.applied(group, &partition.state);
         }
     }
 
@@ -462,6 +497,8 @@ impl Storage {
         self.verifications.forget(group);
         self.compactions.forget(group);
         self.compacted_copies.forget(group);
+        self.tier.forget(group);
+        self.searches.resume(group);
         if let Machine::Partition(partition) = replica.machine {
             self.removals.add(write, partition.log.remove());
         }
@@ -483,6 +520,22 @@ impl Storage {
 
     /// Reads batches of a partition that this node serves. `read.upper` is at most its high watermark.
     pub(crate) fn read(&mut self, host: &mut Host<'_>, group: GroupId, read: Read, waiter: Waiter) -> ReadStart {
+        self.read_isolated(host, group, read, false, waiter)
+    }
+
+    /// Like [`Self::read`]. With `is_committed`, batches of the tier come only when the pages that list their aborted
+    /// transactions can be read without the store.
+    pub(crate) fn read_isolated(
+        &mut self,
+        host: &mut Host<'_>,
+        group: GroupId,
+        read: Read,
+        is_committed: bool,
+        waiter: Waiter,
+    ) -> ReadStart {
+        if host.replicas.partition_state(group).is_some_and(|state| state.is_remote(read.from)) {
+            return self.tier.read(host, group, read, is_committed);
+        }
         match host.replicas.machine_mut(group).map(HasLog::log) {
             Some(Some(log)) => self.fetches.read(&mut self.queues, host.ids, log, read, waiter),
             Some(None) => ReadStart::Empty,
@@ -616,6 +669,14 @@ impl Storage {
         &self.checkpoints
     }
 
+    pub(crate) fn tier(&self) -> &Tier {
+        &self.tier
+    }
+
+    pub(crate) fn tier_mut(&mut self) -> &mut Tier {
+        &mut self.tier
+    }
+
     pub(crate) fn moves(&self) -> &MoveBudgets {
         &self.moves
     }
@@ -627,5 +688,6 @@ impl Storage {
     pub(crate) fn assert_invariants(&self, replicas: &Replicas) {
         self.checkpoints.assert_invariants(replicas);
         self.write_behind.assert_invariants(replicas);
+        self.tier.assert_invariants(replicas);
     }
 }

@@ -3,7 +3,7 @@
 //! Invariant: reads reach the driver in the order in which they were started. Every read plan is given back to its log,
 //! even if the bytes are no longer needed, because an open plan keeps its file from being deleted.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::{StorageEvent, damaged_logs::DamagedLogs, retention::Trims, writer::LogWriter};
 use crate::{
@@ -23,13 +23,15 @@ pub(super) struct Queues {
     pub(super) checkpoint_flushes: VecDeque<GroupId>,
     pub(super) trims: Trims,
     pub(super) damage: DamagedLogs,
+    /// The partitions whose reads of the tier should be tried again.
+    pub(super) loaded: BTreeSet<GroupId>,
     pub(super) events: Vec<StorageEvent>,
 }
 
 impl Queues {
     pub(super) fn new(writer: LogWriter, damage: DamagedLogs) -> Self {
-        let (reads, checkpoint_flushes, trims, events) = Default::default();
-        Self { reads, writer, checkpoint_flushes, trims, damage, events }
+        let (reads, checkpoint_flushes, trims, loaded, events) = Default::default();
+        Self { reads, writer, checkpoint_flushes, trims, damage, loaded, events }
     }
 
     pub(super) fn notify_read(&mut self, waiter: Waiter, outcome: ReadOutcome) {
@@ -48,7 +50,7 @@ pub(super) struct Reads {
 
 /// The result of a read of a partition log. Its reader gets it with the log, or with `None` if that was removed.
 pub(super) struct FinishedRead {
-    id: OperationId,
+    pub(super) id: OperationId,
     pub(super) group: GroupId,
     pub(super) file: FileName,
     pub(super) ended_at: Monotonic,

@@ -24,6 +24,8 @@ pub(crate) enum ReadStart {
         bytes: usize,
         read_bytes: usize,
     },
+    /// The batches are in the tier, and not in memory yet. No event follows: the partition's watchers are woken.
+    Loading,
     Empty,
     OutOfRange,
     Failed(ErrorCode),
@@ -35,7 +37,7 @@ impl ReadStart {
         match self {
             Self::Ready(batches) => Some(ReadOutcome::Records(batches)),
             Self::Waiting { .. } => None,
-            Self::Empty | Self::OutOfRange => Some(ReadOutcome::Records(Batches::default())),
+            Self::Loading | Self::Empty | Self::OutOfRange => Some(ReadOutcome::Records(Batches::default())),
             Self::Failed(error) => Some(ReadOutcome::Failed(error)),
         }
     }

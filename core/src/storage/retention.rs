@@ -6,13 +6,13 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use super::{Host, LogWriter, StorageEvent};
+use super::{Host, LogWriter, StorageEvent, Tier};
 use crate::{
     ids::{GroupId, Offset, ReplicaId, WriteNumber},
-    log::segment::{PartitionLog, Retention},
+    log::segment::{PartitionLog, Retention, Row},
     metadata::TopicConfigs,
     partition::PartitionCommand,
-    replicas::Machine,
+    replicas::Partition,
     time::{Monotonic, Now, Wall},
 };
 
@@ -36,34 +36,62 @@ impl RetentionTimer {
         Some(self.at)
     }
 
-    /// Proposes a new log start offset for the partitions led here that exceed their retention.
-    pub(super) fn check(&mut self, host: &Host<'_>, writer: &mut LogWriter, now: Now) -> Vec<StorageEvent> {
-        if now.monotonic < self.at {
+    /// Proposes a new log start offset for the partitions led here that exceed their retention, and tells the tier what
+    /// local retention still needs.
+    pub(super) fn check(
+        &mut self,
+        host: &mut Host<'_>,
+        writer: &mut LogWriter,
+        tier: &mut Tier,
+        now: Now,
+    ) -> Vec<StorageEvent> {
+        let (mut groups, is_periodic) = (tier.take_retention_due(), now.monotonic >= self.at);
+        if is_periodic {
+            self.at = now.monotonic + host.config.retention_check;
+            for (id, partition) in host.replicas.partitions_mut(GroupId(0)) {
+                if partition.log.holds_old_segments() {
+                    // Retry the trim: a read was using these segments when they were due for deletion.
+                    writer.scheduler.touch(id);
+                }
+                groups.insert(id);
+            }
+        }
+        if groups.is_empty() {
             return Vec::new();
         }
-        self.at = now.monotonic + host.config.retention_check;
-        let agreed = host.network.agreed_wall(now);
-        let mut due = Vec::new();
-        for (id, replica) in host.replicas.iter() {
-            let Machine::Partition(partition) = &replica.machine else { continue };
-            if partition.log.holds_old_segments() {
-                // Retry the trim: a read was using these segments when they were due for deletion.
-                writer.scheduler.touch(*id);
-            }
-            let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving()) else { continue };
-            if topic.is_mirror() {
-                // Imports carry the source's log start.
-                continue;
+        let (agreed, image, mut due) = (host.network.agreed_wall(now), host.image, Vec::new());
+        for id in groups {
+            let partition = host.replicas.get(&id).filter(|it| it.is_serving()).and_then(|it| it.partition());
+            let (Some(partition), Some((topic, _))) = (partition, image.topic_of_group(id)) else { continue };
+            if topic.configs.is_tiered() {
+                let local = local_retention(&topic.configs, agreed);
+                tier.release(id, start_to_keep(partition, local, partition.state.local_start(), &[]), is_periodic);
             }
             let retention = retention(&topic.configs, agreed);
-            let untimed = retention.before.map(|before| partition.state.write_times().written_before(Wall(before)));
-            let start = partition.log.start_to_keep(retention, untimed.unwrap_or_default());
-            if start > partition.state.log_start() {
-                due.push(StorageEvent::Propose(*id, PartitionCommand::AdvanceLogStart { to: start }));
+            // Imports carry the source's log start.
+            if topic.is_mirror() || retention == Retention::default() {
+                continue;
+            }
+            let log_start = partition.state.log_start();
+            let mut rows = Vec::from_iter(partition.state.manifest().rows_after(log_start).copied());
+            // Otherwise records would expire a whole page late.
+            if let Some(objects) = rows.first().filter(|it| it.is_page()).and_then(|it| tier.objects_of(host, id, *it))
+            {
+                rows.splice(..1, objects);
+            }
+            let partition = host.replicas[&id].partition().expect("the group is a partition");
+            let start = start_to_keep(partition, retention, log_start, &rows);
+            if start > log_start {
+                due.push(StorageEvent::Propose(id, PartitionCommand::AdvanceLogStart { to: start }));
             }
         }
         due
     }
+}
+
+fn start_to_keep(partition: &Partition, retention: Retention, start: Offset, tiered: &[Row]) -> Offset {
+    let untimed = retention.before.map(|before| partition.state.write_times().written_before(Wall(before)));
+    partition.log.start_to_keep(retention, start, tiered, untimed.unwrap_or_default())
 }
 
 /// New log starts. Earlier segments are deleted once the trim record is durable.
@@ -108,10 +136,18 @@ fn retention(configs: &TopicConfigs, now: Option<Wall>) -> Retention {
     if !configs.deletes_old_records() {
         return Retention::default();
     }
-    let age = Some(configs.retention_ms()).filter(|age| *age >= 0);
+    limits(configs.retention_ms(), configs.retention_bytes(), now)
+}
+
+/// What each replica of a tiered topic keeps.
+fn local_retention(configs: &TopicConfigs, now: Option<Wall>) -> Retention {
+    limits(configs.local_retention_ms(), configs.local_retention_bytes(), now)
+}
+
+fn limits(age_ms: i64, bytes: i64, now: Option<Wall>) -> Retention {
     Retention {
-        before: now.zip(age).map(|(now, age)| now.0.saturating_sub(age)),
-        bytes: u64::try_from(configs.retention_bytes()).ok(),
+        before: now.filter(|_| age_ms >= 0).map(|now| now.0.saturating_sub(age_ms)),
+        bytes: u64::try_from(bytes).ok(),
     }
 }
 

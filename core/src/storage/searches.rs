@@ -4,6 +4,7 @@
 //! [`READS_MAX`] searches wait for the disk, and a turn starts no step after [`TURN_BYTES`]. Connections take turns.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, VecDeque},
     ops::{
         Bound::{Excluded, Unbounded},
@@ -14,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use kauri_protocol::{error::ErrorCode, records::Batches as RecordBatches};
 
-use super::{FinishedRead, Host, Queues};
+use super::{FinishedRead, Host, Queues, ReadStart, Tier};
 use crate::{
     ids::{GroupId, LeaderEpoch, Offset, OperationId, RequestId, Waiter},
     io::{LogReader, OperationIds},
@@ -55,6 +56,8 @@ pub(super) struct Searches {
     /// The next step goes to the first request after this one.
     served: Option<RequestId>,
     reads: BTreeMap<OperationId, (ReadPlan, Search)>,
+    /// The searches that wait for the tier.
+    loading: BTreeMap<RequestId, Vec<Search>>,
     turn_bytes: usize,
 }
 
@@ -86,7 +89,12 @@ impl Searches {
         let (log, log_start) = (&partition.log, partition.state.log_start());
         let start = match query {
             TimeQuery::AtLeast(at) => Some((at.0, log_start)),
-            TimeQuery::Max => log.max_timestamp(log_start).map(|(goal, from)| (goal, from.max(log_start))),
+            TimeQuery::Max => {
+                let rows = partition.state.manifest().rows_after(log_start).map(|row| (row.max_timestamp, row.start));
+                let largest =
+                    rows.chain(log.max_timestamp(log_start)).max_by_key(|(goal, from)| (*goal, Reverse(*from)));
+                largest.map(|(goal, from)| (goal, from.max(log_start)))
+            }
         };
         match start {
             Some((goal, from)) => self.push(Search { group: log.group(), waiter, from, goal }),
@@ -97,16 +105,42 @@ impl Searches {
     /// Drops the queued searches of a request that has ended.
     pub(super) fn forget(&mut self, request: RequestId) {
         self.queued.remove(&request);
+        self.loading.remove(&request);
     }
 
-    pub(super) fn poll(&mut self, host: &mut Host<'_>, queues: &mut Queues) {
-        while let Some(search) = self.pop() {
-            let Some(partition) = host.replicas.partition_mut(search.group) else {
+    /// Continues the searches that wait for a partition's tier.
+    pub(super) fn resume(&mut self, group: GroupId) {
+        let woken = self.loading.values_mut().flat_map(|all| all.extract_if(.., |search| search.group == group));
+        Vec::from_iter(woken).into_iter().for_each(|search| self.push(search));
+        self.loading.retain(|_, searches| !searches.is_empty());
+    }
+
+    pub(super) fn poll(&mut self, host: &mut Host<'_>, queues: &mut Queues, tier: &mut Tier) {
+        while let Some(mut search) = self.pop() {
+            let Some(state) = host.replicas.partition_state(search.group) else {
                 queues.notify_read(search.waiter, ReadOutcome::Failed(ErrorCode::NotLeaderOrFollower));
                 continue;
             };
-            let result = partition.log.find_timestamp(search.from, partition.state.next_offset(), search.goal);
-            self.step(queues, host.ids, partition.state.log_start(), search, result);
+            let (log_start, end) = (state.log_start(), state.next_offset());
+            search.from = search.from.max(log_start);
+            let remote = state.is_remote(search.from);
+            let result = match remote.then(|| tier.find(host, search.group, &mut search.from, search.goal)) {
+                Some(ReadStart::Ready(batches)) => ReadResult::Ready(batches),
+                Some(ReadStart::Loading) => {
+                    self.turn_bytes += STEP_BYTES;
+                    self.loading.entry(search.waiter.request).or_default().push(search);
+                    continue;
+                }
+                Some(ReadStart::Failed(error)) => {
+                    queues.notify_read(search.waiter, ReadOutcome::Failed(error));
+                    continue;
+                }
+                Some(ReadStart::Empty | ReadStart::Waiting { .. } | ReadStart::OutOfRange) | None => {
+                    let log = host.replicas.log_mut(search.group).expect("a partition has a log");
+                    log.find_timestamp(search.from, end, search.goal)
+                }
+            };
+            self.step(queues, host.ids, log_start, search, result);
         }
     }
 
@@ -122,6 +156,13 @@ impl Searches {
             return queues.notify_read(search.waiter, ReadOutcome::Failed(ErrorCode::UnknownTopicOrPartition));
         };
         match partition.log.complete_read(plan, read.result) {
+            // The log would continue at its new start.
+            Ok(result) if partition.state.is_remote(search.from) => {
+                if let ReadResult::NeedsDisk(plan) = result {
+                    partition.log.cancel_read(plan);
+                }
+                self.push(search);
+            }
             Ok(result) => self.step(queues, ids, partition.state.log_start(), search, result),
             Err(error) => {
                 queues.damage.report(search.group, &error);

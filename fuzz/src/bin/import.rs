@@ -69,5 +69,5 @@ fn apply(state: &mut PartitionState, log: &mut PartitionLog, command: PartitionC
     state.apply(&Entry { index: LogIndex(2), term: TERM, header, data: command.into_data() }, &mut out);
     out.batches.into_iter().for_each(|batch| log.append(Monotonic(0), batch).expect("the log has no files"));
     assert_eq!(log.next_offset(), state.next_offset());
-    log.advance_log_start(state.log_start());
+    log.advance_local_start(state.local_start());
 }

@@ -53,6 +53,7 @@ const NODES_DEFAULT: u16 = 3;
                         kauri dev --nodes 1 --port 19092         one node on another port\n  \
                         kauri dev --nodes 5                      adds nodes to the cluster of the last start\n  \
                         kauri dev --ephemeral                    forget everything at the end\n  \
+                        kauri dev --remote-storage ./tier        topics may keep old records there\n  \
                         kauri dev --secure                       with TLS, logins and access rules\n  \
                         kauri dev --insecure --external host.docker.internal:19092     also for containers")]
 pub(super) struct Dev {
@@ -69,6 +70,9 @@ pub(super) struct Dev {
     /// Keep the data in a temporary directory and remove it at the end
     #[arg(long, conflicts_with = "data_dir")]
     ephemeral: bool,
+    /// Where topics with remote.storage.enable=true keep old records: a directory, or s3://, gs:// or az://BUCKET/PREFIX
+    #[arg(long, value_name = "LOCATION")]
+    remote_storage: Option<String>,
     /// Require TLS and a login, with a cluster key in the data directory
     #[arg(long)]
     secure: bool,
@@ -137,6 +141,7 @@ impl Dev {
                 config.listeners.push(listener);
             }
             config.directory = node_directory(directory.path(), config.node).display().to_string();
+            config.remote_storage.clone_from(&self.remote_storage);
         }
         let (switches, requests) = mpsc::channel(1);
         let switchable = kauri_console::DevNodes { running: members.states(), switches, operator: ADMIN };

@@ -24,6 +24,7 @@ use crate::{
     driver::{Core, DataDirectory, NodeSetup},
     platform,
     settings::SecuritySettings,
+    store::Store,
 };
 
 pub(super) struct DevNodes<F> {
@@ -71,6 +72,7 @@ impl<C: Core, F: Fn(NodeConfig, Logger) -> C + Clone + Send + 'static> DevNodes<
             peer_listener,
             metrics_listener: None,
             security,
+            store: Store::of_node(&mut config).map_err(Failure::RemoteStorage)?,
             resources: config.resources,
             logger: self.logger.new(o!("broker" => node.0)),
         };

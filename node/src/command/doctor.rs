@@ -18,7 +18,9 @@ use kauri_client::{
     sans_io::RawAdmin,
 };
 use kauri_console::{Diagnosis, inspect};
-use kauri_protocol::messages::describe_replicas::{GivenUpReport, METADATA_TOPIC, ReplicaReport, VoterReport};
+use kauri_protocol::messages::describe_replicas::{
+    GivenUpReport, METADATA_TOPIC, ReplicaReport, TierProblemReport, VoterReport,
+};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -43,6 +45,8 @@ const ELECTION_WAIT: Duration = Duration::from_secs(4);
 const LONG_DOWN: Duration = Duration::from_secs(10 * 60);
 /// An upgrade that has not been finalized is reported after this time.
 const LONG_UNFINALIZED: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+/// Requests to remote storage that have failed for less than this may succeed by themselves.
+const LONG_FAILING: Duration = Duration::from_secs(10 * 60);
 /// Only older transactions are reported.
 const OLD_TRANSACTION: Duration = Duration::from_secs(10);
 
@@ -212,6 +216,7 @@ impl Examiner {
             let node = match response.await.expect("a request task does not panic") {
                 Ok(response) => {
                     seen.given_up.insert(id, response.given_up);
+                    seen.tier_problems.insert(id, response.tier_problems);
                     for report in response.replicas {
                         if let Some(partition) =
                             seen.partitions.get_mut(&(report.topic.to_string(), report.partition_index))
@@ -243,6 +248,7 @@ struct ClusterView {
     partitions: BTreeMap<TopicPartition, PartitionView>,
     /// The diverged replicas that each node has given up.
     given_up: BTreeMap<i32, Vec<GivenUpReport>>,
+    tier_problems: BTreeMap<i32, Vec<TierProblemReport>>,
 }
 
 fn metadata_partition() -> TopicPartition {
@@ -326,6 +332,8 @@ enum Cause {
     Stalled { nodes: Vec<i32> },
     /// A node has given up replicas whose history differed, and still has their files.
     GivenUp { node: i32, ranges: Vec<String> },
+    /// Nodes cannot upload, delete or read tiered records.
+    RemoteStorage { problem: String, nodes: Vec<i32> },
     /// The partition is writable but under-replicated.
     NotInSync { nodes: Vec<i32> },
     /// The partition would lose its majority with this rack.
@@ -372,6 +380,7 @@ impl Cause {
             Self::EntryLost => "entry-lost",
             Self::HistoriesDiffer { .. } => "histories-differ",
             Self::GivenUp { .. } => "offsets-given-up",
+            Self::RemoteStorage { .. } => "remote-storage",
             Self::Held { .. } => "replicas-held",
             Self::Stalled { .. } => "writes-stalled",
             Self::NoMajority { .. } => "no-majority",
@@ -403,6 +412,7 @@ impl Cause {
             Self::GivenUp { node, ranges } => {
                 format!("node {node} had another history than the cluster, and gave up {}", ranges.join("; "))
             }
+            Self::RemoteStorage { problem, nodes } => format!("on the nodes {}: {problem}", list(nodes)),
             Self::Held { nodes } => format!("the replicas on the nodes {} cannot apply an entry", list(nodes)),
             Self::Stalled { nodes } => format!("their leaders finish no write on the nodes {}", list(nodes)),
             Self::NoMajority { down, of } => {
@@ -470,6 +480,9 @@ impl Cause {
             Self::MajorityLost | Self::EntryLost => {
                 "waiting does not help: keep every data directory, old ones too, stop all nodes, and run `kauri recover` \
                  as docs/operations/recover.md describes"
+            }
+            Self::RemoteStorage { .. } => {
+                "see docs/operations/tiered-storage.md#when-something-fails; `kauri storage verify` checks all objects"
             }
             Self::Held { .. } => "their logs name the entry and the reason: start them with a build that can apply it",
             Self::Stalled { .. } => {
@@ -546,7 +559,26 @@ impl ClusterView {
             findings
                 .insert(Cause::GivenUp { node, ranges: reports.iter().map(given_up_range).collect() }, keys.collect());
         }
+        findings.extend(self.tier_findings());
         findings.into_iter().chain(of_metadata).map(|(cause, partitions)| Finding { cause, partitions }).collect()
+    }
+
+    /// Requests that fail count as one problem, because an outage fails those of all partitions.
+    fn tier_findings(&self) -> impl Iterator<Item = (Cause, Vec<TopicPartition>)> {
+        let mut found: BTreeMap<_, (&TierProblemReport, BTreeSet<i32>, BTreeSet<TopicPartition>)> = BTreeMap::new();
+        for (node, report) in self.tier_problems.iter().flat_map(|(node, all)| all.iter().map(move |it| (*node, it))) {
+            let lasting = u64::try_from(report.lasting_ms).ok().map(Duration::from_millis);
+            if lasting.is_none_or(|lasting| lasting >= LONG_FAILING) {
+                let key = lasting.is_none().then_some(&report.message);
+                let (_, nodes, partitions) = found.entry(key).or_insert((report, BTreeSet::new(), BTreeSet::new()));
+                nodes.insert(node);
+                partitions.extend(report.topic.as_ref().map(|topic| (topic.to_string(), report.partition_index)));
+            }
+        }
+        found.into_values().map(|(report, nodes, partitions)| {
+            let (problem, nodes) = (super::one_line(&report.message), Vec::from_iter(nodes));
+            (Cause::RemoteStorage { problem, nodes }, Vec::from_iter(partitions))
+        })
     }
 
     /// Notes which partitions have advanced since an earlier check.
@@ -777,6 +809,18 @@ mod tests {
         refilled.given_up.insert(3, vec![report]);
         let cause = only_cause(&refilled).unwrap();
         assert!(!cause.stops() && cause.why().contains("offsets 100 to 149 of orders-0"), "{}", cause.why());
+    }
+
+    #[test]
+    fn failing_uploads_are_reported_after_ten_minutes_and_a_lost_object_at_once() {
+        let cause = |lasting_ms| {
+            let mut seen = seen([UP, UP, UP], Some(1), &[1, 2, 3], |_, _| {});
+            let report = TierProblemReport { message: "why".into(), lasting_ms, ..Default::default() };
+            seen.tier_problems.extend([1, 3].map(|node| (node, vec![report.clone()])));
+            only_cause(&seen)
+        };
+        let reported = Some(Cause::RemoteStorage { problem: "why".to_owned(), nodes: vec![1, 3] });
+        assert_eq!([599_999, 600_000, -1].map(cause), [None, reported.clone(), reported]);
     }
 
     const LOST: VoterReport = VoterReport { node_id: -1, is_up: false, is_in_sync: false, is_lost: true };

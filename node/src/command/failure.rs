@@ -9,14 +9,15 @@ use kauri_client::{
 use kauri_core::{config::Endpoint, disaster_recovery::TakeBackError, io::Exit};
 
 use super::{
-    access::AccessFlagError, acl::RulesError, backup::LocationError, cluster::origin, fault_test, lines::LineError,
-    mirror::PropertiesError, moves::list, profile::ProfileError, time::exact,
+    access::AccessFlagError, acl::RulesError, cluster::origin, fault_test, lines::LineError, mirror::PropertiesError,
+    moves::list, profile::ProfileError, time::exact,
 };
 use crate::{
     driver::{DataDirectoryError, NodeEnd},
     identity_file::IdentityError,
     security::{CertificateError, SecretError},
     settings::{SettingsError, did_you_mean},
+    store::LocationError,
 };
 
 #[derive(Debug, thiserror::Error)]
@@ -163,7 +164,7 @@ pub(crate) enum Failure {
     )]
     NoOffset { topic: String, partition: i32, offset: i64, flag: &'static str, first: i64, end: i64 },
     #[error(
-        "partition {partition} of topic {topic} could not be read for {}: {last}; see whether its brokers are up, \
+        "partition {partition} of topic {topic} could not be read for {}: {last}; check its brokers with `kauri doctor`, \
          or give them longer with --timeout",
         exact(*.timeout)
     )]
@@ -245,6 +246,27 @@ pub(crate) enum Failure {
     Backup(#[from] kauri_mirror::backup::Error),
     #[error("objects that cannot be used: {0}; if the newest backup needs one, run `kauri backup create --full`")]
     BackupDamaged(usize),
+    #[error("remote_storage: {0}")]
+    RemoteStorage(LocationError),
+    #[error("remote storage cannot be read from this machine: {0}")]
+    Store(#[from] kauri_core::io::StoreError),
+    #[error("the cluster has no tiered storage; start all nodes with the same remote_storage")]
+    NoTier,
+    #[error("{location} does not hold the cluster's tier {tier}; give --location the store as this machine reaches it")]
+    TierNotHere { location: String, tier: String },
+    #[error("a manifest cannot be read; use the `kauri` of the build that the nodes run")]
+    TierFormat,
+    #[error("partitions that were not checked: {0}; `kauri doctor` shows why they have no leader")]
+    TierUnchecked(usize),
+    #[error(
+        "objects that are missing or damaged: {0}; put them back. Otherwise remove those whose records the replicas still \
+         have, and give up the others' records with `kauri topic delete-records`"
+    )]
+    TierDamaged(usize),
+    #[error("nothing was changed: {0}")]
+    AdoptionRefused(String),
+    #[error("nothing was changed; give --yes if this cluster replaces the original for good, and never in a drill")]
+    NoConsentToAdopt,
     #[error("{0}")]
     FaultTest(#[from] fault_test::Error),
 }
@@ -274,6 +296,7 @@ impl Failure {
             | Self::Profile(_)
             | Self::Properties { .. }
             | Self::Location(_)
+            | Self::RemoteStorage(_)
             | Self::QuietTooLong
             | Self::Rules(_)
             | Self::NotOneUser(_)
@@ -298,6 +321,8 @@ impl Failure {
             | Self::RemovalRefused { .. }
             | Self::UnsafeToStop { .. }
             | Self::LevelRefused(_)
+            | Self::AdoptionRefused(_)
+            | Self::NoConsentToAdopt
             | Self::NoConsentToReset
             | Self::NoConsentToAbort
             | Self::NoConsentToPromote
@@ -333,6 +358,12 @@ impl Failure {
             | Self::PromotionInterrupted
             | Self::Backup(_)
             | Self::BackupDamaged(_)
+            | Self::Store(_)
+            | Self::NoTier
+            | Self::TierNotHere { .. }
+            | Self::TierFormat
+            | Self::TierUnchecked(_)
+            | Self::TierDamaged(_)
             | Self::NoQuota(_)
             | Self::UserExists(_)
             | Self::NoUser(_)

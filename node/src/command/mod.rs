@@ -41,6 +41,7 @@ mod running;
 mod schema;
 mod server;
 mod status;
+mod storage;
 mod table;
 mod time;
 mod topic;
@@ -99,6 +100,7 @@ enum Command {
     Mirror(mirror::MirrorCommand),
     Backup(backup::BackupCommand),
     Restore(backup::Restore),
+    Storage(storage::StorageCommand),
     Log(log::Log),
     Recover(recover::Recover),
     Cluster(status::ClusterCommand),
@@ -134,6 +136,7 @@ pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 
         Command::Mirror(mirror) => mirror.run(),
         Command::Backup(backup) => backup.run(),
         Command::Restore(restore) => restore.run(),
+        Command::Storage(storage) => storage.run(),
         Command::Log(log) => log.run(),
         Command::Recover(recover) => recover.run(),
         Command::Cluster(cluster) => cluster.run(),

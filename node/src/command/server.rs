@@ -22,6 +22,7 @@ use crate::{
     driver::{Core, DataDirectory, NodeSetup, share_of_machine},
     logging::Log,
     settings::{Key, Layer, ServerSettings, SettingsError, suggested_key},
+    store::Store,
 };
 
 /// Runs one node of a cluster until it is asked to stop
@@ -89,6 +90,7 @@ impl Server {
         let check_only = self.check_config;
         let mut settings = self.settings()?;
         let security = settings.security.as_ref().map(|security| security.load(&mut settings.config)).transpose()?;
+        let store = Store::of_node(&mut settings.config).map_err(Failure::RemoteStorage)?;
         refuse_open_listeners(&settings)?;
         refuse_unencrypted_listeners(&settings)?;
         refuse_joining_from_loopback(&settings.config)?;
@@ -152,6 +154,7 @@ impl Server {
             peer_listener,
             metrics_listener,
             security,
+            store,
             resources: config.resources,
             logger: logger.clone(),
         };

@@ -1,9 +1,17 @@
 //! `kauri topic`: creates, lists, describes, configures, enlarges, moves, empties and deletes topics.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use clap::{ArgGroup, Args, Subcommand};
-use kauri_client::admin::{ConfigResource, NewTopic, OffsetAt, Reassignments, SearchResult, TopicDescription};
+use futures_util::future::join_all;
+use kauri_client::{
+    Admin,
+    admin::{ConfigResource, NewTopic, OffsetAt, Reassignments, SearchResult, TopicDescription},
+    sans_io::RawAdmin,
+};
 use kauri_protocol::{messages::alter_mirror::PROMOTED, wire::Str};
 use serde_json::{Value, json};
 
@@ -11,7 +19,7 @@ use super::{
     cluster::{Cluster, block_on},
     configs::{ConfigChanges, config},
     failure::Failure,
-    moves::{count, joined},
+    moves::{count, joined, size},
     reassign::Reassign,
     say, time,
 };
@@ -218,12 +226,22 @@ impl Describe {
             let chosen = configs.into_iter().filter(|(_, entry)| !entry.is_default);
             let chosen: BTreeMap<Str, Str> = chosen.filter_map(|(name, entry)| Some((name, entry.value?))).collect();
             let source = mirrors.get(name.as_str()).filter(|it| it.state != PROMOTED).map(|it| &it.source_cluster_id);
+            let tiered = if chosen.contains_key("remote.storage.enable") {
+                tier_bytes(&quick_admin, &topic).await
+            } else {
+                TierBytes::new()
+            };
             if self.json {
                 let mut object = json_of(&topic, Some(&chosen), &moving);
+                for (position, index) in topic.partitions.keys().enumerate() {
+                    for (what, bytes) in tiered.get(index).into_iter().flatten() {
+                        object["partitions"][position][format!("{what}_bytes")] = (*bytes).into();
+                    }
+                }
                 source.into_iter().for_each(|source| object["mirror_of"] = source.as_str().into());
                 objects.push(object);
             } else {
-                text.push_str(&text_of(&topic, &chosen, &moving));
+                text.push_str(&text_of(&topic, &chosen, &moving, &tiered));
                 text.extend(source.map(|it| format!("  a mirror of {it}: it takes no writes until it is promoted\n")));
             }
         }
@@ -298,7 +316,27 @@ impl Delete {
     }
 }
 
-fn text_of(topic: &TopicDescription, configs: &BTreeMap<Str, Str>, moving: &Reassignments) -> String {
+/// The local, remote and waiting bytes of tiered partitions.
+type TierBytes = BTreeMap<i32, [(&'static str, u64); 3]>;
+
+/// Leaves out the partitions whose leader does not respond, or may not be asked.
+async fn tier_bytes(admin: &Admin, topic: &TopicDescription) -> TierBytes {
+    let leaders = BTreeSet::from_iter(topic.partitions.values().filter_map(|partition| partition.leader));
+    let responses = join_all(leaders.into_iter().map(|node| admin.describe_replicas(node, Some(&topic.name)))).await;
+    let reports = responses.into_iter().flatten().flat_map(|response| response.replicas);
+    let bytes = reports.filter(|it| it.is_leader && it.remote_bytes >= 0).map(|it| {
+        let bytes = [("local", it.bytes), ("remote", it.remote_bytes), ("waiting", it.waiting_bytes)];
+        (it.partition_index, bytes.map(|(what, bytes)| (what, bytes.unsigned_abs())))
+    });
+    bytes.collect()
+}
+
+fn text_of(
+    topic: &TopicDescription,
+    configs: &BTreeMap<Str, Str>,
+    moving: &Reassignments,
+    tiered: &TierBytes,
+) -> String {
     let mut text = format!("{}  id {}  {}\n", topic.name, topic.id, count(topic.partitions.len(), "partition"));
     for (name, value) in configs {
         let millis =
@@ -314,6 +352,12 @@ fn text_of(topic: &TopicDescription, configs: &BTreeMap<Str, Str>, moving: &Reas
             joined(&partition.replicas),
             joined(&partition.in_sync),
         ));
+        if let Some(bytes) = tiered.get(index) {
+            text.push_str(&format!(
+                "    {}\n",
+                bytes.map(|(what, bytes)| format!("{what} {}", size(bytes))).join("  ")
+            ));
+        }
         if let Some(moves) = moving.get(&(topic.name.clone(), *index)) {
             let parts = [("adding", &moves.adding), ("removing", &moves.removing)].into_iter();
             let parts =

@@ -28,6 +28,7 @@ use super::{
     links::{Link, LinkFrame},
     node::{NodeEnd, NodeState},
     socket::FAST_WRITE_BYTES_MAX,
+    store::StoreTasks,
 };
 
 /// A turn with more responses leaves all of them to the sockets' threads, because this thread limits a busy node.
@@ -38,6 +39,8 @@ pub(crate) struct Drivers {
     pub(crate) events: Events,
     pub(crate) disk: DiskQueues,
     pub(crate) jobs: JobThreads,
+    /// `None` without remote storage.
+    pub(crate) store: Option<StoreTasks>,
     /// The runtime for peer links.
     pub(crate) links_runtime: Handle,
     /// `None` without a cluster key.
@@ -144,6 +147,7 @@ impl Drivers {
             | Input::LinkFrame { .. }
             | Input::LinkWritten { .. }
             | Input::Disk { .. }
+            | Input::Store { .. }
             | Input::DiskSpace(_)
             | Input::Shutdown => {}
         }
@@ -203,6 +207,9 @@ impl Drivers {
         }
         for job in effects.jobs.drain(..) {
             self.jobs.start(job, &self.events);
+        }
+        for operation in effects.store.drain(..) {
+            self.store.as_ref().expect("only a node with remote storage uses it").start(operation, self.events.clone());
         }
         for dial in effects.peer_dials.drain(..) {
             let id = dial.link;

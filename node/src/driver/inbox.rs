@@ -82,6 +82,7 @@ impl Inbox {
                 | Input::LinkDown { .. }
                 | Input::Disk { .. }
                 | Input::JobDone { .. }
+                | Input::Store { .. }
                 | Input::DiskSpace(_)
                 | Input::Shutdown => false,
             },

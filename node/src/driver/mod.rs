@@ -3,8 +3,8 @@
 //! Threads of a node: one for the core (it owns the shard and never blocks on anything but its queue of events), one
 //! for the WAL (strictly in order), one for large writes, a few for all other disk operations, and two small tokio
 //! runtimes for sockets: one for clients, and one for peers, whose heartbeats must not wait behind clients. A node with
-//! a cluster key has one more, for handshakes and logins. They talk through queues, except that the core's thread
-//! writes small messages to idle sockets itself.
+//! a cluster key has one more, for handshakes and logins, and a node with remote storage one for that. They talk through
+//! queues, except that the core's thread writes small messages to idle sockets itself.
 //!
 //! Invariant: the core's thread never blocks on a full queue. The core itself bounds each queue, with credits for
 //! clients, windows for peers and its count of disk operations in flight.
@@ -35,6 +35,7 @@ mod pacing;
 mod process;
 mod slots;
 mod socket;
+mod store;
 mod thread;
 
 #[cfg(feature = "cli")]

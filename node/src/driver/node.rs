@@ -39,12 +39,15 @@ use super::{
     links,
     monitor::{self, Monitor},
     slots::ConnectionSlots,
+    store::StoreTasks,
     thread,
 };
-use crate::security::NodeSecurity;
+use crate::{security::NodeSecurity, store::Store};
 
 /// Peer links have their own thread, so that heartbeats do not wait behind thousands of clients.
 const LINK_THREADS: usize = 1;
+/// Two, so that reads go on while an upload is signed.
+const STORE_THREADS: usize = 2;
 /// Extra threads per runtime worker for blocking work: DNS lookups and PBKDF2.
 const BLOCKING_THREADS: usize = 2;
 /// Large, because all clients of a failed node connect at once. The kernel caps it at net.core.somaxconn.
@@ -64,6 +67,8 @@ pub struct NodeSetup {
     pub metrics_listener: Option<TcpListener>,
     /// Present if the core's configuration has security.
     pub security: Option<NodeSecurity>,
+    /// Present if the core's configuration has `remote_storage`.
+    pub store: Option<Store>,
     /// The same limits as in the core's configuration.
     pub resources: Resources,
     pub logger: Logger,
@@ -95,6 +100,7 @@ pub struct Node {
     clients_runtime: Runtime,
     links_runtime: Runtime,
     crypto_runtime: Option<Runtime>,
+    store_runtime: Option<Runtime>,
     slots: ConnectionSlots,
     threads: Vec<JoinHandle<()>>,
     disk: Arc<Counts>,
@@ -111,6 +117,7 @@ impl Node {
             peer_listener,
             metrics_listener,
             security,
+            store,
             resources,
             logger,
         } = setup;
@@ -134,6 +141,15 @@ impl Node {
         let crypto = security
             .zip(crypto_runtime.as_ref())
             .map(|(security, runtime)| Crypto::start(security, runtime.handle().clone(), logger.clone()));
+        // A directory limits its blocking threads itself.
+        let store_runtime = || {
+            Builder::new_multi_thread()
+                .worker_threads(STORE_THREADS)
+                .thread_name(format!("{name}-store"))
+                .enable_all()
+                .build()
+        };
+        let store_runtime = store.as_ref().map(|_| store_runtime()).transpose()?;
         let slots = ConnectionSlots::new(resources.machine);
         let mut listeners = vec![{
             let _entered = links_runtime.enter();
@@ -161,6 +177,7 @@ impl Node {
             events: events.clone(),
             disk,
             jobs: JobThreads::new(&name),
+            store: store.zip(store_runtime.as_ref()).map(|(store, it)| StoreTasks::new(store, it.handle().clone())),
             links_runtime: links_runtime.handle().clone(),
             crypto,
             state: state.clone(),
@@ -181,6 +198,7 @@ impl Node {
             clients_runtime,
             links_runtime,
             crypto_runtime,
+            store_runtime,
             slots,
             threads,
             disk: counts,
@@ -207,7 +225,7 @@ impl Node {
     /// To be called outside asynchronous code.
     pub(crate) fn kill(self) {
         self.abandon();
-        drop((self.crypto_runtime, self.clients_runtime, self.links_runtime));
+        drop((self.crypto_runtime, self.store_runtime, self.clients_runtime, self.links_runtime));
         for thread in self.threads {
             // Ignore a thread's panic: it was already reported.
             drop(thread.join());
@@ -216,7 +234,10 @@ impl Node {
 
     /// Waits until an ended node has released its threads, sockets and files. Must not be called from async code.
     pub fn join(self) {
-        self.crypto_runtime.into_iter().for_each(|runtime| runtime.shutdown_timeout(FLUSH_TIMEOUT));
+        self.crypto_runtime
+            .into_iter()
+            .chain(self.store_runtime)
+            .for_each(|runtime| runtime.shutdown_timeout(FLUSH_TIMEOUT));
         self.clients_runtime.block_on(self.slots.wait_until_free(FLUSH_TIMEOUT));
         self.clients_runtime.shutdown_timeout(FLUSH_TIMEOUT);
         self.links_runtime.shutdown_timeout(FLUSH_TIMEOUT);

@@ -20,7 +20,10 @@ use super::{
     faults::{Faults, Faulty, Intercepted, Interceptor, Switches},
     port::Port,
 };
-use crate::driver::{DataDirectory, Node, NodeEnd, NodeSetup, NodeState, random_seed};
+use crate::{
+    driver::{DataDirectory, Node, NodeEnd, NodeSetup, NodeState, random_seed},
+    store::Store,
+};
 
 pub(super) struct Member {
     config: NodeConfig,
@@ -73,7 +76,7 @@ impl Member {
     pub(super) fn start(&self) -> Result<(), Error> {
         let mut running = self.lock();
         self.end(&mut running);
-        let config = NodeConfig { seed: random_seed()?, ..self.config.clone() };
+        let mut config = NodeConfig { seed: random_seed()?, ..self.config.clone() };
         let ports = iter::once(&self.client_port).chain(&self.extra_ports);
         let listeners = ports.map(|port| Ok((port.listen()?, SecurityProtocol::Plaintext)));
         let setup = NodeSetup {
@@ -83,6 +86,7 @@ impl Member {
             peer_listener: self.peer_port.listen()?,
             metrics_listener: None,
             security: None,
+            store: Store::of_node(&mut config).map_err(io::Error::other)?,
             resources: config.resources,
             logger: self.logger.clone(),
         };

@@ -75,6 +75,7 @@ impl Fixture {
             peer_listener,
             metrics_listener: None,
             security: None,
+            store: None,
             resources: Resources::REFERENCE,
             logger: Logger::root(Discard, o!()),
         };

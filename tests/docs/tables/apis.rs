@@ -31,7 +31,7 @@ const fn api(key: i16, name: &'static str, versions: (i16, i16), note: &'static 
 const KAFKA: &[KafkaApi] = &[
     api(0, "Produce", (3, 13), "One batch of format 2 per partition. librdkafka switches compression off if 0 is not advertised; a request below 3 is refused. Version 12 adds its partitions to the transaction. Version 13 has topic ids."),
     api(1, "Fetch", (4, 18), "Incremental sessions, long poll, topics by id from 13 on, where the leader is from 16 on, [from followers](../guide/follower-fetch.md) from 11 on."),
-    api(2, "ListOffsets", (1, 11), "Earliest, latest, by timestamp, largest timestamp. Linearizable. Offsets in remote storage are -1, as in Kafka without it."),
+    api(2, "ListOffsets", (1, 11), "Earliest, latest, by timestamp, largest timestamp. Linearizable. Also the first local offset, the last tiered one, and the first that is not uploaded."),
     api(3, "Metadata", (0, 13), "Creates missing topics if both sides allow it. A topic is called unknown only after a majority of the metadata group confirmed it; LEADER_NOT_AVAILABLE if that takes over 2 s."),
     api(8, "OffsetCommit", (2, 10), "On a majority before the answer. Versions 2 to 4 may name their own retention. Version 10 has topic ids."),
     api(9, "OffsetFetch", (1, 10), "On a majority before the answer; reads are linearizable."),
@@ -132,7 +132,7 @@ pub(super) fn page() -> String {
         writeln!(page, "| {key} | {name} | {} | {ours} | {note} |", range(*first, *last))
             .expect("a String is writable");
     }
-    page.push_str("\n## Kauri's own\n\n`kauri node`, `kauri balance`, `kauri upgrade`, mirrors and backups use these. Other clients skip keys that they do not know.\n\n");
+    page.push_str("\n## Kauri's own\n\n`kauri node`, `kauri balance`, `kauri upgrade`, `kauri storage`, mirrors and backups use these. Other clients skip keys that they do not know.\n\n");
     page.push_str("| key | API | versions |\n|---|---|---|\n");
     for api in API_TABLE.iter().filter(|api| api.is_own()) {
         let (key, versions) = (i16::from(api.key), range(api.supported.min, api.supported.max));

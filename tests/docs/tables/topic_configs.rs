@@ -6,7 +6,7 @@ use kauri_core::metadata::topic_config::{ConfigKey, ConfigKind, Effect, TABLE};
 
 const HEAD: &str = "# Configurations of a topic
 
-Kauri accepts the names and values that Kafka 4.4 accepts without remote storage, and describes a value in the same spelling as Kafka. What is not set has Kafka's default.
+Kauri accepts the names and values that Kafka 4.4 accepts, and describes a value in the same spelling as Kafka. What is not set has Kafka's default.
 
     kauri topic configure orders --set retention.ms=1h
 
@@ -36,7 +36,6 @@ pub(super) fn page() -> String {
 pub(super) fn values(kind: ConfigKind) -> String {
     match kind {
         ConfigKind::Boolean => "`true`, `false`".to_owned(),
-        ConfigKind::Off => "`false`".to_owned(),
         ConfigKind::Int(first, last) => range(first.into(), last.into(), i32::MAX.into()),
         ConfigKind::Long(first, last) => range(first, last, i64::MAX),
         ConfigKind::Double(first, last) => format!("{first} to {last}"),

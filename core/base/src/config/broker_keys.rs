@@ -75,6 +75,9 @@ static OTHERS: &[BrokerKey] = &[
     key("offsets.topic.num.partitions", Int, |node| node.coordinator_partitions.to_string(), "Partitions that consumer groups are spread over."),
     key("offsets.topic.replication.factor", Int, |node| node.replication_factor().to_string(), "Replicas of the group coordinators."),
     key("process.roles", List, |_| "broker,controller".into(), "Every node can be both."),
+    key("remote.log.manager.copy.max.bytes.per.second", Long, |_| i64::MAX.to_string(), "Bytes per second that this node uploads to remote storage.")
+        .dynamic(ConfigKind::Long(1, i64::MAX), |node, value| node.upload_bytes_per_second = Some(parsed(value))),
+    key("remote.log.storage.system.enable", Boolean, |node| node.remote_storage.is_some().to_string(), "Whether this node has a location for tiered storage.").set_by(Key::RemoteStorage),
     key("replica.alter.log.dirs.io.max.bytes.per.second", Long, |_| i64::MAX.to_string(), "Has no effect: a node has one data directory.").stored(RATE),
     key("sasl.enabled.mechanisms", List, mechanisms, "How clients log in. Empty without a cluster key."),
     key("socket.request.max.bytes", Int, |_| limits::PRODUCE_FRAME_BYTES_MAX.to_string(), "Largest request; smaller for everything but Produce."),

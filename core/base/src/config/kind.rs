@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use self::ConfigKind::{Boolean, Choice, Double, Int, List, Long, Off, Text, Words};
+use self::ConfigKind::{Boolean, Choice, Double, Int, List, Long, Text, Words};
 use crate::limits::CONFIG_VALUE_BYTES_MAX;
 
 pub(super) const POSITIVE: ConfigKind = Int(1, i32::MAX);
@@ -14,8 +14,6 @@ pub(super) const RATE: ConfigKind = Long(0, i64::MAX);
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum ConfigKind {
     Boolean,
-    /// A boolean that may only be false: the feature is not implemented.
-    Off,
     Int(i32, i32),
     Long(i64, i64),
     Double(f64, f64),
@@ -43,7 +41,7 @@ pub enum DescribedType {
 impl ConfigKind {
     pub fn described(self) -> DescribedType {
         match self {
-            Boolean | Off => DescribedType::Boolean,
+            Boolean => DescribedType::Boolean,
             Int(..) => DescribedType::Int,
             Long(..) => DescribedType::Long,
             Double(..) => DescribedType::Double,
@@ -61,7 +59,6 @@ impl ConfigKind {
     pub fn expected(self) -> String {
         match self {
             Boolean => "true or false".to_owned(),
-            Off => "false: what it would switch on does not exist".to_owned(),
             Int(min, max) => format!("a whole number from {min} to {max}"),
             Long(min, max) => format!("a whole number from {min} to {max}"),
             Double(min, max) => format!("a number from {min} to {max}"),
@@ -79,7 +76,6 @@ impl ConfigKind {
         }
         match self {
             Boolean => value.to_ascii_lowercase().parse::<bool>().ok().map(|value| value.to_string()),
-            Off => value.eq_ignore_ascii_case("false").then(|| "false".to_owned()),
             Int(min, max) => {
                 let number = value.parse::<i32>().ok()?;
                 (min..=max).contains(&number).then(|| number.to_string())

@@ -196,6 +196,10 @@ settings! {
         SegmentBytes = bytes("segment_bytes", Int(NodeConfig::SEGMENT_BYTES_MIN as i32, i32::MAX))
             .kafka("log.segment.bytes"),
             segment_bytes: u64 = 1 << 30;
+        /// Where tiered topics keep their records: s3://, gs:// or az://BUCKET/PREFIX, or a directory that all nodes share.
+        /// See [tiered storage](../operations/tiered-storage.md).
+        RemoteStorage = text("remote_storage", "LOCATION"),
+            remote_storage: Option<String> = None;
         /// How fast files are read in the background to find damage. 0 disables scrubbing.
         ScrubBytesPerSecond = bytes("scrub_bytes_per_second", RATE).derived("4 MiB for each core, 8 to 64 MiB"),
             scrub_bytes_per_second: u64 = 8 << 20;
@@ -319,6 +323,10 @@ settings! {
         move_serving_bytes_per_second: Option<u64> = None;
         /// Bytes per second that all compaction passes together may read and write.
         compaction_bytes_per_second: Option<u64> = None;
+        /// Bytes per second that this node may upload to remote storage.
+        upload_bytes_per_second: Option<u64> = None;
+        /// How often remote storage is searched for objects that an earlier deletion has missed.
+        tier_sweep_interval: Duration = Duration::from_secs(24 * 3600);
         /// Kafka's offsets.topic.num.partitions and transaction.state.log.num.partitions.
         coordinator_partitions: i32 = 50;
         /// Kafka's offsets.retention.check.interval.ms.

@@ -8,11 +8,12 @@
 //! Every disk operation is an effect, and the caller decides when to flush. Reads carry an upper bound, because the log
 //! does not know the high watermark.
 //!
-//! Each module uses only earlier ones: `format`, `store`, `compacted`, `repair`, `partition_log`, `recovery`.
+//! Each module uses only earlier ones: `format`, `store`, `object`, `compacted`, `repair`, `partition_log`, `recovery`.
 
 mod compacted;
 mod flush_policy;
 mod format;
+mod object;
 mod partition_log;
 mod recovery;
 mod removal;
@@ -30,6 +31,7 @@ pub use self::{
     format::{
         AppliedBatch, Content, Damage, DamageKind, LogImage, LogImageError, ReadError, RecoveryError, first_batch,
     },
+    object::{Block, Row, RowKind, build_object},
     partition_log::{PartitionLog, evict_indexes},
     recovery::LogRecovery,
     removal::Removal,

@@ -1,12 +1,12 @@
 //! A partition's log, which holds the storage components and calls them in order.
 //!
-//! Invariant: `log_start <= next_offset`, and every byte after the synced position is in the tail.
+//! Invariant: `local_start <= next_offset`, and every byte after the synced position is in the tail.
 
 use std::{
     collections::VecDeque,
     ops::{
         ControlFlow::{Break, Continue},
-        Range,
+        Range, RangeInclusive,
     },
 };
 
@@ -28,6 +28,7 @@ use super::{
         AppliedBatch, AppliedImage, Begin, Content, Damage, DamageKind, LogImage, Position, ProvenSegment, ReadError,
         applied_batch, check_header, last_block,
     },
+    object::Row,
     removal::Removal,
     repair::{
         ChunkPlan, ChunkRead, DamagedRange, RepairOutcome, RepairPlanner, RepairStep, RepairWriter, ScrubCursor,
@@ -55,7 +56,8 @@ pub struct PartitionLog {
     writeback: Writeback,
     repairs: RepairWriter,
     planner: RepairPlanner,
-    log_start: Offset,
+    /// The log start offset, or a later one if the records before it are in tiered storage.
+    local_start: Offset,
     /// Set while the state machine is behind the log.
     apply_cursor: Option<ApplyCursor>,
     missing_segments: usize,
@@ -105,7 +107,7 @@ impl PartitionLog {
             proven,
             repairs: RepairWriter::default(),
             planner: RepairPlanner::default(),
-            log_start: image.log_start,
+            local_start: image.local_start,
             missing_segments: 0,
             replayed_block,
             unsynced_segments_max: SEGMENTS_UNSYNCED_OWN,
@@ -151,7 +153,7 @@ impl PartitionLog {
             None => Bytes::new(),
         };
         LogImage {
-            log_start: self.log_start,
+            local_start: self.local_start,
             begin: self.segments.begin(),
             next_offset,
             content_crc,
@@ -202,8 +204,8 @@ impl PartitionLog {
         self.settings.group
     }
 
-    pub fn log_start(&self) -> Offset {
-        self.log_start
+    pub fn local_start(&self) -> Offset {
+        self.local_start
     }
 
     /// The log end offset.
@@ -219,6 +221,24 @@ impl PartitionLog {
     /// The size of the segments and the compacted file.
     pub fn kept_bytes(&self) -> u64 {
         self.segments.end() - self.segments.begin().position + self.compacted.bytes()
+    }
+
+    /// Bounds the size of the segments' batches from `offset` on.
+    pub fn bytes_from(&self, offset: Offset) -> RangeInclusive<u64> {
+        let Some(first) = self.segments_after(offset).first() else { return 0..=0 };
+        let ((least, most), later) = (first.bytes_from(offset).into_inner(), self.segments.end() - first.end());
+        least + later..=most + later
+    }
+
+    /// The end of the last closed segment that ends within `bytes` after `offset`.
+    pub fn segment_end_within(&self, offset: Offset, bytes: u64) -> Option<Offset> {
+        let (segments, after) = (self.segments_after(offset), *self.bytes_from(offset).end());
+        let within = segments.iter().take_while(|it| it.rolled && after - (self.segments.end() - it.end()) <= bytes);
+        within.last().map(|segment| segment.next_offset)
+    }
+
+    fn segments_after(&self, offset: Offset) -> &[Segment] {
+        &self.segments[self.segments.partition_point(|segment| segment.next_offset <= offset)..]
     }
 
     /// The number of non-empty segment files that were missing at startup.
@@ -341,16 +361,16 @@ impl PartitionLog {
         self.replayed_block = Bytes::new();
     }
 
-    /// Advances the log start offset. [`PartitionLog::trim`] then removes older segments.
-    pub fn advance_log_start(&mut self, offset: Offset) {
+    /// Advances the offset from which this replica keeps batches. [`PartitionLog::trim`] then removes older segments.
+    pub fn advance_local_start(&mut self, offset: Offset) {
         assert!(offset <= self.applied_offset(), "the log starts at or before its end");
-        self.log_start = self.log_start.max(offset);
+        self.local_start = self.local_start.max(offset);
     }
 
     /// Continues pending disk work, and starts a flush of about `budget` bytes if none is in flight. Returns the bytes
     /// in that flush.
     pub fn poll(&mut self, budget: usize, effects: &mut Effects, ids: &mut OperationIds) -> u64 {
-        assert!(self.log_start <= self.next_offset(), "the log starts at or before its end");
+        assert!(self.local_start <= self.next_offset(), "the log starts at or before its end");
         assert!(self.writeback.synced() >= self.segments.begin().position, "removed segments are not written");
         self.trimming.poll(effects, ids);
         self.compacted.poll(effects, ids);
@@ -386,7 +406,7 @@ impl PartitionLog {
 
     /// Reads batches from `read.from` on, skipping compacted offsets and fillers. Batches in memory are not copied.
     pub fn read(&mut self, mut read: Read) -> ReadResult {
-        if read.from < self.log_start || read.from > self.next_offset() {
+        if read.from < self.local_start || read.from > self.next_offset() {
             return ReadResult::OutOfRange;
         }
         if let Some(batches) = read_rescued(&self.segments, &self.compacted, &mut read) {
@@ -395,7 +415,7 @@ impl PartitionLog {
         self.search(read.from, Goal::Batches(self.limits(read)))
     }
 
-    /// Like [`PartitionLog::read`], for state transfer: returns fillers, and ignores compaction and the log start.
+    /// Like [`PartitionLog::read`], for state transfer: returns fillers, and ignores compaction and the local start.
     pub fn read_kept(&mut self, read: Read) -> ReadResult {
         if read.from < self.segments.begin().offset || read.from > self.next_offset() {
             return ReadResult::OutOfRange;
@@ -416,13 +436,13 @@ impl PartitionLog {
     /// Reads the first batch in `from..upper` whose maximum timestamp is at least `timestamp`. If the batch's header
     /// overstates its records' timestamps, the caller must search again after that batch.
     pub fn find_timestamp(&mut self, from: Offset, upper: Offset, timestamp: i64) -> ReadResult {
-        self.search(from.max(self.log_start), Goal::Timestamp { timestamp, upper: upper.min(self.next_offset()) })
+        self.search(from.max(self.local_start), Goal::Timestamp { timestamp, upper: upper.min(self.next_offset()) })
     }
 
     /// The largest timestamp, and the base offset of the first batch that has it. If `from` lies within a segment,
     /// that batch may already be deleted, and the timestamp is then only an upper bound.
     pub fn max_timestamp(&self, from: Offset) -> Option<(i64, Offset)> {
-        let from = from.max(self.log_start);
+        let from = from.max(self.local_start);
         let read_from = from.max(self.compacted.until());
         let kept = self.segments.iter().filter(|segment| segment.next_offset > read_from);
         let compacted = self.compacted.max_timestamp(from);
@@ -525,7 +545,7 @@ impl PartitionLog {
     }
 
     fn drop_obsolete(&mut self) {
-        self.compacted.forget_before(self.log_start, self.segments.begin().offset);
+        self.compacted.forget_before(self.local_start, self.segments.begin().offset);
         let count = (0..self.segments.len()).take_while(|number| self.is_obsolete(*number)).count();
         if count == 0 {
             return;
@@ -557,7 +577,7 @@ impl PartitionLog {
     fn needed_from(&self) -> Offset {
         let compacted = if self.compacted.damaged_chunks() == 0 { self.compacted.until() } else { Offset(0) };
         // Compacted segments stay until apply has passed them.
-        if compacted <= self.applied_offset() { self.log_start.max(compacted) } else { self.log_start }
+        if compacted <= self.applied_offset() { self.local_start.max(compacted) } else { self.local_start }
     }
 
     /// Reports that the trim record for `begin` is durable. Call [`PartitionLog::poll`] afterwards.
@@ -612,10 +632,11 @@ impl PartitionLog {
         }
     }
 
-    /// The log start offset that retention allows, never below the current one. Records in segments without timestamps
-    /// expire below `untimed_until`, even mid-segment, because such segments never roll by age.
-    pub fn start_to_keep(&self, retention: Retention, untimed_until: Offset) -> Offset {
-        retention.start_to_keep(&self.segments, &self.compacted, self.log_start, untimed_until)
+    /// The first offset that retention keeps, at least `start`. Records in segments without timestamps expire below
+    /// `untimed_until`, even mid-segment, because such segments never roll by age. `tiered` counts in place of the
+    /// segments, as far as it reaches.
+    pub fn start_to_keep(&self, retention: Retention, start: Offset, tiered: &[Row], untimed_until: Offset) -> Offset {
+        retention.start_to_keep(&self.segments, &self.compacted, tiered, start, untimed_until)
     }
 
     /// Memory that the indexes and checksums of its segments take.
@@ -754,7 +775,7 @@ impl PartitionLog {
         epoch_at: impl Fn(Offset) -> Option<LeaderEpoch>,
         budget: &mut usize,
     ) -> Option<Vec<Range<Offset>>> {
-        rescue_batches(&mut self.segments, &mut self.tail, self.log_start, range, read, epoch_at, budget)
+        rescue_batches(&mut self.segments, &mut self.tail, self.local_start, range, read, epoch_at, budget)
     }
 
     /// The next scrub read, or `None` when the log is done.
@@ -794,12 +815,12 @@ impl PartitionLog {
 
     /// Set if this log must copy a peer's compacted file that reaches at least this offset.
     pub fn missing_before(&self) -> Option<Offset> {
-        self.compacted.missing_before(&self.segments, self.log_start)
+        self.compacted.missing_before(&self.segments, self.local_start)
     }
 
-    /// Whether this log has all records from `log_start` on.
-    pub fn reaches_back_to(&self, log_start: Offset) -> bool {
-        self.segments.begin().offset <= log_start.max(self.compacted.until())
+    /// Whether this log has all records from `local_start` on.
+    pub fn reaches_back_to(&self, local_start: Offset) -> bool {
+        self.segments.begin().offset <= local_start.max(self.compacted.until())
     }
 
     /// Records that a complete replica has no records below this offset.
@@ -839,24 +860,24 @@ impl PartitionLog {
 
     /// Bytes of the segments before `until` that are not compacted here.
     pub fn uncompacted_bytes(&self, until: Offset) -> u64 {
-        let done = self.compacted.until().max(self.log_start);
+        let done = self.compacted.until().max(self.local_start);
         let before = self.segments.iter().take_while(|segment| segment.base.max(done) < until);
         before.filter(|segment| segment.next_offset > done).map(|segment| segment.bytes).sum()
     }
 
     /// The offset to compact up to, or `None` if compaction is not due.
     pub fn compaction_due(&self, policy: CompactionPolicy) -> Option<Offset> {
-        self.compacted.compaction_due(&self.segments, self.log_start, policy)
+        self.compacted.compaction_due(&self.segments, self.local_start, policy)
     }
 
     /// Starts a compaction pass. Apply must have passed `target.until`, and no records may be missing.
     pub fn begin_pass(&mut self, target: Compaction, settings: PassSettings) {
-        self.compacted.begin_pass(&self.settings, self.log_start, target, settings);
+        self.compacted.begin_pass(&self.settings, self.local_start, target, settings);
     }
 
     /// Returns the compaction pass's next step. Call after each step, and after each disk operation that it waits for.
     pub fn advance_pass(&mut self) -> PassStep {
-        match self.compacted.next_step(self.log_start) {
+        match self.compacted.next_step(self.local_start) {
             Break(step) => step,
             Continue(read) => PassStep::Read(self.read(read)),
         }
@@ -864,7 +885,7 @@ impl PartitionLog {
 
     /// Feeds the requested batches to the pass. `None` if it was abandoned.
     pub fn feed_pass(&mut self, batches: Batches) -> Option<PassWork> {
-        self.compacted.pass_work(self.log_start, batches.slices)
+        self.compacted.pass_work(self.local_start, batches.slices)
     }
 
     /// Takes the result of [`PassWork::run`]; [`PartitionLog::poll`] must follow.

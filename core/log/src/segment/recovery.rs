@@ -250,7 +250,7 @@ impl LogRecovery {
             Stage::Opening(opening) if opening.next_actions().is_empty() => {
                 // A compacted file is needed only if the segments start after the log start offset.
                 let begin = self.image.begin.offset;
-                let needed = if begin > self.image.log_start { begin } else { Offset(0) };
+                let needed = if begin > self.image.local_start { begin } else { Offset(0) };
                 self.compacted = opening.finish(needed);
                 self.next_read(0)
             }

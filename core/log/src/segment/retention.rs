@@ -5,6 +5,7 @@ use kauri_base::ids::Offset;
 
 use super::{
     compacted::Compacted,
+    object::{Row, RowKind},
     store::{Segment, Segments},
 };
 
@@ -17,18 +18,26 @@ pub struct Retention {
     pub bytes: Option<u64>,
 }
 
-/// The unit of deletion: a segment, or the batches that start in one chunk of a compacted file.
+/// The unit of deletion: a segment, a row of the tier, or the batches that start in one chunk of a compacted file.
 struct Piece {
     next_offset: Offset,
     bytes: u64,
     /// The largest timestamp.
     last: Option<i64>,
+    /// Some of its records expire by the time of their write, whatever `last` says.
+    has_untimed: bool,
 }
 
 impl Piece {
-    fn of(segment: &Segment) -> Self {
+    /// The part of a segment from `offset` on. Its size is not overestimated, so retention keeps enough.
+    fn of(segment: &Segment, offset: Offset) -> Self {
         let last = segment.max_timestamp.map(|(last, _)| last);
-        Self { next_offset: segment.next_offset, bytes: segment.bytes, last }
+        Self { next_offset: segment.next_offset, bytes: *segment.bytes_from(offset).start(), last, has_untimed: false }
+    }
+
+    fn of_row(row: &Row) -> Self {
+        let has_untimed = matches!(row.kind, RowKind::Page { has_untimed: true, .. });
+        Self { next_offset: row.end, bytes: row.bytes, last: Some(row.max_timestamp), has_untimed }
     }
 }
 
@@ -37,24 +46,28 @@ impl Retention {
         self,
         segments: &Segments,
         compacted: &Compacted,
+        tiered: &[Row],
         log_start: Offset,
         untimed_until: Offset,
     ) -> Offset {
-        let read_from = log_start.max(compacted.until());
+        let uploaded = tiered.last().map_or(Offset(0), |row| row.end);
+        let read_from = log_start.max(compacted.until()).max(uploaded);
         let compacted = compacted.chunk_summaries().map(|index_entry| Piece {
             next_offset: index_entry.next_offset,
             bytes: index_entry.bytes,
             last: Some(index_entry.max_timestamp),
+            has_untimed: false,
         });
-        let compacted = compacted.filter(|piece| piece.next_offset > log_start);
+        let older = compacted.chain(tiered.iter().map(Piece::of_row)).filter(|piece| piece.next_offset > log_start);
         let segments = segments.iter().skip_while(|segment| segment.next_offset <= read_from);
-        let pieces: Vec<Piece> = compacted.chain(segments.map(Piece::of)).collect();
+        let pieces: Vec<Piece> = older.chain(segments.map(|segment| Piece::of(segment, uploaded))).collect();
         let mut bytes: u64 = pieces.iter().map(|piece| piece.bytes).sum();
         let mut start = log_start;
         for piece in pieces {
             bytes -= piece.bytes;
             start = match piece.last.filter(|last| *last >= 0) {
                 _ if self.bytes.is_some_and(|most| bytes >= most) => piece.next_offset,
+                Some(_) if piece.has_untimed && untimed_until < piece.next_offset => start,
                 Some(last) if self.before.is_some_and(|before| last < before) => piece.next_offset,
                 Some(_) => start,
                 None => untimed_until.min(piece.next_offset).max(start),

@@ -21,6 +21,7 @@ use super::{
     partition::{Partition, Replica},
     refusal::Refusal,
     security::SecurityState,
+    tier::TierState,
     topic::{Topic, TopicName},
     topic_config::TopicConfigs,
 };
@@ -46,6 +47,7 @@ pub struct MetadataImage {
     pub(super) group_configs: Arc<GroupConfigs>,
     pub(super) transaction_version: u8,
     pub(super) security: SecurityState,
+    pub(super) tier: Arc<TierState>,
 }
 
 /// All topics, with their lookup indexes.

@@ -20,6 +20,7 @@ pub mod placement;
 pub mod refusal;
 pub mod security;
 pub mod state;
+pub mod tier;
 pub mod topic;
 pub mod topic_config;
 pub mod voters;

@@ -69,6 +69,7 @@ pub struct Registration {
     pub levels: RangeInclusive<FeatureLevel>,
     /// The highest `transaction.version` that its build serves (KIP-890).
     pub transaction_version: u8,
+    pub has_remote_storage: bool,
 }
 
 /// The highest `transaction.version` that this build serves.
@@ -87,6 +88,7 @@ impl Registration {
             replicas_max: u32::MAX,
             levels: FeatureLevel::FIRST..=FeatureLevel::NEWEST,
             transaction_version: TRANSACTION_VERSION,
+            has_remote_storage: false,
         }
     }
 
@@ -100,7 +102,7 @@ impl Registration {
 }
 
 impl Codec for Registration {
-    const BYTES_MIN: usize = 35;
+    const BYTES_MIN: usize = 36;
 
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.boot.0);
@@ -117,6 +119,7 @@ impl Codec for Registration {
         out.put_u64(self.disk_bytes.map_or(0, NonZeroU64::get));
         out.put_u32(self.replicas_max);
         out.put(&[self.levels.start().0, self.levels.end().0, self.transaction_version]);
+        out.put_bool(self.has_remote_storage);
     }
 
     fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
@@ -132,6 +135,7 @@ impl Codec for Registration {
             replicas_max: from.u32()?,
             levels: FeatureLevel(from.u8()?)..=FeatureLevel(from.u8()?),
             transaction_version: from.u8()?,
+            has_remote_storage: from.bool()?,
         })
     }
 }

@@ -160,6 +160,12 @@ record! {
         Promoted = 51,
         #[error("the source's leader epoch leaves no room for the terms of a mirror")]
         SourceEpochTooHigh = 52,
+        #[error("tiered storage does not allow this: {0}")]
+        InvalidTiering(String) = 54,
+        #[error("node {0} has not checked its remote_storage yet: try again")]
+        TierNotChecked(NodeId) = 55,
+        #[error("the tier has changed since it was claimed: try again")]
+        OutdatedClaim = 56,
     }
 }
 
@@ -196,9 +202,11 @@ impl Refusal {
                 ErrorCode::InvalidReplicationFactor
             }
             Self::InvalidReplicaAssignment => ErrorCode::InvalidReplicaAssignment,
-            Self::UnknownConfig(_) | Self::InvalidConfigValue(_) | Self::NotAList(_) | Self::InvalidGroupConfig(_) => {
-                ErrorCode::InvalidConfig
-            }
+            Self::UnknownConfig(_)
+            | Self::InvalidConfigValue(_)
+            | Self::NotAList(_)
+            | Self::InvalidGroupConfig(_)
+            | Self::InvalidTiering(_) => ErrorCode::InvalidConfig,
             Self::InvalidProducerIdBlock | Self::FixedPartitions | Self::NotDynamic(_) | Self::ClusterWideConfig(_) => {
                 ErrorCode::InvalidRequest
             }
@@ -209,7 +217,7 @@ impl Refusal {
             Self::UnknownPartition => ErrorCode::UnknownTopicOrPartition,
             Self::NoReassignment => ErrorCode::NoReassignmentInProgress,
             // Admin clients retry on this error code.
-            Self::OutdatedPlan => ErrorCode::NotController,
+            Self::OutdatedPlan | Self::TierNotChecked(_) | Self::OutdatedClaim => ErrorCode::NotController,
             Self::LevelCannotFall(_) | Self::NodeLacksLevel { .. } => ErrorCode::InvalidUpdateVersion,
             Self::InvalidSuccessor(_)
             | Self::ConfigsFull
@@ -287,6 +295,9 @@ mod tests {
             Refusal::Promoted,
             Refusal::SourceEpochTooHigh,
             Refusal::NoMemoryForReplicas(1),
+            Refusal::InvalidTiering("d".to_owned()),
+            Refusal::TierNotChecked(node),
+            Refusal::OutdatedClaim,
         ];
         for (tag, refusal) in refusals.iter().enumerate() {
             let bytes = refusal.to_bytes();

@@ -338,6 +338,7 @@ impl StateMachine for MetadataState {
         image.group_configs.encode(out);
         image.transaction_version.encode(out);
         image.security.encode(out);
+        image.tier.encode(out);
         codec::encode_list(image.topics.by_id.values(), out);
         image.deleted.encode(out);
         self.next_group.encode(out);
@@ -361,6 +362,7 @@ impl StateMachine for MetadataState {
             group_configs: from.read()?,
             transaction_version: from.read()?,
             security: SecurityState::decode(from)?,
+            tier: from.read()?,
             ..MetadataImage::empty()
         };
         let defaults = image.dynamic_configs.topic_defaults();

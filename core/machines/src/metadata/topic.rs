@@ -3,7 +3,7 @@
 //! Invariant: a [`TopicName`] is legal by Kafka's rules from the moment it exists. Everything here is immutable inside
 //! an image; a change makes a new value.
 
-use std::{borrow::Borrow, fmt, sync::Arc};
+use std::{borrow::Borrow, collections::BTreeSet, fmt, sync::Arc};
 
 use kauri_base::{
     codec::{Codec, CodecError, Decoder},
@@ -11,7 +11,11 @@ use kauri_base::{
 };
 use kauri_protocol::ErrorCode;
 
-use super::{partition::Partition, refusal::Refusal, topic_config::TopicConfigs};
+use super::{
+    partition::Partition,
+    refusal::Refusal,
+    topic_config::{REMOTE_STORAGE_ENABLE, TopicConfigs},
+};
 
 /// Kafka's limit of a topic name.
 const TOPIC_NAME_BYTES_MAX: usize = 249;
@@ -44,6 +48,8 @@ record! {
     pub struct Mirror {
         pub source: MirrorSource,
         pub state: MirrorState,
+        /// The keys of tiered storage that were set here, and so do not follow the source.
+        pub own_keys: BTreeSet<String>,
     }
 
     /// The topic that a mirror copies.
@@ -137,6 +143,15 @@ impl Topic {
     /// Whether imports, and nothing else, change the topic's logs.
     pub fn is_mirror(&self) -> bool {
         self.mirror_state().is_some_and(|state| state != MirrorState::Promoted)
+    }
+
+    /// The configurations that a mirror gets for those of its source. Tiering is never switched off.
+    pub fn mirrored_configs(&self, mut source: TopicConfigs) -> TopicConfigs {
+        let own = self.mirror.iter().flat_map(|mirror| &mirror.own_keys).map(String::as_str);
+        for key in own.chain(self.configs.is_tiered().then_some(REMOTE_STORAGE_ENABLE)) {
+            source.copy_from(&self.configs, key);
+        }
+        source
     }
 
     /// The topic's state, if a mirror of `source` may alter it. A promoted topic may only be promoted again.

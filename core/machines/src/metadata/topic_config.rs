@@ -70,7 +70,7 @@ pub struct DescribedConfig {
     pub documentation: &'static str,
 }
 
-use ConfigKind::{Boolean, Choice, Double, Int, List, Long, Off, Text, Words};
+use ConfigKind::{Boolean, Choice, Double, Int, List, Long, Text, Words};
 use Effect::{Hidden, Honoured, Stored};
 
 const MAX_DECOMPRESSED_BYTES: &str = "max.decompressed.message.bytes";
@@ -82,6 +82,10 @@ const DELETE_RETENTION_MS: &str = "delete.retention.ms";
 const MAX_COMPACTION_LAG_MS: &str = "max.compaction.lag.ms";
 const MIN_COMPACTION_LAG_MS: &str = "min.compaction.lag.ms";
 const MIN_CLEANABLE_DIRTY_RATIO: &str = "min.cleanable.dirty.ratio";
+const LOCAL_RETENTION_BYTES: &str = "local.retention.bytes";
+const LOCAL_RETENTION_MS: &str = "local.retention.ms";
+const REMOTE_COPY_DISABLE: &str = "remote.log.copy.disable";
+pub const REMOTE_STORAGE_ENABLE: &str = "remote.storage.enable";
 const RETENTION_BYTES: &str = "retention.bytes";
 const RETENTION_MS: &str = "retention.ms";
 const SEGMENT_BYTES: &str = "segment.bytes";
@@ -89,6 +93,10 @@ const SEGMENT_MS: &str = "segment.ms";
 const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
 const TIMESTAMP_BEFORE_MAX_MS: &str = "message.timestamp.before.max.ms";
 const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+
+/// The keys that say how a cluster stores a topic. If they are set on a mirror, those of its source do not count.
+pub(super) const TIERING_KEYS: [&str; 4] =
+    [LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS, REMOTE_COPY_DISABLE, REMOTE_STORAGE_ENABLE];
 
 pub(super) const fn key(
     name: &'static str,
@@ -120,8 +128,8 @@ pub static TABLE: &[ConfigKey] = &[
     key("index.interval.bytes", Int(0, i32::MAX), "4096", Stored, "Has no effect."),
     key("internal.segment.bytes", Int(i32::MIN, i32::MAX), "1073741824", Hidden, "Has no effect. Kafka has it for its own tests."),
     key("leader.replication.throttled.replicas", List, "", Stored, "Has no effect."),
-    key("local.retention.bytes", Long(-2, i64::MAX), "-2", Stored, "Has no effect: there is no remote storage."),
-    key("local.retention.ms", Long(-2, i64::MAX), "-2", Stored, "Has no effect: there is no remote storage."),
+    key(LOCAL_RETENTION_BYTES, Long(-2, i64::MAX), "-2", Honoured, "Bytes of a tiered partition that each replica keeps; -1 keeps all, and -2 as many as retention.bytes."),
+    key(LOCAL_RETENTION_MS, Long(-2, i64::MAX), "-2", Honoured, "How long replicas keep the records of a tiered topic, in milliseconds; -1 is forever, and -2 as long as retention.ms."),
     key(MAX_COMPACTION_LAG_MS, Long(1, i64::MAX), FOREVER, Honoured, "When a record is compacted however little there is to compact, in milliseconds."),
     key(MAX_DECOMPRESSED_BYTES, Int(1, i32::MAX - 8), "2147483639", Honoured, "Largest record that a producer may send in a compressed batch, after decompression."),
     key(MAX_MESSAGE_BYTES, Int(0, i32::MAX), "1048588", Honoured, "Largest record batch, after compression. A request has at most 100 MiB whatever this says."),
@@ -135,11 +143,11 @@ pub static TABLE: &[ConfigKey] = &[
     key(MIN_COMPACTION_LAG_MS, DURATION, "0", Honoured, "How long a record stays as it is at least, in milliseconds."),
     key(MIN_INSYNC_REPLICAS, Int(1, i32::MAX), "1", Stored, "Every write is on disk on a majority of the replicas before it is acknowledged."),
     key("preallocate", Boolean, "false", Stored, "Has no effect."),
-    key("remote.copy.lag.bytes", Long(-1, i64::MAX), "-1", Stored, "There is no remote storage."),
-    key("remote.copy.lag.ms", Long(-1, i64::MAX), "0", Stored, "There is no remote storage."),
-    key("remote.log.copy.disable", Boolean, "false", Stored, "There is no remote storage."),
-    key("remote.log.delete.on.disable", Boolean, "false", Stored, "There is no remote storage."),
-    key("remote.storage.enable", Off, "false", Stored, "There is no remote storage."),
+    key("remote.copy.lag.bytes", Long(-1, i64::MAX), "-1", Stored, "Has no effect: records are uploaded when they fill an object."),
+    key("remote.copy.lag.ms", Long(-1, i64::MAX), "0", Stored, "Has no effect: records are uploaded when they fill an object."),
+    key(REMOTE_COPY_DISABLE, Boolean, "false", Honoured, "Stops the uploads of a tiered topic. New records then stay on the replicas."),
+    key("remote.log.delete.on.disable", Boolean, "false", Stored, "Has no effect: tiering cannot be switched off."),
+    key(REMOTE_STORAGE_ENABLE, Boolean, "false", Honoured, "Whether records are copied to remote storage, so that replicas keep only the recent ones. It cannot be switched off again."),
     key(RETENTION_BYTES, Long(i64::MIN, i64::MAX), "-1", Honoured, "Bytes of a partition that are kept; a negative number keeps all."),
     key(RETENTION_MS, Long(-1, i64::MAX), "604800000", Honoured, "How long records are kept, in milliseconds; -1 keeps them forever."),
     key(SEGMENT_BYTES, Int(1 << 20, i32::MAX), "1073741824", Honoured, "Size of a segment file."),
@@ -324,6 +332,44 @@ impl TopicConfigs {
         self.number(RETENTION_MS)
     }
 
+    pub fn is_tiered(&self) -> bool {
+        self.named(REMOTE_STORAGE_ENABLE) == "true"
+    }
+
+    pub fn is_copy_disabled(&self) -> bool {
+        self.named(REMOTE_COPY_DISABLE) == "true"
+    }
+
+    /// Negative: without limit.
+    pub fn local_retention_bytes(&self) -> i64 {
+        Some(self.number(LOCAL_RETENTION_BYTES)).filter(|bytes| *bytes != -2).unwrap_or_else(|| self.retention_bytes())
+    }
+
+    /// -1: forever.
+    pub fn local_retention_ms(&self) -> i64 {
+        Some(self.number(LOCAL_RETENTION_MS)).filter(|age| *age != -2).unwrap_or_else(|| self.retention_ms())
+    }
+
+    /// Why these configurations do not go with tiered storage. The rules are Kafka's.
+    pub(super) fn tiering_conflict(&self) -> Option<&'static str> {
+        let exceeds = |local: i64, total: i64| total >= 0 && !(0..=total).contains(&local);
+        if self.compacts() {
+            Some("cleanup.policy must not include compact")
+        } else if exceeds(self.local_retention_ms(), self.retention_ms()) {
+            Some("local.retention.ms must not exceed retention.ms")
+        } else if exceeds(self.local_retention_bytes(), self.retention_bytes()) {
+            Some("local.retention.bytes must not exceed retention.bytes")
+        } else {
+            None
+        }
+    }
+
+    /// Takes the value of a key from `other`, or its lack of one.
+    pub fn copy_from(&mut self, other: &Self, name: &str) {
+        self.explicit.retain(|own, _| *own != name);
+        self.explicit.extend(other.explicit.get_key_value(name).map(|(name, value)| (*name, value.clone())));
+    }
+
     pub fn accepts_dead_letters(&self) -> bool {
         self.named(DEAD_LETTERS_ENABLE) == "true"
     }
@@ -407,7 +453,6 @@ mod tests {
             ("retention.ms", "9223372036854775808"),
             ("min.cleanable.dirty.ratio", "NaN"),
             ("preallocate", "yes"),
-            ("remote.storage.enable", "true"),
             ("leader.replication.throttled.replicas", &"x,".repeat(20_000)),
         ] {
             assert_eq!(single(name, value), Err(Refusal::InvalidConfigValue(name.to_owned())), "{name}={value}");

@@ -8,7 +8,7 @@ use kauri_base::{
     ids::{FeatureLevel, ImageVersion, LeaderEpoch, Offset, ProducerId},
     time::Wall,
 };
-use kauri_log::segment::{AppliedBatch, Compaction};
+use kauri_log::segment::{AppliedBatch, Compaction, Row};
 use kauri_protocol::{
     error::ErrorCode,
     records::{BatchHeader, BatchView, Batches, TimestampType},
@@ -16,7 +16,7 @@ use kauri_protocol::{
 use kauri_replication::command::{ApplyOutput, Entry, StateMachine};
 
 use super::{
-    Aborted, AbortedIndex, Compactions, CutId, Hold, Holds, Imported, LeaderEpochs, Producers, SequenceCheck,
+    Aborted, AbortedIndex, Compactions, CutId, Hold, Holds, Imported, LeaderEpochs, Manifest, Producers, SequenceCheck,
     WriteTimes,
     aborted::marker_batch,
     share::{ShareCommand, ShareRanges, ShareStates, Span},
@@ -56,6 +56,12 @@ record! {
         Release(CutId) = 10,
         /// Restores delivery states. `seen` is metadata that has the configurations of their groups.
         ImportShares { groups: Vec<(GroupName, ShareRanges)>, seen: ImageVersion } = 11,
+        /// Adds an object that is in the store to the manifest, or puts it in place of one that is still local.
+        AddObject(Row) = 12,
+        /// Puts a page that is in the store in place of the objects that it lists.
+        AddPage(Row) = 13,
+        /// Lets the replicas drop their records before the end of an object.
+        AdvanceLocalStart { to: Offset } = 14,
     }
 
     /// The topic settings that affect apply. They are replicated as a command, so all replicas agree on them.
@@ -97,6 +103,7 @@ pub struct PartitionState {
     shares: ShareStates,
     holds: Holds,
     imported: Imported,
+    manifest: Manifest,
 }
 
 /// The payload of these commands is the batches themselves, without a length before them.
@@ -167,9 +174,40 @@ impl PartitionState {
         self.log_start
     }
 
-    /// Where the stored log begins. It is below the log start while a hold keeps deleted records.
+    /// Where the stored records begin. It is below the log start while a hold keeps deleted records.
     pub fn kept_start(&self) -> Offset {
         self.holds.iter().map(|hold| hold.start).fold(self.log_start, Offset::min)
+    }
+
+    /// Where the replicas' logs begin. The records from the kept start to here are only in the tier.
+    pub fn local_start(&self) -> Offset {
+        self.manifest.local_start().max(self.kept_start())
+    }
+
+    /// Whether only the tier holds this offset.
+    pub fn is_remote(&self, offset: Offset) -> bool {
+        offset < self.manifest.local_start() && offset >= self.kept_start()
+    }
+
+    /// The first offset that is kept and not in the tier.
+    pub fn uploaded_end(&self) -> Offset {
+        self.manifest.end().max(self.kept_start())
+    }
+
+    pub fn manifest(&self) -> &Manifest {
+        &self.manifest
+    }
+
+    /// Replicas compact at different times, so they could not agree on an object of such records.
+    pub fn has_compacted_records(&self) -> bool {
+        self.compactions.newest().until > self.kept_start() || self.holds.defers_compaction()
+    }
+
+    /// Whether [`PartitionCommand::AddObject`] would change the manifest.
+    pub fn accepts_object(&self, object: &Row) -> bool {
+        object.end <= self.next_offset
+            && !self.has_compacted_records()
+            && self.manifest.accepts(object, self.kept_start())
     }
 
     pub fn holds(&self) -> &Holds {
@@ -184,7 +222,7 @@ impl PartitionState {
 
     /// Whether releasing the holds would free disk space.
     pub fn holds_back_space(&self) -> bool {
-        self.kept_start() < self.log_start || self.holds.defers_compaction()
+        self.local_start() < self.log_start || self.holds.defers_compaction()
     }
 
     /// The offset after the last applied record, which is the high watermark on the leader.
@@ -364,12 +402,17 @@ impl PartitionState {
     fn advance_log_start(&mut self, to: Offset) {
         self.log_start = self.log_start.max(to);
         self.epochs.forget_before(self.log_start);
-        self.aborted.forget_before(self.kept_start());
+        self.follow_kept_start();
         self.write_times.forget_before(self.log_start);
         self.shares.follow_log_start(self.log_start);
         if self.log_start >= self.imported.until {
             self.imported.last_epoch = LeaderEpoch::UNKNOWN;
         }
+    }
+
+    fn follow_kept_start(&mut self) {
+        self.aborted.forget_before(self.kept_start());
+        self.manifest.forget_before(self.kept_start());
     }
 
     fn compact(&mut self, next: Compaction, now: Wall) {
@@ -506,18 +549,25 @@ impl StateMachine for PartitionState {
                 out.respond(entry, Ok(self.outcome(self.log_start, None)));
             }
             PartitionCommand::Compact(next) => {
-                if next.until <= self.compactable_end() {
+                if next.until <= self.compactable_end() && self.manifest.rows().is_empty() {
                     self.holds.admit(next).into_iter().for_each(|next| self.compact(next, entry.header.stamp));
                 }
             }
+            PartitionCommand::AddObject(object) => {
+                if self.accepts_object(&object) {
+                    self.manifest.add_object(object);
+                }
+            }
+            PartitionCommand::AddPage(page) => self.manifest.add_page(page),
+            PartitionCommand::AdvanceLocalStart { to } => self.manifest.advance_local_start(to),
             PartitionCommand::Hold(cut) => {
                 self.holds.insert(Hold { cut, start: self.log_start, end: self.next_offset, defers: false });
-                self.aborted.forget_before(self.kept_start());
+                self.follow_kept_start();
                 out.respond(entry, Ok(self.outcome(self.next_offset, None)));
             }
             PartitionCommand::Release(cut) => {
                 self.holds.release(cut).into_iter().for_each(|next| self.compact(next, entry.header.stamp));
-                self.aborted.forget_before(self.kept_start());
+                self.follow_kept_start();
             }
             PartitionCommand::ImportShares { groups, seen } => {
                 let log = Span::new(self.log_start, self.next_offset);
@@ -554,6 +604,7 @@ impl StateMachine for PartitionState {
         self.shares.encode(out);
         self.imported.encode(out);
         self.holds.encode(out);
+        self.manifest.encode(out);
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
@@ -572,10 +623,16 @@ impl StateMachine for PartitionState {
             shares: from.read()?,
             imported: from.read()?,
             holds: from.read()?,
+            manifest: from.read()?,
         };
         state.find_first_unstable();
-        let ends =
-            [state.log_start, state.compactions.newest().until, state.last_stable_offset(), state.imported.until];
+        let ends = [
+            state.log_start,
+            state.compactions.newest().until,
+            state.last_stable_offset(),
+            state.imported.until,
+            state.manifest.end(),
+        ];
         if state.kept_start() < Offset(0) || ends.iter().any(|end| *end > state.next_offset) {
             return Err(CodecError::Value("the offsets of a partition"));
         }

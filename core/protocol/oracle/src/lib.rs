@@ -193,6 +193,8 @@ macro_rules! each_request {
             ApiKey::DeleteShareGroupOffsets => $check!(DeleteShareGroupOffsetsRequest),
             ApiKey::AlterNodes
             | ApiKey::DescribeBalance
+            | ApiKey::DescribeTier
+            | ApiKey::AdoptTier
             | ApiKey::UnpinPartitions
             | ApiKey::CheckStop
             | ApiKey::DescribeReplicas
@@ -274,6 +276,8 @@ macro_rules! each_response {
             ApiKey::DeleteShareGroupOffsets => $check!(DeleteShareGroupOffsetsResponse),
             ApiKey::AlterNodes
             | ApiKey::DescribeBalance
+            | ApiKey::DescribeTier
+            | ApiKey::AdoptTier
             | ApiKey::UnpinPartitions
             | ApiKey::CheckStop
             | ApiKey::DescribeReplicas

@@ -38,6 +38,20 @@ message! {
         usable_bytes: i64 [0..] = -1,
         /// The last intervals that had requests, oldest first.
         traffic: Vec<TrafficReport> [0..],
+        /// The node's problems with tiered storage, and those of the requested topics.
+        tier_problems: Vec<TierProblemReport> [0..],
+    }
+}
+
+structure! {
+    pub struct TierProblemReport {
+        /// Null for a problem of the node.
+        topic: Option<Str> [0..],
+        partition_index: i32 [0..],
+        /// A sentence that says what to do.
+        message: Str [0..],
+        /// How long requests to the store have failed; -1 if retries cannot end the problem.
+        lasting_ms: i64 [0..] = -1,
     }
 }
 
@@ -81,6 +95,10 @@ structure! {
         role: Str [0..],
         /// The bytes of records that the replica keeps.
         bytes: i64 [0..],
+        /// The bytes of records in the tier, some of which the replica keeps too; -1 if the topic never was tiered.
+        remote_bytes: i64 [0..] = -1,
+        /// About how many bytes are not in the tier yet.
+        waiting_bytes: i64 [0..],
         /// The offset after the last applied record. Unlike in ListOffsets, no majority confirms that it is current.
         end_offset: i64 [0..],
         /// Indexes of the Raft log, not offsets.

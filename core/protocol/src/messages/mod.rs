@@ -9,6 +9,7 @@ use crate::wire::{Context, DecodeError, EncodeError, Reader, Writer};
 
 pub mod add_offsets_to_txn;
 pub mod add_partitions_to_txn;
+pub mod adopt_tier;
 pub mod alter_client_quotas;
 pub mod alter_configs;
 pub mod alter_mirror;
@@ -41,6 +42,7 @@ pub mod describe_producers;
 pub mod describe_quorum;
 pub mod describe_replicas;
 pub mod describe_share_group_offsets;
+pub mod describe_tier;
 pub mod describe_topic_partitions;
 pub mod describe_transactions;
 pub mod describe_user_scram_credentials;

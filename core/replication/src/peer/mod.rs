@@ -378,6 +378,7 @@ impl Peers {
             | Input::ClientClosed { .. }
             | Input::Disk { .. }
             | Input::JobDone { .. }
+            | Input::Store { .. }
             | Input::DiskSpace(_)
             | Input::Shutdown => return None,
         }

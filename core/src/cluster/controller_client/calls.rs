@@ -40,6 +40,8 @@ pub(super) enum Caller {
     ProducerIds,
     /// Partition leaders on this node report the progress of their replica moves.
     Moves,
+    /// A command that its sender repeats until the image shows it.
+    Nobody,
 }
 
 #[derive(Debug)]
@@ -285,6 +287,7 @@ fn fits(command: &MetadataCommand, outcome: &MetadataOutcome) -> bool {
         (MetadataCommand::FormCluster(_), MetadataOutcome::ClusterFormed)
         | (MetadataCommand::AlterMirror(_), MetadataOutcome::MirrorAltered(_))
         | (MetadataCommand::FinalizeLevel(_), MetadataOutcome::LevelFinalized)
+        | (MetadataCommand::ClaimTier(_) | MetadataCommand::ReportTierAccess(_), MetadataOutcome::TierChanged)
         | (MetadataCommand::ReportMoves(_), MetadataOutcome::MovesReported)
         | (
             MetadataCommand::SetNodeIntent(_)
@@ -321,6 +324,7 @@ fn fits(command: &MetadataCommand, outcome: &MetadataOutcome) -> bool {
             | MetadataOutcome::Reassigned(_)
             | MetadataOutcome::MovesReported
             | MetadataOutcome::LevelFinalized
+            | MetadataOutcome::TierChanged
             | MetadataOutcome::PartitionsAdded(_),
         ) => false,
     }

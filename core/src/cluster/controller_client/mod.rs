@@ -156,6 +156,11 @@ impl ControllerClient {
         Ok(())
     }
 
+    /// Sends a command whose result nobody gets.
+    pub(crate) fn send(&mut self, now: Monotonic, command: MetadataCommand) {
+        self.calls.start(now, command, Caller::Nobody);
+    }
+
     /// Reports move progress, unless a report is in flight. Leaders repeat their reports until the image shows them.
     pub(crate) fn report_moves(&mut self, now: Monotonic, reports: ReportMoves) {
         if !reports.0.is_empty() && !std::mem::replace(&mut self.is_reporting_moves, true) {
@@ -293,6 +298,7 @@ impl ControllerClient {
             }
             (Caller::ProducerIds, _) => self.producer_ids.failed(now),
             (Caller::Moves, _) => self.is_reporting_moves = false,
+            (Caller::Nobody, _) => {}
         }
     }
 

@@ -67,7 +67,7 @@ impl Repair {
         };
         // The log may be ahead of the snapshot, if a former leader sent more than the current one has applied.
         if let (State::Partition(state), Some(partition)) = (&state, host.replicas.partition_mut(id))
-            && (!partition.log.reaches_back_to(state.kept_start())
+            && (!partition.log.reaches_back_to(state.local_start())
                 || !partition.log.applied_to(state.next_offset(), head.end.bytes))
         {
             warn!(host.logger, "a snapshot does not match its record batches"; "group" => id.0);

@@ -5,7 +5,7 @@
 use kauri_protocol::{
     messages::{
         DescribeReplicasRequest, DescribeReplicasResponse,
-        describe_replicas::{GivenUpReport, METADATA_TOPIC, ReplicaReport, VoterReport},
+        describe_replicas::{GivenUpReport, METADATA_TOPIC, ReplicaReport, TierProblemReport, VoterReport},
     },
     wire::Str,
 };
@@ -18,6 +18,7 @@ use crate::{
     repair::partition_of,
     replicas::in_sync,
     replication::group::Role,
+    storage::TierProblem,
     time::Now,
 };
 
@@ -55,8 +56,32 @@ pub(crate) fn describe_replicas(
         total_bytes: space.map_or(-1, |space| signed(space.total_bytes)),
         usable_bytes: space.map_or(-1, |space| signed(space.free_bytes)),
         traffic: broker.traffic.reports(),
+        tier_problems: tier_problems(broker, now, only),
         ..Default::default()
     }
+}
+
+fn tier_problems(broker: &Broker, now: Now, only: Option<&str>) -> Vec<TierProblemReport> {
+    /// During an outage every partition has the same one.
+    const PROBLEMS_MAX: usize = 100;
+    let image = broker.image();
+    let problems = broker.storage.tier().problems(&broker.config, image, broker.process.cluster_id(), now.monotonic);
+    let reports = problems.into_iter().map(|(group, problem)| {
+        let partition = group.and_then(|group| image.topic_of_group(group));
+        TierProblemReport {
+            topic: partition.map(|(topic, _)| topic.name.as_str().into()),
+            partition_index: partition.map_or(-1, |(_, index)| index.0),
+            message: problem.to_string().into(),
+            lasting_ms: match problem {
+                TierProblem::Failing { lasting, .. } => i64::try_from(lasting.as_millis()).unwrap_or(i64::MAX),
+                _ => -1,
+            },
+        }
+    });
+    reports
+        .filter(|it| only.is_none() || it.topic.is_none() || it.topic.as_deref() == only)
+        .take(PROBLEMS_MAX)
+        .collect()
 }
 
 fn signed(number: u64) -> i64 {
@@ -96,7 +121,11 @@ fn report(broker: &Broker, now: Now, (topic, index): (&str, i32), assignment: &A
             is_lost: !is_up && peers.is_up(named.node),
         }
     };
+    let is_tiered = broker.image().topic_by_name(topic).is_some_and(|topic| topic.configs.is_tiered());
+    let tiered = replica.partition().filter(|partition| is_tiered || partition.state.manifest().is_used());
     Some(ReplicaReport {
+        remote_bytes: tiered.map_or(-1, |partition| signed(partition.state.manifest().bytes())),
+        waiting_bytes: tiered.map_or(0, |it| signed(*it.log.bytes_from(it.state.uploaded_end()).end())),
         topic: topic.into(),
         partition_index: index,
         leader_id: replica.leader_node().filter(|node| peers.is_up(*node)).map_or(-1, |node| node.0),

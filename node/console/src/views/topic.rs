@@ -37,6 +37,9 @@ struct Partition {
     end_offset: Option<i64>,
     /// Of its largest replica.
     bytes: Option<u64>,
+    /// In remote storage, and not uploaded yet. `None` unless the topic is tiered and its leader responds.
+    remote_bytes: Option<u64>,
+    waiting_bytes: Option<u64>,
 }
 
 pub(super) async fn show(visit: Visit, Path(name): Path<String>) -> Reply {
@@ -53,10 +56,11 @@ pub(super) async fn show(visit: Visit, Path(name): Path<String>) -> Reply {
     );
     let (starts, ends, reports) = (starts?, ends?, missing.optional("Sizes and findings", reports));
     let doctor = reports.as_ref().and_then(|_| missing.optional("The findings", doctor));
-    let mut sizes: BTreeMap<i32, u64> = BTreeMap::new();
+    let (mut sizes, mut tiered) = (BTreeMap::<i32, u64>::new(), BTreeMap::new());
     for replica in reports.iter().flatten().flat_map(|(_, it)| &it.replicas).filter(|it| it.topic == topic.name) {
         let bytes = sizes.entry(replica.partition_index).or_default();
         *bytes = replica.bytes.unsigned_abs().max(*bytes);
+        tiered.extend((replica.is_leader && replica.remote_bytes >= 0).then_some((replica.partition_index, replica)));
     }
     // Without a majority the metadata is stale, so believe it only about nodes that respond.
     let responds = |node: &i32| reports.as_ref().is_none_or(|reports| reports.contains_key(node));
@@ -68,6 +72,8 @@ pub(super) async fn show(visit: Visit, Path(name): Path<String>) -> Reply {
         start_offset: starts.get(&(topic.name.clone(), partition)).copied(),
         end_offset: ends.get(&(topic.name.clone(), partition)).copied(),
         bytes: sizes.get(&partition).copied(),
+        remote_bytes: tiered.get(&partition).map(|it| it.remote_bytes.unsigned_abs()),
+        waiting_bytes: tiered.get(&partition).map(|it| it.waiting_bytes.unsigned_abs()),
     });
     let partitions = query.paged(shown.total, partitions.collect());
     visit.show(&Topic { name, internal: topic.is_internal, doctor, partitions, missing }, page)
@@ -97,20 +103,23 @@ fn page(view: &Topic, visit: &Visit) -> Page {
             finding.partitions.iter().filter(|it| it.topic == view.name).map(|it| (it.partition, finding.cause))
         })
         .collect();
-    let headings = ["Partition", "State", "Leader", "Replicas", ">First offset", ">End offset", ">Size", "Open"];
+    let is_tiered = view.partitions.items.iter().any(|it| it.remote_bytes.is_some());
+    let sizes: &[&str] = if is_tiered { &[">Local", ">Remote", ">Not uploaded"] } else { &[">Size"] };
+    let headings =
+        [&["Partition", "State", "Leader", "Replicas", ">First offset", ">End offset"], sizes, &["Open"]].concat();
     let body = html! {
         (heading(&view.name, "Partitions"))
         (diagnosis(view.doctor.as_ref()))
         (view.missing.html())
         (table("Partitions", &headings, &html! {
-            @for it in &view.partitions.items { (row(&view.name, it, causes.get(&it.partition).copied())) }
+            @for it in &view.partitions.items { (row(&view.name, it, causes.get(&it.partition).copied(), is_tiered)) }
         }))
         (view.partitions.pager(visit))
     };
     Page::new(&view.name, body).live((DOCTOR_ITEMS + 1) * view.partitions.total)
 }
 
-fn row(topic: &str, it: &Partition, stopped_by: Option<&str>) -> Markup {
+fn row(topic: &str, it: &Partition, stopped_by: Option<&str>, is_tiered: bool) -> Markup {
     html! {
         tr id={ "partition-" (it.partition) } {
             th scope="row" { (it.partition) }
@@ -129,6 +138,7 @@ fn row(topic: &str, it: &Partition, stopped_by: Option<&str>) -> Markup {
             td.n { (known(it.start_offset, number)) }
             td.n { (known(it.end_offset, number)) }
             td.n { (known(it.bytes, size)) }
+            @if is_tiered { td.n { (known(it.remote_bytes, size)) } td.n { (known(it.waiting_bytes, size)) } }
             td { a href={ (topic_path(topic)) "/records?partition=" (it.partition) } { "Records" } }
         }
     }

@@ -9,7 +9,7 @@ use kauri_mirror::{
 };
 use tokio::time::{Instant, sleep_until};
 
-use super::{CommonFlags, describe, directory::Directory, progress};
+use super::{CommonFlags, describe, progress};
 use crate::{
     command::{
         cluster::Cluster,
@@ -70,7 +70,7 @@ pub(super) struct Create {
 
 impl Create {
     pub(super) async fn run(self) -> Result<(), Failure> {
-        let location = self.common.open(Directory::create)?;
+        let location = self.common.create()?;
         let repository = location.repository(self.cluster.timeout());
         self.cluster.within(FIRST_CONTACT).admin()?.describe_cluster().await.map_err(Failure::Cluster)?;
         let client = self.cluster.builder()?.client_id("kauri-backup").connect_lazy()?;

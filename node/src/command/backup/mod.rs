@@ -1,21 +1,19 @@
 //! `kauri backup` and `kauri restore`: backups in a directory or a bucket.
 
-#[cfg(feature = "cloud")]
-mod bucket;
 mod create;
-mod directory;
 mod restore;
 
-use std::{cell::RefCell, path::PathBuf, time::Duration};
+use std::{cell::RefCell, time::Duration};
 
+use bytes::Bytes;
 use clap::{Args, Subcommand};
-use futures_util::{FutureExt, future::LocalBoxFuture};
+use futures_util::{FutureExt, TryFutureExt, future::LocalBoxFuture};
 use kauri_client::sans_io::{Monotonic, Now};
-use kauri_mirror::backup::{Catalog, Clock, Damage, Defect, Error, Event, Repository, Run, Store};
+use kauri_core::io::{StoreAction, StoreError};
+use kauri_mirror::backup::{self, Catalog, Clock, Damage, Defect, Error, Event, Repository, Run};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use self::directory::Directory;
 pub(super) use self::restore::Restore;
 use super::{
     cluster::block_on,
@@ -26,10 +24,10 @@ use super::{
     table::table,
     time,
 };
+use crate::store::Store;
 
 /// How many backups `list` describes by default. Each is a read of a catalog.
 const LISTED: usize = 20;
-const CLOUD_SCHEMES: [&str; 3] = ["s3", "gs", "az"];
 
 /// Copies topics, group offsets, ACLs and users into a directory or a bucket; `kauri restore` reads them back
 #[derive(Debug, Args)]
@@ -111,32 +109,12 @@ struct Unlock {
     offline: Offline,
 }
 
-/// Why a location cannot be used. It never quotes a URL, which may contain a secret.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum LocationError {
-    #[error(
-        "the location must be a directory, or a URL that begins with s3://, gs:// or az://; write ./NAME for a directory with a colon"
-    )]
-    Scheme,
-    #[error("a URL names only a bucket and a prefix; credentials and endpoints come from the provider's variables")]
-    Malformed,
-    #[cfg(not(feature = "cloud"))]
-    #[error(
-        "this build of kauri has no cloud stores; use a released binary, or build it with \
-         `cargo build --release -p kauri --features cloud`"
-    )]
-    NoCloud,
-    #[cfg(feature = "cloud")]
-    #[error("the store's variables are not valid: {0}")]
-    Variables(String),
-}
-
 /// The clocks of this machine.
 struct SystemClock(Instant);
 
 /// An opened location.
 struct Location {
-    store: Box<dyn Store>,
+    store: Store,
     clock: SystemClock,
 }
 
@@ -154,24 +132,19 @@ impl BackupCommand {
 }
 
 impl CommonFlags {
-    /// `directory` opens the location if it is no URL.
-    fn open(&self, directory: fn(PathBuf) -> Result<Directory, Failure>) -> Result<Location, Failure> {
-        let store: Box<dyn Store> = match self.location.split_once("://") {
-            // Such as `s3:/backups`, which would silently be a local directory.
-            None if self.location.split('/').next().is_some_and(|first| first.contains(':')) => {
-                return Err(LocationError::Scheme.into());
-            }
-            None => Box::new(directory(self.location.clone().into())?),
-            Some((scheme, _)) if !CLOUD_SCHEMES.contains(&scheme) => return Err(LocationError::Scheme.into()),
-            Some((_, rest)) if !begins_with_bucket(rest) || rest.contains(['@', '?', '#']) => {
-                return Err(LocationError::Malformed.into());
-            }
-            #[cfg(feature = "cloud")]
-            Some((scheme, rest)) => Box::new(bucket::Bucket::open(scheme, rest)?),
-            #[cfg(not(feature = "cloud"))]
-            Some(_) => return Err(LocationError::NoCloud.into()),
-        };
+    /// Fails if the location is a directory that does not exist.
+    fn open(&self) -> Result<Location, Failure> {
+        let store = Store::open(&self.location)?;
+        if let Some(Err(error)) = store.path().map(std::fs::read_dir) {
+            return Err(Failure::File { path: self.location.clone().into(), error });
+        }
         Ok(Location { store, clock: SystemClock(Instant::now()) })
+    }
+
+    fn create(&self) -> Result<Location, Failure> {
+        let created = Store::open(&self.location)?.create();
+        created.map_err(|error| Failure::Write { path: self.location.clone().into(), error })?;
+        self.open()
     }
 
     /// Prints a result in the form that was asked for.
@@ -182,8 +155,32 @@ impl CommonFlags {
 
 impl Location {
     fn repository(&self, timeout: Duration) -> Repository<'_> {
-        Repository::new(&*self.store, &self.clock, timeout)
+        Repository::new(&self.store, &self.clock, timeout)
     }
+}
+
+impl backup::Store for Store {
+    fn put<'a>(&'a self, name: &'a str, bytes: Bytes) -> LocalBoxFuture<'a, Result<(), backup::StoreError>> {
+        let action = StoreAction::Put { name: name.to_owned(), slices: vec![bytes] };
+        self.perform(action).map_ok(drop).map_err(store_error).boxed_local()
+    }
+
+    fn get<'a>(&'a self, name: &'a str) -> LocalBoxFuture<'a, Result<Option<Bytes>, backup::StoreError>> {
+        Self::get(self, name, Self::WHOLE).map_err(store_error).boxed_local()
+    }
+
+    fn list<'a>(&'a self, directory: &'a str) -> LocalBoxFuture<'a, Result<Vec<String>, backup::StoreError>> {
+        let names = Self::list(self, directory).map_ok(|all| all.objects.into_iter().map(|(name, _)| name).collect());
+        names.map_err(store_error).boxed_local()
+    }
+
+    fn delete<'a>(&'a self, name: &'a str) -> LocalBoxFuture<'a, Result<(), backup::StoreError>> {
+        self.perform(StoreAction::Delete { name: name.to_owned() }).map_ok(drop).map_err(store_error).boxed_local()
+    }
+}
+
+fn store_error(error: StoreError) -> backup::StoreError {
+    backup::StoreError { message: error.to_string(), is_retriable: matches!(error, StoreError::Unavailable(_)) }
 }
 
 impl Clock for SystemClock {
@@ -199,7 +196,7 @@ impl Clock for SystemClock {
 impl List {
     async fn run(self) -> Result<(), Failure> {
         let Offline { common, timeout } = self.offline;
-        let location = common.open(Directory::open)?;
+        let location = common.open()?;
         let repository = location.repository(timeout);
         let backups = repository.backups().await?;
         let (older, listed) = backups.split_at(if self.all { 0 } else { backups.len().saturating_sub(LISTED) });
@@ -237,7 +234,7 @@ impl List {
 impl Verify {
     async fn run(self) -> Result<(), Failure> {
         let Offline { common, timeout } = self.offline;
-        let location = common.open(Directory::open)?;
+        let location = common.open()?;
         let repository = location.repository(timeout);
         let mut backups = repository.backups().await?;
         if let Some(at_ms) = self.backup {
@@ -275,7 +272,7 @@ impl Verify {
 impl Unlock {
     async fn run(self) -> Result<(), Failure> {
         let Offline { common, timeout } = self.offline;
-        let location = common.open(Directory::open)?;
+        let location = common.open()?;
         let (repository, mut unlocked) = (location.repository(timeout), Vec::new());
         for run in repository.announced().await? {
             repository.unlock(run).await?;
@@ -284,11 +281,6 @@ impl Unlock {
         }
         common.say(&json!({ "unlocked": unlocked }), &format!("unlocked: {}\n", count(unlocked.len(), "run")))
     }
-}
-
-fn begins_with_bucket(path: &str) -> bool {
-    let bucket = path.split('/').next().unwrap_or_default();
-    !bucket.is_empty() && bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
 fn describe(backup: Run, catalog: &Catalog) -> Value {

@@ -7,7 +7,7 @@ use kauri_mirror::{
 };
 use serde_json::{Value, json};
 
-use super::{CommonFlags, directory::Directory, progress};
+use super::{CommonFlags, progress};
 use crate::command::{
     CommandLine,
     cluster::{Cluster, block_on},
@@ -74,7 +74,7 @@ impl Restore {
             prefix: String::new(),
         };
         block_on(async {
-            let location = self.common.open(Directory::open)?;
+            let location = self.common.open()?;
             let repository = location.repository(self.cluster.timeout());
             let destination = Destination::new(&self.cluster.builder()?.client_id("kauri-restore").connect_lazy()?);
             let mut plan = repository.plan(&destination, &options).await?;

@@ -24,7 +24,7 @@ impl Compacted {
     pub(crate) fn compaction_due(
         &self,
         segments: &Segments,
-        log_start: Offset,
+        local_start: Offset,
         policy: CompactionPolicy,
     ) -> Option<Offset> {
         let compacted = self.until();
@@ -34,7 +34,7 @@ impl Compacted {
             policy.settled_before.is_none_or(|before| last < before)
         };
         let dirty = || {
-            let new = closed.iter().filter(|segment| segment.next_offset > compacted.max(log_start));
+            let new = closed.iter().filter(|segment| segment.next_offset > compacted.max(local_start));
             new.take_while(|segment| segment.next_offset < policy.stable).take_while(is_settled)
         };
         let until = dirty().last()?.next_offset;

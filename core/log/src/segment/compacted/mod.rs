@@ -224,10 +224,10 @@ impl Compacted {
     }
 
     /// Drops the file if it ends below the log start offset, or if it is damaged and segments still have its records.
-    pub(super) fn forget_before(&mut self, log_start: Offset, begin: Offset) {
+    pub(super) fn forget_before(&mut self, local_start: Offset, begin: Offset) {
         let is_damaged = self.part.as_ref().is_some_and(CompactedFile::is_damaged);
-        if self.until() <= log_start || is_damaged && begin <= log_start {
-            if self.until() > log_start && matches!(self.pending, Some(PendingFile { source: Source::Pass(_), .. })) {
+        if self.until() <= local_start || is_damaged && begin <= local_start {
+            if self.until() > local_start && matches!(self.pending, Some(PendingFile { source: Source::Pass(_), .. })) {
                 // The pass knows no transactions below the dropped file's end, so it would keep aborted batches there.
                 self.abandon();
             }
@@ -256,13 +256,13 @@ impl Compacted {
         self.abandon();
     }
 
-    pub(crate) fn missing_before(&self, segments: &Segments, log_start: Offset) -> Option<Offset> {
+    pub(crate) fn missing_before(&self, segments: &Segments, local_start: Offset) -> Option<Offset> {
         let begin = segments.begin().offset;
         let part = self.part.as_ref();
         let is_whole = part.is_some_and(|part| part.head.compaction.until >= begin && !part.is_damaged());
-        let is_needed = begin > log_start.max(self.deleted_before);
+        let is_needed = begin > local_start.max(self.deleted_before);
         let lacking = (is_needed && !is_whole).then_some(begin);
-        let gone = log_start.max(self.deleted_before);
+        let gone = local_start.max(self.deleted_before);
         let covered_until = gone.max(self.until());
         let unreadable = Some(self.unreadable_before).filter(|before| *before > covered_until);
         lacking.max(unreadable)

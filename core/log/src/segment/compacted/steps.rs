@@ -42,7 +42,7 @@ pub struct PassWork {
     file: FileName,
     pass: Box<Pass>,
     input: Vec<Bytes>,
-    log_start: Offset,
+    local_start: Offset,
 }
 
 /// The input of `PartitionLog::complete_step`.
@@ -58,9 +58,9 @@ pub struct PassResult {
 impl PassWork {
     /// Takes milliseconds, and seconds if it compresses very large batches.
     pub fn run(self) -> PassResult {
-        let Self { file, mut pass, input, log_start } = self;
+        let Self { file, mut pass, input, local_start } = self;
         let input = <[Bytes; 1]>::try_from(input).map_or_else(|many| many.concat().into(), |[one]| one);
-        PassResult { file, read_bytes: input.len(), output: pass.step(input, log_start), pass }
+        PassResult { file, read_bytes: input.len(), output: pass.step(input, local_start), pass }
     }
 }
 
@@ -75,21 +75,21 @@ impl Compacted {
     pub(crate) fn begin_pass(
         &mut self,
         log: &LogSettings,
-        log_start: Offset,
+        local_start: Offset,
         target: Compaction,
         settings: PassSettings,
     ) {
-        let pass = Pass::new(settings, target, log_start, self.until());
+        let pass = Pass::new(settings, target, local_start, self.until());
         self.begin(log, Source::Pass(Progress::Ready(Box::new(pass))));
     }
 
-    pub(crate) fn pass_work(&mut self, log_start: Offset, input: Vec<Bytes>) -> Option<PassWork> {
+    pub(crate) fn pass_work(&mut self, local_start: Offset, input: Vec<Bytes>) -> Option<PassWork> {
         let pending = self.pending.as_mut().filter(|pending| pending.writer.is_open())?;
         let Source::Pass(progress) = &mut pending.source else { return None };
         let Progress::Ready(pass) = std::mem::replace(progress, Progress::Computing) else {
             panic!("a pass takes one step at a time")
         };
-        Some(PassWork { file: pending.writer.file, pass, input, log_start })
+        Some(PassWork { file: pending.writer.file, pass, input, local_start })
     }
 
     pub(crate) fn complete_step(&mut self, settings: &LogSettings, PassResult { file, pass, output, .. }: PassResult) {
@@ -116,7 +116,7 @@ impl Compacted {
     }
 
     /// Returns the pass's next step, or `Continue` with a log read that the caller must perform for the pass.
-    pub(crate) fn next_step(&mut self, log_start: Offset) -> ControlFlow<PassStep, Read> {
+    pub(crate) fn next_step(&mut self, local_start: Offset) -> ControlFlow<PassStep, Read> {
         let Some(PendingFile { writer, scratch, source: Source::Pass(progress) }) = &mut self.pending else {
             return Break(PassStep::Over);
         };
@@ -126,14 +126,14 @@ impl Compacted {
         };
         match want {
             PassInput::Batches { from, upper, max_bytes } => {
-                let from = from.max(log_start);
+                let from = from.max(local_start);
                 Continue(Read { from, upper, max_bytes, at_least_one: true })
             }
             PassInput::Block(_) => {
                 let block = scratch.take_loaded();
                 Break(
                     block
-                        .and_then(|block| self.pass_work(log_start, vec![block]))
+                        .and_then(|block| self.pass_work(local_start, vec![block]))
                         .map_or(PassStep::Waiting, PassStep::Compute),
                 )
             }

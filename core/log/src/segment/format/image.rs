@@ -32,7 +32,7 @@ const HAS_TIMESTAMP: u32 = 2;
 /// A partition's log at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogImage {
-    pub(crate) log_start: Offset,
+    pub(crate) local_start: Offset,
     pub(crate) begin: Begin,
     /// The base offset of the tail's first batch, or the log end offset.
     pub(crate) next_offset: Offset,
@@ -118,7 +118,7 @@ impl SegmentImage {
 impl LogImage {
     pub fn empty(start: Offset) -> Self {
         Self {
-            log_start: start,
+            local_start: start,
             begin: Begin { offset: start, ..Begin::default() },
             next_offset: start,
             content_crc: ContentCrc::default(),
@@ -132,8 +132,8 @@ impl LogImage {
         }
     }
 
-    pub fn log_start(&self) -> Offset {
-        self.log_start
+    pub fn local_start(&self) -> Offset {
+        self.local_start
     }
 
     /// The log's fingerprint, including the tail.
@@ -194,7 +194,7 @@ impl LogImage {
             Some(AppliedImage { rest_crc: None, .. }) => APPLIED_WITHOUT_CRC,
         });
         head.put_u32_le(count(self.segments.len()));
-        head.put_i64_le(self.log_start.0);
+        head.put_i64_le(self.local_start.0);
         head.put_i64_le(self.next_offset.0);
         head.put_u32_le(self.content_crc.value());
         head.put_u32_le(self.content.crc);
@@ -238,7 +238,7 @@ impl LogImage {
         }
         let applied = bytes.get_u16_le();
         let segments = bytes.get_u32_le() as usize;
-        let (log_start, next_offset) = (Offset(bytes.get_i64_le()), Offset(bytes.get_i64_le()));
+        let (local_start, next_offset) = (Offset(bytes.get_i64_le()), Offset(bytes.get_i64_le()));
         let content_crc = ContentCrc::new(bytes.get_u32_le());
         let crc = bytes.get_u32_le();
         let overlap = bytes.get_u32_le();
@@ -284,7 +284,7 @@ impl LogImage {
         let content = Content { next_offset, bytes: 0, counted_from: begin.counted.0, crc };
         let tail = if bytes.is_empty() { Vec::new() } else { vec![bytes] };
         let mut image = Self {
-            log_start,
+            local_start,
             begin,
             next_offset,
             content_crc,
@@ -330,7 +330,7 @@ impl LogImage {
                 return Err(LogImageError::Content);
             }
         }
-        if self.log_start > next_offset {
+        if self.local_start > next_offset {
             return Err(LogImageError::Content);
         }
         if self.applied.is_some_and(|applied| applied.next_offset >= next_offset || applied.position >= bytes) {

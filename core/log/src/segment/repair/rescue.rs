@@ -87,7 +87,7 @@ pub(crate) fn plan_rescue(segments: &mut Segments, range: &DamagedRange) -> Opti
 pub(crate) fn rescue_batches(
     segments: &mut Segments,
     tail: &mut Tail,
-    log_start: Offset,
+    local_start: Offset,
     range: &DamagedRange,
     read: &ChunkRead,
     epoch_at: impl Fn(Offset) -> Option<LeaderEpoch>,
@@ -124,7 +124,7 @@ pub(crate) fn rescue_batches(
             rescued.batches.insert(header.base_offset, (header, Bytes::copy_from_slice(&batch)));
         }
     }
-    let (mut lost, mut next) = (Vec::new(), first.offset.max(log_start));
+    let (mut lost, mut next) = (Vec::new(), first.offset.max(local_start));
     for (_, (header, _)) in rescued.batches.range(first.offset..end.offset) {
         lost.push(next..header.base_offset);
         next = next.max(header.next_offset);

@@ -3,7 +3,7 @@
 //! Invariant: `disk_bytes` counts synced bytes, and `crcs` and `disk_rest_crc` cover all of them. During WAL replay
 //! `disk_bytes` may exceed `bytes`: appended batches are then compared with the checksums instead of written.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use kauri_base::{
     ids::{GroupId, Offset, ReplicaId},
@@ -325,6 +325,21 @@ impl Segment {
             }
         }
         Ok(())
+    }
+
+    /// Bounds the size of the batches from `offset` on. They are a chunk apart if the index is loaded.
+    pub(crate) fn bytes_from(&self, offset: Offset) -> RangeInclusive<u64> {
+        let entry = self.index.at_or_before(self.base, offset);
+        let most = self.bytes - entry.file_pos;
+        if offset >= self.next_offset {
+            0..=0
+        } else if offset <= entry.offset {
+            most..=most
+        } else if self.is_loaded && self.marks.is_empty() {
+            most.saturating_sub(chunk_size())..=most
+        } else {
+            0..=most
+        }
     }
 
     /// The partial chunk at the end of the appended bytes.

@@ -218,7 +218,7 @@ fn other_replicas_can_read_all_stored_batches() {
     let mut world = World::new(SEGMENT_BYTES, 1);
     world.append_all(&batches[..40]);
     world.log.append_ahead(Monotonic(0), &concatenated(&batches[40..]).into()).expect("valid batches");
-    world.log.advance_log_start(batches[20].base_offset);
+    world.log.advance_local_start(batches[20].base_offset);
     for written in [false, true] {
         let mut all = Vec::new();
         let mut from = Offset(0);

@@ -216,7 +216,7 @@ impl Scenario {
             Command::Start(batch) => {
                 let end = self.world.log.next_offset();
                 let start = self.batches.get(batch).map_or(end, |batch| batch.base_offset);
-                self.world.log.advance_log_start(start);
+                self.world.log.advance_local_start(start);
             }
         }
     }
@@ -297,7 +297,7 @@ impl Scenario {
 
     fn check(&mut self) {
         self.world.disk.room = None;
-        let stored = self.world.log.log_start()..self.world.log.next_offset();
+        let stored = self.world.log.local_start()..self.world.log.next_offset();
         let left: Vec<_> = self.batches.iter().filter(|batch| stored.contains(&batch.base_offset)).cloned().collect();
         self.world.check_single_replica(&left);
     }

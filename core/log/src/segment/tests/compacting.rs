@@ -159,7 +159,7 @@ impl Node {
 
     fn read(&mut self) -> Vec<Seen> {
         let mut seen = Vec::new();
-        let (mut from, end) = (self.world.log.log_start(), self.world.log.next_offset());
+        let (mut from, end) = (self.world.log.local_start(), self.world.log.next_offset());
         while from < end {
             let read = self.world.read_from(from);
             let batches = self.world.read(read).expect("no damage");
@@ -288,7 +288,7 @@ fn compaction_may_remove_every_record() {
 
     // Retention deletes the whole range during a pass.
     node.begin_pass(Compaction { until: Offset(39), tombstones: Offset(0) });
-    node.world.log.advance_log_start(Offset(40));
+    node.world.log.advance_local_start(Offset(40));
     assert!(node.pass(usize::MAX));
     node.trim();
     assert_eq!(node.world.disk.files().filter(|file| matches!(file, FileName::Compacted { .. })).count(), 0);
@@ -531,7 +531,7 @@ fn retention_may_advance_during_a_pass() {
         let steps = node.world.rng.below(10 + seed % 2 * seed * 2);
         node.pass(steps as usize);
         let start = node.world.rng.below(target.until.0 as u64) as i64;
-        node.world.log.advance_log_start(Offset(start));
+        node.world.log.advance_local_start(Offset(start));
         node.trim();
         assert!(node.pass(usize::MAX));
         let [read, expected] = [node.read(), node.expected(target)]

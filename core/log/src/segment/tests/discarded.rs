@@ -90,7 +90,7 @@ fn records_after_a_discarded_prefix_are_readable() {
         let start = 1 + random.below(written.len() as u64 - 1) as usize;
         let begin = 1 + random.below(start as u64) as usize;
         let position = |batch: usize| concatenated(&batches[..batch]).len();
-        world.log.advance_log_start(batches[start].base_offset);
+        world.log.advance_local_start(batches[start].base_offset);
         let hit = random.below(position(begin) as u64) as usize;
         world.disk.corrupt(log_file(0), |bytes| bytes[hit] ^= 4);
         let chunk = hit / CHUNK_BYTES;
@@ -141,7 +141,7 @@ fn live_records_are_never_discarded() {
     world.append_all(&batches);
     world.flush();
     world.log.release(0);
-    world.log.advance_log_start(batches[50].base_offset);
+    world.log.advance_local_start(batches[50].base_offset);
     world.disk.corrupt(log_file(0), |bytes| bytes[100] ^= 4);
     let plan = world.log.plan_chunks(0, 0..1);
     let result = world.disk.read(plan.action());
@@ -170,7 +170,7 @@ fn a_discard_survives_further_damage() {
     world.append_all(&batches);
     world.flush();
     world.log.release(0);
-    world.log.advance_log_start(begin.0);
+    world.log.advance_local_start(begin.0);
     // The deleted batch ends in the second chunk.
     for hit in [10, 70_000] {
         world.disk.corrupt(log_file(0), |bytes| bytes[hit] ^= 4);

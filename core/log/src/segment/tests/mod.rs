@@ -214,7 +214,7 @@ impl World {
     /// The whole log, as a reader from its start sees it.
     fn read_all(&mut self) -> Result<Vec<u8>, ReadError> {
         let mut all = Vec::new();
-        let mut from = self.log.log_start();
+        let mut from = self.log.local_start();
         while from < self.log.next_offset() {
             let read = self.read_from(from);
             let batches = self.read(read)?;

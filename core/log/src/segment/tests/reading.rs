@@ -47,7 +47,7 @@ fn check_read(world: &mut World, batches: &[AppliedBatch], read: Read) {
 }
 
 fn check_every_offset(world: &mut World, batches: &[AppliedBatch]) {
-    for from in world.log.log_start().0..=world.log.next_offset().0 {
+    for from in world.log.local_start().0..=world.log.next_offset().0 {
         let read = Read { max_bytes: 20 * KIB, ..world.read_from(Offset(from)) };
         check_read(world, batches, read);
     }
@@ -96,7 +96,7 @@ fn reads_outside_the_log_return_no_batches() {
     assert!(matches!(world.log.read(read), ReadResult::Empty));
     let read = world.read_from(next.plus(1));
     assert!(matches!(world.log.read(read), ReadResult::OutOfRange));
-    world.log.advance_log_start(batches[4].base_offset);
+    world.log.advance_local_start(batches[4].base_offset);
     let read = world.read_from(batches[3].base_offset);
     assert!(matches!(world.log.read(read), ReadResult::OutOfRange));
     check_every_offset(&mut world, &batches);

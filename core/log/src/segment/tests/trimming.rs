@@ -1,6 +1,7 @@
 //! Trimming removes only data below the log start offset.
 
 use super::{ahead::transferred, restoring::image, *};
+use crate::segment::{Row, RowKind};
 
 const SEGMENT_BYTES: u64 = 100 * KIB as u64;
 
@@ -50,7 +51,7 @@ impl Node {
             Command::Append(batch) => self.world.append(&self.batches[batch].clone()),
             Command::Start(batch) => {
                 let offset = self.offset(batch);
-                self.world.log.advance_log_start(offset);
+                self.world.log.advance_local_start(offset);
             }
         }
     }
@@ -111,7 +112,7 @@ impl Node {
 
     /// Checks all batches from the log start offset on.
     fn check(&mut self) {
-        let start = self.world.log.log_start();
+        let start = self.world.log.local_start();
         let end = self.world.log.next_offset();
         let wanted: Vec<_> = self
             .batches
@@ -271,7 +272,7 @@ fn a_log_restarts_after_batches_that_peers_deleted() {
             world.append_all(&batches[applied..]);
         }
         assert_eq!(world.log.applied_offset(), world.log.next_offset());
-        world.log.advance_log_start(at.0);
+        world.log.advance_local_start(at.0);
         assert_eq!(world.read_all().expect("no damage"), concatenated(&batches[begin..]));
         assert_eq!((world.log.bytes(), world.log.content().counted_from), (bytes_before(batches.len()), at.1));
     }
@@ -285,7 +286,7 @@ fn retention_takes_whole_segments_from_the_front() {
     let segments: Vec<(Offset, u64, i64)> =
         log.segments().iter().map(|segment| (segment.base, segment.bytes, segment.max_timestamp.unwrap().0)).collect();
     assert!(segments.len() > 5);
-    let keep = |before, bytes| log.start_to_keep(Retention { before, bytes }, Offset(0));
+    let keep = |before, bytes| log.start_to_keep(Retention { before, bytes }, Offset(0), &[], Offset(0));
     assert_eq!(keep(None, None), Offset(0));
     assert_eq!(keep(Some(i64::MAX), None), log.next_offset(), "the last segment expires too");
     assert_eq!(keep(Some(segments[0].2), None), Offset(0), "the last record is too new");
@@ -296,8 +297,13 @@ fn retention_takes_whole_segments_from_the_front() {
     assert_eq!(keep(None, Some(0)), log.next_offset());
     // Bytes below the log start offset do not count.
     let (second, rest) = (segments[1].0, all - segments[0].1);
-    node.world.log.advance_log_start(second);
-    assert_eq!(node.world.log.start_to_keep(Retention { before: None, bytes: Some(rest) }, Offset(0)), second);
+    assert_eq!(log.start_to_keep(Retention { before: None, bytes: Some(rest) }, second, &[], Offset(0)), second);
+    // An object counts in place of the segment that it holds, not beside it.
+    let object =
+        Row { start: Offset(0), end: second, max_timestamp: 0, bytes: segments[0].1, crc: 0, kind: RowKind::Block };
+    let keep =
+        |bytes| log.start_to_keep(Retention { before: None, bytes: Some(bytes) }, Offset(0), &[object], Offset(0));
+    assert_eq!([keep(rest + 1), keep(rest)], [Offset(0), second]);
 }
 
 #[test]

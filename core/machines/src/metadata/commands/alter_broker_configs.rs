@@ -32,6 +32,18 @@ impl AlterBrokerConfigs {
             configs.clear(self.node);
         }
         self.changes.iter().try_for_each(|change| configs.change(self.node, change))?;
+        let defaults = configs.topic_defaults();
+        for topic in image.topics().filter(|topic| topic.configs.is_tiered()) {
+            let mut inheriting = topic.configs.clone();
+            inheriting.inherit(&defaults);
+            if inheriting.compacts() {
+                let reason = format!(
+                    "the tiered topic {} would be compacted; set cleanup.policy=delete on it first",
+                    topic.name
+                );
+                return Err(Refusal::InvalidTiering(reason));
+            }
+        }
         Ok(configs)
     }
 

@@ -58,7 +58,10 @@ impl AlterMirror {
         let growth = self.growth(known);
         growth.as_ref().map(|growth| growth.check(state)).transpose()?;
         let count = known.partitions.len() + growth.as_ref().map_or(0, |growth| growth.partitions.len());
-        let configs = self.configs.as_ref().unwrap_or(&known.configs);
+        let configs = &self.configs.clone().map_or_else(|| known.configs.clone(), |it| known.mirrored_configs(it));
+        if !known.configs.is_tiered() {
+            state.image.check_tiering(None, configs)?;
+        }
         state.image.check_change(known, None, Footprint::new(&known.name, configs, count))?;
         Ok(growth.is_some()
             || self.state.is_some_and(|state| state != before)
@@ -78,13 +81,17 @@ impl AlterMirror {
             Some(None) => {}
         }
         let first_term = self.first_term();
+        let known = state.image.topic(id).expect("the mirror exists by now");
+        let configs = self.configs.map(|configs| known.mirrored_configs(configs));
+        configs.iter().for_each(|configs| state.note_tiering(configs));
         let topics = Arc::make_mut(&mut state.image.topics);
         let mut topic = topics.remove(id);
         let own = Arc::make_mut(&mut topic);
         own.partitions[count..].iter_mut().for_each(|new| new.first_term = new.first_term.max(first_term));
         let mirror_state = self.state.or(own.mirror_state()).unwrap_or(MirrorState::Mirroring);
-        own.mirror = Some(Mirror { source: self.source, state: mirror_state });
-        if let Some(mut configs) = self.configs {
+        let own_keys = own.mirror.take().map(|mirror| mirror.own_keys).unwrap_or_default();
+        own.mirror = Some(Mirror { source: self.source, state: mirror_state, own_keys });
+        if let Some(mut configs) = configs {
             configs.inherit(&state.image.dynamic_configs.topic_defaults());
             own.configs = configs;
         }

@@ -66,7 +66,9 @@ impl CreateTopic {
         }
         state.check_nodes(&self.partitions, self.partitions[0].len(), self.chosen == Specified::Nodes)?;
         let configs = self.configs.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        let configs = TopicConfigs::new(configs)?;
+        let mut configs = TopicConfigs::new(configs)?;
+        configs.inherit(&image.dynamic_configs.topic_defaults());
+        image.check_tiering(None, &configs)?;
         let footprint = Footprint::new(&name, &configs, self.partitions.len());
         image.check_room(self.owner, Footprint::default(), footprint)?;
         if self.machine == MachineKind::PARTITION {
@@ -76,8 +78,8 @@ impl CreateTopic {
     }
 
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
-        let (name, mut configs) = self.check(state)?;
-        configs.inherit(&state.image.dynamic_configs.topic_defaults());
+        let (name, configs) = self.check(state)?;
+        state.note_tiering(&configs);
         let partitions = state.new_partitions(&self.partitions, self.chosen == Specified::Nodes);
         let has_default_factor = self.chosen == Specified::Nothing;
         let topic = Topic {

@@ -52,7 +52,11 @@ pub use set_node_liveness::SetNodeLiveness;
 pub use set_successor::SetSuccessor;
 pub use set_voters::SetVoters;
 
-use super::{refusal::Refusal, state::MetadataState};
+use super::{
+    refusal::Refusal,
+    state::MetadataState,
+    tier::{ClaimTier, ReportTierAccess},
+};
 use crate::metadata::creation::GroupMember;
 
 record! {
@@ -81,6 +85,8 @@ record! {
         AlterMirror(AlterMirror) = 21,
         /// Skips the entries that were created, changed or removed here.
         ImportSecurity(AlterSecurity) = 22,
+        ClaimTier(ClaimTier) = 23,
+        ReportTierAccess(ReportTierAccess) = 24,
     }
 
     /// The result of a successful command.
@@ -107,6 +113,7 @@ record! {
         MovesReported = 11,
         LevelFinalized = 12,
         MirrorAltered(TopicId) = 13,
+        TierChanged = 14,
     }
 }
 
@@ -163,6 +170,8 @@ impl MetadataCommand {
             Self::ReportMoves(command) => Ok(command.apply(state, version)),
             Self::FinalizeLevel(command) => command.apply(state, version),
             Self::SetSuccessor(command) => command.apply(state, version),
+            Self::ClaimTier(command) => command.apply(state, version),
+            Self::ReportTierAccess(command) => command.apply(state, version),
         }
     }
 }

@@ -41,6 +41,17 @@ fn golden_bytes() {
         1,
         &[&[9; 16], &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 2], &[0, 0, 0, 1], &[7; 16], &[1]],
     );
+    let (id, claim) = (kauri_base::ids::TierId(Uuid([4; 16])), crate::metadata::tier::Claim { number: 1, random: 2 });
+    check(
+        MetadataCommand::ClaimTier(ClaimTier { id, owner: ClusterId(Uuid([9; 16])), claim }),
+        23,
+        &[&[4; 16], &[9; 16], &[0, 0, 0, 0, 0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 2]],
+    );
+    check(
+        MetadataCommand::ReportTierAccess(ReportTierAccess { node: NodeId(1), tier: Some(id), has_access: true }),
+        24,
+        &[&[0, 0, 0, 1], &[1], &[4; 16], &[1]],
+    );
     let registered = b"\0\0\0\x01\0\x06CLIENT\0\x05kauri\x23\x84\0\x02r1\0\x03p:1";
     let registration = Registration::new(
         BootNumber(3),
@@ -55,7 +66,7 @@ fn golden_bytes() {
             registration: registration.clone(),
         }),
         2,
-        &[&[0, 0, 0, 1], &[7; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[0xff; 4], &[1, 1, 2]],
+        &[&[0, 0, 0, 1], &[7; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[0xff; 4], &[1, 1, 2, 0]],
     );
     check(
         MetadataCommand::ReplaceNode(ReplaceNode(RegisterNode {
@@ -64,7 +75,7 @@ fn golden_bytes() {
             registration,
         })),
         7,
-        &[&[0, 0, 0, 1], &[8; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[0xff; 4], &[1, 1, 2]],
+        &[&[0, 0, 0, 1], &[8; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[0xff; 4], &[1, 1, 2, 0]],
     );
     check(
         MetadataCommand::CreateTopic(CreateTopic {

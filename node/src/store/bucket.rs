@@ -1,29 +1,33 @@
-//! A bucket of Amazon S3, Google Cloud Storage or Azure as a store of backups.
+//! A bucket of Amazon S3, Google Cloud Storage or Azure as an object store.
 //!
 //! Invariant: no message contains a credential.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use futures_util::{FutureExt, TryFutureExt, TryStreamExt, future::LocalBoxFuture};
 use hyper::Uri;
-use kauri_mirror::backup::{Store, StoreError};
+use kauri_core::io::{StoreAction, StoreError, StoreOutput, StorePage, StoreResult};
 use object_store::{
     ClientConfigKey, Error, ObjectStore, ObjectStoreExt, RetryConfig,
     aws::{AmazonS3Builder, AmazonS3ConfigKey},
     azure::{AzureConfigKey, MicrosoftAzureBuilder},
     gcp::{GoogleCloudStorageBuilder, GoogleConfigKey},
+    list::{PaginatedListOptions, PaginatedListStore},
     path::Path,
 };
 
-use super::LocationError;
+use super::{LocationError, Store};
 use crate::security;
 
 /// For a whole request. The default of 30 s is too short for several objects at once on a slow link.
 const REQUEST_TIMEOUT: &str = "3m";
 
+trait Client: ObjectStore + PaginatedListStore {}
+
+impl<T: ObjectStore + PaginatedListStore> Client for T {}
+
 pub(super) struct Bucket {
-    store: Box<dyn ObjectStore>,
+    store: Box<dyn Client>,
     prefix: Path,
 }
 
@@ -36,7 +40,7 @@ impl Bucket {
         std::env::vars_os().try_for_each(|(name, value)| check_variable(&text(name), &text(value)))?;
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         let prefix = Path::parse(prefix).map_err(|_| LocationError::Malformed)?;
-        // The repository repeats requests until the command's timeout.
+        // The callers own the retries.
         let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
         let timeout = ClientConfigKey::Timeout;
         let store = match scheme {
@@ -54,36 +58,54 @@ impl Bucket {
             }
             _ => return Err(LocationError::Scheme),
         };
-        Ok(Self { store: store.map_err(|error| LocationError::Variables(failure(error).message))?, prefix })
+        Ok(Self { store: store.map_err(|error| LocationError::Variables(failure(error).to_string()))?, prefix })
+    }
+
+    pub(super) async fn perform(&self, action: StoreAction) -> StoreResult {
+        match action {
+            StoreAction::Put { name, slices } => {
+                self.store.put(&self.path(&name), slices.into_iter().collect()).await.map_err(failure)?;
+                Ok(StoreOutput::Done)
+            }
+            StoreAction::Get { name, range } => match self.get(&self.path(&name), range).await {
+                Err(Error::NotFound { .. }) => Err(StoreError::NotFound),
+                // The object ends before the range.
+                Err(error) if error.to_string().contains("416 Range") => Ok(StoreOutput::Bytes(Bytes::new())),
+                result => result.map(StoreOutput::Bytes).map_err(failure),
+            },
+            StoreAction::List { directory, page } => self.list(&directory, page).await.map(StoreOutput::Page),
+            StoreAction::Delete { name } => match self.store.delete(&self.path(&name)).await {
+                Ok(()) | Err(Error::NotFound { .. }) => Ok(StoreOutput::Done),
+                Err(error) => Err(failure(error)),
+            },
+        }
+    }
+
+    async fn get(&self, path: &Path, range: Range<u64>) -> object_store::Result<Bytes> {
+        if range == Store::WHOLE {
+            self.store.get(path).await?.bytes().await
+        } else {
+            self.store.get_range(path, range).await
+        }
+    }
+
+    async fn list(&self, directory: &str, page_token: Option<String>) -> Result<StorePage, StoreError> {
+        let options = PaginatedListOptions { delimiter: Some("/".into()), page_token, ..Default::default() };
+        let prefix = format!("{}/", self.path(directory));
+        let found = self.store.list_paginated(Some(&prefix), options).await.map_err(failure)?;
+        // Some tools create an empty object with the name of the directory itself.
+        let name = |path: &Path| path.as_ref().strip_prefix(&prefix).map(str::to_owned);
+        let mut page = StorePage {
+            objects: found.result.objects.iter().filter_map(|it| Some((name(&it.location)?, it.size))).collect(),
+            directories: found.result.common_prefixes.iter().filter_map(name).collect(),
+            next: found.page_token,
+        };
+        page.objects.sort();
+        Ok(page)
     }
 
     fn path(&self, name: &str) -> Path {
         self.prefix.parts().chain(name.split('/').map(Into::into)).collect()
-    }
-}
-
-impl Store for Bucket {
-    fn put<'a>(&'a self, name: &'a str, bytes: Bytes) -> LocalBoxFuture<'a, Result<(), StoreError>> {
-        async move { self.store.put(&self.path(name), bytes.into()).await.map(drop).map_err(failure) }.boxed_local()
-    }
-
-    fn get<'a>(&'a self, name: &'a str) -> LocalBoxFuture<'a, Result<Option<Bytes>, StoreError>> {
-        async move { if_present(self.store.get(&self.path(name)).and_then(|found| found.bytes()).await) }.boxed_local()
-    }
-
-    fn list<'a>(&'a self, directory: &'a str) -> LocalBoxFuture<'a, Result<Vec<String>, StoreError>> {
-        let directory = self.path(directory);
-        let found = self.store.list(Some(&directory)).map_err(failure);
-        // Deeper names belong to another location.
-        let names = found.try_filter_map(move |object| {
-            let is_inside = object.location.parts().count() == directory.parts().count() + 1;
-            std::future::ready(Ok(object.location.filename().filter(|_| is_inside).map(str::to_owned)))
-        });
-        names.try_collect().boxed_local()
-    }
-
-    fn delete<'a>(&'a self, name: &'a str) -> LocalBoxFuture<'a, Result<(), StoreError>> {
-        async move { if_present(self.store.delete(&self.path(name)).await).map(drop) }.boxed_local()
     }
 }
 
@@ -104,15 +126,8 @@ fn check_variable(name: &str, value: &str) -> Result<(), LocationError> {
     Err(LocationError::Variables(format!("{name} {problem}")))
 }
 
-fn boxed(store: impl ObjectStore) -> Box<dyn ObjectStore> {
+fn boxed(store: impl Client) -> Box<dyn Client> {
     Box::new(store)
-}
-
-fn if_present<T>(result: object_store::Result<T>) -> Result<Option<T>, StoreError> {
-    match result {
-        Err(Error::NotFound { .. }) => Ok(None),
-        result => result.map(Some).map_err(failure),
-    }
 }
 
 fn failure(error: Error) -> StoreError {
@@ -128,7 +143,7 @@ fn failure(error: Error) -> StoreError {
     // A response to a wrong signature quotes the request with its session token, and a URL's query may be a token.
     let text = text.split("</Message>").next().unwrap_or_default();
     let words: Vec<&str> = text.split_whitespace().map(without_query).collect();
-    StoreError { message: words.join(" "), is_retriable }
+    (if is_retriable { StoreError::Unavailable } else { StoreError::Denied })(words.join(" "))
 }
 
 fn without_query(word: &str) -> &str {

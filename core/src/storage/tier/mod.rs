@@ -1,0 +1,395 @@
+//! Tiered storage: old records in an object store. See docs/design/tiered-storage.md.
+//!
+//! [`Tier`] routes between its parts. Leaders upload, move the local start and delete; every replica reads through the
+//! cache. All retries happen at its tick, so a failure needs no timer of its own.
+//!
+//! Invariant: nothing waits for the store but a read below a partition's local start.
+
+mod cache;
+mod deletion;
+mod local_start;
+mod ownership;
+mod problems;
+mod reads;
+mod store;
+mod uploads;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use kauri_protocol::ErrorCode;
+use slog::error;
+
+use self::{
+    cache::{Cache, Key, Miss, Part},
+    deletion::Deletions,
+    local_start::LocalStarts,
+    ownership::Ownership,
+    reads::{Markers, Reader},
+    store::Store,
+    uploads::Uploads,
+};
+pub(crate) use self::{problems::TierProblem, store::StoreCounts};
+use super::{FinishedRead, Host, Queues, ReadStart, StorageEvent};
+use crate::{
+    config::NodeConfig,
+    ids::{GroupId, Offset, OperationId, Waiter},
+    io::{Effects, Issuer, JobOutput, StoreAction, StoreError, StoreResult, StoreUser},
+    log::segment::{Batches, Read, Row},
+    partition::{PartitionCommand, PartitionState},
+    rng::Rng,
+    time::{Monotonic, earliest},
+    waits::ControllerError,
+};
+
+const TICK: Duration = Duration::from_millis(500);
+
+pub(crate) struct Tier {
+    store: Store,
+    random: Rng,
+    ownership: Ownership,
+    cache: Cache,
+    markers: Markers,
+    uploads: Uploads,
+    local_starts: LocalStarts,
+    deletions: Deletions,
+    /// The partitions led here that are tiered or have been, each with the end of its uploads as last seen.
+    led: BTreeMap<GroupId, Offset>,
+    /// Leaderships or topics have changed since `led` was filled.
+    is_outdated: bool,
+    /// The partitions whose uploads or local start may continue.
+    due: BTreeSet<GroupId>,
+    /// The partitions whose retention must be checked ahead of its timer.
+    retention_due: BTreeSet<GroupId>,
+    /// The partitions whose retention waits for their oldest page.
+    retention_waits: BTreeSet<GroupId>,
+    /// What partitions led here could not read, and still keep.
+    lost: BTreeMap<Key, Part>,
+    /// `None` on a node without a store.
+    tick_at: Option<Monotonic>,
+    hits: u64,
+    misses: u64,
+}
+
+/// Counters for metrics.
+pub(crate) struct TierCounts {
+    pub(crate) store: StoreCounts,
+    pub(crate) hits: u64,
+    pub(crate) misses: u64,
+    pub(crate) cache_bytes: usize,
+    pub(crate) upload_bytes: usize,
+}
+
+/// What the parts that write share during one call.
+struct Context<'a, 'b> {
+    host: &'a mut Host<'b>,
+    queues: &'a mut Queues,
+    store: &'a mut Store,
+    random: &'a mut Rng,
+    now: Monotonic,
+    /// See [`Ownership::is_owner`].
+    is_owner: bool,
+}
+
+macro_rules! context {
+    ($tier:ident, $host:ident, $queues:ident, $now:ident) => {
+        &mut Context {
+            is_owner: $tier.ownership.is_owner($host),
+            host: &mut *$host,
+            queues: &mut *$queues,
+            store: &mut $tier.store,
+            random: &mut $tier.random,
+            now: $now,
+        }
+    };
+}
+
+impl Context<'_, '_> {
+    fn start(&mut self, user: StoreUser, action: StoreAction) -> OperationId {
+        self.store.start(self.host.ids, user, action)
+    }
+
+    fn propose(&mut self, group: GroupId, command: PartitionCommand) {
+        self.queues.events.push(StorageEvent::Propose(group, command));
+    }
+
+    fn directory(&self, group: GroupId) -> Option<String> {
+        directory(self.host, group)
+    }
+
+    fn name(&self, group: GroupId, row: &Row) -> Option<String> {
+        Some(format!("{}/{}", self.directory(group)?, row.name()))
+    }
+}
+
+/// The directory of a partition's objects; `None` if this node has no store, or its image lacks the tier or the topic.
+fn directory(host: &Host<'_>, group: GroupId) -> Option<String> {
+    let tier = host.image.tier().filter(|_| host.config.remote_storage.is_some())?;
+    Some(tier.directory(group, host.image.topic_of_group(group)?.0.id))
+}
+
+impl Tier {
+    pub(super) fn new(now: Monotonic, config: &NodeConfig, random: Rng) -> Self {
+        let marker_bytes = config.resources.tier_cache_bytes / 8;
+        Self {
+            store: Store::default(),
+            random,
+            ownership: Ownership::default(),
+            cache: Cache::new(config.resources.tier_cache_bytes - marker_bytes),
+            markers: Markers::new(marker_bytes),
+            uploads: Uploads::default(),
+            local_starts: LocalStarts::default(),
+            deletions: Deletions::default(),
+            led: BTreeMap::new(),
+            is_outdated: true,
+            due: BTreeSet::new(),
+            retention_due: BTreeSet::new(),
+            retention_waits: BTreeSet::new(),
+            lost: BTreeMap::new(),
+            tick_at: config.remote_storage.is_some().then_some(now),
+            hits: 0,
+            misses: 0,
+        }
+    }
+
+    /// Call it when this node begins to serve a partition, and when topics change.
+    pub(crate) fn review(&mut self) {
+        self.is_outdated = true;
+    }
+
+    /// Ends the work of a leader.
+    pub(crate) fn resign(&mut self, group: GroupId) {
+        if self.led.remove(&group).is_some() {
+            self.uploads.forget(group);
+            self.local_starts.forget(group);
+            self.deletions.forget(group);
+        }
+    }
+
+    /// See [`Ownership::adopt`].
+    pub(crate) fn adopt(&mut self, waiter: Waiter) -> Result<(), ControllerError> {
+        self.ownership.adopt(waiter)
+    }
+
+    pub(crate) fn counts(&self) -> TierCounts {
+        let (cache_bytes, upload_bytes) = (self.cache.bytes() + self.markers.bytes(), self.uploads.reserved_bytes());
+        TierCounts { store: self.store.counts, hits: self.hits, misses: self.misses, cache_bytes, upload_bytes }
+    }
+
+    pub(super) fn forget(&mut self, group: GroupId) {
+        self.resign(group);
+        self.cache.forget(group);
+        self.markers.sweep(self.cache.now(), Some(group));
+    }
+
+    pub(super) fn reconfigure(&mut self) {
+        self.uploads.reconfigure();
+    }
+
+    pub(super) fn applied(&mut self, group: GroupId, state: &PartitionState) {
+        if let Some(end) = self.led.get_mut(&group) {
+            self.due.insert(group);
+            // Otherwise a restore could fill the disk between two checks.
+            if std::mem::replace(end, state.uploaded_end()) < *end {
+                self.retention_due.insert(group);
+            }
+        }
+    }
+
+    pub(super) fn take_retention_due(&mut self) -> BTreeSet<GroupId> {
+        std::mem::take(&mut self.retention_due)
+    }
+
+    /// Notes that local retention needs no batch before `offset`. Only its periodic check forces an object that is not
+    /// full, or a producer of old records would get one for each round trip to the store.
+    pub(super) fn release(&mut self, group: GroupId, offset: Offset, is_periodic: bool) {
+        self.local_starts.want(group, offset);
+        if is_periodic {
+            self.uploads.want(group, offset);
+        }
+        self.due.insert(group);
+    }
+
+    /// The objects of a page, for retention. If it is not loaded, retention is due again when it arrives.
+    pub(super) fn objects_of(&mut self, host: &mut Host<'_>, group: GroupId, page: Row) -> Option<Vec<Row>> {
+        let objects = self.with_reader(host, group, |reader| reader.objects_of(page));
+        self.retention_waits.extend((objects == Err(Miss::Loading)).then_some(group));
+        objects.ok()
+    }
+
+    /// Reads between the kept start and the local start.
+    pub(super) fn read(&mut self, host: &mut Host<'_>, group: GroupId, read: Read, is_committed: bool) -> ReadStart {
+        if read.from >= read.upper || read.max_bytes == 0 && !read.at_least_one {
+            return ReadStart::Empty;
+        }
+        let result = self.with_reader(host, group, |reader| reader.read(read, is_committed));
+        *(if result.is_ok() { &mut self.hits } else { &mut self.misses }) += 1;
+        start_of(result.map(|batches| Some(batches).filter(|it| it.bytes > 0)))
+    }
+
+    /// See [`Reader::find`]. [`ReadStart::Empty`] if the search continues in the local log.
+    pub(super) fn find(&mut self, host: &mut Host<'_>, group: GroupId, from: &mut Offset, timestamp: i64) -> ReadStart {
+        start_of(self.with_reader(host, group, |reader| reader.find(from, timestamp)))
+    }
+
+    fn with_reader<T>(
+        &mut self,
+        host: &mut Host<'_>,
+        group: GroupId,
+        read: impl FnOnce(&mut Reader<'_>) -> Result<T, Miss>,
+    ) -> Result<T, Miss> {
+        let (directory, state) =
+            directory(host, group).zip(host.replicas.partition_state(group)).ok_or(Miss::Failed)?;
+        let Self { cache, markers, store, .. } = self;
+        let result = read(&mut Reader { cache, markers, store, ids: host.ids, group, state, directory });
+        // The read may have released the room that others wait for.
+        self.cache.admit(&mut self.store, host.ids);
+        result
+    }
+
+    pub(super) fn poll(&mut self, host: &mut Host<'_>, queues: &mut Queues, now: Monotonic) {
+        let Some(tick_at) = self.tick_at else { return };
+        self.cache.set_time(now);
+        if now >= tick_at {
+            self.tick_at = Some(now + TICK);
+            self.tick(host, queues, now);
+        }
+        self.cache.admit(&mut self.store, host.ids);
+        let context = context!(self, host, queues, now);
+        for group in std::mem::take(&mut self.due) {
+            self.uploads.step(context, group);
+            self.local_starts.step(context, &mut self.ownership, group);
+        }
+        self.uploads.poll(context);
+        self.deletions.poll(context, &mut self.ownership);
+        self.ownership.poll(context);
+    }
+
+    fn tick(&mut self, host: &mut Host<'_>, queues: &mut Queues, now: Monotonic) {
+        if host.image.tier().is_some_and(|tier| tier.is_used) && std::mem::take(&mut self.is_outdated) {
+            for (&group, replica) in host.replicas.iter().filter(|(_, replica)| replica.is_serving()) {
+                let is_tiered = || host.image.topic_of_group(group).is_some_and(|(it, _)| it.configs.is_tiered());
+                if replica.partition().is_some_and(|it| it.state.manifest().is_used() || is_tiered()) {
+                    self.led.entry(group).or_default();
+                    self.uploads.lead(group);
+                    self.local_starts.lead(group);
+                    self.retention_due.insert(group);
+                }
+            }
+        }
+        self.due.extend(self.led.keys());
+        self.deletions.schedule(context!(self, host, queues, now), self.led.keys().copied());
+        self.lost.retain(|(group, _, end), _| {
+            host.replicas.partition_state(*group).is_some_and(|state| *end > state.kept_start())
+        });
+        // A lost object may have been put back. An alert must end without a consumer that reads it.
+        for (key, part) in &self.lost {
+            self.cache.demand(key.0, part.clone());
+        }
+        self.markers.sweep(now, None);
+        self.cache.sweep().into_iter().for_each(|group| self.wake(queues, group));
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Monotonic> {
+        let has_work = !self.due.is_empty() || !self.retention_due.is_empty();
+        earliest(self.tick_at, self.uploads.next_deadline()).map(|at| if has_work { Monotonic(0) } else { at })
+    }
+
+    pub(super) fn take_effects(&mut self, effects: &mut Effects) {
+        self.store.take_operations(effects);
+        self.uploads.take_jobs(effects);
+    }
+
+    pub(super) fn finish_read(&mut self, host: &mut Host<'_>, queues: &mut Queues, now: Monotonic, read: FinishedRead) {
+        self.uploads.finish_read(context!(self, host, queues, now), read);
+    }
+
+    pub(super) fn job_done(
+        &mut self,
+        host: &mut Host<'_>,
+        queues: &mut Queues,
+        now: Monotonic,
+        job: OperationId,
+        output: JobOutput,
+    ) {
+        self.due.insert(self.uploads.job_done(context!(self, host, queues, now), job, output));
+    }
+
+    pub(super) fn on_result(
+        &mut self,
+        host: &mut Host<'_>,
+        queues: &mut Queues,
+        now: Monotonic,
+        id: OperationId,
+        result: StoreResult,
+    ) {
+        let Issuer::Store(user) = id.issuer else { unreachable!("the tier issues every request to the store") };
+        self.store.count(&result);
+        self.cache.set_time(now);
+        // The whole tier may be gone from this node's directory, which loses no object. And an outage that only readers
+        // meet must be reported too.
+        if result == Err(StoreError::NotFound) || result.is_err() && user == StoreUser::Cache {
+            self.ownership.check();
+        }
+        let context = context!(self, host, queues, now);
+        match user {
+            StoreUser::Cache => self.on_loaded(host, queues, id, &result),
+            StoreUser::Upload => drop(self.due.insert(self.uploads.on_result(context, id, result))),
+            StoreUser::LocalStart => {
+                if let Some((group, bad)) = self.local_starts.on_result(context, id, result) {
+                    bad.into_iter().for_each(|bad| self.uploads.replace(group, bad));
+                    self.due.insert(group);
+                }
+            }
+            StoreUser::Deletion => self.deletions.on_result(context, id, result),
+            StoreUser::Ownership => {
+                self.ownership.on_result(context, id, result);
+                self.due.extend(self.local_starts.unconfirmed());
+            }
+        }
+    }
+
+    fn on_loaded(&mut self, host: &Host<'_>, queues: &mut Queues, id: OperationId, result: &StoreResult) {
+        let Some((key @ (group, _, end), is_intact)) = self.cache.on_result(id, result) else { return };
+        self.wake(queues, group);
+        // A follower may lag behind the deletion of what it misses.
+        let is_kept = host.replicas.get(&group).filter(|it| it.is_serving()).and_then(|it| it.partition());
+        let is_kept = is_kept.is_some_and(|partition| end > partition.state.kept_start());
+        let has_tier = host.image.tier().is_some_and(|tier| self.ownership.highest(tier).flatten().is_some());
+        match (is_intact, self.cache.get(key)) {
+            (Some(true), _) => drop(self.lost.remove(&key)),
+            (Some(false), Some(entry)) if is_kept && has_tier && !self.lost.contains_key(&key) => {
+                let Part { row, name, .. } = &entry.part;
+                let partition =
+                    host.image.topic_of_group(group).map(|(topic, index)| format!("{}-{index}", topic.name));
+                error!(host.logger, "records in remote storage cannot be read: their object is gone or corrupt";
+                    "partition" => partition, "offsets" => format!("{}..{}", row.start, row.end), "name" => &**name);
+                self.lost.insert(key, entry.part.clone());
+            }
+            (Some(false) | None, _) => {}
+        }
+    }
+
+    fn wake(&mut self, queues: &mut Queues, group: GroupId) {
+        self.retention_due.extend(self.retention_waits.take(&group));
+        queues.loaded.insert(group);
+    }
+
+    pub(super) fn assert_invariants(&self, replicas: &crate::replicas::Replicas) {
+        self.cache.assert_invariants();
+        for group in self.led.keys() {
+            assert!(replicas.may_lead(*group), "group {group} uploads, so it must be led here");
+        }
+    }
+}
+
+fn start_of(result: Result<Option<Batches>, Miss>) -> ReadStart {
+    match result {
+        Ok(Some(batches)) => ReadStart::Ready(batches),
+        Ok(None) => ReadStart::Empty,
+        Err(Miss::Loading) => ReadStart::Loading,
+        Err(Miss::Failed) => ReadStart::Failed(ErrorCode::KafkaStorageError),
+    }
+}

@@ -1,0 +1,134 @@
+//! Object stores, for tiered storage and for backups: a directory, or a bucket of a cloud.
+//!
+//! Invariant: no message contains a credential, and no request is repeated here.
+
+#[cfg(feature = "cloud")]
+mod bucket;
+mod directory;
+
+use std::{io, ops::Range, path::Path};
+
+use kauri_core::{
+    config::NodeConfig,
+    io::{StoreAction, StoreError, StoreOutput, StorePage, StoreResult},
+};
+
+use self::directory::Directory;
+
+const CLOUD_SCHEMES: [&str; 3] = ["s3", "gs", "az"];
+
+/// An opened location. Opening does no I/O, so a store that is down delays no start.
+pub struct Store(Kind);
+
+enum Kind {
+    Directory(Directory),
+    #[cfg(feature = "cloud")]
+    Bucket(bucket::Bucket),
+}
+
+/// Why a location cannot be used. It never quotes a URL, which may contain a secret.
+#[derive(Debug, thiserror::Error)]
+pub enum LocationError {
+    #[error(
+        "the location must be a directory, or a URL that begins with s3://, gs:// or az://; write ./NAME for a directory with a colon"
+    )]
+    Scheme,
+    #[error("a URL names only a bucket and a prefix; credentials and endpoints come from the provider's variables")]
+    Malformed,
+    #[cfg(not(feature = "cloud"))]
+    #[error(
+        "this build of kauri has no cloud stores; use a released binary, or build it with \
+         `cargo build --release -p kauri --features cloud`"
+    )]
+    NoCloud,
+    #[cfg(feature = "cloud")]
+    #[error("the store's variables are not valid: {0}")]
+    Variables(String),
+}
+
+impl Store {
+    /// The range of a [`StoreAction::Get`] that reads all of an object, also an empty one.
+    pub const WHOLE: Range<u64> = 0..u64::MAX;
+
+    /// `location` is a directory, or `s3://`, `gs://` or `az://` with a bucket and a prefix.
+    pub fn open(location: &str) -> Result<Self, LocationError> {
+        match location.split_once("://") {
+            // Such as `s3:/backups`, which would silently be a local directory.
+            None if location.split('/').next().is_some_and(|first| first.contains(':')) => Err(LocationError::Scheme),
+            None => match std::path::absolute(location) {
+                Ok(path) => Ok(Self(Kind::Directory(Directory::new(path)))),
+                Err(_) => Err(LocationError::Scheme),
+            },
+            Some((scheme, _)) if !CLOUD_SCHEMES.contains(&scheme) => Err(LocationError::Scheme),
+            Some((_, rest)) if !begins_with_bucket(rest) || rest.contains(['@', '?', '#']) => {
+                Err(LocationError::Malformed)
+            }
+            #[cfg(feature = "cloud")]
+            Some((scheme, rest)) => Ok(Self(Kind::Bucket(bucket::Bucket::open(scheme, rest)?))),
+            #[cfg(not(feature = "cloud"))]
+            Some(_) => Err(LocationError::NoCloud),
+        }
+    }
+
+    /// Opens a node's `remote_storage`, if it has one. A directory's path becomes absolute, because clients are told it.
+    pub fn of_node(config: &mut NodeConfig) -> Result<Option<Self>, LocationError> {
+        let store = config.remote_storage.as_deref().map(Self::open).transpose()?;
+        if let Some(path) = store.as_ref().and_then(Self::path) {
+            config.remote_storage = Some(path.display().to_string());
+        }
+        Ok(store)
+    }
+
+    /// `None` for a bucket.
+    pub fn path(&self) -> Option<&Path> {
+        match &self.0 {
+            Kind::Directory(directory) => Some(directory.path()),
+            #[cfg(feature = "cloud")]
+            Kind::Bucket(_) => None,
+        }
+    }
+
+    /// Creates a directory that is missing. A bucket must exist.
+    pub fn create(&self) -> io::Result<()> {
+        self.path().map_or(Ok(()), directory::create)
+    }
+
+    /// Makes one attempt. A directory on a hung mount never responds, so callers that must go on set a timeout.
+    pub async fn perform(&self, action: StoreAction) -> StoreResult {
+        match &self.0 {
+            Kind::Directory(directory) => directory.perform(action).await,
+            #[cfg(feature = "cloud")]
+            Kind::Bucket(bucket) => bucket.perform(action).await,
+        }
+    }
+
+    /// All pages of a directory in one.
+    pub async fn list(&self, directory: &str) -> Result<StorePage, StoreError> {
+        let mut all = StorePage::default();
+        loop {
+            let action = StoreAction::List { directory: directory.to_owned(), page: all.next.take() };
+            let StoreOutput::Page(page) = self.perform(action).await? else { unreachable!("a list returns a page") };
+            all.objects.extend(page.objects);
+            all.directories.extend(page.directories);
+            all.next = page.next;
+            if all.next.is_none() {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// `None` if the object does not exist.
+    pub async fn get(&self, name: &str, range: Range<u64>) -> Result<Option<bytes::Bytes>, StoreError> {
+        match self.perform(StoreAction::Get { name: name.to_owned(), range }).await {
+            Ok(StoreOutput::Bytes(bytes)) => Ok(Some(bytes)),
+            Ok(StoreOutput::Done | StoreOutput::Page(_)) => unreachable!("a get returns bytes"),
+            Err(StoreError::NotFound) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+fn begins_with_bucket(path: &str) -> bool {
+    let bucket = path.split('/').next().unwrap_or_default();
+    !bucket.is_empty() && bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+}
