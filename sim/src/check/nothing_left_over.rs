@@ -1,4 +1,5 @@
-//! A healed node gives up what it no longer needs: obsolete files, surplus links and idle producers.
+//! A healed node gives up what it no longer needs: obsolete files and objects, tiered records, surplus links and idle
+//! producers.
 //!
 //! Any of them may exist for a moment. The check fails only for one that was there at every inspection since the first.
 
@@ -11,6 +12,7 @@ use kauri_core::{
 };
 
 use crate::{
+    check::inside::tier_keeps_records::{is_deletable, partitions},
     failure::Failure,
     time::{Instant, Span},
     world::{World, core::Core, node::Node},
@@ -39,6 +41,7 @@ impl Leftovers {
         for node in world.nodes.iter().filter(|_| !world.is_over_budget()) {
             let files = obsolete_files(world, node).into_iter().map(|file| file.path());
             let all = files.chain(idle_producers(world, node)).chain(surplus_links(world, node));
+            let all = all.chain(work_of_the_tier(world, node));
             found.extend(all.map(|what| (node.index, what)));
         }
         Self { found, since: world.now() }
@@ -109,6 +112,25 @@ fn idle_producers<C: Core>(world: &World<C>, node: &Node<C>) -> Vec<String> {
         found.extend(idle.map(|it| format!("the idle producer {} in group {group}", it.id.0)));
     }
     found
+}
+
+/// The objects that this node knows to be obsolete, and the records that it should have left to the tier.
+fn work_of_the_tier<C: Core>(world: &World<C>, node: &Node<C>) -> Vec<String> {
+    let core = node.process.as_ref().map(|process| &process.core).filter(|_| !world.plan.workload.tiering.is_empty());
+    let Some((image, states)) = core.and_then(|core| Some((core.image()?, partitions(core)))) else {
+        return Vec::new();
+    };
+    let obsolete = world.store.objects().keys().filter(|name| is_deletable(image, &states, name));
+    let local = states.iter().filter(|(group, state)| {
+        // Other topics may end with fillers, which no object holds.
+        let topic = image.topic_of_group(**group).map(|(topic, _)| topic);
+        let topic =
+            topic.filter(|it| world.plan.workload.topics.iter().any(|planned| planned.name == it.name.as_str()));
+        topic.is_some_and(|it| it.configs.is_tiered() && it.configs.local_retention_bytes() == 0)
+            && state.local_start() < state.next_offset()
+    });
+    let local = local.map(|(group, state)| format!("the records of group {group} from {}", state.local_start()));
+    obsolete.map(|name| format!("the object {name} to delete")).chain(local).collect()
 }
 
 fn surplus_links<C: Core>(world: &World<C>, node: &Node<C>) -> Option<String> {

@@ -120,6 +120,8 @@ named_enum! {
         ClockJump = "clock_jump",
         /// A node was told that its disk has little free space.
         LowDisk = "low_disk",
+        /// A request met a fault of the store.
+        Store = "store",
         /// The operator reassigned a partition.
         Reassigned = "reassigned",
         /// A move was cancelled.
@@ -175,6 +177,7 @@ impl Fault {
             Self::Disaster { .. } => FaultEffect::Disaster,
             Self::Restore { .. } => FaultEffect::Restore,
             Self::ClockJump { .. } => FaultEffect::ClockJump,
+            Self::Store { .. } => FaultEffect::Store,
             Self::LowDisk { .. } => FaultEffect::LowDisk,
             Self::Operator(Operation::Reassign { .. }) => FaultEffect::Reassigned,
             Self::Operator(Operation::Cancel { .. }) => FaultEffect::Cancelled,

@@ -139,6 +139,8 @@ impl<C: Core> World<C> {
                 self.inside.no_false_alarm.injected(Cause::FullDisk);
                 Some(lasting)
             }
+            // Each request to the store does the same.
+            Fault::Store { lasting, .. } => Some(lasting),
             // The operator is a client, and reads the plan itself.
             Fault::Operator(_) => None,
             Fault::Restore { .. } => {
@@ -234,7 +236,7 @@ impl<C: Core> World<C> {
                 }
                 self.deliver();
             }
-            Fault::LowDisk { .. } => {}
+            Fault::LowDisk { .. } | Fault::Store { .. } => {}
             Fault::Crash { .. }
             | Fault::Operator(_)
             | Fault::Aimed { .. }

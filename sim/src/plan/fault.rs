@@ -58,6 +58,24 @@ named_enum! {
     }
 }
 
+named_enum! {
+    /// How the store of tiered storage misbehaves.
+    pub enum StoreFault {
+        /// Every request fails.
+        Down = "down",
+        /// Every request is refused, as with expired credentials.
+        Denying = "denying",
+        /// Requests take up to a minute.
+        Slow = "slow",
+        /// Half of the requests fail. A failed write may take effect later, and a read may be short or have a wrong bit.
+        Flaky = "flaky",
+        /// Reads find no object, as if all were lost and later put back.
+        Hiding = "hiding",
+        /// Uploads succeed, and their objects are lost.
+        Forgetful = "forgetful",
+    }
+}
+
 /// What an aimed fault waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Aim {
@@ -145,6 +163,8 @@ plan_entries! {
         ClockJump = "clock-jump" { node: usize, milliseconds: i64 [CLOCK_MILLISECONDS] },
         /// A file system reports at most `free` free bytes, as if something else filled it. Writes still succeed.
         LowDisk = "low-disk" { node: usize, free: u64 [0..=DISK_BYTES_MAX], lasting: Span as "for" },
+        /// The store misbehaves for these nodes. It needs a `tiering` line.
+        Store = "store" { kind: StoreFault, nodes: Vec<usize>, lasting: Span as "for" },
     }
     nested {
         /// A disk fault other than slowness.
@@ -172,6 +192,7 @@ impl Fault {
             | Self::Clog { lasting, .. }
             | Self::Loss { lasting, .. }
             | Self::LowDisk { lasting, .. }
+            | Self::Store { lasting, .. }
             | Self::Poison { lasting, .. } => *lasting,
             Self::Operator(operation) => operation.lasting().unwrap_or_default(),
             Self::Disk { fault, .. } => fault.lasting(),
@@ -215,7 +236,10 @@ impl Fault {
         };
         let remains = match &mut fault {
             Self::Restore { copied, started, .. } => all(copied) && all(started),
-            Self::Crash { nodes, .. } | Self::Poison { nodes, .. } | Self::Disaster { left: nodes } => all(nodes),
+            Self::Crash { nodes, .. }
+            | Self::Poison { nodes, .. }
+            | Self::Store { nodes, .. }
+            | Self::Disaster { left: nodes } => all(nodes),
             Self::Aimed { node, .. }
             | Self::StaysDown { node }
             | Self::Shutdown { node, .. }

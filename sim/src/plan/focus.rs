@@ -101,7 +101,7 @@ fn dense(swarm: &Swarm, rng: &mut Rng) -> Swarm {
 }
 
 impl Plan {
-    /// The plan that the commands run for a seed: whole or focused, and with some small limits.
+    /// The plan that the commands run for a seed: whole or focused, with some small limits, and perhaps tiered.
     pub fn of_seed(seed: u64, swarm: &Swarm) -> Self {
         let mut rng = Rng::new(seed, "plan focus", 0, 0);
         let mut plan = match rng.below(8) {
@@ -115,6 +115,7 @@ impl Plan {
         // Most repairs depend on where batches lie in chunks.
         let is_needed = |limit: &Limit| *limit == Limit::SegmentChunk && plan.focus == Some(Focus::Repair);
         plan.small = Limit::ALL.iter().copied().filter(|limit| rng.below(3) == 0 || is_needed(limit)).collect();
+        plan.draw_tiering();
         plan
     }
 
@@ -196,7 +197,7 @@ impl Plan {
     }
 
     /// Adds faults that wait for these points, unless the plan has none, or one that needs all nodes for itself.
-    fn aim_at(&mut self, points: &[CoveragePoint], rng: &mut Rng) {
+    pub(super) fn aim_at(&mut self, points: &[CoveragePoint], rng: &mut Rng) {
         if self.faults.is_empty() || self.faults.iter().any(|timed| timed.fault.loses_records()) {
             return;
         }

@@ -26,6 +26,7 @@ pub mod shrink;
 mod smaller;
 mod template;
 mod text;
+mod tiering;
 mod value;
 
 use kauri_core::{
@@ -55,7 +56,7 @@ pub use disk_fault::{DiskFault, DiskRegion};
 pub use disk_fault_kinds::{DiskBudget, DiskFaultKind, Swarm, UnknownKind};
 pub use elastic::{Elastic, Operation, PartitionChoice};
 pub use examples::EXAMPLES;
-pub use fault::{Aim, CrashKind, Fault, Moment, TimedFault};
+pub use fault::{Aim, CrashKind, Fault, Moment, StoreFault, TimedFault};
 pub use focus::Focus;
 pub use line::{LineError, OutOfRange};
 pub use message::{MessageAction, MessageKind};

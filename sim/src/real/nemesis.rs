@@ -224,6 +224,7 @@ impl Nemesis {
             | Fault::Disaster { .. }
             | Fault::Restore { .. }
             | Fault::LowDisk { .. }
+            | Fault::Store { .. }
             | Fault::StaysDown { .. }
             | Fault::Operator(_)
             | Fault::Message { .. }

@@ -26,6 +26,7 @@ mod registry;
 pub mod retention;
 pub mod sdk;
 pub mod subscriber;
+pub mod tiering;
 pub mod topic_lifecycle;
 pub mod transactions;
 

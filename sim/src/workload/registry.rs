@@ -178,6 +178,8 @@ workloads! {
     mirrors: mirror::MirrorPlan,
     /// A source, a pipeline and a queue, which go on in restored backups.
     applications: mirror::ApplicationsPlan,
+    /// The client that tiers the topics of the others.
+    tiering: tiering::TieringPlan,
 }
 
 impl Workload {

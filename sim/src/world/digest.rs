@@ -78,6 +78,7 @@ pub(super) fn add_input(digest: &mut Digest, input: &Input) {
         Input::Verified { request, .. } => digest.numbers([21, request.connection.0, request.sequence]),
         Input::Shutdown => digest.number(20),
         Input::JobDone { job, .. } => digest.numbers([22, job.number]),
+        Input::Store { operation, result } => digest.numbers([23, operation.number, u64::from(result.is_ok())]),
         Input::DiskSpace(space) => digest.number(space.free_bytes),
     }
 }

@@ -16,6 +16,7 @@ mod operations;
 mod process;
 pub mod schedule;
 pub(crate) mod security;
+pub mod store;
 pub(crate) mod upgrades;
 
 use std::collections::BTreeSet;
@@ -52,6 +53,7 @@ use crate::{
         network::{Arrival, Network, Port, Socket, Wake},
         node::{Node, SocketOwner},
         schedule::{Alarm, Schedule},
+        store::Store,
         upgrades::Builds,
     },
 };
@@ -81,6 +83,10 @@ pub(crate) enum Event {
         node: usize,
         start: u32,
         job: kauri_core::ids::OperationId,
+    },
+    /// A request reaches the store of tiered storage.
+    Store {
+        request: u64,
     },
     /// A node starts again.
     Boot {
@@ -138,6 +144,7 @@ pub struct World<C> {
     pub(crate) network: Network,
     pub(crate) nodes: Vec<Node<C>>,
     clients: Vec<ClientSite>,
+    pub(crate) store: Store,
     pub(crate) history: History,
     pub(crate) fault_effects: FaultEffects,
     pub(crate) digest: Digest,
@@ -228,6 +235,7 @@ impl<C: Core> World<C> {
             builds: Builds::new(plan.nodes.len()),
             active_faults: BTreeSet::new(),
             messages: MessageFaults::default(),
+            store: Store::new(plan.seed),
             plan,
             schedule,
             turn_alarms,
@@ -331,6 +339,7 @@ impl<C: Core> World<C> {
             }
             Event::Verified { node, start, request } => self.verified(node, start, request),
             Event::JobDone { node, start, job } => self.job_done(node, start, job)?,
+            Event::Store { request } => self.end_store_request(request),
             Event::Boot { node } => self.boot(node),
             Event::Client { client } => {
                 self.poll_client(client);

@@ -370,6 +370,8 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
         // Check for expired offsets often even if none should expire, to test that clock jumps do not expire them.
         configuration.offsets_retention_check = std::time::Duration::from_secs(2);
     }
+    configuration.remote_storage = plan.workload.tiering.first().map(|_| "store".to_owned());
+    configuration.tier_sweep_interval = std::time::Duration::from_secs(5);
     configuration.retention_check = std::time::Duration::from_secs(1);
     configuration.compaction_check = std::time::Duration::from_secs(1);
     // Vary the nodes, to check that compaction gives the same bytes with and without a scratch file.

@@ -257,6 +257,9 @@ impl<C: Core> World<C> {
         let is_harmed = |node: &usize| !self.is_undamaged(*node) || self.nodes[*node].has_torn_segment;
         let harmed = Vec::from_iter((0..self.nodes.len()).filter(is_harmed));
         self.inside.no_false_alarm.check(&harmed)?;
+        if let Some(process) = &self.nodes[index].process {
+            self.store.check.check(index, &process.core, self.store.objects())?;
+        }
         // Replicas have equal states, so the nodes take turns.
         let has_turn = self.now().0 / DEEP_CHECK_INTERVAL.0 % self.nodes.len() as u64 == index as u64;
         let process = self.nodes[index].process.as_ref().filter(|_| has_turn);
@@ -301,6 +304,9 @@ impl<C: Core> World<C> {
             let node = &mut self.nodes[index];
             self.schedule.after(node.job_time(), Event::JobDone { node: index, start: node.starts, job: job.id });
             node.process.as_mut().expect("the node is running").jobs.insert(job.id, job);
+        }
+        for operation in effects.store.drain(..) {
+            self.start_store_request(index, operation)?;
         }
         for dial in effects.peer_dials.drain(..) {
             let host = dial.address.rsplit_once(':').map_or(dial.address.as_str(), |(host, _)| host);

@@ -20,6 +20,7 @@ pub mod positions_monotonic;
 pub mod promoted_has_caught_up;
 pub mod rests_when_idle;
 pub mod serving_has_applied;
+pub mod tier_keeps_records;
 
 use self::{
     acknowledged_is_intact::AcknowledgedIsIntact, bounded_memory::BoundedMemory, election_safety::ElectionSafety,

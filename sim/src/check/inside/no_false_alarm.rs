@@ -19,6 +19,7 @@ pub enum Cause {
     AnyDiskHarmed,
     FullDisk,
     PoisonedBuild,
+    StoreFault,
     /// The workload `queue` makes its dead letter topic refuse letters for a while.
     RefusingTopic,
     /// In a calm plan, every other warning needs some fault.
@@ -28,7 +29,8 @@ pub enum Cause {
 }
 
 /// A warning or an error with one of these words is an alarm. The first match counts.
-const ALARMS: [(Cause, &[&str]); 7] = [
+const ALARMS: [(Cause, &[&str]); 8] = [
+    (Cause::StoreFault, &["remote storage", "an upload failed"]),
     (Cause::OwnDiskHarmed, &["damaged", "is lost", "is inconsistent", "are missing", "for a snapshot failed"]),
     (Cause::AnyDiskHarmed, &["differ", "diverged", "does not match", "batches are refused", "no majority of other"]),
     (Cause::FullDisk, &["disk is full", "disk is nearly full", "there is no room"]),
@@ -53,6 +55,7 @@ impl NoFalseAlarm {
     /// Notes the causes that a plan has from its start.
     pub fn begin(&mut self, plan: &Plan) {
         let is_calm = plan.configuration.calm && plan.rare.is_empty() && plan.workload.hostiles.is_empty();
+        let is_calm = is_calm && plan.workload.tiering.iter().all(|line| !line.adopts);
         self.injected.extend((!is_calm).then_some(Cause::AnyFault));
         self.injected.extend((!is_calm || plan.workload.has("queue") == Some(true)).then_some(Cause::RefusingTopic));
         self.injected.extend(plan.rare.contains(Rare::CheckpointAbandoned).then_some(Cause::FullDisk));

@@ -20,6 +20,9 @@ use super::{
 };
 use crate::workload::raw::requests;
 
+/// A fetch may end before its records have arrived from the tier.
+const EMPTY_FETCHES_MAX: u32 = 10;
+
 /// The `from_offset` of an import that only asks for the position.
 const POSITION: i64 = -1;
 
@@ -79,7 +82,7 @@ impl Link {
         }
         scan.offsets = self.admin.offsets(&log.0).await?.remove(&log.1).ok_or("a node lacks the partition")?;
         let (node, topic_id) = self.leader(&log).await?;
-        let mut next = scan.offsets.start;
+        let (mut next, mut empty) = (scan.offsets.start, 0);
         while next < scan.offsets.end {
             let mut request = requests::fetch(log.0.clone(), topic_id, next);
             request.topics[0].partitions[0].partition = log.1;
@@ -91,7 +94,10 @@ impl Link {
                 scan.batches.push(batch?);
             }
             let reached = scan.batches.last().map(|batch| batch.header().next_offset());
-            next = reached.filter(|it| *it > next).ok_or_else(|| format!("{log:?} serves nothing at offset {next}"))?;
+            (next, empty) = reached.filter(|it| *it > next).map_or((next, empty + 1), |reached| (reached, 0));
+            if empty > EMPTY_FETCHES_MAX {
+                return Err(format!("{log:?} serves nothing at offset {next}").into());
+            }
         }
         Ok(Some(scan))
     }

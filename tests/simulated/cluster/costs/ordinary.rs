@@ -60,6 +60,7 @@ pub(super) const REFUSED: &[(ApiKey, Option<ErrorCode>)] = &[
     (SaslAuthenticate, None),
     (ElectLeaders, Some(ErrorCode::ElectionNotNeeded)),
     (UnregisterBroker, Some(ErrorCode::PolicyViolation)),
+    (AdoptTier, Some(ErrorCode::PolicyViolation)),
     (WriteTxnMarkers, Some(ErrorCode::InvalidTxnState)),
     (DeleteShareGroupOffsets, Some(ErrorCode::NonEmptyGroup)),
 ];

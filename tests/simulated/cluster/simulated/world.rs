@@ -203,7 +203,7 @@ impl<const SYNCS: bool> Core for Toy<SYNCS> {
             | Input::LinkFrame { .. }
             | Input::LinkWritten { .. } => {}
             Input::Shutdown => self.out.exit = Some(Exit::Stopped),
-            Input::DiskSpace(_) | Input::JobDone { .. } => {}
+            Input::DiskSpace(_) | Input::JobDone { .. } | Input::Store { .. } => {}
         }
         Urgency::Now
     }
@@ -436,6 +436,8 @@ fn every_fault_kind_has_an_effect_in_some_seed() {
         FaultEffect::Restore,
         FaultEffect::Diverged,
         FaultEffect::IncarnationBegan,
+        // It has no tiered storage.
+        FaultEffect::Store,
         // The toy cluster never changes its nodes or moves replicas.
         FaultEffect::LowDisk,
         FaultEffect::Reassigned,

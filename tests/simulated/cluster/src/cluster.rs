@@ -46,6 +46,7 @@ mod retention;
 mod segment_repair;
 mod share_groups;
 mod slowdown;
+mod tiering;
 mod topics;
 mod transactions;
 mod transfer;

@@ -7,14 +7,14 @@ use kauri_protocol::{
     error::ErrorCode,
     header::request_frame,
     messages::{
-        AlterConfigsRequest, ApiVersionsRequest, CheckStopRequest, ConsumerGroupDescribeRequest,
+        AdoptTierRequest, AlterConfigsRequest, ApiVersionsRequest, CheckStopRequest, ConsumerGroupDescribeRequest,
         ConsumerGroupHeartbeatRequest, CreateAclsRequest, CutRequest, DeleteAclsRequest, DeleteGroupsRequest,
         DeleteTopicsRequest, DescribeAclsRequest, DescribeBalanceRequest, DescribeClientQuotasRequest,
         DescribeClusterRequest, DescribeConfigsRequest, DescribeGroupsRequest, DescribeLogDirsRequest,
-        DescribeMirrorsRequest, DescribeQuorumRequest, DescribeReplicasRequest, DescribeTopicPartitionsRequest,
-        DescribeUserScramCredentialsRequest, ElectLeadersRequest, ExportUsersRequest, FindCoordinatorRequest,
-        HeartbeatRequest, ImportSecurityRequest, IncrementalAlterConfigsRequest, InitProducerIdRequest,
-        JoinGroupRequest, LeaveGroupRequest, ListConfigResourcesRequest, ListGroupsRequest,
+        DescribeMirrorsRequest, DescribeQuorumRequest, DescribeReplicasRequest, DescribeTierRequest,
+        DescribeTopicPartitionsRequest, DescribeUserScramCredentialsRequest, ElectLeadersRequest, ExportUsersRequest,
+        FindCoordinatorRequest, HeartbeatRequest, ImportSecurityRequest, IncrementalAlterConfigsRequest,
+        InitProducerIdRequest, JoinGroupRequest, LeaveGroupRequest, ListConfigResourcesRequest, ListGroupsRequest,
         ListPartitionReassignmentsRequest, MetadataRequest, OffsetCommitRequest, OffsetDeleteRequest,
         OffsetFetchRequest, OffsetForLeaderEpochRequest, RequestMessage, SaslAuthenticateRequest, SaslHandshakeRequest,
         SyncGroupRequest, UnpinPartitionsRequest, UnregisterBrokerRequest, UpdateFeaturesRequest,
@@ -160,6 +160,8 @@ fn frames_of_moves(frames: &mut Vec<Bytes>) {
     }
     for topics in [None, Some(vec![Str::from(TOPIC), Str::from("none")])] {
         all(&DescribeReplicasRequest { topic: topics.iter().flatten().next().cloned(), ..Default::default() }, frames);
+        all(&DescribeTierRequest { topic: topics.iter().flatten().next().cloned() }, frames);
+        all(&AdoptTierRequest { validate_only: topics.is_some() }, frames);
         all(&UnpinPartitionsRequest { topics }, frames);
     }
 }
@@ -329,7 +331,9 @@ fn survives_random_frames(mut world: World) {
     }
     world.run_for(A_WHILE);
     let connection = world.connect(node);
-    assert_eq!(world.fetch(connection, 0).error_code, ErrorCode::None);
+    // A mutated frame may still be a valid DeleteRecords.
+    let start = world.list_offset(node, kauri_protocol::messages::list_offsets::EARLIEST_TIMESTAMP).offset;
+    assert_eq!(world.fetch(connection, start).error_code, ErrorCode::None);
     world.assert_nothing_waits();
 }
 

@@ -525,7 +525,7 @@ fn alter_mirror_changes_only_what_differs() {
     assert_eq!(overrides(&mut mirror), ["retention.ms"]);
     mirror.world.run_for(A_WHILE);
     let written = mirror.world.groups(NODE)[&GroupId::METADATA].last;
-    assert_eq!(mirror.alter(mirror_topic(1, &configs)).skipped_configs, ["remote.storage.enable", "of.a.newer.kafka"]);
+    assert_eq!(mirror.alter(mirror_topic(1, &configs)).skipped_configs, ["of.a.newer.kafka", "remote.storage.enable"]);
     let (one, other) = (mirror.world.connect(NodeId(2)), mirror.world.connect(NodeId(3)));
     let dry = AlterMirrorRequest { validate_only: true, ..alter_request(mirror_topic(5, &[])) };
     assert_eq!(mirror.world.call(one, &dry, 0).topics[0].error_code, ErrorCode::None);

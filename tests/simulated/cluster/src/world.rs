@@ -9,13 +9,14 @@ use std::{
 };
 
 use bytes::Bytes;
+use kauri_sim::world::store::Objects;
 use slog::{Discard, Logger, o};
 
 use super::disk::Disk;
 use kauri_core::{
     config::{Endpoint, NodeConfig, PeerConfig},
     ids::{ConnectionId, GroupId, LinkId, NodeId},
-    io::{DiskOperation, Effects, Exit, Input, PeerSend, Urgency},
+    io::{DiskOperation, Effects, Exit, Input, PeerSend, StoreError, Urgency},
     limits,
     log::segment::Content,
     replication::group::Role,
@@ -60,6 +61,9 @@ pub(super) struct World {
     pub(super) listener: usize,
     /// If set, jobs wait here until [`World::end_jobs`].
     pub(super) held_jobs: Option<Vec<(NodeId, kauri_core::io::Job)>>,
+    /// The stores of tiered storage, by the nodes' `remote_storage`.
+    pub(super) stores: BTreeMap<String, Objects>,
+    pub(super) is_store_down: bool,
 }
 
 #[derive(Default)]
@@ -128,6 +132,8 @@ impl World {
             next_connection: 1,
             seen: None,
             held_jobs: None,
+            stores: BTreeMap::new(),
+            is_store_down: false,
             joined: BTreeSet::new(),
             unlisted: BTreeSet::new(),
             change_config,
@@ -457,6 +463,15 @@ impl World {
                 Some(held) => held.push((id, job)),
                 None => self.input(id, job.run()),
             }
+        }
+        for operation in effects.store {
+            let store = self.stores.entry(self.config(id).remote_storage.unwrap()).or_default();
+            let result = if self.is_store_down {
+                Err(StoreError::Unavailable("down".into()))
+            } else {
+                store.perform(&operation.action)
+            };
+            self.input(id, Input::Store { operation: operation.id, result });
         }
         for Verification { request, proof } in effects.verifications {
             self.input(id, Input::Verified { request, result: super::logins::verify(proof) });
