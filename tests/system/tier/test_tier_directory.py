@@ -1,0 +1,119 @@
+"""Tiered storage in a directory: the guide, backups, a drill and a recovery, and directories that are not shared."""
+
+import json
+import types
+
+from harness import free_port, until
+from harness.clusters import Commands, Kauri
+from harness.programs import WORK, Page, Program, execute, passed, run
+from harness.tier import MEBIBYTE, Writer, create, describe, read, until_local
+
+STORE = WORK / "tier"
+
+
+class Nodes(Commands):
+    """Three nodes in the directories `name`1 to `name`3, each with its store."""
+
+    def __init__(self, name, stores):
+        addresses, peers = ([f"127.0.0.1:{free_port()}" for _ in stores] for _ in range(2))
+        nodes = ",".join(f"{node}={peer}" for node, peer in enumerate(peers, 1))
+        self.programs = [
+            Program("kauri", "server", "--node", node, "--data-dir", f"{name}{node}", "--listen", address, "--nodes", nodes, "--remote-storage", store)
+            for node, (address, store) in enumerate(zip(addresses, stores), 1)
+        ]
+        self.bootstrap = ",".join(addresses)
+        self.programs[0].until("the replicas are in sync", lambda: "all replicas are in sync" in self.kauri("cluster status", code=None))
+
+    def kill(self):
+        for program in self.programs:
+            program.kill()
+
+
+def objects():
+    """The size of each file in the store, but not of the claims."""
+    return {it: it.stat().st_size for it in STORE.glob("*/*-*/*")}
+
+
+def test_the_guide():
+    port = free_port()
+    page = Page("docs/operations/tiered-storage.md", {"kauri dev": f"exec kauri dev --ephemeral --nodes 1 --port {port}"})
+    Program(*page.block("kauri dev")).until_output("is ready")
+    at = {"KAURI_BOOTSTRAP": f"127.0.0.1:{port}"}
+    assert (done := execute(*page.block("topic create"), env=at)).returncode == 0, done.text
+    until_local(types.SimpleNamespace(kauri=lambda words: execute("kauri", *words.split(), env=at).stdout), "events", 64 * MEBIBYTE)
+    done = execute(*page.block("storage verify"), env=at)
+    assert done.returncode == 0 and "100000 records" in done.text and "sound: 1 partition" in done.text, done.text
+
+
+def test_a_backup_is_restored_without_filling_the_disks(full):
+    mebibytes = 2048 if full else 400
+    with Kauri(remote_storage=STORE) as cluster:
+        create(cluster, "orders", 16 * MEBIBYTE)
+        writer = Writer(cluster, "orders")
+        writer.write(mebibytes)
+        until_local(cluster, "orders", 64 * MEBIBYTE)
+        expected = read(cluster.bootstrap, "orders")
+        assert [key for _, key in expected] == writer.committed
+        # The copy has gaps where the aborted records were, and the second backup reads them from the store.
+        for source, copy in [("orders", "copy"), ("copy", "again")][: 1 + full]:
+            cluster.kauri(f"backup create backups-{source} --topics {source}")
+            restore, largest = Program("kauri", "restore", f"backups-{source}", "--topic", source, "--as", copy, *cluster.admin()), 0
+            while restore.process.poll() is None:
+                partitions = json.loads(cluster.kauri(f"topic describe {copy} --json", code=None) or '[{"partitions": []}]')[0]["partitions"]
+                largest = max([largest, *(it.get("local_bytes", 0) for it in partitions)])
+            restore.wait()
+            restored = len(expected) * len(Writer.PADDING)
+            passed(f"{copy}: at most {largest // MEBIBYTE} of {restored // MEBIBYTE} MiB were local during the restore")
+            assert 0 < largest <= restored / 2
+            assert read(cluster.bootstrap, copy) == expected
+        cluster.kauri("storage verify --read", prints="sound")
+        with min(objects(), key=lambda it: it.stat().st_mtime).open("r+b") as first:
+            first.write(b"damaged")
+        [damage] = json.loads(cluster.kauri("storage verify orders --read --json", code=1))["damage"]
+        assert damage["first_offset"] == 0 and damage["last_offset"] <= 2 * Writer.RECORDS, "only its first block is named"
+
+
+def test_a_drill_cannot_delete_and_a_recovered_cluster_must_adopt():
+    live = Nodes("live", [STORE] * 3)
+    create(live, "orders", 0)
+    writer = Writer(live, "orders")
+    writer.write(80)
+    until_local(live, "orders", 32 * MEBIBYTE)
+    live.kill()
+    for name in "drill", "successor":
+        directories = [f"--data-dir={name}{node}" for node in (1, 2, 3)]
+        for node in 1, 2, 3:
+            run("cp", "-a", "--sparse=always", f"live{node}", f"{name}{node}")
+        run("kauri", "recover", "--restored", "--yes", *directories)
+        if name == "drill":
+            run("kauri", "cluster", "new-id", *directories)
+    before = objects()
+
+    drill = Nodes("drill", [STORE] * 3)
+    assert [key for _, key in read(drill.bootstrap, "orders")] == writer.committed
+    drill.kauri("storage adopt --yes", code=3, prints="never adopt")
+    drill.kauri("topic delete orders")
+    drill.kauri("doctor", prints="of which this one is a copy")
+
+    # The drill goes on running beside the next steps, which take longer than a deletion would.
+    successor = Nodes("successor", [STORE] * 3)
+    successor.kauri("doctor", prints="kauri storage adopt")
+    later = Writer(successor, "orders")
+    later.write(40)
+    assert [key for _, key in read(successor.bootstrap, "orders")] == writer.committed + later.committed
+    successor.kauri("storage adopt", code=3, prints="give --yes")
+    assert objects() == before, "neither cluster has changed the store"
+    successor.kauri("storage adopt --yes")
+    until_local(successor, "orders", 32 * MEBIBYTE)
+    assert objects().items() > before.items()
+    successor.kauri("storage verify", prints="sound")
+    successor.kauri("topic delete orders")
+    until("the objects are deleted", lambda: not list(STORE.glob("*/*-*/0*")))
+
+
+def test_directories_that_are_not_shared_are_refused():
+    cluster = Nodes("node", [f"tier{node}" for node in (1, 2, 3)])
+    cluster.kauri("topic create orders --config remote.storage.enable=true", code=1, prints="the same bucket or shared directory")
+    cluster.kauri("doctor", prints="does not hold the cluster's tier")
+    cluster.kauri("topic create orders")
+    assert "remote_bytes" not in describe(cluster, "orders")[0]
