@@ -63,6 +63,15 @@ storage:
   # Empty for the default class.
   className: ""
 
+# Tiered storage: see docs/operations/tiered-storage.md.
+remoteStorage:
+  # s3://, gs:// or az://BUCKET/PREFIX. Empty for none.
+  location: ""
+  # A Secret whose entries are the provider's variables, such as AWS_ACCESS_KEY_ID and AWS_REGION.
+  credentialsSecret: ""
+  # A ServiceAccount that the provider maps to a role, in place of a key.
+  serviceAccount: ""
+
 resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 4Gi}

@@ -99,6 +99,19 @@ groups:
         expr: kauri_disk_full > 0
         annotations:
           summary: "{{ $labels.instance }} has no room on its disk and takes no records"
+      - alert: KauriTierFailing
+        expr: kauri_tier_failing_seconds >= 600
+        annotations:
+          summary: "{{ $labels.instance }} cannot upload to remote storage or delete from it: `kauri doctor` shows why"
+      - alert: KauriTierObjectLost
+        expr: kauri_tier_lost_objects > 0
+        annotations:
+          summary: "consumers of {{ $labels.instance }} wait for a missing or damaged object: run `kauri storage verify`"
+      - alert: KauriTierReadOnly
+        expr: kauri_tier_read_only > 0
+        for: 5m
+        annotations:
+          summary: "{{ $labels.instance }} does not own or find the tier, and uploads nothing: `kauri doctor` shows why"
       - alert: KauriCompactionBacklog
         # A busy node may always have some. One that shrinks needs nobody.
         expr: >-

@@ -55,6 +55,9 @@
 {{- else }}
 {{- $settings = merge $settings (dict "cluster_key" "/etc/kauri/cluster.key" "certificate_names" (join "," $hosts)) }}
 {{- end }}
+{{- with .Values.remoteStorage.location }}
+{{- $_ := set $settings "remote_storage" . }}
+{{- end }}
 {{- if .Values.registry.replicas }}
 {{- $_ := set $settings "console_registry" (include "kauri.registryUrl" .) }}
 {{- end }}
@@ -85,6 +88,9 @@ spec:
     spec:
       terminationGracePeriodSeconds: 60
       automountServiceAccountToken: false
+      {{- with .Values.remoteStorage.serviceAccount }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
       tolerations: {{ toJson .Values.tolerations }}
@@ -127,6 +133,10 @@ spec:
             {{- range $key, $value := $settings }}
             - {name: KAURI_{{ upper $key }}, value: {{ quote $value }}}
             {{- end }}
+          {{- with .Values.remoteStorage.credentialsSecret }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
           ports:
             - {name: kafka, containerPort: 9092}
             {{- if .Values.unencryptedProtocol }}
