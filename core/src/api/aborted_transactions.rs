@@ -100,7 +100,7 @@ impl AbortedTransactions {
                 ReadStart::Waiting { .. } => return false,
                 ReadStart::Ready(batches) => self.page_read(responses, ReadOutcome::Records(batches)),
                 ReadStart::Loading | ReadStart::Empty | ReadStart::OutOfRange => {
-                    self.fail_partition(responses, ErrorCode::None)
+                    self.fail_partition(responses, ErrorCode::None);
                 }
                 ReadStart::Failed(error) => self.fail_partition(responses, error),
             }

@@ -112,7 +112,7 @@ fn measure_tier(broker: &Broker, now: Now, families: &mut Vec<Family>) {
     for (_, problem) in tier.problems(&broker.config, image, broker.process.cluster_id(), now.monotonic) {
         match problem {
             TierProblem::Failing { lasting, .. } | TierProblem::Compacted { lasting, .. } => {
-                failing = failing.max(lasting.as_secs_f64())
+                failing = failing.max(lasting.as_secs_f64());
             }
             TierProblem::Lost { .. } => lost += 1,
             TierProblem::NoStore

@@ -62,9 +62,9 @@ impl Store {
     fn spoil(&mut self, bytes: &Bytes) -> Bytes {
         let (mut spoilt, position) = (bytes.to_vec(), self.rng.index(bytes.len()));
         if self.rng.coin() {
-            spoilt.truncate(position)
+            spoilt.truncate(position);
         } else {
-            spoilt[position] ^= 1 << self.rng.below(8)
+            spoilt[position] ^= 1 << self.rng.below(8);
         }
         spoilt.into()
     }

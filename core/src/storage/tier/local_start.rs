@@ -126,9 +126,10 @@ impl LocalStarts {
         }
         let page = progress.page.as_ref().filter(|page| !page.is_verified);
         let Some(row) = page.map(|page| page.row).or(next) else {
-            return if progress.bad.is_none() {
-                progress.backoff.succeed()
-            };
+            if progress.bad.is_none() {
+                progress.backoff.succeed();
+            }
+            return;
         };
         if progress.is_busy || progress.backoff.is_paused(now) || self.requests.len() >= REQUESTS_MAX {
             return;
