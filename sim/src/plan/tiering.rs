@@ -8,6 +8,8 @@ use super::{Fault, Plan, StoreFault, TimedFault, draw::LAST_END};
 use crate::{rng::Rng, time::Span, workload::tiering::TieringPlan};
 
 const LIMITS: [Limit; 4] = [Limit::TierObject, Limit::TierPage, Limit::TierBlock, Limit::TierCache];
+/// With small blocks, the final read of a partition takes a round trip to the store for each KiB, or three.
+const SLOW_READS: Span = Span::seconds(180);
 
 impl Plan {
     pub(super) fn draw_tiering(&mut self) {
@@ -19,6 +21,9 @@ impl Plan {
         self.small = Limit::ALL.iter().copied().filter(is_small).collect();
         if !is_tiered {
             return;
+        }
+        if self.small.contains(Limit::TierBlock) || self.small.contains(Limit::TierObject) {
+            self.heal += SLOW_READS;
         }
         let (pause, local_bytes) = (Span::seconds(*rng.pick(&[1, 1, 4])), *rng.pick(&[0, 0, 0, 20_000]));
         self.workload.tiering.push(TieringPlan { pause, local_bytes, adopts: rng.below(4) == 0 });

@@ -288,7 +288,9 @@ impl Uploads {
             ReadResult::OutOfRange => return,
             ReadResult::Damaged => {
                 context.queues.damage.queue_repair(group);
-                return self.fail(context, group, "a segment waits for its repair");
+                // The damage has its own warning.
+                self.fail(context, group, "a segment waits for its repair");
+                return;
             }
         };
         let bytes = upload.data.len() + batches.bytes;
@@ -360,7 +362,9 @@ impl Uploads {
             (Some(_), Err(error)) => {
                 *operation = None;
                 self.uploads.push(upload);
-                self.fail(context, group, &error.to_string());
+                if self.fail(context, group, &error.to_string()) {
+                    warn!(context.host.logger, "an upload failed, and is repeated"; "group" => group.0, "reason" => %error);
+                }
             }
         }
         group
@@ -371,10 +375,9 @@ impl Uploads {
         self.uploads.swap_remove(position.expect("an upload stays until its operation ends"))
     }
 
-    fn fail(&mut self, context: &Context<'_, '_>, group: GroupId, reason: &str) {
-        if self.partitions.get_mut(&group).is_some_and(|progress| progress.backoff.fail(context.now, reason)) {
-            warn!(context.host.logger, "an upload failed, and is repeated"; "group" => group.0, "reason" => reason);
-        }
+    /// Returns whether this is the first failure.
+    fn fail(&mut self, context: &Context<'_, '_>, group: GroupId, reason: &str) -> bool {
+        self.partitions.get_mut(&group).is_some_and(|progress| progress.backoff.fail(context.now, reason))
     }
 }
 

@@ -81,13 +81,22 @@ impl Link {
             scan.source = Some((source.clone(), position.end_offset));
         }
         scan.offsets = self.admin.offsets(&log.0).await?.remove(&log.1).ok_or("a node lacks the partition")?;
-        let (node, topic_id) = self.leader(&log).await?;
         let (mut next, mut empty) = (scan.offsets.start, 0);
         while next < scan.offsets.end {
+            let (node, topic_id) = self.leader(&log).await?;
             let mut request = requests::fetch(log.0.clone(), topic_id, next);
             request.topics[0].partitions[0].partition = log.1;
             let topics = self.admin.request_once(node, request).await?.responses;
             let data = topics.into_iter().flat_map(|it| it.partitions).next().ok_or("a response names no partition")?;
+            if data.error_code == ErrorCode::NotLeaderOrFollower
+                && empty < EMPTY_FETCHES_MAX
+                && !scan.batches.is_empty()
+            {
+                // A scan through the tier may take longer than any leadership lasts.
+                self.leaders.remove(&log);
+                empty += 1;
+                continue;
+            }
             succeeded(data.error_code)?;
             scan.offsets.start = scan.offsets.start.max(data.log_start_offset);
             for batch in Batches::new(data.records.unwrap_or_default().to_bytes()) {
