@@ -333,24 +333,28 @@ impl Source {
 
     /// Fetches the last batch of each copy from the source, and compares the two.
     async fn check_batches(&self, node: i32, mut readers: Vec<&mut Reader>) {
+        /// A source responds at once, unless it must load the batch from tiered storage.
+        const TIER_WAIT: Duration = Duration::from_secs(1);
         readers.retain(|reader| reader.batch_to_check().is_some());
         while !readers.is_empty() {
             // Uncommitted records too: the batch that replaced the copy's may be one of an open transaction.
             let mut request =
-                FetchRequest { isolation_level: 0, ..fetch_request(&readers, Duration::ZERO, PARTITION_BYTES_MAX) };
+                FetchRequest { isolation_level: 0, ..fetch_request(&readers, TIER_WAIT, PARTITION_BYTES_MAX) };
             let partitions = request.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
             for (partition, batch) in partitions.zip(readers.iter().filter_map(|reader| reader.batch_to_check())) {
                 partition.fetch_offset = batch.last_offset();
                 // A message of format 0 or 1 may be larger than its conversion.
                 partition.partition_max_bytes = batch.batch_bytes.saturating_mul(2).try_into().unwrap_or(i32::MAX);
             }
-            let mut parts = fetch_parts(&self.admin, node, request, &mut readers).await.into_iter();
-            // The first batch of a response may exceed all limits, so each round checks at least one reader.
-            let mut has_room = true;
+            let parts = fetch_parts(&self.admin, node, request, &mut readers).await;
+            // The records or the error of one partition may have taken the room, or ended the wait. That reader is done,
+            // so each round checks at least one.
+            let is_silent = parts.iter().flatten().all(|data| record_bytes(data) == 0 && data.error_code.is_ok());
+            let (mut parts, mut has_room) = (parts.into_iter(), true);
             readers.retain_mut(|reader| {
                 let Some(data) = parts.next().flatten() else { return false };
-                let had_room = has_room;
-                has_room &= record_bytes(&data) == 0;
+                // The first batch of a response may exceed all limits.
+                let had_room = is_silent || record_bytes(&data) > 0 && std::mem::take(&mut has_room);
                 !reader.check_batch(data, had_room)
             });
         }

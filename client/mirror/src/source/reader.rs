@@ -200,7 +200,7 @@ impl Reader {
     /// Takes the response to a fetch of [`Reader::batch_to_check`]. Leader epochs miss a source that lost records and
     /// wrote others, if its format has no epochs or if the epoch stayed the same.
     ///
-    /// Returns false if the batch must be fetched again, because other partitions left no room for it.
+    /// Returns false if the batch must be fetched again, because other partitions left no room or time for it.
     pub(super) fn check_batch(&mut self, data: FetchPartitionData, had_room: bool) -> bool {
         let Some(copied) = self.batch_to_check() else { return true };
         match data.error_code {
