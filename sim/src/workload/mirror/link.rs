@@ -88,7 +88,7 @@ impl Link {
             request.topics[0].partitions[0].partition = log.1;
             let topics = self.admin.request_once(node, request).await?.responses;
             let data = topics.into_iter().flat_map(|it| it.partitions).next().ok_or("a response names no partition")?;
-            if data.error_code == ErrorCode::NotLeaderOrFollower
+            if matches!(data.error_code, ErrorCode::NotLeaderOrFollower | ErrorCode::OffsetNotAvailable)
                 && empty < EMPTY_FETCHES_MAX
                 && !scan.batches.is_empty()
             {
