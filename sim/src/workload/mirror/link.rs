@@ -20,8 +20,8 @@ use super::{
 };
 use crate::workload::raw::requests;
 
-/// A fetch may end before its records have arrived from the tier.
-const EMPTY_FETCHES_MAX: u32 = 10;
+/// How often a request is repeated after a retriable error, or after a fetch that ended before the tier had loaded.
+const RETRIES_MAX: u32 = 10;
 
 /// The `from_offset` of an import that only asks for the position.
 const POSITION: i64 = -1;
@@ -56,8 +56,17 @@ impl Link {
         let (node, topic_id) = self.leader(log).await?;
         let partitions = vec![ImportPartition { partition: log.1, from_offset, ..Default::default() }];
         let request = ImportRequest { timeout_ms: 3_000, topics: vec![ImportTopic { topic_id, partitions }] };
-        let topics = self.admin.request_once(node, request).await?.topics;
-        Ok(topics.into_iter().flat_map(|topic| topic.partitions).next().ok_or("a response names no partition")?)
+        let mut retries = 0;
+        loop {
+            let topics = self.admin.request_once(node, request.clone()).await?.topics;
+            let response =
+                topics.into_iter().flat_map(|it| it.partitions).next().ok_or("a response names no partition")?;
+            // A busy leader refuses some reads, and one inspection needs many in a row.
+            if response.error_code != ErrorCode::OffsetNotAvailable || retries == RETRIES_MAX {
+                return Ok(response);
+            }
+            retries += 1;
+        }
     }
 
     /// The offsets of a group, under the names of the topics without `prefix`.
@@ -89,7 +98,7 @@ impl Link {
             let topics = self.admin.request_once(node, request).await?.responses;
             let data = topics.into_iter().flat_map(|it| it.partitions).next().ok_or("a response names no partition")?;
             if matches!(data.error_code, ErrorCode::NotLeaderOrFollower | ErrorCode::OffsetNotAvailable)
-                && empty < EMPTY_FETCHES_MAX
+                && empty < RETRIES_MAX
                 && !scan.batches.is_empty()
             {
                 // A scan through the tier may take longer than any leadership lasts.
@@ -104,7 +113,7 @@ impl Link {
             }
             let reached = scan.batches.last().map(|batch| batch.header().next_offset());
             (next, empty) = reached.filter(|it| *it > next).map_or((next, empty + 1), |reached| (reached, 0));
-            if empty > EMPTY_FETCHES_MAX {
+            if empty > RETRIES_MAX {
                 return Err(format!("{log:?} serves nothing at offset {next}").into());
             }
         }
