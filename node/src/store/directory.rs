@@ -21,7 +21,7 @@ use crate::{driver::random_seed, platform};
 
 /// Each page reads the whole directory, so pages are large.
 const PAGE_NAMES: usize = 10_000;
-/// Further requests wait where a timeout can drop them. A hung mount would otherwise collect threads and memory.
+/// Limits the blocked threads of a hung mount. Other requests wait without a thread, so their timeout can cancel them.
 const THREADS_MAX: usize = 64;
 
 pub(super) struct Directory {

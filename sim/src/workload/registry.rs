@@ -178,7 +178,7 @@ workloads! {
     mirrors: mirror::MirrorPlan,
     /// A source, a pipeline and a queue, which go on in restored backups.
     applications: mirror::ApplicationsPlan,
-    /// The client that tiers the topics of the others.
+    /// The client that enables tiered storage on the other clients' topics.
     tiering: tiering::TieringPlan,
 }
 

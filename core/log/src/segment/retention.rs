@@ -24,7 +24,7 @@ struct Piece {
     bytes: u64,
     /// The largest timestamp.
     last: Option<i64>,
-    /// Some of its records expire by the time of their write, whatever `last` says.
+    /// Some of its records have no timestamp. They expire by the time when they were written, not by `last`.
     has_untimed: bool,
 }
 

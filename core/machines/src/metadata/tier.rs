@@ -1,6 +1,7 @@
 //! The cluster's place in the object store: its id, who owns it, and which nodes can read it.
 //!
-//! Invariant: once a topic was tiered, the id and the owning cluster never change, and the claim only grows.
+//! Invariant: once a topic was tiered, the tier's id and owner never change, and a [`Claim`] is replaced only by a
+//! higher one.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -13,7 +14,7 @@ record! {
     pub struct Tier {
         pub id: TierId,
         pub owner: ClusterId,
-        /// The cluster owns the tier only while this is the highest claim in the store.
+        /// The cluster's fencing token. It may upload and delete only while the store has no higher one.
         pub claim: Claim,
         /// `kauri recover` has rewritten the metadata since the claim, so this cluster may be a copy.
         pub is_recovered: bool,

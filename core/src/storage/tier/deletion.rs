@@ -189,7 +189,8 @@ impl Deletions {
 
 fn is_deletable(context: &Context<'_, '_>, Doomed { group, end, name }: &Doomed) -> bool {
     let host = &context.host;
-    // A replica that `kauri recover` has excluded may have the kept start of a history that was given up.
+    // Only a current member may decide: a replica that `kauri recover` removed may have applied deletions that the
+    // recovered partition never did.
     let is_member =
         |id| host.image.partition_of_group(*group).is_some_and(|it| it.all_replicas().any(|it| it.id == id));
     let replica = host.replicas.get(group).filter(|replica| is_member(replica.group.replica()));

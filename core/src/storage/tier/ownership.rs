@@ -1,5 +1,7 @@
-//! Whether this node reaches the cluster's tier, and whether the cluster still owns it. The claims in the store show
-//! both. Also writes the first claim, and that of an adoption.
+//! Checks that this node reaches the cluster's objects, and that the cluster may still write them.
+//!
+//! A *claim* is an empty, numbered object that works as a fencing token: the cluster with the highest one owns the tier.
+//! This module lists the claims, and writes one for a new tier and for `kauri storage adopt`.
 //!
 //! Invariant: [`Ownership::verdict`] comes from a listing that began after its [`Ticket`] was taken.
 

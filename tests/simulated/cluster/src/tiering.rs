@@ -75,7 +75,7 @@ impl World {
         assert_eq!(values, Vec::from_iter(offsets.map(|offset| offset.to_string())));
     }
 
-    /// Changes the topic, or the cluster if the first key is one of its defaults.
+    /// Sets configurations of the topic. Keys that begin with `log.` are set as the cluster's defaults instead.
     fn configure(&mut self, configs: &[(&str, &str)]) -> Result<(), String> {
         let (resource_type, name) = if configs[0].0.starts_with("log.") { (4, "") } else { (2, TOPIC) };
         let set = |(name, value): &(&str, &str)| ChangedConfig {

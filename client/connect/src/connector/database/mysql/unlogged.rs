@@ -123,7 +123,8 @@ impl Unlogged {
 }
 
 /// Bounds the number of `SET` statements that the server has run and [`COUNTS`] lacks. `None` if the user may not read
-/// that. The readings end when the number is exact, or proved to be still the `known` one of an earlier check.
+/// the counters. It reads them again until both bounds are equal, or until they show that the number is still `known`,
+/// the result of an earlier check.
 ///
 /// The server's status counts a statement when it starts, and [`COUNTS`] when it ends. So what [`COUNTS`] shows before
 /// the status is read gives an upper bound. What it shows afterwards, with the running statements, gives a lower one.
