@@ -318,7 +318,12 @@ impl Candidate {
         });
         let kept: Vec<KeptCheckpoint> = older.into_iter().chain(own).collect();
         assert!(kept.len() <= CHECKPOINTS_KEPT, "at most CHECKPOINTS_KEPT checkpoints remain");
-        let newest = candidates.found.first().copied().unwrap_or_default().max(newest_checkpoint);
+        // An unfinished checkpoint may have left only images. They are deleted later, so their names must stay unused.
+        let of_images = candidates
+            .images
+            .iter()
+            .filter_map(|file| if let FileName::Image { checkpoint, .. } = file { Some(*checkpoint) } else { None });
+        let newest = of_images.chain(candidates.found.first().copied()).fold(newest_checkpoint, Ord::max);
         let others = candidates.found[candidates.rejected..].iter();
         let held = others.filter(|number| kept.iter().all(|kept| kept.number != **number)).copied().collect();
         CheckpointStart {

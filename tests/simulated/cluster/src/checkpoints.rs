@@ -233,6 +233,22 @@ fn a_shutdown_leaves_nothing_to_replay() {
 }
 
 /// If both checkpoints are damaged, the node exits rather than silently losing state.
+/// Otherwise the removal of the old image could delete the new one.
+#[test]
+fn the_number_of_an_image_that_an_unfinished_checkpoint_left_is_not_used_again() {
+    let (mut world, node) = (World::formed(1), NodeId(1));
+    world.run_for(A_WHILE);
+    world.kill(node);
+    let disk = &mut world.nodes.get_mut(&node).unwrap().disk;
+    let before = checkpoints(disk);
+    let left = CheckpointNumber(before.iter().max().unwrap().0 + 2);
+    disk.put(FileName::Image { group: GroupId::METADATA, checkpoint: left }, vec![0; 100]);
+    world.start(node);
+    world.run_for(A_WHILE);
+    let new = Vec::from_iter(checkpoints(&world.nodes[&node].disk).into_iter().filter(|it| !before.contains(it)));
+    assert!(!new.is_empty() && new.iter().all(|number| *number > left), "{new:?}");
+}
+
 #[test]
 fn node_exits_without_an_intact_checkpoint() {
     let mut world = World::formed_with(1, small);
