@@ -161,6 +161,8 @@ struct BrokerConnection {
     /// See [`Cluster::avoid_broker_of`].
     is_avoided: bool,
     silence: Silence,
+    /// The `max_wait_ms` of the last fetch.
+    fetch_wait: Duration,
 }
 
 impl BrokerConnection {
@@ -772,6 +774,7 @@ impl Cluster {
             };
             let link = self.links.get_mut(&connection).expect("the connection that was chosen for a call exists");
             link.before_request(now.monotonic);
+            link.note_wait(&request);
             match link.connection.send(id, &request, expects_response) {
                 Ok(slices) => {
                     effects.sends.push(Send { connection, slices });
@@ -799,11 +802,22 @@ impl Cluster {
                 // Prefer the least busy connection, then the oldest.
                 let cost =
                     |link: &BrokerConnection| (link.silence.is_long(), link.is_avoided, link.connection.in_flight());
-                if let Some((&id, _)) = ready.min_by_key(|(_, link)| cost(link)) {
+                let best = ready.min_by_key(|(_, link)| cost(link)).map(|(id, link)| (*id, link.silence.is_long()));
+                // A request behind a silent one would wait as long, so try a broker without a connection first.
+                let is_untried = |node: &i32| {
+                    !self.by_endpoint.contains_key(&Endpoint::Node(*node))
+                        && self
+                            .retries
+                            .get(&Endpoint::Node(*node))
+                            .is_none_or(|retry| retry.not_before <= now.monotonic)
+                };
+                if let Some((id, _)) =
+                    best.filter(|(_, is_silent)| !is_silent || !self.metadata.nodes.keys().any(is_untried))
+                {
                     return self.is_logged_in(now, id).then_some(id);
                 }
                 // Dial one broker at a time.
-                if self.links.values().any(BrokerConnection::serves_any_target) {
+                if self.links.values().any(|link| link.serves_any_target() && !link.silence.is_long()) {
                     return None;
                 }
                 let endpoint = self.next_endpoint(now)?;
@@ -871,6 +885,7 @@ impl Cluster {
                 last_completed: None,
                 is_avoided: false,
                 silence: Silence::default(),
+                fetch_wait: Duration::ZERO,
             },
         );
         self.by_endpoint.insert(endpoint, connection);

@@ -2,11 +2,14 @@
 //!
 //! A machine that loses power closes no connection, and a client that only waits for a response never finds that out.
 //! So a silent connection gets an ApiVersions request, to which a restarted machine responds with a TCP reset. If the
-//! machine stays down, other brokers report that its leaderships have moved.
+//! machine stays down, other brokers report that its leaderships have moved. They are asked sooner if the response to
+//! a Produce or Fetch request is overdue.
 //!
 //! Invariant: silence alone ends no call before its timeout: brokers may hold requests, and networks may be slow.
 
 use std::{collections::BTreeSet, time::Duration};
+
+use kauri_protocol::{api::ApiKey, messages::Request};
 
 use super::{BrokerConnection, CallId, Cluster, Endpoint};
 use crate::{
@@ -17,12 +20,19 @@ use crate::{
 
 /// The interval between checks of a connection that waits for a response.
 pub(crate) const SILENCE_CHECK: Duration = Duration::from_secs(2);
+/// How long after its `max_wait_ms` the response to a Produce or Fetch request is overdue. A cluster needs at least
+/// this long to notice a dead leader.
+const OVERDUE_AFTER: Duration = Duration::from_millis(500);
+/// From then until the first regular check, the interval of asking who leads.
+const OVERDUE_CHECK: Duration = Duration::from_millis(200);
 
 /// The state of a connection since its last received frame.
 #[derive(Debug, Default)]
 pub(super) struct Silence {
     since: Monotonic,
     checked: Option<Monotonic>,
+    /// When other brokers were last asked because a response is overdue.
+    asked: Option<Monotonic>,
     /// Other brokers have taken over this broker's partitions or coordinator role.
     is_replaced: bool,
 }
@@ -32,9 +42,9 @@ impl Silence {
         Self { since: now, ..Self::default() }
     }
 
-    /// Whether the connection has been silent for [`SILENCE_CHECK`].
+    /// Whether a response is overdue, or the connection has been silent for [`SILENCE_CHECK`].
     pub(super) fn is_long(&self) -> bool {
-        self.checked.is_some()
+        self.checked.or(self.asked).is_some()
     }
 }
 
@@ -48,7 +58,31 @@ impl BrokerConnection {
 
     pub(super) fn silence_deadline(&self) -> Option<Monotonic> {
         let waits = self.connect_deadline.is_none() && self.connection.in_flight() > 0;
-        waits.then(|| self.silence.checked.unwrap_or(self.silence.since) + SILENCE_CHECK)
+        let regular = self.silence.checked.unwrap_or(self.silence.since) + SILENCE_CHECK;
+        waits.then(|| self.overdue_deadline().map_or(regular, |at| at.min(regular)))
+    }
+
+    fn overdue_deadline(&self) -> Option<Monotonic> {
+        let held_for = match self.connection.awaited_api().filter(|_| self.silence.checked.is_none())? {
+            ApiKey::Produce => Duration::ZERO,
+            ApiKey::Fetch | ApiKey::ShareFetch => self.fetch_wait,
+            _ => return None,
+        };
+        Some(match self.silence.asked {
+            None => self.silence.since + held_for + OVERDUE_AFTER,
+            Some(asked) if self.silence.is_replaced => asked,
+            Some(asked) => asked + OVERDUE_CHECK,
+        })
+    }
+
+    /// Notes for how long the broker may hold the request.
+    pub(super) fn note_wait(&mut self, request: &Request) {
+        let milliseconds = match request {
+            Request::Fetch(fetch) => fetch.max_wait_ms,
+            Request::ShareFetch(fetch) => fetch.max_wait_ms,
+            _ => return,
+        };
+        self.fetch_wait = Duration::from_millis(milliseconds.try_into().unwrap_or(0));
     }
 }
 
@@ -101,8 +135,12 @@ impl Cluster {
         let is_throttled = matches!(self.links[&id].endpoint, Endpoint::Node(node) if self.is_throttled(node));
         let link = self.links.get_mut(&id).expect("a connection exists while it is checked for silence");
         if is_throttled {
-            link.silence.since = now.monotonic;
-            link.silence.checked = None;
+            link.silence = Silence { is_replaced: link.silence.is_replaced, ..Silence::starting(now.monotonic) };
+            return;
+        }
+        if !link.silence.is_replaced && now.monotonic.since(link.silence.since) < SILENCE_CHECK {
+            link.silence.asked = Some(now.monotonic);
+            self.refresh.wanted = true;
             return;
         }
         link.silence.checked = Some(now.monotonic);

@@ -274,6 +274,17 @@ fn a_silent_broker_is_given_up_after_the_request_timeout() {
 }
 
 #[test]
+fn a_leader_that_lost_power_is_left_soon_after_another_one_is_elected() {
+    let (mut world, mut producer) = after_first_record();
+    world.mute(1);
+    send(&world, &mut producer, 0, 1);
+    world.run(&mut producer, Duration::from_millis(800));
+    world.brokers.partition("t", 0).move_to(3);
+    world.run_until(&mut producer, Duration::from_millis(300), |producer, _| producer.next_result().is_some());
+    assert_eq!(values(&mut world, 0), [0, 1]);
+}
+
+#[test]
 fn retriable_errors_are_retried_in_order() {
     let (mut world, mut producer) = after_first_record();
     let errors = [
