@@ -153,8 +153,8 @@ pub const RAFT_LANE_UNSENT_BYTES_MAX: usize = 8 << 20;
 pub const RAFT_MESSAGE_ENTRIES_MAX: usize = 64 << 10;
 /// Largest Raft message, counting snapshot data but not entry payloads.
 pub const RAFT_MESSAGE_STRIPPED_BYTES_MAX: usize = 16 << 20;
-/// The maximum number of inbound connections from peers.
-pub const PEER_ACCEPTED_LINKS_MAX: usize = 256;
+/// Inbound connections that a node accepts beyond those of the peers that it knows.
+pub const PEER_SPARE_LINKS: usize = 256;
 
 /// One Raft tick.
 pub const TICK: Duration = Duration::from_millis(100);

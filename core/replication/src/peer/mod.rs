@@ -366,7 +366,7 @@ impl Peers {
             Input::LinkAccepted { link } => self.link_accepted(now, *link),
             Input::LinkFrame { link, frame } => {
                 let made_room = self.link_frame(now, *link, frame.clone());
-                return Some(self.settle(now.monotonic, made_room));
+                return Some(self.settle(now.monotonic, *link, made_room));
             }
             Input::LinkWritten { link, bytes } => return Some(self.link_written(*link, *bytes)),
             Input::LinkDown { link } => self.link_down(now, *link),
@@ -386,20 +386,22 @@ impl Peers {
         Some(Urgency::Now)
     }
 
-    /// Whether a received frame needs a poll. A plain ping only moves deadlines.
-    fn settle(&mut self, now: Monotonic, made_room: bool) -> Urgency {
-        let owes_frame = |peer: &Peer| peer.ping_now || peer.unacknowledged >= ACKNOWLEDGE_BYTES;
-        let until = self.find_deadline();
-        let is_idle = !made_room
+    /// Whether a frame that was received on `link` needs a poll. A plain ping only postpones deadlines, so the known
+    /// one can stay. Looking at all peers here would make the cost of an idle node grow with the square of their
+    /// number.
+    fn settle(&mut self, now: Monotonic, link: LinkId, made_room: bool) -> Urgency {
+        let sender = match self.incoming.get(&link) {
+            Some(Incoming::Open(open)) => self.peers.get(&open.node),
+            Some(Incoming::Fresh { .. } | Incoming::Refused { .. }) | None => None,
+        };
+        let is_plain = !made_room
             && self.events.is_empty()
             && self.closes.is_empty()
             && !self.detector.has_changes()
-            && until.is_none_or(|until| until > now)
-            && !self.peers.values().any(owes_frame);
-        // Work that was pending before this frame is still pending.
-        let was_idle = self.idle.is_some();
-        self.idle = (is_idle && was_idle).then_some(Idle { until });
-        if is_idle { Urgency::CanWait } else { Urgency::Now }
+            && self.idle.is_some_and(|Idle { until }| until.is_some_and(|until| until > now))
+            && sender.is_some_and(|peer| !peer.ping_now && peer.unacknowledged < ACKNOWLEDGE_BYTES);
+        self.idle = self.idle.filter(|_| is_plain);
+        if is_plain { Urgency::CanWait } else { Urgency::Now }
     }
 
     /// Sends pings that are almost due on this tick, so that they need no timer wake-up of their own.

@@ -80,7 +80,8 @@ impl Peers {
         let deadline = now.monotonic + limits::PEER_HELLO_TIMEOUT;
         let before = self.incoming.insert(link, Incoming::Fresh { deadline });
         assert!(before.is_none(), "link ids are unique");
-        if self.incoming.len() > limits::PEER_ACCEPTED_LINKS_MAX {
+        // A peer that dials again has two links on each lane until its new hello arrives.
+        if self.incoming.len() > 2 * Lane::ALL.len() * self.peers.len() + limits::PEER_SPARE_LINKS {
             self.reject(now.monotonic, link, None, Rejection::TooManyLinks);
         }
     }

@@ -237,7 +237,7 @@ fn accepted_links_are_bounded() {
     for link in 2..=1000 {
         listener.input(Input::LinkAccepted { link: LinkId(link) });
     }
-    assert_eq!(listener.closes.len(), 1000 - limits::PEER_ACCEPTED_LINKS_MAX);
+    assert_eq!(listener.closes.len(), 1000 - limits::PEER_SPARE_LINKS - 4 * listener.peers.others().count());
     listener.frame(LINK, with_raft(hello_frame(&hello(1))), &header(1));
     assert_eq!(listener.raft_messages(), 1, "the established link still works");
 }
