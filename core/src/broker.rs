@@ -266,7 +266,7 @@ impl Broker {
         self.coordinators.expire_producers(host!(self, coordinators), now);
         self.network.retry_outbox(now);
         loop {
-            self.network.poll(now, self.replicas.wal().queued_bytes(), effects);
+            self.network.poll_events(now, self.replicas.wal().queued_bytes());
             self.route_peer_events(now);
             self.route_wal_events(now);
             self.cluster.step_down_without_majority(&mut self.replicas, now);

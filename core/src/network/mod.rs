@@ -94,6 +94,11 @@ impl Network {
         self.outbox.drop_large(node);
     }
 
+    pub(crate) fn poll_events(&mut self, now: Now, wal_queued_bytes: usize) {
+        self.peers.poll_events(now, wal_queued_bytes, &mut self.peer_events);
+    }
+
+    /// Sends what the turn has queued.
     pub(crate) fn poll(&mut self, now: Now, wal_queued_bytes: usize, effects: &mut Effects) {
         self.peers.poll(now, wal_queued_bytes, effects, &mut self.peer_events);
     }

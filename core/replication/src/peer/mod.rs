@@ -464,10 +464,19 @@ impl Peers {
         peer.queue(now.monotonic, lane, None, length, |frame| section::encode_control(kind, parts, frame))
     }
 
-    /// Moves pending events to `events`, liveness changes first, and queued frames to `effects`. May be called several
-    /// times in a turn. `backlog` is the bytes that wait for the WAL: above [`limits::PEER_BACKLOG_BYTES_MAX`],
-    /// incoming appends are dropped.
+    /// Does [`Peers::poll_events`], and moves queued frames to `effects`. Call it once, at the end of a turn, so that
+    /// each link is written once.
     pub fn poll(&mut self, now: Now, backlog: usize, effects: &mut Effects, events: &mut Vec<PeerEvent>) {
+        self.poll_events(now, backlog, events);
+        if self.idle.is_none() {
+            self.flush(now, effects);
+            self.idle = Some(Idle { until: self.find_deadline() });
+        }
+    }
+
+    /// Moves pending events to `events`, liveness changes first. May be called several times in a turn. `backlog` is
+    /// the bytes that wait for the WAL: above [`limits::PEER_BACKLOG_BYTES_MAX`], incoming appends are dropped.
+    pub fn poll_events(&mut self, now: Now, backlog: usize, events: &mut Vec<PeerEvent>) {
         self.backlog.on_delivered(backlog);
         // Fast path: most turns have no work for the peers.
         let moved = self.detector.pass(now.monotonic);
@@ -477,6 +486,7 @@ impl Peers {
         {
             return;
         }
+        self.idle = None;
         self.close_timed_out_links(now.monotonic);
         let changes: Vec<LivenessChange> = self.detector.poll(now.monotonic).collect();
         for liveness in changes {
@@ -494,8 +504,6 @@ impl Peers {
             }
         }
         events.append(&mut self.events);
-        self.flush(now, effects);
-        self.idle = Some(Idle { until: self.find_deadline() });
     }
 
     /// When [`Peers::poll`] has to be called if nothing else happens.
