@@ -326,7 +326,7 @@ impl Broker {
         self.with_storage(|storage, host| storage.write_behind(host, now, effects));
         self.process.save_identity(&mut self.ids, effects);
         self.security.finish_turn(now, effects);
-        self.decompression.start_jobs(self.config.resources.validation_threads, effects);
+        self.decompression.start_jobs(&self.config.resources, effects);
         self.leadership.advance_shutdown(host!(self, leadership), now);
         self.replicas.broadcast_disk_status(&mut self.network, now);
         self.coordinators.flush_messages(&mut self.network, now);

@@ -272,6 +272,7 @@ impl Shard {
                 if !request.skips_quota
                     && let Some(until) = api::throttled_until(broker, now, &request.context)
                 {
+                    broker.decompression.discard_output(&mut request);
                     self.sessions.throttle(request, until);
                     continue;
                 }

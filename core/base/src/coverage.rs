@@ -172,6 +172,8 @@ sites! {
         AbortedPageRead = "aborted-page-read",
         /// A job has validated a compressed batch.
         BatchValidatedByJob = "batch-validated-by-job",
+        /// A job has given a batch the compression of its topic.
+        BatchConverted = "batch-converted",
         /// A checkpoint is done, and frees older WAL files.
         CheckpointDone = "checkpoint-done",
         /// A checkpoint writes an image to a file of its own.

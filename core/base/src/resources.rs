@@ -36,6 +36,8 @@ pub struct Resources {
     pub request_bytes: usize,
     /// Memory for unsent responses and their disk reads.
     pub response_bytes: usize,
+    /// Batches that jobs convert to their topic's `compression.type`, until their requests start.
+    pub conversion_bytes: usize,
     /// Payloads of Raft entries that are kept for followers and apply.
     pub entry_cache_bytes: usize,
     /// Applied batches that are not in segments yet.
@@ -54,7 +56,7 @@ pub struct Resources {
     pub replicas: usize,
     /// Partitions that are compacted at a time (Kafka's log.cleaner.threads).
     pub compaction_threads: usize,
-    /// Produce requests whose compressed batches are validated at a time.
+    /// Produce requests whose batches are decompressed or compressed at a time.
     pub validation_threads: usize,
     /// The base rate of background work that has no setting of its own, such as repair.
     pub background_bytes_per_second: u64,
@@ -84,9 +86,10 @@ impl Resources {
             fetch_session_partitions: at_least(memory / MIB * 200_000 / 1024, 200_000),
             request_bytes: at_least(memory / 8, Self::REQUEST_BYTES_MIN),
             response_bytes: memory / 16,
+            conversion_bytes: memory / 16,
             // Cap these two buffers: they hold data only until it is written, so the page cache uses memory better.
             entry_cache_bytes: clamp(memory / 16, 0, 256 * MIB),
-            tail_bytes: clamp(memory / 16, 0, 256 * MIB),
+            tail_bytes: clamp(memory / 16, 0, 128 * MIB),
             segment_index_bytes: memory / 32,
             compaction_key_bytes: memory / 8,
             tier_cache_bytes: memory / 16,

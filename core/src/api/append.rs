@@ -56,13 +56,14 @@ pub(crate) fn append(
     }
     let wall = broker.network.wall(now);
     let valid = broker.decompression.validate(context, wall, Unvalidated { part: waiter.part, records, rules });
-    let Valid { batch, max_timestamp } = valid?;
-    let batch = detached_if_small(batch, context);
+    let Valid { batch, max_timestamp, is_converted } = valid?;
+    let batch = if is_converted { batch } else { detached_if_small(batch, context) };
     let header = BatchHeader::parse(&batch).expect("a validated batch has a valid header");
     check_producer_id(broker, context, &header, transactional_id)?;
+    let crc = (batch.len() >= CHECKSUMMED_BYTES_MIN).then(|| header.crc_of_whole(&batch));
     let command = PartitionCommand::Append(batch);
     let proposal = Proposal::new(command.kind(), command.into_data(), ProposalOrigin::Produce(waiter));
-    let proposal = Proposal { correction: max_timestamp, ..proposal };
+    let proposal = Proposal { correction: max_timestamp, crc, ..proposal };
     if !header.attributes.is_transactional() {
         broker.replicas.queue_proposal(&broker.network, group, proposal);
         return Ok(());

@@ -124,9 +124,10 @@ pub(crate) fn start(broker: &mut Broker, now: Now, request: &mut Request) -> Pro
     if request.unknown_version {
         return Progress::Done(api_versions::unsupported(&request.context));
     }
-    broker.decompression.begin_request(request.prepared.take());
+    broker.decompression.begin_request(request);
     let row = table::row(request.context.api);
     let progress = (row.handler)(broker, now, request);
+    broker.decompression.end_request();
     let work = work::of_request(row.cost, &request.context, request.body.elements(), broker.image());
     broker.clients.add_work(work);
     quotas::charge_request(broker, now, &request.context, work);

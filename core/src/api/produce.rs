@@ -58,35 +58,41 @@ waits_for! {
     }
 }
 
-/// Queues a job that validates the request's compressed batches, if they are worth one. The caller then pauses the
-/// request until the job ends.
+/// Queues a job that validates the request's compressed batches, if they are worth one, and converts those whose topics
+/// have another compression. The caller then pauses the request until the job ends.
 pub(super) fn offload(broker: &mut Broker, now: Now, request: &Request) -> bool {
     let context = &request.context;
     if context.api != ApiKey::Produce || request.prepared.is_some() {
         return false;
     }
-    let bytes_min = offloaded_bytes_min();
-    if context.frame_bytes < bytes_min || broker.config.requires_login() && context.client.user_id().is_none() {
+    if broker.config.requires_login() && context.client.user_id().is_none() {
         return false;
     }
     let Ok(produce) = decode::<ProduceRequest>(&mut request.body.clone(), context.version) else { return false };
-    let (image, mut parts, mut batches) = (broker.image(), 0.., Vec::new());
+    let (image, mut parts, mut batches, mut converts) = (broker.image(), 0.., Vec::new(), false);
     for topic in produce.topic_data {
         let by_id = context.version >= TOPIC_IDS_FROM;
         let known = if by_id { image.topic(TopicId(topic.topic_id)) } else { image.topic_by_name(&topic.name) };
-        let mut rules = None;
+        let (wanted, mut rules) = (known.and_then(|known| known.configs.compression()), None);
         for (partition, part) in topic.partition_data.into_iter().zip(&mut parts) {
             let records = partition.records.unwrap_or_default();
-            if BatchHeader::parse(&records).is_ok_and(|it| it.attributes.compression() != Ok(Compression::None)) {
-                let rules = rules.get_or_insert_with(|| {
-                    let may_write = |name| access(broker, context).may(Operation::Write, Resource::Topic, name);
-                    known.filter(|known| may_write(known.name.as_str())).map(|known| Rules::of(&known.configs))
-                });
-                batches.extend(rules.map(|rules| Unvalidated { part, records, rules }));
+            let Ok(header) = BatchHeader::parse(&records) else { continue };
+            if header.attributes.compression() == Ok(Compression::None)
+                && wanted.is_none_or(|(to, _)| to == Compression::None)
+            {
+                continue;
             }
+            let rules = rules.get_or_insert_with(|| {
+                let may_write = |name| access(broker, context).may(Operation::Write, Resource::Topic, name);
+                known.filter(|known| may_write(known.name.as_str())).map(|known| Rules::of(&known.configs))
+            });
+            converts |= rules.is_some_and(|rules| rules.converts(&header));
+            batches.extend(rules.map(|rules| Unvalidated { part, records, rules }));
         }
     }
-    let is_worth_a_job = batches.iter().map(|batch| batch.records.len()).sum::<usize>() >= bytes_min;
+    // At a high level, even a small batch takes milliseconds to compress.
+    let is_worth_a_job =
+        converts || batches.iter().map(|batch| batch.records.len()).sum::<usize>() >= offloaded_bytes_min();
     if is_worth_a_job {
         broker.decompression.offload(&mut broker.ids, context, broker.network.wall(now), batches);
     }

@@ -1,26 +1,29 @@
-//! Decides where produced batches are decompressed for their validation, and how much: a small request can expand to
-//! gigabytes.
+//! Decides where produced batches are decompressed for their validation or converted to their topic's compression, and
+//! how much: a small request can expand to gigabytes.
 //!
-//! A request with much compressed data is validated by a job before it starts, while its connection pauses. The shard
-//! validates all other batches itself, and also those that a job found invalid. So a job only saves time: the response
-//! is the same without it. The job of an import is different: its errors are final, and each batch has a budget of its
-//! own, because only administrators import and they cannot split the source's batches. It queues again after
-//! each [`DECOMPRESSED_TURN_BYTES`], so that it holds up no producer.
+//! A request with much compressed data, or with a batch to convert, goes to a job before it starts, while its
+//! connection pauses. The shard validates all other batches itself, and also those that a job found invalid. So a job
+//! changes no result of validation. The job of an import is different: its errors are final, and each batch has a
+//! budget of its own, because only administrators import and they cannot split the source's batches. It queues again
+//! after each [`DECOMPRESSED_TURN_BYTES`], so that it holds up no producer.
 //!
 //! Invariants: a Produce request decompresses to at most a fixed size plus a multiple of its own size. Once the shard
-//! has decompressed [`DECOMPRESSED_TURN_BYTES`] in a turn, further requests with records wait for the next turn.
+//! has decompressed [`DECOMPRESSED_TURN_BYTES`] in a turn, further requests with records wait for the next turn. A job
+//! starts only when the memory for its conversions is reserved. A batch whose conversion exceeds a budget is stored as
+//! it was sent, so no budget of conversions loses or refuses a record.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use kauri_protocol::records::BatchHeader;
+use kauri_protocol::records::{BatchHeader, Compression};
 
 use crate::{
     ids::{ConnectionId, OperationId},
     io::{Effects, Issuer, Job, JobOutput, OperationIds},
     limits::DECOMPRESSED_BYTES_MAX,
     partition::{Invalid, Rules, Valid, validate, validate_import},
-    session::RequestContext,
+    resources::Resources,
+    session::{Request, RequestContext},
     time::Wall,
 };
 
@@ -30,6 +33,12 @@ const COMPRESSION_RATIO_MAX: usize = 64;
 const DECOMPRESSED_BYTES_FREE: usize = 16 << 20;
 /// Once a turn has decompressed this many bytes, further produce requests wait for the next turn.
 const DECOMPRESSED_TURN_BYTES: usize = 16 << 20;
+/// The most that a job decompresses for conversions, beyond `max.message.bytes`.
+const CONVERTED_JOB_BYTES: usize = 16 << 20;
+/// The records that the shard itself converts in a turn: after a change of the topic, or for a client that has gone.
+const CONVERTED_TURN_BYTES: usize = 256 << 10;
+/// A conversion holds its records decompressed, compressed, and in their final allocation.
+const CONVERSION_COPIES: usize = 3;
 
 /// One batch of a Produce request.
 #[derive(Debug)]
@@ -44,8 +53,9 @@ pub(crate) struct Unvalidated {
 #[derive(Debug, Default)]
 struct Validated {
     decompressed_bytes: usize,
-    /// The parts that a job found valid, with the rules that it applied.
-    parts: BTreeMap<u32, (Rules, Option<i64>)>,
+    /// The parts that a job found valid, with the rules that it applied and the result of their conversion.
+    parts: BTreeMap<u32, (Rules, Result<Valid, Invalid>)>,
+    converted_bytes: usize,
     /// The validation result for each partition of an Import request, if a job has validated it.
     imports: Vec<Result<(), Invalid>>,
     /// The batches of the further partitions that are not validated yet.
@@ -56,10 +66,16 @@ struct Validated {
 pub(crate) struct Decompression {
     request: Validated,
     turn_bytes: usize,
-    /// At most one job per connection.
+    turn_converted_bytes: usize,
+    /// Jobs that only validate. Each connection has at most one job.
     queued: VecDeque<(ConnectionId, Job)>,
+    /// Jobs that convert, with the memory that each may need. They have threads of their own, because one may take
+    /// seconds at a high level.
+    queued_conversions: VecDeque<(ConnectionId, Job, usize)>,
     /// Each with its connection, and whether that is still open.
     running: BTreeMap<OperationId, (ConnectionId, bool)>,
+    /// The memory of conversions: reserved by a running job, or taken by the output of a request that has not started.
+    reserved: BTreeMap<ConnectionId, usize>,
 }
 
 impl Decompression {
@@ -72,16 +88,38 @@ impl Decompression {
         batches: Vec<Unvalidated>,
     ) {
         let (version, frame_bytes) = (context.version, context.frame_bytes);
-        let job = Job::new(ids.next_id(Issuer::ValidationJob), move || {
-            let mut validated = Validated::default();
-            for Unvalidated { part, records, rules } in batches {
-                let (Ok(valid), bytes) = validated.check(records, version, frame_bytes, rules, wall) else { break };
-                validated.decompressed_bytes += bytes;
-                validated.parts.insert(part, (rules, valid.max_timestamp));
+        let size = |batch: &Unvalidated| match BatchHeader::parse(&batch.records) {
+            Ok(header) if !batch.rules.converts(&header) => (0, 0),
+            Ok(header) if header.attributes.compression() == Ok(Compression::None) => (batch.records.len(), 0),
+            Ok(_) | Err(_) => {
+                let paid = frame_bytes.saturating_mul(COMPRESSION_RATIO_MAX).min(CONVERTED_JOB_BYTES);
+                (0, paid + batch.rules.message_bytes_max)
             }
+        };
+        // The compressed batches share one budget.
+        let (plain, expanded) = batches.iter().map(size).fold((0, 0), |sum, it| (sum.0 + it.0, sum.1.max(it.1)));
+        let job = Job::new(ids.next_id(Issuer::ValidationJob), move || {
+            let (mut validated, mut refused_bytes, mut left) = (Validated::default(), 0, expanded);
+            for Unvalidated { part, records, rules } in batches {
+                let (result, bytes) = validated.check(records, version, frame_bytes, rules, wall);
+                validated.decompressed_bytes += bytes;
+                let Ok(valid) = result else {
+                    refused_bytes += bytes;
+                    continue;
+                };
+                let result = valid.convert(rules, bytes, &mut left);
+                validated.converted_bytes +=
+                    result.iter().filter(|it| it.is_converted).map(|it| it.batch.len()).sum::<usize>();
+                validated.parts.insert(part, (rules, result));
+            }
+            // The shard charges these when it validates them again.
+            validated.decompressed_bytes -= refused_bytes;
             validated
         });
-        self.queued.push_back((context.id.connection, job));
+        match CONVERSION_COPIES * (plain + expanded) {
+            0 => self.queued.push_back((context.id.connection, job)),
+            bytes => self.queued_conversions.push_back((context.id.connection, job, bytes)),
+        }
     }
 
     /// As [`Self::offload`], with the records of all parts of an Import request.
@@ -90,11 +128,27 @@ impl Decompression {
         self.queued.push_back((context.id.connection, validated.import_job(ids.next_id(Issuer::ValidationJob))));
     }
 
-    /// Hands queued jobs to the driver, oldest first, until `threads` are running.
-    pub(crate) fn start_jobs(&mut self, threads: usize, effects: &mut Effects) {
-        while self.running.len() < threads
-            && let Some((connection, job)) = self.queued.pop_front()
-        {
+    /// Hands queued jobs to the driver, oldest first, while threads and memory last. A job that needs more than the
+    /// whole budget runs alone.
+    pub(crate) fn start_jobs(&mut self, resources: &Resources, effects: &mut Effects) {
+        loop {
+            let converting = self.running.values().filter(|(of, _)| self.reserved.contains_key(of)).count();
+            let fits = |(_, _, bytes): &(_, _, usize)| {
+                self.reserved.is_empty() || self.reserved.values().sum::<usize>() + *bytes <= resources.conversion_bytes
+            };
+            let (connection, job) = if self.running.len() - converting < resources.validation_threads
+                && let Some(queued) = self.queued.pop_front()
+            {
+                queued
+            } else if converting < resources.validation_threads
+                && self.queued_conversions.front().is_some_and(fits)
+                && let Some((connection, job, bytes)) = self.queued_conversions.pop_front()
+            {
+                self.reserved.insert(connection, bytes);
+                (connection, job)
+            } else {
+                return;
+            };
             self.running.insert(job.id, (connection, true));
             effects.jobs.push(job);
         }
@@ -107,9 +161,14 @@ impl Decompression {
         job: OperationId,
         output: JobOutput,
     ) -> Option<(ConnectionId, JobOutput)> {
-        let (connection, _) = self.running.remove(&job).filter(|(_, is_open)| *is_open)?;
+        let (connection, is_open) = self.running.remove(&job)?;
+        self.reserved.remove(&connection);
+        if !is_open {
+            return None;
+        }
         let validated: Box<Validated> = output.downcast().expect("a validation job returns `Validated`");
         if validated.unvalidated.is_empty() {
+            self.reserved.extend((validated.converted_bytes > 0).then_some((connection, validated.converted_bytes)));
             return Some((connection, validated));
         }
         self.queued.push_back((connection, validated.import_job(ids.next_id(Issuer::ValidationJob))));
@@ -118,31 +177,60 @@ impl Decompression {
 
     pub(crate) fn connection_closed(&mut self, connection: ConnectionId) {
         self.queued.retain(|(of, _)| *of != connection);
-        self.running.values_mut().for_each(|(of, is_open)| *is_open &= *of != connection);
+        self.queued_conversions.retain(|(of, ..)| *of != connection);
+        match self.running.values_mut().find(|(of, _)| *of == connection) {
+            Some((_, is_open)) => *is_open = false,
+            None => drop(self.reserved.remove(&connection)),
+        }
     }
 
-    /// Called before a request starts, with the output of its job if it had one.
-    pub(crate) fn begin_request(&mut self, output: Option<JobOutput>) {
-        self.request =
-            output.map_or_else(Validated::default, |it| *it.downcast().expect("a validation job returns `Validated`"));
+    /// Takes the output of the request's job, and ends its reservation. Without it the request needs a new job.
+    fn take_output(&mut self, request: &mut Request) -> Option<Validated> {
+        let output = request.prepared.take()?;
+        self.reserved.remove(&request.context.id.connection);
+        Some(*output.downcast().expect("a validation job returns `Validated`"))
     }
 
-    /// Validates a batch of the current request, unless its job did so under the same rules.
+    /// Called before a request waits for its quota, so that it holds no memory which other clients need.
+    pub(crate) fn discard_output(&mut self, request: &mut Request) {
+        self.take_output(request);
+    }
+
+    /// Called before a request starts.
+    pub(crate) fn begin_request(&mut self, request: &mut Request) {
+        self.request = self.take_output(request).unwrap_or_default();
+    }
+
+    /// Called after its handler has run, to free the batches that it has refused.
+    pub(crate) fn end_request(&mut self) {
+        self.request.parts.clear();
+    }
+
+    /// Validates and converts a batch of the current request, unless its job did so under the same rules.
     pub(crate) fn validate(
         &mut self,
         context: &RequestContext,
         wall: Wall,
         Unvalidated { part, records, rules }: Unvalidated,
     ) -> Result<Valid, Invalid> {
-        if let Some((applied, max_timestamp)) = self.request.parts.remove(&part)
+        if let Some((applied, result)) = self.request.parts.remove(&part)
             && applied == (Rules { record_errors_max: applied.record_errors_max, ..rules })
         {
             sometimes!(BatchValidatedByJob);
-            return Ok(Valid { batch: records, max_timestamp });
+            if result.as_ref().is_ok_and(|valid| valid.is_converted) {
+                sometimes!(BatchConverted);
+            }
+            return result;
         }
+        let length = records.len();
         let (result, bytes) = self.request.check(records, context.version, context.frame_bytes, rules, wall);
         self.request.decompressed_bytes += bytes;
         self.turn_bytes = self.turn_bytes.saturating_add(bytes);
+        // A high level would hold up all partitions of the node.
+        let fastest = rules.compression.map(|(to, level)| (to, level.map(|_| 1)));
+        let mut left = CONVERTED_TURN_BYTES - self.turn_converted_bytes;
+        let result = result?.convert(Rules { compression: fastest, ..rules }, length.max(bytes), &mut left);
+        self.turn_converted_bytes = CONVERTED_TURN_BYTES - left;
         result
     }
 
@@ -165,9 +253,15 @@ impl Decompression {
     /// Resets the budget. Returns whether it was exhausted, so that requests may be waiting.
     pub(crate) fn end_turn(&mut self) -> bool {
         let had_room = self.has_room();
-        self.turn_bytes = 0;
+        (self.turn_bytes, self.turn_converted_bytes) = (0, 0);
         !had_room
     }
+}
+
+/// What a request may decompress to. Up to `max.message.bytes`, any ratio of compression is allowed.
+fn budget_bytes(frame_bytes: usize, rules: Rules) -> usize {
+    let paid = frame_bytes.saturating_mul(COMPRESSION_RATIO_MAX);
+    paid.saturating_add(DECOMPRESSED_BYTES_FREE.max(rules.message_bytes_max)).min(DECOMPRESSED_BYTES_MAX)
 }
 
 impl Validated {
@@ -187,8 +281,7 @@ impl Validated {
         })
     }
 
-    /// Validates the request's next batch, and returns how many bytes that decompressed. Up to `max.message.bytes`, any
-    /// ratio of compression is allowed.
+    /// Validates the request's next batch, and returns how many bytes that decompressed.
     fn check(
         &self,
         records: Bytes,
@@ -197,9 +290,7 @@ impl Validated {
         rules: Rules,
         wall: Wall,
     ) -> (Result<Valid, Invalid>, usize) {
-        let (paid, free) = (frame_bytes.saturating_mul(COMPRESSION_RATIO_MAX), DECOMPRESSED_BYTES_FREE);
-        let total = paid.saturating_add(free.max(rules.message_bytes_max)).min(DECOMPRESSED_BYTES_MAX);
-        let allowed = total.saturating_sub(self.decompressed_bytes);
+        let allowed = budget_bytes(frame_bytes, rules).saturating_sub(self.decompressed_bytes);
         let mut left = allowed;
         let result = validate(records, version, rules, wall, &mut left);
         (result, allowed - left)

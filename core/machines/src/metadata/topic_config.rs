@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use kauri_base::codec::{Codec, CodecError, Decoder, Encode};
 pub use kauri_base::config::{ConfigKind, DescribedType};
-use kauri_protocol::records::TimestampType;
+use kauri_protocol::records::{Compression, TimestampType};
 
 use super::{config_change::truncated, refusal::Refusal};
 
@@ -77,6 +77,9 @@ const MAX_DECOMPRESSED_BYTES: &str = "max.decompressed.message.bytes";
 const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 const CLEANUP_POLICY: &str = "cleanup.policy";
+const COMPRESSION_TYPE: &str = "compression.type";
+const GZIP_LEVEL: &str = "compression.gzip.level";
+const ZSTD_LEVEL: &str = "compression.zstd.level";
 const DEAD_LETTERS_ENABLE: &str = "errors.deadletterqueue.group.enable";
 const DELETE_RETENTION_MS: &str = "delete.retention.ms";
 const MAX_COMPACTION_LAG_MS: &str = "max.compaction.lag.ms";
@@ -115,10 +118,10 @@ const DURATION: ConfigKind = Long(0, i64::MAX);
 #[rustfmt::skip]
 pub static TABLE: &[ConfigKey] = &[
     key(CLEANUP_POLICY, Words(&["compact", "delete"]), "delete", Honoured, "Whether old records are deleted, or of each key all but the newest, or both. An empty list keeps everything."),
-    key("compression.gzip.level", Int(-1, 9), "-1", Stored, "Batches are stored as producers compressed them."),
-    key("compression.lz4.level", Int(1, 17), "9", Stored, "Batches are stored as producers compressed them."),
-    key("compression.type", Choice(&["gzip", "lz4", "producer", "snappy", "uncompressed", "zstd"]), "producer", Stored, "Batches are stored as producers compressed them."),
-    key("compression.zstd.level", Int(-131_072, 22), "3", Stored, "Batches are stored as producers compressed them."),
+    key(GZIP_LEVEL, Int(-1, 9), "-1", Honoured, "The level at which the leader compresses with gzip; -1 is 6."),
+    key("compression.lz4.level", Int(1, 17), "9", Stored, "Has no effect: the leader uses the fast mode of LZ4, as Kafka does by default."),
+    key(COMPRESSION_TYPE, Choice(&["gzip", "lz4", "producer", "snappy", "uncompressed", "zstd"]), "producer", Honoured, "The compression of stored batches. The leader converts those that a producer sent with another one; producer keeps all as they are."),
+    key(ZSTD_LEVEL, Int(-131_072, 22), "3", Honoured, "The level at which the leader compresses with zstd. Levels above 19 count as 19."),
     key(DELETE_RETENTION_MS, DURATION, "86400000", Honoured, "How long a record that deletes its key stays when the others of its key are gone, in milliseconds."),
     key(DEAD_LETTERS_ENABLE, Boolean, "false", Honoured, "Whether share groups may write their dead letters to this topic."),
     key("file.delete.delay.ms", DURATION, "60000", Stored, "Has no effect."),
@@ -265,6 +268,19 @@ impl TopicConfigs {
     /// The size limit of one record in a compressed batch.
     pub fn max_decompressed_bytes(&self) -> usize {
         usize::try_from(self.number(MAX_DECOMPRESSED_BYTES)).expect("a validated size limit is not negative")
+    }
+
+    /// The compression of stored batches, and its level if it has levels. `None`: that of each producer.
+    pub fn compression(&self) -> Option<(Compression, Option<i32>)> {
+        let level = |name| Some(i32::try_from(self.number(name)).expect("a validated level fits an i32"));
+        match self.configured(COMPRESSION_TYPE)? {
+            "uncompressed" => Some((Compression::None, None)),
+            "gzip" => Some((Compression::Gzip, level(GZIP_LEVEL))),
+            "snappy" => Some((Compression::Snappy, None)),
+            "lz4" => Some((Compression::Lz4, None)),
+            "zstd" => Some((Compression::Zstd, level(ZSTD_LEVEL))),
+            _ => None,
+        }
     }
 
     pub fn timestamp_type(&self) -> TimestampType {

@@ -1,4 +1,5 @@
-//! The stateless checks of a producer's batch, which run before it is proposed.
+//! The stateless checks of a producer's batch, which run before it is proposed, and its conversion to the topic's
+//! compression.
 //!
 //! The header is not trusted, so every record is parsed, even if compressed. A malformed batch would block consumers,
 //! and a wrong maximum timestamp would break retention and lookups by time.
@@ -12,7 +13,7 @@ use kauri_protocol::{
     crc,
     error::ErrorCode,
     messages::produce::BatchIndexAndErrorMessage,
-    records::{BatchError, BatchView, Compression, RecordSummary, TimestampType},
+    records::{BatchError, BatchHeader, BatchView, Compression, RecordSummary, TimestampType},
     wire::Str,
 };
 
@@ -32,6 +33,8 @@ pub struct Rules {
     pub timestamp_after_max_ms: i64,
     /// The topic is compacted.
     pub needs_keys: bool,
+    /// See [`TopicConfigs::compression`].
+    pub compression: Option<(Compression, Option<i32>)>,
     /// The most invalid records that an error response lists. The first one is always listed.
     pub record_errors_max: usize,
 }
@@ -42,6 +45,8 @@ pub struct Valid {
     pub batch: Bytes,
     /// The largest timestamp of the batch's records, if it differs from the one in the header.
     pub max_timestamp: Option<i64>,
+    /// `batch` is a new allocation with the topic's compression.
+    pub is_converted: bool,
 }
 
 /// Why a batch is refused.
@@ -62,8 +67,14 @@ impl Rules {
             timestamp_before_max_ms: configs.timestamp_before_max_ms(),
             timestamp_after_max_ms: configs.timestamp_after_max_ms(),
             needs_keys: configs.compacts(),
+            compression: configs.compression(),
             record_errors_max: RECORD_ERRORS_MAX,
         }
+    }
+
+    /// Whether a batch with this header is stored with another compression.
+    pub fn converts(&self, header: &BatchHeader) -> bool {
+        self.compression.is_some_and(|(to, _)| header.attributes.compression() != Ok(to))
     }
 }
 
@@ -110,7 +121,34 @@ pub fn validate(
     }
     let newest = validate_records(&view, rules, wall, budget_bytes)?;
     let max_timestamp = (newest != header.max_timestamp).then_some(newest);
-    Ok(Valid { batch: records, max_timestamp })
+    Ok(Valid { batch: records, max_timestamp, is_converted: false })
+}
+
+impl Valid {
+    /// Gives the batch the topic's compression. As in Kafka, `max.message.bytes` applies to the result too.
+    ///
+    /// `cost_bytes` is taken from `budget_bytes`, and must cover what [`validate`] decompressed. If the budget is too
+    /// small, the batch stays as it is.
+    pub fn convert(self, rules: Rules, cost_bytes: usize, budget_bytes: &mut usize) -> Result<Self, Invalid> {
+        let view = BatchView::new(self.batch.clone()).expect("a validated batch has a valid header");
+        let Some((to, level)) = rules.compression.filter(|_| rules.converts(view.header())) else { return Ok(self) };
+        let limit_bytes = if to == Compression::None { rules.message_bytes_max } else { usize::MAX };
+        let Some(left) = budget_bytes.checked_sub(cost_bytes.min(limit_bytes)) else { return Ok(self) };
+        *budget_bytes = left;
+        match view.convert(to, level, limit_bytes) {
+            // The copy has no spare capacity, which no budget would count.
+            Ok(batch) if batch.len() <= rules.message_bytes_max => {
+                Ok(Self { batch: Bytes::copy_from_slice(&batch), is_converted: true, ..self })
+            }
+            Ok(_) | Err(BatchError::OverLimit { .. } | BatchError::TooLarge) => {
+                let max = rules.message_bytes_max;
+                let message =
+                    format!("with the topic's compression.type, the batch exceeds the {max} bytes that it allows");
+                Err(Invalid::new(ErrorCode::MessageTooLarge, message))
+            }
+            Err(error) => Err(Invalid::new(ErrorCode::InvalidRecord, error.to_string())),
+        }
+    }
 }
 
 /// Validates every record, and returns the largest timestamp.
@@ -232,6 +270,7 @@ mod tests {
     use super::*;
 
     const RULES: Rules = Rules {
+        compression: None,
         record_errors_max: RECORD_ERRORS_MAX,
         message_bytes_max: 1000,
         decompressed_bytes_max: usize::MAX,

@@ -80,13 +80,19 @@ impl Compression {
 
     /// Appends `body` compressed to `output`.
     pub(super) fn compress(self, body: &[u8], output: &mut Vec<u8>) -> Result<(), BatchError> {
+        self.compress_at(None, body, output)
+    }
+
+    /// As [`Compression::compress`]. Only gzip and zstd have levels; `None` is their default.
+    #[cfg_attr(not(feature = "compression"), expect(unused_variables))]
+    pub(super) fn compress_at(self, level: Option<i32>, body: &[u8], output: &mut Vec<u8>) -> Result<(), BatchError> {
         match self {
             Self::None => {
                 output.extend_from_slice(body);
                 Ok(())
             }
             #[cfg(feature = "compression")]
-            Self::Gzip | Self::Snappy | Self::Lz4 | Self::Zstd => libraries::compress(self, body, output),
+            Self::Gzip | Self::Snappy | Self::Lz4 | Self::Zstd => libraries::compress(self, level, body, output),
             #[cfg(not(feature = "compression"))]
             Self::Gzip | Self::Snappy | Self::Lz4 | Self::Zstd => {
                 Err(BatchError::CompressionNotBuilt { compression: self })
@@ -143,7 +149,7 @@ mod libraries {
 
     // Reused, since creating a context costs more than compressing a small batch. Resets keep output deterministic.
     thread_local! {
-        static GZIP_COMPRESSOR: RefCell<Option<Compress>> = const { RefCell::new(None) };
+        static GZIP_COMPRESSOR: RefCell<Option<(flate2::Compression, Compress)>> = const { RefCell::new(None) };
     }
 
     pub(super) fn decompress(compression: Compression, body: &[u8], limit_bytes: usize) -> Result<Vec<u8>, BatchError> {
@@ -290,13 +296,21 @@ mod libraries {
         Ok(())
     }
 
-    pub(super) fn compress(compression: Compression, body: &[u8], output: &mut Vec<u8>) -> Result<(), BatchError> {
+    pub(super) fn compress(
+        compression: Compression,
+        level: Option<i32>,
+        body: &[u8],
+        output: &mut Vec<u8>,
+    ) -> Result<(), BatchError> {
         const MEMORY: &str = "writing into memory does not fail";
         match compression {
             Compression::None => output.extend_from_slice(body),
             Compression::Gzip => {
+                let level = level.and_then(|level| u32::try_from(level).ok());
+                let level = level.map_or_else(flate2::Compression::default, flate2::Compression::new);
                 GZIP_COMPRESSOR.with_borrow_mut(|kept| {
-                    let context = kept.get_or_insert_with(|| Compress::new(flate2::Compression::default(), false));
+                    kept.take_if(|(kept_level, _)| *kept_level != level);
+                    let (_, context) = kept.get_or_insert_with(|| (level, Compress::new(level, false)));
                     compress_gzip(context, body, output);
                 });
             }
@@ -317,7 +331,7 @@ mod libraries {
                 encoder.write_all(body).expect(MEMORY);
                 encoder.finish().expect(MEMORY);
             }
-            Compression::Zstd => zstd::compress(body, output)?,
+            Compression::Zstd => zstd::compress(level.unwrap_or(0), body, output)?,
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Visits the keys of a batch and removes records from it, for compaction.
+//! Rewrites batches: removes records for compaction, and changes the compression.
 //!
 //! Invariant: retained records keep their bytes, offsets and timestamps. The batch keeps its offset range.
 
@@ -7,7 +7,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::header::CHECKSUM_START;
-use super::{BatchError, BatchHeader, BatchView, HEADER_BYTES, TimestampType, record::Parts};
+use super::{BatchError, BatchHeader, BatchView, Compression, HEADER_BYTES, TimestampType, record::Parts};
 use crate::crc;
 
 /// The fields of a record that compaction decides by.
@@ -64,23 +64,37 @@ impl BatchView {
             return Ok(Retained::Nothing);
         }
         let records = kept.into_iter().map(|range| &body[range]).collect::<Vec<_>>().concat();
-        let mut bytes = Vec::with_capacity(HEADER_BYTES + records.len());
-        bytes.resize(HEADER_BYTES, 0);
-        compression.compress(&records, &mut bytes)?;
-        if i32::try_from(bytes.len()).is_err() {
-            return Err(BatchError::TooLarge);
-        }
         let max_timestamp = match header.attributes.timestamp_type() {
             TimestampType::CreateTime => max_timestamp,
             // All records have the log append time.
             TimestampType::LogAppendTime => header.max_timestamp,
         };
-        let header = BatchHeader { batch_bytes: bytes.len(), record_count: count, max_timestamp, ..*header };
-        bytes[..HEADER_BYTES].copy_from_slice(&header.encode());
-        let checksum = crc::of(&bytes[CHECKSUM_START..]);
-        bytes[CHECKSUM_START - 4..CHECKSUM_START].copy_from_slice(&checksum.to_be_bytes());
-        Ok(Retained::Some(Bytes::from(bytes)))
+        let header = BatchHeader { record_count: count, max_timestamp, ..*header };
+        Ok(Retained::Some(encode(header, None, &records)?.into()))
     }
+
+    /// The same records with another compression, at `level` if that has levels. Fails if they take more than
+    /// `limit_bytes` after decompression.
+    pub fn convert(&self, to: Compression, level: Option<i32>, limit_bytes: usize) -> Result<Vec<u8>, BatchError> {
+        let header = self.header();
+        let body = header.attributes.compression()?.decompress(self.body(), limit_bytes)?;
+        encode(BatchHeader { attributes: header.attributes.with_compression(to), ..*header }, level, &body)
+    }
+}
+
+/// A batch of uncompressed `records` with the compression of `header`. Sets its length and its checksum.
+fn encode(header: BatchHeader, level: Option<i32>, records: &[u8]) -> Result<Vec<u8>, BatchError> {
+    let mut bytes = Vec::with_capacity(HEADER_BYTES + records.len());
+    bytes.resize(HEADER_BYTES, 0);
+    header.attributes.compression()?.compress_at(level, records, &mut bytes)?;
+    if i32::try_from(bytes.len()).is_err() {
+        return Err(BatchError::TooLarge);
+    }
+    let header = BatchHeader { batch_bytes: bytes.len(), ..header };
+    bytes[..HEADER_BYTES].copy_from_slice(&header.encode());
+    let checksum = crc::of(&bytes[CHECKSUM_START..]);
+    bytes[CHECKSUM_START - 4..CHECKSUM_START].copy_from_slice(&checksum.to_be_bytes());
+    Ok(bytes)
 }
 
 /// Visits the records of an uncompressed body, with their byte ranges and create timestamps.

@@ -24,6 +24,8 @@ mod reference {
 
     /// A context that grew beyond this, by a large batch or because a frame asked for a large window, is not kept.
     const KEPT_BYTES_MAX: usize = 1 << 20;
+    /// Higher levels may use a window beyond [`WINDOW_LOG_MAX`].
+    const LEVEL_MAX: i32 = 19;
 
     // Reused, since creating a context costs more than compressing a small batch. Resets keep output deterministic.
     thread_local! {
@@ -52,11 +54,13 @@ mod reference {
 
     /// Compresses in one call, so that zstd knows the input length. In streaming mode it would clear a megabyte or more
     /// of tables, however small the batch is.
-    pub(in crate::records) fn compress(body: &[u8], output: &mut Vec<u8>) -> Result<(), BatchError> {
+    pub(in crate::records) fn compress(level: i32, body: &[u8], output: &mut Vec<u8>) -> Result<(), BatchError> {
         let mut compressed = Vec::with_capacity(compress_bound(body.len()));
         COMPRESSOR.with_borrow_mut(|kept| {
             let context = kept.get_or_insert_default();
-            context.compress(&mut compressed, body, 0).expect("the buffer has the size of zstd's compress_bound");
+            context
+                .compress(&mut compressed, body, level.min(LEVEL_MAX))
+                .expect("the buffer has the size of zstd's compress_bound");
             if context.sizeof() > KEPT_BYTES_MAX {
                 *kept = None;
             }
@@ -115,7 +119,7 @@ mod rust {
         read(&mut Frames { rest: body, decoder })
     }
 
-    pub(in crate::records) fn compress(body: &[u8], output: &mut Vec<u8>) -> Result<(), BatchError> {
+    pub(in crate::records) fn compress(_level: i32, body: &[u8], output: &mut Vec<u8>) -> Result<(), BatchError> {
         encoding::compress(body, output, CompressionLevel::Fastest);
         Ok(())
     }
@@ -132,7 +136,7 @@ mod missing {
         Err(BatchError::CompressionNotBuilt { compression: Compression::Zstd })
     }
 
-    pub(in crate::records) fn compress(_: &[u8], _: &mut Vec<u8>) -> Result<(), BatchError> {
+    pub(in crate::records) fn compress(_: i32, _: &[u8], _: &mut Vec<u8>) -> Result<(), BatchError> {
         Err(BatchError::CompressionNotBuilt { compression: Compression::Zstd })
     }
 }
@@ -164,8 +168,8 @@ mod tests {
         #[test]
         fn each_library_reads_the_frames_of_both(first in body(), second in body()) {
             let mut compressed = Vec::new();
-            reference::compress(&first, &mut compressed).unwrap();
-            rust::compress(&second, &mut compressed).unwrap();
+            reference::compress(0, &first, &mut compressed).unwrap();
+            rust::compress(0, &second, &mut compressed).unwrap();
             let both = Ok([first, second].concat());
             prop_assert!(reference::decompress(&compressed, all) == both);
             prop_assert!(rust::decompress(&compressed, all) == both);
@@ -174,7 +178,7 @@ mod tests {
         #[test]
         fn corruption_does_not_panic_and_truncation_is_an_error(body in body(), at: prop::sample::Index, byte: u8) {
             let mut compressed = Vec::new();
-            reference::compress(&body, &mut compressed).unwrap();
+            reference::compress(0, &body, &mut compressed).unwrap();
             let at = at.index(compressed.len());
             prop_assert!(rust::decompress(&compressed[..at], all).is_err());
             compressed[at] = byte;

@@ -1,11 +1,11 @@
-//! Tests of record batch validation, including headers that do not match the records.
+//! Tests of record batch validation, including headers that do not match the records, and of `compression.type`.
 
 use std::time::Duration;
 
 use kauri_protocol::{
     error::ErrorCode,
     messages::{FetchRequest, ProduceRequest, ProduceResponse},
-    records::{BatchBuilder, Compression, NO_PRODUCER},
+    records::{BatchBuilder, BatchView, Batches, Compression, NO_PRODUCER, Producer},
 };
 
 use super::{client::*, world::World};
@@ -183,4 +183,135 @@ fn rules_that_change_during_a_job_apply_to_its_batch() {
     );
     assert_eq!(world.end_jobs(), 1);
     assert_eq!(only_part(world.wait::<ProduceRequest>(connection)).error_code, ErrorCode::MessageTooLarge);
+}
+
+fn set_compression(world: &mut World, name: &str) {
+    assert_eq!(super::dynamic_configs::alter(world, (2, TOPIC), "compression.type", Some(name)), ErrorCode::None);
+    world.run_for(Duration::from_secs(1));
+}
+
+fn one_record(compression: Compression, value: &[u8], producer: Producer) -> bytes::Bytes {
+    let mut builder = BatchBuilder::new(compression);
+    builder.append(TIME, Some(b"key"), Some(value), &[(b"name", Some(b"value"))]).unwrap();
+    builder.build(producer).unwrap()
+}
+
+fn stored(world: &mut World, offset: i64) -> BatchView {
+    let leader = world.run_until_led(GROUP);
+    let connection = world.connect(leader);
+    let bytes = world.fetch(connection, offset).records.unwrap().to_bytes();
+    Batches::new(bytes).next().unwrap().unwrap()
+}
+
+#[test]
+fn every_compression_becomes_that_of_the_topic_and_a_retry_stays_a_duplicate() {
+    let mut world = World::formed(3);
+    let leader = world.create_topic(3);
+    let connection = world.connect(leader);
+    let (names, value) = (["uncompressed", "gzip", "snappy", "lz4", "zstd"], b"some value ".repeat(100));
+    let (mut offset, mut last) = (0, None);
+    for (name, wanted) in names.into_iter().zip(Compression::ALL) {
+        set_compression(&mut world, name);
+        if let Some(retry) = last.take() {
+            assert_eq!(world.produce(connection, retry).base_offset, offset - 1);
+        }
+        for sent in Compression::ALL {
+            let batch = one_record(sent, &value, Producer { id: 7, epoch: 0, base_sequence: offset as i32 });
+            assert_eq!(world.produce(connection, batch.clone()).base_offset, offset);
+            let found = stored(&mut world, offset);
+            found.validate_crc().unwrap();
+            assert_eq!(found.header().attributes.compression(), Ok(wanted));
+            let record = found.records(1 << 20).unwrap().next().unwrap().unwrap();
+            assert_eq!(
+                (record.timestamp, record.key.unwrap(), record.value.unwrap()),
+                (TIME, "key".into(), value.clone().into())
+            );
+            assert_eq!(sent == wanted, found.body() == BatchView::new(batch.clone()).unwrap().body());
+            (offset, last) = (offset + 1, Some(batch));
+        }
+    }
+    world.run_until_equal(GROUP);
+}
+
+#[test]
+fn a_batch_that_expands_beyond_the_limit_is_refused_and_others_of_its_request_are_stored() {
+    let mut world = World::formed(1);
+    let leader = world.create_topic(1);
+    set_compression(&mut world, "uncompressed");
+    let connection = world.connect(leader);
+    let parts = [2 << 20, 1000].map(|bytes| (0, one_record(Compression::Zstd, &vec![b'a'; bytes], NO_PRODUCER)));
+    let response = world.call(connection, &produce_parts(-1, parts.into()), 9);
+    let errors = response.responses[0].partition_responses.iter().map(|part| part.error_code);
+    assert_eq!(Vec::from_iter(errors), [ErrorCode::MessageTooLarge, ErrorCode::None]);
+    assert_eq!(world.read_all(), ["a".repeat(1000)]);
+}
+
+#[test]
+fn conversions_wait_for_memory_and_a_closed_connection_frees_it() {
+    let mut world = World::formed_with(1, |config| config.resources.validation_threads = 30);
+    let leader = world.create_topic(1);
+    set_compression(&mut world, "uncompressed");
+    world.held_jobs = Some(Vec::new());
+    let connections = [(); 30].map(|()| world.connect(leader));
+    for connection in connections {
+        world.send(connection, &produce_request(-1, one_record(Compression::Zstd, &[b'a'; 1000], NO_PRODUCER)), 9);
+    }
+    world.run_for(Duration::from_secs(1));
+    world.close(connections[0]);
+    world.run_for(Duration::from_secs(1));
+    assert_eq!(world.end_jobs(), 21, "each request may expand to 1 MiB, in three copies, and they share 64 MiB");
+    for connection in &connections[1..] {
+        assert_eq!(only_part(world.wait::<ProduceRequest>(*connection)).error_code, ErrorCode::None);
+    }
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn a_compression_that_changes_during_a_job_applies_to_its_batch() {
+    let mut world = World::formed(1);
+    let leader = world.create_topic(1);
+    set_compression(&mut world, "lz4");
+    let connection = world.connect(leader);
+    world.held_jobs = Some(Vec::new());
+    world.send(connection, &produce_request(-1, batch(&["value"])), 9);
+    world.settle();
+    set_compression(&mut world, "gzip");
+    assert_eq!(world.end_jobs(), 1);
+    assert_eq!(only_part(world.wait::<ProduceRequest>(connection)).base_offset, 0);
+    assert_eq!(stored(&mut world, 0).header().attributes.compression(), Ok(Compression::Gzip));
+}
+
+#[test]
+fn records_with_acks_0_are_all_stored_if_their_client_leaves_before_their_conversion() {
+    let mut world = World::formed(1);
+    let leader = world.create_topic(1);
+    set_compression(&mut world, "gzip");
+    world.held_jobs = Some(Vec::new());
+    let connection = world.connect(leader);
+    for bytes in [1000].into_iter().chain([900_000; 40]) {
+        world.send(connection, &produce_request(0, one_record(Compression::Zstd, &vec![b'a'; bytes], NO_PRODUCER)), 9);
+    }
+    world.settle();
+    world.close(connection);
+    world.run_for(Duration::from_secs(1));
+    assert_eq!(world.read_all().len(), 41);
+    let codecs = [0, 40].map(|offset| stored(&mut world, offset).header().attributes.compression());
+    assert_eq!(codecs, [Ok(Compression::Gzip), Ok(Compression::Zstd)], "the shard itself converts only a little");
+}
+
+#[test]
+fn a_conversion_delays_no_job_that_only_validates_and_a_huge_one_is_skipped() {
+    let mut world = World::formed(1);
+    let leader = world.create_topic(1);
+    set_compression(&mut world, "gzip");
+    world.held_jobs = Some(Vec::new());
+    let connections = [(); 2].map(|()| world.connect(leader));
+    let batches = [one_record(Compression::Zstd, &vec![b'a'; 10 << 20], NO_PRODUCER), incompressible(TIME)];
+    for (connection, batch) in connections.into_iter().zip(batches) {
+        world.send(connection, &produce_request(-1, batch), 9);
+    }
+    world.settle();
+    assert_eq!(world.end_jobs(), 2);
+    let offset = only_part(world.wait::<ProduceRequest>(connections[0])).base_offset;
+    assert_eq!(stored(&mut world, offset).header().attributes.compression(), Ok(Compression::Zstd));
 }
