@@ -42,6 +42,9 @@ pub const DECOMPRESSED_BYTES_MAX: usize = 128 << 20;
 pub const RECORD_ERRORS_MAX: usize = 1000;
 /// Batches of at least this size keep using their frame's buffer. Smaller ones are copied, at most twice.
 pub const BATCH_SHARED_BYTES_MIN: usize = 32 << 10;
+/// From this size up to [`BATCH_SHARED_BYTES_MIN`], a replica copies a produced batch once, into an allocation that its
+/// Raft log and its tail share. Smaller ones cost less as parts of a larger buffer.
+pub const BATCH_DETACHED_BYTES_MIN: usize = 4 << 10;
 
 /// Largest WAL write, unless a single batch is larger.
 pub const WAL_WRITE_BYTES_MAX: usize = 8 << 20;

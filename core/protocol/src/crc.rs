@@ -9,13 +9,18 @@ use crc_fast::{CrcAlgorithm, Digest};
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 const ONE: u32 = 1 << 31;
 
-/// `x^(8 * 2^k)` for every `k`.
-const POWERS: [u32; 64] = {
-    let mut powers = [ONE >> 8; 64];
-    let mut index = 1;
-    while index < powers.len() {
-        powers[index] = multiply(powers[index - 1], powers[index - 1]);
-        index += 1;
+/// `x^(8 * digit * 256^place)`, by the place and the value of one byte of a length.
+static POWERS: [[u32; 256]; size_of::<usize>()] = {
+    let mut powers = [[ONE; 256]; size_of::<usize>()];
+    let (mut place, mut base) = (0, ONE >> 8);
+    while place < powers.len() {
+        let mut digit = 1;
+        while digit < 256 {
+            powers[place][digit] = multiply(powers[place][digit - 1], base);
+            digit += 1;
+        }
+        base = multiply(powers[place][255], base);
+        place += 1;
     }
     powers
 };
@@ -42,8 +47,8 @@ pub fn append_known(front: u32, bytes: &[u8], known: Option<u32>) -> u32 {
 
 /// The contribution of a prefix with this `checksum` when `bytes` more bytes follow. Contributions combine by XOR.
 pub(crate) fn shift(checksum: u32, bytes: usize) -> u32 {
-    let set_bits = (0..usize::BITS - bytes.leading_zeros()).filter(|bit| bytes >> bit & 1 == 1);
-    set_bits.fold(checksum, |checksum, bit| multiply(checksum, POWERS[bit as usize]))
+    let digits = bytes.to_le_bytes().into_iter().zip(&POWERS).filter(|(digit, _)| *digit > 0);
+    digits.fold(checksum, |checksum, (digit, powers)| multiply(checksum, powers[usize::from(digit)]))
 }
 
 /// The CRC-32C of two concatenated pieces, from their checksums and the length of the second.

@@ -9,11 +9,12 @@ use crate::{
     cluster::Refusal,
     coordinators::Write,
     ids::{GroupId, LeaderEpoch, Offset, ProducerId, Waiter},
-    limits::BATCH_SHARED_BYTES_MIN,
+    limits::{BATCH_DETACHED_BYTES_MIN, BATCH_SHARED_BYTES_MIN},
     metadata::topic::MirrorState,
     participant::ProducerIdentity,
     partition::{PartitionCommand, Rules, Valid},
     replicas::{Machine, Proposal, ProposalOrigin},
+    replication::group::CHECKSUMMED_BYTES_MIN,
     requests::{Holder, Outcome, Unvalidated},
     session::RequestContext,
     time::Now,
@@ -96,10 +97,11 @@ pub(crate) fn append(
     Ok(())
 }
 
-/// Copies small records, so that they do not keep a much larger frame alive.
+/// Copies small records, so that they do not keep a larger buffer alive. Those that the tail copies anyway may stay in
+/// a frame that they fill by half.
 pub(super) fn detached_if_small(records: Bytes, context: &RequestContext) -> Bytes {
-    let shared = records.len() >= BATCH_SHARED_BYTES_MIN || records.len() * 2 >= context.frame_bytes;
-    if shared { records } else { Bytes::copy_from_slice(&records) }
+    let is_brief = records.len() < BATCH_DETACHED_BYTES_MIN && records.len() * 2 >= context.frame_bytes;
+    if records.len() >= BATCH_SHARED_BYTES_MIN || is_brief { records } else { Bytes::copy_from_slice(&records) }
 }
 
 /// Refuses a producer id that belongs to another user, with Kafka's error for an unauthorized idempotent write

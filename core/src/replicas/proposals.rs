@@ -21,6 +21,8 @@ use crate::{
 pub(crate) struct Proposal {
     pub(crate) kind: u8,
     pub(crate) data: Bytes,
+    /// The CRC-32C of `data`, if it is known already.
+    pub(crate) crc: Option<u32>,
     /// See [`CommandHeader::correction`](crate::command::CommandHeader::correction).
     pub(crate) correction: Option<i64>,
     pub(crate) transaction: Option<TransactionTag>,
@@ -30,7 +32,7 @@ pub(crate) struct Proposal {
 
 impl Proposal {
     pub(crate) fn new(kind: u8, data: Bytes, owner: ProposalOrigin) -> Self {
-        Self { kind, data, correction: None, transaction: None, import: None, owner }
+        Self { kind, data, crc: None, correction: None, transaction: None, import: None, owner }
     }
 }
 

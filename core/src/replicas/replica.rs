@@ -219,15 +219,15 @@ impl Replica {
             }
             let first_token = self.next_token + 1;
             let (level, origin) = (self.machine.level().max(cluster_level), self.group.replica());
-            let entry = |kind, token, (correction, transaction, import), data| {
+            let entry = |kind, token, (correction, transaction, import), data, crc| {
                 let header = CommandHeader { kind, level, origin, token, stamp: wall, correction, transaction, import };
-                (header.encode(), data)
+                (header.encode(), data, crc)
             };
             let has_batch = self.queue.iter().take(count).any(|it| is_batch(it) || it.import.is_some());
             let configuration = topic.filter(|_| has_batch).and_then(|topic| self.outdated_configuration(topic));
             let configured = configuration.as_ref().and(topic).map(|topic| topic.configs_version);
             let configuration = configuration
-                .map(|command| entry(command.kind(), WaiterToken::NONE, (None, None, None), command.into_data()));
+                .map(|command| entry(command.kind(), WaiterToken::NONE, (None, None, None), command.into_data(), None));
             let queued = self.queue.iter().take(count).zip(first_token..);
             let queued = queued.map(|(proposal, token)| {
                 entry(
@@ -235,10 +235,11 @@ impl Replica {
                     WaiterToken(token),
                     (proposal.correction, proposal.transaction, proposal.import),
                     proposal.data.clone(),
+                    proposal.crc,
                 )
             });
             let entries = configuration.into_iter().chain(queued).collect();
-            match self.group.propose(entries) {
+            match self.group.propose_with_checksums(entries) {
                 Ok((term, _)) => {
                     self.configured = configured.or(self.configured);
                     for (proposal, token) in self.queue.take(count).zip(first_token..) {

@@ -207,7 +207,9 @@ fn apply(
         EntryKind::Normal if is_next => {
             let (index, term) = (record.index, record.term);
             if !(record.context.is_empty() && record.data.is_empty()) {
-                let met = match entry_of(index, term, &record.context, record.data.clone()) {
+                // The tail may keep the batch, which must not keep the whole read buffer.
+                let Payload { context, data } = Payload { context: record.context, data: record.data }.detached();
+                let met = match entry_of(index, term, &context, data.clone()) {
                     Ok(entry) => match machine.apply(now, &entry, poison) {
                         Ok(_) => None,
                         Err(ApplyFailure::PoisonEntry(poisonous)) => {
@@ -220,7 +222,7 @@ fn apply(
                 if met.is_some() {
                     let build = Bytes::copy_from_slice(build.as_bytes());
                     found.hold = Some(QuarantineState { index, build, found: met });
-                    start.supply(index, term, Payload { context: record.context, data: record.data });
+                    start.supply(index, term, Payload { context, data });
                     return Ok(());
                 }
             }

@@ -242,6 +242,7 @@ mod tests {
                 max_timestamp: 0,
                 leader_epoch: LeaderEpoch(0),
                 allocation_bytes: body.len(),
+                is_detached: false,
             };
             log.append(self.now, batch).unwrap();
             self.logs.insert(group, log);

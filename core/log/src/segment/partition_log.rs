@@ -333,8 +333,8 @@ impl PartitionLog {
         }
         // Replayed batches that are already on disk need no copy in memory.
         if self.segments.end() > self.writeback.synced() || self.tail.first_offset().is_some() {
-            let AppliedBatch { header, body, base_offset, allocation_bytes, .. } = batch;
-            self.tail.append(NewBatch { header, body, allocation_bytes, position, base_offset, at });
+            let AppliedBatch { header, body, base_offset, allocation_bytes, is_detached, .. } = batch;
+            self.tail.append(NewBatch { header, body, allocation_bytes, is_detached, position, base_offset, at });
         }
         Ok(())
     }

@@ -164,5 +164,6 @@ fn applied(batch: &BatchView, leader_epoch: LeaderEpoch) -> AppliedBatch {
         max_timestamp: header.max_timestamp,
         leader_epoch,
         allocation_bytes: header.batch_bytes,
+        is_detached: false,
     }
 }

@@ -11,9 +11,9 @@ use kauri_base::{
 use kauri_log::segment::{AppliedBatch, Compaction, Row};
 use kauri_protocol::{
     error::ErrorCode,
-    records::{BatchHeader, BatchView, Batches, TimestampType},
+    records::{BatchHeader, BatchView, Batches, HEADER_BYTES, TimestampType},
 };
-use kauri_replication::command::{ApplyOutput, Entry, StateMachine};
+use kauri_replication::command::{ApplyOutput, CommandHeader, Entry, StateMachine};
 
 use super::{
     Aborted, AbortedIndex, Compactions, CutId, Hold, Holds, Imported, LeaderEpochs, Manifest, Producers, SequenceCheck,
@@ -311,7 +311,8 @@ impl PartitionState {
         if let Some(error) = config.mirror.and_then(MirrorState::produce_error) {
             return Err(error);
         }
-        let allocation_bytes = batch.len();
+        // A follower's copy includes the entry's header, and the batch's own header is copied once more below.
+        let allocation_bytes = batch.len() + CommandHeader::BYTES_MAX + HEADER_BYTES;
         let view = BatchView::new(batch).expect("a leader proposes only batches that it has checked");
         let header = *view.header();
         if header.batch_bytes > config.message_bytes_max as usize {
@@ -371,6 +372,7 @@ impl PartitionState {
             max_timestamp,
             leader_epoch,
             allocation_bytes,
+            is_detached: true,
         });
         Ok(self.outcome(base_offset, log_append_time))
     }
@@ -490,6 +492,7 @@ impl PartitionState {
             max_timestamp: entry.header.stamp.0,
             leader_epoch,
             allocation_bytes: batch.bytes().len(),
+            is_detached: false,
         })
     }
 

@@ -195,6 +195,12 @@ impl BatchHeader {
         bytes
     }
 
+    /// The CRC-32C of all of `batch`, derived from its checksum, which must be valid. Does not read the records.
+    #[must_use]
+    pub fn crc_of_whole(&self, batch: &[u8]) -> u32 {
+        crate::crc::combine(crate::crc::of(&batch[..CHECKSUM_START]), self.checksum, batch.len() - CHECKSUM_START)
+    }
+
     /// Offset of the last record, or of the last that was there before compaction.
     #[must_use]
     pub fn last_offset(&self) -> i64 {

@@ -271,7 +271,7 @@ impl Group {
 
     /// Caches a payload that was not requested, as recovery does. Ignored if the payload is not needed.
     pub fn supply(&mut self, index: LogIndex, term: Term, payload: Payload) {
-        self.node.mut_store().supply(index, term, payload);
+        self.node.mut_store().supply(index, term, payload.detached());
     }
 
     /// A hard state record, if the commit index has advanced since the last one. Writing it is optional: it lets

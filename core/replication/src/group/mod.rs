@@ -54,7 +54,7 @@ pub use output::{Fetch, GroupOutput, MembershipApplied, ReadyNumber, Role, RoleC
 pub use payload::Payload;
 pub use pending_conf_changes::named_by_change;
 pub use progress::{ReplicaProgress, ReplicationState};
-pub use propose::{ProposeError, TransferError};
+pub use propose::{CHECKSUMMED_BYTES_MIN, ProposeError, TransferError};
 pub use read_index::{ReadError, ReadToken};
 pub use section::{EntryFileName, InlineEntry, SectionParts, SectionStartError};
 pub use snapshot::{SnapshotError, SnapshotOffer, SnapshotOutcome, SnapshotPosition};

@@ -11,7 +11,7 @@ use raft::prelude::{Entry, Message, MessageType};
 use super::{Group, ReadError, ReadToken};
 
 /// The data of a smaller entry is read again for each checksum, because that is faster than combining checksums.
-const CHECKSUMMED_BYTES_MIN: usize = 4 << 10;
+pub const CHECKSUMMED_BYTES_MIN: usize = 4 << 10;
 
 /// Why a proposal is not taken. Nothing was appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -41,10 +41,18 @@ impl Group {
     /// Appends commands, each a context and a payload, as one step. Returns their term and the index of the first; they
     /// commit at those positions or never.
     pub fn propose(&mut self, commands: Vec<(Bytes, Bytes)>) -> Result<(Term, LogIndex), ProposeError> {
+        self.propose_with_checksums(commands.into_iter().map(|(context, data)| (context, data, None)).collect())
+    }
+
+    /// As [`Group::propose`]. A command may come with the CRC-32C of its payload, which is then not read.
+    pub fn propose_with_checksums(
+        &mut self,
+        commands: Vec<(Bytes, Bytes, Option<u32>)>,
+    ) -> Result<(Term, LogIndex), ProposeError> {
         assert!(!commands.is_empty(), "a proposal holds at least one command");
-        self.check_proposal(commands.iter().map(|(context, data)| context.len() + data.len()))?;
-        let entry = |(context, data): (Bytes, Bytes)| {
-            let data_crc = (data.len() >= CHECKSUMMED_BYTES_MIN).then(|| crc::of(&data));
+        self.check_proposal(commands.iter().map(|(context, data, _)| context.len() + data.len()))?;
+        let entry = |(context, data, known): (Bytes, Bytes, Option<u32>)| {
+            let data_crc = known.or_else(|| (data.len() >= CHECKSUMMED_BYTES_MIN).then(|| crc::of(&data)));
             Entry { context, data, data_crc, ..Entry::default() }
         };
         self.append_proposal(commands.into_iter().map(entry).collect())

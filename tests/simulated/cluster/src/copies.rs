@@ -65,6 +65,14 @@ fn a_batch_of_32_kib_is_never_copied() {
     }
 }
 
+#[test]
+fn a_batch_of_16_kib_is_copied_once_for_the_wal_the_peers_and_all_readers() {
+    let BatchBuffers { frame, seen, .. } = produce_and_fetch(16 << 10, &[]);
+    let written = copies(&seen.wal);
+    assert!(written.len() == 1 && written.is_disjoint(&copies([&frame])), "the frame is not kept");
+    assert_eq!((copies(&seen.peers), copies(&seen.clients)), (written.clone(), written));
+}
+
 /// Returns the address of each distinct copy of a small batch's body in `slices`.
 fn copies<'a>(slices: impl IntoIterator<Item = &'a Bytes>) -> BTreeSet<usize> {
     let address = |slice: &Bytes| {

@@ -100,6 +100,9 @@ pub struct AppliedBatch {
     pub leader_epoch: LeaderEpoch,
     /// The size of the allocations that `header` and `body` keep alive. Charged if the batch is shared, not copied.
     pub allocation_bytes: usize,
+    /// Unless the batch is large or tiny, it has an allocation of its own; see
+    /// [`BATCH_DETACHED_BYTES_MIN`](kauri_base::limits::BATCH_DETACHED_BYTES_MIN).
+    pub is_detached: bool,
 }
 
 impl AppliedBatch {
@@ -130,6 +133,7 @@ impl AppliedBatch {
             max_timestamp,
             leader_epoch,
             allocation_bytes: HEADER_BYTES,
+            is_detached: false,
         }
     }
 
@@ -166,5 +170,6 @@ pub(crate) fn applied_batch(header: BatchHeader, bytes: &Bytes) -> AppliedBatch 
         max_timestamp: header.max_timestamp,
         leader_epoch: header.leader_epoch,
         allocation_bytes: own.len(),
+        is_detached: false,
     }
 }

@@ -1,15 +1,16 @@
 //! The batches of a partition that are in memory: write buffer and fetch source in one.
 //!
 //! Invariant: the tail holds the log's last batches without a gap, and drops only synced ones. Batches below
-//! [`BATCH_SHARED_BYTES_MIN`] are copied once into shared buffers; larger ones keep their original slices. `bytes`
-//! counts the full size of every allocation that the tail keeps alive.
+//! [`BATCH_SHARED_BYTES_MIN`] are copied once into shared buffers, unless they have an allocation of their own and at
+//! least [`BATCH_DETACHED_BYTES_MIN`]. The others keep their original slices. `bytes` counts the full size of every
+//! allocation that the tail keeps alive.
 
 use std::{collections::VecDeque, ops::Range};
 
 use bytes::{Bytes, BytesMut};
 use kauri_base::{
     ids::Offset,
-    limits::{BATCH_SHARED_BYTES_MIN, SEGMENT_CHUNK_BYTES, TAIL_CHUNK_BYTES_MIN},
+    limits::{BATCH_DETACHED_BYTES_MIN, BATCH_SHARED_BYTES_MIN, SEGMENT_CHUNK_BYTES, TAIL_CHUNK_BYTES_MIN},
     time::Monotonic,
 };
 use kauri_protocol::records::HEADER_BYTES;
@@ -68,6 +69,8 @@ pub(crate) struct NewBatch {
     pub(crate) body: Bytes,
     /// Bytes of the allocations that `header` and `body` keep alive.
     pub(crate) allocation_bytes: usize,
+    /// See [`AppliedBatch::is_detached`](crate::segment::AppliedBatch::is_detached).
+    pub(crate) is_detached: bool,
     pub(crate) position: Position,
     pub(crate) base_offset: Offset,
     pub(crate) at: Monotonic,
@@ -118,7 +121,8 @@ impl Tail {
         if let Some(last) = self.pieces.back() {
             assert_eq!(last.end, new_batch.position, "the tail has no gap");
         }
-        if new_batch.bytes() < BATCH_SHARED_BYTES_MIN { self.copy(&new_batch) } else { self.share(new_batch) }
+        let shared_from = if new_batch.is_detached { BATCH_DETACHED_BYTES_MIN } else { BATCH_SHARED_BYTES_MIN };
+        if new_batch.bytes() < shared_from { self.copy(&new_batch) } else { self.share(new_batch) }
     }
 
     /// Resets the buffer size to the minimum, because the new segment may receive few bytes.
@@ -170,6 +174,8 @@ impl Tail {
 
     fn share(&mut self, new_batch: NewBatch) {
         self.seal();
+        // Otherwise each small batch between shared ones would get a buffer of the largest size.
+        self.chunk_bytes = TAIL_CHUNK_BYTES_MIN;
         let charge = new_batch.allocation_bytes.max(new_batch.bytes());
         self.bytes += charge;
         self.pieces.push_back(Piece {

@@ -43,6 +43,7 @@ fn applied(base: Offset, builder: BatchBuilder, producer: Producer) -> AppliedBa
         max_timestamp: view.header().max_timestamp,
         leader_epoch: LeaderEpoch(3),
         allocation_bytes: view.bytes().len(),
+        is_detached: false,
     }
 }
 

@@ -88,6 +88,17 @@ fn the_whole_allocation_behind_a_slice_is_charged() {
 }
 
 #[test]
+fn detached_batches_are_shared_and_small_ones_between_them_waste_little() {
+    let mut world = World::new(1 << 30, 1);
+    let mut batches = batches_of(&[100, 5 * KIB].repeat(20), 1);
+    batches.iter_mut().for_each(|batch| batch.is_detached = true);
+    world.append_all(&batches);
+    assert!(world.log.memory_bytes() < 20 * 10 * KIB, "{}", world.log.memory_bytes());
+    let read = world.read_from(batches[1].base_offset);
+    assert_eq!(world.read(read).expect("no damage").slices[1].as_ptr(), batches[1].body.as_ptr());
+}
+
+#[test]
 fn unsynced_batches_stay_in_memory() {
     let batches = batches_of(&[10 * KIB; 20], 1);
     let mut world = World::new(1 << 30, 1);

@@ -92,6 +92,7 @@ fn batch(base_offset: Offset, records: u32, bytes: usize, max_timestamp: i64, rn
         max_timestamp,
         leader_epoch: LeaderEpoch(3),
         allocation_bytes: bytes,
+        is_detached: false,
     }
 }
 
