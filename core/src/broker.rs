@@ -22,7 +22,7 @@ use crate::{
     leadership::Leadership,
     limits,
     log::{identity::IdentityKeeper, wal::Wal},
-    metadata::MetadataImage,
+    metadata::{MetadataImage, count_hosts},
     metrics::Traffic,
     network::{Decoded, Network, PeerMessage},
     process::Process,
@@ -873,9 +873,10 @@ impl Broker {
             return;
         }
         let delta = image.changes_since(self.cluster.image());
-        let nodes = Some(image.staying_nodes().count()).filter(|nodes| *nodes > 0).unwrap_or(self.config.cluster_nodes);
-        if image.dynamic_configs() != self.cluster.image().dynamic_configs() || nodes != self.config.cluster_nodes {
-            self.static_config.cluster_nodes = nodes;
+        let hosts =
+            Some(count_hosts(image.staying_nodes())).filter(|hosts| *hosts > 0).unwrap_or(self.config.cluster_hosts);
+        if image.dynamic_configs() != self.cluster.image().dynamic_configs() || hosts != self.config.cluster_hosts {
+            self.static_config.cluster_hosts = hosts;
             self.config = image.dynamic_configs().applied_to(&self.static_config);
             self.storage.reconfigure(now.monotonic, &self.config);
         }

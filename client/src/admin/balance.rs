@@ -72,7 +72,7 @@ pub struct Balance {
 }
 
 /// The state and load of one node in a [`Balance`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeStatus {
     /// `None` if this client does not know the intent.
@@ -87,6 +87,8 @@ pub struct NodeStatus {
     pub is_voter: bool,
     /// The node's failure domain (Kafka's `broker.rack`), if it has one.
     pub rack: Option<String>,
+    /// The name of the machine, if the node has registered one. Nodes with the same name fail together.
+    pub host: Option<String>,
     /// Empty if the node has never started.
     pub peer_address: String,
     /// The highest `kauri.version` that the node supported at its last start.
@@ -120,8 +122,8 @@ pub struct Move {
     pub from: Vec<i32>,
     /// The target nodes or, if no move can be planned, the nodes that can stay.
     pub to: Vec<i32>,
-    /// `repair`, `removal`, `restore`, `operator`, `cancellation`, `factor`, `racks`, `disk`, `traffic`, `replicas` or
-    /// `leaders`.
+    /// `repair`, `removal`, `restore`, `operator`, `cancellation`, `factor`, `hosts`, `racks`, `disk`, `traffic`,
+    /// `replicas` or `leaders`.
     pub cause: String,
     /// `None` if the move has not started.
     pub running_for: Option<Duration>,
@@ -336,6 +338,7 @@ fn node_status(node: &BalanceNode) -> NodeStatus {
         successor: Some(node.successor_id).filter(|successor| *successor >= 0),
         is_voter: node.is_voter,
         rack: node.rack.as_ref().map(Str::to_string),
+        host: Some(node.host.to_string()).filter(|host| !host.is_empty()),
         peer_address: node.peer_address.to_string(),
         newest_level: node.newest_level,
         replicas: unsigned(node.replicas),

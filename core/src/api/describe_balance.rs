@@ -89,6 +89,7 @@ fn describe_node(image: &MetadataImage, status: &NodeStatus, sole: &BTreeMap<Nod
         down_ms: signed(status.down_for.as_millis()),
         is_voter: status.is_voter,
         rack: registration.and_then(|known| known.rack.as_deref()).map(Str::from),
+        host: registration.and_then(|known| known.host.as_deref()).map(Str::from).unwrap_or_default(),
         peer_address: registration.map(|known| known.peer_address.as_str().into()).unwrap_or_default(),
         newest_level: image.node(status.node).map(Node::newest_level).unwrap_or_default().0.into(),
         successor_id: image.node(status.node).and_then(|node| node.successor).map_or(-1, |node| node.0),

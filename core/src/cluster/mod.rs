@@ -82,6 +82,7 @@ impl Cluster {
         let registration = Registration {
             levels: FeatureLevel::FIRST..=config.newest_level,
             capacity: config.capacity,
+            host: config.host.clone(),
             has_remote_storage: config.remote_storage.is_some(),
             replicas_max: config.resources.replicas.try_into().unwrap_or(u32::MAX),
             listeners: config.advertised_listeners(),

@@ -6,6 +6,8 @@
 //!
 //! Invariant: a node with a replaced or removed directory exits as soon as its own metadata or a peer shows that.
 
+use std::collections::BTreeMap;
+
 use slog::{info, warn};
 
 use super::{
@@ -18,13 +20,21 @@ use super::{
 use crate::{
     ids::{DirectoryId, GroupId, ImageVersion, NodeId, ReplicaId},
     io::Exit,
-    metadata::{GroupMember, Refusal},
+    metadata::{GroupMember, HostId, Refusal, count_hosts},
     network::{Decoded, Network, PeerMessage},
     process::Process,
     time::Now,
 };
 
 impl Cluster {
+    /// For each registered node, the first node on its host. Empty if no node names a host.
+    fn first_nodes_of_hosts(&self) -> BTreeMap<NodeId, NodeId> {
+        let has_names = self.image.nodes().any(|node| matches!(node.host(), HostId::Named(_)));
+        let mut first = BTreeMap::new();
+        let registered = self.image.nodes().filter(|node| has_names && node.registration.is_some());
+        registered.map(|node| (node.id, *first.entry(node.host()).or_insert(node.id))).collect()
+    }
+
     /// Updates peers and metadata members after the cluster's nodes or their addresses changed.
     pub(super) fn on_nodes_changed(&mut self, host: &mut Host<'_>, now: Now) {
         let own = self.node;
@@ -52,6 +62,10 @@ impl Cluster {
             now,
             self.image.nodes().map(|node| (node.id, node.directory, node.replaced.iter().copied().collect())),
         );
+        let hosts = count_hosts(self.image.nodes());
+        if host.network.peers_mut().set_hosts(self.first_nodes_of_hosts()) && hosts < self.image.nodes().len().min(3) {
+            warn!(self.logger, "the nodes are on fewer than three hosts, so topics get fewer than three replicas"; "hosts" => hosts);
+        }
         if self.joining.addresses.take_changed()
             || before.0 != self.joining.members()
             || before.1 != self.joining.member_addresses()

@@ -6,7 +6,8 @@
 //!
 //! Invariants: a group never has fewer voters than the smaller of its old and new voter counts. Each change carries the
 //! number of its target, and a leader whose image has an older target does nothing. A leader never removes itself. A
-//! move drops a voter only after the replicas that stay have verified their segments.
+//! move drops a voter only after the replicas that stay have verified their segments. A new voter replaces the old one
+//! on its host in the same change, so that no host gets two votes, unless the target is that single voter.
 
 use std::collections::BTreeSet;
 
@@ -53,6 +54,7 @@ struct GroupView<'a> {
     is_responsive: &'a dyn Fn(ReplicaId) -> bool,
     /// The replica's data directory was replaced, so it never comes back.
     is_lost: &'a dyn Fn(ReplicaId) -> bool,
+    share_host: &'a dyn Fn(ReplicaId, ReplicaId) -> bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,18 +128,24 @@ impl Target {
     }
 
     fn swap_voters(&self, group: GroupView<'_>) -> Option<Next> {
-        let GroupView { own, membership, has_caught_up, is_in_sync, is_responsive, is_lost, .. } = group;
+        let GroupView { own, membership, has_caught_up, is_in_sync, is_responsive, is_lost, share_host, .. } = group;
         let is_ready = |replica: &ReplicaId| membership.learners.contains(replica) && has_caught_up(*replica);
         let mut promoted: Vec<ReplicaId> = self.voters.iter().copied().filter(is_ready).collect();
+        // A leader cannot remove itself, so the learner on its host waits until another voter leads.
+        let waits =
+            |learner: &ReplicaId| share_host(*learner, own) && !self.voters.contains(&own) && self.voters.len() > 1;
+        let is_in_the_way = promoted.iter().any(waits);
+        promoted.retain(|learner| !waits(learner));
         let mut extra: Vec<ReplicaId> =
             membership.voters.iter().copied().filter(|voter| *voter != own && !self.voters.contains(voter)).collect();
-        extra.sort_by_key(|voter| (!is_lost(*voter), is_in_sync(*voter)));
+        let is_displaced = |voter: ReplicaId| promoted.iter().any(|learner| share_host(*learner, voter));
+        extra.sort_by_key(|voter| (!is_displaced(*voter), !is_lost(*voter), is_in_sync(*voter)));
         let least = self.voters.len().min(membership.voters.len());
         // Surplus voters stay while learners are catching up.
         let is_filled = self.voters.iter().all(|voter| membership.voters.contains(voter) || promoted.contains(voter));
         let surplus = membership.voters.len() + promoted.len() - least;
         let dropped = if is_filled { surplus } else { promoted.len() };
-        if !self.voters.contains(&own) && dropped > extra.len() {
+        if is_in_the_way || !self.voters.contains(&own) && dropped > extra.len() {
             let can_lead =
                 |voter: &&ReplicaId| membership.voters.contains(voter) && is_in_sync(**voter) && is_responsive(**voter);
             if let Some(successor) = self.voters.iter().find(can_lead) {
@@ -244,8 +252,13 @@ impl Leadership {
         let is_responsive = &|member| group.progress_of(member).is_some_and(|progress| progress.recently_active);
         let is_lost = &|member| replica.node_of(member).is_none();
         let has_caught_up = &|member| group.has_caught_up(member);
+        let share_host = &|one, other| {
+            let nodes = replica.node_of(one).zip(replica.node_of(other));
+            nodes.is_some_and(|(one, other)| host.cluster.image().share_host(one, other))
+        };
         let (own, membership, removed) = (group.replica(), group.membership(), group.removed());
-        let view = GroupView { own, membership, removed, has_caught_up, is_in_sync, is_responsive, is_lost };
+        let view =
+            GroupView { own, membership, removed, has_caught_up, is_in_sync, is_responsive, is_lost, share_host };
         let next = match target.next(view)? {
             // Reporting makes the old replicas get deleted, so the voters must first know that the membership change is
             // committed. Any later entry tells them, so propose one if none is in flight.

@@ -57,7 +57,7 @@ impl Builder {
     }
 
     /// Sets a key of the configuration file on all nodes. [`Builder::start`] reports unknown keys, wrong values, and
-    /// the keys that a test cluster does not have: those of addresses, racks, directories and security.
+    /// the keys that a test cluster does not have: those of addresses, racks, hosts, directories and security.
     pub fn set(mut self, key: &str, value: impl Display) -> Self {
         self.settings.push((key.to_owned(), value.to_string()));
         self
@@ -114,9 +114,10 @@ impl Builder {
     }
 }
 
-/// Whether a test may set the key. The cluster chooses addresses and directories, and has no racks and no security.
+/// Whether a test may set the key. The cluster chooses addresses and directories, and has no racks, no hosts and no
+/// security.
 fn is_settable(key: &Key) -> bool {
-    key.setting().has_field() && *key != Key::Rack || matches!(key, Key::LogLevel | Key::LogFormat)
+    key.setting().has_field() && !matches!(key, Key::Rack | Key::Host) || matches!(key, Key::LogLevel | Key::LogFormat)
 }
 
 /// The value of the key `nodes`.

@@ -10,7 +10,7 @@ mod listener;
 mod setting;
 mod table;
 
-use std::{collections::BTreeSet, fmt, str::FromStr, time::Duration};
+use std::{collections::BTreeSet, fmt, net::IpAddr, str::FromStr, time::Duration};
 
 pub use self::{
     broker_keys::{BROKER_KEYS, BrokerKey},
@@ -76,6 +76,10 @@ pub enum ConfigError {
     DuplicateListener(String),
     #[error("the name and the advertised host of listener {0} must have at most {max} bytes", max = limits::NODE_TEXT_BYTES_MAX)]
     ListenerText(String),
+    #[error(
+        "host is \"{0}\", which other machines would have too: give this machine a name of its own, or set `listen` if you meant an address"
+    )]
+    AmbiguousHost(String),
     #[error("{} must be {}, and {value} is not", key.name(), key.setting().expected())]
     OutOfRange { key: Key, value: String },
     #[error("the default replication factor is {factor}, but must lie between 1 and {max}")]
@@ -111,10 +115,10 @@ impl NodeConfig {
         self.resources.connections = connections.min(Resources::connections_max(self.resources.machine));
     }
 
-    /// The default replication factor: the configured one, or else 3, or the number of nodes if there are fewer.
+    /// The default replication factor: the configured one, or else 3, or the number of hosts if there are fewer.
     pub fn replication_factor(&self) -> i16 {
         self.default_replication_factor
-            .unwrap_or(i16::try_from(self.cluster_nodes.clamp(1, 3)).expect("a value clamped to 1..=3 fits an i16"))
+            .unwrap_or(i16::try_from(self.cluster_hosts.clamp(1, 3)).expect("a value clamped to 1..=3 fits an i16"))
     }
 
     /// The advertised address of the first listener, which the node's own tools use.
@@ -146,7 +150,7 @@ impl NodeConfig {
     pub fn check_dynamic(&self) -> Result<(), ConfigError> {
         // A joining node does not know the size of the cluster when it starts.
         let max =
-            if self.join.is_empty() { limits::REPLICAS_MAX.min(self.cluster_nodes) } else { limits::REPLICAS_MAX };
+            if self.join.is_empty() { limits::REPLICAS_MAX.min(self.cluster_hosts) } else { limits::REPLICAS_MAX };
         let factor = self.replication_factor();
         if !usize::try_from(factor).is_ok_and(|factor| (1..=max).contains(&factor)) {
             return Err(ConfigError::ReplicationFactor { factor, max });
@@ -192,6 +196,14 @@ impl NodeConfig {
             if let Some(value) = key.setting().value(self).filter(|value| key.setting().canonical(value).is_none()) {
                 return Err(ConfigError::OutOfRange { key, value });
             }
+        }
+        // Nodes with one name count as one host, so such a mistake would lower the default replication factor.
+        let is_ambiguous = |host: &&String| {
+            host.starts_with("localhost")
+                || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback() || ip.is_unspecified())
+        };
+        if let Some(host) = self.host.as_ref().filter(is_ambiguous) {
+            return Err(ConfigError::AmbiguousHost(host.clone()));
         }
         self.check_dynamic()?;
         if !self.wal_file_bytes.is_multiple_of(limits::WAL_BLOCK_BYTES as u64) {

@@ -52,6 +52,10 @@ settings! {
         /// Consumers in that rack [fetch from it](../guide/follower-fetch.md).
         Rack = text("rack", "NAME").kafka("broker.rack"),
             rack: Option<String> = None;
+        /// The name of the machine, if several nodes run on it. It gets at most one replica of each partition.
+        /// This is not an address. See [several nodes on one host](../operations/sizing.md).
+        Host = text("host", "NAME"),
+            host: Option<String> = None;
         /// The highest feature level that this node offers. Level 2 is artificial and only for test clusters.
         /// Use it to [try an upgrade](../operations/upgrading.md#trying-it).
         NewestFeatureLevel = count("newest_feature_level", Int(1, FeatureLevel::ARTIFICIAL.0 as i32)),
@@ -170,7 +174,7 @@ settings! {
         /// The default replication factor of a new topic.
         DefaultReplicationFactor = count("default_replication_factor", Int(1, limits::REPLICAS_MAX as i32))
             .kafka("default.replication.factor").dynamic()
-            .derived("3, or the number of nodes if there are fewer")
+            .derived("3, or the number of hosts if there are fewer")
             .when_none(|node| node.replication_factor().to_string()),
             default_replication_factor: Option<i16> = None;
         /// How long partitions remember an idempotent producer that writes nothing.
@@ -301,8 +305,9 @@ settings! {
     fn new(node: NodeId, peers: Vec<PeerConfig>, advertised: Endpoint, seed: u64) {
         /// The id of this node.
         node: NodeId = node;
-        /// The number of nodes that are not leaving. It is the number of `peers` until the metadata is loaded.
-        cluster_nodes: usize = peers.len();
+        /// The number of hosts with a node that is not leaving. It is the number of `peers` until the metadata is
+        /// loaded.
+        cluster_hosts: usize = peers.len();
         /// The nodes that form the cluster, this one included. Later the metadata names the nodes, and an address here
         /// only overrides the registered one.
         peers: Vec<PeerConfig> = peers;

@@ -14,7 +14,7 @@ use crate::wal::WalKey;
 
 const MAGIC: [u8; 8] = *b"KauriIDN";
 /// Versions the whole data directory, because startup reads this file first.
-const VERSION: u16 = 14;
+const VERSION: u16 = 15;
 /// Magic, version, feature level, CRC. Their layout never changes, so an older build can refuse the directory.
 const PREFIX_BYTES: usize = 16;
 /// Each copy is padded to whole blocks.

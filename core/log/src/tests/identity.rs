@@ -228,10 +228,10 @@ fn the_identity_matches_golden_bytes() {
         boot: BootNumber(2),
     };
     let identity = Identity { trust: DirectoryState::AcksLost, is_needed: true, before: Some(before), ..identity };
-    let mut copy = golden(include_str!("identity-v14.hex"));
+    let mut copy = golden(include_str!("identity-v15.hex"));
     copy.resize(4096, 0);
     let file = [&copy[..], &copy].concat();
-    assert_eq!(identity.encode(), file, "the format of version 14 never changes");
+    assert_eq!(identity.encode(), file, "the format of version 15 never changes");
     assert_eq!(Identity::decode(&file.into()).unwrap(), identity);
 
     let newer = Identity { level: FeatureLevel(FeatureLevel::ARTIFICIAL.0 + 1), ..identity };

@@ -174,7 +174,7 @@ impl MetadataImage {
     }
 
     /// All members in the order of their id, up or not.
-    pub fn nodes(&self) -> impl ExactSizeIterator<Item = &Node> {
+    pub fn nodes(&self) -> impl ExactSizeIterator<Item = &Node> + Clone {
         self.nodes.values().map(Arc::as_ref)
     }
 
@@ -198,7 +198,8 @@ impl MetadataImage {
         &self.removed
     }
 
-    /// Whether a node has ever joined or begun to leave. Until then voters and replication factors stay as configured.
+    /// Whether a node has ever joined, changed its host or begun to leave. Until then the numbers of voters and
+    /// replicas stay as configured.
     pub fn has_resized(&self) -> bool {
         self.has_resized
     }
@@ -216,6 +217,17 @@ impl MetadataImage {
     /// The nodes that are not being removed from the cluster.
     pub fn staying_nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes().filter(|node| node.intent != NodeIntent::Leaving)
+    }
+
+    /// Whether two members are on one host. A node shares its host with itself.
+    pub fn share_host(&self, one: NodeId, other: NodeId) -> bool {
+        self.node(one).zip(self.node(other)).is_some_and(|(one, other)| one.host() == other.host())
+    }
+
+    /// The pairs of `nodes` that are on one host.
+    pub fn neighbours(&self, nodes: &[NodeId]) -> impl Iterator<Item = (NodeId, NodeId)> {
+        let pairs = (0..nodes.len()).flat_map(move |at| nodes[..at].iter().map(move |earlier| (*earlier, nodes[at])));
+        pairs.filter(|(one, other)| self.share_host(*one, *other))
     }
 
     /// The partitions of all topics, in the order of topic names.

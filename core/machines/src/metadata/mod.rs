@@ -29,7 +29,7 @@ pub use commands::{MetadataCommand, MetadataOutcome, MetadataResponse};
 pub use creation::{GroupCreation, GroupMember};
 pub use image::{MetadataDelta, MetadataImage};
 pub use leaders::{Leader, Leaders};
-pub use node::{Node, NodeIntent, Registration};
+pub use node::{HostId, Node, NodeIntent, Registration, count_hosts};
 pub use partition::{Move, MoveCause, Partition, Replica};
 pub use refusal::Refusal;
 pub use state::{MetadataState, Restore};

@@ -1,6 +1,7 @@
 //! A member of the cluster as the metadata group knows it.
 
 use std::{
+    collections::BTreeSet,
     num::{NonZeroU32, NonZeroU64},
     ops::RangeInclusive,
 };
@@ -57,6 +58,8 @@ pub struct Registration {
     /// The advertised endpoint of each client listener, by its name. At least one.
     pub listeners: Vec<(String, Endpoint)>,
     pub rack: Option<String>,
+    /// The name of the machine that the node shares with others.
+    pub host: Option<String>,
     /// `host:port` of its listener for peers.
     pub peer_address: String,
     /// See [`kauri_base::config::NodeConfig::capacity`].
@@ -72,6 +75,19 @@ pub struct Registration {
     pub has_remote_storage: bool,
 }
 
+/// The machine of a node. A Raft group gets at most one voter on each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HostId<'a> {
+    Named(&'a str),
+    /// A node that has registered no host is its own.
+    Alone(NodeId),
+}
+
+/// The number of different hosts of these nodes.
+pub fn count_hosts<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> usize {
+    nodes.into_iter().map(Node::host).collect::<BTreeSet<_>>().len()
+}
+
 /// The highest `transaction.version` that this build serves.
 pub const TRANSACTION_VERSION: u8 = 2;
 
@@ -82,6 +98,7 @@ impl Registration {
             boot,
             listeners: vec![(Listener::DEFAULT_NAME.to_owned(), advertised)],
             rack,
+            host: None,
             peer_address: peer_address.to_owned(),
             capacity: None,
             disk_bytes: None,
@@ -97,12 +114,13 @@ impl Registration {
         (1..=LISTENERS_MAX).contains(&self.listeners.len())
             && self.listeners.iter().all(|(name, endpoint)| legal(name) && legal(&endpoint.host))
             && self.rack.as_deref().is_none_or(legal)
+            && self.host.as_deref().is_none_or(legal)
             && self.peer_address.len() <= NODE_TEXT_BYTES_MAX + ":65535".len()
     }
 }
 
 impl Codec for Registration {
-    const BYTES_MIN: usize = 36;
+    const BYTES_MIN: usize = 40;
 
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.boot.0);
@@ -112,8 +130,9 @@ impl Codec for Registration {
             out.put_text(&endpoint.host);
             out.put_u16(endpoint.port);
         }
-        // A rack name is never empty, so the empty string encodes `None`.
+        // These names are never empty, so the empty string encodes `None`.
         out.put_text(self.rack.as_deref().unwrap_or_default());
+        out.put_text(self.host.as_deref().unwrap_or_default());
         out.put_text(&self.peer_address);
         out.put_u32(self.capacity.map_or(0, NonZeroU32::get));
         out.put_u64(self.disk_bytes.map_or(0, NonZeroU64::get));
@@ -129,6 +148,7 @@ impl Codec for Registration {
                 Ok((from.text()?.to_owned(), Endpoint { host: from.text()?.to_owned(), port: from.u16()? }))
             })?,
             rack: Some(from.text()?).filter(|rack| !rack.is_empty()).map(str::to_owned),
+            host: Some(from.text()?).filter(|host| !host.is_empty()).map(str::to_owned),
             peer_address: from.text()?.to_owned(),
             capacity: NonZeroU32::new(from.u32()?),
             disk_bytes: NonZeroU64::new(from.u64()?),
@@ -216,5 +236,10 @@ impl Node {
 
     pub fn rack(&self) -> Option<&str> {
         self.registration.as_ref()?.rack.as_deref()
+    }
+
+    pub fn host(&self) -> HostId<'_> {
+        let name = self.registration.as_ref().and_then(|known| known.host.as_deref());
+        name.map_or(HostId::Alone(self.id), HostId::Named)
     }
 }

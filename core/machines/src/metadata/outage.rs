@@ -5,7 +5,7 @@
 //! of its current voters, and of its voters after a pending move or node removal. Does not check the two halves of a
 //! joint configuration separately, and does not prevent a node from stopping.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_base::ids::{GroupId, NodeId};
 
@@ -45,8 +45,8 @@ struct Stop<'a> {
     stopping: BTreeSet<NodeId>,
     /// The nodes that are up, are not about to be stopped, and are not in maintenance.
     available: BTreeSet<NodeId>,
-    /// The nodes that are not being removed from the cluster.
-    staying: Vec<NodeId>,
+    /// For each host, its nodes that are not being removed from the cluster.
+    staying: Vec<Vec<NodeId>>,
 }
 
 impl Outage {
@@ -56,11 +56,13 @@ impl Outage {
         let is_available = |node: &&Node| {
             node.is_live() && (facts.is_connected)(node.id) && !node.is_in_maintenance() && !stopping.contains(&node.id)
         };
+        let mut hosts: BTreeMap<_, Vec<NodeId>> = BTreeMap::new();
+        image.staying_nodes().for_each(|node| hosts.entry(node.host()).or_default().push(node.id));
         let stop = Stop {
             facts,
             stopping: image.nodes().filter(may_run).map(|node| node.id).filter(|id| stopping.contains(id)).collect(),
             available: image.nodes().filter(is_available).map(|node| node.id).collect(),
-            staying: image.staying_nodes().map(|node| node.id).collect(),
+            staying: hosts.into_values().collect(),
         };
         let voters: Vec<NodeId> = image.nodes().filter(|node| node.voter).map(|node| node.id).collect();
         let metadata = Group {
@@ -83,8 +85,13 @@ impl Outage {
 
 impl Stop<'_> {
     fn check(&self, group: &Group, outage: &mut Outage) {
-        // If too few nodes stay, the controller lowers the replication factor and uses exactly the remaining nodes.
-        let last = if self.staying.len() < group.target.len() { &self.staying } else { &group.target };
+        // If too few hosts stay, the controller lowers the replication factor and uses exactly the remaining hosts.
+        let is_leaving = |node: &NodeId| self.staying.iter().all(|host| !host.contains(node));
+        let lowered = (self.staying.len() < group.target.len() && group.target.iter().any(is_leaving)).then(|| {
+            let kept = |host: &Vec<NodeId>| *host.iter().find(|node| group.target.contains(node)).unwrap_or(&host[0]);
+            self.staying.iter().map(kept).collect()
+        });
+        let last: &Vec<NodeId> = lowered.as_ref().unwrap_or(&group.target);
         if !group.members.iter().chain(last).any(|node| self.stopping.contains(node)) {
             return;
         }
@@ -130,7 +137,7 @@ mod tests {
     fn outage(from: &[i32], to: &[i32], in_sync: &[i32], down: &[i32], stopping: &[i32]) -> Outage {
         let facts = Facts { in_sync: &|_| ids(in_sync), is_connected: &|_| true, metadata_voters: Vec::new() };
         let available = (1..=7).filter(|node| !down.contains(node) && !stopping.contains(node)).map(NodeId).collect();
-        let (stopping, staying) = (ids(stopping).into_iter().collect(), (1..=7).map(NodeId).collect());
+        let (stopping, staying) = (ids(stopping).into_iter().collect(), (1..=7).map(|node| ids(&[node])).collect());
         let members = from.iter().chain(to).copied().map(NodeId).collect();
         let (group, mut outage) =
             (Group { id: GroupId(1), members, settled: from.len(), target: ids(to) }, Outage::default());

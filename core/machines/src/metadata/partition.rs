@@ -55,7 +55,7 @@ record! {
         pub since: Wall,
     }
 
-    /// Why a partition moves. Repairs and removals are urgent, and come first.
+    /// Why a partition moves. See [`MoveCause::is_urgent`] for those that come first.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
     pub enum MoveCause {
         /// A node has been down for too long.
@@ -77,13 +77,15 @@ record! {
         Traffic = 9,
         /// Restores a replication factor that a node removal lowered.
         Restore = 10,
+        /// A registration has put two replicas on one host.
+        Hosts = 11,
     }
 }
 
 impl MoveCause {
     /// Whether such a move starts without waiting for moves with other causes.
     pub fn is_urgent(self) -> bool {
-        self <= Self::Removal
+        matches!(self, Self::Repair | Self::Removal | Self::Hosts)
     }
 
     pub fn name(self) -> &'static str {
@@ -99,6 +101,7 @@ impl MoveCause {
             Self::Leaders => "leaders",
             Self::Traffic => "traffic",
             Self::Restore => "restore",
+            Self::Hosts => "hosts",
         }
     }
 }

@@ -1,21 +1,21 @@
 //! Which nodes get the replicas of a new topic.
 //!
-//! Invariant: placement is a pure function of image, demand and a seed for ties. It uses nodes that are down only if
-//! too few are up, and never for half or more of a partition's replicas. Its goals, in order: spread each partition
-//! over the racks; even the topic's replicas and preferred leaders to within one per node; give the remainder to the
-//! nodes with the lowest total counts.
+//! Invariant: placement is a pure function of image, demand and a seed for ties. A partition has at most one replica on
+//! each host. It uses nodes that are down only if too few hosts are up, and never for half or more of a partition's
+//! replicas. Its goals, in order: spread each partition over the racks; even the topic's replicas and preferred leaders
+//! to within one per node; give the remainder to the nodes with the lowest total counts.
 //!
 //! Each topic is spread by itself, so an empty node does not attract all new partitions. Cordoned and leaving nodes get
 //! nothing. The [`super::balancer`] moves existing partitions.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kauri_base::{
     ids::NodeId,
     limits::{REPLICAS_MAX, TOPIC_PARTITIONS_MAX},
 };
 
-use super::{MetadataImage, Node, NodeIntent, Partition, Refusal, commands::Specified};
+use super::{MetadataImage, Node, NodeIntent, Partition, Refusal, commands::Specified, count_hosts};
 
 /// The requested partition count and replication factor, or an explicit assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -134,24 +134,14 @@ fn assign(
             let (mut nodes, inactive): (Vec<&Node>, Vec<&Node>) =
                 image.staying_nodes().filter(|node| node.is_live()).partition(|node| node.intent == NodeIntent::Active);
             // Use nodes in maintenance if necessary, so that maintenance does not block topic creation.
-            let lacking = factor.saturating_sub(nodes.len());
-            nodes.extend(inactive.into_iter().filter(|node| node.intent == NodeIntent::Maintenance).take(lacking));
-            let live = nodes.len();
+            add_hosts(&mut nodes, inactive.into_iter().filter(|node| node.intent == NodeIntent::Maintenance), factor);
+            let live = count_hosts(nodes.iter().copied());
             if factor > live && factor < live * 2 {
-                nodes.extend(down(image, loads, factor - live));
+                add_hosts(&mut nodes, down(image, loads), factor);
                 nodes.sort_by_key(|node| node.id);
             }
-            if factor == 0 || factor > nodes.len().min(REPLICAS_MAX) {
-                let requested = i32::from(*replication_factor);
-                let is_closed = |node: &&Node| matches!(node.intent, NodeIntent::Cordoned | NodeIntent::Leaving);
-                let closed: Vec<&Node> = image.nodes().filter(|node| node.is_live()).filter(is_closed).collect();
-                if let Some(node) =
-                    closed.first().filter(|_| (1..=REPLICAS_MAX.min(live + closed.len())).contains(&factor))
-                {
-                    return Err(Refusal::TooFewActiveNodes { requested, node: node.id });
-                }
-                let live = i32::try_from(live + closed.len()).expect("a cluster has at most a thousand nodes");
-                return Err(Refusal::InvalidReplicationFactor { requested, live });
+            if factor == 0 || factor > count_hosts(nodes.iter().copied()).min(REPLICAS_MAX) {
+                return Err(refuse_factor(image, *replication_factor));
             }
             let mut plan = Plan::new(&nodes, loads, spread);
             existing.iter().for_each(|partition| plan.count(partition));
@@ -165,17 +155,38 @@ fn assign(
     }
 }
 
+/// Adds the nodes of further hosts, in the order of `others`, until there are `factor` hosts.
+fn add_hosts<'a>(nodes: &mut Vec<&'a Node>, others: impl IntoIterator<Item = &'a Node>, factor: usize) {
+    let before: BTreeSet<_> = nodes.iter().map(|node| node.host()).collect();
+    let mut hosts = before.clone();
+    for node in others.into_iter().filter(|node| !before.contains(&node.host())) {
+        if hosts.len() < factor || hosts.contains(&node.host()) {
+            hosts.insert(node.host());
+            nodes.push(node);
+        }
+    }
+}
+
+/// Why too few hosts take replicas.
+fn refuse_factor(image: &MetadataImage, factor: i16) -> Refusal {
+    let live = || image.nodes().filter(|node| node.is_live());
+    let number = |count: usize| i32::try_from(count).expect("a cluster has at most a thousand nodes");
+    let (requested, nodes, hosts) = (i32::from(factor), number(live().count()), number(count_hosts(live())));
+    let is_legal = (1..=number(REPLICAS_MAX)).contains(&requested);
+    match live().find(|node| matches!(node.intent, NodeIntent::Cordoned | NodeIntent::Leaving)) {
+        Some(closed) if is_legal && requested <= hosts => Refusal::TooFewActiveNodes { requested, node: closed.id },
+        _ if is_legal && hosts < nodes => Refusal::FactorAboveHosts { requested, hosts },
+        _ => Refusal::InvalidReplicationFactor { requested, live: nodes },
+    }
+}
+
 /// Registered nodes that are down, fewest replicas first. As with Kafka's fenced brokers, they count for the
 /// replication factor and create their replicas when they return.
-fn down<'a>(
-    image: &'a MetadataImage,
-    loads: &BTreeMap<NodeId, (usize, usize)>,
-    count: usize,
-) -> impl Iterator<Item = &'a Node> {
+fn down<'a>(image: &'a MetadataImage, loads: &BTreeMap<NodeId, (usize, usize)>) -> Vec<&'a Node> {
     let down = image.staying_nodes().filter(|node| !node.is_live() && node.registration.is_some());
     let mut down: Vec<&Node> = down.filter(|node| node.intent != NodeIntent::Cordoned).collect();
     down.sort_by_key(|node| (loads.get(&node.id).copied().unwrap_or_default(), node.id));
-    down.into_iter().take(count)
+    down
 }
 
 /// A node's index in [`Plan::nodes`].
@@ -202,6 +213,8 @@ struct Plan {
     nodes: Vec<NodeId>,
     /// The rack of each node, as a number. A node without a rack counts as its own rack.
     racks: Vec<usize>,
+    /// The host of each node, as a number.
+    hosts: Vec<usize>,
     replicas: Vec<Load>,
     leaders: Vec<Load>,
     /// The replicas of each partition; the first one leads.
@@ -217,9 +230,12 @@ impl Plan {
             None => slot,
             Some(rack) => *names.entry(rack).or_insert(slot),
         });
+        let mut names = BTreeMap::new();
+        let hosts = candidates.iter().enumerate().map(|(slot, node)| *names.entry(node.host()).or_insert(slot));
         let loads = || nodes.iter().map(|node| loads.get(node).copied().unwrap_or_default());
         Self {
             racks: racks.collect(),
+            hosts: hosts.collect(),
             replicas: loads().map(|(total, _)| Load { topic: 0, total }).collect(),
             leaders: loads().map(|(_, total)| Load { topic: 0, total }).collect(),
             partitions: Vec::new(),
@@ -243,7 +259,7 @@ impl Plan {
         let number = self.partitions.len() as u64;
         let mut chosen: Vec<Slot> = Vec::with_capacity(factor);
         for _ in 0..factor {
-            let free = (0..self.nodes.len()).filter(|slot| !chosen.contains(slot));
+            let free = (0..self.nodes.len()).filter(|slot| !self.is_on_host(&chosen, *slot, None));
             let best = free.min_by_key(|&slot| {
                 let shared = chosen.iter().filter(|other| self.racks[**other] == self.racks[slot]).count();
                 let load = self.replicas[slot];
@@ -253,7 +269,7 @@ impl Plan {
                 let by_leaders = if chosen.is_empty() { leads } else { usize::MAX - leads };
                 (shared, load.topic, load.total, by_leaders, self.tie(number, slot))
             });
-            chosen.push(best.expect("there are at least as many nodes as replicas"));
+            chosen.push(best.expect("there are at least as many hosts as replicas"));
         }
         for &slot in &chosen {
             self.replicas[slot].add();
@@ -267,7 +283,7 @@ impl Plan {
         self.partitions.push(chosen);
     }
 
-    /// Evens the replica counts as far as racks allow, through intermediate nodes if necessary.
+    /// Evens the replica counts as far as hosts and racks allow, through intermediate nodes if necessary.
     fn even_out_replicas(&mut self) {
         for _ in 0..self.rounds() {
             let Some(path) = self.uneven_replicas() else { return };
@@ -289,13 +305,21 @@ impl Plan {
         }
     }
 
-    /// Whether a replica can move between these nodes without reducing the spread over racks.
+    /// Whether the partition has a replica on the host of `slot`, not counting the one at `without`.
+    fn is_on_host(&self, partition: &[Slot], slot: Slot, without: Option<Slot>) -> bool {
+        partition.iter().any(|other| Some(*other) != without && self.hosts[*other] == self.hosts[slot])
+    }
+
+    /// Whether a replica can move between these nodes without reducing the spread over hosts or racks.
     fn may_move(&self, partition: &[Slot], from: Slot, to: Slot) -> bool {
         let in_rack = |rack: usize| {
             let others = partition.iter().filter(|slot| **slot != from);
             others.filter(|slot| self.racks[**slot] == rack).count()
         };
-        partition.contains(&from) && !partition.contains(&to) && in_rack(self.racks[to]) <= in_rack(self.racks[from])
+        partition.contains(&from)
+            && from != to
+            && !self.is_on_host(partition, to, Some(from))
+            && in_rack(self.racks[to]) <= in_rack(self.racks[from])
     }
 
     /// The shortest chain of moves that shifts one replica from an overloaded to an underloaded node, last step first.

@@ -38,7 +38,7 @@ record! {
         TooManyReplacements(NodeId) = 23,
         #[error("node {node} is registered with boot number {registered}, so what boot {offered} asked for is outdated")]
         StaleBoot { node: NodeId, registered: BootNumber, offered: BootNumber } = 6,
-        #[error("the address or rack of a node must have 1 to 255 bytes")]
+        #[error("the address, rack and host of a node must have 1 to 255 bytes")]
         InvalidEndpoint = 7,
         #[error("a topic name has 1 to 249 characters out of a-z, A-Z, 0-9, '.', '_' and '-', and is not '.' or '..'")]
         InvalidTopicName = 8,
@@ -166,6 +166,17 @@ record! {
         TierNotChecked(NodeId) = 55,
         #[error("the tier has changed since it was claimed: try again")]
         OutdatedClaim = 56,
+        #[error("the nodes {0} and {1} are on one host, and a partition has at most one replica there: choose another node")]
+        SameHost(NodeId, NodeId) = 57,
+        /// Returned only by placement, on the node that received the request.
+        #[error(
+            "a replication factor of {requested} is not possible: each replica needs a host of its own, and the nodes that are up are on {hosts}"
+        )]
+        FactorAboveHosts { requested: i32, hosts: i32 } = 58,
+        #[error(
+            "{topic} has {replicas} replicas, each needs a host of its own, and {hosts} would be left: add a host first, or accept fewer replicas with `kauri node remove --lower-replicas`"
+        )]
+        TooFewHosts { topic: String, replicas: u8, hosts: u8 } = 59,
     }
 }
 
@@ -198,10 +209,10 @@ impl Refusal {
             Self::TopicExists | Self::TopicIdInUse(_) | Self::OtherSource => ErrorCode::TopicAlreadyExists,
             Self::UnknownTopic(_) => ErrorCode::UnknownTopicId,
             Self::InvalidPartitions | Self::TooManyPartitions | Self::HasPartitions(_) => ErrorCode::InvalidPartitions,
-            Self::InvalidReplicationFactor { .. } | Self::TooFewActiveNodes { .. } => {
+            Self::InvalidReplicationFactor { .. } | Self::TooFewActiveNodes { .. } | Self::FactorAboveHosts { .. } => {
                 ErrorCode::InvalidReplicationFactor
             }
-            Self::InvalidReplicaAssignment => ErrorCode::InvalidReplicaAssignment,
+            Self::InvalidReplicaAssignment | Self::SameHost(..) => ErrorCode::InvalidReplicaAssignment,
             Self::UnknownConfig(_)
             | Self::InvalidConfigValue(_)
             | Self::NotAList(_)
@@ -210,9 +221,11 @@ impl Refusal {
             Self::InvalidProducerIdBlock | Self::FixedPartitions | Self::NotDynamic(_) | Self::ClusterWideConfig(_) => {
                 ErrorCode::InvalidRequest
             }
-            Self::SecurityFull | Self::NodeNotEmpty(_) | Self::LastNode | Self::TooFewNodes { .. } => {
-                ErrorCode::PolicyViolation
-            }
+            Self::SecurityFull
+            | Self::NodeNotEmpty(_)
+            | Self::LastNode
+            | Self::TooFewNodes { .. }
+            | Self::TooFewHosts { .. } => ErrorCode::PolicyViolation,
             Self::NodeNotActive(_) => ErrorCode::InvalidReplicaAssignment,
             Self::UnknownPartition => ErrorCode::UnknownTopicOrPartition,
             Self::NoReassignment => ErrorCode::NoReassignmentInProgress,
@@ -298,6 +311,9 @@ mod tests {
             Refusal::InvalidTiering("d".to_owned()),
             Refusal::TierNotChecked(node),
             Refusal::OutdatedClaim,
+            Refusal::SameHost(node, NodeId(4)),
+            Refusal::FactorAboveHosts { requested: 3, hosts: 2 },
+            Refusal::TooFewHosts { topic: "t".to_owned(), replicas: 3, hosts: 2 },
         ];
         for (tag, refusal) in refusals.iter().enumerate() {
             let bytes = refusal.to_bytes();

@@ -264,8 +264,17 @@ impl MetadataState {
             if let Some(node) = nodes.iter().find(|node| is_closed(self.image.nodes[node].intent)) {
                 return Err(changed(Refusal::NodeNotActive(*node)));
             }
+            if let Some((one, other)) = self.image.neighbours(nodes).next() {
+                return Err(changed(Refusal::SameHost(one, other)));
+            }
         }
         Ok(())
+    }
+
+    /// Call before a node registers. If its host changes, the cluster may have room for more voters and replicas.
+    pub(super) fn note_host(&mut self, node: NodeId, new: &Registration) {
+        let old = self.image.node(node).and_then(|known| known.registration.as_ref());
+        self.image.has_resized |= old.is_some_and(|old| old.host != new.host);
     }
 
     /// Whether every allocated group id is live or deleted, and the counters are above all ids in use.

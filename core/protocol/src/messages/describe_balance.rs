@@ -63,6 +63,8 @@ structure! {
         traffic: i64 [0.., tag 1] = -1,
         /// The node is in maintenance while its intent is `cordoned` or `leaving`.
         is_also_in_maintenance: bool [0.., tag 2],
+        /// The name of the machine that the node shares with others; empty if it has registered none.
+        host: Str [0.., tag 3],
     }
 }
 
@@ -73,8 +75,8 @@ structure! {
         from: Vec<i32> [0..],
         /// The target nodes or, if no move can be planned, the nodes that can stay.
         to: Vec<i32> [0..],
-        /// `repair`, `removal`, `restore`, `operator`, `cancellation`, `factor`, `racks`, `disk`, `traffic`, `replicas`
-        /// or `leaders`.
+        /// `repair`, `removal`, `restore`, `operator`, `cancellation`, `factor`, `hosts`, `racks`, `disk`, `traffic`,
+        /// `replicas` or `leaders`.
         cause: Str [0..],
         /// -1 if the move has not started.
         running_ms: i64 [0..] = -1,

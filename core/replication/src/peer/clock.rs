@@ -1,11 +1,12 @@
 //! Compares the wall clocks of peers with the local one.
 //!
 //! Invariant: Raft's safety never depends on these clocks. A leader consults them before it deletes data by age, so
-//! that one wrong clock deletes nothing.
+//! that one wrong clock deletes nothing. The nodes of one host share a clock, so it counts once.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use kauri_base::{
+    ids::NodeId,
     limits::CLOCK_ERROR_MAX,
     time::{Monotonic, Now, Wall},
 };
@@ -41,17 +42,28 @@ impl Peers {
         Some(if is_wrong { Wall(now.wall.0.saturating_add(offset)) } else { now.wall })
     }
 
-    /// The median offset of the reachable nodes' wall clocks from the local one, in milliseconds. `None` unless a
-    /// majority of all nodes is close to the median: with one node down, one wrong clock could otherwise move it.
+    /// Sets the host of each registered member, as the id of one node on it. Empty if no member names a host. Returns
+    /// whether that is a change.
+    pub fn set_hosts(&mut self, hosts: BTreeMap<NodeId, NodeId>) -> bool {
+        std::mem::replace(&mut self.hosts, hosts) != self.hosts
+    }
+
+    /// The median offset of the reachable hosts' wall clocks from the local one, in milliseconds. `None` unless a
+    /// majority of all hosts is close to the median: with one host down, one wrong clock could otherwise move it.
     pub fn median_clock_offset(&self, now: Now) -> Option<i64> {
-        let members = || self.peers.iter().filter(|(_, peer)| peer.role == PeerRole::Member);
-        let offsets: Vec<i64> = members()
-            .filter(|(node, _)| self.detector.is_up(**node))
-            .filter_map(|(_, peer)| peer.clock)
-            .map(|sample| sample.offset(now))
-            .chain([0])
-            .collect();
-        agreed(offsets, members().count() + 1)
+        let members = self.peers.iter().filter(|(_, peer)| peer.role == PeerRole::Member);
+        let members = members.map(|(node, peer)| {
+            // A node that has not registered may be on any host.
+            let is_counted = self.detector.is_up(*node) && (self.hosts.is_empty() || self.hosts.contains_key(node));
+            (*node, peer.clock.filter(|_| is_counted).map(|sample| sample.offset(now)))
+        });
+        let mut clocks: Vec<(NodeId, Option<i64>)> = [(self.own.node, Some(0))].into_iter().chain(members).collect();
+        if !self.hosts.is_empty() {
+            clocks.iter_mut().for_each(|(node, _)| *node = self.hosts.get(node).copied().unwrap_or(*node));
+            clocks.sort_by_key(|(host, offset)| (*host, offset.is_none()));
+            clocks.dedup_by_key(|(host, _)| *host);
+        }
+        agreed(clocks.iter().filter_map(|(_, offset)| *offset).collect(), clocks.len())
     }
 
     /// Estimates the time while no majority of clocks agrees: the last agreed time plus the time since. If none was
@@ -72,11 +84,11 @@ fn milliseconds(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// The median of offsets, if more than half of `nodes` are within [`CLOCK_ERROR_MAX`] of it.
-fn agreed(offsets: Vec<i64>, nodes: usize) -> Option<i64> {
+/// The median of offsets, if more than half of `clocks` are within [`CLOCK_ERROR_MAX`] of it.
+fn agreed(offsets: Vec<i64>, clocks: usize) -> Option<i64> {
     let median = median(offsets.clone())?;
     let agrees = |offset: &&i64| Duration::from_millis(offset.abs_diff(median)) <= CLOCK_ERROR_MAX;
-    (offsets.iter().filter(agrees).count() * 2 > nodes).then_some(median)
+    (offsets.iter().filter(agrees).count() * 2 > clocks).then_some(median)
 }
 
 /// The median of clock offsets, to which the caller has added ours (0); `None` if empty. For an even count, the mean of

@@ -138,6 +138,8 @@ pub struct Peers {
     peers: BTreeMap<NodeId, Peer>,
     /// Addresses that override those in registrations and hellos. `None`: no guests are admitted.
     configured: Option<BTreeMap<NodeId, String>>,
+    /// See [`Peers::set_hosts`].
+    hosts: BTreeMap<NodeId, NodeId>,
     /// The data directories of removed nodes.
     removed: BTreeSet<DirectoryId>,
     /// The metadata lists this node with its current data directory.
@@ -231,6 +233,7 @@ impl Peers {
             level: FeatureLevel::FIRST,
             peers: BTreeMap::new(),
             configured: None,
+            hosts: BTreeMap::new(),
             removed: BTreeSet::new(),
             is_registered: false,
             refusals: Vec::new(),

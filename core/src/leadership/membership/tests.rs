@@ -9,7 +9,7 @@ fn ids<T: FromIterator<ReplicaId>>(ids: &[u64]) -> T {
     ids.iter().map(|id| ReplicaId(*id)).collect()
 }
 
-/// The view of replica 1 as the leader. The target has number 20.
+/// The view of replica 1 as the leader. The target has number 20. Replica 101 is on the host of replica 1, and so on.
 #[derive(Clone, Default)]
 struct Case {
     target: Target,
@@ -49,6 +49,7 @@ impl Case {
             is_in_sync: &keeps_up,
             is_responsive: &keeps_up,
             is_lost,
+            share_host: &|one, other| one.0 % 100 == other.0 % 100,
         })
     }
 
@@ -63,6 +64,22 @@ impl Case {
             other => panic!("{other:?}"),
         }
     }
+}
+
+#[test]
+fn a_new_voter_replaces_the_voter_on_its_own_host() {
+    let moving = case(&[1, 102, 103], &[1, 2, 3], &[102, 103]);
+    assert_eq!(moving.clone().behind(&[102]).steps(), [Promote(ReplicaId(103)), Remove(ReplicaId(3))]);
+    assert_eq!(moving.behind(&[103]).steps(), [Promote(ReplicaId(102)), Remove(ReplicaId(2))]);
+}
+
+#[test]
+fn a_learner_on_the_host_of_the_leader_waits_for_another_leader() {
+    assert_eq!(case(&[101, 2, 3], &[1, 2, 3], &[101]).next(), Some(Next::HandOver(ReplicaId(2))));
+    let all_move = case(&[101, 102, 103], &[1, 2, 3], &[101, 102, 103]);
+    assert_eq!(all_move.clone().behind(&[102, 103]).steps(), []);
+    assert_eq!(all_move.behind(&[103]).steps(), [Promote(ReplicaId(102)), Remove(ReplicaId(2))]);
+    assert_eq!(case(&[101], &[1], &[101]).steps(), [Promote(ReplicaId(101))], "a single voter has no other way");
 }
 
 #[test]

@@ -47,7 +47,7 @@ pub(super) struct World {
     /// If set, captures every slice that this node writes to its WAL, peers and clients.
     pub(super) seen: Option<(NodeId, CapturedOutput)>,
     /// Nodes that joined the cluster instead of founding it.
-    joined: BTreeSet<NodeId>,
+    pub(super) joined: BTreeSet<NodeId>,
     /// Machines that no other machine's configuration lists; see [`World::add_machine`].
     unlisted: BTreeSet<NodeId>,
     pub(super) change_config: fn(&mut NodeConfig),

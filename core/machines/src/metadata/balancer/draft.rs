@@ -31,6 +31,7 @@ pub(super) struct DraftNode<'a> {
     pub(super) node: &'a Node,
     /// A node without a rack counts as its own rack.
     rack: usize,
+    host: usize,
     /// Whether the node may get new replicas.
     pub(super) is_open: bool,
     disk: Option<DiskSpace>,
@@ -72,13 +73,14 @@ fn pressure(traffic: u64, capacity: u64) -> u64 {
 
 impl<'a> Draft<'a> {
     pub(super) fn new(image: &'a MetadataImage, facts: &'a Facts<'a>) -> Self {
-        let mut racks = BTreeMap::new();
+        let (mut racks, mut hosts) = (BTreeMap::new(), BTreeMap::new());
         let nodes = image.nodes().enumerate().map(|(slot, node)| {
             let takes_replicas = node.intent == NodeIntent::Active;
             let capacity = node.registration.as_ref().and_then(|registration| registration.capacity);
             DraftNode {
                 node,
                 rack: node.rack().map_or(slot, |rack| *racks.entry(rack).or_insert(slot)),
+                host: *hosts.entry(node.host()).or_insert(slot),
                 is_open: takes_replicas && node.is_live() && !facts.node(node.id).was_full,
                 disk: facts.node(node.id).disk,
                 incoming: 0,
@@ -204,10 +206,16 @@ impl<'a> Draft<'a> {
         others.filter(|other| self.nodes[**other].rack == self.nodes[slot].rack).count()
     }
 
-    /// Nodes that may get a replica of the partition, whatever its size.
-    pub(super) fn open_slots(&self, number: usize) -> impl Iterator<Item = Slot> {
-        (0..self.nodes.len())
-            .filter(move |slot| self.nodes[*slot].is_open && !self.partitions[number].slots.contains(slot))
+    /// Whether the partition has a replica on the host of `slot`, not counting the one at `without`.
+    pub(super) fn is_on_host(&self, number: usize, slot: Slot, without: Option<Slot>) -> bool {
+        let mut others = self.partitions[number].slots.iter().filter(|other| Some(**other) != without);
+        others.any(|other| self.nodes[*other].host == self.nodes[slot].host)
+    }
+
+    /// Nodes that may get a replica of the partition, whatever its size. If `from` is set, the replica there leaves.
+    pub(super) fn open_slots(&self, number: usize, from: Option<Slot>) -> impl Iterator<Item = Slot> {
+        let is_free = move |slot: Slot| Some(slot) != from && !self.is_on_host(number, slot, from);
+        (0..self.nodes.len()).filter(move |slot| self.nodes[*slot].is_open && is_free(*slot))
     }
 
     /// Whether the node's disk has room for the partition, plus 20 % for growth during the copy.

@@ -12,7 +12,7 @@ use super::{
     draft::{Count, Draft, Slot},
     traffic::{self, Limits},
 };
-use crate::metadata::{MoveCause, Node, NodeIntent};
+use crate::metadata::{MoveCause, Node, NodeIntent, count_hosts};
 
 /// A move to a node whose disk is full for this long is cancelled.
 const FULL_MAX: Duration = Duration::from_secs(60);
@@ -29,9 +29,10 @@ const DISK_TOLERANCE: u64 = 10;
 pub(super) fn apply_goals(draft: &mut Draft<'_>) {
     cancel_stuck_moves(draft);
     let is_on = draft.facts.mode != BalanceMode::Off;
-    // If a third of the nodes is down, a network partition is more likely than dead nodes.
-    let away = draft.nodes.iter().filter(|node| !node.node.is_live()).count();
-    if is_on && 3 * away < draft.nodes.len() {
+    // If a third of the hosts is down, a network partition is more likely than dead nodes.
+    let hosts = count_hosts(draft.image.nodes());
+    let away = hosts - count_hosts(draft.image.nodes().filter(|node| node.is_live()));
+    if is_on && 3 * away < hosts {
         let facts = draft.facts;
         let is_dead =
             |node: &Node| facts.node(node.id).down_for >= facts.replace_down_after && !node.is_in_maintenance();
@@ -42,6 +43,7 @@ pub(super) fn apply_goals(draft: &mut Draft<'_>) {
     if !is_on {
         return;
     }
+    (0..draft.partitions.len()).for_each(|number| spread_hosts(draft, number));
     let movable: Vec<usize> = (0..draft.partitions.len()).filter(|number| is_movable(draft, *number)).collect();
     for number in &movable {
         raise_factor(draft, *number);
@@ -82,7 +84,7 @@ fn cancel_stuck_moves(draft: &mut Draft<'_>) {
 
 fn evacuate(draft: &mut Draft<'_>, cause: MoveCause, must_evacuate: impl Fn(&Node) -> bool) {
     let evacuated: Vec<bool> = draft.nodes.iter().map(|known| must_evacuate(known.node)).collect();
-    let staying = draft.image.staying_nodes().count();
+    let staying = count_hosts(draft.image.staying_nodes());
     for number in 0..draft.partitions.len() {
         let partition = &draft.partitions[number];
         if partition.cause == Some(MoveCause::Cancellation) {
@@ -91,17 +93,17 @@ fn evacuate(draft: &mut Draft<'_>, cause: MoveCause, must_evacuate: impl Fn(&Nod
         let group = partition.partition.group;
         for from in partition.slots.iter().copied().filter(|slot| evacuated[*slot]).collect::<Vec<_>>() {
             let slots = &draft.partitions[number].slots;
-            let staying_here =
-                slots.iter().filter(|slot| draft.nodes[**slot].node.intent != NodeIntent::Leaving).count();
+            let nodes = slots.iter().map(|slot| draft.nodes[*slot].node);
+            let staying_here = count_hosts(nodes.filter(|node| node.intent != NodeIntent::Leaving));
             if !(draft.facts.has_leader)(group) {
                 draft.block(number, from, Obstacle::NoLeader);
             } else if let Some(to) = replacement(draft, number, from) {
                 draft.shift(number, from, to, cause);
             } else if cause == MoveCause::Removal && (1..slots.len()).contains(&staying) && staying_here == staying {
-                // Too few nodes remain, so drop the replica. The operator agreed: see `SetNodeIntent::lowers_replicas`.
+                // Too few hosts remain, so drop the replica. The operator agreed: see `SetNodeIntent::lowers_replicas`.
                 draft.assign(number, slots.iter().copied().filter(|slot| *slot != from).collect(), cause);
             } else {
-                let has_nodes = draft.open_slots(number).next().is_some();
+                let has_nodes = draft.open_slots(number, Some(from)).next().is_some();
                 draft.block(number, from, if has_nodes { Obstacle::NoRoom } else { Obstacle::NoNode });
             }
         }
@@ -116,7 +118,9 @@ fn restore_factor(draft: &mut Draft<'_>, number: usize) {
     while draft.partitions[number].slots.len() < factor {
         let slots = &draft.partitions[number].slots;
         // Prefer a replica that the running move has not dropped yet: keeping it needs no copy, and so no leader.
-        let stays = |slot: &Slot| draft.nodes[*slot].node.intent != NodeIntent::Leaving && !slots.contains(slot);
+        let stays = |slot: &Slot| {
+            draft.nodes[*slot].node.intent != NodeIntent::Leaving && !draft.is_on_host(number, *slot, None)
+        };
         let kept = partition.moving.iter().flat_map(|moving| draft.slots(&moving.from)).find(stays);
         let new = || best_slot(draft, number, None, |_| (draft.facts.has_leader)(partition.group));
         let Some(to) = kept.or_else(new) else { return };
@@ -124,7 +128,22 @@ fn restore_factor(draft: &mut Draft<'_>, number: usize) {
     }
 }
 
-/// The new node for the replica on `from`: its designated successor if room and rack spread allow, else the best node.
+/// Moves replicas apart that a registration has put on one host, even if an operator chose their nodes.
+fn spread_hosts(draft: &mut Draft<'_>, number: usize) {
+    let partition = &draft.partitions[number];
+    if partition.cause == Some(MoveCause::Cancellation) || !(draft.facts.has_leader)(partition.partition.group) {
+        return;
+    }
+    loop {
+        let (slots, (_, counts)) = (&draft.partitions[number].slots, draft.counts(number, Count::Replicas));
+        let shared = slots.iter().copied().filter(|slot| draft.is_on_host(number, *slot, Some(*slot)));
+        let Some(from) = shared.max_by_key(|slot| (!draft.nodes[*slot].node.is_live(), counts[*slot])) else { return };
+        let Some(to) = best_slot(draft, number, Some(from), |_| true) else { return };
+        draft.shift(number, from, to, MoveCause::Hosts);
+    }
+}
+
+/// The new node for the replica on `from`: its designated successor if hosts, room and racks allow, else the best node.
 fn replacement(draft: &Draft<'_>, number: usize, from: Slot) -> Option<Slot> {
     let best = best_slot(draft, number, Some(from), |_| true)?;
     let is_successor = |slot: Slot| {
@@ -147,7 +166,7 @@ fn is_movable(draft: &Draft<'_>, number: usize) -> bool {
 /// The best node with room for a new replica of the partition. If `from` is set, the replica there is replaced.
 fn best_slot(draft: &Draft<'_>, number: usize, from: Option<Slot>, is_allowed: impl Fn(Slot) -> bool) -> Option<Slot> {
     let (topic_counts, total_counts) = draft.counts(number, Count::Replicas);
-    let slots = draft.open_slots(number).filter(|slot| is_allowed(*slot) && draft.has_room(number, *slot));
+    let slots = draft.open_slots(number, from).filter(|slot| is_allowed(*slot) && draft.has_room(number, *slot));
     slots.min_by_key(|slot| {
         let is_crowded =
             draft.fill(*slot, draft.partitions[number].bytes).is_some_and(|fill| fill > DISK_START_THRESHOLD.0);
@@ -184,10 +203,12 @@ fn keeps_racks(draft: &Draft<'_>, number: usize, from: Slot, to: Slot) -> bool {
     draft.in_rack(number, to, Some(from)) <= draft.in_rack(number, from, Some(from))
 }
 
-/// Whether moving a replica keeps the rack and disk goals. `disk_stop_at`: the usage at which moves off a disk stop.
+/// Whether moving a replica keeps the host, rack and disk goals. `disk_stop_at`: the usage at which moves off a disk
+/// stop.
 pub(super) fn may_take_replica(draft: &Draft<'_>, number: usize, from: Slot, to: Slot, disk_stop_at: u64) -> bool {
     let limit = disk_stop_at.max(draft.fill(from, 0).unwrap_or(0).saturating_add(DISK_TOLERANCE));
-    keeps_racks(draft, number, from, to)
+    !draft.is_on_host(number, to, Some(from))
+        && keeps_racks(draft, number, from, to)
         && draft.has_room(number, to)
         && draft.fill(to, draft.partitions[number].bytes).is_none_or(|fill| fill <= limit)
 }

@@ -1,8 +1,9 @@
 //! Plans partition moves: off nodes that leave or are dead, and towards an even cluster.
 //!
 //! A pure function of the image and of what nodes report, so a new controller needs no saved state. Invariants: moves
-//! under way count as done; balancing never puts a partition in fewer racks; every move for replica or leader counts
-//! lowers the sum of the squared per-node counts, so balancing terminates; a partition without a leader is left alone.
+//! under way count as done; no move puts two replicas on one host; balancing never puts a partition in fewer racks;
+//! every move for replica or leader counts lowers the sum of the squared per-node counts, so balancing terminates; a
+//! partition without a leader is left alone.
 //!
 //! Does not move anything, and does not place new topics ([`super::placement`]).
 
@@ -88,7 +89,9 @@ pub struct PlannedMove {
 pub enum Obstacle {
     #[error("the partition has no leader: start the nodes of its replicas")]
     NoLeader,
-    #[error("every other node has a replica already, is down or is not active: add, start or activate a node")]
+    #[error(
+        "every other node has a replica on its host already, is down or is not active: add, start or activate a node"
+    )]
     NoNode,
     #[error("no other node has enough free space: add a node or free some space")]
     NoRoom,

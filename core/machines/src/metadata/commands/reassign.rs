@@ -71,6 +71,14 @@ impl Reassignment {
                 return Err(Refusal::NodeNotActive(*id));
             }
         }
+        // A registration may have put two replicas on one host. They may stay there, so that other changes can go on.
+        let is_old = |(one, other): &(NodeId, NodeId)| {
+            partition.is_on(*one) && partition.is_on(*other)
+                || settled.is_some_and(|settled| settled.contains(one) && settled.contains(other))
+        };
+        if let Some((one, other)) = image.neighbours(&nodes).find(|pair| !is_old(pair)) {
+            return Err(Refusal::SameHost(one, other));
+        }
         Ok((partition, nodes))
     }
 

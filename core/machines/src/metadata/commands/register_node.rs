@@ -33,6 +33,7 @@ impl RegisterNode {
         state.check_boot(node, registration.boot)?;
         let unchanged = known.up && known.registration.as_ref() == Some(&registration);
         if !unchanged {
+            state.note_host(node, &registration);
             state.change_node(node, version, |node| node.register(registration));
             state.finalize_features();
         }

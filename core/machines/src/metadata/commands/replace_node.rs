@@ -38,6 +38,7 @@ impl ReplaceNode {
         }
         state.check_registration(&command.registration)?;
         let metadata_replica = state.take_replica_id();
+        state.note_host(node, &command.registration);
         state.change_node(node, version, |node| {
             node.replaced.push(std::mem::replace(&mut node.directory, directory));
             node.metadata_replica = metadata_replica;

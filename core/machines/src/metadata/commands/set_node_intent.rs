@@ -3,7 +3,7 @@
 use kauri_base::ids::{ImageVersion, NodeId};
 
 use super::MetadataOutcome;
-use crate::metadata::{MetadataImage, NodeIntent, refusal::Refusal, state::MetadataState};
+use crate::metadata::{MetadataImage, NodeIntent, count_hosts, refusal::Refusal, state::MetadataState};
 
 record! {
     /// Sets the intent of all these nodes atomically, so that no replica moves from one leaving node to another.
@@ -25,17 +25,22 @@ impl SetNodeIntent {
         if self.intent != NodeIntent::Leaving {
             return Ok(());
         }
-        let staying = image.staying_nodes().filter(|node| !self.nodes.contains(&node.id)).count();
-        if staying == 0 {
+        let staying = || image.staying_nodes().filter(|node| !self.nodes.contains(&node.id));
+        let (nodes, hosts) = (staying().count(), count_hosts(staying()));
+        if nodes == 0 {
             return Err(Refusal::LastNode);
         }
         let factors = image.topics().filter_map(|topic| {
             Some((topic.partitions.iter().map(|partition| partition.replicas.len()).max()?, &topic.name))
         });
         match factors.max_by_key(|(replicas, _)| *replicas) {
-            Some((replicas, topic)) if replicas > staying && !self.lowers_replicas => {
+            Some((replicas, topic)) if replicas > hosts && !self.lowers_replicas => {
                 let small = |number| u8::try_from(number).expect("a replication factor is at most REPLICAS_MAX");
-                Err(Refusal::TooFewNodes { topic: topic.to_string(), replicas: small(replicas), nodes: small(staying) })
+                let (topic, replicas) = (topic.to_string(), small(replicas));
+                Err(match nodes == hosts {
+                    true => Refusal::TooFewNodes { topic, replicas, nodes: small(nodes) },
+                    false => Refusal::TooFewHosts { topic, replicas, hosts: small(hosts) },
+                })
             }
             Some(_) | None => Ok(()),
         }

@@ -52,13 +52,14 @@ fn golden_bytes() {
         24,
         &[&[0, 0, 0, 1], &[1], &[4; 16], &[1]],
     );
-    let registered = b"\0\0\0\x01\0\x06CLIENT\0\x05kauri\x23\x84\0\x02r1\0\x03p:1";
+    let registered = b"\0\0\0\x01\0\x06CLIENT\0\x05kauri\x23\x84\0\x02r1\0\x02h1\0\x03p:1";
     let registration = Registration::new(
         BootNumber(3),
         Endpoint { host: "kauri".to_owned(), port: 9092 },
         Some("r1".to_owned()),
         "p:1",
     );
+    let registration = Registration { host: Some("h1".to_owned()), ..registration };
     check(
         MetadataCommand::RegisterNode(RegisterNode {
             node: NodeId(1),

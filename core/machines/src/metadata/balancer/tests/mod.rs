@@ -416,3 +416,36 @@ proptest! {
         prop_assert!(racks > 0 || replicas.iter().max().unwrap() - replicas.iter().min().unwrap() <= 1, "{:?}", replicas);
     }
 }
+
+proptest! {
+    #[test]
+    fn hosts_stay_apart_and_the_nodes_of_one_host_end_even(
+        hosts in proptest::collection::vec(0u8..4, 1..6),
+        later in proptest::collection::vec(0u8..5, 1..6),
+        topics in proptest::collection::vec((1i32..12, 1usize..4), 1..6),
+    ) {
+        let mut cluster = Cluster::new(&[""]);
+        let add = |cluster: &mut Cluster, host: &u8| {
+            let mut command = registration(cluster.image().nodes().len() as i32 + 1, "");
+            command.registration.host = Some(host.to_string());
+            cluster.apply(MetadataCommand::JoinNode(JoinNode(command))).unwrap();
+        };
+        hosts.iter().for_each(|host| add(&mut cluster, host));
+        let count = 1 + hosts.iter().collect::<BTreeSet<_>>().len();
+        for (partitions, factor) in topics {
+            cluster.create(&PlacementRequest::numbers(partitions, factor.min(count) as i16));
+        }
+        later.iter().for_each(|host| add(&mut cluster, host));
+        cluster.settle();
+        let (image, replicas) = (cluster.image(), cluster.replicas());
+        let host = |node: NodeId| image.node(node).unwrap().registration.as_ref().unwrap().host.clone();
+        for partition in image.partitions() {
+            let used: BTreeSet<_> = partition.nodes().into_iter().map(host).collect();
+            prop_assert_eq!(used.len(), partition.replicas.len());
+        }
+        for (one, other) in (1..=replicas.len()).flat_map(|one| (1..one).map(move |other| (one, other))) {
+            let is_even = replicas[one - 1].abs_diff(replicas[other - 1]) <= 1;
+            prop_assert!(is_even || host(NodeId(one as i32)) != host(NodeId(other as i32)), "{:?}", replicas);
+        }
+    }
+}
