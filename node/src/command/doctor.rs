@@ -6,6 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
+    net::IpAddr,
     pin::Pin,
     time::Duration,
 };
@@ -27,8 +28,8 @@ use tokio::time::{Instant, sleep};
 use super::{
     cluster::{Cluster, block_on},
     failure::{Failure, reason},
-    majority::{Racks, has_majority},
-    moves::list,
+    majority::{Racks, USUAL_FACTOR, count_hosts, has_majority, shared_hosts, unnamed_hosts},
+    moves::{count, list},
     say,
     time::{exact, span},
 };
@@ -164,6 +165,11 @@ impl Examiner {
         // Ignore errors of the controller and the coordinators: other findings already report those.
         let ((seen, mut findings), balance) = (polled?, balance.ok());
         findings.extend(balance.iter().flat_map(|balance| seen.findings_of(balance)));
+        if let Some(balance) = &balance {
+            let unnamed = unnamed_hosts(balance, self.node_timeout).await.into_iter();
+            let causes = unnamed.map(|(address, nodes)| Cause::HostNotSet { nodes, address });
+            findings.extend(causes.map(|cause| Finding { cause, partitions: Vec::new() }));
+        }
         findings
             .extend(transactions.into_iter().flat_map(|running| running.oldest).filter_map(|it| seen.finding_of(&it)));
         // Without a controller, the request would only wait for its timeout.
@@ -336,6 +342,8 @@ enum Cause {
     RemoteStorage { problem: String, nodes: Vec<i32> },
     /// The partition is writable but under-replicated.
     NotInSync { nodes: Vec<i32> },
+    /// The partition has several voters on this host.
+    SharedHost { host: String },
     /// The partition would lose its majority with this rack.
     OneRack { rack: String },
     /// The partition is writable, but an open transaction holds its last stable offset back.
@@ -350,6 +358,10 @@ enum Cause {
     NodeDown { node: i32, time: Duration },
     /// A node is down, and another node has its peer address.
     AddressTaken { node: i32, by: i32, address: String },
+    /// There are enough nodes for three replicas, but not enough hosts.
+    TooFewHosts { nodes: usize, hosts: usize },
+    /// Nodes have one IP address, and do not say that they share a host.
+    HostNotSet { nodes: Vec<i32>, address: IpAddr },
     /// A node is in maintenance.
     InMaintenance { node: i32 },
     /// Every node has run a newer build for a long time, but the upgrade is not finalized.
@@ -388,6 +400,9 @@ impl Cause {
             Self::LeaderOutOfReach { .. } => "leader-out-of-reach",
             Self::DisksFull { .. } => "disks-full",
             Self::NotInSync { .. } => "not-in-sync",
+            Self::SharedHost { .. } => "voters-share-a-host",
+            Self::TooFewHosts { .. } => "too-few-hosts",
+            Self::HostNotSet { .. } => "host-not-set",
             Self::OneRack { .. } => "depends-on-one-rack",
             Self::OpenTransaction { .. } => "open-transaction",
             Self::MarkersMissing { .. } => "markers-missing",
@@ -417,6 +432,19 @@ impl Cause {
             Self::Stalled { nodes } => format!("their leaders finish no write on the nodes {}", list(nodes)),
             Self::NoMajority { down, of } => {
                 format!("of the {of} nodes that hold them, {} do not answer: {}", down.len(), list(down))
+            }
+            Self::SharedHost { host } => format!("host {host} has several of their voters, which would fail together"),
+            Self::TooFewHosts { nodes, hosts } => {
+                format!(
+                    "the {nodes} nodes are on {}, so new topics get no more replicas than that",
+                    count(*hosts, "host")
+                )
+            }
+            Self::HostNotSet { nodes, address } => {
+                format!(
+                    "the nodes {} are at {address} and name no common host, so one machine may hold a majority of a partition",
+                    list(nodes)
+                )
             }
             Self::OneRack { rack } => {
                 format!("rack {rack} has at least half of their voters, so its loss would stop them")
@@ -504,6 +532,13 @@ impl Cause {
             }
             Self::NotInSync { .. } => {
                 "stop no other node, and start those that are down; replicas catch up automatically, and /readyz shows when"
+            }
+            Self::SharedHost { .. } => {
+                "`kauri balance` shows whether they are moving; if not, add a host or correct `host`: see docs/operations/sizing.md"
+            }
+            Self::TooFewHosts { .. } => "add hosts, or correct `host` if the nodes are on different machines",
+            Self::HostNotSet { .. } => {
+                "if they share a machine, give them the same `host`: see docs/operations/sizing.md"
             }
             Self::OneRack { .. } => {
                 "`kauri balance` shows whether they are moving; if not, give them three replicas in three racks: see \
@@ -602,6 +637,11 @@ impl ClusterView {
                 findings.entry(Cause::MoveBlocked { obstacle }).or_default().push(key);
             }
         }
+        for (key, partition) in &self.partitions {
+            for host in partition.newest_report().into_iter().flat_map(|report| shared_hosts(balance, report)) {
+                findings.entry(Cause::SharedHost { host: super::one_line(host) }).or_default().push(key.clone());
+            }
+        }
         for (&node, status) in &balance.nodes {
             let down = status.down_for.filter(|time| *time >= LONG_DOWN).map(|time| Cause::NodeDown { node, time });
             let drained = status.is_in_maintenance.then_some(Cause::InMaintenance { node });
@@ -610,6 +650,10 @@ impl ClusterView {
             let taken = others.find(|(_, other)| other.peer_address == status.peer_address);
             let taken = taken.map(|(&by, other)| Cause::AddressTaken { node, by, address: other.peer_address.clone() });
             findings.extend(down.into_iter().chain(taken).chain(drained).map(|cause| (cause, Vec::new())));
+        }
+        let (nodes, hosts) = (balance.nodes.len(), count_hosts(&balance.nodes));
+        if hosts < nodes.min(USUAL_FACTOR) {
+            findings.insert(Cause::TooFewHosts { nodes, hosts }, Vec::new());
         }
         if let Some(time) = balance.upgraded_for.filter(|time| *time >= LONG_UNFINALIZED) {
             findings.insert(Cause::NotFinalized { level: balance.feature_level, time }, Vec::new());

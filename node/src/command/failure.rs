@@ -221,7 +221,9 @@ pub(crate) enum Failure {
         "the stop could not be checked, because a node runs an older build; use that build's `kauri` while any node runs it"
     )]
     StopNotChecked,
-    #[error("--replication-factor {factor}: only {nodes} nodes can have a replica; add, start or activate nodes first")]
+    #[error(
+        "--replication-factor {factor}: only {nodes} nodes can have a replica, one on each host; add, start or activate nodes first"
+    )]
     TooFewNodes { factor: usize, nodes: usize },
     #[error("{0}")]
     Copy(#[from] kauri_mirror::Error),

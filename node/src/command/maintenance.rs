@@ -28,6 +28,7 @@ const NAMED_MAX: usize = 5;
                   next start ends the maintenance. A cordon or a removal goes on.\n\n\
                   Examples:\n  \
                   kauri node maintenance 2 && systemctl restart kauri\n  \
+                  kauri node maintenance --host rack1-07 && reboot\n  \
                   kauri node activate 2      ends it without a restart\n\n\
                   Exits with 0 when the nodes can be stopped; with 1 if they still lead after --timeout; with 3 if a\n\
                   stop would cost a majority. It waits up to --timeout for other replicas that are down or behind."
@@ -41,8 +42,9 @@ pub(super) struct Maintenance {
 }
 
 impl Maintenance {
-    pub(super) async fn run(self) -> Result<(), Failure> {
-        let (admin, nodes) = (self.nodes.cluster.admin()?, named(&self.nodes.nodes));
+    pub(super) async fn run(mut self) -> Result<(), Failure> {
+        let admin = self.nodes.connect().await?;
+        let nodes = named(self.nodes.ids());
         let refuse_if_unsafe = |outage: Outage, state: String| {
             if outage.is_empty() || self.allow_unavailable {
                 return Ok(outage);
@@ -65,12 +67,12 @@ impl Maintenance {
     async fn drain(&self, admin: &Admin) -> Result<(), Failure> {
         let started = Instant::now();
         loop {
-            let leaders = leaders_left(&describe(admin, &[]).await?, &self.nodes.nodes);
+            let leaders = leaders_left(&describe(admin, &[]).await?, self.nodes.ids());
             if leaders == 0 {
                 return Ok(());
             }
             if started.elapsed() >= self.nodes.cluster.timeout() {
-                return Err(Failure::StillLeading { nodes: named(&self.nodes.nodes), leaders });
+                return Err(Failure::StillLeading { nodes: named(self.nodes.ids()), leaders });
             }
             sleep(WATCH_INTERVAL / 5).await;
         }
@@ -80,7 +82,7 @@ impl Maintenance {
     async fn outage(&self, admin: &Admin) -> Result<Outage, Failure> {
         let (started, mut has_reported) = (Instant::now(), false);
         loop {
-            let outage = admin.check_stop(&self.nodes.nodes).await.map_err(|error| match error {
+            let outage = admin.check_stop(self.nodes.ids()).await.map_err(|error| match error {
                 Error::Admin(AdminError::Refused { error: ErrorCode::BrokerIdNotRegistered, message: Some(why) }) => {
                     Failure::NoNode(why.to_string())
                 }

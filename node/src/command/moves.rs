@@ -43,6 +43,7 @@ pub(super) fn nodes_table(balance: &Balance) -> String {
             or_dash(disk),
             or_dash(node.traffic.map(|rate| format!("{}/s", size(rate)))),
             or_dash(node.rack.clone()),
+            or_dash(node.host.clone()),
             or_dash(Some(node.peer_address.clone())),
         ]
     };
@@ -57,6 +58,7 @@ pub(super) fn nodes_table(balance: &Balance) -> String {
         "DISK",
         "TRAFFIC",
         "RACK",
+        "HOST",
         "PEER ADDRESS",
     ];
     table(head, balance.nodes.iter().map(row))
@@ -125,6 +127,7 @@ fn reason(cause: &str) -> &str {
         "operator" => "an operator asked for it",
         "cancellation" => "its move was cancelled",
         "factor" => "it follows the default replication factor",
+        "hosts" => "two replicas are on one host",
         "racks" => "its replicas can be in more racks",
         "disk" => "a disk is fuller than the others",
         "traffic" => "a node has more traffic than the others",
@@ -152,6 +155,7 @@ pub(super) fn nodes_json(balance: &Balance) -> Value {
             "disk_usable_bytes": node.usable_bytes,
             "traffic_bytes_per_second": node.traffic,
             "rack": node.rack,
+            "host": node.host,
             "peer_address": node.peer_address,
         })
     };

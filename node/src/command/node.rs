@@ -17,12 +17,10 @@ use super::{
     cluster::{Cluster, block_on, failed},
     failure::Failure,
     maintenance::Maintenance,
+    majority::{USUAL_FACTOR, count_hosts},
     moves::{self, Progress, ROWS_MAX, WATCH_INTERVAL, count, note},
     say,
 };
-
-/// The default replication factor of a cluster with enough nodes.
-const USUAL_FACTOR: usize = 3;
 
 /// Lists, cordons, drains, removes and replaces the nodes of a cluster
 #[derive(Debug, Args)]
@@ -62,10 +60,37 @@ struct List {
     cluster: Cluster,
 }
 
+/// The nodes that a command is about.
+#[derive(Debug, Args)]
+struct Selection {
+    #[arg(required_unless_present = "host", value_name = "NODE", value_parser = clap::value_parser!(i32).range(0..))]
+    nodes: Vec<i32>,
+    /// All nodes with this `host` setting; may be repeated
+    #[arg(long, value_name = "NAME")]
+    host: Vec<String>,
+}
+
+impl Selection {
+    /// Replaces the hosts with their nodes.
+    async fn resolve(&mut self, admin: &Admin) -> Result<(), Failure> {
+        for name in std::mem::take(&mut self.host) {
+            let all = describe(admin, &[]).await?.nodes;
+            let here =
+                Vec::from_iter(all.iter().filter(|(_, node)| node.host.as_ref() == Some(&name)).map(|(id, _)| *id));
+            if here.is_empty() {
+                return Err(Failure::NoNode(format!("no node has the host {name}")));
+            }
+            self.nodes.retain(|node| !here.contains(node));
+            self.nodes.extend(here);
+        }
+        Ok(())
+    }
+}
+
 #[derive(Debug, Args)]
 pub(super) struct Nodes {
-    #[arg(required = true, value_name = "NODE", value_parser = clap::value_parser!(i32).range(0..))]
-    pub(super) nodes: Vec<i32>,
+    #[command(flatten)]
+    selection: Selection,
     /// Print all nodes afterwards, as a JSON array
     #[arg(long)]
     json: bool,
@@ -81,13 +106,14 @@ pub(super) struct Nodes {
                         Examples:\n  \
                         kauri node remove 4 --dry-run\n  \
                         kauri node remove 4 5\n  \
+                        kauri node remove --host rack1-07\n  \
                         kauri node remove 2 3 --lower-replicas\n  \
                         kauri node activate 4      stops the removal\n\n\
                         Exits with 0 when the nodes are removed; with 1 if it failed; with 3 if too few nodes would be left."
 )]
 struct Remove {
-    #[arg(required = true, value_name = "NODE", value_parser = clap::value_parser!(i32).range(0..))]
-    nodes: Vec<i32>,
+    #[command(flatten)]
+    selection: Selection,
     /// Accept that partitions lose replicas if too few nodes stay; they regain them when there are enough nodes again
     #[arg(long)]
     lower_replicas: bool,
@@ -150,26 +176,39 @@ impl List {
 }
 
 impl Nodes {
-    async fn run(self, intent: NodeIntent) -> Result<(), Failure> {
+    /// Connects, and looks up the nodes of the selected hosts.
+    pub(super) async fn connect(&mut self) -> Result<Admin, Failure> {
         let admin = self.cluster.admin()?;
+        self.selection.resolve(&admin).await?;
+        Ok(admin)
+    }
+
+    /// The selected nodes; complete after [`Nodes::connect`].
+    pub(super) fn ids(&self) -> &[i32] {
+        &self.selection.nodes
+    }
+
+    async fn run(mut self, intent: NodeIntent) -> Result<(), Failure> {
+        let admin = self.connect().await?;
         self.alter(&admin, intent).await?;
         let balance = describe(&admin, &[]).await?;
-        for (id, node) in balance.nodes.iter().filter(|(id, _)| self.nodes.contains(id)) {
+        for (id, node) in balance.nodes.iter().filter(|(id, _)| self.ids().contains(id)) {
             note(&format!("node {id}: {}", moves::intents(node)));
         }
-        let is_open = |node: &&NodeStatus| matches!(node.intent, Some(NodeIntent::Active | NodeIntent::Maintenance));
-        let open = balance.nodes.values().filter(is_open).count();
+        let is_open = |node: &NodeStatus| matches!(node.intent, Some(NodeIntent::Active | NodeIntent::Maintenance));
+        let open = count_hosts(balance.nodes.iter().filter(|(_, node)| is_open(node)));
+        let what = if balance.nodes.values().any(|node| node.host.is_some()) { "host" } else { "node" };
         if intent == NodeIntent::Cordoned && open < USUAL_FACTOR {
             note(&format!(
                 "warning: new replicas can go to {} only, so a topic with more replicas cannot be created",
-                count(open, "node")
+                count(open, what)
             ));
         }
         self.print(&admin).await
     }
 
     pub(super) async fn alter(&self, admin: &Admin, intent: NodeIntent) -> Result<(), Failure> {
-        let nodes = self.nodes.clone();
+        let nodes = self.ids().to_vec();
         alter(admin, NodeChange { nodes, intent, lower_replicas: false, validate_only: false, successor: None }).await
     }
 
@@ -179,17 +218,19 @@ impl Nodes {
 }
 
 impl Remove {
-    async fn run(self) -> Result<(), Failure> {
-        let (admin, named) = (self.cluster.admin()?, named(&self.nodes));
+    async fn run(mut self) -> Result<(), Failure> {
+        let admin = self.cluster.admin()?;
+        self.selection.resolve(&admin).await?;
+        let named = named(&self.selection.nodes);
         let change = |validate_only| NodeChange {
-            nodes: self.nodes.clone(),
+            nodes: self.selection.nodes.clone(),
             intent: NodeIntent::Leaving,
             lower_replicas: self.lower_replicas,
             validate_only,
             successor: None,
         };
         alter(&admin, change(true)).await?;
-        let plan = moves_of(describe(&admin, &self.nodes).await?, &self.nodes);
+        let plan = moves_of(describe(&admin, &self.selection.nodes).await?, &self.selection.nodes);
         say(&if self.json { format!("{:#}\n", moves::balance_json(&plan)) } else { self.plan_text(&plan) })?;
         if self.dry_run {
             note(&match plan.moves.iter().filter(|it| it.obstacle.is_some()).count() {
@@ -201,7 +242,7 @@ impl Remove {
             return Ok(());
         }
         alter(&admin, change(false)).await?;
-        let ids = self.nodes.iter().map(i32::to_string).collect::<Vec<_>>().join(" ");
+        let ids = self.selection.nodes.iter().map(i32::to_string).collect::<Vec<_>>().join(" ");
         if self.no_wait {
             note(&format!("{named}: leaving; `kauri balance --watch` shows the progress"));
             return Ok(());
@@ -209,12 +250,12 @@ impl Remove {
         note(&format!(
             "{named}: leaving; Ctrl-C only stops watching, and `kauri node activate {ids}` stops the removal"
         ));
-        watch_removal(&admin, &self.nodes).await
+        watch_removal(&admin, &self.selection.nodes).await
     }
 
     fn plan_text(&self, plan: &Balance) -> String {
         if plan.moves.is_empty() {
-            return format!("{}: no replica has to move\n", named(&self.nodes));
+            return format!("{}: no replica has to move\n", named(&self.selection.nodes));
         }
         let lowered = plan.moves.iter().filter(|it| it.obstacle.is_none() && it.to.len() < it.from.len()).count();
         let lowered = if lowered > 0 {
@@ -223,7 +264,7 @@ impl Remove {
             String::new()
         };
         let table = moves::moves_table(&plan.moves, if self.dry_run { usize::MAX } else { ROWS_MAX });
-        format!("{table}\nto remove {}: {}{lowered}\n", named(&self.nodes), moves::total(&plan.moves))
+        format!("{table}\nto remove {}: {}{lowered}\n", named(&self.selection.nodes), moves::total(&plan.moves))
     }
 }
 

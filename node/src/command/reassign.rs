@@ -110,8 +110,14 @@ fn with_factor(
             let in_rack = |rack: &Option<String>| {
                 target.iter().filter(|id| nodes.get(id).is_some_and(|node| node.rack == *rack)).count()
             };
+            let is_taken = |host: &Option<String>| {
+                host.is_some() && target.iter().any(|id| nodes.get(id).is_some_and(|node| node.host == *host))
+            };
             let fit = nodes.iter().filter(|(id, node)| {
-                node.intent == Some(NodeIntent::Active) && node.down_for.is_none() && !target.contains(id)
+                node.intent == Some(NodeIntent::Active)
+                    && node.down_for.is_none()
+                    && !target.contains(id)
+                    && !is_taken(&node.host)
             });
             let best = fit.min_by_key(|(_, node)| (in_rack(&node.rack), node.replicas)).map(|(id, _)| *id);
             let best = best.ok_or(Failure::TooFewNodes { factor, nodes: target.len() })?;
