@@ -4,7 +4,7 @@
 //! them know that membership. No node has a replica or a file of a partition that is not on it. The voters of the
 //! metadata group are the chosen ones, and at least three if the cluster has grown that far. A partition has regained
 //! the replicas that it lost to node removals, if there are enough nodes. The metadata voters are spread evenly over
-//! the racks. With `balance = auto` so is each partition that no operator placed.
+//! the hosts and racks. With `balance = auto` so is each partition that no operator placed.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use kauri_core::{
     status::Inspection,
 };
 
-use crate::{failure::Failure, world::disk::Disk};
+use crate::{check::inside::metadata_rules::hosts, failure::Failure, world::disk::Disk};
 
 /// A node that is switched on.
 pub struct Machine<'a> {
@@ -54,22 +54,30 @@ fn check_targets(image: &MetadataImage, is_balanced: bool) -> Result<(), String>
     if voters != chosen {
         return Err(format!("the voters of the metadata group are {voters:?}, and should be {chosen:?}"));
     }
-    if image.has_resized() && voters.len() < 3 && image.nodes().len() >= 3 {
-        return Err(format!("the cluster has {} nodes, and only {voters:?} vote", image.nodes().len()));
+    let all = hosts(image, &Vec::from_iter(image.nodes().map(|node| node.id)));
+    if image.has_resized() && voters.len() < 3 && all >= 3 {
+        return Err(format!("the cluster has {all} hosts, and only {voters:?} vote"));
     }
-    if let Some(it) = image.partitions().find(|it| it.is_lowered() && it.replicas.len() < image.nodes().len()) {
+    if let Some(it) = image.partitions().find(|it| it.is_lowered() && it.replicas.len() < all) {
         return Err(format!(
             "group {} still lacks a replica that a removal took, and is on {:?}",
             it.group,
             it.nodes()
         ));
     }
+    let checked = image.partitions().filter(|_| is_balanced).map(|it| (it.group, it.nodes()));
+    for (group, nodes) in checked.chain([(GroupId::METADATA, voters.clone())]) {
+        if hosts(image, &nodes) < nodes.len().min(all) {
+            return Err(format!("group {group} has several of its voters {nodes:?} on one host, and others are free"));
+        }
+    }
     let balanced = image.partitions().filter(|partition| is_balanced && !partition.is_pinned);
     for (group, nodes) in balanced.map(|it| (it.group, it.nodes())).chain([(GroupId::METADATA, voters)]) {
         let (used, unused): (Vec<&Node>, Vec<&Node>) = image.nodes().partition(|node| nodes.contains(&node.id));
         let in_rack = |node: &&Node| used.iter().filter(|it| it.rack().is_some() && it.rack() == node.rack()).count();
         let most = used.iter().map(in_rack).max().unwrap_or(0);
-        if let Some(Node { id, .. }) = unused.iter().find(|node| in_rack(node) + 1 < most) {
+        let is_free = |node: &Node| nodes.iter().all(|it| hosts(image, &[*it, node.id]) == 2);
+        if let Some(Node { id, .. }) = unused.iter().find(|node| is_free(node) && in_rack(node) + 1 < most) {
             return Err(format!("group {group} has {most} voters in one rack, and could move one to node id {id}"));
         }
     }

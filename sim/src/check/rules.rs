@@ -37,9 +37,10 @@ const OTHERS: &[(&str, &str)] = &[
     ("moves_to_active_nodes", "Only an active node gets an additional replica."),
     ("never_ends_by_itself", "A process exits only because of a fault."),
     ("one_history", "Replicas diverge only after a restore of disks, and are then replaced."),
+    ("one_voter_per_host", "No placement or move gives a host two voters of a group."),
     ("outage_is_explained", "CheckStop names exactly the groups that would lose their majority."),
     ("panic", "Nothing panics."),
-    ("placement_is_even", "A new topic is spread evenly over nodes and racks."),
+    ("placement_is_even", "A new topic is spread evenly over nodes, hosts and racks."),
     ("placement_rests", "Replicas stop moving after the faults."),
     ("planned_within_disk", "The balancer moves no more data to a node than its free space."),
     ("ready_after_heal", "All members become ready after the faults."),
@@ -52,6 +53,7 @@ const OTHERS: &[(&str, &str)] = &[
     ("traffic_moves_once", "A partition moves for traffic at most once in six hours."),
     ("truncates_only_excess", "A node truncates a segment only if it is too long."),
     ("unexpected_exit", "A process exits only because of a fault."),
+    ("voters_are_spread", "A metadata vote moves whenever that improves the spread over hosts or racks."),
     ("voters_are_the_fittest", "The fittest nodes vote for the metadata."),
 ];
 

@@ -73,6 +73,9 @@ pub(super) struct Options {
     /// Run only the seeds whose clusters change their size, a quarter of all
     #[arg(long)]
     elastic: bool,
+    /// Run only the seeds with several nodes on one host, a quarter of all
+    #[arg(long)]
+    hosts: bool,
     /// Run only the seeds that have this workload, named by the first word of its line in a plan
     #[arg(long, value_name = "WORD", value_parser = workload)]
     with: Option<String>,
@@ -166,7 +169,7 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
 
 impl Options {
     fn run_one(&self, source: Source) -> Result<Results, Failed> {
-        if self.elastic || self.with.is_some() || self.focus.is_some() {
+        if self.elastic || self.hosts || self.with.is_some() || self.focus.is_some() {
             return Err(Failed::Usage(
                 "--elastic, --with and --focus choose among seeds: give a range A..B".to_owned(),
             ));
@@ -249,6 +252,7 @@ impl Options {
 
     fn selects(&self, seed: u64) -> bool {
         (!self.elastic || Plan::is_elastic_seed(seed))
+            && (!self.hosts || self.plans.draw(seed).has_hosts())
             && self.with.as_ref().is_none_or(|word| self.plans.draw(seed).workload.has(word) == Some(true))
             && self.focus.as_ref().is_none_or(|name| self.plans.draw(seed).focus.map_or("none", Focus::name) == name)
     }

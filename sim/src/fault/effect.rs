@@ -158,7 +158,7 @@ impl Fault {
     fn effect(&self) -> FaultEffect {
         match self {
             Self::Crash { kind: CrashKind::Process, .. } => FaultEffect::Kill,
-            Self::Crash { kind: CrashKind::Power, .. } => FaultEffect::PowerOff,
+            Self::Crash { kind: CrashKind::Power, .. } | Self::Rehost { .. } => FaultEffect::PowerOff,
             Self::Aimed { .. } => FaultEffect::AimedCrash,
             Self::StaysDown { .. } => FaultEffect::Kill,
             Self::Shutdown { .. } => FaultEffect::Shutdown,

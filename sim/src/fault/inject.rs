@@ -16,7 +16,7 @@ use crate::{
         Event, World,
         core::Core,
         network::Site,
-        node::{ArmedCrash, NEVER},
+        node::{ArmedCrash, NEVER, host_name},
     },
 };
 
@@ -68,6 +68,13 @@ impl<C: Core> World<C> {
                     self.nodes[node].stopping = Some(down);
                     self.input(node, Input::Shutdown);
                 }
+                None
+            }
+            Fault::Rehost { node, host, down } => {
+                self.fault_effects.add_if(self.nodes[node].process.is_some(), FaultEffect::PowerOff);
+                self.nodes[node].configuration.host = Some(host_name(host));
+                self.crash(node, CrashKind::Power, down);
+                self.deliver();
                 None
             }
             Fault::Pause { node, lasting } => {
@@ -242,6 +249,7 @@ impl<C: Core> World<C> {
             | Fault::Aimed { .. }
             | Fault::StaysDown { .. }
             | Fault::Shutdown { .. }
+            | Fault::Rehost { .. }
             | Fault::Pause { .. }
             | Fault::DiskStall { .. }
             | Fault::Clog { .. }

@@ -129,7 +129,7 @@ impl Plan {
         let has = |predicate: fn(&Fault) -> bool| self.faults.iter().any(|timed| predicate(&timed.fault));
         if self.elastic.is_none() {
             let changes = self.nodes.iter().any(|node| node.joins.or(node.returns).is_some())
-                || has(|fault| matches!(fault, Fault::Operator(_) | Fault::LowDisk { .. }));
+                || has(|fault| matches!(fault, Fault::Operator(_) | Fault::LowDisk { .. } | Fault::Rehost { .. }));
             return if changes { Err(PlanError::NotElastic) } else { Ok(()) };
         }
         let joins_as_voter = self.nodes.iter().any(|node| node.voter && node.joins.is_some());

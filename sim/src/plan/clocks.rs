@@ -1,4 +1,4 @@
-//! Computes bounds on the wall time that a majority of nodes may agree on, given a plan's clock errors.
+//! Computes bounds on the wall time that a majority of hosts may agree on, given a plan's clock errors.
 //!
 //! The plan generator and clients use this to decide which data may expire. Invariant: the bounds hold whichever nodes
 //! can reach each other. Times are in milliseconds ahead of true time.
@@ -34,7 +34,11 @@ struct ClockState {
 impl Plan {
     pub(crate) fn agreed_time(&self) -> AgreedTime {
         let mut clocks: Vec<i64> = self.nodes.iter().map(|node| node.wall_offset_milliseconds).collect();
-        let state = if self.elastic.is_some() { ClockState::of_any } else { ClockState::of };
+        let hosts = Vec::from_iter((0..clocks.len()).filter(|node| self.first_on_host(*node) == *node));
+        let state = |clocks: &[i64]| match self.elastic {
+            Some(_) => ClockState::of_any(clocks),
+            None => ClockState::of(&Vec::from_iter(hosts.iter().map(|first| clocks[*first]))),
+        };
         let mut states = vec![state(&clocks)];
         let mut faults: Vec<_> = self.faults.iter().collect();
         faults.sort_by_key(|timed| timed.at);

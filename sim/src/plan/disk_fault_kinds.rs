@@ -75,7 +75,7 @@ plan_line! {
     /// The limit on disk damage in a run.
     #[derive(Copy, Default)]
     pub struct DiskBudget {
-        /// How many nodes may lose votes or acknowledgements, in total over the run.
+        /// How many nodes, or hosts, may lose votes or acknowledgements, in total over the run.
         pub disks: u32 [0..=NODES_MAX as u32] = Default(0),
         /// Whether damage may exceed the budget. Some partitions may then stop, but none may return wrong data.
         pub over: bool = Default(false),

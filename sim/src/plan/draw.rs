@@ -182,6 +182,7 @@ fn draw_node(seed: u64, node: usize, voter: bool) -> NodePlan {
         voter,
         joins: None,
         returns: None,
+        host: None,
         disk: DiskSpeed {
             operation: Span::microseconds(*rng.pick(&[20, 50, 100, 500])),
             sync: Span::microseconds(*rng.pick(&[200, 500, 2_000, 10_000])),

@@ -156,17 +156,19 @@ impl Plan {
         Shape::draw(seed).is_some()
     }
 
-    /// The number of nodes that form the initial cluster.
+    /// The number of hosts that form the initial cluster.
     pub fn founders(&self) -> usize {
-        self.nodes.iter().filter(|node| node.joins.is_none()).count()
+        self.count_hosts(|node| self.nodes[node].joins.is_none())
     }
 
     /// The replication factor of clients' own topics: the highest, up to 3, that fits both the initial and the final
     /// cluster. With fewer replicas, one lost disk could lose a topic.
     pub fn replication_factor(&self) -> i16 {
-        let stays = |node: &usize| self.nodes[*node].returns.is_some() || !self.may_remove(*node);
-        let staying = (0..self.nodes.len()).filter(stays).count();
-        i16::try_from(self.founders().min(staying).clamp(1, 3)).expect("a factor of at most 3 fits into i16")
+        let staying = self.count_hosts(|node| self.nodes[node].returns.is_some() || !self.may_remove(node));
+        // A node that moves may leave its host empty.
+        let moves = self.faults.iter().filter(|timed| matches!(timed.fault, Fault::Rehost { .. })).count();
+        i16::try_from(self.founders().min(staying).saturating_sub(moves).clamp(1, 3))
+            .expect("a factor of at most 3 fits into i16")
     }
 
     /// Whether any operation removes this node.

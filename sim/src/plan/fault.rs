@@ -125,6 +125,8 @@ plan_entries! {
         StaysDown = "stays-down" { node: usize },
         /// A node shuts down gracefully, and restarts `down` after it has exited.
         Shutdown = "shutdown" { node: usize, down: Span = Default(DOWN) },
+        /// A node loses power, and its disk starts again on another host.
+        Rehost = "rehost" { node: usize, host: usize, down: Span = Default(DOWN) },
         /// A process does nothing for a while.
         Pause = "pause" { node: usize, lasting: Span as "for" },
         /// The node's CPU is `factor` times slower.
@@ -180,7 +182,7 @@ impl Fault {
     /// The fault's total duration.
     pub fn lasting(&self) -> Span {
         match self {
-            Self::Crash { down, .. } | Self::Shutdown { down, .. } => *down,
+            Self::Crash { down, .. } | Self::Shutdown { down, .. } | Self::Rehost { down, .. } => *down,
             Self::Aimed { down, within, .. } => *down + *within,
             Self::Message { lasting, within, .. } => *lasting + *within,
             Self::ByRole(by_role) => by_role.fault().lasting(),
@@ -243,6 +245,7 @@ impl Fault {
             Self::Aimed { node, .. }
             | Self::StaysDown { node }
             | Self::Shutdown { node, .. }
+            | Self::Rehost { node, .. }
             | Self::Pause { node, .. }
             | Self::SlowNode { node, .. }
             | Self::SlowDisk { node, .. }

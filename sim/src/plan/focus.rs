@@ -15,6 +15,7 @@ use super::{
 use crate::{
     rng::{Chance, Rng},
     time::Span,
+    workload::compression::CompressionPlan,
     world::network::Delay,
 };
 
@@ -101,7 +102,8 @@ fn dense(swarm: &Swarm, rng: &mut Rng) -> Swarm {
 }
 
 impl Plan {
-    /// The plan that the commands run for a seed: whole or focused, with some small limits, and perhaps tiered.
+    /// The plan that the commands run for a seed: whole or focused, with some small limits, and perhaps with tiered
+    /// storage, compression in the broker, or hosts.
     pub fn of_seed(seed: u64, swarm: &Swarm) -> Self {
         let mut rng = Rng::new(seed, "plan focus", 0, 0);
         let mut plan = match rng.below(8) {
@@ -116,6 +118,10 @@ impl Plan {
         let is_needed = |limit: &Limit| *limit == Limit::SegmentChunk && plan.focus == Some(Focus::Repair);
         plan.small = Limit::ALL.iter().copied().filter(|limit| rng.below(3) == 0 || is_needed(limit)).collect();
         plan.draw_tiering();
+        let mut rng = Rng::new(seed, "plan compression", 0, 0);
+        let pause = Span::seconds(*rng.pick(&[1, 4]));
+        plan.workload.compression.extend((rng.below(4) == 0).then_some(CompressionPlan { pause }));
+        plan.draw_hosts();
         plan
     }
 

@@ -13,7 +13,7 @@ use crate::{rng::Chance, time::Span};
 
 /// The limit of the chaos, of the healing time and of every fault's end time.
 pub(crate) const TIME_MAX: Span = Span::seconds(3_600);
-pub(crate) const NODES_MAX: usize = 32;
+pub(crate) const NODES_MAX: usize = 256;
 const CLIENTS_MAX: usize = 256;
 /// The maximum number of partitions across all topics.
 pub(crate) const PARTITIONS_MAX: u32 = 1_000;

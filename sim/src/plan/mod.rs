@@ -16,6 +16,7 @@ mod elastic;
 mod examples;
 mod fault;
 mod focus;
+mod hosts;
 pub(crate) mod limits;
 pub(crate) mod line;
 mod message;
@@ -104,6 +105,8 @@ plan_line! {
         pub joins: Option<Span>,
         /// If set, a removed node rejoins with an empty disk, this long after its process exits.
         pub returns: Option<Span>,
+        /// The number of its host. Faults name nodes, so one that hits a whole host must list them all.
+        pub host: Option<usize>,
     }
 }
 
@@ -144,7 +147,8 @@ plan_line! {
         pub offsets_expire: Option<Span> [Span::seconds(1)..=TIME_MAX],
         /// Nodes have a cluster key: clients need a certificate or a login, and ACLs are enforced.
         pub security: bool = Implied(false),
-        /// The number of racks, assigned to nodes round-robin; 0 for none. Consumers fetch from their own rack.
+        /// The number of racks, assigned round-robin to nodes, or hosts; 0 for none. Consumers fetch from their own
+        /// rack.
         pub racks: usize = Implied(0),
         /// During the chaos, nodes also get forged peer frames, which they must refuse.
         pub intruder: bool = Implied(false),
@@ -176,10 +180,6 @@ impl Checks {
 impl Configuration {
     const ELECTION_TIMEOUT: Span = Span(Timeouts::DEFAULT.election.as_nanos() as u64);
     const PEER_DOWN_AFTER: Span = Span(Timeouts::DEFAULT.peer_down.as_nanos() as u64);
-
-    pub fn rack_of(&self, node: usize) -> Option<String> {
-        node.checked_rem(self.racks).map(|rack| format!("rack-{rack}"))
-    }
 }
 
 plan_line! {

@@ -226,6 +226,7 @@ impl Nemesis {
             | Fault::LowDisk { .. }
             | Fault::Store { .. }
             | Fault::StaysDown { .. }
+            | Fault::Rehost { .. }
             | Fault::Operator(_)
             | Fault::Message { .. }
             | Fault::ByRole(_)

@@ -8,6 +8,7 @@ pub mod access_control;
 mod admin;
 pub mod administration;
 pub mod compaction;
+pub mod compression;
 pub mod config_changes;
 pub mod consumer;
 pub mod hostile;

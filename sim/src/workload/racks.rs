@@ -4,17 +4,13 @@
 
 use kauri_protocol::{Str, messages::FetchRequest};
 
-use crate::{
-    plan::{Configuration, Plan},
-    rng::Rng,
-};
+use crate::{plan::Plan, rng::Rng};
 
 /// The first version of Fetch that names a rack.
 pub(super) const RACK_VERSION: i16 = 11;
 
 pub(super) struct Racks {
-    configuration: Configuration,
-    nodes: usize,
+    of_nodes: Vec<Option<String>>,
     rng: Rng,
 }
 
@@ -22,27 +18,27 @@ impl Racks {
     /// `kind` and `number` identify the client.
     pub(super) fn new(plan: &Plan, kind: &str, number: usize) -> Self {
         let rng = Rng::new(plan.seed, &format!("racks of {kind}"), number, 0);
-        Self { configuration: plan.configuration.clone(), nodes: plan.nodes.len(), rng }
+        Self { of_nodes: (0..plan.nodes.len()).map(|node| plan.rack_of(node)).collect(), rng }
     }
 
     pub(super) fn of_node(&self, node: usize) -> Option<String> {
-        self.configuration.rack_of(node)
+        self.of_nodes[node].clone()
     }
 
     /// A random node's rack, or sometimes none.
     pub(super) fn draw(&mut self) -> Option<String> {
-        let node = self.rng.index(self.nodes);
+        let node = self.rng.index(self.of_nodes.len());
         self.of_node(node).filter(|_| self.rng.below(4) > 0)
     }
 
     /// Whether the consumer changes its rack now, which may take it to a replica that lags.
     pub(super) fn moves(&mut self) -> bool {
-        self.configuration.racks > 0 && self.rng.below(30) == 0
+        self.of_nodes[0].is_some() && self.rng.below(30) == 0
     }
 
     /// Sends a fetch to a random node by setting that node's rack. Returns the node, or `leader` if racks are unusable.
     pub(super) fn redirect_to_replica(&mut self, request: &mut FetchRequest, version: i16, leader: usize) -> usize {
-        let node = self.rng.index(self.nodes);
+        let node = self.rng.index(self.of_nodes.len());
         let Some(rack) = self.of_node(node).filter(|_| version >= RACK_VERSION) else { return leader };
         request.rack_id = Str::from(rack);
         node

@@ -180,6 +180,8 @@ workloads! {
     applications: mirror::ApplicationsPlan,
     /// The client that enables tiered storage on the other clients' topics.
     tiering: tiering::TieringPlan,
+    /// The client that changes `compression.type` of the other clients' topics.
+    compression: compression::CompressionPlan,
 }
 
 impl Workload {

@@ -226,7 +226,7 @@ impl<C: Core> World<C> {
         inside.no_false_alarm.begin(&plan);
         Self {
             inside,
-            copies: DamageBudget::new(plan.budget),
+            copies: DamageBudget::of(&plan),
             lost: BTreeSet::new(),
             disaster_recovery: DisasterRecovery::default(),
             restore: Restore::default(),

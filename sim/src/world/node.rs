@@ -295,8 +295,12 @@ pub(crate) fn configure_join(configuration: &mut NodeConfig, machines: usize) {
     let own = configuration.node;
     configuration.peers.retain(|peer| peer.node == own);
     configuration.peers[0].voter = false;
-    configuration.cluster_nodes = 1;
+    configuration.cluster_hosts = 1;
     configuration.join = (0..machines).map(peer_address).collect();
+}
+
+pub(crate) fn host_name(number: usize) -> String {
+    format!("host-{number}")
 }
 
 fn configuration(plan: &Plan, index: usize) -> NodeConfig {
@@ -334,7 +338,8 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     let mut configuration = NodeConfig::new(node_id(index), peers, listeners[0].advertised.clone(), 0);
     configuration.listeners = listeners.into();
     configuration.newest_level = kauri_core::ids::FeatureLevel::ARTIFICIAL;
-    configuration.rack = plan.configuration.rack_of(index);
+    configuration.rack = plan.rack_of(index);
+    configuration.host = plan.nodes[index].host.map(host_name);
     configuration.auto_create_topics = false;
     configuration.security = security.then(security::configuration);
     configuration.resources.request_bytes = request_bytes.unwrap_or(configuration.resources.request_bytes);

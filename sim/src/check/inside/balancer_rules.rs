@@ -22,7 +22,7 @@ use kauri_core::{
     time::Wall,
 };
 
-use super::metadata_rules::{is_even, open_nodes, racks};
+use super::metadata_rules::{hosts, is_even, open_nodes, racks};
 use crate::{failure::Failure, rng::Rng};
 
 const REPLACE_DOWN_AFTER: Duration = Duration::from_secs(60);
@@ -109,9 +109,11 @@ impl Case<'_> {
         let Self { image, facts, plan, .. } = self;
         let started = plan.next(image, facts);
         let is_leaving = |node: &NodeId| image.node(*node).is_some_and(|it| it.intent == NodeIntent::Leaving);
-        let away = image.nodes().filter(|node| !node.is_live()).count();
+        let ids = |is_counted: fn(&&Node) -> bool| Vec::from_iter(image.nodes().filter(is_counted).map(|node| node.id));
+        let all = hosts(image, &ids(|_| true));
+        let away = all - hosts(image, &ids(|node| node.is_live()));
         let is_dead = |node: &NodeId| {
-            let replaces = facts.mode != BalanceMode::Off && 3 * away < image.nodes().len();
+            let replaces = facts.mode != BalanceMode::Off && 3 * away < all;
             let is_expected_back = image.node(*node).is_some_and(Node::is_in_maintenance);
             replaces && !is_expected_back && facts.node(*node).down_for >= REPLACE_DOWN_AFTER
         };
@@ -129,15 +131,19 @@ impl Case<'_> {
             });
             let is_cancelled = cause == Some(MoveCause::Cancellation);
             let is_required = is_cancelled || matches!(cause, Some(MoveCause::Removal | MoveCause::Restore));
-            let is_for_balance = planned.is_some() && !is_required && cause != Some(MoveCause::Repair);
+            let is_for_balance =
+                planned.is_some() && !is_required && !matches!(cause, Some(MoveCause::Repair | MoveCause::Hosts));
             let is_blocked = plan.blocked.iter().any(|(blocked, ..)| *blocked == group);
             let had = |node: &NodeId| from.contains(node) || partition.moving.iter().any(|it| it.from.contains(node));
             let gains = to.iter().any(|node| !had(node));
+            let is_beside = |node: &NodeId| to.iter().any(|it| it != node && hosts(image, &[*it, *node]) == 1);
             let defects = [
                 (must_cancel.is_some() && !start.is_some_and(|it| it.change == Change::Cancel), "is stuck"),
                 (is_cancelled && must_cancel.is_none(), "is not stuck"),
                 (to.iter().any(|node| !had(node) && !self.takes_replicas(*node)), "uses a node that takes no replicas"),
                 (to.iter().collect::<BTreeSet<_>>().len() < to.len(), "uses a node twice"),
+                (to.iter().any(|node| !had(node) && is_beside(node)), "uses a host twice"),
+                (cause == Some(MoveCause::Hosts) && hosts(image, &from) == from.len(), "shares no host"),
                 (gains && !(facts.has_leader)(group), "has no leader to copy from"),
                 (to.iter().any(is_leaving) && !is_blocked && !is_cancelled, "stays on a leaving node"),
                 (
@@ -252,7 +258,8 @@ impl Case<'_> {
     /// Without traffic, disks and trouble, an uneven cluster gets a plan.
     fn judge_counts(&self) -> Result<(), String> {
         let Self { image, open, .. } = self;
-        let may_rebalance = self.facts.mode != BalanceMode::Off && racks(image, open) == image.nodes().len();
+        let may_rebalance =
+            self.facts.mode != BalanceMode::Off && racks(image, open).min(hosts(image, open)) == image.nodes().len();
         if !may_rebalance || !self.plan.moves.is_empty() || !image.partitions().all(|it| self.is_free(it)) {
             return Ok(());
         }

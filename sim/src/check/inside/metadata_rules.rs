@@ -24,10 +24,11 @@ use crate::{failure::Failure, rng::Rng};
 
 type Rule = fn(&MetadataImage, &mut Rng) -> Result<(), String>;
 
-const RULES: [(&str, Rule); 3] = [
+const RULES: [(&str, Rule); 4] = [
     ("placement_is_even", placement_is_even),
     ("outage_is_explained", outage_is_explained),
     ("voters_are_the_fittest", voters_are_the_fittest),
+    ("voters_are_spread", voters_are_spread),
 ];
 
 /// The balancer has many more inputs than the other functions.
@@ -79,9 +80,16 @@ pub(super) fn racks(image: &MetadataImage, nodes: &[NodeId]) -> usize {
     nodes.iter().map(|id| image.node(*id).and_then(Node::rack).ok_or(*id)).collect::<BTreeSet<_>>().len()
 }
 
-/// The number of ordered pairs of these nodes that share a rack.
-fn same_rack_pairs(image: &MetadataImage, nodes: &[NodeId]) -> usize {
-    nodes.iter().flat_map(|one| nodes.iter().filter(|other| racks(image, &[*one, **other]) == 1)).count()
+/// The number of hosts of these nodes. A node that has registered none is its own.
+pub(crate) fn hosts(image: &MetadataImage, nodes: &[NodeId]) -> usize {
+    let host = |id: &NodeId| image.node(*id).and_then(|node| node.registration.as_ref()?.host.as_ref()).ok_or(*id);
+    nodes.iter().map(host).collect::<BTreeSet<_>>().len()
+}
+
+/// The numbers of ordered pairs of these nodes that share a host, and that share a rack.
+fn crowding(image: &MetadataImage, nodes: &[NodeId]) -> [usize; 2] {
+    let pairs = || nodes.iter().flat_map(|one| nodes.iter().map(|other| [*one, *other]));
+    [hosts, racks].map(|count| pairs().filter(|pair| count(image, pair) == 1).count())
 }
 
 /// Whether all of `nodes` occur equally often in `uses`, to within one.
@@ -95,16 +103,18 @@ fn placement_is_even(image: &MetadataImage, rng: &mut Rng) -> Result<(), String>
     if open.is_empty() {
         return Ok(());
     }
-    let (partitions, factor) = (1 + rng.index(16), 1 + rng.index(open.len().min(REPLICAS_MAX)));
+    let (partitions, factor) = (1 + rng.index(16), 1 + rng.index(hosts(image, &open).min(REPLICAS_MAX)));
     let placed = place(image, &PlacementRequest::numbers(partitions as i32, factor as i16), rng.next_u64());
     let placed = placed.map_err(|refusal| format!("{factor} replicas do not fit on the nodes {open:?}: {refusal}"))?;
     let is_spread = |nodes: &Vec<NodeId>| {
         open.iter().filter(|node| nodes.contains(node)).count() == factor
+            && hosts(image, nodes) == factor
             && racks(image, nodes) == racks(image, &open).min(factor)
     };
     let leaders: Vec<NodeId> = placed.iter().map(|nodes| nodes[0]).collect();
-    // Racks come before even counts.
-    let is_fair = racks(image, &open) < open.len() || is_even(&open, &placed.concat()) && is_even(&open, &leaders);
+    // Hosts and racks come before even counts.
+    let is_fair = racks(image, &open).min(hosts(image, &open)) < open.len()
+        || is_even(&open, &placed.concat()) && is_even(&open, &leaders);
     if placed.len() == partitions && placed.iter().all(is_spread) && is_fair {
         return Ok(());
     }
@@ -153,8 +163,12 @@ fn voters_are_the_fittest(image: &MetadataImage, rng: &mut Rng) -> Result<(), St
     let image = image.with_intent(&[in_maintenance], NodeIntent::Maintenance);
     let chosen = choose_voters(&image, |node| node == dead);
     let voters: Vec<NodeId> = image.nodes().filter(|node| node.voter).map(|node| node.id).collect();
-    let is_for_racks =
-        chosen.len() == voters.len() && same_rack_pairs(&image, &chosen) < same_rack_pairs(&image, &voters);
+    let is_for_racks = chosen.len() == voters.len() && crowding(&image, &chosen) < crowding(&image, &voters);
+    let is_new = |node: &&NodeId| !voters.contains(node);
+    let is_beside = |node: NodeId| chosen.iter().any(|it| *it != node && hosts(&image, &[*it, node]) == 1);
+    if let Some(node) = chosen.iter().filter(is_new).find(|node| is_beside(**node)) {
+        return Err(format!("{chosen:?} vote, and the new node id {node} shares its host with another one"));
+    }
     // The flaws of a node, the gravest first.
     let defects = |node: &Node| {
         let is_unavailable = !node.is_live() || node.is_in_maintenance();
@@ -165,11 +179,31 @@ fn voters_are_the_fittest(image: &MetadataImage, rng: &mut Rng) -> Result<(), St
     let worst = image.nodes().filter(|node| chosen.contains(&node.id)).map(defects).max();
     let is_better =
         |node: &&Node| worst.is_none_or(|worst| defects(node) < worst && !(node.voter && is_exempt(&worst)));
-    let mut not_chosen = image.staying_nodes().filter(|node| node.is_live() && !chosen.contains(&node.id));
+    let mut not_chosen =
+        image.staying_nodes().filter(|node| node.is_live() && !chosen.contains(&node.id) && !is_beside(node.id));
     match not_chosen.find(is_better) {
         None => Ok(()),
         Some(Node { id, .. }) => Err(format!(
             "with {dead} dead and {in_maintenance} in maintenance, {chosen:?} vote, and node id {id} does not"
         )),
+    }
+}
+
+/// While all nodes are fit, the voters change if one vote could move to another host or a rack with fewer.
+fn voters_are_spread(image: &MetadataImage, _: &mut Rng) -> Result<(), String> {
+    let (open, voters) = (open_nodes(image), choose_voters(image, |_| false));
+    if open.len() < image.nodes().len() || !image.nodes().all(|node| node.voter == voters.contains(&node.id)) {
+        return Ok(());
+    }
+    let moves = open.iter().filter(|to| !voters.contains(to)).flat_map(|to| (0..voters.len()).map(move |at| (at, *to)));
+    let mut others = moves.map(|(at, to)| [&voters[..at], &[to], &voters[at + 1..]].concat());
+    let has_own_host = |other: &[NodeId]| {
+        other
+            .iter()
+            .all(|new| voters.contains(new) || hosts(image, &[&voters[..], &[*new]].concat()) > hosts(image, &voters))
+    };
+    match others.find(|other| has_own_host(other) && crowding(image, other) < crowding(image, &voters)) {
+        None => Ok(()),
+        Some(better) => Err(format!("{voters:?} stay the voters, and {better:?} are spread better")),
     }
 }

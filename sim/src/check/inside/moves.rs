@@ -3,6 +3,8 @@
 //! The checks follow the newest metadata image and memberships that any node has applied:
 //!
 //! - `keeps_voters`: a group never has fewer voters than the smaller of its old and new replication factors.
+//! - `one_voter_per_host`: only a registration puts two voters of a group on one host, in its target or in either half
+//!   of its configuration. A single voter that moves within its host is the exception.
 //! - `deleted_only_if_retired`: a node deletes no replica that the image names or that votes in its group.
 //! - `safe_stop_keeps_majority`: if CheckStop allows stopping one or two nodes, the real voters keep a majority.
 //! - `moves_to_active_nodes`: only an active node gets a further replica of a partition.
@@ -16,19 +18,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use kauri_core::{
     ids::{AssignmentNumber, GroupId, ImageVersion, LogIndex, NodeId, ReplicaId},
     metadata::{
-        MetadataImage, MoveCause, NodeIntent, Partition, Topic,
+        MetadataImage, MoveCause, Node, NodeIntent, Partition, Topic,
         outage::{Facts, Outage},
     },
     replication::group::Membership,
     status::{Inspection, LoadInspection},
 };
 
+use super::metadata_rules::hosts;
 use crate::{failure::Failure, world::core::NodeView};
 
 /// Checks replica moves against the newest metadata image and memberships.
 #[derive(Debug, Default)]
 pub struct Moves {
     image: MetadataImage,
+    /// A node has registered with another host, perhaps while a change of membership was under way.
+    has_host_changed: bool,
     /// Each group's newest membership, with the applied index of the replica that reported it.
     memberships: BTreeMap<GroupId, (LogIndex, Membership)>,
     /// Per group, the voter count of each target assignment that it may still be moving to.
@@ -64,7 +69,17 @@ impl Moves {
         let old = std::mem::replace(&mut self.image, new.clone());
         let voters = new.nodes().filter(|node| node.voter).count();
         self.factors.entry(GroupId::METADATA).or_default().insert(new.metadata_assignment(), voters);
+        let host = |node: &Node| node.registration.as_ref().map(|it| it.host.clone());
+        let has_moved = |node: &Node| old.node(node.id).and_then(host).is_some_and(|before| host(node) != Some(before));
+        let has_host_changed = new.nodes().any(has_moved);
+        self.has_host_changed |= has_host_changed;
         for partition in new.partitions() {
+            let before = old.partition_of_group(partition.group).into_iter();
+            let before =
+                before.flat_map(|it| it.nodes().into_iter().chain(it.moving.iter().flat_map(|it| it.from.clone())));
+            if !has_host_changed {
+                one_voter_per_host(new, partition.group, &Vec::from_iter(before), &partition.nodes())?;
+            }
             self.factors.entry(partition.group).or_default().insert(partition.assignment, partition.replicas.len());
             moves_to_active_nodes(&old, new, partition)?;
             traffic_moves_once(&old, partition)?;
@@ -91,6 +106,13 @@ impl Moves {
             }
             let created = || Some(self.image.partition_of_group(group)?.created_with().len());
             let before = known.map(|(_, old)| old.voters.len()).or_else(created);
+            let is_single = self.factors.get(&group).is_some_and(|factors| factors.values().any(|factor| *factor == 1));
+            if let Some((_, old)) = known.filter(|_| !self.has_host_changed && !is_single) {
+                let nodes = |voters: &BTreeSet<ReplicaId>| {
+                    Vec::from_iter(voters.iter().filter_map(|it| self.node_of(group, *it)))
+                };
+                one_voter_per_host(&self.image, group, &nodes(&old.voters), &nodes(&new.voters))?;
+            }
             let factors = self.factors.entry(group).or_default();
             *factors = factors.split_off(&new.assignment);
             if let (Some(before), Some(target)) = (before, factors.get(&new.assignment))
@@ -158,6 +180,17 @@ impl Moves {
         }
         self.replicas.insert(node, now);
         Ok(())
+    }
+}
+
+fn one_voter_per_host(image: &MetadataImage, group: GroupId, old: &[NodeId], new: &[NodeId]) -> Result<(), Failure> {
+    let is_beside = |node: &&NodeId| new.iter().any(|other| other != *node && hosts(image, &[**node, *other]) == 1);
+    match new.iter().filter(|node| !old.contains(node)).find(is_beside) {
+        None => Ok(()),
+        Some(node) => {
+            let explanation = format!("group {group} goes from {old:?} to {new:?}, and node id {node} shares its host");
+            Err(Failure::new("one_voter_per_host", explanation))
+        }
     }
 }
 

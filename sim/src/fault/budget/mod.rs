@@ -42,7 +42,7 @@ pub(crate) use self::follower::WalTail;
 use self::wal::{Entry, Item, Log, ParsedFiles, Write};
 use crate::{
     check::inside::log_matching::LoggedEntry,
-    plan::DiskBudget,
+    plan::{DiskBudget, Plan},
     rng::Rng,
     world::disk::{Disk, damage::UNREADABLE_BYTES, queue::Queue},
 };
@@ -112,6 +112,8 @@ impl fmt::Display for OverBudget {
 #[derive(Debug, Default)]
 pub(crate) struct DamageBudget {
     budget: DiskBudget,
+    /// For each node, the first node on its host. The budget counts hosts. Empty: each node is its own.
+    hosts: Vec<usize>,
     lost_nodes: BTreeSet<usize>,
     /// Nodes with injected damage of any kind.
     damaged_nodes: BTreeSet<usize>,
@@ -524,6 +526,10 @@ impl DamageBudget {
         Self { budget, ..Self::default() }
     }
 
+    pub(crate) fn of(plan: &Plan) -> Self {
+        Self { hosts: (0..plan.nodes.len()).map(|node| plan.first_on_host(node)).collect(), ..Self::new(plan.budget) }
+    }
+
     /// Records damage to one byte of a file. Fails if that exceeds the damage budget, unless the plan allows it.
     pub(crate) fn charge_position(
         &mut self,
@@ -663,7 +669,8 @@ impl DamageBudget {
             groups.extend(last.groups);
             why = last.reason;
         }
-        let count = self.lost_nodes.len() + 1;
+        let hosts = self.lost_nodes.iter().chain([&node]).map(|node| self.hosts.get(*node).unwrap_or(node));
+        let count = hosts.collect::<BTreeSet<_>>().len();
         if count > self.budget.disks as usize && groups.is_empty() && !self.budget.over {
             why = format!("node {node}: {reason}, and it would be number {count} of {}", self.budget.disks);
             return Some(OverBudget { groups, reason: why });

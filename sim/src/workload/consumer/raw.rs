@@ -81,7 +81,7 @@ impl Reader {
         let version = version(&mut rng, FetchRequest::API);
         let checks_epochs = rng.coin();
         let mut racks = Racks::new(plan, "consumer", number);
-        let rack = consumer.beside.map_or_else(|| racks.draw(), |node| plan.configuration.rack_of(node));
+        let rack = consumer.beside.map_or_else(|| racks.draw(), |node| plan.rack_of(node));
         let version = if rack.is_some() { version.max(RACK_VERSION) } else { version };
         let partitions = Partitions::of(&plan.workload);
         Self {
