@@ -78,6 +78,9 @@ resources:
 
 # No two pods share a value of this label of Kubernetes nodes. Empty allows that, for tests on one machine.
 spreadBy: kubernetes.io/hostname
+# Several pods may share a value of that label, and are only spread evenly. Each gets its machine's name as `host`, so
+# that no machine has two replicas of a partition. See docs/operations/sizing.md
+shareMachines: false
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}

@@ -101,11 +101,20 @@ spec:
         # Otherwise every start walks all files of the volume.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      {{- with .Values.spreadBy }}
+      {{- if and .Values.spreadBy .Values.shareMachines }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          minDomains: 3
+          topologyKey: {{ .Values.spreadBy }}
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: {{- include "kauri.selector" . | nindent 14 }}
+      {{- else if .Values.spreadBy }}
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: {{ . }}
+            - topologyKey: {{ .Values.spreadBy }}
               labelSelector:
                 matchLabels: {{- include "kauri.selector" $ | nindent 18 }}
       {{- end }}
@@ -130,6 +139,11 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            {{- if .Values.shareMachines }}
+            - name: KAURI_HOST
+              valueFrom:
+                fieldRef: {fieldPath: spec.nodeName}
+            {{- end }}
             {{- range $key, $value := $settings }}
             - {name: KAURI_{{ upper $key }}, value: {{ quote $value }}}
             {{- end }}
