@@ -1,9 +1,10 @@
-"""Up to three nodes of each system on free loopback ports, and their resource usage.
+"""Some nodes of each system on free loopback ports, and their resource usage.
 
 A cluster owns its processes and its temporary directory, and leaves neither behind. It runs no workload.
 """
 
 import contextlib
+import copy
 import functools
 import os
 import pathlib
@@ -16,7 +17,8 @@ import tempfile
 from harness import Failure, cpu_seconds, peak_bytes, until
 
 NODES = range(3)
-KAURI, BASELINE, KAFKA, NATS, NATS_FSYNC = "Kauri", "Kauri baseline", "Kafka", "NATS", "NATS with fsync"
+KAURI, BASELINE, SIX_NODES = "Kauri", "Kauri baseline", "Kauri with six nodes"
+KAFKA, KAFKA_FSYNC, NATS, NATS_FSYNC = "Kafka", "Kafka with fsync", "NATS", "NATS with fsync"
 
 wait_until = functools.partial(until, seconds=180)
 
@@ -35,13 +37,22 @@ class Cluster:
 
     def __init__(self, name, program, nodes=NODES):
         self.name, self.program, self.nodes = name, program, nodes
+        self.replicas = min(len(nodes), 3)
         self.processes = {}
+        # The settings of the topics that workloads create, as NAME=VALUE.
+        self.topic_settings = []
+
+    def with_topic_settings(self, settings, name=None):
+        """The same running nodes, for topics with these further settings."""
+        other = copy.copy(self)
+        other.name, other.topic_settings = name or self.name, [*self.topic_settings, *settings]
+        return other
 
     def __enter__(self):
         self.directory = pathlib.Path(tempfile.mkdtemp(prefix="race-"))
-        sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(6)]
+        sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(2 * len(self.nodes))]
         addresses = [f"127.0.0.1:{one.getsockname()[1]}" for one in sockets]
-        self.clients, self.peers = addresses[: len(self.nodes)], addresses[3:]
+        self.clients, self.peers = addresses[: len(self.nodes)], addresses[len(self.nodes) :]
         self.bootstrap = ",".join(self.clients)
         try:
             self.commands = [self.prepare(node) for node in self.nodes]
@@ -84,17 +95,20 @@ class Cluster:
         """User and system time of all nodes. The kernel's own write-back threads are not included."""
         return sum(cpu_seconds(process.pid) for process in self.processes.values())
 
-    def threads(self):
-        """For each thread of each node: its name, its seconds on a processor, and how often it has gone to sleep."""
-        for process in self.processes.values():
-            for task in pathlib.Path(f"/proc/{process.pid}/task").iterdir():
+    def threads(self, nodes=None):
+        """For each thread of these nodes: its name, its seconds on a processor, and how often it has gone to sleep."""
+        for node in nodes or self.processes:
+            for task in pathlib.Path(f"/proc/{self.processes[node].pid}/task").iterdir():
                 with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                     name, nanoseconds, status = ((task / file).read_text() for file in ["comm", "schedstat", "status"])
                     yield name.strip(), int(nanoseconds.split()[0]) / 1e9, int(status.split("\nvoluntary_ctxt_switches:")[1].split()[0])
 
     def peak_megabytes(self):
-        """The largest resident size that any node has had."""
-        return max(peak_bytes(process.pid) for process in self.processes.values()) / 1e6
+        """The largest resident size that any node has had since the last call."""
+        peak = max(peak_bytes(process.pid) for process in self.processes.values()) / 1e6
+        for process in self.processes.values():
+            pathlib.Path(f"/proc/{process.pid}/clear_refs").write_text("5")
+        return peak
 
     def device_bytes(self):
         """Bytes written to the block device so far, dirty pages included. None without such a device."""
@@ -119,8 +133,9 @@ class Cluster:
 
 class Kauri(Cluster):
     def prepare(self, node):
-        nodes = ",".join(f"{other + 1}={self.peers[other]}" for other in self.nodes)
+        nodes = ",".join(f"{other + 1}={self.peers[other]}{'/learner' if other > 2 else ''}" for other in self.nodes)
         flags = ["--node", str(node + 1), "--nodes", nodes, "--listen", self.clients[node]]
+        flags += ["--host", f"host-{node % 3}"] if len(self.nodes) > 3 else []
         return [self.program, "server", *flags, "--data-dir", self.directory / str(node)]
 
     def version(self):
@@ -144,6 +159,8 @@ class Kafka(Cluster):
             # The files of one workload must not be deleted during the next one.
             "log.segment.delete.delay.ms": 100,
             "log.initial.task.delay.ms": 100,
+            # Only shortens the wait before a run.
+            "group.initial.rebalance.delay.ms": 0,
         }
 
     def prepare(self, node):

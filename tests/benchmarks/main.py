@@ -1,10 +1,10 @@
 """Runs the same workloads on Kauri, Apache Kafka and NATS JetStream, and writes docs/reference/benchmarks.md.
 
-It takes about half an hour, and needs a quiet Linux machine with 8 GB of memory and 40 GB free in TMPDIR.
+It takes about 40 minutes, and needs a quiet Linux machine with 8 GB of memory and 40 GB free in TMPDIR.
 
 Examples:
   tests/benchmarks/race
-  tests/benchmarks/race --baseline ../before/target/release/kauri v0.1.0 --against none --output /tmp/comparison
+  tests/benchmarks/race --baseline ../before/target/release/kauri v0.1.0 --against none --only "^16 " --output /tmp/comparison
   tests/benchmarks/race --quick --against kafka --output /tmp/trial
 """
 
@@ -23,7 +23,7 @@ import time
 
 import disk
 import page
-from clusters import BASELINE, KAFKA, KAURI, NATS, NATS_FSYNC, NODES, Failure, Kafka, Kauri, Nats, wait_until
+from clusters import BASELINE, KAFKA, KAFKA_FSYNC, KAURI, NATS, NATS_FSYNC, NODES, SIX_NODES, Failure, Kafka, Kauri, Nats, wait_until
 from workloads import Workloads
 
 RUN_SECONDS = 4
@@ -35,6 +35,7 @@ def parse():
     parser = argparse.ArgumentParser("tests/benchmarks/race", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--against", nargs="+", choices=["kafka", "nats", "none"], default=["kafka", "nats"])
     parser.add_argument("--baseline", nargs=2, metavar=("KAURI", "COMMIT"), help="another build of Kauri to compare with, and its commit")
+    parser.add_argument("--only", type=re.compile, default="", metavar="REGEX", help="run only the workloads whose title matches")
     parser.add_argument("--runs", type=int, choices=range(1, 10), default=3, metavar="N", help="of each workload (3)")
     parser.add_argument("--quick", action="store_true", help="one short run of each: shows only that the race works")
     parser.add_argument("--output", type=pathlib.Path, default="docs/reference", metavar="DIR", help="for the page and its files (docs/reference)")
@@ -85,11 +86,13 @@ class Race:
         shown = ", ".join(f"{name} {page.number(value)} {unit}" for (name, unit), value in figures.items())
         print(f"{self.results['minutes']:4.1f} min  {title}: {system}: {shown}", flush=True)
 
-    def measure(self, title, clusters, workload, *arguments, once=False):
+    def measure(self, title, clusters, workload, *arguments, once=False, **options):
+        if not self.options.only.search(title):
+            return
         for run in range(1 if once or self.options.quick else self.options.runs):
             for cluster in clusters[:: -1 if run % 2 else 1]:
                 self.work.commands.clear()
-                self.record(title, cluster.name, workload(cluster, *arguments))
+                self.record(title, cluster.name, workload(cluster, *arguments, **options))
 
     @contextlib.contextmanager
     def running(self, clusters):
@@ -111,38 +114,51 @@ class Race:
             if cluster.name == KAFKA:
                 self.results["warming"].append({"nodes": len(cluster.nodes), "seconds": round(time.monotonic() - began), "costs": costs})
 
-    def kafka_protocol(self, everybody):
+    def kafka_protocol(self, clusters):
         work, scaled, seconds = self.work, self.scaled, self.scaled(RUN_SECONDS)
-        rivals = [cluster for cluster in everybody if cluster.name != BASELINE]
+        syncing = [cluster.with_topic_settings(["flush.messages=1"], KAFKA_FSYNC) for cluster in clusters if cluster.name == KAFKA]
+        everybody = clusters + syncing
+        compressing = [cluster.with_topic_settings(["compression.type=lz4"]) for cluster in everybody]
         warming = [
-            lambda cluster: work.java(cluster, scaled(12), reader="tail"),
-            lambda cluster: work.java(cluster, scaled(3), "batch.size=262144"),
+            lambda cluster: work.java(cluster, scaled(6), groups=1),
+            lambda cluster: self.many_producers(cluster, groups=3),
+            lambda cluster: work.java(cluster.with_topic_settings(["compression.type=lz4"]), scaled(3), "batch.size=262144"),
             lambda cluster: work.java(cluster, scaled(3), "compression.type=lz4"),
             lambda cluster: work.librdkafka(cluster, scaled(50), True),
         ]
-        self.warm_up(everybody, warming)
+        self.warm_up(clusters, warming)
+        # Otherwise the client compiles its code for a given rate during the first system's first run.
+        work.java_latency(clusters[0], scaled(4))
         self.measure(page.JAVA, everybody, work.java, seconds)
         self.measure(page.LARGE, everybody, work.java, seconds, "batch.size=262144")
-        self.measure(page.LZ4, rivals, work.java, seconds, "batch.size=262144 compression.type=lz4")
-        self.measure(page.GZIP, rivals, work.java, seconds, "compression.type=gzip")
-        self.measure(page.ZSTD, rivals, work.java, seconds, "compression.type=zstd")
-        self.measure(page.JAVA_READS, everybody, work.java, seconds, "", 6, "tail")
-        self.measure(page.LIBRDKAFKA, rivals, work.librdkafka, scaled(120), False)
-        self.measure(page.LIBRDKAFKA_READS, rivals, work.librdkafka, scaled(120), True)
+        self.measure(page.LZ4, everybody, work.java, seconds, "batch.size=262144 compression.type=lz4")
+        self.measure(page.BROKER_LZ4, compressing, work.java, seconds, "batch.size=262144")
+        self.measure(page.GZIP, everybody, work.java, seconds, "compression.type=gzip")
+        self.measure(page.ZSTD, everybody, work.java, seconds, "compression.type=zstd")
+        self.measure(page.JAVA_READS, everybody, work.java, seconds, groups=1)
+        self.measure(page.LIBRDKAFKA, everybody, work.librdkafka, scaled(120), False)
+        self.measure(page.LIBRDKAFKA_READS, everybody, work.librdkafka, scaled(120), True)
         self.measure(page.THROUGHPUT, everybody, work.throughput, 1024, 6, seconds)
         self.measure(page.STEADY, everybody, work.java_latency, scaled(8))
         self.measure(page.ONE_BY_ONE, everybody, work.one_by_one, scaled(2000), 0)
         self.measure("One record at a time, about 200 a second", everybody, work.one_by_one, scaled(450), 0.004)
-        self.measure(page.MEMORY, everybody, work.memory, once=True)
-        self.measure(page.PARTITIONS, everybody, work.java, seconds, "", 300)
-        self.measure("Memory after 300 partitions", everybody, work.memory, once=True)
-        self.measure(page.BEHIND, everybody, work.behind, scaled(60), once=True)
+        many = self.many_producers
+        self.measure(page.MANY, everybody, many)
+        self.measure(page.MANY_READ, everybody, many, groups=3)
+        self.measure(page.PARTITIONS, everybody, work.java, seconds, partitions=300)
+        self.measure(page.MANY_PARTITIONS, everybody, many, partitions=300)
+        self.measure(page.MANY_READ_PARTITIONS, everybody, many, partitions=300, groups=3)
+        self.measure(page.BEHIND, clusters, work.behind, scaled(60), once=True)
         # This comes last, because it leaves Kafka with a cold JVM.
-        self.measure(page.KILL, rivals, work.kill, once=True)
+        self.measure(page.KILL, clusters, work.kill, once=True)
+
+    def many_producers(self, cluster, **options):
+        """With the default of 32 MiB for each producer, a run would spend most of its time on what they have buffered."""
+        return self.work.java(cluster, self.scaled(RUN_SECONDS), "buffer.memory=8388608", producers=16, **options)
 
     def run(self):
         """Each part has its own clusters, so an interrupted race can continue with the next one."""
-        for part in [self.kafka_part, self.single_node_part, self.nats_part]:
+        for part in [self.kafka_part, self.hosts_part, self.single_node_part, self.nats_part]:
             if part.__name__ not in self.results["finished"]:
                 part()
                 self.results["finished"].append(part.__name__)
@@ -158,7 +174,16 @@ class Race:
         with self.running(self.clusters(NODES) + baseline) as clusters:
             self.kafka_protocol(clusters)
 
+    def hosts_part(self):
+        if not self.options.only.search(page.HOSTS):
+            return
+        with self.running([Kauri(KAURI, self.options.kauri), Kauri(SIX_NODES, self.options.kauri, range(6))]) as clusters:
+            self.warm_up(clusters, [self.many_producers])
+            self.measure(page.HOSTS, clusters, self.many_producers, partitions=12)
+
     def single_node_part(self):
+        if not self.options.only.search(page.SINGLE):
+            return
         with self.running(self.clusters(range(1))) as clusters:
             self.warm_up(clusters, [lambda cluster: self.work.small_records(cluster, self.scaled(6))])
             self.measure(page.SINGLE, clusters, self.work.small_records, self.scaled(RUN_SECONDS))
@@ -171,7 +196,6 @@ class Race:
                     wait_until(f"{cluster.name} can place three replicas", lambda: work.nats_is_ready(cluster))
                 self.measure(page.THROUGHPUT, clusters, work.nats_throughput, self.scaled(3), once=True)
                 self.measure(page.ONE_BY_ONE, clusters, work.nats_latency)
-                self.measure(page.MEMORY, clusters, work.memory, once=True)
 
 
 def main():

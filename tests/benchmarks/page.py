@@ -2,15 +2,21 @@
 
 import statistics
 
-from clusters import BASELINE, KAFKA, KAURI, NATS, NATS_FSYNC
+from clusters import KAFKA, KAFKA_FSYNC, KAURI, SIX_NODES
 
 JAVA = "Java producer, defaults"
 LARGE = "Java producer, batches of 256 KiB"
 LZ4 = "Java producer, batches of 256 KiB, lz4"
+BROKER_LZ4 = "Java producer, batches of 256 KiB, lz4 in the broker"
 GZIP = "Java producer, gzip"
 ZSTD = "Java producer, zstd"
 PARTITIONS = "Java producer, 300 partitions"
 JAVA_READS = "Java producer and consumer"
+MANY = "16 Java producers"
+MANY_PARTITIONS = "16 Java producers, 300 partitions"
+MANY_READ = "16 Java producers, 3 consumer groups"
+MANY_READ_PARTITIONS = "16 Java producers, 3 consumer groups, 300 partitions"
+HOSTS = "Two nodes on each host, 16 Java producers, 12 partitions"
 LIBRDKAFKA = "librdkafka producer"
 LIBRDKAFKA_READS = "librdkafka producer and consumer"
 THROUGHPUT = "Our own client, 1 KiB"
@@ -19,15 +25,17 @@ STEADY = "Java producer and consumer, 20,000 records/s"
 ONE_BY_ONE = "One record at a time"
 BEHIND = "A consumer a minute behind"
 KILL = "kill -9 of a node"
-MEMORY = "Memory"
-SUMMARY = [JAVA, LARGE, LZ4, GZIP, ZSTD, PARTITIONS, JAVA_READS, LIBRDKAFKA, LIBRDKAFKA_READS, THROUGHPUT]
+CLIENT_PAUSES = "garbage collection in the client"
+SUMMARY = [MANY, MANY_PARTITIONS, MANY_READ, MANY_READ_PARTITIONS, JAVA, PARTITIONS, JAVA_READS, LARGE, LZ4, BROKER_LZ4, GZIP, ZSTD]
+SUMMARY += [LIBRDKAFKA, LIBRDKAFKA_READS, THROUGHPUT]
 # More of these is better, and less of all others.
 RATES = ["MB/s", "records/s"]
-COLOURS = {KAURI: "#1b7f5c", BASELINE: "#9ccbb9", KAFKA: "#444444", NATS: "#3b76c4", NATS_FSYNC: "#a3c0e8"}
+COLOURS = {KAURI: "#1b7f5c", KAFKA: "#444444", KAFKA_FSYNC: "#999999"}
 NOTES = {
     THROUGHPUT: "NATS has one stream instead of partitions, and its own client. A read from disk bypasses the page cache of this "
     "machine, but no cache of a server or a hypervisor.",
-    MEMORY: "The largest resident size during the workloads above, without the page cache. NATS ran fewer workloads.",
+    BROKER_LZ4: "The producer does not compress, and the topic has `compression.type=lz4`.",
+    HOSTS: "Six nodes share the two cores as three do. This shows how the work divides among shards, and not what throughput six cores give.",
     ONE_BY_ONE: "Records of 1 KiB, each sent after the last was acknowledged. Kauri and Kafka get them from librdkafka, NATS from its own client.",
     BEHIND: "Our own client writes 20,000 records of 1 KiB per second, and after a minute reads the first half of them.",
 }
@@ -35,12 +43,14 @@ METHOD = """\
 - Three nodes and the clients share the machine and its disk. Every record has three replicas, and `acks=all`. Records are JSON of
   about 450 bytes, and topics have 6 partitions, unless a title says otherwise.
 - **Kauri syncs every record on a majority before it acknowledges. Kafka does not sync**, and has `min.insync.replicas=2`.
+  "Kafka with fsync" is the same warm cluster, and its topic has `flush.messages=1`: the nearest to Kauri's durability.
   NATS runs with its default, and with `sync_interval: always`. [clusters.py](../../tests/benchmarks/clusters.py) has all settings.
 - The clusters of Kauri and Kafka stay running and take turns, run by run. The two of NATS take turns afterwards.
-  [The Java clients](../../tests/benchmarks/Load.java) stay in one warm JVM.
+  [The Java clients](../../tests/benchmarks/Load.java) stay in one warm JVM, which collects its garbage before each run.
 - A cell shows the median and the range of its runs. A cell without a range is a single run. Runs last seconds, so Kafka's
   writes mostly stay in the page cache, and one stall can decide a p99.
 - Bytes are those of the values before compression. Server CPU is that of all nodes, without the kernel's own threads.
+  Memory is the largest resident size of any node during a run, without the page cache. It includes what earlier runs left.
 - A run at a given rate is an open loop: latency starts when a record is due.
 - Compare ratios within one race. The absolute figures of a virtual machine change from hour to hour."""
 
@@ -68,10 +78,12 @@ def losses(results):
     for title, workload in results["workloads"].items():
         lost = {}
         for name, figure in workload["figures"].items():
+            if name == CLIENT_PAUSES:
+                continue
             values = medians(results, title, name)
             ours = values.pop(KAURI, None)
             for system, theirs in values.items():
-                if ours is not None and (ours < theirs if figure["unit"] in RATES else ours > theirs):
+                if system != SIX_NODES and ours is not None and (ours < theirs if figure["unit"] in RATES else ours > theirs):
                     lost.setdefault(system, []).append(f"{name} {number(ours)} / {number(theirs)} {figure['unit']}")
         yield from (row(title, system, "; ".join(figures)) for system, figures in lost.items())
 
@@ -97,30 +109,34 @@ def plot(results, directory):
     matplotlib.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "race", "axes.spines.top": False, "axes.spines.right": False})
     summary = matplotlib.figure.Figure((10, 2.4), layout="constrained")
     panels = [
-        (JAVA, "produce", "Java producer, MB/s\n(more is better)"),
-        (JAVA, "server CPU", "Server CPU, s per GB\n(less is better)"),
+        (MANY, "produce", "16 Java producers, MB/s\n(more is better)"),
+        (MANY, "server CPU", "Server CPU, s per GB\n(less is better)"),
         (STEADY, "p99", "p99 at 20,000 records/s, ms\n(less is better)"),
     ]
-    labels = {KAURI: "Kauri with fsync", KAFKA: "Kafka without"}
+    labels = {KAURI: "Kauri with fsync", KAFKA: "Kafka without", KAFKA_FSYNC: "Kafka with fsync"}
     for axes, (title, name, heading) in zip(summary.subplots(1, 3), panels):
+        if title not in results["workloads"]:
+            continue
         values = {system: value for system, value in medians(results, title, name).items() if system in labels}
         bars = axes.barh([labels[system] for system in values], list(values.values()), color=[COLOURS[system] for system in values])
         axes.bar_label(bars, fmt=number, padding=3)
-        axes.set(xticks=[], xmargin=0.25, ylim=(1.6, -0.6))
+        axes.set(xticks=[], xmargin=0.25, ylim=(2.6, -0.6))
         axes.set_title(heading, fontsize=10)
         axes.spines.bottom.set_visible(False)
     summary.savefig(directory / "summary.svg", metadata={"Date": None})
 
 
 def against_kafka(results):
-    """The table of throughput and CPU, if Kafka took part."""
+    """The table of throughput, CPU and memory, if Kafka took part."""
     if KAFKA not in results["versions"]:
         return []
-    heads = ["Workload", "Kauri, MB/s", "Kafka, MB/s", "Throughput, Kauri ÷ Kafka", "Server CPU, Kauri ÷ Kafka"]
-    lines = ["## Against a warm Kafka", "", row(*heads), row(*["---"] * len(heads))]
-    for title in SUMMARY:
-        speed, cpu = medians(results, title, "produce"), medians(results, title, "server CPU")
-        lines.append(row(title, number(speed[KAURI]), number(speed[KAFKA]), *(f"{it[KAURI] / it[KAFKA]:.2f}" for it in [speed, cpu])))
+    heads = ["Workload", "Kauri, MB/s", "Throughput", "Server CPU", "Memory", "Throughput, with fsync", "Server CPU, with fsync"]
+    lines = ["## Against a warm Kafka", "", "Kauri ÷ Kafka. In the last two columns Kafka has `flush.messages=1`.", ""]
+    lines += [row(*heads), row(*["---"] * len(heads))]
+    for title in filter(results["workloads"].get, SUMMARY):
+        speed, cpu, memory = (medians(results, title, figure) for figure in ["produce", "server CPU", "memory of one node"])
+        ratios = [it[KAURI] / it[KAFKA] for it in [speed, cpu, memory]] + [it[KAURI] / it[KAFKA_FSYNC] for it in [speed, cpu]]
+        lines.append(row(title, number(speed[KAURI]), *(f"{ratio:.2f}" for ratio in ratios)))
     return [*lines, ""]
 
 
@@ -137,7 +153,7 @@ def write(results, directory):
         "",
         f"`tests/benchmarks/race` wrote this page on {results['date']}, from [one race](benchmarks/results.json) of {results['minutes']:.0f} minutes. "
         "To repeat it: `tests/benchmarks/race`.",
-        *(["It was interrupted between two of its parts (three nodes, one node, NATS) and resumed."] if results.get("resumed") else []),
+        *(["It was interrupted between two of its parts (three nodes, six nodes, one node, NATS) and resumed."] if results.get("resumed") else []),
         *(["**It ran with `--quick`: the runs are too short to compare anything.**"] if results["quick"] else []),
         "",
         f"The machine: {results['machine']}. An append of 4 KiB with fsync takes {results['fsync_ms']:.2f} ms.",

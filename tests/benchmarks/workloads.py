@@ -16,6 +16,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 from clusters import Failure, run, wait_until
+from page import CLIENT_PAUSES
 
 PERCENTILES = ["p50", "p95", "p99", "p99.9", "max"]
 # Records of 1 KiB per second at which the tail is examined.
@@ -44,13 +45,15 @@ def with_costs(cluster, produce):
     """`produce` returns the bytes of values that it wrote, and its MB/s."""
 
     def shard_seconds():
-        return sum(seconds for name, seconds, _ in cluster.threads() if name.endswith("-core"))
+        return [sum(seconds for name, seconds, _ in cluster.threads([node]) if name.endswith("-core")) for node in cluster.nodes]
 
-    device, cpu, shard = cluster.device_bytes(), cluster.cpu_seconds(), shard_seconds()
+    device, cpu, before, _ = cluster.device_bytes(), cluster.cpu_seconds(), shard_seconds(), cluster.peak_megabytes()
     written, megabytes = produce()
     figures = {("produce", "MB/s"): megabytes, ("server CPU", "s/GB"): (cluster.cpu_seconds() - cpu) / written * 1e9}
-    if shard:
-        figures["CPU of the shard threads", "s/GB"] = (shard_seconds() - shard) / written * 1e9
+    if any(before):
+        shards = [(after - earlier) / written * 1e9 for after, earlier in zip(shard_seconds(), before)]
+        figures |= {("CPU of the shard threads", "s/GB"): sum(shards), ("CPU of the busiest shard", "s/GB"): max(shards)}
+    figures["memory of one node", "MB"] = cluster.peak_megabytes()
     if device is not None:
         figures["disk writes", "bytes/byte"] = (cluster.device_bytes() - device) / written
     return figures
@@ -91,12 +94,13 @@ class Workloads:
         except Failure:
             # A broker of Kafka may not know a new topic yet.
             return False
-        return all(len(partition["in_sync"]) == len(cluster.nodes) for partition in partitions)
+        return all(len(partition["in_sync"]) == cluster.replicas for partition in partitions)
 
     @contextlib.contextmanager
     def topic(self, cluster, partitions=6):
         name = f"race-{next(self.numbers)}"
-        self.client(cluster, "topic", "create", name, "--partitions", partitions, "--replication-factor", len(cluster.nodes))
+        settings = [word for setting in cluster.topic_settings for word in ["--config", setting]]
+        self.client(cluster, "topic", "create", name, "--partitions", partitions, "--replication-factor", cluster.replicas, *settings)
         wait_until("the topic is in sync", lambda: self.is_in_sync(cluster, name))
         # Every partition has taken a record before the clock starts.
         self.client(cluster, "bench", "produce", "--topic", name, "--records", partitions, "--size", 600, "--batch-bytes", 1024)
@@ -117,12 +121,9 @@ class Workloads:
                 figures |= from_memory_and_disk(cluster, lambda: self.bench(cluster, topic, "consume")["megabytes_per_second"])
             return figures
 
-    def memory(self, cluster):
-        return {("peak of one node", "MB"): cluster.peak_megabytes()}
-
-    def java(self, cluster, seconds, settings="", partitions=6, reader="none", values="json"):
+    def java(self, cluster, seconds, settings="", partitions=6, producers=1, groups=0, values="json"):
         def produce():
-            result = self.load(cluster, topic, values, seconds, 0, reader, settings)
+            result = self.load(cluster, topic, values, seconds, 0, producers, groups, settings)
             return result["bytes"], result["bytes"] / result["seconds"] / 1e6
 
         with self.topic(cluster, partitions) as topic:
@@ -134,15 +135,16 @@ class Workloads:
 
     def java_latency(self, cluster, seconds):
         with self.topic(cluster) as topic:
-            result = self.load(cluster, topic, "json", seconds, STEADY_RATE, "tail", "")
-            return {(name, "ms"): value for name, value in zip(PERCENTILES, result["latency_ms"])}
+            result = self.load(cluster, topic, "json", seconds, STEADY_RATE, 1, 1)
+            figures = {(name, "ms"): value for name, value in zip(PERCENTILES, result["latency_ms"])}
+            return figures | {(CLIENT_PAUSES, "ms"): result["paused_ms"]}
 
     def load(self, cluster, topic, values, *arguments):
         """One run of Load.java, whose process stays for the next."""
         arguments = " ".join(map(str, arguments)).strip()
         self.commands.append(f"Load.java {values} {arguments}")
         if not self.jvm:
-            java = ["java", "-Xms1G", "-Xmx1G", "-XX:+UseParallelGC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error", "-cp", f"{self.tools}/jars/*"]
+            java = ["java", "-Xms2G", "-Xmx2G", "-XX:+UseParallelGC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error", "-cp", f"{self.tools}/jars/*"]
             self.jvm = subprocess.Popen([*java, HERE / "Load.java"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         print(cluster.bootstrap, topic, self.values(values), arguments, file=self.jvm.stdin, flush=True)
         if not (line := self.jvm.stdout.readline()):
