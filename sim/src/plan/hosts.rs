@@ -48,8 +48,8 @@ impl Plan {
         rng.shuffle(&mut numbers);
         // The nodes of each host. Further nodes come after those of the drawn plan.
         let mut hosts = Vec::new();
-        for first in 0..count {
-            self.nodes[first].host = Some(numbers[first]);
+        for (first, number) in numbers[..count].iter().enumerate() {
+            self.nodes[first].host = Some(*number);
             let further = *rng.pick(if count == 5 { &[0, 0, 1, 1, 2] } else { &[0, 1, 1, 1, 2] });
             hosts.push(Vec::from_iter([first].into_iter().chain(self.nodes.len()..self.nodes.len() + further)));
             let neighbour = NodePlan { voter: false, ..self.nodes[first].clone() };
@@ -109,7 +109,7 @@ fn on_hosts(mut fault: Fault, hosts: &[Vec<usize>], rng: &mut Rng) -> Vec<Fault>
             (*apart, *late) = (Span(copying.0 / copied.len() as u64), Span(starting.0 / started.len() as u64));
         }
         Fault::Operator(Operation::Maintenance { nodes, .. } | Operation::Remove { nodes, .. }) if rng.coin() => {
-            whole(nodes)
+            whole(nodes);
         }
         Fault::Operator(Operation::Replace { nodes }) if hosts[nodes[0]].len() > 1 && rng.coin() => {
             nodes[1] = hosts[nodes[0]][1];
