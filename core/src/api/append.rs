@@ -97,8 +97,8 @@ pub(crate) fn append(
     Ok(())
 }
 
-/// Copies small records, so that they do not keep a larger buffer alive. Those that the tail copies anyway may stay in
-/// a frame that they fill by half.
+/// Copies a small batch, so that it does not keep a larger buffer alive. A tiny one that fills at least half of its
+/// frame is not copied here, because the log copies it later.
 pub(super) fn detached_if_small(records: Bytes, context: &RequestContext) -> Bytes {
     let is_brief = records.len() < BATCH_DETACHED_BYTES_MIN && records.len() * 2 >= context.frame_bytes;
     if records.len() >= BATCH_SHARED_BYTES_MIN || is_brief { records } else { Bytes::copy_from_slice(&records) }

@@ -184,7 +184,7 @@ impl Decompression {
         }
     }
 
-    /// Takes the output of the request's job, and ends its reservation. Without it the request needs a new job.
+    /// Removes the job's output from the request, and releases the memory that was reserved for it.
     fn take_output(&mut self, request: &mut Request) -> Option<Validated> {
         let output = request.prepared.take()?;
         self.reserved.remove(&request.context.id.connection);

@@ -183,7 +183,7 @@ impl Nodes {
         Ok(admin)
     }
 
-    /// The selected nodes; complete after [`Nodes::connect`].
+    /// The ids of the selected nodes. [`Nodes::connect`] adds those that `--host` selects.
     pub(super) fn ids(&self) -> &[i32] {
         &self.selection.nodes
     }

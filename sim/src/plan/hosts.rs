@@ -27,7 +27,7 @@ impl Plan {
         self.nodes.iter().position(|other| host.is_some() && other.host == host).unwrap_or(node)
     }
 
-    /// The number of hosts with a node that `is_counted` selects.
+    /// The number of hosts that have at least one node for which `is_counted` returns true.
     pub(super) fn count_hosts(&self, is_counted: impl Fn(usize) -> bool) -> usize {
         let nodes = (0..self.nodes.len()).filter(|node| is_counted(*node));
         nodes.map(|node| self.first_on_host(node)).collect::<BTreeSet<_>>().len()
