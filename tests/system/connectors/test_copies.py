@@ -382,12 +382,17 @@ def test_a_sink_that_begins_after_retention_warns(cluster, source, target, worke
 def test_a_source_shows_its_progress_and_its_lag(source, worker):
     source.sql("CREATE SCHEMA shown; CREATE TABLE shown.first (id serial PRIMARY KEY); CREATE TABLE shown.second (id int PRIMARY KEY)")
     capture(worker, source, "shown", tables="shown.first")
+
+    def overview():
+        return next(it for it in worker.rest("GET", "/overview")[1]["connectors"] if it["name"] == "shown")["tasks"][0]
+
     with source.connect() as connection:
-        until("a lag", lambda: connection.execute("INSERT INTO shown.first DEFAULT VALUES") and metric(worker, "lag_milliseconds", "shown") > 0)
-        until("no lag", lambda: metric(worker, "lag_milliseconds", "shown") == 0)
+        until("a lag", lambda: connection.execute("INSERT INTO shown.first DEFAULT VALUES") and metric(worker, "lag_milliseconds", "shown") > 0 and overview()["lag_ms"])
+        until("no lag", lambda: metric(worker, "lag_milliseconds", "shown") == overview()["lag_ms"] == 0)
         connection.execute("BEGIN; INSERT INTO shown.second VALUES (1)")
         assert worker.rest("PATCH", "/connectors/shown/config", {"tables": "shown.*"})[0] == 200
         until("the progress", lambda: "shown.second has sent 0 rows, and waits for open transactions" in str(worker.tasks("shown")))
+        assert overview()["lag_ms"] is None, "a source with an unfinished snapshot has not caught up"
 
 
 @pytest.mark.full

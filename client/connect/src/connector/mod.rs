@@ -134,8 +134,8 @@ pub struct Health {
     pub warnings: Vec<String>,
     /// How far long work is, such as a snapshot.
     pub progress: Option<String>,
-    /// The age of the oldest change that a source has not read.
-    pub lag: Duration,
+    /// The age of the oldest change that a source has not read. `None` if it does not measure that.
+    pub lag: Option<Duration>,
 }
 
 /// Writes to another system. The worker commits offsets after [`Sink::write`], so records may come again.

@@ -53,7 +53,7 @@ impl FromRequestParts<Worker> for Operator {
 }
 
 /// The existing connector that the path names, and the task if it names one.
-pub(super) struct Named(Connector, Option<u16>);
+pub(super) struct Named(pub(super) Connector, pub(super) Option<u16>);
 
 impl FromRequestParts<Worker> for Named {
     type Rejection = Refusal;

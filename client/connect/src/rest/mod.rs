@@ -6,6 +6,7 @@
 mod connectors;
 mod listener;
 mod metrics;
+mod overview;
 mod plugins;
 
 use std::time::Duration;
@@ -33,11 +34,13 @@ fn router(worker: Worker) -> Router {
         .route("/", get(about))
         .route("/health", get(health))
         .route("/metrics", get(metrics::render))
+        .route("/overview", get(overview::show))
         .route("/connectors", get(c::list).post(c::create))
         .route("/connectors/", get(c::list).post(c::create))
         .route("/connectors/{name}", get(c::info).delete(c::delete))
         .route("/connectors/{name}/config", get(c::config).put(c::put).patch(c::patch))
         .route("/connectors/{name}/status", get(c::status))
+        .route("/connectors/{name}/lag", get(overview::lag))
         .route("/connectors/{name}/topics", get(c::topics))
         .route("/connectors/{name}/topics/reset", put(c::reset_topics))
         .route("/connectors/{name}/restart", post(c::restart))

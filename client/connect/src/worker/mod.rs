@@ -42,7 +42,7 @@ pub use self::{
 };
 pub(crate) use self::{
     plan::{Connector, TaskId},
-    sink::{group_of, run as run_sink},
+    sink::{find_topics, group_of, run as run_sink},
     source::run as run_source,
     task::{Counters, Task, guarded},
 };
@@ -266,6 +266,13 @@ impl Worker {
         self.0.configs.catch_up().await
     }
 
+    /// Reads all that [`Worker::statuses`] depends on. It fails if the cluster does not respond.
+    pub(crate) async fn refresh_statuses(&self) -> Result<()> {
+        // The tables of a standalone worker are in memory, and its tasks wait for a lost cluster without an error.
+        let cluster = async { self.client().admin().describe_cluster().await.map_err(cluster_error) };
+        tokio::try_join!(cluster, self.catch_up(), self.0.statuses.catch_up()).map(drop)
+    }
+
     pub(crate) fn connector(&self, name: &str) -> Option<Connector> {
         Connector::read(&self.0.configs.rows(), name)
     }
@@ -292,6 +299,10 @@ impl Worker {
 
     pub(crate) fn is_standalone(&self) -> bool {
         self.0.is_standalone
+    }
+
+    pub(crate) fn group(&self) -> &str {
+        &self.0.group
     }
 
     pub(crate) fn name(&self) -> &str {

@@ -13,7 +13,7 @@ use kauri_client::{ErrorKind, Event, NewRecord, NewTopic, Rebalance, Start, Str,
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{
-    Task,
+    Task, Worker,
     batches::{Batches, Key, Raw},
     cluster_error, ensure_topic,
     members::SESSION,
@@ -59,8 +59,8 @@ pub(crate) async fn run<S: Sink>(task: &Task, config: &mut Checked) -> Result<()
 }
 
 /// The topics that exist, and a warning for each that does not.
-async fn find_topics(task: &Task, config: &Checked) -> Result<(BTreeSet<Str>, Vec<String>)> {
-    let admin = task.worker.client().admin();
+pub(crate) async fn find_topics(worker: &Worker, config: &Checked) -> Result<(BTreeSet<Str>, Vec<String>)> {
+    let admin = worker.client().admin();
     if let Some(pattern) = config.settings.optional("topics.regex") {
         let (regex, all) = (whole_match("topics.regex", pattern)?, admin.list_topics().await.map_err(cluster_error)?);
         let is_read =
@@ -128,7 +128,7 @@ impl<'a, S: Sink> Running<'a, S> {
         }
         // A subscription would create a missing topic, without the settings of its source.
         let (first, topics, warnings) = loop {
-            let (topics, warnings) = find_topics(task, config).await?;
+            let (topics, warnings) = find_topics(&task.worker, config).await?;
             task.set_health(&config.settings, Health { warnings: warnings.clone(), ..Health::default() });
             if let Some(first) = topics.first() {
                 break (first.clone(), topics, warnings);
@@ -166,7 +166,7 @@ impl<'a, S: Sink> Running<'a, S> {
         if Instant::now() < *look_at || missing.is_empty() && self.config.settings.optional("topics.regex").is_none() {
             return false;
         }
-        let found = timeout(LAG_INTERVAL, find_topics(self.task, self.config)).await;
+        let found = timeout(LAG_INTERVAL, find_topics(&self.task.worker, self.config)).await;
         *look_at = Instant::now() + if missing.is_empty() { CHECK_INTERVAL } else { LAG_INTERVAL };
         matches!(found, Ok(Ok((found, _))) if found != *topics)
     }

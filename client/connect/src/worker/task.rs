@@ -26,6 +26,8 @@ use crate::{Config, Error, Health, Result, Settings};
 const RECOVERED_AFTER: Duration = Duration::from_secs(10);
 /// A fatal failure after this long gets the shortest pause again.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
+/// A source reports its health every second, unless it is stuck.
+const HEALTH_AGE_MAX: Duration = Duration::from_secs(10);
 /// Messages can quote responses of other systems, and go into records.
 const MESSAGE_BYTES_MAX: usize = 4096;
 /// How many failures and warnings a status lists.
@@ -88,6 +90,7 @@ struct Report {
     /// Set if the connector was opened after the last failure.
     opened_at: Option<Instant>,
     health: Health,
+    health_at: Option<Instant>,
     /// [`Status::verification`], and the warnings of that comparison.
     verification: (Option<String>, Vec<String>),
     topics: BTreeSet<String>,
@@ -212,7 +215,8 @@ impl Task {
             sentences.extend((more > 0).then(|| format!("and {more} more")));
         }
         let mut report = self.report();
-        report.counters.lag_ms = health.lag.as_millis() as u64;
+        report.counters.lag_ms = health.lag.unwrap_or_default().as_millis() as u64;
+        report.health_at = Some(Instant::now());
         let old = std::mem::replace(&mut report.health, health);
         for failure in report.health.failures.iter().filter(|it| !old.failures.contains(it)) {
             tracing::error!(task = %self.id, "{failure}");
@@ -244,6 +248,14 @@ impl Task {
 
     pub(crate) fn counters(&self) -> Counters {
         self.report().counters
+    }
+
+    /// [`Health::lag`], unless a failure, a snapshot or a stuck task holds back more than it counts.
+    pub(crate) fn source_lag(&self) -> Option<Duration> {
+        let report = self.report();
+        let is_recent = report.health_at.is_some_and(|at| at.elapsed() < HEALTH_AGE_MAX);
+        let Health { lag, failures, progress, .. } = &report.health;
+        lag.filter(|_| is_recent && report.failure.is_none() && failures.is_empty() && progress.is_none())
     }
 
     pub(crate) fn status(&self) -> Status {

@@ -425,7 +425,8 @@ impl Tables {
                     .map(|why| format!("the table {name} {why}, so its copies may differ. To mend them, {advice}. If they are right, set warnings.clear to a new value")),
             );
         }
-        health.lag = Duration::from_millis(self.behind_since.map_or(0, |since| (now() - since).max(0).cast_unsigned()));
+        let lag_ms = self.behind_since.map_or(0, |since| (now() - since).max(0).cast_unsigned());
+        health.lag = Some(Duration::from_millis(lag_ms));
         health
     }
 }
