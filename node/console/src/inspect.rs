@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::{StreamExt, future::join_all, stream};
 use kauri_client::{
-    Admin, Error,
+    Admin, Error, ErrorKind,
     admin::{ClusterDescription, TransactionDescription},
     error::AdminError,
     sans_io::RawAdmin,
@@ -70,7 +70,11 @@ pub async fn list_from_coordinators<T: Ord, F: Future<Output = Result<Vec<T>, Er
     let cluster = admin.describe_cluster().await?;
     let topics = admin.describe_topics([topic]).await?;
     let mut unresponsive = BTreeSet::new();
-    // Ignore errors: the coordinator topic does not exist until it is first used.
+    // To a user who may not describe that topic, any node can be a coordinator.
+    if topics.values().any(|it| it.as_ref().is_err_and(|error| error.kind() == ErrorKind::AccessDenied)) {
+        unresponsive.extend(cluster.nodes.keys().copied());
+    }
+    // Ignore other errors: the coordinator topic does not exist until it is first used.
     for partition in topics.into_values().filter_map(Result::ok).flat_map(|topic| topic.partitions.into_values()) {
         match partition.leader {
             Some(leader) => unresponsive.extend([leader]),
