@@ -27,6 +27,7 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 #[derive(Clone)]
 pub struct Http {
     urls: Vec<Uri>,
+    server: &'static str,
     authorization: Option<String>,
     ca_pem: Vec<u8>,
     #[cfg(feature = "tls")]
@@ -53,11 +54,18 @@ impl Http {
             urls: urls.ok_or(Error::Invalid(
                 "the address of a registry must be a URL, as in http://127.0.0.1:8081".to_owned(),
             ))?,
+            server: "the registry",
             authorization,
             ca_pem: Vec::new(),
             #[cfg(feature = "tls")]
             tls: std::sync::OnceLock::new(),
         })
+    }
+
+    /// What errors call the server, if it is not "the registry".
+    #[must_use]
+    pub fn named(self, server: &'static str) -> Self {
+        Self { server, ..self }
     }
 
     /// Logs in with HTTP's basic authentication, unless the address has a login.
@@ -136,7 +144,7 @@ impl Transport for Http {
                 let sent = timeout(REQUEST_TIMEOUT, self.send(url, method, path, body)).await;
                 let sent = sent.unwrap_or_else(|elapsed| Err(elapsed.into()));
                 let sent =
-                    sent.map_err(|error| Error::Unavailable(format!("cannot reach the registry at {url}: {error}")));
+                    sent.map_err(|error| Error::Unavailable(format!("cannot reach {} at {url}: {error}", self.server)));
                 if last.insert(sent).as_ref().is_ok_and(|response| response.status < 500) {
                     break;
                 }

@@ -117,9 +117,13 @@ document.addEventListener("submit", async (event) => {
   const fail = (text) => (output ? (output.value = text) : toast(text));
   if (output) output.value = "";
   form.ariaBusy = "true";
-  const options = { method, headers: { "content-type": "application/json" }, body: JSON.stringify(body) };
   const silence = { error: "The console did not respond. The change may have happened nevertheless." };
-  const result = await fetch(path, options).then((response) => response.json()).catch(() => silence);
+  const send = (body) =>
+    fetch(path, { method, headers: { "content-type": "application/json" }, body: JSON.stringify(body) })
+      .then(async (response) => ({ ...(await response.json()), needsForce: response.status === 428 }))
+      .catch(() => silence);
+  let result = await send(body);
+  if (result.needsForce && confirm(`Warning: ${result.error}. Go on?`)) result = await send({ ...body, force: true });
   form.ariaBusy = null;
   if (result.error) return fail(result.error);
   if (then === undefined) {

@@ -15,11 +15,12 @@ use crate::{
     visit::{Visit, page_with},
 };
 
-const SECTIONS: [(&str, &str); 7] = [
+const SECTIONS: [(&str, &str); 8] = [
     ("/", "Cluster"),
     ("/topics", "Topics"),
     ("/groups", "Consumer groups"),
     ("/transactions", "Transactions"),
+    ("/connectors", "Connectors"),
     ("/schemas", "Schemas"),
     ("/raft", "Raft"),
     ("/access", "Access"),

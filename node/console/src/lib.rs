@@ -5,6 +5,7 @@
 //! What only a node can supply comes in through [`Setup`].
 #![forbid(unsafe_code)]
 
+mod connect;
 mod format;
 mod guard;
 mod html;
@@ -24,7 +25,7 @@ use serde::Serialize;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_rustls::rustls::ServerConfig;
 
-pub use self::{server::serve, views::view_paths};
+pub use self::{connect::ConnectWorker, server::serve, views::view_paths};
 
 /// What [`serve`] needs from its node.
 pub struct Setup {
@@ -36,6 +37,8 @@ pub struct Setup {
     pub security: Option<Security>,
     /// The schema registry. It gets the login of the person who looks, if nobody can read that on the way.
     pub registry: Option<kauri_schema::Http>,
+    /// The workers of Kauri Connect, of any number of groups.
+    pub connect: Vec<ConnectWorker>,
     pub doctor: Doctor,
     /// Present in `kauri dev`.
     pub dev: Option<DevNodes>,
@@ -46,8 +49,10 @@ pub struct Security {
     pub certificates: Certificates,
     /// How the console verifies the nodes. It must have no client certificate, which would count as a login.
     pub nodes: Tls,
-    /// Random bytes, from which the ids of sessions derive.
+    /// Random bytes, from which the ids of sessions and the salts of new passwords derive.
     pub secret: Secret,
+    /// The user to whom no ACL applies. Only this one may kill and start the nodes of `kauri dev`.
+    pub administrator: &'static str,
 }
 
 /// Returns the TLS configuration for the server name that a browser asks for.
@@ -96,8 +101,6 @@ pub struct DevNodes {
     /// Whether each node runs.
     pub running: watch::Receiver<BTreeMap<i32, bool>>,
     pub switches: mpsc::Sender<Switch>,
-    /// With security on, only this user may do so.
-    pub operator: &'static str,
 }
 
 /// A request to start a node, or to end it as a crash would.

@@ -19,7 +19,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct Problem {
     pub(crate) status: StatusCode,
-    message: String,
+    pub(crate) message: String,
 }
 
 impl Problem {

@@ -19,13 +19,14 @@ use axum::http::{
 };
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
 use kauri_client::{Builder, Client, Error, Login, Secret, TokenSource, error::AccessError};
+use kauri_protocol::sasl::scram;
 use kauri_schema::{Http, Registry};
 use tokio::{
     sync::Semaphore,
     time::{Instant, timeout},
 };
 
-use crate::{Setup, inspect::NODE_TIMEOUT, problem::Problem, views::LagHistory};
+use crate::{Setup, connect::ConnectLogins, inspect::NODE_TIMEOUT, problem::Problem, views::LagHistory};
 
 const SESSIONS_MAX: usize = 128;
 /// How many sessions keep their clients, each with the metadata of the topics that it has seen.
@@ -51,6 +52,7 @@ pub(crate) struct Session {
     /// `None` without security, and for a token.
     pub(crate) user: Option<String>,
     pub(crate) lags: LagHistory,
+    pub(crate) connect: ConnectLogins,
     /// Has the login.
     builder: Builder,
     /// Dropped when nobody looks, or it would go on reconnecting, even with a password that has changed.
@@ -147,6 +149,12 @@ impl Sessions {
         Ok(format!("{}={id}; Path=/; HttpOnly; Secure; SameSite=Lax", self.cookie_name))
     }
 
+    /// A new and unpredictable salt for a password.
+    pub(crate) fn salt(&self) -> Result<String, Problem> {
+        let secret = self.secret.as_ref().ok_or_else(|| Problem::bad("security is off, so there are no users"))?;
+        Ok(scram::printable(secret.derive("salt", &self.issued.fetch_add(1, Relaxed).to_be_bytes()).expose()))
+    }
+
     /// Logs in again, before a change or after [`CONFIRMED_MAX`], and fails with 401 if the cluster refuses. The
     /// session's own connections would not notice: as in Kafka, they outlive a change of the password.
     pub(crate) async fn confirm(&self, session: &Session, is_change: bool) -> Result<(), Problem> {
@@ -229,9 +237,8 @@ impl Sessions {
             let evicted = evicted.map(|(key, _)| key.clone()).expect("a full session table has an entry to evict");
             entries.remove(&evicted);
         }
-        let (lags, now) = (LagHistory::default(), Instant::now());
-        let session =
-            Arc::new(Session { user, lags, builder, registry, client: Mutex::default(), confirmed: now.into() });
+        let ((lags, connect, client), now) = (Default::default(), Instant::now());
+        let session = Arc::new(Session { user, lags, connect, builder, registry, client, confirmed: now.into() });
         entries.insert(key, Entry { session: Arc::clone(&session), created: now, used: now });
         session
     }
@@ -274,6 +281,7 @@ mod tests {
             hosts: Vec::new(),
             security: None,
             registry: None,
+            connect: Vec::new(),
             doctor,
             dev: None,
         };

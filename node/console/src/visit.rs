@@ -7,10 +7,11 @@ use std::{ops::Range, sync::Arc};
 use axum::{
     Json,
     extract::{FromRequestParts, Query},
-    http::{Uri, request::Parts},
+    http::{StatusCode, Uri, request::Parts},
     response::{IntoResponse, Response},
 };
-use kauri_client::{Admin, Error};
+use kauri_client::{Admin, Error, admin::Operation, sans_io::RawAdmin};
+use kauri_protocol::messages::DescribeClusterRequest;
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -57,6 +58,30 @@ impl Visit {
 
     pub(crate) fn admin(&self) -> Result<Admin, Problem> {
         Ok(self.session()?.client()?.admin().fail_fast())
+    }
+
+    /// Asks the cluster whether the user has this right on it (KIP-430).
+    pub(crate) async fn may(&self, operation: Operation) -> Result<bool, Problem> {
+        if self.console.setup.security.is_none() {
+            return Ok(true);
+        }
+        let request = DescribeClusterRequest { include_cluster_authorized_operations: true, ..Default::default() };
+        let admin = self.admin()?;
+        let allowed = admin.request(None, request, |it| {
+            if it.error_code.is_ok() { Ok(it.cluster_authorized_operations) } else { Err(it.error_code) }
+        });
+        Ok(allowed.await? & (1 << operation as u8) != 0)
+    }
+
+    pub(crate) async fn require(&self, operation: Operation) -> Result<(), Problem> {
+        let refusal = format!("this needs an ACL that allows you {} on the cluster", operation.name());
+        if self.may(operation).await? { Ok(()) } else { Err(Problem::new(StatusCode::FORBIDDEN, refusal)) }
+    }
+
+    /// The administrator's name, if security is on and the user is somebody else.
+    pub(crate) fn other_administrator(&self) -> Option<&'static str> {
+        let user = self.session.as_ref().and_then(|session| session.user.as_deref());
+        self.console.setup.security.as_ref().map(|it| it.administrator).filter(|name| user != Some(name))
     }
 
     pub(crate) fn query<T: DeserializeOwned>(&self) -> Result<T, Problem> {
@@ -177,6 +202,10 @@ impl Missing {
     /// The value of a part that the view can do without. `what` is plural.
     pub(crate) fn optional<T>(&mut self, what: &str, result: Result<T, Error>) -> Option<T> {
         result.map_err(|error| self.add(format!("{what} are missing: {error}"))).ok()
+    }
+
+    pub(crate) fn text(&self) -> String {
+        self.0.join(". ")
     }
 
     pub(crate) fn html(&self) -> Markup {

@@ -11,8 +11,8 @@ use std::{
 };
 
 use kauri_client::{Secret, Tls};
-use kauri_console::{DevNodes, Security, Setup};
-use kauri_core::config::NodeConfig;
+use kauri_console::{ConnectWorker, DevNodes, Security, Setup};
+use kauri_core::{config::NodeConfig, security::ADMIN};
 use kauri_schema::Http;
 use slog::{Discard, Logger, o, warn};
 use tokio::runtime::Builder;
@@ -31,6 +31,7 @@ pub(super) struct Console {
     settings: ConsoleSettings,
     bootstrap: String,
     registry: Option<Http>,
+    connect: Vec<ConnectWorker>,
     /// Its own copy of a node's certificates, which outlives a node that `kauri dev` kills.
     security: Option<(Arc<NodeSecurity>, Tls)>,
 }
@@ -59,13 +60,18 @@ impl Console {
         let security = security.map(load).transpose()?;
         let bootstrap: Vec<String> = nodes.iter().map(|node| node.advertised().to_string()).collect();
         let registry = settings.registry.as_deref().map(Http::new).transpose();
-        let mut registry = registry
+        let registry = registry
             .map_err(|error| SettingsError::Unusable { key: Key::ConsoleRegistry.name(), reason: error.to_string() })?;
-        if let Some((own, nodes)) = &security {
-            registry = registry
-                .map(|http| http.trust(own.ca_pem().as_bytes()).trust(nodes.ca_pem.as_deref().unwrap_or_default()));
-        }
-        Ok(Self { settings, registry, bootstrap: bootstrap.join(","), security })
+        let ca_pem = security.as_ref().map_or_else(Vec::new, |(own, nodes)| {
+            [own.ca_pem().as_bytes(), nodes.ca_pem.as_deref().unwrap_or_default()].join(&b'\n')
+        });
+        let registry = registry.map(|http| http.trust(&ca_pem));
+        let workers =
+            settings.connect.iter().flat_map(|urls| urls.split(',')).map(|url| ConnectWorker::new(url, &ca_pem));
+        let unusable =
+            |reason: &str| SettingsError::Unusable { key: Key::ConsoleConnect.name(), reason: reason.into() };
+        let connect = workers.collect::<Result<_, _>>().map_err(unusable)?;
+        Ok(Self { settings, registry, connect, bootstrap: bootstrap.join(","), security })
     }
 
     /// Starts to serve, and returns the address to open. Only an address that was chosen with `flag` can fail.
@@ -99,13 +105,14 @@ impl Console {
             // The node logs the same reloads.
             runtime.spawn(Arc::clone(&security).reload_certificates(Logger::root(Discard, o!())));
             let certificates = Box::new(move |name: Option<&str>| security.config_for(name));
-            Security { certificates, nodes, secret: Secret::new(random_bytes()) }
+            Security { certificates, nodes, secret: Secret::new(random_bytes()), administrator: ADMIN }
         });
         let setup = Setup {
             bootstrap: self.bootstrap,
             hosts: self.settings.hosts,
             security,
             registry: self.registry,
+            connect: self.connect,
             doctor: doctor::for_console,
             dev,
         };

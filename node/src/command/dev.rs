@@ -91,6 +91,9 @@ pub(super) struct Dev {
     /// 127.0.0.1:8081 beside the default --port, and otherwise a free port]
     #[arg(long, value_name = "HOST:PORT", value_parser = |text: &str| ConsoleListen::parse(text).ok_or("write HOST:PORT or off"))]
     registry: Option<ConsoleListen>,
+    /// The workers of Kauri Connect whose connectors the console shows, as in the setting console_connect
+    #[arg(long, value_name = "URL,...")]
+    connect: Option<String>,
     /// Let anyone who reaches a port of --external, --console or --registry do everything
     #[arg(long, conflicts_with = "secure")]
     insecure: bool,
@@ -144,7 +147,7 @@ impl Dev {
             config.remote_storage.clone_from(&self.remote_storage);
         }
         let (switches, requests) = mpsc::channel(1);
-        let switchable = kauri_console::DevNodes { running: members.states(), switches, operator: ADMIN };
+        let switchable = kauri_console::DevNodes { running: members.states(), switches };
         let registry = self.start_registry(&configs, directory.path(), key.as_ref(), &log.logger)?;
         console.registry.clone_from(&registry);
         let console = Console::new(console, &configs, members.security(&configs[0]).as_ref())?;
@@ -234,7 +237,11 @@ impl Dev {
 
     fn console_settings(&self) -> Result<ConsoleSettings, Failure> {
         let free_port = (self.port == 0).then(|| ConsoleListen::At(endpoint(0)));
-        let settings = ConsoleSettings { listen: self.console.clone().or(free_port), ..ConsoleSettings::default() };
+        let settings = ConsoleSettings {
+            listen: self.console.clone().or(free_port),
+            connect: self.connect.clone(),
+            ..ConsoleSettings::default()
+        };
         match settings.endpoint() {
             Some(endpoint) if is_beyond_loopback(endpoint) && !self.secure && !self.insecure => {
                 Err(Failure::OpenPort("--console"))

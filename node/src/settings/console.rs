@@ -19,6 +19,8 @@ pub struct ConsoleSettings {
     pub ca: Option<PathBuf>,
     /// The URL of the schema registry.
     pub registry: Option<String>,
+    /// The URLs of Connect's workers, with commas between them.
+    pub connect: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,6 +48,7 @@ impl ConsoleSettings {
                 .unwrap_or_default(),
             ca: values.optional(Key::ConsoleCa, "a path")?,
             registry: values.optional(Key::ConsoleRegistry, "a URL")?,
+            connect: values.optional(Key::ConsoleConnect, "URLs with commas between them")?,
         })
     }
 

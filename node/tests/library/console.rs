@@ -24,8 +24,15 @@ const VIEW_BYTES_MAX: usize = 48 << 20;
 /// Serves a console without a doctor, which belongs to the `kauri` command.
 async fn console(cluster: &Cluster) -> SocketAddr {
     let doctor: kauri_console::Doctor = |_, _| Box::pin(async { Err(Error::Closed) });
-    let setup =
-        Setup { bootstrap: cluster.bootstrap(), hosts: Vec::new(), security: None, registry: None, doctor, dev: None };
+    let setup = Setup {
+        bootstrap: cluster.bootstrap(),
+        hosts: Vec::new(),
+        security: None,
+        registry: None,
+        connect: Vec::new(),
+        doctor,
+        dev: None,
+    };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(kauri_console::serve(listener, setup));
@@ -87,7 +94,7 @@ fn client_supplied_sizes_cannot_inflate_the_memory_of_a_view() {
     for path in view_paths() {
         let query = if path.ends_with("/reset") { "to=latest&topic=t" } else { "limit=1000&per_page=1000" };
         let path =
-            format!("{path}?{query}").replace("{topic}", "t").replace("{subject}", "s").replace("{group}", "long-id");
+            format!("{path}?{query}").replace("{topic}", "t").replace("{group}", "long-id").replace(['{', '}'], "");
         let (response, peak) = counting::peak_of(|| runtime.block_on(get(console, &path)));
         assert!(response.starts_with("HTTP/1.0 200"), "{path}: {response}");
         assert!(peak < VIEW_BYTES_MAX, "{path} takes {peak} bytes");

@@ -107,6 +107,7 @@ fn every_key_in_a_file_in_the_environment_and_as_a_flag() {
         (Key::ConsoleListen, "127.0.0.5:5", "\"127.0.0.5:5\""),
         (Key::ConsoleHosts, "a.example,b.example", "\"a.example,b.example\""),
         (Key::ConsoleRegistry, "http://a.example:8081", "\"http://a.example:8081\""),
+        (Key::ConsoleConnect, "http://a.example:8083", "\"http://a.example:8083\""),
         (Key::ConsoleCa, "/nodes.pem", "\"/nodes.pem\""),
         (Key::Memory, "2GiB", "\"2GiB\""),
         (Key::MaxConnections, "99", "99"),

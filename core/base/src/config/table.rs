@@ -96,6 +96,9 @@ settings! {
         /// The schema registry with which the console decodes records.
         /// Over TLS or loopback it gets the login of the person who looks, unless the URL has one.
         ConsoleRegistry = text("console_registry", "URL");
+        /// The workers of Kauri Connect whose connectors the console shows.
+        /// They may belong to several groups. See [the console](../guide/console.md#watch-connectors).
+        ConsoleConnect = text("console_connect", "URL,...");
     }
     "Resources" {
         /// The memory of this node, from which its budgets derive.

@@ -50,11 +50,11 @@ pub(crate) fn switches(visit: &Visit) -> Markup {
 }
 
 fn dev_nodes(visit: &Visit) -> Result<&DevNodes, Problem> {
-    let (session, setup) = (visit.session()?, &visit.console.setup);
+    visit.session()?;
     let not_found = || Problem::new(StatusCode::NOT_FOUND, "only the console of `kauri dev` can kill and start nodes");
-    let dev = setup.dev.as_ref().ok_or_else(not_found)?;
-    if setup.security.is_some() && session.user.as_deref() != Some(dev.operator) {
-        return Err(Problem::new(StatusCode::FORBIDDEN, format!("only {} may kill and start nodes", dev.operator)));
+    let dev = visit.console.setup.dev.as_ref().ok_or_else(not_found)?;
+    if let Some(administrator) = visit.other_administrator() {
+        return Err(Problem::new(StatusCode::FORBIDDEN, format!("only {administrator} may kill and start nodes")));
     }
     Ok(dev)
 }

@@ -1,4 +1,5 @@
-//! Consumer groups and share groups: who reads what, and how far behind. Lists begin with the largest lag.
+//! Consumer groups and share groups: who reads what, and how far behind. Lists begin with the largest lag. The list of
+//! a topic has the groups with an offset or an assigned partition in it, and counts only that topic.
 //!
 //! Invariant: a view holds the descriptions of a few groups at a time, and copies only what it shows. The history of a
 //! group's lag belongs to one session, and grows only while that session looks.
@@ -6,28 +7,32 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
-    hash::{BuildHasher, RandomState},
+    hash::{BuildHasher, Hash, RandomState},
     pin::pin,
     sync::{Mutex, PoisonError},
     time::Duration,
 };
 
-use axum::extract::Path;
+use axum::{Json, extract::Path, http::StatusCode};
 use futures_util::{StreamExt, stream};
 use kauri_client::{
-    Admin, Error, ErrorKind, Str,
-    admin::{GroupDescription, GroupListing, GroupMember, GroupOffsets, GroupType, OffsetAt},
+    Admin, Error, ErrorCode, ErrorKind, Str,
+    admin::{GroupDescription, GroupMember, GroupOffsets, GroupType, OffsetAt, Operation, TopicDescription},
 };
 use maud::{Markup, html};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::{offsets, reports, reset};
+use super::{
+    CHANGE_TIMEOUT, Confirmation, ITEMS_PER_OFFSET, candidates, check_confirmed, done, offsets, reports, reset,
+    topic::heading,
+};
 use crate::{
-    format::{compact, count, encoded, known, list, number},
+    format::{compact, count, cut, encoded, known, list, number},
     html::{Page, Tone, badge, empty, partition_link, search, table, tiles, topic_path, verdict, with_code},
     inspect::{GROUPS_TOPIC, NODE_TIMEOUT, list_from_coordinators, now_ms},
     plot::{Line, Plot, WINDOW_MS},
+    problem::Problem,
     visit::{ListQuery, Missing, Paged, Reply, Visit},
 };
 
@@ -35,8 +40,6 @@ use crate::{
 const GROUPS_MAX: usize = 500;
 /// Measuring a group takes four requests, which cost as much as reading this many partitions.
 const ITEMS_PER_GROUP: usize = 40;
-/// ListOffsets wakes a partition's Raft group for a round of heartbeats.
-const ITEMS_PER_CONFIRMED_END: usize = 15;
 /// Beyond this many partitions, their ends come from the reports of the nodes if the user may see those.
 const CONFIRMED_ENDS_MAX: usize = 200;
 /// The trend compares the lag with that of this long ago.
@@ -76,8 +79,9 @@ struct Summary {
     topic_count: usize,
     /// The first of `topic_count` topics.
     topics: BTreeSet<String>,
-    /// The sum over the partitions whose lag is known.
-    lag: i64,
+    /// The sum over the partitions whose lag is known, and their number. `None` if there is none.
+    lag: Option<i64>,
+    measured: usize,
     /// The lag's growth in about the last half minute; `None` until it was measured twice.
     lag_change: Option<i64>,
     /// The partitions that have a committed offset, but whose end is not known.
@@ -124,11 +128,8 @@ struct Identity {
 
 impl Identity {
     fn of(member: &GroupMember) -> Self {
-        let cut = |text: &str| match text.char_indices().nth(ID_CHARACTERS_MAX) {
-            Some((end, _)) => format!("{}…", &text[..end]),
-            None => text.to_owned(),
-        };
-        Self { id: cut(&member.id), client_id: cut(&member.client_id), host: member.host.to_string() }
+        let [id, client_id] = [&member.id, &member.client_id].map(|text| cut(text, ID_CHARACTERS_MAX));
+        Self { id, client_id, host: member.host.to_string() }
     }
 }
 
@@ -137,7 +138,7 @@ struct Member {
     #[serde(flatten)]
     identity: Identity,
     partitions: usize,
-    lag: i64,
+    lag: Option<i64>,
 }
 
 /// What the brokers say about a group.
@@ -152,6 +153,19 @@ pub(super) struct Found {
 impl Found {
     fn assigned(&self) -> usize {
         self.description.members.iter().map(|member| member.assignment.len()).sum()
+    }
+
+    /// Drops the offsets, assignments and members of other topics. Returns whether anything is left.
+    fn narrow_to(&mut self, topic: &str) -> bool {
+        for offsets in self.unfinished.iter_mut().chain([&mut self.committed]) {
+            offsets.retain(|key, _| key.0 == topic);
+        }
+        self.description.members.retain_mut(|member| {
+            member.assignment.retain(|key| key.0 == topic);
+            !member.assignment.is_empty()
+        });
+        self.description.members.shrink_to_fit();
+        !self.committed.is_empty() || !self.description.members.is_empty()
     }
 
     /// An estimate of its memory.
@@ -201,11 +215,12 @@ impl Found {
         record: impl FnOnce(Sample) -> Vec<Sample>,
     ) -> (Summary, Vec<Sample>) {
         let (description, keys) = (&self.description, self.keys(ends));
-        let lag = keys.iter().filter_map(|key| self.lag(key, ends)).fold(0, i64::saturating_add);
+        let lags = keys.iter().filter_map(|key| self.lag(key, ends));
+        let (measured, lag) = (lags.clone().count(), lags.fold(0, i64::saturating_add));
         let now = Sample { time: now_ms(), lag };
         let unmeasured = self.committed.keys().filter(|key| self.lag(key, ends).is_none()).count();
         // A partial sum would look as if the lag had dropped.
-        let history = if unmeasured == 0 { record(now) } else { Vec::new() };
+        let history = if unmeasured == 0 && measured > 0 { record(now) } else { Vec::new() };
         let earlier = history.split_last().map_or(&[][..], |(_, earlier)| earlier);
         let earlier = earlier.iter().rfind(|it| now.time - it.time >= TREND_MS).or(earlier.first());
         let topics: BTreeSet<&Str> = keys.iter().map(|(topic, _)| topic).collect();
@@ -216,7 +231,8 @@ impl Found {
             member_count: description.members.len(),
             topic_count: topics.len(),
             topics: topics.into_iter().take(topics_max).map(ToString::to_string).collect(),
-            lag,
+            lag: (measured > 0).then_some(lag),
+            measured,
             lag_change: earlier.map(|earlier| lag - earlier.lag),
             unmeasured,
             furthest_behind: keys.first().map(|key| self.progress(key, ends)).filter(|it| it.lag > Some(0)),
@@ -227,7 +243,7 @@ impl Found {
     /// The members with the largest lags.
     fn members(&self, ends: &Ends) -> Vec<Member> {
         let lag = |member: &GroupMember| {
-            member.assignment.iter().filter_map(|key| self.lag(key, ends)).fold(0, i64::saturating_add)
+            member.assignment.iter().filter_map(|key| self.lag(key, ends)).reduce(i64::saturating_add)
         };
         let mut members: Vec<_> = self.description.members.iter().map(|member| (member, lag(member))).collect();
         members.sort_by_key(|(_, lag)| Reverse(*lag));
@@ -245,14 +261,14 @@ struct Sample {
 /// The lags that a session has seen in the last minutes, by group.
 #[derive(Default)]
 pub(crate) struct LagHistory {
-    /// By the hash of the name, which may have 32 kB.
+    /// By the hash of the name, which may have 32 kB, and of the topic if the lag is that of one.
     groups: Mutex<BTreeMap<u64, Vec<Sample>>>,
     hasher: RandomState,
 }
 
 impl LagHistory {
     /// Adds a sample, and returns the group's history. `measured` is how many groups the view measures.
-    fn record(&self, group: &str, measured: usize, sample: Sample) -> Vec<Sample> {
+    fn record(&self, group: impl Hash, measured: usize, sample: Sample) -> Vec<Sample> {
         let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
         let key = self.hasher.hash_one(group);
         let mut samples = groups.remove(&key).unwrap_or_default();
@@ -271,8 +287,33 @@ impl LagHistory {
 }
 
 pub(super) async fn show_all(visit: Visit) -> Reply {
-    let (admin, query, mut missing) = (visit.admin()?, visit.query::<ListQuery>()?, Missing::default());
-    let request = |admin: Admin, node| async move { admin.list_groups_on(node).await };
+    let query = visit.query::<ListQuery>()?;
+    let (view, items) = measure(&visit, &query, None).await?;
+    visit.show(&view, |view, visit| list_page(view, visit, &query.filter).live(items))
+}
+
+pub(super) async fn show_consumers(visit: Visit, Path(topic): Path<String>) -> Reply {
+    let (query, topic) = (visit.query::<ListQuery>()?, visit.admin()?.describe_topic(&topic).await?);
+    let (mut view, items) = measure(&visit, &query, Some(&topic)).await?;
+    // Somebody may delete a topic because this list is empty.
+    if !visit.may(Operation::Describe).await? {
+        view.missing.add("Groups may be missing: you see only those that your ACLs let you describe".to_owned());
+    }
+    visit.show(&view, |view, visit| {
+        consumers_page(view, visit, &query.filter, &topic.name, topic.partitions.len()).live(items)
+    })
+}
+
+/// The list of all groups or of those of one topic, and its cost in items.
+async fn measure(
+    visit: &Visit,
+    query: &ListQuery,
+    topic: Option<&TopicDescription>,
+) -> Result<(Groups, usize), Problem> {
+    let (admin, mut missing) = (visit.admin()?, Missing::default());
+    let request = |admin: Admin, node| async move {
+        Ok(admin.list_groups_on(node).await?.into_iter().map(|it| (it, node)).collect())
+    };
     let (mut listed, unresponsive) = list_from_coordinators(&admin, NODE_TIMEOUT, GROUPS_TOPIC, request).await?;
     if !unresponsive.is_empty() {
         missing.add(format!(
@@ -281,64 +322,59 @@ pub(super) async fn show_all(visit: Visit) -> Reply {
         ));
     }
     let mut items = listed.len();
-    listed.dedup_by(|a, b| a.group == b.group);
-    listed.retain(|it| query.matches(&it.group));
-    shorten(&mut listed, &mut missing);
+    listed.dedup_by(|a, b| a.0.group == b.0.group);
+    listed.retain(|(it, _)| query.matches(&it.group));
+    // Those with long names come last, so that they displace no others.
+    listed.sort_by_key(|(it, _)| (it.group.len() > NAMES_BYTES_MAX / GROUPS_MAX, it.state == "Empty"));
+    let total = listed.len();
+    if let Some(topic) = topic {
+        candidates::narrow(&admin, topic, &mut listed).await;
+        items += total * topic.partitions.len().min(ITEMS_PER_GROUP);
+    }
 
-    let (admin, lags, total) = (&admin, &visit.session()?.lags, listed.len());
-    let described = stream::iter(listed).map(|it| async move { describe(admin, &it.group).await });
+    let (admin, lags, topic) = (&admin, &visit.session()?.lags, topic.map(|it| it.name.as_str()));
+    let (mut unexamined, histories) = (listed.len(), listed.len().min(GROUPS_MAX));
+    let described = stream::iter(listed).map(|(it, _)| async move { describe(admin, &it.group).await });
     let mut described = pin!(described.buffer_unordered(DESCRIBING_MAX).take_until(sleep(DESCRIBING_TIMEOUT)));
     let (mut groups, mut ends, mut failure, mut cut) = (Vec::new(), Ends::default(), None, 0);
+    let (mut kept, mut names_bytes, mut is_full) = (0, 0, false);
     loop {
         let (mut gathered, mut bytes) = (Vec::new(), 0);
         while bytes < GATHERED_BYTES_MAX
+            && !is_full
             && let Some(result) = described.next().await
         {
-            match result {
-                Ok(group) => {
-                    bytes += group.bytes();
-                    gathered.push(group);
-                }
-                Err(error) => failure = Some(error.to_string()),
+            items += ITEMS_PER_GROUP;
+            let Ok(mut group) = result.map_err(|error| failure = Some(error.to_string())) else { continue };
+            unexamined -= 1;
+            items += group.committed.len();
+            cut += usize::from(group.assigned() > ASSIGNED_MAX);
+            if topic.is_none_or(|topic| group.narrow_to(topic)) {
+                (kept, names_bytes) = (kept + 1, names_bytes + group.description.group.len());
+                is_full = kept >= GROUPS_MAX || names_bytes >= NAMES_BYTES_MAX;
+                bytes += group.bytes();
+                gathered.push(group);
             }
         }
         items += ends.find(admin, gathered.iter().flat_map(|group| group.committed.keys()).collect()).await?;
         for group in gathered {
-            items += ITEMS_PER_GROUP + group.committed.len();
-            cut += usize::from(group.assigned() > ASSIGNED_MAX);
-            groups.push(
-                group.summary(&ends, LISTED_TOPICS_MAX, |now| lags.record(&group.description.group, total, now)).0,
-            );
+            let record = |now| lags.record((group.description.group.as_str(), topic), histories, now);
+            groups.push(group.summary(&ends, LISTED_TOPICS_MAX, record).0);
         }
         if bytes < GATHERED_BYTES_MAX {
             break;
         }
     }
-    if groups.len() < total {
-        let reason = failure.as_deref().unwrap_or("the time for one page is over; filter by name");
-        missing.add(format!("{} could not be described: {reason}", count(total - groups.len(), "group")));
+    if unexamined > 0 {
+        let limit = if is_full { "the list is full" } else { "the time for one page is over" };
+        let reason = failure.filter(|_| !is_full).unwrap_or_else(|| format!("{limit}; filter by name"));
+        missing.add(format!("{} of {} could not be examined: {reason}", number(unexamined), count(total, "group")));
     }
     if cut > 0 {
         missing.add(assignments_are_cut(&count(cut, "group")));
     }
     groups.sort_by(|a, b| (b.lag, &a.group).cmp(&(a.lag, &b.group)));
-    let view = Groups { groups: query.page_of(groups), missing };
-    visit.show(&view, |view, visit| list_page(view, visit, &query.filter).live(items))
-}
-
-/// Keeps as many groups as the list measures. Those with long names come last, so that they displace no others.
-fn shorten(listed: &mut Vec<GroupListing>, missing: &mut Missing) {
-    let (total, mut bytes) = (listed.len(), 0);
-    listed.sort_by_key(|it| (it.group.len() > NAMES_BYTES_MAX / GROUPS_MAX, it.state == "Empty"));
-    listed.truncate(GROUPS_MAX);
-    listed.retain(|it| {
-        bytes += it.group.len();
-        bytes <= NAMES_BYTES_MAX
-    });
-    if listed.len() < total {
-        let shown = listed.len();
-        missing.add(format!("Only {shown} of {total} groups are shown, those with members first: filter by name"));
-    }
+    Ok((Groups { groups: query.page_of(groups), missing }, items))
 }
 
 fn assignments_are_cut(groups: &str) -> String {
@@ -359,7 +395,8 @@ pub(super) async fn show(visit: Visit, Path(name): Path<String>) -> Reply {
         claimed.retain(|(topic, index)| matches!(topics.get(topic), Some(Ok(it)) if it.partitions.contains_key(index)));
         items += ends.find(&admin, claimed).await?;
     }
-    let (summary, lag_history) = group.summary(&ends, SHOWN_MAX, |now| lags.record(&name, 1, now));
+    let (summary, lag_history) =
+        group.summary(&ends, SHOWN_MAX, |now| lags.record((name.as_str(), None::<&str>), 1, now));
     if group.assigned() > ASSIGNED_MAX {
         missing.add(assignments_are_cut("this group"));
     }
@@ -369,6 +406,20 @@ pub(super) async fn show(visit: Visit, Path(name): Path<String>) -> Reply {
     let (members, partitions) = (group.members(&ends), shown.map(|key| group.progress(key, &ends)));
     let view = Group { summary, lag_history, members, partitions, missing };
     visit.show(&view, |view, visit| page(view, visit).live(items))
+}
+
+pub(super) async fn delete(visit: Visit, Path(name): Path<String>, Json(body): Json<Confirmation>) -> Reply {
+    let admin = visit.admin()?.timeout(CHANGE_TIMEOUT);
+    check_confirmed(body.confirm.as_deref(), &name)?;
+    match admin.delete_group(&name).await {
+        Ok(()) => done(&format!("The group {name} was deleted.")),
+        Err(error) if error.code() == Some(ErrorCode::NonEmptyGroup) => Err(Problem::new(
+            StatusCode::CONFLICT,
+            "The group has members, so it was not deleted. Stop its consumers first; one that has crashed stays a \
+             member until its session times out.",
+        )),
+        Err(error) => Err(error.into()),
+    }
 }
 
 pub(super) async fn describe(admin: &Admin, group: &str) -> Result<Found, Error> {
@@ -418,7 +469,7 @@ impl Ends {
         }
         let found = offsets(admin, &keys, OffsetAt::Latest).await?;
         self.0.extend(found.into_iter().map(|(key, end)| (key, Some(end))));
-        Ok(ITEMS_PER_CONFIRMED_END * keys.len())
+        Ok(ITEMS_PER_OFFSET * keys.len())
     }
 }
 
@@ -437,29 +488,54 @@ fn list_page(view: &Groups, visit: &Visit, filter: &str) -> Page {
                 p { (with_code("Start a consumer with a `group.id`. Its group appears here, with its lag.")) }
             }))
         } @else {
-            (table("Consumer groups", &["Group", "Type", "State", ">Members", "Topics", ">Lag", "Trend", "Furthest behind"], &html! {
-                @for it in &view.groups.items {
-                    tr {
-                        th.wrap scope="row" { a href=(group_path(&it.group)) { bdi { (it.group) } } }
-                        td { (it.kind) }
-                        td { (state(&it.state)) }
-                        td.n { (number(it.member_count)) }
-                        td.wrap.links {
-                            @for topic in it.topics.iter().take(TOPICS_NAMED_MAX) { a href=(topic_path(topic)) { (topic) } " " }
-                            @if it.topic_count > TOPICS_NAMED_MAX { "…" }
-                        }
-                        td.n { b { (lag_text(it)) } }
-                        td { (trend(it)) }
-                        td.wrap { @if let Some(worst) = &it.furthest_behind {
-                            (partition_link(&worst.topic, worst.partition)) ", read by " (readers(worst))
-                        } }
-                    }
-                }
+            (list_table(view, visit, "Topics", |it| html! {
+                @for topic in it.topics.iter().take(TOPICS_NAMED_MAX) { a href=(topic_path(topic)) { (topic) } " " }
+                @if it.topic_count > TOPICS_NAMED_MAX { "…" }
             }))
-            (view.groups.pager(visit))
         }
     };
     Page::new("Consumer groups", body)
+}
+
+fn consumers_page(view: &Groups, visit: &Visit, filter: &str, topic: &str, partitions: usize) -> Page {
+    let body = html! {
+        (heading(topic, "Consumers"))
+        div.title { p.muted { "Members and lags count only this topic." } (search("Group name", filter, &html! {})) }
+        (view.missing.html())
+        @if view.groups.total > 0 {
+            (list_table(view, visit, "Lag known for", |it| html! { (number(it.measured)) " of " (count(partitions, "partition")) }))
+        } @else if !view.missing.is_empty() {
+            (empty("The consumers are not known", &html! { p { "None of the groups that were examined reads this topic." } }))
+        } @else {
+            (empty(if filter.is_empty() { "No group reads this topic" } else { "No group of this topic has this in its name" }, &html! {
+                p { "A group appears here when it has a partition or an offset. Consumers without a group cannot be listed." }
+            }))
+        }
+    };
+    Page::new(format!("Consumers of {topic}"), body)
+}
+
+/// The two lists differ in one column.
+fn list_table(view: &Groups, visit: &Visit, column: &str, cell: impl Fn(&Summary) -> Markup) -> Markup {
+    html! {
+        (table("Consumer groups", &["Group", "Type", "State", ">Members", column, ">Lag", "Trend", "Furthest behind"], &html! {
+            @for it in &view.groups.items {
+                tr {
+                    th.wrap scope="row" { a href=(group_path(&it.group)) { bdi { (it.group) } } }
+                    td { (it.kind) }
+                    td { (state(&it.state)) }
+                    td.n { (number(it.member_count)) }
+                    td.wrap.links { (cell(it)) }
+                    td.n { b { (lag_text(it)) } }
+                    td { (trend(it)) }
+                    td.wrap { @if let Some(worst) = &it.furthest_behind {
+                        (partition_link(&worst.topic, worst.partition)) ", read by " (readers(worst))
+                    } }
+                }
+            }
+        }))
+        (view.groups.pager(visit))
+    }
 }
 
 fn page(view: &Group, visit: &Visit) -> Page {
@@ -486,7 +562,7 @@ fn page(view: &Group, visit: &Visit) -> Page {
                     th.wrap scope="row" { (reader(Some(&member.identity))) }
                     td.wrap { code.muted { (member.identity.id) } }
                     td.n { (number(member.partitions)) }
-                    td.n { b { (number(member.lag)) } }
+                    td.n { b { (known(member.lag, number)) } }
                 }
             } }))
         } }
@@ -506,6 +582,16 @@ fn page(view: &Group, visit: &Visit) -> Page {
             (view.partitions.pager(visit))
         }
         details #reset .card.action { summary { "Reset offsets" } (reset::form(&it.group, &it.topics)) }
+        // A question instead of a field, because the name of a group can have characters that nobody can type.
+        details #delete .card.action data-fixed {
+            summary { "Delete the group" }
+            form.fields method="post" data-api={ "DELETE /api" (group_path(&it.group)) } data-then="/groups"
+                data-body=(serde_json::json!({ "confirm": it.group })) data-confirm={ "Delete the group " (it.group) "? This cannot be undone." } {
+                p.muted.full { "This deletes its offsets in all topics. Consumers that come back start as a new group, and so skip records or read them again." }
+                button.danger { "Delete the group" }
+                output {}
+            }
+        }
     };
     Page::new(format!("Group {}", it.group), body)
 }
@@ -513,7 +599,7 @@ fn page(view: &Group, visit: &Visit) -> Page {
 /// Says who lags, and what to do.
 fn explanation(view: &Group) -> Markup {
     let it = &view.summary;
-    let (tone, text) = match (&it.furthest_behind, view.members.first().filter(|member| member.lag > 0)) {
+    let (tone, text) = match (&it.furthest_behind, view.members.first().filter(|member| member.lag > Some(0))) {
         _ if it.unmeasured > 0 => (
             Tone::Bad,
             html! {
@@ -527,12 +613,12 @@ fn explanation(view: &Group) -> Markup {
         (None, _) => (Tone::Good, html! { "The group has caught up." }),
         (Some(Progress { member: Some(_), .. }), _) if it.is_share() => (
             Tone::Warning,
-            html! { "The queue has " (count(it.lag, "unfinished record")) ". If that keeps growing, add consumers to the group." },
+            html! { "The queue has " (known(it.lag, |lag| count(lag, "unfinished record"))) ". If that keeps growing, add consumers to the group." },
         ),
         (Some(Progress { member: Some(_), .. }), Some(member)) => (
             Tone::Warning,
             html! {
-                (reader(Some(&member.identity))) " is furthest behind, with a lag of " (number(member.lag))
+                (reader(Some(&member.identity))) " is furthest behind, with a lag of " (known(member.lag, number))
                 ". If that keeps growing, check this consumer, or add consumers to the group."
             },
         ),
@@ -548,7 +634,7 @@ fn explanation(view: &Group) -> Markup {
 }
 
 fn lag_text(group: &Summary) -> String {
-    format!("{}{}", if group.unmeasured > 0 { "at least " } else { "" }, number(group.lag))
+    known(group.lag, |lag| format!("{}{}", if group.unmeasured > 0 { "at least " } else { "" }, number(lag)))
 }
 
 fn state(state: &str) -> Markup {
@@ -561,7 +647,7 @@ fn state(state: &str) -> Markup {
 }
 
 fn trend(group: &Summary) -> Markup {
-    match group.lag_change.filter(|_| group.lag > 0) {
+    match group.lag_change.filter(|_| group.lag > Some(0)) {
         Some(1..) => badge(Tone::Warning, "lag grows"),
         Some(..0) => badge(Tone::Good, "lag shrinks"),
         Some(0) => badge(Tone::Plain, "lag stays"),
@@ -594,12 +680,12 @@ mod tests {
         let lengths = (0..2 * WINDOW_MS).step_by(400).map(|time| history.record("a", 1, Sample { time, lag: 1 }).len());
         assert!((100..=301).contains(&lengths.max().unwrap()));
         for group in 0..2 * GROUPS_MAX {
-            history.record(&group.to_string(), 1, Sample { time: 2 * WINDOW_MS, lag: 1 });
+            history.record(group, 1, Sample { time: 2 * WINDOW_MS, lag: 1 });
         }
         assert_eq!(history.groups.lock().unwrap().len(), GROUPS_MAX);
         let history = LagHistory::default();
         for (group, second) in (0..100).flat_map(|group| (0..200).map(move |second| (group, second))) {
-            history.record(&group.to_string(), 1, Sample { time: 1000 * second, lag: 1 });
+            history.record(group, 1, Sample { time: 1000 * second, lag: 1 });
         }
         assert!(history.groups.lock().unwrap().values().flatten().count() <= SAMPLES_MAX);
     }

@@ -4,7 +4,10 @@
 //! Invariant: GET changes nothing. Actions exist only below `/api`, and the pages' forms call them there.
 
 mod access;
+mod acls;
+mod candidates;
 mod cluster;
+mod connectors;
 mod decoding;
 mod dev;
 mod groups;
@@ -20,6 +23,7 @@ mod settings;
 mod topic;
 mod topics;
 mod transactions;
+mod users;
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
@@ -48,6 +52,8 @@ use crate::{
 
 /// How long an action waits for the cluster.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// ListOffsets wakes a partition's Raft group for a round of heartbeats, which costs as much as reading this many items.
+const ITEMS_PER_OFFSET: usize = 15;
 /// Enough for a record of the default maximum size in base64.
 const BODY_BYTES_MAX: usize = 2 << 20;
 const LOGIN_BYTES_MAX: usize = 32 << 10;
@@ -64,11 +70,14 @@ fn views() -> Vec<(&'static str, MethodRouter)> {
         ("/topics", get(topics::show)),
         ("/topics/{topic}", get(topic::show)),
         ("/topics/{topic}/records", get(records::show)),
+        ("/topics/{topic}/consumers", get(groups::show_consumers)),
         ("/topics/{topic}/settings", get(settings::show)),
         ("/groups", get(groups::show_all)),
         ("/groups/{group}", get(groups::show)),
         ("/groups/{group}/reset", get(reset::show)),
         ("/transactions", get(transactions::show)),
+        ("/connectors", get(connectors::show_all)),
+        ("/connectors/{workers}/{connector}", get(connectors::show)),
         ("/schemas", get(schemas::show_all)),
         ("/schemas/{subject}", get(schemas::show)),
         ("/raft", get(raft::show)),
@@ -76,7 +85,7 @@ fn views() -> Vec<(&'static str, MethodRouter)> {
     ]
 }
 
-/// The path of every view, as a page and as JSON. `{topic}`, `{group}` and `{subject}` stand for names.
+/// The path of every view, as a page and as JSON. Words in braces, such as `{topic}`, stand for names.
 pub fn view_paths() -> Vec<String> {
     let paths = views().into_iter().flat_map(|(path, _)| [path.to_owned(), format!("/api{path}")]);
     paths.chain(["/", "/api/cluster"].map(str::to_owned)).collect()
@@ -86,8 +95,8 @@ pub fn view_paths() -> Vec<String> {
 pub(crate) fn is_large(path: &str, is_change: bool) -> bool {
     let segments: Vec<&str> = path.strip_prefix("/api").unwrap_or(path).splitn(4, '/').collect();
     match segments[..] {
-        ["", "groups" | "transactions" | "access" | "schemas", ..] => true,
-        ["", "topics", _, "records"] => !is_change,
+        ["", "groups" | "transactions" | "access" | "schemas" | "connectors", ..] => true,
+        ["", "topics", _, "records" | "consumers"] => !is_change,
         _ => false,
     }
 }
@@ -103,6 +112,11 @@ pub(crate) fn router() -> Router {
         .route("/topics/{topic}/records", post(produce::produce))
         .route("/topics/{topic}/settings", patch(settings::configure))
         .route("/groups/{group}/reset", post(reset::apply))
+        .route("/groups/{group}", delete(groups::delete))
+        .route("/connectors/{workers}/{connector}", post(connectors::change))
+        .route("/connect/session", post(connectors::log_in))
+        .route("/access/users", post(users::add).patch(users::set_password).delete(users::remove))
+        .route("/access/acls", post(acls::add).delete(acls::remove))
         .route("/nodes/{node}", post(dev::switch))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .route("/session", post(login::log_in).delete(login::log_out).layer(DefaultBodyLimit::max(LOGIN_BYTES_MAX)));

@@ -85,6 +85,7 @@ pub(super) fn heading(name: &str, current: &str) -> Markup {
     let tabs = [
         ("Partitions", path.clone()),
         ("Records", format!("{path}/records")),
+        ("Consumers", format!("{path}/consumers")),
         ("Raft", format!("/raft?topic={}", encoded(name))),
         ("Settings", format!("{path}/settings")),
     ];

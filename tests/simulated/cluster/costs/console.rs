@@ -39,6 +39,7 @@ pub(super) fn load_views(node: &Rc<RefCell<Node>>, port: &net::TcpListener) -> V
             hosts: Vec::new(),
             security: None,
             registry: None,
+            connect: Vec::new(),
             // The doctor belongs to the `kauri` command, and reads only the states of replicas.
             doctor: |_, _| {
                 let (partitions, stopped, mirrored, metadata_stopped, findings, balance) = Default::default();
@@ -71,8 +72,8 @@ fn paths() -> Vec<String> {
     let mut paths = Vec::new();
     for route in kauri_console::view_paths() {
         for (topic, group) in [TOPIC, MIRROR, DEAD_LETTERS].into_iter().zip(GROUPS) {
-            let path = route.replace("{subject}", "s").replace("/reset", "/reset?to=earliest&topic={topic}");
-            paths.push(path.replace("{topic}", topic).replace("{group}", group));
+            let path = route.replace("/reset", "/reset?to=earliest&topic={topic}");
+            paths.push(path.replace("{topic}", topic).replace("{group}", group).replace(['{', '}'], ""));
         }
     }
     paths.sort();
