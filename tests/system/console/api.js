@@ -10,7 +10,7 @@ const http = require("node:http");
 const net = require("node:net");
 const os = require("node:os");
 const { after, afterEach, before, describe, it } = require("node:test");
-const { client, commit, createTopic, dev, launch, newPage, start, until } = require("./harness");
+const { HOST, client, commit, commitMany, consume, createTopic, dev, launch, logIn, newPage, start, until } = require("./harness");
 
 async function listening(server) {
   await once(server.listen(0, "127.0.0.1"), "listening");
@@ -80,6 +80,10 @@ describe("the console", () => {
         [400, "GET", "/topics/orders/records?after=x"],
         [400, "GET", "/topics?page=-1"],
         [404, "GET", "/groups/absent"],
+        [400, "DELETE", "/groups/absent", {}],
+        [404, "DELETE", "/groups/absent", { confirm: "absent" }],
+        [404, "GET", "/topics/absent/consumers"],
+        [400, "POST", "/access/users", { name: "bob", password: "secret" }],
         [404, "POST", "/nodes/9", { running: false }],
         [405, "PUT", "/cluster"],
       ]) {
@@ -115,7 +119,7 @@ describe("the console", () => {
       }
     });
 
-    it("shows and resets a share group", async () => {
+    it("shows, resets and deletes a share group", async () => {
       await createTopic(cluster, "jobs", 1);
       await cluster.api("POST", "/topics/jobs/records", [{}, {}, {}]);
       await cluster.run("group reset-offsets workers --share --topic jobs --to-offset 2 --yes");
@@ -126,6 +130,21 @@ describe("the console", () => {
       const { groups } = await cluster.api("GET", "/groups?filter=workers");
       assert.deepEqual(groups.items.map((it) => [it.type, it.lag]), [["share", 3]]);
       assert.match((await cluster.send("GET", "/groups/workers")).text, /Start offset/);
+      const consumers = async () => (await cluster.api("GET", "/topics/jobs/consumers")).groups.items.map((it) => [it.group, it.lag]);
+      assert.deepEqual(await consumers(), [["workers", 3]]);
+      await cluster.api("DELETE", "/groups/workers", { confirm: "workers" });
+      assert.deepEqual(await consumers(), []);
+    });
+
+    it("finds the consumers of a topic among more groups than a list holds, and has no lag before a commit", async (test) => {
+      await createTopic(cluster, "quiet", 1);
+      const [member] = await Promise.all([consume(cluster, "new", "reader", "quiet"), commitMany(cluster, 600, "jobs"), commit(cluster, "zebra", "quiet", [0])]);
+      test.after(() => member.disconnect());
+      const { groups, missing } = await cluster.api("GET", "/topics/quiet/consumers");
+      assert.deepEqual([groups.items.map((it) => [it.group, it.lag]), missing], [[["zebra", 0], ["new", null]], []]);
+      const full = await cluster.api("GET", "/topics/jobs/consumers");
+      assert(full.groups.total <= 500);
+      assert.match(full.missing[0], new RegExp(`^${601 - full.groups.total} of 603 groups could not be examined`));
     });
 
     it("lets another site change and read nothing", async (test) => {
@@ -187,12 +206,23 @@ describe("the console", () => {
   describe("with security", () => {
     let cluster, ca, admin, run;
     const as = (auth) => client(cluster.url, { ca, auth });
+    const rule = (more) => ({ principal: "User:erin", permission: "Allow", operation: "Read", resource: "Topic", pattern: "Literal", name: "orders", host: "*", ...more });
+    const privileged = [
+      ["DELETE", "/groups/bob", { confirm: "bob" }],
+      ["POST", "/access/users", { name: "x", password: "x" }],
+      ["PATCH", "/access/users", { name: "carol", password: "x" }],
+      ["DELETE", "/access/users", { name: "carol", confirm: "carol" }],
+      ["POST", "/access/acls", { acl: rule(), force: true }],
+      ["DELETE", "/access/acls", { acl: rule(), confirm: "User:erin", force: true }],
+      ["POST", "/connectors/g/c", { action: "pause" }],
+      ["POST", "/nodes/1", { running: false }],
+    ];
     const addUser = (name) => run(`user add ${name} --new-password-file ${file(name, `${name}'s password`)}`);
     before(async () => {
       cluster = await dev("--secure", "--nodes", "1");
       ca = fs.readFileSync(`${cluster.directory}/ca.pem`);
       run = (words) => cluster.run(words, "--cluster-key", `${cluster.directory}/cluster.key`);
-      admin = as(`kauri-admin:${cluster.output.match(/sasl\.password=(\S+)/)[1]}`);
+      admin = as(`kauri-admin:${cluster.password}`);
       for (const topic of ["orders", "salaries", "listed"]) {
         await createTopic(admin, topic, 1);
         await admin.api("POST", `/topics/${topic}/records`, { value: `content of ${topic}` });
@@ -205,7 +235,7 @@ describe("the console", () => {
 
     it("needs TLS and a login for everything", async () => {
       assert.match((await client(cluster.url.replace("https", "http")).send("GET", "/")).text, /needs TLS/);
-      const views = ["/topics", "/topics/orders", "/topics/orders/records", "/topics/orders/settings", "/groups", "/groups/g", "/groups/g/reset", "/transactions", "/raft", "/access"];
+      const views = ["/topics", "/topics/orders", "/topics/orders/records", "/topics/orders/settings", "/topics/orders/consumers", "/groups", "/groups/g", "/groups/g/reset", "/transactions", "/raft", "/access"];
       for (const path of ["/", "/api/cluster", ...views, ...views.map((view) => `/api${view}`)]) {
         const { status, text } = await as().send("GET", path);
         assert(status === 401 && !/content of|salaries|Kill/.test(text), `${path}: ${status}`);
@@ -217,7 +247,7 @@ describe("the console", () => {
         ["PATCH", "/topics/orders/settings", {}],
         ["DELETE", "/topics/orders", { confirm: "orders" }],
         ["POST", "/groups/g/reset?to=latest", { confirm: "g" }],
-        ["POST", "/nodes/1", { running: false }],
+        ...privileged,
       ]) {
         assert.equal((await as().send(method, `/api${path}`, body)).status, 401, path);
       }
@@ -234,6 +264,7 @@ describe("the console", () => {
       assert.deepEqual((await bob.api("GET", "/topics")).topics.items.map((it) => it.name), ["listed", "orders"]);
       assert.equal((await bob.api("GET", "/topics/orders/records")).records[0].value.text, "content of orders");
       await bob.api("POST", "/topics/listed/records", { value: "from bob" });
+      assert.match((await bob.send("GET", "/topics/orders/consumers")).text, /your ACLs.*The consumers are not known/);
       const overview = await bob.api("GET", "/cluster");
       assert.deepEqual([overview.doctor, overview.nodes[0].traffic, overview.missing.length], [null, [], 1]);
       for (const [method, path, body] of [
@@ -241,6 +272,7 @@ describe("the console", () => {
         ["GET", "/topics/absent"],
         ["GET", "/topics/salaries/records"],
         ["GET", "/topics/listed/records"],
+        ["GET", "/topics/salaries/consumers"],
         ["GET", "/groups/other"],
         ["GET", "/raft"],
         ["GET", "/access"],
@@ -248,7 +280,7 @@ describe("the console", () => {
         ["POST", "/topics/orders/records", { value: "x" }],
         ["PATCH", "/topics/orders/settings", { "retention.ms": "1" }],
         ["DELETE", "/topics/orders", { confirm: "orders" }],
-        ["POST", "/nodes/1", { running: false }],
+        ...privileged,
       ]) {
         const { status, text } = await bob.send(method, `/api${path}`, body);
         assert.equal(status, 403, `${method} ${path}: ${text}`);
@@ -280,7 +312,7 @@ describe("the console", () => {
       await page.getByLabel("Password").fill("wrong");
       await page.keyboard.press("Enter");
       await page.shows("is wrong", "output");
-      await page.getByLabel("Password").fill(cluster.output.match(/sasl\.password=(\S+)/)[1]);
+      await page.getByLabel("Password").fill(cluster.password);
       await page.keyboard.press("Enter");
       await page.shows(/carolSCRAM/, "tr");
       await page.shows(/User:carolAllowWriteTopicorders/, "tr");
@@ -293,17 +325,97 @@ describe("the console", () => {
       assert.equal(await withCookie(), 401);
       assert.deepEqual(page.errors, []);
     });
+
+    it("adds a user and an ACL, sets a password and removes the user, in a browser", async () => {
+      const [page, name] = [await newPage(browser, cluster.url), `../"><img src=x> ü`];
+      page.on("dialog", (dialog) => dialog.accept());
+      await logIn(page, "/access", "kauri-admin", cluster.password);
+      async function submit(id, fields, result) {
+        await page.reload();
+        await page.locator(`${id} summary`).click();
+        for (const [label, text] of Object.entries(fields)) await page.locator(id).getByLabel(label).fill(text);
+        await page.keyboard.press("Enter");
+        await page.shows(result, "output");
+      }
+      const user = (password, repeated = password) => ({ User: name, "New password": password, "Repeat it": repeated });
+      const read = async (password) => (await as(`${name}:${password}`).send("GET", "/api/topics/orders/records")).status;
+      await submit("#add-user", user("hunter2", "hunter3"), "differs");
+      await submit("#add-user", user("hunter2"), "was added");
+      assert.equal(await read("hunter2"), 403);
+      await submit("#add-acl", { Principal: `User:${name}`, Name: "orders" }, "The ACL was added");
+      assert.equal(await read("hunter2"), 200);
+      await submit("#set-password", user("hunter4"), "has a new password");
+      const login = async (password) => (await as().send("POST", "/api/session", { user: name, password })).status;
+      assert.deepEqual([await login("hunter2"), await login("hunter4")], [401, 200]);
+      assert.doesNotMatch((await page.content()) + cluster.log(), /hunter/);
+      assert.equal(await page.locator("main img").count(), 0);
+
+      const denial = rule({ principal: `User:${name}`, permission: "Deny" });
+      await admin.api("POST", "/access/acls", { acl: denial });
+      await page.button(`Remove ${name}`).click();
+      await page.shows("was removed, with 1 ACL", "#toast");
+      assert.equal(await login("hunter4"), 401);
+      assert.deepEqual((await admin.api("GET", "/access?filter=img")).acls.items, [denial]);
+      assert.deepEqual(page.errors, []);
+    });
+
+    it("removes exactly the ACL that is named, and refuses filters and misleading rules", async () => {
+      const variants = [{}, { name: "*" }, { principal: "User:*" }, { operation: "All" }, { pattern: "Prefixed" }, { host: "10.0.0.0/8" }, { permission: "Deny" }, { resource: "Group" }];
+      for (const more of variants) await admin.api("POST", "/access/acls", { acl: rule(more) });
+      const all = async () => (await admin.api("GET", "/access")).acls.items.map((it) => JSON.stringify(it));
+      let expected = await all();
+      const removal = (more) => ["DELETE", "acls", { acl: rule(more), confirm: "User:erin" }];
+      for (const [status, method, path, body] of [
+        [422, ...removal({ name: undefined })],
+        [400, ...removal({ pattern: "Match" })],
+        [400, ...removal({ operation: "Any" })],
+        [404, ...removal({ host: "" })],
+        [400, "DELETE", "acls", { acl: rule() }],
+        [404, "DELETE", "users", { name: "*", confirm: "*" }],
+        [400, "DELETE", "users", { name: "carol" }],
+        [409, "POST", "users", { name: "carol", password: "x" }],
+        [400, "POST", "users", { name: "kauri-admin", password: "x" }],
+        [404, "PATCH", "users", { name: "absent", password: "x" }],
+        ...[{ name: "team-*" }, { resource: "Group", operation: "Write" }, { principal: "erin" }].map((more) => [400, "POST", "acls", { acl: rule(more) }]),
+      ]) {
+        assert.equal((await admin.send(method, `/api/access/${path}`, body)).status, status, JSON.stringify(body));
+      }
+      for (const acl of variants.map(rule)) {
+        await admin.api("DELETE", "/access/acls", { acl, confirm: acl.principal });
+        expected = expected.filter((it) => it !== JSON.stringify(acl));
+        assert.deepEqual(await all(), expected);
+      }
+    });
+
+    it("asks before users lock themselves out, and then lets them only read", async () => {
+      await addUser("erin");
+      await run("acl allow erin --operation describe,alter --cluster");
+      const erin = as("erin:erin's password");
+      const denial = rule({ principal: "User:*", permission: "Deny", operation: "All", resource: "Cluster", name: "kafka-cluster" });
+      assert.equal((await erin.send("POST", "/api/access/acls", { acl: denial })).status, 428);
+      assert.equal((await erin.send("DELETE", "/api/access/users", { name: "erin", confirm: "erin" })).status, 409);
+      const page = await newPage(browser, cluster.url);
+      await logIn(page, "/access", "erin", "erin's password");
+      const answers = [true, false, true, true];
+      page.on("dialog", (dialog) => (answers.shift() ? dialog.accept() : dialog.dismiss()));
+      for (const result of ["may take away your own right", "You can only read this page"]) {
+        await page.locator("tr", { hasText: "User:erinAllowAlter" }).getByRole("button").click();
+        await page.shows(result);
+      }
+      assert.deepEqual([answers, await page.locator("main [data-api]").count()], [[], 0]);
+      for (const [method, path, body] of privileged) {
+        assert.equal((await erin.send(method, `/api${path}`, body)).status, 403, path);
+      }
+    });
   });
 
   describe("of kauri server", () => {
-    // The nodes have a loopback address of their own, so that their fixed ports are free.
     let count = 0;
     const started = [];
     afterEach(() => Promise.all(started.splice(0).map((node) => node.stop())));
-    const host = `127.${(process.pid % 200) + 20}.${(process.pid >> 8) & 255}.1`;
     async function server(...args) {
       const port = 19_000 + 2 * ++count;
-      const own = ["--node", "1", "--nodes", `1=${host}:${port}`, "--listen", `${host}:${port + 1}`, "--data-dir", `${scratch}/${count}`];
+      const own = ["--node", "1", "--nodes", `1=${HOST}:${port}`, "--listen", `${HOST}:${port + 1}`, "--data-dir", `${scratch}/${count}`];
       const running = await start(["server", ...own, ...args], /\bserving\b(?! yet)/);
       started.push(running);
       return { ...running, url: running.output.match(/https?:\/\/[\d.:]+/)?.[0] };
@@ -351,7 +463,7 @@ describe("the console", () => {
       const openssl = (words) => execFileSync("openssl", words.split(" "), { cwd: scratch, stdio: "pipe" });
       const newKey = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256";
       openssl(`${newKey} -subj /CN=authority -keyout ca.key -out ca.pem`);
-      const names = `-addext subjectAltName=IP:${host},IP:127.0.0.1 -addext basicConstraints=CA:false`;
+      const names = `-addext subjectAltName=IP:${HOST},IP:127.0.0.1 -addext basicConstraints=CA:false`;
       openssl(`${newKey} -subj /CN=node -keyout node.key -out node.pem -CA ca.pem -CAkey ca.key ${names}`);
       execFileSync("kauri", ["key", "new", `${scratch}/cluster.key`], { stdio: "pipe" });
       const key = ["--cluster-key", `${scratch}/cluster.key`];

@@ -4,6 +4,7 @@
 const assert = require("node:assert/strict");
 const { execFile, spawn } = require("node:child_process");
 const { once } = require("node:events");
+const http = require("node:http");
 const readline = require("node:readline");
 const { setTimeout: pause } = require("node:timers/promises");
 const { promisify } = require("node:util");
@@ -11,6 +12,8 @@ const { Kafka, Partitioners, logLevel } = require("kafkajs");
 const { chromium } = require("playwright-core");
 
 const TIMEOUT_MS = 60_000;
+// A loopback address of this process's own, on which fixed ports are free.
+const HOST = `127.${(process.pid % 200) + 20}.${(process.pid >> 8) & 255}.1`;
 
 // Polls until `check` neither throws nor returns false.
 async function until(check, timeout = TIMEOUT_MS) {
@@ -25,9 +28,9 @@ async function until(check, timeout = TIMEOUT_MS) {
   }
 }
 
-// Starts `kauri`, and returns once a line of its output matches `ready`.
-async function start(args, ready) {
-  const child = spawn("kauri", args, { stdio: ["ignore", "pipe", "pipe"] });
+// Starts a program, and returns once a line of its output matches `ready`.
+async function start(args, ready, program = "kauri", env = {}) {
+  const child = spawn(program, args, { env: { ...process.env, ...env }, stdio: ["ignore", "pipe", "pipe"] });
   const ended = once(child, "close");
   const kill = () => child.kill("SIGKILL");
   process.once("exit", kill);
@@ -43,7 +46,7 @@ async function start(args, ready) {
     }
   });
   const stop = async (signal = "SIGINT") => (child.kill(signal), (await ended)[0]);
-  return { pid: child.pid, output, stop };
+  return { pid: child.pid, output, log: () => output, stop };
 }
 
 async function dev(...args) {
@@ -52,7 +55,31 @@ async function dev(...args) {
   const [url, brokers] = [field("console"), field("bootstrap servers").split(",")];
   const kafka = (clientId) => new Kafka({ clientId, brokers, logLevel: logLevel.NOTHING, retry: { retries: 20 } });
   const run = (words, ...more) => promisify(execFile)("kauri", [...words.split(" "), "--bootstrap", brokers.join(), ...more]);
-  return { ...running, url, directory: field("data"), registry: field("schema registry"), kafka, run, ...client(url) };
+  const password = running.output.match(/sasl\.password=(\S+)/)?.[1];
+  return { ...running, url, brokers, password, directory: field("data"), registry: field("schema registry"), kafka, run, ...client(url) };
+}
+
+// A worker of Connect. CONNECT names the program.
+async function worker(cluster, url, args, env) {
+  const variables = { KAURI_SDK_BOOTSTRAP: cluster.brokers.join(), ...env };
+  const running = await start([...args, "--listen", new URL(url).host], /the worker has started/, process.env.CONNECT, variables);
+  async function create(connector) {
+    const { status, text } = await client(url).send("POST", "/connectors", connector);
+    assert.equal(status, 201, text);
+  }
+  return { ...running, create };
+}
+
+// The receiver of HTTP sinks. It counts the records of each path, unless `responses` has a status and a body for it.
+async function webService() {
+  const [responses, accepted] = [{}, {}];
+  const server = http.createServer(({ method, url }, response) => {
+    const [status, body] = (method === "POST" && responses[url]) || [200];
+    if (method === "POST" && status === 200) accepted[url] = (accepted[url] ?? 0) + 1;
+    response.writeHead(status).end(body);
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  return { url: `http://127.0.0.1:${server.address().port}`, responses, accepted, close: () => server.close().closeAllConnections() };
 }
 
 // `send` returns any response. `api` returns the JSON of a successful one. Node's fetch cannot set Host.
@@ -102,6 +129,14 @@ async function newPage(browser, baseURL, options) {
   return page;
 }
 
+async function logIn(page, path, user, password) {
+  await page.goto(path);
+  await page.getByLabel("User").fill(user);
+  await page.getByLabel("Password").fill(password);
+  await page.keyboard.press("Enter");
+  await page.shows("You are logged in", "#toast");
+}
+
 // A member of a group, which calls `work` for each record. Its offsets are committed as it goes.
 async function consume(cluster, groupId, clientId, topic, work = async () => {}) {
   const consumer = cluster.kafka(clientId).consumer({ groupId, heartbeatInterval: 500, maxWaitTimeInMs: 500 });
@@ -124,4 +159,15 @@ async function commit(cluster, group, topic, offsets) {
   }
 }
 
-module.exports = { client, commit, consume, createTopic, dev, launch, newPage, pause, producer, start, until };
+// Creates groups that have an offset in the topic. The public API of kafkajs would join each group first.
+async function commitMany(cluster, count, topic) {
+  const kafka = cluster.kafka("test");
+  const brokers = kafka[Object.getOwnPropertySymbols(kafka).find((it) => it.description.endsWith("createCluster"))]({ metadataMaxAge: TIMEOUT_MS, maxInFlightRequests: 50 });
+  await brokers.connect();
+  const offsets = { groupGenerationId: -1, memberId: "", topics: [{ topic, partitions: [{ partition: 0, offset: "0" }] }] };
+  const create = async (groupId) => (await brokers.findGroupCoordinator({ groupId })).offsetCommit({ groupId, ...offsets });
+  await Promise.all(Array.from({ length: count }, (_, n) => create(`group-${n}`)));
+  await brokers.disconnect();
+}
+
+module.exports = { HOST, client, commit, commitMany, consume, createTopic, dev, launch, logIn, newPage, pause, producer, start, until, webService, worker };

@@ -3,7 +3,7 @@
 // usage: screenshots.js [DIRECTORY]    With a directory, every view goes there as well, in light and in dark.
 "use strict";
 
-const { commit, consume, createTopic, dev, launch, newPage, pause, producer } = require("./harness");
+const { HOST, commit, consume, createTopic, dev, launch, logIn, newPage, pause, producer, webService, worker } = require("./harness");
 
 const IMAGES = `${__dirname}/../../../docs/images`;
 const LOAD_SECONDS = 48;
@@ -16,7 +16,8 @@ function order(n) {
 }
 
 async function main(directory) {
-  const [cluster, browser] = await Promise.all([dev(), launch()]);
+  const connect = `http://${HOST}:18083`;
+  const [cluster, browser, service] = await Promise.all([dev("--connect", connect), launch(), webService()]);
   const page = await newPage(browser, cluster.url, { viewport: { width: 1280, height: 776 } });
   async function shoot(name, path, { published, prepare } = {}) {
     if (!directory && !published) return;
@@ -53,6 +54,17 @@ async function main(directory) {
   await (await invoices.transaction()).send({ topic: "shipments", messages: [{ value: "parcel" }] });
   const others = { topics: "/topics", topic: "/topics/orders", settings: "/topics/orders/settings", transactions: "/transactions" };
   for (const [name, path] of Object.entries({ ...others, reset: "/groups/audit/reset?to=latest" })) await shoot(name, path);
+  await shoot("consumers", "/topics/orders/consumers");
+  await shoot("delete-group", "/groups/audit", { prepare: async () => (await page.locator("#delete summary").click(), page.locator("footer").scrollIntoViewIfNeeded()) });
+  await shoot("connect-down", "/connectors");
+  const pipelines = await worker(cluster, connect, ["distributed", "--group", "pipelines", "--name", "worker-1"]);
+  Object.assign(service.responses, { "/warehouse": [404, "no such endpoint"], "/fraud-check": [503, "overloaded"] });
+  for (const [name, topics] of Object.entries({ warehouse: "orders,returns", "fraud-check": "payments", receipts: "payments" })) {
+    await pipelines.create({ name, config: { "connector.class": "http-sink", topics, url: `${service.url}/${name}` } });
+  }
+  await shoot("connectors", "/connectors", { prepare: () => page.shows(/Failed.*Retrying.*Running10 offsets/) });
+  await shoot("connector", "/connectors/pipelines/warehouse", { published: "light" });
+  await pipelines.stop();
   const kill = (node, text) => async () => (await page.button(`Kill node ${node}`).click(), page.shows(text));
   await shoot("raft", "/raft", { published: "dark", prepare: kill(2, /^(?!.*none).*Node 2 \(down\)/) });
   await shoot("degraded", "/");
@@ -62,6 +74,10 @@ async function main(directory) {
     await shoot("phone", "/");
     const secure = await dev("--secure", "--nodes", "1");
     await shoot("login", secure.url);
+    await page.setViewportSize({ width: 1280, height: 1000 });
+    for (const words of ["user add billing", "acl allow billing --consume orders --group billing"]) await secure.run(words, "--cluster-key", `${secure.directory}/cluster.key`);
+    await logIn(page, secure.url, "kauri-admin", secure.password);
+    await shoot("access", `${secure.url}/access`, { prepare: async () => (await page.getByText("Add a user").click(), page.getByText("Add an ACL").click()) });
     await secure.stop();
   }
   await Promise.all([browser.close(), cluster.stop()]);

@@ -12,6 +12,7 @@ const VIEWS = {
   "/topics/orders": "End offset",
   "/topics/orders/records": "oldest first|newest first",
   "/topics/orders/settings": "retention.ms",
+  "/topics/orders/consumers": "audit",
   "/groups": "audit",
   "/groups/audit": "Committed offset",
   "/groups/audit/reset?to=earliest": "After the reset",
@@ -41,7 +42,7 @@ describe("the views", () => {
 
   it("say what to do when they are empty", async () => {
     const advice = { "/": "kauri bench", "/topics": "kauri produce", "/groups": "group.id", "/transactions": "transactional.id", "/schemas": "kauri schema register" };
-    for (const [path, text] of Object.entries({ ...advice, "/raft": "kauri topic create", "/access": "--secure", "/topics/x": "Not found" })) {
+    for (const [path, text] of Object.entries({ ...advice, "/raft": "kauri topic create", "/access": "--secure", "/connectors": "console_connect", "/topics/x": "Not found" })) {
       await page.goto(path);
       await page.shows(text);
     }
@@ -219,7 +220,36 @@ describe("the views", () => {
     await page.locator('.plot polyline[stroke="#000001"]').waitFor({ state: "attached" });
     const refused = await cluster.send("POST", "/api/groups/billing/reset?to=latest", { confirm: "billing" });
     assert.equal(refused.status, 409);
+  });
+
+  it("list the consumers of a topic with the lag of that topic alone, and delete only a group without members", async () => {
+    const odd = " a/b?c#d %41 {name}\n<b>ü";
+    await commit(cluster, odd, "odd", [2]);
+    await commit(cluster, odd, "payments", [0]);
+    await page.goto("/topics/payments");
+    await page.link("Consumers").click();
+    await page.shows(/billingclassicStable22 of 2 partitions.*read by stuck/, "tr");
+    await page.shows(/üclassicEmpty01 of 2 partitions/, "tr");
+    assert.equal(await page.locator("tbody tr").count(), 2);
+    const lags = async () => (await cluster.api("GET", "/topics/odd/consumers")).groups.items.map((it) => it.lag);
+    assert.deepEqual(await lags(), [4, 3]);
+
+    async function remove(name) {
+      await page.goto("/topics/payments/consumers");
+      await page.getByRole("link", { name }).click();
+      await page.locator("#delete summary").click();
+      await page.button("Delete the group").click();
+    }
+    await remove("billing");
+    await page.shows("The group has members", "output");
     await Promise.all(clients.splice(0).map((client) => client.disconnect()));
+    for (const name of ["billing", "a/b?c"]) {
+      await remove(name);
+      await page.waitForURL("/groups");
+    }
+    assert.deepEqual(await lags(), [4]);
+    await page.goto("/topics/payments/consumers");
+    await page.shows("No group reads this topic");
   });
 
   it("reset offsets after a preview", async () => {
