@@ -28,6 +28,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
 pub(crate) const RECORD_BYTES_MAX: usize = 4 << 20;
 const RETENTION: [(&str, &str); 3] = [("cleanup.policy", "delete"), ("retention.ms", "-1"), ("retention.bytes", "-1")];
 
+/// The format of a record without [`FORMAT_HEADER`]. Each record of a later format names it there.
+const FORMAT: &str = "1";
+const FORMAT_HEADER: &str = "__format";
+
 /// The value of a record.
 #[derive(Serialize, Deserialize)]
 struct Entry {
@@ -202,6 +206,14 @@ impl Instance {
                     return Err(Code::Store.because(format!("{TOPIC} has just been replaced; try again")));
                 }
                 Ok(None) => reader.position = end,
+                // Skipping it would also skip every later change, and give their ids out again.
+                Ok(Some(record)) if record.header(FORMAT_HEADER).is_some_and(|format| format != FORMAT) => {
+                    reader.records = None;
+                    return Err(Code::Store.because(format!(
+                        "offset {} of {TOPIC} has a newer format than this build knows; upgrade this registry",
+                        record.offset
+                    )));
+                }
                 Ok(Some(record)) => {
                     reader.position = record.offset + 1;
                     applied = self.apply(record.bytes()).then_some(record.offset).or(applied);
