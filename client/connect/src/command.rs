@@ -233,8 +233,7 @@ async fn serve(
         }
         tracing::info!("the worker is stopping");
     };
-    worker.run(shutdown).await;
-    Ok(())
+    Ok(worker.run(shutdown).await?)
 }
 
 fn start_log(level: tracing::Level) {

@@ -79,7 +79,7 @@ async fn work(instance: Instance) -> Result {
             sleep(Duration::from_secs(1)).await;
         }
     };
-    worker.run(watch).await;
+    worker.run(watch).await?;
     Ok(())
 }
 
@@ -90,7 +90,7 @@ async fn rival(instance: Instance) -> Result {
         let setup = Setup::new(Connectors::default().source::<ModelSource>());
         let worker =
             setup.standalone(Builder::from_env()?, "workers", instance.name(), vec![config("right", 1)]).await?;
-        worker.run(sleep(Duration::from_millis(700 + 230 * instance.index() as u64))).await;
+        worker.run(sleep(Duration::from_millis(700 + 230 * instance.index() as u64))).await?;
     }
     Ok(())
 }

@@ -128,18 +128,32 @@ impl Worker {
     }
 
     /// Runs this worker's tasks until `shutdown`. Then it lets them finish their writes, and leaves its groups.
-    pub async fn run(&self, shutdown: impl Future<Output = ()>) {
-        let Inner { client, group, name, members, .. } = &*self.0;
+    ///
+    /// # Errors
+    /// Stops in the same way, and fails, when one of the workers' topics has the format of a later release.
+    pub async fn run(&self, shutdown: impl Future<Output = ()>) -> Result<()> {
+        let Inner { client, group, name, members, configs, offsets, statuses, .. } = &*self.0;
         let mut background = JoinSet::new();
         background.spawn(supervisor::report(self.clone()));
         if !self.is_standalone() {
             background.spawn(members::stay_in_group(client.clone(), group.clone(), self.topic("configs")));
             background.spawn(members::list(client.clone(), group.clone(), name.clone(), members.clone()));
         }
-        supervisor::supervise(self, shutdown).await;
+        let mut result = Ok(());
+        let end = async {
+            result = tokio::select! {
+                biased;
+                error = configs.refusal() => Err(error),
+                error = offsets.refusal() => Err(error),
+                error = statuses.refusal() => Err(error),
+                () = shutdown => Ok(()),
+            };
+        };
+        supervisor::supervise(self, end).await;
         background.shutdown().await;
         // Everything that matters is committed, so a cluster that is down need not delay the end.
         timeout(CLOSE_TIMEOUT, client.close()).await.ok();
+        result
     }
 
     /// As [`Setup::check`], but it leaves the other system alone if only another worker is meant to reach it.

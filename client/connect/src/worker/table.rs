@@ -1,7 +1,7 @@
 //! A compacted topic of one partition, as a map in memory that follows the topic.
 //!
-//! Invariant: the map is the result of a prefix of the topic's committed records. A standalone worker keeps some
-//! tables in memory only.
+//! Invariant: the map is the result of a prefix of the topic's committed records, which ends before the first record of
+//! a newer format. A standalone worker keeps some tables in memory only.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,6 +20,9 @@ use crate::{Error, Result};
 const TIMEOUT: Duration = Duration::from_secs(45);
 /// The newest segment is not compacted, and every worker reads it at its start.
 const SEGMENT_BYTES: &str = "16777216";
+/// The format of a record without [`FORMAT_HEADER`]. Each record of a later format names it there.
+const FORMAT: &str = "1";
+const FORMAT_HEADER: &str = "__format";
 
 /// The last record of each key, with its offset.
 #[derive(Debug, Default)]
@@ -67,6 +70,8 @@ struct Topic {
     name: String,
     /// The follower ends when this is dropped.
     waits: mpsc::UnboundedSender<Wait>,
+    /// Why the follower has ended, if it has found a newer format.
+    refusal: watch::Receiver<Option<Error>>,
 }
 
 impl Table {
@@ -87,8 +92,9 @@ impl Table {
             return Err(Error::fatal(format!("retention would delete from {name}; set its cleanup.policy to compact")));
         }
         let (rows, (waits, requests)) = (watch::Sender::default(), mpsc::unbounded_channel());
-        tokio::spawn(follow(client.clone(), name.clone(), rows.clone(), requests));
-        Ok(Self { rows, topic: Some(Topic { client: client.clone(), name, waits }) })
+        let (refuse, refusal) = watch::channel(None);
+        tokio::spawn(follow(client.clone(), name.clone(), rows.clone(), requests, refuse));
+        Ok(Self { rows, topic: Some(Topic { client: client.clone(), name, waits, refusal }) })
     }
 
     /// Do not hold the result over an `await`.
@@ -98,6 +104,16 @@ impl Table {
 
     pub(crate) fn changes(&self) -> watch::Receiver<Rows> {
         self.rows.subscribe()
+    }
+
+    /// Waits until the topic has a record of a newer format. The rows never change afterwards.
+    pub(crate) async fn refusal(&self) -> Error {
+        if let Some(topic) = &self.topic
+            && let Ok(Some(error)) = topic.refusal.clone().wait_for(Option::is_some).await.as_deref()
+        {
+            return error.clone();
+        }
+        std::future::pending().await
     }
 
     /// Waits until the rows include everything that was committed before this call.
@@ -140,12 +156,20 @@ impl Topic {
         self.waits.send((offset, sender)).ok();
         match timeout(TIMEOUT, reached).await {
             Ok(Ok(())) => Ok(()),
-            _ => Err(Error::retriable(format!("{} could not be read to its end; check the cluster", self.name))),
+            _ => Err(self.refusal.borrow().clone().unwrap_or_else(|| {
+                Error::retriable(format!("{} could not be read to its end; check the cluster", self.name))
+            })),
         }
     }
 }
 
-async fn follow(client: Client, topic: String, rows: watch::Sender<Rows>, mut requests: mpsc::UnboundedReceiver<Wait>) {
+async fn follow(
+    client: Client,
+    topic: String,
+    rows: watch::Sender<Rows>,
+    mut requests: mpsc::UnboundedReceiver<Wait>,
+    refuse: watch::Sender<Option<Error>>,
+) {
     let (mut waits, mut start) = (Vec::<Wait>::new(), Start::Earliest);
     loop {
         let following = async {
@@ -161,6 +185,13 @@ async fn follow(client: Client, topic: String, rows: watch::Sender<Rows>, mut re
                         None => return Ok(()),
                     },
                     record = records.next_until(&ends) => match record? {
+                        Some(record) if record.header(FORMAT_HEADER).is_some_and(|format| format != FORMAT) => {
+                            refuse.send_replace(Some(Error::fatal(format!(
+                                "offset {} of {topic} has a newer format than this build knows; upgrade this worker",
+                                record.offset
+                            ))));
+                            return Ok(());
+                        }
                         Some(record) => {
                             let key = String::from_utf8_lossy(record.key.as_deref().unwrap_or_default()).into_owned();
                             rows.send_modify(|rows| rows.apply(key, record.value.as_deref(), record.offset));
