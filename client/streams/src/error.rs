@@ -59,6 +59,7 @@ pub enum Error {
     #[error("{0}")]
     Retry(String),
     /// The topology does not fit the state that an earlier version has left, or a newer version has taken over.
+    /// Or the state has the format of a later release of this library.
     #[error("{0}")]
     Upgrade(String),
     /// A function or a codec has failed outside of a step, as in a view.

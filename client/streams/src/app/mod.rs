@@ -194,9 +194,9 @@ impl App {
             _ => Ok(()),
         };
         Version::check_names(kauri, &graph, graph.internal_topics()).await?;
+        let others = Version::other_topics(kauri, &graph).await?;
         // The group goes first, because that fails while it has members.
         unless_missing(admin.delete_group(&graph.app).await)?;
-        let others = Version::other_topics(kauri, &graph).await?;
         let topics = BTreeSet::from_iter(graph.internal_topics().map(Str::as_str).chain(others.iter().map(|it| &**it)));
         for topic in topics {
             unless_missing(admin.delete_topic(topic).await)?;

@@ -36,6 +36,7 @@ pub(super) async fn restore(
 ) -> Result<(Task, Lease)> {
     let (lease, graph) = (instance.lease(id).await, &instance.graph);
     require_newest_version(&instance).await?;
+    Words::check(inputs.values().flatten())?;
     for (topic, committed) in inputs.iter().filter(|(topic, _)| graph.repartitioner(topic).is_some()) {
         let Some(committed) = committed.as_ref().filter(|it| !Words::of(Some(it)).is_from_task()) else { continue };
         let from = |partition| if partition == id.partition { committed.offset } else { i64::MAX };

@@ -20,7 +20,7 @@ use super::instance::{Instance, RETRY_PAUSE, wall_clock};
 use crate::{
     Error, Result,
     record::Raw,
-    task::{Survey, TaskId, Unread, event_time},
+    task::{Survey, TaskId, Unread, Words, event_time},
 };
 
 /// Surveys follow each other at a quarter of the commit interval, within these limits.
@@ -110,6 +110,7 @@ async fn run_surveys(
 async fn survey(instance: &Instance, partitions: &[(Str, i32)]) -> Result<Survey> {
     let admin = instance.kauri.admin().timeout(TIMEOUT);
     let commits = admin.group_commits(&instance.graph.app).await?;
+    Words::check(commits.values())?;
     let began = instance.steady_clock();
     let wanted = Vec::from_iter(partitions.iter().map(|(topic, at)| (topic.as_str(), *at, OffsetAt::Latest)));
     // The subscription reports a partition that fails for good.

@@ -16,10 +16,12 @@ use serde::{Deserialize, Serialize};
 use super::layout::{RESET, has_records};
 use crate::{
     Error, Result,
-    task::{Partitioners, Words},
+    task::{Partitioners, Words, check_format},
     topology::{Graph, SORT_LABEL, StoreKind, StoreSpec},
 };
 
+/// A record of a later format than 2 has that number in this header.
+const FORMAT_HEADER: &str = "__format";
 const UNPOISONED: &str = "nothing panics while the version is locked";
 
 /// All of a topology that gives its topics and offsets their meaning.
@@ -231,6 +233,8 @@ async fn read(kauri: &Client, topic: &str) -> Result<(Entry, i64)> {
     if end > 0 {
         let mut records = kauri.subscribe(topic).partitions([0]).start(Start::Earliest).await?;
         while let Some(record) = records.next_until(&[(topic, 0, end)]).await? {
+            let format = record.header(FORMAT_HEADER).unwrap_or_default();
+            check_format(str::from_utf8(&format).ok(), &format!("the topic {topic}"))?;
             let follows = |it: &Entry| it.version == newest.version + u64::from(it.description != newest.description);
             // The first may have any number, if somebody has deleted older records.
             let entry = serde_json::from_slice(record.bytes()).ok().filter(|it| newest.version == 0 || follows(it));
@@ -247,6 +251,7 @@ async fn checked(kauri: &Client, graph: &Graph) -> Result<(Entry, i64, BTreeMap<
         Err(error) if error.kind() == ErrorKind::NotFound => BTreeMap::new(),
         commits => commits?,
     };
+    Words::check(commits.values())?;
     let has_run = commits.values().any(|committed| Words::of(Some(committed)).is_from_task());
     if has_run {
         // A broker whose metadata lags may not know the topic.

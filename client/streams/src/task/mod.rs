@@ -16,14 +16,14 @@ use kauri_client::{Bytes, CommittedOffset, Head, Str};
 
 use self::{
     lanes::{Lanes, raise},
-    progress::{FORMAT_WORD, Mark},
+    progress::{FORMAT, Mark},
     source::Source,
     state::Cause,
 };
 pub(crate) use self::{
     partitioners::Partitioners,
     position::{POSITION_HEADER, Position},
-    progress::{Survey, Words},
+    progress::{Survey, Words, check_format},
     source::event_time,
     state::{Call, Deferred, Describe, Output, State},
 };
@@ -348,7 +348,7 @@ impl Task {
 
     /// As [`Task::offsets`], with the metadata to commit.
     pub(crate) fn commits(&self) -> impl Iterator<Item = (&Str, i64, String)> {
-        let mut common = FORMAT_WORD.to_owned();
+        let mut common = format!("streams={FORMAT}");
         let mut add = |name: &str, suffix, number| write!(common, " {name}{suffix}={number}").expect("a string grows");
         for (id, overlay) in &self.state.stores {
             add(self.graph.stores[id.0].name, "/changelog", overlay.least_changelog_end());

@@ -4,7 +4,7 @@
 //!
 //! | Name | Value |
 //! |---|---|
-//! | `streams` | 2, the version of this format |
+//! | `streams` | [`FORMAT`] |
 //! | `<store>/changelog` | the least end of the store's changelog |
 //! | `<store>/<number>` | when a timer of the wall clock has last fired |
 //! | `watermark`, `held-by`, `seen` | see [`Mark`] |
@@ -17,9 +17,20 @@ use std::collections::BTreeMap;
 use kauri_client::{CommittedOffset, Str};
 
 use super::{Position, TaskId};
-use crate::{record::TIME_MAX, topology::Graph};
+use crate::{Error, Result, record::TIME_MAX, topology::Graph};
 
-pub(super) const FORMAT_WORD: &str = "streams=2";
+/// The format of this metadata, and of all records that a task writes to internal topics in the same transaction.
+pub(super) const FORMAT: u32 = 2;
+
+/// Refuses what a later release has written. `found` is the number of its format, as text.
+pub(crate) fn check_format(found: Option<&str>, place: &str) -> Result<()> {
+    match found.and_then(|found| found.parse::<u32>().ok()) {
+        Some(found) if found > FORMAT => Err(Error::Upgrade(format!(
+            "{place} has a newer format ({found}) than this build knows ({FORMAT}); upgrade its kauri-streams"
+        ))),
+        _ => Ok(()),
+    }
+}
 
 /// The metadata of one offset. Text of other programs is ignored.
 #[derive(Clone, Copy, Default)]
@@ -28,6 +39,13 @@ pub(crate) struct Words<'a>(&'a str);
 impl<'a> Words<'a> {
     pub(crate) fn of(committed: Option<&'a CommittedOffset>) -> Self {
         Self(committed.map_or("", |committed| committed.metadata.as_str()))
+    }
+
+    /// Refuses the commits of a later release. Call it before their words are read.
+    pub(crate) fn check(commits: impl IntoIterator<Item = &'a CommittedOffset>) -> Result<()> {
+        commits
+            .into_iter()
+            .try_for_each(|it| check_format(Self::of(Some(it)).get("streams"), "the application's state"))
     }
 
     pub(crate) fn is_from_task(self) -> bool {
