@@ -42,6 +42,8 @@ pub struct Setup {
     pub configuration: String,
     /// The advertised addresses, in order of node id. If empty, nodes advertise their listeners.
     pub advertised: Vec<String>,
+    /// Holds the data directories `node-N`, which may exist, in place of the temporary directory.
+    pub data: Option<PathBuf>,
     /// Puts each data directory on a [`PowerDisk`].
     pub has_power_disks: bool,
     /// Puts each data directory on a tmpfs of this size.

@@ -26,8 +26,9 @@ pub struct Node {
     pub data_directory: PathBuf,
     /// The output of the node, appended across restarts.
     pub log: PathBuf,
+    /// The `kauri` of the next start.
+    pub binary: PathBuf,
     config: PathBuf,
-    binary: PathBuf,
     environment: Vec<(String, String)>,
     process: Option<Process>,
     /// The disk of the data directory, if its power can be cut. Unmounted after the process has ended.
@@ -38,7 +39,7 @@ pub struct Node {
 impl Node {
     /// Writes a node's configuration file. `peers` holds every node's id and peer port.
     pub(super) fn configure(directory: &Path, id: i32, client_port: u16, peers: &[(i32, u16)], setup: &Setup) -> Self {
-        let data_directory = directory.join(format!("node-{id}"));
+        let data_directory = setup.data.as_deref().unwrap_or(directory).join(format!("node-{id}"));
         let address = format!("127.0.0.1:{client_port}");
         let metrics = format!("127.0.1.1:{client_port}");
         let mut text = format!(

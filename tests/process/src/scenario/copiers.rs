@@ -22,8 +22,8 @@ use crate::{
     process::Process,
 };
 
-const INPUT: &str = "input";
-const OUTPUT: &str = "output";
+pub(super) const INPUT: &str = "input";
+pub(super) const OUTPUT: &str = "output";
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The pause between two input records.
 const PAUSE: Duration = Duration::from_millis(2);
@@ -49,10 +49,12 @@ pub struct Options {
     command: Vec<String>,
 }
 
-struct Copiers {
+pub(super) struct Copiers {
     command: Vec<String>,
     bootstrap: String,
     directory: PathBuf,
+    /// It ends when the sender is dropped, and returns how many records it has written.
+    writer: Option<(mpsc::Sender<()>, thread::JoinHandle<u64>)>,
     processes: Vec<Process>,
     /// Whether each copier uses the consumer protocol. Empty if they keep their own default.
     uses_consumer_protocol: Vec<bool>,
@@ -76,39 +78,13 @@ pub(super) fn run(Options { copies, rounds, has_proxy, migrates, command }: Opti
     for topic in [INPUT, OUTPUT] {
         Client::new(&bootstrap, TIMEOUT).create_topic(topic, 6, 3);
     }
-    let (stop, stopped) = mpsc::channel::<()>();
-    let mut writer = with_parent(&binary());
-    writer.args(["produce", INPUT, "--key-separator", " ", "--timeout", "120", "--bootstrap", &bootstrap]);
-    let mut writer = Process::spawn(writer.stdin(Stdio::piped()));
-    let writer = thread::spawn(move || {
-        let (mut input, mut written) = (writer.take_stdin(), 0);
-        while stopped.recv_timeout(if has_proxy { PAUSE_WITH_PROXY } else { PAUSE })
-            == Err(mpsc::RecvTimeoutError::Timeout)
-        {
-            writeln!(input, "{written} {written}").expect("the writer runs");
-            written += 1;
-        }
-        drop(input);
-        assert!(writer.wait().success(), "the input was not written");
-        written
-    });
-    let directory = cluster.directory().to_owned();
     if migrates {
         // The group waits for a killed member as long as it does for a classic one.
         kauri(&bootstrap, &["group", "configure", "copiers", "--set", "consumer.session.timeout.ms=6000"])
             .expect("a group can be configured");
     }
-    let uses_consumer_protocol = vec![false; if migrates { copies } else { 0 }];
-    let mut copiers = Copiers {
-        command,
-        bootstrap: bootstrap.clone(),
-        directory,
-        processes: Vec::new(),
-        uses_consumer_protocol,
-        exits: 0,
-    };
-    copiers.processes = (0..copies).map(|number| copiers.start(number)).collect();
-    copiers.catch_up();
+    let pause = if has_proxy { PAUSE_WITH_PROXY } else { PAUSE };
+    let mut copiers = Copiers::new(&cluster, &bootstrap, command, pause, copies, migrates);
     for round in 0..rounds {
         let node = (round % 3 + 1) as i32;
         cluster.node(node).kill();
@@ -126,20 +102,7 @@ pub(super) fn run(Options { copies, rounds, has_proxy, migrates, command }: Opti
         );
         cluster.wait_until_ready();
     }
-    drop(stop);
-    let written = writer.join().expect("the writer does not panic");
-    copiers.catch_up();
-    until("the end of all transactions", TIMEOUT, || {
-        kauri(&bootstrap, &["transaction", "list", "--open"])?.is_empty().then_some(())
-    });
-    let output = until("the output", TIMEOUT, || values(&bootstrap, OUTPUT, true));
-    check(written, &output);
-    let aborted = until("the output", TIMEOUT, || values(&bootstrap, OUTPUT, false)).len() - output.len();
-    println!(
-        "{written} records in, {} out, each once; {aborted} aborted records are hidden; {} copiers exited by themselves",
-        output.len(),
-        copiers.exits
-    );
+    copiers.verify();
     proxy.iter().for_each(Proxy::report);
     cluster.assert_all_running();
 }
@@ -183,6 +146,64 @@ pub(super) fn values(bootstrap: &str, topic: &str, read_committed: bool) -> Opti
 }
 
 impl Copiers {
+    /// Starts the copiers, and a writer of their input that waits for `pause` after each record.
+    pub(super) fn new(
+        cluster: &Cluster,
+        bootstrap: &str,
+        command: Vec<String>,
+        pause: Duration,
+        copies: usize,
+        migrates: bool,
+    ) -> Self {
+        let (stop, stopped) = mpsc::channel::<()>();
+        let mut writer = with_parent(&binary());
+        writer.args(["produce", INPUT, "--key-separator", " ", "--timeout", "120", "--bootstrap", bootstrap]);
+        let mut writer = Process::spawn(writer.stdin(Stdio::piped()));
+        let writer = thread::spawn(move || {
+            let (mut input, mut written) = (writer.take_stdin(), 0);
+            while stopped.recv_timeout(pause) == Err(mpsc::RecvTimeoutError::Timeout) {
+                writeln!(input, "{written} {written}").expect("the writer runs");
+                written += 1;
+            }
+            drop(input);
+            assert!(writer.wait().success(), "the input was not written");
+            written
+        });
+        let uses_consumer_protocol = vec![false; if migrates { copies } else { 0 }];
+        let mut copiers = Self {
+            command,
+            bootstrap: bootstrap.to_owned(),
+            directory: cluster.directory().to_owned(),
+            writer: Some((stop, writer)),
+            processes: Vec::new(),
+            uses_consumer_protocol,
+            exits: 0,
+        };
+        copiers.processes = (0..copies).map(|number| copiers.start(number)).collect();
+        copiers.catch_up();
+        copiers
+    }
+
+    /// Ends the input, checks its copy, and returns the number of its records.
+    pub(super) fn verify(mut self) -> u64 {
+        let (stop, writer) = self.writer.take().expect("the writer runs until now");
+        drop(stop);
+        let written = writer.join().expect("the writer does not panic");
+        self.catch_up();
+        until("the end of all transactions", TIMEOUT, || {
+            kauri(&self.bootstrap, &["transaction", "list", "--open"])?.is_empty().then_some(())
+        });
+        let output = until("the output", TIMEOUT, || values(&self.bootstrap, OUTPUT, true));
+        check(written, &output);
+        let aborted = until("the output", TIMEOUT, || values(&self.bootstrap, OUTPUT, false)).len() - output.len();
+        println!(
+            "{written} records in, {} out, each once; {aborted} aborted records are hidden; {} copiers exited by themselves",
+            output.len(),
+            self.exits
+        );
+        written
+    }
+
     fn log(&self, number: usize) -> PathBuf {
         self.directory.join(format!("copier-{number}.log"))
     }
@@ -199,7 +220,7 @@ impl Copiers {
     }
 
     /// Waits until the committed output has as many records as the input has now.
-    fn catch_up(&mut self) -> Duration {
+    pub(super) fn catch_up(&mut self) -> Duration {
         let began = Instant::now();
         let wanted =
             until("the input", TIMEOUT, || values(&self.bootstrap, INPUT, false).filter(|all| !all.is_empty())).len();

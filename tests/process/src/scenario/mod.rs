@@ -32,6 +32,7 @@ mod replicas;
 mod scripts;
 mod sdk;
 mod sdk_programs;
+mod upgrade;
 mod wipe;
 mod writer;
 
@@ -62,6 +63,14 @@ pub enum Scenario {
     Wipe,
     /// Add, drain, upgrade and remove nodes while a producer writes
     Elastic,
+    /// Upgrade a loaded cluster from an older build, node by node, and go back
+    Upgrade {
+        /// The `kauri` of the older build
+        old: PathBuf,
+        /// The command of a copier
+        #[arg(last = true, required = true)]
+        copier: Vec<String>,
+    },
     /// Measure produce latency while a fourth node is filled
     LargeMove,
     /// Check that a balanced cluster moves nothing
@@ -175,6 +184,7 @@ impl Scenario {
             Self::ManyGroups => many_groups::run(extent),
             Self::Wipe => wipe::run(extent),
             Self::Elastic => elastic::run(extent),
+            Self::Upgrade { old, copier } => upgrade::run(&old, copier),
             Self::LargeMove => elastic::measure_a_move(extent),
             Self::BalanceRest => elastic::rest(extent),
             Self::ThirtyNodes => elastic::thirty_nodes(extent),
