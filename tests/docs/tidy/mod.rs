@@ -1,9 +1,11 @@
 //! Rules about the repository's files that no compiler checks.
 //!
 //! Each test is one rule and names every file that breaks it. Invariant: a rule reads text only, so it may be fooled,
-//! but it needs no build and no exception list that grows.
+//! but it needs no build.
 
+mod encodings;
 mod files;
+mod items;
 mod layers;
 mod links;
 
@@ -144,6 +146,13 @@ fn core_modules_use_no_higher_layer() {
         .filter(|file| file.is_below("core/src") || file.is_below("core/machines/src"))
         .collect();
     assert_none("modules use what lies above them", &layers::violations(&core));
+}
+
+#[test]
+fn no_encoding_changes_within_a_version() {
+    let rule = "code of a stored or peer encoding has changed. If bytes change, add a feature level or raise the version. \
+                If none do, replace these lines in the list. See \"Change a format\" in CONTRIBUTING.md";
+    assert_none(rule, &encodings::changes(&rust_files()));
 }
 
 #[test]
