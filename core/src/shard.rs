@@ -152,28 +152,17 @@ impl Shard {
     }
 
     fn client_closed(&mut self, now: Now, connection: ConnectionId) {
-        if let Phase::Running(broker) = &mut self.phase {
-            // Run the remaining fire-and-forget requests, which often arrive in the same turn as the close.
-            while let Some(mut request) = self.sessions.next_request_of(now, connection) {
-                let id = request.context.id;
-                let is_taken = api::table::row(request.context.api).after_disconnect == AfterDisconnect::Run
-                    && (request.context.api != ApiKey::Produce || broker.decompression.has_room_for_last());
-                // Stop at a throttled request: closing must not bypass a quota or reorder requests.
-                if is_taken && api::throttled_until(broker, now, &request.context).is_some() {
-                    break;
-                }
-                if is_taken {
-                    // The client is gone, so discard the result.
-                    drop(api::start(broker, now, &mut request));
-                    self.sessions.add_work(now, &request.context.client, broker.clients.take_work());
-                    broker.abandon(id);
-                }
-                self.sessions.reply(id, Reply::Silent);
-            }
+        let Phase::Running(broker) = &mut self.phase else { return self.sessions.closed(connection) };
+        if !self.sessions.begin_draining(connection) {
+            return end_connection(&mut self.sessions, &mut self.requests, broker, now, connection);
         }
-        self.sessions.closed(connection);
-        if let Phase::Running(broker) = &mut self.phase {
-            forget(&mut self.requests, broker, connection);
+        // A long poll would hold up the records behind it.
+        let started = self.requests.range(RequestId { connection, sequence: 0 }..);
+        let started = started.take_while(|(id, _)| id.connection == connection);
+        for id in Vec::from_iter(started.filter(|(_, it)| !outlives_client(&it.context)).map(|(id, _)| *id)) {
+            self.requests.remove(&id);
+            broker.abandon(id);
+            self.sessions.reply(id, Reply::Silent);
         }
     }
 
@@ -269,6 +258,10 @@ impl Shard {
                 && let Some(mut request) = self.sessions.next_request(now, broker.has_proposal_room())
             {
                 moved = true;
+                if !outlives_client(&request.context) && self.sessions.is_draining(request.context.id.connection) {
+                    self.sessions.reply(request.context.id, Reply::Silent);
+                    continue;
+                }
                 if !request.skips_quota
                     && let Some(until) = api::throttled_until(broker, now, &request.context)
                 {
@@ -297,6 +290,10 @@ impl Shard {
             for (connection, reason) in self.sessions.flush(now, effects) {
                 broker.clients.client_closed(&broker.logger, connection, reason);
                 forget(&mut self.requests, broker, connection);
+            }
+            while let Some(connection) = self.sessions.next_drained() {
+                moved = true;
+                end_connection(&mut self.sessions, &mut self.requests, broker, now, connection);
             }
             self.sessions.admit(now, effects, |client, key| api::over_byte_rate_until(broker, now, client, key));
             if let Some(closed) = self.sessions.reclaim_memory(now, effects) {
@@ -330,6 +327,9 @@ impl Shard {
                 broker.clients.client_closed(&broker.logger, connection, reason);
                 forget(&mut self.requests, broker, connection);
             }
+        }
+        while let Some(connection) = self.sessions.next_drained() {
+            self.client_closed(now, connection);
         }
         self.sessions.admit(now, effects, |_, _| None);
     }
@@ -535,6 +535,38 @@ fn settle(
     sessions.add_work(now, &context.client, api::work::of_response(context.api, reply.bytes()));
     sessions.reply(context.id, reply);
     None
+}
+
+fn outlives_client(context: &RequestContext) -> bool {
+    api::table::row(context.api).after_disconnect == AfterDisconnect::Run
+}
+
+/// Forgets a connection whose client has gone, after its last requests, which often arrive together with the close.
+fn end_connection(
+    sessions: &mut Sessions,
+    requests: &mut BTreeMap<RequestId, Started>,
+    broker: &mut Broker,
+    now: Now,
+    connection: ConnectionId,
+) {
+    while let Some(mut request) = sessions.next_request_of(now, connection) {
+        let id = request.context.id;
+        let is_taken = outlives_client(&request.context)
+            && (request.context.api != ApiKey::Produce || broker.decompression.has_room_for_last());
+        // Stop at a throttled request: closing must not bypass a quota or reorder requests.
+        if is_taken && api::throttled_until(broker, now, &request.context).is_some() {
+            break;
+        }
+        if is_taken {
+            // The client is gone, so discard the result.
+            drop(api::start(broker, now, &mut request));
+            sessions.add_work(now, &request.context.client, broker.clients.take_work());
+            broker.abandon(id);
+        }
+        sessions.reply(id, Reply::Silent);
+    }
+    sessions.closed(connection);
+    forget(requests, broker, connection);
 }
 
 /// Drops the pending requests of a closed connection.

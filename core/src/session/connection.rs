@@ -109,13 +109,15 @@ pub(super) struct Connection {
     pub(super) is_throttled: bool,
     /// The newest request, if it was paused before its handler ran. No later request starts before it.
     paused: Option<Request>,
-    /// The most requests that may be in progress.
-    pub(super) requests_max: usize,
     /// A frame was too short for a header. Later frames are dropped: read credit would not limit a flood of empty ones.
     ended: bool,
     /// Set by the first request that closes the connection; nothing is started any more.
     closing: bool,
     closed: bool,
+    /// The sequence number after the last Produce request with acks=0.
+    unacknowledged_end: u64,
+    /// The client has gone, and responses are discarded. See [`Self::begin_draining`].
+    is_draining: bool,
 }
 
 #[derive(Debug)]
@@ -149,10 +151,11 @@ impl Connection {
             exclusive: None,
             is_throttled: false,
             paused: None,
-            requests_max: CLIENT_REQUESTS_MAX,
             ended: false,
             closing: false,
             closed: false,
+            unacknowledged_end: 0,
+            is_draining: false,
         }
     }
 
@@ -193,8 +196,26 @@ impl Connection {
         if !self.closing && !self.ended {
             let is_sasl_message = self.client.login.is_headerless && self.waiting.is_empty();
             self.ended = frame.len() < HEADER_BYTES_MIN && !is_sasl_message;
+            if acks(&frame) == Some(0) {
+                self.unacknowledged_end = self.first_sequence + (self.started.len() + self.waiting.len()) as u64 + 1;
+            }
             self.waiting.push_back(frame);
         }
+    }
+
+    /// Whether a Produce request with acks=0 can still be stored. Its client regards it as sent.
+    pub(super) fn has_unacknowledged(&self) -> bool {
+        !self.closed && self.first_sequence < self.unacknowledged_end
+    }
+
+    /// Goes on without the client, under the same limits as before.
+    pub(super) fn begin_draining(&mut self) {
+        self.is_draining = true;
+        self.unsent.discard_queued();
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        self.is_draining
     }
 
     pub(super) fn client(&self) -> &Client {
@@ -214,7 +235,9 @@ impl Connection {
     }
 
     pub(super) fn written(&mut self, bytes: usize) {
-        self.unsent.take(bytes);
+        if !self.is_draining {
+            self.unsent.take(bytes);
+        }
     }
 
     /// Stores a request's reply. Ignored if the connection is closed.
@@ -286,7 +309,7 @@ impl Connection {
             && !self.closing
             && self.exclusive.is_none()
             && !self.is_throttled
-            && self.started.len() < self.requests_max
+            && self.started.len() < CLIENT_REQUESTS_MAX
             && self.unsent.held_bytes() < CLIENT_UNSENT_BYTES_MAX
     }
 
@@ -328,6 +351,7 @@ impl Connection {
             let reply = slot.reply.expect("the oldest request has a reply");
             let held_bytes = reply.held_bytes();
             match reply {
+                Reply::Frame { .. } if self.is_draining => self.unsent.dropped(held_bytes),
                 Reply::Frame { slices, .. } => {
                     self.unsent.give(slices.iter().map(Bytes::len).sum(), held_bytes);
                     out.slices.extend(slices);
@@ -378,6 +402,20 @@ fn parse(now: Monotonic, id: RequestId, client: &mut Arc<Client>, frame: Bytes) 
     };
     let unknown_version = !header.version_is_supported();
     Ok(Request { context, skips_quota: false, prepared: None, unknown_version, body: reader })
+}
+
+/// The `acks` of a Produce request, without decoding its topics.
+fn acks(frame: &Bytes) -> Option<i16> {
+    if !frame.starts_with(&i16::from(ApiKey::Produce).to_be_bytes()) {
+        return None;
+    }
+    let mut reader = Reader::new(frame.clone());
+    let version = RequestHeader::decode(&mut reader).ok()?.api_version;
+    if version >= 3 {
+        let transactional_id_bytes = reader.string_length(ApiKey::Produce.api().is_flexible(version)).ok()?;
+        reader.bytes(transactional_id_bytes.unwrap_or(0)).ok()?;
+    }
+    reader.i16().ok()
 }
 
 /// Wraps a SASL message that came without a header, so that one handler serves both kinds of exchange.

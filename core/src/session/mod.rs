@@ -84,6 +84,8 @@ pub struct Sessions {
     await_response_room: Queues,
     /// Connections that may have responses to send or credit to return.
     touched: BTreeSet<ConnectionId>,
+    /// Draining connections whose last request with acks=0 has finished.
+    drained: BTreeSet<ConnectionId>,
     stalls: Stalls,
     admission: Admission,
     /// The name and the protocol of each listener, in the order of the configuration.
@@ -115,6 +117,7 @@ impl Sessions {
             await_proposal_room: BTreeSet::new(),
             await_response_room: Queues::default(),
             touched: BTreeSet::new(),
+            drained: BTreeSet::new(),
             stalls: Stalls::default(),
             admission: Admission::new(config.resources.request_bytes),
             listeners: config
@@ -223,13 +226,29 @@ impl Sessions {
         self.quotas.closed_total()
     }
 
-    /// The next request of a closed connection, ignoring the shared budgets. Fair scheduling may have left many
-    /// requests of a logged-in user queued, so these are limited by estimated processor time rather than by count.
+    /// Keeps a connection whose client has gone, if it has unfinished Produce requests with acks=0. Returns whether it
+    /// does. [`Self::next_drained`] returns the connection when they have finished.
+    pub fn begin_draining(&mut self, id: ConnectionId) -> bool {
+        let Some(connection) = self.connections.get_mut(&id).filter(|it| it.has_unacknowledged()) else { return false };
+        let before = connection.held_bytes();
+        connection.begin_draining();
+        self.unsent.resize(connection.user(), before, connection.held_bytes());
+        self.stalls.remove(id);
+        self.ready.insert(id);
+        true
+    }
+
+    pub fn is_draining(&self, id: ConnectionId) -> bool {
+        self.connections.get(&id).is_some_and(Connection::is_draining)
+    }
+
+    pub fn next_drained(&mut self) -> Option<ConnectionId> {
+        self.drained.pop_first()
+    }
+
+    /// The next request of a closed connection, ignoring the shared budgets.
     pub fn next_request_of(&mut self, now: Now, id: ConnectionId) -> Option<Request> {
         let connection = self.connections.get_mut(&id)?;
-        if connection.user().is_some() {
-            connection.requests_max = usize::MAX;
-        }
         let is_spent = self.work.waits_until(now.monotonic + USER_LAST_TURN, connection.user()).is_some();
         if is_spent { None } else { connection.start_remaining(now.monotonic) }
     }
@@ -522,6 +541,9 @@ impl Sessions {
             }
             if out.credit > 0 {
                 self.admission.on_response(now.monotonic, id, out.credit);
+            }
+            if connection.is_draining() && !connection.has_unacknowledged() {
+                self.drained.insert(id);
             }
             if let Some(reason) = out.close {
                 effects.client_closes.push(id);

@@ -48,6 +48,11 @@ impl Unsent {
         }
     }
 
+    /// Releases the responses that the driver will never write.
+    pub(super) fn discard_queued(&mut self) {
+        self.held_bytes -= self.queued.drain(..).map(|response| response.held_bytes).sum::<usize>();
+    }
+
     pub(super) fn held_bytes(&self) -> usize {
         self.held_bytes
     }

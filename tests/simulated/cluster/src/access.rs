@@ -272,6 +272,28 @@ fn byte_quota_throttles_only_its_user_across_connections() {
 }
 
 #[test]
+fn records_with_acks_0_wait_for_their_quota_after_the_client_has_gone() {
+    let mut world = World::secured(1, secure);
+    world.create_topic(1);
+    world.grant(&[allow("*", Operation::All, Resource::Topic, TOPIC)]);
+    world.set_quota("bob", "producer_byte_rate", Some(10_000.0));
+    let [writer, reader] = ["bob", "eve"].map(|user| world.connect_as(NODE, user));
+    let connections = world.metric(NODE, "kauri_connections");
+    for version in [3, 9, 12] {
+        world.send(writer, &produce_request(0, batch_of_bytes(150_000, 1)), version);
+        world.send(writer, &fetch_request(0, i32::MAX, i32::MAX), 12);
+    }
+    world.settle();
+    world.close(writer);
+    for (seconds, stored) in [(1, 1), (10, 2), (15, 3)] {
+        world.run_for(Duration::from_secs(seconds));
+        assert_eq!(world.fetch(reader, 0).high_watermark, stored);
+    }
+    assert_eq!(world.metric(NODE, "kauri_connections"), connections - 1);
+    world.assert_nothing_waits();
+}
+
+#[test]
 fn partitions_beyond_the_mutation_quota_are_refused_or_wait() {
     let mut world = World::secured(1, secure);
     world.grant(&[allow("bob", Operation::Create, Resource::Cluster, CLUSTER_NAME)]);

@@ -163,7 +163,8 @@ fn records_with_acks_0_survive_a_close_during_their_job() {
     world.run_for(Duration::from_secs(1));
     connections.into_iter().for_each(|connection| world.close(connection));
     world.run_for(Duration::from_secs(1));
-    assert_eq!(world.end_jobs(), 1, "two cores run one job at a time, and the other is dropped with its connection");
+    assert_eq!(world.end_jobs(), 1, "two cores run one job at a time");
+    world.run_for(Duration::from_secs(1));
     let is_last: Vec<bool> = world.read_all().iter().map(|value| value == "last").collect();
     assert_eq!(is_last, [false, true, false, true]);
     world.assert_nothing_waits();
@@ -288,15 +289,17 @@ fn records_with_acks_0_are_all_stored_if_their_client_leaves_before_their_conver
     set_compression(&mut world, "gzip");
     world.held_jobs = Some(Vec::new());
     let connection = world.connect(leader);
-    for bytes in [1000].into_iter().chain([900_000; 40]) {
+    for bytes in [1000].into_iter().chain([900_000; 300]) {
         world.send(connection, &produce_request(0, one_record(Compression::Zstd, &vec![b'a'; bytes], NO_PRODUCER)), 9);
     }
     world.settle();
     world.close(connection);
+    world.settle();
+    world.end_jobs();
     world.run_for(Duration::from_secs(1));
-    assert_eq!(world.read_all().len(), 41);
-    let codecs = [0, 40].map(|offset| stored(&mut world, offset).header().attributes.compression());
-    assert_eq!(codecs, [Ok(Compression::Gzip), Ok(Compression::Zstd)], "the shard itself converts only a little");
+    assert_eq!(world.list_offset(leader, -1).offset, 301);
+    let codecs = [0, 300].map(|offset| stored(&mut world, offset).header().attributes.compression());
+    assert_eq!(codecs, [Ok(Compression::Gzip); 2]);
 }
 
 #[test]
