@@ -12,7 +12,7 @@ use crate::{
     limits::{BATCH_DETACHED_BYTES_MIN, BATCH_SHARED_BYTES_MIN},
     metadata::topic::MirrorState,
     participant::ProducerIdentity,
-    partition::{PartitionCommand, Rules, Valid},
+    partition::{AppendOutcome, PartitionCommand, Rules, Valid},
     replicas::{Machine, Proposal, ProposalOrigin},
     replication::group::CHECKSUMMED_BYTES_MIN,
     requests::{Holder, Outcome, Unvalidated},
@@ -28,6 +28,27 @@ pub(crate) struct Produced<'a> {
     pub(crate) transactional_id: Option<&'a str>,
 }
 
+/// An idempotent batch that breaks the topic's present rules. It may be the retry of one that earlier rules admitted,
+/// and its client would then store the records again. So its refusal waits until all earlier batches are applied.
+#[derive(Debug)]
+pub(crate) struct PossibleRetry {
+    group: GroupId,
+    header: BatchHeader,
+    refusal: Refusal,
+}
+
+impl PossibleRetry {
+    /// The result of the original batch, or else the refusal. Call it when the waiter is notified of success.
+    pub(crate) fn resolve(self, broker: &Broker) -> Result<AppendOutcome, Refusal> {
+        let state = broker.replicas.partition_state(self.group).ok_or(ErrorCode::NotLeaderOrFollower)?;
+        state.original_of(&self.header).ok_or(self.refusal)
+    }
+
+    pub(crate) fn record_errors(&self) -> usize {
+        self.refusal.records.len()
+    }
+}
+
 /// The first version of Produce that adds its partitions to the transaction itself (KIP-890).
 const JOINS_TRANSACTION_FROM: i16 = 12;
 
@@ -39,7 +60,7 @@ pub(crate) fn append(
     Produced { topic, index, records, transactional_id }: Produced<'_>,
     record_errors_max: usize,
     waiter: Waiter,
-) -> Result<(), Refusal> {
+) -> Result<Option<PossibleRetry>, Refusal> {
     let group = group_to_append(broker, topic, index)?;
     let topic = broker.cluster.image().topic_by_name(topic).ok_or(ErrorCode::UnknownTopicOrPartition)?;
     if topic.is_internal() {
@@ -56,8 +77,19 @@ pub(crate) fn append(
         return Err(Refusal::explained(ErrorCode::KafkaStorageError, reason));
     }
     let wall = broker.network.wall(now);
+    let idempotent = BatchHeader::parse(&records).ok().filter(|header| header.producer.id >= 0);
     let valid = broker.decompression.validate(context, wall, Unvalidated { part: waiter.part, records, rules });
-    let Valid { batch, max_timestamp, is_converted } = valid?;
+    let Valid { batch, max_timestamp, is_converted } = match (valid, idempotent) {
+        (Err(invalid), Some(header)) if invalid.depends_on_rules() => {
+            check_producer_id(broker, context, &header, transactional_id)?;
+            // This command changes nothing.
+            let command = PartitionCommand::AdvanceLogStart { to: Offset(0) };
+            let proposal = Proposal::new(command.kind(), command.into_data(), ProposalOrigin::Produce(waiter));
+            broker.replicas.queue_proposal(&broker.network, group, Proposal { is_barrier: true, ..proposal });
+            return Ok(Some(PossibleRetry { group, header, refusal: invalid.into() }));
+        }
+        (valid, _) => valid?,
+    };
     let batch = if is_converted { batch } else { detached_if_small(batch, context) };
     let header = BatchHeader::parse(&batch).expect("a validated batch has a valid header");
     check_producer_id(broker, context, &header, transactional_id)?;
@@ -67,7 +99,7 @@ pub(crate) fn append(
     let proposal = Proposal { correction: max_timestamp, crc, ..proposal };
     if !header.attributes.is_transactional() {
         broker.replicas.queue_proposal(&broker.network, group, proposal);
-        return Ok(());
+        return Ok(None);
     }
     let id = transactional_id.ok_or_else(|| {
         Refusal::explained(
@@ -94,7 +126,7 @@ pub(crate) fn append(
         (group, producer),
         Write::Batch(proposal),
     );
-    Ok(())
+    Ok(None)
 }
 
 /// Copies a small batch, so that it does not keep a larger buffer alive. A tiny one that fills at least half of its

@@ -1,6 +1,8 @@
 //! Produce: runs the stateless checks on each batch, proposes it to its partition, and responds when it is applied.
 //! acks=1 and acks=all both mean synced on a majority. acks=0 gets no response, so a failure closes the connection.
 
+use std::collections::BTreeMap;
+
 use kauri_protocol::{
     api::ApiKey,
     error::ErrorCode,
@@ -14,8 +16,9 @@ use kauri_protocol::{
 };
 
 use super::{
-    Operation, Progress, RequestContext, Resource, access, add_endpoint, append, append::Produced, decode, done,
-    quotas, views, wait, waits_for,
+    Operation, Progress, RequestContext, Resource, access, add_endpoint, append,
+    append::{PossibleRetry, Produced},
+    decode, done, quotas, views, wait, waits_for,
 };
 use crate::{
     broker::Broker,
@@ -44,6 +47,7 @@ struct Pending {
     /// Each part's (topic, partition) position in the response; `None` once it has a result.
     open: Vec<Option<(usize, usize)>>,
     open_count: usize,
+    possible_retries: BTreeMap<u32, PossibleRetry>,
     /// acks=0: no response is sent. The request still waits, so that a client cannot exceed its in-flight limit.
     silent: bool,
     failed: bool,
@@ -110,7 +114,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
     let invalid = (!(-1..=1).contains(&request.acks)).then_some(ErrorCode::InvalidRequiredAcks);
     let throttle_time_ms = quotas::charge(broker, now, context, QuotaKey::ProducerBytes, context.frame_bytes);
     let mut response = ProduceResponse { throttle_time_ms, ..Default::default() };
-    let mut open = Vec::new();
+    let (mut open, mut possible_retries) = (Vec::new(), BTreeMap::new());
     let mut failed = false;
     let mut record_errors_left = if context.version >= 8 { RECORD_ERRORS_MAX } else { 0 };
     for mut topic in request.topic_data {
@@ -137,15 +141,17 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
             };
             let mut entry = PartitionProduceResponse { index: partition.index, base_offset: -1, ..Default::default() };
             match result {
-                Ok(()) => open.push(Some((response.responses.len(), partitions.len()))),
+                Ok(possible_retry) => {
+                    open.push(Some((response.responses.len(), partitions.len())));
+                    if let Some(batch) = possible_retry {
+                        record_errors_left = record_errors_left.saturating_sub(batch.record_errors());
+                        possible_retries.insert(part, batch);
+                    }
+                }
                 Err(refusal) => {
                     failed = true;
-                    fill_refusal(context, &mut response.node_endpoints, &mut entry, broker, &refusal);
-                    if context.version >= 8 {
-                        // Each refused batch reports at least one record error, so that its client can make progress.
-                        entry.record_errors = refusal.records;
-                        record_errors_left = record_errors_left.saturating_sub(entry.record_errors.len());
-                    }
+                    fill_refusal(context, &mut response.node_endpoints, &mut entry, broker, refusal);
+                    record_errors_left = record_errors_left.saturating_sub(entry.record_errors.len());
                     open.push(None);
                 }
             }
@@ -159,7 +165,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
     }
     let open_count = open.iter().flatten().count();
     let is_abortable = transactional_id.is_some() && context.version >= 11;
-    let pending = Pending { response, open, open_count, silent, failed, is_abortable };
+    let pending = Pending { response, open, open_count, possible_retries, silent, failed, is_abortable };
     if open_count == 0 || (silent && failed) {
         return pending.finish(context);
     }
@@ -173,7 +179,10 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
 
 fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
     match event {
-        Event::Appended { part, outcome } => {
+        Event::Appended { part, mut outcome } => {
+            if let Some(batch) = pending.possible_retries.remove(&part).filter(|_| outcome.is_ok()) {
+                outcome = batch.resolve(broker).map_err(|refusal| pending.explain(broker, context, part, refusal));
+            }
             if outcome == Err(ErrorCode::NotLeaderOrFollower) {
                 pending.add_leader_hint(broker, context, part);
             }
@@ -199,13 +208,22 @@ impl Pending {
     /// metadata refresh before each retry, 5 s by default.
     fn add_leader_hint(&mut self, broker: &Broker, context: &RequestContext, part: u32) {
         let Some((topic, partition)) = self.open[part as usize] else { return };
-        let topic = &mut self.response.responses[topic];
-        let response = &mut topic.partition_responses[partition];
+        let topic = &self.response.responses[topic];
+        let response = &topic.partition_responses[partition];
         if let Ok(view) = views::fetch_view(broker, &topic.name, response.index, LeaderEpoch::UNKNOWN) {
             let leader = Some(Leader { node: broker.config.node, epoch: view.leader_epoch });
-            let refusal = Refusal { leader, ..ErrorCode::NotLeaderOrFollower.into() };
-            fill_refusal(context, &mut self.response.node_endpoints, response, broker, &refusal);
+            self.explain(broker, context, part, Refusal { leader, ..ErrorCode::NotLeaderOrFollower.into() });
         }
+    }
+
+    /// Adds the details of a refusal to an open part, and returns its error.
+    fn explain(&mut self, broker: &Broker, context: &RequestContext, part: u32, refusal: Refusal) -> ErrorCode {
+        let error = refusal.error;
+        if let Some((topic, partition)) = self.open[part as usize] {
+            let entry = &mut self.response.responses[topic].partition_responses[partition];
+            fill_refusal(context, &mut self.response.node_endpoints, entry, broker, refusal);
+        }
+        error
     }
 
     fn finish(self, context: &RequestContext) -> Progress {
@@ -240,11 +258,13 @@ fn fill_refusal(
     endpoints: &mut Vec<NodeEndpoint>,
     entry: &mut PartitionProduceResponse,
     broker: &Broker,
-    refusal: &Refusal,
+    refusal: Refusal,
 ) {
     entry.error_code = refusal.error;
     if context.version >= 8 {
         entry.error_message = refusal.message.as_deref().map(Str::from);
+        // Each refused batch reports at least one record error, so that its client can make progress.
+        entry.record_errors = refusal.records;
     }
     if let Some(leader) = refusal.leader.filter(|_| context.version >= 10) {
         entry.current_leader = LeaderIdAndEpoch { leader_id: leader.node.0, leader_epoch: leader.epoch.0 };

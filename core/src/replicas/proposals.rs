@@ -27,12 +27,14 @@ pub(crate) struct Proposal {
     pub(crate) correction: Option<i64>,
     pub(crate) transaction: Option<TransactionTag>,
     pub(crate) import: Option<ImportTag>,
+    /// Unlike other commands, this one must not overtake throttled batches.
+    pub(crate) is_barrier: bool,
     pub(crate) owner: ProposalOrigin,
 }
 
 impl Proposal {
     pub(crate) fn new(kind: u8, data: Bytes, owner: ProposalOrigin) -> Self {
-        Self { kind, data, crc: None, correction: None, transaction: None, import: None, owner }
+        Self { kind, data, crc: None, correction: None, transaction: None, import: None, is_barrier: false, owner }
     }
 }
 

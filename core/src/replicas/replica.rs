@@ -198,7 +198,7 @@ impl Replica {
     ) {
         if producers_max < GROUP_PROPOSED_BYTES_MAX && self.queue.iter().any(is_batch) {
             // Control commands must not wait behind throttled record batches.
-            self.queue.put_last(is_batch);
+            self.queue.put_last(|proposal| is_batch(proposal) || proposal.is_barrier);
         }
         loop {
             let mut bytes = self.group.unapplied_bytes();

@@ -57,6 +57,12 @@ struct State {
     batches: VecDeque<Batch>,
 }
 
+impl State {
+    fn find(&self, first_sequence: i32, last_sequence: i32) -> Option<&Batch> {
+        self.batches.iter().find(|batch| (batch.first_sequence, batch.last_sequence) == (first_sequence, last_sequence))
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Batch {
     first_sequence: i32,
@@ -123,9 +129,7 @@ impl Producers {
                 self.check_gap(producer, stamp, term, OUT_OF_ORDER)
             };
         }
-        let same =
-            |batch: &&Batch| batch.first_sequence == producer.base_sequence && batch.last_sequence == last_sequence;
-        if let Some(batch) = known.batches.iter().find(same) {
+        if let Some(batch) = known.find(producer.base_sequence, last_sequence) {
             sometimes!(DuplicateRecognised);
             return SequenceCheck::Duplicate { base_offset: batch.base_offset, log_append_time: batch.log_append_time };
         }
@@ -141,6 +145,12 @@ impl Producers {
         } else {
             OUT_OF_ORDER
         }
+    }
+
+    /// The base offset and append time of a remembered batch with this epoch and these sequence numbers.
+    pub fn find(&self, producer: Producer, last_sequence: i32) -> Option<(Offset, Option<Wall>)> {
+        let known = self.by_id.get(&ProducerId(producer.id)).filter(|known| known.epoch.0 == producer.epoch)?;
+        known.find(producer.base_sequence, last_sequence).map(|batch| (batch.base_offset, batch.log_append_time))
     }
 
     /// Checks a batch after a sequence gap. Returns `final_verdict` once enough retries show that the gap is final.

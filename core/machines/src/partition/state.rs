@@ -297,6 +297,13 @@ impl PartitionState {
         outdated.then(|| PartitionCommand::Configure { version, config: ApplyConfig::of(topic) })
     }
 
+    /// The result of the stored batch that `retry` repeats. A transactional one must be in the open transaction.
+    pub fn original_of(&self, retry: &BatchHeader) -> Option<AppendOutcome> {
+        let (base_offset, log_append_time) = self.producers.find(retry.producer, retry.last_sequence())?;
+        let is_open = self.transactions.get(ProducerId(retry.producer.id)).is_some_and(|it| it.written <= base_offset);
+        (is_open == retry.attributes.is_transactional()).then(|| self.outcome(base_offset, log_append_time))
+    }
+
     fn outcome(&self, base_offset: Offset, log_append_time: Option<Wall>) -> AppendOutcome {
         AppendOutcome { base_offset, log_append_time, log_start_offset: self.log_start, imported: self.imported }
     }
@@ -316,7 +323,7 @@ impl PartitionState {
         let view = BatchView::new(batch).expect("a leader proposes only batches that it has checked");
         let header = *view.header();
         if header.batch_bytes > config.message_bytes_max as usize {
-            return Err(ErrorCode::MessageTooLarge);
+            return self.original_of(&header).ok_or(ErrorCode::MessageTooLarge);
         }
         let log_append_time = config.log_append_time.then_some(entry.header.stamp);
         let idempotent = header.producer.id >= 0;

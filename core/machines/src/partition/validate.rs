@@ -244,6 +244,11 @@ impl Rules {
 }
 
 impl Invalid {
+    /// Whether the same batch may have been valid under an earlier configuration, or at an earlier time.
+    pub fn depends_on_rules(&self) -> bool {
+        self.code == ErrorCode::MessageTooLarge || !self.records.is_empty()
+    }
+
     pub(super) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), records: Vec::new() }
     }

@@ -318,3 +318,39 @@ fn a_conversion_delays_no_job_that_only_validates_and_a_huge_one_is_skipped() {
     let offset = only_part(world.wait::<ProduceRequest>(connections[0])).base_offset;
     assert_eq!(stored(&mut world, offset).header().attributes.compression(), Ok(Compression::Zstd));
 }
+
+#[test]
+fn the_retry_of_a_stored_batch_succeeds_after_the_rules_have_changed() {
+    for (key, value, error) in [
+        ("compression.type", "uncompressed", ErrorCode::MessageTooLarge),
+        ("max.message.bytes", "100", ErrorCode::MessageTooLarge),
+        ("message.timestamp.before.max.ms", "1000", ErrorCode::InvalidTimestamp),
+        ("cleanup.policy", "compact", ErrorCode::InvalidRecord),
+    ] {
+        let mut world = World::formed(3);
+        let old = world.create_topic(3);
+        let [first, second, third] = [0, 1, 2].map(|base_sequence| {
+            let mut builder = BatchBuilder::new(Compression::Zstd);
+            builder.append(TIME - 60_000, None, Some(&vec![b'a'; 2 << 20]), &[]).unwrap();
+            builder.build(Producer { id: 7, epoch: 0, base_sequence }).unwrap()
+        });
+        let connection = world.connect(old);
+        assert_eq!([first, second.clone()].map(|batch| world.produce(connection, batch).base_offset), [0, 1]);
+        assert_eq!(super::dynamic_configs::alter(&mut world, (2, TOPIC), key, Some(value)), ErrorCode::None);
+        world.run_for(Duration::from_secs(1));
+        world.kill(old);
+        let leader = world.run_until_led(GROUP);
+        let connection = world.connect(leader);
+
+        let retried = world.produce(connection, second);
+        assert_eq!(
+            (retried.error_code, retried.base_offset, retried.error_message),
+            (ErrorCode::None, 1, None),
+            "{key}"
+        );
+        let refused = world.produce(connection, third);
+        assert_eq!((refused.error_code, refused.error_message.is_some()), (error, true), "{key}");
+        assert_eq!(refused.record_errors.is_empty(), error == ErrorCode::MessageTooLarge);
+        assert_eq!(world.list_offset(leader, -1).offset, 2);
+    }
+}
