@@ -225,6 +225,9 @@ pub struct Partition {
     pub topic_id: Option<String>,
     /// How many earlier topics of this name the connector has read. Offsets repeat only with a higher one.
     pub generation: u16,
+    /// Set if the topic is a restored or mirrored copy of the earlier one: the offset at which the connector goes on.
+    /// Records below it are those of the earlier topic. The other system may have later ones that the copy lacks.
+    pub restored_at: Option<i64>,
     /// Counted from 0 within the topic.
     pub index: i32,
 }

@@ -246,7 +246,7 @@ impl<'a> Histories<'a> {
             let why = if **topic != history.topic {
                 format!("lacks the earlier rows, which went to {}", history.topic)
             } else if self.topic_ids.0.get(&**topic).is_some_and(|id| Some(id) != history.topic_id.as_ref()) {
-                "was created again, and lacks the earlier rows".to_owned()
+                "was created again or restored, and may lack earlier rows".to_owned()
             } else {
                 history.warning.clone()?
             };

@@ -83,12 +83,12 @@ impl Keys {
         converter: &mut Converter,
     ) -> Result<Self> {
         let (row, topic_id) = (format!("keys/{connector}/{}", topic.name), topic.id.to_string());
-        let stored = worker.0.offsets.rows().get::<Stored>(&row).filter(|stored| stored.topic_id == topic_id);
+        let stored = worker.0.offsets.rows().get::<Stored>(&row);
         let (partitions, mut has_changed) = (topic.partitions.len() as i32, false);
         let writes_ids = converter.schemas().is_some();
         let mut stored = match stored {
-            Some(stored) => stored,
-            None => {
+            Some(stored) if stored.topic_id == topic_id => stored,
+            earlier => {
                 let late = |_| Error::retriable(format!("the last keys of {} could not be read", topic.name));
                 let key = timeout(READ_TIMEOUT, last_key(worker, &topic.name)).await.map_err(late)??;
                 let has_ids = key
@@ -99,7 +99,12 @@ impl Keys {
                 let forms =
                     Vec::from_iter(key.and_then(|key| Form::of_bytes(&key).or_else(|| Form::of_prepared(converter))));
                 has_changed = !forms.is_empty();
-                Stored { topic_id, partitions, has_ids, forms, origins: Vec::new() }
+                // A restored topic has a new id, and its rows must stay in their partitions.
+                let is_restored = |it: &Stored| it.partitions <= partitions && it.has_ids == has_ids && has_changed;
+                match earlier.filter(is_restored) {
+                    Some(earlier) => Stored { topic_id, ..earlier },
+                    None => Stored { topic_id, partitions, has_ids, forms, origins: Vec::new() },
+                }
             }
         };
         if wanted == Some(partitions) && stored.partitions != partitions {

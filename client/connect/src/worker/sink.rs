@@ -99,6 +99,8 @@ struct Running<'a, S> {
     losses: BTreeSet<Key>,
     /// The topics whose first records were deleted before the sink began.
     late: BTreeSet<Str>,
+    /// The topics that were restored or created again. A sink with positions reports that itself.
+    replaced: BTreeSet<Str>,
 }
 
 /// Why a record cannot be stored.
@@ -158,6 +160,7 @@ impl<'a, S: Sink> Running<'a, S> {
             stalls,
             losses,
             late: BTreeSet::new(),
+            replaced: BTreeSet::new(),
         })
     }
 
@@ -244,6 +247,10 @@ impl<'a, S: Sink> Running<'a, S> {
         }
         self.checked = (BTreeSet::new(), Instant::now() + CHECK_INTERVAL);
         for key in self.subscription.assignment() {
+            // A restored partition may get no further record.
+            if let Some(offset) = self.assigned_at(&key).filter(|_| self.topic_ids.contains_key(&key.0)) {
+                self.begin(&key, offset).await?;
+            }
             let Some(start) = self.start_of(&key) else { continue };
             self.losses.extend((start.lost_for == Some(self.task.generation)).then(|| key.clone()));
             self.late.extend((start.late_for == Some(self.task.generation)).then(|| key.0.clone()));
@@ -273,11 +280,24 @@ impl<'a, S: Sink> Running<'a, S> {
         Ok(true)
     }
 
+    /// The group's offset when the partition was assigned.
+    fn assigned_at(&self, (topic, index): &Key) -> Option<i64> {
+        Some(self.subscription.assigned_at(topic, *index).ok()??.offset)
+    }
+
+    /// Stores that the sink begins at this offset, unless it has begun in the partition.
+    async fn begin(&mut self, key: &Key, offset: i64) -> Result<()> {
+        if self.start_of(key).is_some() {
+            return Ok(());
+        }
+        let (topic_id, committed) = (self.topic_ids.get(&key.0).cloned(), self.assigned_at(key));
+        let is_late = committed.is_none() && self.is_late(key).await?;
+        starts::begin(self.task, (&key.0, key.1), starts::Beginning { topic_id, offset, committed, is_late }).await
+    }
+
     /// Whether a new copy of a table cannot get the first records of this partition.
     async fn is_late(&mut self, (topic, index): &Key) -> Result<bool> {
-        if self.config.settings.optional("insert.mode") != Some("upsert")
-            || matches!(self.subscription.assigned_at(topic, *index), Ok(Some(_)))
-        {
+        if self.config.settings.optional("insert.mode") != Some("upsert") {
             return Ok(false);
         }
         let offsets = self.task.worker.client().admin().offsets(topic).await.map_err(cluster_error)?;
@@ -294,9 +314,9 @@ impl<'a, S: Sink> Running<'a, S> {
     }
 
     fn partition(&self, key: &Key) -> Partition {
-        let (topic_id, generation) =
-            (self.topic_ids.get(&key.0).cloned(), self.start_of(key).map_or(0, |it| it.generation));
-        Partition { topic: key.0.to_string(), topic_id, generation, index: key.1 }
+        let topic_id = self.topic_ids.get(&key.0).cloned();
+        let (generation, restored_at) = self.start_of(key).map_or((0, None), |it| (it.generation, it.restored_at));
+        Partition { topic: key.0.to_string(), topic_id, generation, restored_at, index: key.1 }
     }
 
     /// Writes a partition's batch and commits it. It gives up if the partition moves or fails, or the task stops.
@@ -314,11 +334,7 @@ impl<'a, S: Sink> Running<'a, S> {
     /// Writes and commits as many records as fit into memory. Returns how many, or `None` to drop the others.
     async fn write_part(&mut self, key: &Key, raws: &[Raw]) -> Result<Option<usize>> {
         self.check_topics()?;
-        if self.start_of(key).is_none() {
-            let start = ((&*key.0, key.1), self.topic_ids.get(&key.0).cloned(), raws[0].offset);
-            let late_for = self.is_late(key).await?.then_some(self.task.generation);
-            starts::begin(&self.task.worker, &self.task.id.connector, start, late_for).await?;
-        }
+        self.begin(key, raws[0].offset).await?;
         let partition = self.partition(key);
         self.task.uses_topic(&partition.topic);
         let (raws, records, mut unreadable) = self.decode(&partition, raws).await?;
@@ -475,8 +491,11 @@ impl<'a, S: Sink> Running<'a, S> {
         }
         let stored =
             sink.position(partition).await?.map(|it| it.max(self.start_of(key).and_then(|it| it.offset).unwrap_or(0)));
+        if stored.is_none() && self.start_of(key).is_some_and(|it| it.replaced_for == Some(self.task.generation)) {
+            self.replaced.insert(key.0.clone());
+        }
         self.checked.0.insert(key.clone());
-        let assigned_at = || Some(self.subscription.assigned_at(&key.0, key.1).ok()??.offset);
+        let assigned_at = || self.assigned_at(key);
         let committed = self.committed.get(key).copied().or_else(assigned_at);
         let Some((stored, committed)) = stored.zip(committed).filter(|(stored, committed)| stored < committed) else {
             return Ok(Some(sink));
@@ -622,7 +641,13 @@ impl<'a, S: Sink> Running<'a, S> {
                  snapshot.request of its source to a new value. A restart of the connector ends this warning"
             )
         });
-        let warnings = [self.topics.1.clone(), messages(false), losses.chain(late).collect()].concat();
+        let replaced = self.replaced.iter().map(|topic| {
+            format!(
+                "{topic} was restored or created again, so the other system may have records that the topic lacks, or \
+                 get some twice. A restart of the connector ends this warning"
+            )
+        });
+        let warnings = [self.topics.1.clone(), messages(false), losses.chain(late).chain(replaced).collect()].concat();
         let mut health = self.sink.as_ref().map(S::health).unwrap_or_default();
         health.failures.extend(messages(true));
         health.warnings.extend(warnings);

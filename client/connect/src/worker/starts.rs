@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Worker, plan::Generation, table::row};
+use super::{Task, Worker, plan::Generation, table::row};
 use crate::Result;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +21,19 @@ pub(super) struct Start {
     pub(super) lost_for: Option<Generation>,
     /// The tasks that began a copy after the partition's first records were deleted.
     pub(super) late_for: Option<Generation>,
+    /// The tasks that found this topic in place of one that the sink had read.
+    pub(super) replaced_for: Option<Generation>,
+    /// See [`Partition::restored_at`](crate::Partition::restored_at).
+    pub(super) restored_at: Option<i64>,
+}
+
+/// Where a sink is about to begin in a partition.
+pub(super) struct Beginning {
+    pub(super) topic_id: Option<String>,
+    pub(super) offset: i64,
+    /// The offset that the sink's group has in the partition.
+    pub(super) committed: Option<i64>,
+    pub(super) is_late: bool,
 }
 
 /// The start in a partition of this topic, as far as the worker has read.
@@ -30,31 +43,35 @@ pub(super) fn get(worker: &Worker, connector: &str, (topic, index): (&str, i32),
 }
 
 /// Stores the start of a partition with this id of its topic, unless there is one.
-pub(super) async fn begin(
-    worker: &Worker,
-    connector: &str,
-    ((topic, index), topic_id, offset): ((&str, i32), Option<String>, i64),
-    late_for: Option<Generation>,
-) -> Result<()> {
+pub(super) async fn begin(task: &Task, (topic, index): (&str, i32), beginning: Beginning) -> Result<()> {
+    let (worker, connector) = (&task.worker, &task.id.connector);
+    let Beginning { topic_id, offset, committed, is_late } = beginning;
     worker.0.offsets.catch_up().await?;
     if get(worker, connector, (topic, index), topic_id.as_deref()).is_some() {
         return Ok(());
     }
     let prefix = format!("starts/{connector}/{topic}/");
-    // The keys of a new topic may be in other partitions, so all of those must agree.
-    let generation = {
+    let (all, earlier) = {
         let rows = worker.0.offsets.rows();
-        let starts = rows.keys().filter(|key| key.starts_with(&prefix)).filter_map(|key| rows.get::<Start>(key));
-        starts.map(|it| it.generation.saturating_add(u16::from(it.topic_id != topic_id))).max().unwrap_or(0)
+        let all = rows.keys().filter(|key| key.starts_with(&prefix)).filter_map(|key| rows.get::<Start>(key));
+        (Vec::from_iter(all), rows.get::<Start>(&format!("{prefix}{index}")).and_then(|earlier| earlier.offset))
     };
-    worker
-        .0
-        .offsets
-        .write(vec![row(
-            format!("{prefix}{index}"),
-            &Start { topic_id, generation, offset: Some(offset), receipt: String::new(), lost_for: None, late_for },
-        )])
-        .await
+    // The keys of a new topic may be in other partitions, so all of those must agree.
+    let generation = all.iter().map(|it| it.generation.saturating_add(u16::from(it.topic_id != topic_id))).max();
+    let is_replaced = all.iter().any(|it| it.topic_id != topic_id && it.offset.is_some());
+    // Offsets are deleted with their topic, so one in a new topic has come with a restore or a mirror.
+    let restored_at = earlier.and(committed);
+    let start = Start {
+        topic_id,
+        generation: generation.unwrap_or(0),
+        offset: Some(restored_at.and(earlier).unwrap_or(offset).min(offset)),
+        receipt: String::new(),
+        lost_for: None,
+        late_for: is_late.then_some(task.generation),
+        replaced_for: is_replaced.then_some(task.generation),
+        restored_at,
+    };
+    put(worker, connector, (topic, index), &start).await
 }
 
 pub(super) async fn put(worker: &Worker, connector: &str, (topic, index): (&str, i32), start: &Start) -> Result<()> {

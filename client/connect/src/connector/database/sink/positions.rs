@@ -18,6 +18,8 @@ const OF_PARTITION: &str = "WHERE connector = ? AND topic = ? AND partition_inde
 const MARK: &str = "connector = '' AND topic = ? AND partition_index = 0";
 /// This row exists if a sink has found the table emptied, and has gone on.
 const LOSS: &str = "connector = '' AND topic = ? AND partition_index = 1";
+/// An operator appends this to the `topic` of positions in an earlier topic, to let the sink go on without a warning.
+const ACCEPTED: &str = "/accepted";
 
 pub(super) struct Positions {
     connector: String,
@@ -31,6 +33,14 @@ pub(super) struct Claim {
     pub(super) topic: String,
     pub(super) routed_topic: String,
     pub(super) has_written: bool,
+}
+
+/// What the sink has stored of a partition in earlier topics of the same name.
+pub(super) enum Earlier {
+    /// Only records that the present topic has below this offset.
+    Until(i64),
+    /// Also other records. The statement accepts that.
+    Diverged { statement: String },
 }
 
 /// A partition of the same topic.
@@ -92,6 +102,32 @@ impl Positions {
         let offset = database.query(&select, self.key(partition)).await?.first().map_or(0, |row| number(&row[0]));
         self.seen.insert(partition.clone(), offset);
         Ok(offset)
+    }
+
+    pub(super) async fn earlier<D: Database>(
+        &self,
+        database: &mut D,
+        partition: &Partition,
+    ) -> Result<Earlier, Failure> {
+        let select = sql::<D>(&format!(
+            "SELECT topic, concat(next_offset) FROM {POSITIONS} \
+             WHERE connector = ? AND topic <> ? AND partition_index = ? AND topic LIKE ?"
+        ));
+        let prefix = format!("{:.200}@", partition.topic);
+        let rows = database.query(&select, [self.key(partition), vec![text(&format!("{prefix}%"))]].concat()).await?;
+        let (accepted, open): (Vec<_>, Vec<_>) =
+            rows.iter().filter(|row| row[0].starts_with(&prefix)).partition(|row| row[0].ends_with(ACCEPTED));
+        let end = |rows: &[&Vec<String>]| rows.iter().map(|row| number(&row[1])).max();
+        let common = partition.restored_at.unwrap_or(0);
+        if end(&open) <= Some(common) {
+            return Ok(Earlier::Until(end(&open).or(end(&accepted)).unwrap_or(0).min(common)));
+        }
+        let statement = format!(
+            "UPDATE {POSITIONS} SET topic = concat(topic, '{ACCEPTED}') WHERE connector = {} AND topic IN ({})",
+            quoted(&self.connector, '\''),
+            Vec::from_iter(open.iter().map(|row| quoted(&row[0], '\''))).join(", ")
+        );
+        Ok(Earlier::Diverged { statement })
     }
 
     /// Begins a transaction, and locks the position.

@@ -12,7 +12,7 @@ use std::{
 
 use super::{
     Database, Failure, POSITIONS,
-    positions::Positions,
+    positions::{Earlier, Positions},
     statement::{Misfit, Rules, Target, quoted_table},
 };
 use crate::{
@@ -39,6 +39,8 @@ pub(super) struct Writer<D> {
     senders: BTreeSet<(String, String)>,
     /// The tables that the user may only write.
     unreadable: BTreeSet<String>,
+    /// A warning for each partition of which the database has records from an earlier topic.
+    diverged: BTreeMap<Partition, String>,
 }
 
 /// Why a transaction has written nothing: because of a record in this range.
@@ -76,6 +78,7 @@ impl<D: Database> Writer<D> {
             emptied: BTreeSet::new(),
             senders: BTreeSet::new(),
             unreadable: BTreeSet::new(),
+            diverged: BTreeMap::new(),
         })
     }
 
@@ -144,8 +147,35 @@ impl<D: Database> Writer<D> {
                 Err(Error::retriable(error))
             }
             Err(error) => Err(error),
-            Ok(position) => self.find_emptied(partition).await.map(|()| position),
+            Ok(position) => {
+                self.find_emptied(partition).await?;
+                let earlier = self.earlier_position(partition).await?;
+                Ok(if position > 0 { position } else { earlier })
+            }
         }
+    }
+
+    /// Where to begin in a topic that has replaced another one. Fails if a restore would make inserts repeat.
+    async fn earlier_position(&mut self, partition: &Partition) -> Result<i64> {
+        let statement = match self.positions.earlier(&mut self.database, partition).await? {
+            Earlier::Diverged { statement } => statement,
+            Earlier::Until(offset) => {
+                // The statement covers the whole topic, also the partitions that other tasks have by now.
+                let ended = self.diverged.remove(partition);
+                self.diverged.retain(|_, warning| Some(&*warning) != ended.as_ref());
+                return Ok(offset);
+            }
+        };
+        let message = format!(
+            "{} was restored or created again, and the database has rows of the earlier topic that this one lacks or may \
+             bring again. Remove those that must not stay, and then run `{statement}`",
+            partition.topic
+        );
+        if partition.restored_at.is_some() && !self.rules.is_upsert {
+            return Err(Error::fatal(message));
+        }
+        self.diverged.insert(partition.clone(), message);
+        Ok(partition.restored_at.unwrap_or(0))
     }
 
     /// Whether only records may remove all rows of its tables. If not, an emptied table only gives a warning.
@@ -203,8 +233,10 @@ impl<D: Database> Writer<D> {
     }
 
     pub(super) fn health(&self) -> Health {
+        let diverged = BTreeSet::from_iter(self.diverged.values().cloned()).into_iter();
         if self.owns_rows() {
-            return Health { failures: self.emptied.iter().map(|table| gone(table)).collect(), ..Health::default() };
+            let failures = self.emptied.iter().map(|table| gone(table)).collect();
+            return Health { failures, warnings: diverged.collect(), ..Health::default() };
         }
         let emptied = self.emptied.iter().map(|table| {
             format!(
@@ -217,7 +249,7 @@ impl<D: Database> Writer<D> {
             .unreadable
             .iter()
             .map(|table| format!("the sink cannot tell whether {table} was emptied: grant SELECT on it"));
-        Health { warnings: emptied.chain(unreadable).collect(), ..Health::default() }
+        Health { warnings: emptied.chain(unreadable).chain(diverged).collect(), ..Health::default() }
     }
 
     pub(super) async fn advance(&mut self, partition: &Partition, offset: i64) -> Result<(), Failure> {

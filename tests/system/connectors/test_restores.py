@@ -1,0 +1,51 @@
+"""Sinks go on in a cluster that was restored from a backup, while the other systems have not gone back with it."""
+
+import json
+import re
+
+from harness import until
+from harness.clusters import Kauri
+from harness.servers import Postgres
+from tables import PLAIN, stop, until_failed, until_warned
+from workers import Receiver, Worker, documented, send
+
+TABLES = ["ahead", "level", "behind"]
+
+
+def test_a_sink_repeats_no_row_after_a_restore(directory):
+    def rows(table):
+        return [id for (id,) in database.sql(f"SELECT id FROM {table} ORDER BY id")]
+
+    def produce(cluster, ids, sinks):
+        send(cluster, "rows", [{"id": id} for id in ids])
+        for sink in sinks:
+            until(f"{sink} has committed", lambda: f'"kafka_offset": {ids.stop}' in json.dumps(worker.rest("GET", f"/connectors/{sink}/offsets")))
+
+    with Postgres() as database:
+        with Kauri(1) as old, Worker(old, "distributed", "--group", "test") as worker:
+            old.kauri("topic create rows --partitions 1")
+            for table in TABLES:
+                database.sql(f"CREATE TABLE {table} (id int)")
+                worker.create(table, documented("copy", url=database.url, topics="rows", table=table, insert_mode="insert", key_converter="string", **PLAIN))
+            worker.create("hook", documented("hook", topics="rows", url=Receiver().url))
+            produce(old, range(10), [*TABLES, "hook"])
+            old.kauri("backup create", directory / "backups")
+            for table in TABLES[1:]:
+                stop(worker, table)
+            produce(old, range(10, 15), ["ahead"])
+        database.sql("DELETE FROM behind WHERE id >= 4; UPDATE kauri_connect_positions SET next_offset = 4 WHERE connector = 'behind'")
+
+        with Kauri(1) as new:
+            new.kauri("restore", directory / "backups")
+            with Worker(new, "distributed", "--group", "test") as worker:
+                until_warned(worker, "hook", "rows was restored")
+                # The producer was restored too, and repeats what the backup lacks.
+                produce(new, range(10, 20), TABLES[1:])
+                until_failed(worker, "ahead", "rows was restored")
+                assert rows("ahead") == list(range(15))
+                database.sql("DELETE FROM ahead WHERE id >= 10")
+                database.sql(until("the advice", lambda: re.search("UPDATE [^`]+", worker.tasks("ahead")[0].get("trace") or ""))[0])
+                produce(new, range(20, 25), TABLES)
+                for table in TABLES:
+                    assert rows(table) == list(range(25)), table
+                    until(f"{table} runs without a warning", lambda: [(it["state"], it.get("warnings") or []) for it in worker.tasks(table)] == [("RUNNING", [])])
