@@ -7,7 +7,7 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{Args, Parser};
+use clap::{Args, CommandFactory, Parser};
 use kauri_client::Builder;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -68,6 +68,12 @@ enum Command {
     Verify(Verify),
     /// Prints the settings of one class of connectors, or of all classes and transforms.
     Settings { class: Option<String> },
+    /// Prints a completion script for a shell.
+    #[command(after_help = "Examples:\n  kauri-connect completions bash > /etc/bash_completion.d/kauri-connect")]
+    Completions { shell: clap_complete::Shell },
+    /// Writes a manual page for each command into a directory.
+    #[command(after_help = "Examples:\n  kauri-connect man /usr/local/share/man/man1")]
+    Man { directory: PathBuf },
 }
 
 #[cfg(any(feature = "postgres", feature = "mysql"))]
@@ -176,6 +182,14 @@ async fn run(command: Command, connectors: Connectors) -> Result<(), Failure> {
         }
         #[cfg(any(feature = "postgres", feature = "mysql"))]
         Command::Verify(verify) => verify.run(connectors).await,
+        Command::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Command::command(), "kauri-connect", &mut script);
+            Ok(std::io::stdout().write_all(&script)?)
+        }
+        Command::Man { directory } => std::fs::create_dir_all(&directory)
+            .and_then(|()| clap_mangen::generate_to(Command::command(), &directory))
+            .map_err(|error| format!("cannot write into {}: {error}", directory.display()).into()),
         Command::Settings { class } => {
             let text = match class {
                 Some(class) => reference::class(&connectors.named(&class)?) + &reference::common(),

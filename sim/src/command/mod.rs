@@ -26,9 +26,9 @@ mod verdict;
 mod why;
 mod with_parent;
 
-use std::{process::ExitCode, time::Instant};
+use std::{path::PathBuf, process::ExitCode, time::Instant};
 
-use clap::Parser;
+use clap::{CommandFactory as _, Parser};
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -61,6 +61,16 @@ enum Cli {
     Mutate(mutate::Options),
     Bench(bench::Options),
     New(new::Options),
+    /// Prints a completion script for a shell
+    #[command(after_help = "Examples:\n  kauri-sim completions bash > /etc/bash_completion.d/kauri-sim")]
+    Completions {
+        shell: clap_complete::Shell,
+    },
+    /// Writes a manual page for each command into a directory
+    #[command(after_help = "Examples:\n  kauri-sim man /usr/local/share/man/man1")]
+    Man {
+        directory: PathBuf,
+    },
     #[command(name = kauri_sim_client::pipe::COMMAND, hide = true)]
     Services,
     #[command(name = with_parent::NAME, hide = true)]
@@ -96,6 +106,15 @@ pub(crate) fn run() -> ExitCode {
         Cli::Html(options) => html::run(options),
         Cli::Disks(options) => disks::run(options),
         Cli::New(options) => new::run(options),
+        Cli::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "kauri-sim", &mut script);
+            print::say!("{}", String::from_utf8_lossy(&script));
+            Ok(())
+        }
+        Cli::Man { directory } => std::fs::create_dir_all(&directory)
+            .and_then(|()| clap_mangen::generate_to(Cli::command(), &directory))
+            .map_err(|error| Failed::Usage(format!("cannot write into {}: {error}", directory.display()))),
         Cli::Services => services::run(),
         Cli::WithParent(options) => with_parent::run(options),
     };
@@ -116,8 +135,6 @@ fn now() -> Instant {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
-
     use super::*;
 
     #[test]
