@@ -48,16 +48,13 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - run: cargo build --release --locked -p kauri --features cloud
-      # A build of its own, so that the server does not get the feature `simulation`.
-      - run: cargo build --release --locked -p kauri-sim
+      - run: deploy/package --output .
       - name: The tag names the version
         run: target/release/kauri --version | grep -F "kauri ${GITHUB_REF_NAME#v} "
-      - run: tar -czf "kauri-$GITHUB_REF_NAME-${{ matrix.system }}.tar.gz" LICENSE -C target/release kauri kauri-sim
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.system }}
-          path: kauri-*.tar.gz
+          path: kauri-*.tar.gz*
           if-no-files-found: error
 
   # CI's own `kauri` has other features than the one that is shipped. .ci/run does not support macOS.
@@ -71,24 +68,22 @@ jobs:
     runs-on: ${{ matrix.runner }}
     container:
       image: rust:1-bookworm
-      options: --init
-    timeout-minutes: 60
+      options: --init --privileged
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
       - uses: actions/download-artifact@v4
         with:
           name: ${{ matrix.system }}
-      - run: cargo build --release --locked -p kauri-tests
-      - run: tar -xzf kauri-*.tar.gz -C target/release kauri
-      - run: CI_BINARIES=target/release .ci/run kill-all security
+      - run: tests/deploy/shipped kauri-*.tar.gz
 
   image:
     needs: shipped
     strategy:
       matrix:
         include:
-          - { processor: amd64, runner: ubuntu-24.04 }
-          - { processor: arm64, runner: ubuntu-24.04-arm }
+          - { processor: amd64, system: linux-x86_64, runner: ubuntu-24.04 }
+          - { processor: arm64, system: linux-arm64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     permissions:
@@ -98,7 +93,11 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: docker build --file deploy/Containerfile --build-arg KAURI_COMMIT --tag kauri .
+      - uses: actions/download-artifact@v4
+        with:
+          name: ${{ matrix.system }}
+      - run: mkdir programs && tar -xzf kauri-*.tar.gz --strip-components 1 -C programs
+      - run: docker build --file deploy/Containerfile --build-context programs=programs --tag kauri .
       - name: The image stores a record
         run: |
           docker run --detach --name kauri --env KAURI_INSECURE=true kauri
@@ -134,5 +133,6 @@ jobs:
           docker buildx imagetools create --tag "$image" "$image-amd64" "$image-arm64"
       - name: Draft the release
         run: |
-          sha256sum kauri-*.tar.gz >SHA256SUMS
+          cat kauri-*.sha256 >SHA256SUMS
+          sha256sum --check SHA256SUMS
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." kauri-*.tar.gz SHA256SUMS
