@@ -159,7 +159,7 @@ macro_rules! with_api_table {
                 import::{ImportRequest, ImportResponse};
             ExportUsers = 21008, supported 0..=0, advertised from 0, flexible from 0, records No,
                 export_users::{ExportUsersRequest, ExportUsersResponse};
-            ImportSecurity = 21009, supported 0..=0, advertised from 0, flexible from 0, records No,
+            ImportSecurity = 21009, supported 1..=1, advertised from 1, flexible from 0, records No,
                 import_security::{ImportSecurityRequest, ImportSecurityResponse};
             Cut = 21010, supported 0..=0, advertised from 0, flexible from 0, records No,
                 cut::{CutRequest, CutResponse};

@@ -25,7 +25,7 @@ def drill(page, live, rehearsal):
     live.kauri("topic create orders --partitions 3")
     live.kauri("topic create payments")
     live.add_user("billing")
-    live.kauri("acl allow billing --consume orders --group billing")
+    live.kauri("acl allow billing --consume order --group bill --prefixed")
     live.kauri("produce orders --key-separator :", stdin=lines(0, 1000))
     processed = read(live, "orders", "--group billing")
     live.kauri("produce orders --key-separator :", stdin=lines(1000, 1500))

@@ -26,7 +26,7 @@ CREATE PROCEDURE trade(count integer) BEGIN ATOMIC
     INSERT INTO payments (order_id) SELECT order_id FROM due;
     WITH placed AS (
         INSERT INTO orders (customer_id, cents, note)
-        SELECT 1 + floor(random() ^ 3 * 10000), 100 + random() * 9900, (SELECT string_agg(md5(random()::text || n), '') FROM generate_series(1, 16))
+        SELECT 1 + floor(random() ^ 3 * 10000), 100 + random() * 9900, (SELECT string_agg(md5(random()::text || n || part), '') FROM generate_series(1, 16) part)
         FROM generate_series(1, count) n RETURNING id)
     INSERT INTO unpaid SELECT id, now_ms() + random() ^ 2 * 40000 FROM placed WHERE random() < 0.9;
 END;

@@ -1,6 +1,7 @@
 //! ImportSecurity (21009, Kauri's own): makes the copies of another cluster's ACLs, quotas and users follow it.
 //!
-//! It never changes an entry that was created, changed or removed in this cluster.
+//! It never changes an entry that was created, changed or removed in this cluster. There is no version 0, in which an
+//! [`AclCreation`] would lack its pattern type.
 
 use super::{alter_client_quotas::QuotaAlteration, create_acls::AclCreation, export_users::StoredCredential};
 use crate::error::ErrorCode;

@@ -709,7 +709,7 @@ fn only_a_super_user_copies_users_and_existing_ones_keep_their_passwords() {
         assert_eq!((refused.error_code, refused.credentials), (ErrorCode::ClusterAuthorizationFailed, Vec::new()));
         let mut forged = import.clone();
         forged.credentials[0].user = "eve".into();
-        let response = source.call(connection, &forged, 0);
+        let response = source.call(connection, &forged, 1);
         assert!(response.error_code == ErrorCode::ClusterAuthorizationFailed || response.notes[0].kind == REFUSED);
         assert_eq!(source.call(administrator, &everybody, 0).credentials, import.credentials);
     }
@@ -721,9 +721,9 @@ fn only_a_super_user_copies_users_and_existing_ones_keep_their_passwords() {
     world.call(administrator, &own, 0);
     let mut short = import.clone();
     short.credentials[1].server_key.truncate(5);
-    assert_eq!(world.call(administrator, &short, 0).notes[0].kind, REFUSED);
+    assert_eq!(world.call(administrator, &short, 1).notes[0].kind, REFUSED);
     assert_eq!(world.call(administrator, &everybody, 0).credentials.len(), 1);
-    assert_eq!(world.call(administrator, &import, 0).error_code, ErrorCode::None);
+    assert_eq!(world.call(administrator, &import, 1).error_code, ErrorCode::None);
     let [first, second] = Hash::ALL.map(Mechanism::Scram);
     for (mechanism, user, password, is_accepted) in [
         (first, "ann", "of the source", true),
@@ -744,7 +744,7 @@ fn copied_users_follow_their_source_and_stay_removed_on_either_side() {
         let users = Some(users.iter().map(|user| (*user).into()).collect());
         let credentials = source.call(there, &ExportUsersRequest { users }, 0).credentials;
         let request = ImportSecurityRequest { source_cluster_id: cluster.into(), credentials, ..Default::default() };
-        let notes: Vec<i8> = world.call(here, &request, 0).notes.iter().map(|it| it.kind).collect();
+        let notes: Vec<i8> = world.call(here, &request, 1).notes.iter().map(|it| it.kind).collect();
         let logs_in = |user| world.can_log_in(NODE, Mechanism::Scram(Hash::ALL[0]), user, password);
         (["ann", "bob", "cy"].map(logs_in), notes)
     };
