@@ -93,7 +93,7 @@ class Shop(Commands):
         self.database, self.network, self.logs, self.processes = database, network, logs, {}
         self.key, self.ca, self.tier = WORK / "cluster.key", WORK / "ca.pem", WORK / "tier"
         self.ports = {name: [free_port(), free_port()] for name in ["registry", "connect"]}
-        self.registry = ",".join(f"http://127.0.0.1:{port}" for port in self.ports["registry"])
+        self.registry, self.workers = (",".join(f"http://127.0.0.1:{port}" for port in ports) for ports in self.ports.values())
         self.last_node, self.console_port, self.logged = 0, free_port(), set()
 
     def __enter__(self):
@@ -150,7 +150,7 @@ class Shop(Commands):
         self.bootstrap, self.peers = (",".join(it[key] for it in founders) for key in ["listen", "peer"])
         nodes = ",".join(f"{it['node']}={it['peer']}" for it in founders)
         for machine, console in zip(founders, [f"127.0.0.1:{self.console_port}", "off", "off"]):
-            self.start_node(machine, "--nodes", nodes, "--console-listen", console, "--console-registry", self.registry)
+            self.start_node(machine, "--nodes", nodes, "--console-listen", console, "--console-registry", self.registry, "--console-connect", self.workers)
         self.until_ready()
         probe = ["kauri", "topic", "create", "probe", "--config", "remote.storage.enable=true", *self.admin()]
         self.until("all nodes have found the tier", lambda: execute(*probe).returncode == 0)
