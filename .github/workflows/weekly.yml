@@ -45,6 +45,9 @@ jobs:
       CI_BINARIES: target/binaries
     steps:
       - uses: actions/checkout@v4
+        with:
+          # The check `upgrade` builds an earlier commit.
+          fetch-depth: 0
       - uses: mamba-org/setup-micromamba@v2
       - uses: actions/download-artifact@v4
         with:
