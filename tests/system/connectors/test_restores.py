@@ -1,13 +1,15 @@
-"""Sinks go on in a cluster that was restored from a backup, while the other systems have not gone back with it."""
+"""Connectors go on in a cluster that was restored from a backup, while the other systems have not gone back with it."""
 
 import json
 import re
+
+import confluent_kafka.admin
 
 from harness import until
 from harness.clusters import Kauri
 from harness.servers import Postgres
 from tables import PLAIN, stop, until_failed, until_warned
-from workers import Receiver, Worker, documented, send
+from workers import Receiver, Worker, documented, messages, send
 
 TABLES = ["ahead", "level", "behind"]
 
@@ -28,8 +30,12 @@ def test_a_sink_repeats_no_row_after_a_restore(directory):
                 database.sql(f"CREATE TABLE {table} (id int)")
                 worker.create(table, documented("copy", url=database.url, topics="rows", table=table, insert_mode="insert", key_converter="string", **PLAIN))
             worker.create("hook", documented("hook", topics="rows", url=Receiver().url))
-            produce(old, range(10), [*TABLES, "hook"])
+            produce(old, range(7), ["ahead"])
+            # This sink lags at the moment of the backup.
+            stop(worker, "ahead")
+            produce(old, range(7, 10), [*TABLES[1:], "hook"])
             old.kauri("backup create", directory / "backups")
+            worker.rest("PUT", "/connectors/ahead/resume")
             for table in TABLES[1:]:
                 stop(worker, table)
             produce(old, range(10, 15), ["ahead"])
@@ -38,14 +44,32 @@ def test_a_sink_repeats_no_row_after_a_restore(directory):
         with Kauri(1) as new:
             new.kauri("restore", directory / "backups")
             with Worker(new, "distributed", "--group", "test") as worker:
+                worker.rest("PUT", "/connectors/ahead/resume")
                 until_warned(worker, "hook", "rows was restored")
                 # The producer was restored too, and repeats what the backup lacks.
                 produce(new, range(10, 20), TABLES[1:])
-                until_failed(worker, "ahead", "rows was restored")
+                until_failed(worker, "ahead", "has the offsets 7 to 14 of the earlier topic")
                 assert rows("ahead") == list(range(15))
-                database.sql("DELETE FROM ahead WHERE id >= 10")
+                database.sql("DELETE FROM ahead WHERE id >= 7")
                 database.sql(until("the advice", lambda: re.search("UPDATE [^`]+", worker.tasks("ahead")[0].get("trace") or ""))[0])
                 produce(new, range(20, 25), TABLES)
                 for table in TABLES:
                     assert rows(table) == list(range(25)), table
                     until(f"{table} runs without a warning", lambda: [(it["state"], it.get("warnings") or []) for it in worker.tasks(table)] == [("RUNNING", [])])
+
+
+def test_a_row_keeps_its_partition_in_a_restored_topic_that_had_grown(directory):
+    with Postgres() as database:
+        database.sql("CREATE TABLE orders (id int PRIMARY KEY, n int); INSERT INTO orders SELECT generate_series(1, 60), 0")
+        with Kauri(1) as old, Worker(old, "distributed", "--group", "test") as worker:
+            worker.create("shop", documented("shop", url=database.url, topic_creation_default_partitions=2))
+            until("the end of the snapshot", lambda: worker.has_read_snapshots("shop"))
+            worker.kill()
+            admin = confluent_kafka.admin.AdminClient({"bootstrap.servers": old.bootstrap})
+            admin.create_partitions([confluent_kafka.admin.NewPartitions("shop.public.orders", 3)])["shop.public.orders"].result()
+            old.kauri("backup create", directory / "backups")
+        database.sql("UPDATE orders SET n = 1")
+        with Kauri(1) as new:
+            new.kauri("restore", directory / "backups")
+            with Worker(new, "distributed", "--group", "test"):
+                assert len({(it.key(), it.partition()) for it in messages(new, "shop.public.orders", 120)}) == 60

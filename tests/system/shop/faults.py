@@ -109,11 +109,12 @@ class Faults:
         shop, sql = self.shop, self.shop.database.sql
         self.back_up()
         now = shop.value("SELECT now_ms()")
-        shop.until("results are newer than the backup", lambda: shop.value(f"SELECT max(start_ms) > {now} FROM revenue"))
+        count = "SELECT count(DISTINCT record_partition) FROM revenue"
+        partitions = shop.value(count)
+        shop.until("all partitions have newer results", lambda: shop.value(f"{count} WHERE start_ms > {now}") == partitions)
         shop.lose_cluster()
         shop.form_cluster()
         shop.kauri("restore", BACKUPS)
-        offsets = json.loads(shop.kauri("group describe connect-revenue --json"))[0]["partitions"]
         shop.start_services(*SERVICES)
         passed("the cluster was lost, and a new one is restored")
 
@@ -128,9 +129,16 @@ class Faults:
         shop.connect("PATCH", "shop/config", {"warnings.clear": "restored"})
         shop.connect("PUT", "shop/resume")
 
-        statements = [complaint(connector, "UPDATE [^`]+") for connector in ["revenue", "customers"]]
-        for it in offsets:
-            sql("DELETE FROM revenue WHERE record_partition = %s AND record_offset >= %s", [it["partition"], it["committed"] or 0])
-        sql(";".join(statements))
-        shop.connect("POST", "revenue/restart")
+        sql(complaint("customers", "UPDATE [^`]+"))
+        mended = set()
+
+        def mend_revenue():
+            advice = re.findall(r"partition (\d+) is read from offset (\d+) on[^`]+`([^`]+)`", shop.complaints("revenue"))
+            for partition, offset, statement in set(advice) - mended:
+                sql(f"DELETE FROM revenue WHERE record_partition = {partition} AND record_offset >= {offset}; {statement}")
+                shop.connect("POST", "revenue/restart")
+            mended.update(advice)
+            return len(mended) == partitions
+
+        shop.until("each partition of revenue has stopped, and is mended", mend_revenue)
         self.recovered("the connectors have reported the restore, and their advice was followed")

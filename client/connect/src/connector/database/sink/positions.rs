@@ -3,7 +3,7 @@
 //! Invariant: a position that is lower than this connection has seen fails the operation, because the database has
 //! gone back in time. The worker then asks for it, and reads from there.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use super::{ColumnKind, Database, Failure, Parameter, statement::quoted_table};
 use crate::{Error, Partition, Result, connector::database::quoted};
@@ -39,8 +39,8 @@ pub(super) struct Claim {
 pub(super) enum Earlier {
     /// Only records that the present topic has below this offset.
     Until(i64),
-    /// Also other records. The statement accepts that.
-    Diverged { statement: String },
+    /// Also records with these offsets, which the present topic may lack or bring again.
+    Diverged(Range<i64>),
 }
 
 /// A partition of the same topic.
@@ -119,15 +119,22 @@ impl Positions {
             rows.iter().filter(|row| row[0].starts_with(&prefix)).partition(|row| row[0].ends_with(ACCEPTED));
         let end = |rows: &[&Vec<String>]| rows.iter().map(|row| number(&row[1])).max();
         let common = partition.restored_at.unwrap_or(0);
-        if end(&open) <= Some(common) {
-            return Ok(Earlier::Until(end(&open).or(end(&accepted)).unwrap_or(0).min(common)));
-        }
-        let statement = format!(
-            "UPDATE {POSITIONS} SET topic = concat(topic, '{ACCEPTED}') WHERE connector = {} AND topic IN ({})",
-            quoted(&self.connector, '\''),
-            Vec::from_iter(open.iter().map(|row| quoted(&row[0], '\''))).join(", ")
-        );
-        Ok(Earlier::Diverged { statement })
+        Ok(match end(&open) {
+            Some(end) if end > common => Earlier::Diverged(common..end),
+            open => Earlier::Until(open.or(end(&accepted)).unwrap_or(0).min(common)),
+        })
+    }
+
+    /// The statement that accepts the positions of all partitions in all earlier topics of this name.
+    pub(super) fn acceptance(&self, partition: &Partition) -> String {
+        let prefix = format!("{:.200}@", partition.topic);
+        let own = format!("{prefix}{}", partition.topic_id.as_deref().unwrap_or_default());
+        let length = prefix.len();
+        let [connector, prefix, own] = [&self.connector, &prefix, &own].map(|name| quoted(name, '\''));
+        format!(
+            "UPDATE {POSITIONS} SET topic = concat(topic, '{ACCEPTED}') WHERE connector = {connector} \
+             AND left(topic, {length}) = {prefix} AND topic <> {own} AND topic NOT LIKE '%{ACCEPTED}'"
+        )
     }
 
     /// Begins a transaction, and locks the position.

@@ -157,25 +157,34 @@ impl<D: Database> Writer<D> {
 
     /// Where to begin in a topic that has replaced another one. Fails if a restore would make inserts repeat.
     async fn earlier_position(&mut self, partition: &Partition) -> Result<i64> {
-        let statement = match self.positions.earlier(&mut self.database, partition).await? {
-            Earlier::Diverged { statement } => statement,
+        let Range { start, end } = match self.positions.earlier(&mut self.database, partition).await? {
+            Earlier::Diverged(offsets) => offsets,
             Earlier::Until(offset) => {
-                // The statement covers the whole topic, also the partitions that other tasks have by now.
+                // An equal warning has ended too, also for partitions that other tasks have by now.
                 let ended = self.diverged.remove(partition);
                 self.diverged.retain(|_, warning| Some(&*warning) != ended.as_ref());
                 return Ok(offset);
             }
         };
-        let message = format!(
-            "{} was restored or created again, and the database has rows of the earlier topic that this one lacks or may \
-             bring again. Remove those that must not stay, and then run `{statement}`",
-            partition.topic
-        );
+        let (Partition { topic, index, .. }, statement) = (partition, self.positions.acceptance(partition));
+        // Inserts need a decision for each partition.
+        let message = match self.rules.is_upsert {
+            true => format!(
+                "{topic} was restored or created again, and may lack changes that the database has. When its rows are \
+                 right, run `{statement}`"
+            ),
+            false => format!(
+                "{topic} was restored or created again, and partition {index} is read from offset {start} on. The \
+                 database has the offsets {start} to {} of the earlier topic. Remove those of their rows that come again, \
+                 and then run `{statement} AND partition_index = {index}`",
+                end - 1
+            ),
+        };
         if partition.restored_at.is_some() && !self.rules.is_upsert {
             return Err(Error::fatal(message));
         }
         self.diverged.insert(partition.clone(), message);
-        Ok(partition.restored_at.unwrap_or(0))
+        Ok(start)
     }
 
     /// Whether only records may remove all rows of its tables. If not, an emptied table only gives a warning.
