@@ -242,6 +242,14 @@ async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, li
         fast_path.task_wrote(bytes);
         send_input(events, Input::ClientWritten { connection, bytes });
     });
+    let write = async {
+        let written = write.await;
+        if written.is_err() {
+            // A client that closes with a response unread resets the connection. Its last requests can still be read.
+            sleep(LINGER).await;
+        }
+        written
+    };
     let valid_for = until.map(super::clock::time_until);
     let end = tokio::select! {
         read = read_frames(&socket, connection, events, &grants, &is_known) => read.err().unwrap_or(End::Closed),
