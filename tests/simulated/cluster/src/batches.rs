@@ -299,7 +299,7 @@ fn records_with_acks_0_are_all_stored_if_their_client_leaves_before_their_conver
     world.run_for(Duration::from_secs(1));
     assert_eq!(world.list_offset(leader, -1).offset, 301);
     let codecs = [0, 300].map(|offset| stored(&mut world, offset).header().attributes.compression());
-    assert_eq!(codecs, [Ok(Compression::Gzip); 2]);
+    assert_eq!(codecs, [Ok(Compression::Gzip), Ok(Compression::Gzip)]);
 }
 
 #[test]
