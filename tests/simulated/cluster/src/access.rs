@@ -278,6 +278,7 @@ fn records_with_acks_0_wait_for_their_quota_after_the_client_has_gone() {
     world.grant(&[allow("*", Operation::All, Resource::Topic, TOPIC)]);
     world.set_quota("bob", "producer_byte_rate", Some(10_000.0));
     let [writer, reader] = ["bob", "eve"].map(|user| world.connect_as(NODE, user));
+    world.settle();
     let connections = world.metric(NODE, "kauri_connections");
     for version in [3, 9, 12] {
         world.send(writer, &produce_request(0, batch_of_bytes(150_000, 1)), version);
