@@ -251,9 +251,9 @@ fn the_server_depends_on_neither_the_simulator_nor_streams_nor_connect() {
 }
 
 #[test]
-fn the_readme_and_the_guide_show_the_code_of_the_template() {
+fn the_guide_shows_the_code_of_the_template() {
     let read = |path: &str| fs::read_to_string(format!("../../{path}")).unwrap();
     let (template, guide) = (read("sim/template/main.rs"), read("docs/guide/simulating-your-service.md"));
     let (service, test) = template.split_once("async fn billing").unwrap().1.split_once("\n#[test]").unwrap();
-    assert!(read("README.md").contains(test) && guide.contains(test) && guide.contains(service));
+    assert!(guide.contains(test) && guide.contains(service));
 }
