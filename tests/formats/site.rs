@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(120);
-/// The first timestamp of records, in September 2001: no clock that runs this test is earlier. It begins a minute.
+/// The timestamp of the first record: a whole minute in September 2001, so it is always in the past.
 pub(crate) const EPOCH: i64 = 1_000_000_020_000;
 
 pub(crate) struct Site {

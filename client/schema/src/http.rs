@@ -62,7 +62,7 @@ impl Http {
         })
     }
 
-    /// What errors call the server, if it is not "the registry".
+    /// Sets the name of the server in error messages. The default is "the registry".
     #[must_use]
     pub fn named(self, server: &'static str) -> Self {
         Self { server, ..self }

@@ -38,7 +38,7 @@ pub(crate) struct PossibleRetry {
 }
 
 impl PossibleRetry {
-    /// The result of the original batch, or else the refusal. Call it when the waiter is notified of success.
+    /// The result of the original batch if it is stored, or else the refusal. Call it once the barrier is applied.
     pub(crate) fn resolve(self, broker: &Broker) -> Result<AppendOutcome, Refusal> {
         let state = broker.replicas.partition_state(self.group).ok_or(ErrorCode::NotLeaderOrFollower)?;
         state.original_of(&self.header).ok_or(self.refusal)
@@ -82,7 +82,7 @@ pub(crate) fn append(
     let Valid { batch, max_timestamp, is_converted } = match (valid, idempotent) {
         (Err(invalid), Some(header)) if invalid.depends_on_rules() => {
             check_producer_id(broker, context, &header, transactional_id)?;
-            // This command changes nothing.
+            // The barrier: a command without effect, which is applied after all earlier batches.
             let command = PartitionCommand::AdvanceLogStart { to: Offset(0) };
             let proposal = Proposal::new(command.kind(), command.into_data(), ProposalOrigin::Produce(waiter));
             broker.replicas.queue_proposal(&broker.network, group, Proposal { is_barrier: true, ..proposal });

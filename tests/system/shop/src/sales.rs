@@ -1,4 +1,4 @@
-//! Turns the changes of three tables into shipments, and into the revenue of each country in each ten seconds.
+//! Turns the changes of three tables into shipments, and into revenue per country in ten-second windows.
 //!
 //! Invariant: the results equal the views `expected_shipments` and `expected_revenue` of schema.sql.
 

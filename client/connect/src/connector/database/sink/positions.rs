@@ -18,7 +18,7 @@ const OF_PARTITION: &str = "WHERE connector = ? AND topic = ? AND partition_inde
 const MARK: &str = "connector = '' AND topic = ? AND partition_index = 0";
 /// This row exists if a sink has found the table emptied, and has gone on.
 const LOSS: &str = "connector = '' AND topic = ? AND partition_index = 1";
-/// An operator appends this to the `topic` of positions in an earlier topic, to let the sink go on without a warning.
+/// A suffix of the `topic` column. An operator adds it to old positions to confirm that the sink may continue.
 const ACCEPTED: &str = "/accepted";
 
 pub(super) struct Positions {
