@@ -113,7 +113,7 @@ const PARTS: [Part; 5] = [
             ("connector/web.rs", "name_of"),
             ("data/mod.rs", "header"),
             ("mysql/gtid.rs", "fmt"),
-            ("sink/positions.rs", "POSITIONS COLUMNS MARK LOSS key"),
+            ("sink/positions.rs", "POSITIONS COLUMNS MARK LOSS ACCEPTED_FOR key"),
             ("producer/partitioner.rs", "partition_of_key"),
         ],
         unstored: &[

@@ -4,17 +4,19 @@ import json
 import re
 
 import confluent_kafka.admin
+import pytest
 
 from harness import until
 from harness.clusters import Kauri
-from harness.servers import Postgres
+from harness.servers import MySql, Postgres
 from tables import PLAIN, stop, until_failed, until_warned
 from workers import Receiver, Worker, documented, messages, send
 
 TABLES = ["ahead", "level", "behind"]
 
 
-def test_a_sink_repeats_no_row_after_a_restore(directory):
+@pytest.mark.parametrize("server", [Postgres, pytest.param(MySql, marks=pytest.mark.full)])
+def test_a_sink_repeats_no_row_after_a_restore(directory, server):
     def rows(table):
         return [id for (id,) in database.sql(f"SELECT id FROM {table} ORDER BY id")]
 
@@ -23,7 +25,10 @@ def test_a_sink_repeats_no_row_after_a_restore(directory):
         for sink in sinks:
             until(f"{sink} has committed", lambda: f'"kafka_offset": {ids.stop}' in json.dumps(worker.rest("GET", f"/connectors/{sink}/offsets")))
 
-    with Postgres() as database:
+    def accept(sink):
+        database.sql(until("the advice", lambda: re.search("UPDATE [^`]+", worker.tasks(sink)[0].get("trace") or ""))[0])
+
+    with server() as database:
         with Kauri(1) as old, Worker(old, "distributed", "--group", "test") as worker:
             old.kauri("topic create rows --partitions 1")
             for table in TABLES:
@@ -39,7 +44,9 @@ def test_a_sink_repeats_no_row_after_a_restore(directory):
             for table in TABLES[1:]:
                 stop(worker, table)
             produce(old, range(10, 15), ["ahead"])
-        database.sql("DELETE FROM behind WHERE id >= 4; UPDATE kauri_connect_positions SET next_offset = 4 WHERE connector = 'behind'")
+            old.kauri("backup create", directory / "later")
+        database.sql("DELETE FROM behind WHERE id >= 4")
+        database.sql("UPDATE kauri_connect_positions SET next_offset = 4 WHERE connector = 'behind'")
 
         with Kauri(1) as new:
             new.kauri("restore", directory / "backups")
@@ -51,11 +58,23 @@ def test_a_sink_repeats_no_row_after_a_restore(directory):
                 until_failed(worker, "ahead", "has the offsets 7 to 14 of the earlier topic")
                 assert rows("ahead") == list(range(15))
                 database.sql("DELETE FROM ahead WHERE id >= 7")
-                database.sql(until("the advice", lambda: re.search("UPDATE [^`]+", worker.tasks("ahead")[0].get("trace") or ""))[0])
+                accept("ahead")
                 produce(new, range(20, 25), TABLES)
                 for table in TABLES:
                     assert rows(table) == list(range(25)), table
                     until(f"{table} runs without a warning", lambda: [(it["state"], it.get("warnings") or []) for it in worker.tasks(table)] == [("RUNNING", [])])
+
+        # The offsets from 10 on are now those of two different topics.
+        with Kauri(1) as third:
+            third.kauri("restore", directory / "later")
+            with Worker(third, "distributed", "--group", "test") as worker:
+                send(third, "rows", [{"id": 15}])
+                until_failed(worker, "ahead", "from offset 15 on. The database has gone on from another restore")
+                assert rows("ahead") == list(range(25))
+                database.sql("DELETE FROM ahead WHERE id >= 15")
+                accept("ahead")
+                produce(third, range(16, 18), ["ahead"])
+                assert rows("ahead") == list(range(18))
 
 
 def test_a_row_keeps_its_partition_in_a_restored_topic_that_had_grown(directory):

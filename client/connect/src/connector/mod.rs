@@ -228,6 +228,9 @@ pub struct Partition {
     /// Set if the topic is a restored or mirrored copy of the earlier one: the offset at which the connector goes on.
     /// Records below it are those of the earlier topic. The other system may have later ones that the copy lacks.
     pub restored_at: Option<i64>,
+    /// The ids of the earlier topics of this name. It lacks those that the connector has read after the moment of a
+    /// restored backup.
+    pub earlier_topic_ids: Vec<String>,
     /// Counted from 0 within the topic.
     pub index: i32,
 }

@@ -315,8 +315,9 @@ impl<'a, S: Sink> Running<'a, S> {
 
     fn partition(&self, key: &Key) -> Partition {
         let topic_id = self.topic_ids.get(&key.0).cloned();
-        let (generation, restored_at) = self.start_of(key).map_or((0, None), |it| (it.generation, it.restored_at));
-        Partition { topic: key.0.to_string(), topic_id, generation, restored_at, index: key.1 }
+        let (generation, restored_at, earlier_topic_ids) =
+            self.start_of(key).map(|it| (it.generation, it.restored_at, it.earlier_topic_ids)).unwrap_or_default();
+        Partition { topic: key.0.to_string(), topic_id, generation, restored_at, earlier_topic_ids, index: key.1 }
     }
 
     /// Writes a partition's batch and commits it. It gives up if the partition moves or fails, or the task stops.

@@ -3,6 +3,8 @@
 //! The offsets of a group go with their topic, and the other system's position may be lost in a restore. Invariant: the
 //! row is written before the sink gets a record of that topic.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::{Task, Worker, plan::Generation, table::row};
@@ -25,6 +27,9 @@ pub(super) struct Start {
     pub(super) replaced_for: Option<Generation>,
     /// See [`Partition::restored_at`](crate::Partition::restored_at).
     pub(super) restored_at: Option<i64>,
+    /// See [`Partition::earlier_topic_ids`](crate::Partition::earlier_topic_ids).
+    #[serde(default)]
+    pub(super) earlier_topic_ids: Vec<String>,
 }
 
 /// Where a sink is about to begin in a partition.
@@ -61,7 +66,9 @@ pub(super) async fn begin(task: &Task, (topic, index): (&str, i32), beginning: B
     let is_replaced = all.iter().any(|it| it.topic_id != topic_id && it.offset.is_some());
     // Offsets are deleted with their topic, so one in a new topic has come with a restore or a mirror.
     let restored_at = earlier.and(committed);
+    let ids = BTreeSet::from_iter(all.iter().flat_map(|it| it.earlier_topic_ids.iter().chain(&it.topic_id)));
     let start = Start {
+        earlier_topic_ids: ids.into_iter().filter(|id| Some(*id) != topic_id.as_ref()).cloned().collect(),
         topic_id,
         generation: generation.unwrap_or(0),
         offset: Some(restored_at.and(earlier).unwrap_or(offset).min(offset)),

@@ -3,7 +3,7 @@
 //! Invariant: a position that is lower than this connection has seen fails the operation, because the database has
 //! gone back in time. The worker then asks for it, and reads from there.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::collections::BTreeMap;
 
 use super::{ColumnKind, Database, Failure, Parameter, statement::quoted_table};
 use crate::{Error, Partition, Result, connector::database::quoted};
@@ -18,8 +18,9 @@ const OF_PARTITION: &str = "WHERE connector = ? AND topic = ? AND partition_inde
 const MARK: &str = "connector = '' AND topic = ? AND partition_index = 0";
 /// This row exists if a sink has found the table emptied, and has gone on.
 const LOSS: &str = "connector = '' AND topic = ? AND partition_index = 1";
-/// A suffix of the `topic` column. An operator adds it to old positions to confirm that the sink may continue.
-const ACCEPTED: &str = "/accepted";
+/// An operator accepts an old position by adding this and the present topic's id to its `topic` column.
+const ACCEPTED_FOR: char = '/';
+const TOPIC_ID_LENGTH: usize = 22;
 
 pub(super) struct Positions {
     connector: String,
@@ -36,11 +37,42 @@ pub(super) struct Claim {
 }
 
 /// What the sink has stored of a partition in earlier topics of the same name.
+#[derive(Debug, PartialEq, Eq)]
 pub(super) enum Earlier {
     /// Only records that the present topic has below this offset.
     Until(i64),
-    /// Also records with these offsets, which the present topic may lack or bring again.
-    Diverged(Range<i64>),
+    /// Also later records below this offset, which the present topic may lack or bring again.
+    Ahead(i64),
+    /// The database has gone on from another restore, so it may differ even below the restored offset.
+    Forked,
+}
+
+impl Earlier {
+    /// `positions` has what follows the topic's name in each row, and the row's offset.
+    fn of<'a>(partition: &Partition, positions: impl Iterator<Item = (&'a str, i64)>) -> Self {
+        let is_foreign = |id: &str| {
+            let mut known = partition.earlier_topic_ids.iter().chain(&partition.topic_id);
+            partition.restored_at.is_some() && known.all(|it| it != id)
+        };
+        let (mut open, mut accepted, mut foreign) = (None, None, None);
+        // A position is 0 until the first write, also in a partition that began at a later offset.
+        for (id, offset) in positions.filter(|(_, offset)| *offset > 0) {
+            let end = match id.split_once(ACCEPTED_FOR) {
+                Some((_, id)) if is_foreign(id) => return Self::Forked,
+                Some(_) => &mut accepted,
+                None if is_foreign(id) => &mut foreign,
+                None => &mut open,
+            };
+            *end = Some(offset).max(*end);
+        }
+        let common = partition.restored_at.unwrap_or(0);
+        let shared = open.or(accepted).unwrap_or(0).min(common);
+        match open {
+            _ if foreign > Some(shared) => Self::Forked,
+            Some(end) if end > common => Self::Ahead(end),
+            _ => Self::Until(shared),
+        }
+    }
 }
 
 /// A partition of the same topic.
@@ -115,25 +147,20 @@ impl Positions {
         ));
         let prefix = format!("{:.200}@", partition.topic);
         let rows = database.query(&select, [self.key(partition), vec![text(&format!("{prefix}%"))]].concat()).await?;
-        let (accepted, open): (Vec<_>, Vec<_>) =
-            rows.iter().filter(|row| row[0].starts_with(&prefix)).partition(|row| row[0].ends_with(ACCEPTED));
-        let end = |rows: &[&Vec<String>]| rows.iter().map(|row| number(&row[1])).max();
-        let common = partition.restored_at.unwrap_or(0);
-        Ok(match end(&open) {
-            Some(end) if end > common => Earlier::Diverged(common..end),
-            open => Earlier::Until(open.or(end(&accepted)).unwrap_or(0).min(common)),
-        })
+        let positions = rows.iter().filter_map(|row| Some((row[0].strip_prefix(&prefix)?, number(&row[1]))));
+        Ok(Earlier::of(partition, positions))
     }
 
     /// The statement that accepts the positions of all partitions in all earlier topics of this name.
     pub(super) fn acceptance(&self, partition: &Partition) -> String {
         let prefix = format!("{:.200}@", partition.topic);
-        let own = format!("{prefix}{}", partition.topic_id.as_deref().unwrap_or_default());
-        let length = prefix.len();
+        let id = partition.topic_id.as_deref().unwrap_or_default();
+        let (own, length) = (format!("{prefix}{id}"), prefix.len());
         let [connector, prefix, own] = [&self.connector, &prefix, &own].map(|name| quoted(name, '\''));
         format!(
-            "UPDATE {POSITIONS} SET topic = concat(topic, '{ACCEPTED}') WHERE connector = {connector} \
-             AND left(topic, {length}) = {prefix} AND topic <> {own} AND topic NOT LIKE '%{ACCEPTED}'"
+            "UPDATE {POSITIONS} SET topic = concat(left(topic, {}), '{ACCEPTED_FOR}{id}') WHERE connector = {connector} \
+             AND left(topic, {length}) = {prefix} AND topic <> {own}",
+            length + TOPIC_ID_LENGTH
         )
     }
 
@@ -318,5 +345,38 @@ impl Positions {
 
     pub(super) fn is_own(&self, claim: &Claim) -> bool {
         claim.connector == self.connector
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sink_goes_on_by_itself_only_where_the_database_has_a_prefix_of_the_topic() {
+        let partition = Partition {
+            topic: "orders".into(),
+            topic_id: Some("own".into()),
+            generation: 2,
+            restored_at: Some(10),
+            earlier_topic_ids: vec!["first".into(), "second".into()],
+            index: 0,
+        };
+        for (positions, expected) in [
+            (&[][..], Earlier::Until(0)),
+            (&[("first", 3), ("second", 8)], Earlier::Until(8)),
+            (&[("first/second", 15), ("second", 8)], Earlier::Until(8)),
+            (&[("first/second", 15), ("second", 0)], Earlier::Until(10)),
+            (&[("second", 15)], Earlier::Ahead(15)),
+            (&[("second/own", 15), ("other/own", 4)], Earlier::Until(10)),
+            // The same backup was restored before, and got no records.
+            (&[("second", 10), ("other", 10)], Earlier::Until(10)),
+            (&[("second", 10), ("other", 12)], Earlier::Forked),
+            // An older backup was restored before.
+            (&[("second/other", 15)], Earlier::Forked),
+            (&[("second", 5), ("other", 8)], Earlier::Forked),
+        ] {
+            assert_eq!(Earlier::of(&partition, positions.iter().copied()), expected, "{positions:?}");
+        }
     }
 }

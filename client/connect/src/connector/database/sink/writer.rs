@@ -157,27 +157,30 @@ impl<D: Database> Writer<D> {
 
     /// Where to begin in a topic that has replaced another one. Fails if a restore would make inserts repeat.
     async fn earlier_position(&mut self, partition: &Partition) -> Result<i64> {
-        let Range { start, end } = match self.positions.earlier(&mut self.database, partition).await? {
-            Earlier::Diverged(offsets) => offsets,
+        let (Partition { topic, index, .. }, statement) = (partition, self.positions.acceptance(partition));
+        let start = partition.restored_at.unwrap_or(0);
+        let message = match self.positions.earlier(&mut self.database, partition).await? {
             Earlier::Until(offset) => {
                 // An equal warning has ended too, also for partitions that other tasks have by now.
                 let ended = self.diverged.remove(partition);
                 self.diverged.retain(|_, warning| Some(&*warning) != ended.as_ref());
                 return Ok(offset);
             }
-        };
-        let (Partition { topic, index, .. }, statement) = (partition, self.positions.acceptance(partition));
-        // Inserts need a decision for each partition.
-        let message = match self.rules.is_upsert {
-            true => format!(
+            _ if self.rules.is_upsert => format!(
                 "{topic} was restored or created again, and may lack changes that the database has. When its rows are \
                  right, run `{statement}`"
             ),
-            false => format!(
+            // Inserts need a decision for each partition.
+            Earlier::Ahead(end) => format!(
                 "{topic} was restored or created again, and partition {index} is read from offset {start} on. The \
                  database has the offsets {start} to {} of the earlier topic. Remove those of their rows that come again, \
                  and then run `{statement} AND partition_index = {index}`",
                 end - 1
+            ),
+            Earlier::Forked => format!(
+                "{topic} was restored, and partition {index} is read from offset {start} on. The database has gone on \
+                 from another restore, so it may also differ before that offset. Empty the table and delete the \
+                 connector's offsets, or correct its rows and then run `{statement} AND partition_index = {index}`"
             ),
         };
         if partition.restored_at.is_some() && !self.rules.is_upsert {
