@@ -130,9 +130,19 @@ fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> (Owners, Vec<B
 
     let mut preferences = Vec::new();
     for (index, task) in runners.iter().flat_map(|index| tasks.keys().map(move |task| (*index, task))) {
-        let preference = (reports[index].warm.contains(task), owns(index, task), position(index, task));
-        if preference > (false, false, 0) {
+        let preference = (reports[index].warm.contains(task), owns(index, task), 0, position(index, task));
+        if preference > (false, false, 0, 0) {
             preferences.push((Reverse(preference), *task, index));
+        }
+    }
+    preferences.sort();
+    // An owner keeps the same fraction of each subtopology. By state alone, a new member would get only stateless tasks.
+    let mut ranks = BTreeMap::<_, i64>::new();
+    for (Reverse((_, is_owned, priority, _)), task, index) in &mut preferences {
+        if *is_owned {
+            let rank = ranks.entry((*index, task.subtopology)).or_default();
+            *priority = (i64::from(partitions[tasks[task][0]]) << 16) / (2 * *rank + 1);
+            *rank += 1;
         }
     }
     preferences.sort();
@@ -211,6 +221,22 @@ mod tests {
         let warm = Report { warm: [count(1)].into(), ..report(&[(1, 30_000)]) };
         let (owners, warm_ups) = assign(&[owner, member(&warm, &[])], &counts(0, 2));
         assert_eq!((Vec::from_iter(owners.into_values()), warm_ups[1].len()), (vec![0, 1], 0));
+    }
+
+    #[test]
+    fn a_new_member_gets_its_share_of_the_tasks_with_state() {
+        let all = Vec::from_iter([("a", 8), ("c", 4)].into_iter().flat_map(|(it, n)| (0..n).map(move |p| (it, p))));
+        let owner = report(&[(0, 9000), (1, 8000), (2, 7000), (3, 6000)]);
+        let mut members = [member(&owner, &all), member(&report(&[]), &[])];
+        // The tasks without state move at once, and the next rebalance keeps the plan.
+        for _ in 0..2 {
+            let (owners, warm_ups) = assign(&members, &counts(8, 4));
+            assert_eq!(warm_ups[1], [count(2), count(3)].into());
+            assert_eq!(owners.iter().filter(|((topic, _), index)| *topic == "a" && **index == 1).count(), 4);
+            for (index, member) in members.iter_mut().enumerate() {
+                member.owned = owners.keys().filter(|key| owners[*key] == index).cloned().collect();
+            }
+        }
     }
 
     #[test]
