@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::{Cluster, ClusterConfig, Endpoint};
 use crate::{
+    Login,
     driver::Machine,
     io::{Effects, Input, Monotonic, Now},
     security::AccessError,
@@ -66,7 +67,10 @@ impl Machine for Probe {
             false => nodes.iter().copied().all(has_failed),
         };
         if nodes.iter().any(is_ready) {
-            self.result = Some(Ok(()));
+            // A broker audits a password that is abandoned before its verification as a failed login.
+            let is_verifying = matches!(cluster.config.login, Some(Login::Plain { .. }))
+                && cluster.links.values().any(|link| link.exchange.is_some());
+            self.result = (!is_verifying || self.deadline <= now.monotonic).then_some(Ok(()));
         } else if let Some(error) = cluster.rejection() {
             self.result = Some(Err(ProbeError::Rejected(error.clone())));
         } else if all_failed && self.retry_until <= now.monotonic || self.deadline <= now.monotonic {

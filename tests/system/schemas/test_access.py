@@ -53,6 +53,14 @@ def test_the_acls_of_the_caller_decide(full):
             assert PASSWORD not in least.log() + admin.log()
 
 
+def test_a_valid_login_is_not_audited_as_failed():
+    with Kauri(3, is_secure=True) as cluster, Registry(cluster) as registry:
+        for name in "alice", "bob", "carol":
+            cluster.add_user(name)
+            ok(registry.rest("GET", "/subjects", headers=login(name)))
+        assert not [line for index in range(3) for line in cluster.log(index).splitlines() if "login_failed" in line]
+
+
 def test_the_console_reads_a_registry_with_tls_as_its_user():
     console, address = (f"127.0.0.1:{free_port()}" for _ in range(2))
     with Kauri(1, is_secure=True, console_listen=console, console_registry=f"https://{address}") as cluster:
