@@ -4,7 +4,7 @@ use std::{fs, mem::forget, os::unix::fs::PermissionsExt, time::Duration};
 
 use kauri_client::{
     Compression, ErrorCode, GroupProtocol, NewRecord, NewTopic, Payload,
-    admin::{ConfigResource, GroupType, NodeIntent, OffsetAt},
+    admin::{Acl, AclFilter, ConfigResource, GroupType, NodeIntent, OffsetAt, Operation, Pattern, Resource},
 };
 use kauri_protocol::{
     RequestMessage,
@@ -30,10 +30,17 @@ const MEMBERS: [(&str, GroupProtocol, GroupType); 2] = [
 ];
 /// After an aborted and a committed transaction of one record.
 const OPEN_OFFSET: i64 = 4;
+const MOVE_RATE: &str = "follower.replication.throttled.rate";
 
 /// Enough for a closed and an open segment. A checkpoint keeps less in itself.
 fn large_values() -> [String; 5] {
     ["a", "b", "c", "d", "e"].map(|letter| letter.repeat(300_000))
+}
+
+/// So many that the image of the metadata needs a file of its own.
+fn prefixed_acls() -> Vec<Acl> {
+    let acl = |number| Acl::allow("User:bob", Operation::Read, Resource::Group, &format!("{number:0>1000}"));
+    (0..1100).map(|number| Acl { pattern: Pattern::Prefixed, ..acl(number) }).collect()
 }
 
 /// Writes what a sample has only once.
@@ -52,6 +59,10 @@ pub(crate) async fn write_cluster(site: &mut Site) {
     fs::write(site.path("ann.password"), site.kauri("user add ann")).unwrap();
     fs::set_permissions(site.path("ann.password"), fs::Permissions::from_mode(0o600)).unwrap();
     site.kauri("acl allow ann --operation read --topic compacted");
+    let administrator = site.administrator().await;
+    for acls in prefixed_acls().chunks(100) {
+        administrator.admin().create_acls(acls.to_vec()).await.unwrap();
+    }
 
     site.kauri("topic create compacted --config cleanup.policy=compact --config segment.ms=1 --config min.cleanable.dirty.ratio=0");
     for (time, value) in (EPOCH..).step_by(10).zip(["a1", "b1", "a2", "c1"]) {
@@ -71,6 +82,15 @@ pub(crate) async fn write_cluster(site: &mut Site) {
     for value in large_values() {
         kauri.send("large", value).timestamp(EPOCH).await.unwrap();
     }
+
+    site.kauri("topic create moving --replication-factor 1 --config compression.type=uncompressed");
+    site.kauri("topic reassign moving --partition 0 --to 1");
+    until(0, async || kauri.admin().list_reassignments().await.unwrap().len()).await;
+    for value in large_values() {
+        kauri.send("moving", value).timestamp(EPOCH).await.unwrap();
+    }
+    kauri.admin().alter_configs(ConfigResource::AllBrokers, [(MOVE_RATE, Some("1"))]).await.unwrap();
+    site.kauri("topic reassign moving --partition 0 --to 2");
 
     site.kauri("topic create aborts --replication-factor 1");
     let mut producer = kauri.transactions("aborts").await.unwrap();
@@ -95,12 +115,10 @@ pub(crate) async fn check_shared(site: &Site) {
     let kauri = site.client().await;
     let consume = r"consume compacted --exit --format %o:%s, --ca ca.pem --user ann --password-file ann.password";
     assert_eq!(succeed(&mut site.command(consume)), "1:b1,2:a2,3:c1,");
-    let acls = site.kauri("acl list");
-    assert!(
-        acls.lines()
-            .any(|line| ["ann", "allow", "read", "compacted"].iter().all(|it| line.to_lowercase().contains(it))),
-        "{acls}"
-    );
+    let mut acls = site.administrator().await.admin().describe_acls(AclFilter::default()).await.unwrap();
+    acls.sort_by(|one, other| one.name.cmp(&other.name));
+    assert_eq!(acls.pop(), Some(Acl::allow("User:ann", Operation::Read, Resource::Topic, "compacted")));
+    assert!(acls == prefixed_acls());
     assert!(values(&kauri, "large").await == large_values());
     assert_eq!(values(&kauri, "aborts").await, ["visible"]);
     assert_eq!(values(&kauri, "tiered").await, Vec::from_iter((0..TIERED_RECORDS).map(|it| it.to_string())));
@@ -114,7 +132,11 @@ pub(crate) async fn check_cluster(site: &Site) {
     let balance = kauri.admin().describe_balance(&[]).await.unwrap();
     let intents = Vec::from_iter(balance.nodes.iter().map(|(id, node)| (*id, node.intent.unwrap())));
     assert_eq!(intents, [(1, NodeIntent::Active), (2, NodeIntent::Active), (3, NodeIntent::Cordoned)]);
-    assert_eq!(balance.pinned_partitions, 2);
+    assert_eq!(balance.pinned_partitions, 3);
+    assert_eq!(kauri.admin().list_reassignments().await.unwrap()[&("moving".into(), 0)].adding, [2]);
+    kauri.admin().alter_configs(ConfigResource::AllBrokers, [(MOVE_RATE, None)]).await.unwrap();
+    until([2], async || kauri.admin().describe_topic("moving").await.unwrap().partitions[&0].replicas.clone()).await;
+    assert!(values(&kauri, "moving").await == large_values());
     let configs = kauri.admin().describe_configs(ConfigResource::AllBrokers).await.unwrap();
     assert_eq!(configs["log.retention.ms"].value.as_deref(), Some("-1"));
     assert_eq!(values(&kauri, "mirrored").await, ["copy"]);

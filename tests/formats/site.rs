@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use kauri_client::{Builder, Client, Record, Start};
+use kauri_client::{Builder, Client, Login, Record, Secret, Start, Tls};
 use kauri_tests::cluster::{Cluster, Setup, binary};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
@@ -61,6 +61,12 @@ impl Site {
 
     pub(crate) fn builder(&self) -> Builder {
         Client::builder(self.cluster.bootstrap()).client_id("sample").timeout(WAIT_MAX)
+    }
+
+    pub(crate) async fn administrator(&self) -> Client {
+        let ca = succeed(&mut self.command("ca --cluster-key cluster.key"));
+        let login = Login::scram("kauri-admin", Secret::new(self.kauri("user password").trim()));
+        self.builder().tls(Tls { ca_pem: Some(ca.into()), ..Tls::default() }).login(login).connect().await.unwrap()
     }
 
     pub(crate) async fn client(&self) -> Client {
