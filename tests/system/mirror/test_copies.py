@@ -10,6 +10,7 @@ import os
 import pathlib
 import sys
 import threading
+import time
 
 import pytest
 from confluent_kafka import ShareConsumer
@@ -67,6 +68,8 @@ def compact(source):
     logs.write(plain, "table", 0, [("replaced", "old"), ("kept", "value"), ("deleted", "value")])
     # Kafka keeps the last batch of such a producer, without its records.
     logs.write(logs.producer(source, enable_idempotence=True), "table", 0, [("replaced", "older")])
+    # Longer than segment.ms, so that this batch ends a segment of the mirror.
+    time.sleep(0.2)
     logs.write(plain, "table", 0, [("replaced", "new"), ("deleted", None)])
     roll(source, "table", lambda: [it[3] for it in logs.records(source, "table", 1) if it[2] != b"roll"] == [b"value", b"new", None])
     source.kauri("topic configure table --set min.compaction.lag.ms=1d")
@@ -156,6 +159,8 @@ def compare(source, destination, topics):
             ends = lambda cluster: [logs.offset(cluster, topic, partition, it) for it in (logs.EARLIEST, logs.LATEST)]  # noqa: E731
             until(f"{topic} {partition} has the source's start and end", lambda: ends(destination) == ends(source))
             theirs, ours = logs.batches(source, topic, partition, committed=True), logs.batches(destination, topic, partition)
+            # Kauri serves a batch without records only at the end of the log.
+            theirs = [it for it in theirs[:-1] if it.count > 0] + theirs[-1:]
             for one, other in itertools.zip_longest(theirs, ours):
                 assert one == other, f"{topic} {partition}:\nsource {one}\nhere   {other}"
             count += len(ours)

@@ -117,6 +117,12 @@ fn keyed(kind: BatchKind, producer: Producer, time: i64, key: &[u8]) -> Bytes {
     builder.build(producer).unwrap()
 }
 
+/// What a consumer gets of a log: no batch without records, except the last.
+fn served(batches: &[Bytes]) -> Vec<Bytes> {
+    let (last, others) = batches.split_last().unwrap();
+    others.iter().filter(|batch| BatchHeader::parse(batch).unwrap().record_count > 0).chain([last]).cloned().collect()
+}
+
 fn base_offsets(batches: &[Bytes]) -> Vec<i64> {
     batches.iter().map(|batch| BatchHeader::parse(batch).unwrap().base_offset).collect()
 }
@@ -249,13 +255,13 @@ fn batches_captured_from_kafka_keep_their_bytes() {
     let response = FetchResponse::decode(&mut Reader::new(captured), 12).unwrap();
     assert_eq!(response.responses.len(), 4);
     for mut topic in response.responses {
-        let served = Batches::new(topic.partitions.remove(0).records.unwrap().to_bytes());
-        let batches: Vec<_> = served.map(|batch| batch.unwrap().bytes().clone()).collect();
+        let captured = Batches::new(topic.partitions.remove(0).records.unwrap().to_bytes());
+        let batches: Vec<_> = captured.map(|batch| batch.unwrap().bytes().clone()).collect();
         let mut mirror = Mirror::new(1, &[]);
         mirror.import(0, &batches);
-        assert_eq!(mirror.read(0, 1), batches, "{}", topic.topic);
+        assert_eq!(mirror.read(0, 1), served(&batches), "{}", topic.topic);
         mirror.restart();
-        assert_eq!(mirror.read(0, 1 << 20), batches, "batches of {} differ after a restart", topic.topic);
+        assert_eq!(mirror.read(0, 1 << 20), served(&batches), "batches of {} differ after a restart", topic.topic);
     }
 }
 
@@ -267,10 +273,11 @@ fn batches_keep_offsets_and_bytes_in_memory_and_on_disk() {
         let mut mirror = Mirror::new(3, &[("segment.ms", segment_ms), ("max.message.bytes", "100")]);
         assert_eq!(mirror.position(), (0, 0, -1));
         assert_eq!(mirror.import(0, &batches[..3]), 12);
+        assert_eq!(mirror.read(0, 1), batches[..3], "an empty batch at the end is served");
         assert_eq!(mirror.import(12, &batches[3..]), 5_000_001_001);
         for (position, seconds) in [("memory", 0), ("the replayed log", 60), ("segments", 0)] {
             for bytes_max in [1, 200, 1 << 20] {
-                assert_eq!(mirror.read(0, bytes_max), batches, "wrong read from {position}, max {bytes_max} bytes");
+                assert_eq!(mirror.read(0, bytes_max), served(&batches), "read from {position}, max {bytes_max} bytes");
                 assert_eq!(mirror.read(3_000_000_000, bytes_max), batches[7..], "wrong read at a gap in {position}");
             }
             assert_eq!(mirror.position(), (0, 5_000_001_001, SOURCE_EPOCH));

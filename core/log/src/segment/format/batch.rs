@@ -28,6 +28,7 @@ pub(crate) struct BatchHeader {
     pub(crate) is_control: bool,
     /// See [`AppliedBatch::filler`].
     pub(crate) is_filler: bool,
+    pub(crate) has_records: bool,
     /// Length of the whole batch, header included.
     pub(crate) bytes: usize,
 }
@@ -62,6 +63,7 @@ impl BatchHeader {
             max_timestamp: header.max_timestamp,
             is_control: header.attributes.is_control(),
             is_filler: AppliedBatch::is_filler(header),
+            has_records: header.record_count > 0,
             bytes: header.batch_bytes,
         })
     }
@@ -148,6 +150,7 @@ pub(crate) fn check_header(batch: &AppliedBatch) {
     let expected = BatchHeader {
         is_control: header.is_control,
         is_filler: header.is_filler,
+        has_records: header.has_records,
         base_offset: batch.base_offset,
         next_offset: batch.base_offset.plus(batch.records),
         leader_epoch: batch.leader_epoch,

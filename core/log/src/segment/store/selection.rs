@@ -1,6 +1,6 @@
 //! Which batches a read returns.
 //!
-//! Invariant: whole batches only, in order and with no gap but skipped fillers, each wholly below the upper bound; no
+//! Invariant: whole batches only, in order and with no gap but empty batches, each wholly below the upper bound; no
 //! more bytes than allowed, except for the first batch of a read that must make progress.
 
 use bytes::Bytes;
@@ -26,7 +26,7 @@ pub(crate) struct ReadLimits {
     pub(crate) upper: Offset,
     pub(crate) max_bytes: usize,
     pub(crate) at_least_one: bool,
-    /// A skipped filler counts against no limit.
+    /// Also skips other empty batches. A skipped batch counts against no limit.
     pub(crate) skips_fillers: bool,
 }
 
@@ -52,7 +52,10 @@ impl Selection {
 
     /// Whether the read passes over this batch. Ask before [`Selection::wants`].
     pub(crate) fn skips(&self, batch: &BatchHeader) -> bool {
-        batch.is_filler && self.allowance.skips_fillers
+        // Kafka's log cleaner leaves batches without records, and KafkaJS stalls on a response with only those.
+        // The last one is served, so that a consumer's position reaches the end.
+        let is_gap = !batch.has_records && batch.next_offset < self.allowance.upper;
+        (batch.is_filler || is_gap) && self.allowance.skips_fillers
     }
 
     /// Whether the next batch belongs to the result; if so, pass its slices to [`Selection::take`]. Must not be called
