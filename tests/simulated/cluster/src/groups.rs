@@ -166,6 +166,23 @@ fn coordinator_failover_causes_no_rebalance() {
 }
 
 #[test]
+fn deposed_coordinator_never_returns_a_stale_offset() {
+    let mut world = world(3);
+    let mut sole = join_group(&mut world);
+    assert_eq!(commit(&mut world, &sole, 7), ErrorCode::None);
+    let (old, to_old) = (world.clients[&sole.connection].node, sole.connection);
+    world.isolate(old);
+    world.run_until("another leads", |world| world.leader(COORDINATOR).is_some_and(|leader| leader != old));
+    sole.connection = world.connect(world.leader(COORDINATOR).unwrap());
+    assert_eq!(commit(&mut world, &sole, 8), ErrorCode::None);
+    world.send(to_old, &OffsetFetchRequest { group_id: NAME, topics: None, ..Default::default() }, 7);
+    world.run_for(Duration::from_millis(1));
+    assert!(!world.has_response(to_old), "the deposed coordinator is unaware, and waits for a confirmation");
+    world.cuts.clear();
+    assert_eq!(world.wait::<OffsetFetchRequest>(to_old).error_code, ErrorCode::NotCoordinator);
+}
+
+#[test]
 fn a_group_outlives_a_restart_of_all_nodes() {
     let mut world = world(3);
     let mut sole = join_group(&mut world);

@@ -98,6 +98,22 @@ fn deposed_leader_never_returns_offset_out_of_range() {
 }
 
 #[test]
+fn fetch_session_from_before_a_restart_is_not_taken_for_a_new_one() {
+    let mut world = World::formed(1);
+    let node = world.create_topic(1);
+    let open = FetchRequest { session_epoch: 0, ..fetch_request(0, 0, 0) };
+    let connection = world.connect(node);
+    let session_id = world.call(connection, &open, 12).session_id;
+    world.kill(node);
+    world.start(node);
+    world.run_until_led(GROUP);
+    let connection = world.connect(node);
+    assert_ne!(world.call(connection, &open, 12).session_id, 0);
+    let next = FetchRequest { session_id, session_epoch: 1, topics: Vec::new(), ..open };
+    assert_eq!(world.call(connection, &next, 12).error_code, ErrorCode::FetchSessionIdNotFound);
+}
+
+#[test]
 fn fetch_by_topic_id_never_reads_a_recreated_topic() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
