@@ -5,6 +5,7 @@ import contextlib
 import csv
 import os
 import pathlib
+import re
 import threading
 import time
 
@@ -71,7 +72,7 @@ class Usage(threading.Thread):
         picture, rows = matplotlib.pyplot.subplots(len(kinds), len(FIGURES), figsize=(13, 13), sharex=True, layout="constrained")
         names = [[] for _ in kinds]
         for life in self.lives():
-            name = life[0].name
+            name = re.sub(r"node-([4-9]|\d\d+)$", "nodes added or restored", life[0].name)
             row = next(index for index, kind in enumerate(kinds) if name.startswith(kind))
             label = None if name in names[row] else name
             names[row] += [label] if label else []
