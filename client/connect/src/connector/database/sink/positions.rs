@@ -43,8 +43,9 @@ pub(super) enum Earlier {
     Until(i64),
     /// Also later records below this offset, which the present topic may lack or bring again.
     Ahead(i64),
-    /// The database has gone on from another restore, so it may differ even below the restored offset.
-    Forked,
+    /// The database has gone on from another restore, so it may differ even below the restored offset. After the
+    /// acceptance, the sink goes on at this one.
+    Forked(i64),
 }
 
 impl Earlier {
@@ -54,12 +55,14 @@ impl Earlier {
             let mut known = partition.earlier_topic_ids.iter().chain(&partition.topic_id);
             partition.restored_at.is_some() && known.all(|it| it != id)
         };
-        let (mut open, mut accepted, mut foreign) = (None, None, None);
+        let (mut open, mut accepted, mut foreign, mut is_forked) = (None, None, None, false);
         // A position is 0 until the first write, also in a partition that began at a later offset.
         for (id, offset) in positions.filter(|(_, offset)| *offset > 0) {
             let end = match id.split_once(ACCEPTED_FOR) {
-                Some((_, id)) if is_foreign(id) => return Self::Forked,
-                Some(_) => &mut accepted,
+                Some((_, id)) => {
+                    is_forked |= is_foreign(id);
+                    &mut accepted
+                }
                 None if is_foreign(id) => &mut foreign,
                 None => &mut open,
             };
@@ -68,7 +71,9 @@ impl Earlier {
         let common = partition.restored_at.unwrap_or(0);
         let shared = open.or(accepted).unwrap_or(0).min(common);
         match open {
-            _ if foreign > Some(shared) => Self::Forked,
+            _ if is_forked || foreign > Some(shared) => {
+                Self::Forked(open.max(accepted).max(foreign).unwrap_or(0).min(common))
+            }
             Some(end) if end > common => Self::Ahead(end),
             _ => Self::Until(shared),
         }
@@ -371,10 +376,11 @@ mod tests {
             (&[("second/own", 15), ("other/own", 4)], Earlier::Until(10)),
             // The same backup was restored before, and got no records.
             (&[("second", 10), ("other", 10)], Earlier::Until(10)),
-            (&[("second", 10), ("other", 12)], Earlier::Forked),
+            (&[("second", 10), ("other", 12)], Earlier::Forked(10)),
             // An older backup was restored before.
-            (&[("second/other", 15)], Earlier::Forked),
-            (&[("second", 5), ("other", 8)], Earlier::Forked),
+            (&[("second/other", 15)], Earlier::Forked(10)),
+            (&[("second", 5), ("other", 8)], Earlier::Forked(8)),
+            (&[("second/own", 5), ("other/own", 8)], Earlier::Until(8)),
         ] {
             assert_eq!(Earlier::of(&partition, positions.iter().copied()), expected, "{positions:?}");
         }

@@ -177,7 +177,7 @@ impl<D: Database> Writer<D> {
                  and then run `{statement} AND partition_index = {index}`",
                 end - 1
             ),
-            Earlier::Forked => format!(
+            Earlier::Forked(start) => format!(
                 "{topic} was restored, and partition {index} is read from offset {start} on. The database has gone on \
                  from another restore, so it may also differ before that offset. Empty the table and delete the \
                  connector's offsets, or correct its rows and then run `{statement} AND partition_index = {index}`"
