@@ -63,7 +63,9 @@ def main():
             print(f"partition {partition.index} number {number}: {error}", file=sys.stderr, flush=True)
             os._exit(1)
         partition.acknowledged()
-        acknowledgements.write(f"{partition.index} {number} {message.offset()}\n")
+        # librdkafka has no offset for a batch that only the success of a later one confirms. It must be in its place too.
+        offset = number if message.offset() is None else message.offset()
+        acknowledgements.write(f"{partition.index} {number} {offset}\n")
 
     def report():
         acknowledgements.flush()
