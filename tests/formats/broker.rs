@@ -37,7 +37,7 @@ fn large_values() -> [String; 5] {
     ["a", "b", "c", "d", "e"].map(|letter| letter.repeat(300_000))
 }
 
-/// So many that the image of the metadata needs a file of its own.
+/// Over 1 MiB of ACLs, so that a checkpoint stores the metadata image in a separate file.
 fn prefixed_acls() -> Vec<Acl> {
     let acl = |number| Acl::allow("User:bob", Operation::Read, Resource::Group, &format!("{number:0>1000}"));
     (0..1100).map(|number| Acl { pattern: Pattern::Prefixed, ..acl(number) }).collect()

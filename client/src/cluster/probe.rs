@@ -67,7 +67,7 @@ impl Machine for Probe {
             false => nodes.iter().copied().all(has_failed),
         };
         if nodes.iter().any(is_ready) {
-            // A broker audits a password that is abandoned before its verification as a failed login.
+            // Wait for logins in progress: if we disconnect during one, the broker audits it as failed.
             let is_verifying = matches!(cluster.config.login, Some(Login::Plain { .. }))
                 && cluster.links.values().any(|link| link.exchange.is_some());
             self.result = (!is_verifying || self.deadline <= now.monotonic).then_some(Ok(()));

@@ -26,7 +26,7 @@ pub(crate) struct ReadLimits {
     pub(crate) upper: Offset,
     pub(crate) max_bytes: usize,
     pub(crate) at_least_one: bool,
-    /// Also skips other empty batches. A skipped batch counts against no limit.
+    /// Whether to skip fillers and other batches without records. They do not count towards `max_bytes`.
     pub(crate) skips_fillers: bool,
 }
 

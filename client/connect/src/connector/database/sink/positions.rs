@@ -18,7 +18,7 @@ const OF_PARTITION: &str = "WHERE connector = ? AND topic = ? AND partition_inde
 const MARK: &str = "connector = '' AND topic = ? AND partition_index = 0";
 /// This row exists if a sink has found the table emptied, and has gone on.
 const LOSS: &str = "connector = '' AND topic = ? AND partition_index = 1";
-/// An operator accepts an old position by adding this and the present topic's id to its `topic` column.
+/// To let the sink continue, an operator changes an old row's `topic` from `name@old-id` to `name@old-id/current-id`.
 const ACCEPTED_FOR: char = '/';
 const TOPIC_ID_LENGTH: usize = 22;
 
@@ -41,15 +41,15 @@ pub(super) struct Claim {
 pub(super) enum Earlier {
     /// Only records that the present topic has below this offset.
     Until(i64),
-    /// Also later records below this offset, which the present topic may lack or bring again.
+    /// The database is at this offset, beyond the restored one. The records in between may be lost or delivered again.
     Ahead(i64),
-    /// The database has gone on from another restore, so it may differ even below the restored offset. After the
-    /// acceptance, the sink goes on at this one.
+    /// The database was used with another restored cluster, so it may differ even below the restored offset.
+    /// Holds the offset at which the sink resumes once an operator confirms.
     Forked(i64),
 }
 
 impl Earlier {
-    /// `positions` has what follows the topic's name in each row, and the row's offset.
+    /// Each position is a topic id, with the suffix of [`ACCEPTED_FOR`] if it has one, and the next offset.
     fn of<'a>(partition: &Partition, positions: impl Iterator<Item = (&'a str, i64)>) -> Self {
         let is_foreign = |id: &str| {
             let mut known = partition.earlier_topic_ids.iter().chain(&partition.topic_id);

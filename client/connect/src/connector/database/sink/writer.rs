@@ -170,7 +170,7 @@ impl<D: Database> Writer<D> {
                 "{topic} was restored or created again, and may lack changes that the database has. When its rows are \
                  right, run `{statement}`"
             ),
-            // Inserts need a decision for each partition.
+            // Inserts are not idempotent, so the operator must confirm each partition.
             Earlier::Ahead(end) => format!(
                 "{topic} was restored or created again, and partition {index} is read from offset {start} on. The \
                  database has the offsets {start} to {} of the earlier topic. Remove those of their rows that come again, \
