@@ -1,6 +1,7 @@
 //! An external cluster, which the simulator did not start.
 //!
-//! Invariant: a run gives its topics and groups unique names, because other users and runs may share the cluster.
+//! Invariant: a run changes only its own topics and groups, and gives them unique names, because other users and runs
+//! may share the cluster.
 
 use std::{
     io::{self, Read as _, Write as _},
@@ -19,7 +20,7 @@ use super::{RealError, clock::Clock, names::Names};
 use crate::{
     history::{History, SearchTarget},
     plan::Plan,
-    workload::{Workload, retention::Dated},
+    workload::retention::Dated,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,6 +28,18 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const METADATA_VERSION: i16 = 4;
 /// A response that lists only brokers is small.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// The workloads that change only their own topics and groups, and expect no more than Apache Kafka promises.
+const ALLOWED_WORKLOADS: [&str; 9] = [
+    "producer",
+    "consumer",
+    "probe",
+    "retention",
+    "compaction",
+    "member",
+    "offset_commits",
+    "pipelined",
+    "transactions",
+];
 
 pub(super) struct ExternalCluster {
     pub(super) names: Names,
@@ -54,41 +67,11 @@ impl ExternalCluster {
         for topic in &mut plan.workload.topics {
             topic.name += suffix;
         }
-        let Workload {
-            topic_lifecycle,
-            retention,
-            hostiles,
-            config_changes,
-            administration,
-            mirrors,
-            applications,
-            ..
-        } = &mut plan.workload;
         // Kafka checks retention only every five minutes, which is longer than a run.
-        retention.iter_mut().for_each(|line| line.dated = Dated::Never);
-        let mut left_out = Vec::new();
-        // These clients require every broker to know a topic once CreateTopics returns. Kafka does not guarantee that.
-        if !std::mem::take(topic_lifecycle).is_empty() {
-            left_out.push("topic_lifecycle");
-        }
-        // Never send hostile traffic to an external cluster.
-        if !std::mem::take(hostiles).is_empty() {
-            left_out.push("hostile");
-        }
-        // Nor change its configuration.
-        if !std::mem::take(administration).is_empty() {
-            left_out.push("administration");
-        }
-        if !std::mem::take(config_changes).is_empty() {
-            left_out.push("config_changes");
-        }
-        // Only Kauri has mirror topics.
-        if !std::mem::take(mirrors).is_empty() {
-            left_out.push("mirror");
-        }
-        if !std::mem::take(applications).is_empty() {
-            left_out.push("applications");
-        }
+        plan.workload.retention.iter_mut().for_each(|line| line.dated = Dated::Never);
+        let mut left_out = plan.workload.retain(|kind| ALLOWED_WORKLOADS.contains(&kind.word));
+        // Its operator removes nodes, and moves the partitions of all topics.
+        left_out.extend(plan.elastic.take().map(|_| "elastic"));
         Ok(left_out)
     }
 
@@ -133,19 +116,23 @@ fn resolve(address: &str) -> io::Result<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::topic_lifecycle::TopicLifecyclePlan;
 
     #[test]
-    fn adapting_a_plan_removes_clients_that_need_kauri() {
+    fn no_plan_changes_the_nodes_or_the_other_topics_of_an_external_cluster() {
         let address = (("localhost".to_owned(), 9092), ([127, 0, 0, 1], 9092).into());
-        let cluster = ExternalCluster { names: Names::new(vec![address; 3]) };
-        let mut plan = Plan::draw_real(0, Some(3));
-        plan.workload.topic_lifecycle = vec![TopicLifecyclePlan { pause: plan.workload.producers[0].pause }];
-        plan.workload.hostiles.clear();
-        let topics = plan.workload.topics.clone();
-        assert_eq!(cluster.adapt(&mut plan, "-7").unwrap(), ["topic_lifecycle"]);
-        assert!(plan.workload.topic_lifecycle.is_empty());
-        assert_eq!(plan.workload.topics[0].name, format!("{}-7", topics[0].name));
-        assert_eq!(cluster.adapt(&mut plan, "-8").unwrap(), Vec::<&str>::new());
+        let mut left_out = Vec::new();
+        let forbidden = ["administration", "compression", "config_changes", "elastic", "hostile", "queue", "tiering"];
+        for mut plan in (0..100).map(|seed| Plan::of_seed(seed, &Default::default())) {
+            let cluster = ExternalCluster { names: Names::new(vec![address.clone(); plan.nodes.len()]) };
+            let before = plan.workload.clone();
+            left_out.extend(cluster.adapt(&mut plan, "-7").unwrap());
+            for line in plan.to_string().lines() {
+                assert!(!forbidden.iter().any(|word| line.starts_with(word)), "seed {}: {line}", plan.seed);
+            }
+            assert_eq!(plan.workload.topics[0].name, format!("{}-7", before.topics[0].name));
+            assert_eq!(plan.workload.producers, before.producers);
+        }
+        assert!(forbidden.iter().all(|word| left_out.contains(word)), "only these were reported: {left_out:?}");
+        assert!(ALLOWED_WORKLOADS.iter().all(|word| Plan::draw(0).workload.has(word).is_some()));
     }
 }

@@ -117,9 +117,7 @@ pub fn run(plan: &Plan, target: &Target, on_progress: ProgressCallback<'_>) -> R
         }
     };
     // This workload needs to log in, and real runs have security off.
-    if !std::mem::take(&mut plan.workload.access_control).is_empty() {
-        left_out.push("access_control");
-    }
+    left_out.extend(plan.workload.retain(|kind| kind.word != "access_control"));
     trust_clocks(&mut plan);
     let clients = workload::clients_with_names(&plan, &suffix);
     let mut clients =

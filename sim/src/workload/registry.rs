@@ -131,6 +131,15 @@ macro_rules! workloads {
                 $($line::tune(plan, tuning);)*
             }
 
+            /// Removes the lines of all unwanted workloads. Returns the keywords of those that had any.
+            pub(crate) fn retain(&mut self, is_wanted: impl Fn(WorkloadKind) -> bool) -> Vec<&'static str> {
+                let mut removed = Vec::new();
+                $(if !is_wanted($line::kind()) && !std::mem::take(&mut self.$field).is_empty() {
+                    removed.push($line::kind().word);
+                })*
+                removed
+            }
+
             /// Removes one of [`Self::lines`]. False if there is no such line, or if it is the last of a required kind.
             pub(crate) fn remove_client(&mut self, index: usize) -> bool {
                 let Some((kind, number, _)) = self.lines().nth(index) else { return false };
