@@ -7,7 +7,7 @@ mod models;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use kauri_client::{Builder, Client};
+use kauri_client::{Builder, Client, ErrorKind};
 use kauri_connect::{Config, Connectors, Setup, State, Target, Worker};
 use kauri_sim_services::{Instance, Run, Simulation};
 use tokio::time::sleep;
@@ -27,18 +27,24 @@ enum Change {
     Set(&'static str, Target),
     Restart(&'static str),
     Delete(&'static str),
+    /// Deletes the group of a stopped sink, as the expiry of its offsets does.
+    DeleteGroup(&'static str),
 }
 
 /// The connectors with their tasks, at the start and at the end.
 const CONNECTORS: [(&str, usize); 5] = [("left", 1), ("right", 1), ("ledger", 1), ("exact", 2), ("plain", 2)];
 /// How many rows are lost by the target of the exact sink, and by the ledger, when the sources have so many.
 const SETBACKS: [(i64, usize, i64); 4] = [(60, 2, 9), (130, 25, 0), (200, 1, 70), (280, 1000, 3)];
-const CHANGES: [Change; 12] = [
+const CHANGES: [Change; 16] = [
     Change::Put("exact", 4),
     Change::Restart("right"),
     Change::Set("right", Target::Paused),
     Change::Set("right", Target::Running),
     Change::Set("plain", Target::Stopped),
+    Change::Set("exact", Target::Paused),
+    Change::DeleteGroup("plain"),
+    Change::DeleteGroup("exact"),
+    Change::Set("exact", Target::Running),
     Change::Set("plain", Target::Running),
     Change::Delete("left"),
     Change::Put("left", 1),
@@ -138,6 +144,7 @@ fn config(name: &str, tasks: usize) -> Config {
 async fn operate() -> Result {
     let worker = worker("operator").await?;
     let changes: Vec<_> = CONNECTORS.map(|(name, tasks)| Change::Put(name, tasks)).into_iter().chain(CHANGES).collect();
+    let client = Builder::from_env()?.connect().await?;
     let made = WORLD.lock().changes;
     for (index, change) in changes.iter().enumerate().skip(made) {
         if index >= CONNECTORS.len() {
@@ -148,10 +155,15 @@ async fn operate() -> Result {
             Change::Set(name, target) => worker.set_target(name, target).await?,
             Change::Restart(name) => worker.restart(name, [0]).await?,
             Change::Delete(name) => worker.delete(name).await?,
+            Change::DeleteGroup(name) => {
+                let (admin, group) = (client.admin(), format!("connect-{name}"));
+                while admin.delete_group(&group).await.is_err_and(|error| error.kind() != ErrorKind::NotFound) {
+                    sleep(Duration::from_secs(1)).await;
+                }
+            }
         }
         WORLD.call_sync(|world| world.changes += 1).ok();
     }
-    let client = Builder::from_env()?.connect().await?;
     while !(sinks_are_done(&client).await? && WORLD.lock().sees_all_run == [true; 3] && ledger_is_read(&client).await?)
     {
         // It knows of a failover only from the task's state.

@@ -10,8 +10,8 @@ import pytest
 
 from harness import PASSWORD, until
 from harness.servers import Postgres
-from tables import PLAIN, Orders, advised_delete, request_snapshot, stop, until_failed, until_healthy, until_same, until_warned
-from workers import Topics, Worker, documented, guide, messages, metric, standalone
+from tables import PLAIN, Orders, advised_delete, request_snapshot, restart_without_offsets, stop, until_failed, until_healthy, until_same, until_warned
+from workers import Receiver, Topics, Worker, documented, guide, messages, metric, standalone
 
 
 @pytest.fixture(scope="module")
@@ -377,6 +377,42 @@ def test_a_sink_that_begins_after_retention_warns(cluster, source, target, worke
     until_warned(worker, "late-copy", "were deleted before the sink began")
     request_snapshot(worker, "late")
     until_same(source, target, "SELECT * FROM late.rows")
+
+
+def test_sinks_that_lose_their_offsets_neither_skip_nor_repeat_in_silence(cluster, source, target, worker):
+    source.sql("CREATE SCHEMA idle; CREATE TABLE idle.rows (id serial PRIMARY KEY); INSERT INTO idle.rows DEFAULT VALUES")
+    capture(worker, source, "idle", topic_creation_default_partitions=1)
+    admin, receiver = confluent_kafka.admin.AdminClient({"bootstrap.servers": cluster.bootstrap}), Receiver()
+    sinks, topic = ["idle-copy", "idle-hook"], "db.idle.rows"
+    copy(worker, target, "idle", tasks_max=1)
+    worker.create("idle-hook", documented("hook", topics=topic, url=receiver.url, body="record"))
+
+    def lose_offsets(rows, deleted_rows):
+        """Adds two rows while the sinks are paused."""
+        last = messages(cluster, topic, rows)[-1].offset()
+        for name in sinks:
+            until("a commit", lambda: any(it["offset"]["kafka_offset"] > last for it in worker.rest("GET", f"/connectors/{name}/offsets")[1]["offsets"]))
+            worker.rest("PUT", f"/connectors/{name}/pause")
+            until("the group is deleted", lambda: not admin.delete_consumer_groups([f"connect-{name}"])[f"connect-{name}"].exception())
+        source.sql("INSERT INTO idle.rows VALUES (DEFAULT), (DEFAULT)")
+        oldest = messages(cluster, topic, rows + 2)[deleted_rows].offset()
+        for deleted in admin.delete_records([confluent_kafka.TopicPartition(topic, 0, oldest)]).values():
+            deleted.result()
+        for name in sinks:
+            worker.rest("PUT", f"/connectors/{name}/resume")
+
+    lose_offsets(rows=1, deleted_rows=0)
+    until_warned(worker, "idle-hook", "may get records twice")
+    until_same(source, target, "SELECT * FROM idle.rows")
+    until_healthy(worker, "idle-copy")
+
+    lose_offsets(rows=3, deleted_rows=4)
+    for name in sinks:
+        until_failed(worker, name, "may have missed some")
+    assert target.sql("SELECT count(*) FROM idle.rows") == [(3,)] and len(dict(receiver.requests)) == 3
+    restart_without_offsets(worker, "idle-hook")
+    until("the last row", lambda: len(dict(receiver.requests)) == 4)
+    until_healthy(worker, "idle-hook")
 
 
 def test_a_source_shows_its_progress_and_its_lag(source, worker):

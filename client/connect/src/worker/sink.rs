@@ -101,6 +101,8 @@ struct Running<'a, S> {
     late: BTreeSet<Str>,
     /// The topics that were restored or created again. A sink with positions reports that itself.
     replaced: BTreeSet<Str>,
+    /// The topics that are sent again, because the group has lost its offsets.
+    repeated: BTreeSet<Str>,
 }
 
 /// Why a record cannot be stored.
@@ -161,6 +163,7 @@ impl<'a, S: Sink> Running<'a, S> {
             losses,
             late: BTreeSet::new(),
             replaced: BTreeSet::new(),
+            repeated: BTreeSet::new(),
         })
     }
 
@@ -254,6 +257,7 @@ impl<'a, S: Sink> Running<'a, S> {
             let Some(start) = self.start_of(&key) else { continue };
             self.losses.extend((start.lost_for == Some(self.task.generation)).then(|| key.clone()));
             self.late.extend((start.late_for == Some(self.task.generation)).then(|| key.0.clone()));
+            self.repeated.extend((start.repeated_for == Some(self.task.generation)).then(|| key.0.clone()));
             // A write that was not committed may have removed what the receipt names.
             match self.subscription.lag() == Some(0) && self.batches.len() == 0 && !self.stalls.contains_key(&key) {
                 true => _ = self.review(&key, None).await?,
@@ -271,12 +275,9 @@ impl<'a, S: Sink> Running<'a, S> {
             Ok((sink.review(partition, &mut receipt).await?, receipt))
         };
         let Some((has_kept, receipt)) = self.call(key, offset, review).await? else { return Ok(false) };
-        let mut new = start.clone();
-        (new.receipt, new.lost_for) = (receipt, if has_kept { start.lost_for } else { Some(self.task.generation) });
+        let lost_for = if has_kept { start.lost_for } else { Some(self.task.generation) };
         self.losses.extend((!has_kept).then(|| key.clone()));
-        if new != *start {
-            starts::put(&self.task.worker, &self.task.id.connector, (&key.0, key.1), &new).await?;
-        }
+        starts::update(self.task, &self.partition(key), |it| (it.receipt, it.lost_for) = (receipt, lost_for)).await?;
         Ok(true)
     }
 
@@ -456,7 +457,7 @@ impl<'a, S: Sink> Running<'a, S> {
     ) -> Result<Option<T>> {
         let partition = self.partition(key);
         while !self.task.is_stopping() && self.subscription.assignment().contains(key) {
-            let result = match self.open_at(key, &partition).await {
+            let result = match self.open_at(key, &partition, offset).await {
                 Ok(Some(mut sink)) => work(&mut sink, &partition).await.inspect(|_| self.sink = Some(sink)).map(Some),
                 Ok(None) => Ok(None),
                 Err(error) => Err(error),
@@ -478,7 +479,7 @@ impl<'a, S: Sink> Running<'a, S> {
     }
 
     /// Takes the sink, once it has confirmed its position. `None` if the partition is read again from an earlier one.
-    async fn open_at(&mut self, key: &Key, partition: &Partition) -> Result<Option<S>> {
+    async fn open_at(&mut self, key: &Key, partition: &Partition, next: Option<i64>) -> Result<Option<S>> {
         let mut sink = match self.sink.take() {
             Some(sink) => sink,
             None => {
@@ -495,6 +496,11 @@ impl<'a, S: Sink> Running<'a, S> {
         if stored.is_none() && self.start_of(key).is_some_and(|it| it.replaced_for == Some(self.task.generation)) {
             self.replaced.insert(key.0.clone());
         }
+        match self.subscription.assigned_at(&key.0, key.1) {
+            Ok(None) if !self.committed.contains_key(key) => self.check_without_offset(key, stored, next).await?,
+            Ok(_) => starts::update(self.task, partition, |start| start.has_committed = true).await?,
+            Err(_) => {}
+        }
         self.checked.0.insert(key.clone());
         let assigned_at = || self.assigned_at(key);
         let committed = self.committed.get(key).copied().or_else(assigned_at);
@@ -508,6 +514,29 @@ impl<'a, S: Sink> Running<'a, S> {
         self.subscription.seek(topic, partition, Start::Offset(stored)).ok();
         self.sink = Some(sink);
         Ok(None)
+    }
+
+    /// Without an offset, the group reads from the oldest record. Fails if that may skip records, and warns if it
+    /// repeats some. `stored` is the sink's own position, and `next` the offset that is about to be written.
+    async fn check_without_offset(&mut self, key: &Key, stored: Option<i64>, next: Option<i64>) -> Result<()> {
+        let Some(start) = self.start_of(key) else { return Ok(()) };
+        let ((topic, index), task, needed) = (key, self.task, stored.or(start.offset).unwrap_or(0));
+        if next.is_none_or(|next| next > needed) {
+            let offsets = task.worker.client().admin().offsets(topic).await.map_err(cluster_error)?;
+            if let Some(oldest) = offsets.get(index).map(|it| it.start).filter(|oldest| *oldest > needed) {
+                return Err(Error::fatal(format!(
+                    "the group {} has no offset for {topic}-{index}, as after a long pause, and the records before \
+                     offset {oldest} are deleted, so the sink may have missed some; to go on from the oldest, stop the \
+                     connector and delete its offsets",
+                    group_of(&task.id.connector)
+                )));
+            }
+        }
+        if stored.is_none() && start.has_committed {
+            starts::update(task, &self.partition(key), |start| start.repeated_for = Some(task.generation)).await?;
+            self.repeated.insert(topic.clone());
+        }
+        Ok(())
     }
 
     /// Pauses the partition, and later reads it again from this offset.
@@ -613,7 +642,9 @@ impl<'a, S: Sink> Running<'a, S> {
     async fn commit(&mut self, key: &Key, offset: i64, records: usize) -> Result<()> {
         self.check_topics()?;
         self.subscription.commit_offsets([(key.0.as_str(), key.1, offset)]).await.map_err(cluster_error)?;
-        self.committed.insert(key.clone(), offset);
+        if self.committed.insert(key.clone(), offset).is_none() {
+            starts::update(self.task, &self.partition(key), |start| start.has_committed = true).await?;
+        }
         self.stalls.retain(|stalled, stall| stalled != key || stall.offset >= offset);
         self.task.committed(records);
         Ok(())
@@ -648,7 +679,14 @@ impl<'a, S: Sink> Running<'a, S> {
                  get some twice. A restart of the connector ends this warning"
             )
         });
-        let warnings = [self.topics.1.clone(), messages(false), losses.chain(late).chain(replaced).collect()].concat();
+        let repeated = self.repeated.iter().map(|topic| {
+            format!(
+                "the sink's offsets in {topic} were deleted or have expired, so the other system may get records \
+                 twice. A restart of the connector ends this warning"
+            )
+        });
+        let lasting = losses.chain(late).chain(replaced).chain(repeated).collect();
+        let warnings = [self.topics.1.clone(), messages(false), lasting].concat();
         let mut health = self.sink.as_ref().map(S::health).unwrap_or_default();
         health.failures.extend(messages(true));
         health.warnings.extend(warnings);

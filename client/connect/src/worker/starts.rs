@@ -1,14 +1,14 @@
 //! Where each sink began in each partition, as the row `starts/<connector>/<topic>/<partition>` of the offsets topic.
 //!
-//! The offsets of a group go with their topic, and the other system's position may be lost in a restore. Invariant: the
-//! row is written before the sink gets a record of that topic.
+//! The offsets of a group expire or go with their topic, and the other system's position may be lost in a restore.
+//! Invariant: the row is written before the sink gets a record of that topic.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
 use super::{Task, Worker, plan::Generation, table::row};
-use crate::Result;
+use crate::{Partition, Result};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Start {
@@ -30,6 +30,11 @@ pub(super) struct Start {
     /// See [`Partition::earlier_topic_ids`](crate::Partition::earlier_topic_ids).
     #[serde(default)]
     pub(super) earlier_topic_ids: Vec<String>,
+    /// Whether the sink's group has had an offset in the partition.
+    #[serde(default)]
+    pub(super) has_committed: bool,
+    /// The tasks that found that offset deleted or expired, and so sent records again.
+    pub(super) repeated_for: Option<Generation>,
 }
 
 /// Where a sink is about to begin in a partition.
@@ -77,11 +82,22 @@ pub(super) async fn begin(task: &Task, (topic, index): (&str, i32), beginning: B
         late_for: is_late.then_some(task.generation),
         replaced_for: is_replaced.then_some(task.generation),
         restored_at,
+        has_committed: committed.is_some(),
+        repeated_for: None,
     };
     put(worker, connector, (topic, index), &start).await
 }
 
-pub(super) async fn put(worker: &Worker, connector: &str, (topic, index): (&str, i32), start: &Start) -> Result<()> {
+/// Changes the start of a partition, if it has one. Nothing is written if it stays the same.
+pub(super) async fn update(task: &Task, partition: &Partition, change: impl FnOnce(&mut Start)) -> Result<()> {
+    let (worker, connector, key) = (&task.worker, &task.id.connector, (partition.topic.as_str(), partition.index));
+    let Some(old) = get(worker, connector, key, partition.topic_id.as_deref()) else { return Ok(()) };
+    let mut new = old.clone();
+    change(&mut new);
+    if new == old { Ok(()) } else { put(worker, connector, key, &new).await }
+}
+
+async fn put(worker: &Worker, connector: &str, (topic, index): (&str, i32), start: &Start) -> Result<()> {
     worker.0.offsets.write(vec![row(format!("starts/{connector}/{topic}/{index}"), start)]).await
 }
 
