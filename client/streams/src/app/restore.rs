@@ -12,6 +12,7 @@ use super::{
     assignor::CAUGHT_UP,
     instance::{Instance, Lease, retry, wall_clock},
     layout::{Layout, RESET, TopicLayout, has_records, state_without_offsets},
+    upgrade::FirstCommit,
 };
 use crate::{
     Error, Result, SECOND,
@@ -71,7 +72,28 @@ pub(super) async fn restore(
         }
         stores.push((*store, Overlay::new(restore.local, checkpoint)));
     }
+    for topic in Vec::from_iter(inputs.iter().filter(|(_, committed)| committed.is_none()).map(|it| it.0)) {
+        retry(|| check_never_committed(&instance, &layout, topic, id.partition)).await?;
+    }
     Ok((Task::new(Arc::clone(graph), id, &(&*instance, &*layout), stores, &inputs), lease))
+}
+
+/// Fails if a partition that was assigned without an offset has had one.
+async fn check_never_committed(instance: &Instance, layout: &Layout, topic: &Str, partition: i32) -> Result<()> {
+    let (Instance { graph, version, .. }, admin) = (instance, instance.kauri.admin());
+    // Since the assignment, a successor may have made the first commit, or the topic may have been deleted.
+    if !version.expects_offset(&FirstCommit::new(graph, layout, topic, partition))
+        || admin.stable_group_offsets(&graph.app).await?.contains_key(&(topic.clone(), partition))
+        || layout.has_changed(&admin).await
+    {
+        return Ok(());
+    }
+    Err(Error::Topics(format!(
+        "the offset of the group {app} in partition {partition} of topic {topic} was deleted or has expired, so records \
+         would be processed twice or never. Choose where to go on with `kauri group reset-offsets {app} --topic \
+         {topic}`, {RESET}",
+        app = graph.app
+    )))
 }
 
 /// Restores the state of a task that another member still runs, until little is left.

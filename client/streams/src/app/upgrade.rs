@@ -4,16 +4,18 @@
 //! of the last one that counts, so of two instances that write at once, the later checks again. One with the
 //! same number and description only tells that an input was created again. Invariant: tasks run
 //! only the newest version, and each version has passed the check against the one before it.
+//!
+//! A record with a key is no version, but a [`FirstCommit`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Mutex,
 };
 
-use kauri_client::{Client, CommittedOffset, ErrorKind, Start, Str, admin::TopicDescription};
+use kauri_client::{Client, CommittedOffset, ErrorKind, NewRecord, Start, Str, admin::TopicDescription};
 use serde::{Deserialize, Serialize};
 
-use super::layout::{RESET, has_records};
+use super::layout::{Layout, RESET, has_records};
 use crate::{
     Error, Result,
     task::{Partitioners, Words, check_format},
@@ -62,6 +64,36 @@ struct Entry {
     /// The changelogs of the version before this one.
     #[serde(default)]
     earlier_changelogs: BTreeSet<String>,
+    /// By topic and partition. They are records of their own.
+    #[serde(skip)]
+    first_commits: BTreeMap<(String, i32), FirstCommit>,
+}
+
+/// Says that the group has committed an offset for an input partition. It is written in the same transaction as that
+/// offset, and stays when the offset expires.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct FirstCommit {
+    topic: String,
+    partition: i32,
+    topic_id: [u8; 16],
+    /// It changes only in a restore or a mirror, which also copy the offsets.
+    topology_topic_id: [u8; 16],
+}
+
+impl FirstCommit {
+    pub(super) fn new(graph: &Graph, layout: &Layout, topic: &Str, partition: i32) -> Self {
+        let (topic_id, topology_topic_id) = (layout.topic(topic).id, layout.topic(&graph.topology_topic()).id);
+        Self { topic: topic.to_string(), partition, topic_id, topology_topic_id }
+    }
+
+    pub(super) fn record(&self) -> NewRecord<'static> {
+        let json = serde_json::to_vec(self).expect("a first commit consists of text and numbers");
+        NewRecord::new(json).key("first-commit").partition(0)
+    }
+
+    fn key(&self) -> (String, i32) {
+        (self.topic.clone(), self.partition)
+    }
 }
 
 /// The version that an instance runs.
@@ -166,8 +198,16 @@ impl Version {
             let added = description.inputs.iter().filter(is_added).filter(|_| old.version > 0).cloned().collect();
             let version = old.version + u64::from(old.description != description);
             let earlier_changelogs = old.description.changelogs.keys().cloned().collect();
-            let new =
-                Entry { version, description: description.clone(), retired, loaded_to, ids, added, earlier_changelogs };
+            let new = Entry {
+                version,
+                description: description.clone(),
+                retired,
+                loaded_to,
+                ids,
+                added,
+                earlier_changelogs,
+                ..Entry::default()
+            };
             let is_new = |store: &&StoreSpec| !old.description.changelogs.contains_key(&*store.changelog);
             for store in graph.stores.iter().filter(is_new).filter(|_| old.version > 0) {
                 tracing::warn!(
@@ -204,6 +244,17 @@ impl Version {
         self.entry.lock().expect(UNPOISONED).0.added.contains(input)
     }
 
+    pub(super) fn has_recorded(&self, commit: &FirstCommit) -> bool {
+        self.entry.lock().expect(UNPOISONED).0.first_commits.get(&commit.key()) == Some(commit)
+    }
+
+    /// Whether the group must have an offset for this partition. It need not if the input alone was created again.
+    pub(super) fn expects_offset(&self, now: &FirstCommit) -> bool {
+        let (entry, _) = &*self.entry.lock().expect(UNPOISONED);
+        let recorded = entry.first_commits.get(&now.key());
+        recorded.is_some_and(|it| it.topic_id == now.topic_id || it.topology_topic_id != now.topology_topic_id)
+    }
+
     /// Whether the newest version still has this instance's topology.
     pub(super) async fn is_newest(&self, kauri: &Client, graph: &Graph) -> Result<bool> {
         let known_end = self.entry.lock().expect(UNPOISONED).1;
@@ -230,18 +281,24 @@ async fn end(kauri: &Client, topic: &str) -> Result<i64> {
 /// The newest version, and the end of the topic.
 async fn read(kauri: &Client, topic: &str) -> Result<(Entry, i64)> {
     let (end, mut newest) = (end(kauri, topic).await?, Entry::default());
+    let mut first_commits = BTreeMap::new();
     if end > 0 {
-        let mut records = kauri.subscribe(topic).partitions([0]).start(Start::Earliest).await?;
+        let subscribe = kauri.subscribe(topic).partitions([0]).start(Start::Earliest);
+        let mut records = subscribe.consumer_config(|config| config.read_committed = true).await?;
         while let Some(record) = records.next_until(&[(topic, 0, end)]).await? {
             let format = record.header(FORMAT_HEADER).unwrap_or_default();
             check_format(str::from_utf8(&format).ok(), &format!("the topic {topic}"))?;
+            if record.key.is_some() {
+                first_commits.extend(serde_json::from_slice(record.bytes()).map(|it: FirstCommit| (it.key(), it)));
+                continue;
+            }
             let follows = |it: &Entry| it.version == newest.version + u64::from(it.description != newest.description);
             // The first may have any number, if somebody has deleted older records.
             let entry = serde_json::from_slice(record.bytes()).ok().filter(|it| newest.version == 0 || follows(it));
             newest = entry.unwrap_or(newest);
         }
     }
-    Ok((newest, end))
+    Ok((Entry { first_commits, ..newest }, end))
 }
 
 /// As [`read`], with the ids of the inputs that exist, if the topology may follow that version.

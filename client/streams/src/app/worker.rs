@@ -26,6 +26,7 @@ use super::{
     outbox::Outbox,
     restore::{restore, warm_up},
     survey::{Finding, Surveyor, Wanted},
+    upgrade::FirstCommit,
 };
 use crate::{
     Error, Result,
@@ -167,6 +168,8 @@ struct Active {
     task: Task,
     /// All inputs have a position, without which the task could not commit.
     has_positions: bool,
+    /// Since its restore. An abort drops the task.
+    has_added_offsets: bool,
     _lease: Lease,
 }
 
@@ -495,8 +498,16 @@ impl Worker {
     /// Adds the results of calls, and the changelog records and the offsets of the tasks that have worked.
     async fn add_state(&mut self, transaction: &mut Transaction<'_>) -> Result<()> {
         self.outbox.drain(transaction).await?;
-        for (id, Active { task, .. }) in self.tasks.iter_mut().filter(|(_, active)| active.has_work()) {
+        let Instance { graph, version, .. } = &*self.instance;
+        for (id, Active { task, has_added_offsets, .. }) in self.tasks.iter_mut().filter(|(_, it)| it.has_work()) {
             self.outbox.send_state(task, id.partition, transaction).await?;
+            if !std::mem::replace(has_added_offsets, true) {
+                let commits =
+                    task.offsets().map(|(topic, _)| FirstCommit::new(graph, &self.layout, topic, id.partition));
+                for commit in Vec::from_iter(commits.filter(|commit| !version.has_recorded(commit))) {
+                    transaction.send(&graph.topology_topic(), commit.record()).await?;
+                }
+            }
             for (topic, offset, metadata) in task.commits() {
                 transaction.add_offset(topic, id.partition, offset, &metadata)?;
             }
@@ -566,7 +577,7 @@ impl Worker {
         let (task, lease) = joined(restored.map(|(_, result)| result))?;
         tracing::info!(subtopology = id.subtopology, partition = id.partition, "a task has started");
         self.instance.local.running_mut().insert(id);
-        self.tasks.insert(id, Active { task, has_positions: false, _lease: lease });
+        self.tasks.insert(id, Active { task, has_positions: false, has_added_offsets: false, _lease: lease });
         Ok(())
     }
 

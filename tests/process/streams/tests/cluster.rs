@@ -227,6 +227,35 @@ async fn state_that_does_not_fit_its_offsets_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_application_without_state_stops_if_its_offsets_are_lost() {
+    let (_cluster, kauri) = cluster(1).await;
+    let admin = kauri.admin();
+    let app = || App::new("copy", |t| t.stream(WORDS).to(Topic::<String, String>::new("copies")));
+    let copy_one = async |key| {
+        send(&kauri, [key]).await;
+        let running = app().start(&kauri).await.unwrap();
+        until(async || running.metrics().processed == 1).await;
+        running.close().await.unwrap();
+        admin.stable_group_offsets("copy").await.unwrap();
+    };
+    copy_one(0).await;
+    until(async || admin.delete_group("copy").await.is_ok()).await;
+    let error = within(app().run(&kauri)).await.unwrap_err().to_string();
+    assert!(error.contains("partition 0 of topic words was deleted or has expired"), "{error}");
+    until(async || admin.set_group_offsets("copy", [("words", 0, 1)]).await.is_ok()).await;
+    copy_one(1).await;
+
+    // The offsets of a deleted topic are not missed.
+    admin.delete_topic("words").await.unwrap();
+    admin.create_topic(NewTopic::new("words").partitions(1)).await.unwrap();
+    copy_one(2).await;
+    let mut copies = kauri.subscribe("copies").await.unwrap();
+    for key in ["0", "1", "2"] {
+        assert_eq!(within(copies.next()).await.unwrap().unwrap().key.unwrap(), key);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_closed_window_stays_closed_after_a_tool_has_set_the_offsets() {
     let (_cluster, kauri) = cluster(1).await;
     let windows = Store::<Windowed<String>, u64>::new("windows");
