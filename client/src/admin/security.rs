@@ -66,6 +66,30 @@ impl Acl {
         Self::allow(principal, Operation::All, Resource::Cluster, acl::SUPER_USERS_NAME)
     }
 
+    /// Why the rule would not do what it seems to, if so. A cluster stores such a rule without complaint, as Kafka does.
+    pub fn mistake(&self) -> Option<String> {
+        let Self { resource, name, operation, .. } = self;
+        let user = self.principal.strip_prefix("User:").unwrap_or(&self.principal);
+        let is_all = *name == acl::WILDCARD && self.pattern == Pattern::Literal;
+        let is_topic_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+        Some(if *operation != Operation::All && !resource.operations().contains(operation) {
+            let choices = Vec::from_iter(resource.operations().iter().map(|it| it.name())).join(", ");
+            format!("{} does not apply to a {}; choose from All, {choices}", operation.name(), resource.name())
+        } else if let Some(text) = [user, name].into_iter().find(|text| text.trim() != *text) {
+            format!("{text:?} begins or ends with white space; remove that")
+        } else if user.starts_with("User:") {
+            "the principal has User: twice; remove one".to_owned()
+        } else if user.ends_with(acl::WILDCARD) && user != acl::WILDCARD {
+            "* is a wildcard only as a whole user name; add a rule for each user".to_owned()
+        } else if name.ends_with(acl::WILDCARD) && !is_all {
+            "* is a wildcard only as a whole literal name; leave it out, and make the rule prefixed".to_owned()
+        } else if *resource == Resource::Topic && !is_all && !is_topic_name {
+            format!("no topic can have the name \"{name}\"; add a rule for each topic")
+        } else {
+            return None;
+        })
+    }
+
     /// `codes` are the resource type, pattern type, operation and permission.
     fn decode(principal: &Str, name: &Str, host: &Str, codes: [i8; 4]) -> Result<Self, AdminError> {
         let known = || {

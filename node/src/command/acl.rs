@@ -130,8 +130,8 @@ pub(crate) enum RulesError {
     NoResource,
     #[error("--group needs --consume or --operation")]
     GroupAlone,
-    #[error("--operation: {} does not apply to a {}; choose from All, {}", .0.name(), .1.name(), .1.operations().iter().map(|it| it.name()).collect::<Vec<_>>().join(", "))]
-    Inapplicable(Operation, Resource),
+    #[error("no rule was added: {0}")]
+    Mistake(String),
 }
 
 impl AclCommand {
@@ -150,6 +150,9 @@ impl AclCommand {
 impl Rules {
     async fn add(self, permission: Permission) -> Result<(), Failure> {
         let rules = self.build(permission)?;
+        if let Some(mistake) = rules.iter().find_map(Acl::mistake) {
+            return Err(RulesError::Mistake(mistake).into());
+        }
         let created = self.cluster.admin()?.create_acls(rules.clone()).await;
         let changed = created.map_err(failed("the rules could not be added"))?;
         say(&table(&rules))?;
@@ -158,7 +161,7 @@ impl Rules {
     }
 
     fn build(&self, permission: Permission) -> Result<Vec<Acl>, RulesError> {
-        use Operation::{All, Create, Describe, Read, Write};
+        use Operation::{Create, Describe, Read, Write};
         let cluster = Vec::from_iter(self.on_cluster.then(|| CLUSTER_NAME.to_owned()));
         // Denying Describe along with Write would also block reading, and the reverse.
         let with_implied = |all: &'static [Operation]| if permission == Permission::Allow { all } else { &all[..1] };
@@ -185,9 +188,6 @@ impl Rules {
             let pattern =
                 if self.prefixed && resource != Resource::Cluster { Pattern::Prefixed } else { Pattern::Literal };
             for (name, &operation) in names.iter().flat_map(|name| operations.iter().map(move |it| (name, it))) {
-                if operation != All && !resource.operations().contains(&operation) {
-                    return Err(RulesError::Inapplicable(operation, resource));
-                }
                 let rule = Acl { pattern, permission, ..Acl::allow(&self.principal, operation, resource, name) };
                 rules.extend(self.host.iter().map(|host| Acl { host: host.into(), ..rule.clone() }));
             }

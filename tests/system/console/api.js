@@ -375,6 +375,9 @@ describe("the console", () => {
         [400, "DELETE", "users", { name: "carol" }],
         [409, "POST", "users", { name: "carol", password: "x" }],
         [400, "POST", "users", { name: "kauri-admin", password: "x" }],
+        [400, "POST", "users", { name: "carol ", password: "x" }],
+        ...["t ", "t,u", "*t"].map((name) => [400, "POST", "acls", { acl: rule({ name }) }]),
+        ...["User:erin ", "User: erin", "User:User:erin", "User:e*"].map((principal) => [400, "POST", "acls", { acl: rule({ principal }) }]),
         [404, "PATCH", "users", { name: "absent", password: "x" }],
         ...[{ name: "team-*" }, { resource: "Group", operation: "Write" }, { principal: "erin" }].map((more) => [400, "POST", "acls", { acl: rule(more) }]),
       ]) {

@@ -79,14 +79,8 @@ pub(super) struct Change {
 
 pub(super) async fn add(visit: Visit, Json(change): Json<Change>) -> Reply {
     let (admin, acl) = (visit.admin()?.timeout(CHANGE_TIMEOUT), change.acl.parse()?);
-    // The cluster would store these two, although they do not do what they seem to.
-    if !applies(acl.operation, acl.resource) {
-        let (resource, choices) = (acl.resource.name(), list(acl.resource.operations().iter().map(|it| it.name())));
-        return Err(Problem::bad(format!("the operation does not apply to a {resource}; choose from All, {choices}")));
-    }
-    let is_all = acl.name == WILDCARD && acl.pattern == Pattern::Literal;
-    if acl.name.ends_with(WILDCARD) && !is_all {
-        return Err(Problem::bad("* is a wildcard only as a whole literal name; leave it out, and choose Prefixed"));
+    if let Some(mistake) = acl.mistake() {
+        return Err(Problem::bad(mistake));
     }
     // With allow_without_acl, the first rule of a resource closes it to everybody else.
     let filter =

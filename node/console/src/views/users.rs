@@ -45,6 +45,9 @@ pub(super) async fn add(visit: Visit, Json(user): Json<Password>) -> Reply {
     if name.starts_with(USER_PREFIX) {
         return Err(Problem::bad(format!("write the name without {USER_PREFIX}")));
     }
+    if name.trim() != name || name.contains(char::is_control) {
+        return Err(Problem::bad("write the name without control characters, and without spaces at its ends"));
+    }
     if visit.admin()?.describe_users().await?.contains_key(name.as_str()) {
         return Err(Problem::new(StatusCode::CONFLICT, format!("the user {name} exists; set a new password instead")));
     }
