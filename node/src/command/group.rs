@@ -296,6 +296,9 @@ fn text_of(group: &GroupDescription, partitions: &Partitions<'_>) -> String {
             number(progress.lag),
             one_line(&ids),
         ));
+        if progress.end.is_some() && progress.offset > progress.end {
+            text.push_str("    this offset is beyond the end; correct it with `kauri group reset-offsets`\n");
+        }
     }
     text
 }

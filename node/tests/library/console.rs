@@ -113,3 +113,20 @@ async fn a_response_beyond_the_limit_fails_only_its_own_call() {
     assert!(error.to_string().contains("limit of 2000 bytes"), "{error}");
     admin.describe_cluster().await.unwrap();
 }
+
+#[tokio::test]
+async fn a_group_has_caught_up_only_at_the_end_of_every_partition() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let (client, console) = (connect(cluster.bootstrap()).await.unwrap(), console(&cluster).await);
+    client.admin().create_topic(NewTopic::new("t").partitions(2)).await.unwrap();
+    for partition in 0..2 {
+        client.send("t", "value").partition(partition).await.unwrap();
+    }
+    for (partition, offset, verdict) in
+        [(0, 1, "no offset in 1 partition"), (1, 9, "beyond the end"), (1, 1, "has caught up")]
+    {
+        client.admin().set_group_offsets("g", [("t", partition, offset)]).await.unwrap();
+        let page = get(console, "/groups/g").await;
+        assert!(page.contains(verdict), "{page}");
+    }
+}

@@ -100,6 +100,10 @@ impl Summary {
 struct Group {
     #[serde(flatten)]
     summary: Summary,
+    /// How many committed offsets are beyond the ends of their partitions.
+    beyond_end: usize,
+    /// How many partitions of the group's topics have no committed offset.
+    uncommitted: usize,
     lag_history: Vec<Sample>,
     members: Vec<Member>,
     partitions: Paged<Progress>,
@@ -404,7 +408,13 @@ pub(super) async fn show(visit: Visit, Path(name): Path<String>) -> Reply {
         missing.add(format!("Only the {} members with the largest lags are shown", number(SHOWN_MAX)));
     }
     let (members, partitions) = (group.members(&ends), shown.map(|key| group.progress(key, &ends)));
-    let view = Group { summary, lag_history, members, partitions, missing };
+    let beyond_end = group.committed.iter().filter(|(key, at)| ends.get(key).is_some_and(|end| end < **at)).count();
+    let topics = admin.describe_topics(BTreeSet::from_iter(group.committed.keys().map(|key| key.0.as_str()))).await?;
+    let all = topics.values().flatten().flat_map(|it| it.partitions.keys().map(|index| (it.name.clone(), *index)));
+    let assigned = group.description.members.iter().flat_map(|member| &member.assignment);
+    let of_other_topics = assigned.filter(|(topic, _)| !topics.contains_key(topic)).collect::<BTreeSet<_>>().len();
+    let uncommitted = of_other_topics + all.filter(|key| !group.committed.contains_key(key)).count();
+    let view = Group { summary, beyond_end, uncommitted, lag_history, members, partitions, missing };
     visit.show(&view, |view, visit| page(view, visit).live(items))
 }
 
@@ -607,9 +617,23 @@ fn explanation(view: &Group) -> Markup {
                 a href="/" { "cluster's page" } " says why."
             },
         ),
-        (None, _) if view.partitions.items.iter().all(|it| it.committed_offset.is_none()) => {
+        _ if view.beyond_end > 0 => (
+            Tone::Bad,
+            html! {
+                "In " (count(view.beyond_end, "partition")) ", the committed offset is beyond the end, so consumers may "
+                "skip records or read them again. Reset the offsets."
+            },
+        ),
+        (None, _) if it.measured == 0 => {
             (Tone::Plain, html! { "The group has committed no offset yet, so it has no lag to measure." })
         }
+        (None, _) if view.uncommitted > 0 => (
+            Tone::Plain,
+            html! {
+                "The group has no offset in " (count(view.uncommitted, "partition")) " of its topics, so the lag there "
+                "is not known. It has no lag in the others."
+            },
+        ),
         (None, _) => (Tone::Good, html! { "The group has caught up." }),
         (Some(Progress { member: Some(_), .. }), _) if it.is_share() => (
             Tone::Warning,
