@@ -1,14 +1,17 @@
 //! Reads a data directory's identity file for commands and settings. A running node uses disk operations instead.
 
 use std::{
-    fs, io,
+    env, fs, io,
     path::{Path, PathBuf},
 };
 
 use kauri_core::{
+    ids::FeatureLevel,
     io::{Exit, FileName},
     log::identity::Identity,
 };
+
+use crate::settings::Key;
 
 #[derive(Debug)]
 pub(crate) enum IdentityError {
@@ -24,4 +27,17 @@ pub(crate) fn read(data_directory: &Path) -> Result<Identity, IdentityError> {
     let path = data_directory.join(FileName::Identity.path());
     let bytes = fs::read(&path).map_err(|error| IdentityError::Unreadable { path, error })?;
     Identity::decode(&bytes.into()).map_err(IdentityError::Invalid)
+}
+
+/// As [`read`], for a command that opens the other files too. Like a node, it accepts the artificial feature level only
+/// if told to, because the next release gives that number to other formats.
+pub(crate) fn read_supported(data_directory: &Path) -> Result<Identity, IdentityError> {
+    let (identity, newest) = (read(data_directory)?, FeatureLevel::NEWEST);
+    let level = identity.level;
+    if level > newest && env::var(Key::NewestFeatureLevel.variable()) != Ok(level.to_string()) {
+        return Err(IdentityError::Invalid(Exit::Refused(format!(
+            "the data directory has feature level {level}, and this build knows levels up to {newest}: use a newer build"
+        ))));
+    }
+    Ok(identity)
 }

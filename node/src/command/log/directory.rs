@@ -33,7 +33,7 @@ impl NodeDirectory {
 
     fn open(path: &Path) -> Result<Self, Failure> {
         let locked = DataDirectory::open(path)?;
-        let identity = identity_file::read(path)?;
+        let identity = identity_file::read_supported(path)?;
         if identity.moving.is_some() {
             let reason = format!("a move of the files in {} was interrupted: start its node once", path.display());
             return Err(Failure::NodeEnded { node: None, end: NodeEnd::Exit(Exit::Refused(reason)) });

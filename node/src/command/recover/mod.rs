@@ -139,7 +139,7 @@ impl Opened {
             | DataDirectoryError::Foreign { .. }
             | DataDirectoryError::Unusable { .. } => Failure::DataDirectory(error),
         })?;
-        let identity = identity_file::read(path)?;
+        let identity = identity_file::read_supported(path)?;
         let disk = Disk::new(locked).map_err(|error| Failure::File { path: path.to_owned(), error })?;
         Ok(Self { path: path.to_owned(), disk, identity })
     }

@@ -163,14 +163,20 @@ impl Node {
 
     /// Runs `kauri ARGUMENTS --data-dir DIRECTORY` on this node's data directory.
     pub fn run_offline(&self, arguments: &[&str]) -> Output {
+        self.offline(arguments).output().expect("kauri can be run")
+    }
+
+    fn offline(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.binary);
         command.args(arguments).arg("--data-dir").arg(&self.data_directory).env_clear();
-        command.output().expect("kauri can be run")
+        command
     }
 
     /// Asserts that `kauri log verify` finds no damage. The node must be down.
     pub fn verify_log(&self) {
-        let output = self.run_offline(&["log", "verify"]);
+        // Tests of upgrades leave directories at the artificial level.
+        let output = self.offline(&["log", "verify"]).env("KAURI_NEWEST_FEATURE_LEVEL", "2").output();
+        let output = output.expect("kauri can be run");
         assert!(output.status.success(), "kauri log verify of node {}: {output:?}", self.id);
     }
 

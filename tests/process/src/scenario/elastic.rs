@@ -98,6 +98,11 @@ fn upgrade_and_replace() {
     assert!(cluster.node(2).terminate().success());
     cluster.node(2).start();
     assert_eq!(until("the end of the old build", TIMEOUT, || cluster.node(2).ended()).code(), Some(3));
+    for words in [["log", "verify"], ["log", "dump"], ["recover", "--yes"]] {
+        let output = cluster.node(2).run_offline(&words);
+        let is_named = String::from_utf8_lossy(&output.stderr).contains("has feature level 2");
+        assert!(output.status.code() == Some(3) && is_named, "{words:?} of the old build: {output:?}");
+    }
     println!("three nodes were upgraded one by one; one went back before the finalization, and could not afterwards");
 
     kauri(&cluster, "node replace 2 --with 2", 2);
