@@ -185,7 +185,9 @@ async fn run(command: Command, connectors: Connectors) -> Result<(), Failure> {
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Command::command(), "kauri-connect", &mut script);
-            Ok(std::io::stdout().write_all(&script)?)
+            // For Bash, clap_complete 4.6 spells the hyphen in a program's name in two ways, so no subcommand matches.
+            let script = String::from_utf8_lossy(&script).replace("kauri__subcmd__connect", "kauri__connect");
+            Ok(std::io::stdout().write_all(script.as_bytes())?)
         }
         Command::Man { directory } => std::fs::create_dir_all(&directory)
             .and_then(|()| clap_mangen::generate_to(Command::command(), &directory))

@@ -109,7 +109,9 @@ pub(crate) fn run() -> ExitCode {
         Cli::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "kauri-sim", &mut script);
-            print::say!("{}", String::from_utf8_lossy(&script));
+            // For Bash, clap_complete 4.6 spells the hyphen in a program's name in two ways, so no subcommand matches.
+            let script = String::from_utf8_lossy(&script).replace("kauri__subcmd__sim", "kauri__sim");
+            print::say!("{script}");
             Ok(())
         }
         Cli::Man { directory } => std::fs::create_dir_all(&directory)
