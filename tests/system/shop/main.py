@@ -56,6 +56,7 @@ class Load(threading.Thread):
 
 
 def compare(shop, load):
+    print("The orders have ended. The comparison follows when the last window has closed, in about 20 s.", flush=True)
     # Only records advance the time of a stream, so customers go on moving until the last window has ended.
     load.procedures = load.procedures[:1]
     shop.until("the last window ends", lambda: shop.value("SELECT max(changed_ms) - (SELECT max(paid_ms) FROM payments) > 13000 FROM customers"))
@@ -132,4 +133,7 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except KeyboardInterrupt:
+        sys.exit("interrupted before the results were compared")
