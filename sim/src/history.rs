@@ -506,6 +506,11 @@ impl History {
         self.searches.iter_mut().filter(|search| predicate(search)).for_each(|search| search.response = None);
     }
 
+    /// Discards the high watermarks of the selected reads. Their records are still checked.
+    pub(crate) fn ignore_high_watermarks(&mut self, predicate: impl Fn(&Read) -> bool) {
+        self.reads.iter_mut().filter(|read| predicate(read)).for_each(|read| read.high_watermark = None);
+    }
+
     /// Restarts the history after a disaster. Drops all earlier reads and offset queries, and resets acknowledged
     /// records outside `survivors` to an unknown outcome.
     pub(crate) fn restart_from(&mut self, survivors: &BTreeSet<Value>) {

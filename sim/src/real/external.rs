@@ -6,40 +6,33 @@
 use std::{
     io::{self, Read as _, Write as _},
     net::{SocketAddr, TcpStream, ToSocketAddrs as _},
-    time::Duration,
+    thread,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use kauri_protocol::{
-    Message as _, Reader, ResponseHeader,
+    Message as _, Reader, RequestMessage, ResponseHeader,
     header::request_frame,
-    messages::{MetadataRequest, MetadataResponse},
+    messages::{MetadataRequest, MetadataResponse, metadata::MetadataRequestTopic},
 };
 
 use super::{RealError, clock::Clock, names::Names};
 use crate::{
     history::{History, SearchTarget},
-    plan::Plan,
-    workload::retention::Dated,
+    plan::{ClientKind, Plan, TopicPlan},
+    workload::{admin, retention::Dated},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// All current brokers support this version, and it can disable topic auto-creation.
-const METADATA_VERSION: i16 = 4;
-/// A response that lists only brokers is small.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// All current brokers support this version of Metadata and CreateTopics, and it can disable topic auto-creation.
+const VERSION: i16 = 4;
+/// A response that lists only brokers and the topics of a plan is small.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// The workloads that change only their own topics and groups, and expect no more than Apache Kafka promises.
-const ALLOWED_WORKLOADS: [&str; 9] = [
-    "producer",
-    "consumer",
-    "probe",
-    "retention",
-    "compaction",
-    "member",
-    "offset_commits",
-    "pipelined",
-    "transactions",
-];
+const ALLOWED_WORKLOADS: [&str; 8] =
+    ["producer", "consumer", "probe", "retention", "compaction", "member", "offset_commits", "transactions"];
 
 pub(super) struct ExternalCluster {
     pub(super) names: Names,
@@ -69,27 +62,51 @@ impl ExternalCluster {
         }
         // Kafka checks retention only every five minutes, which is longer than a run.
         plan.workload.retention.iter_mut().for_each(|line| line.dated = Dated::Never);
+        // The raw client expects that neither a late request nor an operator's abort can tear a transaction. In Kafka
+        // both can (KAFKA-17754, KIP-664).
+        plan.workload.transactions.iter_mut().for_each(|line| line.client = ClientKind::Sdk);
         let mut left_out = plan.workload.retain(|kind| ALLOWED_WORKLOADS.contains(&kind.word));
         // Its operator removes nodes, and moves the partitions of all topics.
         left_out.extend(plan.elastic.take().map(|_| "elastic"));
         Ok(left_out)
     }
 
-    /// Ignores empty responses to maximum-timestamp queries (KIP-734). Apache Kafka 4.3 sends them while the matching
-    /// record is uncommitted, and clients must retry.
+    /// Returns when every broker knows the topics. Kafka's brokers learn of a topic one by one, and the clients would
+    /// take a broker that lags for one that has lost it.
+    pub(super) fn create_topics(&self, topics: &[TopicPlan]) -> io::Result<()> {
+        let first = self.names.addresses().next().ok_or(io::ErrorKind::AddrNotAvailable)?;
+        let created = call(first, &admin::create_topics(topics))?.topics;
+        if let Some(refused) = created.iter().find(|it| !it.error_code.is_ok() && !it.error_code.is_retriable()) {
+            return Err(io::Error::other(format!("{}: {}", refused.name, refused.error_code)));
+        }
+        let deadline = Instant::now() + TIMEOUT;
+        for broker in self.names.addresses() {
+            while !metadata(broker, topics)?.topics.iter().all(|topic| topic.error_code.is_ok()) {
+                if Instant::now() > deadline {
+                    return Err(io::Error::other(format!("the broker at {broker} does not list them")));
+                }
+                thread::sleep(POLL_INTERVAL);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ignores two harmless responses that Apache Kafka gives and Kauri must not.
     pub(super) fn ignore_known_differences(history: &mut History) {
+        // `Partition.readRecords` takes the high watermark before it reads, so the records may go beyond it.
+        history.ignore_high_watermarks(|read| read.records.last().map(|(offset, _)| *offset) >= read.high_watermark);
+        // A query for the maximum timestamp (KIP-734) finds nothing while the matching record is uncommitted.
         history.ignore_searches(|search| {
             search.sought == SearchTarget::Latest && matches!(search.response, Some((_, None)))
         });
     }
 }
 
-fn request_brokers(bootstrap: &str) -> io::Result<Vec<((String, i32), SocketAddr)>> {
-    let mut stream = TcpStream::connect_timeout(&resolve(bootstrap)?, TIMEOUT)?;
+fn call<M: RequestMessage>(broker: SocketAddr, request: &M) -> io::Result<M::Response> {
+    let mut stream = TcpStream::connect_timeout(&broker, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
-    let request = MetadataRequest { topics: Some(Vec::new()), allow_auto_topic_creation: false, ..Default::default() };
-    let frame = request_frame(&request, METADATA_VERSION, 1, Some("kauri-sim".into())).map_err(io::Error::other)?;
+    let frame = request_frame(request, VERSION, 1, Some("kauri-sim".into())).map_err(io::Error::other)?;
     stream.write_all(&frame.concat())?;
     let mut length = [0; 4];
     stream.read_exact(&mut length)?;
@@ -97,9 +114,19 @@ fn request_brokers(bootstrap: &str) -> io::Result<Vec<((String, i32), SocketAddr
     let mut response = vec![0; length.ok_or(io::ErrorKind::InvalidData)?];
     stream.read_exact(&mut response)?;
     let mut reader = Reader::new(Bytes::from(response));
-    ResponseHeader::decode(&mut reader, kauri_protocol::ApiKey::Metadata, METADATA_VERSION)
-        .map_err(io::Error::other)?;
-    let mut response = MetadataResponse::decode(&mut reader, METADATA_VERSION).map_err(io::Error::other)?;
+    ResponseHeader::decode(&mut reader, M::API.key, VERSION).map_err(io::Error::other)?;
+    M::Response::decode(&mut reader, VERSION).map_err(io::Error::other)
+}
+
+fn metadata(broker: SocketAddr, topics: &[TopicPlan]) -> io::Result<MetadataResponse> {
+    let topics =
+        topics.iter().map(|it| MetadataRequestTopic { name: Some(it.name.clone().into()), ..Default::default() });
+    let topics = Some(topics.collect());
+    call(broker, &MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() })
+}
+
+fn request_brokers(bootstrap: &str) -> io::Result<Vec<((String, i32), SocketAddr)>> {
+    let mut response = metadata(resolve(bootstrap)?, &[])?;
     response.brokers.sort_by_key(|broker| broker.node_id);
     let named = response.brokers.iter().map(|broker| {
         let (host, port) = (broker.host.to_string(), broker.port);

@@ -113,6 +113,7 @@ pub fn run(plan: &Plan, target: &Target, on_progress: ProgressCallback<'_>) -> R
             let cluster = ExternalCluster::discover(bootstrap)?;
             suffix = ExternalCluster::suffix(clock);
             left_out = cluster.adapt(&mut plan, &suffix)?;
+            cluster.create_topics(&plan.workload.topics).map_err(failed("the topics cannot be created"))?;
             (cluster.names, Nemesis::new(&plan, clock, Arc::clone(&network), None))
         }
     };

@@ -27,6 +27,10 @@ impl Names {
         self.0.len()
     }
 
+    pub(super) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.0.iter().map(|(_, address)| *address)
+    }
+
     /// The index and address of the node with this host name.
     pub(super) fn address(&self, name: &str) -> Option<(usize, SocketAddr)> {
         let node = node_of(name)?;

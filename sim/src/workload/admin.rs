@@ -23,6 +23,18 @@ use crate::{
 
 const RETRY: Span = Span::milliseconds(250);
 
+/// The request that creates these topics with their first partitions.
+pub(crate) fn create_topics(topics: &[TopicPlan]) -> CreateTopicsRequest {
+    let topics = topics.iter().map(|topic| CreatableTopic {
+        name: topic.name.clone().into(),
+        num_partitions: i32::try_from(topic.first).expect("a plan's partition count fits in 31 bits"),
+        replication_factor: i16::try_from(topic.replicas).expect("a replication factor fits in an i16"),
+        configs: vec![unlimited_retention()],
+        ..Default::default()
+    });
+    CreateTopicsRequest { topics: topics.collect(), timeout_ms: 5_000, validate_only: false }
+}
+
 /// Disables time-based retention, for records with artificial timestamps.
 pub(super) fn unlimited_retention() -> CreatableTopicConfig {
     CreatableTopicConfig { name: Str::from_static("retention.ms"), value: Some(Str::from_static("-1")) }
@@ -90,14 +102,7 @@ impl Admin {
     }
 
     fn create(&mut self, now: Instant) {
-        let topics = self.missing.iter().map(|topic| CreatableTopic {
-            name: topic.name.clone().into(),
-            num_partitions: i32::try_from(topic.first).expect("a plan's partition count fits in 31 bits"),
-            replication_factor: i16::try_from(topic.replicas).expect("a replication factor fits in an i16"),
-            configs: vec![unlimited_retention()],
-            ..Default::default()
-        });
-        let request = CreateTopicsRequest { topics: topics.collect(), timeout_ms: 5_000, validate_only: false };
+        let request = create_topics(&self.missing);
         let node = self.kafka.any_node();
         self.kafka.request(now, node, &request, self.version, RequestKind::Topics);
     }

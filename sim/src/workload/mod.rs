@@ -5,7 +5,7 @@
 //! operations in the history. Invariant: no client inspects a node's internal state.
 
 pub mod access_control;
-mod admin;
+pub(crate) mod admin;
 pub mod administration;
 pub mod compaction;
 pub mod compression;

@@ -167,7 +167,12 @@ impl Member {
             let assignment: Vec<u8> = partitions.flat_map(|partition| partition.0.to_be_bytes()).collect();
             SyncGroupRequestAssignment { member_id: member_id.clone(), assignment: assignment.into() }
         };
+        // Kafka requires the protocol from version 5 on (KIP-559). Kauri does not, and a longer request would change the
+        // timing of all saved plans. So only a group on an external cluster, whose name has a suffix, sends it.
+        let names_protocol = self.group != GROUP && self.kafka.version::<SyncGroupRequest>() >= 5;
         let request = SyncGroupRequest {
+            protocol_type: names_protocol.then_some(Str::from_static("consumer")),
+            protocol_name: names_protocol.then_some(PROTOCOL),
             group_id: self.group.clone(),
             generation_id: self.generation,
             member_id: self.id.clone(),
