@@ -232,7 +232,6 @@ fn a_shutdown_leaves_nothing_to_replay() {
     assert!(applied(&after) >= applied(&before), "recovery keeps the applied index");
 }
 
-/// If both checkpoints are damaged, the node exits rather than silently losing state.
 /// Otherwise the removal of the old image could delete the new one.
 #[test]
 fn the_number_of_an_image_that_an_unfinished_checkpoint_left_is_not_used_again() {
@@ -249,6 +248,7 @@ fn the_number_of_an_image_that_an_unfinished_checkpoint_left_is_not_used_again()
     assert!(!new.is_empty() && new.iter().all(|number| *number > left), "{new:?}");
 }
 
+/// If both checkpoints are damaged, the node exits rather than silently losing state.
 #[test]
 fn node_exits_without_an_intact_checkpoint() {
     let mut world = World::formed_with(1, small);

@@ -51,6 +51,25 @@ fn a_burst_larger_than_the_wal_is_slowed_down_and_written() {
     world.run_until_equal(GROUP);
 }
 
+/// The leader sends up to 1 MiB of missing entries in one message.
+#[test]
+fn a_follower_catches_up_although_no_whole_append_fits_in_its_wal() {
+    let mut world = World::formed_with(3, |config| {
+        config.wal_file_bytes = if config.node == NodeId(3) { 64 << 10 } else { 4 << 20 };
+        config.wal_budget_bytes = FILES * config.wal_file_bytes;
+    });
+    world.create_topic(3);
+    world.run_until_equal(GROUP);
+    world.kill(NodeId(3));
+    let leader = world.run_until_led(GROUP);
+    let connection = world.connect(leader);
+    for fill in 0..100 {
+        assert_eq!(world.produce(connection, batch_of_bytes(10_000, fill)).error_code, ErrorCode::None);
+    }
+    world.start(NodeId(3));
+    world.run_until_equal(GROUP);
+}
+
 /// While one of three disks is full, the other nodes serve all requests. The node catches up once it has space.
 #[test]
 fn node_with_a_full_disk_stops_leading_and_appending() {
