@@ -73,6 +73,7 @@ impl ExternalCluster {
 
     /// Returns when every broker knows the topics. Kafka's brokers learn of a topic one by one, and the clients would
     /// take a broker that lags for one that has lost it.
+    #[expect(clippy::disallowed_methods, reason = "it polls real brokers before any client starts")]
     pub(super) fn create_topics(&self, topics: &[TopicPlan]) -> io::Result<()> {
         let first = self.names.addresses().next().ok_or(io::ErrorKind::AddrNotAvailable)?;
         let created = call(first, &admin::create_topics(topics))?.topics;
