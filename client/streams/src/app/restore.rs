@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use kauri_client::{Bytes, CommittedOffset, Start, Str, admin::OffsetAt};
+use kauri_client::{Bytes, CommittedOffset, ErrorKind, Start, Str, admin::OffsetAt};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -84,9 +84,13 @@ async fn check_never_committed(instance: &Instance, layout: &Layout, topic: &Str
     // Since the assignment, a successor may have made the first commit, or the topic may have been deleted.
     if !version.expects_offset(&FirstCommit::new(graph, layout, topic, partition))
         || admin.stable_group_offsets(&graph.app).await?.contains_key(&(topic.clone(), partition))
-        || layout.has_changed(&admin).await
     {
         return Ok(());
+    }
+    match admin.describe_topic(topic).await {
+        Ok(found) if found.id.0 == layout.topic(topic).id => {}
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
+        Ok(_) | Err(_) => return Ok(()),
     }
     Err(Error::Topics(format!(
         "the offset of the group {app} in partition {partition} of topic {topic} was deleted or has expired, so records \
