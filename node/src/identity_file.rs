@@ -30,7 +30,7 @@ pub(crate) fn read(data_directory: &Path) -> Result<Identity, IdentityError> {
 }
 
 /// As [`read`], for a command that opens the other files too. Like a node, it accepts the artificial feature level only
-/// if told to, because the next release gives that number to other formats.
+/// if `KAURI_NEWEST_FEATURE_LEVEL` names it, because the next release will use that level for new formats.
 pub(crate) fn read_supported(data_directory: &Path) -> Result<Identity, IdentityError> {
     let (identity, newest) = (read(data_directory)?, FeatureLevel::NEWEST);
     let level = identity.level;

@@ -185,7 +185,7 @@ async fn run(command: Command, connectors: Connectors) -> Result<(), Failure> {
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Command::command(), "kauri-connect", &mut script);
-            // For Bash, clap_complete 4.6 spells the hyphen in a program's name in two ways, so no subcommand matches.
+            // Works around clap_complete 4.6: its Bash script has wrong case labels if the program name has a hyphen.
             let script = String::from_utf8_lossy(&script).replace("kauri__subcmd__connect", "kauri__connect");
             Ok(std::io::stdout().write_all(script.as_bytes())?)
         }

@@ -66,7 +66,7 @@ impl Acl {
         Self::allow(principal, Operation::All, Resource::Cluster, acl::SUPER_USERS_NAME)
     }
 
-    /// Why the rule would not do what it seems to, if so. A cluster stores such a rule without complaint, as Kafka does.
+    /// Describes a likely mistake in this ACL, such as an invalid topic name. Brokers accept such ACLs, as in Kafka.
     pub fn mistake(&self) -> Option<String> {
         let Self { resource, name, operation, .. } = self;
         let user = self.principal.strip_prefix("User:").unwrap_or(&self.principal);

@@ -109,7 +109,7 @@ pub(crate) fn run() -> ExitCode {
         Cli::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "kauri-sim", &mut script);
-            // For Bash, clap_complete 4.6 spells the hyphen in a program's name in two ways, so no subcommand matches.
+            // Works around clap_complete 4.6: its Bash script has wrong case labels if the program name has a hyphen.
             let script = String::from_utf8_lossy(&script).replace("kauri__subcmd__sim", "kauri__sim");
             print::say!("{script}");
             Ok(())

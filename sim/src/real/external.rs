@@ -66,7 +66,7 @@ impl ExternalCluster {
         // both can (KAFKA-17754, KIP-664).
         plan.workload.transactions.iter_mut().for_each(|line| line.client = ClientKind::Sdk);
         let mut left_out = plan.workload.retain(|kind| ALLOWED_WORKLOADS.contains(&kind.word));
-        // Its operator removes nodes, and moves the partitions of all topics.
+        // An elastic plan would remove nodes, and reassign the partitions of all topics.
         left_out.extend(plan.elastic.take().map(|_| "elastic"));
         Ok(left_out)
     }

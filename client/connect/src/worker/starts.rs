@@ -33,7 +33,7 @@ pub(super) struct Start {
     /// Whether the sink's group has had an offset in the partition.
     #[serde(default)]
     pub(super) has_committed: bool,
-    /// The tasks that found that offset deleted or expired, and so sent records again.
+    /// The task generation that sent records again, because the group's offset was deleted or had expired.
     pub(super) repeated_for: Option<Generation>,
 }
 
@@ -88,7 +88,7 @@ pub(super) async fn begin(task: &Task, (topic, index): (&str, i32), beginning: B
     put(worker, connector, (topic, index), &start).await
 }
 
-/// Changes the start of a partition, if it has one. Nothing is written if it stays the same.
+/// Applies `change` to the partition's [`Start`] row, if one exists. Writes the row only if it has changed.
 pub(super) async fn update(task: &Task, partition: &Partition, change: impl FnOnce(&mut Start)) -> Result<()> {
     let (worker, connector, key) = (&task.worker, &task.id.connector, (partition.topic.as_str(), partition.index));
     let Some(old) = get(worker, connector, key, partition.topic_id.as_deref()) else { return Ok(()) };

@@ -5,7 +5,7 @@
 //! same number and description only tells that an input was created again. Invariant: tasks run
 //! only the newest version, and each version has passed the check against the one before it.
 //!
-//! A record with a key is no version, but a [`FirstCommit`].
+//! Version records have no key. Each record with a key holds a [`FirstCommit`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -64,7 +64,7 @@ struct Entry {
     /// The changelogs of the version before this one.
     #[serde(default)]
     earlier_changelogs: BTreeSet<String>,
-    /// By topic and partition. They are records of their own.
+    /// Keyed by topic and partition. Each is stored as a separate record, not in this entry.
     #[serde(skip)]
     first_commits: BTreeMap<(String, i32), FirstCommit>,
 }

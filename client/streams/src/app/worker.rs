@@ -168,7 +168,7 @@ struct Active {
     task: Task,
     /// All inputs have a position, without which the task could not commit.
     has_positions: bool,
-    /// Since its restore. An abort drops the task.
+    /// Whether the task has added offsets to a transaction. Never reset, because an abort drops the task.
     has_added_offsets: bool,
     _lease: Lease,
 }
