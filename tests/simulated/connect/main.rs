@@ -29,13 +29,15 @@ enum Change {
     Delete(&'static str),
     /// Deletes the group of a stopped sink, as the expiry of its offsets does.
     DeleteGroup(&'static str),
+    /// Waits until this sink warns of repeated records, if its deleted group had offsets.
+    ExpectWarning(&'static str),
 }
 
 /// The connectors with their tasks, at the start and at the end.
 const CONNECTORS: [(&str, usize); 5] = [("left", 1), ("right", 1), ("ledger", 1), ("exact", 2), ("plain", 2)];
 /// How many rows are lost by the target of the exact sink, and by the ledger, when the sources have so many.
 const SETBACKS: [(i64, usize, i64); 4] = [(60, 2, 9), (130, 25, 0), (200, 1, 70), (280, 1000, 3)];
-const CHANGES: [Change; 16] = [
+const CHANGES: [Change; 17] = [
     Change::Put("exact", 4),
     Change::Restart("right"),
     Change::Set("right", Target::Paused),
@@ -48,6 +50,7 @@ const CHANGES: [Change; 16] = [
     Change::Set("plain", Target::Running),
     Change::Delete("left"),
     Change::Put("left", 1),
+    Change::ExpectWarning("plain"),
     Change::Put("plain", 1),
     Change::Restart("exact"),
     Change::Put("exact", 2),
@@ -82,6 +85,7 @@ async fn work(instance: Instance) -> Result {
             let all_run = all_tasks_run(&worker);
             WORLD.lock().sees_all_run[instance.index()] = all_run;
             WORLD.lock().sees_ledger_fail = worker.statuses("ledger").iter().any(|it| it.state == State::Failed);
+            WORLD.lock().warned.extend(SINKS.into_iter().filter(|sink| warns_of_repeats(&worker, sink)));
             sleep(Duration::from_secs(1)).await;
         }
     };
@@ -157,7 +161,16 @@ async fn operate() -> Result {
             Change::Delete(name) => worker.delete(name).await?,
             Change::DeleteGroup(name) => {
                 let (admin, group) = (client.admin(), format!("connect-{name}"));
+                if !admin.group_offsets(&group).await?.is_empty() {
+                    WORLD.lock().lost_offsets.insert(name);
+                }
                 while admin.delete_group(&group).await.is_err_and(|error| error.kind() != ErrorKind::NotFound) {
+                    sleep(Duration::from_secs(1)).await;
+                }
+            }
+            Change::ExpectWarning(name) => {
+                let has_lost_offsets = WORLD.lock().lost_offsets.contains(name);
+                while has_lost_offsets && !WORLD.lock().warned.contains(name) {
                     sleep(Duration::from_secs(1)).await;
                 }
             }
@@ -175,6 +188,10 @@ async fn operate() -> Result {
     }
     WORLD.call_sync(|world| world.is_done = true).ok();
     Ok(())
+}
+
+fn warns_of_repeats(worker: &Worker, sink: &str) -> bool {
+    worker.statuses(sink).iter().flat_map(|status| &status.warnings).any(|it| it.contains("may get records twice"))
 }
 
 fn all_tasks_run(worker: &Worker) -> bool {
@@ -222,6 +239,7 @@ fn check(run: &Run) {
     let number = |bytes: &[u8]| -> i64 { str::from_utf8(bytes).unwrap().trim_start_matches("row ").parse().unwrap() };
     let ledger = (0..ROWS).map(|row| (row.to_string(), WORLD.lock().ledger_row(row).to_string()));
     assert_eq!(run.table("ledger"), ledger.collect(), "the topic has rows that the ledger has lost");
+    assert!(!WORLD.lock().warned.contains("exact"), "a sink with its own position has warned of repeated records");
     for source in SOURCES {
         run.assert_exactly_once(source, (0..ROWS).map(text_of));
         let is_in_order = run.records(source).is_sorted_by_key(|record| (record.partition, number(record.bytes())));

@@ -1,6 +1,10 @@
 //! Models of databases with a log of changes, and of the systems that sinks write to. Both kinds go back in time.
 
-use std::{collections::BTreeMap, sync::LazyLock, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::LazyLock,
+    time::Duration,
+};
 
 use kauri_connect::{
     Class, Error, Partition, Record, Rejected, Result, Setting, Settings, Sink, Source, Value, Written,
@@ -34,6 +38,10 @@ pub(crate) struct World {
     pub(crate) sees_all_run: [bool; 3],
     /// Whether the last worker that looked reports the ledger's source as failed.
     pub(crate) sees_ledger_fail: bool,
+    /// The sinks whose groups had offsets when they were deleted.
+    pub(crate) lost_offsets: BTreeSet<&'static str>,
+    /// The sinks that have warned of repeated records.
+    pub(crate) warned: BTreeSet<&'static str>,
     /// All rows have arrived, and all tasks run.
     pub(crate) is_done: bool,
 }

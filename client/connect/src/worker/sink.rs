@@ -640,11 +640,13 @@ impl<'a, S: Sink> Running<'a, S> {
     }
 
     async fn commit(&mut self, key: &Key, offset: i64, records: usize) -> Result<()> {
-        self.check_topics()?;
-        self.subscription.commit_offsets([(key.0.as_str(), key.1, offset)]).await.map_err(cluster_error)?;
-        if self.committed.insert(key.clone(), offset).is_none() {
+        // Before the commit, so that a crash cannot leave an offset whose expiry would go unnoticed.
+        if !self.committed.contains_key(key) {
             starts::update(self.task, &self.partition(key), |start| start.has_committed = true).await?;
         }
+        self.check_topics()?;
+        self.subscription.commit_offsets([(key.0.as_str(), key.1, offset)]).await.map_err(cluster_error)?;
+        self.committed.insert(key.clone(), offset);
         self.stalls.retain(|stalled, stall| stalled != key || stall.offset >= offset);
         self.task.committed(records);
         Ok(())
@@ -681,8 +683,8 @@ impl<'a, S: Sink> Running<'a, S> {
         });
         let repeated = self.repeated.iter().map(|topic| {
             format!(
-                "the sink's offsets in {topic} were deleted or have expired, so the other system may get records \
-                 twice. A restart of the connector ends this warning"
+                "the sink's offsets in {topic} were deleted or have expired, or its first commit has failed, so the \
+                 other system may get records twice. A restart of the connector ends this warning"
             )
         });
         let lasting = losses.chain(late).chain(replaced).chain(repeated).collect();

@@ -30,7 +30,7 @@ pub(super) struct Start {
     /// See [`Partition::earlier_topic_ids`](crate::Partition::earlier_topic_ids).
     #[serde(default)]
     pub(super) earlier_topic_ids: Vec<String>,
-    /// Whether the sink's group has had an offset in the partition.
+    /// Whether the sink's group may have had an offset in the partition. Set before the first commit.
     #[serde(default)]
     pub(super) has_committed: bool,
     /// The task generation that sent records again, because the group's offset was deleted or had expired.
