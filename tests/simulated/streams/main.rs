@@ -4,13 +4,13 @@
 //! commits the events one after the other, so their positions are in the order of their numbers under all faults.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     hash::{BuildHasher, RandomState},
     sync::OnceLock,
     time::Duration,
 };
 
-use kauri_client::{NewRecord, NewTopic};
+use kauri_client::{ErrorKind, NewRecord, NewTopic};
 use kauri_sim_services::{Outside, Run, Simulation};
 use kauri_streams::{
     App, BoxError, Bytes, Codec, Entry, HOUR, Json, SECOND, Storage, Store, Timer, Topic, Topology, Tumbling, Windowed,
@@ -300,7 +300,7 @@ async fn instance(disk: Disk) -> kauri_streams::Result<()> {
     }
 }
 
-/// This test must find the planted bugs whose names begin with `streams-`.
+/// The tests of this file must find the planted bugs whose names begin with `streams-`.
 #[test]
 fn results_equal_the_model() {
     let disks = [(); 3].map(|()| Disk(Outside::new(Commits::default())));
@@ -320,4 +320,39 @@ fn results_equal_the_model() {
         .service("streams", 3, async move |process| instance(disks[process.index()]).await)
         .until(is_done)
         .check(check);
+}
+
+/// Runs a stateless application for short times, and deletes its group before each start, as expiry does. Ends once the
+/// application reports that.
+async fn copy_without_offsets(has_reported: Outside<bool>) -> kauri_streams::Result<()> {
+    let kauri = kauri_client::connect("kauri:9092").await?;
+    loop {
+        while kauri.admin().delete_group("copy").await.is_err_and(|error| error.kind() != ErrorKind::NotFound) {
+            sleep(SECOND).await;
+        }
+        let app = App::new("copy", |t| t.stream(ORDERS).to(Topic::<String, Json<u64>>::new("copies")));
+        let app = app.transaction_timeout(SECOND * 10).start(&kauri).await?;
+        tokio::select! {
+            error = app.failed() => {
+                assert!(error.to_string().contains("was deleted or has expired"), "the instance has stopped: {error}");
+                *has_reported.lock() = true;
+                return Ok(());
+            }
+            () = sleep(Duration::from_millis(random(12_000) as u64)) => app.close().await?,
+        }
+    }
+}
+
+#[test]
+fn lost_offsets_are_reported_and_repeat_no_output() {
+    let has_reported = Outside::new(false);
+    Simulation::new()
+        .seeds(0..200)
+        .duration(SECOND * 20)
+        .topic("orders", 2)
+        .topic("copies", 1)
+        .input("orders", numbers())
+        .service("streams", 1, async move |_| copy_without_offsets(has_reported).await)
+        .until(move |run| *has_reported.lock() || run.records("copies").len() as u64 > ORDER_COUNT)
+        .check(|run| run.assert_exactly_once("copies", BTreeSet::from_iter(run.values("copies"))));
 }
