@@ -32,12 +32,9 @@ pub(crate) fn read(data_directory: &Path) -> Result<Identity, IdentityError> {
 /// As [`read`], for a command that opens the other files too. Like a node, it accepts the artificial feature level only
 /// if `KAURI_NEWEST_FEATURE_LEVEL` names it, because the next release will use that level for new formats.
 pub(crate) fn read_supported(data_directory: &Path) -> Result<Identity, IdentityError> {
-    let (identity, newest) = (read(data_directory)?, FeatureLevel::NEWEST);
-    let level = identity.level;
-    if level > newest && env::var(Key::NewestFeatureLevel.variable()) != Ok(level.to_string()) {
-        return Err(IdentityError::Invalid(Exit::Refused(format!(
-            "the data directory has feature level {level}, and this build knows levels up to {newest}: use a newer build"
-        ))));
-    }
+    let identity = read(data_directory)?;
+    let named = env::var(Key::NewestFeatureLevel.variable()).ok().and_then(|it| it.parse().ok());
+    let newest = named.and_then(FeatureLevel::supported).unwrap_or(FeatureLevel::NEWEST);
+    identity.check_level(newest).map_err(IdentityError::Invalid)?;
     Ok(identity)
 }

@@ -106,10 +106,15 @@ impl Identity {
         decode_copy(&bytes.slice(..middle), 0)
             .or_else(|first| decode_copy(&bytes.slice(middle..), middle).map_err(|_| first))
     }
+
+    /// Fails with [`Exit::Refused`] if the directory's feature level is above `newest`.
+    pub fn check_level(&self, newest: FeatureLevel) -> Result<(), Exit> {
+        if self.level > newest { Err(too_new(self.level.0.into(), newest)) } else { Ok(()) }
+    }
 }
 
 /// The error for a directory whose feature level is above `newest`.
-pub(super) fn too_new(level: u16, newest: FeatureLevel) -> Exit {
+fn too_new(level: u16, newest: FeatureLevel) -> Exit {
     Exit::Refused(format!(
         "the data directory has feature level {level}, and this build knows levels up to {newest}: start a newer build"
     ))

@@ -439,9 +439,7 @@ impl IdentityKeeper {
                 found.node, self.node, self.node
             )));
         }
-        if found.level > self.newest_level {
-            return Err(format::too_new(found.level.0.into(), self.newest_level));
-        }
+        found.check_level(self.newest_level)?;
         let boot = BootNumber(found.boot.0 + 1);
         self.wanted = Some(Identity { boot, ..found.clone() });
         self.durable = Some(found);
