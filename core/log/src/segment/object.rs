@@ -28,7 +28,7 @@ const SEEK_BYTES: usize = 8 << 10;
 const MAGIC: [u8; 4] = *b"KTI\x01";
 
 record! {
-    /// The batches from `start` to `end`. Fillers are not stored, so some offsets may have no batch.
+    /// The batches from `start` to `end`. Empty batches are not stored, so some offsets may have no batch.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Row {
         pub start: Offset,

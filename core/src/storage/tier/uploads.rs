@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use kauri_protocol::records::HEADER_BYTES;
 use slog::warn;
 
 use super::{
@@ -282,8 +283,9 @@ impl Uploads {
                 upload.stage = Stage::Reading(context.queues.reads.start(ids, LogReader::Upload, plan.action()), plan);
                 return self.uploads.push(upload);
             }
-            ReadResult::Ready(batches) => batches,
-            ReadResult::Empty => Default::default(),
+            ReadResult::Ready(batches) if batches.bytes > HEADER_BYTES => batches,
+            // Reads of the tier skip nothing, so it must not get a batch without records: KafkaJS stalls on one.
+            ReadResult::Ready(_) | ReadResult::Empty => Default::default(),
             // Retention has passed the upload.
             ReadResult::OutOfRange => return,
             ReadResult::Damaged => {
@@ -295,7 +297,7 @@ impl Uploads {
         };
         let bytes = upload.data.len() + batches.bytes;
         if bytes == 0 {
-            // Only fillers precede `upper`, so the object must reach further, or wait for a batch.
+            // Only empty batches precede `upper`, so the object must reach further, or wait for a batch.
             let end = context.host.replicas.partition_state(group).map(|state| state.next_offset());
             match end.filter(|end| *end > upload.read.upper && !upload.replaces) {
                 Some(end) => {

@@ -13,7 +13,7 @@ use kauri_protocol::{
         alter_user_scram_credentials::ScramCredentialDeletion,
         import::{ImportPartition, ImportPartitionResponse, ImportTopic},
         import_security::{KEPT, REFUSED, REMOVED, REMOVED_HERE},
-        list_offsets::{EARLIEST_TIMESTAMP, MAX_TIMESTAMP},
+        list_offsets::{EARLIEST_LOCAL_TIMESTAMP, EARLIEST_TIMESTAMP, MAX_TIMESTAMP},
         offset_commit::{MIRROR_GENERATION, OffsetCommitRequestPartition, OffsetCommitRequestTopic, REWIND_GENERATION},
     },
     records::{
@@ -29,7 +29,7 @@ use super::{
     client::*,
     groups,
     logins::{NODE, migrating, password_request, secure},
-    transactions,
+    tiering, transactions,
     world::World,
 };
 use kauri_core::{
@@ -263,6 +263,26 @@ fn batches_captured_from_kafka_keep_their_bytes() {
         mirror.restart();
         assert_eq!(mirror.read(0, 1 << 20), served(&batches), "batches of {} differ after a restart", topic.topic);
     }
+}
+
+#[test]
+fn the_tier_serves_no_batch_without_records() {
+    let batches = every_kind();
+    let configs = [&tiering::TIERED[..], &[("retention.ms", "-1")]].concat();
+    // The log ends with an empty batch at the first two uploads.
+    let mut mirror = Mirror::within(World::formed_with(3, tiering::with_store), &configs);
+    for (from, part) in [(0, 0..3), (12, 3..4), (22, 4..batches.len())] {
+        mirror.import(from, &batches[part.clone()]);
+        mirror.world.run_for(Duration::from_secs(20));
+        let (connection, mut offset) = (mirror.connect(), 0);
+        for expected in served(&batches[..part.end]) {
+            let records = mirror.world.fetch_waiting(connection, offset).records.unwrap().to_bytes();
+            assert!(records.starts_with(&expected), "wrong batch at offset {offset}, after the import at {from}");
+            offset = BatchHeader::parse(&expected).unwrap().next_offset();
+        }
+    }
+    let leader = mirror.world.run_until_led(GROUP);
+    assert_eq!(mirror.world.offset_at(leader, EARLIEST_LOCAL_TIMESTAMP), 5_000_001_001, "all batches are in the tier");
 }
 
 #[test]

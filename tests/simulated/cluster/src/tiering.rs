@@ -23,11 +23,11 @@ use kauri_protocol::{
 use super::{client::*, world::World};
 
 const STORE: &str = "shared";
-const TIERED: [(&str, &str); 2] = [("remote.storage.enable", "true"), ("local.retention.bytes", "0")];
+pub(super) const TIERED: [(&str, &str); 2] = [("remote.storage.enable", "true"), ("local.retention.bytes", "0")];
 const TIME: i64 = 1_700_000_000_000;
 const A_WHILE: Duration = Duration::from_secs(8);
 
-fn with_store(config: &mut NodeConfig) {
+pub(super) fn with_store(config: &mut NodeConfig) {
     config.remote_storage = Some(STORE.to_owned());
     config.retention_check = Duration::from_secs(1);
     config.checkpoint_interval = Duration::from_secs(1);
@@ -61,7 +61,7 @@ impl World {
         self.stores[STORE].0.keys().filter(|name| !name.contains(Tier::CLAIMS)).cloned().collect()
     }
 
-    fn fetch_waiting(&mut self, connection: ConnectionId, offset: i64) -> FetchPartitionData {
+    pub(super) fn fetch_waiting(&mut self, connection: ConnectionId, offset: i64) -> FetchPartitionData {
         only_data(self.call(connection, &fetch_request(offset, 5_000, 1), 12))
     }
 
@@ -92,7 +92,7 @@ impl World {
         response.error_message.map_or(Ok(()), |message| Err(message.to_string()))
     }
 
-    fn offset_at(&mut self, node: NodeId, timestamp: i64) -> i64 {
+    pub(super) fn offset_at(&mut self, node: NodeId, timestamp: i64) -> i64 {
         let connection = self.connect(node);
         let found = self.call(connection, &list_offsets_request(timestamp), 10).topics.remove(0).partitions.remove(0);
         assert_eq!(found.error_code, ErrorCode::None);

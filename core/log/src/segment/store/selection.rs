@@ -63,7 +63,9 @@ impl Selection {
     pub(crate) fn wants(&mut self, batch: &BatchHeader) -> bool {
         let first_of_all = self.wanted_bytes == 0 && self.allowance.at_least_one;
         let fits = self.wanted_bytes + batch.bytes <= self.allowance.max_bytes || first_of_all;
-        let wanted = fits && batch.next_offset <= self.allowance.upper;
+        // An empty last batch is returned alone, so that an upload to the tier can leave it out.
+        let is_deferred = !batch.has_records && self.allowance.skips_fillers && self.wanted_bytes > 0;
+        let wanted = fits && !is_deferred && batch.next_offset <= self.allowance.upper;
         if wanted {
             self.wanted_bytes += batch.bytes;
             self.batches.next_offset = Some(batch.next_offset);
