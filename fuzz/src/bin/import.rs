@@ -51,11 +51,18 @@ fn import(log_start: Offset, imports: &[Bytes]) {
     assert_eq!(PartitionState::restore_image(&image).as_ref(), Ok(&state));
 
     let (from, upper) = (state.log_start(), state.last_stable_offset());
-    let served = match log.read(Read { from, upper, max_bytes: usize::MAX / 2, at_least_one: true }) {
-        ReadResult::Ready(batches) => batches.slices.concat(),
-        ReadResult::Empty => Vec::new(),
-        other => panic!("the log is in memory: {other:?}"),
-    };
+    let (mut served, mut next) = (Vec::new(), Some(from));
+    while let Some(from) = next {
+        let batches = match log.read(Read { from, upper, max_bytes: usize::MAX / 2, at_least_one: true }) {
+            ReadResult::Ready(batches) => batches,
+            ReadResult::Empty => break,
+            other => panic!("the log is in memory: {other:?}"),
+        };
+        served.extend(batches.slices.concat());
+        next = batches.next_offset;
+    }
+    // A batch without records is served only if it is the last.
+    taken.retain(|batch| batch.header().record_count > 0 || batch.header().next_offset() == upper.0);
     // Only the leader epoch may differ.
     let without_epoch = |batch: BatchView| batch.patched(batch.header().base_offset, 0, None).to_bytes();
     let served = Batches::new(served.into()).map(|batch| without_epoch(batch.expect("a log holds batches")));
