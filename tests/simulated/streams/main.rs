@@ -322,19 +322,22 @@ fn results_equal_the_model() {
         .check(check);
 }
 
-/// Runs a stateless application for short times, and deletes its group before each start, as expiry does. Ends once the
-/// application reports that.
-async fn copy_without_offsets(has_reported: Outside<bool>) -> kauri_streams::Result<()> {
+/// Restarts a stateless application until it reports lost offsets. Deleting its group simulates offset expiry.
+async fn copy_without_offsets(had_offsets: Outside<bool>, has_reported: Outside<bool>) -> kauri_streams::Result<()> {
     let kauri = kauri_client::connect("kauri:9092").await?;
     loop {
-        while kauri.admin().delete_group("copy").await.is_err_and(|error| error.kind() != ErrorKind::NotFound) {
+        let offsets = kauri.admin().stable_group_offsets("copy").await?;
+        *had_offsets.lock() |= !offsets.is_empty();
+        if kauri.admin().delete_group("copy").await.is_err_and(|error| error.kind() != ErrorKind::NotFound) {
             sleep(SECOND).await;
+            continue;
         }
         let app = App::new("copy", |t| t.stream(ORDERS).to(Topic::<String, Json<u64>>::new("copies")));
         let app = app.transaction_timeout(SECOND * 10).start(&kauri).await?;
         tokio::select! {
             error = app.failed() => {
                 assert!(error.to_string().contains("was deleted or has expired"), "the instance has stopped: {error}");
+                assert!(*had_offsets.lock(), "lost offsets were reported, but the group never had any");
                 *has_reported.lock() = true;
                 return Ok(());
             }
@@ -345,14 +348,14 @@ async fn copy_without_offsets(has_reported: Outside<bool>) -> kauri_streams::Res
 
 #[test]
 fn lost_offsets_are_reported_and_repeat_no_output() {
-    let has_reported = Outside::new(false);
+    let (had_offsets, has_reported) = (Outside::new(false), Outside::new(false));
     Simulation::new()
         .seeds(0..200)
         .duration(SECOND * 20)
         .topic("orders", 2)
         .topic("copies", 1)
         .input("orders", numbers())
-        .service("streams", 1, async move |_| copy_without_offsets(has_reported).await)
+        .service("streams", 1, async move |_| copy_without_offsets(had_offsets, has_reported).await)
         .until(move |run| *has_reported.lock() || run.records("copies").len() as u64 > ORDER_COUNT)
         .check(|run| run.assert_exactly_once("copies", BTreeSet::from_iter(run.values("copies"))));
 }
