@@ -38,7 +38,7 @@ pub(crate) struct World {
     pub(crate) sees_all_run: [bool; 3],
     /// Whether the last worker that looked reports the ledger's source as failed.
     pub(crate) sees_ledger_fail: bool,
-    /// The sinks whose groups had offsets when they were deleted.
+    /// The sinks that lost committed offsets when their consumer group was deleted.
     pub(crate) lost_offsets: BTreeSet<&'static str>,
     /// The sinks that have warned of repeated records.
     pub(crate) warned: BTreeSet<&'static str>,

@@ -640,7 +640,7 @@ impl<'a, S: Sink> Running<'a, S> {
     }
 
     async fn commit(&mut self, key: &Key, offset: i64, records: usize) -> Result<()> {
-        // Before the commit, so that a crash cannot leave an offset whose expiry would go unnoticed.
+        // Store the flag first. Otherwise a crash could leave an offset without it, and its expiry would go unnoticed.
         if !self.committed.contains_key(key) {
             starts::update(self.task, &self.partition(key), |start| start.has_committed = true).await?;
         }

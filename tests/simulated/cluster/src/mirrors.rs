@@ -269,8 +269,8 @@ fn batches_captured_from_kafka_keep_their_bytes() {
 fn the_tier_serves_no_batch_without_records() {
     let batches = every_kind();
     let configs = [&tiering::TIERED[..], &[("retention.ms", "-1")]].concat();
-    // The log ends with an empty batch at the first two uploads.
     let mut mirror = Mirror::within(World::formed_with(3, tiering::with_store), &configs);
+    // The first two imports end with an empty batch, which must not be uploaded.
     for (from, part) in [(0, 0..3), (12, 3..4), (22, 4..batches.len())] {
         mirror.import(from, &batches[part.clone()]);
         mirror.world.run_for(Duration::from_secs(20));
