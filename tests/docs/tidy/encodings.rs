@@ -85,8 +85,8 @@ const PARTS: [Part; 5] = [
     },
     Part {
         name: "backup",
-        version: ("client/mirror/src/backup/format.rs", "VERSION"),
-        sources: &["client/mirror/src", "client/src/admin/security.rs"],
+        version: ("platform/mirror/src/backup/format.rs", "VERSION"),
+        sources: &["platform/mirror/src", "client/src/admin/security.rs"],
         named: &[("backup/format.rs", "*"), ("backup/names.rs", "*")],
         unstored: &[
             ("admin/security.rs", "encode decode"),
@@ -97,8 +97,8 @@ const PARTS: [Part; 5] = [
     },
     Part {
         name: "connect",
-        version: ("client/connect/src/worker/table.rs", "FORMAT"),
-        sources: &["client/connect/src", "client/src/producer/partitioner.rs"],
+        version: ("platform/connect/src/worker/table.rs", "FORMAT"),
+        sources: &["platform/connect/src", "client/src/producer/partitioner.rs"],
         named: &[
             ("worker/plan.rs", "config_key target_key restart_key TaskId"),
             ("worker/mod.rs", "topic fence"),
@@ -130,8 +130,8 @@ const PARTS: [Part; 5] = [
     },
     Part {
         name: "streams",
-        version: ("client/streams/src/task/progress.rs", "FORMAT"),
-        sources: &["client/streams/src", "client/src/producer/partitioner.rs"],
+        version: ("platform/streams/src/task/progress.rs", "FORMAT"),
+        sources: &["platform/streams/src", "client/src/producer/partitioner.rs"],
         named: &[
             ("task/position.rs", "*"),
             ("task/progress.rs", "Words Mark"),
@@ -156,8 +156,8 @@ const PARTS: [Part; 5] = [
     },
     Part {
         name: "registry",
-        version: ("client/registry/src/instance.rs", "FORMAT"),
-        sources: &["client/registry/src", "client/schema/src/schema.rs", "client/schema/src/protobuf/print.rs"],
+        version: ("platform/registry/src/instance.rs", "FORMAT"),
+        sources: &["platform/registry/src", "platform/schema/src/schema.rs", "platform/schema/src/protobuf/print.rs"],
         // The stored digest of a Protobuf schema is that of its printed text.
         named: &[("registry/src/lib.rs", "TOPIC"), ("protobuf/print.rs", "*")],
         unstored: &[("src/api.rs", "*"), ("src/logins.rs", "*"), ("src/refusal.rs", "*"), ("src/server.rs", "*")],
@@ -259,7 +259,7 @@ fn number(items: &[Item], name: &str) -> Option<u32> {
 pub(super) fn changes(files: &[File]) -> Vec<String> {
     let mut changes = Vec::new();
     for Part { name, version: (file, constant), sources, named, unstored } in PARTS {
-        let files = files.iter().filter(|it| !it.is_test() && sources.iter().any(|source| it.is_below(source)));
+        let files = files.iter().filter(|it| !it.is_test() && it.is_below_any(sources));
         let files = Vec::from_iter(files.map(|it| (it.path.display().to_string(), items::parse(&it.text))));
         let version = files.iter().find(|(path, _)| path == file).and_then(|(_, items)| number(items, constant));
         let list = format!("{LISTS}/{name}-{}.txt", version.unwrap_or_else(|| panic!("{file} has no {constant}")));

@@ -26,6 +26,10 @@ impl File {
         self.path.starts_with(directory)
     }
 
+    pub(super) fn is_below_any(&self, directories: &[&str]) -> bool {
+        directories.iter().any(|directory| self.is_below(directory))
+    }
+
     pub(super) fn has_component(&self, name: &str) -> bool {
         self.path.iter().any(|component| component == name)
     }

@@ -91,7 +91,7 @@ fn pure_code_uses_no_io_clock_or_thread() {
 #[test]
 fn only_the_platform_module_depends_on_the_operating_system() {
     let is_portable = |file: &File| {
-        let is_shipped = file.is_below("node/src") || file.is_below("client") && file.has_component("src");
+        let is_shipped = file.is_below_any(&["client", "node", "platform"]) && file.has_component("src");
         is_shipped && !file.is_test() && !file.is_below("node/src/platform.rs")
     };
     let files: Vec<File> = rust_files().into_iter().filter(is_portable).collect();
@@ -113,7 +113,7 @@ fn pure_code_never_sleeps_and_no_test_is_ignored() {
     let ignored = (concat!("#[", "ignore"), "a test that runs");
     assert_none("tests are switched off", &lines_with(&rust_files(), &[ignored]));
     let sleeping: Vec<File> =
-        rust_files().into_iter().filter(|file| file.is_below("core") || file.is_below("client")).collect();
+        rust_files().into_iter().filter(|file| file.is_below_any(&["client", "core", "platform"])).collect();
     assert_none("code sleeps", &lines_with(&sleeping, &[("thread::sleep", "a deadline")]));
 }
 

@@ -138,7 +138,7 @@ def test_printing_and_parsing_keeps_each_built_in_descriptor(registry, other):
 
 
 def test_built_in_imports_agree_with_the_real_files(shared):
-    source = (ROOT / "client/schema/src/protobuf/built_in.proto").read_text()
+    source = (ROOT / "platform/schema/src/protobuf/built_in.proto").read_text()
     ours = dict(part.split("\n", 1) for part in source.split("\n// ")[1:])
     for at, file in enumerate(built_in()):
         types = enumerate([*file.message_type, *file.enum_type] if not file.name.endswith("/descriptor.proto") else [], 1)

@@ -1,7 +1,7 @@
 //! Nexmark's queries on real processes, against a batch computation: live, on a backlog, and with an instance killed.
 
 #[expect(dead_code, reason = "the example's `main`")]
-#[path = "../../../../client/streams/examples/nexmark.rs"]
+#[path = "../../../../platform/streams/examples/nexmark.rs"]
 pub(crate) mod example;
 
 use std::{

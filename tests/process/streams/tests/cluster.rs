@@ -2,13 +2,13 @@
 #![expect(dead_code, reason = "the `main` functions of the examples")]
 #![expect(clippy::duplicate_mod, reason = "each example includes its helpers")]
 
-#[path = "../../../../client/streams/examples/accounts.rs"]
+#[path = "../../../../platform/streams/examples/accounts.rs"]
 mod accounts;
-#[path = "../../../../client/streams/examples/orders.rs"]
+#[path = "../../../../platform/streams/examples/orders.rs"]
 mod orders;
-#[path = "../../../../client/streams/examples/purchases.rs"]
+#[path = "../../../../platform/streams/examples/purchases.rs"]
 mod purchases;
-#[path = "../../../../client/streams/examples/saga.rs"]
+#[path = "../../../../platform/streams/examples/saga.rs"]
 mod saga;
 
 use std::{

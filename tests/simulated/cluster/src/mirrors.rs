@@ -251,7 +251,7 @@ fn every_kind() -> Vec<Bytes> {
 /// All compressions, transactions, LogAppendTime, and a compacted log with an emptied batch and a delete horizon.
 #[test]
 fn batches_captured_from_kafka_keep_their_bytes() {
-    let captured = Bytes::from_static(include_bytes!("../../../../client/mirror/src/source/kafka-fetch.bin"));
+    let captured = Bytes::from_static(include_bytes!("../../../../platform/mirror/src/source/kafka-fetch.bin"));
     let response = FetchResponse::decode(&mut Reader::new(captured), 12).unwrap();
     assert_eq!(response.responses.len(), 4);
     for mut topic in response.responses {
