@@ -12,7 +12,7 @@ pub mod driver;
 mod identity_file;
 pub mod logging;
 #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the commands use some of its calls"))]
-mod platform;
+mod os;
 pub mod security;
 pub mod settings;
 pub mod store;

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     driver::{Core, DataDirectory, NodeSetup},
-    platform,
+    os,
     settings::SecuritySettings,
     store::Store,
 };
@@ -100,7 +100,7 @@ impl<C: Core, F: Fn(NodeConfig, Logger) -> C + Clone + Send + 'static> DevNodes<
         running.kill(node);
         let config = &self.configs[&node];
         let endpoints = config.listeners.iter().map(|listener| listener.listen.clone()).chain([peer_endpoint(config)]);
-        let held = endpoints.filter_map(|endpoint| platform::hold_port(endpoint.to_string().parse().ok()?).ok()?.1);
+        let held = endpoints.filter_map(|endpoint| os::hold_port(endpoint.to_string().parse().ok()?).ok()?.1);
         self.held_ports.insert(node, held.collect());
         self.set_state(node, false);
     }

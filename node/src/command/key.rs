@@ -84,9 +84,8 @@ fn read(path: Option<PathBuf>) -> Result<ClusterKey, Failure> {
 /// Writes a new key that only its owner can read.
 pub(super) fn create(path: &Path) -> Result<(), Failure> {
     let file = File::options().write(true).create_new(true).mode(0o600).open(path);
-    let written = file.and_then(|mut file| {
-        file.write_all(ClusterKey::new_line().expose()).and_then(|()| crate::platform::sync_all(&file))
-    });
+    let written = file
+        .and_then(|mut file| file.write_all(ClusterKey::new_line().expose()).and_then(|()| crate::os::sync_all(&file)));
     written.map_err(|error| match error.kind() {
         ErrorKind::AlreadyExists => Failure::KeyExists(path.to_owned()),
         _ => Failure::Write { path: path.to_owned(), error },

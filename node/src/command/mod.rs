@@ -60,7 +60,7 @@ use slog::Logger;
 
 use self::failure::Failure;
 use crate::driver::Core;
-pub use crate::platform::keep_closed_output_unwritable;
+pub use crate::os::keep_closed_output_unwritable;
 
 #[derive(Debug, Parser)]
 #[command(

@@ -293,7 +293,7 @@ impl Signals {
 pub(super) fn restart_if_asked(failure: Failure) -> Failure {
     if let Failure::NodeEnded { end: NodeEnd::Exit(Exit::Restart(_)), .. } = failure {
         // If this fails, the returned error tells the operator to restart the node.
-        drop(crate::platform::restart());
+        drop(crate::os::restart());
     }
     failure
 }

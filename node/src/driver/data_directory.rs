@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::platform::sync_directory;
+use crate::os::sync_directory;
 
 /// An open, locked data directory.
 #[derive(Debug)]

@@ -26,7 +26,7 @@ use kauri_core::{
 };
 
 use super::lost_page::PAGE;
-use crate::platform;
+use crate::os;
 
 /// The size of a thread's buffer, and so of one system call.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -109,7 +109,7 @@ impl DirectIo {
                     chunk[filled..][..now.len()].copy_from_slice(now);
                     (filled, rest) = (filled + now.len(), later);
                 }
-                let result = platform::write_vectored_at(file, &[IoSlice::new(chunk)], offset + written as u64);
+                let result = os::write_vectored_at(file, &[IoSlice::new(chunk)], offset + written as u64);
                 let count = self.unless_refused(result)?.unwrap_or(0);
                 written += count / page * page;
                 if count < chunk.len() {
@@ -145,10 +145,10 @@ mod tests {
     #[expect(clippy::disallowed_methods, reason = "the cache follows real instants")]
     fn a_refusal_ends_direct_writes_and_other_errors_do_not() {
         let (direct, now) = (DirectIo::default(), Instant::now());
-        let fails = |errno: platform::Errno| direct.unless_refused::<()>(Err(errno.into()));
-        assert!(fails(platform::Errno::NOSPC).is_err() && fails(platform::Errno::IO).is_err());
+        let fails = |errno: os::Errno| direct.unless_refused::<()>(Err(errno.into()));
+        assert!(fails(os::Errno::NOSPC).is_err() && fails(os::Errno::IO).is_err());
         assert!(direct.should_use(now, WAL, 0, PAGE));
-        assert_eq!(fails(platform::Errno::INVAL).unwrap(), None);
+        assert_eq!(fails(os::Errno::INVAL).unwrap(), None);
         assert!(!direct.should_use(now, WAL, 0, PAGE));
     }
 }

@@ -27,7 +27,7 @@ use super::{
     lost_page::{self, LostPages},
     pacing::{self, Pacing},
 };
-use crate::platform::{self, Errno, sync_directory};
+use crate::os::{self, Errno, sync_directory};
 
 /// How many idle files stay open.
 const IDLE_FILES_MAX: usize = 256;
@@ -209,7 +209,7 @@ impl Disk {
         let open = files.files.get_mut(&file)?;
         if open.direct.is_none() {
             // Without a second descriptor, such as when the process has none left, the first one still works.
-            let opened = self.direct.unless_refused(platform::open_direct(&self.file_path(file)));
+            let opened = self.direct.unless_refused(os::open_direct(&self.file_path(file)));
             open.direct = opened.ok().flatten().map(Arc::new);
         }
         open.direct.clone()
@@ -223,7 +223,7 @@ impl Disk {
         // Drop leading empty slices, so that an empty write skips the loop.
         IoSlice::advance_slices(&mut rest, 0);
         while !rest.is_empty() {
-            let next = || platform::write_vectored_at(open, rest, at);
+            let next = || os::write_vectored_at(open, rest, at);
             let written = self.lost_pages.change(open, at..end, next)?;
             if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
@@ -242,7 +242,7 @@ impl Disk {
             open.writes
         });
         if !self.directory.is_temporary() {
-            platform::sync_data(&open).inspect_err(|_| platform::forget_pages(&open))?;
+            os::sync_data(&open).inspect_err(|_| os::forget_pages(&open))?;
         }
         if let Some(open) = self.lock().files.get_mut(&file) {
             open.synced = open.synced.max(writes);
@@ -260,7 +260,7 @@ impl Disk {
         while bytes.len() < length {
             let at = offset + bytes.len() as u64;
             // The vector may have been given more room than was asked for, hence the truncation below.
-            if platform::read_appending(&open, &mut bytes, at)? == 0 {
+            if os::read_appending(&open, &mut bytes, at)? == 0 {
                 break;
             }
         }
@@ -431,7 +431,7 @@ fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
     };
     // An earlier attempt may have left half a copy.
     ignore_not_found(fs::remove_file(to))?;
-    let copy = |_| fs::copy(from, to).and_then(|_| platform::sync_all(&File::open(to)?));
+    let copy = |_| fs::copy(from, to).and_then(|_| os::sync_all(&File::open(to)?));
     ignore_not_found(fs::hard_link(from, to).or_else(copy))
 }
 
@@ -472,7 +472,7 @@ impl OpenFile {
 
 impl lost_page::Bytes for File {
     fn read(&self, offset: u64, page: &mut [u8]) -> io::Result<usize> {
-        platform::read_at(self, page, offset)
+        os::read_at(self, page, offset)
     }
 
     fn write(&self, offset: u64, page: &[u8]) -> io::Result<()> {

@@ -11,7 +11,7 @@ use super::{
     event::{Events, send_input},
     node::NodeState,
 };
-use crate::platform;
+use crate::os;
 
 const INTERVAL: Duration = Duration::from_secs(3);
 
@@ -23,7 +23,7 @@ pub(super) async fn report(directory: PathBuf, mut state: watch::Receiver<NodeSt
     let mut reported = None;
     loop {
         let directory = directory.clone();
-        if let Ok(Ok(space)) = spawn_blocking(move || platform::disk_space(&directory)).await
+        if let Ok(Ok(space)) = spawn_blocking(move || os::disk_space(&directory)).await
             && space.total_bytes > 0
             && reported.replace(space) != Some(space)
         {

@@ -10,7 +10,7 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use crate::platform::Errno;
+use crate::os::Errno;
 
 /// The smallest unit of file system I/O.
 pub(super) const PAGE: u64 = 4096;

@@ -6,18 +6,18 @@ use std::{num::NonZero, thread};
 
 use kauri_core::resources::Machine;
 
-use crate::platform;
+use crate::os;
 
 /// The open file limit to assume if the system's limit is higher or unlimited.
 const OPEN_FILES_MAX: u64 = 1 << 24;
 
 /// The default share of each of the `nodes` nodes in this process.
 pub(crate) fn share_of_machine(nodes: usize) -> Machine {
-    let memory_bytes = default_memory(platform::memory_bytes(), platform::memory_limit_bytes());
+    let memory_bytes = default_memory(os::memory_bytes(), os::memory_limit_bytes());
     // `available_parallelism` respects the cgroup's CPU quota.
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     // Use the highest limit, because the node raises its soft limit to match.
-    let open_files = platform::open_files_max().unwrap_or(u64::MAX).min(OPEN_FILES_MAX) as usize;
+    let open_files = os::open_files_max().unwrap_or(u64::MAX).min(OPEN_FILES_MAX) as usize;
     Machine {
         memory_bytes: (memory_bytes / nodes).max(Machine::MEMORY_BYTES_MIN),
         cores: cores.div_ceil(nodes),

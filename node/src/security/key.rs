@@ -191,7 +191,7 @@ pub fn read_secret(path: &Path) -> Result<Secret, SecretError> {
 
 /// Random bytes from the operating system.
 pub fn random_bytes() -> [u8; 32] {
-    crate::platform::random().expect("every supported system provides random numbers")
+    crate::os::random().expect("every supported system provides random numbers")
 }
 
 #[cfg(test)]

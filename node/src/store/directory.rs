@@ -17,7 +17,7 @@ use bytes::Bytes;
 use kauri_core::io::{StoreAction, StoreError, StoreOutput, StorePage, StoreResult};
 use tokio::sync::Semaphore;
 
-use crate::{driver::random_seed, platform};
+use crate::{driver::random_seed, os};
 
 /// Each page reads the whole directory, so pages are large.
 const PAGE_NAMES: usize = 10_000;
@@ -62,7 +62,7 @@ pub(super) fn create(path: &Path) -> io::Result<()> {
     for missing in Vec::from_iter(path.ancestors().take_while(|it| !it.exists())).into_iter().rev() {
         match DirBuilder::new().mode(0o700).create(missing) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-            Ok(()) | Err(_) => platform::sync_directory(parent(missing))?,
+            Ok(()) | Err(_) => os::sync_directory(parent(missing))?,
         }
     }
     Ok(())
@@ -74,9 +74,9 @@ fn put(path: &Path, slices: &[Bytes]) -> io::Result<()> {
     // object's, so a deletion finds what a crash has left.
     let temporary = path.with_extension(format!("{:016x}.tmp", random_seed()?));
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
-    let written = slices.iter().try_for_each(|slice| file.write_all(slice)).and_then(|()| platform::sync_all(&file));
+    let written = slices.iter().try_for_each(|slice| file.write_all(slice)).and_then(|()| os::sync_all(&file));
     written.and_then(|()| fs::rename(&temporary, path)).inspect_err(|_| drop(fs::remove_file(&temporary)))?;
-    platform::sync_directory(parent(path))
+    os::sync_directory(parent(path))
 }
 
 fn get(path: &Path, range: Range<u64>) -> io::Result<Bytes> {
@@ -112,7 +112,7 @@ fn delete(root: &Path, name: &str) -> io::Result<()> {
     let path = root.join(name);
     if_present(fs::remove_file(&path))?;
     // Synced, so that no catalog comes back after a power loss whose objects are gone.
-    if_present(platform::sync_directory(parent(&path)))?;
+    if_present(os::sync_directory(parent(&path)))?;
     // As in a bucket, a partition's directory ends with its last object. It fails while it has others.
     if name.matches('/').count() > 1 {
         drop(fs::remove_dir(parent(&path)));

@@ -17,7 +17,7 @@ pub(super) struct Port {
 
 impl Port {
     pub(super) fn reserve() -> io::Result<Self> {
-        crate::platform::reserve_port().map(|(address, _reservation)| Self { address, _reservation })
+        crate::os::reserve_port().map(|(address, _reservation)| Self { address, _reservation })
     }
 
     pub(super) fn listen(&self) -> io::Result<TcpListener> {

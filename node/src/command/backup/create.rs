@@ -20,7 +20,7 @@ use crate::{
         running::Signals,
         time,
     },
-    platform,
+    os,
 };
 
 /// A wrong address or login is reported after this time, however long a run may wait later.
@@ -87,7 +87,7 @@ impl Create {
         registry::warn_unless_copied(&client.admin(), &options.topics).await;
         let mut signals = Signals::new().map_err(Failure::System)?;
         loop {
-            let (began, id) = (Instant::now(), u64::from_be_bytes(platform::random().map_err(Failure::System)?));
+            let (began, id) = (Instant::now(), u64::from_be_bytes(os::random().map_err(Failure::System)?));
             let result =
                 repository.create(&source, id, &options, signals.next(), &progress("copied", "partition")).await;
             let Some(every) = self.every else { return self.report(&result?) };

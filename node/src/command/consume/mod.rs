@@ -36,7 +36,7 @@ use super::{
     schema::{Decoder, RegistryAddress},
     time,
 };
-use crate::platform;
+use crate::os;
 
 /// How often a group commits. After `kill -9`, the records of this long are printed again.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
@@ -205,7 +205,7 @@ impl Consume {
             }
             output.write_all(&text).map_err(Failure::Output)?;
             if self.group.is_some() {
-                platform::wait_until_read(&output, READER_WAIT_MAX).map_err(Failure::Output)?;
+                os::wait_until_read(&output, READER_WAIT_MAX).map_err(Failure::Output)?;
             }
         }
         Ok(())

@@ -20,7 +20,7 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 use super::{Error, FaultTest, run::TICK, traffic::SharedTraffic};
-use crate::{command::time::exact, platform::ProcessTree, testing::Cluster};
+use crate::{command::time::exact, os::ProcessTree, testing::Cluster};
 
 /// The pause before the restart of an instance that has exited by itself.
 const RESTART_DELAY: Duration = Duration::from_millis(200);

@@ -32,7 +32,7 @@ use super::{
     service::Instance,
     timeline::Timeline,
 };
-use crate::{platform::ProcessGroup, testing::Interceptor};
+use crate::{os::ProcessGroup, testing::Interceptor};
 
 pub(super) struct SharedTraffic(Mutex<Traffic>);
 
