@@ -25,7 +25,7 @@ jobs:
           - runner: ubuntu-24.04-arm
           # The other crates' tests need kauri-sim-services or /proc.
           - runner: macos-15
-            packages: -p kauri -p kauri-client -p kauri-sim
+            packages: -p kauri -p kauri-cli -p kauri-client -p kauri-sim
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     steps:

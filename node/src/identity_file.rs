@@ -14,7 +14,7 @@ use kauri_core::{
 use crate::settings::Key;
 
 #[derive(Debug)]
-pub(crate) enum IdentityError {
+pub enum IdentityError {
     Unreadable {
         path: PathBuf,
         error: io::Error,
@@ -23,7 +23,7 @@ pub(crate) enum IdentityError {
     Invalid(Exit),
 }
 
-pub(crate) fn read(data_directory: &Path) -> Result<Identity, IdentityError> {
+pub fn read(data_directory: &Path) -> Result<Identity, IdentityError> {
     let path = data_directory.join(FileName::Identity.path());
     let bytes = fs::read(&path).map_err(|error| IdentityError::Unreadable { path, error })?;
     Identity::decode(&bytes.into()).map_err(IdentityError::Invalid)
@@ -31,7 +31,7 @@ pub(crate) fn read(data_directory: &Path) -> Result<Identity, IdentityError> {
 
 /// As [`read`], for a command that opens the other files too. Like a node, it accepts the artificial feature level only
 /// if `KAURI_NEWEST_FEATURE_LEVEL` names it, because the next release will use that level for new formats.
-pub(crate) fn read_supported(data_directory: &Path) -> Result<Identity, IdentityError> {
+pub fn read_supported(data_directory: &Path) -> Result<Identity, IdentityError> {
     let identity = read(data_directory)?;
     let named = env::var(Key::NewestFeatureLevel.variable()).ok().and_then(|it| it.parse().ok());
     let newest = named.and_then(FeatureLevel::supported).unwrap_or(FeatureLevel::NEWEST);

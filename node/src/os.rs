@@ -44,7 +44,7 @@ pub(crate) fn sync_data(file: &File) -> io::Result<()> {
 }
 
 /// Makes a file's bytes and all of its metadata survive a power loss.
-pub(crate) fn sync_all(file: &File) -> io::Result<()> {
+pub fn sync_all(file: &File) -> io::Result<()> {
     // On macOS, fsync leaves the bytes in the drive's cache. A file system without F_FULLFSYNC fails here, because
     // falling back to fsync would acknowledge records that are not durable.
     #[cfg(target_os = "macos")]
@@ -106,8 +106,7 @@ pub(crate) fn disk_space(path: &Path) -> io::Result<DiskSpace> {
 
 /// Waits up to `limit` until a pipe's reader has taken all bytes. Fails with `BrokenPipe` if it closes the pipe before
 /// that. Returns at once for other files, and on macOS, where the writing end cannot count the bytes.
-#[cfg(feature = "cli")]
-pub(crate) fn wait_until_read(pipe: &File, limit: Duration) -> io::Result<()> {
+pub fn wait_until_read(pipe: &File, limit: Duration) -> io::Result<()> {
     use rustix::{
         event::{PollFd, PollFlags, Timespec, poll},
         io::ioctl_fionread,
@@ -143,7 +142,7 @@ pub(crate) fn reserve_port() -> io::Result<(SocketAddr, Option<TcpSocket>)> {
 }
 
 /// As [`reserve_port`], for an address on which nothing listens at present.
-pub(crate) fn hold_port(address: SocketAddr) -> io::Result<(SocketAddr, Option<TcpSocket>)> {
+pub fn hold_port(address: SocketAddr) -> io::Result<(SocketAddr, Option<TcpSocket>)> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
@@ -154,7 +153,6 @@ pub(crate) fn hold_port(address: SocketAddr) -> io::Result<(SocketAddr, Option<T
 
 /// Call this before `main`. Rust's runtime replaces a closed standard output with a writable /dev/null, and
 /// `kauri consume --group` would commit the records that it writes there.
-#[cfg(feature = "cli")]
 pub fn keep_closed_output_unwritable() {
     use std::os::fd::AsRawFd as _;
 
@@ -165,14 +163,14 @@ pub fn keep_closed_output_unwritable() {
 }
 
 /// Random bytes from the operating system.
-pub(crate) fn random<const N: usize>() -> io::Result<[u8; N]> {
+pub fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("the system provides no random numbers"))?;
     Ok(bytes)
 }
 
 /// Executes this program again, with the same arguments and process id. Returns only if that fails.
-pub(crate) fn restart() -> io::Error {
+pub fn restart() -> io::Error {
     let mut arguments = env::args_os();
     match env::current_exe() {
         Ok(program) => Command::new(program).arg0(arguments.next().unwrap_or_default()).args(arguments).exec(),
@@ -225,7 +223,7 @@ pub(crate) fn resident_bytes() -> Option<u64> {
 /// A command with all processes that it starts. Dropping it kills them.
 ///
 /// They share a process group. On Linux, those that leave it are recognised by a variable in their environment.
-pub(crate) struct ProcessTree {
+pub struct ProcessTree {
     /// Leads the group, so that its id is not reused. It kills the group when its standard input closes, which happens
     /// even if this process ends by SIGKILL.
     guard: Child,
@@ -234,11 +232,11 @@ pub(crate) struct ProcessTree {
 
 /// The process group of a [`ProcessTree`], which any thread can pause at once. It lacks children that have left it.
 #[derive(Clone, Copy)]
-pub(crate) struct ProcessGroup(Pid);
+pub struct ProcessGroup(Pid);
 
 impl ProcessGroup {
     /// Has no effect once the processes have ended.
-    pub(crate) fn set_paused(self, is_paused: bool) {
+    pub fn set_paused(self, is_paused: bool) {
         kill_process_group(self.0, if is_paused { Signal::STOP } else { Signal::CONT }).ok();
         kill_process(self.0, Signal::CONT).ok();
     }
@@ -248,7 +246,7 @@ impl ProcessTree {
     const VARIABLE: &str = "KAURI_PROCESS_TREE";
 
     /// Starts a program that writes both of its outputs to `log`. A variable without a value is removed.
-    pub(crate) fn start(
+    pub fn start(
         program: &str,
         arguments: &[String],
         variables: &[(&str, Option<&str>)],
@@ -279,20 +277,20 @@ impl ProcessTree {
     }
 
     /// How the command itself has ended, if it has.
-    pub(crate) fn exit_status(&mut self) -> io::Result<Option<ExitStatus>> {
+    pub fn exit_status(&mut self) -> io::Result<Option<ExitStatus>> {
         self.command.try_wait()
     }
 
-    pub(crate) fn pause(&self) -> io::Result<()> {
+    pub fn pause(&self) -> io::Result<()> {
         self.signal(Signal::STOP)?;
         Ok(kill_process(self.group(), Signal::CONT)?)
     }
 
-    pub(crate) fn resume(&self) -> io::Result<()> {
+    pub fn resume(&self) -> io::Result<()> {
         self.signal(Signal::CONT)
     }
 
-    pub(crate) fn process_group(&self) -> ProcessGroup {
+    pub fn process_group(&self) -> ProcessGroup {
         ProcessGroup(self.group())
     }
 

@@ -6,18 +6,18 @@ use kauri_core::time::{Monotonic, Now, Wall};
 
 /// Monotonic time counts from when the clock was made.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Clock {
+pub struct Clock {
     start: Instant,
 }
 
 impl Clock {
     #[expect(clippy::disallowed_methods, reason = "this is where a node's time comes from")]
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self { start: Instant::now() }
     }
 
     #[expect(clippy::disallowed_methods, reason = "this is where a node's time comes from")]
-    pub(crate) fn now(self) -> Now {
+    pub fn now(self) -> Now {
         let wall = match SystemTime::now().duration_since(UNIX_EPOCH) {
             Ok(after) => i64::try_from(after.as_millis()).unwrap_or(i64::MAX),
             Err(before) => i64::try_from(before.duration().as_millis()).map_or(i64::MIN, |millis| -millis),

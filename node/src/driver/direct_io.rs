@@ -88,7 +88,7 @@ impl DirectIo {
         }
     }
 
-    /// Writes whole pages from the front of `slices` to a file from [`platform::open_direct`]. Returns how many bytes
+    /// Writes whole pages from the front of `slices` to a file from [`os::open_direct`]. Returns how many bytes
     /// it wrote; the caller writes the rest.
     pub(super) fn write(&self, file: &File, offset: u64, slices: &[Bytes]) -> io::Result<usize> {
         let page = PAGE as usize;

@@ -12,7 +12,7 @@ use crate::os;
 const OPEN_FILES_MAX: u64 = 1 << 24;
 
 /// The default share of each of the `nodes` nodes in this process.
-pub(crate) fn share_of_machine(nodes: usize) -> Machine {
+pub fn share_of_machine(nodes: usize) -> Machine {
     let memory_bytes = default_memory(os::memory_bytes(), os::memory_limit_bytes());
     // `available_parallelism` respects the cgroup's CPU quota.
     let cores = thread::available_parallelism().map_or(1, NonZero::get);

@@ -27,7 +27,6 @@ mod inbox;
 mod job_threads;
 mod links;
 mod lost_page;
-#[cfg(feature = "cli")]
 mod machine;
 mod monitor;
 mod node;
@@ -38,16 +37,13 @@ mod socket;
 mod store;
 mod thread;
 
-#[cfg(feature = "cli")]
-pub(crate) use self::clock::Clock;
-#[cfg(feature = "cli")]
-pub(crate) use self::machine::share_of_machine;
-#[cfg(feature = "cli")]
-pub(crate) use self::monitor::serve_metrics;
-pub(crate) use self::process::{allow_many_files, random_seed};
 pub use self::{
+    clock::Clock,
     core::Core,
     data_directory::{DataDirectory, DataDirectoryError},
     disk::Disk,
+    machine::share_of_machine,
+    monitor::serve_metrics,
     node::{Node, NodeEnd, NodeSetup, NodeState},
+    process::{allow_many_files, random_seed},
 };

@@ -82,8 +82,7 @@ pub(super) async fn serve(listener: TcpListener, monitor: Monitor) {
 }
 
 /// Serves the latest metrics of a command under `/metrics`, until the task is aborted.
-#[cfg(feature = "cli")]
-pub(crate) async fn serve_metrics(listener: TcpListener, families: tokio::sync::watch::Receiver<Vec<Family>>) {
+pub async fn serve_metrics(listener: TcpListener, families: tokio::sync::watch::Receiver<Vec<Family>>) {
     let reply = move |request: Request<Incoming>| {
         std::future::ready(match request.uri().path() {
             "/metrics" => metrics_response(exposition::write(&families.borrow()).into()),

@@ -223,7 +223,7 @@ impl Node {
 
     /// Abandons the node, and waits until nothing of it is left. Clients lose the responses that were not written yet.
     /// To be called outside asynchronous code.
-    pub(crate) fn kill(self) {
+    pub fn kill(self) {
         self.abandon();
         drop((self.crypto_runtime, self.store_runtime, self.clients_runtime, self.links_runtime));
         for thread in self.threads {

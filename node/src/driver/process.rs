@@ -11,13 +11,13 @@ use slog::{Logger, info};
 use crate::os;
 
 /// Raises the soft file limit, because connections and segments need many descriptors.
-pub(crate) fn allow_many_files(logger: &Logger) {
+pub fn allow_many_files(logger: &Logger) {
     if let Err(error) = os::raise_open_files() {
         info!(logger, "could not raise the open file limit"; "error" => %error);
     }
 }
 
-pub(crate) fn random_seed() -> io::Result<u64> {
+pub fn random_seed() -> io::Result<u64> {
     os::random().map(u64::from_ne_bytes)
 }
 

@@ -177,7 +177,7 @@ impl NodeSecurity {
     }
 
     /// The TLS configuration for clients and browsers that ask for this server name.
-    pub(crate) fn config_for(&self, name: Option<&str>) -> Arc<ServerConfig> {
+    pub fn config_for(&self, name: Option<&str>) -> Arc<ServerConfig> {
         self.certificates().config_for(name)
     }
 

@@ -30,7 +30,7 @@ pub enum ConsoleListen {
 }
 
 impl ConsoleListen {
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         if text == "off" { Some(Self::Off) } else { text.parse().ok().map(Self::At) }
     }
 }

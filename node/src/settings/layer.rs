@@ -34,8 +34,14 @@ impl Layer {
         self.values.entry(key).or_default().push((value, origin));
     }
 
+    /// The value of a key, or the first one if it is a list.
+    pub fn first(&self, key: Key) -> Option<&str> {
+        let (value, _) = self.values.get(&key)?.first()?;
+        Some(value)
+    }
+
     /// Overrides values with those of `upper`. Lists are replaced, not merged.
-    pub(crate) fn overlay(&mut self, upper: Self) {
+    pub fn overlay(&mut self, upper: Self) {
         self.values.extend(upper.values);
     }
 

@@ -55,7 +55,7 @@ pub(super) fn from_values(values: &Values) -> Result<Vec<Listener>, SettingsErro
 }
 
 /// Parses `NAME://HOST:PORT`. As in Kafka, the name's case does not matter, and no host means all interfaces.
-pub(crate) fn named_endpoint(text: &str) -> Option<(String, Endpoint)> {
+pub fn named_endpoint(text: &str) -> Option<(String, Endpoint)> {
     let (name, address) = text.split_once("://")?;
     let host = if address.starts_with(':') { "0.0.0.0" } else { "" };
     let endpoint = format!("{host}{address}").parse().ok().filter(|_| !address.contains([',', ';', '/', ' ']))?;

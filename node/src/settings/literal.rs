@@ -5,7 +5,7 @@
 use super::Key;
 
 /// What is wrong with the value of a key, and what to write instead.
-pub(crate) fn syntax_hint(key: Key, text: &str) -> Option<&'static str> {
+pub fn syntax_hint(key: Key, text: &str) -> Option<&'static str> {
     match key {
         Key::DataDirectory if text.contains([',', ';']) || text.contains(":/") || text.contains(" /") => Some(
             "a node has one data directory, unlike Kafka's log.dirs: name one, and join several disks with RAID or LVM",

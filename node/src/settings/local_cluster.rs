@@ -5,7 +5,7 @@ use kauri_core::{
     limits::METADATA_VOTERS_MAX,
 };
 
-pub(crate) const SETTINGS: [(Key, u64); 3] = [
+pub const SETTINGS: [(Key, u64); 3] = [
     // The nodes share one disk, which is often small.
     (Key::WalFileBytes, NodeConfig::WAL_FILE_BYTES_MIN),
     (Key::WalBudgetBytes, 16 * NodeConfig::WAL_FILE_BYTES_MIN),
@@ -14,6 +14,6 @@ pub(crate) const SETTINGS: [(Key, u64); 3] = [
 ];
 
 /// The number of metadata voters. An even number tolerates no more failures than the odd number below it.
-pub(crate) fn voters(nodes: usize) -> usize {
+pub fn voters(nodes: usize) -> usize {
     METADATA_VOTERS_MAX.min(nodes - usize::from(nodes.is_multiple_of(2)))
 }

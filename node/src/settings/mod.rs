@@ -8,27 +8,25 @@ mod console;
 mod environment;
 mod file;
 mod layer;
-pub(crate) mod listeners;
-pub(crate) mod literal;
-pub(crate) mod local_cluster;
+pub mod listeners;
+pub mod literal;
+pub mod local_cluster;
 mod node_id;
 mod security;
 mod server;
 
 pub use kauri_core::config::Key;
 
-#[cfg(feature = "cli")]
-pub(crate) use self::server::{can_be_dialled, did_you_mean};
 pub use self::{
     console::{ConsoleListen, ConsoleSettings},
     environment::suggested_key,
     layer::{Layer, Origin},
     security::SecuritySettings,
-    server::{LogFormat, LogLevel, ServerSettings, SettingsError, UnknownName},
+    server::{LogFormat, LogLevel, ServerSettings, SettingsError, UnknownName, can_be_dialled, did_you_mean},
 };
 
 /// The name to suggest for a misspelt `text`, if one is close enough.
-pub(crate) fn nearest<'a>(text: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub fn nearest<'a>(text: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let close_enough = 1 + text.chars().count() / 3;
     let distances = names.into_iter().map(|name| (strsim::levenshtein(text, name), name));
     distances.filter(|(distance, _)| *distance <= close_enough).min().map(|(_, name)| name)

@@ -392,7 +392,7 @@ fn missing(key: Key) -> SettingsError {
 }
 
 /// False for port 0 and wildcard addresses, which are only valid for listening.
-pub(crate) fn can_be_dialled(endpoint: &Endpoint) -> bool {
+pub fn can_be_dialled(endpoint: &Endpoint) -> bool {
     endpoint.port != 0 && !is_wildcard(endpoint)
 }
 
@@ -425,6 +425,6 @@ fn collide(first: &Endpoint, second: &Endpoint) -> bool {
         && (first.host == second.host || is_wildcard(first) || is_wildcard(second))
 }
 
-pub(crate) fn did_you_mean(nearest: Option<&str>) -> impl fmt::Display {
+pub fn did_you_mean(nearest: Option<&str>) -> impl fmt::Display {
     nearest.map_or_else(String::new, |nearest| format!("; did you mean {nearest}?"))
 }

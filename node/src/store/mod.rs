@@ -38,7 +38,7 @@ pub enum LocationError {
     #[cfg(not(feature = "cloud"))]
     #[error(
         "this build of kauri has no cloud stores; use a released binary, or build it with \
-         `cargo build --release -p kauri --features cloud`"
+         `cargo build --release -p kauri-cli --features cloud`"
     )]
     NoCloud,
     #[cfg(feature = "cloud")]

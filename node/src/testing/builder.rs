@@ -38,12 +38,12 @@ pub struct Builder {
 }
 
 /// What `kauri fault-test` adds to each node.
-pub(crate) struct Interception {
-    pub(crate) interceptor: Arc<dyn Interceptor>,
+pub struct Interception {
+    pub interceptor: Arc<dyn Interceptor>,
     /// Clients are told only the addresses of their own listener, so a listener identifies its clients.
-    pub(crate) extra_listeners: usize,
-    pub(crate) coordinator_partitions: i32,
-    pub(crate) logger: Logger,
+    pub extra_listeners: usize,
+    pub coordinator_partitions: i32,
+    pub logger: Logger,
 }
 
 impl Builder {
@@ -69,7 +69,8 @@ impl Builder {
         self.start_with(None).await
     }
 
-    pub(crate) async fn start_with(self, interception: Option<Interception>) -> Result<Cluster, Error> {
+    #[doc(hidden)]
+    pub async fn start_with(self, interception: Option<Interception>) -> Result<Cluster, Error> {
         if !(1..=NODES_MAX).contains(&self.nodes) {
             return Err(Error::Nodes(self.nodes));
         }

@@ -15,7 +15,7 @@ use kauri_core::{
 use crate::driver::Core;
 
 /// Sees what passes between the nodes and their drivers, and may delay or drop it. It runs on the cores' threads.
-pub(crate) trait Interceptor: RefUnwindSafe + Send + Sync {
+pub trait Interceptor: RefUnwindSafe + Send + Sync {
     /// Returns the input if the node is to handle it now.
     fn input(&self, node: i32, input: Input) -> Option<Input>;
 

@@ -30,10 +30,10 @@ use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
 pub use self::builder::Builder;
-#[cfg(feature = "cli")]
-pub(crate) use self::builder::Interception;
-pub(crate) use self::faults::Interceptor;
+// Only for `kauri fault-test`.
 use self::member::Member;
+#[doc(hidden)]
+pub use self::{builder::Interception, faults::Interceptor};
 use crate::{
     driver::{DataDirectoryError, NodeEnd},
     settings::SettingsError,
@@ -99,8 +99,8 @@ impl Cluster {
     }
 
     /// As [`Cluster::bootstrap`], for one of the [extra listeners](Interception::extra_listeners), counted from 0.
-    #[cfg(feature = "cli")]
-    pub(crate) fn extra_bootstrap(&self, listener: usize) -> String {
+    #[doc(hidden)]
+    pub fn extra_bootstrap(&self, listener: usize) -> String {
         let addresses = self.members.iter().map(|member| member.extra_ports[listener].address.to_string());
         addresses.collect::<Vec<_>>().join(",")
     }

@@ -92,7 +92,7 @@ fn find(named: Option<&Path>) -> Result<PathBuf, Failed> {
         Ok(binary)
     } else {
         Err(Failed::Usage(format!(
-            "{} does not exist: build it with `cargo build --release -p kauri`, or name one with --kauri",
+            "{} does not exist: build it with `cargo build --release -p kauri-cli`, or name one with --kauri",
             binary.display()
         )))
     }

@@ -91,7 +91,7 @@ fn pure_code_uses_no_io_clock_or_thread() {
 #[test]
 fn only_the_os_module_depends_on_the_operating_system() {
     let is_portable = |file: &File| {
-        let is_shipped = file.is_below_any(&["client", "node", "platform"]) && file.has_component("src");
+        let is_shipped = file.is_below_any(&["cli", "client", "node", "platform"]) && file.has_component("src");
         is_shipped && !file.is_test() && !file.is_below("node/src/os.rs")
     };
     let files: Vec<File> = rust_files().into_iter().filter(is_portable).collect();

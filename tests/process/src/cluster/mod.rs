@@ -243,7 +243,7 @@ fn complaints(directory: &Path) -> Vec<String> {
 pub fn binary() -> PathBuf {
     match std::env::var_os("KAURI_BINARY") {
         Some(path) => PathBuf::from(path),
-        None => beside_this_program("kauri", "build it with `cargo build --release -p kauri`"),
+        None => beside_this_program("kauri", "build it with `cargo build --release -p kauri-cli`"),
     }
 }
 

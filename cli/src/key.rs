@@ -1,0 +1,93 @@
+//! `kauri key` and `kauri ca`: create a cluster key, and print its metrics token and its CA.
+
+use std::{
+    fs::File,
+    io::{ErrorKind, Write},
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+};
+
+use clap::{Args, Subcommand};
+use kauri::security::ClusterKey;
+
+use super::{
+    access::{AccessFlagError, find_cluster_key},
+    failure::Failure,
+    say, say_bytes,
+};
+
+/// Makes the key that switches security on, and prints its token for metrics
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kauri key new /etc/kauri/cluster.key\n  kauri key metrics-token")]
+pub(super) struct Key {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Writes a new cluster key; copy it to every node, and name it as cluster_key
+    #[command(after_help = "Anyone with the key can act as any node and any user.\n\n\
+                            To rotate it, restart the nodes one by one after each of three steps: add a new line to the file, \
+                            move that line to the top, remove the old line.\n\n\
+                            Examples:\n  \
+                            kauri key new /etc/kauri/cluster.key\n  \
+                            kauri key new >> /etc/kauri/cluster.key     the first step of a rotation")]
+    New {
+        /// A file that does not exist yet [default: standard output]
+        file: Option<PathBuf>,
+    },
+    /// Prints the bearer token with which /metrics also shows topics and consumer groups
+    #[command(
+        after_help = "The token grants nothing else.\n\nExamples:\n  (umask 077; kauri key metrics-token > kauri.token)"
+    )]
+    MetricsToken {
+        /// The key [default: that of this machine's node]
+        #[arg(long, value_name = "FILE")]
+        cluster_key: Option<PathBuf>,
+    },
+}
+
+/// Prints the certificate authority of the cluster key, for the trust stores of clients
+#[derive(Debug, Args)]
+#[command(
+    after_help = "The output is not secret.\n\nExamples:\n  kauri ca > ca.pem\n  kauri ca --cluster-key cluster.key"
+)]
+pub(super) struct Ca {
+    /// The key [default: that of this machine's node]
+    #[arg(long, value_name = "FILE")]
+    cluster_key: Option<PathBuf>,
+}
+
+impl Key {
+    pub(super) fn run(self) -> Result<(), Failure> {
+        match self.action {
+            Action::New { file: Some(path) } => create(&path),
+            Action::New { file: None } => say_bytes(ClusterKey::new_line().expose()),
+            Action::MetricsToken { cluster_key } => {
+                say_bytes(&[read(cluster_key)?.metrics_tokens()[0].expose(), b"\n"].concat())
+            }
+        }
+    }
+}
+
+impl Ca {
+    pub(super) fn run(self) -> Result<(), Failure> {
+        say(&read(self.cluster_key)?.ca_pem())
+    }
+}
+
+fn read(path: Option<PathBuf>) -> Result<ClusterKey, Failure> {
+    Ok(ClusterKey::read(&path.or_else(find_cluster_key).ok_or(AccessFlagError::NoKey)?)?)
+}
+
+/// Writes a new key that only its owner can read.
+pub(super) fn create(path: &Path) -> Result<(), Failure> {
+    let file = File::options().write(true).create_new(true).mode(0o600).open(path);
+    let written = file
+        .and_then(|mut file| file.write_all(ClusterKey::new_line().expose()).and_then(|()| kauri::os::sync_all(&file)));
+    written.map_err(|error| match error.kind() {
+        ErrorKind::AlreadyExists => Failure::KeyExists(path.to_owned()),
+        _ => Failure::Write { path: path.to_owned(), error },
+    })
+}
