@@ -86,6 +86,7 @@ pub use bytes::Bytes;
 pub use kauri_protocol::{
     error::ErrorCode,
     records::{Compression, Header, Headers},
+    topic::{TOPIC_NAME_BYTES_MAX, is_topic_name_character},
     wire::{Str, Uuid},
 };
 

@@ -17,6 +17,7 @@ use kauri_protocol::{
         delete_acls::DeleteAclsFilter,
         describe_client_quotas::QuotaEntity,
     },
+    topic::is_topic_name_character,
     wire::Str,
 };
 
@@ -71,7 +72,7 @@ impl Acl {
         let Self { resource, name, operation, .. } = self;
         let user = self.principal.strip_prefix("User:").unwrap_or(&self.principal);
         let is_all = *name == acl::WILDCARD && self.pattern == Pattern::Literal;
-        let is_topic_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+        let is_topic_name = name.chars().all(is_topic_name_character);
         Some(if *operation != Operation::All && !resource.operations().contains(operation) {
             let choices = Vec::from_iter(resource.operations().iter().map(|it| it.name())).join(", ");
             format!("{} does not apply to a {}; choose from All, {choices}", operation.name(), resource.name())

@@ -6,7 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kauri_protocol::wire::{DecodeError, EncodeError, Reader, Str, Writer};
+use kauri_protocol::{
+    topic::TOPIC_NAME_BYTES_MAX,
+    wire::{DecodeError, EncodeError, Reader, Str, Writer},
+};
 
 pub(crate) type TopicPartition = (Str, i32);
 
@@ -14,8 +17,6 @@ pub(crate) type TopicPartition = (Str, i32);
 pub(super) const PROTOCOL_TYPE: Str = Str::from_static("consumer");
 
 const VERSION: i16 = 3;
-/// No topic has a longer name. A member may claim one, which would be compared and copied for each partition.
-const TOPIC_BYTES_MAX: usize = 249;
 
 /// A member's subscribed topics and owned partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -161,7 +162,7 @@ fn read_partitions(reader: &mut Reader, count_max: usize) -> Result<BTreeSet<Top
             if partitions.len() == count_max {
                 return Ok(partitions);
             }
-            if topic.len() <= TOPIC_BYTES_MAX {
+            if topic.len() <= TOPIC_NAME_BYTES_MAX {
                 partitions.insert((topic.clone(), partition));
             }
         }

@@ -20,6 +20,7 @@ pub mod messages;
 pub mod records;
 pub mod sasl;
 pub mod schema;
+pub mod topic;
 pub mod wire;
 
 pub use api::{API_TABLE, Api, ApiKey};

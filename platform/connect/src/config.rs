@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use kauri_client::is_topic_name_character;
 use tokio::time::timeout;
 
 use crate::{
@@ -246,7 +247,7 @@ pub(crate) fn named(mut config: Config, name: &str) -> Result<Config, String> {
 
 /// Names become parts of keys, URLs, group ids and labels of metrics without escaping.
 fn is_name(name: &str) -> bool {
-    name.len() <= 200 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+    name.len() <= 200 && name.chars().all(is_topic_name_character)
 }
 
 #[cfg(test)]

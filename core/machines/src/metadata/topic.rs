@@ -9,16 +9,16 @@ use kauri_base::{
     codec::{Codec, CodecError, Decoder},
     ids::{ImageVersion, MachineKind, PartitionIndex, TopicId, UserId},
 };
-use kauri_protocol::ErrorCode;
+use kauri_protocol::{
+    ErrorCode,
+    topic::{TOPIC_NAME_BYTES_MAX, is_topic_name_character},
+};
 
 use super::{
     partition::Partition,
     refusal::Refusal,
     topic_config::{REMOTE_STORAGE_ENABLE, TopicConfigs},
 };
-
-/// Kafka's limit of a topic name.
-const TOPIC_NAME_BYTES_MAX: usize = 249;
 
 /// A legal topic name. Cloning shares the text.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -83,7 +83,7 @@ impl MirrorState {
 impl TopicName {
     /// Kafka's rules: 1 to 249 characters out of `[a-zA-Z0-9._-]`, and neither `.` nor `..`.
     pub fn new(name: &str) -> Result<Self, Refusal> {
-        let characters_legal = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+        let characters_legal = name.chars().all(is_topic_name_character);
         if name.is_empty() || name.len() > TOPIC_NAME_BYTES_MAX || name == "." || name == ".." || !characters_legal {
             return Err(Refusal::InvalidTopicName);
         }

@@ -16,6 +16,7 @@ pub(crate) mod verify;
 
 use std::time::Duration;
 
+use kauri_client::is_topic_name_character;
 use percent_encoding::percent_decode_str;
 use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject};
 use url::{Host, Url};
@@ -78,8 +79,7 @@ impl TableName {
     }
 
     fn topic(&self, prefix: &str) -> String {
-        let is_legal = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-        format!("{prefix}.{self}").replace(|c| !is_legal(c), "_")
+        format!("{prefix}.{self}").replace(|character| !is_topic_name_character(character), "_")
     }
 
     fn quoted(&self, quote: char) -> String {

@@ -10,7 +10,7 @@ use std::{
     fmt::{self, Write},
 };
 
-use kauri_client::Str;
+use kauri_client::{Str, TOPIC_NAME_BYTES_MAX, is_topic_name_character};
 
 pub(crate) use self::order::Timing;
 use super::graph::{
@@ -25,8 +25,6 @@ use crate::{
     topic::Rules,
 };
 
-/// Kafka's limit for the name of a topic.
-const NAME_BYTES_MAX: usize = 249;
 /// Half of the brokers' default `offset.metadata.max.bytes`. The rest is for the watermark and the writers' offsets.
 const METADATA_BYTES_MAX: usize = 2048;
 /// What a word of the metadata takes beside the name of its store: a suffix, separators and 18 digits.
@@ -420,10 +418,11 @@ impl Builder {
         let names = BTreeSet::from_iter(topics.cloned().chain([graph.app.as_str().into(), graph.topology_topic()]));
         self.require(fits, "too many stores are connected; shorten their names, or repartition in between");
         for name in names.iter().map(Str::as_str) {
-            let is_allowed = |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
             self.require(
-                (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed),
-                format_args!("{name:?} is no valid name; use up to {NAME_BYTES_MAX} letters, digits, '.', '_' and '-'"),
+                (1..=TOPIC_NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_topic_name_character),
+                format_args!(
+                    "{name:?} is no valid name; use up to {TOPIC_NAME_BYTES_MAX} letters, digits, '.', '_' and '-'"
+                ),
             );
         }
     }
