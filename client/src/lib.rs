@@ -69,6 +69,7 @@ mod connection;
 mod consumer;
 mod driver;
 pub mod error;
+mod format_header;
 mod group;
 mod handle;
 mod io;
@@ -104,6 +105,7 @@ pub use self::{
     cluster::ClusterConfig,
     consumer::{ConsumedRecord as Record, ConsumerConfig, Head, OffsetReset, Start},
     error::{Error, ErrorKind, Result},
+    format_header::FORMAT_HEADER,
     group::{Assignor, CommitMode, CommittedOffset, CustomAssignor, GroupConfig, GroupProtocol, Member, Rebalance},
     handle::{
         builder::Builder,

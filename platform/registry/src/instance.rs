@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use kauri_client::{Client, Error, ErrorCode, ErrorKind, NewRecord, NewTopic, Start, Subscription};
+use kauri_client::{Client, Error, ErrorCode, ErrorKind, FORMAT_HEADER, NewRecord, NewTopic, Start, Subscription};
 use kauri_schema::{Call, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
@@ -30,7 +30,6 @@ const RETENTION: [(&str, &str); 3] = [("cleanup.policy", "delete"), ("retention.
 
 /// The format of a record without [`FORMAT_HEADER`]. Each record of a later format names it there.
 const FORMAT: &str = "1";
-const FORMAT_HEADER: &str = "__format";
 
 /// The value of a record.
 #[derive(Serialize, Deserialize)]

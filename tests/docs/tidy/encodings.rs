@@ -100,7 +100,7 @@ const PARTS: [Part; 5] = [
     Part {
         name: "connect",
         version: ("platform/connect/src/worker/table.rs", "FORMAT"),
-        sources: &["platform/connect/src", "client/src/producer/partitioner.rs"],
+        sources: &["platform/connect/src", "client/src/format_header.rs", "client/src/producer/partitioner.rs"],
         named: &[
             ("worker/plan.rs", "config_key target_key restart_key TaskId"),
             ("worker/mod.rs", "topic fence"),
@@ -133,7 +133,7 @@ const PARTS: [Part; 5] = [
     Part {
         name: "streams",
         version: ("platform/streams/src/task/progress.rs", "FORMAT"),
-        sources: &["platform/streams/src", "client/src/producer/partitioner.rs"],
+        sources: &["platform/streams/src", "client/src/format_header.rs", "client/src/producer/partitioner.rs"],
         named: &[
             ("task/position.rs", "*"),
             ("task/progress.rs", "Words Mark"),
@@ -159,7 +159,12 @@ const PARTS: [Part; 5] = [
     Part {
         name: "registry",
         version: ("platform/registry/src/instance.rs", "FORMAT"),
-        sources: &["platform/registry/src", "platform/schema/src/schema.rs", "platform/schema/src/protobuf/print.rs"],
+        sources: &[
+            "platform/registry/src",
+            "client/src/format_header.rs",
+            "platform/schema/src/schema.rs",
+            "platform/schema/src/protobuf/print.rs",
+        ],
         // The stored digest of a Protobuf schema is that of its printed text.
         named: &[("registry/src/lib.rs", "TOPIC"), ("protobuf/print.rs", "*")],
         unstored: &[("src/api.rs", "*"), ("src/logins.rs", "*"), ("src/refusal.rs", "*"), ("src/server.rs", "*")],

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use kauri_client::{Client, NewRecord, NewTopic, OffsetReset, Start};
+use kauri_client::{Client, FORMAT_HEADER, NewRecord, NewTopic, OffsetReset, Start};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -22,7 +22,6 @@ const TIMEOUT: Duration = Duration::from_secs(45);
 const SEGMENT_BYTES: &str = "16777216";
 /// The format of a record without [`FORMAT_HEADER`]. Each record of a later format names it there.
 const FORMAT: &str = "1";
-const FORMAT_HEADER: &str = "__format";
 
 /// The last record of each key, with its offset.
 #[derive(Debug, Default)]

@@ -12,7 +12,7 @@ use std::{
     sync::Mutex,
 };
 
-use kauri_client::{Client, CommittedOffset, ErrorKind, NewRecord, Start, Str, admin::TopicDescription};
+use kauri_client::{Client, CommittedOffset, ErrorKind, FORMAT_HEADER, NewRecord, Start, Str, admin::TopicDescription};
 use serde::{Deserialize, Serialize};
 
 use super::layout::{Layout, RESET, has_records};
@@ -22,8 +22,6 @@ use crate::{
     topology::{Graph, SORT_LABEL, StoreKind, StoreSpec},
 };
 
-/// A record of a later format than 2 has that number in this header.
-const FORMAT_HEADER: &str = "__format";
 const UNPOISONED: &str = "nothing panics while the version is locked";
 
 /// All of a topology that gives its topics and offsets their meaning.
