@@ -17,8 +17,9 @@ use axum::http::{
     HeaderMap, StatusCode,
     header::{AUTHORIZATION, COOKIE},
 };
-use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
-use kauri_client::{Builder, Client, Error, Login, Secret, TokenSource, error::AccessError};
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use kauri_client::{Builder, Client, Error, Login, Secret, error::AccessError};
+use kauri_http::login::{self, CONFIRMED_MAX, Verdict};
 use kauri_protocol::sasl::scram;
 use kauri_schema::{Http, Registry};
 use tokio::{
@@ -31,8 +32,6 @@ use crate::{Setup, connect::ConnectLogins, inspect::NODE_TIMEOUT, problem::Probl
 const SESSIONS_MAX: usize = 128;
 /// How many sessions keep their clients, each with the metadata of the topics that it has seen.
 const CONNECTED_MAX: usize = 16;
-/// How long a session may read before its login is checked again.
-const CONFIRMED_MAX: Duration = Duration::from_secs(5);
 const CONNECTED_IDLE_MAX: Duration = Duration::from_secs(60);
 const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
 const LIFETIME_MAX: Duration = Duration::from_secs(12 * 60 * 60);
@@ -132,7 +131,8 @@ impl Sessions {
                 return Ok(Some(session));
             }
             let malformed = || Problem::unauthorized("the Authorization header must be Basic or Bearer");
-            return self.open(key, header.to_str().ok().and_then(login_of).ok_or_else(malformed)?).await.map(Some);
+            let login = header.to_str().ok().and_then(login::from_authorization).ok_or_else(malformed)?;
+            return self.open(key, login).await.map(Some);
         }
         let cookies = headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
         let mut cookies = cookies.flat_map(|header| header.split(';')).filter_map(|it| it.trim().split_once('='));
@@ -196,16 +196,14 @@ impl Sessions {
 
     async fn check_login(&self, builder: &Builder) -> Result<(), Problem> {
         let _turn = self.logins.acquire().await.expect("the semaphore is never closed");
-        match builder.clone().connect().await {
-            Ok(_) => Ok(()),
-            Err(Error::Access(AccessError::LoginRefused(_))) => {
-                Err(Problem::unauthorized("the user name, password or token is wrong"))
-            }
-            Err(error @ Error::Access(AccessError::BrokerNotTrusted(_))) => Err(Problem::new(
+        match login::check(builder).await {
+            Verdict::Accepted(_) => Ok(()),
+            Verdict::Refused => Err(Problem::unauthorized(login::REFUSAL)),
+            Verdict::Unchecked(error @ Error::Access(AccessError::BrokerNotTrusted(_))) => Err(Problem::new(
                 StatusCode::BAD_GATEWAY,
                 format!("{error}; the setting console_ca names the authority"),
             )),
-            Err(error) => Err(error.into()),
+            Verdict::Unchecked(error) => Err(error.into()),
         }
     }
 
@@ -219,14 +217,9 @@ impl Sessions {
 
     /// At the limit, the user with the most sessions loses the one that was idle for longest.
     fn insert(&self, key: Vec<u8>, login: Option<Login>, builder: Builder) -> Arc<Session> {
-        let registry = self.registry.clone().map(|http| match login.as_ref().filter(|_| http.is_private()) {
-            Some(Login::Plain { user, password } | Login::Scram { user, password, .. }) => {
-                http.login(user, password.expose())
-            }
-            Some(Login::OAuthBearer(tokens)) => {
-                tokens.current().iter().fold(http, |http, token| http.token(token.expose()))
-            }
-            _ => http,
+        let registry = self.registry.clone().map(|http| match &login {
+            Some(login) => login::forward(login, http).expect("the token of a session is fixed"),
+            None => http,
         });
         let registry = registry.map(|http| (http, Mutex::default()));
         let user = if let Some(Login::Plain { user, .. }) = login { Some(user) } else { None };
@@ -246,26 +239,6 @@ impl Sessions {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Vec<u8>, Entry>> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// PLAIN, because it fits whichever hash the user's password is stored with.
-pub(crate) fn password_login(user: &str, password: &str) -> Login {
-    Login::Plain { user: user.to_owned(), password: Secret::new(password) }
-}
-
-pub(crate) fn token_login(token: &str) -> Login {
-    let token = Secret::new(token);
-    Login::OAuthBearer(TokenSource::new(move || Ok(token.clone())))
-}
-
-fn login_of(authorization: &str) -> Option<Login> {
-    let (scheme, credential) = authorization.split_once(' ')?;
-    if scheme.eq_ignore_ascii_case("bearer") {
-        return Some(token_login(credential));
-    }
-    let pair = Secret::new(BASE64_STANDARD.decode(credential).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?);
-    let (user, password) = str::from_utf8(pair.expose()).ok()?.split_once(':')?;
-    Some(password_login(user, password))
 }
 
 #[cfg(test)]
@@ -293,10 +266,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn one_user_cannot_evict_another() {
         let (sessions, builder) = sessions();
-        sessions.insert(vec![], Some(password_login("alice", "")), builder.clone());
+        sessions.insert(vec![], Some(login::from_password("alice", "")), builder.clone());
         for key in 0..=u8::MAX {
             advance(Duration::from_secs(1)).await;
-            sessions.insert(vec![key], Some(password_login("bob", "")), builder.clone());
+            sessions.insert(vec![key], Some(login::from_password("bob", "")), builder.clone());
         }
         assert_eq!(sessions.lock().len(), SESSIONS_MAX);
         assert!(sessions.look_up(&[]).is_some() && sessions.look_up(&[u8::MAX]).is_some());

@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod browser;
+pub mod login;
 
 use std::{collections::VecDeque, convert::Infallible, io, pin::pin, sync::Arc, time::Duration};
 

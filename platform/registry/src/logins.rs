@@ -8,8 +8,8 @@ use std::{
     time::Duration,
 };
 
-use base64::{Engine, prelude::BASE64_STANDARD};
-use kauri_client::{Builder, Client, ClusterConfig, Error, Login, Secret, TokenSource, error::AccessError};
+use kauri_client::{Builder, Client, ClusterConfig, Error, Login, error::AccessError};
+use kauri_http::login::{self, CONFIRMED_MAX, Verdict};
 use sha2::{Digest, Sha256};
 use tokio::{
     sync::Semaphore,
@@ -21,7 +21,6 @@ use crate::refusal::{Code, Result};
 const CLIENTS_MAX: usize = 100;
 /// How many logins are remembered, so that they can read while the cluster is down.
 const LOGINS_MAX: usize = 10_000;
-const CONFIRMED_MAX: Duration = Duration::from_secs(5);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECKS_MAX: usize = 8;
 
@@ -59,17 +58,19 @@ impl Logins {
         let builder = crate::server::for_schemas(Builder::from(self.config.clone()).login(login));
         let check = async {
             let _turn = self.checks.acquire().await;
-            timeout(CHECK_TIMEOUT, builder.clone().connect()).await
+            timeout(CHECK_TIMEOUT, login::check(&builder)).await
         };
         let client = match check.await {
-            Ok(Ok(client)) => client,
-            Ok(Err(Error::Access(AccessError::LoginRefused(_) | AccessError::MechanismRefused { .. }))) => {
+            Ok(Verdict::Accepted(client)) => client,
+            Ok(Verdict::Refused | Verdict::Unchecked(Error::Access(AccessError::MechanismRefused { .. }))) => {
                 self.lock().remove(&key);
-                return Err(Code::Unauthorized.because("the user name, password or token is wrong"));
+                return Err(Code::Unauthorized.because(login::REFUSAL));
             }
             // An outage logs nobody out. A change needs a new connection, and so the login.
             _ if known.is_some() => builder.connect_lazy()?,
-            Ok(Err(error)) => return Err(Code::Store.because(format!("the login cannot be checked: {error}"))),
+            Ok(Verdict::Unchecked(error)) => {
+                return Err(Code::Store.because(format!("the login cannot be checked: {error}")));
+            }
             Err(_) => {
                 return Err(Code::StoreTimeout.because("the cluster does not respond, so the login cannot be checked"));
             }
@@ -91,20 +92,18 @@ impl Logins {
     }
 
     fn login(&self, authorization: &str) -> Option<Login> {
-        let (scheme, credential) = authorization.split_once(' ')?;
-        if scheme.eq_ignore_ascii_case("bearer") {
-            let token = Secret::new(credential);
-            return self.config.tls.as_ref().map(|_| Login::OAuthBearer(TokenSource::new(move || Ok(token.clone()))));
+        let offered = login::from_authorization(authorization)?;
+        if self.config.tls.is_some() {
+            return Some(offered);
         }
-        let pair =
-            Secret::new(BASE64_STANDARD.decode(credential).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?);
-        let (user, password) = str::from_utf8(pair.expose()).ok()?.split_once(':')?;
-        let (user, password) = (user.to_owned(), Secret::new(password));
-        Some(match (&self.config.login, &self.config.tls) {
-            (Some(Login::Scram { hash, .. }), None) => Login::Scram { hash: *hash, user, password },
-            // It fits whichever hash the user's password is stored with.
-            _ => Login::Plain { user, password },
-        })
+        // Without TLS, only SCRAM keeps a secret from the network.
+        match (offered, &self.config.login) {
+            (Login::OAuthBearer(_), _) => None,
+            (Login::Plain { user, password }, Some(Login::Scram { hash, .. })) => {
+                Some(Login::Scram { hash: *hash, user, password })
+            }
+            (offered, _) => Some(offered),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Known> {

@@ -1,6 +1,7 @@
 //! Logging in and out. The form appears at whichever address was asked for, so no redirect is needed.
 
 use axum::{Json, http::header::SET_COOKIE, response::IntoResponse};
+use kauri_http::login;
 use maud::html;
 use serde::Deserialize;
 
@@ -8,7 +9,6 @@ use super::done;
 use crate::{
     html::{Page, with_code},
     problem::Problem,
-    sessions::{password_login, token_login},
     visit::{Reply, Visit},
 };
 
@@ -22,8 +22,8 @@ pub(super) struct Credentials {
 
 pub(super) async fn log_in(visit: Visit, Json(credentials): Json<Credentials>) -> Reply {
     let login = match credentials {
-        Credentials { token: Some(token), .. } => token_login(&token),
-        Credentials { user: Some(user), password: Some(password), .. } => password_login(&user, &password),
+        Credentials { token: Some(token), .. } => login::from_token(&token),
+        Credentials { user: Some(user), password: Some(password), .. } => login::from_password(&user, &password),
         Credentials { .. } => return Err(Problem::bad("give a user and a password, or a token")),
     };
     let cookie = visit.console.sessions.log_in(login).await?;
