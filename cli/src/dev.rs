@@ -11,7 +11,7 @@ use std::{
 
 use clap::Args;
 use kauri::{
-    driver::{Core, DataDirectoryError, share_of_machine},
+    driver::{DataDirectoryError, share_of_machine},
     logging::Log,
     security::{ClusterKey, single_certificate},
     settings::{ConsoleListen, ConsoleSettings, LogFormat, LogLevel, can_be_dialled, local_cluster},
@@ -106,10 +106,7 @@ pub(super) struct Dev {
 }
 
 impl Dev {
-    pub(super) fn run<C: Core>(
-        self,
-        new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 'static,
-    ) -> Result<(), Failure> {
+    pub(super) fn run(self) -> Result<(), Failure> {
         if self.external.is_some() && !self.secure && !self.insecure {
             return Err(Failure::OpenPort("--external"));
         }
@@ -135,8 +132,7 @@ impl Dev {
         }
         let mut running = Running::new(log.logger.clone());
         let removed = running.watch_removals();
-        let mut members =
-            DevNodes::new(self.secure.then(|| directory.path().join(KEY_FILE)), log.logger.clone(), new_core);
+        let mut members = DevNodes::new(self.secure.then(|| directory.path().join(KEY_FILE)), log.logger.clone());
         let mut sockets: Vec<Vec<TcpListener>> = client_listeners.into_iter().map(|socket| vec![socket]).collect();
         for (config, sockets) in configs.iter_mut().zip(&mut sockets) {
             if let Some((socket, listener)) = external_listeners.next() {

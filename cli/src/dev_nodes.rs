@@ -9,7 +9,7 @@ use std::{
 };
 
 use kauri::{
-    driver::{Core, DataDirectory, NodeSetup},
+    driver::{DataDirectory, NodeSetup},
     os,
     settings::SecuritySettings,
     store::Store,
@@ -27,11 +27,10 @@ use super::{
     running::{self, Running},
 };
 
-pub(super) struct DevNodes<F> {
+pub(super) struct DevNodes {
     /// `None` without security.
     cluster_key: Option<PathBuf>,
     logger: Logger,
-    new_core: F,
     configs: BTreeMap<NodeId, NodeConfig>,
     /// Whether each node runs.
     states: watch::Sender<BTreeMap<i32, bool>>,
@@ -39,10 +38,10 @@ pub(super) struct DevNodes<F> {
     held_ports: BTreeMap<NodeId, Vec<TcpSocket>>,
 }
 
-impl<C: Core, F: Fn(NodeConfig, Logger) -> C + Clone + Send + 'static> DevNodes<F> {
-    pub(super) fn new(cluster_key: Option<PathBuf>, logger: Logger, new_core: F) -> Self {
+impl DevNodes {
+    pub(super) fn new(cluster_key: Option<PathBuf>, logger: Logger) -> Self {
         let (configs, states, held_ports) = Default::default();
-        Self { cluster_key, logger, new_core, configs, states, held_ports }
+        Self { cluster_key, logger, configs, states, held_ports }
     }
 
     pub(super) fn states(&self) -> watch::Receiver<BTreeMap<i32, bool>> {
@@ -76,7 +75,7 @@ impl<C: Core, F: Fn(NodeConfig, Logger) -> C + Clone + Send + 'static> DevNodes<
             resources: config.resources,
             logger: self.logger.new(o!("broker" => node.0)),
         };
-        running.start(config, setup, self.new_core.clone())?;
+        running.start(config, setup)?;
         self.set_state(node, true);
         Ok(())
     }

@@ -56,9 +56,6 @@ use std::{
 };
 
 use clap::{CommandFactory, Parser, Subcommand};
-use kauri::driver::Core;
-use kauri_core::config::NodeConfig;
-use slog::Logger;
 
 use self::failure::Failure;
 
@@ -113,11 +110,11 @@ enum Command {
 }
 
 /// Runs the command in the process's arguments and returns its exit code.
-pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 'static) -> ExitCode {
+pub fn run() -> ExitCode {
     let line = CommandLine::parse();
     let result = match line.command {
-        Command::Dev(dev) => dev.run(new_core).map_err(running::restart_if_asked),
-        Command::Server(server) => server.run(new_core).map_err(running::restart_if_asked),
+        Command::Dev(dev) => dev.run().map_err(running::restart_if_asked),
+        Command::Server(server) => server.run().map_err(running::restart_if_asked),
         Command::Profile(profile) => profile.run(),
         Command::Topic(topic) => topic.run(),
         Command::Group(group) => group.run(),

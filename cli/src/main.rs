@@ -2,8 +2,6 @@
 
 use std::process::ExitCode;
 
-use kauri_core::shard::Shard;
-
 /// The C library's allocator returns large frames to the kernel, which must then clear fresh pages for the next ones.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -16,5 +14,5 @@ ctor::declarative::ctor! {
 }
 
 fn main() -> ExitCode {
-    kauri_cli::run(Shard::new)
+    kauri_cli::run()
 }

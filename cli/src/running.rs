@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, io, net::TcpListener, sync::mpsc, thread::Builder, time::Duration};
 
-use kauri::driver::{Core, Node, NodeEnd, NodeSetup, NodeState, allow_many_files, random_seed};
+use kauri::driver::{Node, NodeEnd, NodeSetup, NodeState, allow_many_files, random_seed};
 use kauri_console::Switch;
 use kauri_core::{
     config::{Endpoint, NodeConfig},
@@ -64,15 +64,9 @@ impl Running {
         receiver
     }
 
-    pub(crate) fn start<C: Core>(
-        &mut self,
-        config: NodeConfig,
-        setup: NodeSetup,
-        new_core: impl FnOnce(NodeConfig, Logger) -> C + Send + 'static,
-    ) -> Result<(), Failure> {
+    pub(crate) fn start(&mut self, config: NodeConfig, setup: NodeSetup) -> Result<(), Failure> {
         let node = config.node;
-        let logger = setup.logger.clone();
-        let started = Node::start(setup, move || new_core(config, logger)).map_err(Failure::System)?;
+        let started = Node::start_shard(setup, config).map_err(Failure::System)?;
         self.killed.remove(&node);
         self.nodes.push((node, started));
         Ok(())

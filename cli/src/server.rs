@@ -7,7 +7,7 @@ use std::{
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use kauri::{
-    driver::{Core, DataDirectory, NodeSetup, share_of_machine},
+    driver::{DataDirectory, NodeSetup, share_of_machine},
     logging::Log,
     settings::{Key, Layer, ServerSettings, SettingsError, suggested_key},
     store::Store,
@@ -83,10 +83,7 @@ impl FromArgMatches for Flags {
 }
 
 impl Server {
-    pub(super) fn run<C: Core>(
-        self,
-        new_core: impl FnOnce(NodeConfig, Logger) -> C + Send + 'static,
-    ) -> Result<(), Failure> {
+    pub(super) fn run(self) -> Result<(), Failure> {
         let check_only = self.check_config;
         let mut settings = self.settings()?;
         let security = settings.security.as_ref().map(|security| security.load(&mut settings.config)).transpose()?;
@@ -158,7 +155,7 @@ impl Server {
             resources: config.resources,
             logger: logger.clone(),
         };
-        running.start(config, setup, new_core)?;
+        running.start(config, setup)?;
         let result = running.run(
             None,
             |_| {

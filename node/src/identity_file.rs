@@ -13,6 +13,7 @@ use kauri_core::{
 
 use crate::settings::Key;
 
+/// Why an identity file cannot be used.
 #[derive(Debug)]
 pub enum IdentityError {
     Unreadable {
@@ -23,6 +24,7 @@ pub enum IdentityError {
     Invalid(Exit),
 }
 
+/// Reads and decodes the identity file, without locking the directory.
 pub fn read(data_directory: &Path) -> Result<Identity, IdentityError> {
     let path = data_directory.join(FileName::Identity.path());
     let bytes = fs::read(&path).map_err(|error| IdentityError::Unreadable { path, error })?;

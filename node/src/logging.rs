@@ -55,6 +55,7 @@ impl Log {
         Self::to(io::stderr(), format, level)
     }
 
+    /// Starts a log that writes its lines to `out`.
     pub fn to(out: impl Write + Send + 'static, format: LogFormat, level: Level) -> io::Result<Self> {
         let drain = Lines::start(out, format, LINES_MAX)?;
         Ok(Self { queues: vec![drain.queue.clone()], logger: Logger::root(Fuse(LevelFilter::new(drain, level)), o!()) })

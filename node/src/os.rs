@@ -281,15 +281,18 @@ impl ProcessTree {
         self.command.try_wait()
     }
 
+    /// Stops the program and its children with SIGSTOP.
     pub fn pause(&self) -> io::Result<()> {
         self.signal(Signal::STOP)?;
         Ok(kill_process(self.group(), Signal::CONT)?)
     }
 
+    /// Ends a [pause](Self::pause).
     pub fn resume(&self) -> io::Result<()> {
         self.signal(Signal::CONT)
     }
 
+    /// A handle with which another thread can pause the processes.
     pub fn process_group(&self) -> ProcessGroup {
         ProcessGroup(self.group())
     }

@@ -10,12 +10,20 @@ pub struct Clock {
     start: Instant,
 }
 
+impl Default for Clock {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Clock {
+    /// A clock whose monotonic time is zero now.
     #[expect(clippy::disallowed_methods, reason = "this is where a node's time comes from")]
     pub fn new() -> Self {
         Self { start: Instant::now() }
     }
 
+    /// Reads the monotonic clock and the wall clock.
     #[expect(clippy::disallowed_methods, reason = "this is where a node's time comes from")]
     pub fn now(self) -> Now {
         let wall = match SystemTime::now().duration_since(UNIX_EPOCH) {

@@ -15,9 +15,10 @@ use std::{
 };
 
 use kauri_core::{
-    config::SecurityProtocol,
+    config::{NodeConfig, SecurityProtocol},
     io::{Exit, Input},
     resources::Resources,
+    shard::Shard,
 };
 use slog::{Logger, info};
 use tokio::{
@@ -108,6 +109,14 @@ pub struct Node {
 }
 
 impl Node {
+    /// Starts a node around a [`Shard`]. Unlike [`Node::start`] it is not generic, so the driver's loop is compiled in
+    /// this crate, and is optimised even if the caller is not.
+    #[inline(never)]
+    pub fn start_shard(setup: NodeSetup, config: NodeConfig) -> io::Result<Self> {
+        let logger = setup.logger.clone();
+        Self::start(setup, move || Shard::new(config, logger))
+    }
+
     /// Starts a node around the core that `new_core` makes. Fails if the system is out of threads or descriptors.
     pub fn start<C: Core>(setup: NodeSetup, new_core: impl FnOnce() -> C + Send + 'static) -> io::Result<Self> {
         let NodeSetup {

@@ -17,6 +17,7 @@ pub fn allow_many_files(logger: &Logger) {
     }
 }
 
+/// A seed for a node's random numbers, from the operating system.
 pub fn random_seed() -> io::Result<u64> {
     os::random().map(u64::from_ne_bytes)
 }

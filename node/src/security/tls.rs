@@ -191,7 +191,7 @@ impl NodeSecurity {
     }
 
     /// Reloads the certificate files when they change, and on SIGHUP. Existing connections are not affected.
-    pub(crate) async fn reload_certificates(self: Arc<Self>, logger: Logger) -> io::Result<()> {
+    pub async fn reload_certificates(self: Arc<Self>, logger: Logger) -> io::Result<()> {
         if self.files.contents().is_empty() {
             return Ok(());
         }

@@ -30,6 +30,7 @@ pub enum ConsoleListen {
 }
 
 impl ConsoleListen {
+    /// Parses `off` or `HOST:PORT`.
     pub fn parse(text: &str) -> Option<Self> {
         if text == "off" { Some(Self::Off) } else { text.parse().ok().map(Self::At) }
     }

@@ -5,6 +5,7 @@ use kauri_core::{
     limits::METADATA_VOTERS_MAX,
 };
 
+/// The settings that differ from a server's defaults.
 pub const SETTINGS: [(Key, u64); 3] = [
     // The nodes share one disk, which is often small.
     (Key::WalFileBytes, NodeConfig::WAL_FILE_BYTES_MIN),

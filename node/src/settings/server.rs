@@ -425,6 +425,7 @@ fn collide(first: &Endpoint, second: &Endpoint) -> bool {
         && (first.host == second.host || is_wildcard(first) || is_wildcard(second))
 }
 
+/// The end of an error message that suggests a name. Empty without one.
 pub fn did_you_mean(nearest: Option<&str>) -> impl fmt::Display {
     nearest.map_or_else(String::new, |nearest| format!("; did you mean {nearest}?"))
 }

@@ -6,7 +6,7 @@
 mod bucket;
 mod directory;
 
-use std::{io, ops::Range, path::Path};
+use std::{io, ops::Range, path::Path, pin::Pin};
 
 use kauri_core::{
     config::NodeConfig,
@@ -94,12 +94,17 @@ impl Store {
     }
 
     /// Makes one attempt. A directory on a hung mount never responds, so callers that must go on set a timeout.
-    pub async fn perform(&self, action: StoreAction) -> StoreResult {
-        match &self.0 {
-            Kind::Directory(directory) => directory.perform(action).await,
-            #[cfg(feature = "cloud")]
-            Kind::Bucket(bucket) => bucket.perform(action).await,
-        }
+    ///
+    /// The future is boxed so that it is compiled in this crate. The command line's crate is not optimised.
+    #[inline(never)]
+    pub fn perform(&self, action: StoreAction) -> Pin<Box<dyn Future<Output = StoreResult> + Send + '_>> {
+        Box::pin(async move {
+            match &self.0 {
+                Kind::Directory(directory) => directory.perform(action).await,
+                #[cfg(feature = "cloud")]
+                Kind::Bucket(bucket) => bucket.perform(action).await,
+            }
+        })
     }
 
     /// All pages of a directory in one.

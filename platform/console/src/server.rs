@@ -5,6 +5,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use axum::{Router, extract::Request, response::Response};
+use futures_util::future::BoxFuture;
 use kauri_http::{HEAD_BYTES_MAX, Site, Stream};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -36,7 +37,14 @@ pub(crate) struct Console {
 }
 
 /// Serves the console until the future is dropped. It connects to the cluster only when somebody looks.
-pub async fn serve(listener: TcpListener, setup: Setup) {
+///
+/// The future is boxed so that it is compiled in this crate. The command line's crate is not optimised.
+#[inline(never)]
+pub fn serve(listener: TcpListener, setup: Setup) -> BoxFuture<'static, ()> {
+    Box::pin(run(listener, setup))
+}
+
+async fn run(listener: TcpListener, setup: Setup) {
     let sessions = Sessions::new(&setup, listener.local_addr().map_or(0, |address| address.port()));
     let [permits, large_permits] =
         [CONCURRENT_REQUESTS_MAX, CONCURRENT_LARGE_REQUESTS_MAX].map(|count| Arc::new(Semaphore::new(count)));

@@ -53,7 +53,17 @@ pub struct Setup {
 ///
 /// # Errors
 /// Fails at once if the configuration of the cluster is invalid.
-pub async fn serve(listener: TcpListener, setup: Setup) -> kauri_client::Result<Infallible> {
+///
+/// The future is boxed so that it is compiled in this crate. The command line's crate is not optimised.
+#[inline(never)]
+pub fn serve(
+    listener: TcpListener,
+    setup: Setup,
+) -> Pin<Box<dyn Future<Output = kauri_client::Result<Infallible>> + Send>> {
+    Box::pin(run(listener, setup))
+}
+
+async fn run(listener: TcpListener, setup: Setup) -> kauri_client::Result<Infallible> {
     let instance = Instance::new(for_schemas(setup.cluster.clone().into()).connect_lazy()?, Some(CHECKS_MAX));
     let (logins, bytes) = (Logins::new(setup.cluster.clone()), Semaphore::new(2 * LIST_BYTES_MAX).into());
     let server = Arc::new(Server { setup, instance, logins, bytes });
