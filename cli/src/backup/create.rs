@@ -86,8 +86,9 @@ impl Create {
         let mut signals = Signals::new().map_err(Failure::System)?;
         loop {
             let (began, id) = (Instant::now(), u64::from_be_bytes(os::random().map_err(Failure::System)?));
-            let result =
-                repository.create(&source, id, &options, signals.next(), &progress("copied", "partition")).await;
+            let result = repository
+                .create(&source, id, &options, Box::pin(signals.next()), &progress("copied", "partition"))
+                .await;
             let Some(every) = self.every else { return self.report(&result?) };
             match result {
                 // A closed standard output must not end the backups.

@@ -36,7 +36,7 @@ impl Memory {
             }
         };
         let repository = Repository::new(self, source.admin(), TIMEOUT);
-        repository.create(&source, id, &CreateOptions::default(), pending(), &on_event).await.unwrap();
+        repository.create(&source, id, &CreateOptions::default(), Box::pin(pending()), &on_event).await.unwrap();
         warnings.take()
     }
 }
@@ -131,7 +131,7 @@ async fn a_backup_of_an_unfinished_restore_says_so_and_lets_no_older_one_expire(
 
     let (source, keep) = (Source::new(&client, SourceOptions::default()), Some(Duration::ZERO));
     let options = CreateOptions { keep, ..CreateOptions::default() };
-    let created = repository.create(&source, 2, &options, pending(), &|_| {}).await.unwrap();
+    let created = repository.create(&source, 2, &options, Box::pin(pending()), &|_| {}).await.unwrap();
     assert!(created.catalog.limits.iter().any(|limit| limit.starts_with("topic orders was being restored")));
     assert_eq!(repository.backups().await.unwrap().len(), 2);
 }

@@ -6,6 +6,9 @@
 //! Invariant: a copy keeps no state of its own. Its position is stored with the copied records, so it can be killed at
 //! any time and started again. The futures here use only the clock and the sockets of the SDK's host, so the simulator
 //! runs them.
+//!
+//! The large operations are boxed futures, which functions without type parameters create. A plain `async fn` would be
+//! compiled again in each crate that calls it, with that crate's optimisation level.
 #![forbid(unsafe_code)]
 
 pub mod backup;

@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::{
     StreamExt,
-    future::{Either, select},
+    future::{Either, LocalBoxFuture, select},
     stream,
 };
 use kauri_client::sans_io::Monotonic;
@@ -142,12 +142,23 @@ impl Repository<'_> {
     ///
     /// # Errors
     /// There may be a sound backup nevertheless. The next run builds on what this one has copied.
-    pub async fn create(
+    pub fn create<'a>(
+        &'a self,
+        source: &'a Source,
+        id: u64,
+        options: &'a CreateOptions,
+        interrupt: LocalBoxFuture<'a, ()>,
+        on_progress: &'a dyn Fn(Event<'_>),
+    ) -> LocalBoxFuture<'a, Result<Created>> {
+        Box::pin(self.create_backup(source, id, options, interrupt, on_progress))
+    }
+
+    async fn create_backup(
         &self,
         source: &Source,
         id: u64,
         options: &CreateOptions,
-        interrupt: impl Future<Output = ()>,
+        interrupt: LocalBoxFuture<'_, ()>,
         on_progress: &dyn Fn(Event<'_>),
     ) -> Result<Created> {
         // After all earlier runs, even if the clock has gone back.
@@ -163,7 +174,7 @@ impl Repository<'_> {
         let (catalog, progress) = Default::default();
         let barrier = Barrier::new(source.admin(), id);
         let backup = Backup { repository: *self, source, barrier, options, on_progress, run, catalog, progress };
-        let copied = match select(pin!(backup.copy()), pin!(interrupt)).await {
+        let copied = match select(pin!(backup.copy()), interrupt).await {
             Either::Left((result, _)) => result,
             Either::Right(_) => Err(Error::Interrupted),
         };

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, future::LocalBoxFuture, stream};
 use kauri_protocol::wire::Str;
 
 use super::{
@@ -82,7 +82,15 @@ impl Needed {
 impl Repository<'_> {
     /// Reads everything that these backups need, and checks it against their catalogs. A backup that expires meanwhile
     /// is left out.
-    pub async fn verify(&self, mut backups: Vec<Run>, on_progress: &dyn Fn(Event<'_>)) -> Result<Verified> {
+    pub fn verify<'a>(
+        &'a self,
+        backups: Vec<Run>,
+        on_progress: &'a dyn Fn(Event<'_>),
+    ) -> LocalBoxFuture<'a, Result<Verified>> {
+        Box::pin(self.verify_backups(backups, on_progress))
+    }
+
+    async fn verify_backups(&self, mut backups: Vec<Run>, on_progress: &dyn Fn(Event<'_>)) -> Result<Verified> {
         let mut sound = BTreeSet::new();
         loop {
             let Inventory { objects, damage, .. } = self.inventory(backups.iter().map(|it| it.catalog())).await?;

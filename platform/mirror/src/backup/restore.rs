@@ -11,7 +11,7 @@ use std::{
 
 use futures_util::{
     StreamExt,
-    future::{OptionFuture, join, join_all},
+    future::{LocalBoxFuture, OptionFuture, join, join_all},
     stream,
 };
 use kauri_protocol::{
@@ -145,7 +145,15 @@ impl Repository<'_> {
     ///
     /// # Errors
     /// [`Conflicts`](crate::Error::Conflicts) names all conflicts. Also [`Error::NoBackup`] and [`Error::Unreadable`].
-    pub async fn plan(&self, destination: &Destination, options: &RestoreOptions) -> Result<Plan> {
+    pub fn plan<'a>(
+        &'a self,
+        destination: &'a Destination,
+        options: &'a RestoreOptions,
+    ) -> LocalBoxFuture<'a, Result<Plan>> {
+        Box::pin(self.plan_restore(destination, options))
+    }
+
+    async fn plan_restore(&self, destination: &Destination, options: &RestoreOptions) -> Result<Plan> {
         let mirrors = destination.mirrors().await?;
         let (backup, catalog, mut topics) = self.choose(&mirrors, options).await?;
         let (mut warnings, mut conflicts, mut skipped) = (Vec::new(), Vec::new(), BTreeSet::new());
@@ -327,7 +335,16 @@ impl Repository<'_> {
     ///
     /// # Errors
     /// [`Error::NotRestored`] once all other topics are promoted. [`Error::Expired`] if that is the reason.
-    pub async fn restore(&self, destination: &Destination, plan: &Plan, on_progress: &dyn Fn(Event<'_>)) -> Result<()> {
+    pub fn restore<'a>(
+        &'a self,
+        destination: &'a Destination,
+        plan: &'a Plan,
+        on_progress: &'a dyn Fn(Event<'_>),
+    ) -> LocalBoxFuture<'a, Result<()>> {
+        Box::pin(self.carry_out(destination, plan, on_progress))
+    }
+
+    async fn carry_out(&self, destination: &Destination, plan: &Plan, on_progress: &dyn Fn(Event<'_>)) -> Result<()> {
         if let Some(security) = &plan.security {
             let mut refusals = destination.add_security(security).await?;
             if !refusals.is_empty() {

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::LocalBoxFuture;
 use kauri_client::sans_io::{Monotonic, RawAdmin};
 use kauri_protocol::{
     messages::{
@@ -71,57 +72,71 @@ impl Mirror {
     /// [`Error::NotPromoted`] after the timeout: the topics are mirroring
     /// again. [`Error::LeftBehind`] if the source grew after the promotion. After other errors, run it again.
     pub async fn promote(&self, promotion: Promotion, mut on_progress: impl FnMut(Step<'_>)) -> Result<Vec<Str>> {
-        let clock = self.source.admin();
-        let pairs = self.pairs().await?;
-        let mirrors = self.promotable(&pairs).await?;
-        let names: BTreeSet<Str> = pairs.iter().map(|pair| pair.topic.name.clone()).collect();
-        let open: Vec<_> = mirrors.iter().filter(|mirror| mirror.state != PROMOTED).cloned().collect();
-        if !open.is_empty() {
-            let mut warned = BTreeSet::new();
-            let mut warn = |warnings: Vec<String>, on_progress: &mut dyn FnMut(Step<'_>)| {
-                warnings
-                    .iter()
-                    .filter(|it| warned.insert(String::clone(it)))
-                    .for_each(|it| on_progress(Step::Warning(it)));
-            };
-            let is_open = |pair: &Pair| pair.mirror().is_some_and(|mirror| mirror.state != PROMOTED);
-            let pairs: Vec<_> = pairs.into_iter().filter(is_open).collect();
-            let report = self.copy_rest(&pairs, false).await?;
-            let report = report.and(self.compare_compacted(pairs, &mut on_progress).await?);
-            warn(report.warnings, &mut on_progress);
-            if !report.differences.is_empty() {
-                return Err(Error::Differences(report.differences));
-            }
-            warn(warnings(self.status().await?), &mut on_progress);
-            let deadline = clock.now().monotonic + promotion.timeout;
-            self.destination.set_state(&open, PROMOTING).await?;
-            on_progress(Step::Promoting);
-            let mut watermarks = Watermarks::new();
-            loop {
-                let obstacles = match self.try_to_finish(&open, promotion.quiet, &mut watermarks).await {
-                    Ok(report) => {
-                        warn(report.warnings, &mut on_progress);
-                        [report.obstacles, report.differences].concat()
-                    }
-                    Err(error) if error.is_retriable() => vec![error.to_string()],
-                    Err(error) => return Err(error),
+        self.promote_boxed(promotion, &mut on_progress).await
+    }
+
+    fn promote_boxed<'a>(
+        &'a self,
+        promotion: Promotion,
+        mut on_progress: &'a mut dyn FnMut(Step<'_>),
+    ) -> LocalBoxFuture<'a, Result<Vec<Str>>> {
+        Box::pin(async move {
+            let clock = self.source.admin();
+            let pairs = self.pairs().await?;
+            let mirrors = self.promotable(&pairs).await?;
+            let names: BTreeSet<Str> = pairs.iter().map(|pair| pair.topic.name.clone()).collect();
+            let open: Vec<_> = mirrors.iter().filter(|mirror| mirror.state != PROMOTED).cloned().collect();
+            if !open.is_empty() {
+                let mut warned = BTreeSet::new();
+                let mut warn = |warnings: Vec<String>, on_progress: &mut dyn FnMut(Step<'_>)| {
+                    warnings
+                        .iter()
+                        .filter(|it| warned.insert(String::clone(it)))
+                        .for_each(|it| on_progress(Step::Warning(it)));
                 };
-                let Some(first) = obstacles.first() else { break };
-                on_progress(Step::Waiting(first));
-                if clock.now().monotonic >= deadline {
-                    self.destination.set_state(&open, MIRRORING).await?;
-                    return Err(Error::NotPromoted(obstacles));
+                let is_open = |pair: &Pair| pair.mirror().is_some_and(|mirror| mirror.state != PROMOTED);
+                let pairs: Vec<_> = pairs.into_iter().filter(is_open).collect();
+                let report = self.copy_rest(&pairs, false).await?;
+                let report = report.and(self.compare_compacted(pairs, &mut on_progress).await?);
+                warn(report.warnings, &mut on_progress);
+                if !report.differences.is_empty() {
+                    return Err(Error::Differences(report.differences));
                 }
-                clock.sleep(POLL_INTERVAL).await;
+                warn(warnings(self.status().await?), &mut on_progress);
+                let deadline = clock.now().monotonic + promotion.timeout;
+                self.destination.set_state(&open, PROMOTING).await?;
+                on_progress(Step::Promoting);
+                let mut watermarks = Watermarks::new();
+                loop {
+                    let obstacles = match self.try_to_finish(&open, promotion.quiet, &mut watermarks).await {
+                        Ok(report) => {
+                            warn(report.warnings, &mut on_progress);
+                            [report.obstacles, report.differences].concat()
+                        }
+                        Err(error) if error.is_retriable() => vec![error.to_string()],
+                        Err(error) => return Err(error),
+                    };
+                    let Some(first) = obstacles.first() else { break };
+                    on_progress(Step::Waiting(first));
+                    if clock.now().monotonic >= deadline {
+                        self.destination.set_state(&open, MIRRORING).await?;
+                        return Err(Error::NotPromoted(obstacles));
+                    }
+                    clock.sleep(POLL_INTERVAL).await;
+                }
+                self.destination.set_state(&open, PROMOTED).await?;
+                on_progress(Step::Promoted);
+                clock.sleep(promotion.quiet).await;
             }
-            self.destination.set_state(&open, PROMOTED).await?;
-            on_progress(Step::Promoted);
-            clock.sleep(promotion.quiet).await;
-        }
-        let mut pairs = self.pairs().await?;
-        pairs.retain(|pair| names.contains(&pair.topic.name) && pair.mirror().is_some());
-        let left: Vec<_> = self.readers(&pairs).await?.iter().filter_map(uncopied).collect();
-        if left.is_empty() { Ok(mirrors.into_iter().map(|it| it.name).collect()) } else { Err(Error::LeftBehind(left)) }
+            let mut pairs = self.pairs().await?;
+            pairs.retain(|pair| names.contains(&pair.topic.name) && pair.mirror().is_some());
+            let left: Vec<_> = self.readers(&pairs).await?.iter().filter_map(uncopied).collect();
+            if left.is_empty() {
+                Ok(mirrors.into_iter().map(|it| it.name).collect())
+            } else {
+                Err(Error::LeftBehind(left))
+            }
+        })
     }
 
     /// The mirrors of all selected topics, with those that the source has deleted.

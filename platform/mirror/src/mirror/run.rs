@@ -147,31 +147,37 @@ impl Mirror {
     ///
     /// # Errors
     /// Only before the first change: [`Error::Conflicts`](crate::Error::Conflicts), or a refused login or request.
-    pub async fn run(&self, on_progress: impl FnMut(Event<'_>)) -> Result<()> {
-        let progress = Progress::default();
-        let mut run = Run {
-            mirror: self,
-            on_progress,
-            jobs: FuturesUnordered::new(),
-            followed: BTreeMap::new(),
-            generations: 0,
-            known: Rc::default(),
-            progress: &progress,
-            delayed: Vec::new(),
-            bytes: 0,
-            lost: Vec::new(),
-            is_opening: false,
-            lanes: BTreeMap::new(),
-            warned: BTreeMap::new(),
-        };
-        while let Err(error) = self.check().await {
-            if !error.is_retriable() {
-                return Err(error);
+    pub async fn run(&self, mut on_progress: impl FnMut(Event<'_>)) -> Result<()> {
+        self.run_boxed(&mut on_progress).await
+    }
+
+    fn run_boxed<'a>(&'a self, on_progress: &'a mut dyn FnMut(Event<'_>)) -> LocalBoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let progress = Progress::default();
+            let mut run = Run {
+                mirror: self,
+                on_progress,
+                jobs: FuturesUnordered::new(),
+                followed: BTreeMap::new(),
+                generations: 0,
+                known: Rc::default(),
+                progress: &progress,
+                delayed: Vec::new(),
+                bytes: 0,
+                lost: Vec::new(),
+                is_opening: false,
+                lanes: BTreeMap::new(),
+                warned: BTreeMap::new(),
+            };
+            while let Err(error) = self.check().await {
+                if !error.is_retriable() {
+                    return Err(error);
+                }
+                run.warn(Subject::Topics, [error.to_string()]);
+                self.source.admin().sleep(PROGRESS_INTERVAL).await;
             }
-            run.warn(Subject::Topics, [error.to_string()]);
-            self.source.admin().sleep(PROGRESS_INTERVAL).await;
-        }
-        run.run().await
+            run.run().await
+        })
     }
 
     /// Looks up the leaders and the position of each partition, on both sides.

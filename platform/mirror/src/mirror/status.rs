@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, future::LocalBoxFuture, stream};
 use kauri_protocol::{
     messages::alter_mirror::{PROMOTED, PROMOTING},
     wire::Str,
@@ -104,7 +104,11 @@ impl PartitionStatus {
 }
 
 impl Mirror {
-    pub async fn status(&self) -> Result<Status> {
+    pub fn status(&self) -> LocalBoxFuture<'_, Result<Status>> {
+        Box::pin(self.collect_status())
+    }
+
+    async fn collect_status(&self) -> Result<Status> {
         let pairs = self.pairs().await?;
         let names: BTreeSet<Str> = pairs.iter().map(|pair| pair.topic.name.clone()).collect();
         let (mut groups, failure) = self.group_pairs(&names, false).await;

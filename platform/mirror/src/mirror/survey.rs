@@ -8,6 +8,7 @@ use std::{
     sync::Arc,
 };
 
+use futures_util::future::LocalBoxFuture;
 use kauri_protocol::{
     messages::{
         alter_mirror::{MIRRORING, PROMOTED},
@@ -59,7 +60,11 @@ impl<T> Memory<T> {
 impl Mirror {
     /// Fails with [`Error::Conflicts`] if a mirror cannot be started. Changes nothing. A topic's conflict counts
     /// only if all topics have one: it stops no other, and is a warning of the running mirror.
-    pub async fn check(&self) -> Result<()> {
+    pub fn check(&self) -> LocalBoxFuture<'_, Result<()>> {
+        Box::pin(self.check_conflicts())
+    }
+
+    async fn check_conflicts(&self) -> Result<()> {
         let mut conflicts = Vec::new();
         for pair in self.pairs().await? {
             let DestinationState::Conflict(conflict) = pair.prepared.state else {

@@ -13,7 +13,7 @@ use std::{
     sync::Arc,
 };
 
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, future::LocalBoxFuture, stream};
 use kauri_protocol::{
     records::{BatchView, Record},
     wire::Str,
@@ -177,12 +177,18 @@ impl Mirror {
     ///
     /// # Errors
     /// [`Error::NoTopics`]. A topic without a mirror is no error, but a difference in its first partition.
-    pub async fn verify(&self, on_progress: impl FnMut(Verified, usize)) -> Result<()> {
-        let pairs = self.pairs().await?;
-        if pairs.is_empty() {
-            return Err(Error::NoTopics(self.options.topics.to_string()));
-        }
-        self.verify_pairs(pairs, on_progress).await
+    pub async fn verify(&self, mut on_progress: impl FnMut(Verified, usize)) -> Result<()> {
+        self.verify_boxed(&mut on_progress).await
+    }
+
+    fn verify_boxed<'a>(&'a self, on_progress: &'a mut dyn FnMut(Verified, usize)) -> LocalBoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let pairs = self.pairs().await?;
+            if pairs.is_empty() {
+                return Err(Error::NoTopics(self.options.topics.to_string()));
+            }
+            self.verify_pairs(pairs, on_progress).await
+        })
     }
 
     pub(super) async fn verify_pairs(

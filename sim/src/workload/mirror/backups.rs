@@ -84,7 +84,7 @@ impl Program {
         let interrupt = async {
             if self.one_in(10) { self.runtime.sleep(self.random_span(Span::seconds(1))).await } else { pending().await }
         };
-        repository.create(source, id, &options, interrupt, &|event| self.report_event(event)).await?;
+        repository.create(source, id, &options, Box::pin(interrupt), &|event| self.report_event(event)).await?;
         Ok(())
     }
 
