@@ -25,7 +25,7 @@ use kauri_core::{config::Endpoint, security::ADMIN};
 use kauri_schema::Http;
 use serde_json::Value;
 
-use super::failure::Failure;
+use super::failure::{CommandError, ExitStatus, Failure};
 
 const HEADING: &str = "TLS and login";
 const KEY_VARIABLE: &str = "KAURI_CLUSTER_KEY";
@@ -49,6 +49,12 @@ pub(crate) enum AccessFlagError {
     NoUser,
     #[error("this needs the cluster key, and none was found; give --cluster-key FILE")]
     NoKey,
+}
+
+impl CommandError for AccessFlagError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Usage
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -291,25 +297,9 @@ fn connect_address(listen: Endpoint) -> Endpoint {
     }
 }
 
-/// The SDK's error behind a failure.
-fn client_error(failure: &Failure) -> Option<Error> {
-    Some(match failure {
-        Failure::Cluster(error)
-        | Failure::Topic { error, .. }
-        | Failure::Group { error, .. }
-        | Failure::NotCommitted { error, .. }
-        | Failure::Transaction { error, .. }
-        | Failure::Administration { error, .. } => error.clone(),
-        Failure::NoEnd { error, .. } => error.clone().into(),
-        Failure::NotRead(error) => error.clone().into(),
-        Failure::NotWritten { error, .. } => error.clone().into(),
-        _ => return None,
-    })
-}
-
 /// Advice to append to the error message. Empty unless authentication or authorization failed.
 pub(super) fn hint(failure: &Failure) -> &'static str {
-    let Some(error) = &client_error(failure) else { return "" };
+    let Some(error) = &failure.client_error() else { return "" };
     if error.kind() == ErrorKind::AccessDenied && error.code().is_some() {
         return "\nAn administrator sees the user's rules with `kauri acl list USER`, and adds some with `kauri acl allow`.";
     }

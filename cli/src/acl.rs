@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::{
     cluster::{Cluster, block_on, failed, print_change},
-    failure::Failure,
+    failure::{CommandError, ExitStatus, Failure},
     say,
     table::columns,
 };
@@ -125,13 +125,32 @@ struct List {
 
 /// Why flags describe no rules.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum RulesError {
+enum RulesError {
     #[error("--operation needs --topic, --group, --transactional-id or --cluster")]
     NoResource,
     #[error("--group needs --consume or --operation")]
     GroupAlone,
     #[error("no rule was added: {0}")]
     Mistake(String),
+}
+
+impl CommandError for RulesError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Usage
+    }
+}
+
+/// Why `kauri acl` fails.
+#[derive(Debug, thiserror::Error)]
+enum AclError {
+    #[error("nothing was removed: there are no such rules; `kauri acl list` shows those that exist")]
+    NoRules,
+}
+
+impl CommandError for AclError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Failed
+    }
 }
 
 impl AclCommand {
@@ -208,7 +227,7 @@ impl Remove {
         let deleted = self.rules.cluster.admin()?.delete_acls(filters).await;
         let (rules, changed) = deleted.map_err(failed("the rules could not be removed"))?;
         if rules.is_empty() {
-            return Err(Failure::NoRules);
+            return Err(AclError::NoRules.into());
         }
         say(&table(&rules))?;
         print_change(&format!("removed rules: {}", rules.len()), &changed);

@@ -20,7 +20,8 @@ use tokio::runtime::Builder;
 use super::{
     access::{Access, Credentials},
     failure::Failure,
-    profile::{Choice, Origin, Profile, REGISTRY_VARIABLE, variable},
+    origin::{Origin, set_origin},
+    profile::{Choice, Profile, REGISTRY_VARIABLE, variable},
     registry,
     schema::RegistryAddress,
     time,
@@ -31,9 +32,6 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// If brokers keep closing every connection for this long, assume wrong TLS or login flags rather than a restart.
 const HANG_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const DEFAULT_BOOTSTRAP: (&str, u16) = ("127.0.0.1", 9092);
-
-/// What has named the cluster of this process's one command.
-static ORIGIN: OnceLock<Origin> = OnceLock::new();
 
 /// The flags that all client commands have.
 #[derive(Clone, Debug, Args)]
@@ -54,7 +52,7 @@ impl Cluster {
             return Ok(config.clone());
         }
         let (Profile { bootstrap, access, .. }, origin) = self.choice.resolve()?;
-        ORIGIN.get_or_init(|| origin);
+        set_origin(origin);
         let config = cluster_config(&bootstrap, access.load()?);
         Ok(self.config.get_or_init(|| config).clone())
     }
@@ -140,11 +138,6 @@ pub(super) fn cluster_config(bootstrap: &[Endpoint], Credentials { tls, login, n
     config.login = login;
     config.hang_up_timeout = Some(HANG_UP_TIMEOUT);
     config
-}
-
-/// The flag, variable or profile that has named the cluster, for error messages.
-pub(super) fn origin() -> &'static Origin {
-    ORIGIN.get().unwrap_or(&Origin::Default)
 }
 
 /// The addresses that were named, or else that of the local node, or else the default.

@@ -1,10 +1,14 @@
 //! The flags that change the configuration of a topic or group.
 
 use clap::Args;
-use kauri::settings::nearest;
+use kauri::settings::{did_you_mean, nearest};
 use kauri_client::{Admin, Error, admin::ConfigResource};
 
-use super::{failure::Failure, lines::name_and_value, time};
+use super::{
+    failure::{CommandError, ExitStatus, Failure},
+    lines::name_and_value,
+    time,
+};
 
 #[derive(Debug, Args)]
 pub(super) struct ConfigChanges {
@@ -16,6 +20,24 @@ pub(super) struct ConfigChanges {
     reset: Vec<String>,
 }
 
+/// Why `--set` and `--reset` cannot be applied.
+#[derive(Debug, thiserror::Error)]
+enum ConfigError {
+    #[error("--reset {name}: a {of} has no such configuration{}", did_you_mean(.nearest.as_deref()))]
+    NoConfig { of: &'static str, name: String, nearest: Option<String> },
+    #[error("--set and --reset both name {0}: leave one of them out")]
+    SetAndReset(String),
+}
+
+impl CommandError for ConfigError {
+    fn exit_status(&self) -> ExitStatus {
+        match self {
+            Self::SetAndReset(_) => ExitStatus::Usage,
+            Self::NoConfig { .. } => ExitStatus::Failed,
+        }
+    }
+}
+
 impl ConfigChanges {
     pub(super) async fn apply(
         &self,
@@ -24,7 +46,7 @@ impl ConfigChanges {
         failure: impl Fn(Error) -> Failure,
     ) -> Result<(), Failure> {
         if let Some((name, _)) = self.set.iter().find(|(name, _)| self.reset.contains(name)) {
-            return Err(Failure::SetAndReset(name.clone()));
+            return Err(ConfigError::SetAndReset(name.clone()).into());
         }
         if !self.reset.is_empty() {
             // A broker silently accepts the reset of an unknown configuration, so check the names here.
@@ -32,7 +54,7 @@ impl ConfigChanges {
             if let Some(name) = self.reset.iter().find(|name| !known.contains_key(name.as_str())) {
                 let nearest = nearest(name, known.keys().map(|known| &**known)).map(str::to_owned);
                 let of = if matches!(resource, ConfigResource::Group(_)) { "group" } else { "topic" };
-                return Err(Failure::NoConfig { of, name: name.clone(), nearest });
+                return Err(ConfigError::NoConfig { of, name: name.clone(), nearest }.into());
             }
         }
         let set = self.set.iter().map(|(name, value)| (name.as_str(), Some(value.as_str())));

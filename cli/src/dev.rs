@@ -31,7 +31,7 @@ use super::{
     cluster::{block_on, cluster_config},
     console::Console,
     dev_nodes::DevNodes,
-    failure::Failure,
+    failure::{CommandError, ExitStatus, Failure},
     key, registry,
     running::{self, Running, Switches},
     say,
@@ -105,10 +105,37 @@ pub(super) struct Dev {
     log_format: LogFormat,
 }
 
+/// Why `kauri dev` does not start.
+#[derive(Debug, thiserror::Error)]
+enum DevError {
+    #[error("{0} serves other machines: add --secure, or --insecure on a network that you trust")]
+    OpenPort(&'static str),
+    #[error("--data-dir is needed: neither XDG_STATE_HOME nor HOME says where to keep data")]
+    NoHome,
+    #[error(
+        "--nodes {nodes}: {directory} holds a cluster of {found}; use --nodes {found} and shrink it with `kauri node remove`, \
+         or use another --data-dir"
+    )]
+    OtherCluster { nodes: usize, directory: PathBuf, found: usize },
+    #[error("--data-dir: {directory} belongs to a `kauri server`; give `kauri dev` another directory")]
+    ServerDirectory { directory: PathBuf },
+    #[error("{flag} {first}: {nodes} nodes need the ports up to {last}, and there are none above 65535")]
+    Ports { flag: &'static str, first: u16, nodes: usize, last: usize },
+}
+
+impl CommandError for DevError {
+    fn exit_status(&self) -> ExitStatus {
+        match self {
+            Self::NoHome | Self::OtherCluster { .. } | Self::Ports { .. } => ExitStatus::Usage,
+            Self::OpenPort(_) | Self::ServerDirectory { .. } => ExitStatus::Refused,
+        }
+    }
+}
+
 impl Dev {
     pub(super) fn run(self) -> Result<(), Failure> {
         if self.external.is_some() && !self.secure && !self.insecure {
-            return Err(Failure::OpenPort("--external"));
+            return Err(DevError::OpenPort("--external").into());
         }
         let mut console = self.console_settings()?;
         let directory = Directory::choose(self.data_dir.clone(), self.ephemeral)?;
@@ -199,7 +226,7 @@ impl Dev {
         let listener = match &self.registry {
             Some(ConsoleListen::Off) => return Ok(None),
             Some(ConsoleListen::At(at)) if is_beyond_loopback(at) && !self.secure && !self.insecure => {
-                return Err(Failure::OpenPort("--registry"));
+                return Err(DevError::OpenPort("--registry").into());
             }
             Some(ConsoleListen::At(at)) => listen(at)?,
             // Commands take the default registry for that of the default cluster.
@@ -240,7 +267,7 @@ impl Dev {
         };
         match settings.endpoint() {
             Some(endpoint) if is_beyond_loopback(endpoint) && !self.secure && !self.insecure => {
-                Err(Failure::OpenPort("--console"))
+                Err(DevError::OpenPort("--console").into())
             }
             Some(_) | None => Ok(settings),
         }
@@ -254,7 +281,7 @@ impl Dev {
         let default = if found.is_empty() { NODES_DEFAULT.into() } else { found.len() };
         let nodes = self.nodes.map_or(default, usize::from);
         if nodes < found.len() {
-            return Err(Failure::OtherCluster { nodes, directory: directory.to_owned(), found: found.len() });
+            return Err(DevError::OtherCluster { nodes, directory: directory.to_owned(), found: found.len() }.into());
         }
         let new = found.last().map_or(1, |last| last + 1)..;
         Ok(found.into_iter().chain(new).take(nodes).map(NodeId).collect())
@@ -280,7 +307,7 @@ fn bind_ports(flag: &'static str, first: &Endpoint, nodes: u16) -> Result<Vec<Tc
         first => first.checked_add(node),
     };
     let ports: Option<Vec<u16>> = (0..nodes).map(port).collect();
-    let ports = ports.ok_or_else(|| Failure::Ports {
+    let ports = ports.ok_or_else(|| DevError::Ports {
         flag,
         first: first.port,
         nodes: nodes.into(),
@@ -326,7 +353,7 @@ fn cluster_key(directory: &Path) -> Result<ClusterKey, Failure> {
 /// Refuses the data directory of a `kauri server`. With `node-N` directories in it, that server would not start again.
 fn refuse_server_directory(directory: &Path) -> Result<(), Failure> {
     match ["identity", "wal"].iter().any(|name| directory.join(name).exists()) {
-        true => Err(Failure::ServerDirectory { directory: directory.to_owned() }),
+        true => Err(DevError::ServerDirectory { directory: directory.to_owned() }.into()),
         false => Ok(()),
     }
 }
@@ -389,7 +416,7 @@ impl Directory {
         }
         let path = match named {
             Some(path) => path,
-            None => default_directory(|name| std::env::var_os(name).map(PathBuf::from)).ok_or(Failure::NoHome)?,
+            None => default_directory(|name| std::env::var_os(name).map(PathBuf::from)).ok_or(DevError::NoHome)?,
         };
         // The greeting prints an absolute path.
         Ok(Self::Kept(std::path::absolute(&path).map_err(|error| DataDirectoryError::Unusable { path, error })?))

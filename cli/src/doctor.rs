@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     cluster::{Cluster, block_on},
-    failure::{Failure, reason},
+    failure::{CommandError, ExitStatus, Failure, reason},
     majority::{Racks, USUAL_FACTOR, count_hosts, has_majority, shared_hosts, unnamed_hosts},
     moves::{count, list},
     say,
@@ -66,6 +66,19 @@ pub(super) struct Doctor {
     json: bool,
     #[command(flatten)]
     cluster: Cluster,
+}
+
+/// Why `kauri doctor` fails.
+#[derive(Debug, thiserror::Error)]
+enum DoctorError {
+    #[error("partitions that cannot be written: {0}")]
+    NotWritable(usize),
+}
+
+impl CommandError for DoctorError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Failed
+    }
 }
 
 impl Doctor {
@@ -108,7 +121,7 @@ impl Doctor {
         }
         match stopped + usize::from(metadata_stopped) {
             0 => Ok(()),
-            stopped => Err(Failure::NotWritable(stopped)),
+            stopped => Err(DoctorError::NotWritable(stopped).into()),
         }
     }
 }

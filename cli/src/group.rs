@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::{
     cluster::{Cluster, block_on},
     configs::ConfigChanges,
-    failure::Failure,
+    failure::{CommandError, ExitStatus, Failure},
     one_line, say,
     table::columns,
     time,
@@ -160,6 +160,26 @@ struct Delete {
     groups: Vec<String>,
     #[command(flatten)]
     cluster: Cluster,
+}
+
+/// Why `kauri group` fails.
+#[derive(Debug, thiserror::Error)]
+enum GroupError {
+    #[error("group {0} does not exist")]
+    NoGroup(String),
+    #[error("group {group} could not be {action}: it has members; stop its consumers first")]
+    GroupHasMembers { action: &'static str, group: String },
+    #[error("nothing was changed; give --yes to reset the group's offsets")]
+    NoConsentToReset,
+}
+
+impl CommandError for GroupError {
+    fn exit_status(&self) -> ExitStatus {
+        match self {
+            Self::NoConsentToReset | Self::GroupHasMembers { .. } => ExitStatus::Refused,
+            Self::NoGroup(_) => ExitStatus::Failed,
+        }
+    }
 }
 
 impl Group {
@@ -418,7 +438,7 @@ impl ResetOffsets {
         } else if self.dry_run {
             Ok(())
         } else {
-            Err(Failure::NoConsentToReset)
+            Err(GroupError::NoConsentToReset.into())
         }
     }
 
@@ -450,10 +470,10 @@ impl Delete {
 
 fn group_failure(action: &'static str, group: &str, error: Error) -> Failure {
     match error.code() {
-        Some(ErrorCode::GroupIdNotFound) => Failure::NoGroup(group.to_owned()),
+        Some(ErrorCode::GroupIdNotFound) => GroupError::NoGroup(group.to_owned()).into(),
         // A group with members refuses commits from outside with UNKNOWN_MEMBER_ID.
         Some(ErrorCode::NonEmptyGroup | ErrorCode::UnknownMemberId) => {
-            Failure::GroupHasMembers { action, group: group.to_owned() }
+            GroupError::GroupHasMembers { action, group: group.to_owned() }.into()
         }
         _ => Failure::Group { action, group: group.to_owned(), error },
     }

@@ -12,7 +12,7 @@ use kauri::security::ClusterKey;
 
 use super::{
     access::{AccessFlagError, find_cluster_key},
-    failure::Failure,
+    failure::{CommandError, ExitStatus, Failure},
     say, say_bytes,
 };
 
@@ -59,6 +59,19 @@ pub(super) struct Ca {
     cluster_key: Option<PathBuf>,
 }
 
+/// Why no key is created.
+#[derive(Debug, thiserror::Error)]
+enum KeyError {
+    #[error("{} exists, and the nodes that have it would be locked out; `kauri key new --help` shows how to rotate a key", .0.display())]
+    KeyExists(PathBuf),
+}
+
+impl CommandError for KeyError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Refused
+    }
+}
+
 impl Key {
     pub(super) fn run(self) -> Result<(), Failure> {
         match self.action {
@@ -87,7 +100,7 @@ pub(super) fn create(path: &Path) -> Result<(), Failure> {
     let written = file
         .and_then(|mut file| file.write_all(ClusterKey::new_line().expose()).and_then(|()| kauri::os::sync_all(&file)));
     written.map_err(|error| match error.kind() {
-        ErrorKind::AlreadyExists => Failure::KeyExists(path.to_owned()),
+        ErrorKind::AlreadyExists => KeyError::KeyExists(path.to_owned()).into(),
         _ => Failure::Write { path: path.to_owned(), error },
     })
 }

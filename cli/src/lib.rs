@@ -31,6 +31,7 @@ mod majority;
 mod mirror;
 mod moves;
 mod node;
+mod origin;
 mod produce;
 mod profile;
 mod progress;
@@ -151,7 +152,7 @@ pub fn run() -> ExitCode {
         Err(failure) => {
             // If standard error is closed, the exit code still reports the failure.
             drop(writeln!(io::stderr(), "kauri: {}{}", escaped(&failure.to_string(), LAYOUT), access::hint(&failure)));
-            failure.exit_code()
+            failure.exit_status().into()
         }
     }
 }

@@ -13,7 +13,7 @@ use kauri_protocol::error::ErrorCode;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    failure::Failure,
+    failure::{CommandError, ExitStatus, Failure},
     moves::{WATCH_INTERVAL, count, note},
     node::{Nodes, describe, named},
 };
@@ -41,6 +41,30 @@ pub(super) struct Maintenance {
     nodes: Nodes,
 }
 
+/// Why nodes are not ready to be stopped.
+#[derive(Debug, thiserror::Error)]
+enum MaintenanceError {
+    #[error(
+        "{nodes}: in maintenance, but leaderships are left: {leaders}; `kauri doctor` shows which other replicas are down or behind"
+    )]
+    StillLeading { nodes: String, leaders: u64 },
+    #[error("{state}: {outage}; --allow-unavailable accepts that")]
+    UnsafeToStop { state: String, outage: String },
+    #[error(
+        "the stop could not be checked, because a node runs an older build; use that build's `kauri` while any node runs it"
+    )]
+    StopNotChecked,
+}
+
+impl CommandError for MaintenanceError {
+    fn exit_status(&self) -> ExitStatus {
+        match self {
+            Self::UnsafeToStop { .. } => ExitStatus::Refused,
+            Self::StillLeading { .. } | Self::StopNotChecked => ExitStatus::Failed,
+        }
+    }
+}
+
 impl Maintenance {
     pub(super) async fn run(mut self) -> Result<(), Failure> {
         let admin = self.nodes.connect().await?;
@@ -49,7 +73,7 @@ impl Maintenance {
             if outage.is_empty() || self.allow_unavailable {
                 return Ok(outage);
             }
-            Err(Failure::UnsafeToStop { state, outage: explain(&outage) })
+            Err(MaintenanceError::UnsafeToStop { state, outage: explain(&outage) })
         };
         refuse_if_unsafe(self.outage(&admin).await?, format!("nothing was changed: do not stop {nodes}"))?;
         self.nodes.alter(&admin, NodeIntent::Maintenance).await?;
@@ -72,7 +96,7 @@ impl Maintenance {
                 return Ok(());
             }
             if started.elapsed() >= self.nodes.cluster.timeout() {
-                return Err(Failure::StillLeading { nodes: named(self.nodes.ids()), leaders });
+                return Err(MaintenanceError::StillLeading { nodes: named(self.nodes.ids()), leaders }.into());
             }
             sleep(WATCH_INTERVAL / 5).await;
         }
@@ -86,7 +110,7 @@ impl Maintenance {
                 Error::Admin(AdminError::Refused { error: ErrorCode::BrokerIdNotRegistered, message: Some(why) }) => {
                     Failure::NoNode(why.to_string())
                 }
-                Error::Admin(AdminError::Unsendable(_)) => Failure::StopNotChecked,
+                Error::Admin(AdminError::Unsendable(_)) => MaintenanceError::StopNotChecked.into(),
                 error => Failure::Administration { what: "the stop could not be checked".to_owned(), error },
             })?;
             let can_wait = !self.allow_unavailable && started.elapsed() < self.nodes.cluster.timeout();

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use super::{
     cluster::{Cluster, block_on, failed},
-    failure::Failure,
+    failure::{CommandError, ExitStatus, Failure},
     maintenance::Maintenance,
     majority::{USUAL_FACTOR, count_hosts},
     moves::{self, Progress, ROWS_MAX, WATCH_INTERVAL, count, note},
@@ -68,6 +68,27 @@ struct Selection {
     /// All nodes with this `host` setting; may be repeated
     #[arg(long, value_name = "NAME")]
     host: Vec<String>,
+}
+
+/// Why `kauri node` fails.
+#[derive(Debug, thiserror::Error)]
+enum NodeError {
+    #[error("{nodes} cannot be removed: {why}")]
+    RemovalRefused { nodes: String, why: String },
+    #[error("--with {0} names the old node; for a new disk, start node {0} with an empty directory")]
+    ReplacedWithItself(i32),
+    #[error("node {0} is no longer leaving: another command has changed its intent")]
+    RemovalStopped(i32),
+}
+
+impl CommandError for NodeError {
+    fn exit_status(&self) -> ExitStatus {
+        match self {
+            Self::ReplacedWithItself(_) => ExitStatus::Usage,
+            Self::RemovalRefused { .. } => ExitStatus::Refused,
+            Self::RemovalStopped(_) => ExitStatus::Failed,
+        }
+    }
 }
 
 impl Selection {
@@ -271,7 +292,7 @@ impl Remove {
 impl Replace {
     async fn run(self) -> Result<(), Failure> {
         if self.node == self.with {
-            return Err(Failure::ReplacedWithItself(self.node));
+            return Err(NodeError::ReplacedWithItself(self.node).into());
         }
         let (admin, Self { node, with, .. }) = (self.cluster.admin()?, &self);
         let (nodes, intent, successor) = (vec![*node], NodeIntent::Leaving, Some(*with));
@@ -308,7 +329,7 @@ async fn watch_removal(admin: &Admin, nodes: &[i32]) -> Result<(), Failure> {
             break;
         }
         let idle = match left.find(|(_, node)| node.intent != Some(NodeIntent::Leaving)) {
-            Some((id, node)) if node.successor.is_none() => return Err(Failure::RemovalStopped(*id)),
+            Some((id, node)) if node.successor.is_none() => return Err(NodeError::RemovalStopped(*id).into()),
             Some(_) => "waiting for the new node to join",
             None => "waiting for votes to move and files to be deleted",
         };
@@ -335,7 +356,7 @@ async fn alter(admin: &Admin, change: NodeChange) -> Result<(), Failure> {
     let nodes = named(&change.nodes);
     admin.alter_nodes(change).await.map_err(|error| match error {
         Error::Admin(AdminError::Refused { error: ErrorCode::PolicyViolation, message: Some(why) }) => {
-            Failure::RemovalRefused { nodes, why: why.to_string() }
+            NodeError::RemovalRefused { nodes, why: why.to_string() }.into()
         }
         Error::Admin(AdminError::Refused { error: ErrorCode::BrokerIdNotRegistered, message: Some(why) }) => {
             Failure::NoNode(why.to_string())

@@ -8,14 +8,17 @@ use std::{
 };
 
 use clap::Args;
-use kauri_client::{Acks, Client, Delivery, NewRecord, ProducerConfig};
+use kauri_client::{
+    Acks, Client, Delivery, Error, NewRecord, ProducerConfig,
+    error::{ProduceFailure, SendError},
+};
 use kauri_protocol::records::Compression;
 use tokio::sync::mpsc;
 
 use super::{
     cluster::{Cluster, block_on},
-    failure::Failure,
-    lines::{Line, name_and_value},
+    failure::{CommandError, ExitStatus, Failure},
+    lines::{Line, LineError, name_and_value},
     schema::Encoding,
     time,
 };
@@ -81,6 +84,32 @@ pub(super) struct Sending {
     batch_bytes: usize,
 }
 
+/// Why `kauri produce` fails.
+#[derive(Debug, thiserror::Error)]
+enum ProduceError {
+    #[error("standard input cannot be read: {0}")]
+    Input(io::Error),
+    #[error("line {number}: {error}")]
+    Line { number: u64, error: LineError },
+    #[error("record {number} was not sent: {error}{}", if matches!(.error, SendError::RecordTooLarge { .. }) { "; --batch-bytes allows more" } else { "" })]
+    NotSent { number: u64, error: SendError },
+    #[error("record {number} was not written: {error}")]
+    NotWritten { number: u64, error: ProduceFailure },
+}
+
+impl CommandError for ProduceError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Failed
+    }
+
+    fn client_error(&self) -> Option<Error> {
+        match self {
+            Self::NotWritten { error, .. } => Some(error.clone().into()),
+            Self::Input(_) | Self::Line { .. } | Self::NotSent { .. } => None,
+        }
+    }
+}
+
 impl Sending {
     pub(super) fn connect(&self, cluster: &Cluster) -> Result<Client, Failure> {
         let builder = cluster.builder()?.compression(self.compression).linger(self.linger);
@@ -109,7 +138,7 @@ impl Produce {
         let mut partitions = 0;
         let mut waiting = VecDeque::new();
         while let Some(group) = groups.recv().await {
-            for line in group.map_err(Failure::Input)? {
+            for line in group.map_err(ProduceError::Input)? {
                 number += 1;
                 match self.send(&producer, &mut partitions, number, &line).await {
                     Ok(delivery) => waiting.push_back((number, delivery)),
@@ -137,9 +166,9 @@ impl Produce {
         } else {
             Line::from_text(line, self.key_separator.as_deref())
         };
-        let mut record = parsed.map_err(|error| Failure::Line { number, error })?;
+        let mut record = parsed.map_err(|error| ProduceError::Line { number, error })?;
         let encoded = self.encoding.encode([&mut record.key, &mut record.value]);
-        encoded.map_err(|error| Failure::Line { number, error: error.into() })?;
+        encoded.map_err(|error| ProduceError::Line { number, error: error.into() })?;
         let mut new = NewRecord::new(record.value.as_deref()).key(record.key.as_deref());
         for (name, value) in &record.headers {
             new = new.header(name, value.as_deref());
@@ -154,7 +183,7 @@ impl Produce {
             self.check(partition, partitions).await?;
             new = new.partition(partition);
         }
-        producer.send(&self.topic, new).enqueue().await.map_err(|error| Failure::of_record(number, error))
+        producer.send(&self.topic, new).enqueue().await.map_err(|error| record_failure(number, error))
     }
 
     /// Refuses a partition that the topic does not have: the producer would wait for somebody to add it.
@@ -188,7 +217,7 @@ async fn confirm_all(producer: &Client, waiting: &mut VecDeque<(u64, Delivery)>)
 /// Waits for the oldest record.
 async fn confirm(waiting: &mut VecDeque<(u64, Delivery)>) -> Result<(), Failure> {
     let Some((number, delivery)) = waiting.pop_front() else { return Ok(()) };
-    delivery.await.map(drop).map_err(|error| Failure::of_record(number, error))
+    delivery.await.map(drop).map_err(|error| record_failure(number, error))
 }
 
 /// The lines of standard input, without their newlines, read ahead by a thread of their own.
@@ -226,6 +255,15 @@ fn read_group(input: &mut io::BufReader<impl io::Read>) -> io::Result<Vec<Vec<u8
         if !more || lines.len() >= GROUP_LINES_MAX || bytes >= GROUP_BYTES_MAX {
             return Ok(lines);
         }
+    }
+}
+
+/// The failure of the record with this number, counted from 1.
+pub(super) fn record_failure(number: u64, error: Error) -> Failure {
+    match error {
+        Error::Send(error) => ProduceError::NotSent { number, error }.into(),
+        Error::Produce(error) => ProduceError::NotWritten { number, error }.into(),
+        error => error.into(),
     }
 }
 

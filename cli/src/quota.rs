@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{
     acl::USER_PREFIX,
     cluster::{Cluster, block_on, failed, print_change},
-    failure::Failure,
+    failure::{CommandError, ExitStatus, Failure},
     say,
     table::columns,
 };
@@ -122,6 +122,19 @@ struct List {
     cluster: Cluster,
 }
 
+/// Why `kauri quota` fails.
+#[derive(Debug, thiserror::Error)]
+enum QuotaError {
+    #[error("nothing was removed: there is no such quota for {0}; `kauri quota list` shows those that exist")]
+    NoQuota(String),
+}
+
+impl CommandError for QuotaError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Failed
+    }
+}
+
 impl Quota {
     pub(super) fn run(self) -> Result<(), Failure> {
         block_on(async {
@@ -175,7 +188,7 @@ impl Remove {
         let mut limits = all.remove(&target).unwrap_or_default();
         limits.retain(|key, _| named.is_empty() || named.contains(&key.as_str()));
         if limits.is_empty() {
-            return Err(Failure::NoQuota(entity));
+            return Err(QuotaError::NoQuota(entity).into());
         }
         let altered = admin.alter_quotas(target, limits.keys().map(|key| (key.as_str(), None))).await;
         let changed = altered.map_err(failed(format!("the quota of {entity} could not be removed")))?;

@@ -7,7 +7,7 @@ use kauri_client::admin::{NodeIntent, NodeStatus, Reassignments, TopicDescriptio
 
 use super::{
     cluster::Cluster,
-    failure::Failure,
+    failure::{CommandError, ExitStatus, Failure},
     moves::{count, note},
     node::describe,
 };
@@ -40,6 +40,21 @@ pub(super) struct Reassign {
     replication_factor: Option<u8>,
     #[command(flatten)]
     cluster: Cluster,
+}
+
+/// Why no reassignment can be planned.
+#[derive(Debug, thiserror::Error)]
+enum ReassignError {
+    #[error(
+        "--replication-factor {factor}: only {nodes} nodes can have a replica, one on each host; add, start or activate nodes first"
+    )]
+    TooFewNodes { factor: usize, nodes: usize },
+}
+
+impl CommandError for ReassignError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Failed
+    }
 }
 
 impl Reassign {
@@ -120,7 +135,7 @@ fn with_factor(
                     && !is_taken(&node.host)
             });
             let best = fit.min_by_key(|(_, node)| (in_rack(&node.rack), node.replicas)).map(|(id, _)| *id);
-            let best = best.ok_or(Failure::TooFewNodes { factor, nodes: target.len() })?;
+            let best = best.ok_or(ReassignError::TooFewNodes { factor, nodes: target.len() })?;
             nodes.entry(best).and_modify(|node| node.replicas += 1);
             target.push(best);
         }

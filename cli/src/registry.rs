@@ -12,7 +12,7 @@ use tokio_rustls::{TlsAcceptor, rustls::ServerConfig};
 
 use super::{
     cluster::{Cluster, block_on},
-    failure::Failure,
+    failure::{CommandError, ExitStatus, Failure},
     moves::note,
     running::{self, Signals},
     say,
@@ -59,6 +59,21 @@ pub(super) struct RegistryCommand {
     cluster: Cluster,
 }
 
+/// Why `kauri registry` refuses to start.
+#[derive(Debug, thiserror::Error)]
+enum RegistryError {
+    #[error(
+        "--listen serves other machines: add --listen-certificate or --listen-tls, or --insecure on a network that you trust"
+    )]
+    OpenRegistry,
+}
+
+impl CommandError for RegistryError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Refused
+    }
+}
+
 impl RegistryCommand {
     pub(super) fn run(self) -> Result<(), Failure> {
         let hosts =
@@ -66,7 +81,7 @@ impl RegistryCommand {
         let key = self.listen_tls.then(|| self.cluster.access()?.cluster_key()).transpose()?;
         let tls = single_certificate(self.listen_certificate.zip(self.listen_key), key.as_ref(), &hosts)?;
         if tls.is_none() && !self.insecure && is_beyond_loopback(&self.listen) {
-            return Err(Failure::OpenRegistry);
+            return Err(RegistryError::OpenRegistry.into());
         }
         let setup = Setup { cluster: self.cluster.config()?, hosts, tls: tls.map(handshake) };
         let listener = running::listen("--listen", &self.listen)?;

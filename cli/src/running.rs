@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::failure::Failure;
+use super::failure::{CommandError, ExitStatus, Failure};
 
 /// How long a graceful shutdown may take.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,6 +49,21 @@ enum Event {
     Switch(Switch),
     Signal,
     Ended(NodeId, NodeEnd),
+}
+
+/// Why a shutdown was aborted.
+#[derive(Debug, thiserror::Error)]
+enum StopError {
+    #[error("the nodes did not stop within {seconds} s and were aborted; nothing that was acknowledged is lost")]
+    NotStopped { seconds: u64 },
+    #[error("a second signal aborted the shutdown; nothing that was acknowledged is lost")]
+    SecondSignal,
+}
+
+impl CommandError for StopError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Failed
+    }
 }
 
 impl Running {
@@ -113,7 +128,7 @@ impl Running {
         runtime.shutdown_background();
         match &result {
             // After a second signal, exit without waiting for the threads.
-            Err(Failure::SecondSignal) => {}
+            Err(failure) if matches!(failure.downcast_ref(), Some(StopError::SecondSignal)) => {}
             Ok(()) | Err(_) => self.join(),
         }
         result
@@ -189,9 +204,9 @@ impl Running {
         let aborted = tokio::select! {
             result = timeout(STOP_TIMEOUT, all_ended) => match result {
                 Ok(result) => return result,
-                Err(_elapsed) => Failure::NotStopped { seconds: STOP_TIMEOUT.as_secs() },
+                Err(_elapsed) => StopError::NotStopped { seconds: STOP_TIMEOUT.as_secs() }.into(),
             },
-            () = second_signal(async || signals.next().await) => Failure::SecondSignal,
+            () = second_signal(async || signals.next().await) => StopError::SecondSignal.into(),
         };
         self.nodes.iter().for_each(|(_, node)| node.abandon());
         Err(aborted)

@@ -16,11 +16,11 @@ use kauri_core::{
     config::{ConfigKind, Endpoint, Listener, NodeConfig, SecurityProtocol},
     security::Mode,
 };
-use slog::{Logger, info, o, warn};
+use slog::{info, o, warn};
 
 use super::{
     console::Console,
-    failure::Failure,
+    failure::{CommandError, ExitStatus, Failure},
     running::{self, Running},
     say,
 };
@@ -48,6 +48,27 @@ pub(super) struct Server {
 /// One flag for each [`Key`].
 #[derive(Debug)]
 struct Flags(Layer);
+
+/// Why `kauri server` refuses to start.
+#[derive(Debug, thiserror::Error)]
+enum ServerError {
+    #[error(
+        "{key} {endpoint} can be reached from other machines, without a login: set cluster_key \
+         (see `kauri key new --help`), or insecure = true on a network that you trust"
+    )]
+    Insecure { key: &'static str, endpoint: Endpoint },
+    #[error(
+        "listener {name} is {protocol}, so whoever is on its network can read and change its traffic: make it SASL_SSL, \
+         or set allow_unencrypted = true"
+    )]
+    Unencrypted { name: String, protocol: &'static str },
+}
+
+impl CommandError for ServerError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Refused
+    }
+}
 
 impl Args for Flags {
     fn augment_args(command: Command) -> Command {
@@ -204,7 +225,7 @@ fn refuse_open_listeners(settings: &ServerSettings) -> Result<(), Failure> {
     let listeners = listeners.chain(settings.console.endpoint().map(|it| (Key::ConsoleListen, it.clone())));
     let mut endpoints = listeners.chain(join_addresses(&settings.config).map(|it| (Key::Join, it)));
     match endpoints.find(|(_, endpoint)| is_beyond_loopback(endpoint)) {
-        Some((key, endpoint)) => Err(Failure::Insecure { key: key.name(), endpoint }),
+        Some((key, endpoint)) => Err(ServerError::Insecure { key: key.name(), endpoint }.into()),
         None => Ok(()),
     }
 }
@@ -216,7 +237,7 @@ fn refuse_unencrypted_listeners(settings: &ServerSettings) -> Result<(), Failure
     }
     match settings.config.protocols().find(|(_, protocol)| !protocol.has_tls()) {
         Some((listener, protocol)) => {
-            Err(Failure::Unencrypted { name: listener.name.clone(), protocol: protocol.name() })
+            Err(ServerError::Unencrypted { name: listener.name.clone(), protocol: protocol.name() }.into())
         }
         None => Ok(()),
     }

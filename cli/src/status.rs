@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 
 use super::{
     cluster::{Cluster, block_on},
-    failure::{Failure, reason},
+    failure::{CommandError, ExitStatus, Failure, reason},
     majority::{Racks, has_majority},
     say, say_bytes,
 };
@@ -68,6 +68,19 @@ struct Show {
     cluster: Cluster,
 }
 
+/// Why `kauri cluster status` fails.
+#[derive(Debug, thiserror::Error)]
+enum StatusError {
+    #[error("a majority of the metadata voters is down or cut off: start them again; `kauri doctor` names them")]
+    NoMetadataMajority,
+}
+
+impl CommandError for StatusError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Failed
+    }
+}
+
 impl ClusterCommand {
     pub(super) fn run(self) -> Result<(), Failure> {
         match self.action {
@@ -99,7 +112,7 @@ impl Show {
             }
             say(&text)?;
             let Some(interval) = self.watch else {
-                return if is_stopped { Err(Failure::NoMetadataMajority) } else { Ok(()) };
+                return if is_stopped { Err(StatusError::NoMetadataMajority.into()) } else { Ok(()) };
             };
             tokio::time::sleep(interval).await;
         }

@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 
 use super::{
     cluster::{Cluster, block_on, failed},
-    failure::Failure,
+    failure::{CommandError, ExitStatus, Failure},
     moves::{count, note, size},
     progress::ProgressLine,
     say,
@@ -108,6 +108,44 @@ struct Checked {
     damage: Vec<(Row, Range<Offset>, &'static str)>,
 }
 
+/// Why `kauri storage` fails.
+#[derive(Debug, thiserror::Error)]
+enum StorageError {
+    #[error("remote storage cannot be read from this machine: {0}")]
+    Store(#[from] StoreError),
+    #[error("the cluster has no tiered storage; start all nodes with the same remote_storage")]
+    NoTier,
+    #[error("{location} does not hold the cluster's tier {tier}; give --location the store as this machine reaches it")]
+    TierNotHere { location: String, tier: String },
+    #[error("a manifest cannot be read; use the `kauri` of the build that the nodes run")]
+    TierFormat,
+    #[error("partitions that were not checked: {0}; `kauri doctor` shows why they have no leader")]
+    TierUnchecked(usize),
+    #[error(
+        "objects that are missing or damaged: {0}; put them back. Otherwise remove those whose records the replicas still \
+         have, and give up the others' records with `kauri topic delete-records`"
+    )]
+    TierDamaged(usize),
+    #[error("nothing was changed: {0}")]
+    AdoptionRefused(String),
+    #[error("nothing was changed; give --yes if this cluster replaces the original for good, and never in a drill")]
+    NoConsentToAdopt,
+}
+
+impl CommandError for StorageError {
+    fn exit_status(&self) -> ExitStatus {
+        match self {
+            Self::AdoptionRefused(_) | Self::NoConsentToAdopt => ExitStatus::Refused,
+            Self::Store(_)
+            | Self::NoTier
+            | Self::TierNotHere { .. }
+            | Self::TierFormat
+            | Self::TierUnchecked(_)
+            | Self::TierDamaged(_) => ExitStatus::Failed,
+        }
+    }
+}
+
 impl StorageCommand {
     pub(super) fn run(self) -> Result<(), Failure> {
         block_on(async {
@@ -126,11 +164,11 @@ impl Verify {
             self.cluster.topic(topic).await?;
         }
         let before = Manifests::fetch(&admin, self.topic.as_deref()).await?;
-        let (tier, location) = before.tier.zip(self.location.or(before.location)).ok_or(Failure::NoTier)?;
+        let (tier, location) = before.tier.zip(self.location.or(before.location)).ok_or(StorageError::NoTier)?;
         let store = Store::open(&location)?;
-        let directories = store.list(&tier).await?.directories;
+        let directories = store.list(&tier).await.map_err(StorageError::Store)?.directories;
         if !directories.iter().any(|name| name == Tier::CLAIMS) {
-            return Err(Failure::TierNotHere { location, tier });
+            return Err(StorageError::TierNotHere { location, tier }.into());
         }
         let (mut line, mut checked) = (ProgressLine::new(), Vec::new());
         let checks = before.partitions.values().map(|it| async { (it.clone(), check(&store, it, self.read).await) });
@@ -181,7 +219,8 @@ impl Verify {
         for directory in directories.iter().filter(|name| self.topic.is_none() && *name != Tier::CLAIMS) {
             let directory = format!("{tier}/{directory}");
             if !before.partitions.contains_key(&directory) && !after.contains_key(&directory) {
-                let bytes = store.list(&directory).await?.objects.iter().map(|(_, bytes)| bytes).sum();
+                let listed = store.list(&directory).await.map_err(StorageError::Store)?;
+                let bytes = listed.objects.iter().map(|(_, bytes)| bytes).sum();
                 text += &format!("{directory}: {} of no partition of this cluster\n", size(bytes));
                 unknown.push(json!({ "directory": directory, "bytes": bytes }));
             }
@@ -204,8 +243,8 @@ impl Verify {
         say(&if self.json { format!("{json:#}\n") } else { text })?;
         match (damage.len(), unchecked.len()) {
             (0, 0) => Ok(()),
-            (0, partitions) => Err(Failure::TierUnchecked(partitions)),
-            (objects, _) => Err(Failure::TierDamaged(objects)),
+            (0, partitions) => Err(StorageError::TierUnchecked(partitions).into()),
+            (objects, _) => Err(StorageError::TierDamaged(objects).into()),
         }
     }
 }
@@ -238,11 +277,15 @@ impl Manifests {
     }
 }
 
-fn rows_of(partition: &TieredPartition) -> Result<Vec<Row>, Failure> {
-    if partition.is_leader { Vec::from_bytes(&partition.rows).map_err(|_| Failure::TierFormat) } else { Ok(Vec::new()) }
+fn rows_of(partition: &TieredPartition) -> Result<Vec<Row>, StorageError> {
+    if partition.is_leader {
+        Vec::from_bytes(&partition.rows).map_err(|_| StorageError::TierFormat)
+    } else {
+        Ok(Vec::new())
+    }
 }
 
-async fn check(store: &Store, partition: &TieredPartition, reads_all: bool) -> Result<Checked, Failure> {
+async fn check(store: &Store, partition: &TieredPartition, reads_all: bool) -> Result<Checked, StorageError> {
     let mut sizes = BTreeMap::from_iter(store.list(&partition.directory).await?.objects);
     let (mut checked, mut rows) = (Checked::default(), rows_of(partition)?);
     while let Some(row) = rows.pop() {
@@ -287,10 +330,10 @@ impl Adopt {
         let response = self.cluster.admin()?.request(None, AdoptTierRequest { validate_only: !self.yes }, read).await;
         match response.and_then(|it| accepted(it.error_code, it.error_message)) {
             Err(Error::Admin(AdminError::Refused { error: ErrorCode::PolicyViolation, message: Some(why) })) => {
-                Err(Failure::AdoptionRefused(why.to_string()))
+                Err(StorageError::AdoptionRefused(why.to_string()).into())
             }
             Err(error) => Err(failed("the tier was not adopted")(error)),
-            Ok(()) if !self.yes => Err(Failure::NoConsentToAdopt),
+            Ok(()) if !self.yes => Err(StorageError::NoConsentToAdopt.into()),
             Ok(()) => {
                 note("this cluster owns the tier; `kauri storage verify` shows whether objects were deleted before");
                 if self.json { say(&format!("{}\n", Value::from_iter([("adopted", true)]))) } else { Ok(()) }

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::{
     cluster::{Cluster, block_on},
     configs::{ConfigChanges, config},
-    failure::Failure,
+    failure::{CommandError, ExitStatus, Failure},
     moves::{count, joined, size},
     reassign::Reassign,
     say, time,
@@ -167,6 +167,24 @@ struct Delete {
     cluster: Cluster,
 }
 
+/// Why `kauri topic` refuses a change.
+#[derive(Debug, thiserror::Error)]
+enum TopicError {
+    #[error("nothing was deleted; give --yes to delete these records permanently")]
+    NoConsentToDelete,
+    #[error(
+        "nothing was deleted: topic {topic} holds internal cluster state, such as committed offsets; \
+         give --yes to delete it permanently"
+    )]
+    NoConsentToDeleteInternal { topic: String },
+}
+
+impl CommandError for TopicError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Refused
+    }
+}
+
 impl Topic {
     pub(super) fn run(self) -> Result<(), Failure> {
         block_on(async {
@@ -289,7 +307,7 @@ impl DeleteRecords {
             return say("there are no such records\n");
         }
         if !self.yes {
-            return Err(Failure::NoConsentToDelete);
+            return Err(TopicError::NoConsentToDelete.into());
         }
         for (partition, to) in due {
             admin.delete_records(&self.name, partition, to).await.map_err(failure)?;
@@ -305,7 +323,7 @@ impl Delete {
             let topics = admin.describe_topics(names.clone()).await.map_err(Failure::Cluster)?;
             // The deletion reports the errors of topics that cannot be described.
             if let Some(topic) = topics.into_values().filter_map(Result::ok).find(|topic| topic.is_internal) {
-                return Err(Failure::NoConsentToDeleteInternal { topic: topic.name.to_string() });
+                return Err(TopicError::NoConsentToDeleteInternal { topic: topic.name.to_string() }.into());
             }
         }
         let results = admin.delete_topics(names).await.map_err(Failure::Cluster)?;

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{
     cluster::{Cluster, block_on},
-    failure::Failure,
+    failure::{CommandError, ExitStatus, Failure, reason},
     one_line, say,
     table::columns,
     time::{date, exact, span},
@@ -83,6 +83,33 @@ struct Abort {
     cluster: Cluster,
 }
 
+/// Why `kauri transaction` fails.
+#[derive(Debug, thiserror::Error)]
+enum TransactionError {
+    #[error("the transaction of {id} could not be {action}: {}", reason(.error))]
+    Transaction { action: &'static str, id: String, error: Error },
+    #[error("transactional id {0} does not exist; `kauri transaction list` shows those that do")]
+    NoTransactionalId(String),
+    #[error("nothing was changed; give --yes to abort the transaction and fence its producer")]
+    NoConsentToAbort,
+}
+
+impl CommandError for TransactionError {
+    fn exit_status(&self) -> ExitStatus {
+        match self {
+            Self::NoConsentToAbort => ExitStatus::Refused,
+            Self::Transaction { .. } | Self::NoTransactionalId(_) => ExitStatus::Failed,
+        }
+    }
+
+    fn client_error(&self) -> Option<Error> {
+        match self {
+            Self::Transaction { error, .. } => Some(error.clone()),
+            Self::NoTransactionalId(_) | Self::NoConsentToAbort => None,
+        }
+    }
+}
+
 impl Transaction {
     pub(super) fn run(self) -> Result<(), Failure> {
         block_on(async {
@@ -136,7 +163,7 @@ impl Abort {
         }
         say(&text(&found))?;
         if !self.yes {
-            return Err(Failure::NoConsentToAbort);
+            return Err(TransactionError::NoConsentToAbort.into());
         }
         admin.fence_producer(&self.id).await.map_err(failure)?;
         say(&format!("{} has no open transaction any more, and its producer is fenced\n", self.id))
@@ -153,8 +180,8 @@ async fn list(cluster: &Cluster, states: &'static [&str]) -> Result<(Vec<Transac
 
 fn failure(action: &'static str, id: &str, error: Error) -> Failure {
     match error.code() {
-        Some(ErrorCode::TransactionalIdNotFound) => Failure::NoTransactionalId(id.to_owned()),
-        _ => Failure::Transaction { action, id: id.to_owned(), error },
+        Some(ErrorCode::TransactionalIdNotFound) => TransactionError::NoTransactionalId(id.to_owned()).into(),
+        _ => TransactionError::Transaction { action, id: id.to_owned(), error }.into(),
     }
 }
 

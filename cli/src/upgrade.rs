@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{
     cluster::{Cluster, block_on},
-    failure::Failure,
+    failure::{CommandError, ExitStatus, Failure},
     moves::note,
     node::{describe, named},
     say,
@@ -59,6 +59,19 @@ struct Options {
     cluster: Cluster,
 }
 
+/// Why `kauri upgrade` fails.
+#[derive(Debug, thiserror::Error)]
+enum UpgradeError {
+    #[error("the feature level stays as it is: {0}")]
+    LevelRefused(String),
+}
+
+impl CommandError for UpgradeError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Refused
+    }
+}
+
 impl UpgradeCommand {
     pub(super) fn run(self) -> Result<(), Failure> {
         block_on(async {
@@ -79,7 +92,7 @@ async fn finalize(level: Option<i16>, Options { json, cluster }: Options) -> Res
     let level = level.unwrap_or(newest_level(&before));
     admin.finalize_feature(KAURI_VERSION, level).await.map_err(|error| match error {
         Error::Admin(AdminError::Refused { error: ErrorCode::InvalidUpdateVersion, message: Some(why) }) => {
-            Failure::LevelRefused(why.to_string())
+            UpgradeError::LevelRefused(why.to_string()).into()
         }
         error => Failure::Administration { what: format!("feature level {level} could not be finalized"), error },
     })?;

@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 use super::{
     acl::USER_PREFIX,
     cluster::{Cluster, block_on, failed, print_change},
-    failure::Failure,
+    failure::{CommandError, ExitStatus, Failure},
     say, say_bytes,
     table::columns,
 };
@@ -109,6 +109,30 @@ struct List {
     cluster: Cluster,
 }
 
+/// Why `kauri user` fails.
+#[derive(Debug, thiserror::Error)]
+enum UserError {
+    #[error("user {0} exists already; `kauri user password {0}` sets a new password")]
+    UserExists(String),
+    #[error("user {0} does not exist; `kauri user list` shows those that do")]
+    NoUser(String),
+    #[error("`{0}` is not the name of one user; `kauri acl` changes rules for all users")]
+    NotOneUser(String),
+    #[error("kauri-admin is built in and cannot be changed; its password changes with the cluster key")]
+    AdminIsBuiltIn,
+    #[error("--new-password-file: {} is empty; write a password to it, or leave the flag out", .0.display())]
+    EmptyPassword(PathBuf),
+}
+
+impl CommandError for UserError {
+    fn exit_status(&self) -> ExitStatus {
+        match self {
+            Self::NotOneUser(_) | Self::AdminIsBuiltIn | Self::EmptyPassword(_) => ExitStatus::Usage,
+            Self::UserExists(_) | Self::NoUser(_) => ExitStatus::Failed,
+        }
+    }
+}
+
 impl User {
     pub(super) fn run(self) -> Result<(), Failure> {
         block_on(async {
@@ -126,7 +150,7 @@ impl Add {
     async fn run(self) -> Result<(), Failure> {
         let (name, admin) = (changeable(&self.name)?, self.cluster.admin()?);
         if users(&admin).await?.contains_key(name) {
-            return Err(Failure::UserExists(name.to_owned()));
+            return Err(UserError::UserExists(name.to_owned()).into());
         }
         let changed = set_password(&admin, name, self.new_password_file.as_deref()).await?;
         print_change(&format!("added user {name}"), &changed);
@@ -146,7 +170,7 @@ impl Password {
         }
         let (name, admin) = (changeable(&self.name)?, self.cluster.admin()?);
         if !users(&admin).await?.contains_key(name) {
-            return Err(Failure::NoUser(name.to_owned()));
+            return Err(UserError::NoUser(name.to_owned()).into());
         }
         let changed = set_password(&admin, name, self.new_password_file.as_deref()).await?;
         print_change(&format!("user {name} has a new password"), &changed);
@@ -171,7 +195,7 @@ impl Remove {
         let deleted = admin.delete_acls([filter]).await;
         let (rules, changed) = deleted.map_err(failed(format!("the rules of {name} could not be removed")))?;
         if hashes.is_empty() && rules.is_empty() {
-            return Err(Failure::NoUser(name.to_owned()));
+            return Err(UserError::NoUser(name.to_owned()).into());
         }
         print_change(&format!("removed rules that allowed {name} something: {}", rules.len()), &changed);
         Ok(())
@@ -213,8 +237,8 @@ fn without_prefix(name: &str) -> &str {
 /// Strips `User:` from the name. Refuses the built-in administrator, `*` and an empty name.
 fn changeable(name: &str) -> Result<&str, Failure> {
     match without_prefix(name) {
-        ADMIN => Err(Failure::AdminIsBuiltIn),
-        "*" | "" => Err(Failure::NotOneUser(name.to_owned())),
+        ADMIN => Err(UserError::AdminIsBuiltIn.into()),
+        "*" | "" => Err(UserError::NotOneUser(name.to_owned()).into()),
         name => Ok(name),
     }
 }
@@ -227,7 +251,7 @@ async fn set_password(admin: &Admin, name: &str, file: Option<&Path>) -> Result<
     let random = || scram::printable(&random_bytes());
     let password = file.map_or_else(|| Ok(Secret::new(random())), read_secret)?;
     if let Some(path) = file.filter(|_| password.expose().is_empty()) {
-        return Err(Failure::EmptyPassword(path.to_owned()));
+        return Err(UserError::EmptyPassword(path.to_owned()).into());
     }
     let credentials = Hash::ALL.map(|hash| ScramCredential::new(hash, &password, random().as_bytes(), ITERATIONS));
     let set = admin.set_user(name, &credentials).await;

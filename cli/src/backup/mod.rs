@@ -18,7 +18,7 @@ use tokio::time::Instant;
 pub(super) use self::restore::Restore;
 use super::{
     cluster::block_on,
-    failure::Failure,
+    failure::{CommandError, ExitStatus, Failure},
     moves::{count, note, size},
     progress::ProgressLine,
     say,
@@ -116,6 +116,25 @@ struct SystemClock(Instant);
 struct Location {
     store: Store,
     clock: SystemClock,
+}
+
+/// Why `kauri backup verify` fails.
+#[derive(Debug, thiserror::Error)]
+enum BackupError {
+    #[error("objects that cannot be used: {0}; if the newest backup needs one, run `kauri backup create --full`")]
+    BackupDamaged(usize),
+}
+
+impl CommandError for BackupError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Failed
+    }
+}
+
+impl CommandError for Error {
+    fn exit_status(&self) -> ExitStatus {
+        if matches!(self, Self::OtherCluster { .. }) { ExitStatus::Refused } else { ExitStatus::Failed }
+    }
 }
 
 impl BackupCommand {
@@ -269,7 +288,7 @@ impl Verify {
             "backups": verified.backups, "objects": verified.objects, "bytes": verified.bytes, "damage": damage,
         });
         common.say(&json, &text)?;
-        if damage.is_empty() { Ok(()) } else { Err(Failure::BackupDamaged(damage.len())) }
+        if damage.is_empty() { Ok(()) } else { Err(BackupError::BackupDamaged(damage.len()).into()) }
     }
 }
 

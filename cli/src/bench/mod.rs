@@ -18,7 +18,11 @@ use tokio::{
 };
 
 use self::report::Meter;
-use super::{cluster::block_on, failure::Failure, say};
+use super::{
+    cluster::block_on,
+    failure::{CommandError, ExitStatus, Failure},
+    say,
+};
 
 /// Measures how fast records are written and read
 #[derive(Debug, Args)]
@@ -34,6 +38,19 @@ pub(super) struct Bench {
 enum Action {
     Produce(produce::Produce),
     Consume(consume::Consume),
+}
+
+/// Why a benchmark fails.
+#[derive(Debug, thiserror::Error)]
+enum BenchError {
+    #[error("{0} records were not written")]
+    BenchFailures(u64),
+}
+
+impl CommandError for BenchError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Failed
+    }
 }
 
 impl Bench {
@@ -88,7 +105,7 @@ impl Run {
         say(&if json { meter.json(elapsed) } else { meter.summary(elapsed) })?;
         match meter.failures() {
             0 => Ok(()),
-            failures => Err(Failure::BenchFailures(failures)),
+            failures => Err(BenchError::BenchFailures(failures).into()),
         }
     }
 }

@@ -10,7 +10,11 @@ use tokio::{
 };
 
 use super::{Run, lock, report::Meter};
-use crate::{cluster::Cluster, failure::Failure, produce::Sending};
+use crate::{
+    cluster::Cluster,
+    failure::Failure,
+    produce::{Sending, record_failure},
+};
 
 /// The size of the random buffer that values are sliced from, so that they differ and compress poorly.
 const RANDOM_BYTES: usize = 1 << 20;
@@ -85,7 +89,7 @@ impl Produce {
             let record = producer.send(&self.topic, &random[at..at + size]);
             let record = record.partition(i32::try_from(partition).expect("there are at most 2^31 partitions"));
             let sent = due.unwrap_or_else(Instant::now);
-            let delivery = record.enqueue().await.map_err(|error| Failure::of_record(number + 1, error))?;
+            let delivery = record.enqueue().await.map_err(|error| record_failure(number + 1, error))?;
             collectors[partition].collect(sent, delivery);
             number += 1;
         }

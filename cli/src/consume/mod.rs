@@ -2,6 +2,7 @@
 //!
 //! Invariant: with `--group`, a record is committed only after it was written to standard output.
 
+mod error;
 mod format;
 mod reading;
 
@@ -26,6 +27,7 @@ use tokio::{sync::oneshot, time::Instant};
 
 pub(super) use self::reading::{Reading, ranges};
 use self::{
+    error::ReadingError,
     format::Format,
     reading::{TopicPartition, not_read},
 };
@@ -128,7 +130,10 @@ impl Consume {
             Ok(()) => reading.close().await,
             Err(failure) => {
                 reading.abandon().await;
-                Err(if let Failure::NotRead(error) = failure { self.explain(error).await } else { failure })
+                Err(match failure.downcast_ref() {
+                    Some(ReadingError::NotRead(error)) => self.explain(error.clone()).await,
+                    _ => failure,
+                })
             }
         }
     }
@@ -213,18 +218,18 @@ impl Consume {
 
     /// Adds the valid range of offsets to an out-of-range error.
     async fn explain(&self, error: PartitionError) -> Failure {
-        let ConsumeError::OutOfRange { offset } = error.error else { return Failure::NotRead(error) };
-        let Ok(admin) = self.cluster.admin() else { return Failure::NotRead(error) };
+        let ConsumeError::OutOfRange { offset } = error.error else { return ReadingError::NotRead(error).into() };
+        let Ok(admin) = self.cluster.admin() else { return ReadingError::NotRead(error).into() };
         let (topic, partition) = (error.topic.to_string(), error.partition);
         let find = async |at| {
             let found = admin.list_offsets([(topic.as_str(), partition, at)]).await.ok()?;
             found.into_values().next()?.ok()?.map(|found| found.offset)
         };
         let (Some(first), Some(end)) = (find(OffsetAt::Earliest).await, find(OffsetAt::Latest).await) else {
-            return Failure::NotRead(error);
+            return ReadingError::NotRead(error).into();
         };
         let flag = if self.group.is_some() { "`kauri group reset-offsets --to-offset`" } else { "--offset" };
-        Failure::NoOffset { topic, partition, offset, flag, first, end }
+        ReadingError::NoOffset { topic, partition, offset, flag, first, end }.into()
     }
 
     async fn print(&self, mut record: Record, decoder: &mut Decoder, text: &mut Vec<u8>) -> Result<(), Failure> {

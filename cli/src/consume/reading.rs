@@ -16,6 +16,7 @@ use kauri_client::{
 };
 use tokio::time::{Instant, sleep};
 
+use super::error::ReadingError;
 use crate::{cluster::Cluster, failure::Failure};
 
 /// How often the ends are checked while no record arrives. Transaction markers advance a position without a record.
@@ -162,7 +163,7 @@ impl Reading {
             sleep(END_CHECK).await;
         }
         let closed = self.records.close().await;
-        closed.map_err(|error| Failure::NotCommitted { group: self.group.unwrap_or_default(), error })
+        closed.map_err(|error| ReadingError::NotCommitted { group: self.group.unwrap_or_default(), error }.into())
     }
 
     /// Leaves the group without committing the last batch.
@@ -212,7 +213,7 @@ impl Reading {
         let unfinished = self.records.assignment().into_iter().filter(|key| !self.is_at_end(key));
         let states = unfinished.map(|key| (self.records.stalled(&key.0, key.1), key));
         let Some(((topic, partition), last)) = all_stalled(states, self.timeout) else { return Ok(()) };
-        Err(Failure::NotReadInTime { topic: topic.into(), partition, timeout: self.timeout, last })
+        Err(ReadingError::NotReadInTime { topic: topic.into(), partition, timeout: self.timeout, last }.into())
     }
 }
 
@@ -236,7 +237,7 @@ fn no_end((topic, partition): &TopicPartition, error: OffsetError) -> Failure {
 
 pub(super) fn not_read(error: Error) -> Failure {
     match error {
-        Error::Partition(error) => Failure::NotRead(error),
+        Error::Partition(error) => ReadingError::NotRead(error).into(),
         Error::Admin(_) => Failure::Cluster(error),
         error => error.into(),
     }

@@ -7,7 +7,10 @@ use std::{
 
 use kauri::testing;
 
-use crate::lines::LineError;
+use crate::{
+    failure::{CommandError, ExitStatus},
+    lines::LineError,
+};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
@@ -74,8 +77,10 @@ impl Error {
     pub(super) fn writing(path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |error| Self::Report { path: path.to_owned(), error }
     }
+}
 
-    pub(crate) fn exit_code(&self) -> u8 {
+impl CommandError for Error {
+    fn exit_status(&self) -> ExitStatus {
         match self {
             Self::Input { .. }
             | Self::EmptyInput(_)
@@ -83,7 +88,7 @@ impl Error {
             | Self::NoPartition { .. }
             | Self::InputIsOutput(_)
             | Self::Start { .. }
-            | Self::NotSent { .. } => 2,
+            | Self::NotSent { .. } => ExitStatus::Usage,
             Self::InputRefused { .. }
             | Self::Setup(_)
             | Self::BlindCheck
@@ -97,7 +102,7 @@ impl Error {
             | Self::Cluster(_)
             | Self::Client(_)
             | Self::Interrupted
-            | Self::NotPassed(_) => 1,
+            | Self::NotPassed(_) => ExitStatus::Failed,
         }
     }
 }

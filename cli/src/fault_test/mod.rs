@@ -24,9 +24,9 @@ use tokio::{
     time::Instant,
 };
 
-pub(super) use self::error::Error;
 use self::{
     case::{Case, Fault, Selection, Target, topic_name},
+    error::Error,
     input::InputFile,
     output::{Identify, Output},
     report::{Report, Verdict},

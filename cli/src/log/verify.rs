@@ -23,7 +23,10 @@ use kauri_core::{
 use serde_json::{Value, json};
 
 use super::directory::{NodeDirectory, names};
-use crate::{failure::Failure, say};
+use crate::{
+    failure::{CommandError, ExitStatus, Failure},
+    say,
+};
 
 /// Checks the files of a node and names file and byte of any damage
 #[derive(Debug, Args)]
@@ -48,6 +51,19 @@ struct Checked {
     findings: Vec<(String, Finding)>,
 }
 
+/// Why `kauri log verify` fails.
+#[derive(Debug, thiserror::Error)]
+enum VerifyError {
+    #[error("damaged places: {0}; restore this directory from a copy, or the node from the other replicas")]
+    DamageFound(usize),
+}
+
+impl CommandError for VerifyError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Failed
+    }
+}
+
 impl Verify {
     pub(super) fn run(self) -> Result<(), Failure> {
         let mut checked = Checked::default();
@@ -59,7 +75,7 @@ impl Verify {
         }
         progress.end();
         say(&if self.json { json_of(&checked) } else { text_of(&checked) })?;
-        if checked.findings.is_empty() { Ok(()) } else { Err(Failure::DamageFound(checked.findings.len())) }
+        if checked.findings.is_empty() { Ok(()) } else { Err(VerifyError::DamageFound(checked.findings.len()).into()) }
     }
 }
 

@@ -1,5 +1,6 @@
 //! `kauri mirror`: copies topics from another cluster with their offsets, and ends that with a cut-over.
 
+mod error;
 mod key_store;
 mod properties;
 mod running;
@@ -17,7 +18,7 @@ use kauri_mirror::{
 use kauri_protocol::messages::alter_mirror::PROMOTED;
 use serde_json::{Value, json};
 
-pub(super) use self::properties::PropertiesError;
+use self::error::MirrorError;
 use super::{
     access::Credentials,
     cluster::{Cluster, block_on, cluster_config},
@@ -279,7 +280,7 @@ impl Verify {
         } else {
             say(&differences.concat())?;
         }
-        if differences.is_empty() { Ok(()) } else { Err(Failure::CopyDiffers(differences.len())) }
+        if differences.is_empty() { Ok(()) } else { Err(MirrorError::CopyDiffers(differences.len()).into()) }
     }
 }
 
@@ -316,14 +317,14 @@ impl Promote {
                 ["TOPIC", "SOURCE"],
                 mirrors.map(|it| [it.name.to_string(), it.source_cluster_id.to_string()]),
             ))?;
-            Err(Failure::NoConsentToPromote)
+            Err(MirrorError::NoConsentToPromote.into())
         }
     }
 
     async fn with_source(self, warnings: &mut Vec<String>) -> Result<Vec<Str>, Failure> {
         let promotion = Promotion { quiet: self.quiet, timeout: self.clusters.cluster.timeout() };
         if promotion.quiet >= promotion.timeout {
-            return Err(Failure::QuietTooLong);
+            return Err(MirrorError::QuietTooLong.into());
         }
         let options = Options { accepts_differences: self.accept_differences, ..Options::default() };
         let mirror = self.clusters.mirror(self.copy_flags, options)?;
@@ -340,7 +341,7 @@ impl Promote {
         tokio::select! {
             result = mirror.promote(promotion, on_step) => Ok(result?),
             // Not cancelled, because producers that have moved would fail at once.
-            () = signals.next() => Err(Failure::PromotionInterrupted),
+            () = signals.next() => Err(MirrorError::PromotionInterrupted.into()),
         }
     }
 }

@@ -7,7 +7,10 @@ use std::{collections::BTreeMap, fs, io, path::Path};
 use kauri_client::{ClientCertificate, Hash, Login, Secret, Tls, Verification, error::AccessError};
 use regex_lite::Regex;
 
-use super::key_store::{self, Store, StoreError};
+use super::{
+    error::MirrorError,
+    key_store::{self, Store, StoreError},
+};
 use crate::{access::Credentials, failure::Failure};
 
 #[derive(Debug, thiserror::Error)]
@@ -31,7 +34,7 @@ pub(crate) enum PropertiesError {
 pub(super) fn read(path: &Path) -> Result<Credentials, Failure> {
     let text = fs::read_to_string(path).map_err(PropertiesError::Unreadable);
     let credentials = text.and_then(|text| Properties::parse(&text).credentials());
-    credentials.map_err(|error| Failure::Properties { path: path.to_owned(), error })
+    credentials.map_err(|error| MirrorError::Properties { path: path.to_owned(), error }.into())
 }
 
 struct Properties(BTreeMap<String, String>);

@@ -3,6 +3,7 @@
 use kauri_mirror::mirror::{GroupStatus, PartitionStatus, Status, TopicState, TopicStatus};
 use serde_json::{Value, json};
 
+use super::error::MirrorError;
 use crate::{failure::Failure, moves::note, one_line, say, table::table};
 
 /// Fails after the output if a topic needs an operator.
@@ -16,7 +17,7 @@ pub(super) fn show(status: &Status, is_json: bool) -> Result<(), Failure> {
     };
     match status.topics.iter().filter(has_stopped).count() {
         0 => Ok(()),
-        topics => Err(Failure::MirrorStopped(topics)),
+        topics => Err(MirrorError::MirrorStopped(topics).into()),
     }
 }
 

@@ -5,17 +5,23 @@
 
 mod store;
 
-use std::{env, fmt};
+use std::env;
 
 use clap::{ArgGroup, Args, Subcommand};
 use kauri_core::config::Endpoint;
 use serde_json::{Value, json};
 
-pub(super) use self::store::ProfileError;
-use self::store::Store;
-use super::{access::Access, failure::Failure, moves::note, say, schema::RegistryAddress, table::columns};
+use self::store::{ProfileError, Store};
+use super::{
+    access::Access,
+    failure::Failure,
+    moves::note,
+    origin::{BOOTSTRAP_VARIABLE, Origin},
+    say,
+    schema::RegistryAddress,
+    table::columns,
+};
 
-const BOOTSTRAP_VARIABLE: &str = "KAURI_BOOTSTRAP";
 pub(super) const REGISTRY_VARIABLE: &str = "KAURI_REGISTRY";
 const PROFILE_VARIABLE: &str = "KAURI_PROFILE";
 
@@ -41,26 +47,6 @@ pub(super) struct Choice {
     profile: Option<String>,
     #[command(flatten)]
     flags: Profile,
-}
-
-/// What has named the addresses of the cluster.
-#[derive(Clone, Debug)]
-pub(super) enum Origin {
-    Flag,
-    Variable,
-    /// The profile's name, and what has chosen it.
-    Profile(String, &'static str),
-    Default,
-}
-
-impl fmt::Display for Origin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Flag | Self::Default => f.write_str("--bootstrap"),
-            Self::Variable => f.write_str(BOOTSTRAP_VARIABLE),
-            Self::Profile(name, _) => write!(f, "profile {name}"),
-        }
-    }
 }
 
 impl Choice {

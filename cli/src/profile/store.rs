@@ -16,7 +16,10 @@ use kauri::settings::{did_you_mean, nearest};
 use toml::de::{DeTable, DeValue};
 
 use super::Profile;
-use crate::{failure::Failure, schema::RegistryAddress};
+use crate::{
+    failure::{CommandError, ExitStatus, Failure},
+    schema::RegistryAddress,
+};
 
 const CURRENT: &str = "current";
 
@@ -34,6 +37,12 @@ pub(crate) enum ProfileError {
     Variable(&'static str, String),
     #[error("KAURI_BOOTSTRAP and KAURI_PROFILE are both set: unset one, or choose with --bootstrap or --profile")]
     BothVariables,
+}
+
+impl CommandError for ProfileError {
+    fn exit_status(&self) -> ExitStatus {
+        ExitStatus::Usage
+    }
 }
 
 pub(super) struct Store(PathBuf);

@@ -4,6 +4,7 @@
 //! [`kauri_core::disaster_recovery`] makes the plan.
 //! This module finds, locks and reads the directories, and prints the report.
 
+mod error;
 mod new_id;
 mod report;
 
@@ -24,6 +25,7 @@ use kauri_core::{
 };
 use slog::{Discard, Logger, o};
 
+use self::error::RecoverError;
 pub(super) use self::new_id::NewId;
 use super::{failure::Failure, log::node_paths, say};
 
@@ -82,7 +84,7 @@ impl Recover {
             for (number, directory) in directories.iter().enumerate() {
                 let path = paths[number];
                 let taken = take_back(directory, number, &mut disks);
-                let identity = taken.map_err(|why| Failure::NotTakenBack { path: path.to_owned(), why })?;
+                let identity = taken.map_err(|why| RecoverError::NotTakenBack { path: path.to_owned(), why })?;
                 say(&format!("{}: node {} is restored to its previous state\n", path.display(), identity.node))?;
             }
             return Ok(());
@@ -90,15 +92,19 @@ impl Recover {
         let plan = if self.restored { Plan::restored(&directories) } else { Plan::new(&directories) };
         let plan = plan.map_err(|conflict| report::conflict(&conflict, &paths))?;
         let is_needed = plan.is_needed();
-        let outcomes = if self.yes && is_needed {
-            if !self.json {
-                say(&report::text(&plan, &paths))?;
-            }
-            let done = carry_out(&plan, &directories, &mut disks, Clock::new().now().wall, &logger);
-            Some(done.map_err(|(number, exit)| Failure::RecoverStopped { path: opened[number].path.clone(), exit })?)
-        } else {
-            None
-        };
+        let outcomes =
+            if self.yes && is_needed {
+                if !self.json {
+                    say(&report::text(&plan, &paths))?;
+                }
+                let done = carry_out(&plan, &directories, &mut disks, Clock::new().now().wall, &logger);
+                Some(done.map_err(|(number, exit)| RecoverError::RecoverStopped {
+                    path: opened[number].path.clone(),
+                    exit,
+                })?)
+            } else {
+                None
+            };
         match (&outcomes, self.json) {
             (outcomes, true) => say(&report::json(&plan, &paths, outcomes.as_ref()))?,
             (Some(outcomes), false) => say(&(report::outcomes(&plan, outcomes) + &report::next(&plan, &paths)))?,
@@ -107,12 +113,12 @@ impl Recover {
         }
         let failed = outcomes.iter().flatten().filter(|(_, outcome)| outcome.is_err()).count();
         if failed > 0 {
-            return Err(Failure::NotRecovered(failed));
+            return Err(RecoverError::NotRecovered(failed).into());
         }
         if plan.directories.iter().all(|directory| directory.unreadable.is_some()) {
-            return Err(Failure::NothingReadable);
+            return Err(RecoverError::NothingReadable.into());
         }
-        if is_needed && !self.yes && !self.dry_run { Err(Failure::NoConsent) } else { Ok(()) }
+        if is_needed && !self.yes && !self.dry_run { Err(RecoverError::NoConsent.into()) } else { Ok(()) }
     }
 }
 
@@ -124,7 +130,7 @@ impl Opened {
                 // Reject a directory given twice, which would otherwise fail with a misleading "in use" error.
                 let is_same = |other: &&Self| fs::canonicalize(&other.path).ok() == fs::canonicalize(&path).ok();
                 if let Some(other) = opened.iter().find(is_same) {
-                    return Err(Failure::SameDirectory { first: other.path.clone(), second: path });
+                    return Err(RecoverError::SameDirectory { first: other.path.clone(), second: path }.into());
                 }
                 opened.push(Self::new(&path)?);
             }
@@ -134,7 +140,7 @@ impl Opened {
 
     fn new(path: &Path) -> Result<Self, Failure> {
         let locked = DataDirectory::open(path).map_err(|error| match error {
-            DataDirectoryError::Locked { path } => Failure::NodeRuns { path },
+            DataDirectoryError::Locked { path } => RecoverError::NodeRuns { path }.into(),
             DataDirectoryError::NotADirectory { .. }
             | DataDirectoryError::Foreign { .. }
             | DataDirectoryError::Unusable { .. } => Failure::DataDirectory(error),

@@ -9,7 +9,7 @@ use kauri_core::{
 };
 use serde_json::json;
 
-use super::Opened;
+use super::{Opened, error::RecoverError};
 use crate::{failure::Failure, running::seed, say};
 
 /// Gives copies of data directories a new cluster id, so that they and the original refuse each other
@@ -41,9 +41,9 @@ impl NewId {
         let path = |number: usize| opened[number].path.clone();
         let set = set_cluster_id(&identities, cluster, &mut |number, action| opened[number].disk.execute(action));
         set.map_err(|why| match why {
-            SetClusterIdError::NoCluster(number) => Failure::InNoCluster { path: path(number) },
+            SetClusterIdError::NoCluster(number) => RecoverError::InNoCluster { path: path(number) }.into(),
             SetClusterIdError::OtherCluster(number) => {
-                Failure::DirectoriesOfClusters { first: path(0), second: path(number) }
+                RecoverError::DirectoriesOfClusters { first: path(0), second: path(number) }.into()
             }
             SetClusterIdError::Disk(number, error) => {
                 Failure::File { path: path(number), error: std::io::Error::other(error) }

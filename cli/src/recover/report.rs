@@ -15,6 +15,7 @@ use kauri_core::{
 };
 use serde_json::{Value, json};
 
+use super::error::RecoverError;
 use crate::failure::Failure;
 
 pub(super) type Outcomes = BTreeMap<GroupId, Result<Rebuilt, RebuildError>>;
@@ -26,10 +27,10 @@ pub(super) fn conflict(conflict: &DirectoryConflict, paths: &[&Path]) -> Failure
     let path = |number: usize| paths[number].to_owned();
     match *conflict {
         DirectoryConflict::Twice { first, second } => {
-            Failure::SameDirectory { first: path(first), second: path(second) }
+            RecoverError::SameDirectory { first: path(first), second: path(second) }.into()
         }
         DirectoryConflict::Clusters { first, second, .. } => {
-            Failure::DirectoriesOfClusters { first: path(first), second: path(second) }
+            RecoverError::DirectoriesOfClusters { first: path(first), second: path(second) }.into()
         }
     }
 }

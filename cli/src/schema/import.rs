@@ -12,7 +12,7 @@ use clap::Args;
 use kauri_schema::{Error, Registry, Schema, Version, path_segment};
 use serde_json::{Value, json};
 
-use super::{Common, RegistryAddress, address, optional, versions};
+use super::{Common, RegistryAddress, address, error::SchemaError, optional, versions};
 use crate::{failure::Failure, one_line, progress::ProgressLine};
 
 /// Copies all schemas of another registry, with their ids, versions and compatibility levels
@@ -67,7 +67,7 @@ impl Import {
         let json = json!({"subjects": subjects, "versions": versions, "refused": refusals});
         self.common
             .say(&json, &format!("read {versions} versions of {subjects} subjects; {} refusals", refusals.len()))?;
-        if refusals.is_empty() { Ok(()) } else { Err(Failure::NotImported) }
+        if refusals.is_empty() { Ok(()) } else { Err(SchemaError::NotImported.into()) }
     }
 }
 

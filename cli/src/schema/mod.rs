@@ -1,6 +1,7 @@
 //! `kauri schema`: the subjects and versions of any registry that has Confluent's API.
 
 mod address;
+mod error;
 mod import;
 mod records;
 
@@ -10,6 +11,7 @@ use clap::{Args, Subcommand};
 use kauri_schema::{Error, Format, Reference, Registry, Schema, Version, path_segment};
 use serde_json::{Value, json};
 
+use self::error::SchemaError;
 pub(super) use self::{
     address::RegistryAddress,
     records::{Decoder, Encoding},
@@ -187,7 +189,7 @@ impl Action {
                     &config["compatibilityLevel"].as_str().unwrap_or_default().to_lowercase().replace('_', "-"),
                 )
             }
-            Self::Delete { permanent: true, yes: false, .. } => Err(Failure::NoConsentToDeleteSchemas),
+            Self::Delete { permanent: true, yes: false, .. } => Err(SchemaError::NoConsentToDeleteSchemas.into()),
             Self::Delete { subject, version, permanent, common, .. } => {
                 let version = version.map_or_else(String::new, |version| format!("/versions/{version}"));
                 let (registry, path) = (common.registry()?, format!("/subjects/{}{version}", path_segment(&subject)));
@@ -247,7 +249,7 @@ async fn check(file: &File, common: &Common) -> Result<(), Failure> {
     }
     let reasons = verdict["messages"].as_array().into_iter().flatten().filter_map(Value::as_str);
     common.say(&verdict, &Vec::from_iter(reasons).join("\n"))?;
-    Err(Failure::Incompatible(subject.clone()))
+    Err(SchemaError::Incompatible(subject.clone()).into())
 }
 
 async fn versions(registry: &Registry, subject: &str, query: &str) -> Result<Vec<i32>, Error> {
@@ -275,7 +277,7 @@ impl File {
             Some("avro" | "avsc") => Format::Avro,
             Some("protobuf" | "proto") => Format::Protobuf,
             Some("json") => Format::Json,
-            _ => return Err(Failure::NoSchemaFormat(self.file.clone())),
+            _ => return Err(SchemaError::NoSchemaFormat(self.file.clone()).into()),
         };
         let text = fs::read_to_string(&self.file).map_err(|error| Failure::File { path: self.file.clone(), error })?;
         Ok(Schema { format, text, references: self.reference.clone() })
