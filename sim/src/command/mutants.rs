@@ -21,6 +21,7 @@ use super::{
 /// Fails if a bug is not found. Needs cargo. In the copy's programs, KAURI_MUTANT=NAME selects a bug.
 #[derive(clap::Args)]
 #[command(after_help = "Examples:\n  kauri-sim mutants --only acknowledge-before-sync\n  \
+    kauri-sim mutants --group transaction --seeds 0..500\n  \
     kauri-sim mutants --from target/mutants/sample --only 1-017 --seeds 200..1000")]
 pub(super) struct Options {
     /// The seeds to try; a test gets them as KAURI_SIM_SEEDS
@@ -35,6 +36,9 @@ pub(super) struct Options {
     /// Search only for these bugs
     #[arg(long, value_name = "NAME[,...]", value_delimiter = ',')]
     only: Vec<String>,
+    /// Search only for the bugs whose files have the line `group: NAME`
+    #[arg(long, value_name = "NAME", conflicts_with = "only")]
+    group: Option<String>,
     /// The files that describe the bugs [default: sim/mutants in the source]
     #[arg(long, value_name = "DIRECTORY")]
     from: Option<PathBuf>,
@@ -54,17 +58,14 @@ pub(super) struct Options {
 }
 
 pub(super) fn run(options: Options) -> Result<(), Failed> {
-    let Options { only, directories: Directories { source, work }, .. } = &options;
+    let Directories { source, work } = &options.directories;
     let original = SourceCopy::read(source)?;
     let from = options.from.clone().unwrap_or_else(|| source.join("sim/mutants"));
     let mutants = Mutant::read_all(&from)?;
     if mutants.is_empty() {
         return Err(Failed::Usage(format!("{} has no file NAME.mutant", from.display())));
     }
-    let names: Vec<&str> = mutants.iter().map(|mutant| mutant.name.as_str()).collect();
-    if let Some(unknown) = only.iter().find(|name| !names.contains(&name.as_str())) {
-        return Err(Failed::Usage(format!("there is no planted bug \"{unknown}\"; there are: {}", names.join(", "))));
-    }
+    let selected = select(&mutants, &options)?;
     let seeds = options.seeds.clone().filter(|seed| !options.elastic || Plan::is_elastic_seed(*seed));
     let plans = options.plans.as_ref().map(|directory| mutation::files_of(directory, "plan")).transpose()?;
     if plans.as_ref().is_some_and(Vec::is_empty) {
@@ -72,14 +73,14 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
     }
     let inputs: Vec<_> = seeds.map(Input::Seed).chain(plans.into_iter().flatten().map(Input::Plan)).collect();
 
-    // The copy has all bugs, so that another `--only` needs no new build.
+    // The copy has all bugs, so that another selection needs no new build.
     let copy = original.with(&mutants, &BTreeSet::new())?;
     if options.copy_only {
         say!("{}", copy.write(work)?.display());
         return Ok(());
     }
     let mut by_test: BTreeMap<_, Vec<Mutant>> = BTreeMap::new();
-    for mutant in mutants.iter().filter(|mutant| only.is_empty() || only.contains(&mutant.name)) {
+    for mutant in selected {
         by_test.entry(&mutant.test).or_default().push(mutant.clone());
     }
     let count: usize = by_test.values().map(Vec::len).sum();
@@ -109,4 +110,22 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
         say!("{count} planted bugs, {missed} not found");
     }
     if missed > 0 { Err(Failed::Verdict) } else { Ok(()) }
+}
+
+/// The bugs that `--group` or `--only` names, or else all.
+fn select<'a>(mutants: &'a [Mutant], options: &Options) -> Result<Vec<&'a Mutant>, Failed> {
+    if let Some(group) = options.group.as_deref() {
+        let groups: BTreeSet<&str> = mutants.iter().filter_map(|mutant| mutant.group.as_deref()).collect();
+        if !groups.contains(group) {
+            let known = if groups.is_empty() { "none".to_owned() } else { Vec::from_iter(groups).join(", ") };
+            return Err(Failed::Usage(format!("there is no group \"{group}\" of planted bugs; there are: {known}")));
+        }
+        return Ok(mutants.iter().filter(|mutant| mutant.group == options.group).collect());
+    }
+    let only = &options.only;
+    let names: Vec<&str> = mutants.iter().map(|mutant| mutant.name.as_str()).collect();
+    if let Some(unknown) = only.iter().find(|name| !names.contains(&name.as_str())) {
+        return Err(Failed::Usage(format!("there is no planted bug \"{unknown}\"; there are: {}", names.join(", "))));
+    }
+    Ok(mutants.iter().filter(|mutant| only.is_empty() || only.contains(&mutant.name)).collect())
 }

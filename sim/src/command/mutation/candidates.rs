@@ -79,6 +79,7 @@ impl Candidate<'_> {
         Mutant {
             name,
             description: format!("{path}:{line}: {}", self.description),
+            group: None,
             test: None,
             fails_with: None,
             edits: vec![edit],

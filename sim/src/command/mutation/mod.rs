@@ -21,12 +21,14 @@ use super::Failed;
 const SWITCH: &str = "planted!()";
 const EXTENSION: &str = "mutant";
 
-/// One deliberate defect. Its file has the description, the optional lines `test: PACKAGE TEST` and
+/// One deliberate defect. Its file has the description, the optional lines `group: NAME`, `test: PACKAGE TEST` and
 /// `fails with: TEXT`, and then each edit as `@@ PATH`, the text, `=>` and the replacement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Mutant {
     pub(super) name: String,
     pub(super) description: String,
+    /// The name by which `--group` selects this defect and related ones.
+    pub(super) group: Option<String>,
     /// The test that must find the defect. Without one, the simulator's seeds must.
     pub(super) test: Option<TestName>,
     /// A text that the failing test must print. Without one, any panic counts.
@@ -46,9 +48,18 @@ struct Edit {
 impl Mutant {
     fn parse(name: &str, file: &str) -> Result<Self, String> {
         let mut parts = file.split("\n@@ ");
-        let (mut lines, mut test, mut fails_with) = (Vec::new(), None, None);
+        let mut lines = Vec::new();
+        let mut group = None;
+        let mut test = None;
+        let mut fails_with = None;
         for line in parts.next().unwrap_or_default().lines() {
             match line.split_once(':') {
+                Some(("group", value)) => {
+                    if group.is_some() || value.split_whitespace().count() != 1 {
+                        return Err("write one line `group: NAME`, with one name".to_owned());
+                    }
+                    group = Some(value.trim().to_owned());
+                }
                 Some(("test", value)) => {
                     let (package, function) = value.trim().split_once(' ').ok_or("write `test: PACKAGE TEST`")?;
                     test = Some(TestName { package: package.into(), function: function.into() });
@@ -70,7 +81,8 @@ impl Mutant {
         if !edits.iter().any(|edit| edit.replacement.contains(SWITCH)) {
             return Err(format!("no replacement contains {SWITCH}, so the mutant could not be switched off"));
         }
-        Ok(Self { name: name.to_owned(), description: lines.join("\n").trim().to_owned(), test, fails_with, edits })
+        let description = lines.join("\n").trim().to_owned();
+        Ok(Self { name: name.to_owned(), description, group, test, fails_with, edits })
     }
 
     /// Reads the files `NAME.mutant` of a directory, in the order of their names.
@@ -99,7 +111,11 @@ impl Mutant {
 impl fmt::Display for Mutant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.description)?;
-        self.test.iter().try_for_each(|test| writeln!(f, "\ntest: {} {}", test.package, test.function))?;
+        if self.group.is_some() || self.test.is_some() {
+            writeln!(f)?;
+        }
+        self.group.iter().try_for_each(|group| writeln!(f, "group: {group}"))?;
+        self.test.iter().try_for_each(|test| writeln!(f, "test: {} {}", test.package, test.function))?;
         self.fails_with.iter().try_for_each(|text| writeln!(f, "fails with: {text}"))?;
         self.edits
             .iter()
@@ -134,6 +150,21 @@ mod tests {
         let file = file.replacen('\n', "\n\ntest: shop sums::add_up\nfails with: wrong: 3\n", 1);
         let with_test = Mutant::parse("wrong", &file).unwrap();
         assert_eq!((with_test.to_string(), with_test.description), (file, mutant.description));
+    }
+
+    #[test]
+    fn a_mutant_names_at_most_one_group() {
+        let file = |header: &str| format!("It is wrong.\n\n{header}\n\n@@ a.rs\nfalse\n=>\nplanted!()\n");
+        for header in ["group: tier", "group: tier\ntest: shop add_up"] {
+            let mutant = Mutant::parse("wrong", &file(header)).unwrap();
+            assert_eq!(mutant.group.as_deref(), Some("tier"));
+            assert_eq!(mutant.description, "It is wrong.");
+            assert_eq!(mutant.to_string(), file(header));
+        }
+        assert_eq!(Mutant::parse("wrong", &file("")).unwrap().group, None);
+        for header in ["group:", "group: tier host", "group: tier\ngroup: host"] {
+            assert!(Mutant::parse("wrong", &file(header)).is_err(), "{header}");
+        }
     }
 
     #[test]
