@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """How long one node of Kauri and one of Apache Kafka take to compact the same partitions.
 
-    PYTHONPATH=tests tests/benchmarks/compaction.py --kauri target/release/kauri --kafka DIRECTORY_OF_JARS
+    cargo build --release --bin kauri --bin kauri-tests
+    PATH=target/release:$PATH PYTHONPATH=tests tests/benchmarks/compaction.py --kafka DIRECTORY_OF_JARS
 
 Each workload fills a partition, switches it to cleanup.policy=compact, and waits until its last replaced record is gone.
 Both systems get one cleaner thread and the same memory for keys, and read from the page cache. The first workload only

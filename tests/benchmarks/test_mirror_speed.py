@@ -18,10 +18,10 @@ PARTITIONS = 6
 
 
 class WarmKafka(Commands, clusters.Kafka):
-    """Has the JVM options of production, unlike the launcher's brokers."""
+    """Has the JVM options of production, unlike the brokers of other tests."""
 
-    def settings(self, node):
-        return super().settings(node) | MirrorKafka.PROPERTIES | {"offsets.topic.replication.factor": 1}
+    def settings(self):
+        return super().settings() | MirrorKafka.PROPERTIES | {"offsets.topic.replication.factor": 1}
 
 
 class Ends:

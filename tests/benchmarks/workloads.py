@@ -7,7 +7,6 @@ import json
 import os
 import pathlib
 import random
-import signal
 import subprocess
 import sys
 import tempfile
@@ -204,14 +203,14 @@ class Workloads:
         with self.topic(cluster) as topic, ThreadPoolExecutor() as pool:
             load = pool.submit(self.bench, cluster, topic, "produce --rate 1000 --batch-bytes 4096 --seconds 4")
             time.sleep(2)
-            cluster.stop(0, signal.SIGKILL)
+            cluster.launched.kill(0)
             return {("longest wait for an acknowledgement", "ms"): load.result()["latency_ms"]["max"]} | self.start_again(cluster, topic)
 
     def start_again(self, cluster, topic):
         wait_until("the node is missed", lambda: not self.is_in_sync(cluster, topic))
         began = time.monotonic()
-        cluster.start(0)
-        wait_until("the node is in sync", lambda: cluster.listens(0) and self.is_in_sync(cluster, topic))
+        cluster.launched.start(0)
+        wait_until("the node is in sync", lambda: cluster.launched.listens(0) and self.is_in_sync(cluster, topic))
         return {("from start to in sync", "s"): time.monotonic() - began}
 
     def nats_bench(self, cluster, arguments):

@@ -1,7 +1,7 @@
 """Clusters of Kauri and of Apache Kafka. Use them in `with`.
 
 `kauri-tests cluster` owns their processes and files, and removes them when this process ends. Methods take the index
-of a node, which is its id minus one.
+of a node, which is its id minus one. The `flags` of a cluster are further flags of `kauri-tests cluster`.
 """
 
 import contextlib
@@ -35,12 +35,16 @@ class Commands:
 class Cluster(Commands):
     """`nodes` has the `pid`, `address`, `data_directory` and `log` of each node; for Kauri also `peer_address` and `metrics`."""
 
+    # The program of Kauri's nodes: a path, or a name in PATH.
+    binary = "kauri"
+
     def __init__(self, size, *arguments):
         self.size, self.command = size, ["kauri-tests", "cluster", str(size), *arguments]
 
     def __enter__(self):
-        environment = os.environ | {"KAURI_BINARY": shutil.which("kauri")}
-        self.launcher = subprocess.Popen(self.command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment)
+        environment = os.environ | {"KAURI_BINARY": shutil.which(self.binary) or self.binary}
+        # In its own process group, the launcher survives Ctrl-C and can remove its files.
+        self.launcher = subprocess.Popen(self.command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment, process_group=0)
         self.nodes = []
         with contextlib.ExitStack() as on_failure:
             on_failure.push(self)
@@ -67,9 +71,9 @@ class Cluster(Commands):
         print("kill", index + 1, file=self.launcher.stdin, flush=True)
         self.read_nodes()
 
-    def start(self, index):
-        """Starts a killed node, and does not wait for it."""
-        print("start", index + 1, file=self.launcher.stdin, flush=True)
+    def start(self, index, *flags):
+        """Starts a killed node, and does not wait for it. The flags of `kauri server` hold for this start only."""
+        print("start", index + 1, *flags, file=self.launcher.stdin, flush=True)
         self.read_nodes()
 
     def crash(self, indexes=None, meanwhile=lambda: None):
@@ -104,9 +108,9 @@ class Cluster(Commands):
 class Kafka(Cluster):
     name = "Kafka"
 
-    def __init__(self, size=3, jars="apache-kafka", **properties):
+    def __init__(self, size=3, jars="apache-kafka", flags=(), **properties):
         config = "".join(f"{name}={value}\n" for name, value in properties.items())
-        super().__init__(size, "--apache-kafka", TOOLS / jars, "--config", config)
+        super().__init__(size, "--apache-kafka", TOOLS / jars, "--config", config, *flags)
 
 
 class Kauri(Cluster):
@@ -114,7 +118,7 @@ class Kauri(Cluster):
 
     name = "Kauri"
 
-    def __init__(self, size=3, is_secure=False, environment=None, **settings):
+    def __init__(self, size=3, is_secure=False, environment=None, flags=(), **settings):
         self.is_secure = is_secure
         if is_secure:
             self.secrets = tempfile.TemporaryDirectory(prefix="kauri-secrets-")
@@ -123,7 +127,7 @@ class Kauri(Cluster):
             self.ca.write_text(run("kauri", "ca", "--cluster-key", self.key))
             settings["cluster_key"] = self.key
         config = "".join(f"{name} = {json.dumps(value, default=str)}\n" for name, value in settings.items())
-        super().__init__(size, "--config", config, *(f"--env={name}={value}" for name, value in (environment or {}).items()))
+        super().__init__(size, "--config", config, *flags, *(f"--env={name}={value}" for name, value in (environment or {}).items()))
 
     def set_up(self):
         self.login_bootstrap = self.bootstrap

@@ -5,41 +5,49 @@ import json
 import threading
 
 import confluent_kafka
+import pytest
 
-from harness import free_port, until
-from harness.clusters import Commands
-from harness.programs import Program, passed
+from harness import until
+from harness.clusters import Kauri
+from harness.programs import passed
 
 
-class Nodes(Commands):
+class Hosts(Kauri):
     """One node for each letter of `hosts`, which names its host. The first three are configured as voters."""
 
     def __init__(self, hosts):
-        self.hosts, self.programs = dict(enumerate(hosts, 1)), {}
-        self.addresses = {node: f"127.0.0.1:{free_port()}" for node in self.hosts}
-        self.peers = ",".join(f"{node}=127.0.0.1:{free_port()}{'/learner' if node > 3 else ''}" for node in self.hosts)
-        self.bootstrap = ",".join(self.addresses.values())
-        self.start(self.hosts)
+        learners = [f"--learners={node}" for node in range(4, len(hosts) + 1)]
+        super().__init__(len(hosts), flags=["--hosts", ",".join(hosts), *learners])
+        self.hosts = hosts
+
+    def set_up(self):
+        for index in range(self.size):
+            self.until_logged(index, "serving")
 
     def on(self, host):
-        return [node for node, name in self.hosts.items() if name == host]
+        return [index for index, name in enumerate(self.hosts) if name == host]
 
-    def start(self, nodes):
-        for node in nodes:
-            flags = ["--node", node, "--data-dir", f"node{node}", "--listen", self.addresses[node], "--nodes", self.peers]
-            self.programs[node] = Program("kauri", "server", *flags, "--host", self.hosts[node])
-        for node in nodes:
-            self.programs[node].until_output("serving")
+    def until_logged(self, index, text, since=0):
+        until(f"node {index + 1} logs `{text}`", lambda: text in self.log(index)[since:], 60)
 
-    def kill(self, nodes):
-        for node in nodes:
-            self.programs[node].kill()
+    def start_and_wait(self, indexes, *flags):
+        log_ends = {index: len(self.log(index)) for index in indexes}
+        for index in indexes:
+            self.start(index, *flags)
+        for index in indexes:
+            self.until_logged(index, "serving", log_ends[index])
 
     def findings(self):
         return {it["cause"] for it in json.loads(self.kauri("doctor --json", code=None))["findings"]}
 
     def until_healthy(self):
         until("the doctor finds nothing", lambda: not self.findings(), interval=0.5, details=self.findings)
+
+
+@pytest.fixture
+def cluster(hosts):
+    with Hosts(hosts) as running:
+        yield running
 
 
 def write(bootstrap, stop):
@@ -69,8 +77,9 @@ def read(bootstrap):
     return found
 
 
-def test_each_host_is_killed_under_load():
-    cluster, stop = Nodes("aabbcc"), threading.Event()
+@pytest.mark.parametrize("hosts", ["aabbcc"])
+def test_each_host_is_killed_under_load(cluster):
+    stop = threading.Event()
     cluster.until_healthy()
     voters = [it["host"] for it in json.loads(cluster.kauri("node list --json")) if it["voter"]]
     assert sorted(voters) == ["a", "b", "c"]
@@ -79,11 +88,12 @@ def test_each_host_is_killed_under_load():
         writer = pool.submit(write, cluster.bootstrap, stop)
         try:
             for host in "abc":
-                cluster.kill(cluster.on(host))
+                for index in cluster.on(host):
+                    cluster.kill(index)
                 cluster.kauri(f"topic create without-{host} --partitions 4 --replication-factor 3")
                 cluster.kauri(f"bench produce --topic without-{host} --records 1000")
                 cluster.kauri("doctor")
-                cluster.start(cluster.on(host))
+                cluster.start_and_wait(cluster.on(host))
                 cluster.until_healthy()
                 passed(f"the cluster works without host {host}")
         finally:
@@ -101,16 +111,15 @@ def test_each_host_is_killed_under_load():
     cluster.kauri("topic reassign orders --partition 0 --to 1,2,3", code=1, prints="on one host")
 
 
-def test_nodes_that_all_name_one_host_are_reported():
-    cluster = Nodes("aaa")
+@pytest.mark.parametrize("hosts", ["aaa"])
+def test_nodes_that_all_name_one_host_are_reported(cluster):
     until("the doctor reports it", lambda: cluster.findings() == {"too-few-hosts", "voters-share-a-host"}, details=cluster.findings)
-    cluster.programs[1].until_output("fewer than three hosts")
+    cluster.until_logged(0, "fewer than three hosts")
     cluster.kauri("topic create three --replication-factor 3", code=1, prints="a host of its own")
     cluster.kauri("topic create orders --partitions 3")
-    for node, host in [(2, "b"), (3, "c")]:
-        cluster.kill([node])
-        cluster.hosts[node] = host
-        cluster.start([node])
+    for index, host in [(1, "b"), (2, "c")]:
+        cluster.kill(index)
+        cluster.start_and_wait([index], "--host", host)
     replicas = lambda: [len(it["in_sync"]) for it in json.loads(cluster.kauri("topic describe orders --json"))[0]["partitions"]]  # noqa: E731
     until("the topic has three replicas", lambda: replicas() == [3, 3, 3], details=replicas)
     cluster.until_healthy()

@@ -6,29 +6,22 @@ import pathlib
 import types
 
 from harness import free_port, until
-from harness.clusters import Commands, Kauri
+from harness.clusters import Kauri
 from harness.programs import WORK, Page, Program, execute, passed, run
 from harness.tier import MEBIBYTE, Writer, create, describe, read, until_local
 
 STORE = WORK / "tier"
 
 
-class Nodes(Commands):
-    """Three nodes in the directories `name`1 to `name`3, each with its store."""
+class Nodes(Kauri):
+    """Three nodes whose data directories stay in the directory `name`. In `store`, {node} is the id of each."""
 
-    def __init__(self, name, stores):
-        addresses, peers = ([f"127.0.0.1:{free_port()}" for _ in stores] for _ in range(2))
-        nodes = ",".join(f"{node}={peer}" for node, peer in enumerate(peers, 1))
-        self.programs = [
-            Program("kauri", "server", "--node", node, "--data-dir", f"{name}{node}", "--listen", address, "--nodes", nodes, "--remote-storage", store)
-            for node, (address, store) in enumerate(zip(addresses, stores), 1)
-        ]
-        self.bootstrap = ",".join(addresses)
-        self.programs[0].until("the replicas are in sync", lambda: "all replicas are in sync" in self.kauri("cluster status", code=None))
+    def __init__(self, name, store=STORE):
+        (WORK / name).mkdir(exist_ok=True)
+        super().__init__(flags=["--data", WORK / name], remote_storage=store)
 
-    def kill(self):
-        for program in self.programs:
-            program.kill()
+    def set_up(self):
+        until("the replicas are in sync", lambda: "all replicas are in sync" in self.kauri("cluster status", code=None), 60)
 
 
 def objects():
@@ -80,46 +73,45 @@ def test_a_backup_is_restored_without_filling_the_disks(full):
 
 
 def test_a_drill_cannot_delete_and_a_recovered_cluster_must_adopt():
-    live = Nodes("live", [STORE] * 3)
-    create(live, "orders", 0)
-    writer = Writer(live, "orders")
-    writer.write(80)
-    until_local(live, "orders", 40 * MEBIBYTE)
-    live.kill()
+    with Nodes("live") as live:
+        create(live, "orders", 0)
+        writer = Writer(live, "orders")
+        writer.write(80)
+        until_local(live, "orders", 40 * MEBIBYTE)
+    # The end of `with` has killed the nodes.
     for name in "drill", "successor":
-        directories = [f"--data-dir={name}{node}" for node in (1, 2, 3)]
-        for node in 1, 2, 3:
-            run("cp", "-a", "--sparse=always", f"live{node}", f"{name}{node}")
+        directories = [f"--data-dir={name}/node-{node}" for node in (1, 2, 3)]
+        run("cp", "-a", "--sparse=always", "live", name)
         run("kauri", "recover", "--restored", "--yes", *directories)
         if name == "drill":
             run("kauri", "cluster", "new-id", *directories)
     before = objects()
 
-    drill = Nodes("drill", [STORE] * 3)
-    assert [key for _, key in read(drill.bootstrap, "orders")] == writer.committed
-    drill.kauri("storage adopt --yes", code=3, prints="never adopt")
-    drill.kauri("topic delete orders")
-    drill.kauri("doctor", prints="of which this one is a copy")
+    with Nodes("drill") as drill:
+        assert [key for _, key in read(drill.bootstrap, "orders")] == writer.committed
+        drill.kauri("storage adopt --yes", code=3, prints="never adopt")
+        drill.kauri("topic delete orders")
+        drill.kauri("doctor", prints="of which this one is a copy")
 
-    # The drill goes on running beside the next steps, which take longer than a deletion would.
-    successor = Nodes("successor", [STORE] * 3)
-    successor.kauri("doctor", prints="kauri storage adopt")
-    later = Writer(successor, "orders")
-    later.write(48)
-    assert [key for _, key in read(successor.bootstrap, "orders")] == writer.committed + later.committed
-    successor.kauri("storage adopt", code=3, prints="give --yes")
-    assert objects() == before, "neither cluster has changed the store"
-    successor.kauri("storage adopt --yes")
-    until_local(successor, "orders", 40 * MEBIBYTE)
-    assert set(objects()) > set(before)
-    successor.kauri("storage verify", prints="sound")
-    successor.kauri("topic delete orders")
-    until("the objects are deleted", lambda: not objects())
+        # The drill goes on running beside the next steps, which take longer than a deletion would.
+        with Nodes("successor") as successor:
+            successor.kauri("doctor", prints="kauri storage adopt")
+            later = Writer(successor, "orders")
+            later.write(48)
+            assert [key for _, key in read(successor.bootstrap, "orders")] == writer.committed + later.committed
+            successor.kauri("storage adopt", code=3, prints="give --yes")
+            assert objects() == before, "neither cluster has changed the store"
+            successor.kauri("storage adopt --yes")
+            until_local(successor, "orders", 40 * MEBIBYTE)
+            assert set(objects()) > set(before)
+            successor.kauri("storage verify", prints="sound")
+            successor.kauri("topic delete orders")
+            until("the objects are deleted", lambda: not objects())
 
 
 def test_directories_that_are_not_shared_are_refused():
-    cluster = Nodes("node", [f"tier{node}" for node in (1, 2, 3)])
-    cluster.kauri("topic create orders --config remote.storage.enable=true", code=1, prints="the same bucket or shared directory")
-    cluster.kauri("doctor", prints="does not hold the cluster's tier")
-    cluster.kauri("topic create orders")
-    assert "remote_bytes" not in describe(cluster, "orders")[0]
+    with Nodes("nodes", WORK / "tier{node}") as cluster:
+        cluster.kauri("topic create orders --config remote.storage.enable=true", code=1, prints="the same bucket or shared directory")
+        cluster.kauri("doctor", prints="does not hold the cluster's tier")
+        cluster.kauri("topic create orders")
+        assert "remote_bytes" not in describe(cluster, "orders")[0]

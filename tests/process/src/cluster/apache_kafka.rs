@@ -21,11 +21,14 @@ use crate::{
 
 /// Any 16 bytes, in base 64.
 const CLUSTER_ID: &str = "a2F1cmkta2Fma2EtdGVzdA";
+/// The brokers of tests are short-lived, so the optimising JIT compiler would only waste CPU time.
+const JVM_OPTIONS: &str = "-Xmx512m -XX:TieredStopAtLevel=1 -XX:+UseSerialGC";
 
 /// Nodes with the ids 1, 2, and so on.
 #[derive(Debug)]
 pub struct ApacheKafka {
     jars: PathBuf,
+    jvm_options: String,
     addresses: Vec<String>,
     processes: Vec<Option<Process>>,
     directory: TempDir,
@@ -36,11 +39,22 @@ impl ApacheKafka {
     /// `tests/clients/apache-kafka/fetch` has filled. `properties` are further lines for each broker, which override
     /// the defaults. In them, `{listeners}` is replaced by the broker's default listeners.
     pub fn start(jars: &Path, nodes: usize, properties: &str) -> Self {
+        Self::start_with(jars, nodes, properties, None)
+    }
+
+    /// Like [`Self::start`]. `jvm_options` are separated by spaces, and replace the options for short-lived brokers.
+    pub fn start_with(jars: &Path, nodes: usize, properties: &str, jvm_options: Option<&str>) -> Self {
         let addresses: Vec<String> = free_ports(2 * nodes).iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let (clients, controllers) = addresses.split_at(nodes);
         let voters: Vec<String> = (1..).zip(controllers).map(|(id, address)| format!("{id}@{address}")).collect();
         let directory = TempDir::with_prefix("kauri-tests-kafka-").expect("a temporary directory can be made");
-        let mut cluster = Self { jars: jars.to_owned(), addresses: clients.to_vec(), processes: Vec::new(), directory };
+        let mut cluster = Self {
+            jars: jars.to_owned(),
+            jvm_options: jvm_options.unwrap_or(JVM_OPTIONS).to_owned(),
+            addresses: clients.to_vec(),
+            processes: Vec::new(),
+            directory,
+        };
         let (voters, majority) = (voters.join(","), nodes / 2 + 1);
         for (id, (client, controller)) in (1..).zip(clients.iter().zip(controllers)) {
             let listeners = format!("PLAINTEXT://{client},CONTROLLER://{controller}");
@@ -114,8 +128,7 @@ impl ApacheKafka {
 
     fn java(&self, class: &str) -> Command {
         let mut command = Command::new("java");
-        // These brokers are short-lived, so the optimising JIT compiler would only waste CPU time.
-        command.args(["-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]);
+        command.args(self.jvm_options.split_whitespace());
         command.args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp"]).arg(self.jars.join("*")).arg(class);
         command
     }

@@ -50,6 +50,12 @@ pub struct Setup {
     pub tmpfs_bytes: Option<u64>,
     /// Whether node N is in the rack `rack-N`.
     pub racks: bool,
+    /// The hosts, in order of node id. If empty, nodes name no host.
+    pub hosts: Vec<String>,
+    /// The ids of the nodes that are configured as learners. The others are voters.
+    pub learners: Vec<i32>,
+    /// Leaves out the metrics listener.
+    pub without_metrics: bool,
     /// Overrides [`binary`].
     pub binary: Option<PathBuf>,
     /// Environment variables of the nodes.

@@ -43,7 +43,7 @@ impl Node {
         let address = format!("127.0.0.1:{client_port}");
         let metrics = format!("127.0.1.1:{client_port}");
         let mut text = format!(
-            "node = {id}\ndata_dir = {data_directory:?}\nmetrics_listen = \"{metrics}\"\n{}\n",
+            "node = {id}\ndata_dir = {data_directory:?}\n{}\n",
             setup.configuration.replace("{node}", &id.to_string()).replace("{port}", &client_port.to_string())
         );
         if !setup.configuration.lines().any(|line| line.starts_with("listeners")) {
@@ -52,11 +52,20 @@ impl Node {
         if let Some(advertised) = setup.advertised.get(id as usize - 1) {
             text += &format!("advertised = \"{advertised}\"\n");
         }
+        if !setup.without_metrics {
+            text += &format!("metrics_listen = \"{metrics}\"\n");
+        }
+        if let Some(host) = setup.hosts.get(id as usize - 1) {
+            text += &format!("host = \"{host}\"\n");
+        }
         if setup.racks {
             text += &format!("rack = \"rack-{id}\"\n");
         }
         for (peer, port) in peers {
             text += &format!("[[nodes]]\nid = {peer}\naddress = \"127.0.0.1:{port}\"\n");
+            if setup.learners.contains(peer) {
+                text += "voter = false\n";
+            }
         }
         let config = directory.join(format!("node-{id}.toml"));
         fs::write(&config, text).expect("the temporary directory is writable");

@@ -40,8 +40,6 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 
-use crate::cluster::Setup;
-
 /// How much of a scenario to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Extent {
@@ -158,20 +156,9 @@ pub enum Scenario {
     },
     /// Start nodes, print them as a line of JSON, and kill them when standard input closes
     ///
-    /// The input lines `kill ID` and `start ID` kill a node and start it again. Each prints the nodes again. A node
-    /// may not serve yet when it is printed.
-    Cluster {
-        nodes: usize,
-        /// Start Apache Kafka from the jars in this directory; in --config, {listeners} are its default listeners
-        #[arg(long, value_name = "JARS", conflicts_with = "env")]
-        apache_kafka: Option<PathBuf>,
-        /// Lines for each configuration file; {node} is replaced by the node's id, and {port} by its client port
-        #[arg(long, value_name = "LINES", default_value = "")]
-        config: String,
-        /// An environment variable for the nodes
-        #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
-        env: Vec<(String, String)>,
-    },
+    /// The input lines `kill ID` and `start ID [FLAG...]` kill a node and start it again. The flags are those of
+    /// `kauri server`. Each line prints the nodes again. A node may not serve yet when it is printed.
+    Cluster(scripts::ClusterOptions),
 }
 
 impl Scenario {
@@ -218,12 +205,7 @@ impl Scenario {
             Self::Copiers(options) => copiers::run(options),
             Self::Delivery(options) => delivery::run(&options),
             Self::With { nodes, apache_kafka, command } => scripts::with(nodes, apache_kafka.as_deref(), &command),
-            Self::Cluster { nodes, apache_kafka: Some(jars), config, .. } => {
-                scripts::serve_apache_kafka(&jars, nodes, &config);
-            }
-            Self::Cluster { nodes, apache_kafka: None, config, env } => {
-                scripts::serve(nodes, &Setup { environment: env, ..Setup::with(&config) });
-            }
+            Self::Cluster(options) => scripts::serve(options),
         }
     }
 }

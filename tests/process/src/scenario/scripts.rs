@@ -10,13 +10,42 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::writer::python;
+use super::{name_and_value, writer::python};
 use crate::{
     cluster::{ApacheKafka, Cluster, Setup, binary},
     process::Process,
 };
 
 const SMALL_WAL: &str = "wal_file_bytes = 41943040\nwal_budget_bytes = 335544320";
+
+#[derive(clap::Args)]
+pub struct ClusterOptions {
+    nodes: usize,
+    /// Start Apache Kafka from the jars in this directory; in --config, {listeners} are its default listeners
+    #[arg(long, value_name = "JARS", conflicts_with_all = ["env", "data", "hosts", "learners", "no_metrics"])]
+    apache_kafka: Option<PathBuf>,
+    /// Lines for each configuration file; {node} is replaced by the node's id, and {port} by its client port
+    #[arg(long, value_name = "LINES", default_value = "")]
+    config: String,
+    /// An environment variable for the nodes
+    #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
+    env: Vec<(String, String)>,
+    /// Keep the data directories `node-ID` in this directory; they may exist, and are not removed
+    #[arg(long, value_name = "DIRECTORY")]
+    data: Option<PathBuf>,
+    /// The host of each node
+    #[arg(long, value_name = "NAME[,...]", value_delimiter = ',')]
+    hosts: Vec<String>,
+    /// Configure these nodes as learners
+    #[arg(long, value_name = "ID[,...]", value_delimiter = ',')]
+    learners: Vec<i32>,
+    /// Start the nodes without a metrics listener
+    #[arg(long)]
+    no_metrics: bool,
+    /// Options for the JVM of Apache Kafka, in place of those for short-lived brokers
+    #[arg(long, value_name = "OPTIONS", requires = "apache_kafka", allow_hyphen_values = true)]
+    jvm: Option<String>,
+}
 
 pub(super) fn with(nodes: usize, apache_kafka: Option<&Path>, words: &[String]) {
     let mut command = Command::new(&words[0]);
@@ -31,9 +60,24 @@ pub(super) fn with(nodes: usize, apache_kafka: Option<&Path>, words: &[String]) 
 }
 
 /// Starts a cluster for the parent process, and keeps it until standard input closes.
-///
+pub(super) fn serve(options: ClusterOptions) {
+    if let Some(jars) = &options.apache_kafka {
+        return serve_apache_kafka(jars, &options);
+    }
+    let setup = Setup {
+        configuration: options.config,
+        environment: options.env,
+        data: options.data,
+        hosts: options.hosts,
+        learners: options.learners,
+        without_metrics: options.no_metrics,
+        ..Setup::default()
+    };
+    serve_kauri(options.nodes, &setup);
+}
+
 /// Panics in the end if a node has exited by itself.
-pub(super) fn serve(nodes: usize, setup: &Setup) {
+fn serve_kauri(nodes: usize, setup: &Setup) {
     let mut cluster = Cluster::start_unchecked(nodes, setup);
     let describe = |cluster: &mut Cluster| {
         let nodes = cluster.nodes.iter_mut().map(|node| {
@@ -48,27 +92,37 @@ pub(super) fn serve(nodes: usize, setup: &Setup) {
         });
         nodes.collect()
     };
-    serve_commands(&mut cluster, describe, |it, id| it.node(id).kill(), |it, id| it.node(id).start());
+    serve_commands(&mut cluster, describe, |it, id| it.node(id).kill(), |it, id, flags| it.node(id).start_with(flags));
     for node in &mut cluster.nodes {
         assert_eq!(node.ended(), None, "node {} exited by itself", node.id);
     }
 }
 
-/// Like [`serve`], with brokers of Apache Kafka.
-pub(super) fn serve_apache_kafka(jars: &Path, nodes: usize, properties: &str) {
-    let mut brokers = ApacheKafka::start(jars, nodes, properties);
-    serve_commands(&mut brokers, |it| it.describe(), ApacheKafka::kill, ApacheKafka::restart);
+fn serve_apache_kafka(jars: &Path, options: &ClusterOptions) {
+    let mut brokers = ApacheKafka::start_with(jars, options.nodes, &options.config, options.jvm.as_deref());
+    let start = |brokers: &mut ApacheKafka, id: i32, flags: &[&str]| {
+        assert!(flags.is_empty(), "a broker of Apache Kafka takes no flags");
+        brokers.restart(id);
+    };
+    serve_commands(&mut brokers, |it| it.describe(), ApacheKafka::kill, start);
 }
 
 /// Executes the lines of standard input. Prints the nodes at first, and after each line.
-fn serve_commands<C>(cluster: &mut C, describe: fn(&mut C) -> Value, kill: fn(&mut C, i32), start: fn(&mut C, i32)) {
+fn serve_commands<C>(
+    cluster: &mut C,
+    describe: fn(&mut C) -> Value,
+    kill: fn(&mut C, i32),
+    start: fn(&mut C, i32, &[&str]),
+) {
     println!("{}", describe(cluster));
     for line in io::stdin().lines() {
         let line = line.expect("standard input can be read");
-        match line.split_once(' ').map(|(verb, id)| (verb, id.parse())) {
-            Some(("kill", Ok(id))) => kill(cluster, id),
-            Some(("start", Ok(id))) => start(cluster, id),
-            _ => panic!("expected `kill ID` or `start ID`, found `{line}`"),
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let parse = |id: &str| id.parse().expect("the id of a node is a number");
+        match words.as_slice() {
+            ["kill", id] => kill(cluster, parse(id)),
+            ["start", id, flags @ ..] => start(cluster, parse(id), flags),
+            _ => panic!("expected `kill ID` or `start ID [FLAG...]`, found `{line}`"),
         }
         println!("{}", describe(cluster));
     }
