@@ -6,7 +6,6 @@ use kauri_client::{Admin, Error, admin::ConfigResource};
 
 use super::{
     failure::{CommandError, ExitStatus, Failure},
-    lines::name_and_value,
     time,
 };
 
@@ -61,6 +60,12 @@ impl ConfigChanges {
         let changes = set.chain(self.reset.iter().map(|name| (name.as_str(), None)));
         admin.alter_configs(resource, changes).await.map_err(failure)
     }
+}
+
+/// Parses the `NAME=VALUE` of a flag.
+pub(super) fn name_and_value(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or_else(|| format!("\"{text}\" is not NAME=VALUE"))?;
+    Ok((name.to_owned(), value.to_owned()))
 }
 
 /// Parses `NAME=VALUE`.

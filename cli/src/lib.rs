@@ -24,7 +24,6 @@ mod failure;
 mod fault_test;
 mod group;
 mod key;
-mod lines;
 mod log;
 mod maintenance;
 mod majority;
@@ -57,6 +56,7 @@ use std::{
 };
 
 use clap::{CommandFactory, Parser, Subcommand};
+use kauri_cli_records::text::{escaped, one_line};
 
 use self::failure::Failure;
 
@@ -170,25 +170,6 @@ fn version() -> String {
 /// Writes to standard output, escaping control characters other than line breaks and tabs.
 fn say(text: &str) -> Result<(), Failure> {
     say_bytes(escaped(text, LAYOUT).as_bytes())
-}
-
-/// Escapes a name that a client chose, including line breaks, so that it cannot forge a line of output.
-fn one_line(name: &str) -> String {
-    escaped(name, &[])
-}
-
-/// Writes control characters as JSON does, so a JSON text keeps its meaning. Clients and brokers choose names and
-/// messages, and a terminal would obey the escape sequences in them.
-fn escaped(text: &str, kept: &[char]) -> String {
-    let mut out = String::with_capacity(text.len());
-    for character in text.chars() {
-        if character.is_control() && !kept.contains(&character) {
-            out.push_str(&format!("\\u{:04x}", u32::from(character)));
-        } else {
-            out.push(character);
-        }
-    }
-    out
 }
 
 fn say_bytes(bytes: &[u8]) -> Result<(), Failure> {

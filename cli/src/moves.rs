@@ -4,10 +4,10 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    io::{self, Write},
     time::Duration,
 };
 
+pub(super) use kauri_cli_records::text::note;
 use kauri_client::admin::{Balance, Move, NodeIntent, NodeStatus};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -231,12 +231,6 @@ impl Progress {
     pub(super) fn elapsed(&self) -> Duration {
         self.started.elapsed()
     }
-}
-
-/// Writes a line to standard error.
-pub(super) fn note(text: &str) {
-    // A closed standard error must not fail a command whose change is made.
-    drop(writeln!(io::stderr(), "{text}"));
 }
 
 pub(super) fn size(bytes: u64) -> String {

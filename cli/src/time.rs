@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use jiff::{Span, SpanRelativeTo, Timestamp, ZonedDateTime, civil::DateTime, tz::TimeZone};
+pub(super) use kauri_cli_records::text::date;
 
 const DAY_MS: u128 = 86_400_000;
 /// A deadline that is further away would overflow the clocks.
@@ -66,18 +67,6 @@ fn instant_at(text: &str, now: Timestamp, local: &TimeZone) -> Option<i64> {
     (millis >= 0).then_some(millis)
 }
 
-/// Milliseconds since 1970 as RFC 3339 in the local time zone. A number that is no time stays a number.
-pub(super) fn date(millis: i64) -> String {
-    date_in(millis, &TimeZone::system())
-}
-
-fn date_in(millis: i64, zone: &TimeZone) -> String {
-    match Timestamp::from_millisecond(millis) {
-        Ok(time) if millis >= 0 => format!("{:.3}", time.display_with_offset(zone.to_offset(time))),
-        Ok(_) | Err(_) => millis.to_string(),
-    }
-}
-
 /// A duration to the millisecond, such as `1 d 12 h`. For settings.
 pub(super) fn exact(time: Duration) -> String {
     let mut left = time.as_millis();
@@ -104,6 +93,7 @@ pub(super) fn span(time: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use jiff::tz::offset;
+    use kauri_cli_records::text::date_in;
 
     use super::*;
 

@@ -3,12 +3,12 @@
 use std::{slice, time::Duration};
 
 use clap::Args;
-use tokio::time::Instant;
+use kauri_cli_records::{bench::ReadLoad, consume::Reading};
 
-use super::Run;
+use super::report;
 use crate::{
     cluster::Cluster,
-    consume::{Reading, ranges, topic_partitions},
+    consume::{ranges, topic_partitions},
     failure::Failure,
     time,
 };
@@ -42,26 +42,10 @@ impl Consume {
         let topic_partitions = topic_partitions(&self.cluster, slice::from_ref(&self.topic), &[]).await?;
         let client = self.cluster.builder()?.create_topics(false).connect_lazy()?;
         let ranges = ranges(&self.cluster, &topic_partitions).await?;
-        let mut reading = Reading::new(client.subscribe(&self.topic).read_uncommitted().await?, None, &self.cluster)?;
+        let records = client.subscribe(&self.topic).read_uncommitted().await?;
+        let mut reading = Reading::new(records, None, self.cluster.admin()?, self.cluster.timeout());
         reading.stop_at(&ranges);
-        let run = Run::start();
-        let deadline = self.duration.map(|duration| run.start + duration);
-        loop {
-            let requested_at = Instant::now();
-            if deadline.is_some_and(|deadline| requested_at >= deadline)
-                || self.records.is_some_and(|records| run.meter().records() >= records)
-            {
-                break;
-            }
-            let Some(batch) = reading.next_batch(u64::MAX).await? else { break };
-            let waited = requested_at.elapsed();
-            let (mut records, mut bytes) = (0, 0);
-            for record in batch {
-                records += 1;
-                bytes += record.key.map_or(0, |key| key.len()) + record.value.map_or(0, |value| value.len());
-            }
-            run.meter().done(records, bytes as u64, waited);
-        }
-        run.finish(self.json)
+        let load = ReadLoad { records: self.records, duration: self.duration };
+        report(&load.measure(&mut reading).await?, self.json)
     }
 }

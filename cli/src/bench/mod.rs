@@ -1,23 +1,11 @@
 //! `kauri bench`: measures what a cluster can do, with the same client that applications use.
 
 mod consume;
-mod histogram;
 mod produce;
-mod report;
-
-use std::{
-    io::Write,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
 
 use clap::{Args, Subcommand};
-use tokio::{
-    task::JoinHandle,
-    time::{Instant, interval_at},
-};
+use kauri_cli_records::bench::Outcome;
 
-use self::report::Meter;
 use super::{
     cluster::block_on,
     failure::{CommandError, ExitStatus, Failure},
@@ -67,50 +55,11 @@ impl Bench {
     }
 }
 
-/// A benchmark in progress: counts, and a line on standard error each second.
-struct Run {
-    start: Instant,
-    meter: Arc<Mutex<Meter>>,
-    lines: JoinHandle<()>,
-}
-
-impl Run {
-    fn start() -> Self {
-        const LINE_INTERVAL: Duration = Duration::from_secs(1);
-        let start = Instant::now();
-        let meter = Arc::new(Mutex::new(Meter::new()));
-        let lines = tokio::spawn({
-            let meter = Arc::clone(&meter);
-            async move {
-                let mut interval = interval_at(start + LINE_INTERVAL, LINE_INTERVAL);
-                loop {
-                    interval.tick().await;
-                    let line = lock(&meter).progress(start.elapsed());
-                    // A closed standard error does not stop the benchmark.
-                    drop(std::io::stderr().write_all(line.as_bytes()));
-                }
-            }
-        });
-        Self { start, meter, lines }
+/// Prints the result, and fails if any record has failed.
+fn report(outcome: &Outcome, is_json: bool) -> Result<(), Failure> {
+    say(if is_json { &outcome.json } else { &outcome.text })?;
+    match outcome.failures {
+        0 => Ok(()),
+        failures => Err(BenchError::BenchFailures(failures).into()),
     }
-
-    fn meter(&self) -> MutexGuard<'_, Meter> {
-        lock(&self.meter)
-    }
-
-    fn finish(self, json: bool) -> Result<(), Failure> {
-        let elapsed = self.start.elapsed();
-        self.lines.abort();
-        let meter = self.meter();
-        say(&if json { meter.json(elapsed) } else { meter.summary(elapsed) })?;
-        match meter.failures() {
-            0 => Ok(()),
-            failures => Err(BenchError::BenchFailures(failures).into()),
-        }
-    }
-}
-
-fn lock(meter: &Mutex<Meter>) -> MutexGuard<'_, Meter> {
-    // A panic cannot leave these plain counters inconsistent.
-    meter.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
+use kauri_cli_records::consume::ReadError;
 use kauri_client::{Error, error::PartitionError};
 
 use crate::{
-    failure::{CommandError, ExitStatus, reason},
+    failure::{CommandError, ExitStatus, Failure, reason},
     time::exact,
 };
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ReadingError {
+pub(super) enum ConsumeFailure {
     #[error("{0}")]
     NotRead(PartitionError),
     #[error(
@@ -27,7 +28,7 @@ pub(super) enum ReadingError {
     NotCommitted { group: String, error: Error },
 }
 
-impl CommandError for ReadingError {
+impl CommandError for ConsumeFailure {
     fn exit_status(&self) -> ExitStatus {
         ExitStatus::Failed
     }
@@ -37,6 +38,24 @@ impl CommandError for ReadingError {
             Self::NotRead(error) => Some(error.clone().into()),
             Self::NotCommitted { error, .. } => Some(error.clone()),
             Self::NoOffset { .. } | Self::NotReadInTime { .. } => None,
+        }
+    }
+}
+
+impl From<ReadError> for Failure {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::NotRead(Error::Partition(error)) => ConsumeFailure::NotRead(error).into(),
+            ReadError::NotRead(error @ Error::Admin(_)) => Self::Cluster(error),
+            ReadError::NotRead(error) | ReadError::Client(error) => Self::Client(error),
+            ReadError::NotReadInTime { topic, partition, timeout, last } => {
+                ConsumeFailure::NotReadInTime { topic, partition, timeout, last }.into()
+            }
+            ReadError::NoEnd { topic, partition, error } => Self::NoEnd { topic, partition, error },
+            ReadError::NotJoined { group, error } => Self::Group { action: "joined", group, error },
+            ReadError::NotCommitted { group, error } => ConsumeFailure::NotCommitted { group, error }.into(),
+            ReadError::Registry(error) => Self::Registry(error),
+            ReadError::Output(error) => Self::Output(error),
         }
     }
 }

@@ -3,53 +3,34 @@
 //! Invariant: with `--group`, a record is committed only after it was written to standard output.
 
 mod error;
-mod format;
-mod reading;
 
-use std::{
-    fs::File,
-    future::pending,
-    io::{self, Write as _},
-    os::fd::AsFd as _,
-    pin::pin,
-    process,
-    time::Duration,
-};
+use std::{fs::File, io, os::fd::AsFd as _, process, time::Duration};
 
 use clap::{ArgGroup, Args};
-use kauri::os;
+use kauri_cli_records::{
+    consume::{Format, Layout, Printer, Ranges, ReadError, Reading, TopicPartition},
+    schema::Decoder,
+};
 use kauri_client::{
-    Assignor, Record, Start,
+    Assignor, Start,
     admin::OffsetAt,
     error::{ConsumeError, PartitionError},
 };
 use tokio::{sync::oneshot, time::Instant};
 
-pub(super) use self::reading::{Reading, ranges};
-use self::{
-    error::ReadingError,
-    format::Format,
-    reading::{TopicPartition, not_read},
-};
+use self::error::ConsumeFailure;
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
-    lines::{self, Line},
     running::{SIGNAL_DEBOUNCE, Signals},
-    schema::{Decoder, RegistryAddress},
+    schema::RegistryAddress,
     time,
 };
 
 /// How often a group commits. After `kill -9`, the records of this long are printed again.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a group waits for a pipe's reader before it counts records as written. The wait must end, because some
-/// programs read a child's output only after its exit.
-const READER_WAIT_MAX: Duration = Duration::from_secs(3);
 /// How long a broker holds a fetch with `--last`. Each of its seeks waits for the fetch that is in flight.
 const SEEKING_WAIT_MAX: Duration = Duration::from_millis(50);
-
-/// Decoding can make the text of a batch far larger than the batch.
-const TEXT_BYTES_MAX: usize = 8 << 20;
 
 /// Prints the records of topics
 #[derive(Debug, Args)]
@@ -127,11 +108,11 @@ impl Consume {
         let topic_partitions = topic_partitions(&self.cluster, &self.topics, &self.partition).await?;
         let mut reading = self.subscribe().await?;
         match self.print_all(&mut reading, &topic_partitions).await {
-            Ok(()) => reading.close().await,
+            Ok(()) => Ok(reading.close().await?),
             Err(failure) => {
                 reading.abandon().await;
                 Err(match failure.downcast_ref() {
-                    Some(ReadingError::NotRead(error)) => self.explain(error.clone()).await,
+                    Some(ConsumeFailure::NotRead(error)) => self.explain(error.clone()).await,
                     _ => failure,
                 })
             }
@@ -158,28 +139,27 @@ impl Consume {
             subscribe = subscribe.group(group).commit_interval(COMMIT_INTERVAL);
             subscribe = subscribe.group_config(|config| config.assignors = assignors);
         }
-        Reading::new(subscribe.await.map_err(not_read)?, self.group.clone(), &self.cluster)
+        let records = subscribe.await.map_err(ReadError::NotRead)?;
+        Ok(Reading::new(records, self.group.clone(), self.cluster.admin()?, self.cluster.timeout()))
     }
 
     async fn print_all(&self, reading: &mut Reading, topic_partitions: &[TopicPartition]) -> Result<(), Failure> {
         // `io::stdout` reports success if its descriptor is not open for writing.
-        let mut output = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(Failure::Output)?);
-        let mut decoder = if self.raw { Decoder::default() } else { Decoder::new(&self.cluster, &self.registry)? };
-        let mut left = self.count.unwrap_or(u64::MAX);
+        let output = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(Failure::Output)?);
+        let decoder = if self.raw { Decoder::default() } else { Decoder::new(self.cluster.registry(&self.registry)?) };
+        let layout = match &self.format {
+            Some(format) => Layout::Format(format.clone()),
+            None if self.json => Layout::Json,
+            None => Layout::Tabs,
+        };
+        let mut printer = Printer { output, decoder, layout, left: self.count.unwrap_or(u64::MAX) };
         if self.exit || self.last.is_some() {
             let mut ranges = ranges(&self.cluster, topic_partitions).await?;
             if self.read_committed {
                 reading.keep_stable(&mut ranges).await?;
             }
             if let Some(count) = self.last {
-                let render = async |record| {
-                    let mut text = Vec::new();
-                    self.print(record, &mut decoder, &mut text).await.map(|()| text)
-                };
-                let mut newest = reading.last(&ranges, count, render).await?;
-                newest.truncate(left.try_into().unwrap_or(usize::MAX));
-                left -= newest.len() as u64;
-                output.write_all(&newest.concat()).map_err(Failure::Output)?;
+                printer.print_last(reading, &ranges, count).await?;
             }
             if self.exit {
                 reading.stop_at(&ranges);
@@ -187,77 +167,23 @@ impl Consume {
         }
         // Without a group there is nothing to commit, so a signal keeps its usual effect.
         let signal = self.group.is_some().then(first_signal).transpose()?;
-        let mut stopped = pin!(async {
-            match signal {
-                Some(signal) => drop(signal.await),
-                None => pending().await,
-            }
-        });
-        while left > 0 {
-            let batch = tokio::select! {
-                biased;
-                () = &mut stopped => None,
-                batch = reading.next_batch(left) => batch?,
-            };
-            let Some(batch) = batch else { break };
-            left -= batch.len() as u64;
-            let mut text = Vec::new();
-            for record in batch {
-                self.print(record, &mut decoder, &mut text).await?;
-                if text.len() > TEXT_BYTES_MAX {
-                    output.write_all(&std::mem::take(&mut text)).map_err(Failure::Output)?;
-                }
-            }
-            output.write_all(&text).map_err(Failure::Output)?;
-            if self.group.is_some() {
-                os::wait_until_read(&output, READER_WAIT_MAX).map_err(Failure::Output)?;
-            }
-        }
-        Ok(())
+        Ok(printer.print_all(reading, signal).await?)
     }
 
     /// Adds the valid range of offsets to an out-of-range error.
     async fn explain(&self, error: PartitionError) -> Failure {
-        let ConsumeError::OutOfRange { offset } = error.error else { return ReadingError::NotRead(error).into() };
-        let Ok(admin) = self.cluster.admin() else { return ReadingError::NotRead(error).into() };
+        let ConsumeError::OutOfRange { offset } = error.error else { return ConsumeFailure::NotRead(error).into() };
+        let Ok(admin) = self.cluster.admin() else { return ConsumeFailure::NotRead(error).into() };
         let (topic, partition) = (error.topic.to_string(), error.partition);
         let find = async |at| {
             let found = admin.list_offsets([(topic.as_str(), partition, at)]).await.ok()?;
             found.into_values().next()?.ok()?.map(|found| found.offset)
         };
         let (Some(first), Some(end)) = (find(OffsetAt::Earliest).await, find(OffsetAt::Latest).await) else {
-            return ReadingError::NotRead(error).into();
+            return ConsumeFailure::NotRead(error).into();
         };
         let flag = if self.group.is_some() { "`kauri group reset-offsets --to-offset`" } else { "--offset" };
-        ReadingError::NoOffset { topic, partition, offset, flag, first, end }.into()
-    }
-
-    async fn print(&self, mut record: Record, decoder: &mut Decoder, text: &mut Vec<u8>) -> Result<(), Failure> {
-        let mut decoded = decoder.decode(&record).await?;
-        if !self.json {
-            (record.key, record.value) = (decoded[0].take().or(record.key), decoded[1].take().or(record.value));
-        }
-        if let Some(format) = &self.format {
-            format.print(&record, text);
-            return Ok(());
-        }
-        let metadata =
-            lines::RecordMetadata { partition: record.partition, offset: record.offset, timestamp: record.timestamp };
-        let headers = record.headers.iter();
-        let line = Line {
-            key: record.key,
-            value: record.value,
-            // Header names are UTF-8 by convention. Others are converted lossily.
-            headers: headers.map(|header| (String::from_utf8_lossy(&header.key).into_owned(), header.value)).collect(),
-            partition: None,
-            timestamp: None,
-        };
-        if self.json {
-            line.print_json(&record.topic, metadata, &decoded, text);
-        } else {
-            line.print(text);
-        }
-        Ok(())
+        ConsumeFailure::NoOffset { topic, partition, offset, flag, first, end }.into()
     }
 }
 
@@ -273,6 +199,22 @@ pub(super) async fn topic_partitions(
             .extend(cluster.partitions(topic, named).await?.into_iter().map(|partition| (topic.into(), partition)));
     }
     Ok(topic_partitions)
+}
+
+/// The offsets that the partitions have now, up to their high watermarks.
+pub(super) async fn ranges(cluster: &Cluster, topic_partitions: &[TopicPartition]) -> Result<Ranges, Failure> {
+    let (admin, mut ranges) = (cluster.admin()?, Ranges::new());
+    for at in [OffsetAt::Earliest, OffsetAt::Latest] {
+        let wanted = topic_partitions.iter().map(|(topic, partition)| (topic.as_str(), *partition, at));
+        for (key, found) in admin.list_offsets(wanted).await.map_err(Failure::Cluster)? {
+            let offset = found
+                .map_err(|error| Failure::NoEnd { topic: key.0.to_string(), partition: key.1, error })?
+                .map_or(0, |found| found.offset);
+            ranges.entry(key).or_insert(offset..offset).end = offset;
+        }
+    }
+    ranges.retain(|_, range| !range.is_empty());
+    Ok(ranges)
 }
 
 /// Reports Ctrl-C or SIGTERM. A second signal ends the process, which may be blocked on a full pipe.

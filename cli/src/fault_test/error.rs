@@ -6,11 +6,9 @@ use std::{
 };
 
 use kauri::testing;
+use kauri_cli_records::lines::LineError;
 
-use crate::{
-    failure::{CommandError, ExitStatus},
-    lines::LineError,
-};
+use crate::failure::{CommandError, ExitStatus};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {

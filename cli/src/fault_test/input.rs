@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
+use kauri_cli_records::lines::Line;
 use kauri_client::{Client, NewRecord, partition_of_key};
 
 use super::{
@@ -11,7 +12,6 @@ use super::{
     case::topic_name,
     groups::{Offsets, Partition},
 };
-use crate::lines::Line;
 
 /// Input that arrives at once would be handled with one request of each kind, and leave no work for after a fault.
 const PORTIONS: usize = 6;

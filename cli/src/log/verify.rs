@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use clap::Args;
+use kauri_cli_records::wal::scan;
 use kauri_core::{
     ids::{CheckpointNumber, GroupId, Offset},
     io::{Directory, FileName, SegmentFile},
@@ -15,7 +16,7 @@ use kauri_core::{
         checkpoint::CheckpointDone,
         offline::{
             Finding, checkpoint,
-            wal::{WalItemKind, damage, scan},
+            wal::{WalItemKind, damage},
         },
         segment::{CompactedCheck, LogImage, SegmentCheck},
     },
@@ -88,7 +89,7 @@ fn check(node: &NodeDirectory, checked: &mut Checked, progress: &Progress) -> Re
     for name in node.list(Directory::Wal)? {
         let FileName::Wal(sequence) = name else { continue };
         let bytes = read(node, name, checked, progress)?;
-        wal.push(scan(key, sequence, &bytes, |item| match item.kind {
+        wal.push(scan(&node.identity, sequence, &bytes, &mut |item| match item.kind {
             WalItemKind::CheckpointDone => {
                 if let Ok(record) = CheckpointDone::decode(&item.payload) {
                     done.insert(record.number, record);

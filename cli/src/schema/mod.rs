@@ -1,9 +1,9 @@
 //! `kauri schema`: the subjects and versions of any registry that has Confluent's API.
 
 mod address;
+mod encoding;
 mod error;
 mod import;
-mod records;
 
 use std::{fs, path::PathBuf};
 
@@ -12,10 +12,7 @@ use kauri_schema::{Error, Format, Reference, Registry, Schema, Version, path_seg
 use serde_json::{Value, json};
 
 use self::error::SchemaError;
-pub(super) use self::{
-    address::RegistryAddress,
-    records::{Decoder, Encoding},
-};
+pub(super) use self::{address::RegistryAddress, encoding::Encoding};
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,

@@ -13,14 +13,14 @@ const DECODED: [&str; 2] = ["decoded_key", "decoded_value"];
 
 /// The record that one line represents. It has no offset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Line {
-    pub(crate) key: Option<Bytes>,
+pub struct Line {
+    pub key: Option<Bytes>,
     /// Absent in a tombstone.
-    pub(crate) value: Option<Bytes>,
-    pub(crate) headers: Vec<(String, Option<Bytes>)>,
-    pub(crate) partition: Option<i32>,
+    pub value: Option<Bytes>,
+    pub headers: Vec<(String, Option<Bytes>)>,
+    pub partition: Option<i32>,
     /// Milliseconds since 1970.
-    pub(crate) timestamp: Option<i64>,
+    pub timestamp: Option<i64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub(crate) struct RecordMetadata {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum LineError {
+pub enum LineError {
     #[error("no \"{0}\" separates a key from a value")]
     NoSeparator(String),
     #[error("it is not a JSON object: {0}")]
@@ -46,7 +46,7 @@ pub(crate) enum LineError {
 
 impl Line {
     /// Parses a plain line. With a separator, the text before its first occurrence is the key.
-    pub(crate) fn from_text(line: &[u8], key_separator: Option<&str>) -> Result<Self, LineError> {
+    pub fn from_text(line: &[u8], key_separator: Option<&str>) -> Result<Self, LineError> {
         let Some(separator) = key_separator else {
             return Ok(Self { value: Some(Bytes::copy_from_slice(line)), ..Self::default() });
         };
@@ -68,7 +68,7 @@ impl Line {
     ///
     /// A key or a value for which `have_schemas` holds is any JSON, and is returned as its text. Only then do
     /// `decoded_key` and `decoded_value` count, and replace it.
-    pub(crate) fn from_json(line: &[u8], have_schemas: [bool; 2]) -> Result<Self, LineError> {
+    pub fn from_json(line: &[u8], have_schemas: [bool; 2]) -> Result<Self, LineError> {
         let syntax = |error: serde_json::Error| LineError::Syntax(error.to_string());
         let mut object: BTreeMap<String, &RawValue> = serde_json::from_slice(line).map_err(syntax)?;
         let [key, value] = [0, 1].map(|at| {
@@ -146,12 +146,6 @@ impl Line {
         }
         out.push(b'\n');
     }
-}
-
-/// Parses the `NAME=VALUE` of a flag.
-pub(crate) fn name_and_value(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or_else(|| format!("\"{text}\" is not NAME=VALUE"))?;
-    Ok((name.to_owned(), value.to_owned()))
 }
 
 fn bytes_from(value: Value, member: &'static str) -> Result<Option<Bytes>, LineError> {

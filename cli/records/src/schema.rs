@@ -6,17 +6,16 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use clap::Args;
 use kauri_schema::{Budget, Error, Registered, Registry, Value, schema_id};
 
-use super::RegistryAddress;
-use crate::{cluster::Cluster, failure::Failure, moves::note, one_line};
+use crate::text::{note, one_line};
 
 /// Binary numbers look like ids. After so many that the registry lacks, it is asked for no further one.
 const UNKNOWN_MAX: usize = 100;
 
+/// Reads records with a schema as JSON. The default one decodes nothing.
 #[derive(Default)]
-pub(crate) struct Decoder {
+pub struct Decoder {
     /// With whether it was named.
     registry: Option<(Registry, bool)>,
     /// Of keys and of values: whether the registry has each id, and the ids that were reported.
@@ -28,13 +27,14 @@ pub(crate) struct Decoder {
 }
 
 impl Decoder {
-    pub(crate) fn new(cluster: &Cluster, address: &RegistryAddress) -> Result<Self, Failure> {
-        let registry = cluster.registry(address)?.map(|(it, is_named)| (it.reject_unknown_ids(), is_named));
-        Ok(Self { has_hint: registry.is_none(), registry, ..Self::default() })
+    /// Takes the registry, and whether it was named.
+    pub fn new(registry: Option<(Registry, bool)>) -> Self {
+        let registry = registry.map(|(it, is_named)| (it.reject_unknown_ids(), is_named));
+        Self { has_hint: registry.is_none(), registry, ..Self::default() }
     }
 
     /// The key and the value as JSON, each if it has a schema.
-    pub(crate) async fn decode(&mut self, record: &kauri_client::Record) -> Result<[Option<Bytes>; 2], Failure> {
+    pub(crate) async fn decode(&mut self, record: &kauri_client::Record) -> Result<[Option<Bytes>; 2], Error> {
         if self.has_hint && schema_id(record.bytes()).is_some() {
             self.has_hint = false;
             note("these records may have a schema; --registry URL prints them as JSON");
@@ -59,7 +59,7 @@ impl Decoder {
                     continue;
                 }
                 Err(error @ (Error::Record(_) | Error::Invalid(_))) => error,
-                Err(error) if *is_named => return Err(error.into()),
+                Err(error) if *is_named => return Err(error),
                 Err(error) => {
                     self.registry = None;
                     error
@@ -82,47 +82,23 @@ impl Decoder {
     }
 }
 
-// The flags of `kauri produce`.
-#[derive(Debug, Args)]
-pub(crate) struct Encoding {
-    /// Read values as JSON, and write them with a registered schema: the newest of TOPIC-value, or as --schema=SUBJECT
-    /// or --schema=ID
-    #[arg(long, value_name = "SUBJECT|ID", require_equals = true, num_args = 0..=1, default_missing_value = "")]
-    schema: Option<String>,
-    /// The same for keys, with TOPIC-key
-    #[arg(long, value_name = "SUBJECT|ID", require_equals = true, num_args = 0..=1, default_missing_value = "")]
-    key_schema: Option<String>,
-    /// The Protobuf message of the values [default: the first one]
-    #[arg(long, value_name = "NAME", requires = "schema")]
-    message: Option<String>,
-    #[command(flatten)]
-    address: RegistryAddress,
-    #[arg(skip)]
-    loaded: [Option<Arc<Registered>>; 2],
+/// Writes JSON as records with a schema.
+pub struct Encoder {
+    /// Of keys and of values.
+    pub schemas: [Option<Arc<Registered>>; 2],
+    /// The Protobuf message of the values.
+    pub message: Option<String>,
 }
 
-impl Encoding {
-    pub(crate) async fn load(&mut self, cluster: &Cluster, topic: &str) -> Result<(), Failure> {
-        for ((part, named), loaded) in
-            [("key", &self.key_schema), ("value", &self.schema)].into_iter().zip(&mut self.loaded)
-        {
-            let Some(named) = named else { continue };
-            let registry = cluster.registry(&self.address)?.ok_or(Failure::NoRegistry)?.0.reject_unknown_ids();
-            let subject = if named.is_empty() { &format!("{topic}-{part}") } else { named };
-            let id = if let Ok(id) = named.parse() { id } else { registry.version(subject, None).await?.id };
-            *loaded = Some(registry.by_id(id).await?);
-        }
-        Ok(())
-    }
-
+impl Encoder {
     /// Whether keys and values have a schema.
     pub(crate) fn parts(&self) -> [bool; 2] {
-        self.loaded.each_ref().map(Option::is_some)
+        self.schemas.each_ref().map(Option::is_some)
     }
 
     /// Replaces the JSON of a key and a value by their records. JSON's null is Kafka's.
     pub(crate) fn encode(&self, parts: [&mut Option<Bytes>; 2]) -> Result<(), Error> {
-        for ((part, schema), message) in parts.into_iter().zip(&self.loaded).zip([None, self.message.as_deref()]) {
+        for ((part, schema), message) in parts.into_iter().zip(&self.schemas).zip([None, self.message.as_deref()]) {
             let Some((json, schema)) = part.as_ref().zip(schema.as_ref()) else { continue };
             let value = Value::from_json(json).map_err(|error| Error::Record(format!("it is not JSON: {error}")))?;
             let mut bytes = Vec::new();

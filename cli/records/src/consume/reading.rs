@@ -10,14 +10,11 @@ use std::{
 };
 
 use kauri_client::{
-    Admin, Error, ErrorCode, Record, Start, Str, Subscription,
-    admin::{GroupOffsets, OffsetAt},
-    error::OffsetError,
+    Admin, Error, ErrorCode, Record, Start, Str, Subscription, admin::GroupOffsets, error::OffsetError,
 };
 use tokio::time::{Instant, sleep};
 
-use super::error::ReadingError;
-use crate::{cluster::Cluster, failure::Failure};
+use super::ReadError;
 
 /// How often the ends are checked while no record arrives. Transaction markers advance a position without a record.
 const END_CHECK: Duration = Duration::from_millis(20);
@@ -27,11 +24,11 @@ const STALL_CHECK: Duration = Duration::from_millis(250);
 const BATCH_RECORDS_MAX: u64 = 1000;
 
 /// A topic and one of its partitions.
-pub(crate) type TopicPartition = (Str, i32);
+pub type TopicPartition = (Str, i32);
 /// The offsets that partitions have. Empty partitions are left out.
-pub(crate) type Ranges = BTreeMap<TopicPartition, Range<i64>>;
+pub type Ranges = BTreeMap<TopicPartition, Range<i64>>;
 
-pub(crate) struct Reading {
+pub struct Reading {
     records: Subscription,
     admin: Admin,
     group: Option<String>,
@@ -46,21 +43,12 @@ pub(crate) struct Reading {
 }
 
 impl Reading {
-    pub(crate) fn new(records: Subscription, group: Option<String>, cluster: &Cluster) -> Result<Self, Failure> {
-        let (admin, timeout) = (cluster.admin()?, cluster.timeout());
-        Ok(Self {
-            records,
-            admin,
-            group,
-            timeout,
-            ends: None,
-            committed: GroupOffsets::new(),
-            surplus: BTreeMap::new(),
-        })
+    pub fn new(records: Subscription, group: Option<String>, admin: Admin, timeout: Duration) -> Self {
+        Self { records, admin, group, timeout, ends: None, committed: GroupOffsets::new(), surplus: BTreeMap::new() }
     }
 
     /// Ends the ranges at the last stable offsets, which are the ends for a read_committed consumer.
-    pub(super) async fn keep_stable(&self, ranges: &mut Ranges) -> Result<(), Failure> {
+    pub async fn keep_stable(&self, ranges: &mut Ranges) -> Result<(), ReadError> {
         for (key, range) in &mut *ranges {
             range.end = self.records.end_offset(&key.0, key.1).await.map_err(|error| match error {
                 Error::Offset(error) => no_end(key, error),
@@ -71,12 +59,17 @@ impl Reading {
         Ok(())
     }
 
-    pub(crate) fn stop_at(&mut self, ranges: &Ranges) {
+    pub(super) fn has_group(&self) -> bool {
+        self.group.is_some()
+    }
+
+    /// Reads only these partitions, and only up to the ends of their ranges.
+    pub fn stop_at(&mut self, ranges: &Ranges) {
         self.ends = Some(ranges.iter().map(|(key, range)| (key.clone(), range.end)).collect());
     }
 
     /// Up to `count_max` records, or `None` at the ends. Keeps waiting while any partition responds. Cancel safe.
-    pub(crate) async fn next_batch(&mut self, count_max: u64) -> Result<Option<Vec<Record>>, Failure> {
+    pub(crate) async fn next_batch(&mut self, count_max: u64) -> Result<Option<Vec<Record>>, ReadError> {
         self.put_back();
         let check = if self.ends.is_some() && self.group.is_none() { END_CHECK } else { STALL_CHECK };
         while !self.is_finished() {
@@ -88,7 +81,7 @@ impl Reading {
                 let Some(group) = group_to_query else { return Ok(GroupOffsets::new()) };
                 match self.admin.group_offsets(group).await {
                     Err(error) if error.code() == Some(ErrorCode::GroupIdNotFound) => Ok(GroupOffsets::new()),
-                    result => result.map_err(|error| Failure::Group { action: "joined", group: group.clone(), error }),
+                    result => result.map_err(|error| ReadError::NotJoined { group: group.clone(), error }),
                 }
             };
             let batch = tokio::select! {
@@ -100,7 +93,7 @@ impl Reading {
                     continue;
                 }
             };
-            let Some(mut batch) = batch.transpose().map_err(not_read)? else { break };
+            let Some(mut batch) = batch.transpose().map_err(ReadError::NotRead)? else { break };
             self.take_surplus(&mut batch);
             return Ok(Some(batch));
         }
@@ -113,8 +106,8 @@ impl Reading {
         &mut self,
         ranges: &Ranges,
         count: usize,
-        mut render: impl AsyncFnMut(Record) -> Result<Vec<u8>, Failure>,
-    ) -> Result<Vec<Vec<u8>>, Failure> {
+        mut render: impl AsyncFnMut(Record) -> Result<Vec<u8>, ReadError>,
+    ) -> Result<Vec<Vec<u8>>, ReadError> {
         let mut found: BTreeMap<TopicPartition, VecDeque<(i64, Vec<u8>)>> = BTreeMap::new();
         let (mut unread, mut width) = (ranges.clone(), i64::try_from(count).unwrap_or(i64::MAX));
         // Compaction and transactions leave offsets without records, so read ever wider windows from the end.
@@ -154,7 +147,7 @@ impl Reading {
     }
 
     /// Commits the records that were returned, and leaves the group.
-    pub(super) async fn close(mut self) -> Result<(), Failure> {
+    pub async fn close(mut self) -> Result<(), ReadError> {
         self.put_back();
         // A start that is not found yet cannot be committed, and the next run would choose a later one.
         let lacks_start = || self.records.assignment().iter().any(|it| self.records.position(&it.0, it.1).is_none());
@@ -163,11 +156,11 @@ impl Reading {
             sleep(END_CHECK).await;
         }
         let closed = self.records.close().await;
-        closed.map_err(|error| ReadingError::NotCommitted { group: self.group.unwrap_or_default(), error }.into())
+        closed.map_err(|error| ReadError::NotCommitted { group: self.group.unwrap_or_default(), error })
     }
 
     /// Leaves the group without committing the last batch.
-    pub(super) async fn abandon(self) {
+    pub async fn abandon(self) {
         self.records.abandon().await;
     }
 
@@ -209,38 +202,16 @@ impl Reading {
         self.ends.as_ref().is_some_and(|ends| ends.get(key).is_none_or(|end| position() >= Some(*end)))
     }
 
-    fn check_stalled(&self) -> Result<(), Failure> {
+    fn check_stalled(&self) -> Result<(), ReadError> {
         let unfinished = self.records.assignment().into_iter().filter(|key| !self.is_at_end(key));
         let states = unfinished.map(|key| (self.records.stalled(&key.0, key.1), key));
         let Some(((topic, partition), last)) = all_stalled(states, self.timeout) else { return Ok(()) };
-        Err(ReadingError::NotReadInTime { topic: topic.into(), partition, timeout: self.timeout, last }.into())
+        Err(ReadError::NotReadInTime { topic: topic.into(), partition, timeout: self.timeout, last })
     }
 }
 
-/// The offsets that the partitions have now, up to their high watermarks.
-pub(crate) async fn ranges(cluster: &Cluster, topic_partitions: &[TopicPartition]) -> Result<Ranges, Failure> {
-    let (admin, mut ranges) = (cluster.admin()?, Ranges::new());
-    for at in [OffsetAt::Earliest, OffsetAt::Latest] {
-        let wanted = topic_partitions.iter().map(|(topic, partition)| (topic.as_str(), *partition, at));
-        for (key, found) in admin.list_offsets(wanted).await.map_err(Failure::Cluster)? {
-            let offset = found.map_err(|error| no_end(&key, error))?.map_or(0, |found| found.offset);
-            ranges.entry(key).or_insert(offset..offset).end = offset;
-        }
-    }
-    ranges.retain(|_, range| !range.is_empty());
-    Ok(ranges)
-}
-
-fn no_end((topic, partition): &TopicPartition, error: OffsetError) -> Failure {
-    Failure::NoEnd { topic: topic.to_string(), partition: *partition, error }
-}
-
-pub(super) fn not_read(error: Error) -> Failure {
-    match error {
-        Error::Partition(error) => ReadingError::NotRead(error).into(),
-        Error::Admin(_) => Failure::Cluster(error),
-        error => error.into(),
-    }
+fn no_end((topic, partition): &TopicPartition, error: OffsetError) -> ReadError {
+    ReadError::NoEnd { topic: topic.to_string(), partition: *partition, error }
 }
 
 /// If all partitions have been failing for `timeout`, returns the first one and its last error.

@@ -4,10 +4,10 @@
 
 use kauri_client::Record;
 
-use crate::time;
+use crate::text::date;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Format(Vec<Token>);
+pub struct Format(Vec<Token>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Token {
@@ -26,7 +26,7 @@ enum Token {
 }
 
 impl Format {
-    pub(super) fn parse(text: &str) -> Result<Self, &'static str> {
+    pub fn parse(text: &str) -> Result<Self, &'static str> {
         const FIELDS: &str = "% must be followed by one of s S R k K h t p o T d %; --help explains them";
         const ESCAPES: &str = "\\ must be followed by one of n r t \\, or by x and two hexadecimal digits";
         let (mut tokens, mut bytes) = (Vec::new(), text.bytes());
@@ -88,7 +88,7 @@ impl Format {
                 Token::Partition => out.extend(record.partition.to_string().bytes()),
                 Token::Offset => out.extend(record.offset.to_string().bytes()),
                 Token::Timestamp => out.extend(record.timestamp.to_string().bytes()),
-                Token::Date => out.extend(time::date(record.timestamp).bytes()),
+                Token::Date => out.extend(date(record.timestamp).bytes()),
             }
         }
     }
