@@ -13,7 +13,6 @@ mod backup;
 mod balance;
 mod bench;
 mod cluster;
-mod completions;
 mod configs;
 mod console;
 mod consume;
@@ -57,6 +56,7 @@ use std::{
 
 use clap::{CommandFactory, Parser, Subcommand};
 use kauri_cli_records::text::{escaped, one_line};
+use kauri_manual::{Completions, Man};
 
 use self::failure::Failure;
 
@@ -106,8 +106,10 @@ enum Command {
     Balance(balance::BalanceCommand),
     Upgrade(upgrade::UpgradeCommand),
     Doctor(doctor::Doctor),
-    Completions(completions::Completions),
-    Man(completions::Man),
+    #[command(after_help = Completions::examples("kauri"))]
+    Completions(Completions),
+    #[command(after_help = Man::examples("kauri"))]
+    Man(Man),
 }
 
 /// Runs the command in the process's arguments and returns its exit code.
@@ -142,8 +144,10 @@ pub fn run() -> ExitCode {
         Command::Balance(balance) => balance.run(),
         Command::Upgrade(upgrade) => upgrade.run(),
         Command::Doctor(doctor) => doctor.run(),
-        Command::Completions(completions) => completions.run(CommandLine::command()),
-        Command::Man(man) => man.run(CommandLine::command()),
+        Command::Completions(completions) => say_bytes(completions.script(CommandLine::command()).as_bytes()),
+        Command::Man(man) => {
+            man.write(CommandLine::command()).map_err(|error| Failure::Write { path: man.directory, error })
+        }
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -192,5 +196,18 @@ mod tests {
         line.clone().debug_assert();
         line.build();
         check(&line);
+    }
+
+    #[test]
+    fn completions_and_manual_pages_are_generated() {
+        for shell in ["bash", "elvish", "fish", "powershell", "zsh"] {
+            let line = CommandLine::try_parse_from(["kauri", "completions", shell]).unwrap();
+            let Command::Completions(completions) = line.command else { panic!("{line:?}") };
+            assert!(completions.script(CommandLine::command()).contains("replication-factor"), "{shell}");
+        }
+        let directory = tempfile::tempdir().unwrap();
+        Man { directory: directory.path().join("man1") }.write(CommandLine::command()).unwrap();
+        let page = std::fs::read_to_string(directory.path().join("man1/kauri-topic-create.1")).unwrap();
+        assert!(page.contains("replication\\-factor"), "{page}");
     }
 }

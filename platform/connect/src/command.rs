@@ -9,6 +9,7 @@ use std::{
 
 use clap::{Args, CommandFactory, Parser};
 use kauri_client::Builder;
+use kauri_manual::{Completions, Man};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -68,12 +69,10 @@ enum Command {
     Verify(Verify),
     /// Prints the settings of one class of connectors, or of all classes and transforms.
     Settings { class: Option<String> },
-    /// Prints a completion script for a shell.
-    #[command(after_help = "Examples:\n  kauri-connect completions bash > /etc/bash_completion.d/kauri-connect")]
-    Completions { shell: clap_complete::Shell },
-    /// Writes a manual page for each command into a directory.
-    #[command(after_help = "Examples:\n  kauri-connect man /usr/local/share/man/man1")]
-    Man { directory: PathBuf },
+    #[command(after_help = Completions::examples("kauri-connect"))]
+    Completions(Completions),
+    #[command(after_help = Man::examples("kauri-connect"))]
+    Man(Man),
 }
 
 #[cfg(any(feature = "postgres", feature = "mysql"))]
@@ -182,16 +181,13 @@ async fn run(command: Command, connectors: Connectors) -> Result<(), Failure> {
         }
         #[cfg(any(feature = "postgres", feature = "mysql"))]
         Command::Verify(verify) => verify.run(connectors).await,
-        Command::Completions { shell } => {
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Command::command(), "kauri-connect", &mut script);
-            // Works around clap_complete 4.6: its Bash script has wrong case labels if the program name has a hyphen.
-            let script = String::from_utf8_lossy(&script).replace("kauri__subcmd__connect", "kauri__connect");
+        Command::Completions(completions) => {
+            let script = completions.script(Command::command());
             Ok(std::io::stdout().write_all(script.as_bytes())?)
         }
-        Command::Man { directory } => std::fs::create_dir_all(&directory)
-            .and_then(|()| clap_mangen::generate_to(Command::command(), &directory))
-            .map_err(|error| format!("cannot write into {}: {error}", directory.display()).into()),
+        Command::Man(man) => man
+            .write(Command::command())
+            .map_err(|error| format!("cannot write into {}: {error}", man.directory.display()).into()),
         Command::Settings { class } => {
             let text = match class {
                 Some(class) => reference::class(&connectors.named(&class)?) + &reference::common(),

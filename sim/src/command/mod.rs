@@ -26,9 +26,10 @@ mod verdict;
 mod why;
 mod with_parent;
 
-use std::{path::PathBuf, process::ExitCode, time::Instant};
+use std::{process::ExitCode, time::Instant};
 
 use clap::{CommandFactory as _, Parser};
+use kauri_manual::{Completions, Man};
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -61,16 +62,10 @@ enum Cli {
     Mutate(mutate::Options),
     Bench(bench::Options),
     New(new::Options),
-    /// Prints a completion script for a shell
-    #[command(after_help = "Examples:\n  kauri-sim completions bash > /etc/bash_completion.d/kauri-sim")]
-    Completions {
-        shell: clap_complete::Shell,
-    },
-    /// Writes a manual page for each command into a directory
-    #[command(after_help = "Examples:\n  kauri-sim man /usr/local/share/man/man1")]
-    Man {
-        directory: PathBuf,
-    },
+    #[command(after_help = Completions::examples("kauri-sim"))]
+    Completions(Completions),
+    #[command(after_help = Man::examples("kauri-sim"))]
+    Man(Man),
     #[command(name = kauri_sim_client::pipe::COMMAND, hide = true)]
     Services,
     #[command(name = with_parent::NAME, hide = true)]
@@ -106,17 +101,14 @@ pub(crate) fn run() -> ExitCode {
         Cli::Html(options) => html::run(options),
         Cli::Disks(options) => disks::run(options),
         Cli::New(options) => new::run(options),
-        Cli::Completions { shell } => {
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Cli::command(), "kauri-sim", &mut script);
-            // Works around clap_complete 4.6: its Bash script has wrong case labels if the program name has a hyphen.
-            let script = String::from_utf8_lossy(&script).replace("kauri__subcmd__sim", "kauri__sim");
+        Cli::Completions(completions) => {
+            let script = completions.script(Cli::command());
             print::say!("{script}");
             Ok(())
         }
-        Cli::Man { directory } => std::fs::create_dir_all(&directory)
-            .and_then(|()| clap_mangen::generate_to(Cli::command(), &directory))
-            .map_err(|error| Failed::Usage(format!("cannot write into {}: {error}", directory.display()))),
+        Cli::Man(man) => man
+            .write(Cli::command())
+            .map_err(|error| Failed::Usage(format!("cannot write into {}: {error}", man.directory.display()))),
         Cli::Services => services::run(),
         Cli::WithParent(options) => with_parent::run(options),
     };
