@@ -209,12 +209,9 @@ impl Access {
         let Credentials { tls, login, .. } = self.load()?;
         let http = http.trust(&tls.and_then(|tls| tls.ca_pem).unwrap_or_default());
         Ok(match login {
-            Some(Login::Scram { user, password, .. } | Login::Plain { user, password }) => {
-                http.login(&user, password.expose())
-            }
-            Some(Login::OAuthBearer(tokens)) => http.token(tokens.current().map_err(Error::Access)?.expose()),
+            Some(login) => kauri_http::login::forward(&login, http).map_err(Error::Access)?,
             None if self.key_path().is_some() => http.login(ADMIN, self.admin_password()?.expose()),
-            _ => http,
+            None => http,
         })
     }
 
