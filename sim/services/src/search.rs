@@ -212,10 +212,7 @@ fn test_name() -> String {
 }
 
 fn cargo_command(program: &Path, profile: &Path) -> String {
-    let mut command = "cargo test".to_owned();
-    if profile.ends_with("release") {
-        command += " --release";
-    }
+    let mut command = format!("cargo test{}", simulator::profile_option(profile));
     if let Ok(package) = env::var("CARGO_PKG_NAME") {
         command += &format!(" -p {package}");
     }

@@ -63,6 +63,15 @@ pub(crate) fn profile_directory() -> PathBuf {
     test.ancestors().nth(2).unwrap_or(Path::new(".")).to_owned()
 }
 
+/// The option that makes Cargo build into target/PROFILE, after a space. Empty for the default profile.
+pub(crate) fn profile_option(directory: &Path) -> String {
+    match directory.file_name().and_then(|name| name.to_str()) {
+        None | Some("debug") => String::new(),
+        Some("release") => " --release".to_owned(),
+        Some(profile) => format!(" --profile {profile}"),
+    }
+}
+
 fn program() -> PathBuf {
     match env::var_os(PROGRAM_VARIABLE) {
         Some(path) => path.into(),
@@ -82,7 +91,10 @@ fn newer_source(program: &Path) -> Option<String> {
 fn with_advice(problem: &str) -> String {
     let program = program();
     let command = if IS_IN_WORKSPACE {
-        let profile = if program.ends_with(Path::new("release").join(PROGRAM)) { " --release" } else { "" };
+        // A program that lies elsewhere has no profile in its path.
+        let own = profile_directory();
+        let directory = program.parent().filter(|directory| directory.parent() == own.parent());
+        let profile = directory.map(profile_option).unwrap_or_default();
         format!("cargo build{profile} --bin {PROGRAM}")
     } else {
         // The source that this crate was built from always fits, also if Cargo fetched it with git.
