@@ -290,7 +290,8 @@ fn incremental_and_full_reads_of_a_wal_agree() {
     let mut world = World::<Shard>::new(plan, clients, Logger::root(slog::Discard, o!()), Trace::default());
     let mut known: [ParsedFiles; 3] = Default::default();
     let mut writes = 0;
-    for second in 1..60 {
+    let seconds = if std::env::var_os("TEST_EXHAUSTIVE").is_some() { 60 } else { 15 };
+    for second in 1..seconds {
         world.run_until(Instant::default() + Span::seconds(second)).unwrap();
         for (node, known) in known.iter_mut().enumerate() {
             let log = Log::read(world.disk(node), known);

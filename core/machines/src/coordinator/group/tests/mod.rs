@@ -543,7 +543,7 @@ fn any_action() -> impl Strategy<Value = (u8, u8, bool, bool, u8)> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(kauri_base::testing::cases(2000)))]
     /// After any commands, the invariants hold, images round-trip, and each request has a response or is pending.
     #[test]
     fn every_request_has_a_response_or_is_pending(steps in proptest::collection::vec(any_action(), 1..60)) {
