@@ -22,6 +22,10 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup component add clippy rustfmt
+      - uses: actions/cache@v4
+        with:
+          path: ~/.cache/kauri-ci/dependencies-*.tar
+          key: dependencies-${{ hashFiles('Cargo.toml', 'Cargo.lock') }}
       - run: .ci/run
 
   advisories:

@@ -6,7 +6,7 @@ import socket
 import time
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-TOOLS = pathlib.Path(os.environ.get("CI_TOOLS", ROOT / "target/ci"))
+TOOLS = pathlib.Path(os.environ.get("CI_TOOLS", pathlib.Path.home() / ".cache/kauri-ci/tools"))
 # Of every login. No topic, response or log may contain it.
 PASSWORD = "s3cret-of-the-test"
 

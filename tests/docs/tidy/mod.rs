@@ -3,6 +3,7 @@
 //! Each test is one rule and names every file that breaks it. Invariant: a rule reads text only, so it may be fooled,
 //! but it needs no build.
 
+mod checks;
 mod encodings;
 mod files;
 mod items;
@@ -137,6 +138,22 @@ fn only_replication_depends_on_the_raft_crate() {
     let users: Vec<String> =
         repository().into_iter().filter(depends).map(|file| file.path.display().to_string()).collect();
     assert_eq!(users, ["core/replication/Cargo.toml"]);
+}
+
+#[test]
+fn the_node_and_the_sdk_depend_on_no_command_line_and_nothing_in_platform() {
+    let files = repository();
+    let mut banned = vec!["clap"];
+    for manifest in files.iter().filter(|file| file.is_below_any(&["cli", "platform"])) {
+        banned.extend(manifest.text.strip_prefix("[package]\nname = \"").and_then(|rest| rest.split('"').next()));
+    }
+    assert!(banned.contains(&"kauri-console"), "{banned:?}");
+    let mut found = Vec::new();
+    for manifest in files.iter().filter(|file| file.is_below_any(&["client/Cargo.toml", "node/Cargo.toml"])) {
+        let keys = manifest.text.lines().filter_map(|line| line.split([' ', '.']).next());
+        found.extend(keys.filter(|key| banned.contains(key)).map(|key| format!("{}: {key}", manifest.path.display())));
+    }
+    assert_none("libraries depend on what is built on them", &found);
 }
 
 #[test]

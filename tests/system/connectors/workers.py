@@ -3,7 +3,6 @@
 import gzip
 import io
 import json
-import os
 import re
 import subprocess
 import threading
@@ -15,11 +14,11 @@ import confluent_kafka
 from harness import PASSWORD, ROOT, TOOLS, free_port, until
 from harness.servers import Server, http
 
-PROGRAM = os.environ.get("CONNECT", ROOT / "target/debug/kauri-connect")
+PROGRAM = "kauri-connect"
 
 
 class Worker(Server):
-    """`kauri-connect` with these arguments; CONNECT names the program. `${env:CONNECT_PASSWORD}` gives PASSWORD."""
+    """`kauri-connect` with these arguments. `${env:CONNECT_PASSWORD}` gives PASSWORD."""
 
     def __init__(self, cluster, *arguments):
         self.arguments = arguments

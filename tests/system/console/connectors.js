@@ -1,4 +1,4 @@
-// The views of connectors in a real browser, with real workers that fail, hang and die. CONNECT names kauri-connect.
+// The views of connectors in a real browser, with real workers that fail, hang and die.
 "use strict";
 
 const assert = require("node:assert/strict");

@@ -59,10 +59,10 @@ async function dev(...args) {
   return { ...running, url, brokers, password, directory: field("data"), registry: field("schema registry"), kafka, run, ...client(url) };
 }
 
-// A worker of Connect. CONNECT names the program.
+// A worker of Connect.
 async function worker(cluster, url, args, env) {
   const variables = { KAURI_SDK_BOOTSTRAP: cluster.brokers.join(), ...env };
-  const running = await start([...args, "--listen", new URL(url).host], /the worker has started/, process.env.CONNECT, variables);
+  const running = await start([...args, "--listen", new URL(url).host], /the worker has started/, "kauri-connect", variables);
   async function create(connector) {
     const { status, text } = await client(url).send("POST", "/connectors", connector);
     assert.equal(status, 201, text);

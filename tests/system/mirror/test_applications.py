@@ -1,17 +1,16 @@
 """Connect's file source and a streams count run during a slow backup, and go on exactly in a new cluster.
 
-All nodes have their default settings. A quota stretches the backup to a minute with `--full`. CONNECT names the worker.
+All nodes have their default settings. A quota stretches the backup to a minute with `--full`.
 """
 
 import collections
 import itertools
 import json
-import os
 import threading
 import time
 
 import logs
-from harness import ROOT, free_port
+from harness import free_port
 from harness.clusters import Kauri
 from harness.programs import WORK, Program, passed
 
@@ -53,7 +52,7 @@ class Load(threading.Thread):
 def start_applications(cluster, state):
     config = {"connector.class": "file-source", "paths": f"{WORK}/*.log", "topic": "lines"}
     (WORK / "lines.json").write_text(json.dumps({"name": "lines", "config": config}))
-    connect = [os.environ.get("CONNECT", ROOT / "target/debug/kauri-connect"), "standalone", "lines.json", "--allow-path", WORK]
+    connect = ["kauri-connect", "standalone", "lines.json", "--allow-path", WORK]
     source = Program(*connect, "--listen", f"127.0.0.1:{free_port()}", KAURI_SDK_BOOTSTRAP=cluster.bootstrap)
     return source, Program("kauri-streams-tests", "instance", cluster.bootstrap, "count", WORK / state, "--by-value")
 

@@ -131,7 +131,7 @@ def test_an_old_cluster_is_read_and_copied():
         assert source.kauri(f"consume created --exit {flags} --format '%s '").split() == values
     passed("a restore and the SDK's consumer have the same records")
 
-    worker = Program(os.environ["CONNECT"], "distributed", "--group", "connect", "--listen", "127.0.0.1:0", KAURI_SDK_BOOTSTRAP=source.bootstrap)
+    worker = Program("kauri-connect", "distributed", "--group", "connect", "--listen", "127.0.0.1:0", KAURI_SDK_BOOTSTRAP=source.bootstrap)
     worker.wait(1, "Kauri Connect need.*Kafka 4.0")
     assert "connect" not in source.kauri("topic list")
     run(os.environ["STREAMS"], source.bootstrap, code=1, prints="Kauri Streams need.*Kafka 4.0")

@@ -15,7 +15,7 @@ use kauri_protocol::records::{BatchBuilder, BatchView, Compression, NO_PRODUCER}
 
 use self::world::World;
 
-/// A property test runs `full` cases if `TEST_EXHAUSTIVE` is set, as in CI, and otherwise a twentieth of them.
+/// A property test runs `full` cases if `TEST_EXHAUSTIVE` is set, and otherwise a twentieth of them.
 pub fn cases(full: u32) -> proptest::test_runner::Config {
     let cases = if std::env::var_os("TEST_EXHAUSTIVE").is_some() { full } else { full / 20 };
     proptest::test_runner::Config { cases, failure_persistence: None, ..Default::default() }

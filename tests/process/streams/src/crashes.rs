@@ -31,6 +31,9 @@ pub(crate) struct Options {
     /// The keys of the instance that restarts
     #[arg(long, default_value_t = 1_000_000)]
     keys: u64,
+    /// Leave out the restarts with many keys
+    #[arg(long, conflicts_with = "keys")]
+    counts_only: bool,
 }
 
 pub(crate) fn run(options: &Options) {
@@ -39,13 +42,17 @@ pub(crate) fn run(options: &Options) {
             ApacheKafka::start(jars, 3, "offsets.topic.num.partitions=3\ntransaction.state.log.num.partitions=3");
         let bootstrap = kafka.bootstrap();
         count_exactly(&bootstrap, options.rounds, |id, runs| if runs { kafka.restart(id) } else { kafka.kill(id) });
-        restart_and_rebuild(&bootstrap, options.keys);
+        if !options.counts_only {
+            restart_and_rebuild(&bootstrap, options.keys);
+        }
     } else {
         let mut cluster = Cluster::start(3);
         let bootstrap = cluster.bootstrap();
         let set_running = |id, runs| if runs { cluster.node(id).start() } else { cluster.node(id).kill() };
         count_exactly(&bootstrap, options.rounds, set_running);
-        restart_and_rebuild(&bootstrap, options.keys);
+        if !options.counts_only {
+            restart_and_rebuild(&bootstrap, options.keys);
+        }
     }
 }
 
