@@ -57,3 +57,7 @@ mod wiped;
 mod world;
 
 use kauri_base::testing::disk;
+
+/// Each WAL file is a large buffer. The C library's allocator returns those to the kernel, which doubles the run time.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
