@@ -4,6 +4,7 @@ import gzip
 import io
 import json
 import re
+import shutil
 import subprocess
 import threading
 import time
@@ -14,7 +15,8 @@ import confluent_kafka
 from harness import PASSWORD, ROOT, TOOLS, free_port, until
 from harness.servers import Server, http
 
-PROGRAM = "kauri-connect"
+# A worker gets no PATH.
+PROGRAM = shutil.which("kauri-connect") or "kauri-connect"
 
 
 class Worker(Server):
