@@ -22,10 +22,12 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup component add clippy rustfmt
+      - id: cache
+        run: echo "key=$(.ci/cache key)" >>"$GITHUB_OUTPUT"
       - uses: actions/cache@v4
         with:
           path: ~/.cache/kauri-ci/dependencies-*.tar
-          key: dependencies-${{ hashFiles('Cargo.toml', 'Cargo.lock') }}
+          key: dependencies-${{ steps.cache.outputs.key }}
       - run: .ci/run
 
   advisories:

@@ -25,13 +25,16 @@ jobs:
           - runner: ubuntu-24.04-arm
           # The other crates' tests need kauri-sim-services or /proc.
           - runner: macos-15
-            packages: -p kauri -p kauri-cli -p kauri-client -p kauri-sim
+            packages: -p kauri -p kauri-cli -p kauri-cli-records -p kauri-client -p kauri-sim
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
       - run: rustup update stable --no-self-update
       - run: cargo +stable test --locked --no-fail-fast ${{ matrix.packages }}
+      - run: cargo +stable test --locked ${{ matrix.packages }} --test commands
+      - if: runner.os == 'Linux'
+        run: cargo +stable test --locked --no-fail-fast --workspace --test examples --test formats --test streams
 
   binary:
     if: github.ref_type == 'tag'
