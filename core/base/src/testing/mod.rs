@@ -1,6 +1,6 @@
 //! Helpers for the tests of all crates. No product code uses them.
 //!
-//! Long loops and property tests run a sample, unless the environment variable `TEST_EXHAUSTIVE` is set, as in CI.
+//! Long loops and property tests run a sample, unless the environment variable `TEST_EXHAUSTIVE` is set.
 
 #[cfg(feature = "simulation")]
 pub mod disk;
