@@ -36,6 +36,7 @@ pub(super) enum Source {
 #[derive(Debug)]
 pub(super) struct Consumed {
     /// The member id and generation as of the first record, so that the commit fails after any later rebalance.
+    /// Only [`Consumed::follow_generation`] renews it.
     pub(super) member: GroupMetadata,
     pub(super) offsets: BTreeMap<(Str, i32), Taken>,
     pub(super) metadata: BTreeMap<(Str, i32), Str>,
@@ -51,6 +52,22 @@ pub(super) struct Taken {
 impl Consumed {
     fn new(member: &GroupConsumer) -> Self {
         Self { member: member.group_metadata().clone(), offsets: BTreeMap::new(), metadata: BTreeMap::new() }
+    }
+
+    /// Takes the member's present generation, if no rebalance since the first record has touched these partitions.
+    fn follow_generation(&mut self, member: &mut GroupConsumer) {
+        let GroupMetadata { generation, ref member_id, .. } = *member.group_metadata();
+        // A partition that has left and has been reported as assigned again has made the generation invalid.
+        if self.member.generation == INVALID_GENERATION
+            || generation <= self.member.generation
+            || *member_id != self.member.member_id
+        {
+            return;
+        }
+        let is_kept = |partition| member.position_to_commit(partition).is_some() && !member.is_starting(partition);
+        if self.offsets.keys().all(is_kept) {
+            self.member.generation = generation;
+        }
     }
 }
 
@@ -187,6 +204,7 @@ impl ReaderTask {
         }
         consumed.offsets.entry(partition.clone()).or_insert(Taken { start: position, end: 0 }).end = offset;
         consumed.metadata.insert(partition, metadata);
+        consumed.follow_generation(member);
         self.is_rewound = false;
         true
     }

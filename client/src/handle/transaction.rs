@@ -255,6 +255,8 @@ impl<'t> Transaction<'t> {
     /// has caused, such as a timer's. [`Subscription::assigned_at`] returns the metadata to the partition's next owner.
     /// Brokers allow 4 KiB by default.
     ///
+    /// A rebalance before this call does not abort the transaction, if the member has kept all its partitions in it.
+    ///
     /// # Errors
     /// [`Error::NotAssigned`] if the partition was lost or has no position yet: abort the transaction.
     /// [`Error::Config`] if the transaction was not begun by [`Transactions::begin_with`].
