@@ -35,6 +35,7 @@ mod search;
 mod simulator;
 
 // The child process.
+mod hang;
 mod host;
 mod journal;
 mod machine;

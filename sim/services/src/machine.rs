@@ -15,6 +15,7 @@ use kauri_sim_client::{
 };
 
 use crate::{
+    hang::Hang,
     host::{self, Turn},
     journal,
     observer::{self, Progress},
@@ -55,6 +56,7 @@ pub(crate) struct Machine {
     faults: VecDeque<(Instant, InstanceFault)>,
     crash: Option<Crash>,
     paused_until: Option<Instant>,
+    hang: Option<Hang>,
 }
 
 impl Machine {
@@ -78,7 +80,12 @@ impl Machine {
             faults,
             crash: None,
             paused_until: None,
+            hang: None,
         }
+    }
+
+    pub(crate) fn with_hang(self, hang: Option<Hang>) -> Self {
+        Self { hang, ..self }
     }
 
     fn begin_faults(&mut self, now: Instant) {
@@ -172,6 +179,9 @@ impl Machine {
                 self.progress.set_awaited(self.name, false);
             }
         }
+        if let Some(hang) = &mut self.hang {
+            hang.apply(now, &mut effects);
+        }
         host::set_turn(None);
         effects
     }
@@ -184,7 +194,8 @@ impl Machine {
             State::Finished => None,
         };
         let (fault, crash) = (self.faults.front().map(|(at, _)| *at), self.crash.as_ref().map(|crash| crash.latest));
-        [process, fault, crash, self.outside.next_deadline()].into_iter().flatten().min()
+        let hang = self.hang.as_ref().and_then(Hang::next_deadline);
+        [process, fault, crash, hang, self.outside.next_deadline()].into_iter().flatten().min()
     }
 }
 

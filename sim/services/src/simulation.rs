@@ -5,9 +5,9 @@
 use std::{fmt::Display, ops::Range, rc::Rc, time::Duration};
 
 use kauri_client::{NewRecord, NewTopic};
-use kauri_sim_client::time::Span;
+use kauri_sim_client::time::{Instant, Span};
 
-use crate::{Failure, Run, child::Case, observer::Observer, process::Program, search, world};
+use crate::{Failure, Run, child::Case, hang::Hang, observer::Observer, process::Program, search, world};
 
 /// The length of the period for which the simulator generates broker faults.
 const DURATION_MAX: Duration = Duration::from_secs(100);
@@ -30,6 +30,8 @@ pub struct Simulation {
     pub(crate) seeds: Range<u64>,
     pub(crate) duration: Span,
     pub(crate) blocking_max: Duration,
+    pub(crate) hang: Option<Hang>,
+    has_random_faults: bool,
 }
 
 /// One process of a service.
@@ -65,6 +67,8 @@ impl Simulation {
             seeds: 0..50,
             duration: Span::seconds(60),
             blocking_max: Duration::from_secs(10),
+            hang: None,
+            has_random_faults: true,
         }
     }
 
@@ -124,6 +128,18 @@ impl Simulation {
         Self { duration: Span(duration.as_nanos() as u64), ..self }
     }
 
+    /// Node 0, 1 or 2 reads no requests of services during this time since the start. It keeps leading its partitions,
+    /// so clients can only retry. A second call replaces the first.
+    pub fn hang_broker(self, node: usize, during: Range<Duration>) -> Self {
+        let instant = |time: Duration| Instant(time.as_nanos() as u64);
+        Self { hang: Some(Hang::new(node, instant(during.start)..instant(during.end))), ..self }
+    }
+
+    /// Leaves out the faults of the seed, as for a check of latency. The seed still decides all timing.
+    pub fn without_random_faults(self) -> Self {
+        Self { has_random_faults: false, ..self }
+    }
+
     /// Ends a run when the faults are over and `is_done` holds. By default a run ends when consumer groups read all
     /// input and have committed all records of their topics, and each instance without a group has returned `Ok`. It
     /// fails if that takes more than two virtual minutes.
@@ -153,7 +169,8 @@ impl Simulation {
     pub fn find_failure(self, check: impl FnOnce(&Run)) -> Option<Failure> {
         assert!(!self.instances.is_empty(), "the simulation has no instance; add one with `service`");
         match Case::of_this_process() {
-            Some(case) => world::run(self, &case, check),
+            Some(case) if self.has_random_faults => world::run(self, &case, check),
+            Some(case) => world::run(self, &Case { faults: Vec::new(), ..case }, check),
             None => search::first_failure(&self),
         }
     }

@@ -93,7 +93,7 @@ fn machines(simulation: Simulation, case: &Case, drawn: &Drawn, progress: &Rc<Pr
                 Target::Instance { index, fault } => (index == instance).then_some((listed.at, fault)),
                 Target::Cluster | Target::Network => None,
             });
-        machines.push(machine(name, program, own.collect()));
+        machines.push(machine(name, program, own.collect()).with_hang(simulation.hang.clone()));
     }
     let observer = simulation.observer.into_program(case.seed, simulation.duration, Rc::clone(progress));
     machines.push(machine(observer::NAME, observer, VecDeque::new()));
