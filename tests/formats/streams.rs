@@ -1,5 +1,7 @@
 //! A streams application that stops with open windows and unmatched records. Each later result needs its stored state.
 
+use std::time::Duration;
+
 use kauri_client::{Client, NewTopic};
 use kauri_streams::{App, MINUTE, SECOND, Session, Store, Topic, Topology, Tumbling, Windowed, Within};
 
@@ -40,6 +42,7 @@ const AFTER: [&str; 15] = [
     "order 4 of bob: gold",
 ];
 
+/// It states the grace that was the default of 0.1.0, so that all samples have this topology.
 fn shop(t: &Topology) {
     let (texts, counts, windows) =
         (Store::<String, String>::new, Store::<String, u64>::new, Store::<Windowed<String>, u64>::new);
@@ -54,13 +57,13 @@ fn shop(t: &Topology) {
     by_customer.clone().count(counts("totals")).updates().map(total).to(RESULTS);
     by_customer
         .clone()
-        .window(Tumbling::of(MINUTE))
+        .window(Tumbling::of(MINUTE).grace(Duration::ZERO))
         .count(windows("minutes"))
         .on_close()
         .map(closed("minute"))
         .to(RESULTS);
     by_customer
-        .window(Session::with_gap(MINUTE))
+        .window(Session::with_gap(MINUTE).grace(Duration::ZERO))
         .count(windows("sessions"))
         .on_close()
         .map(closed("session"))
@@ -70,7 +73,12 @@ fn shop(t: &Topology) {
         |customer: &String, payment: Option<&String>| format!("of {customer}: {}", payment.map_or("unpaid", |it| it));
     orders
         .clone()
-        .left_join_within(payments.clone(), Within::of(MINUTE), (texts("ordered"), texts("paid")), paid)
+        .left_join_within(
+            payments.clone(),
+            Within::of(MINUTE).grace(Duration::ZERO),
+            (texts("ordered"), texts("paid")),
+            paid,
+        )
         .map(order)
         .to(RESULTS);
     payments.sort_by_time(texts("sorted"), 5 * SECOND).map_values(|it| format!("sorted {it}")).to(RESULTS);

@@ -50,10 +50,10 @@ fn bank(t: &Topology) {
 #[tokio::main]
 async fn main() -> demo::Result {
     let (kauri, state) = demo::connect().await?;
-    demonstrate(&kauri, &state).await.map(drop)
+    demonstrate(&kauri, &state, kauri_streams::stop_signal()).await.map(drop)
 }
 
-pub(crate) async fn demonstrate(kauri: &Client, state: &Path) -> demo::Result<Vec<(String, u64)>> {
+pub(crate) async fn demonstrate(kauri: &Client, state: &Path, stop: impl Future) -> demo::Result<Vec<(String, u64)>> {
     demo::create_topics(kauri, &[COMMANDS.name(), EVENTS.name(), "bad-account-commands"]).await?;
     let events = demo::Results::of(kauri, EVENTS).await?;
     let commands = [("ann", Command::Deposit(500)), ("ann", Command::Withdraw(200)), ("bob", Command::Withdraw(1))];
@@ -75,6 +75,7 @@ pub(crate) async fn demonstrate(kauri: &Client, state: &Path) -> demo::Result<Ve
     let balances = tokio::select! {
         balances = served => balances?,
         error = app.failed() => return Err(error.into()),
+        _ = stop => Vec::new(),
     };
     println!("balances: {balances:?}");
     app.close().await?;

@@ -37,6 +37,9 @@ pub(crate) enum Event {
     Bid(Bid),
 }
 
+/// Final results wait this long for late events, in place of the default two minutes.
+pub(crate) const GRACE: std::time::Duration = std::time::Duration::from_secs(2);
+
 /// By their ids. Bids are by their bidders.
 const PEOPLE: Topic<u64, Json<Person>> = Topic::new("nexmark-people");
 const AUCTIONS: Topic<u64, Json<Auction>> = Topic::new("nexmark-auctions");
@@ -72,7 +75,7 @@ pub(crate) fn queries(t: &Topology) {
     sums.updates().map_values(|(count, sum)| (count, sum / count)).to(results(4));
 
     // 5: the auction with the most bids in the last 10 seconds, every 2 seconds.
-    let counts = by_auction.clone().window(Hopping::of(SECOND * 10, SECOND * 2));
+    let counts = by_auction.clone().window(Hopping::of(SECOND * 10, SECOND * 2).grace(GRACE));
     let counts = counts.count(Store::<Windowed<u64>, u64>::new("bid-counts")).on_close();
     largest(counts.map(|window, count| (window.start as u64, (count, window.key))), "hottest").to(results(5));
 
@@ -86,7 +89,7 @@ pub(crate) fn queries(t: &Topology) {
     last_ten.updates().map_values(|it| (it.len() as u64, it.iter().sum::<u64>() / it.len() as u64)).to(results(6));
 
     // 7: the highest bid of each 10 seconds.
-    let prices = by_auction.map_values(|bid| bid.price).window(Tumbling::of(SECOND * 10));
+    let prices = by_auction.map_values(|bid| bid.price).window(Tumbling::of(SECOND * 10).grace(GRACE));
     let highest = prices.reduce(Store::<Windowed<u64>, u64>::new("prices"), u64::max).on_close();
     largest(highest.map(|window, price| (window.start as u64, (price, window.key))), "highest").to(results(7));
 
@@ -128,7 +131,8 @@ fn largest(results: Stream<u64, (u64, u64), Rekeyed>, name: &str) -> Stream<u64,
 
 /// The key and the content of the event with this number and time. Of 50, one is a person and three are auctions.
 pub(crate) fn event(number: u64, time: i64) -> (u64, Event) {
-    let (round, random) = (number / 50, number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40);
+    let round = number / 50;
+    let random = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
     let person = round.saturating_sub(random % 400);
     match number % 50 {
         0 => {
@@ -136,7 +140,8 @@ pub(crate) fn event(number: u64, time: i64) -> (u64, Event) {
             (round, Event::Person(Person { name: format!("person {round}"), state }))
         }
         place @ 1..=3 => {
-            let (id, expires) = (3 * round + place - 1, time + 1 + (random % 5_000) as i64);
+            let id = 3 * round + place - 1;
+            let expires = time + 1 + (random % 5_000) as i64;
             (id, Event::Auction(Auction { id, seller: person, category: 10 + random / 7 % 5, expires }))
         }
         _ => (
@@ -178,6 +183,7 @@ async fn main() -> demo::Result {
     tokio::select! {
         printed = hottest.print(5) => drop(printed?),
         sent = events => sent?,
+        () = kauri_streams::stop_signal() => {}
         error = app.failed() => return Err(error.into()),
     }
     Ok(app.close().await?)

@@ -50,10 +50,14 @@ fn shipping(t: &Topology) {
 #[tokio::main]
 async fn main() -> demo::Result {
     let (kauri, state) = demo::connect().await?;
-    demonstrate(&kauri, &state).await.map(drop)
+    demonstrate(&kauri, &state, kauri_streams::stop_signal()).await.map(drop)
 }
 
-pub(crate) async fn demonstrate(kauri: &Client, state: &Path) -> demo::Result<Vec<(String, Shipment)>> {
+pub(crate) async fn demonstrate(
+    kauri: &Client,
+    state: &Path,
+    stop: impl Future,
+) -> demo::Result<Vec<(String, Shipment)>> {
     demo::create_topics(kauri, &[ORDERS.name(), CUSTOMERS.name(), SHIPMENTS.name(), UNKNOWN]).await?;
     let shipments = demo::Results::of(kauri, SHIPMENTS).await?;
     for (name, city) in [("ann", "Auckland"), ("bob", "Berlin")] {
@@ -67,6 +71,7 @@ pub(crate) async fn demonstrate(kauri: &Client, state: &Path) -> demo::Result<Ve
     let shipments = tokio::select! {
         shipments = shipments.print(2) => shipments?,
         error = app.failed() => return Err(error.into()),
+        _ = stop => Vec::new(),
     };
     app.close().await?;
     Ok(shipments)

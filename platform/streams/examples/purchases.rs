@@ -31,21 +31,26 @@ fn purchases(t: &Topology) {
 #[tokio::main]
 async fn main() -> demo::Result {
     let (kauri, state) = demo::connect().await?;
-    demonstrate(&kauri, &state).await.map(drop)
+    demonstrate(&kauri, &state, kauri_streams::stop_signal()).await.map(drop)
 }
 
-pub(crate) async fn demonstrate(kauri: &Client, state: &Path) -> demo::Result<Vec<(Windowed<String>, u64)>> {
+pub(crate) async fn demonstrate(
+    kauri: &Client,
+    state: &Path,
+    stop: impl Future,
+) -> demo::Result<Vec<(Windowed<String>, u64)>> {
     demo::create_topics(kauri, &[EVENTS.name(), COUNTS.name()]).await?;
     let counts = demo::Results::of(kauri, COUNTS).await?;
     for (user, kind) in [("ann", "purchase"), ("bob", "visit"), ("bob", "purchase"), ("ann", "purchase")] {
         demo::send(kauri, EVENTS, user, Event { kind: kind.to_owned() }).await?;
     }
 
-    // A service would call `run`, which goes on until it fails.
+    // A service would call `run_until(kauri, stop_signal())` instead.
     let shop = App::new("shop", purchases).state_directory(state).start(kauri).await?;
     let counts = tokio::select! {
         counts = counts.print(3) => counts?,
         error = shop.failed() => return Err(error.into()),
+        _ = stop => Vec::new(),
     };
     shop.close().await?;
     Ok(counts)

@@ -123,10 +123,14 @@ fn ledger(t: &Topology, changes: Topic<String, Json<Change>>, amounts: Store<Str
 #[tokio::main]
 async fn main() -> demo::Result {
     let (kauri, state) = demo::connect().await?;
-    demonstrate(&kauri, &state).await.map(drop)
+    demonstrate(&kauri, &state, kauri_streams::stop_signal()).await.map(drop)
 }
 
-pub(crate) async fn demonstrate(kauri: &Client, state: &Path) -> demo::Result<Vec<(String, Outcome)>> {
+pub(crate) async fn demonstrate(
+    kauri: &Client,
+    state: &Path,
+    stop: impl Future,
+) -> demo::Result<Vec<(String, Outcome)>> {
     let topics = [STEPS.name(), OUTCOMES.name(), STOCK.name(), PAYMENTS.name(), "saga-unexpected"];
     demo::create_topics(kauri, &topics).await?;
     let outcomes = demo::Results::of(kauri, OUTCOMES).await?;
@@ -148,6 +152,7 @@ pub(crate) async fn demonstrate(kauri: &Client, state: &Path) -> demo::Result<Ve
         error = orders.failed() => return Err(error.into()),
         error = stock.failed() => return Err(error.into()),
         error = payments.failed() => return Err(error.into()),
+        _ = stop => Vec::new(),
     };
     tokio::try_join!(orders.close(), stock.close(), payments.close())?;
     Ok(outcomes)

@@ -58,7 +58,7 @@ pub enum Error {
     /// tries it again every 100 ms, and [`Metrics::retrying`](crate::Metrics::retrying) has the text meanwhile.
     #[error("{0}")]
     Retry(String),
-    /// The topology does not fit the state that an earlier version has left, or a newer version has taken over.
+    /// The topology or its types do not fit the state that an earlier version has left, or a newer version has taken over.
     /// Or the state has the format of a later release of this library.
     #[error("{0}")]
     Upgrade(String),

@@ -41,10 +41,12 @@
 //! consumers. A function may be *called* more than once for a record. Keep functions free of side effects.
 //!
 //! The input alone defines the order of all steps. So results are the same live, on a backlog, after a crash and with any
-//! number of instances, unless a record arrives in a partition that was [quiet](App::patience) for too long.
+//! number of instances, unless a record is counted as a [straggler](Metrics::stragglers) or as [late](Metrics::late). By
+//! default, windows and joins take every record that arrives within two minutes after its timestamp.
 //!
 //! The guide is `docs/guide/streams.md` in Kauri's repository. The crate emits `tracing` events: tasks that start at
-//! `INFO`, and skipped or late records and rebuilt state at `WARN`.
+//! `INFO`, skipped records and rebuilt state at `WARN`, and dropped late records at `ERROR`. Without a subscriber, those
+//! errors go to stderr.
 #![forbid(unsafe_code)]
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
@@ -63,6 +65,7 @@ mod topology;
 // The two ways to run tasks, and what both report.
 mod app;
 mod metrics;
+mod report;
 mod test_driver;
 mod view;
 
@@ -71,7 +74,7 @@ use std::time::Duration;
 pub use kauri_client::Bytes;
 
 pub use self::{
-    app::{App, Running},
+    app::{App, Running, stop_signal},
     codec::{Codec, Json, Subject},
     error::{BoxError, Error, Result},
     metrics::{Metrics, Watermark},
@@ -84,12 +87,18 @@ pub use self::{
         window::{Hopping, Session, TimeWindows, Tumbling, Windowed, WindowedStream, Windows},
     },
     record::{Headers, Metadata, Origin, Record},
-    store::{Entry, Storage, Write},
     test_driver::{IntoItem, TestDriver},
     topic::{Store, Topic},
     topology::Topology,
     view::View,
 };
+
+/// No part of the API: Kauri's own simulation replaces the disk with it.
+#[cfg(feature = "simulated-disk")]
+#[doc(hidden)]
+pub mod simulated_disk {
+    pub use crate::store::storage::{Entry, Storage, Write};
+}
 
 /// A unit for windows, joins and timers, as in `30 * SECOND`.
 pub const SECOND: Duration = Duration::from_secs(1);

@@ -7,11 +7,12 @@
 pub struct Metrics {
     /// Records read from input and repartition topics.
     pub processed: u64,
-    /// Records that came too late for a window or a join. For a lookup, these are the records and rows that are out of
-    /// order, and that the other side may have passed with the same key.
+    /// Records that came after their grace: a window has dropped them, or a join of streams has dropped records that they
+    /// might match. Unless `late_to` keeps them, they are logged as errors.
     pub late: u64,
-    /// Records that arrived after time had passed them, because their partition was quiet. They were processed at a
-    /// later time, so a replay may give other results. See [`App::patience`](crate::App::patience).
+    /// Records that were processed out of the order of time: their partition had been quiet, their timestamp was ahead
+    /// of the clock, or they reached a lookup or a `sort_by_time` after newer ones. That alone drops none, but lookups,
+    /// folds and timers may give other results than on a replay.
     pub stragglers: u64,
     /// Records dropped by `or_skip`, and for a null key or value.
     pub skipped: u64,
@@ -51,6 +52,9 @@ pub struct Watermark {
     pub topic: String,
     /// The partition's index, counted from 0.
     pub partition: i32,
+    /// The application whose output is awaited there, if one of this library writes the topic. A table waits for all
+    /// that write it, whose names are separated by commas.
+    pub writer: Option<String>,
 }
 
 impl Metrics {

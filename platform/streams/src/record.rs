@@ -9,6 +9,9 @@ use crate::{Error, Result};
 /// The limit of timestamps and durations in milliseconds: nine million years. Sums of a few cannot overflow.
 pub(crate) const TIME_MAX: i64 = 1 << 58;
 
+/// How long windows and joins wait by default: the `delivery.timeout.ms` for which Kafka's Java producer retries.
+pub(crate) const DEFAULT_GRACE_MS: i64 = 120_000;
+
 /// Names and values, in their order. A name may be repeated.
 pub type Headers = Vec<(String, Option<Bytes>)>;
 

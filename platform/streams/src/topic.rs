@@ -15,8 +15,6 @@ use crate::{
     record::{Raw, check_timestamp, milliseconds},
 };
 
-/// The default of [`Topic::ahead_max`].
-const AHEAD_MAX_MS: i64 = 5 * 60_000;
 /// Leaves room for the framing in a record batch of 1 MiB, the default limit of producers and topics.
 const ENTRY_BYTES_MAX: usize = 1_040_000;
 
@@ -32,11 +30,12 @@ const ENTRY_BYTES_MAX: usize = 1_040_000;
 ///     Topic::new("orders").timestamp_by(|order: &Order| order.placed_at).or_dead_letter("bad-orders");
 /// ```
 ///
-/// A record is malformed if a codec rejects it, or if its time is negative or [in the future](Topic::ahead_max). By
-/// default the application then stops with [`Error::Record`].
+/// A record is malformed if a codec rejects it, or if its time is negative. By default
+/// the application then stops with [`Error::Record`].
 pub struct Topic<K: 'static, V: Codec> {
     name: &'static str,
-    codecs: (Option<&'static K>, Option<&'static V>),
+    key_codec: Option<&'static K>,
+    value_codec: Option<&'static V>,
     timestamp_by: Option<fn(&V::Item) -> i64>,
     rules: Rules,
 }
@@ -45,8 +44,6 @@ pub struct Topic<K: 'static, V: Codec> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rules {
     pub(crate) on_malformed: OnError,
-    /// In milliseconds.
-    pub(crate) ahead_max: i64,
     pub(crate) is_loaded_first: bool,
     pub(crate) has_own_partitioner: bool,
 }
@@ -60,18 +57,14 @@ pub(crate) enum OnError {
 }
 
 impl Rules {
-    pub(crate) const DEFAULT: Self = Self {
-        on_malformed: OnError::Fail,
-        ahead_max: AHEAD_MAX_MS,
-        is_loaded_first: false,
-        has_own_partitioner: false,
-    };
+    pub(crate) const DEFAULT: Self =
+        Self { on_malformed: OnError::Fail, is_loaded_first: false, has_own_partitioner: false };
 }
 
 impl<K: Codec, V: Codec> Topic<K, V> {
     /// Declares a topic whose records keep their timestamps, and whose malformed records stop the application.
     pub const fn new(name: &'static str) -> Self {
-        Self { name, codecs: (None, None), timestamp_by: None, rules: Rules::DEFAULT }
+        Self { name, key_codec: None, value_codec: None, timestamp_by: None, rules: Rules::DEFAULT }
     }
 
     /// As [`Topic::new`], for a name that is known only at run time. The process keeps one copy of each such name.
@@ -87,33 +80,28 @@ impl<K: Codec, V: Codec> Topic<K, V> {
     /// Gives the codec of keys a value. It lives as long as the process, so declare the topic once.
     #[must_use]
     pub fn keys(self, codec: K) -> Self {
-        Self { codecs: (Some(Box::leak(codec.into())), self.codecs.1), ..self }
+        Self { key_codec: Some(Box::leak(codec.into())), ..self }
     }
 
     /// As [`Topic::keys`], for the codec of values.
     #[must_use]
     pub fn values(self, codec: V) -> Self {
-        Self { codecs: (self.codecs.0, Some(Box::leak(codec.into()))), ..self }
+        Self { value_codec: Some(Box::leak(codec.into())), ..self }
     }
 
     /// Takes the event time, in milliseconds since 1970, from the value instead of the record's timestamp. A deletion
     /// in a table has no value, and keeps its timestamp. So when you import history, give deletions their event time as
     /// their timestamp: the updates that a deletion passes are stragglers.
+    ///
+    /// A time that is ahead of the record's Kafka timestamp is kept, but closes no windows beyond that plus a second.
     #[must_use]
     pub const fn timestamp_by(self, timestamp: fn(&V::Item) -> i64) -> Self {
         Self { timestamp_by: Some(timestamp), ..self }
     }
 
-    /// A record is malformed if its time is more than this ahead of its own Kafka timestamp, or of the clock. It would
-    /// make all later records late. Only inputs of windows, joins and timers are checked. Default: 5 minutes.
-    #[must_use]
-    pub const fn ahead_max(mut self, limit: Duration) -> Self {
-        self.rules.ahead_max = milliseconds(limit);
-        self
-    }
-
     /// The records that the topic has at the application's first start precede all others, whatever their timestamps.
-    /// Use it for a table whose snapshot is newer than the events that are joined with it.
+    /// Use it for a table whose snapshot is newer than the events that are joined with it. They stay the same records
+    /// after [`App::reset`](crate::App::reset).
     #[must_use]
     pub const fn load_first(mut self) -> Self {
         self.rules.is_loaded_first = true;
@@ -162,7 +150,7 @@ impl<K: Codec, V: Codec> Topic<K, V> {
     }
 
     pub(crate) fn with_raw_values(self) -> Topic<K, Option<kauri_client::Bytes>> {
-        Topic { codecs: (self.codecs.0, None), ..Topic::new(self.name) }
+        Topic { key_codec: self.key_codec, ..Topic::new(self.name) }
     }
 
     pub(crate) fn rules(&self) -> Rules {
@@ -171,7 +159,8 @@ impl<K: Codec, V: Codec> Topic<K, V> {
 
     /// The codecs, for use in the topic `name`.
     pub(crate) fn format(&self, name: &str) -> Format<K, V> {
-        let (key, value) = (Coder::new(self.codecs.0, name, true), Coder::new(self.codecs.1, name, false));
+        let key = Coder::new(self.key_codec, name, true);
+        let value = Coder::new(self.value_codec, name, false);
         Format { name: name.to_owned(), key, value, timestamp_by: self.timestamp_by }
     }
 }
@@ -234,7 +223,8 @@ impl<K: Codec, V: Codec> Format<K, V> {
 /// ```
 pub struct Store<K: 'static, V: 'static> {
     name: &'static str,
-    pub(crate) codecs: (Option<&'static K>, Option<&'static V>),
+    pub(crate) key_codec: Option<&'static K>,
+    pub(crate) value_codec: Option<&'static V>,
     /// In milliseconds.
     pub(crate) expiry: Option<i64>,
     pub(crate) entry_bytes_max: usize,
@@ -244,7 +234,7 @@ impl<K: Codec, V: Codec> Store<K, V> {
     /// Declares a store. The name is part of its changelog topic's name, so a renamed store loses its state.
     pub const fn new(name: &'static str) -> Self {
         const { assert!(K::NULL.is_none(), "a store takes no optional keys; use Stream::skip_null_keys first") };
-        Self { name, codecs: (None, None), expiry: None, entry_bytes_max: ENTRY_BYTES_MAX }
+        Self { name, key_codec: None, value_codec: None, expiry: None, entry_bytes_max: ENTRY_BYTES_MAX }
     }
 
     /// As [`Store::new`], for a name that is known only at run time. The process keeps one copy of each such name.
@@ -260,13 +250,13 @@ impl<K: Codec, V: Codec> Store<K, V> {
     /// As [`Topic::keys`].
     #[must_use]
     pub fn keys(self, codec: K) -> Self {
-        Self { codecs: (Some(Box::leak(codec.into())), self.codecs.1), ..self }
+        Self { key_codec: Some(Box::leak(codec.into())), ..self }
     }
 
     /// As [`Topic::values`].
     #[must_use]
     pub fn values(self, codec: V) -> Self {
-        Self { codecs: (self.codecs.0, Some(Box::leak(codec.into()))), ..self }
+        Self { value_codec: Some(Box::leak(codec.into())), ..self }
     }
 
     /// Deletes an entry when the event time is this much after its timestamp. For the stores of tables, of aggregates
@@ -285,7 +275,7 @@ impl<K: Codec, V: Codec> Store<K, V> {
 
     /// A topic with the same name and codecs.
     pub(crate) fn as_topic(self) -> Topic<K, V> {
-        Topic { codecs: self.codecs, ..Topic::new(self.name) }
+        Topic { key_codec: self.key_codec, value_codec: self.value_codec, ..Topic::new(self.name) }
     }
 
     /// The same codecs and settings under another name.

@@ -84,7 +84,8 @@ impl<K: Codec, V: Codec> View<K, V> {
     /// [`Error::NotHere`] if this instance lacks the key and does not serve its partition. That partition is right if
     /// the input was partitioned by the same key bytes, as Kafka's Java client and Kauri's SDK do it.
     pub fn get(&self, key: &K::Item) -> Result<Option<V::Item>> {
-        let (layout, key) = (self.layout.clone()?, self.store.encode_key(key)?);
+        let layout = self.layout.clone()?;
+        let key = self.store.encode_key(key)?;
         let record_key = if layout.has_windows { key.get(KEY_START..).unwrap_or_default() } else { &key };
         let key_partition = partition_of_key(record_key, layout.partitions);
         let running = self.local.running();
@@ -105,18 +106,20 @@ impl<K: Codec, V: Codec> View<K, V> {
     /// the partitions goes away meanwhile. Bounds are refused as by [`StoreAccess::range`](crate::StoreAccess::range).
     pub fn range(&self, keys: impl RangeBounds<K::Item>) -> impl Iterator<Item = Result<(K::Item, V::Item)>> {
         let partitions = self.partitions();
-        let mut rest = Some(self.layout.clone().and_then(|layout| {
-            let KeyRange { from, to } = self.store.encode_range(keys)?;
-            // Behind the windows, the operator has entries of its own.
-            let end = layout.has_windows.then(|| TIMES_END.to_vec());
-            Ok((layout, KeyRange { from, to: to.into_iter().chain(end).min() }))
-        }));
+        // The keys that are still to be read. An error or an empty page leaves none.
+        let mut rest = Some(self.stored_range(keys));
         let pages = std::iter::from_fn(move || {
-            Some(rest.take()?.and_then(|(layout, range)| {
-                let page = self.page(layout, &partitions, &range)?;
-                rest = page.last().map(|(last, _)| Ok((layout, KeyRange { from: KeyRange::after(last), ..range })));
-                Ok(page)
-            }))
+            let range = match rest.take()? {
+                Ok(range) => range,
+                Err(error) => return Some(Err(error)),
+            };
+            let page = self.page(&partitions, &range);
+            if let Ok(entries) = &page
+                && let Some((last, _)) = entries.last()
+            {
+                rest = Some(Ok(KeyRange { from: KeyRange::after(last), ..range }));
+            }
+            Some(page)
         });
         pages.flat_map(|page| match page {
             Ok(entries) => entries.iter().map(|(key, value)| self.store.decode_entry(key, value)).collect(),
@@ -130,20 +133,28 @@ impl<K: Codec, V: Codec> View<K, V> {
         self.local.running().iter().filter(is_own).map(|task| task.partition).collect()
     }
 
-    fn page(
-        &self,
-        StoreLayout { subtopology, .. }: StoreLayout,
-        partitions: &[i32],
-        range: &KeyRange,
-    ) -> Result<Vec<Entry>> {
-        let (running, mut entries) = (self.local.running(), Vec::new());
+    fn stored_range(&self, keys: impl RangeBounds<K::Item>) -> Result<KeyRange> {
+        let layout = self.layout.clone()?;
+        let mut range = self.store.encode_range(keys)?;
+        // Behind the windows, the operator has entries of its own.
+        if layout.has_windows && range.to.as_deref().is_none_or(|to| *to > TIMES_END[..]) {
+            range.to = Some(TIMES_END.to_vec());
+        }
+        Ok(range)
+    }
+
+    /// The first entries of a range, merged from these partitions.
+    fn page(&self, partitions: &[i32], range: &KeyRange) -> Result<Vec<Entry>> {
+        let subtopology = self.layout.clone()?.subtopology;
+        let running = self.local.running();
+        let mut entries = Vec::new();
         for &partition in partitions {
             if !running.contains(&TaskId { partition, subtopology }) {
                 return Err(Error::NotHere { partition });
             }
             entries.extend(self.partition(partition)?.range(range, PAGE_ENTRIES)?);
         }
-        entries.sort_by(|one, other| one.0.cmp(&other.0));
+        entries.sort_by(|(one, _), (other, _)| one.cmp(other));
         // Behind this key, a partition may have entries that were not read.
         if let Some((last, _)) = entries.get(PAGE_ENTRIES - 1) {
             entries.truncate(entries.partition_point(|(key, _)| key <= last));

@@ -3,6 +3,8 @@
 //! Input topics have text keys and numbers as values. The value of an event is its number and its time. One writer
 //! commits the events one after the other, so their positions are in the order of their numbers under all faults.
 
+mod lateness;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     hash::{BuildHasher, RandomState},
@@ -13,8 +15,8 @@ use std::{
 use kauri_client::{ErrorKind, NewRecord, NewTopic};
 use kauri_sim_services::{Outside, Run, Simulation};
 use kauri_streams::{
-    App, BoxError, Bytes, Codec, Entry, HOUR, Json, SECOND, Storage, Store, Timer, Topic, Topology, Tumbling, Windowed,
-    Within, Write,
+    App, BoxError, Bytes, Codec, HOUR, Json, SECOND, Store, Timer, Topic, Topology, Tumbling, Windowed, Within,
+    simulated_disk::{Entry, Storage, Write},
 };
 use tokio::time::{Instant, sleep};
 
@@ -287,8 +289,8 @@ async fn instance(disk: Disk) -> kauri_streams::Result<()> {
     let kauri = kauri_client::connect("kauri:9092").await?;
     let (workers, timeout) = (1 + usize::from(random(4) == 0), SECOND * [10, 10, 30][random(3)]);
     loop {
-        let app = App::new("app", topology).storage(disk).workers(workers).transaction_timeout(timeout);
-        let app = app.patience(SECOND / [1, 10][random(2)]).start(&kauri).await?;
+        let app = App::new("app", topology).simulated_disk(disk).workers(workers).transaction_timeout(timeout);
+        let app = app.start(&kauri).await?;
         let life = SECOND * (3 + random(60) as u32);
         tokio::select! {
             error = app.failed() => {

@@ -67,7 +67,8 @@ impl CustomAssignor for TaskAssignor {
 
     fn user_data(&self) -> Bytes {
         let Some(instance) = self.instance.upgrade() else { return Bytes::new() };
-        let (Instance { graph, storage, version, .. }, mut positions) = (&*instance, BTreeMap::<_, i64>::new());
+        let Instance { graph, storage, version, .. } = &*instance;
+        let mut positions = BTreeMap::<_, i64>::new();
         // This is only a hint, and the next restore reports a storage that fails.
         for (store, partition) in StorePartition::list(&**storage).unwrap_or_default() {
             let checkpoint = StorePartition::new(storage, &store, partition).checkpoint().ok().flatten();
@@ -77,13 +78,14 @@ impl CustomAssignor for TaskAssignor {
             }
         }
         let inputs = graph.subtopologies.iter().map(|it| it.inputs.iter().map(|it| it.topic.to_string()).collect());
-        let (positions, warm) = (positions.into_iter().collect(), self.warm_ups().warm.clone());
+        let positions = positions.into_iter().collect();
+        let warm = self.warm_ups().warm.clone();
         let report = Report { version: version.number(), inputs: inputs.collect(), positions, warm };
         serde_json::to_vec(&report).unwrap_or_default().into()
     }
 
     fn assign(&self, members: &[Member], partitions: &BTreeMap<Str, i32>) -> BTreeMap<(Str, i32), usize> {
-        let (owners, warm_ups) = assign(members, partitions);
+        let Assignment { owners, warm_ups } = assign(members, partitions);
         self.warm_ups().planned = members.iter().map(|member| member.id.clone()).zip(warm_ups).collect();
         owners
     }
@@ -93,9 +95,11 @@ impl CustomAssignor for TaskAssignor {
     }
 
     fn on_assignment(&self, data: Bytes) {
-        let (wanted, mut shared) = (serde_json::from_slice(&data).unwrap_or_default(), self.warm_ups());
+        let wanted = serde_json::from_slice(&data).unwrap_or_default();
+        let mut shared = self.warm_ups();
         shared.warm = shared.warm.intersection(&wanted).copied().collect();
-        (shared.wanted, shared.has_rejoined) = (wanted, false);
+        shared.wanted = wanted;
+        shared.has_rejoined = false;
     }
 }
 
@@ -105,76 +109,186 @@ impl fmt::Debug for TaskAssignor {
     }
 }
 
-type Owners = BTreeMap<(Str, i32), usize>;
+/// The result of a rebalance. Here and below, a member is its index in the group.
+struct Assignment {
+    /// By topic and partition.
+    owners: BTreeMap<(Str, i32), usize>,
+    /// By member: the tasks that it is to restore.
+    warm_ups: Vec<BTreeSet<TaskId>>,
+}
 
-/// Prefers a member that has warmed up, then the present owner, then the member with the most advanced local state, then
-/// the least loaded one. Also returns the tasks that each member is to warm up.
-fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> (Owners, Vec<BTreeSet<TaskId>>) {
+/// Why a member should get a task. An earlier field outweighs all later ones, and the default is no reason.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Preference {
+    is_warm: bool,
+    is_owner: bool,
+    /// Which of its tasks an owner keeps first; see [`Group::rank_owned_tasks`].
+    priority: i64,
+    /// That of the member's local state.
+    position: i64,
+}
+
+/// The strongest claim sorts first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Claim {
+    preference: Reverse<Preference>,
+    task: TaskId,
+    member: usize,
+}
+
+/// What the leader knows in a rebalance.
+struct Group<'a> {
+    members: &'a [Member],
+    /// By member.
+    reports: &'a [Report],
+    /// By member: [`Report::positions`].
+    positions: Vec<BTreeMap<TaskId, i64>>,
+    /// The members that have the newest version.
+    runners: Vec<usize>,
+    /// The partition count of each topic.
+    partitions: &'a BTreeMap<Str, i32>,
+    /// The topics that each task reads.
+    tasks: BTreeMap<TaskId, Vec<&'a Str>>,
+}
+
+/// Prefers a member that has warmed up, then the present owner, then the member with the most advanced local state,
+/// then the least loaded one.
+fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Assignment {
     let report = |member: &Member| serde_json::from_slice::<Report>(&member.user_data).unwrap_or_default();
     let reports = Vec::from_iter(members.iter().map(report));
-    let mut warm_ups = vec![BTreeSet::new(); members.len()];
-    let Some(newest) = reports.iter().max_by_key(|report| report.version) else { return (Owners::new(), warm_ups) };
-    let runners = Vec::from_iter((0..members.len()).filter(|index| reports[*index].version == newest.version));
-    let mut tasks: BTreeMap<TaskId, Vec<&Str>> = BTreeMap::new();
-    for (topic, count) in partitions {
-        let Some(subtopology) = newest.inputs.iter().position(|inputs| inputs.iter().any(|it| **it == **topic)) else {
-            continue;
+    let mut assignment = Assignment { owners: BTreeMap::new(), warm_ups: vec![BTreeSet::new(); members.len()] };
+    let Some(group) = Group::new(members, &reports, partitions) else { return assignment };
+    let mut shares = group.grant_claims();
+    group.spread_other_tasks(&mut shares);
+    for (task, next) in shares.owners {
+        let owner = match group.owner_during_warm_up(task, next) {
+            Some(present) => {
+                assignment.warm_ups[next].insert(task);
+                present
+            }
+            None => next,
         };
-        (0..*count).for_each(|partition| tasks.entry(TaskId { partition, subtopology }).or_default().push(topic));
+        for &topic in &group.tasks[&task] {
+            assignment.owners.insert((topic.clone(), task.partition), owner);
+        }
     }
-    let owns = |index: usize, task: &TaskId| {
-        tasks[task].iter().any(|topic| members[index].owned.contains(&((*topic).clone(), task.partition)))
-    };
-    let positions = Vec::from_iter(reports.iter().map(|report| BTreeMap::from_iter(report.positions.iter().copied())));
-    let position = |index: usize, task: &TaskId| positions[index].get(task).copied().unwrap_or(0);
+    assignment
+}
 
-    let mut preferences = Vec::new();
-    for (index, task) in runners.iter().flat_map(|index| tasks.keys().map(move |task| (*index, task))) {
-        let preference = (reports[index].warm.contains(task), owns(index, task), 0, position(index, task));
-        if preference > (false, false, 0, 0) {
-            preferences.push((Reverse(preference), *task, index));
+impl<'a> Group<'a> {
+    /// `None` if there are no members.
+    fn new(members: &'a [Member], reports: &'a [Report], partitions: &'a BTreeMap<Str, i32>) -> Option<Self> {
+        let newest = reports.iter().max_by_key(|report| report.version)?;
+        let runners = (0..members.len()).filter(|member| reports[*member].version == newest.version).collect();
+        let positions = reports.iter().map(|report| report.positions.iter().copied().collect()).collect();
+        let mut tasks = BTreeMap::<TaskId, Vec<&Str>>::new();
+        for (topic, count) in partitions {
+            let subtopology = newest.inputs.iter().position(|inputs| inputs.iter().any(|it| **it == **topic));
+            // Members of earlier versions may subscribe to other topics.
+            let Some(subtopology) = subtopology else { continue };
+            for partition in 0..*count {
+                tasks.entry(TaskId { partition, subtopology }).or_default().push(topic);
+            }
         }
+        Some(Self { members, reports, positions, runners, partitions, tasks })
     }
-    preferences.sort();
-    // An owner keeps the same fraction of each subtopology. By state alone, a new member would get only stateless tasks.
-    let mut ranks = BTreeMap::<_, i64>::new();
-    for (Reverse((_, is_owned, priority, _)), task, index) in &mut preferences {
-        if *is_owned {
-            let rank = ranks.entry((*index, task.subtopology)).or_default();
-            *priority = (i64::from(partitions[tasks[task][0]]) << 16) / (2 * *rank + 1);
-            *rank += 1;
-        }
-    }
-    preferences.sort();
 
-    let (least, more) = (tasks.len() / runners.len(), tasks.len() % runners.len());
-    let mut shares = vec![BTreeSet::<TaskId>::new(); members.len()];
-    let mut owners = BTreeMap::new();
-    for (_, task, index) in preferences {
-        let larger = shares.iter().filter(|share| share.len() > least).count();
-        if shares[index].len() < least + usize::from(larger < more) && !owners.contains_key(&task) {
-            owners.insert(task, index);
-            shares[index].insert(task);
+    /// Gives each task to the member with the strongest claim that has room for it.
+    fn grant_claims(&self) -> Shares {
+        let least = self.tasks.len() / self.runners.len();
+        let remainder = self.tasks.len() % self.runners.len();
+        let mut shares = Shares { tasks: vec![Vec::new(); self.members.len()], owners: BTreeMap::new() };
+        for Claim { task, member, .. } in self.claims() {
+            let larger_shares = shares.tasks.iter().filter(|share| share.len() > least).count();
+            let limit = if larger_shares < remainder { least + 1 } else { least };
+            if shares.tasks[member].len() < limit && !shares.owners.contains_key(&task) {
+                shares.give(task, member);
+            }
+        }
+        shares
+    }
+
+    /// The strongest comes first.
+    fn claims(&self) -> Vec<Claim> {
+        let mut claims = Vec::new();
+        for &member in &self.runners {
+            for &task in self.tasks.keys() {
+                let preference = Preference {
+                    is_warm: self.reports[member].warm.contains(&task),
+                    is_owner: self.owns(member, task),
+                    priority: 0,
+                    position: self.position(member, task),
+                };
+                if preference > Preference::default() {
+                    claims.push(Claim { preference: Reverse(preference), task, member });
+                }
+            }
+        }
+        claims.sort();
+        self.rank_owned_tasks(&mut claims);
+        claims.sort();
+        claims
+    }
+
+    /// Lets an owner keep the same fraction of each subtopology. By state alone, a new member would get only stateless
+    /// tasks. The priorities of an owner's sorted claims are the subtopology's size divided by 1, 3, 5 and so on.
+    fn rank_owned_tasks(&self, claims: &mut [Claim]) {
+        let mut ranks = BTreeMap::<_, i64>::new();
+        for Claim { preference: Reverse(preference), task, member } in claims {
+            if preference.is_owner {
+                let rank = ranks.entry((*member, task.subtopology)).or_default();
+                let size = i64::from(self.partitions[self.tasks[task][0]]);
+                // The shift keeps the quotient's fraction.
+                preference.priority = (size << 16) / (2 * *rank + 1);
+                *rank += 1;
+            }
         }
     }
-    for task in tasks.keys().filter(|task| !owners.contains_key(*task)).collect::<Vec<_>>() {
-        // Spread the tasks of a subtopology, because they cost about the same.
-        let alike = |index: usize| shares[index].iter().filter(|it| it.subtopology == task.subtopology).count();
-        let index = runners.iter().copied().min_by_key(|index| (shares[*index].len(), alike(*index)));
-        let index = index.expect("a member has the newest version");
-        owners.insert(*task, index);
-        shares[index].insert(*task);
-    }
-    for (task, next) in &mut owners {
-        let Some(present) = runners.iter().copied().find(|index| owns(*index, task)) else { continue };
-        let behind = position(present, task).saturating_sub(position(*next, task));
-        if behind > CAUGHT_UP && !reports[*next].warm.contains(task) {
-            warm_ups[std::mem::replace(next, present)].insert(*task);
+
+    /// Gives each task without an owner to the least loaded member.
+    fn spread_other_tasks(&self, shares: &mut Shares) {
+        for &task in self.tasks.keys() {
+            if shares.owners.contains_key(&task) {
+                continue;
+            }
+            let least_loaded = self.runners.iter().copied().min_by_key(|member| {
+                let share = &shares.tasks[*member];
+                // Spread the tasks of a subtopology, because they cost about the same.
+                let alike = share.iter().filter(|it| it.subtopology == task.subtopology).count();
+                (share.len(), alike)
+            });
+            shares.give(task, least_loaded.expect("a member has the newest version"));
         }
     }
-    let topic_partitions =
-        |(task, index): (TaskId, usize)| tasks[&task].iter().map(move |it| (((*it).clone(), task.partition), index));
-    (owners.into_iter().flat_map(topic_partitions).collect(), warm_ups)
+
+    /// The present owner, if it keeps the task until the member `next` has restored it.
+    fn owner_during_warm_up(&self, task: TaskId, next: usize) -> Option<usize> {
+        let present = self.runners.iter().copied().find(|member| self.owns(*member, task))?;
+        let behind = self.position(present, task).saturating_sub(self.position(next, task));
+        (behind > CAUGHT_UP && !self.reports[next].warm.contains(&task)).then_some(present)
+    }
+
+    fn owns(&self, member: usize, task: TaskId) -> bool {
+        self.tasks[&task].iter().any(|&topic| self.members[member].owned.contains(&(topic.clone(), task.partition)))
+    }
+
+    fn position(&self, member: usize, task: TaskId) -> i64 {
+        self.positions[member].get(&task).copied().unwrap_or(0)
+    }
+}
+
+/// Where the tasks will be once all warm-ups have ended.
+struct Shares {
+    /// By member.
+    tasks: Vec<Vec<TaskId>>,
+    owners: BTreeMap<TaskId, usize>,
+}
+
+impl Shares {
+    fn give(&mut self, task: TaskId, member: usize) {
+        self.tasks[member].push(task);
+        self.owners.insert(task, member);
+    }
 }
 
 #[cfg(test)]
@@ -208,18 +322,18 @@ mod tests {
     #[test]
     fn the_owner_wins_over_local_state_and_local_state_over_none() {
         let mut members = [&[(0, 5)][..], &[(0, 9)], &[]].map(|positions| member(&report(positions), &[]));
-        assert_eq!(assign(&members, &counts(1, 1)).0[&("c".into(), 0)], 1);
+        assert_eq!(assign(&members, &counts(1, 1)).owners[&("c".into(), 0)], 1);
         members[0].owned.insert(("c".into(), 0));
-        assert_eq!(assign(&members, &counts(1, 1)).0[&("c".into(), 0)], 0);
+        assert_eq!(assign(&members, &counts(1, 1)).owners[&("c".into(), 0)], 0);
     }
 
     #[test]
     fn a_task_with_much_state_moves_after_its_next_owner_has_restored_it() {
         let owner = member(&report(&[(0, 90_000), (1, 50_000)]), &[("c", 0), ("c", 1)]);
-        let (owners, warm_ups) = assign(&[owner.clone(), member(&report(&[]), &[])], &counts(0, 2));
+        let Assignment { owners, warm_ups } = assign(&[owner.clone(), member(&report(&[]), &[])], &counts(0, 2));
         assert_eq!((Vec::from_iter(owners.into_values()), &warm_ups[1]), (vec![0, 0], &[count(1)].into()));
         let warm = Report { warm: [count(1)].into(), ..report(&[(1, 30_000)]) };
-        let (owners, warm_ups) = assign(&[owner, member(&warm, &[])], &counts(0, 2));
+        let Assignment { owners, warm_ups } = assign(&[owner, member(&warm, &[])], &counts(0, 2));
         assert_eq!((Vec::from_iter(owners.into_values()), warm_ups[1].len()), (vec![0, 1], 0));
     }
 
@@ -230,7 +344,7 @@ mod tests {
         let mut members = [member(&owner, &all), member(&report(&[]), &[])];
         // The tasks without state move at once, and the next rebalance keeps the plan.
         for _ in 0..2 {
-            let (owners, warm_ups) = assign(&members, &counts(8, 4));
+            let Assignment { owners, warm_ups } = assign(&members, &counts(8, 4));
             assert_eq!(warm_ups[1], [count(2), count(3)].into());
             assert_eq!(owners.iter().filter(|((topic, _), index)| *topic == "a" && **index == 1).count(), 4);
             for (index, member) in members.iter_mut().enumerate() {
@@ -243,7 +357,7 @@ mod tests {
     fn only_the_newest_version_gets_tasks_as_it_defines_them() {
         let old = Report { inputs: vec![vec!["a".to_owned()]], ..report(&[]) };
         let new = member(&Report { version: 2, ..report(&[]) }, &[]);
-        let (owners, _) = assign(&[member(&old, &[("a", 0), ("a", 1)]), new.clone(), new], &counts(2, 0));
+        let Assignment { owners, .. } = assign(&[member(&old, &[("a", 0), ("a", 1)]), new.clone(), new], &counts(2, 0));
         assert_eq!(Vec::from_iter(owners.into_values()), [1, 2, 1, 2]);
     }
 
@@ -254,15 +368,15 @@ mod tests {
             states in prop::collection::vec(prop::collection::vec((0..9, 0..5i64), 0..9), 1..6),
         ) {
             let mut members: Vec<_> = states.iter().map(|positions| member(&report(positions), &[])).collect();
-            let (before, _) = assign(&members, &counts(joined, counted));
+            let Assignment { owners: before, .. } = assign(&members, &counts(joined, counted));
             for (key, index) in &before {
                 members[*index].owned.insert(key.clone());
             }
             let mut malformed = Member::default();
             malformed.user_data = "malformed".into();
-            prop_assert_eq!(&assign(&[&members[..], &[malformed]].concat(), &counts(joined, counted)).0, &before);
+            prop_assert_eq!(&assign(&[&members[..], &[malformed]].concat(), &counts(joined, counted)).owners, &before);
             members.push(member(&report(&[]), &[]));
-            let (after, _) = assign(&members, &counts(joined, counted));
+            let Assignment { owners: after, .. } = assign(&members, &counts(joined, counted));
             prop_assert_eq!(after.len() as i32, 2 * joined + counted);
             let mut loads = vec![0; members.len()];
             for (key @ (topic, partition), index) in &after {

@@ -16,11 +16,12 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Settings, layout::Layout, upgrade::Version, worker};
+use super::{Settings, layout::Layout, version::Version, worker};
 use crate::{
-    Error, Metrics, Result, Storage, Watermark,
+    Error, Metrics, Result, Watermark,
     record::milliseconds,
-    store::{StorePartition, instance_id},
+    report::LateLog,
+    store::{Storage, StorePartition, instance_id},
     task::TaskId,
     topology::Graph,
     view::Local,
@@ -50,6 +51,7 @@ pub(super) struct Instance {
     is_closing: watch::Sender<bool>,
     leases: Mutex<BTreeMap<TaskId, Arc<tokio::sync::Mutex<()>>>>,
     progress: Mutex<Progress>,
+    late_log: Mutex<LateLog>,
 }
 
 /// What workers and restores report.
@@ -61,6 +63,8 @@ pub(super) struct Progress {
     pub(super) workers: BTreeMap<usize, WorkerProgress>,
     /// An entry ends with the task's lease.
     pub(super) left_to_restore: BTreeMap<TaskId, u64>,
+    /// Why a codec cannot check the restored entries yet. An entry ends with the task's lease.
+    pub(super) retrying: BTreeMap<TaskId, String>,
     /// The committed offsets of repartition topics, before which records have yet to be deleted.
     pub(super) consumed: BTreeMap<(Str, i32), i64>,
 }
@@ -83,6 +87,7 @@ impl Drop for Lease {
     fn drop(&mut self) {
         self.instance.local.running_mut().remove(&self.task);
         self.instance.progress().left_to_restore.remove(&self.task);
+        self.instance.progress().retrying.remove(&self.task);
     }
 }
 
@@ -95,6 +100,7 @@ impl Instance {
         storage: Arc<dyn Storage>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            late_log: Mutex::new(LateLog::new(&graph.app)),
             kauri,
             graph,
             version,
@@ -117,8 +123,13 @@ impl Instance {
         self.progress.lock().expect("the lock is never poisoned")
     }
 
+    pub(super) fn late_log(&self) -> MutexGuard<'_, LateLog> {
+        self.late_log.lock().expect("the lock is never poisoned")
+    }
+
     pub(super) fn metrics(&self) -> Metrics {
-        let (tasks, progress) = (self.local.running().len() as u64, self.progress());
+        let tasks = self.local.running().len() as u64;
+        let progress = self.progress();
         let lag: Option<u64> = progress.workers.values().map(|worker| worker.lag).sum();
         Metrics {
             tasks,
@@ -126,7 +137,13 @@ impl Instance {
             left_to_restore: progress.left_to_restore.values().sum(),
             lag: lag.filter(|_| progress.workers.len() == self.settings.workers),
             watermark: progress.workers.values().filter_map(|worker| worker.watermark.clone()).min(),
-            retrying: progress.workers.values().find_map(|worker| worker.retrying.clone()),
+            retrying: progress
+                .workers
+                .values()
+                .flat_map(|it| &it.retrying)
+                .chain(progress.retrying.values())
+                .next()
+                .cloned(),
             ..progress.counters.clone()
         }
     }
@@ -173,7 +190,8 @@ impl Instance {
     /// Stops all workers as soon as one ends, the topics change or the instance closes.
     async fn run_workers(self: &Arc<Self>, layout: &Arc<Layout>) -> Result<()> {
         let id = instance_id(&*self.storage)?;
-        let (stop, mut is_closing) = (watch::Sender::new(false), self.is_closing.subscribe());
+        let stop = watch::Sender::new(false);
+        let mut is_closing = self.is_closing.subscribe();
         let mut workers = JoinSet::new();
         for number in 0..self.settings.workers {
             workers.spawn(worker::run(Arc::clone(self), Arc::clone(layout), id.clone(), number, stop.subscribe()));
@@ -206,7 +224,7 @@ impl Instance {
         let mut unused_since = BTreeMap::new();
         loop {
             sleep(MAINTENANCE_INTERVAL).await;
-            if self.version.is_newest(&self.kauri, &self.graph).await == Ok(false) {
+            if let Ok(Some(_)) = self.version.successor(&self.kauri, &self.graph).await {
                 tracing::warn!("a newer version of the topology has taken over, so this instance gets no tasks");
             }
             self.delete_consumed_records().await;

@@ -44,42 +44,23 @@ impl Layout {
     pub(super) async fn prepare(kauri: &Client, graph: &Graph) -> Result<Self> {
         let admin = kauri.admin();
         let is_external = |topic: &Str| graph.repartitioner(topic).is_none();
-        let mut topics = find(&admin, &graph.sources().map(|it| it.topic.clone()).collect(), "input", false).await?;
-        find(&admin, &graph.sinks.iter().filter(|it| is_external(it)).cloned().collect(), "output", true).await?;
+        let inputs = graph.sources().map(|it| it.topic.clone()).collect();
+        let outputs = graph.sinks.iter().filter(|it| is_external(it)).cloned().collect();
+        let mut topics = find(&admin, &inputs, Usage::Input).await?;
+        find(&admin, &outputs, Usage::Output).await?;
 
         let names = BTreeSet::from_iter(graph.internal_topics().cloned().chain([graph.topology_topic()]));
         let existing = admin.describe_topics(Vec::from_iter(names.iter().map(Str::as_str))).await?.into_iter();
         let mut known = topics.clone();
         known.extend(existing.filter_map(|(name, topic)| Some((name, TopicLayout::of(&topic.ok()?)))));
-        let mut internal = vec![(graph.topology_topic(), 1, Internal::Topology)];
-        let mut tasks = Vec::new();
-        for (index, subtopology) in graph.subtopologies.iter().enumerate() {
-            let count = count_tasks(graph, index, &known)?;
-            tasks.push(count);
-            for (topic, repartition) in
-                subtopology.inputs.iter().filter_map(|it| graph.repartitions.get_key_value(&it.topic))
-            {
-                // Without state, the inputs of a task need no equal counts.
-                let own = known.get(topic).map(|it| it.partitions).filter(|_| subtopology.stores.is_empty());
-                internal.push((topic.clone(), repartition.partitions.or(own).unwrap_or(count), Internal::Repartition));
-            }
-        }
-        internal
-            .extend(graph.stores.iter().map(|it| (it.changelog.clone(), tasks[it.subtopology], Internal::Changelog)));
-        // Check the existing ones before any is created with a count that the check would refuse.
-        let mut missing = Vec::new();
-        for (name, partitions, kind) in &internal {
-            match known.get(name) {
-                Some(topic) => check_count(name, topic.partitions, *partitions)?,
-                None => missing.push(kind.new_topic(name).partitions(*partitions)),
-            }
-        }
-        for topic in missing {
-            let name = topic.name.clone();
-            admin.ensure_topic(topic).await.map_err(|error| refused(&name, "created", error))?;
-        }
-        topics.extend(find(&admin, &names, "internal", false).await?);
-        for (name, partitions, kind) in &internal {
+        let tasks = (0..graph.subtopologies.len()).map(|index| count_tasks(graph, index, &known));
+        let tasks = tasks.collect::<Result<Vec<_>>>()?;
+        let internal = internal_topics(graph, &tasks, &known);
+        create_missing(&admin, &internal, &known).await?;
+
+        // Another instance may have created some of them meanwhile, with other counts.
+        topics.extend(find(&admin, &names, Usage::Internal).await?);
+        for InternalTopic { name, partitions, kind } in &internal {
             let topic = topics.get_mut(name).expect("every topic of the topology was described");
             check_count(name, topic.partitions, *partitions)?;
             topic.tombstone_retention_ms = kind.check_config(&admin, name).await?;
@@ -106,6 +87,48 @@ impl Layout {
             None => false,
         })
     }
+}
+
+/// An internal topic as the topology needs it.
+struct InternalTopic {
+    name: Str,
+    partitions: i32,
+    kind: Internal,
+}
+
+/// `tasks` has the number of tasks of each subtopology, and `known` has the topics that exist.
+fn internal_topics(graph: &Graph, tasks: &[i32], known: &BTreeMap<Str, TopicLayout>) -> Vec<InternalTopic> {
+    let mut topics = vec![InternalTopic { name: graph.topology_topic(), partitions: 1, kind: Internal::Topology }];
+    for (subtopology, count) in graph.subtopologies.iter().zip(tasks) {
+        for input in &subtopology.inputs {
+            let Some(repartition) = graph.repartitions.get(&input.topic) else { continue };
+            // Without state, the inputs of a task need no equal counts.
+            let own = known.get(&input.topic).map(|it| it.partitions).filter(|_| subtopology.stores.is_empty());
+            let partitions = repartition.partitions.or(own).unwrap_or(*count);
+            topics.push(InternalTopic { name: input.topic.clone(), partitions, kind: Internal::Repartition });
+        }
+    }
+    for store in &graph.stores {
+        let partitions = tasks[store.subtopology];
+        topics.push(InternalTopic { name: store.changelog.clone(), partitions, kind: Internal::Changelog });
+    }
+    topics
+}
+
+async fn create_missing(admin: &Admin, internal: &[InternalTopic], known: &BTreeMap<Str, TopicLayout>) -> Result<()> {
+    // Check the existing ones before any is created with a count that the check would refuse.
+    let mut missing = Vec::new();
+    for InternalTopic { name, partitions, kind } in internal {
+        match known.get(name) {
+            Some(topic) => check_count(name, topic.partitions, *partitions)?,
+            None => missing.push(kind.new_topic(name).partitions(*partitions)),
+        }
+    }
+    for topic in missing {
+        let name = topic.name.clone();
+        admin.ensure_topic(topic).await.map_err(|error| refused(&name, "created", error))?;
+    }
+    Ok(())
 }
 
 /// Refuses an application that has state, but whose group has lost all offsets. A restore notices that too, but by then
@@ -165,21 +188,37 @@ pub(super) fn state_without_offsets<'a>(
     ))
 }
 
-/// Describes topics that must exist. With `creates`, the broker creates them if it is configured to.
-async fn find(admin: &Admin, names: &BTreeSet<Str>, role: &str, creates: bool) -> Result<BTreeMap<Str, TopicLayout>> {
-    let (mut found, mut missing) = (BTreeMap::new(), Vec::new());
+/// What the application uses a topic for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Usage {
+    Input,
+    Output,
+    Internal,
+}
+
+/// Describes topics that must exist. The broker creates missing outputs if it is configured to.
+async fn find(admin: &Admin, names: &BTreeSet<Str>, usage: Usage) -> Result<BTreeMap<Str, TopicLayout>> {
+    let mut found = BTreeMap::new();
+    let mut missing = Vec::new();
     if names.is_empty() {
         return Ok(found);
     }
-    let mut topics = admin.wait_for_topics(names, creates).await?;
+    let mut topics = admin.wait_for_topics(names, usage == Usage::Output).await?;
     for name in names {
         match topics.remove(name) {
-            Some(Ok(topic)) => drop(found.insert(name.clone(), TopicLayout::of(&topic))),
+            Some(Ok(topic)) => {
+                found.insert(name.clone(), TopicLayout::of(&topic));
+            }
             Some(Err(error)) if error.kind() != ErrorKind::NotFound => return Err(refused(name, "described", error)),
             Some(Err(_)) | None => missing.push(name.as_str()),
         }
     }
     let Some(first) = missing.first() else { return Ok(found) };
+    let role = match usage {
+        Usage::Input => "input",
+        Usage::Output => "output",
+        Usage::Internal => "internal",
+    };
     let missing = missing.join(", ");
     Err(Error::Topics(format!(
         "{role} topics do not exist: {missing}; create each, as with `kauri topic create {first}`"
@@ -195,11 +234,12 @@ fn refused(topic: &str, action: &str, error: kauri_client::Error) -> Error {
     }
 }
 
-/// The number of tasks of a subtopology: the largest count that its inputs have or are given. If they have none yet, it is
-/// that of the subtopologies that write them. `known` has the topics that exist.
+/// The number of tasks of a subtopology: the largest count that its inputs have or are given. If they have none yet, it
+/// is that of the subtopologies that write them. `known` has the topics that exist.
 fn count_tasks(graph: &Graph, index: usize, known: &BTreeMap<Str, TopicLayout>) -> Result<i32> {
     let subtopology = &graph.subtopologies[index];
-    let (inputs, has_state) = (subtopology.inputs.iter().map(|input| &input.topic), !subtopology.stores.is_empty());
+    let inputs = subtopology.inputs.iter().map(|input| &input.topic);
+    let has_state = !subtopology.stores.is_empty();
     let existing = |topic: &Str| known.get(topic).map(|it| it.partitions);
     let given = |topic| graph.repartitions.get(topic).map_or_else(|| existing(topic), |it| it.partitions);
     let counts: Vec<_> = inputs.clone().filter_map(|topic| Some((topic, given(topic)?))).collect();
@@ -214,7 +254,9 @@ fn count_tasks(graph: &Graph, index: usize, known: &BTreeMap<Str, TopicLayout>) 
     let changelogs = subtopology.stores.iter().map(|store| &graph.stores[store.0].changelog);
     let given = counts.into_iter().map(|(_, count)| count).max();
     let existing = inputs.clone().chain(changelogs).filter_map(existing).max();
-    match if has_state { given.or(existing) } else { given.max(existing) } {
+    // With state the given count decides, so that `check_count` refuses an internal topic that has another.
+    let count = if has_state { given.or(existing) } else { given.max(existing) };
+    match count {
         Some(count) => Ok(count),
         None => {
             let mut writers = inputs.filter_map(|topic| graph.repartitioner(topic));

@@ -3,26 +3,36 @@
 //! Invariant: workers start only after the topology, the topics and the state directory have passed their checks.
 
 mod assignor;
+mod history;
 mod instance;
 mod layout;
 mod outbox;
+mod readable;
 mod restore;
 mod survey;
 mod upgrade;
+mod upstream;
+mod version;
 mod worker;
 
-use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
+use std::{fmt, pin::pin, sync::Arc, time::Duration};
 
-use kauri_client::{Client, ErrorCode, ErrorKind, Str};
+use kauri_client::Client;
 use tokio::{sync::Mutex, task::JoinSet};
 
-use self::{instance::Instance, layout::Layout, upgrade::Version};
+use self::{instance::Instance, layout::Layout, version::Version};
 use crate::{
-    Codec, Error, Metrics, Result, Storage, Store, Topology, View, record::milliseconds, store::Memory, topology::Graph,
+    Codec, Error, Metrics, Result, Store, Topology, View,
+    record::milliseconds,
+    report,
+    store::{Memory, Storage},
+    topology::Graph,
 };
 
 /// How long [`Running::close`] waits for the cluster.
 const CLOSE_MAX: Duration = Duration::from_secs(30);
+/// The default of [`App::roll_back_from`], so that a rollback needs no new build.
+const ROLL_BACK_VARIABLE: &str = "KAURI_STREAMS_ROLL_BACK_FROM";
 
 /// A topology with a name and settings. All instances with the same name share the work.
 ///
@@ -37,15 +47,17 @@ pub struct App {
 /// Gets the application's name.
 type OpenStorage = Box<dyn FnOnce(&str) -> Result<Arc<dyn Storage>> + Send + Sync>;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct Settings {
     workers: usize,
     commit_interval: Duration,
     transaction_timeout: Duration,
     session_timeout: Duration,
-    /// In milliseconds, as is `idle_after`.
-    patience: i64,
+    /// In milliseconds.
     idle_after: Option<i64>,
+    roll_back_from: Option<u64>,
+    /// Names the program, if its storage may have been that of another; see [`readable`].
+    build: String,
 }
 
 impl App {
@@ -59,8 +71,9 @@ impl App {
                 commit_interval: Duration::from_millis(100),
                 transaction_timeout: Duration::from_secs(10),
                 session_timeout: Duration::from_secs(10),
-                patience: 1000,
                 idle_after: None,
+                roll_back_from: std::env::var(ROLL_BACK_VARIABLE).ok().and_then(|version| version.parse().ok()),
+                build: String::new(),
             },
         }
     }
@@ -70,14 +83,17 @@ impl App {
     /// A restart then reads only the end of each changelog. The directory is a cache: if it is lost or damaged, it is
     /// rebuilt. Without one, state is in memory. Needs the feature `disk`, which is a default.
     #[cfg(feature = "disk")]
-    pub fn state_directory(self, directory: impl Into<std::path::PathBuf>) -> Self {
+    pub fn state_directory(mut self, directory: impl Into<std::path::PathBuf>) -> Self {
+        self.settings.build = readable::build_id();
         let directory = directory.into();
         let open = move |name: &str| Ok(Arc::new(crate::store::disk::Disk::open(&directory.join(name))?) as _);
         Self { open_storage: Box::new(open), ..self }
     }
 
-    /// Keeps state in a storage of your own, as a simulation does.
-    pub fn storage(self, storage: impl Storage) -> Self {
+    /// No part of the API; see [`simulated_disk`](crate::simulated_disk).
+    #[cfg(feature = "simulated-disk")]
+    #[doc(hidden)]
+    pub fn simulated_disk(self, storage: impl Storage) -> Self {
         Self { open_storage: Box::new(|_| Ok(Arc::new(storage))), ..self }
     }
 
@@ -106,21 +122,22 @@ impl App {
         self
     }
 
-    /// How long a partition must be without records before its time follows that of the others. Default: 1 s.
+    /// Lets this topology take over from the newest version, whose number this is, although it has run before that.
     ///
-    /// Windows, joins and aggregates behind a repartition wait for the slowest partition, so a quiet one delays their
-    /// results by about this long. A record that arrives more than this after those of its time in other partitions may
-    /// be a [straggler](Metrics::stragglers). Zero chooses latency over repeatable results.
-    pub fn patience(mut self, patience: Duration) -> Self {
-        self.settings.patience = milliseconds(patience);
+    /// Otherwise such a start is refused, because a supervisor may restart an old instance during a rolling upgrade. The
+    /// refusal names the number. The setting has no effect once another version is the newest, so it may stay until a
+    /// reset, which numbers the versions anew. Default: the environment variable `KAURI_STREAMS_ROLL_BACK_FROM`.
+    pub fn roll_back_from(mut self, version: u64) -> Self {
+        self.settings.roll_back_from = Some(version);
         self
     }
 
     /// Lets windows close without further input.
     ///
     /// When a partition has been silent for this long, and no other has got a later record, its time advances by the
-    /// length of the silence, and then with the clock. An open transaction is no silence. Records that arrive afterwards
-    /// may be late, and a replay may give other results. By default only records advance time.
+    /// length of the silence, and then with the clock. An open transaction is no silence, and windows still wait for their
+    /// grace. Records that arrive afterwards may be late, and a replay may give other results. By default only records
+    /// advance time.
     pub fn idle_after(mut self, silence: Duration) -> Self {
         self.settings.idle_after = Some(milliseconds(silence));
         self
@@ -137,12 +154,16 @@ impl App {
         self.run_until(kauri, std::future::pending::<()>()).await
     }
 
-    /// As [`App::run`], and [closes](Running::close) the instance when `stop` ends, such as `tokio::signal::ctrl_c()`.
+    /// As [`App::run`], and [closes](Running::close) the instance when `stop` ends, such as [`stop_signal`].
     ///
     /// # Errors
     /// As [`App::run`] and [`Running::close`].
     pub async fn run_until(self, kauri: &Client, stop: impl Future) -> Result<()> {
-        let running = self.start(kauri).await?;
+        let mut stop = pin!(stop);
+        let running = tokio::select! {
+            running = self.start(kauri) => running?,
+            _ = &mut stop => return Ok(()),
+        };
         tokio::select! {
             error = running.failed() => return Err(error),
             _ = stop => {}
@@ -169,40 +190,44 @@ impl App {
         if !kauri.admin().supports_transactions().await? {
             return Err(Error::BrokerTooOld);
         }
-        Version::check(kauri, &graph).await?;
+        upgrade::check(kauri, &graph, settings.roll_back_from).await?;
+        readable::check_samples(kauri, &graph).await?;
         let layout = Arc::new(Layout::prepare(kauri, &graph).await?);
-        let version = Version::register(kauri, &graph).await?;
+        let version = Version::register(kauri, &graph, settings.roll_back_from).await?;
         let instance = Instance::new(kauri.clone(), graph, version, settings, storage);
-        let mut supervisor = JoinSet::new();
-        supervisor.spawn(Arc::clone(&instance).supervise(Arc::clone(&layout)));
-        Ok(Running { instance, layout, supervisor: Mutex::new((supervisor, Ok(()))) })
+        let mut task = JoinSet::new();
+        task.spawn(Arc::clone(&instance).supervise(Arc::clone(&layout)));
+        Ok(Running { instance, layout, supervisor: Mutex::new(Supervisor { task, result: Ok(()) }) })
     }
 
-    /// Deletes the offsets and the internal topics of a stopped application, also those of earlier versions, so that it starts again from the first
-    /// input record without state. Output topics stay. Instances discard their local state at their next start.
+    /// Deletes the offsets and the internal topics of a stopped application, also those of earlier versions, so that it
+    /// starts again from the first input record without state. Output topics stay. Instances discard their local state at
+    /// their next start.
+    ///
+    /// If a topic is [loaded first](crate::Topic::load_first), `<app>-topology` stays and tells how far, so that the replay
+    /// gives the same results. Delete that topic too, to load all records that there are at the next start.
     ///
     /// # Errors
     /// [`Error::Topics`] while an instance runs; nothing is deleted then. After any other error, call it again.
     pub async fn reset(self, kauri: &Client) -> Result<()> {
-        let (graph, admin) = (self.graph?, kauri.admin());
-        let unless_missing = |result: kauri_client::Result<()>| match result {
-            Err(error) if error.code() == Some(ErrorCode::NonEmptyGroup) => Err(Error::Topics(format!(
-                "the application {} is running; stop all instances, and after a crash wait for the session timeout",
-                graph.app
-            ))),
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
-            _ => Ok(()),
-        };
-        Version::check_names(kauri, &graph, graph.internal_topics()).await?;
-        let others = Version::other_topics(kauri, &graph).await?;
-        // The group goes first, because that fails while it has members.
-        unless_missing(admin.delete_group(&graph.app).await)?;
-        let topics = BTreeSet::from_iter(graph.internal_topics().map(Str::as_str).chain(others.iter().map(|it| &**it)));
-        for topic in topics {
-            unless_missing(admin.delete_topic(topic).await)?;
-        }
-        // It goes last, because it names the others.
-        unless_missing(admin.delete_topic(&graph.topology_topic()).await)
+        version::reset(kauri, &*self.graph?).await
+    }
+}
+
+/// Ends when the process gets SIGTERM, as from Kubernetes or systemd, or SIGINT, as from Ctrl-C. For [`App::run_until`].
+///
+/// From its first poll on, those signals no longer end the process by themselves.
+pub async fn stop_signal() {
+    #[cfg(unix)]
+    let terminate =
+        async { tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()).ok()?.recv().await };
+    #[cfg(not(unix))]
+    let terminate = std::future::ready(None);
+    tokio::select! {
+        Some(()) = terminate => {}
+        Ok(()) = tokio::signal::ctrl_c() => {}
+        // A signal that cannot be handled still ends the process, which loses nothing.
+        else => std::future::pending().await,
     }
 }
 
@@ -212,8 +237,20 @@ pub struct Running {
     instance: Arc<Instance>,
     /// As of the start. The partition counts of stores cannot change later.
     layout: Arc<Layout>,
-    /// The supervisor's task, and its result once it has ended.
-    supervisor: Mutex<(JoinSet<Result<()>>, Result<()>)>,
+    supervisor: Mutex<Supervisor>,
+}
+
+struct Supervisor {
+    /// Empty once it has ended.
+    task: JoinSet<Result<()>>,
+    /// `Ok` until then.
+    result: Result<()>,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.instance.late_log().flush();
+    }
 }
 
 impl Running {
@@ -236,18 +273,28 @@ impl Running {
     }
 
     /// Commits the open transactions and leaves the group, so that other instances take over at once. If the cluster
-    /// does not respond for 30 seconds, the uncommitted work is left to them.
+    /// or a call of `map_async` does not respond for 30 seconds, it warns and leaves the uncommitted work to them.
     ///
     /// # Errors
     /// The error that has stopped the instance, if any.
     pub async fn close(self) -> Result<()> {
         self.instance.close();
-        tokio::time::timeout(CLOSE_MAX, self.join()).await.unwrap_or(Ok(()))
+        tokio::time::timeout(CLOSE_MAX, self.join()).await.unwrap_or_else(|_| {
+            let details = format!("the cluster or a call of map_async has not responded in {CLOSE_MAX:?}");
+            report::warn(
+                &self.instance.graph.app,
+                "the instance stops, and its uncommitted work will be repeated",
+                &details,
+            );
+            Ok(())
+        })
     }
 
     async fn join(&self) -> Result<()> {
-        let (supervisor, result) = &mut *self.supervisor.lock().await;
-        if let Some(ended) = supervisor.join_next().await {
+        let Supervisor { task, result } = &mut *self.supervisor.lock().await;
+        if let Some(ended) = task.join_next().await {
+            // The program may exit without dropping this handle.
+            self.instance.late_log().flush();
             *result = instance::joined(ended);
         }
         result.clone()

@@ -10,14 +10,17 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     assignor::CAUGHT_UP,
+    history::FirstCommit,
     instance::{Instance, Lease, retry, wall_clock},
     layout::{Layout, RESET, TopicLayout, has_records, state_without_offsets},
-    upgrade::FirstCommit,
+    readable,
+    upgrade::superseded,
+    version::Version,
 };
 use crate::{
     Error, Result, SECOND,
     store::{Checkpoint, KeyRange, Overlay, StorePartition, TIMES_END},
-    task::{Task, TaskId, Topics, Words},
+    task::{OffsetMetadata, Task, TaskId, Topics},
     topology::{StoreKind, StoreSpec},
 };
 
@@ -35,11 +38,14 @@ pub(super) async fn restore(
     id: TaskId,
     inputs: BTreeMap<Str, Option<CommittedOffset>>,
 ) -> Result<(Task, Lease)> {
-    let (lease, graph) = (instance.lease(id).await, &instance.graph);
+    let lease = instance.lease(id).await;
+    let graph = &instance.graph;
     require_newest_version(&instance).await?;
-    Words::check(inputs.values().flatten())?;
+    OffsetMetadata::check(inputs.values().flatten())?;
     for (topic, committed) in inputs.iter().filter(|(topic, _)| graph.repartitioner(topic).is_some()) {
-        let Some(committed) = committed.as_ref().filter(|it| !Words::of(Some(it)).is_from_task()) else { continue };
+        let Some(committed) = committed.as_ref().filter(|it| !OffsetMetadata::of(Some(it)).is_from_task()) else {
+            continue;
+        };
         let from = |partition| if partition == id.partition { committed.offset } else { i64::MAX };
         if retry(|| has_records(&instance.kauri, topic, from)).await? {
             return Err(Error::Topics(format!(
@@ -49,7 +55,7 @@ pub(super) async fn restore(
             )));
         }
     }
-    let words = Vec::from_iter(inputs.values().map(|committed| Words::of(committed.as_ref())));
+    let words = Vec::from_iter(inputs.values().map(|committed| OffsetMetadata::of(committed.as_ref())));
     // A task commits all its inputs together. So beside its metadata, an input without an offset is a new one.
     let is_lost = |(topic, committed): &(&Str, &Option<_>)| committed.is_none() && !instance.version.has_added(topic);
     let has_lost_offsets = !words.iter().any(|it| it.is_from_task()) && inputs.iter().any(|it| is_lost(&it));
@@ -59,28 +65,30 @@ pub(super) async fn restore(
         let least_end = words.iter().filter_map(|words| words.changelog_end(restore.spec.name)).max().unwrap_or(0);
         let checkpoint = retry(|| restore.run(least_end)).await?;
         let end = (restore.spec.kind == StoreKind::Windows).then(|| TIMES_END.to_vec());
-        if let Some((key, _)) = restore.local.range(&KeyRange { to: end, ..KeyRange::default() }, 1)?.first() {
-            if has_lost_offsets {
-                return Err(state_without_offsets(graph, restore.spec, inputs.iter().filter(is_lost).map(|it| it.0)));
-            } else if restore.spec.has_key.as_ref().is_some_and(|has_key| !has_key(key)) {
-                return Err(Error::Upgrade(format!(
-                    "the store {} has keys of another type than its codec writes now, so they would not be found. Undo \
-                     that, or give the store a new name; {RESET}",
-                    restore.spec.name
-                )));
-            }
+        if has_lost_offsets && !restore.local.range(&KeyRange { to: end, ..KeyRange::default() }, 1)?.is_empty() {
+            return Err(state_without_offsets(graph, restore.spec, inputs.iter().filter(is_lost).map(|it| it.0)));
         }
         stores.push((*store, Overlay::new(restore.local, checkpoint)));
     }
     for topic in Vec::from_iter(inputs.iter().filter(|(_, committed)| committed.is_none()).map(|it| it.0)) {
         retry(|| check_never_committed(&instance, &layout, topic, id.partition)).await?;
     }
-    Ok((Task::new(Arc::clone(graph), id, &(&*instance, &*layout), stores, &inputs), lease))
+    Ok((
+        Task::new(
+            Arc::clone(graph),
+            id,
+            &ClusterTopics { layout: &layout, version: &instance.version },
+            stores,
+            &inputs,
+        ),
+        lease,
+    ))
 }
 
 /// Fails if a partition that was assigned without an offset has had one.
 async fn check_never_committed(instance: &Instance, layout: &Layout, topic: &Str, partition: i32) -> Result<()> {
-    let (Instance { graph, version, .. }, admin) = (instance, instance.kauri.admin());
+    let Instance { graph, version, .. } = instance;
+    let admin = instance.kauri.admin();
     // Since the assignment, a successor may have made the first commit, or the topic may have been deleted.
     if !version.expects_offset(&FirstCommit::new(graph, layout, topic, partition))
         || admin.stable_group_offsets(&graph.app).await?.contains_key(&(topic.clone(), partition))
@@ -122,34 +130,40 @@ pub(super) async fn warm_up(instance: Arc<Instance>, layout: Arc<Layout>, id: Ta
 /// An older version must not change the state of a newer one. It waits a while, because that one may be about to join.
 async fn require_newest_version(instance: &Instance) -> Result<()> {
     let deadline = Instant::now() + 3 * instance.settings.session_timeout;
-    while !retry(|| instance.version.is_newest(&instance.kauri, &instance.graph)).await? {
+    while let Some(newest) = retry(|| instance.version.successor(&instance.kauri, &instance.graph)).await? {
         if Instant::now() >= deadline {
-            return Err(Error::Upgrade(
-                "a newer version of the topology has taken over the state, and none of its instances runs; start one, \
-                 or start this version again to go back to it"
-                    .to_owned(),
-            ));
+            return Err(superseded(instance.version.number(), newest));
         }
         sleep(SECOND).await;
     }
     Ok(())
 }
 
-impl Topics for (&Instance, &Layout) {
+/// What a new task learns of the cluster.
+struct ClusterTopics<'a> {
+    layout: &'a Layout,
+    version: &'a Version,
+}
+
+impl Topics for ClusterTopics<'_> {
     fn partitions(&self, topic: &Str) -> i32 {
-        self.1.topic(topic).partitions
+        self.layout.topic(topic).partitions
     }
 
     fn tasks(&self, subtopology: usize) -> i32 {
-        self.1.tasks(subtopology)
+        self.layout.tasks(subtopology)
     }
 
     fn is_kept(&self, changelog: &Str) -> bool {
-        self.0.version.has_kept(changelog)
+        self.version.has_kept(changelog)
+    }
+
+    fn first_grace(&self, changelog: &Str) -> Option<i64> {
+        self.version.first_grace(changelog)
     }
 
     fn loaded_to(&self, topic: &Str, partition: i32) -> i64 {
-        self.0.version.loaded_to(topic, partition)
+        self.version.loaded_to(topic, partition)
     }
 }
 
@@ -170,7 +184,27 @@ impl<'a> Restore<'a> {
 
     /// The changelog had reached `least_end` when the offsets were committed.
     async fn run(&self, least_end: i64) -> Result<Checkpoint> {
-        let (began, topic, partition) = (wall_clock(), self.spec.changelog.as_str(), self.id.partition);
+        let checkpoint = self.read_changelog(least_end).await?;
+        if let Some(check) = &self.spec.check {
+            readable::check_all(self.instance, self.id, &self.local, check).await?;
+        }
+        Ok(checkpoint)
+    }
+
+    /// Marks the store as unchecked if a restored value cannot be decoded. A later record may still replace it.
+    fn check_writes(&self, writes: &BTreeMap<Vec<u8>, Option<Bytes>>) -> Result<()> {
+        let Some(check) = &self.spec.check else { return Ok(()) };
+        let is_read = |(key, value): (&Vec<u8>, &Option<Bytes>)| value.as_ref().is_none_or(|it| check(key, it).is_ok());
+        if self.local.is_checked_by(&self.instance.settings.build)? && writes.iter().all(is_read) {
+            return Ok(());
+        }
+        self.local.set_checked_by(None)
+    }
+
+    async fn read_changelog(&self, least_end: i64) -> Result<Checkpoint> {
+        let began = wall_clock();
+        let topic = self.spec.changelog.as_str();
+        let partition = self.id.partition;
         // The high watermark. The last stable offset would stop before a committed transaction that lacks its marker.
         let (first, end) = tokio::try_join!(self.offset(OffsetAt::Earliest), self.offset(OffsetAt::Latest))?;
         if end < least_end {
@@ -192,6 +226,7 @@ impl<'a> Restore<'a> {
                     );
                 }
                 self.local.delete().await?;
+                self.local.set_checked_by(Some(&self.instance.settings.build))?;
                 Checkpoint { topic_id: self.topic.id, position: first, current_at: began }
             }
         };
@@ -202,11 +237,14 @@ impl<'a> Restore<'a> {
         let _permit = self.instance.restores.acquire().await.expect("the semaphore of restores is never closed");
         let subscribe = self.instance.kauri.subscribe(topic).partitions([partition]);
         let subscribe = subscribe.start(Start::Offset(checkpoint.position)).consumer_config(|config| {
-            (config.prefetch_bytes, config.read_committed) = (PREFETCH_BYTES, true);
+            config.prefetch_bytes = PREFETCH_BYTES;
+            config.read_committed = true;
         });
         let mut records = subscribe.await?;
         while checkpoint.position < end {
-            let (mut writes, mut count, mut bytes) = (BTreeMap::new(), 0, 0);
+            let mut writes = BTreeMap::new();
+            let mut count = 0;
+            let mut bytes = 0;
             while count < WRITE_RECORDS && bytes < WRITE_BYTES {
                 let Some(record) = records.next_until(&[(topic, partition, end)]).await? else { break };
                 let Some(key) = record.key.as_deref().filter(|key| key.len() <= StorePartition::KEY_BYTES_MAX) else {
@@ -216,7 +254,8 @@ impl<'a> Restore<'a> {
                         record.offset
                     )));
                 };
-                (count, bytes) = (count + 1, bytes + key.len() + record.bytes().len());
+                count += 1;
+                bytes += key.len() + record.bytes().len();
                 // A copy, because the record's bytes keep their whole fetch response in memory.
                 writes.insert(key.to_vec(), record.value.as_deref().map(Bytes::copy_from_slice));
             }
@@ -226,6 +265,7 @@ impl<'a> Restore<'a> {
             if checkpoint.position >= end {
                 checkpoint.current_at = began;
             }
+            self.check_writes(&writes)?;
             self.local.commit(writes, checkpoint)?;
             self.report(count, end - checkpoint.position);
         }

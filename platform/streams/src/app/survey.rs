@@ -1,10 +1,10 @@
-//! What a worker reads for the watermarks of its tasks: the commits of all tasks, the ends of its own partitions, and
-//! the last records of a backlog.
+//! What a worker reads for the watermarks of its tasks: the commits of all tasks, the progress of the applications
+//! before this one, the ends of its own partitions, and the last records of a backlog.
 //!
 //! Invariant: a finding stays true, so it may reach a task at any later time.
 
 use std::{
-    collections::{BTreeMap, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     sync::Arc,
     time::Duration,
 };
@@ -16,11 +16,14 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::instance::{Instance, RETRY_PAUSE, wall_clock};
+use super::{
+    instance::{Instance, RETRY_PAUSE, wall_clock},
+    upstream::Follower,
+};
 use crate::{
-    Error, Result,
+    Result,
     record::Raw,
-    task::{Survey, TaskId, Unread, Words, event_time},
+    task::{CaughtUp, OffsetMetadata, Survey, TaskId, Unread, Upstream, event_time, time_limit},
 };
 
 /// Surveys follow each other at a quarter of the commit interval, within these limits.
@@ -39,6 +42,7 @@ pub(super) struct Wanted {
     /// The inputs of the ordered tasks.
     pub(super) partitions: Vec<(Str, i32)>,
     pub(super) unread: Vec<(TaskId, Unread)>,
+    pub(super) upstreams: BTreeSet<Upstream>,
 }
 
 pub(super) enum Finding {
@@ -52,17 +56,22 @@ pub(super) struct Surveyor {
     wanted: watch::Sender<Wanted>,
     findings: mpsc::Receiver<Result<Finding>>,
     readers: JoinSet<()>,
+    /// Those that have a reader.
+    followed: BTreeSet<Upstream>,
+    caught_up: watch::Sender<CaughtUp>,
 }
 
 impl Surveyor {
     pub(super) fn new(instance: &Arc<Instance>) -> Self {
-        let (wanted, (found, findings)) = (watch::Sender::default(), mpsc::channel(2));
+        let wanted = watch::Sender::default();
+        let (found, findings) = mpsc::channel(2);
+        let caught_up = watch::Sender::default();
         let mut readers = JoinSet::new();
         if instance.graph.subtopologies.iter().any(|subtopology| subtopology.is_ordered) {
-            readers.spawn(run_surveys(Arc::clone(instance), wanted.subscribe(), found.clone()));
+            readers.spawn(run_surveys(Arc::clone(instance), wanted.subscribe(), caught_up.subscribe(), found.clone()));
             readers.spawn(read_tails(Arc::clone(instance), wanted.subscribe(), found));
         }
-        Self { wanted, findings, readers }
+        Self { wanted, findings, readers, followed: BTreeSet::new(), caught_up }
     }
 
     /// Waits until the readers have ended, because they keep the state directory locked.
@@ -70,7 +79,17 @@ impl Surveyor {
         self.readers.shutdown().await;
     }
 
-    pub(super) fn want(&self, wanted: Wanted) {
+    pub(super) fn want(&mut self, instance: &Arc<Instance>, wanted: Wanted) {
+        for upstream in &wanted.upstreams {
+            if self.followed.insert(upstream.clone()) {
+                self.readers.spawn(follow(
+                    Arc::clone(instance),
+                    upstream.clone(),
+                    self.wanted.subscribe(),
+                    self.caught_up.clone(),
+                ));
+            }
+        }
         self.wanted.send_replace(wanted);
     }
 
@@ -80,14 +99,31 @@ impl Surveyor {
     }
 }
 
+async fn follow(
+    instance: Arc<Instance>,
+    upstream: Upstream,
+    mut wanted: watch::Receiver<Wanted>,
+    caught_up: watch::Sender<CaughtUp>,
+) {
+    let mut follower = Follower::new(&instance, upstream.clone());
+    while wanted.wait_for(|it| it.upstreams.contains(&upstream)).await.is_ok() {
+        let instant = follower.catch_up().await;
+        caught_up.send_modify(|all| {
+            all.insert(upstream.clone(), instant);
+        });
+    }
+}
+
 async fn run_surveys(
     instance: Arc<Instance>,
     mut wanted: watch::Receiver<Wanted>,
+    caught_up: watch::Receiver<CaughtUp>,
     found: mpsc::Sender<Result<Finding>>,
 ) {
-    let (mut last, mut changed_at) = (Arc::new(Survey::default()), Instant::now());
+    let mut last = Arc::new(Survey::default());
+    let mut changed_at = Instant::now();
     while let Ok(partitions) = wanted.wait_for(|it| !it.partitions.is_empty()).await.map(|it| it.partitions.clone()) {
-        let finding = match survey(&instance, &partitions).await {
+        let finding = match survey(&instance, &partitions, &caught_up).await {
             Ok(survey) => {
                 changed_at = if survey.has_marks_of(&last) { changed_at } else { Instant::now() };
                 last = Arc::new(survey);
@@ -107,18 +143,24 @@ async fn run_surveys(
     }
 }
 
-async fn survey(instance: &Instance, partitions: &[(Str, i32)]) -> Result<Survey> {
+async fn survey(
+    instance: &Instance,
+    partitions: &[(Str, i32)],
+    caught_up: &watch::Receiver<CaughtUp>,
+) -> Result<Survey> {
     let admin = instance.kauri.admin().timeout(TIMEOUT);
     let commits = admin.group_commits(&instance.graph.app).await?;
-    Words::check(commits.values())?;
+    OffsetMetadata::check(commits.values())?;
+    // Before the ends, which must include what those applications have written.
+    let caught_up = caught_up.borrow().clone();
     let began = instance.steady_clock();
     let wanted = Vec::from_iter(partitions.iter().map(|(topic, at)| (topic.as_str(), *at, OffsetAt::Latest)));
     // The subscription reports a partition that fails for good.
     let ends = admin.list_offsets(wanted).await?.into_iter().filter_map(|(key, end)| Some((key, end.ok()??.offset)));
-    Ok(Survey::new(&instance.graph, began, &commits, ends.collect()))
+    Ok(Survey::new(&instance.graph, &commits, caught_up, began, ends.collect()))
 }
 
-/// Without the end of a backlog, a quiet partition beside it would let only one queue pass in each `patience`.
+/// Without the end of a backlog, a quiet partition beside it would let only one queue pass in each second.
 async fn read_tails(
     instance: Arc<Instance>,
     mut wanted: watch::Receiver<Wanted>,
@@ -144,45 +186,56 @@ async fn read_tails(
 struct Tails {
     /// All their partitions are paused between two searches.
     readers: BTreeMap<Str, Subscription>,
-    /// The records before these offsets have no later time than was reported.
-    searched: BTreeMap<(Str, i32), (i64, i64)>,
+    searched: BTreeMap<(Str, i32), Searched>,
+}
+
+/// The records before `end` have no later time than `newest`.
+#[derive(Clone, Copy)]
+struct Searched {
+    end: i64,
+    newest: i64,
 }
 
 impl Tails {
     /// The largest time among the last records. It goes back until that exceeds what the task has seen.
     async fn newest(&mut self, instance: &Instance, id: TaskId, unread: &Unread) -> Result<i64> {
-        let (Unread { topic, from, seen }, partition) = (unread, id.partition);
+        let Unread { topic, from, seen } = unread;
+        let partition = id.partition;
         let inputs = &instance.graph.subtopologies[id.subtopology].inputs;
         let input = inputs.iter().find(|input| input.topic == *topic).expect("a task names its own inputs");
         let records = match self.readers.entry(topic.clone()) {
             Entry::Occupied(records) => records.into_mut(),
             Entry::Vacant(free) => {
                 let subscribe = instance.kauri.subscribe(topic).start(Start::Latest).consumer_config(|config| {
-                    (config.wait_max, config.prefetch_bytes, config.read_committed) = (PAUSE_MIN, 1 << 20, true);
+                    config.wait_max = PAUSE_MIN;
+                    config.prefetch_bytes = 1 << 20;
+                    config.read_committed = true;
                 });
                 let records = free.insert(subscribe.await?);
                 records.assignment().iter().try_for_each(|(topic, partition)| records.pause(topic, *partition))?;
                 records
             }
         };
-        let (searched, mut newest) = self.searched.get(&(topic.clone(), partition)).copied().unwrap_or((0, -1));
-        let (from, last) = (searched.max(*from), records.end_offset(topic, partition).await?);
-        let (mut end, mut length) = (last, TAIL_OFFSETS);
+        let searched = self.searched.get(&(topic.clone(), partition)).copied();
+        let mut newest = searched.map_or(-1, |it| it.newest);
+        let from = searched.map_or(0, |it| it.end).max(*from);
+        let last = records.end_offset(topic, partition).await?;
+        let mut end = last;
+        let mut length = TAIL_OFFSETS;
         while end > from && newest <= *seen {
             let start = (end - length).max(from);
             records.seek(topic, partition, Start::Offset(start))?;
             records.resume(topic, partition)?;
             while let Some(record) = records.next_until(&[(topic, partition, end)]).await? {
-                match event_time(input, &Raw::of(record), Some(wall_clock())) {
-                    Err(retry @ Error::Retry(_)) => return Err(retry),
-                    time => newest = newest.max(time.ok().flatten().unwrap_or(-1)),
-                }
+                let time = event_time(input, &Raw::of(record))?.unwrap_or(-1);
+                newest = newest.max(time.min(time_limit(Some(wall_clock()))));
             }
             records.pause(topic, partition)?;
-            (end, length) = (start, length.saturating_mul(16));
+            end = start;
+            length = length.saturating_mul(16);
         }
         if end <= from {
-            self.searched.insert((topic.clone(), partition), (last, newest));
+            self.searched.insert((topic.clone(), partition), Searched { end: last, newest });
         }
         Ok(newest)
     }

@@ -1,39 +1,35 @@
 //! The description of the topology that the cluster keeps, and the check of a changed topology against it.
 //!
-//! The topic `<app>-topology` has one JSON record for each version. A record counts if its number is one more than that
-//! of the last one that counts, so of two instances that write at once, the later checks again. One with the
-//! same number and description only tells that an input was created again. Invariant: tasks run
-//! only the newest version, and each version has passed the check against the one before it.
-//!
-//! Version records have no key. Each record with a key holds a [`FirstCommit`].
+//! Invariant: a check changes nothing. It refuses a topology that would give wrong results with the state in the
+//! cluster, and an earlier version unless that rollback was asked for.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Mutex,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-use kauri_client::{Client, CommittedOffset, ErrorKind, FORMAT_HEADER, NewRecord, Start, Str, admin::TopicDescription};
+use kauri_client::{Client, CommittedOffset, ErrorKind, Str};
 use serde::{Deserialize, Serialize};
 
-use super::layout::{Layout, RESET, has_records};
+use super::{
+    ROLL_BACK_VARIABLE,
+    history::{Entry, History},
+    layout::{RESET, has_records},
+};
 use crate::{
     Error, Result,
-    task::{Partitioners, Words, check_format},
-    topology::{Graph, SORT_LABEL, StoreKind, StoreSpec},
+    operator::join::JoinFormat,
+    task::{Commits, OffsetMetadata, Partitioners},
+    topology::{Graph, Input, SORT_LABEL, Sides, StoreKind, StoreSpec, topology_topic},
 };
-
-const UNPOISONED: &str = "nothing panics while the version is locked";
 
 /// All of a topology that gives its topics and offsets their meaning.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Description {
-    /// See [`Topology::describe`](crate::Topology::describe).
+pub(super) struct Description {
+    /// See [`Topology::describe`](crate::Topology::describe). The fields of the stores follow.
     operators: String,
-    inputs: BTreeSet<String>,
+    pub(super) inputs: BTreeSet<String>,
     /// The format of each changelog and of each repartition topic.
-    changelogs: BTreeMap<String, String>,
+    pub(super) changelogs: BTreeMap<String, String>,
     repartitions: BTreeMap<String, String>,
-    loaded_first: BTreeSet<String>,
+    pub(super) loaded_first: BTreeSet<String>,
     /// By changelog: how many milliseconds after their time its windows close and its timers fire.
     delays: BTreeMap<String, i64>,
     /// By changelog: the inputs whose records a table has.
@@ -43,71 +39,24 @@ struct Description {
     placed_by: BTreeMap<String, BTreeSet<String>>,
     /// By repartition topic: the operators before it and after it.
     #[serde(default)]
-    sides: BTreeMap<String, [Vec<String>; 2]>,
+    sides: BTreeMap<String, Sides>,
 }
 
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Entry {
-    /// 0 stands for an application that has never started.
-    version: u64,
-    description: Description,
-    /// The internal topics of earlier versions that this one lacks.
-    retired: BTreeSet<String>,
-    /// The ends of the partitions of each topic that is loaded first, when it was added.
-    loaded_to: BTreeMap<String, Vec<i64>>,
-    /// The id of each input.
-    ids: BTreeMap<String, String>,
-    /// The inputs that an upgrade has added, so a store may be older than their offsets.
-    added: BTreeSet<String>,
-    /// The changelogs of the version before this one.
-    #[serde(default)]
-    earlier_changelogs: BTreeSet<String>,
-    /// Keyed by topic and partition. Each is stored as a separate record, not in this entry.
-    #[serde(skip)]
-    first_commits: BTreeMap<(String, i32), FirstCommit>,
-}
-
-/// Says that the group has committed an offset for an input partition. It is written in the same transaction as that
-/// offset, and stays when the offset expires.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct FirstCommit {
-    topic: String,
-    partition: i32,
-    topic_id: [u8; 16],
-    /// It changes only in a restore or a mirror, which also copy the offsets.
-    topology_topic_id: [u8; 16],
-}
-
-impl FirstCommit {
-    pub(super) fn new(graph: &Graph, layout: &Layout, topic: &Str, partition: i32) -> Self {
-        let (topic_id, topology_topic_id) = (layout.topic(topic).id, layout.topic(&graph.topology_topic()).id);
-        Self { topic: topic.to_string(), partition, topic_id, topology_topic_id }
-    }
-
-    pub(super) fn record(&self) -> NewRecord<'static> {
-        let json = serde_json::to_vec(self).expect("a first commit consists of text and numbers");
-        NewRecord::new(json).key("first-commit").partition(0)
-    }
-
-    fn key(&self) -> (String, i32) {
-        (self.topic.clone(), self.partition)
-    }
-}
-
-/// The version that an instance runs.
-pub(super) struct Version {
-    /// With the end of the topic as of its reading.
-    entry: Mutex<(Entry, i64)>,
+/// The cluster as a check has found it.
+pub(super) struct Checked {
+    pub(super) history: History,
+    /// Those of the inputs that exist.
+    pub(super) ids: BTreeMap<String, String>,
 }
 
 impl Description {
-    fn of(graph: &Graph) -> Self {
+    pub(super) fn of(graph: &Graph) -> Self {
         let timers =
             graph.subtopologies.iter().flat_map(|it| &it.timers).map(|it| (&graph.stores[it.store.0], it.delay));
         let timers = timers.filter(|(store, _)| store.kind != StoreKind::Side);
         let tables = graph.stores.iter().filter(|store| store.kind == StoreKind::Table);
         Self {
-            operators: graph.text.clone(),
+            operators: graph.text.clone() + &fields(graph),
             sides: graph.repartitions.iter().map(|(topic, it)| (topic.to_string(), it.sides.clone())).collect(),
             placed_by: graph
                 .stores
@@ -130,198 +79,60 @@ impl Description {
         if self.repartitions.get(topic) != new.repartitions.get(topic) {
             return Some("is removed or has other codecs");
         }
-        let (old, new) = (self.sides.get(topic)?, new.sides.get(topic)?);
+        let old = self.sides.get(topic)?;
+        let new = new.sides.get(topic)?;
         let count = |side: &[String], label: &String| side.iter().filter(|it| *it == label).count();
         let has_more = |one: &[String], other: &[String]| one.iter().any(|it| count(one, it) > count(other, it));
         // The label may change on the way, as from `map` to `map_values`.
-        let has_left = |side: usize| has_more(&old[side], &new[side]) && has_more(&new[1 - side], &old[1 - side]);
-        (has_left(0) || has_left(1)).then_some("loses an operator on one side and gains one on the other")
+        let has_moved_later = has_more(&old.before, &new.before) && has_more(&new.after, &old.after);
+        let has_moved_earlier = has_more(&old.after, &new.after) && has_more(&new.before, &old.before);
+        (has_moved_later || has_moved_earlier).then_some("loses an operator on one side and gains one on the other")
     }
 
-    fn internal_topics(&self) -> impl Iterator<Item = &String> {
+    pub(super) fn internal_topics(&self) -> impl Iterator<Item = &String> {
         self.changelogs.keys().chain(self.repartitions.keys())
     }
 }
 
-impl Version {
-    /// Refuses a topology that would give wrong results with the state in the cluster. It changes nothing.
-    pub(super) async fn check(kauri: &Client, graph: &Graph) -> Result<()> {
-        checked(kauri, graph).await.map(drop)
-    }
-
-    /// As at the start, after topics have changed. An older version is about to lose its tasks anyway.
-    pub(super) async fn check_again(&self, kauri: &Client, graph: &Graph) -> Result<()> {
-        if self.is_newest(kauri, graph).await? {
-            let newest = Self::register(kauri, graph).await?.entry.into_inner().expect(UNPOISONED);
-            *self.entry.lock().expect(UNPOISONED) = newest;
-        }
-        Ok(())
-    }
-
-    /// Refuses internal topics that another application has: `shop` and `shop-eu` can both name `shop-eu-n-changelog`.
-    pub(super) async fn check_names(kauri: &Client, graph: &Graph, topics: impl Iterator<Item = &Str>) -> Result<()> {
-        let topics = Vec::from_iter(topics);
-        let names = topics.iter().flat_map(|topic| topic.match_indices('-').rev().skip(1).map(|(at, _)| &topic[..at]));
-        for app in BTreeSet::from_iter(names.filter(|app| *app != graph.app)) {
-            let other = match read(kauri, &format!("{app}-topology")).await {
-                Err(Error::Client(error)) if error.kind() == ErrorKind::AccessDenied => continue,
-                other => other?.0.description,
-            };
-            if let Some(topic) = other.internal_topics().find(|it| topics.iter().any(|own| own.as_str() == *it)) {
-                return Err(Error::Topics(format!(
-                    "the topic {topic} belongs to the application {app}; give the store or the repartition another name"
-                )));
-            }
-        }
-        Ok(())
-    }
-
-    /// Makes the topology the newest version, unless it is that already. Its topics must exist.
-    pub(super) async fn register(kauri: &Client, graph: &Graph) -> Result<Self> {
-        let description = Description::of(graph);
-        loop {
-            let (old, end, ids) = checked(kauri, graph).await?;
-            if old.description == description && old.ids == ids {
-                return Ok(Self { entry: Mutex::new((old, end)) });
-            }
-            let mut retired = BTreeSet::from_iter(old.retired.iter().chain(old.description.internal_topics()).cloned());
-            description.internal_topics().for_each(|topic| drop(retired.take(topic)));
-            let mut loaded_to = BTreeMap::new();
-            for topic in &description.loaded_first {
-                let ends = kauri.admin().offsets(topic).await?.into_values().map(|offsets| offsets.end).collect();
-                let known = old.loaded_to.get(topic).filter(|_| old.ids.get(topic) == ids.get(topic));
-                loaded_to.insert(topic.clone(), known.cloned().unwrap_or(ends));
-            }
-            let is_added = |topic: &&String| old.added.contains(*topic) || !old.description.inputs.contains(*topic);
-            let added = description.inputs.iter().filter(is_added).filter(|_| old.version > 0).cloned().collect();
-            let version = old.version + u64::from(old.description != description);
-            let earlier_changelogs = old.description.changelogs.keys().cloned().collect();
-            let new = Entry {
-                version,
-                description: description.clone(),
-                retired,
-                loaded_to,
-                ids,
-                added,
-                earlier_changelogs,
-                ..Entry::default()
-            };
-            let is_new = |store: &&StoreSpec| !old.description.changelogs.contains_key(&*store.changelog);
-            for store in graph.stores.iter().filter(is_new).filter(|_| old.version > 0) {
-                tracing::warn!(
-                    store = store.name,
-                    "a new store starts empty, and gets only input that is not read yet"
-                );
-            }
-            let json = serde_json::to_vec(&new).expect("a description consists of text and numbers");
-            kauri.send(&graph.topology_topic(), json).partition(0).await?;
+/// Refuses internal topics that another application has: `shop` and `shop-eu` can both name `shop-eu-n-changelog`.
+pub(super) async fn check_names(kauri: &Client, graph: &Graph, topics: impl Iterator<Item = &Str>) -> Result<()> {
+    let topics = Vec::from_iter(topics);
+    // An application's name can end at each hyphen but the last, which precedes the topic's suffix.
+    let names = topics.iter().flat_map(|topic| topic.match_indices('-').rev().skip(1).map(|(at, _)| &topic[..at]));
+    for app in BTreeSet::from_iter(names.filter(|app| *app != graph.app)) {
+        let other = match History::read(kauri, &topology_topic(app)).await {
+            Err(Error::Client(error)) if error.kind() == ErrorKind::AccessDenied => continue,
+            other => other?.newest.description,
+        };
+        if let Some(topic) = other.internal_topics().find(|it| topics.iter().any(|own| own.as_str() == *it)) {
+            return Err(Error::Topics(format!(
+                "the topic {topic} belongs to the application {app}; give the store or the repartition another name"
+            )));
         }
     }
-
-    /// The internal topics that earlier versions have left.
-    pub(super) async fn other_topics(kauri: &Client, graph: &Graph) -> Result<Vec<String>> {
-        let (Entry { description, retired, .. }, _) = read(kauri, &graph.topology_topic()).await?;
-        let topics = description.internal_topics().chain(&retired);
-        Ok(topics.filter(|topic| topic.starts_with(&format!("{}-", graph.app))).cloned().collect())
-    }
-
-    pub(super) fn number(&self) -> u64 {
-        self.entry.lock().expect(UNPOISONED).0.version
-    }
-
-    pub(super) fn loaded_to(&self, topic: &str, partition: i32) -> i64 {
-        let (entry, _) = &*self.entry.lock().expect(UNPOISONED);
-        entry.loaded_to.get(topic).and_then(|ends| ends.get(partition as usize)).copied().unwrap_or(0)
-    }
-
-    pub(super) fn has_kept(&self, changelog: &str) -> bool {
-        self.entry.lock().expect(UNPOISONED).0.earlier_changelogs.contains(changelog)
-    }
-
-    pub(super) fn has_added(&self, input: &str) -> bool {
-        self.entry.lock().expect(UNPOISONED).0.added.contains(input)
-    }
-
-    pub(super) fn has_recorded(&self, commit: &FirstCommit) -> bool {
-        self.entry.lock().expect(UNPOISONED).0.first_commits.get(&commit.key()) == Some(commit)
-    }
-
-    /// Whether the group must have an offset for this partition. It need not if the input alone was created again.
-    pub(super) fn expects_offset(&self, now: &FirstCommit) -> bool {
-        let (entry, _) = &*self.entry.lock().expect(UNPOISONED);
-        let recorded = entry.first_commits.get(&now.key());
-        recorded.is_some_and(|it| it.topic_id == now.topic_id || it.topology_topic_id != now.topology_topic_id)
-    }
-
-    /// Whether the newest version still has this instance's topology.
-    pub(super) async fn is_newest(&self, kauri: &Client, graph: &Graph) -> Result<bool> {
-        let known_end = self.entry.lock().expect(UNPOISONED).1;
-        if end(kauri, &graph.topology_topic()).await? == known_end {
-            return Ok(true);
-        }
-        let newest = read(kauri, &graph.topology_topic()).await?;
-        let is_newest = newest.0.description == Description::of(graph);
-        if is_newest {
-            *self.entry.lock().expect(UNPOISONED) = newest;
-        }
-        Ok(is_newest)
-    }
+    Ok(())
 }
 
-/// 0 if the topic is missing.
-async fn end(kauri: &Client, topic: &str) -> Result<i64> {
-    match kauri.admin().offsets(topic).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
-        offsets => Ok(offsets?.get(&0).map_or(0, |offsets| offsets.end)),
-    }
-}
-
-/// The newest version, and the end of the topic.
-async fn read(kauri: &Client, topic: &str) -> Result<(Entry, i64)> {
-    let (end, mut newest) = (end(kauri, topic).await?, Entry::default());
-    let mut first_commits = BTreeMap::new();
-    if end > 0 {
-        let subscribe = kauri.subscribe(topic).partitions([0]).start(Start::Earliest);
-        let mut records = subscribe.consumer_config(|config| config.read_committed = true).await?;
-        while let Some(record) = records.next_until(&[(topic, 0, end)]).await? {
-            let format = record.header(FORMAT_HEADER).unwrap_or_default();
-            check_format(str::from_utf8(&format).ok(), &format!("the topic {topic}"))?;
-            if record.key.is_some() {
-                first_commits.extend(serde_json::from_slice(record.bytes()).map(|it: FirstCommit| (it.key(), it)));
-                continue;
-            }
-            let follows = |it: &Entry| it.version == newest.version + u64::from(it.description != newest.description);
-            // The first may have any number, if somebody has deleted older records.
-            let entry = serde_json::from_slice(record.bytes()).ok().filter(|it| newest.version == 0 || follows(it));
-            newest = entry.unwrap_or(newest);
-        }
-    }
-    Ok((Entry { first_commits, ..newest }, end))
-}
-
-/// As [`read`], with the ids of the inputs that exist, if the topology may follow that version.
-async fn checked(kauri: &Client, graph: &Graph) -> Result<(Entry, i64, BTreeMap<String, String>)> {
+/// Fails unless the topology may follow the newest version. See [`App::roll_back_from`](crate::App::roll_back_from).
+pub(super) async fn check(kauri: &Client, graph: &Graph, roll_back_from: Option<u64>) -> Result<Checked> {
     // Read first, so that these are no commits of a version that is added meanwhile.
-    let commits = match kauri.admin().group_commits(&graph.app).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => BTreeMap::new(),
-        commits => commits?,
-    };
-    Words::check(commits.values())?;
-    let has_run = commits.values().any(|committed| Words::of(Some(committed)).is_from_task());
+    let commits = group_commits(kauri, &graph.app).await?;
+    OffsetMetadata::check(commits.values())?;
+    let has_run = commits.values().any(|committed| OffsetMetadata::of(Some(committed)).is_from_task());
     if has_run {
         // A broker whose metadata lags may not know the topic.
         kauri.admin().wait_for_topics(&[graph.topology_topic()].into(), false).await?;
     }
-    let (old, end) = read(kauri, &graph.topology_topic()).await?;
+    let history = History::read(kauri, &graph.topology_topic()).await?;
+    let old = &history.newest;
     let new = Description::of(graph);
-    let inputs = kauri.admin().describe_topics(Vec::from_iter(new.inputs.iter().map(String::as_str))).await?;
-    // A broker whose metadata lags may not know a topic.
-    let id = |(name, topic): (Str, kauri_client::Result<TopicDescription>)| {
-        Some((name.to_string(), topic.map(|it| it.id.to_string()).ok().or_else(|| old.ids.get(&*name).cloned())?))
-    };
-    let ids = BTreeMap::from_iter(inputs.into_iter().filter_map(id));
+    // Before all other problems, whose advice would harm the newer version.
+    if let Some(version) = history.superseded(&new).filter(|_| roll_back_from != Some(old.version)) {
+        return Err(superseded(version, old.version));
+    }
+    let ids = input_ids(kauri, old, &new).await?;
     let is_new = |topic: &&Str| !old.description.internal_topics().any(|old| old == topic.as_str());
-    Version::check_names(kauri, graph, graph.internal_topics().filter(is_new)).await?;
+    check_names(kauri, graph, graph.internal_topics().filter(is_new)).await?;
     let mut problems = Vec::new();
     for (topic, _) in ids.iter().filter(|(topic, id)| old.ids.get(*topic).is_some_and(|old| old != *id)) {
         // After a restore from a backup, all topics have new ids and their offsets.
@@ -336,46 +147,87 @@ async fn checked(kauri: &Client, graph: &Graph) -> Result<(Entry, i64, BTreeMap<
             graph.topology_topic()
         ));
     } else if old.description != new {
-        for store in &graph.stores {
-            let is_retired =
-                old.retired.contains(&*store.changelog) && has_records(kauri, &store.changelog, |_| 0).await?;
-            problems.extend(match old.description.changelogs.get(&*store.changelog) {
-                Some(_) => kept_store_problem(graph, store, (&old.description, &new), &commits),
-                None => new_store_problem(graph, store, &old.description, is_retired, &commits),
-            });
-        }
-        for (topic, _) in old.description.changelogs.iter().filter(|(_, format)| format.starts_with(SORT_LABEL)) {
-            if !new.changelogs.contains_key(topic) && has_records(kauri, topic, |_| 0).await? {
-                problems.push(format!(
-                    "a {SORT_LABEL} is removed, but records may wait in {topic}. Pause the producers, let the earlier \
-                     version send them with App::idle_after, stop it, and run `kauri topic delete {topic}`"
-                ));
-            }
-        }
-        for topic in old.description.repartitions.keys() {
-            let Some(change) = old.description.repartition_change(&new, topic) else { continue };
-            let committed = |partition| commits.get(&(topic.into(), partition)).map_or(0, |it| it.offset);
-            if has_members(kauri, graph).await? {
-                problems.push(format!(
-                    "the repartition topic {topic} {change}, but the earlier version still \
-                     writes it. Stop all its instances when their lag is 0, and wait for the session timeout after a crash"
-                ));
-            } else if has_records(kauri, topic, committed).await? {
-                problems.push(format!(
-                    "the repartition topic {topic} {change}, but has records that are not \
-                     processed. Pause the producers, and run the earlier version until its lag is 0. To go on without \
-                     those records, run `kauri topic delete {topic}`"
-                ));
-            }
-        }
+        problems.extend(change_problems(kauri, graph, old, &new, &commits).await?);
     }
     if problems.is_empty() {
-        return Ok((old, end, ids));
+        return Ok(Checked { history, ids });
     }
     Err(Error::Upgrade(format!("the topology cannot take over the state: {}; {RESET}", problems.join("\nand: "))))
 }
 
-type Commits = BTreeMap<(Str, i32), CommittedOffset>;
+/// The topic ids of the inputs that exist.
+async fn input_ids(kauri: &Client, old: &Entry, new: &Description) -> Result<BTreeMap<String, String>> {
+    let names = Vec::from_iter(new.inputs.iter().map(String::as_str));
+    let mut ids = BTreeMap::new();
+    for (name, topic) in kauri.admin().describe_topics(names).await? {
+        if let Ok(topic) = topic {
+            ids.insert(name.to_string(), topic.id.to_string());
+        } else if let Some(id) = old.ids.get(&*name) {
+            // A broker whose metadata lags may not know a topic.
+            ids.insert(name.to_string(), id.clone());
+        }
+    }
+    Ok(ids)
+}
+
+/// A line for each store whose values have named fields.
+fn fields(graph: &Graph) -> String {
+    let named = graph.stores.iter().filter(|store| !store.fields.is_empty());
+    named.map(|store| format!("fields of {}: {}\n", store.name, store.fields.join(" "))).collect()
+}
+
+/// The error of an instance whose version is no longer the newest.
+pub(super) fn superseded(version: u64, newest: u64) -> Error {
+    Error::Upgrade(format!(
+        "this topology last ran as version {version}, and a newer version, {newest}, has taken over the state since. If \
+         this start is meant to replace that, repeat it with {ROLL_BACK_VARIABLE}={newest} in the environment, or with \
+         App::roll_back_from({newest})"
+    ))
+}
+
+/// Why the stores and repartitions of `old` do not fit a changed topology.
+async fn change_problems(
+    kauri: &Client,
+    graph: &Graph,
+    old: &Entry,
+    new: &Description,
+    commits: &Commits,
+) -> Result<Vec<String>> {
+    let mut problems = Vec::new();
+    for store in &graph.stores {
+        let is_retired = old.retired.contains(&*store.changelog) && has_records(kauri, &store.changelog, |_| 0).await?;
+        problems.extend(match old.description.changelogs.get(&*store.changelog) {
+            Some(_) => kept_store_problem(graph, store, &old.description, new, commits),
+            None if is_retired => Some(retired_store_problem(store)),
+            None => new_store_problem(graph, store, &old.description, commits),
+        });
+    }
+    for (topic, _) in old.description.changelogs.iter().filter(|(_, format)| format.starts_with(SORT_LABEL)) {
+        if !new.changelogs.contains_key(topic) && has_records(kauri, topic, |_| 0).await? {
+            problems.push(format!(
+                "a {SORT_LABEL} is removed, but records may wait in {topic}. Pause the producers, let the earlier \
+                 version send them with App::idle_after, stop it, and run `kauri topic delete {topic}`"
+            ));
+        }
+    }
+    for topic in old.description.repartitions.keys() {
+        let Some(change) = old.description.repartition_change(new, topic) else { continue };
+        let committed = |partition| commits.get(&(topic.into(), partition)).map_or(0, |it| it.offset);
+        if has_members(kauri, &graph.app).await? {
+            problems.push(format!(
+                "the repartition topic {topic} {change}, but the earlier version still \
+                 writes it. Stop all its instances when their lag is 0, and wait for the session timeout after a crash"
+            ));
+        } else if has_records(kauri, topic, committed).await? {
+            problems.push(format!(
+                "the repartition topic {topic} {change}, but has records that are not \
+                 processed. Pause the producers, and run the earlier version until its lag is 0. To go on without \
+                 those records, run `kauri topic delete {topic}`"
+            ));
+        }
+    }
+    Ok(problems)
+}
 
 fn rewind(graph: &Graph, topic: &str) -> String {
     format!("`kauri group reset-offsets {} --topic {topic} --to earliest --yes`", graph.app)
@@ -386,7 +238,10 @@ fn recreation_problem(graph: &Graph, topic: &str, old: &Description, new: &Descr
     let accept = rewind(graph, topic);
     if let Some(format) = new.repartitions.get(topic) {
         return (old.repartitions.get(topic) == Some(format)).then(|| {
-            format!("the repartition topic {topic} was deleted, with any records that waited in it. To go on without them, run {accept}")
+            format!(
+                "the repartition topic {topic} was deleted, with any records that waited in it. To go on without \
+                 them, run {accept}"
+            )
         });
     }
     let fed =
@@ -400,88 +255,147 @@ fn recreation_problem(graph: &Graph, topic: &str, old: &Description, new: &Descr
     })
 }
 
+/// Why a store that both versions have cannot keep its state.
 fn kept_store_problem(
     graph: &Graph,
     store: &StoreSpec,
-    (old, new): (&Description, &Description),
+    old: &Description,
+    new: &Description,
     commits: &Commits,
 ) -> Option<String> {
-    let StoreSpec { name, changelog, format, .. } = store;
-    let (changelog, inputs) = (changelog.as_str(), &graph.subtopologies[store.subtopology].inputs);
-    let before = &old.changelogs[changelog];
-    let delays = old.delays.get(changelog).zip(new.delays.get(changelog));
-    let sources = old.sources.get(changelog).zip(new.sources.get(changelog));
-    let is_moved =
-        inputs.iter().any(|it| new.repartitions.contains_key(&*it.topic) && !old.inputs.contains(&*it.topic));
-    let is_placed_otherwise = |((topic, _), committed): (&(Str, i32), _)| {
-        store.sources.contains(topic) && !Partitioners::may_be_java(Words::of(Some(committed)))
-    };
-    let is_joined =
-        |topic: &Str| inputs.iter().any(|it| it.topic == *topic && it.partitioners == Some(Partitioners::JAVA));
-    let (placed, places) =
-        (old.placed_by.get(changelog).unwrap_or(&new.placed_by[changelog]), &new.placed_by[changelog]);
-    let was_placed_otherwise = commits.iter().any(|((topic, _), committed)| {
-        placed.contains(topic.as_str()) && !Partitioners::may_be_java(Words::of(Some(committed)))
-    });
-    // A task checks the keys of a joined topic, and of one whose repartition was removed.
-    let is_unchecked = |topic: &&String| {
-        let was_repartitioned =
-            old.inputs.contains(*topic) && placed.iter().all(|it| old.repartitions.contains_key(it));
-        !new.repartitions.contains_key(*topic) && !is_joined(&topic.as_str().into()) && !was_repartitioned
-    };
-    let mut switched = places.difference(placed).filter(|_| places.is_disjoint(placed));
-    let change = if before != format && !(store.kind == StoreKind::Timers && format.starts_with(before)) {
-        format!("was the {before}, and is now the {format}")
-    } else if let Some((before, delay)) = delays.filter(|(before, delay)| delay < before) {
-        format!(
-            "waited {before} ms for its grace and earlier operators, and with {delay} ms its open results would be late"
-        )
-    } else if let Some(topic) = sources.and_then(|(old, new)| old.difference(new).next()) {
-        format!("has rows of {topic}, which no longer reaches it")
-    } else if is_moved && commits.iter().any(is_placed_otherwise) {
-        "has its keys where another partitioner has put them, and is now behind a repartition".to_owned()
-    } else if commits.iter().filter(|((topic, _), _)| is_joined(topic)).any(is_placed_otherwise) {
-        "has its keys where another partitioner has put them, and is now joined without Topic::own_partitioner"
-            .to_owned()
-    } else if let Some(topic) = switched.clone().next().filter(|_| was_placed_otherwise) {
-        format!("has its keys where another partitioner has put them, and now reads {topic}")
-    } else if let Some(topic) = switched.find(is_unchecked) {
+    let name = store.name;
+    let kept = KeptStore { graph, store, old, new, commits };
+    if let Some(change) = kept.meaning_change().or_else(|| kept.partitioner_change()) {
         return Some(format!(
-            "the store {name} now reads {topic}, whose partitioner may put a key into another task than its state. \
-             Repartition {topic} before the store, or give the store a new name, with which it starts empty"
+            "the store {name} {change}. Undo that, or give the store a new name, with which it starts empty"
         ));
-    } else {
-        return None;
-    };
-    Some(format!("the store {name} {change}. Undo that, or give the store a new name, with which it starts empty"))
+    }
+    let topic = kept.replacing_topics().find(|topic| !kept.has_checked_keys(topic))?;
+    Some(format!(
+        "the store {name} now reads {topic}, whose partitioner may put a key into another task than its state. \
+         Repartition {topic} before the store, or give the store a new name, with which it starts empty"
+    ))
 }
 
-fn new_store_problem(
-    graph: &Graph,
-    store: &StoreSpec,
-    old: &Description,
-    is_retired: bool,
-    commits: &Commits,
-) -> Option<String> {
-    let StoreSpec { name, changelog, .. } = store;
-    if is_retired {
-        return Some(format!(
-            "the store {name} was removed for a while, so its state is outdated. To start it empty, run `kauri topic \
-             delete {changelog}`"
-        ));
-    } else if store.kind != StoreKind::Table && !store.kind.follows_table() {
+/// A store that both versions have. `graph` and `store` belong to the new one.
+struct KeptStore<'a> {
+    graph: &'a Graph,
+    store: &'a StoreSpec,
+    old: &'a Description,
+    new: &'a Description,
+    commits: &'a Commits,
+}
+
+impl KeptStore<'_> {
+    /// Why the stored entries would mean something else.
+    fn meaning_change(&self) -> Option<String> {
+        let Self { store, old, new, .. } = self;
+        let changelog = store.changelog.as_str();
+        let before = &old.changelogs[changelog];
+        let format = &store.format;
+        // Each interval appends to the format.
+        let has_new_interval = store.kind == StoreKind::Timers && format.starts_with(before);
+        let joins = JoinFormat::parse(before).zip(JoinFormat::parse(format));
+        let has_longer_grace = joins.is_some_and(|(before, now)| before.may_become(&now));
+        if before != format && !has_new_interval && !has_longer_grace {
+            return Some(format!("was the {before}, and is now the {format}"));
+        }
+        if let Some(before) = old.delays.get(changelog)
+            && let Some(delay) = new.delays.get(changelog)
+            && delay < before
+        {
+            return Some(format!(
+                "waited {before} ms for its grace and earlier operators, and with {delay} ms its open results would \
+                 be late"
+            ));
+        }
+        let topic = old.sources.get(changelog)?.difference(new.sources.get(changelog)?).next()?;
+        Some(format!("has rows of {topic}, which no longer reaches it"))
+    }
+
+    /// Why keys that another partitioner than Java's has placed would now reach other tasks.
+    fn partitioner_change(&self) -> Option<String> {
+        let is_source = |topic: &Str| self.store.sources.contains(topic);
+        let change = if self.has_new_repartition() && self.had_other_partitioner(is_source) {
+            "is now behind a repartition".to_owned()
+        } else if self.had_other_partitioner(|topic| is_source(topic) && self.is_joined(topic)) {
+            "is now joined without Topic::own_partitioner".to_owned()
+        } else if self.had_other_partitioner(|topic| self.was_placed_by().contains(topic.as_str())) {
+            format!("now reads {}", self.replacing_topics().next()?)
+        } else {
+            return None;
+        };
+        Some(format!("has its keys where another partitioner has put them, and {change}"))
+    }
+
+    /// Whether a task has found keys of a selected topic where Java's partitioner does not put them.
+    fn had_other_partitioner(&self, is_selected: impl Fn(&Str) -> bool) -> bool {
+        let mut selected = self.commits.iter().filter(|((topic, _), _)| is_selected(topic));
+        selected.any(|(_, committed)| !Partitioners::may_be_java(OffsetMetadata::of(Some(committed))))
+    }
+
+    /// The topics whose partitions have decided the task of each stored key.
+    fn was_placed_by(&self) -> &BTreeSet<String> {
+        let changelog = self.store.changelog.as_str();
+        // Older descriptions lack the field, and count as unchanged.
+        self.old.placed_by.get(changelog).unwrap_or(&self.new.placed_by[changelog])
+    }
+
+    /// The topics that decide the task of each key now, if none of the earlier ones is among them.
+    fn replacing_topics(&self) -> impl Iterator<Item = &String> {
+        let topics = &self.new.placed_by[self.store.changelog.as_str()];
+        let are_all_new = topics.is_disjoint(self.was_placed_by());
+        topics.iter().filter(move |_| are_all_new)
+    }
+
+    /// A task places the keys of a repartition. It checks those of a joined topic, and of one whose repartition was
+    /// removed.
+    fn has_checked_keys(&self, topic: &str) -> bool {
+        let was_behind_repartitions = self.was_placed_by().iter().all(|it| self.old.repartitions.contains_key(it));
+        let was_repartitioned = self.old.inputs.contains(topic) && was_behind_repartitions;
+        self.new.repartitions.contains_key(topic) || self.is_joined(topic) || was_repartitioned
+    }
+
+    fn has_new_repartition(&self) -> bool {
+        self.inputs().any(|it| self.new.repartitions.contains_key(&*it.topic) && !self.old.inputs.contains(&*it.topic))
+    }
+
+    fn is_joined(&self, topic: &str) -> bool {
+        self.inputs().any(|it| it.topic.as_str() == topic && it.partitioners == Some(Partitioners::JAVA))
+    }
+
+    fn inputs(&self) -> impl Iterator<Item = &Input> {
+        self.graph.subtopologies[self.store.subtopology].inputs.iter()
+    }
+}
+
+/// A store comes back, and its changelog still has the records of an earlier version.
+fn retired_store_problem(StoreSpec { name, changelog, .. }: &StoreSpec) -> String {
+    format!(
+        "the store {name} was removed for a while, so its state is outdated. To start it empty, run `kauri topic \
+         delete {changelog}`"
+    )
+}
+
+/// Why a store that only the new version has cannot start empty.
+fn new_store_problem(graph: &Graph, store: &StoreSpec, old: &Description, commits: &Commits) -> Option<String> {
+    let name = store.name;
+    // Only a table, and what is computed from one, needs all earlier input.
+    if store.kind != StoreKind::Table && !store.kind.follows_table() {
         return None;
     }
     let commits = Vec::from_iter(commits.iter().filter(|((topic, _), _)| store.sources.contains(topic)));
-    let is_read = |it: &CommittedOffset| it.offset > 0 && Words::of(Some(it)).is_from_task();
+    let is_read = |it: &CommittedOffset| it.offset > 0 && OffsetMetadata::of(Some(it)).is_from_task();
     let read = BTreeSet::from_iter(commits.iter().filter(|(_, it)| is_read(it)).map(|((topic, _), _)| topic));
-    let is_rewound = |it: &CommittedOffset| it.offset > 0 || !Words::of(Some(it)).is_from_task();
-    let again = BTreeSet::from_iter(commits.iter().filter(|(_, it)| is_rewound(it)).map(|((topic, _), _)| topic));
+    // These topics must be rewound, or a tool has done that.
+    let is_read_again = |it: &CommittedOffset| it.offset > 0 || !OffsetMetadata::of(Some(it)).is_from_task();
+    let again = BTreeSet::from_iter(commits.iter().filter(|(_, it)| is_read_again(it)).map(|((topic, _), _)| topic));
     let kept =
         graph.stores.iter().filter(|it| old.changelogs.contains_key(&*it.changelog) && it.kind != StoreKind::Side);
     let is_in_the_way = |it: &&StoreSpec| {
-        store.earlier_stores.contains(it.name) && !commits.is_empty()
-            || it.kind.counts_repeats() && it.sources.iter().any(|topic| again.contains(topic))
+        let feeds_new_store = store.earlier_stores.contains(it.name) && !commits.is_empty();
+        let would_count_twice = it.kind.counts_repeats() && it.sources.iter().any(|topic| again.contains(topic));
+        feeds_new_store || would_count_twice
     };
     let others = Vec::from_iter(kept.filter(is_in_the_way).map(|it| it.name)).join(" and ");
     let rewinds =
@@ -503,8 +417,16 @@ fn new_store_problem(
     })
 }
 
-async fn has_members(kauri: &Client, graph: &Graph) -> Result<bool> {
-    match kauri.admin().describe_group(&graph.app).await {
+/// Empty if the group is missing.
+pub(super) async fn group_commits(kauri: &Client, group: &str) -> Result<Commits> {
+    match kauri.admin().group_commits(group).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Commits::new()),
+        commits => Ok(commits?),
+    }
+}
+
+pub(super) async fn has_members(kauri: &Client, group: &str) -> Result<bool> {
+    match kauri.admin().describe_group(group).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         group => Ok(!group?.members.is_empty()),
     }
@@ -518,7 +440,8 @@ mod tests {
     type Numbers = Stream<u64, u64>;
 
     fn counting(topic: &'static str, operators: fn(Numbers) -> Numbers) -> Graph {
-        let (topic, store) = (Topic::<u64, u64>::new(topic), Store::<u64, u64>::new("counts"));
+        let topic = Topic::<u64, u64>::new(topic);
+        let store = Store::<u64, u64>::new("counts");
         Topology::build("app", |t| drop(operators(t.stream(topic)).count(store))).unwrap()
     }
 
@@ -537,12 +460,22 @@ mod tests {
     }
 
     #[test]
+    fn the_sides_of_a_repartition_are_stored_as_an_array() {
+        let json = r#"[["map"],["count"]]"#;
+        let sides: Sides = serde_json::from_str(json).unwrap();
+        assert_eq!(sides.before, ["map"]);
+        assert_eq!(serde_json::to_string(&sides).unwrap(), json);
+    }
+
+    #[test]
     fn a_store_takes_another_topic_only_if_its_keys_stay_in_their_tasks() {
         let problem = |old: &Graph, words, new: Graph| {
             let commits = Commits::from([(("a".into(), 0), CommittedOffset::new(1, words))]);
-            kept_store_problem(&new, &new.stores[0], (&Description::of(old), &Description::of(&new)), &commits)
+            kept_store_problem(&new, &new.stores[0], &Description::of(old), &Description::of(&new), &commits)
         };
-        let (old, java, other) = (counting("a", |it| it), "partitioners=1", "partitioners=2");
+        let old = counting("a", |it| it);
+        let java = "partitioners=1";
+        let other = "partitioners=2";
         assert!(problem(&old, java, counting("b", |it| it)).unwrap().contains("Repartition b before the store"));
         assert!(problem(&old, other, counting("b", moved)).unwrap().contains("another partitioner"));
         assert_eq!(problem(&old, java, counting("b", moved)), None);

@@ -21,18 +21,19 @@ use tokio::{
 
 use super::{
     assignor::TaskAssignor,
+    history::FirstCommit,
     instance::{Instance, Lease, RETRY_PAUSE, WorkerProgress, joined, retry, wall_clock},
     layout::Layout,
     outbox::Outbox,
     restore::{restore, warm_up},
     survey::{Finding, Surveyor, Wanted},
-    upgrade::FirstCommit,
 };
 use crate::{
     Error, Result,
     record::Raw,
+    report,
     store::new_instance_id,
-    task::{Now, Partitions, Task, TaskId},
+    task::{Fetched, InputCommit, Now, Partitions, Task, TaskId},
 };
 
 /// A worker yields to the runtime after this many steps.
@@ -42,12 +43,16 @@ const STEPS_PER_TURN: usize = 1000;
 const FAIR_TURN: usize = 4;
 /// How often timers are checked and metrics reported.
 const TICK: Duration = Duration::from_millis(100);
+/// A lane follows the others after this many milliseconds without a record. That decides only how long results wait
+/// beside a quiet partition; the grace decides what is dropped.
+const PATIENCE_MS: i64 = 1000;
 /// The memory for records that wait for their time: that of a worker, and the limits for one partition.
 const ROOM_BYTES: usize = 64 << 20;
-const PARTITION_ROOM_BYTES: (usize, usize) = (64 << 10, 8 << 20);
+const PARTITION_ROOM_BYTES_MIN: usize = 64 << 10;
+const PARTITION_ROOM_BYTES_MAX: usize = 8 << 20;
 /// The default of the brokers' `transaction.max.timeout.ms`.
 const TIMEOUT_MAX: Duration = Duration::from_secs(900);
-/// Late records and stragglers are logged at most this often.
+/// Stragglers are logged at most this often.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// A transaction commits early when the writes to its stores take this much memory.
 const OVERLAY_BYTES_MAX: usize = 64 << 20;
@@ -63,7 +68,8 @@ pub(super) async fn run(
     number: usize,
     stop: watch::Receiver<bool>,
 ) -> Result<()> {
-    let (mut worker, mut stopping) = (None::<Worker>, stop.clone());
+    let mut worker = None::<Worker>;
+    let mut stopping = stop.clone();
     let result = loop {
         // The producer starts first, which aborts the transaction that a crash has left open.
         let open = async {
@@ -72,7 +78,7 @@ pub(super) async fn run(
             if worker.is_none() {
                 let assignor = TaskAssignor::new(&instance);
                 let records = retry(|| subscribe(&instance, assignor.clone())).await?;
-                worker = Some(Worker::new(&instance, &layout, number, (records, assignor), stop.clone()));
+                worker = Some(Worker::new(&instance, &layout, number, records, assignor, stop.clone()));
             }
             Ok(transactions)
         };
@@ -127,7 +133,8 @@ async fn subscribe(instance: &Instance, assignor: TaskAssignor) -> Result<Subscr
         subscribe.session_timeout(settings.session_timeout).reset(OffsetReset::Fail).consumer_config(|it| {
             // A broker has one fetch at a time, so a long wait for an idle partition would hold up a busy one.
             it.wait_max = it.wait_max.min(TICK);
-            (it.prefetch_bytes, it.read_committed) = (it.prefetch_bytes.min(PREFETCH_BYTES), true);
+            it.prefetch_bytes = it.prefetch_bytes.min(PREFETCH_BYTES);
+            it.read_committed = true;
         });
     Ok(subscribe.await?)
 }
@@ -149,8 +156,9 @@ struct Worker {
     tasks: BTreeMap<TaskId, Active>,
     surveyor: Surveyor,
     outbox: Outbox,
-    /// The number of turns, and the task that had the last fair one.
-    turns: (usize, TaskId),
+    turns: usize,
+    /// The task that had the last fair turn.
+    last_fair: TaskId,
     ticked: Instant,
     /// The steps of the open transaction, and their limit, which falls when transactions fail for their content.
     steps: usize,
@@ -185,6 +193,27 @@ enum Exit {
     OtherTimeout,
 }
 
+/// How far the open transaction has come.
+#[derive(Clone, Copy)]
+enum Phase {
+    /// No task has anything to commit.
+    Empty,
+    /// It takes steps until this time, and beyond it only to fill a round of calls.
+    Gathering(Instant),
+    /// It only waits for its calls.
+    Draining,
+}
+
+/// How the tasks' turn has ended.
+enum Turn {
+    /// They may have more to do.
+    Busy,
+    /// All wait.
+    Idle,
+    /// A step has failed, and has left no trace.
+    Failed(Error),
+}
+
 /// Why a transaction ends.
 enum End {
     Due,
@@ -200,7 +229,8 @@ impl Worker {
         instance: &Arc<Instance>,
         layout: &Arc<Layout>,
         number: usize,
-        (records, assignor): (Subscription, TaskAssignor),
+        records: Subscription,
+        assignor: TaskAssignor,
         stop: watch::Receiver<bool>,
     ) -> Self {
         Self {
@@ -217,8 +247,9 @@ impl Worker {
             warm_ups: JoinSet::new(),
             warming: BTreeMap::new(),
             surveyor: Surveyor::new(instance),
-            outbox: Outbox::new(&instance.graph, instance.settings.transaction_timeout),
-            turns: (0, TaskId::default()),
+            outbox: Outbox::new(&instance.graph),
+            turns: 0,
+            last_fair: TaskId::default(),
             ticked: Instant::now(),
             steps: 0,
             steps_max: usize::MAX,
@@ -233,7 +264,9 @@ impl Worker {
     async fn run(&mut self, mut transactions: Transactions) -> Result<Exit> {
         let timeout = self.timeout;
         while self.timeout == timeout {
-            (self.steps, self.last_task, self.outbox) = (0, None, Outbox::new(&self.instance.graph, timeout));
+            self.steps = 0;
+            self.last_task = None;
+            self.outbox = Outbox::new(&self.instance.graph);
             let (end, committed) = match transactions.begin_with(&self.records).await {
                 Ok(transaction) => self.transact(transaction).await,
                 Err(error) => (End::Due, Err(error.into())),
@@ -242,7 +275,11 @@ impl Worker {
                 Ok(()) => Ok(self.apply(&transactions)?),
                 Err(error) => {
                     tracing::info!(%error, "a transaction has aborted, and its work is repeated");
-                    let (must_wait, retried) = (matches!(error, Error::Retry(_)), self.prepare_retry(error));
+                    if matches!(&error, Error::Client(error) if error.may_have_succeeded()) {
+                        self.report_uncertain_drops();
+                    }
+                    let must_wait = matches!(error, Error::Retry(_));
+                    let retried = self.prepare_retry(error);
                     self.roll_back();
                     if must_wait {
                         sleep(RETRY_PAUSE).await;
@@ -347,9 +384,15 @@ impl Worker {
 
     /// Processes records and events until the transaction must end.
     async fn work(&mut self, transaction: &mut Transaction<'_>) -> Result<End> {
-        let (mut due, mut is_busy) = (None, true);
+        let mut phase = Phase::Empty;
+        let mut is_busy = true;
         loop {
-            let wake = due.map_or(self.ticked + TICK, |due: Instant| due.min(self.ticked + TICK));
+            let wake = match phase {
+                Phase::Gathering(due) if due > Instant::now() || !self.outbox.has_calls() => {
+                    due.min(self.ticked + TICK)
+                }
+                Phase::Empty | Phase::Gathering(_) | Phase::Draining => self.ticked + TICK,
+            };
             let pause = async { if is_busy { yield_now().await } else { sleep_until(wake).await } };
             tokio::select! {
                 biased;
@@ -357,7 +400,7 @@ impl Worker {
                 Some(restored) = self.restores.join_next_with_id() => self.start(restored)?,
                 Some(warmed) = self.warm_ups.join_next() => self.note_warm(warmed)?,
                 Some(finding) = self.surveyor.next() => self.observe(&finding?),
-                Some(output) = self.outbox.next_result() => self.outbox.send_output(output?, transaction).await?,
+                ended = self.outbox.run_calls(), if self.outbox.has_calls() => ended?,
                 change = self.records.changed() => match change? {
                     Some(Rebalance::Assigned(partitions)) => {
                         if partitions.iter().any(|(topic, at)| *at >= self.layout.topic(topic).partitions) {
@@ -371,67 +414,100 @@ impl Worker {
                 },
                 () = pause => {}
             }
-            let until = due.unwrap_or_else(|| Instant::now() + self.instance.settings.commit_interval);
-            is_busy = match self.process(transaction, until).await? {
-                Ok(is_busy) => is_busy,
-                Err(error @ Error::Storage(_)) => return Err(error),
-                // All that came before the failed step commits.
-                Err(error) => return Ok(End::Stop(Err(error))),
+            for Active { task, has_positions, .. } in self.tasks.values_mut() {
+                *has_positions = *has_positions || task.start(&self.records);
+            }
+            if self.ticked.elapsed() >= TICK {
+                self.tick();
+            }
+            let due = match phase {
+                Phase::Empty => Instant::now() + self.instance.settings.commit_interval,
+                Phase::Gathering(due) => due,
+                Phase::Draining if self.outbox.has_calls() => continue,
+                Phase::Draining => return Ok(End::Due),
             };
-            if self.tasks.values().any(Active::has_work) {
-                let bytes: usize = self.tasks.values().map(|active| active.task.overlay_bytes()).sum();
-                if until <= Instant::now() || bytes >= OVERLAY_BYTES_MAX || self.steps >= self.steps_max {
-                    return Ok(End::Due);
-                }
-                due = Some(until);
+            is_busy = match self.process(transaction, due).await? {
+                Turn::Busy => true,
+                Turn::Idle => false,
+                Turn::Failed(error @ Error::Storage(_)) => return Err(error),
+                // All that came before the failed step commits.
+                Turn::Failed(error) => return Ok(End::Stop(Err(error))),
+            };
+            if !self.tasks.values().any(Active::has_work) {
+                continue;
+            }
+            let fills_round = self.outbox.wants_calls() && (is_busy || self.outbox.is_saturated());
+            if !self.is_full() && (Instant::now() < due || fills_round) {
+                phase = Phase::Gathering(due);
+            } else if self.outbox.has_calls() {
+                // The loop goes on, because the group removes a member that stops reading its events.
+                phase = Phase::Draining;
+                is_busy = false;
+            } else {
+                return Ok(End::Due);
             }
         }
     }
 
-    /// Gives the tasks one turn. Returns whether they may have more to do.
-    ///
-    /// The inner error is that of a step, which has left no trace. After the outer one the transaction must abort.
-    async fn process(&mut self, transaction: &mut Transaction<'_>, until: Instant) -> Result<Result<bool>> {
-        for Active { task, has_positions, .. } in self.tasks.values_mut() {
-            *has_positions = *has_positions || task.start(&self.records);
+    /// Whether the transaction must commit before its time.
+    fn is_full(&self) -> bool {
+        let bytes: usize = self.tasks.values().map(|active| active.task.overlay_bytes()).sum();
+        bytes >= OVERLAY_BYTES_MAX || self.steps >= self.steps_max || self.outbox.is_full()
+    }
+
+    /// Gives the tasks one turn. After an error the transaction must abort.
+    async fn process(&mut self, transaction: &mut Transaction<'_>, due: Instant) -> Result<Turn> {
+        let now = self.now();
+        let is_fair = self.turns.is_multiple_of(FAIR_TURN);
+        // A turn in which no call can begin must not use up the fair one of a task with calls.
+        let is_counted = !self.outbox.is_saturated();
+        self.turns += usize::from(is_counted);
+        let mut order = Vec::from_iter(self.tasks.iter_mut().filter(|(_, active)| active.has_positions));
+        if is_fair {
+            order.sort_by_key(|(id, _)| **id <= self.last_fair);
+        } else {
+            order.sort_by_key(|(_, active)| active.task.watermark().time);
         }
-        if self.ticked.elapsed() >= TICK {
-            self.tick();
-        }
-        let (now, mut steps, (turns, last)) = (self.now(), 0, self.turns);
-        let (is_fair, mut order) =
-            (turns % FAIR_TURN == 0, Vec::from_iter(self.tasks.iter_mut().filter(|(_, it)| it.has_positions)));
-        order.sort_by_key(|(id, active)| if is_fair { i64::from(**id <= last) } else { active.task.watermark().time });
+        let mut steps = 0;
         for (id, Active { task, .. }) in order {
-            self.turns = (turns + 1, if is_fair { *id } else { last });
-            loop {
+            if is_fair && !self.outbox.is_saturated() {
+                self.last_fair = *id;
+            }
+            let has_calls = self.instance.graph.subtopologies[id.subtopology].has_calls;
+            while !(has_calls && self.outbox.is_saturated()) {
                 match task.step(&mut self.records, now) {
-                    Ok(true) => {}
+                    Ok(true) => steps += 1,
                     Ok(false) => break,
-                    Err(error) => return Ok(Err(error)),
+                    Err(error) => return Ok(Turn::Failed(error)),
                 }
-                steps += 1;
+                // A timer of the wall clock may have done nothing.
                 if task.has_work() {
-                    (self.steps, self.last_task) = (self.steps + 1, Some(*id));
+                    self.steps += 1;
+                    self.last_task = Some(*id);
                 }
-                self.outbox.send_outputs(task, transaction).await?;
-                if steps == STEPS_PER_TURN || self.steps >= self.steps_max || until <= Instant::now() {
-                    return Ok(Ok(true));
+                self.outbox.add_outputs(task, transaction).await?;
+                if steps == STEPS_PER_TURN
+                    || self.steps >= self.steps_max
+                    || self.outbox.is_full()
+                    || due <= Instant::now()
+                {
+                    return Ok(Turn::Busy);
                 }
             }
         }
-        Ok(Ok(false))
+        Ok(Turn::Idle)
     }
 
     fn now(&self) -> Now {
-        let (wall, settings) = (wall_clock(), self.instance.settings);
+        let wall = wall_clock();
+
         Now {
             wall,
             steady: self.instance.steady_clock(),
             clock_limit: Some(wall),
-            patience: settings.patience,
-            idle_after: settings.idle_after,
-            room: (ROOM_BYTES / self.assigned.len().max(1)).clamp(PARTITION_ROOM_BYTES.0, PARTITION_ROOM_BYTES.1),
+            patience: PATIENCE_MS,
+            idle_after: self.instance.settings.idle_after,
+            room: (ROOM_BYTES / self.assigned.len().max(1)).clamp(PARTITION_ROOM_BYTES_MIN, PARTITION_ROOM_BYTES_MAX),
             complete_until: None,
         }
     }
@@ -440,15 +516,18 @@ impl Worker {
         self.ticked = Instant::now();
         // First, because a task forgets at its tick why it retries.
         self.report();
-        let (mut wanted, room) = (Wanted::default(), self.now().room);
+        let mut wanted = Wanted::default();
+        let now = self.now();
         for (id, Active { task, .. }) in &mut self.tasks {
             task.tick();
             if self.instance.graph.subtopologies[id.subtopology].is_ordered {
                 wanted.partitions.extend(task.offsets().map(|(topic, _)| (topic.clone(), id.partition)));
-                wanted.unread.extend(task.unread(room).map(|unread| (*id, unread)));
+                wanted.unread.extend(task.unread(now.room).map(|unread| (*id, unread)));
+                wanted.upstreams.extend(task.awaited(now));
             }
         }
-        self.surveyor.want(wanted);
+        self.surveyor.want(&self.instance, wanted);
+        self.instance.late_log().poll(now.steady);
         self.run_warm_ups();
     }
 
@@ -508,8 +587,8 @@ impl Worker {
                     transaction.send(&graph.topology_topic(), commit.record()).await?;
                 }
             }
-            for (topic, offset, metadata) in task.commits() {
-                transaction.add_offset(topic, id.partition, offset, &metadata)?;
+            for InputCommit { topic, offset, metadata } in task.commits()? {
+                transaction.add_offset(&topic, id.partition, offset, &metadata)?;
             }
         }
         Ok(())
@@ -517,6 +596,11 @@ impl Worker {
 
     /// Moves the writes of the committed transaction into the storage.
     fn apply(&mut self, transactions: &Transactions) -> Result<()> {
+        // First, because the storage may fail.
+        for Active { task, .. } in self.tasks.values_mut() {
+            self.instance.late_log().add(task.take_lateness());
+        }
+        self.instance.late_log().poll(self.instance.steady_clock());
         let mut commits = 0;
         for (id, Active { task, .. }) in self.tasks.iter_mut().filter(|(_, active)| active.has_work()) {
             let counts = task.commit(|changelog| transactions.last_offset(changelog, id.partition), wall_clock())?;
@@ -524,10 +608,17 @@ impl Worker {
             let mut progress = self.instance.progress();
             progress.counters.add(counts);
             progress.consumed.extend(repartitions.map(|(topic, offset)| ((topic.clone(), id.partition), offset)));
-            if counts.late + counts.stragglers > 0 && self.warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-                let (late, stragglers) = (progress.counters.late, progress.counters.stragglers);
-                let (inputs, time) = (Vec::from_iter(task.offsets()), task.watermark().time);
-                tracing::warn!(?inputs, id.partition, time, late, stragglers, "records have arrived after their time");
+            if counts.stragglers > 0 && self.warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+                let stragglers = progress.counters.stragglers;
+                let inputs = Vec::from_iter(task.offsets());
+                let time = task.watermark().time;
+                tracing::warn!(
+                    ?inputs,
+                    id.partition,
+                    time,
+                    stragglers,
+                    "records are processed out of the order of time"
+                );
                 self.warned = Some(Instant::now());
             }
             commits = 1;
@@ -538,6 +629,19 @@ impl Worker {
             self.timeout = self.instance.settings.transaction_timeout;
         }
         Ok(())
+    }
+
+    /// The outcome of the transaction is unknown. If it has committed, no task meets its late records again.
+    fn report_uncertain_drops(&mut self) {
+        for Active { task, .. } in self.tasks.values_mut() {
+            if let Some(details) = task.take_lateness().dropped.describe() {
+                report::error(
+                    &self.instance.graph.app,
+                    "late records are dropped, unless their transaction has aborted",
+                    &details,
+                );
+            }
+        }
     }
 
     /// Drops all tasks. They start again when the subscription reports their partitions at the committed offsets.
@@ -626,8 +730,8 @@ async fn stopped(stop: &mut watch::Receiver<bool>) {
 }
 
 impl Partitions for Subscription {
-    fn take(&mut self, topic: &Str, partition: i32) -> Head<(i64, Raw)> {
-        self.take_from(topic, partition).map(|record| (record.offset, Raw::of(record)))
+    fn take(&mut self, topic: &Str, partition: i32) -> Head<Fetched> {
+        self.take_from(topic, partition).map(|record| Fetched { offset: record.offset, record: Raw::of(record) })
     }
 
     fn position(&self, topic: &Str, partition: i32) -> Option<i64> {

@@ -20,8 +20,15 @@ pub struct Json<T>(PhantomData<fn() -> T>);
 impl<T: Serialize + DeserializeOwned + 'static> Codec for Json<T> {
     type Item = T;
 
+    // Producers differ in spaces, escapes and the order of fields.
+    const HAS_SPELLINGS: bool = true;
+
     fn standard() -> Option<Self> {
         Some(Self(PhantomData))
+    }
+
+    fn fields() -> Vec<String> {
+        super::fields::of::<T>()
     }
 
     fn encode(&self, _: Subject<'_>, item: &T, bytes: &mut Vec<u8>) -> Result<(), BoxError> {

@@ -2,6 +2,7 @@
 //!
 //! Invariant: only `Option` admits null. Text and numbers have the bytes of Kafka's serializers for Java.
 
+mod fields;
 mod json;
 #[cfg(feature = "schemas")]
 mod registered;
@@ -12,9 +13,6 @@ use kauri_client::{Bytes, Str};
 
 pub use self::json::Json;
 use crate::{BoxError, error::panic_text};
-
-/// Begins the [name](Codec::format) of a format whose bytes have the id of a schema, so that equal keys can differ.
-pub(crate) const REGISTERED: &str = "registered ";
 
 /// A format of keys or values. [`Topic`](crate::Topic) and [`Store`](crate::Store) name codecs, and functions get their
 /// items.
@@ -65,6 +63,14 @@ pub trait Codec: Sized + Send + Sync + 'static {
     /// Makes the item that stands for null. If there is none, null is malformed.
     const NULL: Option<fn() -> Self::Item> = None;
 
+    /// Whether other programs may write an item with other bytes, as JSON with spaces. A key's partition is then checked
+    /// with the bytes that this codec writes for it. A codec that wraps another passes this on.
+    const HAS_SPELLINGS: bool = false;
+
+    /// Whether the bytes have the id of a schema, so that those of an item change with the schema. Such keys are refused
+    /// for stores, repartitions and joins. A codec that wraps another passes this on.
+    const HAS_SCHEMA_ID: bool = false;
+
     /// The codec that is used where only its type is named. Without one, each topic and store must be given a value.
     fn standard() -> Option<Self> {
         None
@@ -93,6 +99,12 @@ pub trait Codec: Sized + Send + Sync + 'static {
         false
     }
 
+    /// Names the parts of an item. If they change for a store, that is a new version of the topology, which keeps the
+    /// state. So no instance of the old version writes an entry back without a new field. Default: none.
+    fn fields() -> Vec<String> {
+        Vec::new()
+    }
+
     /// Names the format. An upgrade is refused if the name changes for a store. Default: the type's name, without its
     /// module and parameters.
     fn format() -> String {
@@ -111,6 +123,21 @@ pub struct Subject<'a> {
     pub is_key: bool,
 }
 
+/// What a topology must know of a codec of keys.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct KeyFormat {
+    /// See [`Codec::format`].
+    pub(crate) name: String,
+    /// See [`Codec::HAS_SCHEMA_ID`].
+    pub(crate) has_schema_id: bool,
+}
+
+impl KeyFormat {
+    pub(crate) fn of<C: Codec>() -> Self {
+        Self { name: C::format(), has_schema_id: C::HAS_SCHEMA_ID }
+    }
+}
+
 /// A codec with its subject.
 pub(crate) struct Coder<C: 'static> {
     given: Option<&'static C>,
@@ -126,7 +153,8 @@ impl<C: Codec> Coder<C> {
 
     pub(crate) fn codec(&self) -> Result<&C, BoxError> {
         self.given.or(self.standard.as_ref()).ok_or_else(|| {
-            let (part, format) = (if self.is_key { "keys" } else { "values" }, C::format());
+            let part = if self.is_key { "keys" } else { "values" };
+            let format = C::format();
             let topic = &self.topic;
             format!("the codec {format} for {topic} has no value; give one with `{part}`, or implement Codec::standard")
                 .into()
@@ -170,6 +198,8 @@ impl<C: Codec> Codec for Option<C> {
     type Item = Option<C::Item>;
 
     const NULL: Option<fn() -> Self::Item> = Some(|| None);
+    const HAS_SPELLINGS: bool = C::HAS_SPELLINGS;
+    const HAS_SCHEMA_ID: bool = C::HAS_SCHEMA_ID;
 
     fn standard() -> Option<Self> {
         C::standard().map(Some)
@@ -185,6 +215,10 @@ impl<C: Codec> Codec for Option<C> {
 
     fn is_null(item: &Self::Item) -> bool {
         item.as_ref().is_none_or(C::is_null)
+    }
+
+    fn fields() -> Vec<String> {
+        C::fields()
     }
 
     fn format() -> String {
@@ -247,6 +281,9 @@ macro_rules! tuple_codec {
         impl<$($part: Codec),*> Codec for ($($part,)*) {
             type Item = ($($part::Item,)*);
 
+            const HAS_SPELLINGS: bool = $($part::HAS_SPELLINGS)||*;
+            const HAS_SCHEMA_ID: bool = $($part::HAS_SCHEMA_ID)||*;
+
             fn standard() -> Option<Self> {
                 Some(($($part::standard()?,)*))
             }
@@ -278,6 +315,10 @@ macro_rules! tuple_codec {
                     is_prefix = from.is_some() && from == to;
                     is_prefix || keeps_order([from, to], true)
                 })
+            }
+
+            fn fields() -> Vec<String> {
+                [$($part::fields()),*].concat()
             }
 
             fn format() -> String {

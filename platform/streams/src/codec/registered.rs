@@ -4,11 +4,13 @@
 
 use kauri_schema::Encoding;
 
-use super::{Codec, REGISTERED, Subject};
+use super::{Codec, Subject};
 use crate::{BoxError, Error};
 
 impl<T: 'static, E: Encoding<T>> Codec for kauri_schema::Codec<T, E> {
     type Item = T;
+
+    const HAS_SCHEMA_ID: bool = true;
 
     fn encode(&self, subject: Subject<'_>, item: &T, bytes: &mut Vec<u8>) -> Result<(), BoxError> {
         self.try_encode(subject.topic, subject.is_key, item, bytes).map_err(classify)
@@ -19,7 +21,7 @@ impl<T: 'static, E: Encoding<T>> Codec for kauri_schema::Codec<T, E> {
     }
 
     fn format() -> String {
-        format!("{REGISTERED}{}", E::FORMAT)
+        format!("registered {}", E::FORMAT)
     }
 }
 

@@ -8,37 +8,71 @@ use std::sync::Arc;
 
 use kauri_client::Bytes;
 
-use super::{key_prefix, repartition::Hop, table::Joiner};
+use super::{
+    key_prefix,
+    repartition::Hop,
+    split_key,
+    table::{Change, Joiner, Keys, Lookup},
+};
 use crate::{
-    BoxError, Codec, Store, Stream, Table,
-    codec::{append_part, take_part},
+    BoxError, Codec, Record, Result, Store, Stream, Table,
+    codec::{KeyFormat, append_part, take_part},
     record::Raw,
-    store::{KEY_BYTES_MAX, KeyRange},
-    topology::StoreKind,
+    store::{Encoded, Entries, KEY_BYTES_MAX, KeyRange, Typed},
+    task::State,
+    topology::{StoreKind, edge::Edge},
 };
 
-/// The first byte of a travelling row. The number of its change follows, its key as a part, and its value as a store has
-/// it, if it has one. The record's key is the foreign key, or null. A result has the same form, with its own key.
-const ROW: u8 = 0;
-/// The row has left this foreign key, so no earlier result may stay. It follows the new row, and mostly does nothing.
-const WITHDRAWAL: u8 = 1;
-/// The bytes of that number, which also precedes each stored row.
+/// The length of the number of a change.
 const NUMBER_BYTES: usize = 8;
+/// The tag of the stored rows.
+const ROWS: &[u8] = &[0];
 
-fn travelling(kind: u8, number: &[u8], key: &[u8], value: Option<&[u8]>) -> Option<Bytes> {
-    let mut bytes = [&[kind], number].concat();
-    append_part(&mut bytes, Some(key));
-    bytes.extend(value.unwrap_or_default());
-    Some(bytes.into())
+type RawStream = Stream<Option<Bytes>, Option<Bytes>>;
+type RawEdge = Edge<Option<Bytes>, Option<Bytes>>;
+
+/// The value of a record in either repartition topic, with its fields in this order.
+///
+/// The record's key is the foreign key or null for a row, and the row's own key for a result.
+struct Message<'a> {
+    kind: MessageKind,
+    /// That of the row's change. It is big-endian, so its bytes compare as it does.
+    number: &'a [u8],
+    /// The row's own key. It is empty in a result.
+    key: &'a [u8],
+    /// The row or the result as a store has it. `None` deletes.
+    value: Option<&'a [u8]>,
 }
 
-/// The inverse of [`travelling`].
-#[expect(clippy::type_complexity, reason = "the callers take all parts apart at once")]
-fn arrived(record: &Raw) -> Result<(u8, &[u8], &[u8], Option<&[u8]>), BoxError> {
-    let (head, mut rest) =
-        record.value.as_ref().and_then(|it| it.split_at_checked(1 + NUMBER_BYTES)).ok_or("it is too short")?;
-    let key = take_part(&mut rest)?.unwrap_or_default();
-    Ok((head[0], &head[1..], key, Some(rest).filter(|value| !value.is_empty())))
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MessageKind {
+    Row = 0,
+    /// The row has left this foreign key, so no earlier result may stay. It follows the new row, and mostly does
+    /// nothing.
+    Withdrawal = 1,
+}
+
+impl<'a> Message<'a> {
+    fn encode(&self) -> Bytes {
+        let mut bytes = [&[self.kind as u8], self.number].concat();
+        append_part(&mut bytes, Some(self.key));
+        bytes.extend(self.value.unwrap_or_default());
+        bytes.into()
+    }
+
+    fn decode(record: &'a Raw) -> Result<Self, BoxError> {
+        let bytes = record.value.as_deref().unwrap_or_default();
+        let (head, mut rest) = bytes.split_at_checked(1 + NUMBER_BYTES).ok_or("it is too short")?;
+        let kind = if head[0] == MessageKind::Row as u8 { MessageKind::Row } else { MessageKind::Withdrawal };
+        let key = take_part(&mut rest)?.unwrap_or_default();
+        Ok(Self { kind, number: &head[1..], key, value: (!rest.is_empty()).then_some(rest) })
+    }
+}
+
+/// A row is stored under [`ROWS`], its foreign key and its own key. The number of its change precedes its value.
+fn stored_row<'a>(entry: &'a [u8], value: &'a [u8]) -> Option<Encoded<'a>> {
+    let (_, key) = split_key(entry.get(ROWS.len()..)?)?;
+    Some(Encoded { key, value: value.get(NUMBER_BYTES..)? })
 }
 
 /// Joins each row with the row of `other` whose key `foreign_key` returns. A change of either side updates the result.
@@ -79,103 +113,151 @@ impl<K: 'static, V: 'static, D> Table<K, V, D> {
         joiner: Joiner<V, W, RC::Item>,
     ) -> Table<K, RC::Item> {
         let topology = self.changes.topology.share();
-        let (entries, keys) = (topology.entries(rows), Arc::clone(&other.keys));
-        let numbers = topology.side_store(self.changes.node, rows.name(), "changes");
-        let leaving: Stream<_, _> = self.changes.then("foreign_key", move |state, record, next| {
-            let target = |row: &Option<V>| row.as_ref().and_then(|row| foreign_key(&record.key, row));
-            let [from, to] = [&record.value.old, &record.value.new].map(|row| target(row).map(|it| keys.encode(&it)));
-            let (from, to, key) = (from.transpose()?, to.transpose()?, entries.encode_key(&record.key)?);
-            let row = record.value.new.as_ref().map(|row| entries.encode_value(row, record.timestamp)).transpose()?;
-            let number = state.store(numbers).number()? + 1;
-            state.store(numbers).set_number(number);
-            let mut send = |kind, to: Option<Vec<u8>>, row| {
-                next.send(state, record.derive(to.map(Bytes::from), travelling(kind, &number.to_be_bytes(), &key, row)))
-            };
-            let has_left = from.is_some() && from != to;
-            send(ROW, to, row.as_deref())?;
-            if has_left { send(WITHDRAWAL, from, None) } else { Ok(()) }
-        });
+        let leaving = self.rows_by_foreign_key(rows, Arc::clone(&other.keys), foreign_key);
         let format = format!("rows of {} to {}", KC::format(), VC::format());
         let hop = Hop::of_changes(&topology, rows.name(), Some(other.keys.format()), format);
         let arriving = leaving.through(hop, Ok, |raw: &Raw| Ok(raw.clone()));
 
         let Table { changes, lookup, keys, .. } = other.beside(&arriving);
-        let joined: Stream<Option<Bytes>, Option<Bytes>> = arriving.child(label, Some(changes.node));
-        let (rows, entries) =
-            (topology.store(joined.node, rows, StoreKind::ForeignRows, label), topology.entries(results));
-        let (store, join, foreign_keys, encoder) =
-            (rows.clone(), Arc::clone(&joiner), Arc::clone(&keys), Arc::clone(&entries));
-        arriving.feed(&joined, move |state, record, next| {
-            let (kind, number, key, row) = arrived(&record).map_err(|error| store.unreadable(error))?;
-            let mut right = None;
-            if let Some(foreign) = &record.key {
-                store.check_length("a key with its foreign key", foreign.len() + key.len(), KEY_BYTES_MAX)?;
-                let entry = [&key_prefix(&[0], foreign), key].concat();
-                if let Some(row) = row {
-                    store.put_encoded(state, entry, [number, row].concat().into())?;
-                    right = lookup(state, &foreign_keys.decode(foreign)?, None)?;
-                } else {
-                    store.delete(state, entry);
-                }
-            }
-            let (row, (right, right_at)) = (row.map(|row| store.decode_value(row)).transpose()?, right.unzip());
-            let (result, at) =
-                (row.and_then(|(row, _)| join(&row, right.as_ref())), record.timestamp.max(right_at.unwrap_or(0)));
-            let result = result.map(|result| encoder.encode_value(&result, at)).transpose()?;
-            next.send(
-                state,
-                record
-                    .derive(Some(Bytes::copy_from_slice(key)), travelling(kind, number, &[], result.as_deref()))
-                    .at(at),
-            )
-        });
-        let (name, encoder) = (rows.name(), Arc::clone(&entries));
-        changes.feed(&joined, move |state, record, next| {
-            let (prefix, mut found) = (key_prefix(&[0], &keys.encode(&record.key)?), Vec::new());
-            let range = KeyRange::between(&*prefix, KeyRange::end_of_prefix(&prefix));
-            state.store(rows.id).scan(range, |entry| {
-                found.push(entry);
-                Ok(())
-            })?;
-            for (key, value) in found {
-                let (number, row) = value.split_at(NUMBER_BYTES.min(value.len()));
-                let (row, timestamp) = rows.decode_value(row)?;
-                let (result, at) = (joiner(&row, record.value.new.as_ref()), timestamp.max(record.timestamp));
-                let result = result.map(|result| encoder.encode_value(&result, at)).transpose()?;
-                let key = Some(Bytes::copy_from_slice(&key[prefix.len()..]));
-                next.send(state, record.derive(key, travelling(ROW, number, &[], result.as_deref())).at(at))?;
-            }
-            Ok(())
-        });
+        let joined: RawStream = arriving.child(label, Some(changes.node));
+        let rows = topology.store(joined.node, rows, StoreKind::ForeignRows, stored_row, label);
+        let rows_name = rows.name();
+        let entries = topology.entries(results);
+        let join = Arc::new(ForeignJoin { rows, results: Arc::clone(&entries), foreign_keys: keys, lookup, joiner });
+        let shared = Arc::clone(&join);
+        arriving.feed(&joined, move |state, record, next| shared.take_row(state, &record, next));
+        changes.feed(&joined, move |state, record, next| join.take_foreign_change(state, &record, next));
 
-        let hop =
-            Hop::of_changes(&topology, results.name(), Some(KC::format()), format!("results of {}", RC::format()));
-        let returning: Stream<_, _> = joined.through(hop, Ok, |raw: &Raw| Ok(raw.clone()));
-        // The number of each stored result.
-        let numbers = topology.side_store(returning.node, results.name(), "changes");
-        let newest: Stream<K, Option<RC::Item>> = returning.then("newest", move |state, record, next| {
-            let (kind, number, _, result) = arrived(&record).map_err(|error| entries.unreadable(error))?;
-            let key = record.key.as_deref().unwrap_or_default();
-            let is_newest = match state.store(numbers).get(key)? {
-                Some(stored) => *stored < *number || stored == number && kind == ROW,
-                None => result.is_some(),
-            };
-            if !is_newest {
-                return Ok(());
-            }
-            state.store(numbers).put(key.to_vec(), result.map(|_| Bytes::copy_from_slice(number)));
-            let result = result.map(|result| entries.decode_value(result)).transpose()?;
-            next.send(state, record.derive(entries.decode_key(key)?, result.map(|(result, _)| result)))
-        });
-        let table = newest.into_table(results);
-        // With new rows, it would keep the results of those that are gone.
-        topology
-            .builder()
-            .graph
-            .stores
-            .iter_mut()
-            .filter(|it| it.name == results.name())
-            .for_each(|it| it.format += &format!(", after {name}"));
+        let format = format!("results of {}", RC::format());
+        let hop = Hop::of_changes(&topology, results.name(), Some(KeyFormat::of::<KC>()), format);
+        let returning = joined.through(hop, Ok, |raw: &Raw| Ok(raw.clone()));
+        let table = newest_results(returning, entries).into_table(results);
+        // An upgrade must not rename only the store of rows: this one would keep the results of rows that are gone.
+        for store in topology.builder().graph.stores.iter_mut().filter(|it| it.name == results.name()) {
+            store.format += &format!(", after {rows_name}");
+        }
         table
     }
+
+    /// Numbers each change, and makes its messages to the new and the old foreign key.
+    fn rows_by_foreign_key<F: 'static>(
+        self,
+        rows: Store<impl Codec<Item = K>, impl Codec<Item = V>>,
+        foreign_keys: Arc<dyn Keys<F>>,
+        foreign_key: impl Fn(&K, &V) -> Option<F> + Send + Sync + 'static,
+    ) -> RawStream {
+        let topology = &self.changes.topology;
+        let entries = topology.entries(rows);
+        let numbers = topology.side_store(self.changes.node, rows.name(), "changes", StoreKind::Side);
+        self.changes.then("foreign_key", move |state, record, next| {
+            let target = |row: &V| foreign_key(&record.key, row).map(|it| foreign_keys.encode(&it));
+            let from = record.value.old.as_ref().and_then(target);
+            let to = record.value.new.as_ref().and_then(target);
+            let from = from.transpose()?;
+            let to = to.transpose()?;
+            let key = entries.encode_key(&record.key)?;
+            let row = record.value.new.as_ref().map(|row| entries.encode_value(row, record.timestamp)).transpose()?;
+            let number = state.store(numbers).number()? + 1;
+            state.store(numbers).set_number(number);
+            let has_left = from.is_some() && from != to;
+            let number = &number.to_be_bytes();
+            let message = Message { kind: MessageKind::Row, number, key: &key, value: row.as_deref() };
+            next.send(state, record.derive(to.map(Bytes::from), Some(message.encode())))?;
+            if has_left {
+                let withdrawal = Message { kind: MessageKind::Withdrawal, value: None, ..message };
+                next.send(state, record.derive(from.map(Bytes::from), Some(withdrawal.encode())))?;
+            }
+            Ok(())
+        })
+    }
+}
+
+/// The part of the join that runs in the task of the foreign key. The other table has keys `F` and values `W`.
+struct ForeignJoin<KC: Codec, VC: Codec, RC: Codec, F, W> {
+    rows: Typed<KC, VC>,
+    results: Arc<Entries<KC, RC>>,
+    foreign_keys: Arc<dyn Keys<F>>,
+    lookup: Lookup<F, W>,
+    joiner: Joiner<VC::Item, W, RC::Item>,
+}
+
+impl<KC: Codec, VC: Codec, RC: Codec, F, W> ForeignJoin<KC, VC, RC, F, W> {
+    /// Stores or deletes a row, and sends its result.
+    fn take_row(&self, state: &mut State, record: &Raw, next: &RawEdge) -> Result<()> {
+        let Message { kind, number, key, value: row } =
+            Message::decode(record).map_err(|error| self.rows.unreadable(error))?;
+        let mut right = None;
+        // A row without a foreign key is not stored, because no change of the other table affects it.
+        if let Some(foreign) = &record.key {
+            self.rows.check_length("a key with its foreign key", foreign.len() + key.len(), KEY_BYTES_MAX)?;
+            let entry = [&key_prefix(ROWS, foreign), key].concat();
+            if let Some(row) = row {
+                self.rows.put_encoded(state, entry, [number, row].concat().into())?;
+                right = (self.lookup)(state, &self.foreign_keys.decode(foreign)?, None)?;
+            } else {
+                self.rows.delete(state, entry);
+            }
+        }
+        let row = row.map(|row| self.rows.decode_value(row)).transpose()?;
+        let (right, right_at) = right.unzip();
+        let at = record.timestamp.max(right_at.unwrap_or(0));
+        let result = match row {
+            Some((row, _)) => self.result(&row, right.as_ref(), at)?,
+            None => None,
+        };
+        let message = Message { kind, number, key: &[], value: result.as_deref() };
+        next.send(state, record.derive(Some(Bytes::copy_from_slice(key)), Some(message.encode())).at(at))
+    }
+
+    /// Sends a new result for each row that refers to the changed key.
+    fn take_foreign_change(&self, state: &mut State, record: &Record<F, Change<W>>, next: &RawEdge) -> Result<()> {
+        let prefix = key_prefix(ROWS, &self.foreign_keys.encode(&record.key)?);
+        let mut found = Vec::new();
+        let range = KeyRange::between(&*prefix, KeyRange::end_of_prefix(&prefix));
+        state.store(self.rows.id).scan(range, |entry| {
+            found.push(entry);
+            Ok(())
+        })?;
+        for (key, value) in found {
+            let (number, row) = value.split_at(NUMBER_BYTES.min(value.len()));
+            let (row, timestamp) = self.rows.decode_value(row)?;
+            let at = timestamp.max(record.timestamp);
+            let result = self.result(&row, record.value.new.as_ref(), at)?;
+            let key = Bytes::copy_from_slice(&key[prefix.len()..]);
+            let message = Message { kind: MessageKind::Row, number, key: &[], value: result.as_deref() };
+            next.send(state, record.derive(Some(key), Some(message.encode())).at(at))?;
+        }
+        Ok(())
+    }
+
+    fn result(&self, row: &VC::Item, right: Option<&W>, timestamp: i64) -> Result<Option<Bytes>> {
+        (self.joiner)(row, right).map(|result| self.results.encode_value(&result, timestamp)).transpose()
+    }
+}
+
+/// Decodes the results that come back, and drops each that is older than the stored one.
+fn newest_results<KC: Codec, RC: Codec>(
+    returning: RawStream,
+    entries: Arc<Entries<KC, RC>>,
+) -> Stream<KC::Item, Option<RC::Item>> {
+    // The number of each stored result.
+    let numbers = returning.topology.side_store(returning.node, entries.name(), "changes", StoreKind::Side);
+    returning.then("newest", move |state, record, next| {
+        let Message { kind, number, value: result, .. } =
+            Message::decode(&record).map_err(|error| entries.unreadable(error))?;
+        let key = record.key.as_deref().unwrap_or_default();
+        let is_newest = match state.store(numbers).get(key)? {
+            // A change of the other table repeats the row's number. So does a withdrawal, which must leave that result.
+            Some(stored) if stored == number => kind == MessageKind::Row,
+            Some(stored) => *stored < *number,
+            // There is nothing to delete.
+            None => result.is_some(),
+        };
+        if !is_newest {
+            return Ok(());
+        }
+        state.store(numbers).put(key.to_vec(), result.map(|_| Bytes::copy_from_slice(number)));
+        let result = result.map(|result| entries.decode_value(result)).transpose()?;
+        next.send(state, record.derive(entries.decode_key(key)?, result.map(|(result, _)| result)))
+    })
 }

@@ -90,8 +90,10 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         select: S,
         joiner: impl Fn(V, Option<W>) -> Option<R> + Send + Sync + 'static,
     ) -> Stream<K, R, P> {
-        let (Table { changes, lookup, keep_history, .. }, skips_null) = (table.beside(&self), self.skips_null());
-        let (joined, delay) = (self.child(label, Some(changes.node)), self.topology.builder().delay(self.node));
+        let Table { changes, lookup, keep_history, .. } = table.beside(&self);
+        let skips_null = self.skips_null();
+        let joined = self.child(label, Some(changes.node));
+        let delay = self.topology.builder().delay(self.node);
         self.topology.builder().mark_as_lookup(joined.node);
         if S::IS_BY_KEY {
             self.topology.builder().combine_keys(joined.node);
@@ -101,10 +103,8 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
             if skips_null(state, &value) {
                 return Ok(());
             }
-            let (as_of, late) = (Some(AsOf { timestamp, time: state.time_of(timestamp, delay) }), state.counts.late);
+            let as_of = Some(AsOf { timestamp, time: state.time_of(timestamp, delay) });
             let found = select.with_key(&key, &value, |key| lookup(state, key, as_of))?;
-            // A join of tables reads several stores.
-            state.counts.late = state.counts.late.min(late + 1);
             let Some(value) = joiner(value, found.map(|(found, _)| found)) else {
                 state.counts.unmatched += 1;
                 return Ok(());

@@ -16,6 +16,9 @@ pub(crate) mod window;
 
 use crate::{Error, Topology, task::State, topic::OnError, topology::Handler};
 
+/// The length of a time in an internal key.
+const TIME_BYTES: usize = size_of::<i64>();
+
 /// Makes the function that applies a rule to the cause of the running step. `owner` is the type that has the rules.
 pub(crate) fn on_error(topology: &Topology, rule: OnError, owner: &'static str) -> Handler {
     let sink = if let OnError::DeadLetter(topic) = rule { Some(topology.builder().add_sink(topic)) } else { None };
@@ -30,6 +33,38 @@ pub(crate) fn on_error(topology: &Topology, rule: OnError, owner: &'static str) 
         }
         Ok(())
     })
+}
+
+/// The kinds of aggregates.
+#[derive(Clone, Copy)]
+enum Fold {
+    Count,
+    Reduce,
+    Aggregate,
+    /// Those of a table's groups, which also subtract.
+    GroupCount,
+    GroupAggregate,
+}
+
+impl Fold {
+    /// It is part of the store's format.
+    fn label(self) -> &'static str {
+        match self {
+            Self::Count => "count",
+            Self::Reduce => "reduce",
+            Self::Aggregate => "aggregate",
+            Self::GroupCount => "group_by with count",
+            Self::GroupAggregate => "group_by",
+        }
+    }
+
+    /// Whether the result may depend on the order of the records.
+    fn needs_order(self) -> bool {
+        match self {
+            Self::Reduce | Self::Aggregate => true,
+            Self::Count | Self::GroupCount | Self::GroupAggregate => false,
+        }
+    }
 }
 
 /// One step of a `reduce`: the first value is the first result.
@@ -55,4 +90,10 @@ fn key_text(key: Option<&[u8]>) -> String {
 fn key_prefix(tag: &[u8], key: &[u8]) -> Vec<u8> {
     let length = u16::try_from(key.len()).expect("the store's limit on keys keeps their length within its field");
     [tag, &length.to_be_bytes(), key].concat()
+}
+
+/// Splits bytes that begin as [`key_prefix`] does after its tag: into the application's key, and the rest.
+fn split_key(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    rest.split_at_checked(u16::from_be_bytes(*length).into())
 }

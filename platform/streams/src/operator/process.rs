@@ -14,19 +14,21 @@ use std::{
 
 use kauri_client::Bytes;
 
-use super::{key_text, stored::Expiry, time_at};
+use super::{TIME_BYTES, key_text, stored::Expiry, time_at};
 use crate::{
-    BoxError, Codec, Entry, Error, Headers, Keyed, Origin, Partitioned, Record, Rekeyed, Result, Store, Stream,
-    Topology,
+    BoxError, Codec, Error, Headers, Keyed, Origin, Partitioned, Record, Rekeyed, Result, Store, Stream, Topology,
     record::{check_timestamp, milliseconds},
-    store::Typed,
-    task::State,
-    topology::{Clock, NodeId, StoreId, StoreKind, TimerSpec, Timing, edge::Edge},
+    store::{Entry, PLAIN, Typed},
+    task::{State, TimerName},
+    topology::{Clock, Fate, NodeId, StoreId, StoreKind, TimerSpec, Timing, edge::Edge},
 };
 
 /// The tag of the timers of keys, and those of the intervals.
 const OF_KEY: &[u8] = &[0];
 const OF_INTERVALS: [&[u8]; 8] = [&[1], &[2], &[3], &[4], &[5], &[6], &[7], &[8]];
+/// Where the time and the key begin in a timer's entry.
+const TIMER_TIME_START: usize = OF_KEY.len();
+const TIMER_KEY_START: usize = TIMER_TIME_START + TIME_BYTES;
 const UNPOISONED: &str = "nothing panics while the list of stores is locked";
 
 /// When the function of [`Process::every`] is called. Intervals begin at multiples of their length, counted from 1970.
@@ -49,8 +51,8 @@ pub struct Process<KC: Codec, VC: 'static, L, W, P = Rekeyed> {
     clocks: usize,
 }
 
-/// What a function of [`Stream::process`] or a timer can do. `KC` and `VC` are the store's codecs, and it sends keys `L`
-/// and values `W`.
+/// What a function of [`Stream::process`] or a timer can do. `KC` and `VC` are the store's codecs, and it sends keys
+/// `L` and values `W`.
 ///
 /// The stores hold the entries of this task's partition. Writes commit together with the records that are sent.
 pub struct Context<'a, KC: Codec, VC: 'static, L, W, P = Rekeyed> {
@@ -170,15 +172,21 @@ impl<KC: Codec, VC: Codec, L: 'static, W: 'static, P: 'static> Process<KC, VC, L
         kept_key: fn(&KC::Item) -> Option<L>,
         function: impl Fn(&mut Context<'_, KC, VC, L, W, P>, KC::Item) -> Done + Send + Sync + 'static,
     ) -> Self {
-        let (shared, name) = (Arc::clone(&self.function), self.function.store.typed.name());
+        let shared = Arc::clone(&self.function);
+        let name = self.function.store.typed.name();
         let is_first = shared.has_key_timers.set(()).is_ok();
         self.outputs.topology.builder().require(is_first, format_args!("the process of {name} has two `on_timer`"));
-        let describe = |entry: &[u8]| {
-            (format!("the timer of {} at {}", key_text(entry.get(9..)), time_at(entry, 1)), 9..entry.len())
+        let describe = |entry: &[u8]| TimerName {
+            text: format!(
+                "the timer of {} at {}",
+                key_text(entry.get(TIMER_KEY_START..)),
+                time_at(entry, TIMER_TIME_START)
+            ),
+            key: TIMER_KEY_START..entry.len(),
         };
         self.add_timer(OF_KEY, describe, move |state, entry, time| {
-            let key = shared.store.typed.decode_key(&entry[9..])?;
-            shared.call(state, Record::new(kept_key(&key), (), time_at(entry, 1)), |context| {
+            let key = shared.store.typed.decode_key(&entry[TIMER_KEY_START..])?;
+            shared.call(state, Record::new(kept_key(&key), (), time_at(entry, TIMER_TIME_START)), |context| {
                 context.timestamp = time;
                 function(context, key)
             })
@@ -193,18 +201,20 @@ impl<KC: Codec, VC: Codec, L: 'static, W: 'static, P: 'static> Process<KC, VC, L
         describe: crate::task::Describe,
         fire: impl Fn(&mut State, &[u8], i64) -> Result<()> + Send + Sync + 'static,
     ) -> StoreId {
-        let (topology, node, Function { store, timers, delay, .. }) =
-            (&self.outputs.topology, self.outputs.node, &*self.function);
-        let store = *timers.get_or_init(|| topology.side_store(node, store.typed.name(), "timers"));
-        let fire = Box::new(move |state: &mut State, entry: &[u8], listed: &[u8], is_skipped: bool| {
+        let topology = &self.outputs.topology;
+        let node = self.outputs.node;
+        let Function { store, timers, delay, .. } = &*self.function;
+        let store = *timers.get_or_init(|| topology.side_store(node, store.typed.name(), "timers", StoreKind::Timers));
+        let fire = Box::new(move |state: &mut State, entry: &[u8], listed: &[u8], fate: Fate| {
             // Each listed time is a step of its own.
             let mut times = listed.as_chunks().0.to_vec();
             times.sort_unstable();
             if times.len() > 1 {
                 state.store(store).put(entry.to_vec(), Some(times[1..].concat().into()));
             }
-            let time = times.first().map_or(time_at(entry, 1), |time| i64::from_be_bytes(*time));
-            if is_skipped { Ok(()) } else { fire(state, entry, time) }
+            // The entry of an interval lists no times.
+            let time = times.first().map_or(time_at(entry, TIMER_TIME_START), |time| i64::from_be_bytes(*time));
+            if fate == Fate::Skipped { Ok(()) } else { fire(state, entry, time) }
         });
         topology.builder().set_timing(node, Timing::WithTimers);
         topology.builder().add_timer(node, TimerSpec { store, tag, delay: *delay, rank: 0, describe, fire });
@@ -232,8 +242,9 @@ impl<KC: Codec, VC: Codec, L: 'static, W: 'static> Process<KC, VC, L, W> {
         function: impl Fn(&mut Context<'_, KC, VC, L, W>) -> Done + Send + Sync + 'static,
     ) -> Self {
         let (Timer::StreamTime(interval) | Timer::WallClock(interval)) = timer;
-        let (interval, shared, store) =
-            (milliseconds(interval), Arc::clone(&self.function), self.function.store.typed.name());
+        let interval = milliseconds(interval);
+        let shared = Arc::clone(&self.function);
+        let store = self.function.store.typed.name();
         let fire = move |state: &mut State, now| shared.call(state, Record::new(None, (), now), &function);
         let is_valid = interval > 0 && self.intervals < OF_INTERVALS.len();
         self.outputs.topology.builder().require(is_valid, format_args!("{store} takes 8 timers of at least 1 ms"));
@@ -243,12 +254,16 @@ impl<KC: Codec, VC: Codec, L: 'static, W: 'static> Process<KC, VC, L, W> {
             self.outputs.topology.builder().add_clock(self.outputs.node, clock);
         } else if let Some(tag) = OF_INTERVALS.get(self.intervals) {
             self.intervals += 1;
-            let describe = |entry: &[u8]| (format!("the timer at {}", time_at(entry, 1)), 0..0);
+            let describe = |entry: &[u8]| TimerName {
+                text: format!("the timer at {}", time_at(entry, TIMER_TIME_START)),
+                key: 0..0,
+            };
             let timers = self.add_timer(tag, describe, move |state, _, end| fire(state, end));
             self.outputs.topology.builder().graph.stores[timers.0].format += &format!(", every {interval} ms");
             let delay = self.function.delay;
             self.calls.attach(move |state, record| {
                 let end = (state.time_of(record.timestamp, delay).max(0) / interval + 1) * interval;
+                // Only the interval's first record needs to write the timer.
                 if state.store(timers).first(tag)?.is_none_or(|(first, _)| first != end) {
                     state.store(timers).put([tag, &end.to_be_bytes()[..]].concat(), Some(Bytes::new()));
                 }
@@ -281,14 +296,14 @@ impl<KC: Codec, VC: Codec, L, W> Context<'_, KC, VC, L, W> {
         self.sent.push(self.template.derive(key, value));
     }
 
-    /// Calls the function of [`Process::on_timer`] when the event time reaches `time`, in milliseconds since 1970. A time
-    /// that has passed fires in the next millisecond, which is then the timestamp of its outputs and writes. A key may
-    /// have timers at several times, and each causes one call.
+    /// Calls the function of [`Process::on_timer`] when the event time reaches `time`, in milliseconds since 1970. A
+    /// time that has passed fires in the next millisecond, which is then the timestamp of its outputs and writes. A key
+    /// may have timers at several times, and each causes one call.
     ///
     /// # Errors
     /// [`Error::Function`] without `on_timer`, for a negative time, or if the key cannot be encoded.
     pub fn set_timer(&mut self, key: &KC::Item, time: i64) -> Result<()> {
-        self.function.write_timer(self.state, key, time, true)
+        self.function.write_timer(self.state, key, time, TimerAction::Set)
     }
 
     /// Undoes [`Context::set_timer`], if that timer has not fired.
@@ -296,7 +311,7 @@ impl<KC: Codec, VC: Codec, L, W> Context<'_, KC, VC, L, W> {
     /// # Errors
     /// As [`Context::set_timer`].
     pub fn cancel_timer(&mut self, key: &KC::Item, time: i64) -> Result<()> {
-        self.function.write_timer(self.state, key, time, false)
+        self.function.write_timer(self.state, key, time, TimerAction::Cancel)
     }
 }
 
@@ -311,7 +326,7 @@ impl<KC: Codec<Item: Clone>, VC: Codec, W> Context<'_, KC, VC, KC::Item, W, Part
     /// # Errors
     /// [`Error::Function`] without `on_timer`, for a negative time, or if the key cannot be encoded.
     pub fn set_timer(&mut self, time: i64) -> Result<()> {
-        self.function.write_timer(self.state, &self.key().clone(), time, true)
+        self.function.write_timer(self.state, &self.key().clone(), time, TimerAction::Set)
     }
 
     /// Undoes `set_timer`, if that timer has not fired.
@@ -319,7 +334,7 @@ impl<KC: Codec<Item: Clone>, VC: Codec, W> Context<'_, KC, VC, KC::Item, W, Part
     /// # Errors
     /// As `set_timer`.
     pub fn cancel_timer(&mut self, time: i64) -> Result<()> {
-        self.function.write_timer(self.state, &self.key().clone(), time, false)
+        self.function.write_timer(self.state, &self.key().clone(), time, TimerAction::Cancel)
     }
 
     fn key(&self) -> &KC::Item {
@@ -365,7 +380,8 @@ impl<KC: Codec, VC: Codec, L, W, P> Context<'_, KC, VC, L, W, P> {
     /// # Errors
     /// [`Error::Config`] if there is none of this name and these codecs.
     pub fn store<K: Codec, V: Codec>(&mut self, store: Store<K, V>) -> Result<StoreAccess<'_, K, V>> {
-        let (others, name) = (self.function.others.read().expect(UNPOISONED), store.name());
+        let others = self.function.others.read().expect(UNPOISONED);
+        let name = store.name();
         let found = others.iter().filter_map(|it| it.downcast_ref::<Owned<K, V>>()).find(|it| it.typed.name() == name);
         let missing = || Error::Config(format!("the process has no store {name}; add it with Process::with_store"));
         let Owned { typed, expiry } = found.ok_or_else(missing)?;
@@ -408,7 +424,8 @@ impl<KC: Codec, VC: Codec> StoreAccess<'_, KC, VC> {
     /// The key's value in this task's partition of the store, including uncommitted writes.
     ///
     /// # Errors
-    /// [`Error::Function`] if a codec fails, and [`Error::Storage`] if the local state cannot be read.
+    /// [`Error::Function`] if a key cannot be encoded. After [`Error::Upgrade`], for an entry of other types, and after
+    /// [`Error::Storage`], the step fails whatever the function returns.
     pub fn get(&mut self, key: &KC::Item) -> Result<Option<VC::Item>> {
         self.store.get(self.state, key)
     }
@@ -433,7 +450,8 @@ impl<KC: Codec, VC: Codec> StoreAccess<'_, KC, VC> {
     ///
     /// # Errors
     /// [`Error::Config`] for bounds between which the codec does not [keep the order](Codec::keeps_order), as `-5..5`.
-    /// [`Error::Function`] if a codec fails, and [`Error::Storage`] if the local state cannot be read.
+    /// [`Error::Function`] if a key cannot be encoded. After [`Error::Upgrade`], for an entry of other types, and after
+    /// [`Error::Storage`], the step fails whatever the function returns.
     pub fn range(&mut self, keys: impl RangeBounds<KC::Item>) -> Result<Vec<(KC::Item, VC::Item)>> {
         self.store.range(self.state, keys)
     }
@@ -447,7 +465,7 @@ struct Owned<KC: 'static, VC: 'static> {
 
 impl<KC: Codec, VC: Codec> Owned<KC, VC> {
     fn new(topology: &Topology, node: NodeId, store: Store<KC, VC>) -> Self {
-        let typed = topology.store(node, store, StoreKind::KeyValue, "process");
+        let typed = topology.store(node, store, StoreKind::KeyValue, PLAIN, "process");
         let id = typed.id;
         let expire = move |state: &mut State, key: &[u8], _| {
             state.store(id).put(key.to_vec(), None);
@@ -457,17 +475,18 @@ impl<KC: Codec, VC: Codec> Owned<KC, VC> {
     }
 
     fn get(&self, state: &mut State, key: &KC::Item) -> Result<Option<VC::Item>> {
-        Ok(self.typed.get(state, &self.typed.encode_key(key)?)?.map(|(value, _)| value))
+        let found = state.guard(|state| self.typed.get(state, &self.typed.encode_key(key)?))?;
+        Ok(found.map(|(value, _)| value))
     }
 
     fn put(&self, state: &mut State, key: &KC::Item, value: &VC::Item, timestamp: i64) -> Result<()> {
         let key = self.typed.encode_key(key)?;
         if let Some(expiry) = self.expiry
-            && state.store(self.typed.id).get(&key)?.is_none()
+            && state.guard(|state| state.store(self.typed.id).get(&key))?.is_none()
         {
             expiry.schedule(state, &key, timestamp);
         }
-        self.typed.put(state, key, value, timestamp)
+        state.guard(|state| self.typed.put(state, key, value, timestamp))
     }
 
     fn delete(&self, state: &mut State, key: &KC::Item) -> Result<()> {
@@ -477,10 +496,19 @@ impl<KC: Codec, VC: Codec> Owned<KC, VC> {
 
     fn range(&self, state: &mut State, keys: impl RangeBounds<KC::Item>) -> Result<Vec<(KC::Item, VC::Item)>> {
         let mut entries = Vec::new();
-        let add = |(key, value): Entry| self.typed.decode_entry(&key, &value).map(|entry| entries.push(entry));
-        state.store(self.typed.id).scan(self.typed.encode_range(keys)?, add)?;
+        let add = |(key, value): Entry| {
+            entries.push(self.typed.decode_entry(&key, &value)?);
+            Ok(())
+        };
+        state.guard(|state| state.store(self.typed.id).scan(self.typed.encode_range(keys)?, add))?;
         Ok(entries)
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TimerAction {
+    Set,
+    Cancel,
 }
 
 /// What the functions of one operator share.
@@ -511,21 +539,31 @@ impl<KC: Codec, VC: Codec, L, W> Function<KC, VC, L, W> {
             partitioning: PhantomData,
         };
         function(&mut context).map_err(Error::of_function)?;
-        context.sent.into_iter().try_for_each(|record| self.next.send(state, record))
+        for record in context.sent {
+            self.next.send(state, record)?;
+        }
+        Ok(())
     }
 
-    fn write_timer(&self, state: &mut State, key: &KC::Item, time: i64, is_set: bool) -> Result<()> {
+    fn write_timer(&self, state: &mut State, key: &KC::Item, time: i64, action: TimerAction) -> Result<()> {
         let missing = || Error::Function("a timer is set, but the process has no `on_timer`".to_owned());
         let timers = self.has_key_timers.get().and(self.timers.get()).ok_or_else(missing)?;
-        let (time, now) = (check_timestamp(time)?, state.time() - self.delay);
+        let time = check_timestamp(time)?;
+        let now = state.time() - self.delay;
         let key = self.store.typed.encode_key(key)?;
-        // A timer of this millisecond may not have fired yet, and can be cancelled.
-        for due in time.max(now + i64::from(is_set))..=time.max(now + 1) {
+        let last_due = time.max(now + 1);
+        let first_due = match action {
+            TimerAction::Set => last_due,
+            // A timer of this millisecond may not have fired yet, and can be cancelled.
+            TimerAction::Cancel => time.max(now),
+        };
+        let added = (action == TimerAction::Set).then_some(time.to_be_bytes());
+        for due in first_due..=last_due {
             let entry = [OF_KEY, &due.to_be_bytes(), &key].concat();
             // Times that have passed share one entry, which lists them. So cancelling one leaves the others.
-            let listed = state.store(*timers).get(&entry)?.unwrap_or_default();
+            let listed = state.guard(|state| state.store(*timers).get(&entry))?.unwrap_or_default();
             let others = listed.as_chunks().0.iter().copied().filter(|other| *other != time.to_be_bytes());
-            let times = Bytes::from_iter(others.chain(is_set.then_some(time.to_be_bytes())).flatten());
+            let times = Bytes::from_iter(others.chain(added).flatten());
             if times != listed {
                 state.store(*timers).put(entry, (!times.is_empty()).then_some(times));
             }

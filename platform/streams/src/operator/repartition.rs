@@ -2,31 +2,38 @@
 //!
 //! Invariant: each such record has a position, so its reader takes it in the same order under every schedule.
 
-use std::{panic::AssertUnwindSafe, sync::Arc};
+use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
-use kauri_client::Str;
+use kauri_client::{Bytes, Str};
 use tokio::sync::Semaphore;
 
 use crate::{
     Codec, Error, Record, Result, Stream, Topic, Topology,
+    codec::KeyFormat,
     record::Raw,
     task::State,
+    topic::Format,
     topology::{Repartition, SinkId},
 };
+
+const CONCURRENCY_MAX: usize = 100_000;
+/// While its codec asks for a retry, the result of a call is kept for this many pauses. Then the call is repeated.
+const ENCODE_RETRIES: usize = 600;
+const ENCODE_PAUSE: Duration = Duration::from_millis(100);
 
 /// A repartition topic.
 pub(super) struct Hop {
     pub(super) topic: Str,
     /// The format of the keys. With `None`, every partition gets every record.
-    keys: Option<String>,
+    keys: Option<KeyFormat>,
     values: String,
     partitions: Option<i32>,
     has_changes: bool,
 }
 
 impl Hop {
-    pub(super) fn new(topology: &Topology, name: &str, keys: Option<String>, values: String) -> Self {
+    pub(super) fn new(topology: &Topology, name: &str, keys: Option<KeyFormat>, values: String) -> Self {
         Self {
             topic: topology.builder().graph.repartition_topic(name),
             keys,
@@ -37,7 +44,7 @@ impl Hop {
     }
 
     /// For the changes of a table.
-    pub(super) fn of_changes(topology: &Topology, name: &str, keys: Option<String>, values: String) -> Self {
+    pub(super) fn of_changes(topology: &Topology, name: &str, keys: Option<KeyFormat>, values: String) -> Self {
         Self { has_changes: true, ..Self::new(topology, name, keys, values) }
     }
 }
@@ -58,7 +65,7 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         topic: Topic<KC, VC>,
         partitions: impl Into<Option<i32>>,
     ) -> Stream<K, V> {
-        let hop = Hop::new(&self.topology, topic.name(), Some(KC::format()), VC::format());
+        let hop = Hop::new(&self.topology, topic.name(), Some(KeyFormat::of::<KC>()), VC::format());
         let format = self.topology.format(topic, &hop.topic);
         let reading = Arc::clone(&format);
         let decode = move |raw: &Raw| reading.with_key(raw, reading.decode_value(raw.value.as_deref())?, raw.timestamp);
@@ -72,8 +79,9 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
     /// Replaces each value by the result of a future, such as a call to another service. Results keep their order.
     ///
     /// An instance runs `concurrency` futures at most. The results pass through a repartition with the name and the
-    /// codecs of `results`, so later operators see each result once. A call is repeated if its transaction aborts, and
-    /// a transaction waits for all its calls: give them a timeout, and return failures as values.
+    /// codecs of `results`, so later operators see each result once. A call is made again only if its work does not
+    /// commit, as after a crash. It may outlast the transaction timeout, but its worker commits nothing meanwhile, and
+    /// fails after 15 minutes: give calls a timeout, and return failures as values.
     ///
     /// ```
     /// # use kauri_streams::{Json, Topic, Topology};
@@ -83,26 +91,30 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
     /// t.stream(visits).map_async(located, 32, |_, address| locate(address)).or_skip().to(countries);
     /// # }
     /// ```
-    pub fn map_async<KC: Codec<Item = K>, WC: Codec, F: Future<Output = WC::Item> + Send + 'static>(
+    pub fn map_async<KC: Codec<Item = K>, WC: Codec<Item: Send>, F: Future<Output = WC::Item> + Send + 'static>(
         self,
         results: Topic<KC, WC>,
         concurrency: usize,
         call: impl Fn(&K, V) -> F + Send + Sync + 'static,
     ) -> Stream<K, WC::Item> {
-        let hop = Hop::new(&self.topology, results.name(), Some(KC::format()), WC::format());
-        let (format, mut builder) = (self.topology.format(results, &hop.topic), self.topology.builder());
-        let is_valid = (1..=100_000).contains(&concurrency);
+        let hop = Hop::new(&self.topology, results.name(), Some(KeyFormat::of::<KC>()), WC::format());
+        let format = self.topology.format(results, &hop.topic);
+        let mut builder = self.topology.builder();
+        let is_valid = (1..=CONCURRENCY_MAX).contains(&concurrency);
         builder.require(is_valid, format_args!("the concurrency of {} must be from 1 to 100,000", results.name()));
-        // More than may run, so that one slow call does not leave the others idle.
-        builder.graph.calls_max += 2 * concurrency.min(100_000);
+        let concurrency = concurrency.min(CONCURRENCY_MAX);
+        builder.add_calls(self.node, concurrency);
         drop(builder);
-        let (reading, permits) = (Arc::clone(&format), Arc::new(Semaphore::new(concurrency.min(100_000))));
+        let reading = Arc::clone(&format);
+        let permits = Arc::new(Semaphore::new(concurrency));
         let write = move |state: &mut State, sink, Record { key, value, timestamp, headers }: Record<K, V>| {
-            let (future, format, permits) = (call(&key, value), Arc::clone(&format), Arc::clone(&permits));
+            let future = call(&key, value);
+            let format = Arc::clone(&format);
+            let permits = Arc::clone(&permits);
             let key = format.key.encode(&key).map_err(|error| format.unwritable("key", error))?;
             let call = async move {
                 let _permit = permits.acquire().await.expect("the semaphore of calls is never closed");
-                format.value.encode(&future.await).map_err(|error| format.unwritable("value", error))
+                encode_result(&format, future.await).await
             };
             let call = AssertUnwindSafe(call).catch_unwind().map(|it| it.map_err(|panic| Error::of_panic(&*panic))?);
             state.repartition(sink, Raw { key, value: None, timestamp, headers }, Some(call.boxed()));
@@ -132,8 +144,10 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         write: impl Fn(&mut State, SinkId, Record<K, V>) -> Result<()> + Send + Sync + 'static,
         decode: impl Fn(&Raw) -> Result<Record<L, W>> + Send + Sync + 'static,
     ) -> Stream<L, W> {
-        let format = format!("{} to {values}", keys.as_deref().unwrap_or("all partitions"));
-        self.topology.builder().require_stable_keys(&topic, keys.as_deref().unwrap_or_default());
+        let format = format!("{} to {values}", keys.as_ref().map_or("all partitions", |keys| &keys.name));
+        if let Some(keys) = &keys {
+            self.topology.builder().require_stable_keys(&topic, keys);
+        }
         let sink = self.topology.builder().add_repartition(
             self.node,
             &topic,
@@ -141,5 +155,16 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         );
         self.edge.attach(move |state, record| write(state, sink, record));
         self.topology.read_internal(&topic, keys, decode)
+    }
+}
+
+async fn encode_result<KC: Codec, VC: Codec>(format: &Format<KC, VC>, result: VC::Item) -> Result<Option<Bytes>> {
+    let mut retries = 0;
+    loop {
+        match format.value.encode(&result).map_err(|error| format.unwritable("value", error)) {
+            Err(Error::Retry(_)) if retries < ENCODE_RETRIES => retries += 1,
+            encoded => return encoded,
+        }
+        tokio::time::sleep(ENCODE_PAUSE).await;
     }
 }

@@ -6,25 +6,35 @@ use std::sync::{Arc, OnceLock};
 
 use kauri_client::Bytes;
 
-use super::{key_prefix, key_text, table::Change, time_at};
+use super::{TIME_BYTES, key_prefix, key_text, split_key, table::Change, time_at};
 use crate::{
     Codec, Record, Result, Topology,
     record::{Raw, TIME_MAX},
-    store::{KeyRange, Typed, split_value},
-    task::State,
-    topology::{NodeId, StoreId, TimerSpec, Timing, edge::Edge},
+    store::{Encoded, KeyRange, Typed, split_value},
+    task::{State, TimerName},
+    topology::{Fate, NodeId, StoreId, StoreKind, TimerSpec, Timing, edge::Edge},
 };
 
 /// In a history: key and time, with the value before that time's first change, which is empty if there was none.
 const REPLACED: &[u8] = &[0];
 /// In a history: the same time and key, in the order in which they are forgotten.
 const BY_TIME: &[u8] = &[1];
+/// Where the table's key begins in such an entry.
+const BY_TIME_KEY_START: usize = BY_TIME.len() + TIME_BYTES;
 
 /// The timestamp of a record that looks a key up, and its time, which is greater if it is out of order.
 #[derive(Clone, Copy)]
 pub(super) struct AsOf {
     pub(super) timestamp: i64,
     pub(super) time: i64,
+}
+
+/// What a key has before a write. All fields are `None` if the store lacks the key.
+pub(super) struct Previous<V> {
+    /// The value and the timestamp as they are stored.
+    pub(super) bytes: Option<Bytes>,
+    pub(super) value: Option<V>,
+    pub(super) timestamp: Option<i64>,
 }
 
 pub(super) struct Stored<KC: Codec, VC: Codec> {
@@ -47,7 +57,9 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
         store: Typed<KC, VC>,
         changes: Arc<Edge<KC::Item, Change<VC::Item>>>,
     ) -> Arc<Self> {
-        let (writes, history, expiry) = (Arc::new(Edge::new()), OnceLock::new(), OnceLock::new());
+        let writes = Arc::new(Edge::new());
+        let history = OnceLock::new();
+        let expiry = OnceLock::new();
         writes.allow_branches();
         let delay = topology.builder().delay(node);
         let stored =
@@ -65,15 +77,14 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
         stored
     }
 
-    /// The stored bytes of a key, and their value and timestamp.
-    #[expect(clippy::type_complexity, reason = "the caller takes both parts apart at once")]
-    pub(super) fn read(&self, state: &mut State, key: &[u8]) -> Result<(Option<Bytes>, Option<(VC::Item, i64)>)> {
+    pub(super) fn read(&self, state: &mut State, key: &[u8]) -> Result<Previous<VC::Item>> {
         let bytes = state.store(self.store.id).get(key)?;
         let decoded = bytes.as_ref().map(|bytes| self.store.decode_value(bytes)).transpose()?;
-        Ok((bytes, decoded))
+        let (value, timestamp) = decoded.unzip();
+        Ok(Previous { bytes, value, timestamp })
     }
 
-    /// Stores the record's new value, and sends the record. `before` is what [`Stored::read`] has returned.
+    /// Stores the record's new value, and sends the record. `before` is [`Previous::bytes`].
     pub(super) fn write(
         &self,
         state: &mut State,
@@ -82,23 +93,13 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
         record: Record<KC::Item, Change<VC::Item>>,
     ) -> Result<()> {
         let value = record.value.new.as_ref().map(|new| self.store.encode_value(new, record.timestamp)).transpose()?;
-        if let (Some(()), 0..) = (self.is_looked_up.get(), state.time()) {
-            let last = state.last_use(self.store.id, &key);
-            last.changed = last.changed.max(record.timestamp);
-            // With a history, the lookup that misses this change may be yet to come.
-            let is_missed = last.looked_up >= record.timestamp || self.history.get().is_some();
-            state.counts.late += u64::from(is_missed && record.timestamp < state.time() - self.delay);
+        // No lookup can precede a write that is made before the task has a time.
+        if state.time() >= 0 {
+            self.note_change(state, &key, record.timestamp);
+            self.add_to_history(state, &key, before, record.timestamp)?;
         }
-        if let (Some(history), 0..) = (self.history.get(), state.time()) {
-            let time = state.time_of(record.timestamp, self.delay);
-            if replaced_since(state, *history, &key, time)?.is_none() {
-                let (history, time) = (state.store(*history), time.to_be_bytes());
-                history
-                    .put([&key_prefix(REPLACED, &key)[..], &time].concat(), Some(before.cloned().unwrap_or_default()));
-                history.put([BY_TIME, &time, &key].concat(), Some(Bytes::new()));
-            }
-        }
-        if let (Some(expiry), None, Some(_)) = (self.expiry.get(), before, &value) {
+        let is_inserted = before.is_none() && value.is_some();
+        if is_inserted && let Some(expiry) = self.expiry.get() {
             expiry.schedule(state, &key, record.timestamp);
         }
         if self.writes.has_operators() {
@@ -112,6 +113,34 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
         self.changes.send(state, record)
     }
 
+    /// Reports a change that is out of order, if a lookup may have missed it.
+    fn note_change(&self, state: &mut State, key: &[u8], timestamp: i64) {
+        if self.is_looked_up.get().is_none() {
+            return;
+        }
+        let last = state.last_use(self.store.id, key);
+        last.changed = last.changed.max(timestamp);
+        // With a history, the lookup that misses this change may be yet to come.
+        let is_missed = last.looked_up >= timestamp || self.history.get().is_some();
+        if is_missed && timestamp < state.time() - self.delay {
+            state.note_doubtful_lookup(self.store.name());
+        }
+    }
+
+    /// Keeps the value that a change replaces, if the table has a history.
+    fn add_to_history(&self, state: &mut State, key: &[u8], before: Option<&Bytes>, timestamp: i64) -> Result<()> {
+        let Some(&history) = self.history.get() else { return Ok(()) };
+        let time = state.time_of(timestamp, self.delay);
+        // Lookups of earlier times need only the value before the first change.
+        if replaced_since(state, history, key, time)?.is_none() {
+            let history = state.store(history);
+            let time = time.to_be_bytes();
+            history.put([&key_prefix(REPLACED, key)[..], &time].concat(), Some(before.cloned().unwrap_or_default()));
+            history.put([BY_TIME, &time, key].concat(), Some(Bytes::new()));
+        }
+        Ok(())
+    }
+
     /// The value and its timestamp, now or after all changes up to the time `as_of`.
     pub(super) fn get(
         &self,
@@ -123,11 +152,15 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
         if let Some(AsOf { timestamp, time }) = as_of {
             let last = state.last_use(self.store.id, &key);
             last.looked_up = last.looked_up.max(timestamp);
-            state.counts.late += u64::from(timestamp < time.min(last.changed));
+            // The record is out of order, and may see a row that is newer than itself.
+            if timestamp < time.min(last.changed) {
+                state.note_doubtful_lookup(self.store.name());
+            }
         }
-        let as_of = as_of.map(|as_of| as_of.time).filter(|time| *time < state.time());
-        if let Some((history, as_of)) = self.history.get().zip(as_of)
-            && let Some(bytes) = replaced_since(state, *history, &key, as_of + 1)?
+        if let Some(&history) = self.history.get()
+            && let Some(AsOf { time, .. }) = as_of
+            && time < state.time()
+            && let Some(bytes) = replaced_since(state, history, &key, time + 1)?
         {
             return (!bytes.is_empty()).then(|| self.store.decode_value(&bytes)).transpose();
         }
@@ -141,13 +174,17 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
             return;
         }
         let history = *self.history.get_or_init(|| {
-            let store = topology.side_store(self.node, self.store.name(), "history");
+            let store = topology.side_store(self.node, self.store.name(), "history", StoreKind::Side);
+            topology.builder().graph.stores[store.0].check = Some(self.store.entries.check(replaced_value));
             let fire = Box::new(move |state: &mut State, entry: &[u8], _: &[u8], _| {
-                let (time, key) = entry[BY_TIME.len()..].split_at(8);
+                let (time, key) = entry[BY_TIME.len()..].split_at(TIME_BYTES);
                 state.store(store).put([&key_prefix(REPLACED, key), time].concat(), None);
                 Ok(())
             });
-            let describe = |entry: &[u8]| (format!("a replaced value of {}", key_text(entry.get(9..))), 9..entry.len());
+            let describe = |entry: &[u8]| TimerName {
+                text: format!("a replaced value of {}", key_text(entry.get(BY_TIME_KEY_START..))),
+                key: BY_TIME_KEY_START..entry.len(),
+            };
             topology
                 .builder()
                 .add_timer(self.node, TimerSpec { store, tag: BY_TIME, delay: 0, rank: 0, describe, fire });
@@ -155,6 +192,11 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
         });
         topology.builder().delay_timers(history, milliseconds);
     }
+}
+
+fn replaced_value<'a>(entry: &'a [u8], value: &'a [u8]) -> Option<Encoded<'a>> {
+    let (key, _) = split_key(entry.strip_prefix(REPLACED)?)?;
+    (!value.is_empty()).then_some(Encoded { key, value })
 }
 
 /// The value before the key's first change at `time` or later, if there was such a change.
@@ -196,18 +238,25 @@ impl Expiry {
         expire: impl Fn(&mut State, &[u8], Bytes) -> Result<()> + Send + Sync + 'static,
     ) -> Option<Self> {
         let age = (store.store.expiry? + topology.builder().delay(node)).min(TIME_MAX);
-        let (expiry, store) = (Self { timers: topology.side_store(node, store.name(), "expiry"), age }, store.clone());
-        let fire = Box::new(move |state: &mut State, entry: &[u8], _: &[u8], is_skipped: bool| {
-            let Some(bytes) = state.store(store.id).get(&entry[8..])?.filter(|_| !is_skipped) else { return Ok(()) };
+        let expiry = Self { timers: topology.side_store(node, store.name(), "expiry", StoreKind::Side), age };
+        let store = store.clone();
+        let fire = Box::new(move |state: &mut State, entry: &[u8], _: &[u8], fate: Fate| {
+            let key = &entry[TIME_BYTES..];
+            // A deletion leaves the key's timer behind.
+            let Some(bytes) = state.store(store.id).get(key)? else { return Ok(()) };
+            if fate == Fate::Skipped {
+                return Ok(());
+            }
             let (_, timestamp) = split_value(&bytes).map_err(|error| store.unreadable(error))?;
             if timestamp + age <= state.time() {
-                return expire(state, &entry[8..], bytes);
+                return expire(state, key, bytes);
             }
-            expiry.schedule(state, &entry[8..], timestamp);
+            expiry.schedule(state, key, timestamp);
             Ok(())
         });
-        let describe = |entry: &[u8]| {
-            (format!("the expiry of {} as of {}", key_text(entry.get(8..)), time_at(entry, 0)), 8..entry.len())
+        let describe = |entry: &[u8]| TimerName {
+            text: format!("the expiry of {} as of {}", key_text(entry.get(TIME_BYTES..)), time_at(entry, 0)),
+            key: TIME_BYTES..entry.len(),
         };
         topology
             .builder()
@@ -216,6 +265,7 @@ impl Expiry {
     }
 
     pub(super) fn schedule(self, state: &mut State, key: &[u8], timestamp: i64) {
+        // The timer of an entry that is too old already fires in the next millisecond.
         let since = timestamp.max(state.time() + 1 - self.age);
         state.store(self.timers).put([&since.to_be_bytes(), key].concat(), Some(Bytes::new()));
     }

@@ -3,7 +3,7 @@
 use std::{fmt, marker::PhantomData, sync::Arc};
 
 use super::{
-    on_error, reduce,
+    Fold, on_error, reduce,
     table::{Change, NoDeletes},
 };
 use crate::{
@@ -137,21 +137,12 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         merged
     }
 
-    /// Accepts the records as they come, where the topology would be refused without [`Stream::sort_by_time`].
-    ///
-    /// Later operators may get a delayed record after newer ones. A lookup directly after this sees only the rows that
-    /// have reached its table so far. Results still do not depend on the schedule.
-    pub fn in_arrival_order(self) -> Self {
-        let same: Self = self.then_with_same_values("in_arrival_order", |state, record, next| next.send(state, record));
-        same.topology.builder().set_timing(same.node, Timing::Accepted);
-        same
-    }
-
     /// Writes the records to a topic. The key chooses the partition, as with Kafka's Java client.
+    ///
+    /// Each gets the header `__writer`, by which another application of this library restores their order of time.
     pub fn to<KC: Codec<Item = K>, VC: Codec<Item = V>>(self, topic: Topic<KC, VC>) {
-        self.topology.builder().add_node(format!("to {}", topic.name()), &[self.node]);
-        let (format, sink) =
-            (self.topology.format(topic, topic.name()), self.topology.builder().add_sink(topic.name()));
+        let format = self.topology.format(topic, topic.name());
+        let sink = self.topology.builder().add_output(self.node, topic.name());
         self.edge.attach(move |state, record| format.encode(record).map(|raw| state.send(sink, raw)));
     }
 
@@ -264,7 +255,7 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
     where
         P: Keyed,
     {
-        self.fold("count", StoreKind::KeyValue, store, |count, _, _| count.unwrap_or(0) + 1)
+        self.fold(Fold::Count, StoreKind::KeyValue, store, |count, _, _| count.unwrap_or(0) + 1)
     }
 
     /// Combines the values of each key: `combine(result so far, value)`. The first value is the first result.
@@ -277,7 +268,7 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         V: Clone,
         P: Keyed,
     {
-        self.fold("reduce", StoreKind::KeyValue, store, move |result, _, value| reduce(result, value, &combine))
+        self.fold(Fold::Reduce, StoreKind::KeyValue, store, move |result, _, value| reduce(result, value, &combine))
     }
 
     /// Folds the values of each key, beginning with `initial`: `add(aggregate, key, value)`.
@@ -290,37 +281,38 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
     where
         P: Keyed,
     {
-        self.fold("aggregate", StoreKind::KeyValue, store, move |accumulator, key, value| {
+        self.fold(Fold::Aggregate, StoreKind::KeyValue, store, move |accumulator, key, value| {
             add(accumulator.unwrap_or_else(|| initial.clone()), key, &value)
         })
     }
 
-    /// Only a count is known not to depend on the order of its records.
-    pub(super) fn require_order_to_fold(&self, operator: &str, store: &str) {
-        if matches!(operator, "reduce" | "aggregate") {
-            self.topology.builder().require_order(self.node, &format!("the {operator} of {store}"));
+    pub(super) fn require_order_to_fold(&self, fold: Fold, store: &str) {
+        if fold.needs_order() {
+            self.topology.builder().require_order(self.node, &format!("the {} of {store}", fold.label()));
         }
     }
 
     pub(super) fn fold<A: Clone + 'static>(
         self,
-        operator: &str,
+        fold: Fold,
         kind: StoreKind,
         store: Store<impl Codec<Item = K>, impl Codec<Item = A>>,
         add: impl Fn(Option<A>, &K, V) -> A + Send + Sync + 'static,
     ) -> Table<K, A, NoDeletes> {
-        self.require_order_to_fold(operator, store.name());
-        let (table, stored) = Table::stored(self.child("aggregate", None), store, kind, operator);
+        self.require_order_to_fold(fold, store.name());
+        let (table, stored) = Table::stored(self.child("aggregate", None), store, kind, fold.label());
         let skips_null = self.skips_null();
         self.edge.attach(move |state, Record { key, value, timestamp, headers }| {
             if skips_null(state, &value) {
                 return Ok(());
             }
             let bytes = stored.store.encode_key(&key)?;
-            let (before, old) = stored.read(state, &bytes)?;
-            let (old, old_timestamp) = old.unzip();
-            let (new, timestamp) = (Some(add(old.clone(), &key, value)), timestamp.max(old_timestamp.unwrap_or(0)));
-            stored.write(state, bytes, before.as_ref(), Record { key, value: Change { old, new }, timestamp, headers })
+            let previous = stored.read(state, &bytes)?;
+            let old = previous.value;
+            let new = Some(add(old.clone(), &key, value));
+            let timestamp = timestamp.max(previous.timestamp.unwrap_or(0));
+            let change = Record { key, value: Change { old, new }, timestamp, headers };
+            stored.write(state, bytes, previous.bytes.as_ref(), change)
         });
         table
     }

@@ -6,14 +6,15 @@
 use std::{fmt, marker::PhantomData, rc::Rc, sync::Arc};
 
 use super::{
+    Fold,
     repartition::Hop,
     stored::{AsOf, Stored},
 };
 use crate::{
-    BoxError, Codec, Error, Headers, Keyed, Record, Result, Store, Stream, Topic,
-    codec::{append_part, take_part},
+    BoxError, Codec, Error, Headers, Keyed, Record, Result, Store, Stream, Topic, Topology,
+    codec::{KeyFormat, append_part, take_part},
     record::Raw,
-    store::Entries,
+    store::{Entries, PLAIN},
     task::{Deferred, State},
     topology::{StoreKind, edge::Edge},
 };
@@ -52,7 +53,7 @@ pub(super) type Lookup<K, V> = Arc<dyn Fn(&mut State, &K, Option<AsOf>) -> Resul
 pub(super) trait Keys<K>: Send + Sync {
     fn encode(&self, key: &K) -> Result<Vec<u8>>;
     fn decode(&self, bytes: &[u8]) -> Result<K>;
-    fn format(&self) -> String;
+    fn format(&self) -> KeyFormat;
 }
 
 impl<KC: Codec, VC: Codec> Keys<KC::Item> for Entries<KC, VC> {
@@ -64,8 +65,8 @@ impl<KC: Codec, VC: Codec> Keys<KC::Item> for Entries<KC, VC> {
         self.decode_key(bytes)
     }
 
-    fn format(&self) -> String {
-        KC::format()
+    fn format(&self) -> KeyFormat {
+        KeyFormat::of::<KC>()
     }
 }
 
@@ -120,9 +121,9 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
         let row = move |value| if is_null.is_some_and(|is_null| is_null(&value)) { None } else { row(value) };
         self.edge.attach(move |state, record| {
             let key = stored.store.encode_key(&record.key)?;
-            let (before, old) = stored.read(state, &key)?;
-            let change = record.map(|key, new| (key, Change { old: old.map(|(old, _)| old), new: row(new) }));
-            stored.write(state, key, before.as_ref(), change)
+            let previous = stored.read(state, &key)?;
+            let change = record.map(|key, new| (key, Change { old: previous.value, new: row(new) }));
+            stored.write(state, key, previous.bytes.as_ref(), change)
         });
         table
     }
@@ -216,15 +217,25 @@ impl<K: 'static, V: 'static, D> Table<K, V, D> {
                 next.send(state, Record { key, value: Change { old, new }, timestamp, headers: headers.clone() })
             };
             match (old, new) {
+                // An entry that stays in its group causes one update.
                 (Some((from, old)), Some((to, new))) if from == to => send(to, Some(old), Some(new)),
                 (old, new) => {
-                    old.map_or(Ok(()), |(from, old)| send(from, Some(old), None))?;
-                    new.map_or(Ok(()), |(to, new)| send(to, None, Some(new)))
+                    if let Some((from, old)) = old {
+                        send(from, Some(old), None)?;
+                    }
+                    if let Some((to, new)) = new {
+                        send(to, None, Some(new))?;
+                    }
+                    Ok(())
                 }
             }
         });
-        let hop =
-            Hop::of_changes(&regrouped.topology, name, Some(GC::format()), format!("changes of {}", WC::format()));
+        let hop = Hop::of_changes(
+            &regrouped.topology,
+            name,
+            Some(KeyFormat::of::<GC>()),
+            format!("changes of {}", WC::format()),
+        );
         let format = regrouped.topology.format(Topic::<GC, WC>::new(""), &hop.topic);
         let reading = Arc::clone(&format);
         // The old and the new value: a byte that tells whether it is there, and then the value as a part.
@@ -232,11 +243,9 @@ impl<K: 'static, V: 'static, D> Table<K, V, D> {
             let mut bytes = Vec::new();
             for value in [&record.value.old, &record.value.new] {
                 let encoded = value.as_ref().map(|it| format.value.encode(it)).transpose();
+                let encoded = encoded.map_err(|error| format.unwritable("value", error))?.flatten();
                 bytes.push(u8::from(value.is_some()));
-                append_part(
-                    &mut bytes,
-                    encoded.map_err(|error| format.unwritable("value", error))?.flatten().as_deref(),
-                );
+                append_part(&mut bytes, encoded.as_deref());
             }
             let key = format.key.encode(&record.key).map_err(|error| format.unwritable("key", error))?;
             Ok(record.map(|_, _| (key, Some(bytes.into()))))
@@ -261,35 +270,44 @@ impl<K: 'static, V: 'static, D> Table<K, V, D> {
         kind: StoreKind,
         operator: &str,
     ) -> (Self, Arc<Stored<KC, VC>>) {
-        let (topology, node) = (Rc::new(changes.topology.share()), changes.node);
+        let topology = Rc::new(changes.topology.share());
+        let node = changes.node;
         let stored =
-            Stored::new(&topology, node, topology.store(node, store, kind, operator), Arc::clone(&changes.edge));
-        let [found, kept, copied] = [(); 3].map(|()| Arc::clone(&stored));
+            Stored::new(&topology, node, topology.store(node, store, kind, PLAIN, operator), Arc::clone(&changes.edge));
+        let found = Arc::clone(&stored);
+        let kept = Arc::clone(&stored);
+        let copied = Arc::clone(&stored);
         let keeper = Rc::clone(&topology);
-        let copy = move || {
-            let name = |number| format!("{}-copy{number}", store.name());
-            let name = (1..).map(name).find(|name| topology.builder().graph.store(name).is_none());
-            let (name, entries) =
-                (name.expect("a topology has fewer stores than numbers"), Arc::clone(&copied.store.entries));
-            let writes: Stream<_, _> = Stream::new(topology.share(), copied.node, Arc::clone(&copied.writes));
-            let hop = Hop::of_changes(&topology, &name, Some(KC::format()), format!("entries of {}", VC::format()));
-            let mut copy = store.renamed(&name);
-            // The original's expiry arrives as deletions.
-            copy.expiry = None;
-            writes.through(hop, Ok, move |raw| entries.decode_write(raw)).into_table(copy)
-        };
         let table = Self {
             changes,
             lookup: Arc::new(move |state, key, as_of| found.get(state, key, as_of)),
             keys: Arc::clone(&stored.store.entries) as _,
             keep_history: Rc::new(move |milliseconds| kept.keep_history(&keeper, milliseconds)),
-            copy: Rc::new(copy),
+            copy: Rc::new(move || Self::copy_of(&topology, &copied)),
             deletes: PhantomData,
         };
         (table, stored)
     }
 
-    /// This table, or a copy if its changes reach `other` through a repartition. Otherwise each would wait for the other.
+    /// Sends the writes of a store through a repartition topic into a new table.
+    fn copy_of<KC: Codec<Item = K>, VC: Codec<Item = V>>(
+        topology: &Topology,
+        original: &Stored<KC, VC>,
+    ) -> Table<K, V> {
+        let entries = Arc::clone(&original.store.entries);
+        let mut names = (1..).map(|number| format!("{}-copy{number}", entries.name()));
+        let name = names.find(|name| topology.builder().graph.store(name).is_none());
+        let name = name.expect("a topology has fewer stores than numbers");
+        let writes: Stream<_, _> = Stream::new(topology.share(), original.node, Arc::clone(&original.writes));
+        let hop = Hop::of_changes(topology, &name, Some(KeyFormat::of::<KC>()), format!("entries of {}", VC::format()));
+        let mut copy = entries.store.renamed(&name);
+        // The original's expiry arrives as deletions.
+        copy.expiry = None;
+        writes.through(hop, Ok, move |raw| entries.decode_write(raw)).into_table(copy)
+    }
+
+    /// This table, or a copy if its changes reach `other` through a repartition. Otherwise each would wait for the
+    /// other.
     pub(super) fn beside<L, W, P>(self, other: &Stream<L, W, P>) -> Table<K, V> {
         if self.changes.topology.builder().feeds(self.changes.node, other.node) {
             return (self.copy)();
@@ -298,6 +316,7 @@ impl<K: 'static, V: 'static, D> Table<K, V, D> {
         Table { changes, lookup, keys, keep_history, copy, deletes: PhantomData }
     }
 
+    /// A table without a store, which applies `value_of` to each change and to the result of each lookup.
     fn derive<W: 'static, E>(
         self,
         label: &'static str,
@@ -305,7 +324,8 @@ impl<K: 'static, V: 'static, D> Table<K, V, D> {
         value_of: Arc<impl Fn(&K, V) -> Option<W> + Send + Sync + 'static>,
     ) -> Table<K, W, E> {
         let Self { changes, lookup, keys, keep_history, copy, .. } = self;
-        let [of_change, of_copy] = [(); 2].map(|()| Arc::clone(&value_of));
+        let of_change = Arc::clone(&value_of);
+        let of_copy = Arc::clone(&value_of);
         let changes = changes.then(label, move |state, record, next| {
             let record = record.map(|key, change| {
                 let change = change.filter_map(|value| of_change(&key, value));
@@ -333,20 +353,23 @@ impl<K: 'static, V: 'static, D> Table<K, V, D> {
         let left = self.beside(&other.changes);
         let right = other.beside(&left.changes);
         let changes = left.changes.child(label, Some(right.changes.node));
-        let (node, next) = (changes.node, Arc::clone(&changes.edge));
+        let node = changes.node;
+        let next = Arc::clone(&changes.edge);
         changes.topology.builder().combine_keys(node);
         let join = Arc::new(Join { left: left.lookup, right: right.lookup, joiner: Arc::clone(&joiner), next });
-        let (shared, keys) = (Arc::clone(&join), Arc::clone(&left.keys));
+        let shared = Arc::clone(&join);
+        let keys = Arc::clone(&left.keys);
         left.changes.edge.attach(move |state, Record { key, value, timestamp, headers }| {
             let pending = state.defer(node, keys.encode(&key)?, || Pending::new(&shared, key, headers));
-            pending.left.get_or_insert(value.old);
+            pending.left.note_change(value.old);
             pending.timestamp = pending.timestamp.max(timestamp);
             Ok(())
         });
-        let (shared, keys) = (Arc::clone(&join), Arc::clone(&left.keys));
+        let shared = Arc::clone(&join);
+        let keys = Arc::clone(&left.keys);
         right.changes.edge.attach(move |state, Record { key, value, timestamp, headers }| {
             let pending = state.defer(node, keys.encode(&key)?, || Pending::new(&shared, key, headers));
-            pending.right.get_or_insert(value.old);
+            pending.right.note_change(value.old);
             pending.timestamp = pending.timestamp.max(timestamp);
             Ok(())
         });
@@ -355,9 +378,11 @@ impl<K: 'static, V: 'static, D> Table<K, V, D> {
             let (right, right_at) = (join.right)(state, key, as_of)?.unzip();
             Ok((join.joiner)(&left, right.as_ref()).map(|joined| (joined, left_at.max(right_at.unwrap_or(0)))))
         });
-        let (keepers, copies) = ([left.keep_history, right.keep_history], (left.copy, right.copy));
-        let keep_history = Rc::new(move |milliseconds| keepers.iter().for_each(|keep| keep(milliseconds)));
-        let copy = Rc::new(move || copies.0().join_tables(label, copies.1(), Arc::clone(&joiner)));
+        let keep_history = Rc::new(move |milliseconds| {
+            (left.keep_history)(milliseconds);
+            (right.keep_history)(milliseconds);
+        });
+        let copy = Rc::new(move || (left.copy)().join_tables(label, (right.copy)(), Arc::clone(&joiner)));
         Table { changes, lookup, keys: left.keys, keep_history, copy, deletes: PhantomData }
     }
 }
@@ -371,32 +396,53 @@ struct Join<K, V, W, R> {
     next: Arc<Edge<K, Change<R>>>,
 }
 
+/// What the running step has done to a key in one table of a join.
+enum Side<V> {
+    Unchanged,
+    Changed { before: Option<V> },
+}
+
+impl<V> Side<V> {
+    /// Only the first change has the value from before the step.
+    fn note_change(&mut self, before: Option<V>) {
+        if matches!(self, Self::Unchanged) {
+            *self = Self::Changed { before };
+        }
+    }
+
+    fn before_step<'a>(&'a self, now: Option<&'a V>) -> Option<&'a V> {
+        match self {
+            Self::Unchanged => now,
+            Self::Changed { before } => before.as_ref(),
+        }
+    }
+}
+
 /// A key of a join that has changed in the running step. A lookup may already see a change that has yet to reach the
 /// join, so the join waits until all have.
 struct Pending<K, V, W, R> {
     join: Arc<Join<K, V, W, R>>,
     key: K,
-    /// The value of a side before the step, if that side has changed.
-    left: Option<Option<V>>,
-    right: Option<Option<W>>,
+    left: Side<V>,
+    right: Side<W>,
     timestamp: i64,
     headers: Headers,
 }
 
 impl<K, V, W, R> Pending<K, V, W, R> {
     fn new(join: &Arc<Join<K, V, W, R>>, key: K, headers: Headers) -> Self {
-        Self { join: Arc::clone(join), key, left: None, right: None, timestamp: 0, headers }
+        Self { join: Arc::clone(join), key, left: Side::Unchanged, right: Side::Unchanged, timestamp: 0, headers }
     }
 }
 
 impl<K: Send + 'static, V: Send + 'static, W: Send + 'static, R: 'static> Deferred for Pending<K, V, W, R> {
     fn finish(self: Box<Self>, state: &mut State) -> Result<()> {
-        let Self { join, key, left: old_left, right: old_right, timestamp, headers } = *self;
+        let Self { join, key, left: left_side, right: right_side, timestamp, headers } = *self;
         let (left, left_at) = (join.left)(state, &key, None)?.unzip();
         let (right, right_at) = (join.right)(state, &key, None)?.unzip();
-        let joined = |left: &Option<V>, right: &Option<W>| (join.joiner)(left.as_ref()?, right.as_ref());
-        let old = joined(old_left.as_ref().unwrap_or(&left), old_right.as_ref().unwrap_or(&right));
-        let value = Change { old, new: joined(&left, &right) };
+        let joined = |left: Option<&V>, right: Option<&W>| (join.joiner)(left?, right);
+        let old = joined(left_side.before_step(left.as_ref()), right_side.before_step(right.as_ref()));
+        let value = Change { old, new: joined(left.as_ref(), right.as_ref()) };
         let timestamp = timestamp.max(left_at.max(right_at).unwrap_or(0));
         if value.is_empty() { Ok(()) } else { join.next.send(state, Record { key, value, timestamp, headers }) }
     }
@@ -432,7 +478,7 @@ impl<K: 'static, V: 'static> GroupedTable<K, V> {
     /// The number of entries in each group.
     pub fn count(self, store: Store<impl Codec<Item = K>, impl Codec<Item = u64>>) -> Table<K, u64, NoDeletes> {
         let subtract = |count: u64, _: &K, _: &V| count.checked_sub(1).expect("a group has each entry that leaves it");
-        self.fold("group_by with count", store, 0, |count, _, _| count + 1, subtract)
+        self.fold(Fold::GroupCount, store, 0, |count, _, _| count + 1, subtract)
     }
 
     /// Folds the entries of each group, beginning with `initial`. Both functions get aggregate, key and value.
@@ -443,21 +489,26 @@ impl<K: 'static, V: 'static> GroupedTable<K, V> {
         add: impl Fn(A, &K, &V) -> A + Send + Sync + 'static,
         subtract: impl Fn(A, &K, &V) -> A + Send + Sync + 'static,
     ) -> Table<K, A, NoDeletes> {
-        self.fold("group_by", store, initial, add, subtract)
+        self.fold(Fold::GroupAggregate, store, initial, add, subtract)
     }
 
     fn fold<A: Clone + Send + Sync + 'static>(
         self,
-        operator: &str,
+        fold: Fold,
         store: Store<impl Codec<Item = K>, impl Codec<Item = A>>,
         initial: A,
         add: impl Fn(A, &K, &V) -> A + Send + Sync + 'static,
         subtract: impl Fn(A, &K, &V) -> A + Send + Sync + 'static,
     ) -> Table<K, A, NoDeletes> {
-        self.0.fold(operator, StoreKind::Groups, store, move |accumulator, key, Change { old, new }| {
-            let before = accumulator.unwrap_or_else(|| initial.clone());
-            new.iter()
-                .fold(old.iter().fold(before, |rest, old| subtract(rest, key, old)), |rest, new| add(rest, key, new))
+        self.0.fold(fold, StoreKind::Groups, store, move |accumulator, key, Change { old, new }| {
+            let mut aggregate = accumulator.unwrap_or_else(|| initial.clone());
+            if let Some(old) = &old {
+                aggregate = subtract(aggregate, key, old);
+            }
+            if let Some(new) = &new {
+                aggregate = add(aggregate, key, new);
+            }
+            aggregate
         })
     }
 }

@@ -34,6 +34,8 @@ const MEMTABLE_BYTES: u64 = 8 << 20;
 /// The database keeps the numbers of this many recent batches, and of older ones only the multiples of this. The recent
 /// numbers reveal a damaged journal, and the older ones reveal lost tables.
 const NUMBERS_KEPT: i64 = 1024;
+/// Precedes a batch's number in its key.
+const NUMBER_TAG: &[u8] = &[0];
 const UNPOISONED: &str = "no panic has left the database half changed";
 
 pub(crate) struct Disk {
@@ -53,6 +55,7 @@ struct Open {
 }
 
 struct Cached {
+    /// `None` is a deletion.
     value: Option<Short>,
     /// The number of the batch that has it.
     batch: i64,
@@ -109,16 +112,7 @@ impl Open {
         let database = Database::builder(path).cache_size(BLOCK_CACHE_BYTES).open()?;
         let options = || KeyspaceCreateOptions::default().max_memtable_size(MEMTABLE_BYTES);
         let keyspace = database.keyspace("stores", options)?;
-        let mut numbers = Vec::new();
-        for entry in keyspace.prefix([0]) {
-            numbers.push(split_i64(&entry.key()?[1..])?.0);
-        }
-        let next = numbers.last().map_or(0, |last| last + 1);
-        let recent = (next - NUMBERS_KEPT).max(0);
-        let expected = (0..recent).step_by(NUMBERS_KEPT as usize).chain(recent..next);
-        if !expected.eq(numbers) {
-            return Err("some batches are missing".into());
-        }
+        let next = next_batch_number(&keyspace)?;
         let batch = Batch { number: next, keys: Vec::new(), new_keys: 0, began: Instant::now(), cached_bytes: 0 };
         Ok(Self { keyspace, database, cache: RwLock::default(), batch: Mutex::new(batch) })
     }
@@ -131,12 +125,14 @@ impl Open {
         let mut cache = self.cache.write().expect(UNPOISONED);
         let bytes = |value: &Option<Short>| value.as_deref().map_or(0, <[u8]>::len);
         for (key, value) in writes {
-            let (key, value) = (Short::of(&key), value.map(Short::from));
+            let key = Short::of(&key);
+            let value = value.map(Short::from);
             batch.cached_bytes += bytes(&value);
             let written = Cached { value, batch: batch.number };
             if let Some(cached) = cache.get_mut(&key) {
                 let old = std::mem::replace(cached, written);
                 batch.cached_bytes -= bytes(&old.value);
+                // A batch lists each key once.
                 if old.batch != batch.number {
                     batch.keys.push(key);
                 }
@@ -157,7 +153,8 @@ impl Open {
         if batch.keys.is_empty() {
             return Ok(());
         }
-        let (keyspace, mut writes) = (&self.keyspace, self.database.batch());
+        let keyspace = &self.keyspace;
+        let mut writes = self.database.batch();
         // The memtable takes sorted keys faster.
         batch.keys.sort_unstable();
         let cache = self.cache.read().expect(UNPOISONED);
@@ -172,7 +169,8 @@ impl Open {
         if batch.number >= NUMBERS_KEPT && batch.number % NUMBERS_KEPT != 0 {
             writes.remove(keyspace, number_key(batch.number - NUMBERS_KEPT));
         }
-        (batch.number, batch.new_keys) = (batch.number + 1, 0);
+        batch.number += 1;
+        batch.new_keys = 0;
         writes.commit()?;
         if batch.cached_bytes > CACHE_BYTES {
             self.cache.write().expect(UNPOISONED).clear();
@@ -186,8 +184,24 @@ impl Open {
     }
 }
 
+/// Fails unless the database has exactly the numbers that [`NUMBERS_KEPT`] describes.
+fn next_batch_number(keyspace: &Keyspace) -> Result<i64, BoxError> {
+    let mut numbers = Vec::new();
+    for entry in keyspace.prefix(NUMBER_TAG) {
+        let (number, _) = split_i64(&entry.key()?[NUMBER_TAG.len()..])?;
+        numbers.push(number);
+    }
+    let next = numbers.last().map_or(0, |last| last + 1);
+    let recent = (next - NUMBERS_KEPT).max(0);
+    let expected = (0..recent).step_by(NUMBERS_KEPT as usize).chain(recent..next);
+    if !expected.eq(numbers) {
+        return Err("some batches are missing".into());
+    }
+    Ok(next)
+}
+
 fn number_key(number: i64) -> Vec<u8> {
-    [&[0][..], &number.to_be_bytes()].concat()
+    [NUMBER_TAG, &number.to_be_bytes()].concat()
 }
 
 impl Drop for Disk {
@@ -200,8 +214,10 @@ impl Drop for Disk {
 impl Storage for Disk {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, BoxError> {
         self.with(|open| {
-            let cached = open.cache.read().expect(UNPOISONED).get(key).map(|it| it.value.as_ref().map(Short::to_bytes));
-            cached.map_or_else(|| Ok(open.keyspace.get(key)?.map(|value| Bytes::copy_from_slice(&value))), Ok)
+            if let Some(cached) = open.cache.read().expect(UNPOISONED).get(key) {
+                return Ok(cached.value.as_ref().map(Short::to_bytes));
+            }
+            Ok(open.keyspace.get(key)?.map(|value| Bytes::copy_from_slice(&value)))
         })
     }
 
@@ -222,7 +238,11 @@ impl Storage for Disk {
         let mut open = self.open.write().expect(UNPOISONED);
         *open = None;
         let removed = if self.path.is_dir() { fs::remove_dir_all(&self.path) } else { fs::remove_file(&self.path) };
-        removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
+        if let Err(error) = removed
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(error.into());
+        }
         *open = Some(Open::new(&self.path)?);
         Ok(())
     }

@@ -16,6 +16,8 @@ use crate::{Result, codec::split_i64};
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 /// How many keys a queue loads at a time. It holds twice as many at most.
 const QUEUE_KEYS: usize = if cfg!(test) { 2 } else { 1000 };
+/// How many entries a scan reads at a time.
+const SCAN_ENTRIES: usize = 1000;
 /// The key of [`Overlay::number`]. Other keys of such a store begin with a small tag, a timestamp, 0xfd or 0xff.
 const NUMBER_KEY: [u8; 1] = [0xfe];
 /// The keys that begin with a timestamp are less than this one.
@@ -24,12 +26,41 @@ pub(crate) const TIMES_END: [u8; 1] = [0x80];
 pub(crate) struct Overlay {
     committed: StorePartition,
     checkpoint: Checkpoint,
+    /// `None` is a deletion.
     writes: BTreeMap<Short, Option<Short>>,
     bytes: usize,
     /// What the writes since the last `keep` have replaced in `writes`, oldest first.
-    undo: Vec<(Short, Option<Option<Short>>)>,
+    undo: Vec<Undo>,
     queues: Vec<Queue>,
+    /// Caches [`Overlay::number`].
     number: Option<i64>,
+}
+
+struct Undo {
+    key: Short,
+    replaced: KeyState,
+}
+
+/// What the open transaction has done to a key.
+enum KeyState {
+    Untouched,
+    Deleted,
+    Written(Short),
+}
+
+impl KeyState {
+    fn after_write(value: Option<Short>) -> Self {
+        value.map_or(Self::Deleted, Self::Written)
+    }
+
+    /// The memory that it takes among the writes.
+    fn bytes(&self, key_bytes: usize) -> usize {
+        match self {
+            Self::Untouched => 0,
+            Self::Deleted => ENTRY_OVERHEAD_BYTES + key_bytes,
+            Self::Written(value) => ENTRY_OVERHEAD_BYTES + key_bytes + value.len(),
+        }
+    }
 }
 
 /// The first keys that consist of a tag, a timestamp and more. It spares each step a search through tombstones.
@@ -38,7 +69,22 @@ struct Queue {
     /// All keys of the queue that are less than `loaded_to`.
     keys: BTreeSet<Vec<u8>>,
     loaded_to: Vec<u8>,
+    /// The store has no further keys of the queue.
     is_whole: bool,
+}
+
+impl Queue {
+    fn insert(&mut self, key: &[u8]) {
+        // Most writes repeat a key, and need no copy of it.
+        if self.keys.contains(key) {
+            return;
+        }
+        self.keys.insert(key.to_vec());
+        if self.keys.len() > 2 * QUEUE_KEYS {
+            self.loaded_to = self.keys.pop_last().expect("the queue has keys");
+            self.is_whole = false;
+        }
+    }
 }
 
 /// The first entries of a range. There may be none although more follow.
@@ -61,8 +107,10 @@ impl Overlay {
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        let written = self.writes.get(&Short::of(key));
-        written.map_or_else(|| self.committed.get(key), |value| Ok(value.as_ref().map(Short::to_bytes)))
+        match self.writes.get(&Short::of(key)) {
+            Some(written) => Ok(written.as_ref().map(Short::to_bytes)),
+            None => self.committed.get(key),
+        }
     }
 
     /// Looks at `limit` committed entries and `limit` writes at most.
@@ -86,8 +134,10 @@ impl Overlay {
     pub(crate) fn scan(&self, range: KeyRange, mut visit: impl FnMut(Entry) -> Result<()>) -> Result<()> {
         let mut rest = Some(range);
         while let Some(range) = rest {
-            let page = self.page(&range, 1000)?;
-            page.entries.into_iter().try_for_each(&mut visit)?;
+            let page = self.page(&range, SCAN_ENTRIES)?;
+            for entry in page.entries {
+                visit(entry)?;
+            }
             rest = page.rest;
         }
         Ok(())
@@ -95,10 +145,8 @@ impl Overlay {
 
     /// The least key that consists of `tag`, a timestamp and more, with that timestamp.
     pub(crate) fn first(&mut self, tag: &'static [u8]) -> Result<Option<(i64, &[u8])>> {
-        let index = self.queues.iter().position(|queue| queue.tag == tag).unwrap_or_else(|| {
-            self.queues.push(Queue { tag, keys: BTreeSet::new(), loaded_to: tag.to_vec(), is_whole: false });
-            self.queues.len() - 1
-        });
+        let index = self.queue_index(tag);
+        // A page is empty if the transaction has deleted all its keys.
         while self.queues[index].keys.is_empty() && !self.queues[index].is_whole {
             let end = [tag, &TIMES_END].concat();
             let page = self.page(&KeyRange::between(&*self.queues[index].loaded_to, &*end), QUEUE_KEYS)?;
@@ -106,7 +154,18 @@ impl Overlay {
             let is_whole = page.rest.is_none();
             self.queues[index] = Queue { tag, keys, loaded_to: page.rest.map_or(end, |rest| rest.from), is_whole };
         }
-        Ok(self.queues[index].keys.first().map(|key| (split_i64(&key[tag.len()..]).map_or(0, |it| it.0), &key[..])))
+        let Some(key) = self.queues[index].keys.first() else { return Ok(None) };
+        let timestamp = split_i64(&key[tag.len()..]).map_or(0, |(timestamp, _)| timestamp);
+        Ok(Some((timestamp, key)))
+    }
+
+    /// Adds the queue at the first use of its tag.
+    fn queue_index(&mut self, tag: &'static [u8]) -> usize {
+        if let Some(index) = self.queues.iter().position(|queue| queue.tag == tag) {
+            return index;
+        }
+        self.queues.push(Queue { tag, keys: BTreeSet::new(), loaded_to: tag.to_vec(), is_whole: false });
+        self.queues.len() - 1
     }
 
     /// The one number that the store's operator keeps beside its entries. It starts as -1.
@@ -129,14 +188,13 @@ impl Overlay {
         for queue in self.queues.iter_mut().filter(|queue| *queue.tag <= *key && key < queue.loaded_to) {
             if value.is_none() {
                 queue.keys.remove(&key);
-            } else if !queue.keys.contains(&key) && queue.keys.insert(key.clone()) && queue.keys.len() > 2 * QUEUE_KEYS
-            {
-                (queue.loaded_to, queue.is_whole) = (queue.keys.pop_last().expect("the queue has keys"), false);
+            } else {
+                queue.insert(&key);
             }
         }
         let key = Short::of(&key);
-        let replaced = self.replace(key.clone(), Some(value.map(Short::from)));
-        self.undo.push((key, replaced));
+        let replaced = self.replace(key.clone(), KeyState::after_write(value.map(Short::from)));
+        self.undo.push(Undo { key, replaced });
     }
 
     /// Makes the writes so far safe from [`Overlay::undo`].
@@ -146,10 +204,12 @@ impl Overlay {
 
     pub(crate) fn undo(&mut self) {
         if !self.undo.is_empty() {
-            (self.queues, self.number) = (Vec::new(), None);
+            // These caches may have undone writes, and are loaded again.
+            self.queues = Vec::new();
+            self.number = None;
         }
-        while let Some((key, write)) = self.undo.pop() {
-            self.replace(key, write);
+        while let Some(Undo { key, replaced }) = self.undo.pop() {
+            self.replace(key, replaced);
         }
     }
 
@@ -182,16 +242,16 @@ impl Overlay {
         self.committed.commit(writes.map(|(key, value)| (key, value.as_ref().map(Short::to_bytes))), self.checkpoint)
     }
 
-    fn replace(&mut self, key: Short, write: Option<Option<Short>>) -> Option<Option<Short>> {
-        let fixed = ENTRY_OVERHEAD_BYTES + key.len();
-        let bytes =
-            |write: &Option<Option<Short>>| write.as_ref().map_or(0, |it| fixed + it.as_deref().map_or(0, <[u8]>::len));
-        self.bytes += bytes(&write);
-        let replaced = match write {
-            Some(value) => self.writes.insert(key, value),
-            None => self.writes.remove(&key),
+    fn replace(&mut self, key: Short, new: KeyState) -> KeyState {
+        let key_bytes = key.len();
+        self.bytes += new.bytes(key_bytes);
+        let replaced = match new {
+            KeyState::Untouched => self.writes.remove(&key),
+            KeyState::Deleted => self.writes.insert(key, None),
+            KeyState::Written(value) => self.writes.insert(key, Some(value)),
         };
-        self.bytes -= bytes(&replaced);
+        let replaced = replaced.map_or(KeyState::Untouched, KeyState::after_write);
+        self.bytes -= replaced.bytes(key_bytes);
         replaced
     }
 }
@@ -217,7 +277,8 @@ mod tests {
                 neighbour.commit([(vec![], Some(Bytes::new()))], Checkpoint::default()).unwrap();
             }
             let mut overlay = Overlay::new(own, Checkpoint::default());
-            let (mut model, mut kept) = (BTreeMap::<Vec<u8>, Bytes>::new(), BTreeMap::new());
+            let mut model = BTreeMap::<Vec<u8>, Bytes>::new();
+            let mut kept = BTreeMap::new();
             for (number, (action, key)) in steps.into_iter().enumerate() {
                 match action {
                     0 | 1 => {
@@ -246,7 +307,8 @@ mod tests {
                         overlay.put(key.clone(), Some(number.to_string().into()));
                     }
                 }
-                let (mut seen, mut rest) = (Vec::new(), Some(KeyRange::default()));
+                let mut seen = Vec::new();
+                let mut rest = Some(KeyRange::default());
                 while let Some(range) = rest {
                     let page = overlay.page(&range, limit).unwrap();
                     seen.extend(page.entries);

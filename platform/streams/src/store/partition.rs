@@ -5,6 +5,7 @@
 //! | 1 | the id of the instance |
 //! | 2, store name, 0, partition | a [`Checkpoint`]; empty while the partition is being deleted |
 //! | 3, store name, 0, partition, key | the value, as in the changelog |
+//! | 4, store name, 0, partition | the build of the program that reads all its entries |
 //!
 //! Invariant: a partition that has entries has a checkpoint key.
 
@@ -22,6 +23,7 @@ use crate::{Error, Result, codec::split_i64};
 const INSTANCE: u8 = 1;
 const CHECKPOINT: u8 = 2;
 const ENTRY: u8 = 3;
+const CHECKED: u8 = 4;
 /// How many entries one write deletes.
 const DELETES_MAX: usize = 10_000;
 
@@ -93,6 +95,17 @@ impl StorePartition {
         Ok(bytes.as_deref().and_then(Checkpoint::decode))
     }
 
+    pub(crate) fn is_checked_by(&self, build: &str) -> Result<bool> {
+        let stored = self.storage.get(&self.checked_key()).map_err(Error::of_storage)?;
+        Ok(stored.is_some_and(|stored| stored == build))
+    }
+
+    /// Notes that this build reads all entries, or with `None` that no build is known to.
+    pub(crate) fn set_checked_by(&self, build: Option<&str>) -> Result<()> {
+        let write = (self.checked_key(), build.map(|build| Bytes::copy_from_slice(build.as_bytes())));
+        self.storage.commit(vec![write]).map_err(Error::of_storage)
+    }
+
     /// Applies writes that the changelog holds before `checkpoint`. No key may occur twice.
     pub(crate) fn commit(
         &self,
@@ -104,6 +117,7 @@ impl StorePartition {
 
     /// Deletes all entries and the checkpoint. If it is interrupted, the partition has no checkpoint.
     pub(crate) async fn delete(&self) -> Result<()> {
+        self.set_checked_by(None)?;
         let mut rest = KeyRange::default();
         loop {
             let entries = self.range(&rest, DELETES_MAX)?;
@@ -125,6 +139,10 @@ impl StorePartition {
 
     fn entry_key(&self, key: &[u8]) -> Vec<u8> {
         [&self.prefix, key].concat()
+    }
+
+    fn checked_key(&self) -> Vec<u8> {
+        [&[CHECKED], &self.prefix[1..]].concat()
     }
 
     fn checkpoint_key(&self) -> Vec<u8> {

@@ -99,7 +99,8 @@ proptest::proptest! {
         ends in proptest::array::uniform2(proptest::collection::vec(0..2u8, 0..4)),
     ) {
         let [one, other] = ends.map(|end| [vec![0; common], end].concat());
-        let (short, other_short) = (Short::of(&one), Short::from(Bytes::from(other.clone())));
+        let short = Short::of(&one);
+        let other_short = Short::from(Bytes::from(other.clone()));
         proptest::prop_assert_eq!((short.cmp(&other_short), short == other_short), (one.cmp(&other), one == other));
         proptest::prop_assert_eq!(short.to_bytes(), one);
     }

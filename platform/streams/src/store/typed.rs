@@ -15,7 +15,7 @@ use crate::{
     codec::{Coder, split_i64},
     record::Raw,
     task::State,
-    topology::StoreId,
+    topology::{EntryCheck, StoreId},
 };
 
 /// The limit of an encoded key. It leaves room for prefixes below the 65,535 bytes that a storage allows.
@@ -49,6 +49,18 @@ impl KeyRange {
     }
 }
 
+/// Finds the bytes of the application's codecs in a stored key and value. `None` for an entry that has none.
+pub(crate) type EntryLayout = for<'a> fn(&'a [u8], &'a [u8]) -> Option<Encoded<'a>>;
+
+/// What [`Entries::encode_key`] and [`Entries::encode_value`] have written.
+pub(crate) struct Encoded<'a> {
+    pub(crate) key: &'a [u8],
+    pub(crate) value: &'a [u8],
+}
+
+/// The layout of a store whose operator adds nothing.
+pub(crate) const PLAIN: EntryLayout = |key, value| Some(Encoded { key, value });
+
 /// Encodes and decodes the entries of one store.
 pub(crate) struct Entries<K: 'static, V: 'static> {
     pub(crate) store: Store<K, V>,
@@ -58,7 +70,8 @@ pub(crate) struct Entries<K: 'static, V: 'static> {
 
 impl<K: Codec, V: Codec> Entries<K, V> {
     pub(crate) fn new(store: Store<K, V>, changelog: &str) -> Arc<Self> {
-        let (key, value) = (Coder::new(store.codecs.0, changelog, true), Coder::new(store.codecs.1, changelog, false));
+        let key = Coder::new(store.key_codec, changelog, true);
+        let value = Coder::new(store.value_codec, changelog, false);
         Arc::new(Self { store, key, value })
     }
 
@@ -69,7 +82,8 @@ impl<K: Codec, V: Codec> Entries<K, V> {
     pub(crate) fn encode_key(&self, key: &K::Item) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.key.append(key, &mut bytes).map_err(|error| self.unwritable(error))?;
-        self.check_length("a key", bytes.len(), KEY_BYTES_MAX).map(|()| bytes)
+        self.check_length("a key", bytes.len(), KEY_BYTES_MAX)?;
+        Ok(bytes)
     }
 
     pub(crate) fn encode_range(&self, keys: impl RangeBounds<K::Item>) -> Result<KeyRange> {
@@ -77,7 +91,8 @@ impl<K: Codec, V: Codec> Entries<K, V> {
             Bound::Included(key) | Bound::Excluded(key) => self.encode_key(key).map(Some),
             Bound::Unbounded => Ok(None),
         };
-        let (from, to) = (encode(keys.start_bound())?, encode(keys.end_bound())?);
+        let from = encode(keys.start_bound())?;
+        let to = encode(keys.end_bound())?;
         if from != to && !K::keeps_order([from.as_deref(), to.as_deref()], false) {
             return Err(Error::Config(format!(
                 "store {} cannot read this range, because the bytes of {} have another order than its keys; filter \
@@ -86,17 +101,22 @@ impl<K: Codec, V: Codec> Entries<K, V> {
                 K::format()
             )));
         }
-        let after = |key: Vec<u8>, is_after| if is_after { KeyRange::after(&key) } else { key };
-        Ok(KeyRange {
-            from: after(from.unwrap_or_default(), matches!(keys.start_bound(), Bound::Excluded(_))),
-            to: to.map(|to| after(to, matches!(keys.end_bound(), Bound::Included(_)))),
-        })
+        // A `KeyRange` includes its start and excludes its end.
+        let mut range = KeyRange { from: from.unwrap_or_default(), to };
+        if let Bound::Excluded(_) = keys.start_bound() {
+            range.from = KeyRange::after(&range.from);
+        }
+        if let Bound::Included(_) = keys.end_bound() {
+            range.to = range.to.as_deref().map(KeyRange::after);
+        }
+        Ok(range)
     }
 
     pub(crate) fn encode_value(&self, value: &V::Item, timestamp: i64) -> Result<Bytes> {
         let is_null = V::is_null(value);
         let mut bytes = Vec::with_capacity(16);
-        bytes.extend(if is_null { !timestamp } else { timestamp }.to_be_bytes());
+        let stamp = if is_null { !timestamp } else { timestamp };
+        bytes.extend(stamp.to_be_bytes());
         if !is_null {
             self.value.append(value, &mut bytes).map_err(|error| self.unwritable(error))?;
         }
@@ -109,8 +129,9 @@ impl<K: Codec, V: Codec> Entries<K, V> {
 
     /// The value and its timestamp.
     pub(crate) fn decode_value(&self, bytes: &[u8]) -> Result<(V::Item, i64)> {
-        let decoded = split_value(bytes).and_then(|(value, timestamp)| Ok((self.value.decode(value)?, timestamp)));
-        decoded.map_err(|error| self.unreadable(error))
+        let (value, timestamp) = split_value(bytes).map_err(|error| self.unreadable(error))?;
+        let value = self.value.decode(value).map_err(|error| self.unreadable(error))?;
+        Ok((value, timestamp))
     }
 
     pub(crate) fn decode_entry(&self, key: &[u8], value: &[u8]) -> Result<(K::Item, V::Item)> {
@@ -129,8 +150,47 @@ impl<K: Codec, V: Codec> Entries<K, V> {
         Ok(raw.derive(self.decode_key(raw.key.as_deref().unwrap_or_default())?, value.map(|(value, _)| value)))
     }
 
+    /// Makes the function that tells whether these codecs read a stored entry, and would find it by its key.
+    pub(crate) fn check(self: &Arc<Self>, layout: EntryLayout) -> EntryCheck {
+        let entries = Arc::clone(self);
+        Box::new(move |key, value| {
+            let Some(Encoded { key, value }) = layout(key, value) else { return Ok(()) };
+            let is_found = match entries.decode_key(key).and_then(|key| entries.encode_key(&key)) {
+                Ok(again) => again == key,
+                // The codec has refused the key. Other errors say nothing about its type.
+                Err(Error::Upgrade(_) | Error::Function(_)) => false,
+                Err(error) => return Err(error),
+            };
+            if !is_found {
+                return Err(Error::Upgrade(format!(
+                    "the store {} has keys of another type than its codec writes now, so they would not be found. Undo \
+                     that, or give the store a new name, with which it starts empty",
+                    entries.name()
+                )));
+            }
+            entries.decode_value(value).map(drop)
+        })
+    }
+
+    /// Like [`Self::check`], for a store that never looks an entry up by its key. A key need only be decodable.
+    pub(crate) fn check_decoding(self: &Arc<Self>, layout: EntryLayout) -> EntryCheck {
+        let entries = Arc::clone(self);
+        Box::new(move |key, value| {
+            let Some(Encoded { key, value }) = layout(key, value) else { return Ok(()) };
+            entries.decode_entry(key, value).map(drop)
+        })
+    }
+
+    /// No input record is at fault, so no rule for bad input applies to this error.
     pub(crate) fn unreadable(&self, error: impl Into<BoxError>) -> Error {
-        Error::of_codec(error.into(), format_args!("store {} has an entry that does not fit its types", self.name()))
+        let context = format!("store {} has an entry that does not fit its types", self.name());
+        match Error::of_codec(error.into(), context) {
+            Error::Function(reason) => Error::Upgrade(format!(
+                "{reason}. Let the types read what earlier versions have stored, as with #[serde(default)] on a new \
+                 field, or give the store a new name, with which it starts empty"
+            )),
+            other => other,
+        }
     }
 
     pub(crate) fn check_length(&self, what: &str, length: usize, limit: usize) -> Result<()> {
@@ -146,7 +206,8 @@ impl<K: Codec, V: Codec> Entries<K, V> {
 /// The codec's bytes or null, and the timestamp.
 pub(crate) fn split_value(bytes: &[u8]) -> Result<(Option<&[u8]>, i64), BoxError> {
     let (stamp, rest) = split_i64(bytes)?;
-    Ok(((stamp >= 0).then_some(rest), stamp.max(!stamp)))
+    let is_null = stamp < 0;
+    if is_null { Ok((None, !stamp)) } else { Ok((Some(rest), stamp)) }
 }
 
 /// A store as its operator uses it.

@@ -1,28 +1,52 @@
-//! A task's partition of a repartition topic, read as one lane for each task that writes it.
+//! A task's partition of a topic, read as one lane for each writer.
 //!
 //! Records wait in the log. Each lane has a cursor and a bounded queue; one whose queue is full falls behind, and the
 //! partition is read again from its cursor later. Invariant: a lane's queue has all its unprocessed records before its
-//! cursor, and its bound is a committed watermark only once the cursor has passed all records before that watermark.
+//! cursor. This module does not decide which lane or position a record has.
 
-use std::{collections::VecDeque, fmt::Write};
+use std::collections::VecDeque;
 
 use kauri_client::{Bytes, Head, Str};
 
-use super::{Mark, Partitions, Position, Queued, Words};
-use crate::{Error, Result};
+use super::{Fetched, Partitions, Position};
+use crate::record::Raw;
 
-/// How many watermarks of one writer wait for its cursor. Further ones replace the last.
-const PENDING_MAX: usize = 64;
 /// The reader seeks ahead if it would pass more than its room, with this many bytes for each offset.
 const BYTES_PER_OFFSET: usize = 256;
+
+/// A record that waits for its step.
+pub(super) struct Queued {
+    pub(super) position: Position,
+    /// Its time if its lane had never followed the others.
+    pub(super) own_time: i64,
+    /// Its time is known to differ from what its event time gives on a replay.
+    pub(super) is_moved: bool,
+    pub(super) offset: i64,
+    pub(super) record: Raw,
+}
+
+/// What becomes of a record that the reader has reached.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Admission {
+    /// It belongs at the end of its lane's queue.
+    Queue,
+    /// It was queued before.
+    Repeated,
+    /// Its lane is full or has fallen behind, so it is read again later.
+    Postponed,
+}
 
 pub(super) struct Lanes {
     topic: Str,
     partition: i32,
-    /// By the writer's partition number.
     lanes: Vec<Lane>,
-    /// The reader's position.
+    /// The memory of all queues.
+    bytes: usize,
+    /// The offset after the last record that was queued or passed.
     read_to: i64,
+    /// A record whose codec has asked for a retry. It is taken again first.
+    returned: Option<Fetched>,
+    has_taken: bool,
 }
 
 struct Lane {
@@ -31,187 +55,186 @@ struct Lane {
     cursor: i64,
     /// The reader has not passed a record of this lane, so the cursor moves along with it.
     is_following: bool,
-    /// No record after the queue has a lesser position.
-    bound: Position,
-    /// The writer's watermarks, each with the offset that the cursor must reach.
-    pending: VecDeque<(i64, Position)>,
-    held_by: Option<(Str, i32)>,
 }
 
 impl Lane {
     fn at(cursor: i64) -> Self {
-        let (queue, pending) = (VecDeque::new(), VecDeque::new());
-        Self { queue, bytes: 0, cursor, is_following: true, bound: Position::LEAST, pending, held_by: None }
+        Self { queue: VecDeque::new(), bytes: 0, cursor, is_following: true }
     }
 
     fn cursor(&self, read_to: i64) -> i64 {
         if self.is_following { self.cursor.max(read_to) } else { self.cursor }
     }
-
-    /// Adopts the watermarks that the cursor has reached. Returns whether there was one.
-    fn adopt(&mut self, read_to: i64) -> bool {
-        let reached = self.pending.partition_point(|(end, _)| *end <= self.cursor(read_to));
-        self.pending.drain(..reached).next_back().inspect(|(_, watermark)| raise(&mut self.bound, watermark)).is_some()
-    }
 }
 
 impl Lanes {
-    /// `offset` and `words` are what the task has committed.
-    pub(super) fn new(topic: &Str, partition: i32, writers: i32, offset: i64, words: Words<'_>) -> Self {
-        let distances = words.get("next").into_iter().flat_map(|next| next.split(','));
-        let cursor = |distance| offset.saturating_add(i64::from_str_radix(distance, 16).unwrap_or(0));
-        let mut lanes: Vec<_> = distances.map(cursor).map(Lane::at).collect();
-        lanes.resize_with(lanes.len().max(writers as usize), || Lane::at(0));
-        Self { topic: topic.clone(), partition, lanes, read_to: 0 }
+    /// Each lane has processed its records before its cursor.
+    pub(super) fn new(topic: &Str, partition: i32, cursors: impl IntoIterator<Item = i64>) -> Self {
+        let lanes = cursors.into_iter().map(Lane::at).collect();
+        Self { topic: topic.clone(), partition, lanes, bytes: 0, read_to: 0, returned: None, has_taken: false }
     }
 
-    pub(super) fn start_at(&mut self, offset: i64) {
-        self.read_to = offset;
+    /// Returns whether the reader has a position yet.
+    pub(super) fn start(&mut self, log: &impl Partitions) -> bool {
+        let Some(position) = log.position(&self.topic, self.partition) else { return false };
+        self.read_to = position;
+        true
     }
 
-    /// Each lane's next position, and whether that is only a bound.
-    pub(super) fn heads(&self) -> impl Iterator<Item = (&Position, bool)> {
-        self.lanes.iter().map(|lane| lane.queue.front().map_or((&lane.bound, true), |head| (&head.position, false)))
+    pub(super) fn topic(&self) -> &Str {
+        &self.topic
     }
 
-    pub(super) fn held_by(&self, writer: usize) -> Option<&(Str, i32)> {
-        self.lanes[writer].held_by.as_ref()
+    pub(super) fn partition(&self) -> i32 {
+        self.partition
     }
 
-    /// Takes the committed marks of the writers, and a high watermark that was read after them.
-    pub(super) fn observe<'a>(&mut self, end: i64, mark_of: impl Fn(i32) -> Option<&'a Mark>) {
-        for (writer, lane) in (0..).zip(&mut self.lanes) {
-            let Some(Mark { watermark, held_by, .. }) = mark_of(writer) else { continue };
-            lane.held_by = Some(held_by.clone());
-            if watermark > lane.pending.back().map_or(&lane.bound, |(_, last)| last) {
-                let end = end.max(lane.pending.back().map_or(0, |(last, _)| *last));
-                lane.pending.truncate(PENDING_MAX - 1);
-                lane.pending.push_back((end, watermark.clone()));
-            }
+    pub(super) fn count(&self) -> usize {
+        self.lanes.len()
+    }
+
+    /// Adds lanes until there are `count`. The reader has met no record of them so far.
+    pub(super) fn open(&mut self, count: usize) {
+        if count > self.count() {
+            let unread_from = self.unread_from();
+            self.lanes.resize_with(count, || Lane::at(unread_from));
         }
     }
 
-    /// Reads for a lane whose queue is empty, also past the records of full ones. Returns whether it has a record or a
-    /// higher bound now. `room` is the memory for all queues, in bytes.
-    pub(super) fn read_for(&mut self, writer: usize, log: &mut impl Partitions, room: usize) -> Result<bool> {
-        if self.lanes[writer].adopt(self.read_to) {
-            return Ok(true);
-        }
-        let Lane { cursor, is_following, .. } = self.lanes[writer];
-        if !is_following || cursor - self.read_to > (room / BYTES_PER_OFFSET) as i64 {
-            for lane in &mut self.lanes {
-                lane.cursor = lane.cursor(self.read_to);
-                lane.is_following = lane.cursor >= cursor;
-            }
-            log.seek(&self.topic, self.partition, cursor);
-            self.read_to = cursor;
-        }
-        loop {
-            let has_read = self.read_one(log, room)?.is_some();
-            if self.lanes[writer].adopt(self.read_to) || !self.lanes[writer].queue.is_empty() {
-                // Another lane may soon need the reader elsewhere, so use what is fetched here.
-                return self.read_ahead(log, room).map(|_| true);
-            } else if !has_read {
-                return Ok(false);
-            }
-        }
+    pub(super) fn head(&self, lane: usize) -> Option<&Queued> {
+        self.lanes[lane].queue.front()
     }
 
-    /// Reads until the next record might find its queue full. Returns whether it has read one.
-    pub(super) fn read_ahead(&mut self, log: &mut impl Partitions, room: usize) -> Result<bool> {
-        let (share, before) = (room / self.lanes.len(), self.read_to);
-        if self.lanes.iter().any(|lane| lane.is_following && lane.cursor <= before && lane.bytes > share) {
-            return Ok(false);
-        }
-        let mut has_read = false;
-        while let Some(writer) = self.read_one(log, room)? {
-            has_read = true;
-            if self.lanes[writer].is_following && self.lanes[writer].bytes > share {
-                break;
-            }
-        }
-        Ok(has_read)
+    pub(super) fn has_records(&self) -> bool {
+        self.bytes > 0
     }
 
-    /// Returns the writer of the record, if there is one.
-    fn read_one(&mut self, log: &mut impl Partitions, room: usize) -> Result<Option<usize>> {
-        let Head::Record((offset, mut record)) = log.take(&self.topic, self.partition) else {
-            // Markers and aborted records move the position too.
-            self.read_to = log.position(&self.topic, self.partition).unwrap_or(0).max(self.read_to);
-            return Ok(None);
-        };
-        let Some((writer, position)) = Position::take_header(&mut record) else {
-            let Self { topic, partition, .. } = self;
-            return Err(Error::Topics(format!(
-                "another program has written offset {offset} in partition {partition} of the internal topic {topic}; \
-                 reset the application with App::reset"
-            )));
-        };
-        let writer = usize::from(writer);
-        // The writer's input has got more partitions.
-        self.lanes.resize_with(self.lanes.len().max(writer + 1), || Lane::at(offset));
-        let share = room / self.lanes.len();
-        let lane = &mut self.lanes[writer];
-        self.read_to = offset + 1;
-        if lane.is_following && offset >= lane.cursor {
-            lane.is_following = lane.bytes <= share;
-            lane.cursor = offset + i64::from(lane.is_following);
-            if lane.is_following {
-                // A few waiting records would otherwise keep many whole fetch responses in memory.
-                let parts =
-                    record.headers.iter_mut().map(|(_, value)| value).chain([&mut record.key, &mut record.value]);
-                parts.flatten().for_each(|bytes| *bytes = Bytes::copy_from_slice(bytes));
-                lane.bytes += record.bytes();
-                lane.queue.push_back(Queued {
-                    own_time: position.time,
-                    is_passed: false,
-                    position,
-                    offset,
-                    record,
-                    problem: None,
-                });
-            }
-        }
-        Ok(Some(writer))
+    /// The offset from which a lane's records are neither processed nor queued.
+    pub(super) fn cursor(&self, lane: usize) -> i64 {
+        self.lanes[lane].cursor(self.read_to)
     }
 
-    pub(super) fn pop(&mut self, writer: usize) -> Queued {
-        let lane = &mut self.lanes[writer];
-        let head = lane.queue.pop_front().expect("only a lane with a record is chosen");
-        lane.bytes -= head.record.bytes();
-        // A writer's records ascend.
-        raise(&mut lane.bound, &head.position);
-        head
-    }
-
-    pub(super) fn unpop(&mut self, writer: usize, head: Queued) {
-        self.lanes[writer].bytes += head.record.bytes();
-        self.lanes[writer].queue.push_front(head);
+    /// The offset from which a lane's records are not processed.
+    pub(super) fn next_offset(&self, lane: usize) -> i64 {
+        self.head(lane).map_or_else(|| self.cursor(lane), |head| head.offset)
     }
 
     /// The least offset that is not processed.
     pub(super) fn offset(&self) -> i64 {
-        self.next_offsets().min().expect("a repartition topic has a writer")
+        (0..self.count()).map(|lane| self.next_offset(lane)).min().expect("a partition has a lane")
     }
 
-    pub(super) fn write_words(&self, text: &mut String) {
-        let least = self.offset();
-        for (writer, next) in self.next_offsets().enumerate() {
-            let separator = if writer == 0 { " next=" } else { "," };
-            write!(text, "{separator}{:x}", next - least).expect("a string takes any text");
+    /// The reader has met all records before this offset.
+    pub(super) fn unread_from(&self) -> i64 {
+        (0..self.count()).map(|lane| self.cursor(lane)).fold(self.read_to, i64::max)
+    }
+
+    /// Whether the lane's next record would make it fall behind. `room` is the memory for all queues, in bytes. Busy
+    /// lanes may exceed their shares while half of it is free.
+    pub(super) fn is_full(&self, lane: usize, room: usize) -> bool {
+        let Lane { bytes, cursor, is_following, .. } = self.lanes[lane];
+        is_following && cursor <= self.read_to && self.bytes > room / 2 && bytes.saturating_mul(self.count()) > room
+    }
+
+    pub(super) fn has_full_lane(&self, room: usize) -> bool {
+        (0..self.count()).any(|lane| self.is_full(lane, room))
+    }
+
+    /// Moves the reader to a lane's cursor, unless it gets there soon by reading on.
+    pub(super) fn seek_to(&mut self, lane: usize, log: &mut impl Partitions, room: usize) {
+        let Lane { cursor, is_following, .. } = self.lanes[lane];
+        if is_following && cursor - self.read_to <= (room / BYTES_PER_OFFSET) as i64 {
+            return;
+        }
+        for lane in &mut self.lanes {
+            lane.cursor = lane.cursor(self.read_to);
+            lane.is_following = lane.cursor >= cursor;
+        }
+        log.seek(&self.topic, self.partition, cursor);
+        self.read_to = cursor;
+        self.returned = None;
+    }
+
+    /// The reader's next record. Call [`Lanes::push`], [`Lanes::pass`] or [`Lanes::put_back`] for it.
+    pub(super) fn take(&mut self, log: &mut impl Partitions) -> Option<Fetched> {
+        if self.returned.is_some() {
+            return self.returned.take();
+        }
+        let Head::Record(fetched) = log.take(&self.topic, self.partition) else {
+            // Markers and aborted records move the position too.
+            self.read_to = log.position(&self.topic, self.partition).unwrap_or(0).max(self.read_to);
+            return None;
+        };
+        self.read_to = fetched.offset;
+        self.has_taken = true;
+        Some(fetched)
+    }
+
+    /// Decides on the record that was just taken. A full lane falls behind here.
+    pub(super) fn admit(&mut self, lane: usize, room: usize) -> Admission {
+        let is_full = self.is_full(lane, room);
+        let lane = &mut self.lanes[lane];
+        if is_full {
+            lane.cursor = self.read_to;
+            lane.is_following = false;
+        }
+        if self.read_to < lane.cursor {
+            Admission::Repeated
+        } else if lane.is_following {
+            Admission::Queue
+        } else {
+            Admission::Postponed
         }
     }
 
-    fn next_offsets(&self) -> impl Iterator<Item = i64> {
-        self.lanes.iter().map(|lane| lane.queue.front().map_or(lane.cursor(self.read_to), |head| head.offset))
+    pub(super) fn push(&mut self, lane: usize, mut queued: Queued) {
+        if self.count() > 1 {
+            // A few waiting records would otherwise keep many whole fetch responses in memory.
+            let Raw { key, value, headers, .. } = &mut queued.record;
+            for bytes in headers.iter_mut().map(|(_, value)| value).chain([key, value]).flatten() {
+                *bytes = Bytes::copy_from_slice(bytes);
+            }
+        }
+        self.pass(queued.offset);
+        self.add_bytes(lane, &queued);
+        self.lanes[lane].queue.push_back(queued);
     }
-}
 
-/// Raises a position to at least `to`.
-pub(super) fn raise(position: &mut Position, to: &Position) {
-    if *to > *position {
-        let Position { time, rank, partition, offset, .. } = *to;
-        (position.time, position.rank, position.partition, position.offset) = (time, rank, partition, offset);
-        position.path.clone_from(&to.path);
+    pub(super) fn pass(&mut self, offset: i64) {
+        self.read_to = offset + 1;
+    }
+
+    pub(super) fn put_back(&mut self, fetched: Fetched) {
+        self.returned = Some(fetched);
+    }
+
+    pub(super) fn pop(&mut self, lane: usize) -> Queued {
+        let head = self.lanes[lane].queue.pop_front().expect("only a lane with a record is chosen");
+        let bytes = head.record.bytes();
+        self.lanes[lane].bytes -= bytes;
+        self.bytes -= bytes;
+        head
+    }
+
+    /// Undoes [`Lanes::pop`] after a failed step.
+    pub(super) fn unpop(&mut self, lane: usize, head: Queued) {
+        self.add_bytes(lane, &head);
+        self.lanes[lane].queue.push_front(head);
+    }
+
+    /// Whether a record was taken since the last commit. The subscription has then added its own position to the
+    /// transaction, which the task must replace by its offset.
+    pub(super) fn has_taken(&self) -> bool {
+        self.has_taken
+    }
+
+    pub(super) fn note_commit(&mut self) {
+        self.has_taken = false;
+    }
+
+    fn add_bytes(&mut self, lane: usize, queued: &Queued) {
+        let bytes = queued.record.bytes();
+        self.lanes[lane].bytes += bytes;
+        self.bytes += bytes;
     }
 }

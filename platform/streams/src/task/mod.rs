@@ -3,40 +3,52 @@
 //! A task is synchronous, and is told the time. Invariant: it takes the least position among its inputs and timers, and
 //! waits while that is only a bound. Between two steps its caller may commit.
 
-mod lanes;
-mod partitioners;
+// The order of steps, and what tasks tell each other about it.
 mod position;
 mod progress;
+
+// One input partition.
+mod lanes;
+mod partitioners;
+mod reader;
+mod silence;
 mod source;
+mod watermarks;
+mod writers;
+
+// What a step changes and reports.
+mod late;
 mod state;
 
-use std::{borrow::Cow, collections::BTreeMap, fmt::Write, sync::Arc};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use kauri_client::{Bytes, CommittedOffset, Head, Str};
 
 use self::{
-    lanes::{Lanes, raise},
-    progress::{FORMAT, Mark},
+    lanes::Queued,
+    late::{Advance, describe_cause, describe_chain},
+    partitioners::Placement,
+    position::POSITION_HEADER,
+    progress::{Holder, Mark, Mover},
+    reader::{READ_BYTES, Reader},
     source::Source,
-    state::Cause,
+    state::{Cause, Sink},
 };
 pub(crate) use self::{
+    late::{Dropped, Incidents, Lateness},
     partitioners::Partitioners,
-    position::{POSITION_HEADER, Position},
-    progress::{Survey, Words, check_format},
-    source::event_time,
-    state::{Call, Deferred, Describe, Output, State},
+    position::Position,
+    progress::{CaughtUp, Commits, Ends, OffsetMetadata, Survey, Upstream, check_format},
+    source::{event_time, time_limit},
+    state::{Call, Deferred, Describe, Output, State, TimerName},
 };
 use crate::{
     Error, Result, Watermark,
     metrics::Counts,
     record::Raw,
     store::{Overlay, split_value},
-    topology::{Graph, SinkId, StoreId, StoreSpec, Subtopology},
+    topology::{Fate, Graph, Input, SinkId, StoreId, StoreSpec, Subtopology, TimerSpec},
 };
-
-/// A task that need not wait reads this many bytes of a source at a time, so that they stay in the processor's cache.
-const READ_BYTES: usize = 32 << 10;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub(crate) struct TaskId {
@@ -45,9 +57,15 @@ pub(crate) struct TaskId {
     pub(crate) subtopology: usize,
 }
 
-/// The partitions that tasks read, as a `read_committed` consumer sees them. Records come with their offsets.
+/// A record as a consumer gets it.
+pub(crate) struct Fetched {
+    pub(crate) offset: i64,
+    pub(crate) record: Raw,
+}
+
+/// The partitions that tasks read, as a `read_committed` consumer sees them.
 pub(crate) trait Partitions {
-    fn take(&mut self, topic: &Str, partition: i32) -> Head<(i64, Raw)>;
+    fn take(&mut self, topic: &Str, partition: i32) -> Head<Fetched>;
     fn position(&self, topic: &Str, partition: i32) -> Option<i64>;
     fn seek(&mut self, topic: &Str, partition: i32, offset: i64);
 }
@@ -62,6 +80,8 @@ pub(crate) trait Topics {
     fn loaded_to(&self, topic: &Str, partition: i32) -> i64;
     /// Whether the previous version of the topology had this changelog too.
     fn is_kept(&self, changelog: &Str) -> bool;
+    /// For the changelog of a join of streams: its grace in milliseconds, in the first version that had it.
+    fn first_grace(&self, changelog: &Str) -> Option<i64>;
 }
 
 /// The clocks and the settings of a task's caller. Times are in milliseconds.
@@ -71,9 +91,9 @@ pub(crate) struct Now {
     pub(crate) wall: i64,
     /// A clock that never goes back.
     pub(crate) steady: i64,
-    /// The wall clock, if event times are compared with it.
+    /// The wall clock, if it limits event time.
     pub(crate) clock_limit: Option<i64>,
-    /// See [`App::patience`](crate::App::patience).
+    /// How long a lane must be without records before its time follows that of the others.
     pub(crate) patience: i64,
     /// See [`App::idle_after`](crate::App::idle_after).
     pub(crate) idle_after: Option<i64>,
@@ -91,77 +111,75 @@ pub(crate) struct Unread {
     pub(crate) seen: i64,
 }
 
-/// A record that waits for its step.
-struct Queued {
-    position: Position,
-    /// Its time if its partition had never been raised.
-    own_time: i64,
-    /// A deletion without an event time has moved its partition past it.
-    is_passed: bool,
-    offset: i64,
-    record: Raw,
-    /// Why its time is malformed.
-    problem: Option<Box<str>>,
+/// The offset of one input, as a transaction commits it.
+pub(crate) struct InputCommit {
+    pub(crate) topic: Str,
+    pub(crate) offset: i64,
+    pub(crate) metadata: String,
 }
 
-struct Input {
+/// The task's partition of one input.
+struct InputPartition {
     /// An index into [`Subtopology::inputs`].
     index: usize,
+    /// The number of lanes that the inputs before it had at the start.
+    first_lane: usize,
     reader: Reader,
-    committed: Option<i64>,
-    /// The high watermark of the last survey, or 0.
-    end: i64,
-    /// The partitioners that explain all keys so far, with the topic's partition count, if state depends on that.
-    placement: Option<(Partitioners, i32)>,
-    /// The id of the schema of those keys, if they have one.
-    key_schema: Option<u32>,
+    /// `None` if no state depends on the partitions of its keys.
+    placement: Option<Placement>,
 }
 
-enum Reader {
-    Source(Box<Source>),
-    Lanes(Lanes),
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct LaneId {
+    /// An index into [`Task::inputs`].
+    input: usize,
+    lane: usize,
 }
 
-impl Reader {
-    fn offset(&self) -> i64 {
-        match self {
-            Self::Source(source) => source.offset(),
-            Self::Lanes(lanes) => lanes.offset(),
-        }
-    }
-}
-
-/// What has the least position. At equal positions the earlier variant goes first.
+/// What may have the least position. At equal positions the earlier variant goes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Next {
     /// An index into [`Subtopology::timers`].
     Timer(usize),
-    /// An index into [`Task::inputs`], and the lane.
-    Record(usize, usize),
-    Bound(usize, usize),
+    Record(LaneId),
+    /// A lane without a record.
+    Bound(LaneId),
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate<'a> {
+    position: Cow<'a, Position>,
+    next: Next,
 }
 
 pub(crate) struct Task {
     graph: Arc<Graph>,
     id: TaskId,
-    inputs: Vec<Input>,
+    inputs: Vec<InputPartition>,
     state: State,
-    /// See [`Mark`].
-    held_by: (Str, i32),
-    seen: i64,
-    /// The watermark and `seen` of the last commit.
-    published: (Position, i64),
+    held_by: Holder,
+    /// The largest time that was committed as seen, or found at the end of a backlog.
+    seen_before: i64,
+    /// That of the last commit.
+    published: Mark,
     /// The last step has waited for a bound while a record or a timer was there.
     is_waiting: bool,
-    /// It has read a record or made a step since the last commit.
+    /// It has made a step since the last commit.
     has_worked: bool,
-    /// When each timer of the wall clock has last fired, and whether one may be due.
+    /// When each timer of the wall clock has last fired.
     clocks: Vec<Option<i64>>,
+    /// One of those may be due.
     has_ticked: bool,
     /// A codec or function has asked for a retry, so there is no step before the next tick.
     retrying: Option<String>,
     /// See [`Topology::skip`](crate::Topology::skip).
     skipped: Vec<String>,
+    /// Since the last commit.
+    lateness: Lateness,
+    /// The last record that has raised the task's time to its own.
+    moved_by: Position,
+    /// The newest input record of any task, as of the last survey.
+    newest: Option<Mover>,
 }
 
 impl Task {
@@ -174,40 +192,30 @@ impl Task {
         commits: &BTreeMap<Str, Option<CommittedOffset>>,
     ) -> Self {
         let subtopology = &graph.subtopologies[id.subtopology];
-        let mut inputs = Vec::new();
+        let mut inputs = Vec::<InputPartition>::new();
         for (index, input) in subtopology.inputs.iter().enumerate() {
-            let Some(committed) = commits.get(&input.topic) else { continue };
-            let (words, committed) = (Words::of(committed.as_ref()), committed.as_ref().map(|it| it.offset));
-            let reader = match graph.repartitioner(&input.topic).map(|writer| topics.tasks(writer)) {
-                Some(writers) => {
-                    Reader::Lanes(Lanes::new(&input.topic, id.partition, writers, committed.unwrap_or(0), words))
-                }
-                None => {
-                    let loaded_to = topics.loaded_to(&input.topic, id.partition);
-                    Reader::Source(Source::new(input, id.partition, loaded_to, words).into())
-                }
-            };
-            // A store whose repartition was removed has its keys where that has put them.
-            let was_repartitioned = |(id, _): &(StoreId, _)| {
-                let StoreSpec { name, changelog, sources, .. } = &graph.stores[id.0];
-                let is_new_here = words.is_from_task() && words.changelog_end(name).is_none();
-                is_new_here && sources.contains(&input.topic) && topics.is_kept(changelog)
-            };
-            let allowed = |all| if stores.iter().any(was_repartitioned) { Partitioners::JAVA } else { all };
-            let placement =
-                input.partitioners.map(allowed).map(|all| (all.left_by(words), topics.partitions(&input.topic)));
-            let key_schema = words.get("key-schema").and_then(|id| id.parse().ok());
-            inputs.push(Input { index, reader, committed, end: 0, placement, key_schema });
+            // Without state, an input may have fewer partitions than there are tasks.
+            let Some(committed) = commits.get(&input.topic).map(Option::as_ref) else { continue };
+            inputs.push(InputPartition {
+                index,
+                first_lane: inputs.iter().map(|earlier| earlier.reader.lanes().count()).sum(),
+                reader: Reader::new(&graph, id, input, topics, committed),
+                placement: placement(&graph, subtopology, input, topics, OffsetMetadata::of(committed)),
+            });
         }
-        let words = || commits.values().map(|committed| Words::of(committed.as_ref()));
-        let count = |sink| graph.repartitioner(sink).map_or(0, |_| topics.partitions(sink));
-        let mut state = State::new(stores, id.partition, graph.sinks.iter().map(count).collect());
-        let held_by = (graph.first_source(id.subtopology).clone(), id.partition);
-        let first = Mark { watermark: Position::LEAST, held_by, seen: -1 };
-        let Mark { watermark, held_by, seen } = words().filter_map(Mark::parse).min().unwrap_or(first);
-        state.watermark = watermark.clone();
-        state.start_time = words().filter_map(|words| words.time("time")).fold(watermark.time, i64::max);
-        let last_firing = |name: &str| words().filter_map(|words| words.time(name)).max();
+        let sink = |topic| match graph.repartitioner(topic) {
+            Some(_) => Sink::Repartition { partitions: topics.partitions(topic) },
+            None => Sink::Output { headers: writers::headers(&graph, id, topic, topics) },
+        };
+        let metadata = || commits.values().map(|committed| OffsetMetadata::of(committed.as_ref()));
+        let first = Mark { watermark: Position::LEAST, held_by: Holder::first_of(&graph, id), seen: -1 };
+        let mark = metadata().filter_map(Mark::parse).min().unwrap_or(first);
+        let first_grace = |store: &StoreId| Some((*store, topics.first_grace(&graph.stores[store.0].changelog)?));
+        let mut state = State::new(stores, id.partition, graph.sinks.iter().map(sink).collect());
+        state.watermark = mark.watermark.clone();
+        state.start_time = metadata().filter_map(|it| it.time("time")).fold(mark.watermark.time, i64::max);
+        state.first_graces = subtopology.stores.iter().filter_map(first_grace).collect();
+        let last_firing = |name: &str| metadata().filter_map(|it| it.time(name)).max();
         Self {
             clocks: subtopology.clocks.iter().map(|clock| last_firing(&clock.name)).collect(),
             skipped: graph.skipped.clone(),
@@ -215,27 +223,22 @@ impl Task {
             id,
             inputs,
             state,
-            held_by,
-            seen,
-            published: (watermark, seen),
+            held_by: mark.held_by.clone(),
+            seen_before: mark.seen,
+            published: mark,
             is_waiting: false,
             has_worked: false,
             has_ticked: true,
             retrying: None,
+            lateness: Lateness::default(),
+            moved_by: Position::LEAST,
+            newest: None,
         }
     }
 
     /// Returns whether all inputs have a position. The task may run only then.
     pub(crate) fn start(&mut self, log: &impl Partitions) -> bool {
-        for input in &mut self.inputs {
-            let topic = &self.graph.subtopologies[self.id.subtopology].inputs[input.index].topic;
-            match (&mut input.reader, log.position(topic, self.id.partition)) {
-                (Reader::Source(source), Some(offset)) => source.start_at(offset),
-                (Reader::Lanes(lanes), Some(offset)) => lanes.start_at(offset),
-                (_, None) => return false,
-            }
-        }
-        true
+        self.inputs.iter_mut().all(|input| input.reader.start(log))
     }
 
     /// Processes one record or timer. Returns whether there was one. After an error the same step comes again.
@@ -255,40 +258,36 @@ impl Task {
 
     /// Lets the next steps fire the timers of the wall clock, and repeat a step that has asked for that.
     pub(crate) fn tick(&mut self) {
-        (self.has_ticked, self.retrying) = (true, None);
+        self.has_ticked = true;
+        self.retrying = None;
     }
 
     /// Takes the watermarks of the writers, and raises the time of quiet sources.
     pub(crate) fn observe(&mut self, survey: &Survey, now: Now) {
-        let subtopology = &self.graph.subtopologies[self.id.subtopology];
-        let newest = self.seen.max(survey.seen.get(&subtopology.component).copied().unwrap_or(-1));
-        for input in self.inputs.iter_mut().filter(|_| subtopology.is_ordered) {
-            let topic = &subtopology.inputs[input.index].topic;
-            let Some(&end) = survey.ends.get(&(topic.clone(), self.id.partition)) else { continue };
-            input.end = end;
-            match &mut input.reader {
-                Reader::Source(source) => source.follow(end, survey.began, newest, now),
-                Reader::Lanes(lanes) => {
-                    let subtopology = self.graph.repartitioner(topic).expect("a repartition topic has a writer");
-                    lanes.observe(end, |partition| survey.marks.get(&TaskId { partition, subtopology }));
-                }
-            }
+        let Subtopology { is_ordered: true, component, .. } = *self.subtopology() else { return };
+        let newest = self.seen().max(survey.seen(component));
+        for input in &mut self.inputs {
+            input.reader.observe(survey, newest, now);
         }
+        self.newest = survey.newest(component).cloned();
     }
 
     /// The sources whose unread records may tell quiet partitions to follow further.
     pub(crate) fn unread(&self, room: usize) -> impl Iterator<Item = Unread> {
-        self.inputs.iter().filter_map(move |input| match &input.reader {
-            Reader::Source(source) if self.is_waiting && source.is_full(room) && source.seen() >= self.seen => {
-                Some(Unread { topic: self.topic(input).clone(), from: source.unread_from(), seen: self.seen })
-            }
-            _ => None,
+        self.readers().filter(|_| self.is_waiting).filter_map(move |reader| reader.unread(self.seen(), room))
+    }
+
+    /// The applications whose progress the next surveys must have. One may be repeated.
+    pub(crate) fn awaited(&self, now: Now) -> impl Iterator<Item = Upstream> {
+        self.readers().flat_map(move |reader| {
+            let applications = reader.source().into_iter().flat_map(move |source| source.awaited(now));
+            applications.map(|app| Upstream { app: app.clone(), topic: reader.topic().clone() })
         })
     }
 
     /// Notes that one of the sources has a record of this time.
     pub(crate) fn see(&mut self, time: i64) {
-        self.seen = self.seen.max(time);
+        self.seen_before = self.seen_before.max(time);
     }
 
     pub(crate) fn watermark(&self) -> &Position {
@@ -297,8 +296,8 @@ impl Task {
 
     /// `None` unless a record or a timer waits for its time.
     pub(crate) fn waits_at(&self) -> Option<Watermark> {
-        let (time, (topic, partition)) = (self.watermark().time, &self.held_by);
-        self.is_waiting.then(|| Watermark { time, topic: topic.to_string(), partition: *partition })
+        let Holder { topic, partition, writer } = self.is_waiting.then(|| self.held_by.clone())?;
+        Some(Watermark { time: self.watermark().time, topic: topic.to_string(), partition, writer })
     }
 
     pub(crate) fn retrying(&self) -> Option<&str> {
@@ -312,7 +311,9 @@ impl Task {
 
     /// Leaves out the step that has just failed. Returns whether that is possible.
     pub(crate) fn skip_failed(&mut self) -> bool {
-        self.state.cause_id().filter(|id| !self.skipped.contains(id)).map(|id| self.skipped.push(id)).is_some()
+        let Some(id) = self.state.cause_id().filter(|id| !self.skipped.contains(id)) else { return false };
+        self.skipped.push(id);
+        true
     }
 
     /// The records to send, in order. Take them after each step.
@@ -324,8 +325,9 @@ impl Task {
     pub(crate) fn has_work(&self) -> bool {
         let Subtopology { is_ordered, has_readers, .. } = *self.subtopology();
         self.has_worked
-            || self.inputs.iter().any(|input| input.committed != Some(input.reader.offset()))
-            || is_ordered && (self.published.1 != self.seen || has_readers && self.published.0 != *self.watermark())
+            || self.readers().any(Reader::has_work)
+            || is_ordered && self.published.seen != self.seen()
+            || has_readers && self.published.watermark != *self.watermark()
     }
 
     pub(crate) fn overlay_bytes(&self) -> usize {
@@ -338,39 +340,36 @@ impl Task {
 
     /// Each input, with the least offset that is not processed.
     pub(crate) fn offsets(&self) -> impl Iterator<Item = (&Str, i64)> {
-        self.inputs.iter().map(|input| (self.topic(input), input.reader.offset()))
+        self.readers().map(|reader| (reader.topic(), reader.lanes().offset()))
     }
 
     /// The offsets up to the high watermarks of the last survey. Only ordered tasks know those.
     pub(crate) fn lag(&self) -> u64 {
-        self.inputs.iter().map(|input| u64::try_from(input.end - input.reader.offset()).unwrap_or(0)).sum()
+        self.readers().map(Reader::lag).sum()
     }
 
     /// As [`Task::offsets`], with the metadata to commit.
-    pub(crate) fn commits(&self) -> impl Iterator<Item = (&Str, i64, String)> {
-        let mut common = format!("streams={FORMAT}");
-        let mut add = |name: &str, suffix, number| write!(common, " {name}{suffix}={number}").expect("a string grows");
+    pub(crate) fn commits(&mut self) -> Result<Vec<InputCommit>> {
+        let mut common = String::new();
         for (id, overlay) in &self.state.stores {
-            add(self.graph.stores[id.0].name, "/changelog", overlay.least_changelog_end());
+            common += &format!(" {}/changelog={}", self.graph.stores[id.0].name, overlay.least_changelog_end());
         }
         for (clock, last) in self.subtopology().clocks.iter().zip(&self.clocks) {
-            last.iter().for_each(|last| add(&clock.name, "", *last));
+            common.extend(last.map(|last| format!(" {}={last}", clock.name)));
         }
         if self.subtopology().is_ordered {
-            common +=
-                &Mark { watermark: self.watermark().clone(), held_by: self.held_by.clone(), seen: self.seen }.words();
+            common += &self.mark().words();
+            common.extend(self.first_timer()?.map(|timer| format!(" due={}", timer.position.time)));
         }
-        self.inputs.iter().map(move |input| {
-            let mut words = common.clone();
-            match &input.reader {
-                Reader::Source(source) => source.write_words(&mut words),
-                Reader::Lanes(lanes) => lanes.write_words(&mut words),
+        let commit = |InputPartition { index, reader, placement, .. }: &InputPartition| {
+            let mut metadata = format!("streams={}{common}{}", reader.format(), reader.words(self.state.time()));
+            metadata.extend(placement.as_ref().map(Placement::words));
+            if self.subtopology().inputs[*index].has_own_partitioner {
+                metadata += &Partitioners::NONE.word();
             }
-            let own = self.subtopology().inputs[input.index].has_own_partitioner.then_some(Partitioners::NONE);
-            words.extend(input.placement.map(|(left, _)| left).or(own).map(Partitioners::word));
-            words.extend(input.key_schema.map(|id| format!(" key-schema={id}")));
-            (self.topic(input), input.reader.offset(), words)
-        })
+            InputCommit { topic: reader.topic().clone(), offset: reader.lanes().offset(), metadata }
+        };
+        Ok(self.inputs.iter().map(commit).collect())
     }
 
     /// Applies the writes of a committed transaction to the storage. `last_offset` gives its end in a changelog.
@@ -378,233 +377,305 @@ impl Task {
         for (id, overlay) in &mut self.state.stores {
             overlay.commit(last_offset(&self.graph.stores[id.0].changelog), wall_ms)?;
         }
-        self.inputs.iter_mut().for_each(|input| input.committed = Some(input.reader.offset()));
-        (self.has_worked, self.published) = (false, (self.watermark().clone(), self.seen));
+        for input in &mut self.inputs {
+            input.reader.note_commit();
+        }
+        self.has_worked = false;
+        self.published = self.mark();
         Ok(std::mem::take(&mut self.state.counts))
+    }
+
+    /// The late records since the last call. Take them when their transaction may have committed.
+    pub(crate) fn take_lateness(&mut self) -> Lateness {
+        std::mem::take(&mut self.lateness)
     }
 
     fn subtopology(&self) -> &Subtopology {
         &self.graph.subtopologies[self.id.subtopology]
     }
 
-    fn topic(&self, input: &Input) -> &Str {
-        &self.subtopology().inputs[input.index].topic
+    fn readers(&self) -> impl Iterator<Item = &Reader> {
+        self.inputs.iter().map(|input| &input.reader)
+    }
+
+    /// See [`Mark::seen`].
+    fn seen(&self) -> i64 {
+        self.readers().filter_map(Reader::source).map(Source::seen).fold(self.seen_before, i64::max)
+    }
+
+    fn mark(&self) -> Mark {
+        Mark { watermark: self.watermark().clone(), held_by: self.held_by.clone(), seen: self.seen() }
     }
 
     fn try_step(&mut self, log: &mut impl Partitions, now: Now) -> Result<bool> {
         if self.has_ticked && self.fire_clock(now.wall)? {
             return Ok(true);
         }
-        let waits = self.subtopology().is_ordered && now.complete_until.is_none();
-        if !waits {
-            self.read_ahead(log, now, false)?;
+        self.is_waiting = false;
+        if !self.waits(now) {
+            // Complete input is read whole, so that the least position is among the queued records.
+            let bytes = if now.complete_until.is_some() { now.room } else { now.room.min(READ_BYTES) };
+            self.read_ahead(|reader| !reader.lanes().has_records(), log, bytes, now)?;
         }
+        // The bound at which the last read found no record. If it comes up again, the task must wait.
+        let mut exhausted = None;
         loop {
-            let (least, has_more) = self.least(waits, now.complete_until.unwrap_or(i64::MAX))?;
-            self.is_waiting = false;
-            match least {
-                None => {
-                    let complete = now.complete_until.filter(|_| self.subtopology().is_ordered).unwrap_or(-1);
-                    raise(&mut self.state.watermark, &Position::new(complete, 0, 0, 0));
-                    return Ok(false);
+            let Some(Candidate { position, next }) = self.least(now)? else {
+                let complete = now.complete_until.filter(|_| self.subtopology().is_ordered).unwrap_or(-1);
+                self.state.watermark.raise(&Position::new(complete, 0, 0, 0));
+                return Ok(false);
+            };
+            match next {
+                Next::Record(lane) => return self.process(lane).map(|()| true),
+                Next::Timer(timer) => {
+                    let position = position.into_owned();
+                    return self.fire(timer, &position).map(|()| true);
                 }
-                Some((position, Next::Timer(timer))) => return self.fire(timer, &position).map(|()| true),
-                Some((_, Next::Record(input, lane))) => return self.process(input, lane).map(|()| true),
-                Some((bound, Next::Bound(input, lane))) => {
-                    raise(&mut self.state.watermark, &bound);
+                Next::Bound(lane) if exhausted.as_ref() == Some(&*position) => {
+                    return self.wait_for(lane).map(|()| false);
+                }
+                Next::Bound(lane) => {
+                    let bound = position.into_owned();
+                    self.state.watermark.raise(&bound);
                     // Reading ahead tells quiet partitions how far they may follow.
-                    if !self.read_for(input, lane, log, now)? && !self.read_ahead(log, now, true)? {
-                        self.note_holder(input, lane);
-                        self.is_waiting = has_more;
-                        // Markers may have moved the bound.
-                        if self.least(true, i64::MAX)?.0.is_none_or(|(again, _)| again == bound) {
-                            return Ok(false);
-                        }
-                    }
+                    let has_read = self.read_for(lane, log, now)? || self.read_ahead(|_| true, log, now.room, now)?;
+                    // Without a record the loop still looks once more, because markers may have moved the bound.
+                    exhausted = (!has_read).then_some(bound);
                 }
             }
         }
     }
 
-    /// What comes next, and whether there is any record or timer. The position of a record is left out.
-    fn least(&mut self, waits: bool, timers_until: i64) -> Result<(Option<(Position, Next)>, bool)> {
-        let (mut least, mut has_more) = (None::<(Cow<'_, Position>, Next)>, false);
-        let mut offer = |position, next| {
-            let (is_bound, offered) = (matches!(next, Next::Bound(..)), (position, next));
-            has_more |= !is_bound;
-            if (waits || !is_bound) && least.as_ref().is_none_or(|least| offered < *least) {
-                least = Some(offered);
-            }
-        };
+    /// Whether a lane without a record holds the task back.
+    fn waits(&self, now: Now) -> bool {
+        self.subtopology().is_ordered && now.complete_until.is_none()
+    }
+
+    fn first_timer(&mut self) -> Result<Option<Candidate<'static>>> {
+        let mut first = None;
         for (index, timer) in self.graph.subtopologies[self.id.subtopology].timers.iter().enumerate() {
-            let due = self.state.store(timer.store).first(timer.tag)?.map(|(time, _)| time.saturating_add(timer.delay));
-            if let Some(due) = due.filter(|due| *due <= timers_until) {
-                offer(Cow::Owned(Position::new(due, timer.rank, self.id.partition, 0)), Next::Timer(index));
-            }
+            let Some((time, _)) = self.state.store(timer.store).first(timer.tag)? else { continue };
+            let position = Position::new(time.saturating_add(timer.delay), timer.rank, self.id.partition, 0);
+            keep_least(&mut first, Candidate { position: Cow::Owned(position), next: Next::Timer(index) });
         }
-        for (index, input) in self.inputs.iter().enumerate() {
-            match &input.reader {
-                Reader::Source(source) => match source.head() {
-                    Some(head) => offer(Cow::Borrowed(&head.position), Next::Record(index, 0)),
-                    None => offer(Cow::Owned(source.bound()), Next::Bound(index, 0)),
-                },
-                Reader::Lanes(lanes) => {
-                    for (lane, (position, is_bound)) in lanes.heads().enumerate() {
-                        let next = if is_bound { Next::Bound(index, lane) } else { Next::Record(index, lane) };
-                        offer(Cow::Borrowed(position), next);
-                    }
-                }
-            }
-        }
-        let owned = |(position, next): (Cow<'_, Position>, Next)| match next {
-            Next::Record(..) => (Position::LEAST, next),
-            Next::Timer(_) | Next::Bound(..) => (position.into_owned(), next),
-        };
-        Ok((least.map(owned), has_more))
+        Ok(first)
     }
 
-    /// Reads for the input that the task waits for. Returns whether that may let it go on.
-    fn read_for(&mut self, input: usize, lane: usize, log: &mut impl Partitions, now: Now) -> Result<bool> {
-        let Input { index, reader, .. } = &mut self.inputs[input];
-        let spec = &self.graph.subtopologies[self.id.subtopology].inputs[*index];
-        let log = &mut Watched { log, has_read: &mut self.has_worked };
-        match reader {
-            Reader::Lanes(lanes) => lanes.read_for(lane, log, now.room),
-            Reader::Source(source) => {
-                let has_read = source.read(spec, log, now.room.min(READ_BYTES), now)?;
-                self.seen = self.seen.max(source.seen());
-                Ok(has_read)
+    /// What comes next.
+    fn least(&mut self, now: Now) -> Result<Option<Candidate<'_>>> {
+        let timers_until = now.complete_until.unwrap_or(i64::MAX);
+        let mut least = self.first_timer()?.filter(|timer| timer.position.time <= timers_until);
+        let waits = self.waits(now);
+        for (input, reader) in self.readers().enumerate() {
+            for lane in 0..reader.lanes().count() {
+                let id = LaneId { input, lane };
+                if let Some(Queued { position, .. }) = reader.lanes().head(lane) {
+                    keep_least(&mut least, Candidate { position: Cow::Borrowed(position), next: Next::Record(id) });
+                } else if waits && let Some(position) = reader.bound(lane) {
+                    keep_least(&mut least, Candidate { position, next: Next::Bound(id) });
+                }
             }
         }
+        Ok(least)
     }
 
-    /// Fills all queues, or without `is_eager` only those of inputs that have no record. Returns whether it has read.
-    fn read_ahead(&mut self, log: &mut impl Partitions, now: Now, is_eager: bool) -> Result<bool> {
-        let (mut has_read, log) = (false, &mut Watched { log, has_read: &mut self.has_worked });
-        let room = if is_eager || now.complete_until.is_some() { now.room } else { now.room.min(READ_BYTES) };
-        for Input { index, reader, .. } in &mut self.inputs {
-            match reader {
-                Reader::Lanes(lanes) if is_eager || lanes.heads().all(|(_, is_bound)| is_bound) => {
-                    has_read |= lanes.read_ahead(log, room)?;
-                }
-                Reader::Source(source) if is_eager || source.head().is_none() => {
-                    let spec = &self.graph.subtopologies[self.id.subtopology].inputs[*index];
-                    has_read |= source.read(spec, log, room, now)?;
-                    self.seen = self.seen.max(source.seen());
-                }
-                Reader::Lanes(_) | Reader::Source(_) => {}
-            }
+    /// Reads for the lane that the task waits for. Returns whether that may let it go on.
+    fn read_for(&mut self, LaneId { input, lane }: LaneId, log: &mut impl Partitions, now: Now) -> Result<bool> {
+        let InputPartition { index, reader, .. } = &mut self.inputs[input];
+        reader.read_for(lane, &self.graph.subtopologies[self.id.subtopology].inputs[*index], log, now)
+    }
+
+    /// Fills the queues of the chosen inputs with this many bytes each. Returns whether it has read.
+    fn read_ahead(
+        &mut self,
+        is_chosen: impl Fn(&Reader) -> bool,
+        log: &mut impl Partitions,
+        bytes: usize,
+        now: Now,
+    ) -> Result<bool> {
+        let specs = &self.graph.subtopologies[self.id.subtopology].inputs;
+        let mut has_read = false;
+        for InputPartition { index, reader, .. } in self.inputs.iter_mut().filter(|input| is_chosen(&input.reader)) {
+            has_read |= reader.read_ahead(&specs[*index], log, bytes, now)?;
         }
         Ok(has_read)
     }
 
-    fn note_holder(&mut self, input: usize, lane: usize) {
-        let topic = self.topic(&self.inputs[input]);
-        self.held_by = match (&self.inputs[input].reader, self.graph.repartitioner(topic)) {
-            (Reader::Lanes(lanes), Some(writer)) => {
-                lanes.held_by(lane).cloned().unwrap_or_else(|| (self.graph.first_source(writer).clone(), lane as i32))
-            }
-            _ => (topic.clone(), self.id.partition),
-        };
+    fn wait_for(&mut self, LaneId { input, lane }: LaneId) -> Result<()> {
+        self.held_by = self.inputs[input].reader.holder(lane, &self.graph);
+        self.is_waiting = self.first_timer()?.is_some() || self.readers().any(|reader| reader.lanes().has_records());
+        Ok(())
     }
 
-    fn process(&mut self, input: usize, lane: usize) -> Result<()> {
-        let Input { index, reader, placement, key_schema, .. } = &mut self.inputs[input];
-        let subtopology = &self.graph.subtopologies[self.id.subtopology];
-        let (spec, partition) = (&subtopology.inputs[*index], self.id.partition);
-        let Queued { position, own_time, is_passed, offset, record, problem } = match reader {
-            Reader::Source(source) => source.pop(),
-            Reader::Lanes(lanes) => lanes.pop(lane),
+    fn process(&mut self, id @ LaneId { input, lane }: LaneId) -> Result<()> {
+        let InputPartition { index, first_lane, reader, placement } = &mut self.inputs[input];
+        let Subtopology { inputs, is_ordered, .. } = &self.graph.subtopologies[self.id.subtopology];
+        let spec = &inputs[*index];
+        let Queued { position, own_time, is_moved, offset, record } = reader.pop(lane);
+        let is_behind = *is_ordered && position < self.state.watermark;
+        // Behind a repartition, the record that has moved the time of this one may have gone to another task.
+        let has_own_time = if reader.source().is_some() { own_time } else { record.timestamp } == position.time;
+        if has_own_time && position.time > self.moved_by.time {
+            self.moved_by.raise(&position);
+        }
+        self.state.watermark.raise(&position);
+        // What is loaded first has no time to be behind of.
+        let is_straggler = *is_ordered && position.time >= 0 && (is_moved || own_time < self.state.time());
+        let placed = match placement.as_mut().zip(record.key.as_ref()) {
+            Some((placement, key)) => placement.check(key, spec, self.id.partition, offset),
+            None => Ok(()),
         };
-        let is_moved = position.time >= 0 && (is_passed || own_time < position.time.max(self.state.time()));
-        raise(&mut self.state.watermark, &position);
-        let key = record.key.as_ref().filter(|_| spec.has_key_schemas && placement.is_some_and(|(_, count)| count > 1));
-        let id = key.and_then(|key| key.strip_prefix(&[0])?.first_chunk().copied()).map(u32::from_be_bytes);
-        let has_other_schema = id.is_some_and(|id| id > 0 && *key_schema.get_or_insert(id) != id);
-        let keyed = placement.as_mut().zip(record.key.as_ref());
-        let is_misplaced = keyed.is_some_and(|((left, count), key)| {
-            let normal = spec.normal_key.as_ref().and_then(|normal_key| normal_key(key));
-            !left.narrow(normal.as_ref().unwrap_or(key), partition, *count)
-        });
         let dead_letters = self.graph.dead_letters.filter(|_| !spec.is_essential);
         self.state.cause = Some(Cause::Record { topic: spec.topic.clone(), offset, record });
-        let result = run(&mut self.state, dead_letters, &self.skipped, |state, is_skipped| {
+        let result = run(&mut self.state, dead_letters, &self.skipped, |state, fate| {
             state.counts.processed += 1;
-            state.counts.stragglers += u64::from(is_moved && subtopology.is_ordered);
-            match (is_misplaced, &problem) {
-                _ if is_skipped => Ok(()),
-                _ if has_other_schema => Err(Partitioners::other_schema(spec, partition, offset)),
-                (true, _) => Err(Partitioners::misplaced(spec, partition, offset)),
-                (false, Some(problem)) => (spec.on_malformed)(state, problem),
-                (false, None) => run_readers(state, spec, subtopology.is_ordered),
+            state.step.lane = *first_lane + lane;
+            state.step.is_behind = is_behind;
+            state.step.is_straggler = is_straggler;
+            match (fate, &placed) {
+                (Fate::Skipped, _) => Ok(()),
+                (Fate::Processed, Err(misplaced)) => Err(misplaced.clone()),
+                (Fate::Processed, Ok(())) => run_branches(state, spec, *is_ordered),
             }
         });
         self.has_worked = true;
-        match (reader, result.is_ok()) {
-            (Reader::Source(source), true) => source.note_processed(own_time),
-            (Reader::Lanes(_), true) => {}
-            (reader, false) => {
-                let head =
-                    Queued { position, own_time, is_passed, offset, record: self.state.input().clone(), problem };
-                match reader {
-                    Reader::Source(source) => source.unpop(head),
-                    Reader::Lanes(lanes) => lanes.unpop(lane, head),
-                }
-            }
+        if result.is_err() {
+            reader.unpop(lane, Queued { position, own_time, is_moved, offset, record: self.state.input().clone() });
+            return result;
         }
-        result
+        reader.note_processed(lane, &position, own_time);
+        self.note_lateness(Some(id), &position);
+        Ok(())
     }
 
     fn fire(&mut self, timer: usize, position: &Position) -> Result<()> {
-        let timer = &self.graph.subtopologies[self.id.subtopology].timers[timer];
-        let overlay = self.state.store(timer.store);
-        let key = overlay.first(timer.tag)?.expect("only a timer that has an entry is chosen").1.to_vec();
+        let TimerSpec { store, tag, rank, describe, fire, .. } =
+            &self.graph.subtopologies[self.id.subtopology].timers[timer];
+        let overlay = self.state.store(*store);
+        let (_, key) = overlay.first(tag)?.expect("only a timer that has an entry is chosen");
+        let key = key.to_vec();
         let value = overlay.get(&key)?.ok_or_else(|| Error::of_storage("an entry has vanished".into()))?;
         // The watermark has the number of the next timer, if the last one had the same time and rank.
-        raise(&mut self.state.watermark, position);
-        let letter_key = key.get((timer.describe)(&key).1).map(Bytes::copy_from_slice);
+        self.state.watermark.raise(position);
+        let letter_key = key.get(describe(&key).key).map(Bytes::copy_from_slice);
         let letter_value = split_value(&value).ok().and_then(|(bytes, _)| Some(value.slice_ref(bytes?)));
         self.state.cause = Some(Cause::Timer {
-            store: self.graph.stores[timer.store.0].name,
+            store: self.graph.stores[store.0].name,
             entry: key.clone(),
-            what: timer.describe,
+            what: *describe,
             record: Raw::new(letter_key, letter_value, -1),
         });
-        run(&mut self.state, self.graph.dead_letters, &self.skipped, |state, is_skipped| {
-            state.store(timer.store).put(key.clone(), None);
-            (timer.fire)(state, &key, &value, is_skipped)
+        run(&mut self.state, self.graph.dead_letters, &self.skipped, |state, fate| {
+            state.step.is_behind = state.watermark.rank != *rank;
+            state.store(*store).put(key.clone(), None);
+            fire(state, &key, &value, fate)
         })?;
-        if self.state.watermark.rank == timer.rank {
+        if self.state.watermark.rank == *rank {
             self.state.watermark.offset += 1;
         }
         self.has_worked = true;
+        self.note_lateness(None, position);
         Ok(())
     }
 
     /// Fires one timer of the wall clock, if one is due.
     fn fire_clock(&mut self, wall: i64) -> Result<bool> {
         for (clock, last) in self.graph.subtopologies[self.id.subtopology].clocks.iter().zip(&mut self.clocks) {
+            // The first interval must commit, or restarts could keep the timer from ever firing.
             self.has_worked |= last.is_none();
-            if last.get_or_insert(wall).div_euclid(clock.interval) < wall.div_euclid(clock.interval) {
-                self.state.cause = Some(Cause::Clock { store: clock.store });
-                let fire = |state: &mut State, is_skipped| if is_skipped { Ok(()) } else { (clock.fire)(state, wall) };
-                run(&mut self.state, self.graph.dead_letters, &[], fire)?;
-                *last = Some(wall);
-                self.has_worked |= !self.state.outputs.is_empty() || self.overlay_bytes() > 0;
-                return Ok(true);
+            if last.get_or_insert(wall).div_euclid(clock.interval) >= wall.div_euclid(clock.interval) {
+                continue;
             }
+            self.state.cause = Some(Cause::Clock { store: clock.store });
+            run(&mut self.state, self.graph.dead_letters, &[], |state, fate| {
+                // It has no position of its own.
+                state.step.is_behind = true;
+                if fate == Fate::Skipped { Ok(()) } else { (clock.fire)(state, wall) }
+            })?;
+            *last = Some(wall);
+            self.has_worked |= !self.state.outputs.is_empty() || self.overlay_bytes() > 0;
+            self.note_lateness(None, &Position::LEAST);
+            return Ok(true);
         }
         self.has_ticked = false;
         Ok(false)
     }
+
+    /// Describes what the last step has dropped or may have got wrong.
+    fn note_lateness(&mut self, lane: Option<LaneId>, position: &Position) {
+        if self.state.step.dropped.is_none() && self.state.step.doubtful.is_none() {
+            return;
+        }
+        let mut lateness = self.take_lateness();
+        let time = self.state.time();
+        let writer = lane.and_then(|id| self.inputs[id.input].reader.source()?.writer_of(id.lane));
+        let cause = || describe_cause(self.state.origin(), position.origin(&self.graph), writer);
+        let chain = || {
+            let sources = self.readers().filter_map(Reader::source);
+            describe_chain(sources.flat_map(Source::all_applications).collect())
+        };
+        if let Some(dropped) = self.state.step.dropped {
+            lateness
+                .dropped
+                .add(dropped.behind_ms(time), || dropped.describe(&cause(), time, self.advance()) + &chain());
+        }
+        if let Some(store) = self.state.step.doubtful {
+            lateness.doubtful.add(0, || {
+                format!(
+                    "{} has reached the table {store} out of order. `sort_by_time` waits for such records.{}",
+                    cause(),
+                    chain()
+                )
+            });
+        }
+        self.lateness = lateness;
+    }
+
+    fn advance(&self) -> Advance {
+        let time = self.state.time();
+        // A quiet partition follows to one millisecond after that record.
+        if let Some(origin) = self.moved_by.origin(&self.graph).filter(|_| self.moved_by.time + 1 >= time) {
+            return Advance::By(Mover { time, origin });
+        }
+        let newest_of = |it: &Reader| Some(it.source()?.newest()?.in_partition(it.topic(), self.id.partition));
+        let newest = self.readers().filter_map(newest_of).chain(self.newest.clone()).max_by_key(|it| it.time);
+        newest.map_or(Advance::Unknown, Advance::Towards)
+    }
 }
 
-/// Passes the step's record to each reader of its topic. It has one position, so those with state must agree on its time.
-fn run_readers(state: &mut State, input: &crate::topology::Input, is_ordered: bool) -> Result<()> {
+fn keep_least<'a>(least: &mut Option<Candidate<'a>>, candidate: Candidate<'a>) {
+    if least.as_ref().is_none_or(|least| candidate < *least) {
+        *least = Some(candidate);
+    }
+}
+
+/// The check of an input's keys, if state depends on their partitions.
+fn placement(
+    graph: &Graph,
+    subtopology: &Subtopology,
+    input: &Input,
+    topics: &impl Topics,
+    metadata: OffsetMetadata<'_>,
+) -> Option<Placement> {
+    let usual = input.partitioners?;
+    // A store whose repartition was removed has its keys where that has put them.
+    let was_repartitioned = |store: &StoreId| {
+        let StoreSpec { name, changelog, sources, .. } = &graph.stores[store.0];
+        let is_new_here = metadata.is_from_task() && metadata.changelog_end(name).is_none();
+        is_new_here && sources.contains(&input.topic) && topics.is_kept(changelog)
+    };
+    let allowed = if subtopology.stores.iter().any(was_repartitioned) { Partitioners::JAVA } else { usual };
+    Some(Placement::new(allowed, topics.partitions(&input.topic), metadata))
+}
+
+/// Passes the step's record to each branch that reads its topic. It has one position, so those with state must agree on
+/// its time.
+fn run_branches(state: &mut State, input: &Input, is_ordered: bool) -> Result<()> {
     // A deletion in a table has no event time.
-    let (must_agree, mut last) = (is_ordered && state.input().value.is_some(), None);
-    for (read, has_state) in &input.readers {
-        if let Some(time) = read(state)?.filter(|_| must_agree && *has_state)
+    let must_agree = is_ordered && state.input().value.is_some();
+    let mut last = None;
+    for branch in &input.branches {
+        if let Some(time) = (branch.read)(state)?.filter(|_| must_agree && branch.has_state)
             && let Some(other) = last.replace(time).filter(|other| *other != time)
         {
             return Err(Error::Config(format!(
@@ -617,42 +688,20 @@ fn run_readers(state: &mut State, input: &crate::topology::Input, is_ordered: bo
     Ok(())
 }
 
-/// Runs one step. If it is to be skipped, or fails under a rule, `step` gets `true` and must only remove its cause.
+/// Runs one step. It is skipped instead if the topology names it, or if it fails and becomes a dead letter.
 fn run(
     state: &mut State,
     dead_letters: Option<SinkId>,
     skipped: &[String],
-    step: impl Fn(&mut State, bool) -> Result<()>,
+    step: impl Fn(&mut State, Fate) -> Result<()>,
 ) -> Result<()> {
     if !skipped.is_empty() && state.cause_id().is_some_and(|id| skipped.contains(&id)) {
-        return state.atomically(|state| step(state, true).map(|()| state.skip("the topology names it")));
+        return state.atomically(|state| step(state, Fate::Skipped).map(|()| state.skip("the topology names it")));
     }
-    match (state.atomically(|state| step(state, false)), dead_letters) {
+    match (state.atomically(|state| step(state, Fate::Processed)), dead_letters) {
         (Err(Error::Function(reason)), Some(sink)) => {
-            state.atomically(|state| step(state, true).map(|()| state.send_dead_letter(sink, &reason)))
+            state.atomically(|state| step(state, Fate::Skipped).map(|()| state.send_dead_letter(sink, &reason)))
         }
         (result, _) => result,
-    }
-}
-
-/// Notes that a record was taken: the subscription then adds its partition to the transaction, so the task must commit.
-struct Watched<'a, P> {
-    log: &'a mut P,
-    has_read: &'a mut bool,
-}
-
-impl<P: Partitions> Partitions for Watched<'_, P> {
-    fn take(&mut self, topic: &Str, partition: i32) -> Head<(i64, Raw)> {
-        let head = self.log.take(topic, partition);
-        *self.has_read |= matches!(head, Head::Record(_));
-        head
-    }
-
-    fn position(&self, topic: &Str, partition: i32) -> Option<i64> {
-        self.log.position(topic, partition)
-    }
-
-    fn seek(&mut self, topic: &Str, partition: i32, offset: i64) {
-        self.log.seek(topic, partition, offset);
     }
 }

@@ -5,8 +5,8 @@
 
 use kauri_client::partition_of_key;
 
-use super::Words;
-use crate::{Error, topology::Input};
+use super::OffsetMetadata;
+use crate::{Error, Result, topology::Input};
 
 /// The partition of a key among so many: by Kafka's Java client, by librdkafka, and by Sarama.
 const ALL: [fn(&[u8], i32) -> i32; 3] = [
@@ -32,13 +32,13 @@ impl Partitioners {
     pub(crate) const KNOWN: Self = Self(7);
 
     /// Whether a partition's keys may be where a repartition would put them, as far as its task has committed.
-    pub(crate) fn may_be_java(words: Words<'_>) -> bool {
-        Self::JAVA.0 & Self::committed(words) != 0
+    pub(crate) fn may_be_java(metadata: OffsetMetadata<'_>) -> bool {
+        Self::JAVA.0 & Self::committed(metadata) != 0
     }
 
     /// Those that the keys before the committed offset have left, if there are any.
-    pub(super) fn left_by(self, words: Words<'_>) -> Self {
-        Some(Self(self.0 & Self::committed(words))).filter(|left| *left != Self::NONE).unwrap_or(self)
+    fn left_by(self, metadata: OffsetMetadata<'_>) -> Self {
+        Some(Self(self.0 & Self::committed(metadata))).filter(|left| *left != Self::NONE).unwrap_or(self)
     }
 
     pub(super) fn word(self) -> String {
@@ -46,7 +46,7 @@ impl Partitioners {
     }
 
     /// Keeps those that put the key into this partition. Returns false, and changes nothing, if none does.
-    pub(super) fn narrow(&mut self, key: &[u8], partition: i32, count: i32) -> bool {
+    fn narrow(&mut self, key: &[u8], partition: i32, count: i32) -> bool {
         // Some clients take an empty key for none.
         let fits = |index: &usize| {
             self.0 >> index & 1 == 1
@@ -57,7 +57,7 @@ impl Partitioners {
         left != 0
     }
 
-    pub(super) fn misplaced(Input { topic, partitioners, .. }: &Input, partition: i32, offset: i64) -> Error {
+    fn misplaced(Input { topic, partitioners, .. }: &Input, partition: i32, offset: i64) -> Error {
         Error::Topics(if *partitioners == Some(Self::JAVA) {
             format!(
                 "topic {topic} is joined by key, but the key at offset {offset} of its partition {partition} belongs in \
@@ -77,7 +77,7 @@ impl Partitioners {
         })
     }
 
-    pub(super) fn other_schema(Input { topic, .. }: &Input, partition: i32, offset: i64) -> Error {
+    fn other_schema(Input { topic, .. }: &Input, partition: i32, offset: i64) -> Error {
         Error::Topics(format!(
             "topic {topic} has state by key, but the key at offset {offset} of its partition {partition} has another \
              schema than those before it, so it may have state in another task. Repartition the topic before the store. \
@@ -85,9 +85,54 @@ impl Partitioners {
         ))
     }
 
-    fn committed(words: Words<'_>) -> u8 {
-        words.get("partitioners").and_then(|bits| bits.parse().ok()).unwrap_or(Self::KNOWN.0)
+    fn committed(metadata: OffsetMetadata<'_>) -> u8 {
+        metadata.get("partitioners").and_then(|bits| bits.parse().ok()).unwrap_or(Self::KNOWN.0)
     }
+}
+
+/// What the keys of one input partition have shown so far.
+pub(super) struct Placement {
+    /// Those that explain all keys.
+    left: Partitioners,
+    /// The partition count of the topic.
+    count: i32,
+    /// The id of the keys' schema, if they have one.
+    key_schema: Option<u32>,
+}
+
+impl Placement {
+    pub(super) fn new(allowed: Partitioners, count: i32, metadata: OffsetMetadata<'_>) -> Self {
+        let key_schema = metadata.get("key-schema").and_then(|id| id.parse().ok());
+        Self { left: allowed.left_by(metadata), count, key_schema }
+    }
+
+    /// Refuses a key that may have state in another task.
+    pub(super) fn check(&mut self, key: &[u8], input: &Input, partition: i32, offset: i64) -> Result<()> {
+        if input.has_key_schemas
+            && self.count > 1
+            && let Some(id) = schema_id(key)
+            && *self.key_schema.get_or_insert(id) != id
+        {
+            return Err(Partitioners::other_schema(input, partition, offset));
+        }
+        let normal = input.normal_key.as_ref().and_then(|normal_key| normal_key(key));
+        if !self.left.narrow(normal.as_deref().unwrap_or(key), partition, self.count) {
+            return Err(Partitioners::misplaced(input, partition, offset));
+        }
+        Ok(())
+    }
+
+    pub(super) fn words(&self) -> String {
+        let mut words = self.left.word();
+        words.extend(self.key_schema.map(|id| format!(" key-schema={id}")));
+        words
+    }
+}
+
+/// A registry's codecs write a zero, and then the id.
+fn schema_id(key: &[u8]) -> Option<u32> {
+    let id = u32::from_be_bytes(*key.strip_prefix(&[0])?.first_chunk()?);
+    (id > 0).then_some(id)
 }
 
 #[cfg(test)]

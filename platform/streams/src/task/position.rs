@@ -6,10 +6,17 @@ use std::fmt::{self, Write};
 
 use kauri_client::Bytes;
 
-use crate::record::{Raw, TIME_MAX};
+use crate::{
+    Origin,
+    record::{Raw, TIME_MAX},
+    topology::Graph,
+};
 
 /// The last header of a record in a repartition topic: its writer's partition number, a colon, and its position.
 pub(crate) const POSITION_HEADER: &str = "__position";
+
+/// Marks the path of a step that was moved up to its task's watermark. Its offset then belongs to another record.
+const BORROWED: u32 = u32::MAX;
 
 /// Compares by its fields, in their order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,10 +45,37 @@ impl Position {
         Self::new(time, u32::MAX, 0, 0)
     }
 
+    /// Raises this position to at least `to`.
+    pub(crate) fn raise(&mut self, to: &Self) {
+        if *to > *self {
+            self.time = to.time;
+            self.rank = to.rank;
+            self.partition = to.partition;
+            self.offset = to.offset;
+            // This keeps the memory of the path.
+            self.path.clone_from(&to.path);
+        }
+    }
+
+    /// The position of a step that runs at this watermark because its own is behind.
+    pub(super) fn borrowed(&self) -> Self {
+        let mut borrowed = self.clone();
+        borrowed.path.push(BORROWED);
+        borrowed
+    }
+
+    /// The input record that this position comes from. `None` for that of a timer.
+    pub(super) fn origin(&self, graph: &Graph) -> Option<Origin> {
+        let input = graph.sources().find(|input| input.rank == self.rank)?;
+        let origin = Origin { topic: input.topic.clone(), partition: self.partition, offset: self.offset };
+        (!self.path.contains(&BORROWED)).then_some(origin)
+    }
+
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('.');
         let time = parts.next()?.parse().ok().filter(|time| (-1..=8 * TIME_MAX).contains(time))?;
-        let (rank, partition) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let rank = parts.next()?.parse().ok()?;
+        let partition = parts.next()?.parse().ok()?;
         let offset = parts.next()?.parse().ok().filter(|offset| *offset < i64::MAX)?;
         Some(Self { time, rank, partition, offset, path: parts.map(|it| it.parse().ok()).collect::<Option<_>>()? })
     }

@@ -11,7 +11,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use kauri_client::{Bytes, Str, partition_of_key};
 
-use super::Position;
+use super::{POSITION_HEADER, Position, late::Dropped, writers::WRITER_HEADER};
 use crate::{
     Error, Origin, Result,
     metrics::Counts,
@@ -43,18 +43,83 @@ pub(super) enum Cause {
     },
 }
 
-/// Names a timer by the key of its entry. Also returns where the key for a dead letter is in it.
-pub(crate) type Describe = fn(&[u8]) -> (String, std::ops::Range<usize>);
+/// Names a timer by the key of its entry.
+pub(crate) type Describe = fn(&[u8]) -> TimerName;
+
+pub(crate) struct TimerName {
+    /// For messages.
+    pub(crate) text: String,
+    /// Where the key for a dead letter is in the key of the entry.
+    pub(crate) key: std::ops::Range<usize>,
+}
 
 /// A record that the caller of the task must send.
 pub(crate) struct Output {
     pub(crate) sink: SinkId,
     /// A negative timestamp stands for the time of sending.
     pub(crate) record: Raw,
-    /// In a repartition topic: the partition, and the value of the position's header.
-    pub(crate) route: Option<(i32, Bytes)>,
+    pub(crate) route: Route,
     /// Gives the record's value. The record keeps its place among the outputs to its topic.
     pub(crate) call: Option<Call>,
+}
+
+/// Where an output goes, and what it tells its reader about its order.
+pub(crate) enum Route {
+    /// A dead letter or a late record, which has no order.
+    Aside,
+    /// A result, for the partition of its key.
+    Result {
+        writer: Bytes,
+    },
+    Repartition {
+        partition: i32,
+        position: Bytes,
+    },
+}
+
+impl Route {
+    /// `None` leaves the choice to the producer.
+    pub(crate) fn partition(&self) -> Option<i32> {
+        match self {
+            Self::Aside | Self::Result { .. } => None,
+            Self::Repartition { partition, .. } => Some(*partition),
+        }
+    }
+
+    /// The name and the value of the record's last header.
+    pub(crate) fn header(&self) -> Option<(&'static str, &Bytes)> {
+        match self {
+            Self::Aside => None,
+            Self::Result { writer } => Some((WRITER_HEADER, writer)),
+            Self::Repartition { position, .. } => Some((POSITION_HEADER, position)),
+        }
+    }
+}
+
+/// What a task knows of a topic that it writes.
+pub(super) enum Sink {
+    /// The header of each of the task's [writers](super::writers).
+    Output {
+        headers: Vec<Bytes>,
+    },
+    Repartition {
+        partitions: i32,
+    },
+}
+
+/// What the running step has met.
+#[derive(Default)]
+pub(super) struct Step {
+    /// The lane of its record, counted through all inputs of the task.
+    pub(super) lane: usize,
+    /// Its position is less than the watermark.
+    pub(super) is_behind: bool,
+    pub(super) is_straggler: bool,
+    /// The store of a table whose row or lookup it has brought too late.
+    pub(super) doubtful: Option<&'static str>,
+    pub(super) dropped: Option<Dropped>,
+    /// How many records it has sent to repartition topics.
+    repartitioned: u32,
 }
 
 pub(crate) type Call = BoxFuture<'static, Result<Option<Bytes>>>;
@@ -64,7 +129,7 @@ pub(crate) trait Deferred: Any + Send {
     fn finish(self: Box<Self>, state: &mut State) -> Result<()>;
 }
 
-/// The largest timestamps with which a key of a table was changed and looked up. They only serve to count late records.
+/// The largest timestamps with which a key of a table was changed and looked up. They only serve to count stragglers.
 /// They may be too large, because keys share slots and a new task assumes the time of its start.
 #[derive(Clone, Copy)]
 pub(crate) struct LastUse {
@@ -84,16 +149,20 @@ pub(crate) struct State {
     pub(super) start_time: i64,
     last_uses: Vec<LastUse>,
     partition: i32,
-    /// The partition count of each sink that is a repartition topic.
-    sink_partitions: Vec<i32>,
-    /// How many records the running step has sent to repartition topics.
-    repartitioned: u32,
+    /// By [`SinkId`].
+    sinks: Vec<Sink>,
+    /// That of the running step, or else of the last one.
+    pub(super) step: Step,
+    /// See [`State::guard`].
+    fault: Option<Error>,
+    /// See [`Topics::first_grace`](super::Topics::first_grace).
+    pub(super) first_graces: BTreeMap<StoreId, i64>,
     /// By operator and encoded key.
     deferred: BTreeMap<(NodeId, Vec<u8>), Box<dyn Deferred>>,
 }
 
 impl State {
-    pub(super) fn new(stores: Vec<(StoreId, Overlay)>, partition: i32, sink_partitions: Vec<i32>) -> Self {
+    pub(super) fn new(stores: Vec<(StoreId, Overlay)>, partition: i32, sinks: Vec<Sink>) -> Self {
         Self {
             stores,
             outputs: Vec::new(),
@@ -103,8 +172,10 @@ impl State {
             start_time: -1,
             last_uses: Vec::new(),
             partition,
-            sink_partitions,
-            repartitioned: 0,
+            sinks,
+            step: Step::default(),
+            fault: None,
+            first_graces: BTreeMap::new(),
             deferred: BTreeMap::new(),
         }
     }
@@ -140,23 +211,69 @@ impl State {
         Some(Origin { topic: topic.clone(), partition: self.partition, offset: *offset })
     }
 
+    /// See [`Topics::first_grace`](super::Topics::first_grace).
+    pub(crate) fn first_grace(&self, store: StoreId) -> Option<i64> {
+        self.first_graces.get(&store).copied()
+    }
+
+    /// The step's record is processed out of the order of time.
+    pub(crate) fn note_straggler(&mut self) {
+        self.step.is_straggler = true;
+    }
+
+    /// A lookup in this table may find, or have found, another row because the step's record is out of order.
+    pub(crate) fn note_doubtful_lookup(&mut self, store: &'static str) {
+        self.note_straggler();
+        self.step.doubtful = Some(store);
+    }
+
+    /// Counts a late record that no topic keeps, so that the user is told.
+    pub(crate) fn note_dropped(&mut self, dropped: Dropped) {
+        self.counts.late += 1;
+        self.step.dropped = Some(dropped);
+    }
+
+    /// Lets a function of the application use a store. If the state cannot be read, that is the step's error, whatever
+    /// the function makes of it. Otherwise it might go on without the entry, or blame its record.
+    pub(crate) fn guard<T>(&mut self, access: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        let result = access(self);
+        if let Err(fault @ (Error::Upgrade(_) | Error::Storage(_) | Error::Retry(_))) = &result {
+            self.fault = Some(fault.clone());
+        }
+        result
+    }
+
+    /// Sends a result to an output topic.
     pub(crate) fn send(&mut self, sink: SinkId, record: Raw) {
-        self.outputs.push(Output { sink, record, route: None, call: None });
+        let Sink::Output { headers } = &self.sinks[sink.0] else {
+            // The application has named a repartition topic, whose reader refuses this record.
+            return self.send_aside(sink, record);
+        };
+        // An ordered task is one writer for all its lanes.
+        let writer = headers.get(self.step.lane).unwrap_or(&headers[0]).clone();
+        self.outputs.push(Output { sink, record, route: Route::Result { writer }, call: None });
+    }
+
+    /// Sends a dead letter or a late record.
+    pub(crate) fn send_aside(&mut self, sink: SinkId, record: Raw) {
+        self.outputs.push(Output { sink, record, route: Route::Aside, call: None });
     }
 
     /// Sends a record to its key's partition of a repartition topic.
     pub(crate) fn repartition(&mut self, sink: SinkId, record: Raw, call: Option<Call>) {
-        let count = self.sink_partitions[sink.0];
+        let count = self.partitions(sink);
         let partition = record.key.as_ref().map_or(self.partition % count, |key| partition_of_key(key, count));
-        let route = Some((partition, self.next_header()));
+        let route = Route::Repartition { partition, position: self.next_header() };
         self.outputs.push(Output { sink, record, route, call });
     }
 
     /// Sends a record to all partitions of a repartition topic.
     pub(crate) fn broadcast(&mut self, sink: SinkId, record: &Raw) {
-        let header = self.next_header();
-        let output = |to| Output { sink, record: record.clone(), route: Some((to, header.clone())), call: None };
-        self.outputs.extend((0..self.sink_partitions[sink.0]).map(output));
+        let position = self.next_header();
+        for partition in 0..self.partitions(sink) {
+            let route = Route::Repartition { partition, position: position.clone() };
+            self.outputs.push(Output { sink, record: record.clone(), route, call: None });
+        }
     }
 
     /// The work that an operator has deferred for a key in this step, or else `new`.
@@ -174,7 +291,8 @@ impl State {
     pub(crate) fn send_dead_letter(&mut self, sink: SinkId, reason: &str) {
         let (mut letter, origin) = match self.cause.as_ref().expect("a step has a cause") {
             Cause::Record { topic, offset, record } => {
-                let (partition, offset) = (self.partition.to_string(), offset.to_string());
+                let partition = self.partition.to_string();
+                let offset = offset.to_string();
                 (record.clone(), vec![("topic", topic.to_string()), ("partition", partition), ("offset", offset)])
             }
             Cause::Timer { store, record, .. } => (record.clone(), vec![("store", (*store).to_owned())]),
@@ -186,7 +304,7 @@ impl State {
         }
         self.counts.dead_letters += 1;
         // The time of sending, because the broker might refuse the record's own timestamp or delete it at once.
-        self.send(sink, letter.at(-1));
+        self.send_aside(sink, letter.at(-1));
     }
 
     /// Names the cause for [`Topology::skip`](crate::Topology::skip).
@@ -211,7 +329,7 @@ impl State {
             }
             Some(Cause::Timer { store, entry, what, .. }) => {
                 let id = self.cause_id().expect("a timer has an id");
-                Error::Timer { store: (*store).to_owned(), partition, what: what(entry).0, id, reason }
+                Error::Timer { store: (*store).to_owned(), partition, what: what(entry).text, id, reason }
             }
             Some(Cause::Clock { store }) => Error::Function(format!(
                 "a timer of the wall clock has failed in partition {partition} of store {store}: {reason}"
@@ -222,8 +340,9 @@ impl State {
 
     /// Runs operators, and takes their changes back if they fail.
     pub(super) fn atomically(&mut self, step: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
-        let (outputs, counts) = (self.outputs.len(), self.counts);
-        self.repartitioned = 0;
+        let outputs = self.outputs.len();
+        let counts = self.counts;
+        self.step = Step::default();
         let whole_step = || {
             step(self)?;
             while let Some((_, deferred)) = self.deferred.pop_first() {
@@ -232,7 +351,9 @@ impl State {
             Ok(())
         };
         let result = catch_unwind(AssertUnwindSafe(whole_step)).unwrap_or_else(|panic| Err(Error::of_panic(&*panic)));
+        let result = self.fault.take().map_or(result, Err);
         if result.is_ok() {
+            self.counts.stragglers += u64::from(self.step.is_straggler);
             self.stores.iter_mut().for_each(|(_, overlay)| overlay.keep());
         } else {
             self.stores.iter_mut().for_each(|(_, overlay)| overlay.undo());
@@ -243,8 +364,19 @@ impl State {
         result
     }
 
+    fn partitions(&self, sink: SinkId) -> i32 {
+        match self.sinks[sink.0] {
+            Sink::Repartition { partitions } => partitions,
+            Sink::Output { .. } => unreachable!("only a repartition chooses partitions"),
+        }
+    }
+
     fn next_header(&mut self) -> Bytes {
-        self.repartitioned += 1;
-        self.watermark.header(self.partition, self.repartitioned - 1)
+        let output = self.step.repartitioned;
+        self.step.repartitioned += 1;
+        if self.step.is_behind {
+            return self.watermark.borrowed().header(self.partition, output);
+        }
+        self.watermark.header(self.partition, output)
     }
 }

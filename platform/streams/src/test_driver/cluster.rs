@@ -8,15 +8,20 @@ use std::{collections::BTreeMap, sync::Arc};
 use kauri_client::{Bytes, CommittedOffset, Head, Str, partition_of_key};
 
 use crate::{
-    Error, Metrics, Result, Storage,
+    Error, Metrics, Result,
     record::Raw,
-    store::{Checkpoint, Memory, Overlay, StorePartition},
-    task::{Call, Now, Output, POSITION_HEADER, Partitions, Survey, Task, TaskId, Topics, Unread, event_time},
-    topology::{Graph, StoreId},
+    report::LateLog,
+    store::{Checkpoint, Memory, Overlay, Storage, StorePartition},
+    task::{
+        Call, CaughtUp, Ends, Fetched, InputCommit, Now, Output, Partitions, Survey, Task, TaskId, Topics, Unread,
+        Upstream, event_time,
+    },
+    topology::{Graph, Stage, StoreId},
     view::Local,
 };
 
-type Partition = (Str, i32);
+/// A topic and the number of a partition, as the tasks' maps have them.
+pub(super) type Partition = (Str, i32);
 
 pub(super) struct Cluster {
     pub(super) graph: Arc<Graph>,
@@ -34,15 +39,36 @@ pub(super) struct Cluster {
     /// The largest time in the inputs of each component.
     newest: BTreeMap<usize, i64>,
     pub(super) metrics: Metrics,
+    late: LateLog,
     pub(super) now: Now,
 }
 
 struct Member {
     id: TaskId,
     task: Task,
-    /// The records of its open transaction, each with its offset if it is in an input.
-    written: Vec<(Partition, Option<usize>, Raw)>,
+    /// The records of its open transaction.
+    written: Vec<Written>,
 }
+
+struct Written {
+    partition: Partition,
+    /// `None` if no task reads the topic.
+    offset: Option<usize>,
+    record: Raw,
+}
+
+/// How far [`Cluster::run`] lets a task go.
+#[derive(Clone, Copy)]
+pub(super) enum Run {
+    /// Until it has to wait.
+    UntilBlocked,
+    /// This many steps at most, with [`FETCHED_PER_STEP`] records for each.
+    Steps(usize),
+    /// Through all its records. It knows that none will follow for `silence` milliseconds, and waits for none.
+    ToEnd { silence: i64 },
+}
+
+const FETCHED_PER_STEP: usize = 4;
 
 #[derive(Default)]
 struct Logs {
@@ -73,6 +99,7 @@ impl Cluster {
             loaded_to: BTreeMap::new(),
             newest: BTreeMap::new(),
             metrics: Metrics::default(),
+            late: LateLog::new(&graph.app),
             now,
         }
     }
@@ -96,8 +123,13 @@ impl Cluster {
         let Entry::Open(record) = std::mem::replace(entry, Entry::Aborted) else {
             unreachable!("a record commits once")
         };
-        let (input, subtopology) = self.graph.inputs().find(|(it, _)| it.topic == partition.0).expect("it is an input");
-        if let (None, Ok(Some(time))) = (self.graph.repartitioner(&partition.0), event_time(input, &record, None)) {
+        let (topic, _) = partition;
+        let (input, subtopology) = self.graph.inputs().find(|(it, _)| it.topic == *topic).expect("it is an input");
+        let time = event_time(input, &record);
+        // Only records from outside bring a new time.
+        if self.graph.repartitioner(topic).is_none()
+            && let Ok(Some(time)) = time
+        {
             let newest = self.newest.entry(self.graph.subtopologies[subtopology].component).or_default();
             *newest = time.max(*newest);
         }
@@ -109,7 +141,7 @@ impl Cluster {
         if self.tasks.is_empty() {
             self.loaded_to = self.logs.entries.iter().map(|(key, log)| (key.clone(), log.len() as i64)).collect();
             let mut order = Vec::from_iter(0..self.graph.subtopologies.len());
-            order.sort_by_cached_key(|subtopology| self.depth(*subtopology));
+            order.sort_by_cached_key(|subtopology| self.graph.depth(*subtopology));
             for subtopology in order {
                 for id in (0..self.tasks(subtopology)).map(|partition| TaskId { partition, subtopology }) {
                     let task = self.new_task(id);
@@ -118,13 +150,15 @@ impl Cluster {
                 }
             }
         }
-        self.tasks.iter_mut().for_each(|member| member.task.tick());
+        for member in &mut self.tasks {
+            member.task.tick();
+        }
         self.tasks.len()
     }
 
     /// Aborts a task's transaction, and starts it anew from what it has committed.
     pub(super) fn crash(&mut self, task: usize) {
-        for (partition, offset, _) in std::mem::take(&mut self.tasks[task].written) {
+        for Written { partition, offset, .. } in std::mem::take(&mut self.tasks[task].written) {
             if let Some((log, offset)) = self.logs.entries.get_mut(&partition).zip(offset) {
                 log[offset] = Entry::Aborted;
             }
@@ -136,7 +170,14 @@ impl Cluster {
         let inputs =
             self.tasks.iter().flat_map(|it| it.task.offsets().map(|(topic, _)| (topic.clone(), it.id.partition)));
         let end = |key: &Partition| self.logs.entries.get(key).map_or(0, |log| log.len() as i64);
-        Survey::new(&self.graph, self.now.steady, &self.commits, inputs.map(|key| (key.clone(), end(&key))).collect())
+        let ends = Ends::from_iter(inputs.map(|key| (key.clone(), end(&key))));
+        let mut caught_up = CaughtUp::new();
+        for upstream in self.tasks.iter().flat_map(|member| member.task.awaited(self.now)) {
+            if self.has_caught_up(&upstream, &ends) {
+                caught_up.insert(upstream, self.now.steady);
+            }
+        }
+        Survey::new(&self.graph, &self.commits, caught_up, self.now.steady, ends)
     }
 
     /// Shows a task the survey and the ends of its backlogs.
@@ -147,21 +188,27 @@ impl Cluster {
             let log = self.logs.entries[&(topic, id.partition)].iter().skip(from as usize);
             for entry in log.take_while(|entry| !matches!(entry, Entry::Open(_))) {
                 let Entry::Committed(record) = entry else { continue };
-                task.see(event_time(input, record, None).ok().flatten().unwrap_or(-1));
+                task.see(event_time(input, record).ok().flatten().unwrap_or(-1));
             }
         }
         task.observe(survey, self.now);
     }
 
-    /// Lets a task make this many steps at most, with as many fetched records. Returns how many it has made.
-    ///
-    /// With `silence` the task knows that no record will follow for that many milliseconds, and waits for none.
-    pub(super) fn run(&mut self, task: usize, limit: Option<usize>, silence: Option<i64>) -> Result<usize> {
-        let component = self.graph.subtopologies[self.tasks[task].id.subtopology].component;
-        let newest = self.newest.get(&component);
-        let complete_until = silence.map(|silence| newest.map_or(-1, |newest| newest + silence));
-        let (now, mut steps) = (Now { complete_until, ..self.now }, 0);
-        self.logs.fetched = limit.map(|limit| 4 * limit);
+    /// Returns how many steps the task has made.
+    pub(super) fn run(&mut self, task: usize, run: Run) -> Result<usize> {
+        let mut now = Now { complete_until: None, ..self.now };
+        let mut limit = None;
+        match run {
+            Run::UntilBlocked => {}
+            Run::Steps(steps) => limit = Some(steps),
+            Run::ToEnd { silence } => {
+                let component = self.graph.subtopologies[self.tasks[task].id.subtopology].component;
+                // Before the first record there is no time to which the silence could add.
+                now.complete_until = Some(self.newest.get(&component).map_or(-1, |newest| newest + silence));
+            }
+        }
+        let mut steps = 0;
+        self.logs.fetched = limit.map(|limit| FETCHED_PER_STEP * limit);
         while limit.is_none_or(|limit| steps < limit) && self.tasks[task].task.step(&mut self.logs, now)? {
             steps += 1;
             for output in Vec::from_iter(self.tasks[task].task.outputs()) {
@@ -176,14 +223,19 @@ impl Cluster {
         if !self.tasks[task].task.has_work() {
             return Ok(false);
         }
-        for (partition, offset, record) in std::mem::take(&mut self.tasks[task].written) {
-            offset.into_iter().for_each(|offset| self.reveal(&partition, offset));
-            self.outputs.entry(partition.0).or_default().push(record);
+        for Written { partition, offset, record } in std::mem::take(&mut self.tasks[task].written) {
+            if let Some(offset) = offset {
+                self.reveal(&partition, offset);
+            }
+            let (topic, _) = partition;
+            self.outputs.entry(topic).or_default().push(record);
         }
         let Member { id, task, .. } = &mut self.tasks[task];
-        for (topic, offset, metadata) in task.commits() {
-            self.commits.insert((topic.clone(), id.partition), CommittedOffset::new(offset, &metadata));
+        for InputCommit { topic, offset, metadata } in task.commits()? {
+            self.commits.insert((topic, id.partition), CommittedOffset::new(offset, &metadata));
         }
+        self.late.add(task.take_lateness());
+        self.late.poll(self.now.steady);
         self.metrics.add(task.commit(|_| None, self.now.wall)?);
         Ok(true)
     }
@@ -202,18 +254,13 @@ impl Cluster {
         if let Some(call) = call {
             record.value = finish(call).map_err(|error| self.tasks[task].task.failure(error.to_string()))?;
         }
-        let (topic, record) =
-            (self.graph.sinks[sink.0].clone(), if record.timestamp < 0 { record.at(self.now.wall) } else { record });
+        let topic = self.graph.sinks[sink.0].clone();
+        let record = if record.timestamp < 0 { record.at(self.now.wall) } else { record };
         let mut in_log = record.clone();
-        let partition = match route {
-            Some((partition, position)) => {
-                in_log.headers.push((POSITION_HEADER.to_owned(), Some(position)));
-                (topic, partition)
-            }
-            None => (topic, self.partition_of(record.key.as_ref())),
-        };
+        in_log.headers.extend(route.header().map(|(name, value)| (name.to_owned(), Some(value.clone()))));
+        let partition = (topic, route.partition().unwrap_or_else(|| self.partition_of(record.key.as_ref())));
         let offset = self.append(&partition, &in_log);
-        self.tasks[task].written.push((partition, offset, record));
+        self.tasks[task].written.push(Written { partition, offset, record });
         Ok(())
     }
 
@@ -236,10 +283,28 @@ impl Cluster {
         task
     }
 
-    /// The most repartitions on a way to this subtopology.
-    fn depth(&self, subtopology: usize) -> usize {
-        let inputs = self.graph.subtopologies[subtopology].inputs.iter();
-        inputs.filter_map(|it| Some(1 + self.depth(self.graph.repartitioner(&it.topic)?))).max().unwrap_or(0)
+    /// Whether the topology has written all that it has for a topic that it reads back.
+    fn has_caught_up(&self, upstream: &Upstream, ends: &Ends) -> bool {
+        // Other applications do not run here.
+        if upstream.app != self.graph.app.as_str() {
+            return true;
+        }
+        let mut topics = vec![upstream.topic.as_str()];
+        let mut stages = Vec::<&Stage>::new();
+        while let Some(topic) = topics.pop() {
+            for stage in self.graph.outputs.get(topic).into_iter().flat_map(|output| &output.stages) {
+                if !stages.contains(&stage) {
+                    stages.push(stage);
+                    topics.extend(stage.inputs.iter().map(String::as_str));
+                }
+            }
+        }
+        let is_done = |stage: &&Stage| {
+            let has_timer_due = stage.time(&self.commits).is_some_and(|time| stage.has_timer_due(&self.commits, time));
+            stage.unprocessed(&self.commits, ends).is_none() && !has_timer_due
+        };
+        // In a cycle, the reader would wait for itself.
+        stages.iter().any(|stage| stage.inputs.contains(upstream.topic.as_str())) || stages.iter().all(is_done)
     }
 }
 
@@ -257,6 +322,10 @@ impl Topics for Cluster {
         false
     }
 
+    fn first_grace(&self, _: &Str) -> Option<i64> {
+        None
+    }
+
     fn loaded_to(&self, topic: &Str, partition: i32) -> i64 {
         let is_loaded_first = self.graph.sources().any(|input| input.topic == *topic && input.is_loaded_first);
         self.loaded_to.get(&(topic.clone(), partition)).copied().filter(|_| is_loaded_first).unwrap_or(0)
@@ -264,17 +333,22 @@ impl Topics for Cluster {
 }
 
 impl Partitions for Logs {
-    fn take(&mut self, topic: &Str, partition: i32) -> Head<(i64, Raw)> {
+    fn take(&mut self, topic: &Str, partition: i32) -> Head<Fetched> {
         let key = (topic.clone(), partition);
         let position = self.positions.get_mut(&key).expect("a task reads its own inputs");
         for entry in self.entries.get(&key).map_or(&[][..], |log| &log[*position..]) {
-            match (entry, &mut self.fetched) {
-                (_, Some(0)) => return Head::Pending,
-                (Entry::Open(_), _) => break,
-                (Entry::Aborted, _) => *position += 1,
-                (Entry::Committed(record), fetched) => {
-                    (*position, *fetched) = (*position + 1, fetched.map(|left| left - 1));
-                    return Head::Record((*position as i64 - 1, record.clone()));
+            if self.fetched == Some(0) {
+                return Head::Pending;
+            }
+            match entry {
+                // This is the last stable offset.
+                Entry::Open(_) => break,
+                Entry::Aborted => *position += 1,
+                Entry::Committed(record) => {
+                    let offset = *position as i64;
+                    *position += 1;
+                    self.fetched = self.fetched.map(|left| left - 1);
+                    return Head::Record(Fetched { offset, record: record.clone() });
                 }
             }
         }

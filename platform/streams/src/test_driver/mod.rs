@@ -1,16 +1,21 @@
 //! Runs a topology without a broker or a runtime.
 //!
-//! Invariant: it runs the same tasks as a worker does. Without a schedule, it knows after each call that no record is on
-//! its way, so nothing waits for a watermark.
+//! Invariant: it runs the same tasks as a worker does. Without a schedule, it knows after each call that no record is
+//! on its way, so nothing waits for a watermark.
 
 mod cluster;
+#[cfg(test)]
+mod live;
 mod schedule;
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use kauri_client::{Bytes, Str};
 
-use self::{cluster::Cluster, schedule::Schedule};
+use self::{
+    cluster::{Cluster, Partition, Run},
+    schedule::Schedule,
+};
 use crate::{
     Codec, Error, Metrics, Record, Result, Store, Topic, Topology, View,
     record::{Raw, TIME_MAX, milliseconds},
@@ -43,14 +48,19 @@ const TIMESTAMP_MAX: i64 = 4_102_444_800_000;
 pub struct TestDriver {
     cluster: Cluster,
     schedule: Option<Schedule>,
-    /// All records that were sent, with their partitions.
-    sent: Vec<((Str, i32), Raw)>,
+    /// All records that were sent, for replays.
+    sent: Vec<Sent>,
     /// How many records of each output topic were received.
     received: BTreeMap<&'static str, usize>,
     timestamp: Option<i64>,
     partition: Option<i32>,
     /// How far the wall clock has moved since the last record, in milliseconds.
     silence: i64,
+}
+
+struct Sent {
+    partition: Partition,
+    record: Raw,
 }
 
 /// A key or value for [`TestDriver::send`]: the item itself, or `&str` for text.
@@ -155,7 +165,8 @@ impl TestDriver {
     /// # Errors
     /// The error that would stop an application. The driver goes on with the next record.
     pub fn try_send<K: Codec, V: Codec>(&mut self, topic: Topic<K, V>, record: Record<K::Item, V::Item>) -> Result<()> {
-        let (name, record) = (Str::from(topic.name()), topic.format(topic.name()).encode(record)?);
+        let name = Str::from(topic.name());
+        let record = topic.format(topic.name()).encode(record)?;
         let partition = self.partition.unwrap_or_else(|| self.cluster.partition_of(record.key.as_ref()));
         if !self.cluster.graph.sources().any(|input| input.topic == name) {
             return Err(Error::Config(format!("the topology does not read the topic {name}")));
@@ -176,14 +187,18 @@ impl TestDriver {
             return schedule.run(&mut self.cluster);
         }
         let idles = self.cluster.now.idle_after.is_some_and(|idle_after| self.silence >= idle_after);
-        let (tasks, silence) = (self.cluster.start(), Some(if idles { self.silence } else { 0 }));
-        let (mut result, mut has_worked) = (Ok(()), true);
-        while std::mem::take(&mut has_worked) {
+        let tasks = self.cluster.start();
+        let silence = if idles { self.silence } else { 0 };
+        let mut result = Ok(());
+        let mut has_worked = true;
+        while has_worked {
+            has_worked = false;
             for task in 0..tasks {
-                while let Err(error) = self.cluster.run(task, None, silence) {
+                while let Err(error) = self.cluster.run(task, Run::ToEnd { silence }) {
                     if !self.cluster.task(task).skip_failed() {
                         return Err(error);
                     }
+                    // The driver goes on with the next record, and returns the first error.
                     result = result.and(Err(error));
                 }
                 has_worked |= self.cluster.commit(task)?;
@@ -203,8 +218,10 @@ impl TestDriver {
         let Some(written) = self.cluster.outputs.get(topic.name()) else {
             panic!("the topology does not write the topic {}", topic.name());
         };
-        let (format, mut records) = (topic.format(topic.name()), Vec::new());
-        for raw in &written[self.received.insert(topic.name(), written.len()).unwrap_or(0)..] {
+        let format = topic.format(topic.name());
+        let mut records = Vec::new();
+        let received = self.received.insert(topic.name(), written.len()).unwrap_or(0);
+        for raw in &written[received..] {
             let value = or_panic(format.decode_value(raw.value.as_deref()));
             records.push(or_panic(format.with_key(raw, value, raw.timestamp)));
         }
@@ -235,19 +252,20 @@ impl TestDriver {
     /// ```
     #[track_caller]
     pub fn check_schedules(&self, seeds: impl IntoIterator<Item = u64>) {
-        let mut first = None;
+        let mut seeds = seeds.into_iter();
+        let first_seed = seeds.next().expect("give at least one seed");
+        let replay = |seed| self.replay(seed).map_err(|error| format!("under the schedule of seed {seed}: {error}"));
+        let first = or_panic(replay(first_seed));
+        let expected = or_panic(first.results(|_| true));
         for seed in seeds {
-            let replay =
-                or_panic(self.replay(seed).map_err(|error| format!("under the schedule of seed {seed}: {error}")));
-            let results = or_panic(replay.results(|_| true));
-            let (first_seed, expected, _) = first.get_or_insert_with(|| (seed, results.clone(), replay));
-            if let Some(difference) = difference(expected, &results) {
+            let results = or_panic(or_panic(replay(seed)).results(|_| true));
+            if let Some(difference) = difference(&expected, &results) {
                 panic!("the results depend on the schedule: with the seeds {first_seed} and {seed}, {difference}");
             }
         }
-        let (_, _, replay) = first.expect("give at least one seed");
         // Internal stores number their records, which no result shows.
-        let [own, replayed] = [self, &replay].map(|it| or_panic(it.results(StoreKind::has_own_keys)));
+        let own = or_panic(self.results(StoreKind::has_own_keys));
+        let replayed = or_panic(first.results(StoreKind::has_own_keys));
         let is_comparable = self.cluster.now.wall == 0 && self.schedule.as_ref().is_none_or(Schedule::has_run);
         if let Some(difference) = difference(&own, &replayed).filter(|_| is_comparable) {
             panic!(
@@ -273,7 +291,9 @@ impl TestDriver {
     #[track_caller]
     pub fn restart(&mut self) -> &mut Self {
         or_panic(self.run());
-        (0..self.cluster.start()).for_each(|task| self.cluster.crash(task));
+        for task in 0..self.cluster.start() {
+            self.cluster.crash(task);
+        }
         or_panic(self.run());
         self
     }
@@ -288,7 +308,7 @@ impl TestDriver {
         self.cluster.metrics()
     }
 
-    fn append(&mut self, partition: (Str, i32), record: Raw) {
+    fn append(&mut self, partition: Partition, record: Raw) {
         if self.schedule.is_none() {
             // No table has records at the start.
             self.cluster.start();
@@ -298,7 +318,7 @@ impl TestDriver {
             Some(schedule) => schedule.hide(partition.clone(), offset),
             None => self.cluster.reveal(&partition, offset),
         }
-        self.sent.push((partition, record));
+        self.sent.push(Sent { partition, record });
         self.silence = 0;
     }
 
@@ -307,8 +327,11 @@ impl TestDriver {
         let cluster = Cluster::new(graph, *partitions, Now { patience: 1, ..Now::default() });
         let mut replay =
             Self { cluster, schedule: Some(Schedule::new(seed)), sent: Vec::new(), received: BTreeMap::new(), ..*self };
-        self.sent.iter().for_each(|(partition, record)| replay.append(partition.clone(), record.clone()));
-        replay.run().map(|()| replay)
+        for Sent { partition, record } in &self.sent {
+            replay.append(partition.clone(), record.clone());
+        }
+        replay.run()?;
+        Ok(replay)
     }
 
     /// The sorted values and timestamps of each key, in the output topics and in the stores.
@@ -317,38 +340,49 @@ impl TestDriver {
         let mut results = Results::new();
         for (topic, records) in outputs.iter().filter(|(topic, _)| graph.repartitioner(topic).is_none()) {
             for Raw { key, value, timestamp, .. } in records.iter().cloned() {
-                results
-                    .entry((format!("topic {topic}"), key.unwrap_or_default()))
-                    .or_default()
-                    .push((value, timestamp));
+                let place = Place { holder: format!("topic {topic}"), key: key.unwrap_or_default() };
+                results.entry(place).or_default().push((value, timestamp));
             }
         }
         let stores = graph.stores.iter().filter(|store| is_compared(store.kind));
         for (store, partition) in stores.flat_map(|store| (0..*partitions).map(move |it| (store.name, it))) {
             let entries = StorePartition::new(storage, store, partition);
             for (key, value) in entries.range(&KeyRange::default(), usize::MAX)? {
-                results.entry((format!("store {store}"), key.into())).or_default().push((Some(value), 0));
+                let place = Place { holder: format!("store {store}"), key: key.into() };
+                // A stored value has its timestamp in its bytes.
+                results.entry(place).or_default().push((Some(value), 0));
             }
         }
-        results.values_mut().for_each(|values| values.sort());
+        for values in results.values_mut() {
+            values.sort();
+        }
         Ok(results)
     }
 }
 
-type Results = BTreeMap<(String, Bytes), Values>;
+/// A key in a topic or a store.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    /// The topic or the store, as a message names it.
+    holder: String,
+    key: Bytes,
+}
+
+type Results = BTreeMap<Place, Values>;
 type Values = Vec<(Option<Bytes>, i64)>;
 
 /// Describes the first key that has different values.
 fn difference(one: &Results, other: &Results) -> Option<String> {
     let place = one.keys().chain(other.keys()).find(|it| one.get(*it) != other.get(*it))?;
-    let [one, other] = [one, other].map(|it| it.get(place).cloned().unwrap_or_default());
+    let one = one.get(place).cloned().unwrap_or_default();
+    let other = other.get(place).cloned().unwrap_or_default();
     let only =
         |one: &Values, other: &Values| Vec::from_iter(one.iter().filter(|it| !other.contains(it)).take(3).cloned());
     Some(format!(
         "the key {:?} in {} has {} and {} values. Only the first has {:?}, and only the second {:?}, each as value and \
          timestamp",
-        place.1,
-        place.0,
+        place.key,
+        place.holder,
         one.len(),
         other.len(),
         only(&one, &other),

@@ -5,15 +5,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use kauri_client::Str;
-
-use super::cluster::Cluster;
+use super::cluster::{Cluster, Partition, Run};
 use crate::Result;
 
 pub(super) struct Schedule {
     random: u64,
     /// The offsets that are not readable yet.
-    hidden: BTreeMap<(Str, i32), VecDeque<usize>>,
+    hidden: BTreeMap<Partition, VecDeque<usize>>,
 }
 
 impl Schedule {
@@ -21,7 +19,7 @@ impl Schedule {
         Self { random: seed, hidden: BTreeMap::new() }
     }
 
-    pub(super) fn hide(&mut self, partition: (Str, i32), offset: usize) {
+    pub(super) fn hide(&mut self, partition: Partition, offset: usize) {
         self.hidden.entry(partition).or_default().push_back(offset);
     }
 
@@ -31,26 +29,44 @@ impl Schedule {
 
     /// Runs live or on a backlog, with starved tasks, small queues and crashes, until nothing is left to do.
     pub(super) fn run(&mut self, cluster: &mut Cluster) -> Result<()> {
-        let (tasks, records) = (cluster.start(), self.hidden.values().map(VecDeque::len).sum::<usize>());
+        let tasks = cluster.start();
+        self.run_at_random(cluster, tasks)?;
+        Self::settle(cluster, tasks)
+    }
+
+    /// Gives turns to random tasks, until all records are readable and many turns have made no step.
+    fn run_at_random(&mut self, cluster: &mut Cluster, tasks: usize) -> Result<()> {
+        let records = self.hidden.values().map(VecDeque::len).sum::<usize>();
         // Larger inputs take larger strides, so that they have about as many turns.
         let stride = 1 + records / 200;
         cluster.now.room = stride * self.pick(&[1, 1_000, 100_000]);
-        let (pace, mut survey, mut lots, mut idle_turns) = (self.pick(&[1, 1, 8, 1_000]), cluster.survey(), vec![], 0);
+        let pace = self.pick(&[1, 1, 8, 1_000]);
+        let mut survey = cluster.survey();
+        let mut lots = vec![];
+        let mut idle_turns = 0;
         for turn in 0.. {
             if turn % (10 * tasks) == 0 {
-                lots = (0..tasks).flat_map(|task| vec![task; self.pick(&[1, 20, 20, 100])]).collect();
+                // Each turn draws a lot, so a task that has only one starves for a while.
+                lots.clear();
+                for task in 0..tasks {
+                    lots.extend(std::iter::repeat_n(task, self.pick(&[1, 20, 20, 100])));
+                }
             }
             self.reveal(cluster, pace * stride);
             cluster.now.steady += cluster.now.patience * self.pick(&[0, 0, 0, 1]);
+            // Most turns see an outdated survey.
             if self.below(tasks.max(3)) == 0 {
                 survey = cluster.survey();
             }
             let task = self.pick(&lots);
             cluster.observe(task, &survey);
-            let steps = cluster.run(task, Some(stride * self.pick(&[1, 3, 12])), None)?;
+            let steps = cluster.run(task, Run::Steps(stride * self.pick(&[1, 3, 12])))?;
             match self.below(25) {
                 0 => cluster.crash(task),
-                1..=12 => drop(cluster.commit(task)?),
+                1..=12 => {
+                    cluster.commit(task)?;
+                }
+                // The transaction stays open.
                 _ => {}
             }
             idle_turns = if steps == 0 && self.hidden.is_empty() { idle_turns + 1 } else { 0 };
@@ -58,14 +74,20 @@ impl Schedule {
                 break;
             }
         }
+        Ok(())
+    }
+
+    /// Runs and commits all tasks in order, until none has work.
+    fn settle(cluster: &mut Cluster, tasks: usize) -> Result<()> {
         // A quiet partition notes the time in one round, and follows in the next.
         let mut calm_rounds = 0;
         while calm_rounds < 3 {
             cluster.now.steady += cluster.now.patience;
-            let (survey, mut has_worked) = (cluster.survey(), false);
+            let survey = cluster.survey();
+            let mut has_worked = false;
             for task in 0..tasks {
                 cluster.observe(task, &survey);
-                cluster.run(task, None, None)?;
+                cluster.run(task, Run::UntilBlocked)?;
                 has_worked |= cluster.commit(task)?;
             }
             calm_rounds = if has_worked { 0 } else { calm_rounds + 1 };
@@ -77,7 +99,9 @@ impl Schedule {
     fn reveal(&mut self, cluster: &mut Cluster, count: usize) {
         let index = self.below(2 * self.hidden.len() + 1);
         let Some((partition, offsets)) = self.hidden.iter_mut().nth(index) else { return };
-        offsets.drain(..count.min(offsets.len())).for_each(|offset| cluster.reveal(partition, offset));
+        for offset in offsets.drain(..count.min(offsets.len())) {
+            cluster.reveal(partition, offset);
+        }
         self.hidden.retain(|_, offsets| !offsets.is_empty());
     }
 

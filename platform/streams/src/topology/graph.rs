@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_client::{Bytes, Str};
 
+use super::Stage;
 use crate::{
     Result,
     record::Raw,
@@ -19,10 +20,18 @@ pub(crate) type Handler = Box<dyn Fn(&mut State, &str) -> Result<()> + Send + Sy
 pub(crate) type Timestamp = Box<dyn Fn(&Raw) -> Result<i64> + Send + Sync>;
 /// Gives the bytes that a repartition would write for a key, unless it is malformed.
 pub(crate) type NormalKey = Box<dyn Fn(&[u8]) -> Option<Bytes> + Send + Sync>;
-/// Gets the key and value of the timer's entry, which is deleted already, and whether its results must be left out.
-type Fire = Box<dyn Fn(&mut State, &[u8], &[u8], bool) -> Result<()> + Send + Sync>;
+/// Gets the key and value of the timer's entry, which is deleted already.
+type Fire = Box<dyn Fn(&mut State, &[u8], &[u8], Fate) -> Result<()> + Send + Sync>;
 /// Gets the wall clock in milliseconds.
 type Ring = Box<dyn Fn(&mut State, i64) -> Result<()> + Send + Sync>;
+
+/// What becomes of the record or timer of a step.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fate {
+    Processed,
+    /// It is only removed, without results.
+    Skipped,
+}
 
 /// An operator. Its parents have lesser ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,11 +92,14 @@ pub(crate) struct StoreSpec {
     pub(crate) placed_by: BTreeSet<Str>,
     /// An index into [`Graph::subtopologies`].
     pub(crate) subtopology: usize,
-    /// Whether the codec of keys still writes these bytes for what it reads from them.
-    pub(crate) has_key: Option<KeyCheck>,
+    /// `None` if no entry has bytes of the application's codecs.
+    pub(crate) check: Option<EntryCheck>,
+    /// See [`Codec::fields`](crate::Codec::fields).
+    pub(crate) fields: Vec<String>,
 }
 
-pub(crate) type KeyCheck = Box<dyn Fn(&[u8]) -> bool + Send + Sync>;
+/// Gets a stored key and value, and fails unless the store's codecs read them.
+pub(crate) type EntryCheck = Box<dyn Fn(&[u8], &[u8]) -> Result<()> + Send + Sync>;
 
 pub(crate) struct Repartition {
     /// The codecs and the layout of its records.
@@ -98,22 +110,64 @@ pub(crate) struct Repartition {
     pub(crate) has_changes: bool,
     /// The subtopology that writes it.
     pub(crate) writer: usize,
-    /// The labels of the operators that its records have passed, and of those that they have yet to pass.
-    pub(crate) sides: [Vec<String>; 2],
+    pub(crate) sides: Sides,
+}
+
+/// The labels of the operators around a repartition topic. The cluster keeps them as an array of two lists.
+#[derive(Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+#[serde(from = "[Vec<String>; 2]", into = "[Vec<String>; 2]")]
+pub(crate) struct Sides {
+    /// Those that its records have passed.
+    pub(crate) before: Vec<String>,
+    /// Those that they have yet to pass.
+    pub(crate) after: Vec<String>,
+}
+
+impl From<[Vec<String>; 2]> for Sides {
+    fn from([before, after]: [Vec<String>; 2]) -> Self {
+        Self { before, after }
+    }
+}
+
+impl From<Sides> for [Vec<String>; 2] {
+    fn from(sides: Sides) -> Self {
+        [sides.before, sides.after]
+    }
+}
+
+/// What the records of an input are used for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    Events,
+    /// They fill a table.
+    Rows,
+    /// They only fill tables, whose changes reach no window and no join of streams. So none can be late.
+    LookedUpRows,
+}
+
+/// The operators behind one `stream` or `table`.
+pub(crate) struct Branch {
+    pub(crate) read: Step,
+    /// It leads to a store or a lookup.
+    pub(crate) has_state: bool,
+}
+
+/// A topic that [`Stream::to`](crate::Stream::to) writes.
+pub(crate) struct OutputTopic {
+    /// Those that write it.
+    pub(crate) subtopologies: BTreeSet<usize>,
+    /// The way of its records, with each writer of a repartition before its reader.
+    pub(crate) stages: Vec<Stage>,
 }
 
 pub(crate) struct Input {
     pub(crate) topic: Str,
     /// See [`Position::rank`](crate::task::Position::rank).
     pub(crate) rank: u32,
-    /// Each with whether it leads to a store or a lookup.
-    pub(crate) readers: Vec<(Step, bool)>,
-    /// The rule of the first reader.
-    pub(crate) on_malformed: Handler,
+    pub(crate) role: Role,
+    pub(crate) branches: Vec<Branch>,
     /// The event time, if it is not the record's timestamp.
     pub(crate) timestamp: Option<Timestamp>,
-    /// See [`Topic::ahead_max`](crate::Topic::ahead_max). `None` if time does not matter.
-    pub(crate) ahead_max: Option<i64>,
     pub(crate) is_loaded_first: bool,
     /// The partitioners that may have placed its keys. `None` if no state depends on that.
     pub(crate) partitioners: Option<Partitioners>,
@@ -158,6 +212,8 @@ pub(crate) struct Subtopology {
     pub(crate) is_ordered: bool,
     /// An ordered subtopology reads one of its repartition topics.
     pub(crate) has_readers: bool,
+    /// It has a `map_async`.
+    pub(crate) has_calls: bool,
     /// The least index among the ordered subtopologies that repartitions connect with this one. They share their time.
     pub(crate) component: usize,
 }
@@ -167,12 +223,13 @@ pub(crate) struct Graph {
     pub(crate) subtopologies: Vec<Subtopology>,
     pub(crate) stores: Vec<StoreSpec>,
     pub(crate) sinks: Vec<Str>,
+    pub(crate) outputs: BTreeMap<Str, OutputTopic>,
     pub(crate) repartitions: BTreeMap<Str, Repartition>,
     /// See [`Topology::skip`](crate::Topology::skip).
     pub(crate) skipped: Vec<String>,
     /// See [`Topology::or_dead_letter`](crate::Topology::or_dead_letter).
     pub(crate) dead_letters: Option<SinkId>,
-    /// How many calls of `map_async` a worker begins before it waits for the first.
+    /// How many calls of `map_async` may run at once.
     pub(crate) calls_max: usize,
     /// See [`Topology::describe`](crate::Topology::describe).
     pub(crate) text: String,
@@ -209,6 +266,12 @@ impl Graph {
         self.repartitioner(topic).map_or(topic, |writer| self.first_source(writer))
     }
 
+    /// The most repartitions on a way to this subtopology.
+    pub(crate) fn depth(&self, subtopology: usize) -> usize {
+        let writers = self.subtopologies[subtopology].inputs.iter().filter_map(|it| self.repartitioner(&it.topic));
+        writers.map(|writer| 1 + self.depth(writer)).max().unwrap_or(0)
+    }
+
     /// The repartition and changelog topics.
     pub(crate) fn internal_topics(&self) -> impl Iterator<Item = &Str> {
         self.repartitions.keys().chain(self.stores.iter().map(|store| &store.changelog))
@@ -224,6 +287,11 @@ impl Graph {
 
     /// The topic that holds the descriptions of this topology and of earlier ones.
     pub(crate) fn topology_topic(&self) -> Str {
-        format!("{}-topology", self.app).into()
+        topology_topic(&self.app)
     }
+}
+
+/// As [`Graph::topology_topic`], for any application.
+pub(crate) fn topology_topic(app: &str) -> Str {
+    format!("{app}-topology").into()
 }

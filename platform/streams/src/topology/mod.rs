@@ -5,24 +5,26 @@
 mod builder;
 pub(crate) mod edge;
 mod graph;
+mod stage;
 
 use std::{cell::RefCell, fmt, rc::Rc, sync::Arc};
 
-pub(crate) use self::builder::Timing;
 pub(crate) use self::graph::{
-    Clock, Graph, Handler, Input, NodeId, Repartition, SinkId, StoreId, StoreKind, StoreSpec, Subtopology, TimerSpec,
+    Clock, EntryCheck, Fate, Graph, Handler, Input, NodeId, Repartition, Role, Sides, SinkId, StoreId, StoreKind,
+    StoreSpec, Subtopology, TimerSpec, topology_topic,
 };
+pub(crate) use self::{builder::Timing, stage::Stage};
 use self::{
     builder::{Builder, Reader},
     edge::Edge,
     graph::{NormalKey, Timestamp},
 };
 use crate::{
-    Codec, Error, GlobalTable, Json, Record, Result, Row, Store, Stream, Table, Topic,
-    codec::Coder,
+    Codec, Error, GlobalTable, Origin, Record, Result, Row, Store, Stream, Table, Topic,
+    codec::{Coder, KeyFormat},
     operator::on_error,
     record::Raw,
-    store::{Entries, Typed},
+    store::{Entries, EntryLayout, Typed},
     task::State,
     topic::{Format, Rules, intern},
 };
@@ -100,7 +102,7 @@ impl Topology {
 
     pub(crate) fn entries<K: Codec, V: Codec>(&self, store: Store<K, V>) -> Arc<Entries<K, V>> {
         let entries = Entries::new(store, &self.builder().graph.changelog(store.name()));
-        self.builder().require_stable_keys(store.name(), &K::format());
+        self.builder().require_stable_keys(store.name(), &KeyFormat::of::<K>());
         self.check_codecs(&entries.key, &entries.value);
         entries
     }
@@ -111,27 +113,26 @@ impl Topology {
         node: NodeId,
         store: Store<K, V>,
         kind: StoreKind,
+        layout: EntryLayout,
         operator: &str,
     ) -> Typed<K, V> {
-        let (entries, name, expires) = (self.entries(store), store.name(), store.expiry.is_some());
+        let entries = self.entries(store);
+        let name = store.name();
+        let expires = store.expiry.is_some();
         let format =
             format!("{operator} of {} to {}{}", K::format(), V::format(), if expires { ", expiring" } else { "" });
         let mut builder = self.builder();
         let may_expire = matches!(kind, StoreKind::Table | StoreKind::KeyValue);
         builder.require(may_expire || !expires, format_args!("the store {name} of a {operator} takes no expire_after"));
         builder.combine_keys(node);
-        let (id, keys) = (builder.add_store(node, name, kind, format), Arc::clone(&entries));
-        let has_key = move |bytes: &[u8]| match keys.decode_key(bytes).and_then(|key| keys.encode_key(&key)) {
-            Ok(again) => again == bytes,
-            Err(error) => matches!(error, Error::Retry(_)),
-        };
-        builder.graph.stores[id.0].has_key = kind.has_own_keys().then(|| Box::new(has_key) as _);
+        let id = builder.add_store(node, name, kind, format);
+        builder.graph.stores[id.0].check = Some(entries.check(layout));
+        builder.graph.stores[id.0].fields = V::fields();
         Typed { id, entries }
     }
 
     /// Adds a store of raw entries that serves the store `owner`.
-    pub(crate) fn side_store(&self, node: NodeId, owner: &str, purpose: &str) -> StoreId {
-        let kind = if purpose == "timers" { StoreKind::Timers } else { StoreKind::Side };
+    pub(crate) fn side_store(&self, node: NodeId, owner: &str, purpose: &str, kind: StoreKind) -> StoreId {
         self.builder().add_store(node, intern(&format!("{owner}-{purpose}")), kind, purpose.to_owned())
     }
 
@@ -139,21 +140,18 @@ impl Topology {
     pub(crate) fn read_internal<K: 'static, V: 'static>(
         &self,
         topic: &str,
-        keys: Option<String>,
+        keys: Option<KeyFormat>,
         decode: impl Fn(&Raw) -> Result<Record<K, V>> + Send + Sync + 'static,
     ) -> Stream<K, V> {
-        let (edge, on_malformed) = (Arc::new(Edge::new()), on_error(self, Rules::DEFAULT.on_malformed, "Topic"));
+        let edge = Arc::new(Edge::new());
         let next = Arc::clone(&edge);
-        let read = Box::new(move |state: &mut State| next.send(state, decode(state.input())?).map(|()| None));
-        let reader = Reader {
-            read,
-            on_malformed,
-            timestamp: None,
-            rules: Rules::DEFAULT,
-            keys,
-            normal_key: None,
-            is_table: false,
-        };
+        let read = Box::new(move |state: &mut State| match decode(state.input()) {
+            Ok(record) => next.send(state, record).map(|()| None),
+            // The application has written this record itself, so no rule for bad input applies to it.
+            Err(Error::Function(reason)) => Err(unreadable_in_transit(state, &reason)),
+            Err(error) => Err(error),
+        });
+        let reader = Reader { read, timestamp: None, rules: Rules::DEFAULT, keys, normal_key: None, is_table: false };
         let node = self.builder().add_source(topic, reader);
         Stream::new(self.share(), node, edge)
     }
@@ -170,25 +168,25 @@ impl Topology {
         is_table: bool,
         decode: impl Fn(&Format<K, V>, &Raw) -> Result<Record<K::Item, T>> + Copy + Send + Sync + 'static,
     ) -> Stream<K::Item, T> {
-        let (format, rules, edge) = (self.format(topic, topic.name()), topic.rules(), Arc::new(Edge::new()));
+        let format = self.format(topic, topic.name());
+        let rules = topic.rules();
+        let edge = Arc::new(Edge::new());
         let timestamp = format.timestamp_by.map(|_| {
             let format = Arc::clone(&format);
             Box::new(move |raw: &Raw| decode(&format, raw).map(|record| record.timestamp)) as Timestamp
         });
-        // Producers of JSON differ in spaces, escapes and the order of fields.
-        let has_json = K::format().split(['(', ')', '<', '>', ',', ' ']).any(|part| part == Json::<()>::format());
-        let normal_key = has_json.then(|| {
+        let normal_key = K::HAS_SPELLINGS.then(|| {
             let format = Arc::clone(&format);
             Box::new(move |key: &[u8]| format.key.encode(&format.key.decode(Some(key)).ok()?).ok()?) as NormalKey
         });
-        let (next, malformed) = (Arc::clone(&edge), on_error(self, rules.on_malformed, "Topic"));
+        let next = Arc::clone(&edge);
+        let malformed = on_error(self, rules.on_malformed, "Topic");
         let read = Box::new(move |state: &mut State| match decode(&format, state.input()) {
             Ok(record @ Record { timestamp, .. }) => next.send(state, record).map(|()| Some(timestamp)),
             Err(Error::Function(reason)) => malformed(state, &reason).map(|()| None),
             Err(retry) => Err(retry),
         });
-        let on_malformed = on_error(self, rules.on_malformed, "Topic");
-        let reader = Reader { read, on_malformed, timestamp, rules, keys: Some(K::format()), normal_key, is_table };
+        let reader = Reader { read, timestamp, rules, keys: Some(KeyFormat::of::<K>()), normal_key, is_table };
         let node = self.builder().add_source(topic.name(), reader);
         Stream::new(self.share(), node, edge)
     }
@@ -198,6 +196,15 @@ impl Topology {
             self.builder().require(false, missing);
         }
     }
+}
+
+fn unreadable_in_transit(state: &State, reason: &str) -> Error {
+    let Origin { topic, partition, offset } = state.origin().expect("only the step of a record runs a source");
+    Error::Upgrade(format!(
+        "the application has written offset {offset} in partition {partition} of the repartition topic {topic}, but \
+         its types do not read it: {reason}. Let them read it, as with #[serde(default)] on a new field, or run the \
+         earlier version until its lag is 0"
+    ))
 }
 
 impl fmt::Debug for Topology {

@@ -47,6 +47,8 @@ enum Node {
     Global(usize),
     /// Sends each key's latest value some time after its first.
     Timer(usize, i64),
+    /// With its grace.
+    Sort(usize, i64),
     /// These two are judged by their final tables, and have no children.
     Foreign(usize, usize),
     SumOfJoin(usize, usize),
@@ -80,8 +82,10 @@ fn row(value: u64) -> Option<u64> {
 fn random_nodes(random: &mut Random) -> Vec<Node> {
     let mut nodes = vec![Node::Source(0), Node::Source(1), Node::Rekey(0)];
     for _ in 0..2 + random.below(4) {
-        let (from, other) = (nodes.len() - 1 - random.below(2), random.below(nodes.len()));
-        let (size, grace) = (random.pick(&[1, 4, 10]), random.pick(&[0, 0, 3]));
+        let from = nodes.len() - 1 - random.below(2);
+        let other = random.below(nodes.len());
+        let size = random.pick(&[1, 4, 10]);
+        let grace = random.pick(&[0, 0, 3]);
         nodes.push(match random.below(12) {
             0 => Node::Rekey(from),
             1 => Node::Fold(from),
@@ -95,8 +99,13 @@ fn random_nodes(random: &mut Random) -> Vec<Node> {
             10 => Node::Global(from),
             _ => Node::Timer(from, size),
         });
+        // Without a sort, most operators are refused behind these.
+        if matches!(nodes.last(), Some(Node::Join { .. } | Node::Merge(..))) && random.below(3) > 0 {
+            nodes.push(Node::Sort(nodes.len() - 1, grace));
+        }
     }
-    let (last, other) = (nodes.len() - 1, random.below(nodes.len()));
+    let last = nodes.len() - 1;
+    let other = random.below(nodes.len());
     nodes.push(
         [Node::Fold(last), Node::Foreign(other, last), Node::Foreign(last, other), Node::SumOfJoin(last, other)]
             [random.below(4)],
@@ -106,9 +115,11 @@ fn random_nodes(random: &mut Random) -> Vec<Node> {
 
 /// Topic, key, value and timestamp. Half of the inputs are out of order, and some keys and so partitions are quiet.
 fn random_input(random: &mut Random) -> Vec<(usize, u8, u64, i64)> {
-    let (disorder, mut records) = (random.pick(&[1, 8]) as usize, Vec::new());
+    let disorder = random.pick(&[1, 8]) as usize;
+    let mut records = Vec::new();
     for topic in 0..INPUTS.len() {
-        let (keys, mut time) = (1 + random.below(KEYS as usize), 0);
+        let keys = 1 + random.below(KEYS as usize);
+        let mut time = 0;
         while time < END {
             let timestamp = (time - random.below(disorder) as i64).max(0);
             records.push((topic, random.below(keys) as u8, random.below(1000) as u64, timestamp));
@@ -124,33 +135,34 @@ fn output(node: usize) -> Topic<u8, Option<u64>> {
 }
 
 fn build(t: &Topology, nodes: &[Node]) {
-    let (millis, mut streams) = (|time: i64| Duration::from_millis(time as u64), Vec::<Stream<u8, u64>>::new());
+    let millis = |time: i64| Duration::from_millis(time as u64);
+    let mut streams = Vec::<Stream<u8, u64>>::new();
     for (index, node) in nodes.iter().enumerate() {
-        let (name, of) = (format!("n{index}"), |parent: usize| streams[parent].clone());
+        let name = format!("n{index}");
+        let of = |parent: usize| streams[parent].clone();
         let store = |suffix: &str| Store::<u8, u64>::named(format!("{name}{suffix}"));
-        let table = |parent, suffix| of(parent).in_arrival_order().map_values(row).table(store(suffix));
+        let table = |parent, suffix| of(parent).map_values(row).table(store(suffix));
         let input = || Topic::<u8, u64>::new("table");
         let windows = Store::<Windowed<u8>, u64>::named(&name);
         let stream = match *node {
             Node::Source(topic) => t.stream(Topic::<u8, u64>::new(INPUTS[topic])),
             Node::Rekey(from) => of(from).rekey(|_, value| key_of(*value)).repartition::<u8, u64>(&name),
-            Node::Fold(from) => {
-                of(from).in_arrival_order().aggregate(store(""), 0, |sum, _, value| mix(sum, *value)).updates()
-            }
+            Node::Fold(from) => of(from).aggregate(store(""), 0, |sum, _, value| mix(sum, *value)).updates(),
+            Node::Sort(from, grace) => of(from).sort_by_time(store(""), millis(grace)),
             Node::Merge(one, other) => of(one).merge(of(other)),
             Node::Hopping { from, size, step, grace } => {
-                let windowed =
-                    of(from).in_arrival_order().window(Hopping::of(millis(size), millis(step)).grace(millis(grace)));
+                let windowed = of(from).window(Hopping::of(millis(size), millis(step)).grace(millis(grace)));
                 let closed = windowed.aggregate(windows, 0, |sum, _, value| mix(sum, *value)).on_close();
                 closed.rekey(|window, _| window.key).repartition::<u8, u64>(&name)
             }
             Node::Session { from, gap, grace } => {
-                let windowed = of(from).in_arrival_order().window(Session::with_gap(millis(gap)).grace(millis(grace)));
+                let windowed = of(from).window(Session::with_gap(millis(gap)).grace(millis(grace)));
                 let closed = windowed.reduce(windows, |sum, value| sum + value).on_close();
                 closed.rekey(|window, _| window.key).repartition::<u8, u64>(&name)
             }
             Node::Join { left, right, difference, grace, is_left } => {
-                let (within, stores) = (Within::of(millis(difference)).grace(millis(grace)), (store("l"), store("r")));
+                let within = Within::of(millis(difference)).grace(millis(grace));
+                let stores = (store("l"), store("r"));
                 match is_left {
                     true => {
                         of(left).left_join_within(of(right), within, stores, |l, r| mix(*l, r.map_or(0, |r| r + 1)))
@@ -160,8 +172,7 @@ fn build(t: &Topology, nodes: &[Node]) {
             }
             Node::Lookup(from, other) => {
                 let rows = other.map_or_else(|| t.table(input(), store("")), |other| table(other, ""));
-                let records = if other.is_some() { of(from).in_arrival_order() } else { of(from) };
-                records.left_join(rows, |value, found| mix(value, found.unwrap_or(0)))
+                of(from).left_join(rows, |value, found| mix(value, found.unwrap_or(0)))
             }
             Node::Global(from) => {
                 let rows = t.global_table(input(), store(""));
@@ -172,7 +183,7 @@ fn build(t: &Topology, nodes: &[Node]) {
                 )
             }
             Node::Timer(from, wait) => {
-                let gather = of(from).in_arrival_order().process_values(store(""), move |context, key, value| {
+                let gather = of(from).process_values(store(""), move |context, key, value| {
                     if context.get(&key)?.is_none() {
                         context.set_timer(context.timestamp() + wait)?;
                     }
@@ -187,11 +198,14 @@ fn build(t: &Topology, nodes: &[Node]) {
             }
             Node::Foreign(left, right) => {
                 let foreign_key = |_: &u8, value: &u64| Some(key_of(*value)).filter(|_| !value.is_multiple_of(5));
-                let (left, right, stores) = (table(left, "l"), table(right, "r"), (store("rows"), store("results")));
+                let left = table(left, "l");
+                let right = table(right, "r");
+                let stores = (store("rows"), store("results"));
                 return left.join_by(right, foreign_key, stores, |l, r| mix(*l, *r)).updates().to(output(index));
             }
             Node::SumOfJoin(left, right) => {
-                let (left, right) = (table(left, "l"), table(right, "r"));
+                let left = table(left, "l");
+                let right = table(right, "r");
                 let joined = left.clone().join(right, |l, r| mix(*l, *r)).left_join(left, |it, l| it + l.unwrap_or(&0));
                 let groups = joined.group_by::<u8, u64>(&name, |_, value| (key_of(value), value));
                 let sums = groups.aggregate(store(""), 0, |sum, _, it| sum + it, |sum, _, it| sum - it);
@@ -222,7 +236,9 @@ fn later_lookups(nodes: &[Node], node: usize) -> i64 {
         let (one, other) = match nodes[child] {
             Node::Source(_) => return None,
             Node::Lookup(_, Some(table)) if table == node => return Some(1 + later_lookups(nodes, child)),
-            Node::Rekey(from) | Node::Fold(from) | Node::Global(from) | Node::Timer(from, _) => (from, from),
+            Node::Rekey(from) | Node::Fold(from) | Node::Global(from) | Node::Timer(from, _) | Node::Sort(from, _) => {
+                (from, from)
+            }
             Node::Hopping { from, .. } | Node::Session { from, .. } | Node::Lookup(from, _) => (from, from),
             Node::Merge(one, other) | Node::Foreign(one, other) | Node::SumOfJoin(one, other) => (one, other),
             Node::Join { left, right, .. } => (left, right),
@@ -236,7 +252,8 @@ fn later_lookups(nodes: &[Node], node: usize) -> i64 {
 fn oracle(nodes: &[Node], input: &[(usize, u8, u64, i64)]) -> Vec<Vec<Row>> {
     let rank = |node: usize| node as i64 - 100 * later_lookups(nodes, node);
     let source = |topic: usize| {
-        let (mut times, rank) = (BTreeMap::new(), if INPUTS[topic] == "table" { 1000 } else { 2000 + rank(topic) });
+        let mut times = BTreeMap::new();
+        let rank = if INPUTS[topic] == "table" { 1000 } else { 2000 + rank(topic) };
         let records = (0..).zip(input).filter(|(_, record)| record.0 == topic);
         let mut rows = Vec::from_iter(records.map(|(offset, &(_, key, value, timestamp))| {
             let time = times.entry(partition(key)).and_modify(|time| *time = timestamp.max(*time)).or_insert(timestamp);
@@ -245,7 +262,8 @@ fn oracle(nodes: &[Node], input: &[(usize, u8, u64, i64)]) -> Vec<Vec<Row>> {
         rows.sort();
         rows
     };
-    let (mut lists, mut delays) = (Vec::<Vec<Row>>::new(), Vec::<i64>::new());
+    let mut lists = Vec::<Vec<Row>>::new();
+    let mut delays = Vec::<i64>::new();
     for (index, node) in (0..).zip(nodes) {
         let of = |parent: usize, side: i64| {
             Vec::from_iter(lists[parent].iter().map(|row| Row { at: [&row.at[..], &[index, side]].concat(), ..*row }))
@@ -277,17 +295,27 @@ fn oracle(nodes: &[Node], input: &[(usize, u8, u64, i64)]) -> Vec<Vec<Row>> {
                 (of(from, 0).into_iter().map(|it| Row { key: key_of(it.value), ..it }).collect(), delays[from])
             }
             Node::Merge(one, other) => ([of(one, 0), of(other, 1)].concat(), delays[one].max(delays[other])),
+            Node::Sort(from, grace) => {
+                let wait = delays[from] + grace + 1;
+                let sort = |(number, row): (i64, Row)| match row.timestamp + wait {
+                    due if due <= row.at[0] => row,
+                    due => fired(due, row.key, [number, 0, 0], row.value, row.timestamp),
+                };
+                ((0..).zip(of(from, 0)).map(sort).collect(), wait)
+            }
             Node::Fold(from) => {
                 let mut sums = BTreeMap::new();
                 let add = |row: Row| {
                     let (sum, timestamp) = sums.entry(row.key).or_insert((0, 0));
-                    (*sum, *timestamp) = (mix(*sum, row.value), row.timestamp.max(*timestamp));
+                    *sum = mix(*sum, row.value);
+                    *timestamp = row.timestamp.max(*timestamp);
                     Row { value: *sum, timestamp: *timestamp, ..row }
                 };
                 (of(from, 0).into_iter().map(add).collect(), delays[from])
             }
             Node::Hopping { from, size, step, grace } => {
-                let (wait, mut windows) = (grace + delays[from], BTreeMap::new());
+                let wait = grace + delays[from];
+                let mut windows = BTreeMap::new();
                 for row in of(from, 0) {
                     let is_open = |start: &i64| row.timestamp < start + size && row.at[0] < start + size + wait;
                     for start in (0..=row.timestamp).step_by(step as usize).filter(is_open) {
@@ -300,7 +328,8 @@ fn oracle(nodes: &[Node], input: &[(usize, u8, u64, i64)]) -> Vec<Vec<Row>> {
                 (windows.into_iter().map(close).collect(), wait + 1)
             }
             Node::Session { from, gap, grace } => {
-                let (wait, mut sessions) = (gap + grace + delays[from] + 1, Vec::<(u8, i64, i64, u64)>::new());
+                let wait = gap + grace + delays[from] + 1;
+                let mut sessions = Vec::<(u8, i64, i64, u64)>::new();
                 for Row { at, key, value, timestamp } in of(from, 0) {
                     let is_near =
                         |it: &(u8, i64, i64, u64)| it.0 == key && (it.1 - gap..=it.2 + gap).contains(&timestamp);
@@ -323,12 +352,15 @@ fn oracle(nodes: &[Node], input: &[(usize, u8, u64, i64)]) -> Vec<Vec<Row>> {
             }
             Node::Join { left, right, difference, grace, is_left } => {
                 let wait = difference + grace + delays[left].max(delays[right]);
-                let (lefts, rights, mut rows) = (of(left, 0), of(right, 1), Vec::new());
+                let lefts = of(left, 0);
+                let rights = of(right, 1);
+                let mut rows = Vec::new();
                 for (number, l) in (0..).zip(&lefts) {
                     let before = rows.len();
                     for r in rights.iter().filter(|r| r.key == l.key && (r.timestamp - l.timestamp).abs() <= difference)
                     {
-                        let (first, second) = (l.min(r), l.max(r));
+                        let first = l.min(r);
+                        let second = l.max(r);
                         if second.at[0] <= first.timestamp + wait {
                             let at = [&second.at[..], &[first.timestamp], &first.at, &[-1]].concat();
                             let timestamp = l.timestamp.max(r.timestamp);
@@ -405,7 +437,15 @@ fn check(nodes: &[Node], input: &[(usize, u8, u64, i64)], expected: &[Vec<Row>],
             return Err(format!("node {index} gives {:?} in place of {:?}", found.get(at), expected.get(at)));
         }
     }
-    if test.metrics().stragglers > 0 { Err("a complete backlog has stragglers".to_owned()) } else { Ok(()) }
+    // These count the records that are out of order within their partition.
+    let counts_disorder = nodes.iter().any(|node| matches!(node, Node::Lookup(..) | Node::Global(_) | Node::Sort(..)));
+    let may_have_stragglers =
+        counts_disorder && !input.is_sorted_by_key(|&(topic, _, _, timestamp)| (topic, timestamp));
+    if test.metrics().stragglers > 0 && !may_have_stragglers {
+        Err("a complete backlog has stragglers".to_owned())
+    } else {
+        Ok(())
+    }
 }
 
 /// This test must find the planted bugs whose names begin with `watermark-`.
@@ -415,10 +455,11 @@ fn results_equal_the_batch_oracle_under_every_schedule() {
     let cases = (0..)
         .map(|seed| (seed, Random(seed)))
         .map(|(seed, mut it)| (seed, random_nodes(&mut it), random_input(&mut it)));
-    // A merge or a lookup with a stream's own repartition is refused.
-    let cases =
-        cases.filter(|(_, nodes, _)| !Topology::describe(|t| build(t, nodes)).contains("would wait for the other"));
-    let (mut results, mut kinds) = (0, BTreeSet::new());
+    // A merge or a lookup with a stream's own repartition is refused, and so is a missing sort.
+    let is_refused = |text: String| text.contains("would wait for the other") || text.contains("call `sort_by_time`");
+    let cases = cases.filter(|(_, nodes, _)| !is_refused(Topology::describe(|t| build(t, nodes))));
+    let mut results = 0;
+    let mut kinds = BTreeSet::new();
     for (seed, nodes, input) in cases.take(topologies) {
         let expected = oracle(&nodes, &input);
         for schedule in (0..schedules).map(|number| seed * 100 + number) {
@@ -429,6 +470,6 @@ fn results_equal_the_batch_oracle_under_every_schedule() {
         results += expected.iter().map(Vec::len).sum::<usize>();
         kinds.extend(nodes.iter().map(|node| format!("{node:?}").split(['(', ' ']).next().map(str::to_owned)));
     }
-    assert!(results > 100 * topologies && kinds.len() == 12, "{results} results of {kinds:?}");
+    assert!(results > 100 * topologies && kinds.len() == 13, "{results} results of {kinds:?}");
     println!("{topologies} topologies gave {results} equal results under {schedules} schedules each");
 }

@@ -1,6 +1,9 @@
 //! Errors name the record or window that has failed, and there is a way past it.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 use kauri_streams::{
     BoxError, Codec, Error, Json, MINUTE, Record, Store, Subject, TestDriver, Topic, Topology, Tumbling, Windowed,
@@ -20,7 +23,8 @@ fn pairs<K>(records: Vec<Record<K, u64>>) -> Vec<(K, u64)> {
 #[test]
 fn the_dead_letter_of_an_unmatched_record_is_that_record() {
     let mut test = TestDriver::new(|t| {
-        let (within, stores) = (Within::of(MINUTE), (TABLE, Store::<String, u64>::new("right")));
+        let within = Within::of(MINUTE).grace(Duration::ZERO);
+        let stores = (TABLE, Store::<String, u64>::new("right"));
         let paid = t.stream(A).left_join_within(t.stream(B), within, stores, |_, paid| paid.copied().ok_or("unpaid"));
         paid.or_dead_letter("unpaid").to(OUT);
     });
@@ -33,7 +37,10 @@ fn a_window_that_fails_is_named_and_can_be_left_out_alone() {
     let run = |rule: &dyn Fn(&Topology)| {
         let mut test = TestDriver::new(|t| {
             rule(t);
-            let sums = t.stream(A).window(Tumbling::of(MINUTE)).reduce(WINDOWS, |sum, value| sum + value);
+            let sums = t
+                .stream(A)
+                .window(Tumbling::of(MINUTE).grace(Duration::ZERO))
+                .reduce(WINDOWS, |sum, value| sum + value);
             sums.on_close().map(|window, sum| (window.key, 100 / sum)).to(OUT);
         })
         .schedule(0);
@@ -220,4 +227,49 @@ fn a_key_in_another_spelling_of_json_stops_any_store_also_within_another_codec()
         |key| (0, key),
         |t| drop(t.stream(Topic::<(u8, Json<u64>), u64>::new("a")).count(Store::<(u8, u64), u64>::new("counts"))),
     );
+}
+
+/// A codec that cannot read what it has written, as after a change of its type.
+struct Forgetful;
+
+impl Codec for Forgetful {
+    type Item = u8;
+
+    fn standard() -> Option<Self> {
+        Some(Self)
+    }
+
+    fn encode(&self, _: Subject<'_>, _: &u8, _: &mut Vec<u8>) -> Result<(), BoxError> {
+        Ok(())
+    }
+
+    fn decode(&self, _: Subject<'_>, _: &[u8]) -> Result<u8, BoxError> {
+        Err("a field is missing".into())
+    }
+}
+
+#[test]
+fn unreadable_state_is_no_fault_of_a_record_whatever_a_function_makes_of_it() {
+    const NUMBERS: Topic<u8, u8> = Topic::new("numbers");
+    const STATE: Store<u8, Forgetful> = Store::new("state");
+    let topologies: [fn(&Topology); 3] = [
+        |t| drop(t.stream(NUMBERS).reduce(STATE, u8::max)),
+        |t| drop(t.stream(NUMBERS).filter(|_, number| *number > 1).repartition::<u8, Forgetful>("moved")),
+        |t| {
+            let sums = t.stream(NUMBERS).process(STATE, |context, key, number| {
+                let sum = context.get(&key).ok().flatten().unwrap_or(0);
+                Ok(context.put(&key, &(sum + number))?)
+            });
+            sums.without_outputs();
+        },
+    ];
+    for topology in topologies {
+        let mut test = TestDriver::new(|t| {
+            t.or_dead_letter("letters");
+            topology(t);
+        });
+        let error = test.send(NUMBERS, 0, 1).try_send(NUMBERS, Record::new(0, 2, 0)).unwrap_err();
+        assert!(matches!(&error, Error::Upgrade(text) if text.contains("a field is missing")), "{error}");
+        assert_eq!(test.metrics().dead_letters, 0);
+    }
 }

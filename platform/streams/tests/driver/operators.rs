@@ -89,7 +89,7 @@ fn errors_of_functions_follow_the_rule_of_their_stream() {
 fn a_record_that_fails_or_panics_leaves_no_trace() {
     let mut test = TestDriver::new(|t| {
         let input = t.stream(IN);
-        input.clone().window(Tumbling::of(SECOND)).count(WINDOWS).on_close().to(CLOSED);
+        input.clone().window(Tumbling::of(SECOND).grace(Duration::ZERO)).count(WINDOWS).on_close().to(CLOSED);
         let sums = input.reduce(SUMS, |sum, value| sum + value).updates();
         sums.clone().to(OUT);
         let checked = sums.inspect(|_, sum| assert!(*sum < 100, "far too much"));
@@ -124,7 +124,10 @@ fn whatever_an_operator_drops_is_counted() {
     let mut test = TestDriver::new(|t| {
         drop(t.stream(NULLS).skip_null_keys().count(SUMS));
         t.stream(IN).join(t.table(OTHER, Store::<String, u64>::new("table")), |a, b| a + b).to(OUT);
-        let hopping = t.stream(IN).window(Hopping::of(SECOND * 2, SECOND)).late_to(Topic::<String, u64>::new("late"));
+        let hopping =
+            t.stream(IN)
+                .window(Hopping::of(SECOND * 2, SECOND).grace(Duration::ZERO))
+                .late_to(Topic::<String, u64>::new("late"));
         drop(hopping.count(WINDOWS));
     });
     test.send(NULLS, None, Some(1)).send(NULLS, "k", None);
@@ -139,17 +142,24 @@ fn whatever_an_operator_drops_is_counted() {
     assert_eq!(values(test.receive(OUT)), [11]);
     assert_eq!(values(test.receive(Topic::<String, u64>::new("late"))), [2, 3], "record 2 is late for one window");
     let metrics = test.metrics();
-    assert_eq!((metrics.skipped, metrics.unmatched, metrics.late), (2, 2, 4), "both also miss a deleted row");
+    assert_eq!((metrics.skipped, metrics.unmatched, metrics.late), (2, 2, 2));
+    assert_eq!(metrics.stragglers, 2, "both also miss a deleted row");
 }
 
 #[test]
 fn all_mistakes_of_a_topology_are_reported_by_name() {
-    let text = Topology::describe(|t| {
-        drop(t.stream(IN).count(SUMS));
-        drop(t.stream(IN).repartition::<String, u64>("twice").repartition::<String, u64>("twice").count(SUMS));
-        drop(t.stream(IN).window(Hopping::of(SECOND, MINUTE)).count(WINDOWS));
-        drop(t.stream(IN).window(Session::with_gap(Duration::ZERO)).count(Store::<Windowed<String>, u64>::new("a b")));
-    });
+    let text =
+        Topology::describe(|t| {
+            drop(t.stream(IN).count(SUMS));
+            drop(t.stream(IN).repartition::<String, u64>("twice").repartition::<String, u64>("twice").count(SUMS));
+            drop(t.stream(IN).window(Hopping::of(SECOND, MINUTE).grace(Duration::ZERO)).count(WINDOWS));
+            drop(t.stream(IN).window(Session::with_gap(Duration::ZERO).grace(Duration::ZERO)).count(Store::<
+                Windowed<String>,
+                u64,
+            >::new(
+                "a b"
+            )));
+        });
     for part in [
         "the store sums",
         "write app-twice-repartition",
@@ -188,9 +198,11 @@ fn event_time_and_headers_pass_through_a_repartition() {
 #[test]
 fn silence_closes_windows_and_joins_only_with_idle_after() {
     let topology = |t: &Topology| {
-        t.stream(IN).window(Tumbling::of(MINUTE)).count(WINDOWS).on_close().to(CLOSED);
+        t.stream(IN).window(Tumbling::of(MINUTE).grace(Duration::ZERO)).count(WINDOWS).on_close().to(CLOSED);
         let stores = (SUMS, Store::<String, u64>::new("right"));
-        t.stream(IN).left_join_within(t.stream(OTHER), Within::of(SECOND * 5), stores, |left, _| *left).to(OUT);
+        t.stream(IN)
+            .left_join_within(t.stream(OTHER), Within::of(SECOND * 5).grace(Duration::ZERO), stores, |left, _| *left)
+            .to(OUT);
     };
     let mut test = TestDriver::new(topology);
     test.at(50_000).send(IN, "k", 7).advance_wall_clock(HOUR);
@@ -254,8 +266,9 @@ fn a_record_between_two_sessions_retracts_both() {
 
 #[test]
 fn a_record_near_a_closed_session_is_late() {
-    let mut test =
-        TestDriver::new(|t| t.stream(IN).window(Session::with_gap(SECOND)).count(WINDOWS).on_close().to(CLOSED));
+    let mut test = TestDriver::new(|t| {
+        t.stream(IN).window(Session::with_gap(SECOND).grace(Duration::ZERO)).count(WINDOWS).on_close().to(CLOSED);
+    });
     // Bob's first record is as far out of order as Ann's second, and has no closed session near it.
     for (key, timestamp) in [("ann", 0), ("eve", 1_500), ("ann", 900), ("bob", 900), ("eve", 9_000)] {
         test.at(timestamp).send(IN, key, 1u64);
@@ -269,9 +282,11 @@ fn a_record_near_a_closed_session_is_late() {
 fn windows_aggregate_null_values_and_joins_count_them_as_skipped() {
     const LEFT: Topic<String, Option<u64>> = Topic::new("left");
     let mut test = TestDriver::new(|t| {
-        t.stream(LEFT).window(Tumbling::of(SECOND)).count(WINDOWS).on_close().to(CLOSED);
+        t.stream(LEFT).window(Tumbling::of(SECOND).grace(Duration::ZERO)).count(WINDOWS).on_close().to(CLOSED);
         let stores = (Store::<String, Option<u64>>::new("lefts"), Store::<String, u64>::new("rights"));
-        t.stream(LEFT).join_within(t.stream(IN), Within::of(SECOND), stores, |l, r| l.unwrap_or(100) + r).to(OUT);
+        t.stream(LEFT)
+            .join_within(t.stream(IN), Within::of(SECOND).grace(Duration::ZERO), stores, |l, r| l.unwrap_or(100) + r)
+            .to(OUT);
     });
     test.at(0).send(IN, "k", 1u64);
     for (timestamp, value) in [(1, None), (2, Some(5)), (5_000, Some(0))] {
@@ -300,8 +315,9 @@ fn a_table_joins_itself_by_a_foreign_key() {
 #[test]
 fn many_windows_close_in_order_and_leave_the_view() {
     const KEYS: usize = 2_500;
-    let mut test =
-        TestDriver::new(|t| t.stream(IN).window(Session::with_gap(SECOND)).count(WINDOWS).on_close().to(CLOSED));
+    let mut test = TestDriver::new(|t| {
+        t.stream(IN).window(Session::with_gap(SECOND).grace(Duration::ZERO)).count(WINDOWS).on_close().to(CLOSED);
+    });
     let window = |number: usize| Windowed { key: format!("{number:04}"), start: 0, end: 0 };
     for number in (0..KEYS).rev() {
         test.send(IN, window(number).key, 1);
@@ -322,10 +338,18 @@ fn a_window_whose_aggregate_is_none_stays() {
     const NULLS: Topic<String, Option<u64>> = Topic::new("nulls");
     const RESULTS: Topic<Windowed<String>, Option<u64>> = Topic::new("results");
     let mut test = TestDriver::new(|t| {
-        let (store, sum) =
-            (Store::<Windowed<String>, Option<u64>>::new, |a: Option<u64>, b: Option<u64>| Some(a? + b?));
-        t.stream(NULLS).window(Tumbling::of(SECOND)).reduce(store("seconds"), sum).on_close().to(RESULTS);
-        t.stream(NULLS).window(Session::with_gap(SECOND)).reduce(store("sessions"), sum).on_close().to(RESULTS);
+        let store = Store::<Windowed<String>, Option<u64>>::new;
+        let sum = |a: Option<u64>, b: Option<u64>| Some(a? + b?);
+        t.stream(NULLS)
+            .window(Tumbling::of(SECOND).grace(Duration::ZERO))
+            .reduce(store("seconds"), sum)
+            .on_close()
+            .to(RESULTS);
+        t.stream(NULLS)
+            .window(Session::with_gap(SECOND).grace(Duration::ZERO))
+            .reduce(store("sessions"), sum)
+            .on_close()
+            .to(RESULTS);
     });
     for (timestamp, value) in [(1, Some(1)), (2, None), (3, Some(5)), (5_000, None)] {
         test.at(timestamp).send(NULLS, "k", value);
@@ -356,7 +380,7 @@ fn null_deletes_from_a_table_whose_store_admits_it() {
 #[test]
 fn a_session_begins_with_its_initial_value_once() {
     let mut test = TestDriver::new(|t| {
-        let sessions = t.stream(IN).window(Session::with_gap(SECOND));
+        let sessions = t.stream(IN).window(Session::with_gap(SECOND).grace(Duration::ZERO));
         sessions.aggregate(WINDOWS, 100, |fee, _, it| fee + it, |one, other| one + other).on_close().to(CLOSED);
     });
     test.send(IN, "k", 1).at(1).send(IN, "k", 2).at(5_000).send(IN, "k", 0);
@@ -366,7 +390,8 @@ fn a_session_begins_with_its_initial_value_once() {
 #[test]
 fn a_range_has_exactly_its_keys_or_is_refused() {
     fn is_read<K: Codec<Item: Clone + PartialOrd>>(keys: &[K::Item], range: impl RangeBounds<K::Item>) -> bool {
-        let (topic, store) = (Topic::<K, u64>::new("in"), Store::<K, u64>::new("counts"));
+        let topic = Topic::<K, u64>::new("in");
+        let store = Store::<K, u64>::new("counts");
         let mut test = TestDriver::new(|t| drop(t.stream(topic).count(store)));
         for key in keys {
             test.send(topic, key.clone(), 1);

@@ -1,5 +1,7 @@
 //! Results behind repartitions and delays, against plain expectations; quiet partitions, stragglers and wrong times.
 
+use std::time::Duration;
+
 use kauri_streams::{
     Error, HOUR, Json, MINUTE, Record, SECOND, Store, Stream, TestDriver, Timer, Topic, Topology, Tumbling, Windowed,
     Within,
@@ -29,7 +31,9 @@ fn values(test: &mut TestDriver) -> Vec<String> {
 
 #[test]
 fn a_window_behind_a_repartition_counts_a_whole_backlog() {
-    for mut test in drivers(|t| moved(t).window(Tumbling::of(MINUTE)).count(WINDOWS).on_close().to(COUNTS)) {
+    for mut test in
+        drivers(|t| moved(t).window(Tumbling::of(MINUTE).grace(Duration::ZERO)).count(WINDOWS).on_close().to(COUNTS))
+    {
         for number in 0..=1_200 {
             test.at(number * 500).send(A, format!("user {number}"), format!("page {}", number % 9));
         }
@@ -64,7 +68,9 @@ fn a_sale_gets_the_price_of_its_time_whichever_side_is_repartitioned() {
 #[test]
 fn a_paid_order_behind_a_repartition_is_not_reported_as_unpaid() {
     let paid = |_: &String, payment: Option<&String>| payment.is_some().to_string();
-    for mut test in drivers(|t| moved(t).left_join_within(t.stream(B), Within::of(MINUTE), SIDES, paid).to(OUT)) {
+    for mut test in drivers(|t| {
+        moved(t).left_join_within(t.stream(B), Within::of(MINUTE).grace(Duration::ZERO), SIDES, paid).to(OUT);
+    }) {
         for order in 0..300 {
             test.at(order * 1800).send(A, format!("shop {order}"), order.to_string());
             test.at(order * 1800 + 1000).send(B, order.to_string(), "paid");
@@ -77,8 +83,13 @@ fn a_paid_order_behind_a_repartition_is_not_reported_as_unpaid() {
 fn a_window_and_a_table_wait_for_the_unmatched_records_of_a_join() {
     const PRICES: Topic<String, String> = Topic::new("prices");
     let mut test = TestDriver::new(|t| {
-        let orders = t.stream(A).left_join_within(t.stream(B), Within::of(MINUTE * 5), SIDES, |order, _| order.clone());
-        orders.clone().window(Tumbling::of(MINUTE)).count(WINDOWS).on_close().to(COUNTS);
+        let orders = t.stream(A).left_join_within(
+            t.stream(B),
+            Within::of(MINUTE * 5).grace(Duration::ZERO),
+            SIDES,
+            |order, _| order.clone(),
+        );
+        orders.clone().window(Tumbling::of(MINUTE).grace(Duration::ZERO)).count(WINDOWS).on_close().to(COUNTS);
         orders.join(t.table(PRICES, TABLE), |order, price| (order == price).to_string()).to(OUT);
     });
     for order in 0..600 {
@@ -97,7 +108,8 @@ fn a_window_and_a_table_wait_for_the_unmatched_records_of_a_join() {
 
 #[test]
 fn a_record_after_a_long_silence_is_counted_as_a_straggler_also_after_a_restart() {
-    let topology = |t: &Topology| moved(t).window(Tumbling::of(SECOND)).count(WINDOWS).on_close().to(COUNTS);
+    let topology =
+        |t: &Topology| moved(t).window(Tumbling::of(SECOND).grace(Duration::ZERO)).count(WINDOWS).on_close().to(COUNTS);
     let mut test = TestDriver::new(topology).partitions(2).schedule(1);
     test.in_partition(0).at(100).send(A, "ann", "page").at(5_000).send(A, "ann", "page");
     assert_eq!(test.receive(COUNTS).len(), 1, "the quiet partition follows the other");
@@ -113,29 +125,47 @@ fn metrics_name_the_source_partition_that_holds_time_back() {
             context.send(value);
             if context.timestamp() > 0 { Err(Error::Retry("the registry is down".into()).into()) } else { Ok(()) }
         });
-        drop(waiting.outputs().repartition::<String, String>("again").window(Tumbling::of(SECOND)).count(WINDOWS));
+        drop(
+            waiting
+                .outputs()
+                .repartition::<String, String>("again")
+                .window(Tumbling::of(SECOND).grace(Duration::ZERO))
+                .count(WINDOWS),
+        );
     })
     .partitions(3)
     .schedule(0);
     test.in_partition(0).at(0).send(A, "ann", "").in_partition(2).at(7).send(A, "bob", "").run().unwrap();
-    let (metrics, watermark) = (test.metrics(), test.metrics().watermark.unwrap());
+    let metrics = test.metrics();
+    let watermark = test.metrics().watermark.unwrap();
     assert_eq!((&*watermark.topic, watermark.partition, watermark.time), ("a", 2, 7));
     assert_eq!(metrics.retrying.as_deref(), Some("the registry is down"));
 }
 
 #[test]
-fn a_time_far_ahead_of_the_kafka_timestamp_is_malformed_and_closes_nothing() {
+fn a_time_far_ahead_of_the_kafka_timestamp_enters_its_own_window_and_closes_no_other() {
     const TIMED: Topic<String, Json<i64>> = Topic::new("timed").timestamp_by(|time: &i64| *time);
     const NOW: i64 = 1_800_000_000_000;
-    let count =
-        |topic| move |t: &Topology| t.stream(topic).window(Tumbling::of(MINUTE)).count(WINDOWS).on_close().to(COUNTS);
-    let error = TestDriver::new(count(TIMED)).try_send(TIMED, Record::new("k".into(), NOW * 1000, NOW)).unwrap_err();
-    assert!(error.to_string().contains("ms ahead of its Kafka timestamp"), "{error}");
-    let mut test = TestDriver::new(count(TIMED.or_skip()));
-    for time in [NOW, NOW * 1000, NOW + 1, NOW + 60_000] {
-        test.send(TIMED, "k", time);
+    let mut test =
+        TestDriver::new(|t| t.stream(TIMED).window(Tumbling::of(MINUTE)).count(WINDOWS).updates().to(COUNTS));
+    test.at(NOW).send(TIMED, "k", NOW).send(TIMED, "k", NOW * 1000).send(TIMED, "k", NOW + 1);
+    let counts = Vec::from_iter(test.receive(COUNTS).iter().map(|it| (it.key.start, it.value)));
+    assert_eq!(counts, [(NOW, 1), (NOW * 1000, 1), (NOW, 2)]);
+    assert_eq!((test.metrics().late, test.metrics().stragglers), (0, 0));
+}
+
+#[test]
+fn a_pipeline_waits_for_the_default_grace_once() {
+    type Before = fn(&Topology) -> Stream<String, String>;
+    let plain: Before = |t| t.stream(B);
+    let sorted: Before = |t| t.stream(B).sort_by_time(SORTED, SECOND);
+    // After `on_close` the default grace is zero, because the results of closed windows cannot be late.
+    for (before, closes_at) in [(plain, 180_000), (sorted, 180_000), (closed, 60_501)] {
+        let counts = Store::<Windowed<String>, u64>::new("counts");
+        let mut test = TestDriver::new(|t| before(t).window(Tumbling::of(MINUTE)).count(counts).on_close().to(COUNTS));
+        assert_eq!(test.at(0).send(B, "k", "").at(closes_at - 1).send(B, "k", "").receive(COUNTS), []);
+        assert_eq!(test.at(closes_at).send(B, "k", "").receive(COUNTS).len(), 1);
     }
-    assert_eq!((test.receive(COUNTS)[0].value, test.metrics().skipped, test.metrics().late), (2, 1, 0));
 }
 
 #[test]
@@ -223,12 +253,17 @@ fn a_timer_cancels_another_of_the_same_millisecond() {
 #[test]
 fn an_interval_behind_a_left_join_is_that_of_its_record() {
     let mut test = TestDriver::new(|t| {
-        let orders = t.stream(A).left_join_within(t.stream(B), Within::of(MINUTE), SIDES, |_, _| ());
-        let ticks =
-            orders.in_arrival_order().process(TABLE, |_, _, ()| Ok(())).every(Timer::StreamTime(SECOND), |context| {
+        let orders =
+            t.stream(A).left_join_within(t.stream(B), Within::of(MINUTE).grace(Duration::ZERO), SIDES, |order, _| {
+                order.clone()
+            });
+        let ticks = orders.sort_by_time(SORTED, Duration::ZERO).process(TABLE, |_, _, _| Ok(())).every(
+            Timer::StreamTime(SECOND),
+            |context| {
                 context.send(String::new(), context.timestamp().to_string());
                 Ok(())
-            });
+            },
+        );
         ticks.outputs().to(OUT);
     });
     test.at(90_500).send(A, "unpaid", "").at(100_500).send(A, "paid", "").send(B, "paid", "");
@@ -284,7 +319,9 @@ fn each_overdue_timer_of_a_key_fires_with_its_own_time() {
 #[test]
 fn the_readers_with_state_decide_the_time_of_a_topic_and_must_agree() {
     let timed = A.timestamp_by(|value: &String| value.parse().unwrap());
-    let count = |t: &Topology| t.stream(A).window(Tumbling::of(SECOND)).count(WINDOWS).on_close().to(COUNTS);
+    let count = |t: &Topology| {
+        t.stream(A).window(Tumbling::of(SECOND).grace(Duration::ZERO)).count(WINDOWS).on_close().to(COUNTS);
+    };
     let mut test = TestDriver::new(|t| {
         t.stream(timed).to(OUT);
         count(t);
@@ -302,13 +339,14 @@ fn the_readers_with_state_decide_the_time_of_a_topic_and_must_agree() {
 fn disorder_that_changes_a_lookup_is_counted() {
     let mut test = TestDriver::new(|t| t.stream(A).join(t.table(B, TABLE), |_, price| price).to(OUT));
     test.at(1).send(B, "same", "1").send(B, "changed", "1").send(B, "deleted", "1");
-    test.at(8).send(B, "changed", "2").delete(B, "deleted").at(9).send(A, "missed", "").at(10).send(B, "other", "1");
-    for (topic, key, late) in
+    test.at(8).send(B, "changed", "2").delete(B, "deleted").at(9).send(A, "missed", "").send(B, "other", "1");
+    for (topic, key, stragglers) in
         [(A, "same", 0), (A, "none", 0), (B, "new", 0), (A, "changed", 1), (A, "deleted", 2), (B, "missed", 3)]
     {
-        assert_eq!(test.at(5).send(topic, key, "").metrics().late, late, "{key}");
+        assert_eq!(test.at(5).send(topic, key, "").metrics().stragglers, stragglers, "{key}");
     }
-    assert_eq!(test.restart().send(A, "deleted", "").metrics().late, 4);
+    assert_eq!(test.restart().send(A, "deleted", "").metrics().stragglers, 4);
+    assert_eq!(test.metrics().late, 0);
 }
 
 #[test]
@@ -321,25 +359,22 @@ fn a_sorted_record_keeps_its_headers_and_sees_the_row_of_its_timestamp() {
         test.at(9_000).send(A, "k", "").at(7).send(A, "k", "late");
         let new = |timestamp| Record::new("k".into(), "new".into(), timestamp);
         assert_eq!(test.receive(OUT), [old, new(1_005), new(7)]);
-        assert!(test.metrics().late > 0);
+        assert_eq!((test.metrics().stragglers, test.metrics().late), (1, 0));
     }
 }
 
 type Order = fn(Stream<String, String>) -> Stream<String, String>;
 
-/// The topology is refused as it is. `expected` has its results in the order of arrival, and when it is sorted.
-fn needs_order(topology: fn(&Topology, Order), input: &[(Topic<String, String>, &str, i64)], expected: [&[&str]; 2]) {
+/// The topology is refused as it is. `expected` has its results when it is sorted.
+fn needs_order(topology: fn(&Topology, Order), input: &[(Topic<String, String>, &str, i64)], expected: &[&str]) {
     let refusal = Topology::describe(|t| topology(t, |it| it));
     assert!(refusal.contains("call `sort_by_time`"), "{refusal}");
-    let orders: [Order; 2] = [Stream::in_arrival_order, |it| it.sort_by_time(SORTED, SECOND)];
-    for (order, expected) in orders.into_iter().zip(expected) {
-        for mut test in drivers(|t| topology(t, order)) {
-            for &(topic, key, time) in input {
-                test.at(time).send(topic, key, time.to_string());
-            }
-            assert_eq!(values(&mut test), expected);
-            assert_eq!(test.metrics().late, 0);
+    for mut test in drivers(|t| topology(t, |it| it.sort_by_time(SORTED, SECOND))) {
+        for &(topic, key, time) in input {
+            test.at(time).send(topic, key, time.to_string());
         }
+        assert_eq!(values(&mut test), expected);
+        assert_eq!((test.metrics().stragglers, test.metrics().late), (0, 0));
     }
 }
 
@@ -354,7 +389,7 @@ fn a_lookup_must_wait_for_a_slower_table() {
     needs_order(
         |t, order| order(t.stream(A)).join(closed(t).table(TABLE), |_, count| count).to(OUT),
         &[(B, "k", 0), (B, "k", 60_000), (B, "k", 60_001), (A, "k", 120_000), (B, "end", 900_000)],
-        [&["1"], &["2"]],
+        &["2"],
     );
 }
 
@@ -367,7 +402,7 @@ fn a_lookup_must_wait_for_the_other_results_of_its_window() {
             order(counts).join(all, |_, all| all).to(OUT);
         },
         &[(B, "ann", 0), (B, "bob", 0), (B, "end", 900_000)],
-        [&["1", "11"], &["11", "11"]],
+        &["11", "11"],
     );
 }
 
@@ -379,7 +414,7 @@ fn one_of_two_streams_that_look_each_other_up_must_wait() {
             order(t.stream(B)).join(t.table(A, SIDES.1), |_, _| "a".to_owned()).to(OUT);
         },
         &[(A, "k", 5), (B, "k", 5), (B, "end", 900_000)],
-        [&["b"], &["b", "a"]],
+        &["b", "a"],
     );
 }
 
@@ -391,16 +426,18 @@ fn a_table_an_aggregate_and_a_process_must_wait_for_unmatched_records() {
     needs_order(
         |t, order| order(orders(t)).table(TABLE).updates().flat_map_values(|it| it).to(OUT),
         &[(A, "k", 0), (A, "k", 5_000), (B, "k", 5_000), (B, "end", 900_000)],
-        [&["5000", "0"], &["0", "5000"]],
+        &["0", "5000"],
     );
     needs_order(
         |t, order| order(orders(t)).reduce(TABLE, |_, latest| latest).updates().to(OUT),
         &[(A, "k", 0), (A, "k", 5_000), (B, "k", 5_000), (B, "end", 900_000)],
-        [&["5000", "0"], &["0", "5000"]],
+        &["0", "5000"],
     );
     for stream in [orders, |t: &Topology| closed(t).merge(t.stream(A))] {
         let windows = Store::<Windowed<String>, String>::new("latest");
-        let refusal = Topology::describe(|t| drop(stream(t).window(Tumbling::of(MINUTE)).reduce(windows, |_, it| it)));
+        let refusal = Topology::describe(|t| {
+            drop(stream(t).window(Tumbling::of(MINUTE).grace(Duration::ZERO)).reduce(windows, |_, it| it));
+        });
         assert!(refusal.contains("the reduce of latest would get older records after newer ones"), "{refusal}");
         let refusal = Topology::describe(|t| stream(t).process(TABLE, |_, _, _| Ok(())).without_outputs());
         assert!(refusal.contains("the process of table would get older records after newer ones"), "{refusal}");

@@ -134,7 +134,7 @@ fn oracle(first: i64, events: u64) -> Results {
         *best = (bid.price, bid.auction).max(*best);
     }
     // The second window closes a millisecond after the first.
-    let has_closed = |(start, _): &(i64, _)| start + 10_000 < last;
+    let has_closed = |(start, _): &(i64, _)| start + 10_000 + (example::GRACE.as_millis() as i64) < last;
     let hottest =
         counts.into_iter().filter_map(|(start, it)| Some((start, it.into_iter().map(|(id, n)| (n, id)).max()?)));
     results[5].extend(hottest.filter(has_closed).map(|(start, hottest)| (start as u64, hottest)));

@@ -11,8 +11,14 @@ mod purchases;
 #[path = "../../../../platform/streams/examples/saga.rs"]
 mod saga;
 
+#[path = "cluster/chains.rs"]
+mod chains;
+#[path = "cluster/deployments.rs"]
+mod deployments;
+
 use std::{
     collections::BTreeMap,
+    future::pending,
     sync::{
         Arc, LazyLock,
         atomic::{AtomicUsize, Ordering},
@@ -44,6 +50,11 @@ async fn cluster(partitions: i32) -> (Cluster, Client) {
 
 async fn send(kauri: &Client, keys: impl IntoIterator<Item = u32>) {
     kauri.send_all("words", keys.into_iter().map(|key| NewRecord::new("word").key(key.to_string()))).await.unwrap();
+}
+
+/// Milliseconds since 1970.
+fn clock() -> i64 {
+    std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64
 }
 
 async fn within<T>(future: impl Future<Output = T>) -> T {
@@ -78,19 +89,22 @@ async fn refusal(app: App, kauri: &Client) -> String {
 async fn the_examples_print_their_results() {
     let ((_cluster, kauri), state) = (cluster(1).await, tempfile::tempdir().unwrap());
     let (kauri, state) = (&kauri, state.path());
-    let counts = within(purchases::demonstrate(kauri, state)).await.unwrap();
+    let counts = within(purchases::demonstrate(kauri, state, pending::<()>())).await.unwrap();
     // The five minutes may end between two purchases.
     let windows: BTreeMap<_, _> = counts.into_iter().collect();
     assert_eq!(windows.iter().filter(|(window, _)| window.key == "ann").map(|(_, count)| count).sum::<u64>(), 2);
 
-    let shipments = BTreeMap::from_iter(within(orders::demonstrate(kauri, state)).await.unwrap());
+    let shipments = BTreeMap::from_iter(within(orders::demonstrate(kauri, state, pending::<()>())).await.unwrap());
     assert_eq!((&*shipments["ann"].city, &*shipments["bob"].item), ("Auckland", "rice"));
 
     for balance in [300, 600] {
-        assert_eq!(within(accounts::demonstrate(kauri, state)).await.unwrap(), [("ann".to_owned(), balance)]);
+        assert_eq!(
+            within(accounts::demonstrate(kauri, state, pending::<()>())).await.unwrap(),
+            [("ann".to_owned(), balance)]
+        );
     }
 
-    let outcomes = BTreeMap::from_iter(within(saga::demonstrate(kauri, state)).await.unwrap());
+    let outcomes = BTreeMap::from_iter(within(saga::demonstrate(kauri, state, pending::<()>())).await.unwrap());
     let expected = [saga::Outcome::Confirmed, saga::Outcome::SoldOut, saga::Outcome::NotPaid];
     assert_eq!(Vec::from_iter(outcomes.into_values()), expected);
 }
@@ -261,7 +275,9 @@ async fn a_closed_window_stays_closed_after_a_tool_has_set_the_offsets() {
     let windows = Store::<Windowed<String>, u64>::new("windows");
     let now = kauri.send("words", "word").key("0").await.unwrap().timestamp;
     for (offset, late) in [(1, 0), (2, 1)] {
-        let app = App::new("app", |t| drop(t.stream(WORDS).window(Tumbling::of(SECOND)).count(windows)));
+        let app = App::new("app", |t| {
+            drop(t.stream(WORDS).window(Tumbling::of(SECOND).grace(Duration::ZERO)).count(windows));
+        });
         let running = app.start(&kauri).await.unwrap();
         until(async || running.metrics().processed == 1).await;
         assert_eq!(running.metrics().late, late);
@@ -350,7 +366,10 @@ async fn committed_records_leave_the_repartition_topic() {
 /// The sum of the final counts of all windows of a minute, by value.
 fn count_by_value(t: &Topology) {
     let moved = t.stream(WORDS).map(|key, value| (value, key)).repartition::<String, String>("values");
-    let closed = moved.window(Tumbling::of(MINUTE)).count(Store::<Windowed<String>, u64>::new("windows")).on_close();
+    let closed = moved
+        .window(Tumbling::of(MINUTE).grace(Duration::ZERO))
+        .count(Store::<Windowed<String>, u64>::new("windows"))
+        .on_close();
     let all = closed.rekey(|_, _| "0".to_owned()).repartition_with(Topic::<String, u64>::new("all"), 1);
     drop(all.reduce(COUNTS, |sum, count| sum + count));
 }
@@ -383,17 +402,18 @@ async fn an_open_transaction_holds_time_back_and_is_named() {
     let (_cluster, kauri) = cluster(2).await;
     let mut transactions = kauri.transactions("slow").await.unwrap();
     let mut open = transactions.begin().await.unwrap();
-    let now = kauri.send("words", "word").key("0").partition(0).await.unwrap().timestamp;
+    let now = clock() - 120_000;
+    kauri.send("words", "word").key("0").partition(0).timestamp(now).await.unwrap();
     open.send("words", NewRecord::new("word").key("1").partition(1).timestamp(now)).await.unwrap();
     until(async || kauri.admin().offsets("words").await.unwrap()[&1].end > 0).await;
     kauri.send("words", "word").key("0").partition(0).timestamp(now + 120_000).await.unwrap();
-    let app = App::new("app", count_by_value).patience(Duration::ZERO).idle_after(Duration::ZERO);
+    let app = App::new("app", count_by_value).idle_after(Duration::ZERO);
     let running = app.start(&kauri).await.unwrap();
     until(async || running.metrics().watermark.is_some_and(|it| (&*it.topic, it.partition) == ("words", 1))).await;
     open.commit().await.unwrap();
-    // The quiet partition follows only as far as the clock, so a record must close the window.
-    kauri.send("words", "word").key("1").partition(1).timestamp(now + 120_000).await.unwrap();
-    until_counts(&[&running], [(0, 2)]).await;
+    // With `idle_after`, the window of the last record may close too.
+    until(async || running.view(COUNTS).get(&"0".to_owned()).is_ok_and(|sum| matches!(sum, Some(2 | 3)))).await;
+    assert_eq!(running.metrics().late, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -411,12 +431,12 @@ async fn records_behind_an_open_transaction_count_as_lag() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_timestamp_far_ahead_of_the_clock_is_malformed() {
-    let (_cluster, kauri) = cluster(1).await;
-    let now = kauri.send("words", "word").key("0").await.unwrap().timestamp;
-    kauri.send("words", "word").key("0").timestamp(now + 50 * 60_000).await.unwrap();
-    let error = within(App::new("app", count_by_value).run(&kauri)).await.unwrap_err().to_string();
-    assert!(error.starts_with("cannot process offset 1 in") && error.contains("ms ahead of the clock"), "{error}");
+async fn a_timestamp_far_ahead_of_the_clock_is_counted_at_once() {
+    let (_cluster, kauri) = cluster(2).await;
+    kauri.send("words", "word").key("0").timestamp(clock() + 50 * 60_000).await.unwrap();
+    send(&kauri, [0]).await;
+    let app = App::new("app", |t| drop(t.stream(WORDS).repartition::<String, String>("moved").count(COUNTS)));
+    until_counts(&[&app.start(&kauri).await.unwrap()], [(0, 2)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -425,14 +445,20 @@ async fn a_change_of_the_topology_that_would_give_wrong_results_is_refused() {
     let (_cluster, kauri) = cluster(2).await;
     let table = |t: &Topology| t.table(WORDS, TABLE);
     let moved = |t: &Topology| drop(t.stream(WORDS).repartition::<String, String>("moved").count(COUNTS));
-    // The empty partition holds the records back in the repartition topic.
-    let first = App::new("app", |t| drop((table(t), moved(t)))).patience(MINUTE * 10).start(&kauri).await.unwrap();
+    // An open transaction in the other partition holds the record back in the repartition topic.
+    let other = 1 - kauri_client::partition_of_key(b"0", 2);
+    let mut transactions = kauri.transactions("slow").await.unwrap();
+    let mut open = transactions.begin().await.unwrap();
+    open.send("words", "aborted").partition(other).await.unwrap();
+    until(async || kauri.admin().offsets("words").await.unwrap()[&other].end > 0).await;
+    let first = App::new("app", |t| drop((table(t), moved(t)))).start(&kauri).await.unwrap();
     send(&kauri, [0]).await;
     until(async || first.metrics().processed == 1).await;
     let without_repartition = || App::new("app", |t| drop(table(t)));
     assert!(refusal(without_repartition(), &kauri).await.contains("the earlier version still writes it"));
     first.close().await.unwrap();
     assert!(refusal(without_repartition(), &kauri).await.contains("has records that are not processed"));
+    open.abort().await.unwrap();
 
     let grouped = |t: &Topology| {
         moved(t);
@@ -460,7 +486,7 @@ async fn a_change_of_the_topology_that_would_give_wrong_results_is_refused() {
 
 /// Runs a version until it has committed all input.
 async fn catch_up(kauri: &Client, topology: impl FnOnce(&Topology)) {
-    let running = App::new("app", topology).patience(Duration::ZERO).start(kauri).await.unwrap();
+    let running = App::new("app", topology).start(kauri).await.unwrap();
     until(async || running.metrics().processed > 0 && running.metrics().lag == Some(0)).await;
     running.close().await.unwrap();
 }
@@ -592,12 +618,51 @@ async fn a_join_by_a_foreign_key_ends_right_after_its_rows_were_read_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_that_hangs_aborts_its_transaction() {
+async fn calls_that_outlast_the_transaction_timeout_are_made_once_also_across_a_restart() {
+    static CALLS: AtomicUsize = AtomicUsize::new(0);
+    let (_cluster, kauri) = cluster(1).await;
+    send(&kauri, 0..8).await;
+    let slow = |t: &Topology| {
+        // This output must not begin the transaction.
+        t.stream(WORDS).to(Topic::<String, String>::new("copies"));
+        let called = t.stream(WORDS).map_async(TOTALS, 4, |_, _| {
+            CALLS.fetch_add(1, Ordering::Relaxed);
+            async {
+                sleep(SECOND * 5).await;
+                1
+            }
+        });
+        drop(called.count(COUNTS));
+    };
+    let start = || App::new("app", slow).transaction_timeout(SECOND * 4).start(&kauri);
+    let first = start().await.unwrap();
+    until(async || CALLS.load(Ordering::Relaxed) > 0).await;
+    first.close().await.unwrap();
+    until_counts(&[&start().await.unwrap()], (0..8).map(|key| (key, 1))).await;
+    assert_eq!(CALLS.load(Ordering::Relaxed), 8);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rebalance_during_a_call_does_not_repeat_it() {
+    static CALLS: AtomicUsize = AtomicUsize::new(0);
+    static RESPONSES: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(0);
     let (_cluster, kauri) = cluster(1).await;
     send(&kauri, [0]).await;
-    let hanging = |t: &Topology| t.stream(WORDS).map_async(TOTALS, 1, |_, _| std::future::pending()).to(TOTALS);
-    let running = App::new("app", hanging).transaction_timeout(SECOND).start(&kauri).await.unwrap();
-    until(async || running.metrics().aborts > 0).await;
+    let slow = |t: &Topology| {
+        let called = t.stream(WORDS).map_async(TOTALS, 1, |_, _| {
+            CALLS.fetch_add(1, Ordering::Relaxed);
+            async { u64::from(RESPONSES.acquire().await.is_ok()) }
+        });
+        drop(called.count(COUNTS));
+    };
+    let first = App::new("app", slow).start(&kauri).await.unwrap();
+    until(async || CALLS.load(Ordering::Relaxed) > 0).await;
+    let second = App::new("app", slow).start(&kauri).await.unwrap();
+    // It has a lag once it is a member of the next generation.
+    until(async || second.metrics().lag.is_some()).await;
+    RESPONSES.add_permits(1);
+    until_counts(&[&first, &second], [(0, 1)]).await;
+    assert_eq!(CALLS.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -671,10 +736,9 @@ async fn calls_run_side_by_side_within_their_limit_and_keep_their_order_even_bey
     let (_cluster, kauri) = cluster(1).await;
     send(&kauri, [0]).await;
     let call = async |number: u64| {
-        // A call that is dropped at the timeout has ended too.
         let running = Arc::clone(&RUNNING);
         MOST.fetch_max(Arc::strong_count(&running) - 1, Ordering::Relaxed);
-        // One step makes all calls, and they outlast the first transaction.
+        // One step makes all calls, and they outlast the timeout.
         sleep(Duration::from_millis(if number == 30 { 1_500 } else { number * 7 % 20 })).await;
         number
     };

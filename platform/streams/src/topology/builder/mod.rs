@@ -3,6 +3,7 @@
 //! Invariant: a node's subtopology is that of its parents. Building goes on after a mistake, so that all are reported.
 
 mod order;
+mod outputs;
 
 use std::{
     cmp::Reverse,
@@ -12,14 +13,15 @@ use std::{
 
 use kauri_client::{Str, TOPIC_NAME_BYTES_MAX, is_topic_name_character};
 
+use self::order::Ties;
 pub(crate) use self::order::Timing;
 use super::graph::{
-    Clock, Graph, Handler, Input, NodeId, NormalKey, Repartition, SinkId, Step, StoreId, StoreKind, StoreSpec,
-    Subtopology, TimerSpec, Timestamp,
+    Branch, Clock, Graph, Input, NodeId, NormalKey, Repartition, Role, Sides, SinkId, Step, StoreId, StoreKind,
+    StoreSpec, Subtopology, TimerSpec, Timestamp,
 };
 use crate::{
     Error, Result,
-    codec::REGISTERED,
+    codec::KeyFormat,
     record::TIME_MAX,
     task::{Partitioners, Position},
     topic::Rules,
@@ -47,13 +49,26 @@ struct Node {
 /// One way to read a topic.
 pub(crate) struct Reader {
     pub(crate) read: Step,
-    pub(crate) on_malformed: Handler,
     pub(crate) timestamp: Option<Timestamp>,
     pub(crate) rules: Rules,
     /// The format of the keys; `None` if each task gets all records.
-    pub(crate) keys: Option<String>,
+    pub(crate) keys: Option<KeyFormat>,
     pub(crate) normal_key: Option<NormalKey>,
     pub(crate) is_table: bool,
+}
+
+/// Reads the time with `next` where `first` fails, because a record may be malformed for only some readers.
+fn with_fallback(first: Timestamp, next: Timestamp) -> Timestamp {
+    Box::new(move |raw| match first(raw) {
+        Err(Error::Function(_)) => next(raw),
+        found => found,
+    })
+}
+
+/// Two subtopologies that a repartition topic connects.
+struct Link {
+    writer: usize,
+    reader: usize,
 }
 
 pub(crate) struct Builder {
@@ -64,9 +79,14 @@ pub(crate) struct Builder {
     joined: BTreeSet<Str>,
     /// The topics that reach a store by key.
     keyed: BTreeSet<Str>,
-    /// The node that writes each repartition topic, and that of each store.
+    /// The node that writes each repartition topic.
     writers: BTreeMap<Str, NodeId>,
+    /// The nodes that write each output topic.
+    outputs: BTreeMap<Str, Vec<NodeId>>,
+    /// By [`StoreId`].
     store_nodes: Vec<NodeId>,
+    /// The nodes whose records a `map_async` gets.
+    callers: Vec<NodeId>,
     timers: Vec<(NodeId, TimerSpec)>,
     clocks: Vec<(NodeId, Clock)>,
     mistakes: BTreeSet<String>,
@@ -79,6 +99,7 @@ impl Builder {
             subtopologies: Vec::new(),
             stores: Vec::new(),
             sinks: Vec::new(),
+            outputs: BTreeMap::new(),
             repartitions: BTreeMap::new(),
             skipped: Vec::new(),
             dead_letters: None,
@@ -92,7 +113,9 @@ impl Builder {
             joined: BTreeSet::new(),
             keyed: BTreeSet::new(),
             writers: BTreeMap::new(),
+            outputs: BTreeMap::new(),
             store_nodes: Vec::new(),
+            callers: Vec::new(),
             timers: Vec::new(),
             clocks: Vec::new(),
             mistakes: BTreeSet::new(),
@@ -118,8 +141,9 @@ impl Builder {
         }
         let merged: BTreeSet<NodeId> = parents.iter().map(|parent| self.nodes[parent.0].subtopology).collect();
         let subtopology = *merged.first().expect("only a source has no parent");
-        let others = self.nodes.iter_mut().filter(|node| merged.contains(&node.subtopology));
-        others.for_each(|node| node.subtopology = subtopology);
+        for node in self.nodes.iter_mut().filter(|node| merged.contains(&node.subtopology)) {
+            node.subtopology = subtopology;
+        }
         let delay = parents.iter().map(|parent| self.delay(*parent)).max().unwrap_or(0);
         self.push(Node {
             label,
@@ -146,21 +170,26 @@ impl Builder {
 
     /// Whether records of the subtopology of `from` reach that of `to` through repartitions.
     pub(crate) fn feeds(&self, from: NodeId, to: NodeId) -> bool {
-        let (mut reached, mut next) = (BTreeSet::new(), vec![self.nodes[to.0].subtopology]);
+        let mut reached = BTreeSet::new();
+        let mut next = vec![self.nodes[to.0].subtopology];
         while let Some(subtopology) = next.pop() {
             let sources = self.nodes.iter().filter(|node| node.subtopology == subtopology);
             let writers = sources.filter_map(|node| self.writer_of(node)).map(|node| self.nodes[node.0].subtopology);
-            next.extend(writers.filter(|writer| reached.insert(*writer)));
+            for writer in writers {
+                if reached.insert(writer) {
+                    next.push(writer);
+                }
+            }
         }
         reached.contains(&self.nodes[from.0].subtopology)
     }
 
     /// A store or a repartition compares the bytes of its keys.
-    pub(crate) fn require_stable_keys(&mut self, name: &str, format: &str) {
+    pub(crate) fn require_stable_keys(&mut self, name: &str, format: &KeyFormat) {
         let mistake = format_args!(
             "the keys of {name} would change with the id of their schema; give them another codec, such as Json"
         );
-        self.require(!format.contains(REGISTERED), mistake);
+        self.require(!format.has_schema_id, mistake);
     }
 
     /// Notes that an operator combines records by key, so the topics that reach it must be partitioned alike.
@@ -171,25 +200,32 @@ impl Builder {
             topics.filter_map(|it| Some((it.clone(), self.readers[&it][0].keys.clone()?))).collect();
         self.keyed.extend(keys.keys().cloned());
         if keys.len() > 1 {
-            let own = keys.keys().find(|it| self.readers[*it].iter().any(|reader| reader.rules.has_own_partitioner));
-            if let Some((own, other)) = own.zip(keys.keys().find(|it| self.writers.contains_key(*it))) {
-                let mistake = format_args!(
-                    "{own} has its own partitioner, and would miss its matches in {other}; repartition it too"
-                );
-                self.require(false, mistake);
-            }
-            let registered = keys.iter().filter(|(_, format)| format.contains(REGISTERED)).map(|(topic, _)| topic);
-            for topic in registered {
-                let mistake = format_args!(
-                    "the keys of {topic} have the id of their schema, so equal keys of other topics are in other partitions; repartition it before the join"
-                );
-                self.require(self.readers[topic][0].rules.has_own_partitioner, mistake);
-            }
-            let formats = Vec::from_iter(keys.iter().map(|(topic, format)| format!("{topic} has {format}"))).join(", ");
-            let mistake = format_args!("joined topics need the same codec of keys, but {formats}; repartition one");
-            self.require(BTreeSet::from_iter(keys.values()).len() == 1, mistake);
+            self.require_same_partitioning(&keys);
             self.joined.extend(keys.into_keys());
         }
+    }
+
+    /// Equal keys of joined topics must be in partitions of the same number.
+    fn require_same_partitioning(&mut self, keys: &BTreeMap<Str, KeyFormat>) {
+        let own = keys.keys().find(|it| self.readers[*it].iter().any(|reader| reader.rules.has_own_partitioner));
+        if let Some((own, other)) = own.zip(keys.keys().find(|it| self.writers.contains_key(*it))) {
+            let mistake = format_args!(
+                "{own} has its own partitioner, and would miss its matches in {other}; repartition it too"
+            );
+            self.require(false, mistake);
+        }
+        let registered = keys.iter().filter(|(_, format)| format.has_schema_id).map(|(topic, _)| topic);
+        for topic in registered {
+            let mistake = format_args!(
+                "the keys of {topic} have the id of their schema, so equal keys of other topics are in other \
+                 partitions; repartition it before the join"
+            );
+            self.require(self.readers[topic][0].rules.has_own_partitioner, mistake);
+        }
+        let formats =
+            Vec::from_iter(keys.iter().map(|(topic, format)| format!("{topic} has {}", format.name))).join(", ");
+        let mistake = format_args!("joined topics need the same codec of keys, but {formats}; repartition one");
+        self.require(BTreeSet::from_iter(keys.values()).len() == 1, mistake);
     }
 
     pub(super) fn add_source(&mut self, topic: &str, reader: Reader) -> NodeId {
@@ -218,7 +254,8 @@ impl Builder {
     /// Adds an operator that writes a repartition topic.
     pub(crate) fn add_repartition(&mut self, parent: NodeId, topic: &Str, repartition: Repartition) -> SinkId {
         let node = self.add_node(format!("to {topic}"), &[parent]);
-        let (is_new, count) = (self.writers.insert(topic.clone(), node).is_none(), repartition.partitions);
+        let is_new = self.writers.insert(topic.clone(), node).is_none();
+        let count = repartition.partitions;
         self.require(is_new, format_args!("two repartitions write {topic}; give each its own name"));
         self.require(count.is_none_or(|count| count > 0), format_args!("{topic} needs at least one partition"));
         self.graph.repartitions.insert(topic.clone(), repartition);
@@ -242,7 +279,8 @@ impl Builder {
             sources: topics.filter(|topic| !self.writers.contains_key(topic)).collect(),
             placed_by: near.iter().filter_map(|node| self.nodes[node.0].topic.clone()).collect(),
             subtopology: 0,
-            has_key: None,
+            check: None,
+            fields: Vec::new(),
         };
         self.graph.stores.push(spec);
         self.store_nodes.push(node);
@@ -256,8 +294,14 @@ impl Builder {
 
     /// Raises the delay of a store's timers to at least this.
     pub(crate) fn delay_timers(&mut self, store: StoreId, delay: i64) {
-        let timers = self.timers.iter_mut().filter(|(_, timer)| timer.store == store);
-        timers.for_each(|(_, timer)| timer.delay = timer.delay.max(delay));
+        for (_, timer) in self.timers.iter_mut().filter(|(_, timer)| timer.store == store) {
+            timer.delay = timer.delay.max(delay);
+        }
+    }
+
+    pub(crate) fn add_calls(&mut self, parent: NodeId, concurrency: usize) {
+        self.callers.push(parent);
+        self.graph.calls_max += concurrency;
     }
 
     pub(crate) fn add_clock(&mut self, node: NodeId, clock: Clock) {
@@ -268,87 +312,132 @@ impl Builder {
     pub(super) fn finish(mut self) -> Result<Graph> {
         self.require(!self.nodes.is_empty(), "it reads no topic; begin with `stream` or `table`");
         self.require(self.timers.len() < Position::FIRST_TOPIC as usize, "it has 1,000 windows, joins and timers");
-        let numbers = Vec::from_iter(BTreeSet::from_iter(self.nodes.iter().map(|node| node.subtopology)));
-        let numbers =
-            Vec::from_iter(self.nodes.iter().map(|node| numbers.partition_point(|it| *it < node.subtopology)));
-        let mut parts = Vec::new();
-        parts.resize_with(numbers.iter().max().map_or(0, |last| last + 1), Subtopology::default);
-        for (index, (node, store)) in self.store_nodes.iter().zip(&mut self.graph.stores).enumerate() {
-            store.subtopology = numbers[node.0];
-            parts[numbers[node.0]].stores.push(StoreId(index));
-            self.nodes[node.0].label += &format!(" [store {}]", store.name);
-        }
+        let numbers = self.subtopology_numbers();
+        let count = numbers.iter().max().map_or(0, |last| last + 1);
+        self.graph.subtopologies.resize_with(count, Subtopology::default);
+        self.place_stores(&numbers);
         let lookups = self.later_lookups();
-        self.timers.sort_by_key(|(node, _)| (Reverse(lookups[node.0]), *node));
-        let (ties, mut timers) = (self.check_lookups(), std::mem::take(&mut self.timers));
-        self.break_ties(&mut timers, &ties, |_, (node, _)| *node);
-        for (rank, (node, timer)) in (0..).zip(timers) {
-            parts[numbers[node.0]].timers.push(TimerSpec { rank, ..timer });
+        let ties = self.check_lookups();
+        self.place_timers(&numbers, &lookups, &ties);
+        for (node, clock) in self.clocks.drain(..) {
+            self.graph.subtopologies[numbers[node.0]].clocks.push(clock);
         }
-        self.clocks.drain(..).for_each(|(node, clock)| parts[numbers[node.0]].clocks.push(clock));
-        let mut readers = Vec::from_iter(std::mem::take(&mut self.readers));
-        readers.sort_by_key(|(topic, readers)| {
-            let sources = self.nodes.iter().zip(&lookups).filter(|(node, _)| node.topic.as_ref() == Some(topic));
-            let is_table = readers.iter().any(|it| it.is_table) || self.only_fills_tables(topic);
-            Reverse((is_table, sources.map(|(_, count)| *count).max()))
-        });
-        self.break_ties(&mut readers, &ties, |builder, (topic, _)| builder.source_of(topic));
-        for (rank, (topic, readers)) in (Position::FIRST_TOPIC..).zip(readers) {
-            parts[numbers[self.source_of(&topic).0]].inputs.push(self.input(topic, rank, readers));
+        for caller in &self.callers {
+            self.graph.subtopologies[numbers[caller.0]].has_calls = true;
         }
-        for (topic, writer) in &self.writers {
-            let sides = [self.ancestors(*writer, |node| self.feeders(node)), self.descendants(*writer)].map(|side| {
-                let operators = side.iter().filter(|id| self.nodes[id.0].topic.is_none());
-                operators.map(|id| self.nodes[id.0].label.clone()).collect()
-            });
-            let repartition = self.graph.repartitions.get_mut(topic).expect("each writer has a repartition");
-            (repartition.writer, repartition.sides) = (numbers[writer.0], sides);
-        }
-        self.graph.subtopologies = parts;
+        self.place_inputs(&numbers, &lookups, &ties);
+        self.describe_repartitions(&numbers);
         self.connect();
         self.check_names();
         self.graph.text = self.text(&numbers);
-        match self.mistakes.is_empty() {
-            true => Ok(self.graph),
-            false => {
-                Err(Error::Config(format!("the topology is wrong: {}", Vec::from_iter(self.mistakes).join("\nand: "))))
-            }
+        if !self.mistakes.is_empty() {
+            let mistakes = Vec::from_iter(self.mistakes).join("\nand: ");
+            return Err(Error::Config(format!("the topology is wrong: {mistakes}")));
+        }
+        // Only now is it certain that the subtopologies form no cycle.
+        self.graph.outputs = self.output_topics(&numbers);
+        Ok(self.graph)
+    }
+
+    /// For each node, the index of its subtopology in the graph. Other functions take this as `numbers`.
+    fn subtopology_numbers(&self) -> Vec<usize> {
+        let least_nodes = BTreeSet::from_iter(self.nodes.iter().map(|node| node.subtopology));
+        self.nodes.iter().map(|node| least_nodes.range(..node.subtopology).count()).collect()
+    }
+
+    fn place_stores(&mut self, numbers: &[usize]) {
+        for (index, node) in self.store_nodes.iter().enumerate() {
+            let store = &mut self.graph.stores[index];
+            store.subtopology = numbers[node.0];
+            self.graph.subtopologies[store.subtopology].stores.push(StoreId(index));
+            self.nodes[node.0].label += &format!(" [store {}]", store.name);
         }
     }
 
-    fn input(&self, topic: Str, rank: u32, mut readers: Vec<Reader>) -> Input {
+    /// Ranks the timers, and moves them into their subtopologies. `lookups` is from [`Self::later_lookups`].
+    fn place_timers(&mut self, numbers: &[usize], lookups: &[usize], ties: &Ties) {
+        let mut timers = std::mem::take(&mut self.timers);
+        timers.sort_by_key(|(node, _)| (Reverse(lookups[node.0]), *node));
+        self.break_ties(&mut timers, ties, |_, (node, _)| *node);
+        for (rank, (node, timer)) in (0..).zip(timers) {
+            self.graph.subtopologies[numbers[node.0]].timers.push(TimerSpec { rank, ..timer });
+        }
+    }
+
+    /// As [`Self::place_timers`], for the topics that are read. At equal times, rows of tables precede events.
+    fn place_inputs(&mut self, numbers: &[usize], lookups: &[usize], ties: &Ties) {
+        let mut readers = Vec::from_iter(std::mem::take(&mut self.readers));
+        readers.sort_by_key(|(topic, readers)| {
+            let has_rows = self.role(topic, readers) != Role::Events;
+            let most_lookups = self.sources_of(topic).map(|source| lookups[source.0]).max();
+            Reverse((has_rows, most_lookups))
+        });
+        self.break_ties(&mut readers, ties, |builder, (topic, _)| builder.source_of(topic));
+        for (rank, (topic, readers)) in (Position::FIRST_TOPIC..).zip(readers) {
+            let subtopology = numbers[self.source_of(&topic).0];
+            let input = self.input(topic, rank, readers);
+            self.graph.subtopologies[subtopology].inputs.push(input);
+        }
+    }
+
+    fn describe_repartitions(&mut self, numbers: &[usize]) {
+        for (topic, writer) in &self.writers {
+            let before = self.operator_labels(&self.ancestors(*writer, |node| self.feeders(node)));
+            let after = self.operator_labels(&self.descendants(*writer));
+            let repartition = self.graph.repartitions.get_mut(topic).expect("each writer has a repartition");
+            repartition.writer = numbers[writer.0];
+            repartition.sides = Sides { before, after };
+        }
+    }
+
+    fn operator_labels(&self, nodes: &BTreeSet<NodeId>) -> Vec<String> {
+        let operators = nodes.iter().map(|id| &self.nodes[id.0]).filter(|node| node.topic.is_none());
+        operators.map(|node| node.label.clone()).collect()
+    }
+
+    fn role(&self, topic: &Str, readers: &[Reader]) -> Role {
+        if !self.only_fills_tables(topic) {
+            return if readers.iter().any(|it| it.is_table) { Role::Rows } else { Role::Events };
+        }
+        let reached = BTreeSet::from_iter(self.sources_of(topic).flat_map(|source| self.descendants(source)));
+        let has_grace = |store: &StoreSpec| matches!(store.kind, StoreKind::Windows | StoreKind::Internal);
+        let mut stores = self.store_nodes.iter().zip(&self.graph.stores);
+        if stores.any(|(node, store)| reached.contains(node) && has_grace(store)) {
+            Role::Rows
+        } else {
+            Role::LookedUpRows
+        }
+    }
+
+    /// Combines all readers of a topic.
+    fn input(&self, topic: Str, rank: u32, readers: Vec<Reader>) -> Input {
         let has = |rule: fn(&Rules) -> bool| readers.iter().any(|reader| rule(&reader.rules));
-        let is_source = !self.writers.contains_key(&topic);
         let has_own_partitioner = has(|rules| rules.has_own_partitioner);
-        let partitioners = if self.joined.contains(&topic) { Partitioners::JAVA } else { Partitioners::KNOWN };
-        let partitioners = (is_source && self.keyed.contains(&topic) && !has_own_partitioner).then_some(partitioners);
+        let partitioners = if has_own_partitioner { None } else { self.allowed_partitioners(&topic) };
         let is_essential = self.graph.repartitions.get(&topic).is_some_and(|it| it.has_changes);
         let is_loaded_first = has(|rules| rules.is_loaded_first);
-        let ahead_max = readers.iter().map(|reader| reader.rules.ahead_max).max();
-        let has_key_schemas = readers.iter().flat_map(|reader| &reader.keys).any(|format| format.contains(REGISTERED));
-        let sources = self.ids().filter(|id| self.nodes[id.0].topic.as_ref() == Some(&topic));
-        let has_state = |id: NodeId| self.store_nodes.contains(&id) || self.nodes[id.0].is_lookup;
-        let with_state = Vec::from_iter(sources.map(|source| self.descendants(source).into_iter().any(has_state)));
-        let mut deciding = Vec::from_iter(readers.iter_mut().zip(&with_state));
-        deciding.retain(|(_, has_state)| **has_state || !with_state.contains(&true));
-        // A record may be malformed for only some readers.
-        let timestamp = deciding.iter_mut().filter_map(|(it, _)| it.timestamp.take()).reduce(|first, next| {
-            Box::new(move |raw| match first(raw) {
-                Err(Error::Function(_)) => next(raw),
-                found => found,
-            })
-        });
-        let normal_key = deciding.iter_mut().find_map(|(it, _)| it.normal_key.take());
-        let (readers, mut handlers): (_, Vec<_>) =
-            readers.into_iter().zip(with_state).map(|(it, has_state)| ((it.read, has_state), it.on_malformed)).unzip();
-        let on_malformed = handlers.swap_remove(0);
+        let role = self.role(&topic, &readers);
+        let has_key_schemas = readers.iter().flat_map(|reader| &reader.keys).any(|format| format.has_schema_id);
+        let is_stateless = !self.sources_of(&topic).any(|source| self.reaches_state(source));
+        let mut timestamps = Vec::new();
+        let mut normal_key = None;
+        let mut branches = Vec::new();
+        for (reader, source) in readers.into_iter().zip(self.sources_of(&topic)) {
+            let has_state = self.reaches_state(source);
+            // A record has one time and one key for all readers. Those with state depend on them, and so decide.
+            if has_state || is_stateless {
+                timestamps.extend(reader.timestamp);
+                normal_key = normal_key.or(reader.normal_key);
+            }
+            branches.push(Branch { read: reader.read, has_state });
+        }
+        let timestamp = timestamps.into_iter().reduce(with_fallback);
         Input {
             topic,
             rank,
-            readers,
-            on_malformed,
+            role,
+            branches,
             timestamp,
-            ahead_max,
             is_loaded_first,
             partitioners,
             normal_key,
@@ -358,13 +447,30 @@ impl Builder {
         }
     }
 
+    /// The partitioners that the producers of a topic may use. `None` if its keys need no check.
+    fn allowed_partitioners(&self, topic: &Str) -> Option<Partitioners> {
+        if self.writers.contains_key(topic) || !self.keyed.contains(topic) {
+            None
+        } else if self.joined.contains(topic) {
+            Some(Partitioners::JAVA)
+        } else {
+            Some(Partitioners::KNOWN)
+        }
+    }
+
+    /// Whether the records of a node reach a store or a lookup.
+    fn reaches_state(&self, node: NodeId) -> bool {
+        self.descendants(node).iter().any(|id| self.store_nodes.contains(id) || self.nodes[id.0].is_lookup)
+    }
+
     /// For each node, the most lookups that a path from it enters through their table. Among timers or topics of equal
     /// time the greater count goes first, so that a table changes before it is looked up.
     fn later_lookups(&self) -> Vec<usize> {
         let mut counts = vec![0; self.nodes.len()];
         for (id, node) in self.nodes.iter().enumerate().rev() {
             for (side, parent) in node.parents.iter().copied().chain(self.writer_of(node)).enumerate() {
-                counts[parent.0] = counts[parent.0].max(counts[id] + usize::from(node.is_lookup && side == 1));
+                let is_looked_up = node.is_lookup && side == 1;
+                counts[parent.0] = counts[parent.0].max(counts[id] + usize::from(is_looked_up));
             }
         }
         counts
@@ -372,38 +478,57 @@ impl Builder {
 
     /// Whether every path from a topic leads into a table, as that of `stream(..).repartition(..).table(..)` does.
     fn only_fills_tables(&self, topic: &Str) -> bool {
+        // The nodes that have a child, and those with a path that ends elsewhere than in a table.
+        let mut with_children = BTreeSet::new();
+        let mut with_other_use = BTreeSet::new();
         // Children have greater ids than their parents.
-        let mut fills = vec![None; self.nodes.len()];
-        for (id, node) in self.nodes.iter().enumerate().rev() {
-            let mut stores = self.store_nodes.iter().zip(&self.graph.stores).filter(|(node, _)| node.0 == id);
-            let is_so = stores.next().map_or(fills[id] == Some(true), |(_, store)| store.kind == StoreKind::Table);
-            fills[id] = Some(is_so && !node.is_lookup);
-            for parent in self.feeders(node) {
-                fills[parent.0] = Some(fills[id] == Some(true) && fills[parent.0] != Some(false));
+        for (index, node) in self.nodes.iter().enumerate().rev() {
+            let id = NodeId(index);
+            let fills_tables = match self.store_nodes.iter().position(|it| *it == id) {
+                _ if node.is_lookup => false,
+                // A path ends at its first store.
+                Some(store) => self.graph.stores[store].kind == StoreKind::Table,
+                None => with_children.contains(&id) && !with_other_use.contains(&id),
+            };
+            with_children.extend(self.feeders(node));
+            if !fills_tables {
+                if node.topic.as_ref() == Some(topic) {
+                    return false;
+                }
+                with_other_use.extend(self.feeders(node));
             }
         }
-        self.nodes.iter().zip(fills).all(|(node, fills)| node.topic.as_ref() != Some(topic) || fills == Some(true))
+        true
     }
 
     /// Finds the ordered subtopologies, and their components.
     fn connect(&mut self) {
-        let graph = &mut self.graph;
-        let edge = |(input, reader): (&Input, usize)| Some((graph.repartitioner(&input.topic)?, reader));
-        let edges = Vec::from_iter(graph.inputs().filter_map(edge));
-        let parts = &mut graph.subtopologies;
-        for (index, part) in parts.iter_mut().enumerate() {
-            let merges = part.inputs.len() > 1 || edges.iter().any(|(_, reader)| *reader == index);
-            (part.is_ordered, part.component) = (!part.timers.is_empty() || merges && !part.stores.is_empty(), index);
-        }
-        for &(writer, reader) in edges.iter().cycle().take(2 * edges.len() * parts.len()) {
-            if parts[reader].is_ordered {
-                let component = parts[writer].component.min(parts[reader].component);
-                (parts[writer].is_ordered, parts[writer].has_readers) = (true, true);
-                (parts[writer].component, parts[reader].component) = (component, component);
+        let mut links = Vec::new();
+        for (input, reader) in self.graph.inputs() {
+            if let Some(writer) = self.graph.repartitioner(&input.topic) {
+                links.push(Link { writer, reader });
             }
         }
-        let unordered = parts.iter_mut().filter(|part| !part.is_ordered);
-        unordered.flat_map(|part| &mut part.inputs).for_each(|input| input.ahead_max = None);
+        let parts = &mut self.graph.subtopologies;
+        for (index, part) in parts.iter_mut().enumerate() {
+            // A repartition topic merges the records of all tasks that write it.
+            let merges = part.inputs.len() > 1 || links.iter().any(|link| link.reader == index);
+            part.is_ordered = !part.timers.is_empty() || merges && !part.stores.is_empty();
+            part.component = index;
+        }
+        // The need for order spreads to the writers, and then the least index spreads through each component. Either
+        // crosses at least one link in a round, and so takes at most one round for each subtopology.
+        for _ in 0..2 * parts.len() {
+            for &Link { writer, reader } in &links {
+                if parts[reader].is_ordered {
+                    let component = parts[writer].component.min(parts[reader].component);
+                    parts[writer].is_ordered = true;
+                    parts[writer].has_readers = true;
+                    parts[writer].component = component;
+                    parts[reader].component = component;
+                }
+            }
+        }
     }
 
     fn check_names(&mut self) {
@@ -452,13 +577,18 @@ impl Builder {
 
     /// The nodes whose records reach this one directly, or through its repartition topic.
     fn feeders(&self, node: &Node) -> Vec<NodeId> {
-        let parents = node.parents.iter().copied().take(if node.is_lookup { 1 } else { usize::MAX });
-        parents.chain(self.writer_of(node)).collect()
+        let parents = if node.is_lookup { &node.parents[..1] } else { &node.parents[..] };
+        parents.iter().copied().chain(self.writer_of(node)).collect()
     }
 
     /// The first node that reads a topic.
     fn source_of(&self, topic: &Str) -> NodeId {
-        self.ids().find(|id| self.nodes[id.0].topic.as_ref() == Some(topic)).expect("each reader has a node")
+        self.sources_of(topic).next().expect("each reader has a node")
+    }
+
+    /// The nodes that read a topic, in the order of its readers.
+    fn sources_of(&self, topic: &Str) -> impl Iterator<Item = NodeId> {
+        self.ids().filter(move |id| self.nodes[id.0].topic.as_ref() == Some(topic))
     }
 
     fn writer_of(&self, node: &Node) -> Option<NodeId> {
@@ -467,9 +597,14 @@ impl Builder {
 
     /// Includes the node itself.
     fn ancestors(&self, node: NodeId, parents: impl Fn(&Node) -> Vec<NodeId>) -> BTreeSet<NodeId> {
-        let (mut found, mut next) = (BTreeSet::from([node]), vec![node]);
+        let mut found = BTreeSet::from([node]);
+        let mut next = vec![node];
         while let Some(node) = next.pop() {
-            next.extend(parents(&self.nodes[node.0]).into_iter().filter(|parent| found.insert(*parent)));
+            for parent in parents(&self.nodes[node.0]) {
+                if found.insert(parent) {
+                    next.push(parent);
+                }
+            }
         }
         found
     }
