@@ -86,8 +86,10 @@ record! {
 impl FeatureLevel {
     /// The level of a group before its first command.
     pub const FIRST: Self = Self(1);
+    /// The formats that release 0.2 adds.
+    pub const SECOND: Self = Self(2);
     /// The highest level that a node offers by default. Only a release adds a level.
-    pub const NEWEST: Self = Self::FIRST;
+    pub const NEWEST: Self = Self::SECOND;
     /// Simulates the next release's level in upgrade tests. It has the formats of [`Self::NEWEST`], and a node offers
     /// it only if its configuration says so.
     pub const ARTIFICIAL: Self = Self(Self::NEWEST.0 + 1);

@@ -308,7 +308,10 @@ pub enum StoreUser {
     Upload,
     LocalStart,
     Deletion,
+    Description,
     Ownership,
+    Scrub,
+    Findings,
 }
 
 /// The part of a partition log that changes a file.

@@ -167,7 +167,8 @@ impl Cluster {
     fn end_replaced(&mut self, process: &mut Process) {
         process.end(Exit::Refused(format!(
             "data directory {} of node {} was replaced by another one, which has its place in the cluster for good; \
-             remove this directory, or start the node with the one that replaced it",
+             start the node with that one. If it is lost, start with an empty directory, and keep this one for \
+             `kauri recover` until all replicas are in sync",
             process.identity().directory,
             self.node
         )));

@@ -254,6 +254,13 @@ impl Cluster {
         in_maintenance.map(|node| node.id).chain(replicas.full_nodes()).collect()
     }
 
+    /// Whether the group is a tiered partition, and the node should not lead it because it does not reach the store.
+    pub(crate) fn lacks_tier_for(&self, id: GroupId, node: NodeId) -> bool {
+        self.image.tier().is_some()
+            && !self.image.reaches_tier(node)
+            && self.image.topic_of_group(id).is_some_and(|(topic, _)| topic.configs.is_tiered())
+    }
+
     /// Whether the group has a known serving leader. That leader must be up, since gossip may still name a dead one.
     pub(crate) fn is_served(&self, network: &Network, replicas: &Replicas, id: GroupId) -> bool {
         match self.leader_of(replicas, id) {

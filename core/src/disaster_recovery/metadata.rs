@@ -19,6 +19,8 @@ use crate::{
 pub struct PartitionName {
     pub topic: TopicName,
     pub partition: PartitionIndex,
+    /// The store may have records of it that no directory has.
+    pub is_tiered: bool,
 }
 
 impl fmt::Display for PartitionName {
@@ -80,13 +82,15 @@ fn image_of(group: &ScannedGroup, end: LogIndex, directories: &[Directory]) -> M
 }
 
 pub(super) fn names(image: &MetadataImage) -> BTreeMap<GroupId, PartitionName> {
-    let partitions =
-        image.topics().flat_map(|topic| {
-            let index = (0..).map(PartitionIndex);
-            topic.partitions.iter().zip(index).map(|(partition, index)| {
-                (partition.group, PartitionName { topic: topic.name.clone(), partition: index })
-            })
-        });
+    let partitions = image.topics().flat_map(|topic| {
+        let index = (0..).map(PartitionIndex);
+        topic.partitions.iter().zip(index).map(|(partition, index)| {
+            (
+                partition.group,
+                PartitionName { topic: topic.name.clone(), partition: index, is_tiered: topic.configs.is_tiered() },
+            )
+        })
+    });
     partitions.collect()
 }
 

@@ -1,11 +1,13 @@
 //! Background work of local leaders: leadership transfers and membership changes.
 //!
-//! A leader hands over to the preferred replica, and away from a node that stops, is in maintenance or has a full disk.
+//! A leader hands over to the preferred replica, and away from a node that stops, is in maintenance, has a full disk
+//! or does not reach remote storage.
 //! Invariant: no handover affects safety. A node acts on its own observation of its peers only.
 
 mod membership;
 mod preferred_leader;
 mod shutdown;
+mod tier_access;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -66,6 +68,10 @@ pub(crate) struct Leadership {
     stuck: BTreeMap<GroupId, Stuck>,
     /// The checkpoint to exit after, set once all leaderships are transferred. Leaderships received later are kept.
     last_checkpoint: Option<CheckpointNumber>,
+    /// Set while other nodes reach remote storage and this one does not.
+    tiered_handover_at: Option<Monotonic>,
+    /// The nodes that reached remote storage at the last review.
+    nodes_with_tier: BTreeSet<NodeId>,
 }
 
 /// The parts of the node that [`Leadership`] may read and call.
@@ -87,6 +93,8 @@ impl Leadership {
             // Producers are blocked, so move leadership to nodes with disk space.
             self.hand_over_partitions(host, before);
         }
+        self.wake_for_regained_access(host);
+        self.hand_over_tiered(host, now);
         self.yield_stuck_leaders(host, now);
         self.prefer_leaders(host, now);
     }
@@ -108,7 +116,7 @@ impl Leadership {
         let mut transfers = Vec::new();
         let ineligible = host.cluster.ineligible_leaders(host.replicas);
         for (id, replica) in host.replicas.active() {
-            let ready = ready_successor(host.network, &ineligible, host.config.node, replica);
+            let ready = ready_successor(host, &ineligible, *id, replica);
             let Some(preferred) = ready.filter(|_| !host.process.is_stopping()) else {
                 self.preferred.entry(*id).and_modify(|attempts| attempts.ready_since = None);
                 continue;
@@ -194,12 +202,18 @@ impl Leadership {
 
 /// The preferred replica, if it is on another node and could take over now. `ineligible`: see
 /// [`Cluster::ineligible_leaders`].
-fn ready_successor(peers: &Peers, ineligible: &BTreeSet<NodeId>, own: NodeId, replica: &Replica) -> Option<ReplicaId> {
+fn ready_successor(
+    host: &Host<'_>,
+    ineligible: &BTreeSet<NodeId>,
+    id: GroupId,
+    replica: &Replica,
+) -> Option<ReplicaId> {
     let voters = &replica.group.membership().voters;
     let preferred = replica.assignment.ranked().find(|(member, _)| voters.contains(member));
-    let (preferred, node) = preferred.filter(|(_, node)| *node != own)?;
+    let (preferred, node) =
+        preferred.filter(|(_, node)| *node != host.config.node && !host.cluster.lacks_tier_for(id, *node))?;
     let progress = replica.group.progress_of(preferred)?;
-    can_take_over(peers, ineligible, replica, node, &progress).then_some(preferred)
+    can_take_over(host.network, ineligible, replica, node, &progress).then_some(preferred)
 }
 
 /// The other voter with the longest log that can win an election without this node's vote.

@@ -36,7 +36,7 @@ impl Leadership {
         // A transfer to an unresponsive replica would block the group for an election timeout.
         let is_responsive =
             |member: &ReplicaId| replica.group.progress_of(*member).is_some_and(|progress| progress.recently_active);
-        let ready = ready_successor(host.network, &ineligible, host.config.node, replica).filter(is_responsive);
+        let ready = ready_successor(host, &ineligible, id, replica).filter(is_responsive);
         if let Some(preferred) = ready {
             // A refusal means that this replica stopped leading meanwhile.
             host.replicas.transfer_leader(id, preferred);

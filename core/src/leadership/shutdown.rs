@@ -67,7 +67,7 @@ impl Leadership {
 
     /// Transfers leadership of the groups that match `is_selected` to nodes that match `is_eligible`. Returns whether
     /// any transferable group is still led here.
-    fn hand_over(
+    pub(super) fn hand_over(
         &mut self,
         host: &mut Host<'_>,
         is_selected: impl Fn(GroupId, &Replica) -> bool,

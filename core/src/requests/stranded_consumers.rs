@@ -63,6 +63,7 @@ impl FollowerFetch {
             }
             let successor = replica.assignment.ranked().find(|&(member, node)| {
                 node != config.node
+                    && !cluster.lacks_tier_for(*id, node)
                     && replica.group.membership().voters.contains(&member)
                     && replica.group.progress_of(member).is_some_and(|progress| {
                         progress.recently_active && can_take_over(network, &ineligible, replica, node, &progress)

@@ -58,6 +58,7 @@ pub(super) struct DeadLetters {
     busy_until: Monotonic,
     paused_until: Monotonic,
     stored: u64,
+    discarded: u64,
 }
 
 impl DeadLetters {
@@ -97,6 +98,12 @@ impl ShareGroups {
         self.dead_letters.stored
     }
 
+    /// The dead letters that were due and are never written: their group names no topic any more, or their records
+    /// have been in it.
+    pub(crate) fn discarded_letters(&self) -> u64 {
+        self.dead_letters.discarded
+    }
+
     pub(super) fn advance_letters(&mut self, host: &Host<'_>, now: Now) {
         while self.dead_letters.next_deadline().is_some_and(|due| due <= now.monotonic) {
             if let Some((key, read, outcome)) = self.dead_letters.read.pop_front() {
@@ -119,6 +126,7 @@ impl ShareGroups {
         if image.group_config(key.1.as_str()).dead_letter_topic().is_none() && image.version() >= state.letters_seen() {
             warn!(host.logger_of(&key), "pending dead letters are discarded: their group names no topic any more";
                 "letters" => state.letters().offsets(), "first_offset" => first.start.0);
+            self.dead_letters.discarded += state.letters().offsets();
             return self.report_stored(host, now.monotonic, key, state.letters());
         }
         match route(host, &key).map(Route::needs_records) {
@@ -172,7 +180,10 @@ impl ShareGroups {
                 self.calls.start(now.monotonic, target, Request::Letters(batch), Purpose::Letters(key, sent));
             }
             None if sent.offsets.is_empty() => self.dead_letters.finish(now.monotonic + RETRY_AFTER, key),
-            None => self.report_stored(host, now.monotonic, key, &sent.offsets),
+            None => {
+                self.dead_letters.discarded += sent.offsets.offsets();
+                self.report_stored(host, now.monotonic, key, &sent.offsets);
+            }
         }
     }
 
@@ -189,6 +200,7 @@ impl ShareGroups {
             return self.retry_letters(host, now, key, error.message());
         }
         self.dead_letters.stored += sent.letters;
+        self.dead_letters.discarded += sent.offsets.offsets() - sent.letters;
         self.report_stored(host, now, key, &sent.offsets);
     }
 

@@ -160,7 +160,10 @@ impl ShareGroups {
     /// Takes applied changes. Applying them has woken the partition's fetches.
     pub(super) fn settled(&mut self, image: &MetadataImage, now: Now, key: &Key, changes: &Changes) {
         if let Some(delivery) = self.delivery(key) {
-            delivery.locks.applied(changes, now.monotonic, image.group_config(key.1.as_str()));
+            let given_up = delivery.locks.applied(changes, now.monotonic, image.group_config(key.1.as_str()));
+            for (span, cause) in given_up.iter() {
+                self.given_up.add(key, span, cause);
+            }
             self.set_timer(key);
         }
     }
@@ -182,10 +185,6 @@ impl ShareGroups {
         delivery.locks.follow_start(state.start());
         let mut changes = Changes::new();
         let result = work(delivery, state, &mut changes);
-        for span in delivery.locks.take_dropped() {
-            warn!(host.logger_of(key), "records are given up after an unanswered last attempt: name a dead letter topic";
-                "first_offset" => span.start.0, "records" => span.len());
-        }
         self.set_timer(key);
         if !changes.is_empty() {
             let action = ShareAction::Settle { changes, seen: image.version() };

@@ -10,6 +10,7 @@ mod claims;
 mod dead_letters;
 mod deliveries;
 mod envelope;
+mod given_up;
 mod sessions;
 mod warnings;
 
@@ -30,6 +31,7 @@ use self::{
     calls::{Confirmations, Purpose, Reply, Request},
     claims::Claims,
     dead_letters::DeadLetters,
+    given_up::GivenUp,
     sessions::Sessions,
     warnings::Warnings,
 };
@@ -71,6 +73,7 @@ pub(crate) struct ShareGroups {
     /// The partitions that are about to get another leader, and when the transfer starts at the latest.
     drains: BTreeMap<GroupId, (ReplicaId, Monotonic)>,
     dead_letters: DeadLetters,
+    given_up: GivenUp,
     calls: Calls<Request, Reply, Purpose>,
     /// The open call of each order of a coordinator.
     orders: BTreeMap<Key, u64>,
@@ -160,6 +163,7 @@ impl ShareGroups {
             proposed: BTreeMap::new(),
             drains: BTreeMap::new(),
             dead_letters: DeadLetters::default(),
+            given_up: GivenUp::default(),
             calls: Calls::new(node, incarnation),
             orders: BTreeMap::new(),
             confirmations: Confirmations::new(),
@@ -177,6 +181,7 @@ impl ShareGroups {
             self.close_session(host, now, &member, None);
         }
         self.expire_locks(host, now);
+        self.given_up.log_if_due(host, now.monotonic);
         self.advance_claims(host, now.monotonic);
         for (waiter, outcome) in std::mem::take(&mut self.finished_reads) {
             match self.reads.remove(&waiter.request.sequence).expect("a share group's read completes only once") {
@@ -201,6 +206,7 @@ impl ShareGroups {
             || self.calls.has_received()
             || self.claims.next_deadline().is_some_and(|due| due <= now)
             || self.dead_letters.next_deadline().is_some_and(|due| due <= now)
+            || self.given_up.next_deadline().is_some_and(|due| due <= now)
             || self.calls.next_deadline().is_some_and(|due| due <= now)
             || self.drains.keys().any(|partition| self.in_flight(*partition) == 0)
     }
@@ -210,7 +216,12 @@ impl ShareGroups {
             return Some(Monotonic(0));
         }
         let (timer, drain) = (self.timers.first().map(|(at, _)| *at), self.drains.values().map(|(_, at)| *at).min());
-        let deadlines = [self.calls.next_deadline(), self.claims.next_deadline(), self.dead_letters.next_deadline()];
+        let deadlines = [
+            self.calls.next_deadline(),
+            self.claims.next_deadline(),
+            self.dead_letters.next_deadline(),
+            self.given_up.next_deadline(),
+        ];
         deadlines.into_iter().fold(earliest(timer, drain), earliest)
     }
 
@@ -279,6 +290,10 @@ impl ShareGroups {
     /// Whether a partition hands out no records, because its leadership is about to move.
     pub(crate) fn is_draining(&self, replicas: &Replicas, partition: GroupId) -> bool {
         self.drains.contains_key(&partition) || replicas.get(&partition).is_some_and(|it| it.group.is_transferring())
+    }
+
+    pub(crate) fn given_up(&self) -> &GivenUp {
+        &self.given_up
     }
 
     pub(crate) fn take_reads(&mut self) -> Vec<(Waiter, GroupId, Lookup)> {

@@ -11,7 +11,8 @@ use crate::io::{DiskError, Exit, FileName};
 /// The start-up error for a directory that needs an operator's decision.
 pub(super) const NEEDS_OPERATOR: &str = "this disk lost what it had made durable, so this node must not go on as who it was; and \
     it has replicas of partitions or of the metadata that no majority of others has, so it does not give them up by itself: \
-    save what you need of it (kauri log dump), then empty the directory";
+    move the directory away and keep it, because it may have the only copy of records (`kauri log dump` reads them). \
+    Then start with an empty one, and follow `kauri doctor`";
 
 /// Whether the error means that durable data is missing or unreadable.
 pub(super) fn is_data_loss(exit: &Exit) -> bool {

@@ -24,7 +24,7 @@ use crate::{
     broker::Start,
     config::NodeConfig,
     ids::{GroupId, OperationId},
-    io::{DiskResult, Effects, Exit, Issuer, Notice, OperationIds},
+    io::{Directory, DiskError, DiskResult, Effects, Exit, Issuer, Notice, OperationIds},
     log::{
         checkpoint::CheckpointDone,
         identity::{DirectoryState, IdentityKeeper},
@@ -58,6 +58,18 @@ pub(crate) struct Startup {
     has_failed: bool,
     /// The groups whose history `kauri recover` is about to replace.
     rebuilt: Vec<GroupId>,
+    on_full_disk: OnFullDisk,
+}
+
+/// What start-up does if the WAL has no room for a new file.
+#[derive(Clone, Copy)]
+enum OnFullDisk {
+    /// Only a running node frees space.
+    Start,
+    /// The last file is used up too, and the operator has been told.
+    Wait,
+    /// `kauri recover` frees nothing, and should not stop halfway.
+    Fail,
 }
 
 enum Stage {
@@ -122,13 +134,14 @@ impl Startup {
             has_written: false,
             has_failed: false,
             rebuilt: Vec::new(),
+            on_full_disk: OnFullDisk::Start,
         }
     }
 
     /// Truncates the segments of `groups` to their checkpoint; replay restores the rest from the WAL. Otherwise batches
     /// of an unfinished state transfer or of discarded entries would conflict with those written after the recovery.
     pub(crate) fn rebuilding(self, groups: Vec<GroupId>) -> Self {
-        Self { rebuilt: groups, ..self }
+        Self { rebuilt: groups, on_full_disk: OnFullDisk::Fail, ..self }
     }
 
     pub(crate) fn handle(&mut self, now: Now, operation: OperationId, result: DiskResult) -> Result<(), Exit> {
@@ -283,6 +296,7 @@ impl Startup {
                 Stage::Opening { mut opening, mut base } => {
                     let mut records: Vec<RecoveredRecord> = Vec::new();
                     let progress = opening.poll(now, effects, &mut self.ids, &mut records)?;
+                    self.check_room(&opening)?;
                     for record in records {
                         base.found.add_record(record)?;
                     }
@@ -358,6 +372,23 @@ impl Startup {
         }
     }
 
+    fn check_room(&mut self, opening: &Opening) -> Result<(), Exit> {
+        match self.on_full_disk {
+            OnFullDisk::Fail if opening.is_resumed() => {
+                let file = format!("a file in {}", Directory::Wal.path());
+                return Err(Exit::DiskFailed { operation: "creation", file, error: DiskError::Full });
+            }
+            OnFullDisk::Start if opening.waits_for_room() => {
+                warn!(self.logger, "the disk is full, and so is the write-ahead log: the start goes on once there is room; \
+                    enlarge the disk or remove files outside of the data directory";
+                    "needed_bytes" => self.config.wal_file_bytes);
+                self.on_full_disk = OnFullDisk::Wait;
+            }
+            OnFullDisk::Start | OnFullDisk::Wait | OnFullDisk::Fail => {}
+        }
+        Ok(())
+    }
+
     fn finish(
         &mut self,
         replayed: Replayed,
@@ -369,6 +400,9 @@ impl Startup {
         let Replayed { wal, replicas, destroyed, writer } = replayed;
         self.keeper.set_trust(DirectoryState::Sound);
         info!(self.logger, "recovered"; "groups" => replicas.len());
+        if wal.is_full() {
+            warn!(self.logger, "the disk is full: produce requests are refused until there is room");
+        }
         Start {
             config: self.config.clone(),
             logger: self.logger.clone(),

@@ -2,7 +2,7 @@
 //!
 //! Invariant: an entry is applied only if its group's log still has it at this location, and only up to the durable
 //! commit index or the first lost entry. Memory stays bounded: batches that are not in segments yet are flushed
-//! meanwhile, and reading waits for that.
+//! meanwhile, and reading waits for that. On a full disk they stay in memory, as they did in the previous run.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -109,14 +109,19 @@ fn measure_tier(broker: &Broker, now: Now, families: &mut Vec<Family>) {
         }
     }
     let (mut failing, mut lost, mut is_unusable) = (0.0f64, 0, false);
-    for (_, problem) in tier.problems(&broker.config, image, broker.process.cluster_id(), now.monotonic) {
+    for (_, problem) in
+        tier.problems(&broker.config, image, &broker.replicas, broker.process.cluster_id(), now.monotonic)
+    {
         match problem {
-            TierProblem::Failing { lasting, .. } | TierProblem::Compacted { lasting, .. } => {
+            TierProblem::Failing { lasting, .. }
+            | TierProblem::Unreadable { lasting, .. }
+            | TierProblem::Compacted { lasting, .. } => {
                 failing = failing.max(lasting.as_secs_f64());
             }
             TierProblem::Lost { .. } => lost += 1,
             TierProblem::NoStore
             | TierProblem::OtherStore
+            | TierProblem::NoClaim
             | TierProblem::Recovered
             | TierProblem::OtherCluster(_)
             | TierProblem::Superseded => is_unusable = true,
@@ -146,7 +151,7 @@ fn measure_tier(broker: &Broker, now: Now, families: &mut Vec<Family>) {
             "Records of tiered partitions led here that are not uploaded yet.",
             waiting_bytes as usize,
         ),
-        gauge("kauri_tier_lost_objects", "Objects, or blocks of them, that reads found missing or damaged.", lost),
+        gauge("kauri_tier_lost_objects", "Objects, or blocks of them, that are missing or damaged.", lost),
         gauge(
             "kauri_tier_read_only",
             "1 if this node neither uploads nor deletes, because it does not own or does not find the tier.",
@@ -155,7 +160,7 @@ fn measure_tier(broker: &Broker, now: Now, families: &mut Vec<Family>) {
         Family::single(
             Gauge,
             "kauri_tier_failing_seconds",
-            "How long uploads or deletions have been failing.",
+            "How long reads, uploads or deletions have been failing.",
             failing,
         ),
     ]);
@@ -288,6 +293,16 @@ fn measure_share_groups(broker: &Broker, families: &mut Vec<Family>) {
         }
     }
     families.extend(by_partition);
+    let help = "Records of partitions led here that a share group gave up without a dead letter.";
+    let mut given_up = Family::new(Counter, "kauri_share_records_given_up_total", help);
+    for (cause, records) in [
+        ("exhausted", broker.share_groups.given_up().exhausted()),
+        ("rejected", broker.share_groups.given_up().rejected()),
+        ("letter_discarded", broker.share_groups.discarded_letters()),
+    ] {
+        given_up.add([("cause", Cow::Borrowed(cause))], records as f64);
+    }
+    families.push(given_up);
     families.extend([
         gauge(
             "kauri_pending_dead_letters",

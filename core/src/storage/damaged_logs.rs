@@ -7,7 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use slog::{Logger, error};
 
 use super::work_queue::WorkQueue;
-use crate::{ids::GroupId, log::segment::ReadError};
+use crate::{
+    ids::{GroupId, Offset},
+    log::segment::ReadError,
+};
 
 pub(super) struct DamagedLogs {
     logger: Logger,
@@ -17,6 +20,8 @@ pub(super) struct DamagedLogs {
     pub(super) queue: WorkQueue,
     /// Logs that were just found to lack compacted records, and must copy them from another replica.
     pub(super) needs_copy: BTreeSet<GroupId>,
+    /// For each log whose last repair found no intact copy, the offset after that chunk.
+    pub(super) unrepaired: BTreeMap<GroupId, Offset>,
     /// How often damage was found since the start.
     pub(super) found: u64,
 }
@@ -24,8 +29,14 @@ pub(super) struct DamagedLogs {
 impl DamagedLogs {
     /// Queues repairs for the groups that start-up found damaged.
     pub(super) fn new(logger: Logger, groups: Vec<GroupId>) -> Self {
-        let (positions, queue, needs_copy) = Default::default();
-        let mut logs = Self { logger, positions, queue, needs_copy, found: groups.len() as u64 };
+        let mut logs = Self {
+            logger,
+            positions: BTreeMap::new(),
+            queue: WorkQueue::default(),
+            needs_copy: BTreeSet::new(),
+            unrepaired: BTreeMap::new(),
+            found: groups.len() as u64,
+        };
         groups.into_iter().for_each(|group| logs.queue_repair(group));
         logs
     }
@@ -45,6 +56,7 @@ impl DamagedLogs {
 
     pub(super) fn cancel_repair(&mut self, group: GroupId) {
         self.positions.remove(&group);
+        self.unrepaired.remove(&group);
         self.queue.remove(group);
     }
 }

@@ -603,6 +603,11 @@ impl Storage {
         self.queues.damage.positions.len() + incomplete.count()
     }
 
+    /// The offset after a damaged chunk of the group's log that no reachable replica could repair.
+    pub(crate) fn unrepaired_before(&self, group: GroupId) -> Option<Offset> {
+        self.queues.damage.unrepaired.get(&group).copied()
+    }
+
     pub(crate) fn verifications_mut(&mut self) -> &mut verification::Verifications {
         &mut self.verifications
     }

@@ -376,7 +376,8 @@ impl SegmentRepairs {
             }
             fetching.tried.insert(to);
         }
-        let log = &replica.partition().expect("only partitions have segment repairs").log;
+        let Partition { state, log } = replica.partition().expect("only partitions have segment repairs");
+        let log_start = state.log_start();
         let may_discard = !fetching.accepts_unverified && !fetching.range.discards() && fetching.sent == 0;
         if may_discard && log.skip_deleted(&mut fetching.range, fetching.begin) {
             debug!(host.logger, "discarding deleted records at the start of a damaged chunk"; "group" => group.0,
@@ -409,6 +410,9 @@ impl SegmentRepairs {
                 return self.begin_write(queues, group);
             }
         }
+        if let Some(offsets) = offsets.as_ref().filter(|offsets| offsets.end > log_start) {
+            queues.damage.unrepaired.insert(group, offsets.end);
+        }
         warn!(host.logger, "no replica could help to repair a segment"; "group" => group.0,
             "position" => fetching.range.position, "offsets" => offsets.map(|range| format!("{}..{}", range.start, range.end)));
         let range = fetching.range.clone();
@@ -432,6 +436,7 @@ impl SegmentRepairs {
         let job = self.job.as_mut().expect("bytes are accepted only during a repair");
         let Stage::Fetching(fetching) = &job.stage else { unreachable!("a repair writes only after fetching") };
         job.stage = Stage::Writing(fetching.range.chunks.len() as u64);
+        queues.damage.unrepaired.remove(&group);
         queues.damage.queue.remove(group);
         queues.damage.queue_repair(group);
         queues.writer.wake(group);

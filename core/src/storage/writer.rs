@@ -157,7 +157,9 @@ impl LogWriter {
                 write(self, groups.get_mut(&group).and_then(HasLog::log).expect("only logs are flushed"), true);
             }
         }
-        self.scheduler.memory() <= memory_max || has_room && self.operations.is_empty()
+        // A full disk must not stop the replay, because only a running node frees space. The previous run held the
+        // batches that have no room in its memory too.
+        self.scheduler.memory() <= memory_max || self.operations.is_empty()
     }
 
     /// When writes resume after the disk was full.
@@ -275,13 +277,13 @@ mod tests {
     }
 
     #[test]
-    fn a_replay_waits_while_memory_and_disk_are_full() {
+    fn a_replay_waits_for_writes_but_not_for_room() {
         let mut replay = Replay::default();
         let body = Bytes::from(vec![1; SEGMENT_FLUSH_BYTES / 2]);
         (0..=STARTUP_BUDGETS * Resources::REFERENCE.tail_bytes / body.len()).for_each(|_| replay.add(&body));
         assert!(!replay.poll());
         replay.complete_all(&Err(DiskError::Full));
-        assert!(!replay.poll() && replay.effects.disk.is_empty());
+        assert!(replay.poll() && replay.effects.disk.is_empty());
         replay.now = replay.now + SEGMENT_FULL_RETRY;
         assert_eq!(replay.writer.retry_at(), Some(replay.now));
         replay.poll();

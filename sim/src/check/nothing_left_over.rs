@@ -12,7 +12,7 @@ use kauri_core::{
 };
 
 use crate::{
-    check::inside::tier_keeps_records::{is_deletable, partitions},
+    check::inside::tier_keeps_records::{is_deletable, lacks_description, partitions},
     failure::Failure,
     time::{Instant, Span},
     world::{World, core::Core, node::Node},
@@ -130,7 +130,11 @@ fn work_of_the_tier<C: Core>(world: &World<C>, node: &Node<C>) -> Vec<String> {
             && state.local_start() < state.next_offset()
     });
     let local = local.map(|(group, state)| format!("the records of group {group} from {}", state.local_start()));
-    obsolete.map(|name| format!("the object {name} to delete")).chain(local).collect()
+    let undescribed = states
+        .iter()
+        .filter(|(group, state)| state.manifest().is_used() && lacks_description(image, **group, world.store.objects()))
+        .map(|(group, _)| format!("group {group} to describe"));
+    obsolete.map(|name| format!("the object {name} to delete")).chain(local).chain(undescribed).collect()
 }
 
 fn surplus_links<C: Core>(world: &World<C>, node: &Node<C>) -> Option<String> {

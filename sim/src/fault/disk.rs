@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use kauri_core::{
-    io::{DiskError, Exit, FileName},
+    io::{Directory, DiskError, Exit, FileName},
     limits::segment_chunk_bytes,
 };
 
@@ -291,7 +291,10 @@ impl<C: Core> World<C> {
         let is_node_damaged = self.copies.is_node_damaged(index);
         match exit {
             Exit::DiskFailed { error: DiskError::Io { .. }, .. } => process.seen_errors.io,
-            Exit::DiskFailed { error: DiskError::Full, .. } => process.seen_errors.full,
+            // Only a first start needs room. Later ones must succeed, because only a running node frees space.
+            Exit::DiskFailed { error: DiskError::Full, .. } => {
+                process.seen_errors.full && self.nodes[index].queue.disk().list(Directory::Wal).is_empty()
+            }
             Exit::DiskFailed { error: DiskError::NotFound, .. }
             | Exit::Damaged { .. }
             | Exit::Refused(_)

@@ -145,6 +145,15 @@ impl Plan {
             )
         };
         let needs_copies = self.resolve_disaster_conflicts(&mut faults, is_damage);
+        // Only now, because these crashes are no damage. Of disks that fill at once, the last one's node restarts.
+        for (number, together) in faults.chunk_by(|one, next| one.at == next.at).enumerate() {
+            if let Some(TimedFault { at, fault: Fault::Disk { node, fault: DiskFault::Full { lasting, .. } } }) =
+                together.last()
+            {
+                let restarts = self.draw_restarts(*node, *at, *lasting, number);
+                self.faults.extend(restarts);
+            }
+        }
         self.faults.extend(faults);
         // The sort is stable, so simultaneous faults of other kinds keep their order.
         self.faults.sort_by_key(|fault| fault.at);
@@ -165,6 +174,19 @@ impl Plan {
         let one_in = if loses_nodes && swarm.one_over_budget_in > 1 { 0 } else { swarm.one_over_budget_in };
         let over = one_in > 0 && rng.below(one_in) == 0;
         self.budget = DiskBudget { disks: (fewest - 1) / 2, over };
+    }
+
+    /// In half of the cases, crashes a node several times while its disk is full. The first starts use up its spare files.
+    fn draw_restarts(&self, node: usize, from: Span, lasting: Span, number: usize) -> Vec<TimedFault> {
+        let mut rng = Rng::new(self.seed, "plan restarts on a full disk", node, number);
+        let count = if rng.coin() { rng.range(2, 6) } else { 0 };
+        let draw = |_| {
+            let at = rng.span(from, from + lasting);
+            let kind = *rng.pick(&[CrashKind::Process, CrashKind::Power]);
+            let down = rng.exponential(Span::milliseconds(200)).min(from + lasting - at);
+            TimedFault { at, fault: Fault::Crash { nodes: vec![node], kind, down } }
+        };
+        (0..count).map(draw).collect()
     }
 
     fn draw_disk_faults(&self, kind: DiskFaultKind, is_dense: bool) -> Vec<TimedFault> {

@@ -141,6 +141,15 @@ def test_attempts(group):
     group.check("no sixth", session.acquire(), [(1, 1, 5)])
 
 
+def test_attempts_of_closing_sessions(group):
+    queue(group, [1], {"share.delivery.count.limit": 2})
+    for count in (1, 2):
+        session = Session(group)
+        group.check("closing raises the count", session.acquire(), [(0, 0, count)])
+        session.acknowledge((0, 0, RELEASE), epoch=-1)
+    group.check("closing uses up the attempts", Session(group).fetch(wait_ms=2000), [])
+
+
 def test_no_bytes(group):
     queue(group, [2, 2])
     session = Session(group)

@@ -70,6 +70,11 @@ impl Key {
         Self::ALL.into_iter().find(|key| key.name() == name)
     }
 
+    /// Whether `--help` and the reference page leave the key out, because only Kauri's own tests should set it.
+    pub fn is_hidden(self) -> bool {
+        self == Self::NewestFeatureLevel
+    }
+
     /// The name in a file: `data_dir`.
     pub fn name(self) -> &'static str {
         self.setting().name

@@ -56,8 +56,7 @@ settings! {
         /// This is not an address. See [several nodes on one host](../operations/sizing.md).
         Host = text("host", "NAME"),
             host: Option<String> = None;
-        /// The highest feature level that this node offers. Level 2 is artificial and only for test clusters.
-        /// Use it to [try an upgrade](../operations/upgrading.md#trying-it).
+        /// The highest feature level that this node offers. Level 3 is artificial and only for test clusters.
         NewestFeatureLevel = count("newest_feature_level", Int(1, FeatureLevel::ARTIFICIAL.0 as i32)),
             newest_level: FeatureLevel = FeatureLevel::NEWEST;
     }
@@ -204,10 +203,15 @@ settings! {
             .kafka("log.segment.bytes"),
             segment_bytes: u64 = 1 << 30;
         /// Where tiered topics keep their records: s3://, gs:// or az://BUCKET/PREFIX, or a directory that all nodes share.
-        /// See [tiered storage](../operations/tiered-storage.md).
+        /// gs:// and az:// were never run. See [tiered storage](../operations/tiered-storage.md).
         RemoteStorage = text("remote_storage", "LOCATION"),
             remote_storage: Option<String> = None;
+        /// A file with the bucket's variables as NAME=VALUE lines, or a directory with a file for each.
+        /// It is read again after a failed request, so a new key needs no restart.
+        RemoteStorageCredentials = text("remote_storage_credentials", "PATH"),
+            remote_storage_credentials: Option<String> = None;
         /// How fast files are read in the background to find damage. 0 disables scrubbing.
+        /// [Remote storage](../operations/tiered-storage.md#the-scrub) is read at a 32nd of this rate.
         ScrubBytesPerSecond = bytes("scrub_bytes_per_second", RATE).derived("4 MiB for each core, 8 to 64 MiB"),
             scrub_bytes_per_second: u64 = 8 << 20;
         /// How often a leader checks whether retention deletes records.
@@ -333,7 +337,7 @@ settings! {
         compaction_bytes_per_second: Option<u64> = None;
         /// Bytes per second that this node may upload to remote storage.
         upload_bytes_per_second: Option<u64> = None;
-        /// How often remote storage is searched for objects that an earlier deletion has missed.
+        /// How often remote storage is searched for objects that an earlier deletion has missed, or that are gone.
         tier_sweep_interval: Duration = Duration::from_secs(24 * 3600);
         /// Kafka's offsets.topic.num.partitions and transaction.state.log.num.partitions.
         coordinator_partitions: i32 = 50;

@@ -2,8 +2,8 @@
 //!
 //! Owns the directory's ids, its boot number and the cluster's formation. Invariants: the boot number is durable before
 //! startup continues. The file is replaced atomically by renaming `identity.new`. A damaged file, another node's file,
-//! or data without the file is refused and never overwritten. `identity.new` is preallocated, so a node can start on a
-//! full disk.
+//! or data without the file is refused and never overwritten. `identity.new` is preallocated. If a full disk has taken
+//! that space too, the file's two copies are overwritten one after the other, so that one of them is always intact.
 //!
 //! A node that may have lost votes or acknowledgements begins a new incarnation: it gets a new directory id, and its
 //! files move to `previous/`. The identity records that move first, so a start after a crash completes it before it
@@ -148,6 +148,8 @@ pub struct IdentityKeeper {
     step: Step,
     operation: Option<OperationId>,
     window: Window,
+    /// The file was read from its second copy, and has not been written since.
+    is_first_copy_damaged: bool,
 }
 
 /// How many unreadable sectors to tolerate: as many as one of the identity's two copies usually occupies.
@@ -173,6 +175,11 @@ enum Step {
     Sync(Identity),
     Rename(Identity),
     SyncDirectory(Identity),
+    /// The remaining actions of a change in place.
+    Overwrite {
+        identity: Identity,
+        actions: VecDeque<DiskAction>,
+    },
     /// Preallocates `identity.new`, so the next change needs no free space.
     MakeAhead,
     SyncAhead,
@@ -186,7 +193,17 @@ impl IdentityKeeper {
     pub fn start(node: NodeId, newest_level: FeatureLevel, random: &mut Rng) -> Self {
         let fresh = Fresh { directory: DirectoryId(Uuid(random.bytes16())), wal_key: WalKey(random.next_u64()) };
         let (step, window) = (Step::Read, window());
-        Self { node, newest_level, fresh, durable: None, wanted: None, step, operation: None, window }
+        Self {
+            node,
+            newest_level,
+            fresh,
+            durable: None,
+            wanted: None,
+            step,
+            operation: None,
+            window,
+            is_first_copy_damaged: false,
+        }
     }
 
     /// Rereads a file that looked damaged, in case the read error was transient.
@@ -314,7 +331,7 @@ impl IdentityKeeper {
             self.step = Step::Move(moving.actions().into());
         }
         let action = match &self.step {
-            Step::Move(actions) => actions[0].clone(),
+            Step::Move(actions) | Step::Overwrite { actions, .. } => actions[0].clone(),
             Step::Idle => return,
             Step::Read => {
                 if let Fetched::Wait = self.window.bytes(FileName::Identity, 0, IDENTITY_BYTES_MAX + 1) {
@@ -366,6 +383,14 @@ impl IdentityKeeper {
                 self.wanted = Some(self.new_identity());
                 Step::Idle
             }
+            Step::Write(identity) if matches!(result, Err(DiskError::Full)) && self.fits_in_place(&identity) => {
+                Step::Overwrite { actions: self.overwrite(&identity), identity }
+            }
+            Step::Overwrite { identity, mut actions } => {
+                result.as_ref().map_err(failed("write", FileName::Identity))?;
+                actions.pop_front();
+                if actions.is_empty() { Step::SyncDirectory(identity) } else { Step::Overwrite { identity, actions } }
+            }
             Step::Write(identity) => {
                 result.as_ref().map_err(failed("write", FileName::IdentityNew))?;
                 Step::Cut(identity)
@@ -385,6 +410,7 @@ impl IdentityKeeper {
             Step::SyncDirectory(identity) => {
                 result.as_ref().map_err(failed("directory sync", FileName::Identity))?;
                 self.durable = Some(identity);
+                self.is_first_copy_damaged = false;
                 Step::MakeAhead
             }
             Step::MakeAhead | Step::SyncAhead if matches!(result, Err(DiskError::Full)) => Step::Idle,
@@ -411,6 +437,25 @@ impl IdentityKeeper {
             Step::Read | Step::Idle => panic!("the identity keeper issues no operation while it reads or is idle"),
         };
         Ok(true)
+    }
+
+    fn fits_in_place(&self, identity: &Identity) -> bool {
+        self.durable.as_ref().is_some_and(|durable| durable.encode().len() == identity.encode().len())
+    }
+
+    /// The actions that change the file without free space. The copy that was read goes last: the other may be torn.
+    fn overwrite(&self, identity: &Identity) -> VecDeque<DiskAction> {
+        let file = FileName::Identity;
+        let copy = one_copy(identity);
+        let second = copy.len() as u64;
+        let offsets = if self.is_first_copy_damaged { [0, second] } else { [second, 0] };
+        // A killed process may have left the copy that was read only in the page cache.
+        let mut actions = VecDeque::from([DiskAction::Sync { file }]);
+        for offset in offsets {
+            actions.push_back(DiskAction::Write { file, offset, slices: vec![copy.clone()] });
+            actions.push_back(DiskAction::Sync { file });
+        }
+        actions
     }
 
     /// Handles a completed read. More reads follow if some sectors are unreadable.
@@ -440,11 +485,17 @@ impl IdentityKeeper {
             )));
         }
         found.check_level(self.newest_level)?;
+        self.is_first_copy_damaged = !bytes.starts_with(&one_copy(&found));
         let boot = BootNumber(found.boot.0 + 1);
         self.wanted = Some(Identity { boot, ..found.clone() });
         self.durable = Some(found);
         Ok(())
     }
+}
+
+fn one_copy(identity: &Identity) -> Bytes {
+    let both = identity.encode();
+    both.slice(..both.len() / 2)
 }
 
 /// Reads the whole file at once, with zeros for unreadable sectors.
@@ -458,8 +509,8 @@ fn refuse_data_without_identity(result: &DiskResult) -> Result<(), Exit> {
     match result {
         Ok(DiskOutput::List(files)) if files.is_empty() => Ok(()),
         Ok(DiskOutput::List(files)) => Err(Exit::Refused(format!(
-            "this data directory holds {} but no file named identity: restore that file, or empty the directory to \
-             start as a new one",
+            "this data directory holds {} but no file named identity: restore that file. Otherwise move the directory \
+             away and keep it: with an empty one, the node gets back only what other nodes have",
             files[0].0.path()
         ))),
         Ok(DiskOutput::Done | DiskOutput::Read(_)) => panic!("a directory listing returns a list"),

@@ -3,9 +3,9 @@
 //! [`Recovery`] finds the end of the log, then reads and verifies all *proven* writes: those known to have been synced.
 //! [`Opening`] then starts a new file. Its first write records the end of the previous file and *carries* (rewrites)
 //! the last write if that was complete but unproven, and the few records of a short-lived previous run. The node runs
-//! only after that write is synced.
+//! only after that write is synced. If the disk has no room for a file, the log goes on in its last one instead.
 //!
-//! Invariants: the disk is unchanged until the caller opens the log. A file from an earlier run is never appended to.
+//! Invariants: the disk is unchanged until the caller opens the log. No complete write of the log is overwritten.
 //! After a crash at any moment the same records are recovered, and repeated crashes use a bounded number of files.
 
 mod decision;
@@ -13,6 +13,7 @@ mod opening;
 mod reader;
 mod repair;
 mod replay;
+mod resumption;
 mod survey;
 mod window;
 
@@ -31,6 +32,7 @@ pub use self::{
 use self::{
     reader::{Next, Reader, WriteRange},
     repair::Tail,
+    resumption::LogInPlace,
     survey::{Findings, Survey},
 };
 use super::{
@@ -124,6 +126,8 @@ struct End {
     held: Vec<FileSequence>,
     /// Files with unreadable sectors.
     unreadable: BTreeSet<FileSequence>,
+    /// What a full disk leaves instead of a rewrite. `None` if the log has no write.
+    in_place: Option<Box<LogInPlace>>,
 }
 
 impl Recovery {
@@ -310,6 +314,8 @@ impl Reading {
         records: &mut Vec<RecoveredRecord>,
     ) -> End {
         let mut write_ranges = std::mem::take(&mut self.findings.proven);
+        let file_bytes = self.reader.file_bytes();
+        let in_place = file_bytes.map(|bytes| LogInPlace::new(&write_ranges, self.reader.tail().clone(), bytes).into());
         let mut held = std::mem::take(&mut self.findings.held);
         let mut deferred_records = std::mem::take(&mut self.carried);
         let carried_from = before.filter(|_| self.unproven.iter().all(can_be_carried));
@@ -329,7 +335,7 @@ impl Reading {
         let (never_opened, free) = (self.findings.never_opened, std::mem::take(&mut self.findings.free));
         let mut unreadable = std::mem::take(&mut self.findings.unreadable);
         unreadable.extend(self.reader.unreadable());
-        End { write_ranges, tail, number, deferred_records, last, never_opened, free, held, unreadable }
+        End { write_ranges, tail, number, deferred_records, last, never_opened, free, held, unreadable, in_place }
     }
 }
 

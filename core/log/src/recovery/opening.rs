@@ -1,6 +1,7 @@
-//! The writing half of recovery: prepares this run's first WAL file and its first write.
+//! The writing half of recovery: prepares this run's first WAL file and its first write. Without room for that
+//! file, [`Resumption`] prepares the log's last one, and no record is rewritten.
 //!
-//! Invariants: the chosen file holds no needed data, even after a crash. The originals of rewritten records are
+//! Invariants: a new file holds no needed data, even after a crash. The originals of rewritten records are
 //! overwritten only after a second write proves that the first was synced.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -11,7 +12,10 @@ use kauri_base::{
     time::{Monotonic, Now},
 };
 
-use super::{End, Progress, ReplayPlan, Rules, reader::WriteRange};
+use super::{
+    End, Progress, ReplayPlan, Rules,
+    resumption::{Resumption, end_ranges_at},
+};
 use crate::{
     record::{RecoveredRecord, WalEvent, WalRecord},
     wal::{FileCreation, Pool, Wal, WalConfig, WalStart},
@@ -32,6 +36,8 @@ pub struct Opening {
     config: WalConfig,
     rules: Rules,
     phase: Phase,
+    /// The log goes on in its last file.
+    is_resumed: bool,
 }
 
 #[derive(Debug)]
@@ -46,7 +52,13 @@ enum Phase {
         files: Files,
         end: End,
     },
-    /// The first write of the new file.
+    /// There was no room for a new file.
+    Resume {
+        resumption: Resumption,
+        files: Files,
+        end: End,
+    },
+    /// The first write of this run.
     Open {
         wal: Wal,
         end: End,
@@ -106,7 +118,17 @@ impl Opening {
             std::mem::replace(&mut sizes, needed).into_iter().for_each(|(file, size)| pool.add(file, size));
         }
         let files = Files { needed: sizes, pool, adopted, newest };
-        Self { config, rules, phase: Phase::Discard { files, end } }
+        Self { config, rules, phase: Phase::Discard { files, end }, is_resumed: false }
+    }
+
+    /// Whether the disk had no room for a new file, so that the log goes on in its last one.
+    pub fn is_resumed(&self) -> bool {
+        self.is_resumed
+    }
+
+    /// Whether even the first write must wait until the disk has room.
+    pub fn waits_for_room(&self) -> bool {
+        matches!(&self.phase, Phase::Open { wal, .. } if wal.waits_for_room())
     }
 
     /// Advances the opening. Once the WAL is open, outputs the rewritten records with their new locations.
@@ -129,13 +151,24 @@ impl Opening {
                 Phase::Create { creation, .. } => {
                     creation.poll(effects, ids);
                     if creation.has_no_room() {
-                        let file = FileName::Wal(creation.file()).path();
-                        return Err(Exit::DiskFailed { operation: "creation", file, error: DiskError::Full });
+                        self.resume()?;
+                        continue;
                     }
                     if !creation.is_ready() {
                         return Ok(Progress::Waiting);
                     }
                     self.open();
+                }
+                Phase::Resume { resumption, files, .. } => {
+                    files.pool.poll(effects, ids);
+                    if files.pool.is_removing() {
+                        return Ok(Progress::Waiting);
+                    }
+                    resumption.poll(effects, ids);
+                    if !resumption.is_ready() {
+                        return Ok(Progress::Waiting);
+                    }
+                    self.open_in_place();
                 }
                 Phase::Open { wal, end, events } => {
                     wal.poll(now, effects, ids, events);
@@ -174,6 +207,7 @@ impl Opening {
         };
         let start = WalStart {
             file: creation.file(),
+            offset: 0,
             file_bytes: creation.size(),
             number: end.number,
             previous: end.tail.previous,
@@ -185,7 +219,47 @@ impl Opening {
         self.phase = Phase::Open { wal: Wal::new(self.config, start), end, events: Vec::new() };
     }
 
-    /// The first write of the new file is durable.
+    fn resume(&mut self) -> Result<(), Exit> {
+        let Phase::Create { creation, mut files, mut end } = std::mem::replace(&mut self.phase, Phase::Transition)
+        else {
+            panic!("the WAL is not in the opening phase that this step belongs to")
+        };
+        let Some(log) = end.in_place.take() else {
+            let file = FileName::Wal(creation.file()).path();
+            return Err(Exit::DiskFailed { operation: "creation", file, error: DiskError::Full });
+        };
+        files.needed.remove(&log.file());
+        files.pool.withdraw(log.file());
+        // Free files are left only if a sync found the disk full. They may be newer than the log's last file.
+        files.pool.shrink(u64::MAX);
+        self.is_resumed = true;
+        self.phase = Phase::Resume { resumption: Resumption::new(*log), files, end };
+        Ok(())
+    }
+
+    fn open_in_place(&mut self) {
+        let Phase::Resume { resumption, files, mut end } = std::mem::replace(&mut self.phase, Phase::Transition) else {
+            panic!("the WAL is not in the opening phase that this step belongs to")
+        };
+        let log = resumption.log;
+        end.number = WriteNumber(log.tail.number.0 + 1);
+        let start = WalStart {
+            file: log.file(),
+            offset: log.tail.previous.end,
+            file_bytes: log.file_bytes,
+            number: end.number,
+            previous: log.tail.previous,
+            previous_directory: log.tail.directory,
+            opening: Vec::new(),
+            older: files.needed,
+            pool: files.pool,
+        };
+        end.write_ranges = log.write_ranges;
+        let wal = Wal::new(self.config, start).on_full_disk();
+        self.phase = Phase::Open { wal, end, events: Vec::new() };
+    }
+
+    /// The first write of this run is durable.
     fn opened(&mut self) {
         let Phase::Open { wal, end, events } = std::mem::replace(&mut self.phase, Phase::Transition) else {
             panic!("the WAL is not in the opening phase that this step belongs to")
@@ -194,9 +268,10 @@ impl Opening {
             WalEvent::Placed { location, .. } => Some(location),
             WalEvent::Durable(_) | WalEvent::Full | WalEvent::Room => None,
         });
-        // The records now are in the new file.
         let mut records = VecDeque::from(end.deferred_records);
-        for found in &mut records {
+        // Rewritten records now are in the new file.
+        let rewritten = if self.is_resumed { 0 } else { records.len() };
+        for found in records.range_mut(..rewritten) {
             found.write = end.number;
             found.location = match &found.record {
                 WalRecord::Entry(_) | WalRecord::Fill(_) => {
@@ -214,7 +289,7 @@ impl Opening {
         }
         let (file, written) = wal.end();
         let mut write_ranges = end.write_ranges;
-        write_ranges.push(WriteRange { file, start: 0, end: written });
+        end_ranges_at(&mut write_ranges, file, written);
         let replay = ReplayPlan::new(self.rules, write_ranges);
         self.phase = Phase::Opened { wal, last: end.last, records, replay };
     }
@@ -224,6 +299,9 @@ impl Opening {
         match &mut self.phase {
             Phase::Discard { files, .. } => files.pool.handle(operation, result),
             Phase::Create { creation, .. } => creation.handle(operation, result),
+            Phase::Resume { resumption, files, .. } => {
+                Ok(files.pool.handle(operation, result)? || resumption.handle(operation, result)?)
+            }
             Phase::Open { wal, events, .. } => wal.handle(now, operation, result, events),
             // These events only concern preallocation of the next file, which `Wal::is_full` also reports.
             Phase::Opened { wal, .. } => wal.handle(now, operation, result, &mut Vec::new()),
@@ -235,7 +313,7 @@ impl Opening {
     pub fn next_deadline(&self) -> Option<Monotonic> {
         match &self.phase {
             Phase::Open { wal, .. } | Phase::Opened { wal, .. } => wal.next_deadline(),
-            Phase::Discard { .. } | Phase::Create { .. } | Phase::Transition => None,
+            Phase::Discard { .. } | Phase::Create { .. } | Phase::Resume { .. } | Phase::Transition => None,
         }
     }
 

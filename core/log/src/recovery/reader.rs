@@ -138,6 +138,11 @@ impl Reader {
         self.tail.as_ref().expect("recovery has read at least one WAL write")
     }
 
+    /// The size of the last write's file according to its headers. `None` if no write was read.
+    pub(super) fn file_bytes(&self) -> Option<u64> {
+        self.file_bytes
+    }
+
     pub(super) fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
         self.window.poll(effects, ids);
     }

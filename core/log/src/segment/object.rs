@@ -26,6 +26,9 @@ const BLOCK_BYTES: usize = 1 << 20;
 const SEEK_BYTES: usize = 8 << 10;
 /// `KTI` and the version of the format.
 const MAGIC: [u8; 4] = *b"KTI\x01";
+/// The magic, the group and the number of rows.
+const INDEX_HEAD_BYTES: usize = 16;
+const BLOCK_ROW_BYTES: usize = 37;
 
 record! {
     /// The batches from `start` to `end`. Empty batches are not stored, so some offsets may have no batch.
@@ -84,6 +87,21 @@ impl Row {
         let rest = index.strip_prefix(&MAGIC).filter(|_| crc::of(index) == self.crc)?;
         let (_, rows) = <(GroupId, Vec<Self>)>::from_bytes(rest).ok()?;
         (rows.first()?.start == self.start && rows.last()?.end == self.end).then_some(rows)
+    }
+
+    /// The blocks of an object whose row is lost, from its last bytes. Without the row's checksum, the index must fit
+    /// the object's `size` and the `end` in its name. `None` for a page, and if the index is damaged.
+    pub fn blocks_in_tail(tail: &[u8], size: u64, end: Offset) -> Option<Vec<Self>> {
+        (INDEX_HEAD_BYTES..=tail.len()).step_by(BLOCK_ROW_BYTES).find_map(|index_bytes| {
+            let rest = tail[tail.len() - index_bytes..].strip_prefix(&MAGIC)?;
+            let (_, rows) = <(GroupId, Vec<Self>)>::from_bytes(rest).ok()?;
+            let is_block = |row: &Self| row.kind == RowKind::Block && row.bytes > 0 && row.start < row.end;
+            let fits = rows.iter().all(is_block)
+                && rows.is_sorted_by(|one, next| one.end == next.start)
+                && rows.last()?.end == end
+                && rows.iter().try_fold(index_bytes as u64, |sum, row| sum.checked_add(row.bytes)) == Some(size);
+            fits.then_some(rows)
+        })
     }
 
     /// The row and the content of a page that lists these objects.

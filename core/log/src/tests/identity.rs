@@ -125,6 +125,27 @@ fn a_node_boots_on_a_full_disk() {
     }
 }
 
+#[test]
+fn crashes_without_room_for_a_second_file_leave_an_intact_copy() {
+    let mut disk = Disk::default();
+    let mut boot = started(&mut disk, 1).identity().unwrap().boot;
+    disk.delete(FileName::IdentityNew);
+    disk.capacity = Some(disk.used());
+    let mut random = Rng::new(1, NODE, "power", 0);
+    for number in 2..1000 {
+        let mut start = Start::new(NODE, number, random.below(12));
+        let is_over = start.settle(&mut disk).unwrap().is_ok();
+        assert!(!is_over || start.keeper.is_durable());
+        if let Some(identity) = start.keeper.identity() {
+            assert!(identity.boot > boot, "no boot number is used twice");
+            boot = identity.boot;
+        }
+        let crash = if random.below(2) == 0 { Crash::Process } else { Crash::Torn };
+        disk.crash(crash, &mut random);
+    }
+    assert!(boot > BootNumber(100));
+}
+
 /// The file holds everything twice.
 #[test]
 fn a_flipped_bit_in_one_copy_is_harmless() {

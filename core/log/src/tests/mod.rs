@@ -3,6 +3,7 @@
 mod crash;
 mod damage;
 mod format;
+mod full_disk;
 mod identity;
 mod machine;
 mod offline;

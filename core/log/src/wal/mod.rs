@@ -57,6 +57,8 @@ pub struct WalConfig {
 pub(crate) struct WalStart {
     /// A prepared file.
     pub(crate) file: FileSequence,
+    /// Where the first write goes.
+    pub(crate) offset: u64,
     pub(crate) file_bytes: u64,
     /// The number of the first write.
     pub(crate) number: WriteNumber,
@@ -74,6 +76,8 @@ pub(crate) struct WalStart {
 pub struct Wal {
     config: WalConfig,
     current: OpenFile,
+    /// What was written beyond `file_bytes` in a larger file. It keeps [`Wal::position`] from falling.
+    surplus: u64,
     /// Files before the current one that were not released, with their sizes.
     older: BTreeMap<FileSequence, u64>,
     pool: Pool,
@@ -157,7 +161,8 @@ impl Wal {
         }
         Self {
             config,
-            current: OpenFile { sequence: start.file, offset: 0, size: start.file_bytes },
+            current: OpenFile { sequence: start.file, offset: start.offset, size: start.file_bytes },
+            surplus: 0,
             older: start.older,
             pool: start.pool,
             spare: Spare::Wanted { file: FileSequence(start.file.0 + 1) },
@@ -172,6 +177,19 @@ impl Wal {
             mark_at: None,
             full: false,
             times: Histogram::default(),
+        }
+    }
+
+    /// Counts the disk as full until the next file is ready, so that producers do not use up the rest of this one.
+    pub(crate) fn on_full_disk(self) -> Self {
+        Self { full: true, ..self }
+    }
+
+    /// Whether no write can finish until the disk has room.
+    pub(crate) fn waits_for_room(&self) -> bool {
+        match &self.in_flight {
+            Some(write) => write.had_no_room,
+            None => self.is_file_over() && matches!(self.spare, Spare::Waiting { .. }),
         }
     }
 
@@ -264,11 +282,18 @@ impl Wal {
         offset > 0 && offset + length > size
     }
 
+    /// A start on a full disk may continue a file from a run with a larger `file_bytes`. The current file is never
+    /// released, so filling that one could use up the whole budget.
+    fn leaves_large_file(&self) -> bool {
+        let has_spare = matches!(&self.spare, Spare::Creating(creation) if creation.is_ready());
+        has_spare && self.current.offset >= self.config.file_bytes
+    }
+
     fn start_write(&mut self, effects: &mut Effects, ids: &mut OperationIds, events: &mut Vec<WalEvent>) {
         if self.queue.is_empty() {
             return;
         }
-        if self.is_file_over() {
+        if self.is_file_over() || self.leaves_large_file() {
             let Spare::Creating(creation) = &self.spare else { return };
             if !creation.is_ready() {
                 return;
@@ -276,13 +301,18 @@ impl Wal {
             let sequence = creation.file();
             let next = OpenFile { sequence, offset: 0, size: creation.size() };
             let full = std::mem::replace(&mut self.current, next);
+            if full.size > self.config.file_bytes {
+                self.surplus += full.offset.saturating_sub(self.config.file_bytes);
+            }
             self.older.insert(full.sequence, full.bytes());
             self.spare = Spare::Wanted { file: FileSequence(sequence.0 + 1) };
         }
         let next = self.queue.pop_front().expect("the queue of WAL writes is not empty");
         let (number, since, bytes, has_records) = (next.number, next.since, next.bytes(), !next.is_empty());
         let OpenFile { sequence: file, offset, size } = self.current;
-        let location = WriteLocation { file, file_bytes: size, offset, opens: number == self.opening };
+        // Recovery rebuilds a damaged header inside a file without this flag.
+        let opens = number == self.opening && offset == 0;
+        let location = WriteLocation { file, file_bytes: size, offset, opens };
         let laid_out = next.lay_out(self.config.key, location, self.previous, &self.previous_directory, events);
         self.current.offset = laid_out.header.end();
         self.previous = laid_out.header.as_previous(laid_out.header_crc);
@@ -406,7 +436,7 @@ impl Wal {
 
     /// A monotonic byte position across all files, counting each earlier file as full.
     pub fn position(&self) -> u64 {
-        self.current.sequence.0 * self.config.file_bytes + self.current.offset
+        self.current.sequence.0 * self.config.file_bytes + self.surplus + self.current.offset
     }
 
     /// The oldest file that was not released.

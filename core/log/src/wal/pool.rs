@@ -60,6 +60,11 @@ impl Pool {
         self.held.insert(file, size);
     }
 
+    /// Forgets a file if it is held, because it stays a part of the log.
+    pub(crate) fn withdraw(&mut self, file: FileSequence) {
+        self.held.remove(&file);
+    }
+
     pub(crate) fn release_held(&mut self) {
         for (file, size) in std::mem::take(&mut self.held) {
             self.add(file, size);

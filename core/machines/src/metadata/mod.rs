@@ -21,6 +21,7 @@ pub mod refusal;
 pub mod security;
 pub mod state;
 pub mod tier;
+pub mod tier_description;
 pub mod topic;
 pub mod topic_config;
 pub mod voters;

@@ -24,7 +24,7 @@ record! {
         )]
         UnknownDirectory { node: NodeId, registered: DirectoryId, offered: DirectoryId } = 5,
         #[error(
-            "node {node} has data directory {registered} by now: {offered} was replaced and never comes back; remove that directory and start the node with an empty one"
+            "node {node} has data directory {registered} by now: {offered} was replaced and never comes back; start the node with the newer directory. If that is lost, start it with an empty one, and keep this one for `kauri recover` until all replicas are in sync"
         )]
         ReplacedDirectory { node: NodeId, registered: DirectoryId, offered: DirectoryId } = 21,
         #[error(
@@ -107,7 +107,7 @@ record! {
         )]
         NodeRemoved(NodeId) = 31,
         #[error(
-            "the cluster has a node {0} with another peer address: empty this data directory and set `node` to a free id, or remove that node first with `kauri node remove {0}`"
+            "the cluster has a node {0} with another peer address: start with a new, empty data directory and set `node` to a free id, or remove that node first with `kauri node remove {0}`"
         )]
         NodeIdTaken(NodeId) = 32,
         #[error(
@@ -154,7 +154,7 @@ record! {
             group_config::GROUP_CONFIGS_BYTES_MAX >> 20
         )]
         GroupConfigsFull = 49,
-        #[error("a topic of this name exists already, and is no mirror of this source: delete it, or leave it out")]
+        #[error("a topic of this name exists already, and is no mirror of this source: leave it out, or delete it with all its records")]
         OtherSource = 50,
         #[error("the topic was promoted, and cannot become a mirror again")]
         Promoted = 51,

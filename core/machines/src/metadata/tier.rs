@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use kauri_base::ids::{ClusterId, GroupId, ImageVersion, NodeId, TierId, TopicId};
+use kauri_base::ids::{ClusterId, FeatureLevel, GroupId, ImageVersion, NodeId, TierId, TopicId};
 
 use super::{MetadataImage, MetadataOutcome, MetadataState, Refusal, TopicConfigs};
 
@@ -143,6 +143,17 @@ impl MetadataImage {
         self.tier.access.get(&node).copied()
     }
 
+    /// Whether the node has a store, and has last reported that it finds the tier there.
+    pub fn reaches_tier(&self, node: NodeId) -> bool {
+        let registration = self.node(node).and_then(|node| node.registration.as_ref());
+        registration.is_some_and(|it| it.has_remote_storage) && self.tier_access(node) == Some(true)
+    }
+
+    /// The live nodes that [reach the tier](Self::reaches_tier).
+    pub fn nodes_with_tier(&self) -> impl Iterator<Item = NodeId> {
+        self.nodes().filter(|node| node.is_live() && self.reaches_tier(node.id)).map(|node| node.id)
+    }
+
     /// Checks a change of a topic's configurations, or those of a new topic, against the rules of tiered storage.
     pub fn check_tiering(&self, before: Option<&TopicConfigs>, after: &TopicConfigs) -> Result<(), Refusal> {
         let invalid = |reason: &str| Err(Refusal::InvalidTiering(reason.to_owned()));
@@ -161,11 +172,16 @@ impl MetadataImage {
 
     /// A directory that the nodes do not share would hold the only copy of records, so all must have found the tier.
     fn check_tier_access(&self) -> Result<(), Refusal> {
+        // From level 2 on, nodes also report an outage. One that hits all of them says nothing against their locations.
+        let is_outage = self.level() >= FeatureLevel::SECOND
+            && self.tier().is_some_and(|tier| tier.is_used)
+            && self.nodes_with_tier().next().is_none();
         let mut unreported = None;
         for node in self.nodes().filter(|node| node.is_live()) {
             let has_store = node.registration.as_ref().is_some_and(|it| it.has_remote_storage);
             let reason = match self.tier_access(node.id) {
                 _ if !has_store => "has no remote_storage; start all nodes with the same location",
+                Some(false) if is_outage => continue,
                 Some(false) => {
                     "cannot use its remote_storage; all nodes need the same bucket or shared directory, and \
                      `kauri doctor` shows the cause"

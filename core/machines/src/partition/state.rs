@@ -16,8 +16,8 @@ use kauri_protocol::{
 use kauri_replication::command::{ApplyOutput, CommandHeader, Entry, StateMachine};
 
 use super::{
-    Aborted, AbortedIndex, Compactions, CutId, Hold, Holds, Imported, LeaderEpochs, Manifest, Producers, SequenceCheck,
-    WriteTimes,
+    Aborted, AbortedIndex, Compactions, CutId, Hold, Holds, Imported, LeaderEpochs, Loss, Losses, Manifest, Producers,
+    SequenceCheck, WriteTimes,
     aborted::marker_batch,
     share::{ShareCommand, ShareRanges, ShareStates, Span},
 };
@@ -62,6 +62,10 @@ record! {
         AddPage(Row) = 13,
         /// Lets the replicas drop their records before the end of an object.
         AdvanceLocalStart { to: Offset } = 14,
+        /// Records that a part of an object is missing or damaged. From feature level 2.
+        AddLoss(Loss) = 15,
+        /// Records that such a part was read again. From feature level 2.
+        RemoveLoss(Row) = 16,
     }
 
     /// The topic settings that affect apply. They are replicated as a command, so all replicas agree on them.
@@ -104,6 +108,8 @@ pub struct PartitionState {
     holds: Holds,
     imported: Imported,
     manifest: Manifest,
+    /// Empty below feature level 2.
+    losses: Losses,
 }
 
 /// The payload of these commands is the batches themselves, without a length before them.
@@ -192,6 +198,10 @@ impl PartitionState {
     /// The first offset that is kept and not in the tier.
     pub fn uploaded_end(&self) -> Offset {
         self.manifest.end().max(self.kept_start())
+    }
+
+    pub fn losses(&self) -> &Losses {
+        &self.losses
     }
 
     pub fn manifest(&self) -> &Manifest {
@@ -422,6 +432,7 @@ impl PartitionState {
     fn follow_kept_start(&mut self) {
         self.aborted.forget_before(self.kept_start());
         self.manifest.forget_before(self.kept_start());
+        self.losses.forget_before(self.kept_start());
     }
 
     fn compact(&mut self, next: Compaction, now: Wall) {
@@ -570,6 +581,12 @@ impl StateMachine for PartitionState {
             }
             PartitionCommand::AddPage(page) => self.manifest.add_page(page),
             PartitionCommand::AdvanceLocalStart { to } => self.manifest.advance_local_start(to),
+            PartitionCommand::AddLoss(loss) => {
+                if self.level >= FeatureLevel::SECOND && loss.row.end > self.kept_start() {
+                    self.losses.insert(loss);
+                }
+            }
+            PartitionCommand::RemoveLoss(row) => self.losses.remove(&row),
             PartitionCommand::Hold(cut) => {
                 self.holds.insert(Hold { cut, start: self.log_start, end: self.next_offset, defers: false });
                 self.follow_kept_start();
@@ -615,6 +632,9 @@ impl StateMachine for PartitionState {
         self.imported.encode(out);
         self.holds.encode(out);
         self.manifest.encode(out);
+        if self.level >= FeatureLevel::SECOND {
+            self.losses.encode(out);
+        }
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
@@ -634,6 +654,7 @@ impl StateMachine for PartitionState {
             imported: from.read()?,
             holds: from.read()?,
             manifest: from.read()?,
+            losses: if level >= FeatureLevel::SECOND { from.read()? } else { Losses::default() },
         };
         state.find_first_unstable();
         let ends = [

@@ -52,6 +52,8 @@ structure! {
         message: Str [0..],
         /// How long requests to the store have failed; -1 if retries cannot end the problem.
         lasting_ms: i64 [0..] = -1,
+        /// Some records are lost, or cannot be read.
+        blocks_reads: bool [0.., tag 0, ignorable],
     }
 }
 
@@ -121,6 +123,8 @@ structure! {
         voters: Vec<VoterReport> [0..],
         /// During a joint change, the group needs a majority of these too.
         outgoing_voters: Vec<VoterReport> [0..],
+        /// The offset after a damaged chunk that no reachable replica could repair; -1 if there is none.
+        damaged_before: i64 [0.., tag 0, ignorable] = -1,
     }
 }
 

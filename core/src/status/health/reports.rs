@@ -65,13 +65,20 @@ fn tier_problems(broker: &Broker, now: Now, only: Option<&str>) -> Vec<TierProbl
     /// During an outage every partition has the same one.
     const PROBLEMS_MAX: usize = 100;
     let image = broker.image();
-    let problems = broker.storage.tier().problems(&broker.config, image, broker.process.cluster_id(), now.monotonic);
+    let problems = broker.storage.tier().problems(
+        &broker.config,
+        image,
+        &broker.replicas,
+        broker.process.cluster_id(),
+        now.monotonic,
+    );
     let reports = problems.into_iter().map(|(group, problem)| {
         let partition = group.and_then(|group| image.topic_of_group(group));
         TierProblemReport {
             topic: partition.map(|(topic, _)| topic.name.as_str().into()),
             partition_index: partition.map_or(-1, |(_, index)| index.0),
             message: problem.to_string().into(),
+            blocks_reads: matches!(problem, TierProblem::Lost { .. } | TierProblem::Unreadable { .. }),
             lasting_ms: match problem {
                 TierProblem::Failing { lasting, .. } => i64::try_from(lasting.as_millis()).unwrap_or(i64::MAX),
                 _ => -1,
@@ -123,7 +130,10 @@ fn report(broker: &Broker, now: Now, (topic, index): (&str, i32), assignment: &A
     };
     let is_tiered = broker.image().topic_by_name(topic).is_some_and(|topic| topic.configs.is_tiered());
     let tiered = replica.partition().filter(|partition| is_tiered || partition.state.manifest().is_used());
+    let unrepaired = broker.storage.unrepaired_before(assignment.group);
+    let unrepaired = unrepaired.filter(|end| replica.partition().is_some_and(|it| *end > it.state.log_start()));
     Some(ReplicaReport {
+        damaged_before: unrepaired.map_or(-1, |end| end.0),
         remote_bytes: tiered.map_or(-1, |partition| signed(partition.state.manifest().bytes())),
         waiting_bytes: tiered.map_or(0, |it| signed(*it.log.bytes_from(it.state.uploaded_end()).end())),
         topic: topic.into(),

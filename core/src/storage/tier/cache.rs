@@ -4,7 +4,8 @@
 //! needs one entry at a time, and cannot wait for memory that it holds itself.
 //!
 //! Invariant: memory is reserved before a GET, in the order of arrival. It stays within the budget, unless a single
-//! entry is larger. An entry that a reader has waited for stays until it is used, or for [`KEEP`].
+//! entry is larger. An entry that a reader has waited for stays until it is used, or for [`KEEP`]. A block stays
+//! while a reader is working through it, or small fetches of many partitions would load it again for each.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -12,6 +13,8 @@ use std::{
     sync::Arc,
     time::Duration,
 };
+
+use bytes::Bytes;
 
 use super::store::Store;
 use crate::{
@@ -22,13 +25,17 @@ use crate::{
 };
 
 const KEEP: Duration = Duration::from_secs(5);
+/// A block that was read in part waits this long for the next fetch. librdkafka pauses a second when its queue is full.
+const HOLD: Duration = Duration::from_secs(2);
+/// A slow reader holds a block against waiting readers for at most this long after its load.
+const HOLD_MAX: Duration = Duration::from_secs(20);
 /// A reader gets an error if its entry has not arrived after this long. The load goes on.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// An entry that nobody has asked for in this time is dropped.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(60);
 /// The pause after a failed GET grows by a second up to this.
 const PAUSE_MAX: Duration = Duration::from_secs(4);
-/// An object counts as lost after this many GETs in a row found it missing or damaged.
+/// A reader gets its error early once this many GETs in a row found its object missing or damaged.
 const BAD_READS_MAX: u32 = 3;
 /// The least that an entry is charged, which bounds their number.
 const ENTRY_BYTES_MIN: usize = 16 << 10;
@@ -36,8 +43,28 @@ const LOADS_MAX: usize = 128;
 /// More readers than this ask again when their requests time out.
 const WAITING_MAX: usize = 10_000;
 
-/// The partition, the distance from the blocks (0 to 2), and the end offset.
-pub(super) type Key = (GroupId, u8, Offset);
+/// Sorts so that one search finds the entry of a level that covers an offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    pub(super) group: GroupId,
+    level: Level,
+    pub(super) end: Offset,
+}
+
+/// The levels of the manifest's tree, from its leaves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Level {
+    Block,
+    Index,
+    Page,
+}
+
+/// A GET in flight. Its entry may be gone.
+#[derive(Debug)]
+struct Load {
+    key: Key,
+    charge: usize,
+}
 
 /// A row, and where its bytes are.
 #[derive(Clone, Debug)]
@@ -67,12 +94,13 @@ pub(super) struct Entry {
     /// How many blocks in a row were read to their end before this one.
     pub(super) streak: u32,
     state: State,
-    /// A reader waits for it, or has not used it yet.
+    /// A reader waits for it, has not used it yet, or will come back for the rest.
     is_needed: bool,
     /// Until then, only a reader that waits may evict it.
     kept_until: Monotonic,
     asked_at: Monotonic,
     first_asked_at: Monotonic,
+    loaded_at: Monotonic,
     failures: u32,
     bad_reads: u32,
 }
@@ -91,21 +119,56 @@ pub(super) struct Cache {
     queue: VecDeque<Key>,
     /// The loaded entries that are not needed, in the order of eviction.
     evictable: BTreeSet<(Monotonic, Key)>,
-    /// The GETs in flight, each with its charge. Their entries may be gone.
-    loads: BTreeMap<OperationId, (Key, usize)>,
+    loads: BTreeMap<OperationId, Load>,
     bytes: usize,
     budget_bytes: usize,
     now: Monotonic,
+    /// The last time that any entry arrived.
+    loaded_at: Monotonic,
+}
+
+impl Key {
+    /// Sorts before all keys of the partition.
+    pub(super) fn first(group: GroupId) -> Self {
+        Self { group, level: Level::Block, end: Offset(0) }
+    }
 }
 
 impl Part {
+    /// A page, or the index of an object.
+    pub(super) fn index(directory: &str, row: Row) -> Self {
+        Self { row, name: format!("{directory}/{}", row.name()).into(), range: row.index_range() }
+    }
+
+    /// One of the `rows` that this part lists.
+    pub(super) fn child(&self, directory: &str, rows: &[Row], nth: usize) -> Self {
+        let row = rows[nth];
+        if row.kind != RowKind::Block {
+            return Self::index(directory, row);
+        }
+        let position: u64 = rows[..nth].iter().map(|block| block.bytes).sum();
+        Self { row, name: self.name.clone(), range: position..position + row.bytes }
+    }
+
+    pub(super) fn request(&self) -> StoreAction {
+        StoreAction::Get { name: self.name.to_string(), range: self.range.clone() }
+    }
+
+    /// `None` if the bytes are damaged.
+    pub(super) fn content(&self, bytes: &Bytes) -> Option<Content> {
+        match self.row.kind {
+            RowKind::Block => Block::new(&self.row, bytes.clone()).map(Content::Block),
+            RowKind::Object { .. } | RowKind::Page { .. } => self.row.children(bytes).map(Content::Rows),
+        }
+    }
+
     pub(super) fn key(&self, group: GroupId) -> Key {
         let level = match self.row.kind {
-            RowKind::Block => 0,
-            RowKind::Object { .. } => 1,
-            RowKind::Page { .. } => 2,
+            RowKind::Block => Level::Block,
+            RowKind::Object { .. } => Level::Index,
+            RowKind::Page { .. } => Level::Page,
         };
-        (group, level, self.row.end)
+        Key { group, level, end: self.row.end }
     }
 
     fn charge(&self) -> usize {
@@ -142,13 +205,16 @@ impl Cache {
 
     /// The smallest entry that covers the offset.
     pub(super) fn covering(&self, group: GroupId, offset: Offset) -> Option<&Entry> {
-        let at = |level| self.entries.range((group, level, offset.plus(1))..(group, level + 1, Offset(0))).next();
-        (0..3).filter_map(at).map(|(_, entry)| entry).find(|entry| entry.part.row.start <= offset)
+        [Level::Block, Level::Index, Level::Page].into_iter().find_map(|level| {
+            let (key, entry) = self.entries.range(Key { group, level, end: offset.plus(1) }..).next()?;
+            (key.group == group && key.level == level && entry.part.row.start <= offset).then_some(entry)
+        })
     }
 
     /// Loads a part for a reader that waits, unless that is under way.
     pub(super) fn demand(&mut self, group: GroupId, part: Part) -> Miss {
-        let (key, now) = (part.key(group), self.now);
+        let key = part.key(group);
+        let now = self.now;
         if self.queue.len() >= WAITING_MAX && !self.entries.contains_key(&key) {
             return Miss::Loading;
         }
@@ -157,10 +223,15 @@ impl Cache {
         if entry.failures > 0 && now.since(entry.asked_at) >= KEEP && matches!(entry.state, State::Paused(_)) {
             entry.first_asked_at = now;
         }
-        (entry.is_needed, entry.asked_at) = (true, now);
+        entry.is_needed = true;
+        entry.asked_at = now;
         if matches!(entry.state, State::Paused(until) if until <= now) {
             entry.state = State::Queued;
             self.queue.push_back(key);
+        }
+        // To wait in a queue that moves is no failure.
+        if entry.failures == 0 && matches!(entry.state, State::Queued) {
+            entry.first_asked_at = entry.first_asked_at.max(self.loaded_at);
         }
         let is_late = now.since(entry.first_asked_at) >= WAIT_MAX;
         if is_late || entry.bad_reads >= BAD_READS_MAX { Miss::Failed } else { Miss::Loading }
@@ -168,7 +239,8 @@ impl Cache {
 
     /// Loads a part that a reader will need, if there is room that nobody waits for. Returns whether it did.
     pub(super) fn read_ahead(&mut self, store: &mut Store, ids: &mut OperationIds, group: GroupId, part: Part) -> bool {
-        let (key, charge) = (part.key(group), part.charge());
+        let key = part.key(group);
+        let charge = part.charge();
         let has_room = self.queue.is_empty() && charge <= self.budget_bytes && self.make_room(charge, self.now);
         if has_room {
             self.entries.insert(key, new_entry(part, self.now));
@@ -181,9 +253,20 @@ impl Cache {
     pub(super) fn used(&mut self, key: Key, is_spent: bool) {
         let entry = self.entries.get_mut(&key).expect("a reader uses an entry that it has just found");
         self.evictable.remove(&(entry.kept_until, key));
-        (entry.is_needed, entry.asked_at) = (false, self.now);
+        entry.is_needed = false;
+        entry.asked_at = self.now;
         entry.kept_until = if is_spent { self.now } else { self.now + KEEP };
         self.evictable.insert((entry.kept_until, key));
+    }
+
+    /// Keeps a block whose reader had no room for the rest of it.
+    pub(super) fn hold(&mut self, key: Key) {
+        let entry = self.entries.get_mut(&key).expect("a reader holds an entry that it has just read");
+        if self.now.since(entry.loaded_at) < HOLD_MAX {
+            self.evictable.remove(&(entry.kept_until, key));
+            entry.is_needed = true;
+            entry.kept_until = self.now + HOLD;
+        }
     }
 
     pub(super) fn set_streak(&mut self, key: Key, streak: u32) {
@@ -201,38 +284,40 @@ impl Cache {
         }
     }
 
-    /// Completes a GET. Returns its entry, and whether that is loaded (`Some(true)`) or lost (`Some(false)`).
-    pub(super) fn on_result(&mut self, id: OperationId, result: &StoreResult) -> Option<(Key, Option<bool>)> {
-        let (key, charge) = self.loads.remove(&id).expect("a load is known until it ends");
+    /// Completes a GET. `None` if its entry is gone.
+    pub(super) fn on_result(&mut self, id: OperationId, result: &StoreResult) -> Option<Key> {
+        let Load { key, charge } = self.loads.remove(&id).expect("a load is known until it ends");
         self.bytes -= charge;
         let entry = self.entries.get_mut(&key).filter(|entry| matches!(entry.state, State::Loading(it) if it == id))?;
-        let row = &entry.part.row;
         let content = match result {
-            Ok(StoreOutput::Bytes(bytes)) if key.1 == 0 => Block::new(row, bytes.clone()).map(Content::Block),
-            Ok(StoreOutput::Bytes(bytes)) => row.children(bytes).map(Content::Rows),
+            Ok(StoreOutput::Bytes(bytes)) => entry.part.content(bytes),
             Ok(StoreOutput::Done | StoreOutput::Page(_)) => unreachable!("a GET returns bytes"),
             Err(_) => None,
         };
         if let Some(content) = content {
             self.bytes += charge;
-            (entry.state, entry.kept_until) = (State::Loaded(content), self.now + KEEP);
+            entry.state = State::Loaded(content);
+            entry.kept_until = self.now + KEEP;
             self.evictable.extend((!entry.is_needed).then_some((entry.kept_until, key)));
-            return Some((key, Some(true)));
+            entry.loaded_at = self.now;
+            self.loaded_at = self.now;
+            return Some(key);
         }
         entry.state = State::Paused(self.now + PAUSE_MAX.min(Duration::from_secs(entry.failures.into())));
         entry.failures += 1;
         entry.bad_reads = if matches!(result, Ok(_) | Err(StoreError::NotFound)) { entry.bad_reads + 1 } else { 0 };
-        Some((key, (entry.bad_reads >= BAD_READS_MAX).then_some(false)))
+        Some(key)
     }
 
     /// Releases what no reader came for. Returns the partitions whose readers must try again, or get their error.
     pub(super) fn sweep(&mut self) -> BTreeSet<GroupId> {
-        let (now, mut woken) = (self.now, BTreeSet::new());
+        let now = self.now;
+        let mut woken = BTreeSet::new();
         self.remove_where(|_, entry| now.since(entry.asked_at) >= IDLE_MAX);
         for (key, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.is_needed) {
             if entry.content().is_none() {
                 let is_failing = entry.failures > 0 || now.since(entry.first_asked_at) >= WAIT_MAX;
-                woken.extend(is_failing.then_some(key.0));
+                woken.extend(is_failing.then_some(key.group));
             } else if entry.kept_until <= now {
                 entry.is_needed = false;
                 self.evictable.insert((entry.kept_until, *key));
@@ -243,14 +328,14 @@ impl Cache {
 
     /// Drops the entries of a replica that is removed. Its successor may have another history.
     pub(super) fn forget(&mut self, group: GroupId) {
-        if self.entries.range((group, 0, Offset(0))..(group, 3, Offset(0))).next().is_some() {
-            self.remove_where(|key, _| key.0 == group);
+        if self.entries.range(Key::first(group)..).next().is_some_and(|(key, _)| key.group == group) {
+            self.remove_where(|key, _| key.group == group);
         }
     }
 
     pub(super) fn assert_invariants(&self) {
         let loaded = self.entries.values().filter(|entry| entry.content().is_some()).map(|entry| entry.part.charge());
-        let charges = Vec::from_iter(loaded.chain(self.loads.values().map(|(_, charge)| *charge)));
+        let charges = Vec::from_iter(loaded.chain(self.loads.values().map(|load| load.charge)));
         assert_eq!(self.bytes, charges.iter().sum::<usize>(), "the tier's cache counts its entries and loads");
         assert!(self.bytes <= self.budget_bytes || charges.len() == 1, "the tier's cache stays within its budget");
     }
@@ -282,15 +367,24 @@ impl Cache {
 
     fn load(&mut self, store: &mut Store, ids: &mut OperationIds, key: Key) {
         let entry = self.entries.get_mut(&key).expect("a load has its entry");
-        let Part { name, range, .. } = &entry.part;
-        let id = store.start(ids, StoreUser::Cache, StoreAction::Get { name: name.to_string(), range: range.clone() });
+        let id = store.start(ids, StoreUser::Cache, entry.part.request());
         entry.state = State::Loading(id);
         self.bytes += entry.part.charge();
-        self.loads.insert(id, (key, entry.part.charge()));
+        self.loads.insert(id, Load { key, charge: entry.part.charge() });
     }
 }
 
 fn new_entry(part: Part, now: Monotonic) -> Entry {
-    let (state, kept_until, asked_at, first_asked_at) = (State::Paused(now), now, now, now);
-    Entry { part, streak: 0, state, is_needed: false, kept_until, asked_at, first_asked_at, failures: 0, bad_reads: 0 }
+    Entry {
+        part,
+        streak: 0,
+        state: State::Paused(now),
+        is_needed: false,
+        kept_until: now,
+        asked_at: now,
+        first_asked_at: now,
+        loaded_at: now,
+        failures: 0,
+        bad_reads: 0,
+    }
 }

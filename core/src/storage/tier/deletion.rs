@@ -20,7 +20,7 @@ use crate::{
     ids::{GroupId, Offset, OperationId},
     io::{StoreAction, StoreError, StoreOutput, StorePage, StoreResult, StoreUser},
     log::segment::Row,
-    metadata::{MetadataImage, tier::Tier},
+    metadata::{MetadataImage, tier::Tier, tier_description::Description},
     storage::StorageEvent,
     time::Monotonic,
 };
@@ -33,21 +33,53 @@ const PAUSE_MIN: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Default)]
 pub(super) struct Deletions {
-    /// The kept start and the time of each led partition's last listing.
-    partitions: BTreeMap<GroupId, (Offset, Monotonic)>,
-    /// On the controller: the image and the time of the last listing of the tier, and the pause until the next.
-    tier: Option<(MetadataImage, Monotonic, Duration)>,
-    /// The directories to list, each with its next page. That of the tier has no group.
-    due: BTreeMap<(Option<GroupId>, String), Option<String>>,
+    partitions: BTreeMap<GroupId, PartitionSweep>,
+    /// Only on the controller.
+    tier: Option<TierSweep>,
+    /// The directories to list, each with its next page.
+    due: BTreeMap<Directory, Option<String>>,
     doomed: BTreeSet<Doomed>,
     phase: Phase,
     backoff: Backoff,
 }
 
+/// The last listing of a partition that this node leads.
+#[derive(Debug)]
+struct PartitionSweep {
+    kept_start: Offset,
+    at: Monotonic,
+}
+
+/// The last search for the directories of deleted groups.
+#[derive(Debug)]
+struct TierSweep {
+    /// An image without deletions since the search.
+    image: MetadataImage,
+    at: Monotonic,
+    /// The time until the next search.
+    pause: Duration,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Directory {
+    Tier(String),
+    Partition(GroupId, String),
+}
+
+impl Directory {
+    fn name(&self) -> &str {
+        match self {
+            Self::Tier(name) | Self::Partition(_, name) => name,
+        }
+    }
+}
+
+/// An object that is deleted if the checks pass.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Doomed {
     group: GroupId,
-    end: Offset,
+    /// `None` for a description, which retention never passes.
+    end: Option<Offset>,
     name: String,
 }
 
@@ -55,7 +87,7 @@ struct Doomed {
 enum Phase {
     #[default]
     Idle,
-    Listing(OperationId, (Option<GroupId>, String)),
+    Listing(OperationId, Directory),
     /// Waits for a read of the metadata that began after this time.
     Confirming(Monotonic),
     Checking(Ticket),
@@ -73,37 +105,56 @@ impl Deletions {
 
     /// Queues the directories that may have something to delete. `led`: the partitions that this node leads.
     pub(super) fn schedule(&mut self, context: &mut Context<'_, '_>, led: impl Iterator<Item = GroupId>) {
-        let (host, now) = (&*context.host, context.now);
-        let Some(tier) = host.image.tier().filter(|tier| tier.is_used && context.is_owner) else {
+        let Some(tier) = context.host.image.tier().filter(|tier| tier.is_used && context.is_owner) else {
             // Everything is listed again after an adoption.
-            return (self.partitions, self.tier, self.due) = Default::default();
+            self.partitions.clear();
+            self.tier = None;
+            self.due.clear();
+            return;
         };
-        let interval = host.config.tier_sweep_interval;
         for group in led {
-            let kept_start = host.replicas.partition_state(group).map(|state| state.kept_start()).unwrap_or_default();
-            let (last, at) = self.partitions.entry(group).or_insert((Offset(0), now));
-            if (kept_start > *last || *last > Offset(0) && now.since(*at) >= interval)
-                && let Some(directory) = context.directory(group)
-            {
-                (*last, *at) = (kept_start, now);
-                self.due.entry((Some(group), directory)).or_default();
-            }
+            self.schedule_partition(context, group);
         }
-        let pause = match self.tier.take().filter(|(image, ..)| !host.image.has_deletions_since(image)) {
+        self.schedule_tier(context, tier);
+    }
+
+    /// A partition is listed when its kept start moves, and from time to time for PUTs that have ended late.
+    fn schedule_partition(&mut self, context: &Context<'_, '_>, group: GroupId) {
+        let host = &*context.host;
+        let now = context.now;
+        let kept_start = host.replicas.partition_state(group).map(|state| state.kept_start()).unwrap_or_default();
+        let last = self.partitions.entry(group).or_insert(PartitionSweep { kept_start: Offset(0), at: now });
+        let is_old = last.kept_start > Offset(0) && now.since(last.at) >= host.config.tier_sweep_interval;
+        if (kept_start > last.kept_start || is_old)
+            && let Some(directory) = context.directory(group)
+        {
+            *last = PartitionSweep { kept_start, at: now };
+            self.due.entry(Directory::Partition(group, directory)).or_default();
+        }
+    }
+
+    /// A deleted group has no leader, so the controller lists the tier: after each deletion, and then ever more rarely.
+    fn schedule_tier(&mut self, context: &Context<'_, '_>, tier: &Tier) {
+        let host = &*context.host;
+        let pause = match self.tier.take().filter(|last| !host.image.has_deletions_since(&last.image)) {
             _ if !host.replicas.leads_metadata() => return,
-            Some((_, at, pause)) if now.since(at) < pause => return self.tier = Some((host.image.clone(), at, pause)),
-            Some((.., pause)) => 4 * pause,
+            Some(last) if context.now.since(last.at) < last.pause => {
+                self.tier = Some(TierSweep { image: host.image.clone(), ..last });
+                return;
+            }
+            Some(last) => 4 * last.pause,
             None => PAUSE_MIN,
         };
-        self.tier = Some((host.image.clone(), now, pause.min(interval)));
-        self.due.entry((None, tier.id.to_string())).or_default();
+        let pause = pause.min(host.config.tier_sweep_interval);
+        self.tier = Some(TierSweep { image: host.image.clone(), at: context.now, pause });
+        self.due.entry(Directory::Tier(tier.id.to_string())).or_default();
     }
 
     pub(super) fn poll(&mut self, context: &mut Context<'_, '_>, ownership: &mut Ownership) {
         if matches!(self.phase, Phase::Idle) && !self.backoff.is_paused(context.now) {
             match self.due.first_key_value().filter(|_| self.doomed.len() < NAMES_MAX) {
                 Some((key, page)) => {
-                    let action = StoreAction::List { directory: key.1.clone(), page: page.clone() };
+                    let action = StoreAction::List { directory: key.name().to_owned(), page: page.clone() };
                     self.phase = Phase::Listing(context.start(StoreUser::Deletion, action), key.clone());
                 }
                 None if self.doomed.is_empty() => self.backoff.succeed(),
@@ -161,11 +212,13 @@ impl Deletions {
         }
     }
 
-    fn on_page(&mut self, context: &Context<'_, '_>, key: (Option<GroupId>, String), page: StorePage) {
-        let (directory, mut next) = (&key.1, page.next);
-        if let Some(group) = key.0 {
+    fn on_page(&mut self, context: &Context<'_, '_>, key: Directory, page: StorePage) {
+        let directory = key.name();
+        let mut next = page.next;
+        if let Directory::Partition(group, _) = key {
             let known = page.objects.iter().filter_map(|(name, _)| Some((Row::end_in(name)?, name)));
-            for doomed in known.map(|(end, name)| Doomed { group, end, name: format!("{directory}/{name}") }) {
+            for doomed in known.map(|(end, name)| Doomed { group, end: Some(end), name: format!("{directory}/{name}") })
+            {
                 if !is_deletable(context, &doomed) {
                     // Names sort by their end offset.
                     next = None;
@@ -174,9 +227,14 @@ impl Deletions {
                 self.doomed.insert(doomed);
             }
         } else {
+            for (name, _) in &page.objects {
+                if let Some(group) = Description::group_in(name).filter(|it| context.host.image.is_deleted(*it)) {
+                    self.doomed.insert(Doomed { group, end: None, name: format!("{directory}/{name}") });
+                }
+            }
             for name in page.directories {
                 if let Some(group) = Tier::group_in(&name).filter(|group| context.host.image.is_deleted(*group)) {
-                    self.due.entry((Some(group), format!("{directory}/{name}"))).or_default();
+                    self.due.entry(Directory::Partition(group, format!("{directory}/{name}"))).or_default();
                 }
             }
         }
@@ -194,6 +252,7 @@ fn is_deletable(context: &Context<'_, '_>, Doomed { group, end, name }: &Doomed)
     let is_member =
         |id| host.image.partition_of_group(*group).is_some_and(|it| it.all_replicas().any(|it| it.id == id));
     let replica = host.replicas.get(group).filter(|replica| is_member(replica.group.replica()));
-    let is_expired = replica.and_then(|replica| replica.partition()).is_some_and(|it| *end <= it.state.kept_start());
+    let partition = replica.and_then(|replica| replica.partition());
+    let is_expired = partition.zip(*end).is_some_and(|(it, end)| end <= it.state.kept_start());
     host.image.is_deleted(*group) || is_expired && context.directory(*group).is_some_and(|own| name.starts_with(&own))
 }

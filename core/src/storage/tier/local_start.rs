@@ -17,7 +17,8 @@ use crate::{
     ids::{GroupId, Offset, OperationId},
     io::{StoreAction, StoreError, StoreOutput, StoreResult, StoreUser},
     log::segment::Row,
-    partition::PartitionCommand,
+    partition::{PartitionCommand, PartitionState},
+    rng::Rng,
     time::Monotonic,
 };
 
@@ -43,8 +44,8 @@ struct Progress {
     /// An object that was not intact. Its batches are being uploaded again.
     bad: Option<Row>,
     page: Option<Page>,
-    /// What waits for a listing of the claims, and since when it has been proposed.
-    command: Option<(PartitionCommand, Ticket, Option<Monotonic>)>,
+    command: Command,
+    /// A request is in flight.
     is_busy: bool,
     backoff: Backoff,
 }
@@ -53,8 +54,79 @@ struct Progress {
 struct Page {
     row: Row,
     content: Bytes,
-    is_stored: bool,
-    is_verified: bool,
+    stage: PageStage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PageStage {
+    Built,
+    Stored,
+    Verified,
+}
+
+/// The command that lets the replicas drop what was read back.
+#[derive(Debug, Default)]
+enum Command {
+    #[default]
+    None,
+    /// Waits for a listing of the claims.
+    Checking(PartitionCommand, Ticket),
+    Proposed(PartitionCommand, Monotonic),
+}
+
+impl Progress {
+    /// Builds a page once enough rows wait for one. A page is dropped when its first row has left the manifest.
+    fn prepare_page(&mut self, group: GroupId, state: &PartitionState, random: &mut Rng) {
+        let manifest = state.manifest();
+        self.page.take_if(|page| manifest.unpaged().next().is_none_or(|first| first.start != page.row.start));
+        let page_rows = limit!(TierPage, PAGE_ROWS);
+        if self.page.is_none() && manifest.unpaged().nth(page_rows - 1).is_some() {
+            let objects = Vec::from_iter(manifest.unpaged().take(page_rows).copied());
+            let (row, content) = Row::page(group, random.next_u64(), &objects);
+            self.page = Some(Page { row, content, stage: PageStage::Built });
+        }
+    }
+
+    /// The command that the reads so far allow.
+    fn due_command(&self, state: &PartitionState) -> Option<PartitionCommand> {
+        match &self.page {
+            Some(page) if page.stage == PageStage::Verified => Some(PartitionCommand::AddPage(page.row)),
+            _ if self.verified > state.local_start() => Some(PartitionCommand::AdvanceLocalStart { to: self.verified }),
+            Some(_) | None => None,
+        }
+    }
+
+    /// Takes the due command through the check of the claims. Returns it when it may be proposed.
+    fn confirm_command(
+        &mut self,
+        context: &Context<'_, '_>,
+        ownership: &mut Ownership,
+        state: &PartitionState,
+    ) -> Option<PartitionCommand> {
+        let due = self.due_command(state);
+        let is_applied = |command: &PartitionCommand| match command {
+            PartitionCommand::AdvanceLocalStart { to } => *to <= state.local_start(),
+            _ => due.as_ref() != Some(command),
+        };
+        match &self.command {
+            Command::Checking(command, ticket) if !is_applied(command) => {
+                if ownership.verdict(context.host, *ticket)? {
+                    let command = command.clone();
+                    self.command = Command::Proposed(command.clone(), context.now);
+                    return Some(command);
+                }
+                // What was read back may have come from a directory that is not the shared one.
+                self.verified = Offset(0);
+                self.page = None;
+                self.command = Command::None;
+            }
+            Command::Proposed(command, at) if !is_applied(command) && context.now.since(*at) < REPEAT_AFTER => {}
+            Command::None | Command::Checking(..) | Command::Proposed(..) => {
+                self.command = due.map_or(Command::None, |command| Command::Checking(command, ownership.check()));
+            }
+        }
+        None
+    }
 }
 
 impl LocalStarts {
@@ -78,53 +150,23 @@ impl LocalStarts {
 
     /// The partitions that wait for a listing of the claims.
     pub(super) fn unconfirmed(&self) -> impl Iterator<Item = GroupId> {
-        let waits = |progress: &Progress| matches!(progress.command, Some((_, _, None)));
+        let waits = |progress: &Progress| matches!(progress.command, Command::Checking(..));
         self.partitions.iter().filter(move |(_, progress)| waits(progress)).map(|(group, _)| *group)
     }
 
+    /// Proposes what was read back, and starts the partition's next request.
     pub(super) fn step(&mut self, context: &mut Context<'_, '_>, ownership: &mut Ownership, group: GroupId) {
-        let (Some(progress), Some(state)) =
-            (self.partitions.get_mut(&group), context.host.replicas.partition_state(group))
-        else {
-            return;
-        };
-        let (now, manifest, local_start) = (context.now, state.manifest(), state.local_start());
-        progress.page.take_if(|page| manifest.unpaged().next().is_none_or(|first| first.start != page.row.start));
-        let page_rows = limit!(TierPage, PAGE_ROWS);
-        if progress.page.is_none() && manifest.unpaged().nth(page_rows - 1).is_some() {
-            let objects = Vec::from_iter(manifest.unpaged().take(page_rows).copied());
-            let (row, content) = Row::page(group, context.random.next_u64(), &objects);
-            progress.page = Some(Page { row, content, is_stored: false, is_verified: false });
-        }
-        let next = manifest.rows_after(progress.verified.max(local_start)).next().copied();
+        let Some(progress) = self.partitions.get_mut(&group) else { return };
+        let Some(state) = context.host.replicas.partition_state(group) else { return };
+        let now = context.now;
+        progress.prepare_page(group, state, context.random);
+        let next = state.manifest().rows_after(progress.verified.max(state.local_start())).next().copied();
         progress.bad.take_if(|bad| next != Some(*bad));
         let next = next.filter(|row| row.end <= progress.wanted && progress.bad.is_none());
-        let due = match &progress.page {
-            Some(page) if page.is_verified => Some(PartitionCommand::AddPage(page.row)),
-            _ if progress.verified > local_start => Some(PartitionCommand::AdvanceLocalStart { to: progress.verified }),
-            Some(_) | None => None,
-        };
-        progress.command.take_if(|(command, _, proposed)| {
-            let is_applied = match command {
-                PartitionCommand::AdvanceLocalStart { to } => *to <= local_start,
-                _ => due.as_ref() != Some(command),
-            };
-            is_applied || proposed.is_some_and(|at| now.since(at) >= REPEAT_AFTER)
-        });
-        match &mut progress.command {
-            None => progress.command = due.map(|command| (command, ownership.check(), None)),
-            Some((command, ticket, proposed @ None)) => match ownership.verdict(context.host, *ticket) {
-                Some(true) => {
-                    *proposed = Some(now);
-                    context.propose(group, command.clone());
-                }
-                // What was read back may have come from a directory that is not the shared one.
-                Some(false) => (progress.verified, progress.page, progress.command) = (Offset(0), None, None),
-                None => {}
-            },
-            Some((_, _, Some(_))) => {}
+        if let Some(command) = progress.confirm_command(context, ownership, state) {
+            context.propose(group, command);
         }
-        let page = progress.page.as_ref().filter(|page| !page.is_verified);
+        let page = progress.page.as_ref().filter(|page| page.stage != PageStage::Verified);
         let Some(row) = page.map(|page| page.row).or(next) else {
             if progress.bad.is_none() {
                 progress.backoff.succeed();
@@ -135,7 +177,7 @@ impl LocalStarts {
             return;
         }
         let Some(name) = context.name(group, &row).filter(|_| context.is_owner) else { return };
-        let action = match page.filter(|page| !page.is_stored) {
+        let action = match page.filter(|page| page.stage == PageStage::Built) {
             Some(page) => StoreAction::Put { name, slices: vec![page.content.clone()] },
             None => StoreAction::Get { name, range: row.index_range() },
         };
@@ -155,14 +197,14 @@ impl LocalStarts {
         progress.is_busy = false;
         let page = progress.page.as_mut().filter(|page| page.row == row);
         match (result, page) {
-            (Ok(StoreOutput::Done), page) => page.into_iter().for_each(|page| page.is_stored = true),
+            (Ok(StoreOutput::Done), page) => page.into_iter().for_each(|page| page.stage = PageStage::Stored),
             (Ok(StoreOutput::Bytes(index)), page) if row.children(&index).is_some() => {
                 progress.backoff.succeed();
                 let follows = context.host.replicas.partition_state(group).is_some_and(|state| {
                     state.manifest().rows_after(progress.verified.max(state.local_start())).next() == Some(&row)
                 });
                 match page {
-                    Some(page) => page.is_verified = true,
+                    Some(page) => page.stage = PageStage::Verified,
                     None if follows => progress.verified = row.end,
                     None => {}
                 }

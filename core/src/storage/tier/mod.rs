@@ -7,10 +7,13 @@
 
 mod cache;
 mod deletion;
+mod descriptions;
+mod findings;
 mod local_start;
 mod ownership;
 mod problems;
 mod reads;
+mod scrub;
 mod store;
 mod uploads;
 
@@ -20,14 +23,16 @@ use std::{
 };
 
 use kauri_protocol::ErrorCode;
-use slog::error;
 
 use self::{
-    cache::{Cache, Key, Miss, Part},
+    cache::{Cache, Miss},
     deletion::Deletions,
+    descriptions::Descriptions,
+    findings::Findings,
     local_start::LocalStarts,
     ownership::Ownership,
     reads::{Markers, Reader},
+    scrub::Scrub,
     store::Store,
     uploads::Uploads,
 };
@@ -36,7 +41,7 @@ use super::{FinishedRead, Host, Queues, ReadStart, StorageEvent};
 use crate::{
     config::NodeConfig,
     ids::{GroupId, Offset, OperationId, Waiter},
-    io::{Effects, Issuer, JobOutput, StoreAction, StoreError, StoreResult, StoreUser},
+    io::{Effects, Issuer, JobOutput, StoreAction, StoreResult, StoreUser},
     log::segment::{Batches, Read, Row},
     partition::{PartitionCommand, PartitionState},
     rng::Rng,
@@ -55,6 +60,7 @@ pub(crate) struct Tier {
     uploads: Uploads,
     local_starts: LocalStarts,
     deletions: Deletions,
+    descriptions: Descriptions,
     /// The partitions led here that are tiered or have been, each with the end of its uploads as last seen.
     led: BTreeMap<GroupId, Offset>,
     /// Leaderships or topics have changed since `led` was filled.
@@ -65,8 +71,8 @@ pub(crate) struct Tier {
     retention_due: BTreeSet<GroupId>,
     /// The partitions whose retention waits for their oldest page.
     retention_waits: BTreeSet<GroupId>,
-    /// What partitions led here could not read, and still keep.
-    lost: BTreeMap<Key, Part>,
+    scrub: Scrub,
+    findings: Findings,
     /// `None` on a node without a store.
     tick_at: Option<Monotonic>,
     hits: u64,
@@ -142,12 +148,14 @@ impl Tier {
             uploads: Uploads::default(),
             local_starts: LocalStarts::default(),
             deletions: Deletions::default(),
+            descriptions: Descriptions::default(),
             led: BTreeMap::new(),
             is_outdated: true,
             due: BTreeSet::new(),
             retention_due: BTreeSet::new(),
             retention_waits: BTreeSet::new(),
-            lost: BTreeMap::new(),
+            scrub: Scrub::new(now),
+            findings: Findings::default(),
             tick_at: config.remote_storage.is_some().then_some(now),
             hits: 0,
             misses: 0,
@@ -165,6 +173,7 @@ impl Tier {
             self.uploads.forget(group);
             self.local_starts.forget(group);
             self.deletions.forget(group);
+            self.descriptions.forget(group);
         }
     }
 
@@ -174,7 +183,8 @@ impl Tier {
     }
 
     pub(crate) fn counts(&self) -> TierCounts {
-        let (cache_bytes, upload_bytes) = (self.cache.bytes() + self.markers.bytes(), self.uploads.reserved_bytes());
+        let cache_bytes = self.cache.bytes() + self.markers.bytes();
+        let upload_bytes = self.uploads.reserved_bytes();
         TierCounts { store: self.store.counts, hits: self.hits, misses: self.misses, cache_bytes, upload_bytes }
     }
 
@@ -192,9 +202,10 @@ impl Tier {
         if let Some(end) = self.led.get_mut(&group) {
             self.due.insert(group);
             // Otherwise a restore could fill the disk between two checks.
-            if std::mem::replace(end, state.uploaded_end()) < *end {
+            if *end < state.uploaded_end() {
                 self.retention_due.insert(group);
             }
+            *end = state.uploaded_end();
         }
     }
 
@@ -225,7 +236,10 @@ impl Tier {
             return ReadStart::Empty;
         }
         let result = self.with_reader(host, group, |reader| reader.read(read, is_committed));
-        *(if result.is_ok() { &mut self.hits } else { &mut self.misses }) += 1;
+        match result {
+            Ok(_) => self.hits += 1,
+            Err(_) => self.misses += 1,
+        }
         start_of(result.map(|batches| Some(batches).filter(|it| it.bytes > 0)))
     }
 
@@ -263,6 +277,7 @@ impl Tier {
             self.local_starts.step(context, &mut self.ownership, group);
         }
         self.uploads.poll(context);
+        self.descriptions.poll(context, &self.ownership);
         self.deletions.poll(context, &mut self.ownership);
         self.ownership.poll(context);
     }
@@ -280,13 +295,14 @@ impl Tier {
             }
         }
         self.due.extend(self.led.keys());
+        let context = context!(self, host, queues, now);
+        self.descriptions.schedule(context, &mut self.ownership, self.led.keys().copied());
         self.deletions.schedule(context!(self, host, queues, now), self.led.keys().copied());
-        self.lost.retain(|(group, _, end), _| {
-            host.replicas.partition_state(*group).is_some_and(|state| *end > state.kept_start())
-        });
-        // A lost object may have been put back. An alert must end without a consumer that reads it.
-        for (key, part) in &self.lost {
-            self.cache.demand(key.0, part.clone());
+        self.ownership.tick(host, now);
+        self.findings.tick(context!(self, host, queues, now), self.led.keys().copied());
+        // During an outage the scrub would pass objects without having read them.
+        if host.image.tier().is_some_and(|tier| self.ownership.finds(tier)) {
+            self.scrub.tick(context!(self, host, queues, now), self.led.keys().copied());
         }
         self.markers.sweep(now, None);
         self.cache.sweep().into_iter().for_each(|group| self.wake(queues, group));
@@ -328,14 +344,22 @@ impl Tier {
         let Issuer::Store(user) = id.issuer else { unreachable!("the tier issues every request to the store") };
         self.store.count(&result);
         self.cache.set_time(now);
-        // The whole tier may be gone from this node's directory, which loses no object. And an outage that only readers
-        // meet must be reported too.
-        if result == Err(StoreError::NotFound) || result.is_err() && user == StoreUser::Cache {
+        // A listing of the claims tells whether this node has lost the whole store.
+        if result.is_err() && user != StoreUser::Ownership {
             self.ownership.check();
         }
         let context = context!(self, host, queues, now);
         match user {
-            StoreUser::Cache => self.on_loaded(host, queues, id, &result),
+            StoreUser::Cache => {
+                let Some(key) = self.cache.on_result(id, &result) else { return };
+                match self.cache.get(key).filter(|entry| entry.content().is_none()) {
+                    Some(failed) => self.findings.suspect(context, key.group, &failed.part),
+                    None => self.findings.clear(context, key),
+                }
+                self.wake(queues, key.group);
+            }
+            StoreUser::Scrub => self.scrub.on_result(context, &mut self.findings, id, result),
+            StoreUser::Findings => self.findings.on_result(context, id, result),
             StoreUser::Upload => drop(self.due.insert(self.uploads.on_result(context, id, result))),
             StoreUser::LocalStart => {
                 if let Some((group, bad)) = self.local_starts.on_result(context, id, result) {
@@ -344,31 +368,11 @@ impl Tier {
                 }
             }
             StoreUser::Deletion => self.deletions.on_result(context, id, result),
+            StoreUser::Description => self.descriptions.on_result(context, id, result),
             StoreUser::Ownership => {
                 self.ownership.on_result(context, id, result);
                 self.due.extend(self.local_starts.unconfirmed());
             }
-        }
-    }
-
-    fn on_loaded(&mut self, host: &Host<'_>, queues: &mut Queues, id: OperationId, result: &StoreResult) {
-        let Some((key @ (group, _, end), is_intact)) = self.cache.on_result(id, result) else { return };
-        self.wake(queues, group);
-        // A follower may lag behind the deletion of what it misses.
-        let is_kept = host.replicas.get(&group).filter(|it| it.is_serving()).and_then(|it| it.partition());
-        let is_kept = is_kept.is_some_and(|partition| end > partition.state.kept_start());
-        let has_tier = host.image.tier().is_some_and(|tier| self.ownership.highest(tier).flatten().is_some());
-        match (is_intact, self.cache.get(key)) {
-            (Some(true), _) => drop(self.lost.remove(&key)),
-            (Some(false), Some(entry)) if is_kept && has_tier && !self.lost.contains_key(&key) => {
-                let Part { row, name, .. } = &entry.part;
-                let partition =
-                    host.image.topic_of_group(group).map(|(topic, index)| format!("{}-{index}", topic.name));
-                error!(host.logger, "records in remote storage cannot be read: their object is gone or corrupt";
-                    "partition" => partition, "offsets" => format!("{}..{}", row.start, row.end), "name" => &**name);
-                self.lost.insert(key, entry.part.clone());
-            }
-            (Some(false) | None, _) => {}
         }
     }
 

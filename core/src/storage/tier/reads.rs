@@ -36,10 +36,15 @@ pub(super) struct Reader<'a> {
 /// not compete with blocks.
 #[derive(Debug, Default)]
 pub(super) struct Markers {
-    /// With the time of the last use.
-    batches: BTreeMap<(GroupId, Offset), (Bytes, Monotonic)>,
+    batches: BTreeMap<(GroupId, Offset), Marker>,
     bytes: usize,
     budget_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Marker {
+    batch: Bytes,
+    used_at: Monotonic,
 }
 
 /// Where a descent through the manifest ends.
@@ -61,13 +66,22 @@ impl Reader<'_> {
         let key = self.load(&mut { read.from }, i64::MIN)?.expect("the manifest covers the offsets that are not local");
         let batches = self.block(key).read(read);
         self.cache.used(key, false);
-        let Some(end) = batches.next_offset else { return Ok(batches) };
+        let Some(end) = batches.next_offset else {
+            // The next batch is too large for this response, and will be the first of a later one.
+            if !read.at_least_one {
+                self.cache.hold(key);
+            }
+            return Ok(batches);
+        };
         if is_committed {
             self.load_markers(read.from, end)?;
         }
-        if end == key.2 {
+        if end == key.end {
             self.cache.used(key, true);
             self.read_ahead(key);
+        } else if end < read.upper {
+            // Only now, because a reader that waits for markers must hold no memory.
+            self.cache.hold(key);
         }
         sometimes!(RemoteRead);
         Ok(batches)
@@ -80,7 +94,7 @@ impl Reader<'_> {
             self.cache.used(key, false);
             match self.block(key).find(*from, timestamp) {
                 Some(batches) => return Ok(Some(batches)),
-                None => *from = key.2,
+                None => *from = key.end,
             }
         }
         Ok(None)
@@ -88,7 +102,7 @@ impl Reader<'_> {
 
     /// The objects that a page of the manifest lists.
     pub(super) fn objects_of(&mut self, page: Row) -> Result<Vec<Row>, Miss> {
-        let part = self.part_of(page);
+        let part = Part::index(&self.directory, page);
         let key = part.key(self.group);
         let Some(Content::Rows(rows)) = self.cache.get(key).and_then(|entry| entry.content()) else {
             return Err(self.demand(part));
@@ -120,16 +134,18 @@ impl Reader<'_> {
             let (child, end) = match self.cache.covering(self.group, *from) {
                 None => {
                     let row = self.state.manifest().rows_after(*from).find(|row| is_match(row));
-                    (row.map(|row| self.part_of(*row)), local_start)
+                    (row.map(|row| Part::index(&self.directory, *row)), local_start)
                 }
                 Some(entry) => {
-                    let (parent, key) = (entry.part.clone(), entry.part.key(self.group));
+                    let parent = entry.part.clone();
+                    let key = entry.part.key(self.group);
                     let child = match entry.content() {
                         _ if !is_match(&parent.row) => None,
                         None => return Found::Absent(parent),
                         Some(Content::Block(_)) => return Found::Block(key),
                         Some(Content::Rows(rows)) => {
-                            let child = rows.iter().position(is_match).map(|nth| self.child_of(&parent, rows, nth));
+                            let child =
+                                rows.iter().position(is_match).map(|nth| parent.child(&self.directory, rows, nth));
                             self.cache.used(key, false);
                             child
                         }
@@ -146,19 +162,6 @@ impl Reader<'_> {
         Found::Local
     }
 
-    fn part_of(&self, row: Row) -> Part {
-        Part { row, name: format!("{}/{}", self.directory, row.name()).into(), range: row.index_range() }
-    }
-
-    fn child_of(&self, parent: &Part, rows: &[Row], nth: usize) -> Part {
-        let row = rows[nth];
-        if row.kind != RowKind::Block {
-            return self.part_of(row);
-        }
-        let position: u64 = rows[..nth].iter().map(|block| block.bytes).sum();
-        Part { row, name: parent.name.clone(), range: position..position + row.bytes }
-    }
-
     fn block(&self, key: Key) -> &Block {
         match self.cache.get(key).and_then(|entry| entry.content()) {
             Some(Content::Block(block)) => block,
@@ -168,7 +171,8 @@ impl Reader<'_> {
 
     /// Loads the blocks after one that was read to its end: one, and twice as many after each further such block.
     fn read_ahead(&mut self, key: Key) {
-        let (streak, mut from) = (self.cache.get(key).map_or(0, |entry| entry.streak) + 1, key.2);
+        let streak = self.cache.get(key).map_or(0, |entry| entry.streak) + 1;
+        let mut from = key.end;
         for number in 0..2u32.saturating_pow(streak - 1).min(READ_AHEAD_BLOCKS_MAX) {
             let next = match self.descend(&mut from, i64::MIN) {
                 Found::Block(next) => next,
@@ -184,13 +188,14 @@ impl Reader<'_> {
                 Found::Local => return,
             };
             self.cache.set_streak(next, streak + number);
-            from = next.2;
+            from = next.end;
         }
     }
 
     /// Keeps the markers in memory whose pages list transactions with records from `from` to `end`.
     fn load_markers(&mut self, from: Offset, end: Offset) -> Result<(), Miss> {
-        let (pages, now) = (self.state.aborted().find(&(from..end)).unwrap_or_default().1, self.cache.now());
+        let (_, pages) = self.state.aborted().find(&(from..end)).unwrap_or_default();
+        let now = self.cache.now();
         let mut bytes = 0;
         for marker in pages.into_iter().take_while(|marker| *marker < self.state.local_start()) {
             bytes += match self.markers.get(self.group, marker, now) {
@@ -222,14 +227,14 @@ impl Markers {
 
     /// Drops the markers that were not used for a while, and those of a removed replica.
     pub(super) fn sweep(&mut self, now: Monotonic, removed: Option<GroupId>) {
-        self.batches.retain(|(group, _), (_, used_at)| Some(*group) != removed && now.since(*used_at) < IDLE_MAX);
-        self.bytes = self.batches.values().map(|(batch, _)| batch.len()).sum();
+        self.batches.retain(|(group, _), marker| Some(*group) != removed && now.since(marker.used_at) < IDLE_MAX);
+        self.bytes = self.batches.values().map(|marker| marker.batch.len()).sum();
     }
 
     fn get(&mut self, group: GroupId, offset: Offset, now: Monotonic) -> Option<Bytes> {
-        let (batch, used_at) = self.batches.get_mut(&(group, offset))?;
-        *used_at = now;
-        Some(batch.clone())
+        let marker = self.batches.get_mut(&(group, offset))?;
+        marker.used_at = now;
+        Some(marker.batch.clone())
     }
 
     /// Evicts the least recently used markers, and returns the size of the new one.
@@ -237,11 +242,11 @@ impl Markers {
         let bytes = batch.len();
         self.bytes += bytes;
         while self.bytes > self.budget_bytes
-            && let Some((&oldest, _)) = self.batches.iter().min_by_key(|(_, (_, used_at))| *used_at)
+            && let Some((&oldest, _)) = self.batches.iter().min_by_key(|(_, marker)| marker.used_at)
         {
-            self.bytes -= self.batches.remove(&oldest).map_or(0, |(batch, _)| batch.len());
+            self.bytes -= self.batches.remove(&oldest).map_or(0, |marker| marker.batch.len());
         }
-        self.batches.insert(key, (batch, now));
+        self.batches.insert(key, Marker { batch, used_at: now });
         bytes
     }
 }

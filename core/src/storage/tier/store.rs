@@ -67,10 +67,18 @@ pub(super) struct Backoff(Option<Failure>);
 pub(super) struct Failure {
     /// The time of the first failure.
     pub(super) since: Monotonic,
+    pub(super) last: Monotonic,
     /// The cause of the last one.
     pub(super) reason: String,
     pause: Duration,
     until: Monotonic,
+}
+
+impl Failure {
+    /// The time for which requests are known to have failed. One failure that waits for its retry has none.
+    pub(super) fn observed(&self) -> Duration {
+        self.last.since(self.since)
+    }
 }
 
 impl Backoff {
@@ -81,7 +89,7 @@ impl Backoff {
             Some(last) => (last.since, (2 * last.pause).min(PAUSE_MAX)),
             None => (now, PAUSE_MIN),
         };
-        self.0.replace(Failure { since, reason: reason.to_string(), pause, until: now + pause }).is_none()
+        self.0.replace(Failure { since, last: now, reason: reason.to_string(), pause, until: now + pause }).is_none()
     }
 
     pub(super) fn succeed(&mut self) {

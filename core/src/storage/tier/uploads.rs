@@ -56,11 +56,23 @@ struct Progress {
     bad: Option<Row>,
     /// The objects in the store that the manifest lacks, by their end.
     stored: BTreeMap<Offset, Row>,
-    proposed: Option<(Row, Monotonic)>,
+    proposed: Option<Proposed>,
     is_waiting: bool,
-    /// The end of the compacted records that block the uploads, and when they first did.
-    compacted: Option<(Offset, Monotonic)>,
+    compacted: Option<Compacted>,
     backoff: Backoff,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Proposed {
+    row: Row,
+    at: Monotonic,
+}
+
+/// Compacted records that block a partition's uploads.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Compacted {
+    pub(super) until: Offset,
+    pub(super) since: Monotonic,
 }
 
 #[derive(Debug)]
@@ -133,8 +145,7 @@ impl Uploads {
         self.partitions.get(&group)?.backoff.failure()
     }
 
-    /// See [`Progress::compacted`].
-    pub(super) fn compacted(&self, group: GroupId) -> Option<(Offset, Monotonic)> {
+    pub(super) fn compacted(&self, group: GroupId) -> Option<Compacted> {
         self.partitions.get(&group)?.compacted
     }
 
@@ -153,25 +164,25 @@ impl Uploads {
 
     /// Proposes a partition's stored objects, repeats its failed PUTs, and queues it if another object is due.
     pub(super) fn step(&mut self, context: &mut Context<'_, '_>, group: GroupId) {
-        let (Some(progress), Some(state)) =
-            (self.partitions.get_mut(&group), context.host.replicas.partition_state(group))
-        else {
-            return;
-        };
-        let (now, end) = (context.now, state.uploaded_end());
+        let Some(progress) = self.partitions.get_mut(&group) else { return };
+        let Some(state) = context.host.replicas.partition_state(group) else { return };
+        let now = context.now;
+        let end = state.uploaded_end();
         progress.bad.take_if(|bad| state.manifest().rows_after(bad.end.plus(-1)).next() != Some(bad));
         progress.compacted.take_if(|_| !state.has_compacted_records());
         progress.stored.retain(|_, row| row.end > end || state.accepts_object(row));
         let is_idle = !self.uploads.iter().any(|upload| upload.group == group && upload.is_wanted);
         let accepted = progress.stored.values().find(|row| state.accepts_object(row)).copied();
         if is_idle && accepted.is_none() {
+            // What is left does not continue the manifest, so the next object begins at its end.
             progress.stored.clear();
             progress.next = end;
         }
         progress.next = progress.next.max(end);
-        let is_recent = |row| progress.proposed.is_some_and(|(last, at)| last == row && now.since(at) < REPEAT_AFTER);
+        let is_recent =
+            |row| progress.proposed.is_some_and(|last| last.row == row && now.since(last.at) < REPEAT_AFTER);
         if let Some(row) = accepted.filter(|row| !is_recent(*row)) {
-            progress.proposed = Some((row, now));
+            progress.proposed = Some(Proposed { row, at: now });
             context.propose(group, PartitionCommand::AddObject(row));
         }
         if progress.backoff.is_paused(now) {
@@ -213,8 +224,10 @@ impl Uploads {
 
     /// The partition's next upload, if one is due. Its `read.max_bytes` is the expected size of the object.
     fn plan(&mut self, context: &Context<'_, '_>, group: GroupId) -> Option<Upload> {
-        let (progress, partition) = (self.partitions.get_mut(&group)?, context.host.replicas.get(&group)?.partition()?);
-        let (log, object_bytes) = (&partition.log, limit!(TierObject, OBJECT_BYTES) as u64);
+        let progress = self.partitions.get_mut(&group)?;
+        let partition = context.host.replicas.get(&group)?.partition()?;
+        let log = &partition.log;
+        let object_bytes = limit!(TierObject, OBJECT_BYTES) as u64;
         let own = || self.uploads.iter().filter(|upload| upload.group == group && upload.is_wanted);
         let is_reading = own().any(|upload| !matches!(upload.stage, Stage::Putting(..)));
         let open = own().count() + progress.stored.len();
@@ -234,18 +247,19 @@ impl Uploads {
             return None;
         }
         if partition.state.has_compacted_records() {
-            let (since, until) = (progress.compacted.map(|it| it.1), partition.state.compactions().newest().until);
+            let since = progress.compacted.map(|it| it.since);
+            let until = partition.state.compactions().newest().until;
             if since.is_none() {
                 warn!(context.host.logger, "a tiered partition is not uploaded while it has compacted records";
                     "group" => group.0, "compacted_until" => until.0);
             }
-            progress.compacted = Some((until, since.unwrap_or(context.now)));
+            progress.compacted = Some(Compacted { until, since: since.unwrap_or(context.now) });
             return None;
         }
         let bytes = usize::try_from(bytes).expect("an object fits into memory");
         // The last batch may exceed the object's size, and is read before it is copied.
         let batch_bytes = u64::from(configs.max_message_bytes()).max(READ_BYTES as u64);
-        let beyond = 2 * batch_bytes.min(log.bytes_from(start).into_inner().1);
+        let beyond = 2 * batch_bytes.min(*log.bytes_from(start).end());
         Some(Upload {
             group,
             is_wanted: true,
@@ -277,7 +291,8 @@ impl Uploads {
     }
 
     fn on_read(&mut self, context: &mut Context<'_, '_>, mut upload: Upload, result: ReadResult) {
-        let (group, ids) = (upload.group, &mut *context.host.ids);
+        let group = upload.group;
+        let ids = &mut *context.host.ids;
         let batches = match result {
             ReadResult::NeedsDisk(plan) => {
                 upload.stage = Stage::Reading(context.queues.reads.start(ids, LogReader::Upload, plan.action()), plan);
@@ -311,7 +326,9 @@ impl Uploads {
         upload.read.from = batches.next_offset.unwrap_or(upload.read.upper);
         let is_full = bytes >= limit!(TierObject, OBJECT_BYTES) && !upload.replaces;
         let id = (is_full || upload.read.from >= upload.read.upper).then(|| context.random.next_u64());
-        let (start, mut data, job) = (upload.start, std::mem::take(&mut upload.data), ids.next_id(Issuer::UploadJob));
+        let start = upload.start;
+        let mut data = std::mem::take(&mut upload.data);
+        let job = ids.next_id(Issuer::UploadJob);
         self.jobs.push(Job::new(job, move || {
             data.reserve_exact(batches.bytes);
             batches.slices.iter().for_each(|slice| data.extend_from_slice(slice));
@@ -333,14 +350,18 @@ impl Uploads {
         let group = upload.group;
         let Some(progress) = self.partitions.get_mut(&group).filter(|_| upload.is_wanted) else { return group };
         match *output.downcast().expect("an upload's job builds its object") {
-            Built::Part(data) => (upload.data, upload.stage) = (data, Stage::Ready),
+            Built::Part(data) => {
+                upload.data = data;
+                upload.stage = Stage::Ready;
+            }
             Built::Object(row, content) => {
                 if let Some(rate) = context.host.config.upload_bytes_per_second {
                     let pause = Duration::from_secs_f64(row.bytes as f64 / rate as f64);
                     self.throttled_until = self.throttled_until.max(context.now) + pause;
                 }
                 progress.next = progress.next.max(row.end);
-                (upload.reserved_bytes, upload.stage) = (row.bytes as usize, Stage::Putting(None, row, content));
+                upload.reserved_bytes = row.bytes as usize;
+                upload.stage = Stage::Putting(None, row, content);
                 put(context, &mut upload);
             }
         }
@@ -351,7 +372,8 @@ impl Uploads {
     /// Returns the partition, which needs a [`Self::step`].
     pub(super) fn on_result(&mut self, context: &mut Context<'_, '_>, id: OperationId, result: StoreResult) -> GroupId {
         let mut upload = self.take(id);
-        let (group, Stage::Putting(operation, row, _)) = (upload.group, &mut upload.stage) else {
+        let group = upload.group;
+        let Stage::Putting(operation, row, _) = &mut upload.stage else {
             unreachable!("an upload that waits for the store is putting")
         };
         match (self.partitions.get_mut(&group).filter(|_| upload.is_wanted), result) {

@@ -1,15 +1,15 @@
 //! Every record that a replica has dropped for the tier is in a stored object, until retention has passed it.
 //!
-//! Also, a row follows its upload, and no name gets other content. Consumers check the bytes of the objects.
+//! Also, a row follows its upload, and only a description gets other content. Consumers check the bytes of objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kauri_core::{
-    ids::GroupId,
+    ids::{FeatureLevel, GroupId},
     io::StoreAction,
     log::segment::Row,
-    metadata::{MetadataImage, tier::Tier},
+    metadata::{MetadataImage, tier::Tier, tier_description::Description},
     partition::PartitionState,
     status::MachineState,
 };
@@ -29,6 +29,11 @@ pub struct TierKeepsRecords {
 impl TierKeepsRecords {
     pub fn requested(&mut self, node: usize, core: &impl Core, action: &StoreAction) -> Result<(), Failure> {
         match action {
+            StoreAction::Put { name, .. } if name.ends_with(Description::SUFFIX) => {
+                if core.image().is_some_and(|image| image.level() < FeatureLevel::SECOND) {
+                    return fail(format!("node {node} writes {name} at feature level 1"));
+                }
+            }
             StoreAction::Put { name, slices } => {
                 let content = slices.iter().fold(0, |sum, slice| crc::append(sum, slice));
                 if self.contents.insert(name.clone(), content).is_some_and(|before| before != content) {
@@ -89,11 +94,25 @@ pub fn partitions(core: &impl Core) -> BTreeMap<GroupId, &PartitionState> {
 
 /// Whether a node with this state knows that nobody needs the object.
 pub fn is_deletable(image: &MetadataImage, states: &BTreeMap<GroupId, &PartitionState>, name: &str) -> bool {
+    if let Some(group) = name.rsplit('/').next().and_then(Description::group_in) {
+        return image.is_deleted(group);
+    }
     let mut parts = name.split('/').skip(1);
     let (Some(group), Some(end)) = (parts.next().and_then(Tier::group_in), parts.next().and_then(Row::end_in)) else {
         return false;
     };
     image.is_deleted(group) || states.get(&group).is_some_and(|state| end <= state.kept_start())
+}
+
+/// Whether a partition with objects lacks the description that a restore needs.
+pub fn lacks_description(image: &MetadataImage, group: GroupId, objects: &BTreeMap<String, Bytes>) -> bool {
+    let Some((topic, _)) = image.topic_of_group(group) else { return false };
+    let Some(tier) = image.tier().filter(|it| !it.is_recovered && image.level() >= FeatureLevel::SECOND) else {
+        return false;
+    };
+    let object = objects.get(&(tier.directory(group, topic.id) + Description::SUFFIX));
+    let description = object.and_then(|object| Description::from_object(object).ok());
+    description.is_none_or(|it| it.topic != topic.name.as_str() || !it.groups.contains(&group))
 }
 
 fn fail(explanation: String) -> Result<(), Failure> {

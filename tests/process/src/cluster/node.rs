@@ -184,7 +184,7 @@ impl Node {
     /// Asserts that `kauri log verify` finds no damage. The node must be down.
     pub fn verify_log(&self) {
         // Tests of upgrades leave directories at the artificial level.
-        let output = self.offline(&["log", "verify"]).env("KAURI_NEWEST_FEATURE_LEVEL", "2").output();
+        let output = self.offline(&["log", "verify"]).env("KAURI_NEWEST_FEATURE_LEVEL", "3").output();
         let output = output.expect("kauri can be run");
         assert!(output.status.success(), "kauri log verify of node {}: {output:?}", self.id);
     }

@@ -76,9 +76,9 @@ fn spread_traffic() {
     println!("traffic of each node in KiB/s: {before:?} with even counts, {after:?} after balancing");
 }
 
-/// Tests a rolling upgrade. The "new" build is the same binary with the test-only feature level 2 enabled.
+/// Tests a rolling upgrade. The "new" build is the same binary with the test-only feature level 3 enabled.
 fn upgrade_and_replace() {
-    let mut cluster = Cluster::start_with(3, "newest_feature_level = 1");
+    let mut cluster = Cluster::start(3);
     kauri(&cluster, &format!("topic create {TOPIC} --partitions {PARTITIONS}"), 0);
     let mut writer = Writer::start(&cluster, TOPIC, PARTITIONS);
     let mut install = |cluster: &mut Cluster, id: i32, level: &str| {
@@ -87,12 +87,12 @@ fn upgrade_and_replace() {
         cluster.wait_until_ready();
         writer.wait_for(RECORDS, TIMEOUT);
     };
-    (1..=3).for_each(|id| install(&mut cluster, id, "2"));
-    assert!(kauri(&cluster, "upgrade status", 0).contains("every node knows level 2"));
-    install(&mut cluster, 2, "1");
+    (1..=3).for_each(|id| install(&mut cluster, id, "3"));
+    assert!(kauri(&cluster, "upgrade status", 0).contains("every node knows level 3"));
+    install(&mut cluster, 2, "2");
     assert!(kauri(&cluster, "upgrade status", 0).contains("upgrade node 2"));
     assert!(kauri(&cluster, "upgrade finalize", 3).contains("node 2"));
-    install(&mut cluster, 2, "2");
+    install(&mut cluster, 2, "3");
     kauri(&cluster, "upgrade finalize", 0);
     writer.wait_for(RECORDS, TIMEOUT);
     assert!(cluster.node(2).terminate().success());
@@ -100,7 +100,7 @@ fn upgrade_and_replace() {
     assert_eq!(until("the end of the old build", TIMEOUT, || cluster.node(2).ended()).code(), Some(3));
     for words in [["log", "verify"], ["log", "dump"], ["recover", "--yes"]] {
         let output = cluster.node(2).run_offline(&words);
-        let is_named = String::from_utf8_lossy(&output.stderr).contains("has feature level 2");
+        let is_named = String::from_utf8_lossy(&output.stderr).contains("has feature level 3");
         assert!(output.status.code() == Some(3) && is_named, "{words:?} of the old build: {output:?}");
     }
     println!("three nodes were upgraded one by one; one went back before the finalization, and could not afterwards");
@@ -110,7 +110,7 @@ fn upgrade_and_replace() {
     let replacement = spawn(&cluster, "node replace 2 --with 4");
     until("a successor", TIMEOUT, || balance(&cluster).nodes[&2].successor);
     cluster.nodes.retain(|node| node.id != 2);
-    cluster.join_unchecked("newest_feature_level = 2");
+    cluster.join_unchecked("newest_feature_level = 3");
     finish(replacement, "node replace 2 --with 4", 0);
     assert!(balance(&cluster).nodes.keys().eq(&[1, 3, 4]));
     println!("a node that is down was replaced");

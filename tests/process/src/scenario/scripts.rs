@@ -135,7 +135,7 @@ pub(super) fn reassign_tools(jars: &Path) {
 }
 
 pub(super) fn feature_tool(jars: &Path) {
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_with(1, "newest_feature_level = 1");
     let bootstrap = cluster.bootstrap();
     let check = |build| run(Command::new("tests/clients/java/feature-tool").arg(jars).arg(build), &bootstrap);
     check("old");

@@ -6,8 +6,11 @@ use bytes::Bytes;
 use kauri_core::{
     config::NodeConfig,
     ids::{ConnectionId, NodeId},
-    io::FileName,
-    metadata::tier::{Claim, Tier},
+    io::{FileName, StoreAction, StoreError},
+    metadata::{
+        tier::{Claim, Tier},
+        tier_description::Description,
+    },
 };
 use kauri_protocol::{
     error::ErrorCode,
@@ -58,7 +61,8 @@ impl World {
 
     /// The names of the objects with records, in the order of their offsets.
     fn objects(&self) -> Vec<String> {
-        self.stores[STORE].0.keys().filter(|name| !name.contains(Tier::CLAIMS)).cloned().collect()
+        let has_records = |name: &&String| !name.contains(Tier::CLAIMS) && !name.ends_with(Description::SUFFIX);
+        self.stores[STORE].0.keys().filter(has_records).cloned().collect()
     }
 
     pub(super) fn fetch_waiting(&mut self, connection: ConnectionId, offset: i64) -> FetchPartitionData {
@@ -176,7 +180,7 @@ fn retention_and_the_deletion_of_a_topic_empty_the_store() {
     let connection = world.connect(leader);
     assert_eq!(world.call(connection, &delete_request(), 6).responses[0].error_code, ErrorCode::None);
     world.run_for(A_WHILE);
-    assert_eq!(world.objects(), [""; 0]);
+    assert_eq!(world.stores[STORE].0.keys().find(|name| !name.contains(Tier::CLAIMS)), None);
 }
 
 /// Its nodes have not looked at the claims since the other cluster took the tier.
@@ -252,7 +256,7 @@ fn a_leader_that_has_lost_the_shared_directory_drops_no_record() {
     let shared = std::mem::take(world.stores.get_mut(STORE).unwrap());
     world.write_object(leader, 6);
     assert_eq!(world.offset_at(leader, EARLIEST_LOCAL_TIMESTAMP), 6);
-    assert!(world.tier_problems(leader).contains("does not hold the cluster's tier"));
+    assert!(world.tier_problems(leader).contains("check the location and the mount"));
     world.stores.insert(STORE.to_owned(), shared);
     world.run_for(5 * A_WHILE);
     assert_eq!(world.offset_at(leader, EARLIEST_LOCAL_TIMESTAMP), 8);
@@ -276,4 +280,112 @@ fn a_batch_that_is_larger_than_all_budgets_is_uploaded_and_read() {
     for offset in 0..2 {
         assert_eq!(world.fetch_waiting(connection, offset).records.unwrap().to_bytes()[21..], large[21..]);
     }
+}
+
+#[test]
+fn the_scrub_finds_a_loss_that_outlasts_restarts_and_ends_with_its_repair() {
+    for is_missing in [true, false] {
+        let (mut world, leader) = tiered();
+        let name = world.objects()[1].clone();
+        let store = &mut world.stores.get_mut(STORE).unwrap().0;
+        let intact = store.remove(&name).unwrap();
+        let mut damaged = intact.to_vec();
+        damaged[64] ^= 1;
+        store.extend((!is_missing).then(|| (name.clone(), Bytes::from(damaged))));
+        world.run_for(6 * A_WHILE);
+        assert!(world.tier_problems(leader).contains(&name));
+
+        // Without a store, nothing can find the loss a second time.
+        world.is_store_down = true;
+        (1..=3).for_each(|node| world.kill(NodeId(node)));
+        (1..=3).for_each(|node| world.start(NodeId(node)));
+        world.run_for(A_WHILE);
+        let leader = world.run_until_led(GROUP);
+        assert!(world.tier_problems(leader).contains(&name));
+
+        world.is_store_down = false;
+        world.stores.get_mut(STORE).unwrap().0.insert(name, intact);
+        world.run_for(4 * A_WHILE);
+        let leader = world.run_until_led(GROUP);
+        assert_eq!(world.tier_problems(leader), "");
+    }
+}
+
+#[test]
+fn reads_that_fail_while_listings_work_are_reported_with_the_reason_and_not_as_a_loss() {
+    for (error, reason) in [(StoreError::Denied("archived".into()), "archived"), (StoreError::NotFound, "neither")] {
+        let (mut world, leader) = tiered();
+        world.store_fault =
+            Some(Box::new(move |_, action| matches!(action, StoreAction::Get { .. }).then(|| error.clone())));
+        let reader = world.connect(leader);
+        world.fetch_waiting(reader, 0);
+        world.run_for(2 * A_WHILE);
+        let problems = world.tier_problems(leader);
+        assert!(problems.contains(reason) && !problems.contains("delete"), "{problems}");
+        assert_eq!(world.metric(leader, "kauri_tier_lost_objects"), 0);
+        world.store_fault = None;
+        world.run_for(4 * A_WHILE);
+        assert_eq!(world.tier_problems(leader), "");
+    }
+}
+
+#[test]
+fn a_node_without_the_store_leads_no_tiered_partition_until_it_has_it_again() {
+    for error in [StoreError::Denied("wrong key".into()), StoreError::Unavailable("no route".into())] {
+        let (mut world, cut_off) = tiered();
+        world.store_fault = Some(Box::new(move |node, _| (node == cut_off).then(|| error.clone())));
+        world.write_object(cut_off, 6);
+        world.run_for(7 * A_WHILE);
+        let leader = world.run_until_led(GROUP);
+        assert_ne!(leader, cut_off);
+        let reader = world.connect(leader);
+        world.read_from(reader, 0..8);
+        world.store_fault = None;
+        world.run_for(5 * A_WHILE);
+        assert_eq!(world.leader(GROUP), Some(cut_off));
+    }
+}
+
+#[test]
+fn a_deleted_claim_is_replaced_but_not_in_an_empty_mount_point() {
+    let (mut world, leader) = tiered();
+    let mut shared = std::mem::take(world.stores.get_mut(STORE).unwrap());
+    world.write_object(leader, 6);
+    world.run_for(A_WHILE);
+    let connection = world.connect(leader);
+    let refusal = world.call(connection, &AdoptTierRequest::default(), 0).error_message.unwrap();
+    assert!(refusal.contains("neither the cluster's claim nor its objects"), "{refusal}");
+
+    shared.0.retain(|name, _| !name.contains(Tier::CLAIMS));
+    world.stores.insert(STORE.to_owned(), shared);
+    assert!(world.tier_problems(leader).contains("kauri storage adopt"));
+    assert_eq!(world.call(connection, &AdoptTierRequest::default(), 0).error_code, ErrorCode::None);
+    world.run_for(2 * A_WHILE);
+    assert_eq!(world.offset_at(leader, EARLIEST_LOCAL_TIMESTAMP), 8);
+    assert_eq!(world.tier_problems(leader), "");
+    world.read_from(connection, 0..8);
+}
+
+#[test]
+fn small_fetches_that_compete_for_the_cache_load_each_block_once() {
+    let mut world = World::formed_with(3, |config| {
+        with_store(config);
+        config.resources.tier_cache_bytes = 1_500_000;
+    });
+    let leader = world.create_topic_with(&TIERED);
+    let connection = world.connect(leader);
+    // Two blocks of ten batches, of which the cache holds one.
+    (0..20).for_each(|offset| assert_eq!(world.produce(connection, batch_of_bytes(100_000, 7)).base_offset, offset));
+    world.run_for(A_WHILE);
+    let mut readers = [0..10, 10..20];
+    for _ in 0..30 {
+        for left in readers.iter_mut().filter(|left| left.start < left.end) {
+            let mut request = fetch_request(left.start, 100, 1);
+            request.topics[0].partitions[0].partition_max_bytes = 65_536;
+            left.start += values_of(&only_data(world.call(connection, &request, 12))).len() as i64;
+        }
+    }
+    assert_eq!(readers, [10..10, 20..20]);
+    let fetched = world.metric(leader, "kauri_tier_fetched_bytes_total");
+    assert!((2_000_000..2_100_000).contains(&fetched), "{fetched}");
 }

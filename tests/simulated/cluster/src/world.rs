@@ -16,7 +16,7 @@ use super::disk::Disk;
 use kauri_core::{
     config::{Endpoint, NodeConfig, PeerConfig},
     ids::{ConnectionId, GroupId, LinkId, NodeId},
-    io::{DiskOperation, Effects, Exit, Input, PeerSend, StoreError, Urgency},
+    io::{DiskOperation, Effects, Exit, Input, PeerSend, StoreAction, StoreError, Urgency},
     limits,
     log::segment::Content,
     replication::group::Role,
@@ -64,6 +64,7 @@ pub(super) struct World {
     /// The stores of tiered storage, by the nodes' `remote_storage`.
     pub(super) stores: BTreeMap<String, Objects>,
     pub(super) is_store_down: bool,
+    pub(super) store_fault: Option<Box<StoreFault>>,
 }
 
 #[derive(Default)]
@@ -112,6 +113,9 @@ pub(super) struct CapturedOutput {
     pub(super) clients: Vec<Bytes>,
 }
 
+/// Chooses the requests of a node to the store that fail.
+type StoreFault = dyn Fn(NodeId, &StoreAction) -> Option<StoreError>;
+
 impl World {
     /// Nodes 1 to `nodes`, started from empty disks.
     pub(super) fn new(nodes: i32) -> Self {
@@ -134,6 +138,7 @@ impl World {
             held_jobs: None,
             stores: BTreeMap::new(),
             is_store_down: false,
+            store_fault: None,
             joined: BTreeSet::new(),
             unlisted: BTreeSet::new(),
             change_config,
@@ -204,7 +209,9 @@ impl World {
         }
         config.preferred_leader_after = Duration::from_secs(2);
         config.wal_file_bytes = NodeConfig::WAL_FILE_BYTES_MIN;
-        if !self.nodes[&node].has_old_build {
+        if self.nodes[&node].has_old_build {
+            config.newest_level = kauri_core::ids::FeatureLevel::FIRST;
+        } else {
             config.newest_level = kauri_core::ids::FeatureLevel::ARTIFICIAL;
         }
         (self.change_config)(&mut config);
@@ -468,6 +475,8 @@ impl World {
             let store = self.stores.entry(self.config(id).remote_storage.unwrap()).or_default();
             let result = if self.is_store_down {
                 Err(StoreError::Unavailable("down".into()))
+            } else if let Some(error) = self.store_fault.as_ref().and_then(|fault| fault(id, &operation.action)) {
+                Err(error)
             } else {
                 store.perform(&operation.action)
             };

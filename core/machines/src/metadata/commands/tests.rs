@@ -67,7 +67,7 @@ fn golden_bytes() {
             registration: registration.clone(),
         }),
         2,
-        &[&[0, 0, 0, 1], &[7; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[0xff; 4], &[1, 1, 2, 0]],
+        &[&[0, 0, 0, 1], &[7; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[0xff; 4], &[1, 2, 2, 0]],
     );
     check(
         MetadataCommand::ReplaceNode(ReplaceNode(RegisterNode {
@@ -76,7 +76,7 @@ fn golden_bytes() {
             registration,
         })),
         7,
-        &[&[0, 0, 0, 1], &[8; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[0xff; 4], &[1, 1, 2, 0]],
+        &[&[0, 0, 0, 1], &[8; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[0xff; 4], &[1, 2, 2, 0]],
     );
     check(
         MetadataCommand::CreateTopic(CreateTopic {

@@ -41,7 +41,9 @@ fn form(nodes: i32) -> MetadataCommand {
 
 fn register(node: i32, boot: u64) -> MetadataCommand {
     let advertised = Endpoint { host: format!("node{node}"), port: 9092 };
-    let registration = Registration::new(BootNumber(boot), advertised, None, "p:1");
+    let mut registration = Registration::new(BootNumber(boot), advertised, None, "p:1");
+    // A level never falls, and the golden images need a cluster of each.
+    registration.levels = FeatureLevel::FIRST..=FeatureLevel::FIRST;
     MetadataCommand::RegisterNode(RegisterNode { node: NodeId(node), directory: directory(node), registration })
 }
 
@@ -504,6 +506,7 @@ fn topics_of_one_user(nodes: u8, topics: u8) {
 #[test]
 fn golden_images() {
     golden_image(FeatureLevel::FIRST);
+    golden_image(FeatureLevel::SECOND);
     golden_image(FeatureLevel::ARTIFICIAL);
 }
 

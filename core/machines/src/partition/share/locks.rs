@@ -91,6 +91,15 @@ struct Lock {
     deliveries: u16,
 }
 
+/// What the leader knows about a settling record beyond its [`Change`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Settling {
+    Ordinary,
+    BecomesSuspect,
+    /// It was not accepted, and gets no dead letter.
+    GivenUp(Cause),
+}
+
 #[derive(Debug, Default)]
 pub struct Locks {
     epoch: StateEpoch,
@@ -100,15 +109,12 @@ pub struct Locks {
     available: Ranges<u16>,
     suspects: Ranges<u16>,
     locked: Ranges<Lock>,
-    /// With whether they become suspects.
-    settling: Ranges<bool>,
+    settling: Ranges<Settling>,
     delayed: Delays<Failures>,
     /// No lock ends before this time.
     next_expiry: Option<Monotonic>,
     /// Isolated deliveries take a fetch each, so they alternate with those of fresh records.
     prefers_fresh: bool,
-    /// See [`Locks::take_dropped`].
-    dropped: Vec<Span>,
 }
 
 impl Room {
@@ -131,18 +137,6 @@ impl Settings {
             locks_max: config.record_locks_max() as u64,
             allows_renew: config.allows_renew(),
             has_dead_letters: config.dead_letter_topic().is_some(),
-        }
-    }
-
-    fn give_up(&self, cause: Cause, deliveries: u16) -> Change {
-        if self.has_dead_letters { Change::LetterDue(Letter { cause, deliveries }) } else { Change::Done }
-    }
-
-    fn fail(&self, deliveries: u16) -> Change {
-        if deliveries < self.deliveries_max {
-            Change::Failed(deliveries)
-        } else {
-            self.give_up(Cause::Exhausted, deliveries)
         }
     }
 
@@ -314,20 +308,19 @@ impl Locks {
             }
         }
         for (part, lock, acknowledgement) in held {
-            let change = match acknowledgement {
-                Acknowledgement::Accept => Change::Done,
-                Acknowledgement::Release => settings.fail(lock.deliveries),
-                Acknowledgement::Reject => settings.give_up(Cause::Rejected, lock.deliveries),
+            match acknowledgement {
+                Acknowledgement::Accept => self.settle(part, Change::Done, Settling::Ordinary, changes),
+                Acknowledgement::Release => self.fail(part, lock.deliveries, Settling::Ordinary, settings, changes),
+                Acknowledgement::Reject => {
+                    let letter = Letter { cause: Cause::Rejected, deliveries: lock.deliveries };
+                    self.give_up(part, letter, settings, changes);
+                }
                 Acknowledgement::Renew => {
                     let until = now + settings.lock_duration;
                     self.locked.set(part, Lock { until, ..lock });
                     self.next_expiry = earliest(self.next_expiry, Some(until));
-                    continue;
                 }
-            };
-            self.locked.remove(part);
-            self.settling.set(part, false);
-            push(changes, part, change);
+            }
         }
         Ok(())
     }
@@ -351,21 +344,23 @@ impl Locks {
         self.delayed.ranges() < delayed
     }
 
-    /// The records since the last call whose last attempt ended without an acknowledgement, and that get no dead letter.
-    /// No application has decided to give them up.
-    pub fn take_dropped(&mut self) -> Vec<Span> {
-        std::mem::take(&mut self.dropped)
-    }
-
-    /// Takes changes of these locks that the partition has applied.
-    pub fn applied(&mut self, changes: &Changes, now: Monotonic, config: GroupConfig<'_>) {
+    /// Takes changes of these locks that the partition has applied. Returns the records that they give up without a
+    /// dead letter.
+    pub fn applied(&mut self, changes: &Changes, now: Monotonic, config: GroupConfig<'_>) -> Ranges<Cause> {
+        let mut given_up = Ranges::default();
         for &(span, change) in changes.iter().filter(|(_, change)| *change != Change::LetterStored) {
             if let Change::Failed(count) = change {
-                let is_suspect = self.settling.within(span).any(|(_, is_suspect)| is_suspect);
+                let is_suspect = self.settling.within(span).any(|(_, settling)| settling == Settling::BecomesSuspect);
                 self.offer(span, Failures { count, is_suspect }, now, config.backoff(count));
+            }
+            for (part, settling) in self.settling.within(span) {
+                if let Settling::GivenUp(cause) = settling {
+                    given_up.set(part, cause);
+                }
             }
             self.settling.remove(span);
         }
+        given_up
     }
 
     /// The first records in `span` that were handed out before, and that the state has room for.
@@ -387,10 +382,33 @@ impl Locks {
 
     fn fail_where(&mut self, matches: impl Fn(Lock) -> bool, settings: &Settings, changes: &mut Changes) {
         for (span, lock) in self.locked.extract(matches) {
-            self.dropped.extend((settings.fail(lock.deliveries) == Change::Done).then_some(span));
-            self.settling.set(span, settings.has_one_attempt_left(lock.deliveries));
-            push(changes, span, settings.fail(lock.deliveries));
+            let is_suspect = settings.has_one_attempt_left(lock.deliveries);
+            let retry = if is_suspect { Settling::BecomesSuspect } else { Settling::Ordinary };
+            self.fail(span, lock.deliveries, retry, settings, changes);
         }
+    }
+
+    /// Ends a delivery that has failed. `retry` is for the records that are delivered again.
+    fn fail(&mut self, span: Span, deliveries: u16, retry: Settling, settings: &Settings, changes: &mut Changes) {
+        if deliveries < settings.deliveries_max {
+            return self.settle(span, Change::Failed(deliveries), retry, changes);
+        }
+        let letter = Letter { cause: Cause::Exhausted, deliveries };
+        self.give_up(span, letter, settings, changes);
+    }
+
+    fn give_up(&mut self, span: Span, letter: Letter, settings: &Settings, changes: &mut Changes) {
+        if settings.has_dead_letters {
+            self.settle(span, Change::LetterDue(letter), Settling::Ordinary, changes);
+        } else {
+            self.settle(span, Change::Done, Settling::GivenUp(letter.cause), changes);
+        }
+    }
+
+    fn settle(&mut self, span: Span, change: Change, settling: Settling, changes: &mut Changes) {
+        self.locked.remove(span);
+        self.settling.set(span, settling);
+        push(changes, span, change);
     }
 
     fn offer(&mut self, span: Span, failures: Failures, now: Monotonic, delay: Duration) {

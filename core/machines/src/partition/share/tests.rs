@@ -63,6 +63,8 @@ struct Record {
     state: State,
     deliveries: u16,
     is_suspect: bool,
+    /// Why it is settling without an accept and without a dead letter.
+    given_up: Option<Cause>,
 }
 
 struct Model {
@@ -163,7 +165,7 @@ impl Model {
     fn offer(&mut self, offset: i64, deliveries: u16, is_suspect: bool) {
         let delay = self.backoff * (1u32 << deliveries >> 1);
         let state = if delay.is_zero() { State::Available } else { State::Delayed(self.now + delay) };
-        self.records.insert(offset, Record { state, deliveries, is_suspect });
+        self.records.insert(offset, Record { state, deliveries, is_suspect, given_up: None });
     }
 
     /// Ends a delivery, and returns the change that must be proposed. `None` stands for a lock that was lost.
@@ -178,13 +180,12 @@ impl Model {
             _ if deliveries < settings.deliveries_max => return (offset, Change::Failed(deliveries)),
             _ => Cause::Exhausted,
         };
+        record.given_up = (!settings.has_dead_letters).then_some(cause);
         (offset, if settings.has_dead_letters { Change::LetterDue(Letter { cause, deliveries }) } else { Change::Done })
     }
 
     fn lose_locks(&mut self, offsets: Vec<i64>, changes: Changes) {
         let expected: BTreeMap<_, _> = offsets.into_iter().map(|offset| self.settle(offset, None)).collect();
-        let dropped = by_offset(self.locks.take_dropped().into_iter().map(|span| (span, ())));
-        assert!(dropped.keys().eq(expected.iter().filter(|it| *it.1 == Change::Done).map(|it| it.0)));
         self.propose(changes, &expected);
     }
 
@@ -259,7 +260,7 @@ impl Model {
         if epoch != self.epoch {
             return;
         }
-        self.locks.applied(&changes, self.now, self.image.group_config(GROUP));
+        let mut given_up = by_offset(self.locks.applied(&changes, self.now, self.image.group_config(GROUP)).iter());
         for (offset, change) in by_offset(changes) {
             let progress = match change {
                 Change::Failed(deliveries) => {
@@ -267,7 +268,8 @@ impl Model {
                     Some(Progress::Failed(deliveries))
                 }
                 Change::Done => {
-                    self.records.remove(&offset);
+                    let expected = self.records.remove(&offset).and_then(|record| record.given_up);
+                    assert_eq!(given_up.remove(&offset), expected);
                     Some(Progress::Done)
                 }
                 Change::LetterDue(letter) => {
@@ -282,6 +284,7 @@ impl Model {
             };
             self.progress.extend(progress.map(|progress| (offset, progress)));
         }
+        assert!(given_up.is_empty(), "{given_up:?} are not given up");
     }
 
     /// The leader starts from the replicated state.

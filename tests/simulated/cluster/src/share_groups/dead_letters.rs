@@ -17,8 +17,8 @@ use kauri_protocol::{
 };
 
 use super::{
-    NAME, Session, acknowledge_request, acquired, alter_request, coordinate, fetch_request, queue, secured_queue,
-    start_and_lag, write,
+    NAME, Session, acknowledge_request, acquired, alter_request, coordinate, fetch_request, given_up::given_up, queue,
+    secured_queue, start_and_lag, write,
 };
 use crate::{
     access::{all_acls, allow},
@@ -229,5 +229,6 @@ fn a_record_passes_each_topic_of_a_cycle_once() {
             wait_for_letters(&mut world);
         }
         assert_eq!(world.metric(NODE, "kauri_dead_letters_total"), topics as u64);
+        assert_eq!(given_up(&world, NODE, "letter_discarded"), 1);
     }
 }

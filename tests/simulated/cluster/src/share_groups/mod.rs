@@ -4,6 +4,7 @@ mod administration;
 mod dead_letters;
 mod delivery;
 mod failing_records;
+mod given_up;
 mod pieces;
 mod recovery;
 
