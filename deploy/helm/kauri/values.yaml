@@ -65,7 +65,7 @@ storage:
 
 # Tiered storage: see docs/operations/tiered-storage.md.
 remoteStorage:
-  # s3://, gs:// or az://BUCKET/PREFIX. Empty for none.
+  # s3://, gs:// or az://BUCKET/PREFIX. Empty for none. gs:// and az:// were never run.
   location: ""
   # A Secret whose entries are the provider's variables, such as AWS_ACCESS_KEY_ID and AWS_REGION.
   credentialsSecret: ""

@@ -2,7 +2,7 @@
 //!
 //! Invariant: no message contains a credential.
 
-use std::{ops::Range, sync::Arc};
+use std::{ops::Range, str::FromStr, sync::Arc};
 
 use bytes::Bytes;
 use hyper::Uri;
@@ -16,7 +16,7 @@ use object_store::{
     path::Path,
 };
 
-use super::{LocationError, Store};
+use super::{LocationError, Store, variables::Variables};
 use crate::security;
 
 /// For a whole request. The default of 30 s is too short for several objects at once on a slow link.
@@ -32,12 +32,13 @@ pub(super) struct Bucket {
 }
 
 impl Bucket {
-    /// `rest` is `BUCKET` or `BUCKET/PREFIX`. All else comes from the environment.
-    pub(super) fn open(scheme: &str, rest: &str) -> Result<Self, LocationError> {
+    /// `rest` is `BUCKET` or `BUCKET/PREFIX`. All else comes from `variables`, and then from the environment.
+    pub(super) fn open(scheme: &str, rest: &str, variables: &Variables) -> Result<Self, LocationError> {
         // The HTTP client takes the provider of the process. It fails only if there is one already.
         drop(Arc::unwrap_or_clone(security::provider()).install_default());
         let text = |it: std::ffi::OsString| it.to_string_lossy().into_owned();
         std::env::vars_os().try_for_each(|(name, value)| check_variable(&text(name), &text(value)))?;
+        variables.iter().try_for_each(|(name, value)| check_variable(name, value))?;
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         let prefix = Path::parse(prefix).map_err(|_| LocationError::Malformed)?;
         // The callers own the retries.
@@ -45,15 +46,28 @@ impl Bucket {
         let timeout = ClientConfigKey::Timeout;
         let store = match scheme {
             "s3" => {
-                let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
+                let builder = configure(AmazonS3Builder::from_env(), "AWS_", variables, AmazonS3Builder::with_config);
+                let builder = builder.with_bucket_name(bucket).with_retry(retry);
                 builder.with_config(AmazonS3ConfigKey::Client(timeout), REQUEST_TIMEOUT).build().map(boxed)
             }
             "gs" => {
-                let builder = GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket).with_retry(retry);
+                let builder = configure(
+                    GoogleCloudStorageBuilder::from_env(),
+                    "GOOGLE_",
+                    variables,
+                    GoogleCloudStorageBuilder::with_config,
+                );
+                let builder = builder.with_bucket_name(bucket).with_retry(retry);
                 builder.with_config(GoogleConfigKey::Client(timeout), REQUEST_TIMEOUT).build().map(boxed)
             }
             "az" => {
-                let builder = MicrosoftAzureBuilder::from_env().with_container_name(bucket).with_retry(retry);
+                let builder = configure(
+                    MicrosoftAzureBuilder::from_env(),
+                    "AZURE_",
+                    variables,
+                    MicrosoftAzureBuilder::with_config,
+                );
+                let builder = builder.with_container_name(bucket).with_retry(retry);
                 builder.with_config(AzureConfigKey::Client(timeout), REQUEST_TIMEOUT).build().map(boxed)
             }
             _ => return Err(LocationError::Scheme),
@@ -68,7 +82,7 @@ impl Bucket {
                 Ok(StoreOutput::Done)
             }
             StoreAction::Get { name, range } => match self.get(&self.path(&name), range).await {
-                Err(Error::NotFound { .. }) => Err(StoreError::NotFound),
+                Err(error) if is_missing_object(&error) => Err(StoreError::NotFound),
                 // The object ends before the range.
                 Err(error) if error.to_string().contains("416 Range") => Ok(StoreOutput::Bytes(Bytes::new())),
                 result => result.map(StoreOutput::Bytes).map_err(failure),
@@ -91,7 +105,8 @@ impl Bucket {
 
     async fn list(&self, directory: &str, page_token: Option<String>) -> Result<StorePage, StoreError> {
         let options = PaginatedListOptions { delimiter: Some("/".into()), page_token, ..Default::default() };
-        let prefix = format!("{}/", self.path(directory));
+        // The root of a bucket has an empty prefix.
+        let prefix = format!("{}/", self.path(directory)).trim_start_matches('/').to_owned();
         let found = self.store.list_paginated(Some(&prefix), options).await.map_err(failure)?;
         // Some tools create an empty object with the name of the directory itself.
         let name = |path: &Path| path.as_ref().strip_prefix(&prefix).map(str::to_owned);
@@ -107,6 +122,16 @@ impl Bucket {
     fn path(&self, name: &str) -> Path {
         self.prefix.parts().chain(name.split('/').map(Into::into)).collect()
     }
+}
+
+/// Sets the variables that a provider knows, as its builder does with those of the environment.
+fn configure<B, K: FromStr>(mut builder: B, prefix: &str, variables: &Variables, set: fn(B, K, String) -> B) -> B {
+    for (name, value) in variables.iter().filter(|(name, _)| name.starts_with(prefix)) {
+        if let Ok(key) = name.to_ascii_lowercase().parse() {
+            builder = set(builder, key, value.clone());
+        }
+    }
+    builder
 }
 
 /// object_store panics if a variable does not fit into a URL or a header, and prints a password in an endpoint.
@@ -128,6 +153,12 @@ fn check_variable(name: &str, value: &str) -> Result<(), LocationError> {
 
 fn boxed(store: impl Client) -> Box<dyn Client> {
     Box::new(store)
+}
+
+/// A missing bucket and a proxy without a route respond with 404 too. Only the store's own code speaks of the object.
+fn is_missing_object(error: &Error) -> bool {
+    let codes = ["NoSuchKey", "BlobNotFound", "No such object"];
+    matches!(error, Error::NotFound { source, .. } if codes.iter().any(|code| source.to_string().contains(code)))
 }
 
 fn failure(error: Error) -> StoreError {

@@ -5,6 +5,10 @@
 #[cfg(feature = "cloud")]
 mod bucket;
 mod directory;
+#[cfg(feature = "cloud")]
+mod renewal;
+#[cfg(feature = "cloud")]
+mod variables;
 
 use std::{io, ops::Range, path::Path, pin::Pin};
 
@@ -17,13 +21,13 @@ use self::directory::Directory;
 
 const CLOUD_SCHEMES: [&str; 3] = ["s3", "gs", "az"];
 
-/// An opened location. Opening does no I/O, so a store that is down delays no start.
+/// An opened location. Opening sends no request, so a store that is down delays no start.
 pub struct Store(Kind);
 
 enum Kind {
     Directory(Directory),
     #[cfg(feature = "cloud")]
-    Bucket(bucket::Bucket),
+    Bucket(std::sync::Arc<renewal::RenewedBucket>),
 }
 
 /// Why a location cannot be used. It never quotes a URL, which may contain a secret.
@@ -44,6 +48,10 @@ pub enum LocationError {
     #[cfg(feature = "cloud")]
     #[error("the store's variables are not valid: {0}")]
     Variables(String),
+    #[error("remote_storage_credentials {path} cannot be used: {error}")]
+    Credentials { path: std::path::PathBuf, error: io::Error },
+    #[error("a directory needs no remote_storage_credentials: remove that setting")]
+    NeedlessCredentials,
 }
 
 impl Store {
@@ -52,9 +60,14 @@ impl Store {
 
     /// `location` is a directory, or `s3://`, `gs://` or `az://` with a bucket and a prefix.
     pub fn open(location: &str) -> Result<Self, LocationError> {
+        Self::with_credentials(location, None)
+    }
+
+    fn with_credentials(location: &str, credentials: Option<&Path>) -> Result<Self, LocationError> {
         match location.split_once("://") {
             // Such as `s3:/backups`, which would silently be a local directory.
             None if location.split('/').next().is_some_and(|first| first.contains(':')) => Err(LocationError::Scheme),
+            None if credentials.is_some() => Err(LocationError::NeedlessCredentials),
             None => match std::path::absolute(location) {
                 Ok(path) => Ok(Self(Kind::Directory(Directory::new(path)))),
                 Err(_) => Err(LocationError::Scheme),
@@ -64,7 +77,9 @@ impl Store {
                 Err(LocationError::Malformed)
             }
             #[cfg(feature = "cloud")]
-            Some((scheme, rest)) => Ok(Self(Kind::Bucket(bucket::Bucket::open(scheme, rest)?))),
+            Some((scheme, rest)) => {
+                Ok(Self(Kind::Bucket(renewal::RenewedBucket::open(scheme, rest, credentials)?.into())))
+            }
             #[cfg(not(feature = "cloud"))]
             Some(_) => Err(LocationError::NoCloud),
         }
@@ -72,7 +87,8 @@ impl Store {
 
     /// Opens a node's `remote_storage`, if it has one. A directory's path becomes absolute, because clients are told it.
     pub fn of_node(config: &mut NodeConfig) -> Result<Option<Self>, LocationError> {
-        let store = config.remote_storage.as_deref().map(Self::open).transpose()?;
+        let credentials = config.remote_storage_credentials.as_deref().map(Path::new);
+        let store = config.remote_storage.as_deref().map(|it| Self::with_credentials(it, credentials)).transpose()?;
         if let Some(path) = store.as_ref().and_then(Self::path) {
             config.remote_storage = Some(path.display().to_string());
         }

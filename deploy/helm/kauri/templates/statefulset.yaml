@@ -58,6 +58,9 @@
 {{- with .Values.remoteStorage.location }}
 {{- $_ := set $settings "remote_storage" . }}
 {{- end }}
+{{- if .Values.remoteStorage.credentialsSecret }}
+{{- $_ := set $settings "remote_storage_credentials" "/etc/kauri-store" }}
+{{- end }}
 {{- if .Values.registry.replicas }}
 {{- $_ := set $settings "console_registry" (include "kauri.registryUrl" .) }}
 {{- end }}
@@ -185,9 +188,21 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/kauri}
+      {{- if .Values.remoteStorage.credentialsSecret }}
+            # Unlike variables, a mounted Secret changes while the pod runs.
+            - {name: store, mountPath: /etc/kauri-store, readOnly: true}
+      {{- end }}
       {{- if not .Values.insecure }}
             - {name: key, mountPath: /etc/kauri, readOnly: true}
+      {{- end }}
+      {{- if or .Values.remoteStorage.credentialsSecret (not .Values.insecure) }}
       volumes:
+      {{- end }}
+      {{- with .Values.remoteStorage.credentialsSecret }}
+        - name: store
+          secret: {secretName: {{ quote . }}, defaultMode: 288}
+      {{- end }}
+      {{- if not .Values.insecure }}
         - name: key
           # 0440: a node refuses a key that all users can read.
           secret: {secretName: {{ .Values.clusterKeySecret | default $name }}, defaultMode: 288}
