@@ -70,7 +70,7 @@ pub(super) struct Dev {
     /// Keep the data in a temporary directory and remove it at the end
     #[arg(long, conflicts_with = "data_dir")]
     ephemeral: bool,
-    /// Where topics with remote.storage.enable=true keep old records: a directory, or s3://, gs:// or az://BUCKET/PREFIX
+    /// Where topics with remote.storage.enable=true keep old records: a directory, or s3://BUCKET/PREFIX (gs:// and az:// were never run)
     #[arg(long, value_name = "LOCATION")]
     remote_storage: Option<String>,
     /// Require TLS and a login, with a cluster key in the data directory

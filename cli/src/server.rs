@@ -83,7 +83,7 @@ impl Args for Flags {
                 help += &format!(" [default: {default}]");
             }
             let flag = Arg::new(key.name()).long(key.flag().trim_start_matches('-').to_owned());
-            flag.value_name(setting.placeholder()).help(help).help_heading(setting.section)
+            flag.value_name(setting.placeholder()).help(help).help_heading(setting.section).hide(key.is_hidden())
         }))
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariant: `verify` changes nothing, and reports damage only for offsets that a leader still keeps afterwards.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use clap::{Args, Subcommand};
 use futures_util::{StreamExt, future::join_all, stream};
@@ -22,6 +22,7 @@ use kauri_protocol::{
 use serde_json::{Value, json};
 
 use super::{
+    backup::tiers_in,
     cluster::{Cluster, block_on, failed},
     failure::{CommandError, ExitStatus, Failure},
     moves::{count, note, size},
@@ -30,6 +31,9 @@ use super::{
 };
 
 const PARTITIONS_AT_ONCE: usize = 8;
+/// The pause before a request is repeated doubles from the first to the last, which makes 25 s in all.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(15);
 
 /// Checks the objects of tiered storage, and takes them over after a recovery
 #[derive(Debug, Args)]
@@ -73,7 +77,8 @@ struct Verify {
 #[derive(Debug, Args)]
 #[command(
     after_help = "Run it only if this cluster replaces the original for good, never in a drill: from then on its \
-                        retention deletes objects that the original needs.\n\n\
+                        retention deletes objects that the original needs. It also replaces a claim that was deleted \
+                        from the store.\n\n\
                         Examples:\n  kauri storage adopt\n  kauri storage adopt --yes\n\n\
                         Exits with 0 if it was done; with 1 if it failed; with 3 if it is refused, or --yes was not given."
 )]
@@ -115,6 +120,11 @@ enum StorageError {
     Store(#[from] StoreError),
     #[error("the cluster has no tiered storage; start all nodes with the same remote_storage")]
     NoTier,
+    #[error(
+        "the store lacks the cluster's claim; check the location and the mount. If the claim was deleted, \
+         `kauri storage adopt --yes` writes a new one"
+    )]
+    NoClaim,
     #[error("{location} does not hold the cluster's tier {tier}; give --location the store as this machine reaches it")]
     TierNotHere { location: String, tier: String },
     #[error("a manifest cannot be read; use the `kauri` of the build that the nodes run")]
@@ -123,7 +133,8 @@ enum StorageError {
     TierUnchecked(usize),
     #[error(
         "objects that are missing or damaged: {0}; put them back. Otherwise remove those whose records the replicas still \
-         have, and give up the others' records with `kauri topic delete-records`"
+         have. `kauri restore --tier --skip-lost` copies what is intact into a new topic. The last resort is \
+         `kauri topic delete-records`, which also deletes all earlier records"
     )]
     TierDamaged(usize),
     #[error("nothing was changed: {0}")]
@@ -138,6 +149,7 @@ impl CommandError for StorageError {
             Self::AdoptionRefused(_) | Self::NoConsentToAdopt => ExitStatus::Refused,
             Self::Store(_)
             | Self::NoTier
+            | Self::NoClaim
             | Self::TierNotHere { .. }
             | Self::TierFormat
             | Self::TierUnchecked(_)
@@ -166,8 +178,8 @@ impl Verify {
         let before = Manifests::fetch(&admin, self.topic.as_deref()).await?;
         let (tier, location) = before.tier.zip(self.location.or(before.location)).ok_or(StorageError::NoTier)?;
         let store = Store::open(&location)?;
-        let directories = store.list(&tier).await.map_err(StorageError::Store)?.directories;
-        if !directories.iter().any(|name| name == Tier::CLAIMS) {
+        let directories = with_retries(|| store.list(&tier)).await.map_err(StorageError::Store)?.directories;
+        if directories.is_empty() {
             return Err(StorageError::TierNotHere { location, tier }.into());
         }
         let (mut line, mut checked) = (ProgressLine::new(), Vec::new());
@@ -219,7 +231,7 @@ impl Verify {
         for directory in directories.iter().filter(|name| self.topic.is_none() && *name != Tier::CLAIMS) {
             let directory = format!("{tier}/{directory}");
             if !before.partitions.contains_key(&directory) && !after.contains_key(&directory) {
-                let listed = store.list(&directory).await.map_err(StorageError::Store)?;
+                let listed = with_retries(|| store.list(&directory)).await.map_err(StorageError::Store)?;
                 let bytes = listed.objects.iter().map(|(_, bytes)| bytes).sum();
                 text += &format!("{directory}: {} of no partition of this cluster\n", size(bytes));
                 unknown.push(json!({ "directory": directory, "bytes": bytes }));
@@ -228,7 +240,15 @@ impl Verify {
         if !unknown.is_empty() {
             text += "those of a deleted topic go by themselves; remove others by hand only if no other cluster uses this tier\n";
         }
-        let verdict = if damage.is_empty() && unchecked.is_empty() { "sound" } else { "checked" };
+        let others = if self.topic.is_none() { other_tiers(&store, &tier).await } else { Vec::new() };
+        for other in &others {
+            text += &format!(
+                "{other}: the tier of another cluster; if that is lost, `kauri restore {location}/{other} --tier` brings \
+                 its topics back\n"
+            );
+        }
+        let has_claim = directories.iter().any(|name| name == Tier::CLAIMS);
+        let verdict = if has_claim && damage.is_empty() && unchecked.is_empty() { "sound" } else { "checked" };
         let (partitions, objects) =
             (count(before.partitions.len() - unchecked.len(), "partition"), count(all.objects, "object"));
         text += &format!(
@@ -238,10 +258,12 @@ impl Verify {
         );
         let json = json!({
             "location": location, "tier": tier, "objects": all.objects, "bytes": all.bytes, "unnamed_bytes": all.unnamed_bytes,
-            "damage": damage, "unchecked": unchecked, "unknown_directories": unknown,
+            "has_claim": has_claim, "damage": damage, "unchecked": unchecked, "unknown_directories": unknown,
+            "other_tiers": others,
         });
         say(&if self.json { format!("{json:#}\n") } else { text })?;
         match (damage.len(), unchecked.len()) {
+            _ if !has_claim => Err(StorageError::NoClaim.into()),
             (0, 0) => Ok(()),
             (0, partitions) => Err(StorageError::TierUnchecked(partitions).into()),
             (objects, _) => Err(StorageError::TierDamaged(objects).into()),
@@ -277,6 +299,18 @@ impl Manifests {
     }
 }
 
+/// The other tiers in the location that have records. A login may be limited to its own, so a failure is no error.
+async fn other_tiers(store: &Store, own: &str) -> Vec<String> {
+    let mut others = Vec::new();
+    for tier in tiers_in(with_retries(|| store.list("")).await.unwrap_or_default()).filter(|tier| tier != own) {
+        let listed = with_retries(|| store.list(&tier)).await.unwrap_or_default();
+        if listed.directories.iter().any(|name| Tier::group_in(name).is_some()) {
+            others.push(tier);
+        }
+    }
+    others
+}
+
 fn rows_of(partition: &TieredPartition) -> Result<Vec<Row>, StorageError> {
     if partition.is_leader {
         Vec::from_bytes(&partition.rows).map_err(|_| StorageError::TierFormat)
@@ -285,8 +319,20 @@ fn rows_of(partition: &TieredPartition) -> Result<Vec<Row>, StorageError> {
     }
 }
 
+/// Repeats a request that may succeed later. Stores ask for that, as S3 does with 503 SlowDown.
+async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(request: impl Fn() -> F) -> Result<T, StoreError> {
+    let mut pause = PAUSE_MIN;
+    loop {
+        match request().await {
+            Err(StoreError::Unavailable(_)) if pause <= PAUSE_MAX => tokio::time::sleep(pause).await,
+            result => return result,
+        }
+        pause *= 2;
+    }
+}
+
 async fn check(store: &Store, partition: &TieredPartition, reads_all: bool) -> Result<Checked, StorageError> {
-    let mut sizes = BTreeMap::from_iter(store.list(&partition.directory).await?.objects);
+    let mut sizes = BTreeMap::from_iter(with_retries(|| store.list(&partition.directory)).await?.objects);
     let (mut checked, mut rows) = (Checked::default(), rows_of(partition)?);
     while let Some(row) = rows.pop() {
         let name = format!("{}/{}", partition.directory, row.name());
@@ -295,11 +341,17 @@ async fn check(store: &Store, partition: &TieredPartition, reads_all: bool) -> R
             None => Some((all, "missing")),
             Some(bytes) if bytes != row.index_range().end => Some((all, "of the wrong size")),
             Some(_) if row.is_page() => {
-                let objects = store.get(&name, Store::WHOLE).await?.and_then(|page| row.children(&page));
+                let objects =
+                    with_retries(|| store.get(&name, Store::WHOLE)).await?.and_then(|page| row.children(&page));
                 rows.extend(objects.iter().flatten().filter(|object| object.end.0 > partition.kept_start));
                 objects.is_none().then_some((all, "damaged"))
             }
             Some(_) if reads_all => damaged_offsets(store, &name, &row).await?.map(|offsets| (offsets, "damaged")),
+            // A listing also shows objects that were archived, or whose key was disabled. That begins with the oldest.
+            Some(_) if row.start.0 <= partition.kept_start => {
+                let index = with_retries(|| store.get(&name, row.index_range())).await?;
+                index.and_then(|index| row.children(&index)).is_none().then_some((all, "damaged"))
+            }
             Some(_) => None,
         };
         checked.damage.extend(damage.map(|(offsets, flaw)| (row, offsets, flaw)));
@@ -313,7 +365,7 @@ async fn check(store: &Store, partition: &TieredPartition, reads_all: bool) -> R
 
 /// From the first damaged block to the last.
 async fn damaged_offsets(store: &Store, name: &str, object: &Row) -> Result<Option<Range<Offset>>, StoreError> {
-    let mut rest = store.get(name, Store::WHOLE).await?.unwrap_or_default();
+    let mut rest = with_retries(|| store.get(name, Store::WHOLE)).await?.unwrap_or_default();
     let Some(blocks) = rest.get(object.bytes as usize..).and_then(|index| object.children(index)) else {
         return Ok(Some(object.start..object.end));
     };

@@ -152,7 +152,7 @@ struct DeleteRecords {
     cluster: Cluster,
 }
 
-/// Deletes topics and all their records
+/// Deletes topics and all their records, also those in remote storage
 #[derive(Debug, Args)]
 #[command(after_help = "An internal topic, such as __consumer_offsets, is deleted only with --yes.\n\n\
                         Examples:\n  kauri topic delete orders\n  kauri topic delete orders payments\n\n\

@@ -32,7 +32,7 @@ const FIRST_CONTACT: Duration = Duration::from_secs(20);
                   from there.\n\n\
                   Examples:\n  kauri backup create /mnt/backups/prod\n  \
                   kauri backup create s3://backups/prod --every 5m --keep 7d\n  \
-                  kauri backup create gs://backups/orders --topics 'orders.*' --no-acls",
+                  kauri backup create s3://backups/orders --topics 'orders.*' --no-acls",
     mut_arg("timeout", |timeout| timeout.default_value("2m"))
 )]
 pub(super) struct Create {

@@ -2,6 +2,7 @@
 
 mod create;
 mod restore;
+mod tier;
 
 use std::{cell::RefCell, time::Duration};
 
@@ -15,7 +16,7 @@ use kauri_mirror::backup::{self, Catalog, Clock, Damage, Defect, Error, Event, R
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-pub(super) use self::restore::Restore;
+pub(super) use self::{restore::Restore, tier::tiers_in};
 use super::{
     cluster::block_on,
     failure::{CommandError, ExitStatus, Failure},
@@ -32,6 +33,7 @@ const LISTED: usize = 20;
 /// Copies topics, group offsets, ACLs and users into a directory or a bucket; `kauri restore` reads them back
 #[derive(Debug, Args)]
 #[command(after_help = "A location is a directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. \
+                        gs:// and az:// were never run. \
                         Credentials come from the provider's variables or from the machine's role.\n\n\
                         Examples:\n  \
                         kauri backup create /mnt/backups/prod\n  \

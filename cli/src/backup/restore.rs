@@ -7,7 +7,7 @@ use kauri_mirror::{
 };
 use serde_json::{Value, json};
 
-use super::{CommonFlags, progress};
+use super::{CommonFlags, progress, tier::TierRestore};
 use crate::{
     CommandLine,
     cluster::{Cluster, block_on},
@@ -18,7 +18,7 @@ use crate::{
     time,
 };
 
-/// Restores a backup into a running cluster of any size. Records keep their offsets
+/// Restores a backup, or the topics of tiered storage, into a running cluster of any size. Records keep their offsets
 #[derive(Debug, Args)]
 #[command(
     after_help = "It only reads the location, and never changes a topic that exists. A topic takes writes once all of \
@@ -26,13 +26,21 @@ use crate::{
                         Examples:\n  kauri restore s3://backups/prod --dry-run\n  \
                         kauri restore s3://backups/prod\n  \
                         kauri restore s3://backups/prod --topic orders --backup 2026-01-31T09:00:00Z\n  \
-                        kauri restore /mnt/backups/prod --topic orders --as orders-drill     beside production"
+                        kauri restore /mnt/backups/prod --topic orders --as orders-drill     beside production\n  \
+                        kauri restore s3://bucket/tier --tier     the tiered topics of a lost cluster\n  \
+                        kauri restore s3://bucket/tier --tier --topic events --as events-restored"
 )]
 pub(crate) struct Restore {
     /// Take the newest backup that began by this time, such as 2026-01-31T09:00:00Z or 2h [default: that of a restore
     /// that has begun, or else the newest]
     #[arg(long, value_name = "TIME", value_parser = time::instant)]
     backup: Option<i64>,
+    /// The location is the `remote_storage` of a cluster: restore the records that its tiered topics have uploaded
+    #[arg(long, conflicts_with_all = ["backup", "no_acls", "no_groups"])]
+    tier: bool,
+    /// With --tier: leave out the records of missing and damaged objects, instead of stopping before them
+    #[arg(long, requires = "tier")]
+    skip_lost: bool,
     /// Only this topic and the offsets of groups in it, from the newest backup that has it. May be repeated
     #[arg(long, value_name = "NAME")]
     topic: Vec<String>,
@@ -77,6 +85,18 @@ impl Restore {
             let location = self.common.open()?;
             let repository = location.repository(self.cluster.timeout());
             let destination = Destination::new(&self.cluster.builder()?.client_id("kauri-restore").connect_lazy()?);
+            if self.tier {
+                let restore = TierRestore {
+                    common: &self.common,
+                    store: &location.store,
+                    timeout: self.cluster.timeout(),
+                    destination: &destination,
+                    options: &options,
+                    skips_lost: self.skip_lost,
+                    is_dry_run: self.dry_run,
+                };
+                return restore.run().await;
+            }
             let mut plan = repository.plan(&destination, &options).await?;
             plan.warnings.extend(
                 plan.left_out.iter().find(|name| **name == kauri_registry::TOPIC).map(|_| registry::left_out()),

@@ -3,10 +3,11 @@
 //! [`ClusterView::findings`] combines the reports of all replicas. Invariant: a partition counts as writable only if
 //! its leader confirms it, has a majority of working voters, and applies its appended entries. Changes nothing.
 
+mod cause;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
-    net::IpAddr,
     pin::Pin,
     time::Duration,
 };
@@ -25,13 +26,12 @@ use kauri_protocol::messages::describe_replicas::{
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use self::cause::{Cause, Tiering};
 use super::{
     cluster::{Cluster, block_on},
     failure::{CommandError, ExitStatus, Failure, reason},
     majority::{Racks, USUAL_FACTOR, count_hosts, has_majority, shared_hosts, unnamed_hosts},
-    moves::{count, list},
     say,
-    time::{exact, span},
 };
 
 /// How many partitions a finding lists by name.
@@ -51,13 +51,14 @@ const LONG_FAILING: Duration = Duration::from_secs(10 * 60);
 /// Only older transactions are reported.
 const OLD_TRANSACTION: Duration = Duration::from_secs(10);
 
-/// Says why partitions cannot be written, and what to do
+/// Says why partitions cannot be written or read, and what to do
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
                         kauri doctor --bootstrap one.example.com:9092\n  \
                         kauri doctor orders\n  \
                         kauri doctor --json\n\n\
-                        Exit code: 0 if everything can be written, 1 if something cannot. A mirror topic that takes imports counts as writable.")]
+                        Exit code: 0 if everything can be written, 1 if something cannot, or if records are lost or unreadable.\n\
+                        A mirror topic that takes imports counts as writable.")]
 pub(super) struct Doctor {
     /// Only this topic
     topic: Option<String>,
@@ -73,6 +74,8 @@ pub(super) struct Doctor {
 enum DoctorError {
     #[error("partitions that cannot be written: {0}")]
     NotWritable(usize),
+    #[error("some records are lost or cannot be read; the findings say what to do")]
+    NotReadable,
 }
 
 impl CommandError for DoctorError {
@@ -102,6 +105,7 @@ impl Doctor {
         })?;
         let (text, nodes) =
             (examined.findings.iter().map(Finding::text).collect::<String>(), examined.seen.nodes.len());
+        let withholds_records = examined.findings.iter().any(|finding| finding.cause.withholds_records());
         let diagnosis = examined.diagnosis();
         let Diagnosis { partitions: all, stopped, mirrored, metadata_stopped, .. } = diagnosis;
         if self.json {
@@ -120,6 +124,7 @@ impl Doctor {
             }
         }
         match stopped + usize::from(metadata_stopped) {
+            0 if withholds_records => Err(DoctorError::NotReadable.into()),
             0 => Ok(()),
             stopped => Err(DoctorError::NotWritable(stopped).into()),
         }
@@ -270,6 +275,13 @@ struct ClusterView {
     tier_problems: BTreeMap<i32, Vec<TierProblemReport>>,
 }
 
+/// A problem of remote storage, with all that report it.
+struct SharedProblem<'a> {
+    report: &'a TierProblemReport,
+    nodes: BTreeSet<i32>,
+    partitions: BTreeSet<TopicPartition>,
+}
+
 fn metadata_partition() -> TopicPartition {
     (METADATA_TOPIC.to_owned(), 0)
 }
@@ -294,6 +306,10 @@ impl PartitionView {
 
     fn newest_report(&self) -> Option<&ReplicaReport> {
         self.reports.values().filter(|report| !report.voters.is_empty()).max_by_key(|report| report.applied_index)
+    }
+
+    fn is_tiered(&self) -> bool {
+        self.reports.values().any(|report| report.remote_bytes >= 0)
     }
 
     fn is_advancing(&self) -> bool {
@@ -326,259 +342,6 @@ enum NodeView {
     },
 }
 
-/// Why a partition cannot be written, or soon might not be.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Cause {
-    /// Every replica is empty, and waits to be filled by another one.
-    AllCopiesLost,
-    /// The voters that still have their disks are not a majority.
-    MajorityLost,
-    /// No replica has an intact copy of an entry.
-    EntryLost,
-    /// No majority of its running replicas shares a history.
-    HistoriesDiffer { down: Vec<i32> },
-    /// The nodes of the partition that are up are not a majority.
-    NoMajority { down: Vec<i32>, of: usize },
-    /// Too many of its replicas cannot apply an entry.
-    Held { nodes: Vec<i32> },
-    /// A majority is up but elects no leader.
-    NoLeader { nodes: Vec<i32> },
-    /// The leader cannot be reached from this machine.
-    LeaderOutOfReach { node: i32, address: String, error: String },
-    /// The leader's disk is full, or no majority has free space.
-    DisksFull { nodes: Vec<i32> },
-    /// The leader has a majority, but its entries are not committed and applied.
-    Stalled { nodes: Vec<i32> },
-    /// A node has given up replicas whose history differed, and still has their files.
-    GivenUp { node: i32, ranges: Vec<String> },
-    /// Nodes cannot upload, delete or read tiered records.
-    RemoteStorage { problem: String, nodes: Vec<i32> },
-    /// The partition is writable but under-replicated.
-    NotInSync { nodes: Vec<i32> },
-    /// The partition has several voters on this host.
-    SharedHost { host: String },
-    /// The partition would lose its majority with this rack.
-    OneRack { rack: String },
-    /// The partition is writable, but an open transaction holds its last stable offset back.
-    OpenTransaction { id: String, age: Duration, timeout: Duration },
-    /// The partition is writable, but a decided transaction still lacks markers.
-    MarkersMissing { id: String, age: Duration },
-    /// The partition is writable, but its move does not advance.
-    MoveBlocked { obstacle: String },
-    /// The partition takes imports, and no writes of producers.
-    Mirror(inspect::Mirror),
-    /// A node has been down for a long time.
-    NodeDown { node: i32, time: Duration },
-    /// A node is down, and another node has its peer address.
-    AddressTaken { node: i32, by: i32, address: String },
-    /// There are enough nodes for three replicas, but not enough hosts.
-    TooFewHosts { nodes: usize, hosts: usize },
-    /// Nodes have one IP address, and do not say that they share a host.
-    HostNotSet { nodes: Vec<i32>, address: IpAddr },
-    /// A node is in maintenance.
-    InMaintenance { node: i32 },
-    /// Every node has run a newer build for a long time, but the upgrade is not finalized.
-    NotFinalized { level: i16, time: Duration },
-}
-
-impl Cause {
-    const fn stops(&self) -> bool {
-        matches!(
-            self,
-            Self::MajorityLost
-                | Self::AllCopiesLost
-                | Self::EntryLost
-                | Self::HistoriesDiffer { .. }
-                | Self::Held { .. }
-                | Self::Stalled { .. }
-                | Self::NoMajority { .. }
-                | Self::NoLeader { .. }
-                | Self::LeaderOutOfReach { .. }
-                | Self::DisksFull { .. }
-        )
-    }
-
-    const fn name(&self) -> &'static str {
-        match self {
-            Self::AllCopiesLost => "all-copies-lost",
-            Self::MajorityLost => "majority-lost",
-            Self::EntryLost => "entry-lost",
-            Self::HistoriesDiffer { .. } => "histories-differ",
-            Self::GivenUp { .. } => "offsets-given-up",
-            Self::RemoteStorage { .. } => "remote-storage",
-            Self::Held { .. } => "replicas-held",
-            Self::Stalled { .. } => "writes-stalled",
-            Self::NoMajority { .. } => "no-majority",
-            Self::NoLeader { .. } => "no-leader",
-            Self::LeaderOutOfReach { .. } => "leader-out-of-reach",
-            Self::DisksFull { .. } => "disks-full",
-            Self::NotInSync { .. } => "not-in-sync",
-            Self::SharedHost { .. } => "voters-share-a-host",
-            Self::TooFewHosts { .. } => "too-few-hosts",
-            Self::HostNotSet { .. } => "host-not-set",
-            Self::OneRack { .. } => "depends-on-one-rack",
-            Self::OpenTransaction { .. } => "open-transaction",
-            Self::MarkersMissing { .. } => "markers-missing",
-            Self::MoveBlocked { .. } => "move-blocked",
-            Self::Mirror(mirror) => mirror.state,
-            Self::NodeDown { .. } => "node-down",
-            Self::AddressTaken { .. } => "peer-address-taken",
-            Self::InMaintenance { .. } => "node-in-maintenance",
-            Self::NotFinalized { .. } => "upgrade-not-finalized",
-        }
-    }
-
-    fn why(&self) -> String {
-        match self {
-            Self::AllCopiesLost => "all their replicas were on disks that are lost".to_owned(),
-            Self::MajorityLost => "too many of their voters have lost their disks to ever elect a leader".to_owned(),
-            Self::EntryLost => "an entry of their log is damaged on every replica that has it".to_owned(),
-            Self::HistoriesDiffer { down } => {
-                let down = if down.is_empty() { String::new() } else { format!(" without the nodes {}", list(down)) };
-                format!("their replicas have different histories, as after a restore, and none has a majority{down}")
-            }
-            Self::GivenUp { node, ranges } => {
-                format!("node {node} had another history than the cluster, and gave up {}", ranges.join("; "))
-            }
-            Self::RemoteStorage { problem, nodes } => format!("on the nodes {}: {problem}", list(nodes)),
-            Self::Held { nodes } => format!("the replicas on the nodes {} cannot apply an entry", list(nodes)),
-            Self::Stalled { nodes } => format!("their leaders finish no write on the nodes {}", list(nodes)),
-            Self::NoMajority { down, of } => {
-                format!("of the {of} nodes that hold them, {} do not answer: {}", down.len(), list(down))
-            }
-            Self::SharedHost { host } => format!("host {host} has several of their voters, which would fail together"),
-            Self::TooFewHosts { nodes, hosts } => {
-                format!(
-                    "the {nodes} nodes are on {}, so new topics get no more replicas than that",
-                    count(*hosts, "host")
-                )
-            }
-            Self::HostNotSet { nodes, address } => {
-                format!(
-                    "the nodes {} are at {address} and name no common host, so one machine may hold a majority of a partition",
-                    list(nodes)
-                )
-            }
-            Self::OneRack { rack } => {
-                format!("rack {rack} has at least half of their voters, so its loss would stop them")
-            }
-            Self::MoveBlocked { obstacle } => obstacle.clone(),
-            Self::Mirror(mirror) => {
-                format!(
-                    "they are a mirror of {}, and take no writes until they are promoted",
-                    super::one_line(&mirror.source)
-                )
-            }
-            Self::NodeDown { node, time } => format!("node {node} is down for at least {}", span(*time)),
-            Self::AddressTaken { node, by, address } => {
-                format!("node {node} is down, and node {by} has its peer address {address}")
-            }
-            Self::InMaintenance { node } => format!("node {node} leads nothing, and is not replaced while it is down"),
-            Self::NotFinalized { level, time } => {
-                format!(
-                    "the cluster has feature level {level}, and every node has known a newer one for {}",
-                    span(*time)
-                )
-            }
-            Self::NoLeader { nodes } => format!("the nodes {} are up and elect no leader", list(nodes)),
-            Self::LeaderOutOfReach { node, address, error } => {
-                format!("node {node} leads them, and {address} cannot be reached from here: {error}")
-            }
-            Self::DisksFull { nodes } => format!("the disks of the nodes {} are full", list(nodes)),
-            Self::NotInSync { nodes } if nodes.is_empty() => {
-                "they can be written, but a voter has lost its disk, and their moves have not replaced it yet"
-                    .to_owned()
-            }
-            Self::NotInSync { nodes } => {
-                format!("they can be written, but the replicas on the nodes {} are down or behind", list(nodes))
-            }
-            Self::OpenTransaction { id, age, timeout } => format!(
-                "read_committed consumers wait for the transaction of {id}, which is open for {} and times out after {}",
-                span(*age),
-                exact(*timeout)
-            ),
-            Self::MarkersMissing { id, age } => {
-                format!(
-                    "the transaction of {id} began {} ago and is decided, but some of its markers are not written",
-                    span(*age)
-                )
-            }
-        }
-    }
-
-    fn advice(&self) -> &'static str {
-        match self {
-            Self::HistoriesDiffer { .. } => {
-                "start the nodes that are down; if none is left, stop all nodes and run `kauri recover`"
-            }
-            Self::GivenUp { .. } => {
-                "save what you need of diverged/ in its data directory, then remove that: see docs/operations/diverged-replicas.md"
-            }
-            Self::AllCopiesLost => {
-                "if an old data directory or a backup exists, give it to `kauri recover` (docs/operations/recover.md); otherwise copy \
-                 what you need from the other partitions, delete the topic, and create it again"
-            }
-            Self::MajorityLost | Self::EntryLost => {
-                "waiting does not help: keep every data directory, old ones too, stop all nodes, and run `kauri recover` \
-                 as docs/operations/recover.md describes"
-            }
-            Self::RemoteStorage { .. } => {
-                "see docs/operations/tiered-storage.md#when-something-fails; `kauri storage verify` checks all objects"
-            }
-            Self::Held { .. } => "their logs name the entry and the reason: start them with a build that can apply it",
-            Self::Stalled { .. } => {
-                "check kauri_filling_replicas there: writes go on when a majority has caught up. Otherwise check \
-                 their disks (kauri_wal_write_seconds) and the network between them"
-            }
-            Self::NoMajority { .. } => {
-                "start them again; if their disks are lost for good, read docs/operations/recover.md before you start anything"
-            }
-            Self::NoLeader { .. } => {
-                "check the end of their logs, and kauri_held_replicas and kauri_damaged_replicas in their metrics"
-            }
-            Self::LeaderOutOfReach { .. } => {
-                "its `advertised` must be an address that clients reach: change its configuration, or allow \
-                 connections from this machine"
-            }
-            Self::DisksFull { .. } => {
-                "make room: `kauri topic configure TOPIC --set retention.bytes=...`, `kauri topic delete-records`, or a larger disk"
-            }
-            Self::NotInSync { .. } => {
-                "stop no other node, and start those that are down; replicas catch up automatically, and /readyz shows when"
-            }
-            Self::SharedHost { .. } => {
-                "`kauri balance` shows whether they are moving; if not, add a host or correct `host`: see docs/operations/sizing.md"
-            }
-            Self::TooFewHosts { .. } => "add hosts, or correct `host` if the nodes are on different machines",
-            Self::HostNotSet { .. } => {
-                "if they share a machine, give them the same `host`: see docs/operations/sizing.md"
-            }
-            Self::OneRack { .. } => {
-                "`kauri balance` shows whether they are moving; if not, give them three replicas in three racks: see \
-                 docs/operations/elasticity.md#racks"
-            }
-            Self::OpenTransaction { .. } => {
-                "check its producer; wait for the timeout, or use `kauri transaction abort ID`"
-            }
-            Self::MarkersMissing { .. } => "make all these partitions writable; the markers follow automatically",
-            Self::MoveBlocked { .. } => {
-                "remove the obstacle; `kauri topic reassign TOPIC --cancel` cancels a move, and `kauri node activate` a removal"
-            }
-            Self::Mirror(mirror) => match mirror.state {
-                "restoring" => "wait for `kauri restore`; if it has ended, run it again, or delete the topic",
-                "promoting" => "producers wait; if no `kauri mirror promote` runs, run it again, or give it --cancel",
-                _ => "`kauri mirror status` shows the lag, and `kauri mirror promote` ends the migration",
-            },
-            Self::NodeDown { .. } => "start it, or remove it with `kauri node remove NODE`",
-            Self::AddressTaken { .. } => {
-                "start the old node at another address, or run `kauri node replace OLD --with NEW`"
-            }
-            Self::InMaintenance { .. } => "when the work is done, restart it or run `kauri node activate NODE`",
-            Self::NotFinalized { .. } => "run `kauri upgrade finalize` when you no longer need the old build",
-        }
-    }
-}
-
 #[derive(Debug, PartialEq, Eq)]
 struct Finding {
     cause: Cause,
@@ -586,15 +349,21 @@ struct Finding {
 }
 
 impl ClusterView {
-    /// The findings, worst first. A partition has at most one cause besides [`Cause::GivenUp`] and [`Cause::OneRack`].
+    /// The findings, worst first. At most one of them says whether a partition can be written.
     fn findings(&self) -> Vec<Finding> {
         let mut findings: BTreeMap<Cause, Vec<TopicPartition>> = BTreeMap::new();
         let mut of_metadata = None;
+        let tiering = self.tiering();
         for (key, partition) in &self.partitions {
             for rack in partition.newest_report().into_iter().flat_map(|report| self.racks.needed_by(report)) {
                 findings.entry(Cause::OneRack { rack: rack.clone() }).or_default().push(key.clone());
             }
-            match self.cause(partition) {
+            if let Some((_, report)) = partition.leader_report()
+                && report.damaged_before >= 0
+            {
+                findings.entry(Cause::RecordsDamaged { before: report.damaged_before }).or_default().push(key.clone());
+            }
+            match self.cause(partition, tiering) {
                 // Not a problem: clients never have to connect to the controller.
                 Some(Cause::LeaderOutOfReach { .. }) if key.0 == METADATA_TOPIC => {}
                 Some(cause) if key.0 == METADATA_TOPIC => of_metadata = Some((cause, vec![key.clone()])),
@@ -604,8 +373,10 @@ impl ClusterView {
         }
         for (&node, reports) in self.given_up.iter().filter(|(_, reports)| !reports.is_empty()) {
             let keys = reports.iter().filter_map(|it| Some((it.topic.as_ref()?.to_string(), it.partition_index)));
-            findings
-                .insert(Cause::GivenUp { node, ranges: reports.iter().map(given_up_range).collect() }, keys.collect());
+            let ranges = reports.iter().map(given_up_range).collect();
+            let has_records =
+                reports.iter().any(|it| it.topic.is_some() && it.has_records && it.first_offset < it.end_offset);
+            findings.insert(Cause::GivenUp { node, ranges, has_records }, keys.collect());
         }
         findings.extend(self.tier_findings());
         findings.into_iter().chain(of_metadata).map(|(cause, partitions)| Finding { cause, partitions }).collect()
@@ -613,20 +384,42 @@ impl ClusterView {
 
     /// Requests that fail count as one problem, because an outage fails those of all partitions.
     fn tier_findings(&self) -> impl Iterator<Item = (Cause, Vec<TopicPartition>)> {
-        let mut found: BTreeMap<_, (&TierProblemReport, BTreeSet<i32>, BTreeSet<TopicPartition>)> = BTreeMap::new();
+        // A full disk cannot wait for the store to come back by itself.
+        let is_urgent = self.nodes.values().any(|node| *node == NodeView::Up { disk_is_full: true });
+        let mut found = BTreeMap::new();
         for (node, report) in self.tier_problems.iter().flat_map(|(node, all)| all.iter().map(move |it| (*node, it))) {
             let lasting = u64::try_from(report.lasting_ms).ok().map(Duration::from_millis);
-            if lasting.is_none_or(|lasting| lasting >= LONG_FAILING) {
-                let key = lasting.is_none().then_some(&report.message);
-                let (_, nodes, partitions) = found.entry(key).or_insert((report, BTreeSet::new(), BTreeSet::new()));
-                nodes.insert(node);
-                partitions.extend(report.topic.as_ref().map(|topic| (topic.to_string(), report.partition_index)));
+            if is_urgent || report.blocks_reads || lasting.is_none_or(|lasting| lasting >= LONG_FAILING) {
+                let key = (report.blocks_reads, lasting.is_none().then_some(&report.message));
+                let first = SharedProblem { report, nodes: BTreeSet::new(), partitions: BTreeSet::new() };
+                let shared = found.entry(key).or_insert(first);
+                shared.nodes.insert(node);
+                shared
+                    .partitions
+                    .extend(report.topic.as_ref().map(|topic| (topic.to_string(), report.partition_index)));
             }
         }
-        found.into_values().map(|(report, nodes, partitions)| {
-            let (problem, nodes) = (super::one_line(&report.message), Vec::from_iter(nodes));
-            (Cause::RemoteStorage { problem, nodes }, Vec::from_iter(partitions))
+        found.into_values().map(|shared| {
+            let problem = super::one_line(&shared.report.message);
+            let nodes = Vec::from_iter(shared.nodes);
+            let cause = if shared.report.blocks_reads {
+                Cause::TierUnreadable { problem, nodes }
+            } else {
+                Cause::RemoteStorage { problem, nodes }
+            };
+            (cause, Vec::from_iter(shared.partitions))
         })
+    }
+
+    /// Any topic may have filled a disk, so this looks at all partitions.
+    fn tiering(&self) -> Tiering {
+        if !self.partitions.values().any(PartitionView::is_tiered) {
+            Tiering::Unused
+        } else if self.tier_problems.values().flatten().any(|problem| !problem.blocks_reads) {
+            Tiering::Failing
+        } else {
+            Tiering::Used
+        }
     }
 
     /// Notes which partitions have advanced since an earlier check.
@@ -700,7 +493,7 @@ impl ClusterView {
         matches!(self.nodes.get(&node), Some(NodeView::Up { .. }))
     }
 
-    fn cause(&self, partition: &PartitionView) -> Option<Cause> {
+    fn cause(&self, partition: &PartitionView, tiering: Tiering) -> Option<Cause> {
         let Some((leader, report)) = partition.leader_report() else { return Some(self.without_leader(partition)) };
         let is_held = |voter: &VoterReport| partition.reports.get(&voter.node_id).is_some_and(|it| it.is_held);
         let is_full = |node: i32| self.nodes.get(&node) == Some(&NodeView::Up { disk_is_full: true });
@@ -712,14 +505,17 @@ impl ClusterView {
         // The metadata group can still write to a full disk, because space is reserved for it.
         let lacks_space = |node: i32| is_full(node) && &*report.topic != METADATA_TOPIC;
         if lacks_space(leader) || !has_majority(report, |voter| is_available(voter) && !lacks_space(voter.node_id)) {
-            return Some(Cause::DisksFull { nodes: voter_nodes(report, |voter| is_full(voter.node_id)) });
+            return Some(Cause::DisksFull { nodes: voter_nodes(report, |voter| is_full(voter.node_id)), tiering });
         }
         // An idle partition has nothing to apply, but its next write would wait for the voters that are far behind.
         if !partition.is_advancing() || !report.has_unapplied && !has_majority(report, |voter| voter.is_in_sync) {
             return Some(Cause::Stalled { nodes: voter_nodes(report, is_available) });
         }
-        let in_sync =
-            voter_nodes(report, |voter| voter.is_in_sync && is_available(voter) && !lacks_space(voter.node_id));
+        let full = voter_nodes(report, |voter| lacks_space(voter.node_id));
+        if !full.is_empty() {
+            return Some(Cause::ReplicasLackRoom { nodes: full, tiering });
+        }
+        let in_sync = voter_nodes(report, |voter| voter.is_in_sync && is_available(voter));
         let expected = voter_nodes(report, |_| true).into_iter().chain(report.required_node_ids.iter().copied());
         let behind = sorted(expected.filter(|node| !in_sync.contains(node)));
         (!behind.is_empty() || report.voters.iter().any(|voter| voter.is_lost))
@@ -741,7 +537,7 @@ impl ClusterView {
             return if !down.is_empty() {
                 Cause::NoMajority { down, of }
             } else if of > 0 && partition.reports.len() == of {
-                Cause::AllCopiesLost
+                Cause::AllCopiesLost { tiering: if partition.is_tiered() { Tiering::Used } else { Tiering::Unused } }
             } else {
                 Cause::NoLeader { nodes: sorted(partition.nodes.iter().copied()) }
             };

@@ -54,6 +54,7 @@ fn diverged_histories_suggest_recover_or_list_the_abandoned_offsets() {
     };
     refilled.given_up.insert(3, vec![report]);
     let cause = only_cause(&refilled).unwrap();
+    assert!(cause.withholds_records());
     assert!(!cause.stops() && cause.why().contains("offsets 100 to 149 of orders-0"), "{}", cause.why());
 }
 
@@ -79,7 +80,10 @@ fn recover_is_suggested_only_if_no_node_can_help() {
     for from in [1, 2] {
         assert_eq!(lost([UP, NodeView::Down, UP], from), Some(Cause::NoMajority { down: vec![2], of: 3 }));
     }
-    assert_eq!(only_cause(&seen([UP, UP, UP], None, &[], |_, it| it.voters.clear())), Some(Cause::AllCopiesLost));
+    assert_eq!(
+        only_cause(&seen([UP, UP, UP], None, &[], |_, it| it.voters.clear())),
+        Some(Cause::AllCopiesLost { tiering: Tiering::Unused })
+    );
     assert_eq!(only_cause(&seen([UP, UP, UP], None, &[], |_, it| it.has_lost_entry = true)), Some(Cause::EntryLost));
 }
 
@@ -156,10 +160,22 @@ fn a_leader_that_only_other_nodes_reach_is_out_of_reach() {
 
 #[test]
 fn full_disks_stop_a_partition_if_its_leader_or_its_majority_has_no_room() {
-    assert_eq!(cause([FULL, FULL, UP], Some(1), &[1, 2, 3]), Some(Cause::DisksFull { nodes: vec![1, 2] }));
-    assert_eq!(cause([UP, FULL, NodeView::Down], Some(1), &[1, 2]), Some(Cause::DisksFull { nodes: vec![2] }));
-    assert_eq!(cause([UP, FULL, UP], Some(1), &[1, 2, 3]), Some(Cause::NotInSync { nodes: vec![2] }));
-    assert_eq!(cause([FULL, UP, UP], Some(1), &[1, 2, 3]), Some(Cause::DisksFull { nodes: vec![1] }));
+    assert_eq!(
+        cause([FULL, FULL, UP], Some(1), &[1, 2, 3]),
+        Some(Cause::DisksFull { nodes: vec![1, 2], tiering: Tiering::Unused })
+    );
+    assert_eq!(
+        cause([UP, FULL, NodeView::Down], Some(1), &[1, 2]),
+        Some(Cause::DisksFull { nodes: vec![2], tiering: Tiering::Unused })
+    );
+    assert_eq!(
+        cause([UP, FULL, UP], Some(1), &[1, 2, 3]),
+        Some(Cause::ReplicasLackRoom { nodes: vec![2], tiering: Tiering::Unused })
+    );
+    assert_eq!(
+        cause([FULL, UP, UP], Some(1), &[1, 2, 3]),
+        Some(Cause::DisksFull { nodes: vec![1], tiering: Tiering::Unused })
+    );
 }
 
 #[test]
@@ -184,4 +200,24 @@ fn a_majority_in_one_of_three_racks_is_reported() {
     };
     assert_eq!(cause(["a", "a", "b", "c"]), Some(Cause::OneRack { rack: "a".to_owned() }));
     assert_eq!(cause(["a", "b", "c", "a"]), None);
+}
+
+#[test]
+fn a_full_disk_names_a_failing_store_at_once() {
+    let mut seen = seen([FULL; 3], Some(1), &[1, 2, 3], |_, it| it.remote_bytes = 0);
+    assert_eq!(only_cause(&seen), Some(Cause::DisksFull { nodes: vec![1, 2, 3], tiering: Tiering::Used }));
+    seen.tier_problems.insert(1, vec![TierProblemReport { lasting_ms: 1, ..Default::default() }]);
+    let findings = seen.findings();
+    assert_eq!(findings[0].cause, Cause::DisksFull { nodes: vec![1, 2, 3], tiering: Tiering::Failing });
+    assert_eq!(findings[1].cause.name(), "remote-storage");
+}
+
+#[test]
+fn damage_withholds_records_only_on_the_leader() {
+    let damaged_on = |damaged| {
+        let change = |node, it: &mut ReplicaReport| it.damaged_before = if node == damaged { 70 } else { -1 };
+        only_cause(&seen([UP; 3], Some(1), &[1, 2, 3], change))
+    };
+    assert!(damaged_on(1).unwrap().withholds_records());
+    assert_eq!(damaged_on(2), None);
 }

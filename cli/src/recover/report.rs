@@ -86,13 +86,45 @@ fn write_text(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
         let names = some_names(plan, plan.absent.iter().copied());
         writeln!(
             out,
-            "\nNo directory has a copy of {names}: lost, unless another directory has one. A topic that is lost can be \
-                       deleted and created again."
+            "\nNo directory has a copy of {names}: lost, unless another directory, a backup or the tier has one. Deleting \
+             a topic to create it again also deletes its other partitions, and its records in the tier."
         )?;
     }
+    write_tiered(plan, out)?;
     write_held(plan, paths, out)?;
     if !plan.is_needed() {
-        writeln!(out, "There is nothing to do.")?;
+        let place = if tiered_topics(plan).is_empty() { "" } else { " in these directories" };
+        writeln!(out, "There is nothing to do{place}.")?;
+    }
+    Ok(())
+}
+
+/// The tiered topics with a partition that is lost, or continues from a copy that may be stale.
+fn tiered_topics(plan: &Plan) -> BTreeSet<&str> {
+    let harmed = plan.groups.iter().filter(|group| match &group.verdict {
+        Verdict::Healthy => false,
+        Verdict::NoCopy => true,
+        Verdict::SoleVoter(sole) => {
+            plan.is_restore() || !sole.has_all_copies || sole.dropped.is_some() || group.commit > sole.end.0
+        }
+    });
+    let names = harmed.map(|group| group.group).chain(plan.absent.iter().copied()).filter_map(|it| plan.name(it));
+    names.filter(|name| name.is_tiered).map(|name| name.topic.as_str()).collect()
+}
+
+fn write_tiered(plan: &Plan, out: &mut String) -> std::fmt::Result {
+    let topics = tiered_topics(plan);
+    if topics.is_empty() {
+        return Ok(());
+    }
+    writeln!(
+        out,
+        "\nThe tier may have records that these directories lack. Restore them once the nodes run, BEFORE producers \
+         write to these topics and before you delete one. LOCATION is the nodes' remote_storage, and --dry-run shows how \
+         far each partition was uploaded:"
+    )?;
+    for topic in topics {
+        writeln!(out, "  kauri restore LOCATION --tier --topic {topic} --as {topic}-restored")?;
     }
     Ok(())
 }
@@ -145,7 +177,8 @@ fn write_next(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
         writeln!(
             out,
             "  3. Copies of groups named above are given up on {}. One after the other, when `kauri topic describe` shows \
-             everything else in sync: stop it, empty its directory, start it again.",
+             everything else in sync: stop it, move its directory away, start it with an empty one. The old directory \
+             may have the only copy of the records that were given up.",
             list(&idle)
         )?;
     }
@@ -359,6 +392,7 @@ pub(super) fn json(plan: &Plan, paths: &[&Path], outcomes: Option<&Outcomes>) ->
             "entry": held.index.0,
             "stands_still": held.is_paused,
         })).collect::<Vec<Value>>(),
+        "restore_from_tier": tiered_topics(plan),
         "needed": plan.is_needed(),
         "restored": plan.is_restore(),
     });

@@ -160,7 +160,7 @@ impl Destination {
                 (None, ErrorCode::None | ErrorCode::InvalidReplicationFactor) => DestinationState::Missing,
                 (Some(_), ErrorCode::None | ErrorCode::PolicyViolation) | (_, ErrorCode::TopicAlreadyExists) => {
                     DestinationState::Conflict(format!(
-                        "topic {name} exists here and is no mirror; delete it or leave it out"
+                        "topic {name} exists here and is no mirror; leave it out, or delete it with all its records"
                     ))
                 }
                 _ => DestinationState::Conflict(refusal(&result)),

@@ -40,16 +40,19 @@ pub enum Error {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stop {
     /// The source no longer has the records that were copied.
-    #[error("diverged: {0}; promote the copy with --force, or delete it and copy again")]
+    #[error(
+        "diverged: {0}; promote the copy with --force, or delete it and copy again, which loses the records that only the copy has"
+    )]
     Diverged(String),
     #[error(
         "stale: the source has compacted offset {offset}, and the copy has been behind for longer than \
-         delete.retention.ms, so it may miss a tombstone; delete the copy and copy again, or give --allow-stale"
+         delete.retention.ms, so it may miss a tombstone; delete the copy and copy again, which loses only what the \
+         source has deleted, or give --allow-stale"
     )]
     Stale { offset: i64 },
     #[error(
-        "damaged: the source's batch at offset {offset} cannot be read: {reason}; repair the source, or delete its \
-         records up to there, and start the command again"
+        "damaged: the source's batch at offset {offset} cannot be read: {reason}; repair the source, and start the \
+         command again. The last resort deletes all of the source's records up to there"
     )]
     Damaged { offset: i64, reason: String },
     #[error("refused: {0}")]

@@ -133,7 +133,8 @@ impl Instance {
             };
             if offsets.start > 0 {
                 return Err(Code::Store.because(format!(
-                    "the first records of {TOPIC} were deleted; delete the topic, and restore it from a backup"
+                    "the first records of {TOPIC} were deleted; if a backup has it, delete the topic and restore \
+                     it, which loses the schemas that are newer than the backup"
                 )));
             } else if origin != self.lock().origin() || offsets.end < reader.position {
                 self.start_over(&mut reader, origin);

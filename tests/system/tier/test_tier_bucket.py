@@ -17,11 +17,11 @@ OUTAGE_SECONDS = 60
 
 
 def sizes(store):
-    """The size of each object that is no claim, in the order of their offsets."""
+    """The size of each object with records, in the order of their offsets."""
     import pyarrow.fs
 
     listed = store.files().get_file_info(pyarrow.fs.FileSelector("lake/prod", allow_not_found=True, recursive=True))
-    return dict(sorted((it.path, it.size) for it in listed if it.is_file and "/claims/" not in it.path))
+    return dict(sorted((it.path, it.size) for it in listed if it.is_file and "/claims/" not in it.path and not it.path.endswith("-description")))
 
 
 def tool(cluster, name, *words):

@@ -3,6 +3,7 @@
 import glob
 import json
 import pathlib
+import threading
 import types
 
 from harness import free_port, until
@@ -115,3 +116,18 @@ def test_directories_that_are_not_shared_are_refused():
         cluster.kauri("doctor", prints="does not hold the cluster's tier")
         cluster.kauri("topic create orders")
         assert "remote_bytes" not in describe(cluster, "orders")[0]
+
+
+def test_verify_repeats_requests_that_fail():
+    store = WORK / "flaky"
+    repaired = WORK / "repaired"
+    with Kauri(remote_storage=store) as cluster:
+        create(cluster, "orders", 0)
+        Writer(cluster, "orders").write(20)
+        until("the store has an object", lambda: describe(cluster, "orders")[0].get("remote_bytes"))
+        # A link to itself fails each request with an error that may pass.
+        link = WORK / "link"
+        link.symlink_to(link)
+        repaired.symlink_to(store)
+        threading.Timer(3, repaired.replace, [link]).start()
+        cluster.kauri("storage verify --read --location", link, prints="sound")

@@ -189,13 +189,14 @@ impl Repository<'_> {
                 (DestinationState::Mirror(mirror), _) if mirror.state == PROMOTED => topic.stage = Stage::Promoted,
                 (DestinationState::Mirror(_), _) => topic.stage = Stage::Begun,
                 (DestinationState::Diverged, Some(other)) => conflicts.push(format!(
-                    "topic {name} is the unfinished restore of another backup or topic; delete it, or finish that \
-                     restore with --backup {}",
+                    "topic {name} is the unfinished restore of another backup or topic; finish that restore with \
+                     --backup {}, or delete the topic with what it has restored",
                     other.started_ms
                 )),
                 (DestinationState::Conflict(conflict), _) if !existing.contains(name) => conflicts.push(conflict),
                 (DestinationState::Diverged | DestinationState::Conflict(_), _) => conflicts.push(format!(
-                    "topic {name} exists; delete it, choose other topics with --topic, or another name with --topic and --as"
+                    "topic {name} exists; choose another name with --topic and --as, or other topics with --topic. Deleting \
+                     it would delete all its records, also those in remote storage"
                 )),
             }
             if topic.stage == Stage::Promoted {
@@ -429,7 +430,7 @@ impl Restore<'_> {
                     Ok(()) => continue,
                     Err(error @ Error::Unreadable { .. }) => error.to_string(),
                     Err(Error::Cluster(crate::Error::Stopped { stop: Stop::Promoted, .. })) => {
-                        "it was promoted before it was complete; delete the topic to restore it again".to_owned()
+                        "it was promoted before it was complete; restore it again under another name, with --topic and --as".to_owned()
                     }
                     Err(Error::Cluster(crate::Error::Stopped { stop, .. })) => stop.to_string(),
                     Err(error) => return Err(error),
