@@ -14,7 +14,7 @@ pub(super) fn page() -> String {
     for keys in Key::ALL.chunk_by(|one, next| one.setting().section == next.setting().section) {
         page += &format!("\n## {}\n\n", keys[0].setting().section);
         page += "| Key | Default | Values | Kafka name | Meaning |\n|---|---|---|---|---|\n";
-        page.extend(keys.iter().copied().map(row));
+        page.extend(keys.iter().copied().filter(|key| !key.is_hidden()).map(row));
     }
     page
 }

@@ -3,6 +3,7 @@
 //! Each test is one rule and names every file that breaks it. Invariant: a rule reads text only, so it may be fooled,
 //! but it needs no build.
 
+mod assignments;
 mod checks;
 mod encodings;
 mod files;
