@@ -95,7 +95,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: a}
             exp_annotations:
-              summary: "10% of the disk of a is free: lower the retention, or add space"
+              summary: "10% of the disk of a is free: add space, or lower the local retention of tiered topics; a lower retention deletes records"
       - alertname: KauriDiskFillingUp
         eval_time: 60m
         exp_alerts:

@@ -66,7 +66,7 @@ groups:
       - alert: KauriDivergedReplicas
         expr: kauri_diverged_replicas > 0
         annotations:
-          summary: "{{ $labels.instance }} gave up {{ $value }} replicas whose history differed: save what you need of diverged/, then remove it"
+          summary: "{{ $labels.instance }} gave up {{ $value }} replicas whose history differed: diverged/ has their only copy, so move it to a safe place"
       - alert: KauriOffsetsGivenUp
         expr: kauri_given_up_offsets > 0
         annotations:
@@ -89,7 +89,7 @@ groups:
         expr: kauri_disk_free_bytes / kauri_disk_size_bytes < 0.15
         for: 5m
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the disk of {{ $labels.instance }} is free: lower the retention, or add space"
+          summary: "{{ $value | humanizePercentage }} of the disk of {{ $labels.instance }} is free: add space, or lower the local retention of tiered topics; a lower retention deletes records"
       - alert: KauriDiskFillingUp
         expr: predict_linear(kauri_disk_free_bytes[1h], 6 * 3600) < 0 and kauri_disk_free_bytes / kauri_disk_size_bytes < 0.5
         for: 15m
@@ -106,7 +106,7 @@ groups:
       - alert: KauriTierObjectLost
         expr: kauri_tier_lost_objects > 0
         annotations:
-          summary: "consumers of {{ $labels.instance }} wait for a missing or damaged object: run `kauri storage verify`"
+          summary: "{{ $labels.instance }} has found a missing or damaged object: run `kauri storage verify`"
       - alert: KauriTierReadOnly
         expr: kauri_tier_read_only > 0
         for: 5m
