@@ -200,7 +200,7 @@ impl<KC: Codec, VC: Codec, RC: Codec, F, W> ForeignJoin<KC, VC, RC, F, W> {
         }
         let row = row.map(|row| self.rows.decode_value(row)).transpose()?;
         let (right, right_at) = right.unzip();
-        let at = record.timestamp.max(right_at.unwrap_or(0));
+        let at = state.update_timestamp(record.timestamp, right_at);
         let result = match row {
             Some((row, _)) => self.result(&row, right.as_ref(), at)?,
             None => None,
@@ -221,7 +221,7 @@ impl<KC: Codec, VC: Codec, RC: Codec, F, W> ForeignJoin<KC, VC, RC, F, W> {
         for (key, value) in found {
             let (number, row) = value.split_at(NUMBER_BYTES.min(value.len()));
             let (row, timestamp) = self.rows.decode_value(row)?;
-            let at = timestamp.max(record.timestamp);
+            let at = state.update_timestamp(record.timestamp, [timestamp]);
             let result = self.result(&row, record.value.new.as_ref(), at)?;
             let key = Bytes::copy_from_slice(&key[prefix.len()..]);
             let message = Message { kind: MessageKind::Row, number, key: &[], value: result.as_deref() };

@@ -481,10 +481,9 @@ impl<KC: Codec, VC: Codec> Owned<KC, VC> {
 
     fn put(&self, state: &mut State, key: &KC::Item, value: &VC::Item, timestamp: i64) -> Result<()> {
         let key = self.typed.encode_key(key)?;
-        if let Some(expiry) = self.expiry
-            && state.guard(|state| state.store(self.typed.id).get(&key))?.is_none()
-        {
-            expiry.schedule(state, &key, timestamp);
+        if let Some(expiry) = self.expiry {
+            let before = state.guard(|state| state.store(self.typed.id).get(&key))?;
+            expiry.note_write(state, &key, before.as_ref(), timestamp);
         }
         state.guard(|state| self.typed.put(state, key, value, timestamp))
     }

@@ -98,9 +98,10 @@ impl<KC: Codec, VC: Codec> Stored<KC, VC> {
             self.note_change(state, &key, record.timestamp);
             self.add_to_history(state, &key, before, record.timestamp)?;
         }
-        let is_inserted = before.is_none() && value.is_some();
-        if is_inserted && let Some(expiry) = self.expiry.get() {
-            expiry.schedule(state, &key, record.timestamp);
+        if value.is_some()
+            && let Some(expiry) = self.expiry.get()
+        {
+            expiry.note_write(state, &key, before, record.timestamp);
         }
         if self.writes.has_operators() {
             let write: Raw = record.derive(Some(Bytes::copy_from_slice(&key)), value.clone());
@@ -264,7 +265,17 @@ impl Expiry {
         Some(expiry)
     }
 
-    pub(super) fn schedule(self, state: &mut State, key: &[u8], timestamp: i64) {
+    /// Gives a key a timer, unless it has one that fires soon enough. `before` are the stored bytes that are replaced.
+    pub(super) fn note_write(self, state: &mut State, key: &[u8], before: Option<&Bytes>, timestamp: i64) {
+        // The timer of an entry from the future would keep its successors until then.
+        let is_from_future =
+            |bytes: &Bytes| split_value(bytes).is_ok_and(|(_, at)| at > timestamp && state.is_ahead(at));
+        if before.is_none_or(is_from_future) {
+            self.schedule(state, key, timestamp);
+        }
+    }
+
+    fn schedule(self, state: &mut State, key: &[u8], timestamp: i64) {
         // The timer of an entry that is too old already fires in the next millisecond.
         let since = timestamp.max(state.time() + 1 - self.age);
         state.store(self.timers).put([&since.to_be_bytes(), key].concat(), Some(Bytes::new()));

@@ -248,7 +248,8 @@ impl<K: 'static, V: 'static, E: fmt::Display + 'static, P: 'static> Stream<K, Re
     }
 }
 
-/// Aggregates by key. Each record updates the table, with the largest timestamp that its key has seen.
+/// Aggregates by key. Each record updates the table, with the largest timestamp that its key has seen. A
+/// timestamp from the future stamps only its own update.
 impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
     /// The number of records of each key.
     pub fn count(self, store: Store<impl Codec<Item = K>, impl Codec<Item = u64>>) -> Table<K, u64, NoDeletes>
@@ -310,7 +311,7 @@ impl<K: 'static, V: 'static, P: 'static> Stream<K, V, P> {
             let previous = stored.read(state, &bytes)?;
             let old = previous.value;
             let new = Some(add(old.clone(), &key, value));
-            let timestamp = timestamp.max(previous.timestamp.unwrap_or(0));
+            let timestamp = state.update_timestamp(timestamp, previous.timestamp);
             let change = Record { key, value: Change { old, new }, timestamp, headers };
             stored.write(state, bytes, previous.bytes.as_ref(), change)
         });

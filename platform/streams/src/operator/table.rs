@@ -174,7 +174,7 @@ impl<K: 'static, V: 'static, D> Table<K, V, D> {
     }
 
     /// The keys that both tables have. An update has the later timestamp of the two entries. A record that changes both
-    /// tables causes one update.
+    /// tables causes one update. A timestamp from the future stamps only its own update.
     pub fn join<W: Send + 'static, R: 'static, E>(
         self,
         other: Table<K, W, E>,
@@ -376,7 +376,8 @@ impl<K: 'static, V: 'static, D> Table<K, V, D> {
         let lookup = Arc::new(move |state: &mut State, key: &K, as_of| {
             let Some((left, left_at)) = (join.left)(state, key, as_of)? else { return Ok(None) };
             let (right, right_at) = (join.right)(state, key, as_of)?.unzip();
-            Ok((join.joiner)(&left, right.as_ref()).map(|joined| (joined, left_at.max(right_at.unwrap_or(0)))))
+            let timestamp = state.update_timestamp(0, right_at.into_iter().chain([left_at]));
+            Ok((join.joiner)(&left, right.as_ref()).map(|joined| (joined, timestamp)))
         });
         let keep_history = Rc::new(move |milliseconds| {
             (left.keep_history)(milliseconds);
@@ -443,7 +444,7 @@ impl<K: Send + 'static, V: Send + 'static, W: Send + 'static, R: 'static> Deferr
         let joined = |left: Option<&V>, right: Option<&W>| (join.joiner)(left?, right);
         let old = joined(left_side.before_step(left.as_ref()), right_side.before_step(right.as_ref()));
         let value = Change { old, new: joined(left.as_ref(), right.as_ref()) };
-        let timestamp = timestamp.max(left_at.max(right_at).unwrap_or(0));
+        let timestamp = state.update_timestamp(timestamp, left_at.into_iter().chain(right_at));
         if value.is_empty() { Ok(()) } else { join.next.send(state, Record { key, value, timestamp, headers }) }
     }
 }
@@ -470,7 +471,8 @@ impl<K, V, D> fmt::Debug for Table<K, V, D> {
 /// The entries of a table in groups; made by [`Table::group_by`].
 ///
 /// A changed entry is subtracted and then added: one update if it stays in its group, and two if it moves. A group
-/// remains when it is empty. An update has the largest timestamp that its group has seen.
+/// remains when it is empty. An update has the largest timestamp that its group has seen. A timestamp from the future
+/// stamps only its own update.
 #[must_use = "groups do nothing until they are aggregated"]
 pub struct GroupedTable<K, V>(Stream<K, Change<V>>);
 

@@ -216,7 +216,7 @@ impl Hopping {
 /// [`Tumbling`] or [`Hopping`] windows: `start <= timestamp < end`, with starts that are multiples of the step.
 ///
 /// A window closes when the time of all partitions before it has reached `end + grace`. An update has the largest
-/// timestamp in its window, and the final result has `end - 1`.
+/// timestamp in its window, and the final result has `end - 1`. A timestamp from the future stamps only its own update.
 #[derive(Clone, Copy, Debug)]
 pub struct TimeWindows {
     size: i64,
@@ -238,7 +238,8 @@ impl TimeWindows {
 
 /// Windows of activity: a record merges with the sessions of its key that are within the gap.
 ///
-/// A session closes when the time exceeds `end + gap + grace`. An update has the session's end as its timestamp.
+/// A session closes when the time exceeds `end + gap + grace`. An update has the session's end as its timestamp. A
+/// timestamp from the future stamps only its own update.
 /// A record is late if it is near a closed session, or older than `gap + grace` and before all open sessions near it.
 #[derive(Clone, Copy, Debug)]
 pub struct Session {
@@ -376,7 +377,7 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, TimeWindows> {
                 let key = store.encode_key(&window)?;
                 let (old, before) = store.get(state, &key)?.unzip();
                 let new = add(&record.key, &record.value, old);
-                let timestamp = record.timestamp.max(before.unwrap_or(0));
+                let timestamp = state.update_timestamp(record.timestamp, before);
                 store.put(state, key, &new, timestamp)?;
                 next.send(state, record.derive(window, Some(new)).at(timestamp))?;
             }
@@ -453,24 +454,26 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, Session> {
             }
             let merged = near.iter().copied().fold(own, Span::merge);
             let mut values = Vec::new();
+            let mut timestamp = state.update_timestamp(at, [merged.end]);
             for old in near {
                 let key = store.encode_key(&window(old))?;
                 let missing = || store.unreadable("a listed session is missing");
-                let (value, _) = store.get(state, &key)?.ok_or_else(missing)?;
+                let (value, before) = store.get(state, &key)?.ok_or_else(missing)?;
                 values.push(value);
+                timestamp = state.update_timestamp(timestamp, [before]);
                 sessions.remove(&ListedSession::open(old));
                 // A session that has only the record's millisecond is updated without a deletion.
                 if merged != own {
                     store.delete(state, key);
-                    next.send(state, record.derive(window(old), None).at(merged.end))?;
+                    next.send(state, record.derive(window(old), None).at(timestamp))?;
                 }
             }
             let key = store.encode_key(&window(merged))?;
             let new = add(&record.key, &record.value, values);
-            store.put(state, key, &new, merged.end)?;
+            store.put(state, key, &new, timestamp)?;
             sessions.insert(ListedSession::open(merged));
             open.set_sessions(state, list, &sessions);
-            next.send(state, record.derive(window(merged), Some(new)).at(merged.end))
+            next.send(state, record.derive(window(merged), Some(new)).at(timestamp))
         });
         windows
     }

@@ -194,6 +194,19 @@ impl State {
         timestamp.clamp(self.time() - delay, self.time())
     }
 
+    /// Whether time has yet to reach a timestamp. That is not known while a table is loaded.
+    pub(crate) fn is_ahead(&self, timestamp: i64) -> bool {
+        (0..timestamp).contains(&self.time())
+    }
+
+    /// The timestamp of an update: the largest of its cause's and those of the stored entries that it is made of.
+    ///
+    /// An entry that is ahead does not count, or one wrong clock would stamp all later updates of its key. To cap it at
+    /// the time would not do, because on a backlog the same record has moved time up to the clock.
+    pub(crate) fn update_timestamp(&self, cause: i64, stored: impl IntoIterator<Item = i64>) -> i64 {
+        stored.into_iter().filter(|timestamp| !self.is_ahead(*timestamp)).fold(cause, i64::max)
+    }
+
     pub(crate) fn last_use(&mut self, store: StoreId, key: &[u8]) -> &mut LastUse {
         self.last_uses.resize(LAST_USES, LastUse { changed: self.start_time, looked_up: self.start_time });
         &mut self.last_uses[(partition_of_key(key, LAST_USES as i32) as usize + store.0) % LAST_USES]

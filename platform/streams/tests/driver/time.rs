@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use kauri_streams::{
-    Error, HOUR, Json, MINUTE, Record, SECOND, Store, Stream, TestDriver, Timer, Topic, Topology, Tumbling, Windowed,
-    Within,
+    Error, HOUR, Json, MINUTE, Record, SECOND, Session, Store, Stream, TestDriver, Timer, Topic, Topology, Tumbling,
+    Windowed, Within,
 };
 
 const A: Topic<String, String> = Topic::new("a");
@@ -467,4 +467,88 @@ fn results_that_no_replay_gives_fail_the_check_of_schedules() {
     let mut test = TestDriver::new(|t| t.stream(A).join(t.table(B, TABLE), |_, price| price).to(OUT));
     assert_eq!(values(test.send(B, "k", "old").send(A, "k", "sale").send(B, "k", "new")), ["old"]);
     test.check_schedules(0..2);
+}
+
+/// Topics whose values are their event times.
+const TIMED_A: Topic<String, String> = A.timestamp_by(|value: &String| value.parse().unwrap());
+const TIMED_B: Topic<String, String> = B.timestamp_by(|value: &String| value.parse().unwrap());
+
+fn timestamps(test: &mut TestDriver) -> Vec<i64> {
+    test.receive(OUT).into_iter().map(|record| record.timestamp).collect()
+}
+
+#[test]
+fn an_aggregate_inherits_no_timestamp_from_the_future() {
+    const LAST: Store<Windowed<String>, String> = Store::new("last");
+    let topologies: [fn(&Topology); 5] = [
+        |t| t.stream(TIMED_A).reduce(TABLE, |_, last| last).updates().to(OUT),
+        |t| t.stream(TIMED_A).repartition::<String, String>("moved").reduce(TABLE, |_, last| last).updates().to(OUT),
+        |t| {
+            let groups = t.table(TIMED_A, TABLE).group_by::<String, String>("groups", |key, row| (key.clone(), row));
+            groups.count(Store::<String, u64>::new("counts")).updates().map_values(|it| it.to_string()).to(OUT);
+        },
+        |t| {
+            let windows = t.stream(TIMED_A).window(Tumbling::of(HOUR)).reduce(LAST, |_, last| last);
+            windows.updates().map(|window, last| (window.key, last)).to(OUT);
+        },
+        |t| {
+            let sessions = t.stream(TIMED_A).window(Session::with_gap(HOUR)).reduce(LAST, |_, last| last);
+            sessions.updates().flat_map_values(|last| last).map(|window, last| (window.key, last)).to(OUT);
+        },
+    ];
+    for (number, topology) in topologies.into_iter().enumerate() {
+        let mut test = TestDriver::new(topology);
+        test.at(1_000).send(TIMED_A, "k", "600000").send(TIMED_A, "k", "1000");
+        // A record that is only out of order still takes the timestamp of its key.
+        test.at(5_000).send(TIMED_A, "k", "5000").restart().send(TIMED_A, "k", "4000");
+        let found = timestamps(&mut test);
+        assert_eq!(found[..3], [600_000, 1_000, 5_000], "topology {number}");
+        assert_eq!(found[3..], [5_000], "topology {number}");
+    }
+}
+
+#[test]
+fn a_join_of_tables_inherits_no_timestamp_from_the_future() {
+    const OTHER: Store<String, String> = Store::new("other");
+    let by_key: fn(&Topology) = |t| {
+        let joined = t.table(TIMED_A, TABLE).join(t.table(TIMED_B, OTHER), |row, _| row.clone());
+        joined.updates().map_values(Option::unwrap_or_default).to(OUT);
+    };
+    let by_foreign_key: fn(&Topology) = |t| {
+        let other = t.table(TIMED_B, OTHER);
+        let joined = t.table(TIMED_A, TABLE).join_by(other, |key, _| Some(key.clone()), SIDES, |row, _| row.clone());
+        joined.updates().map_values(Option::unwrap_or_default).to(OUT);
+    };
+    for topology in [by_key, by_foreign_key] {
+        for (wrong, right) in [(TIMED_A, TIMED_B), (TIMED_B, TIMED_A)] {
+            let mut test = TestDriver::new(topology);
+            test.at(0).send(right, "k", "0").at(1_000).send(wrong, "k", "600000");
+            test.at(5_000).send(right, "k", "5000");
+            assert_eq!(timestamps(&mut test), [600_000, 5_000]);
+            test.check_schedules(0..3);
+        }
+    }
+}
+
+#[test]
+fn an_entry_expires_although_an_earlier_write_was_from_the_future() {
+    const EXPIRING: Store<String, String> = TABLE.expire_after(MINUTE);
+    let topologies: [fn(&Topology); 3] = [
+        |t| drop(t.table(TIMED_A, EXPIRING)),
+        |t| drop(t.stream(TIMED_A).reduce(EXPIRING, |_, last| last)),
+        |t| {
+            t.stream(TIMED_A)
+                .process_values(EXPIRING, |context, key, value| Ok(context.put(&key, &value)?))
+                .outputs()
+                .to(OUT)
+        },
+    ];
+    for topology in topologies {
+        let mut test = TestDriver::new(topology);
+        test.at(1_000).send(TIMED_A, "k", "600000").at(5_000).send(TIMED_A, "k", "5000");
+        test.at(64_999).send(TIMED_A, "other", "64999");
+        assert_eq!(test.view(EXPIRING).get(&"k".to_owned()), Ok(Some("5000".to_owned())));
+        test.at(65_000).send(TIMED_A, "other", "65000");
+        assert_eq!(test.view(EXPIRING).get(&"k".to_owned()), Ok(None));
+    }
 }
