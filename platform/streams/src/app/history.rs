@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use super::{layout::Layout, upgrade::Description};
 use crate::{
     Result,
-    operator::join::JoinFormat,
     task::check_format,
     topology::{Graph, Stage},
 };
@@ -49,6 +48,9 @@ pub(super) struct Entry {
     /// The way to each output topic, for the applications that read it.
     #[serde(default)]
     pub(super) outputs: BTreeMap<String, Vec<Stage>>,
+    /// By changelog: see [`Topics::first_wait`](crate::task::Topics::first_wait).
+    #[serde(default)]
+    pub(super) first_waits: BTreeMap<String, i64>,
 }
 
 impl Entry {
@@ -138,12 +140,6 @@ impl History {
     pub(super) fn superseded(&self, description: &Description) -> Option<u64> {
         let (version, _) = self.descriptions.iter().rfind(|(_, earlier)| *earlier == description)?;
         (*version < self.newest.version).then_some(*version)
-    }
-
-    /// See [`Topics::first_grace`](crate::task::Topics::first_grace). A store that was removed has begun anew.
-    pub(super) fn first_grace(&self, changelog: &str) -> Option<i64> {
-        let formats = self.descriptions.values().rev().map_while(|description| description.changelogs.get(changelog));
-        Some(JoinFormat::parse(formats.last()?)?.grace)
     }
 
     pub(super) fn has_recorded(&self, commit: &FirstCommit) -> bool {

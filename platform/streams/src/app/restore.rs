@@ -158,8 +158,8 @@ impl Topics for ClusterTopics<'_> {
         self.version.has_kept(changelog)
     }
 
-    fn first_grace(&self, changelog: &Str) -> Option<i64> {
-        self.version.first_grace(changelog)
+    fn first_wait(&self, changelog: &Str) -> Option<i64> {
+        self.version.first_wait(changelog)
     }
 
     fn loaded_to(&self, topic: &Str, partition: i32) -> i64 {

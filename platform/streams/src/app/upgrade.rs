@@ -89,9 +89,38 @@ impl Description {
         (has_moved_later || has_moved_earlier).then_some("loses an operator on one side and gains one on the other")
     }
 
+    /// The [`StoreSpec::join_wait`] that a store of the next version had in this one. `None` if the join is new.
+    fn join_wait(&self, graph: &Graph, store: &StoreSpec) -> Option<i64> {
+        let new = Self::of(graph);
+        let wait = store.join_wait?;
+        let old_grace = JoinFormat::parse(self.changelogs.get(&*store.changelog)?)?.grace;
+        let growth = |changelog: &str| Some(new.delays.get(changelog)? - self.delays.get(changelog).unwrap_or(&0));
+        if let Some(added) = growth(&store.changelog) {
+            return Some(wait - added);
+        }
+        // An inner join has no timer, so only those before it show its delay. If the largest growth is too much, a
+        // record is reported as late. With too little, it would miss its matches in silence.
+        let added = store.earlier_stores.iter().filter_map(|name| growth(&graph.changelog(name))).fold(0, i64::max);
+        let delay = wait - JoinFormat::parse(&store.format)?.grace;
+        Some(old_grace + (delay - added).max(0))
+    }
+
     pub(super) fn internal_topics(&self) -> impl Iterator<Item = &String> {
         self.changelogs.keys().chain(self.repartitions.keys())
     }
+}
+
+/// The [`Entry::first_waits`] of a topology that follows `old`. A store that was removed begins anew.
+pub(super) fn first_waits(graph: &Graph, old: &Entry) -> BTreeMap<String, i64> {
+    let mut waits = BTreeMap::new();
+    for store in &graph.stores {
+        let Some(wait) = store.join_wait else { continue };
+        let recorded = old.first_waits.get(&*store.changelog).copied();
+        // Release 0.1.0 has recorded none.
+        let first = recorded.or_else(|| old.description.join_wait(graph, store));
+        waits.insert(store.changelog.to_string(), first.unwrap_or(wait));
+    }
+    waits
 }
 
 /// Refuses internal topics that another application has: `shop` and `shop-eu` can both name `shop-eu-n-changelog`.
@@ -435,7 +464,7 @@ pub(super) async fn has_members(kauri: &Client, group: &str) -> Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Store, Stream, Topic, Topology};
+    use crate::{SECOND, Store, Stream, Topic, Topology, Within};
 
     type Numbers = Stream<u64, u64>;
 
@@ -457,6 +486,30 @@ mod tests {
         let is_noticed = |old: &Description, new| old.repartition_change(new, "app-moved-repartition").is_some();
         assert!(is_noticed(&before, &after) && is_noticed(&after, &before));
         assert!(!is_noticed(&without, &after) && !is_noticed(&before, &without));
+    }
+
+    #[test]
+    fn joins_keep_their_first_waits_whether_those_are_recorded_or_not() {
+        let chain = |within: Within| {
+            let stores = |left, right| (Store::<u64, u64>::new(left), Store::<u64, u64>::new(right));
+            let topology = |t: &Topology| {
+                let input = |name| t.stream(Topic::<u64, u64>::new(name));
+                let first = input("w").left_join_within(input("x"), within, stores("a", "b"), |left, _| *left);
+                let second = first.left_join_within(input("y"), within, stores("c", "d"), |left, _| *left);
+                drop(second.join_within(input("z"), within, stores("e", "f"), |left, _| *left));
+            };
+            Topology::build("app", topology).unwrap()
+        };
+        let old = chain(Within::of(SECOND).grace(SECOND));
+        let new = chain(Within::of(SECOND).grace(60 * SECOND));
+        let waits = first_waits(&old, &Entry::default());
+        assert_eq!(Vec::from_iter(waits.values().copied()), [1_000, 3_001, 5_002]);
+
+        let unrecorded = Entry { description: Description::of(&old), ..Entry::default() };
+        assert_eq!(first_waits(&old, &unrecorded), waits);
+        assert_eq!(first_waits(&new, &unrecorded), waits);
+        let upgraded = Entry { description: Description::of(&new), first_waits: waits.clone(), ..Entry::default() };
+        assert_eq!(first_waits(&new, &upgraded), waits);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use kauri_client::{Client, ErrorCode, ErrorKind, Str};
 
 use super::{
     history::{Entry, FirstCommit, History},
-    upgrade::{self, Checked, Description},
+    upgrade::{self, Checked, Description, first_waits},
 };
 use crate::{
     Error, Result,
@@ -31,7 +31,9 @@ impl Version {
         loop {
             let Checked { history, ids } = upgrade::check(kauri, graph, roll_back_from).await?;
             let old = &history.newest;
-            if old.description == Description::of(graph) && old.ids == ids && old.outputs == outputs(graph) {
+            let is_current =
+                old.ids == ids && old.outputs == outputs(graph) && old.first_waits == first_waits(graph, old);
+            if old.description == Description::of(graph) && is_current {
                 return Ok(Self(Mutex::new(history)));
             }
             for store in &graph.stores {
@@ -86,8 +88,8 @@ impl Version {
         self.history().newest.added.contains(input)
     }
 
-    pub(super) fn first_grace(&self, changelog: &str) -> Option<i64> {
-        self.history().first_grace(changelog)
+    pub(super) fn first_wait(&self, changelog: &str) -> Option<i64> {
+        self.history().newest.first_waits.get(changelog).copied()
     }
 
     pub(super) fn has_recorded(&self, commit: &FirstCommit) -> bool {
@@ -163,7 +165,13 @@ async fn next_entry(kauri: &Client, graph: &Graph, old: &Entry, ids: BTreeMap<St
         loaded_to.insert(topic.clone(), ends);
     }
     if description == old.description {
-        return Ok(Entry { loaded_to, ids, outputs: outputs(graph), ..old.clone() });
+        return Ok(Entry {
+            loaded_to,
+            ids,
+            outputs: outputs(graph),
+            first_waits: first_waits(graph, old),
+            ..old.clone()
+        });
     }
     let mut retired = BTreeSet::from_iter(old.retired.iter().chain(old.description.internal_topics()).cloned());
     for topic in description.internal_topics() {
@@ -175,6 +183,7 @@ async fn next_entry(kauri: &Client, graph: &Graph, old: &Entry, ids: BTreeMap<St
         added: description.inputs.iter().filter(is_added).filter(|_| old.version > 0).cloned().collect(),
         earlier_changelogs: old.description.changelogs.keys().cloned().collect(),
         outputs: outputs(graph),
+        first_waits: first_waits(graph, old),
         description,
         retired,
         loaded_to,

@@ -3,8 +3,8 @@
 //! Each side stores its records under `RECORDS, bucket, key length, key, timestamp, number`. A bucket is as long as the
 //! window, so a search reads two ranges at most, and expiry deletes from the front. A left join also stores each record
 //! without a match under `UNMATCHED, timestamp, key, number`. The left store's number is that of the last record, and
-//! keeps equal keys and timestamps apart. The right one's is the join's time, which so survives a tool that sets the
-//! offsets. Invariant: a record without a match is sent once, or matched.
+//! keeps equal keys and timestamps apart. The right one's is the join's time, less the wait that upgrades have added.
+//! So it survives a tool that sets the offsets. Invariant: a record without a match is sent once, or matched.
 
 use std::{sync::Arc, time::Duration};
 
@@ -138,6 +138,7 @@ impl<K: Clone + 'static, V: 'static, P: 'static> Stream<K, V, P> {
             joiner,
             next: Arc::clone(&joined.edge),
         });
+        topology.builder().graph.stores[join.left.id.0].join_wait = Some(grace + delay);
         let shared = Arc::clone(&join);
         let skips_null = left.skips_null();
         left.edge
@@ -339,12 +340,14 @@ impl<KC: Codec<Item: Clone>, VC: Codec, WC: Codec, R, F: Fn(&VC::Item, Option<&W
 
     /// Stores the time of the running step, and returns the least timestamp that is not late.
     ///
-    /// A longer grace must not lower it. So after such an upgrade, the stored time stands still for the difference.
+    /// A longer grace or delay must not lower it. So after such an upgrade, the stored time stands still for the
+    /// difference.
     fn advance(&self, state: &mut State) -> Result<i64> {
-        let added = self.grace - state.first_grace(self.right.id).unwrap_or(self.grace);
+        let wait = self.grace + self.delay;
+        let added = wait - state.first_wait(self.left.id).unwrap_or(wait);
         let time = state.store(self.right.id).number()?.max(state.time() - added);
         state.store(self.right.id).set_number(time);
-        Ok(time + added - self.grace - self.delay)
+        Ok(time + added - wait)
     }
 
     /// The least timestamp that is still kept.

@@ -80,8 +80,8 @@ pub(crate) trait Topics {
     fn loaded_to(&self, topic: &Str, partition: i32) -> i64;
     /// Whether the previous version of the topology had this changelog too.
     fn is_kept(&self, changelog: &Str) -> bool;
-    /// For the changelog of a join of streams: its grace in milliseconds, in the first version that had it.
-    fn first_grace(&self, changelog: &Str) -> Option<i64>;
+    /// The [`StoreSpec::join_wait`] from which the time in the stores of a join counts. No upgrade changes it.
+    fn first_wait(&self, changelog: &Str) -> Option<i64>;
 }
 
 /// The clocks and the settings of a task's caller. Times are in milliseconds.
@@ -210,11 +210,11 @@ impl Task {
         let metadata = || commits.values().map(|committed| OffsetMetadata::of(committed.as_ref()));
         let first = Mark { watermark: Position::LEAST, held_by: Holder::first_of(&graph, id), seen: -1 };
         let mark = metadata().filter_map(Mark::parse).min().unwrap_or(first);
-        let first_grace = |store: &StoreId| Some((*store, topics.first_grace(&graph.stores[store.0].changelog)?));
+        let first_wait = |store: &StoreId| Some((*store, topics.first_wait(&graph.stores[store.0].changelog)?));
         let mut state = State::new(stores, id.partition, graph.sinks.iter().map(sink).collect());
         state.watermark = mark.watermark.clone();
         state.start_time = metadata().filter_map(|it| it.time("time")).fold(mark.watermark.time, i64::max);
-        state.first_graces = subtopology.stores.iter().filter_map(first_grace).collect();
+        state.first_waits = subtopology.stores.iter().filter_map(first_wait).collect();
         let last_firing = |name: &str| metadata().filter_map(|it| it.time(name)).max();
         Self {
             clocks: subtopology.clocks.iter().map(|clock| last_firing(&clock.name)).collect(),

@@ -155,8 +155,8 @@ pub(crate) struct State {
     pub(super) step: Step,
     /// See [`State::guard`].
     fault: Option<Error>,
-    /// See [`Topics::first_grace`](super::Topics::first_grace).
-    pub(super) first_graces: BTreeMap<StoreId, i64>,
+    /// See [`Topics::first_wait`](super::Topics::first_wait).
+    pub(super) first_waits: BTreeMap<StoreId, i64>,
     /// By operator and encoded key.
     deferred: BTreeMap<(NodeId, Vec<u8>), Box<dyn Deferred>>,
 }
@@ -175,7 +175,7 @@ impl State {
             sinks,
             step: Step::default(),
             fault: None,
-            first_graces: BTreeMap::new(),
+            first_waits: BTreeMap::new(),
             deferred: BTreeMap::new(),
         }
     }
@@ -224,9 +224,9 @@ impl State {
         Some(Origin { topic: topic.clone(), partition: self.partition, offset: *offset })
     }
 
-    /// See [`Topics::first_grace`](super::Topics::first_grace).
-    pub(crate) fn first_grace(&self, store: StoreId) -> Option<i64> {
-        self.first_graces.get(&store).copied()
+    /// See [`Topics::first_wait`](super::Topics::first_wait).
+    pub(crate) fn first_wait(&self, store: StoreId) -> Option<i64> {
+        self.first_waits.get(&store).copied()
     }
 
     /// The step's record is processed out of the order of time.

@@ -34,6 +34,8 @@ pub(super) struct Cluster {
     commits: BTreeMap<Partition, CommittedOffset>,
     /// The ends of the inputs at the first run.
     loaded_to: BTreeMap<Partition, i64>,
+    /// By changelog. They stay if a test replaces the graph.
+    first_waits: BTreeMap<Str, i64>,
     /// The committed records of each output topic.
     pub(super) outputs: BTreeMap<Str, Vec<Raw>>,
     /// The largest time in the inputs of each component.
@@ -97,6 +99,7 @@ impl Cluster {
             logs: Logs::default(),
             commits: BTreeMap::new(),
             loaded_to: BTreeMap::new(),
+            first_waits: graph.stores.iter().filter_map(|it| Some((it.changelog.clone(), it.join_wait?))).collect(),
             newest: BTreeMap::new(),
             metrics: Metrics::default(),
             late: LateLog::new(&graph.app),
@@ -322,8 +325,8 @@ impl Topics for Cluster {
         false
     }
 
-    fn first_grace(&self, _: &Str) -> Option<i64> {
-        None
+    fn first_wait(&self, changelog: &Str) -> Option<i64> {
+        self.first_waits.get(changelog).copied()
     }
 
     fn loaded_to(&self, topic: &Str, partition: i32) -> i64 {

@@ -1,6 +1,6 @@
 //! Tests of the rules that need a clock, which the driver itself lacks: tasks run as a worker runs them, ten times a second.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use super::cluster::{Cluster, Run};
 use crate::{
@@ -147,4 +147,29 @@ fn a_busy_stream_that_is_far_behind_holds_time_back() {
     }
     live.pass(1_500);
     assert_eq!(live.results(), 100, "old events are lost");
+}
+
+#[test]
+fn a_join_matches_nothing_that_it_has_sent_as_unmatched_before_its_input_got_a_longer_delay() {
+    fn chain(t: &Topology, first: Within) {
+        let stores = |left, right| (Store::<String, String>::new(left), Store::<String, String>::new(right));
+        let quiet = t.stream(Topic::<String, String>::new("quiet").own_partitioner());
+        let delayed = t.stream(EVENTS).left_join_within(quiet, first, stores("a", "b"), |left, _| left.clone());
+        let second = Within::of(SECOND).grace(Duration::ZERO);
+        delayed.left_join_within(t.stream(ROWS), second, stores("c", "d"), |left, _| left.clone()).to(OUT);
+    }
+    let mut live = Live::new(|t| chain(t, Within::of(SECOND).grace(Duration::ZERO)));
+    live.send("events", 0, -2_100);
+    live.send("events", 1, 0);
+    live.pass(3_000);
+    assert_eq!(live.results(), 1);
+
+    live.cluster.graph = Arc::new(Topology::build("test", |t| chain(t, Within::of(SECOND))).unwrap());
+    for task in 0..live.cluster.start() {
+        live.cluster.crash(task);
+    }
+    live.send("rows", 0, -3_000 - 2_100);
+    live.pass(3_000);
+    assert_eq!(live.results(), 1, "an unmatched record is joined too");
+    assert_eq!(live.cluster.metrics.late, 1);
 }

@@ -96,6 +96,8 @@ pub(crate) struct StoreSpec {
     pub(crate) check: Option<EntryCheck>,
     /// See [`Codec::fields`](crate::Codec::fields).
     pub(crate) fields: Vec<String>,
+    /// For the left store of a join of streams: its grace plus the delay of its inputs, in milliseconds.
+    pub(crate) join_wait: Option<i64>,
 }
 
 /// Gets a stored key and value, and fails unless the store's codecs read them.

@@ -281,6 +281,7 @@ impl Builder {
             subtopology: 0,
             check: None,
             fields: Vec::new(),
+            join_wait: None,
         };
         self.graph.stores.push(spec);
         self.store_nodes.push(node);
