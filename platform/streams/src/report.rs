@@ -33,6 +33,7 @@ pub(crate) struct LateLog {
     app: String,
     dropped: Sum,
     doubtful: Sum,
+    ahead: Sum,
 }
 
 #[derive(Default)]
@@ -55,13 +56,14 @@ impl Sum {
 
 impl LateLog {
     pub(crate) fn new(app: &str) -> Self {
-        Self { app: app.to_owned(), dropped: Sum::default(), doubtful: Sum::default() }
+        Self { app: app.to_owned(), dropped: Sum::default(), doubtful: Sum::default(), ahead: Sum::default() }
     }
 
     /// Adds those of a committed transaction. Call [`LateLog::poll`] next.
     pub(crate) fn add(&mut self, lateness: Lateness) {
         self.dropped.incidents.merge(lateness.dropped);
         self.doubtful.incidents.merge(lateness.doubtful);
+        self.ahead.incidents.merge(lateness.ahead);
     }
 
     /// Reports what is due. `steady` is a clock in milliseconds.
@@ -71,6 +73,9 @@ impl LateLog {
         }
         if let Some(details) = self.doubtful.take_due(steady) {
             warn(&self.app, "lookups may have found other rows than those of their time", &details);
+        }
+        if let Some(details) = self.ahead.take_due(steady) {
+            warn(&self.app, "event times are far ahead of their Kafka timestamps", &details);
         }
     }
 

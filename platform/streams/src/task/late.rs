@@ -59,6 +59,8 @@ pub(crate) struct Lateness {
     pub(crate) dropped: Incidents,
     /// Records and rows that have reached a lookup after the other side had passed them with the same key.
     pub(crate) doubtful: Incidents,
+    /// Records whose event time is so far ahead of their Kafka timestamp that time has not followed.
+    pub(crate) ahead: Incidents,
 }
 
 /// Why the task's time is what it is.
@@ -84,6 +86,15 @@ pub(super) fn describe_chain(applications: BTreeSet<&Str>) -> String {
     }
     let names = Vec::from_iter(applications.into_iter().map(Str::as_str)).join(" or ");
     format!(" If {names} had a backlog, see \"One application behind another\" in the guide to Streams.")
+}
+
+/// Describes a record of [`Lateness::ahead`].
+pub(super) fn describe_ahead(cause: &str, event_time: i64, kafka_timestamp: i64) -> String {
+    format!(
+        "{cause} has the event time {event_time} and the Kafka timestamp {kafka_timestamp}. Its windows and timers \
+         wait until the Kafka timestamps reach that time. `timestamp_by` must return milliseconds since 1970; if the \
+         time is right, the producer must send it as the record's timestamp."
+    )
 }
 
 impl Dropped {

@@ -26,7 +26,7 @@ use kauri_client::{Bytes, CommittedOffset, Head, Str};
 
 use self::{
     lanes::Queued,
-    late::{Advance, describe_cause, describe_chain},
+    late::{Advance, describe_ahead, describe_cause, describe_chain},
     partitioners::Placement,
     position::POSITION_HEADER,
     progress::{Holder, Mark, Mover},
@@ -45,7 +45,7 @@ pub(crate) use self::{
 use crate::{
     Error, Result, Watermark,
     metrics::Counts,
-    record::Raw,
+    record::{DEFAULT_GRACE_MS, Raw},
     store::{Overlay, split_value},
     topology::{Fate, Graph, Input, SinkId, StoreId, StoreSpec, Subtopology, TimerSpec},
 };
@@ -545,6 +545,7 @@ impl Task {
         }
         reader.note_processed(lane, &position, own_time);
         self.note_lateness(Some(id), &position);
+        self.note_time_ahead();
         Ok(())
     }
 
@@ -631,6 +632,24 @@ impl Task {
         self.lateness = lateness;
     }
 
+    /// Describes the last step's record if its Kafka timestamp has kept time far behind its event time.
+    fn note_time_ahead(&mut self) {
+        let Some(event_time) = self.state.step.event_time else { return };
+        let kafka_timestamp = self.state.input().timestamp;
+        // Clocks that differ by less only make final results a little later.
+        let least = event_time - DEFAULT_GRACE_MS;
+        if !(0..least).contains(&kafka_timestamp) || !self.state.is_ahead(least) {
+            return;
+        }
+        let component = self.subtopology().component;
+        if self.graph.subtopologies.iter().any(|it| it.component == component && !it.timers.is_empty()) {
+            let cause = || describe_cause(self.state.origin(), None, None);
+            self.lateness
+                .ahead
+                .add(event_time - kafka_timestamp, || describe_ahead(&cause(), event_time, kafka_timestamp));
+        }
+    }
+
     fn advance(&self) -> Advance {
         let time = self.state.time();
         // A quiet partition follows to one millisecond after that record.
@@ -685,6 +704,7 @@ fn run_branches(state: &mut State, input: &Input, is_ordered: bool) -> Result<()
             )));
         }
     }
+    state.step.event_time = last;
     Ok(())
 }
 

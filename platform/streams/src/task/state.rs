@@ -118,6 +118,8 @@ pub(super) struct Step {
     /// The store of a table whose row or lookup it has brought too late.
     pub(super) doubtful: Option<&'static str>,
     pub(super) dropped: Option<Dropped>,
+    /// That of its record, if that reaches state in an ordered task.
+    pub(super) event_time: Option<i64>,
     /// How many records it has sent to repartition topics.
     repartitioned: u32,
 }

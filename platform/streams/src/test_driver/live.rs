@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::cluster::{Cluster, Run};
 use crate::{
-    MINUTE, SECOND, Store, Topic, Topology, Tumbling, Windowed, Within,
+    MINUTE, SECOND, Store, Stream, Topic, Topology, Tumbling, Windowed, Within,
     record::Raw,
     task::{Lateness, Now},
 };
@@ -45,7 +45,9 @@ impl Live {
                 let survey = self.cluster.survey();
                 self.cluster.observe(task, &survey);
                 self.cluster.run(task, Run::UntilBlocked).unwrap();
-                self.lateness.dropped.merge(self.cluster.task(task).take_lateness().dropped);
+                let lateness = self.cluster.task(task).take_lateness();
+                self.lateness.dropped.merge(lateness.dropped);
+                self.lateness.ahead.merge(lateness.ahead);
                 self.cluster.commit(task).unwrap();
             }
         }
@@ -106,6 +108,25 @@ fn a_fast_clock_holds_nothing_back_and_makes_nothing_late() {
     live.pass(1_500);
     assert_eq!(live.results(), 61, "a fast clock has cost records");
     assert_eq!(live.cluster.metrics.stragglers, 1, "wrong counts");
+}
+
+#[test]
+fn an_event_time_far_ahead_of_its_kafka_timestamp_is_reported_if_timers_wait_for_it() {
+    fn timed(t: &Topology) -> Stream<String, String> {
+        t.stream(EVENTS.timestamp_by(|_| START)).repartition::<String, String>("moved")
+    }
+    let report = |topology: fn(&Topology), ahead: i64| {
+        let mut live = Live::new(topology);
+        live.send("events", 0, -ahead);
+        live.pass(3_000);
+        live.lateness.ahead.describe()
+    };
+    let windowed: fn(&Topology) =
+        |t| drop(timed(t).window(Tumbling::of(SECOND)).count(Store::<Windowed<String>, u64>::new("counts")));
+    let text = report(windowed, DAY).unwrap();
+    assert!(text.starts_with("offset 0 in partition 0 of topic events has the event time 1800000000000"), "{text}");
+    assert_eq!(report(windowed, 120_000), None);
+    assert_eq!(report(|t| drop(timed(t).count(Store::<String, u64>::new("counts"))), DAY), None);
 }
 
 #[test]
