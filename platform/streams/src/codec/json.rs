@@ -13,7 +13,11 @@ use serde::{
 use super::{Codec, Subject};
 use crate::BoxError;
 
-/// The codec that writes a `T` as JSON. Functions get the `T`. It refuses NaN and infinity, which JSON lacks.
+/// How many levels of arrays and objects serde_json reads. It writes any number.
+const DEPTH_MAX: usize = 127;
+
+/// The codec that writes a `T` as JSON. Functions get the `T`. It refuses NaN and infinity, which JSON lacks, and
+/// more than 127 levels of arrays and objects, which it could not read back.
 #[derive(Debug)]
 pub struct Json<T>(PhantomData<fn() -> T>);
 
@@ -33,12 +37,44 @@ impl<T: Serialize + DeserializeOwned + 'static> Codec for Json<T> {
 
     fn encode(&self, _: Subject<'_>, item: &T, bytes: &mut Vec<u8>) -> Result<(), BoxError> {
         item.serialize(Finite)?;
-        Ok(serde_json::to_writer(bytes, item)?)
+        let start = bytes.len();
+        serde_json::to_writer(&mut *bytes, item)?;
+        if is_too_deep(&bytes[start..]) {
+            return Err(
+                format!("JSON with more than {DEPTH_MAX} levels of arrays and objects cannot be read back").into()
+            );
+        }
+        Ok(())
     }
 
     fn decode(&self, _: Subject<'_>, bytes: &[u8]) -> Result<T, BoxError> {
         Ok(serde_json::from_slice(bytes)?)
     }
+}
+
+/// Whether valid JSON exceeds [`DEPTH_MAX`].
+fn is_too_deep(json: &[u8]) -> bool {
+    // Counting is much faster than following the strings, and settles most values.
+    if json.len() <= 2 * DEPTH_MAX || json.iter().filter(|byte| matches!(byte, b'[' | b'{')).count() <= DEPTH_MAX {
+        return false;
+    }
+    let mut depth = 0;
+    let mut is_in_string = false;
+    let mut bytes = json.iter();
+    while depth <= DEPTH_MAX
+        && let Some(byte) = bytes.next()
+    {
+        match byte {
+            b'\\' => {
+                bytes.next();
+            }
+            b'"' => is_in_string = !is_in_string,
+            b'[' | b'{' if !is_in_string => depth += 1,
+            b']' | b'}' if !is_in_string => depth -= 1,
+            _ => {}
+        }
+    }
+    depth > DEPTH_MAX
 }
 
 /// Writes nothing, and fails for a float that is not finite.

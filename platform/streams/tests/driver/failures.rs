@@ -273,3 +273,14 @@ fn unreadable_state_is_no_fault_of_a_record_whatever_a_function_makes_of_it() {
         assert_eq!(test.metrics().dead_letters, 0);
     }
 }
+
+#[test]
+fn json_that_is_too_deep_to_be_read_is_not_stored() {
+    const DEPTHS: Topic<u64, u64> = Topic::new("depths");
+    const STORED: Store<u64, Json<serde_json::Value>> = Store::new("stored");
+    let nested = |depth: u64| (0..depth).fold(serde_json::json!("\"[{"), |inner, _| serde_json::json!(["]", inner]));
+    let mut test = TestDriver::new(|t| drop(t.stream(DEPTHS).map_values(nested).table(STORED)));
+    assert_eq!(test.send(DEPTHS, 1, 127).view(STORED).get(&1), Ok(Some(nested(127))));
+    let error = test.try_send(DEPTHS, Record::new(1, 128, 0)).unwrap_err();
+    assert!(error.to_string().contains("more than 127 levels"), "{error}");
+}
