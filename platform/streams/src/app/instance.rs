@@ -16,7 +16,12 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Settings, layout::Layout, version::Version, worker};
+use super::{
+    Settings,
+    layout::Layout,
+    version::{Successor, Version},
+    worker,
+};
 use crate::{
     Error, Metrics, Result, Watermark,
     record::milliseconds,
@@ -224,8 +229,14 @@ impl Instance {
         let mut unused_since = BTreeMap::new();
         loop {
             sleep(MAINTENANCE_INTERVAL).await;
-            if let Ok(Some(_)) = self.version.successor(&self.kauri, &self.graph).await {
-                tracing::warn!("a newer version of the topology has taken over, so this instance gets no tasks");
+            match self.version.successor(&self.kauri, &self.graph).await {
+                Ok(Some(Successor::Version(_))) => {
+                    tracing::warn!("a newer version of the topology has taken over, so this instance gets no tasks");
+                }
+                Ok(Some(Successor::Deleted)) => {
+                    tracing::warn!("the topology topic was deleted or emptied, so this instance starts no more tasks");
+                }
+                Ok(None) | Err(_) => {}
             }
             self.delete_consumed_records().await;
             self.delete_unused_state(&mut unused_since).await?;

@@ -15,7 +15,7 @@ use super::{
     layout::{Layout, RESET, TopicLayout, has_records, state_without_offsets},
     readable,
     upgrade::superseded,
-    version::Version,
+    version::{Successor, Version},
 };
 use crate::{
     Error, Result, SECOND,
@@ -130,9 +130,16 @@ pub(super) async fn warm_up(instance: Arc<Instance>, layout: Arc<Layout>, id: Ta
 /// An older version must not change the state of a newer one. It waits a while, because that one may be about to join.
 async fn require_newest_version(instance: &Instance) -> Result<()> {
     let deadline = Instant::now() + 3 * instance.settings.session_timeout;
-    while let Some(newest) = retry(|| instance.version.successor(&instance.kauri, &instance.graph)).await? {
+    while let Some(successor) = retry(|| instance.version.successor(&instance.kauri, &instance.graph)).await? {
         if Instant::now() >= deadline {
-            return Err(superseded(instance.version.number(), newest));
+            return Err(match successor {
+                Successor::Version(newest) => superseded(instance.version.number(), newest),
+                Successor::Deleted => Error::Upgrade(format!(
+                    "the topic {} no longer describes the application: it was deleted, or the application was reset. \
+                     Start this instance again, which checks the state that is left",
+                    instance.graph.topology_topic()
+                )),
+            });
         }
         sleep(SECOND).await;
     }

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use kauri_client::{Client, Str, admin::OffsetAt};
+use kauri_client::{Client, ErrorKind, Str, admin::OffsetAt};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -20,7 +20,7 @@ use super::{
     upgrade::{group_commits, has_members},
 };
 use crate::{
-    Result, report,
+    Error, Result, report,
     task::{Commits, Ends, OffsetMetadata, Upstream},
     topology::{Stage, topology_topic},
 };
@@ -75,7 +75,7 @@ impl Follower {
                     sleep(RETRY_PAUSE).await;
                 }
                 Err(error) => {
-                    self.give_up(&error.to_string());
+                    self.give_up(&error);
                     return began;
                 }
             }
@@ -177,18 +177,21 @@ impl Follower {
     }
 
     /// Stops waiting for the application until the next plan. Its output counts as quiet after a second of silence.
-    fn give_up(&mut self, error: &str) {
+    fn give_up(&mut self, error: &Error) {
         self.plan.clear();
         self.planned_at = Some(Instant::now());
         if std::mem::replace(&mut self.has_warned, true) {
             return;
         }
         let Upstream { app, topic } = &self.upstream;
-        let details = format!(
-            "{app} writes topic {topic}, but its progress cannot be read: {error}. That needs Describe on its group, its \
-             inputs and its repartition topics, and Read on {}; the same for each application that it waits for",
-            topology_topic(app)
-        );
+        let mut details = format!("{app} writes topic {topic}, but its progress cannot be read: {error}");
+        if matches!(error, Error::Client(error) if error.kind() == ErrorKind::AccessDenied) {
+            details += &format!(
+                ". That needs Describe on its group, its inputs and its repartition topics, and Read on {}; the same \
+                 for each application that it waits for",
+                topology_topic(app)
+            );
+        }
         report::warn(&self.instance.graph.app, "the backlog of another application may arrive too late", &details);
     }
 

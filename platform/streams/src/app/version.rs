@@ -25,6 +25,13 @@ const UNPOISONED: &str = "nothing panics while the version is locked";
 /// The last history whose newest version has this instance's topology.
 pub(super) struct Version(Mutex<History>);
 
+/// What the cluster has instead of an instance's topology.
+pub(super) enum Successor {
+    Version(u64),
+    /// The topology topic or its records were deleted.
+    Deleted,
+}
+
 impl Version {
     /// Makes the topology the newest version, unless it is that already. Its topics must exist.
     pub(super) async fn register(kauri: &Client, graph: &Graph, roll_back_from: Option<u64>) -> Result<Self> {
@@ -58,15 +65,18 @@ impl Version {
         Ok(())
     }
 
-    /// The number of the newest version, if that has another topology than this instance.
-    pub(super) async fn successor(&self, kauri: &Client, graph: &Graph) -> Result<Option<u64>> {
+    /// `None` while the newest version has this instance's topology.
+    pub(super) async fn successor(&self, kauri: &Client, graph: &Graph) -> Result<Option<Successor>> {
         let known_end = self.history().end;
         if History::end(kauri, &graph.topology_topic()).await? == known_end {
             return Ok(None);
         }
         let history = History::read(kauri, &graph.topology_topic()).await?;
+        if history.newest.version == 0 {
+            return Ok(Some(Successor::Deleted));
+        }
         if history.newest.description != Description::of(graph) {
-            return Ok(Some(history.newest.version));
+            return Ok(Some(Successor::Version(history.newest.version)));
         }
         *self.history() = history;
         Ok(None)
