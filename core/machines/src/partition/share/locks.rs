@@ -95,9 +95,33 @@ struct Lock {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Settling {
     Ordinary,
-    BecomesSuspect,
+    /// Clients release what they have not begun in the request that closes their session.
+    Released(Holder),
+    /// Its lock has expired, or its session has ended.
+    Abandoned {
+        is_suspect: bool,
+        pause: Pause,
+    },
     /// It was not accepted, and gets no dead letter.
     GivenUp(Cause),
+}
+
+/// Whether a record waits before its next delivery, also without a backoff.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Pause {
+    None,
+    /// Members that stop together would hand it from one to the next, and use up its attempts in a moment.
+    AfterSession,
+}
+
+impl Pause {
+    fn duration(self, failures: u16) -> Duration {
+        match (self, failures) {
+            (Self::None, _) | (Self::AfterSession, 0 | 1) => Duration::ZERO,
+            (Self::AfterSession, 2) => Duration::from_secs(1),
+            (Self::AfterSession, 3..) => Duration::from_secs(2),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -310,7 +334,9 @@ impl Locks {
         for (part, lock, acknowledgement) in held {
             match acknowledgement {
                 Acknowledgement::Accept => self.settle(part, Change::Done, Settling::Ordinary, changes),
-                Acknowledgement::Release => self.fail(part, lock.deliveries, Settling::Ordinary, settings, changes),
+                Acknowledgement::Release => {
+                    self.fail(part, lock.deliveries, Settling::Released(holder), settings, changes);
+                }
                 Acknowledgement::Reject => {
                     let letter = Letter { cause: Cause::Rejected, deliveries: lock.deliveries };
                     self.give_up(part, letter, settings, changes);
@@ -327,14 +353,17 @@ impl Locks {
 
     /// Fails the deliveries to a session that has ended.
     pub fn release(&mut self, holder: Holder, settings: &Settings, changes: &mut Changes) {
-        self.fail_where(|lock| lock.holder == holder, settings, changes);
+        for (span, _) in self.settling.extract(|settling| settling == Settling::Released(holder)) {
+            self.settling.set(span, Settling::Abandoned { is_suspect: false, pause: Pause::AfterSession });
+        }
+        self.fail_where(|lock| lock.holder == holder, Pause::AfterSession, settings, changes);
     }
 
     /// Fails the deliveries whose locks have expired, and ends delays. Returns whether records became available.
     pub fn expire(&mut self, (settings, now): (&Settings, Monotonic), changes: &mut Changes) -> bool {
         if self.next_expiry.is_some_and(|expiry| expiry <= now) {
             sometimes!(LockExpired);
-            self.fail_where(|lock| lock.until <= now, settings, changes);
+            self.fail_where(|lock| lock.until <= now, Pause::None, settings, changes);
             self.next_expiry = self.locked.iter().map(|(_, lock)| lock.until).min();
         }
         let delayed = self.delayed.ranges();
@@ -350,8 +379,15 @@ impl Locks {
         let mut given_up = Ranges::default();
         for &(span, change) in changes.iter().filter(|(_, change)| *change != Change::LetterStored) {
             if let Change::Failed(count) = change {
-                let is_suspect = self.settling.within(span).any(|(_, settling)| settling == Settling::BecomesSuspect);
-                self.offer(span, Failures { count, is_suspect }, now, config.backoff(count));
+                let mut failures = Failures { count, is_suspect: false };
+                let mut delay = config.backoff(count);
+                for (_, settling) in self.settling.within(span) {
+                    if let Settling::Abandoned { is_suspect, pause } = settling {
+                        failures.is_suspect |= is_suspect;
+                        delay = delay.max(pause.duration(count));
+                    }
+                }
+                self.offer(span, failures, now, delay);
             }
             for (part, settling) in self.settling.within(span) {
                 if let Settling::GivenUp(cause) = settling {
@@ -380,11 +416,10 @@ impl Locks {
         Span::new(self.fresh, if span.start <= self.fresh { span.end } else { self.fresh })
     }
 
-    fn fail_where(&mut self, matches: impl Fn(Lock) -> bool, settings: &Settings, changes: &mut Changes) {
+    fn fail_where(&mut self, matches: impl Fn(Lock) -> bool, pause: Pause, settings: &Settings, changes: &mut Changes) {
         for (span, lock) in self.locked.extract(matches) {
             let is_suspect = settings.has_one_attempt_left(lock.deliveries);
-            let retry = if is_suspect { Settling::BecomesSuspect } else { Settling::Ordinary };
-            self.fail(span, lock.deliveries, retry, settings, changes);
+            self.fail(span, lock.deliveries, Settling::Abandoned { is_suspect, pause }, settings, changes);
         }
     }
 

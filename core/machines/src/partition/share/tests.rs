@@ -65,6 +65,9 @@ struct Record {
     is_suspect: bool,
     /// Why it is settling without an accept and without a dead letter.
     given_up: Option<Cause>,
+    acknowledged_by: Option<Holder>,
+    /// Its session has ended before its failure was applied.
+    is_paused: bool,
 }
 
 struct Model {
@@ -163,9 +166,14 @@ impl Model {
     }
 
     fn offer(&mut self, offset: i64, deliveries: u16, is_suspect: bool) {
-        let delay = self.backoff * (1u32 << deliveries >> 1);
+        let is_paused = self.records.get(&offset).is_some_and(|record| record.is_paused);
+        let pause = Duration::from_secs(if is_paused { u64::from(deliveries - 1).min(2) } else { 0 });
+        let delay = pause.max(self.backoff * (1u32 << deliveries >> 1));
         let state = if delay.is_zero() { State::Available } else { State::Delayed(self.now + delay) };
-        self.records.insert(offset, Record { state, deliveries, is_suspect, given_up: None });
+        self.records.insert(
+            offset,
+            Record { state, deliveries, is_suspect, given_up: None, acknowledged_by: None, is_paused: false },
+        );
     }
 
     /// Ends a delivery, and returns the change that must be proposed. `None` stands for a lock that was lost.
@@ -248,6 +256,7 @@ impl Model {
                 self.records.get_mut(&offset).unwrap().state =
                     State::Locked(holder, self.now + self.settings.lock_duration);
             } else {
+                self.records.get_mut(&offset).unwrap().acknowledged_by = Some(holder);
                 expected.extend([self.settle(offset, Some(acknowledgement))]);
             }
         }
@@ -339,6 +348,9 @@ impl Model {
             }
             Step::CloseSession(holder) => {
                 self.locks.release(holder, &self.settings, &mut changes);
+                for offset in [self.locked_by(holder), self.offsets(|it| it.acknowledged_by == Some(holder))].concat() {
+                    self.records.get_mut(&offset).unwrap().is_paused = true;
+                }
                 self.lose_locks(self.locked_by(holder), changes);
             }
             Step::Second => {

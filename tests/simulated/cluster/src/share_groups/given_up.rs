@@ -56,7 +56,19 @@ pub(super) fn given_up(world: &World, node: NodeId, cause: &str) -> u64 {
     number as u64
 }
 
-/// Workers that come and go use up a job's attempts too, as in franz-go's `TestShareGroupETL`.
+/// As in franz-go's `TestShareGroupETL`, and when a deployment shrinks.
+#[test]
+fn workers_that_stop_together_do_not_use_up_the_attempts_of_a_job() {
+    for end in [End::Close, End::ReleaseAndClose, End::Disconnect] {
+        let mut world = queue(1, &[], &[1]);
+        deliver(&mut world, end);
+        deliver(&mut world, end);
+        assert_eq!(Session::new(&mut world).fetch(&mut world, 1), [], "{end:?}");
+        world.run_for(Duration::from_secs(1));
+        assert_eq!(deliver(&mut world, end), 3, "{end:?}");
+    }
+}
+
 #[test]
 fn a_job_that_always_fails_is_given_up_and_counted() {
     for end in [End::Release, End::Close, End::ReleaseAndClose, End::Disconnect, End::Expiry] {
@@ -64,6 +76,7 @@ fn a_job_that_always_fails_is_given_up_and_counted() {
         for count in 1..=3 {
             assert_eq!(given_up(&world, NodeId(1), "exhausted"), 0, "{end:?}");
             assert_eq!(deliver(&mut world, end), count, "{end:?}");
+            world.run_for(Duration::from_secs(1));
         }
         assert_eq!(start_and_lag(&mut world), (1, 0), "{end:?}");
         assert_eq!(given_up(&world, NodeId(1), "exhausted"), 1, "{end:?}");
