@@ -243,7 +243,11 @@ impl Broker {
             Issuer::DivergedFiles => self.repair.on_diverged_files_result(now, &result)?,
             // Start-up may have abandoned an attempt while one of its reads was in flight.
             Issuer::Recovery => {}
-            Issuer::ValidationJob | Issuer::CompactionJob | Issuer::UploadJob | Issuer::Store(_) => {
+            Issuer::ValidationJob
+            | Issuer::CompactionJob
+            | Issuer::UploadJob
+            | Issuer::ReadBackJob
+            | Issuer::Store(_) => {
                 unreachable!("jobs and requests to the store have inputs of their own")
             }
         }
@@ -479,6 +483,7 @@ impl Broker {
                 self.with_storage(|storage, host| storage.on_segment_response(host, now, from, bytes))?;
             }
             Verification => self.with_storage(|storage, host| storage.on_verification(host, now, from, bytes))?,
+            ReadBack => self.with_storage(|storage, host| storage.on_read_back(host, now, from, bytes))?,
             Verdict => {
                 self.repair.on_verdict(host!(self, repair), from, bytes)?;
                 self.stop_replicas(now);

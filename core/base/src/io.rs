@@ -298,6 +298,7 @@ pub enum Issuer {
     ValidationJob,
     CompactionJob,
     UploadJob,
+    ReadBackJob,
     Store(StoreUser),
 }
 
@@ -312,6 +313,7 @@ pub enum StoreUser {
     Ownership,
     Scrub,
     Findings,
+    ReadBack,
 }
 
 /// The part of a partition log that changes a file.

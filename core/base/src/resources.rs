@@ -48,7 +48,7 @@ pub struct Resources {
     pub compaction_key_bytes: usize,
     /// Records of tiered storage that are loaded for consumers, with their indexes.
     pub tier_cache_bytes: usize,
-    /// Objects that are being built or uploaded.
+    /// Objects that are being built or uploaded. Those that are read back get as much again.
     pub tier_upload_bytes: usize,
     /// Consumer groups and share groups, with their offsets.
     pub group_bytes: usize,

@@ -167,6 +167,8 @@ macro_rules! with_api_table {
                 describe_tier::{DescribeTierRequest, DescribeTierResponse};
             AdoptTier = 21012, supported 0..=0, advertised from 0, flexible from 0, records No,
                 adopt_tier::{AdoptTierRequest, AdoptTierResponse};
+            GiveUpOffsets = 21013, supported 0..=0, advertised from 0, flexible from 0, records No,
+                give_up_offsets::{GiveUpOffsetsRequest, GiveUpOffsetsResponse};
         }
     };
 }

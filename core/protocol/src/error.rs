@@ -165,7 +165,7 @@ error_codes! {
     SecurityDisabled = 54, "SECURITY_DISABLED", final, "Security features are switched off.";
     OperationNotAttempted = 55, "OPERATION_NOT_ATTEMPTED", final,
         "The operation was not attempted because another one of the request failed.";
-    KafkaStorageError = 56, "KAFKA_STORAGE_ERROR", retriable, "The broker's disk failed.";
+    KafkaStorageError = 56, "KAFKA_STORAGE_ERROR", retriable, "The broker's disk or remote storage failed.";
     LogDirNotFound = 57, "LOG_DIR_NOT_FOUND", final, "The broker has no such data directory.";
     SaslAuthenticationFailed = 58, "SASL_AUTHENTICATION_FAILED", final, "Authentication failed.";
     UnknownProducerId = 59, "UNKNOWN_PRODUCER_ID", final,

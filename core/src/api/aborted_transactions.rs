@@ -1,7 +1,7 @@
 //! Adds the aborted transactions to a fetch response for a read_committed consumer, after its records were read.
 //!
 //! Invariant: the list names every aborted transaction with a batch in the response, but none whose abort marker was
-//! compacted away: without the marker, the consumer would also skip that producer's committed batches. If retention or
+//! compacted or lost: without the marker, the consumer would also skip that producer's committed batches. If retention or
 //! compaction reached the records after they were read, they are dropped and the consumer fetches again.
 
 use std::ops::Range;
@@ -55,7 +55,10 @@ impl AbortedTransactions {
         if let (Ok(position), Some(end)) =
             (self.parts.binary_search_by_key(&part, |known| known.part), batches.next_offset)
         {
-            self.parts[position].offsets.end = end;
+            let offsets = &mut self.parts[position].offsets;
+            // The read may have skipped a gap, whose markers the consumer does not get.
+            offsets.start = offsets.start.max(batches.first_record_offset().unwrap_or(end));
+            offsets.end = end;
         }
     }
 
@@ -79,7 +82,7 @@ impl AbortedTransactions {
             }
             if pages.is_none() {
                 let state = views::state_of_view(broker, *view);
-                let Some((rows, found)) = state.and_then(|state| state.aborted().find(offsets)) else {
+                let Some((rows, found)) = state.and_then(|state| state.aborted_in(offsets)) else {
                     self.fail_partition(responses, ErrorCode::None);
                     continue;
                 };

@@ -38,6 +38,7 @@ mod elect_leaders;
 mod end_txn;
 mod fetch;
 mod find_coordinator;
+mod give_up_offsets;
 mod groups;
 mod heartbeat;
 mod import;

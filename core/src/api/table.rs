@@ -129,6 +129,7 @@ table! {
     Cut: cut::start, [Alter Cluster, Describe Topic], Responses, AllPartitions, Drop;
     DescribeTier: tier::describe, [Describe Cluster], Responses, AllPartitions, Drop;
     AdoptTier: tier::adopt, [Alter Cluster], Responses, Light, Drop;
+    GiveUpOffsets: give_up_offsets::start, [Delete Topic], Responses, Search, Drop;
 }
 
 #[cfg(test)]

@@ -5,7 +5,8 @@
 use kauri_protocol::{
     error::ErrorCode,
     messages::{
-        AdoptTierRequest, AdoptTierResponse, DescribeTierRequest, DescribeTierResponse, describe_tier::TieredPartition,
+        AdoptTierRequest, AdoptTierResponse, DescribeTierRequest, DescribeTierResponse,
+        describe_tier::{TierGap, TieredPartition},
     },
 };
 
@@ -33,6 +34,7 @@ pub(super) fn describe(
             let replica = broker.replicas.get(&partition.group).filter(|replica| replica.is_serving());
             let state = replica.and_then(|replica| replica.partition()).map(|partition| &partition.state);
             if is_tiered || state.is_some_and(|state| state.manifest().is_used()) {
+                let gaps = state.into_iter().flat_map(|state| state.gaps().iter());
                 partitions.push(TieredPartition {
                     topic: topic.name.as_str().into(),
                     partition_index,
@@ -41,6 +43,7 @@ pub(super) fn describe(
                     kept_start: state.map_or(0, |state| state.kept_start().0),
                     local_start: state.map_or(0, |state| state.local_start().0),
                     rows: state.map(|state| state.manifest().rows().to_bytes()).unwrap_or_default().into(),
+                    gaps: gaps.map(|gap| TierGap { start_offset: gap.start.0, end_offset: gap.end.0 }).collect(),
                 });
             }
         }

@@ -19,8 +19,8 @@ use crate::{
 pub struct PartitionName {
     pub topic: TopicName,
     pub partition: PartitionIndex,
-    /// The store may have records of it that no directory has.
-    pub is_tiered: bool,
+    /// Its directory in remote storage, if it is tiered. That may have records which no data directory has.
+    pub tier_directory: Option<String>,
 }
 
 impl fmt::Display for PartitionName {
@@ -85,10 +85,9 @@ pub(super) fn names(image: &MetadataImage) -> BTreeMap<GroupId, PartitionName> {
     let partitions = image.topics().flat_map(|topic| {
         let index = (0..).map(PartitionIndex);
         topic.partitions.iter().zip(index).map(|(partition, index)| {
-            (
-                partition.group,
-                PartitionName { topic: topic.name.clone(), partition: index, is_tiered: topic.configs.is_tiered() },
-            )
+            let tier = image.tier().filter(|_| topic.configs.is_tiered());
+            let tier_directory = tier.map(|tier| tier.directory(partition.group, topic.id));
+            (partition.group, PartitionName { topic: topic.name.clone(), partition: index, tier_directory })
         })
     });
     partitions.collect()

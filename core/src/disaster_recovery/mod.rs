@@ -19,6 +19,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kauri_protocol::records::BatchView;
 use slog::Logger;
 
 use self::{
@@ -42,7 +43,7 @@ use crate::{
     time::{Monotonic, Now, Wall},
 };
 
-pub use self::quorum_loss_recovery::{RebuildError, Rebuilt};
+pub use self::quorum_loss_recovery::{RebuildError, Rebuilt, Replayed};
 pub use self::{
     cluster_id::{SetClusterIdError, set_cluster_id},
     metadata::PartitionName,
@@ -52,6 +53,9 @@ pub use self::{
 
 /// Runs a disk operation in the data directory with the given index.
 pub type Disks<'a> = dyn FnMut(usize, DiskAction) -> Result<DiskOutput, DiskError> + 'a;
+
+/// Returns the batch of a partition's tier that has this offset; `None` if it has none, or no tier is used.
+pub type TierReads<'a> = dyn FnMut(GroupId, Offset) -> Result<Option<BatchView>, String> + 'a;
 
 /// A data directory as it was read.
 pub struct Directory {
@@ -423,6 +427,7 @@ pub fn carry_out(
     plan: &Plan,
     directories: &[Directory],
     disks: &mut Disks<'_>,
+    tier: &mut TierReads<'_>,
     wall: Wall,
     logger: &Logger,
 ) -> Result<BTreeMap<GroupId, Result<Rebuilt, RebuildError>>, (usize, Exit)> {
@@ -461,7 +466,9 @@ pub fn carry_out(
         }
         let (mut driver, start) =
             start(number, orders.iter().map(|order| order.group).collect(), disks).map_err(failed)?;
-        done.extend(driver.drive(QuorumLossRecovery::new(start, orders, &retried), number, disks).map_err(failed)?);
+        done.extend(
+            driver.drive(QuorumLossRecovery::new(start, orders, &retried, tier), number, disks).map_err(failed)?,
+        );
     }
     for number in 0..directories.len() {
         let rebuilt = plan.sole_voters().filter(|(group, _)| matches!(done.get(group), Some(Ok(_))));
@@ -472,7 +479,7 @@ pub fn carry_out(
         let failed = |exit| (number, exit);
         let (mut driver, start) =
             start(number, demoted.iter().map(|(group, _)| *group).collect(), disks).map_err(failed)?;
-        let mut recovery = QuorumLossRecovery::new(start, [], &[]);
+        let mut recovery = QuorumLossRecovery::new(start, [], &[], tier);
         for (group, sole) in demoted {
             recovery.demote(group, sole.replica);
         }
@@ -554,7 +561,7 @@ impl Offline for Startup {
     }
 }
 
-impl Offline for QuorumLossRecovery {
+impl Offline for QuorumLossRecovery<'_> {
     type Outcome = BTreeMap<GroupId, Result<Rebuilt, RebuildError>>;
 
     fn handle(&mut self, now: Now, operation: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {

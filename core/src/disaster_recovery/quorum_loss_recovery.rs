@@ -4,6 +4,8 @@
 //! appends a hard state and a switch record with one voter, in one WAL write per group. The new state gets an index and
 //! term that match no entry in any log, so every future follower needs a snapshot, which carries the new membership.
 //!
+//! A partition also takes the batches that its tier holds beyond that end.
+//!
 //! The other copies still have the old membership. If they could elect a leader among themselves, they become learners.
 //!
 //! Invariants: after a crash, a group is either unchanged or fully rebuilt. All data of the new state is on disk before
@@ -13,10 +15,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
+use super::TierReads;
 use crate::{
     broker::Start,
     command::{CommandHeader, Entry, HeaderError},
-    ids::{GroupId, ImageVersion, LogIndex, Offset, OperationId, ReplicaId, Term, WriteNumber},
+    ids::{GroupId, ImageVersion, LeaderEpoch, LogIndex, Offset, OperationId, ReplicaId, Term, WriteNumber},
     io::{DiskError, DiskOperation, DiskOutput, Effects, Exit, Issuer},
     limits::SEGMENT_WRITE_BYTES_MAX,
     log::{
@@ -25,6 +28,7 @@ use crate::{
         record::{EntryKind, EntryLocation, WalRecord},
     },
     metadata::Restore,
+    partition::{ReplayStop, TierReplay},
     replicas::{ApplyFailure, Machine, Replica, encode_image},
     replication::group::{History, Membership},
     storage::HasLog,
@@ -58,6 +62,18 @@ pub struct Rebuilt {
     pub end: LogIndex,
     /// For a partition, the offset after its last record.
     pub next_offset: Option<Offset>,
+    pub replayed: Replayed,
+}
+
+/// What a partition has taken from its tier: the offsets from `start` to `end`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Replayed {
+    pub start: Offset,
+    pub end: Offset,
+    /// The tier lacked their outcome.
+    pub aborted_transactions: usize,
+    /// `None` if the tier returned no further batch.
+    pub stop: Option<ReplayStop>,
 }
 
 /// Why a replica could not be rebuilt.
@@ -79,6 +95,8 @@ pub enum RebuildError {
     PoisonEntry { index: LogIndex, what: String },
     #[error("{0}")]
     Apply(Exit),
+    #[error("{0}")]
+    Tier(String),
 }
 
 #[derive(Debug)]
@@ -94,7 +112,8 @@ pub(crate) enum RecoveryStep {
 }
 
 /// Rebuilds and demotes the replicas of one data directory.
-pub(crate) struct QuorumLossRecovery {
+pub(crate) struct QuorumLossRecovery<'a> {
+    tier: &'a mut TierReads<'a>,
     start: Start,
     orders: VecDeque<RecoveryOrder>,
     demoted: VecDeque<(GroupId, NewState)>,
@@ -119,13 +138,20 @@ enum Stage {
     Next,
     Applying { order: RecoveryOrder, applied: LogIndex },
     Reading { order: RecoveryOrder, read: EntryRead, operation: Option<OperationId> },
+    Replaying { order: RecoveryOrder, replay: TierReplay, start: Offset },
+    Flushing { order: RecoveryOrder, replayed: Replayed },
     Over,
 }
 
-impl QuorumLossRecovery {
+impl<'a> QuorumLossRecovery<'a> {
     /// `retried` lists quarantined groups. Each gets a new quarantine record that names no build. A quarantine applies
     /// only to the build that it names, so the next start retries the failed entry.
-    pub(crate) fn new(mut start: Start, orders: impl IntoIterator<Item = RecoveryOrder>, retried: &[GroupId]) -> Self {
+    pub(crate) fn new(
+        mut start: Start,
+        orders: impl IntoIterator<Item = RecoveryOrder>,
+        retried: &[GroupId],
+        tier: &'a mut TierReads<'a>,
+    ) -> Self {
         let mut last_write = None;
         for group in retried {
             let replica = start.replicas.get(group);
@@ -136,6 +162,7 @@ impl QuorumLossRecovery {
             }
         }
         Self {
+            tier,
             start,
             orders: orders.into_iter().collect(),
             demoted: VecDeque::new(),
@@ -220,6 +247,26 @@ impl QuorumLossRecovery {
                     self.stage = Stage::Reading { order, read, operation };
                     true
                 }
+                Stage::Replaying { order, replay, start } => {
+                    let waits = self.flush(now, order.group, UNSYNCED_MAX, effects)?;
+                    self.stage = if waits {
+                        Stage::Replaying { order, replay, start }
+                    } else {
+                        self.replay(now, order, replay, start)?
+                    };
+                    waits
+                }
+                Stage::Flushing { order, replayed } => {
+                    let waits = self.flush(now, order.group, 0, effects)?;
+                    if waits {
+                        self.stage = Stage::Flushing { order, replayed };
+                    } else {
+                        let outcome = self.append(&order, replayed);
+                        self.done.insert(order.group, outcome);
+                        self.stage = Stage::Next;
+                    }
+                    waits
+                }
                 Stage::Over => {
                     while let Some((group, state)) = self.demoted.pop_front() {
                         if self.flush(now, group, 0, effects)? {
@@ -278,7 +325,7 @@ impl QuorumLossRecovery {
         Ok(log.is_writing() || log.unsynced_bytes() > 0)
     }
 
-    /// Starts reading the next entry, or finishes the group. Returns whether to wait for the disk.
+    /// Starts reading the next entry, if there is one. Returns whether to wait for the disk.
     fn advance(
         &mut self,
         now: Now,
@@ -286,15 +333,12 @@ impl QuorumLossRecovery {
         mut applied: LogIndex,
         effects: &mut Effects,
     ) -> Result<bool, Exit> {
-        let is_end = applied == order.end.0;
-        if self.flush(now, order.group, if is_end { 0 } else { UNSYNCED_MAX }, effects)? {
+        if self.flush(now, order.group, UNSYNCED_MAX, effects)? {
             self.stage = Stage::Applying { order, applied };
             return Ok(true);
         }
-        if is_end {
-            let outcome = self.append(&order);
-            self.done.insert(order.group, outcome);
-            self.stage = Stage::Next;
+        if applied == order.end.0 {
+            self.stage = self.begin_replay(now, order);
             return Ok(false);
         }
         let Start { replicas, ids, .. } = &mut self.start;
@@ -319,8 +363,46 @@ impl QuorumLossRecovery {
         Ok(operation.is_some())
     }
 
+    fn begin_replay(&self, now: Now, order: RecoveryOrder) -> Stage {
+        // A copy that was being filled is refused later.
+        match self.start.replicas[&order.group].partition().filter(|it| it.log.next_offset() == it.state.next_offset())
+        {
+            Some(partition) => {
+                let replay = TierReplay::new(&partition.state, LeaderEpoch::from_term(order.term), now.wall);
+                Stage::Replaying { order, replay, start: partition.state.next_offset() }
+            }
+            None => Stage::Flushing { order, replayed: Replayed::default() },
+        }
+    }
+
+    /// Takes one batch from the tier, or ends the replay.
+    fn replay(&mut self, now: Now, order: RecoveryOrder, mut replay: TierReplay, start: Offset) -> Result<Stage, Exit> {
+        let replica = self.start.replicas.get_mut(&order.group).expect("the group to recover is in this directory");
+        let partition = replica.machine.partition_mut().expect("only a partition has a tier");
+        let batch = match (self.tier)(order.group, replay.position(&partition.state)) {
+            Ok(batch) => batch,
+            Err(reason) => {
+                self.done.insert(order.group, Err(RebuildError::Tier(reason)));
+                return Ok(Stage::Next);
+            }
+        };
+        let stop = match batch.map(|batch| replay.push(&mut partition.state, &batch)) {
+            Some(Ok(applied)) => {
+                applied.into_iter().try_for_each(|batch| partition.log.append(now.monotonic, batch))?;
+                return Ok(Stage::Replaying { order, replay, start });
+            }
+            Some(Err(stop)) => Some(stop),
+            None => None,
+        };
+        let end = partition.state.next_offset();
+        let markers = replay.finish(&mut partition.state);
+        let replayed = Replayed { start, end, aborted_transactions: markers.len(), stop };
+        markers.into_iter().try_for_each(|marker| partition.log.append(now.monotonic, marker))?;
+        Ok(Stage::Flushing { order, replayed })
+    }
+
     /// Appends the rebuilt state to the WAL, once all entries are applied and flushed.
-    fn append(&mut self, order: &RecoveryOrder) -> Result<Rebuilt, RebuildError> {
+    fn append(&mut self, order: &RecoveryOrder, replayed: Replayed) -> Result<Rebuilt, RebuildError> {
         let replica = self.start.replicas.get_mut(&order.group).expect("the group to recover is in this directory");
         let next_offset = match &mut replica.machine {
             Machine::Metadata(state) => {
@@ -349,7 +431,7 @@ impl QuorumLossRecovery {
         let (term, removed) = (order.term, order.removed.clone());
         let history = replica.group.log().history(end).followed_by_snapshot(end.next(), term);
         self.switch(order.group, NewState { position: (end.next(), term), history, term, membership, removed });
-        Ok(Rebuilt { end, next_offset })
+        Ok(Rebuilt { end, next_offset, replayed })
     }
 
     /// Appends the records that replace a replica's Raft state. Its applied batches must be on the disk.

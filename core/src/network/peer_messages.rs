@@ -43,6 +43,7 @@ peer_messages! {
     SegmentRequest = 40,
     SegmentResponse = 41,
     Verification = 44,
+    ReadBack = 45,
     Transactions = 48,
     ShareGroups = 52,
     ShareClaims = 53,

@@ -115,6 +115,7 @@ fn measure_tier(broker: &Broker, now: Now, families: &mut Vec<Family>) {
         match problem {
             TierProblem::Failing { lasting, .. }
             | TierProblem::Unreadable { lasting, .. }
+            | TierProblem::StoresDiffer { lasting, .. }
             | TierProblem::Compacted { lasting, .. } => {
                 failing = failing.max(lasting.as_secs_f64());
             }
@@ -140,7 +141,11 @@ fn measure_tier(broker: &Broker, now: Now, families: &mut Vec<Family>) {
         total("kauri_tier_cache_hits_total", "Reads of tiered records that found them in memory.", counts.hits),
         total("kauri_tier_cache_misses_total", "Reads of tiered records that did not.", counts.misses),
         gauge("kauri_tier_cache_bytes", "Memory for reads of tiered records.", counts.cache_bytes),
-        gauge("kauri_tier_upload_memory_bytes", "Memory for objects that are being uploaded.", counts.upload_bytes),
+        gauge(
+            "kauri_tier_upload_memory_bytes",
+            "Memory for objects that are uploaded or read back.",
+            counts.upload_bytes,
+        ),
         gauge(
             "kauri_tier_remote_bytes",
             "Records in remote storage, of the partitions led here.",

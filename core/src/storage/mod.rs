@@ -70,6 +70,7 @@ use self::{
 };
 pub use self::{scrub::ScrubCounts, segment_repair::RepairCounts};
 use crate::{
+    codec::Codec,
     config::NodeConfig,
     ids::{
         CheckpointNumber, GroupId, LogIndex, NodeId, Offset, OperationId, ReplicaId, RequestId, Waiter, WriteNumber,
@@ -310,7 +311,7 @@ impl Storage {
     }
 
     pub(crate) fn job_done(&mut self, host: &mut Host<'_>, now: Now, job: OperationId, output: JobOutput) {
-        if job.issuer == Issuer::UploadJob {
+        if matches!(job.issuer, Issuer::UploadJob | Issuer::ReadBackJob) {
             self.tier.job_done(host, &mut self.queues, now.monotonic, job, output);
         } else {
             self.compactions.job_done(host, &mut self.queues, now, job, output);
@@ -318,7 +319,12 @@ impl Storage {
     }
 
     pub(crate) fn on_store_result(&mut self, host: &mut Host<'_>, now: Now, id: OperationId, result: StoreResult) {
-        self.tier.on_result(host, &mut self.queues, now.monotonic, id, result);
+        self.tier.on_result(host, &mut self.queues, now, id, result);
+    }
+
+    pub(crate) fn on_read_back(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) -> Decoded {
+        self.tier.on_message(host, &mut self.queues, now.monotonic, from, Codec::from_bytes(bytes)?);
+        Ok(())
     }
 
     pub(crate) fn on_copy_request(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) -> Decoded {
@@ -363,6 +369,7 @@ impl Storage {
     pub(crate) fn poll(&mut self, host: &mut Host<'_>, now: Now) {
         let queues = &mut self.queues;
         self.tier.poll(host, queues, now.monotonic);
+        self.tier.send_messages(host, queues, now);
         for group in std::mem::take(&mut queues.loaded) {
             self.searches.resume(group);
             queues.events.push(StorageEvent::Loaded(group));
@@ -529,12 +536,18 @@ impl Storage {
         &mut self,
         host: &mut Host<'_>,
         group: GroupId,
-        read: Read,
+        mut read: Read,
         is_committed: bool,
         waiter: Waiter,
     ) -> ReadStart {
-        if host.replicas.partition_state(group).is_some_and(|state| state.is_remote(read.from)) {
-            return self.tier.read(host, group, read, is_committed);
+        if let Some(state) = host.replicas.partition_state(group).filter(|state| state.is_remote(read.from)) {
+            if read.from < read.upper && state.gaps().covers(read.from..read.upper) {
+                return tier::read_last_gap(state, read);
+            }
+            read.from = state.gaps().skip(read.from);
+            if state.is_remote(read.from) {
+                return self.tier.read(host, group, read, is_committed);
+            }
         }
         match host.replicas.machine_mut(group).map(HasLog::log) {
             Some(Some(log)) => self.fetches.read(&mut self.queues, host.ids, log, read, waiter),

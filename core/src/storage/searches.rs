@@ -90,7 +90,8 @@ impl Searches {
         let start = match query {
             TimeQuery::AtLeast(at) => Some((at.0, log_start)),
             TimeQuery::Max => {
-                let rows = partition.state.manifest().rows_after(log_start).map(|row| (row.max_timestamp, row.start));
+                let rows = partition.state.manifest().rows_after(log_start);
+                let rows = rows.filter(|row| partition.state.needs(row)).map(|row| (row.max_timestamp, row.start));
                 let largest =
                     rows.chain(log.max_timestamp(log_start)).max_by_key(|(goal, from)| (*goal, Reverse(*from)));
                 largest.map(|(goal, from)| (goal, from.max(log_start)))

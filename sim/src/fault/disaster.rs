@@ -148,7 +148,7 @@ impl<C: Core> World<C> {
             .map(|(number, identity)| Directory::read(identity, number, &mut disks, &logger))
             .collect();
         let plan = Plan::new(&directories).map_err(|conflict| conflict.to_string())?;
-        let done = disaster_recovery::carry_out(&plan, &directories, &mut disks, wall, &logger)
+        let done = disaster_recovery::carry_out(&plan, &directories, &mut disks, &mut |_, _| Ok(None), wall, &logger)
             .map_err(|(number, exit)| format!("node {}: {exit}", left[number]))?;
         for directory in &plan.directories {
             let damage = directory.cut.as_ref().map(|cut| &cut.reason);

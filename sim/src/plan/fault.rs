@@ -73,6 +73,8 @@ named_enum! {
         Hiding = "hiding",
         /// Uploads succeed, and their objects are lost.
         Forgetful = "forgetful",
+        /// Each node works on its own copy of the store, as with a stale mount. What it writes there is lost.
+        Stale = "stale",
     }
 }
 

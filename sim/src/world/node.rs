@@ -13,6 +13,7 @@ use kauri_core::{
 };
 
 use crate::{
+    check::inside::tier_keeps_records::DELETED_TOPIC_RETENTION,
     client,
     fault::budget::WalCache,
     plan::{Aim, Configuration, CrashKind, NodePlan, Plan, TurnCost},
@@ -376,6 +377,7 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
         configuration.offsets_retention_check = std::time::Duration::from_secs(2);
     }
     configuration.remote_storage = plan.workload.tiering.first().map(|_| "store".to_owned());
+    configuration.deleted_topic_retention = std::time::Duration::from_nanos(DELETED_TOPIC_RETENTION.0);
     configuration.tier_sweep_interval = std::time::Duration::from_secs(5);
     configuration.retention_check = std::time::Duration::from_secs(1);
     configuration.compaction_check = std::time::Duration::from_secs(1);

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kauri_core::{
+    ids::FeatureLevel,
     io::{Input, StoreAction, StoreError, StoreOperation, StoreOutput, StorePage, StoreResult},
     log::segment::Row,
     metadata::tier::Tier,
@@ -33,6 +34,8 @@ pub struct Objects(pub BTreeMap<String, Bytes>);
 #[derive(Debug)]
 pub(crate) struct Store {
     objects: Objects,
+    /// For [`StoreFault::Stale`], by the node and the end of the fault.
+    stale_copies: BTreeMap<(usize, Instant), Objects>,
     requests: BTreeMap<u64, Request>,
     started: u64,
     rng: Rng,
@@ -51,7 +54,7 @@ struct Request {
 impl Store {
     pub(super) fn new(seed: u64) -> Self {
         let (objects, requests, check) = Default::default();
-        Self { objects, requests, started: 0, rng: Rng::new(seed, "store", 0, 0), check }
+        Self { objects, stale_copies: BTreeMap::new(), requests, started: 0, rng: Rng::new(seed, "store", 0, 0), check }
     }
 
     pub(crate) fn objects(&self) -> &BTreeMap<String, Bytes> {
@@ -110,13 +113,26 @@ impl Objects {
     }
 }
 
+fn path_of(action: &StoreAction) -> &str {
+    match action {
+        StoreAction::Put { name, .. } | StoreAction::Get { name, .. } | StoreAction::Delete { name } => name,
+        StoreAction::List { directory, .. } => directory,
+    }
+}
+
 impl<C: Core> World<C> {
     pub(super) fn start_store_request(&mut self, node: usize, operation: StoreOperation) -> Result<(), Failure> {
         let (now, process) = (self.now(), self.nodes[node].process.as_ref().expect("the node is running"));
         let checked = self.store.check.requested(node, &process.core, &operation.action);
+        let checked =
+            checked.and_then(|()| self.store.check.check_delay(&self.plan, now, &process.core, &operation.action));
         self.plan.checks.inside(checked).map_err(|failure| failure.at(now))?;
+        // Only another node can show that a store is stale.
+        let has_peers =
+            process.core.image().is_some_and(|it| it.level() >= FeatureLevel::SECOND && it.nodes().count() > 1);
         let mut active = self.active_faults.iter().map(|entry| &self.plan.faults[*entry]);
         let fault = active.find_map(|timed| match &timed.fault {
+            Fault::Store { kind: StoreFault::Stale, .. } if !has_peers => None,
             Fault::Store { kind, nodes, lasting } if nodes.contains(&node) => {
                 Some((*kind, Instant::default() + timed.at + *lasting))
             }
@@ -153,6 +169,11 @@ impl<C: Core> World<C> {
             (Some((StoreFault::Forgetful, _)), StoreAction::Put { name, .. }) if holds_records(name) => {
                 Ok(StoreOutput::Done)
             }
+            // The copy has the cluster's claim, or it would be noticed without a second node.
+            (Some((StoreFault::Stale, end)), action) if !path_of(action).contains(Tier::CLAIMS) => {
+                let (node, _) = sender.expect("a request with a fault has its sender");
+                store.stale_copies.entry((node, end)).or_insert_with(|| store.objects.clone()).perform(action)
+            }
             (Some((StoreFault::Flaky, end)), action) if store.rng.coin() => match action {
                 StoreAction::Put { .. } | StoreAction::Delete { .. } if store.rng.coin() => {
                     let delay = store.rng.span(Span::ZERO, end.max(now).since(now));
@@ -174,6 +195,9 @@ impl<C: Core> World<C> {
             self.store.check.succeeded(&operation.action);
         }
         if let Some((node, _)) = sender.filter(|(node, start)| self.nodes[*node].starts == *start) {
+            if let Some(image) = self.nodes[node].process.as_ref().and_then(|process| process.core.image()) {
+                self.store.check.note_deletions(now, image);
+            }
             self.input(node, Input::Store { operation: id, result });
         }
     }

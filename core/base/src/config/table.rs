@@ -210,6 +210,10 @@ settings! {
         /// It is read again after a failed request, so a new key needs no restart.
         RemoteStorageCredentials = text("remote_storage_credentials", "PATH"),
             remote_storage_credentials: Option<String> = None;
+        /// How long the objects of a deleted topic stay in remote storage, for `kauri restore --tier`.
+        /// The controller's value counts.
+        DeletedTopicRetention = millis("remote_deleted_topic_retention_ms", Long(0, u32::MAX as i64)),
+            deleted_topic_retention: Duration = Duration::from_secs(24 * 3600);
         /// How fast files are read in the background to find damage. 0 disables scrubbing.
         /// [Remote storage](../operations/tiered-storage.md#the-scrub) is read at a 32nd of this rate.
         ScrubBytesPerSecond = bytes("scrub_bytes_per_second", RATE).derived("4 MiB for each core, 8 to 64 MiB"),

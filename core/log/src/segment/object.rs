@@ -69,6 +69,10 @@ impl Row {
         name.split_once('-').filter(|(end, _)| end.len() == 20)?.0.parse().ok().map(Offset)
     }
 
+    pub fn offsets(&self) -> Range<Offset> {
+        self.start..self.end
+    }
+
     pub fn is_page(&self) -> bool {
         matches!(self.kind, RowKind::Page { .. })
     }
@@ -87,6 +91,19 @@ impl Row {
         let rest = index.strip_prefix(&MAGIC).filter(|_| crc::of(index) == self.crc)?;
         let (_, rows) = <(GroupId, Vec<Self>)>::from_bytes(rest).ok()?;
         (rows.first()?.start == self.start && rows.last()?.end == self.end).then_some(rows)
+    }
+
+    /// The blocks in the content of an object that do not match their checksums. This row itself if the index does not.
+    pub fn damaged_parts(&self, content: &[u8]) -> Vec<Self> {
+        let Some((mut rest, index)) = content.split_at_checked(self.index_range().start as usize) else {
+            return vec![*self];
+        };
+        let Some(mut children) = self.children(index) else { return vec![*self] };
+        children.retain(|child| {
+            child.kind == RowKind::Block
+                && rest.split_off(..child.bytes as usize).is_none_or(|block| crc::of(block) != child.crc)
+        });
+        children
     }
 
     /// The blocks of an object whose row is lost, from its last bytes. Without the row's checksum, the index must fit

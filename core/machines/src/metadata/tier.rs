@@ -5,7 +5,10 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use kauri_base::ids::{ClusterId, FeatureLevel, GroupId, ImageVersion, NodeId, TierId, TopicId};
+use kauri_base::{
+    ids::{ClusterId, FeatureLevel, GroupId, ImageVersion, NodeId, TierId, TopicId},
+    time::Wall,
+};
 
 use super::{MetadataImage, MetadataOutcome, MetadataState, Refusal, TopicConfigs};
 
@@ -70,6 +73,27 @@ impl Tier {
     /// The group in the last part of a [`Self::directory`].
     pub fn group_in(directory: &str) -> Option<GroupId> {
         directory.split_once('-')?.0.parse().ok().map(GroupId)
+    }
+}
+
+/// An empty object beside the directory of a deleted partition. Its name has the time at which a controller found that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Tombstone<'a> {
+    pub directory: &'a str,
+    pub at: Wall,
+}
+
+impl<'a> Tombstone<'a> {
+    const INFIX: &'static str = "-deleted-at-";
+
+    pub fn name(self) -> String {
+        format!("{}{}{:020}", self.directory, Self::INFIX, self.at.0)
+    }
+
+    /// Also takes the name of a temporary file which extends one.
+    pub fn parse(name: &'a str) -> Option<Self> {
+        let (directory, rest) = name.rsplit_once(Self::INFIX)?;
+        Some(Self { directory, at: Wall(rest.get(..20)?.parse().ok()?) })
     }
 }
 

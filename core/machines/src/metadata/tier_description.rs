@@ -9,7 +9,7 @@ use kauri_base::{
 };
 use kauri_protocol::crc;
 
-use super::{tier::Tier, topic::Topic, topic_config};
+use super::{topic::Topic, topic_config};
 
 const MAGIC: [u8; 3] = *b"KTD";
 const VERSION: u8 = 1;
@@ -70,11 +70,6 @@ impl Description {
             configs: configs.collect(),
             bounds,
         }
-    }
-
-    /// The group in the last part of a description's name, or in that of a temporary file which extends one.
-    pub fn group_in(name: &str) -> Option<GroupId> {
-        Tier::group_in(name).filter(|_| name.contains(Self::SUFFIX))
     }
 
     pub fn to_object(&self) -> Vec<u8> {

@@ -16,6 +16,7 @@ use kauri_base::{
 };
 use kauri_protocol::records::{BatchBuilder, BatchKind, BatchView, Compression, Producer};
 
+use super::AbortScan;
 use crate::participant::Marker;
 
 /// The most index pages per partition, enough for 100 million aborted transactions. At this limit the partition refuses
@@ -70,7 +71,7 @@ impl Aborted {
 impl AbortedIndex {
     /// The aborted transactions in memory that overlap `offsets`, and the offsets of the index pages in the log that
     /// may hold more. `None` if the index no longer goes back that far.
-    pub fn find(&self, offsets: &Range<Offset>) -> Option<(Vec<Aborted>, Vec<Offset>)> {
+    pub(super) fn find(&self, offsets: &Range<Offset>) -> Option<(Vec<Aborted>, Vec<Offset>)> {
         if offsets.start < self.known_from {
             return None;
         }
@@ -78,6 +79,20 @@ impl AbortedIndex {
         let pages = pages.filter(|page| page.first < offsets.end);
         let rows = self.newest.iter().filter(|row| row.overlaps(offsets));
         Some((rows.copied().collect(), pages.map(|page| page.marker).collect()))
+    }
+
+    /// The scan that replaces the pages in the `lost` offsets. It is empty if they list no earlier record.
+    pub fn scan_for(&self, lost: Range<Offset>) -> AbortScan {
+        let earlier = self.pages.partition_point(|page| page.marker < lost.start);
+        let pages = self.pages.range(earlier..).take_while(|page| page.marker < lost.end);
+        let first = pages.map(|page| page.first.max(self.known_from)).fold(lost.start, Offset::min);
+        let markers_from = self.pages.range(..earlier).next_back().map_or(Offset(0), |page| page.marker.plus(1));
+        AbortScan::new(first..lost.start, markers_from)
+    }
+
+    /// Whether the page has all transactions that no earlier page lists.
+    pub(super) fn is_listed_in(&self, page: &[Aborted]) -> bool {
+        self.newest.iter().all(|row| page.contains(row))
     }
 
     pub(super) fn is_full(&self) -> bool {

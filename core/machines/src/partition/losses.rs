@@ -1,9 +1,11 @@
 //! The parts of a partition's objects that a leader has found missing or damaged. They outlast restarts and leaders.
 //!
-//! Invariant: a loss is only a report. No read, upload or deletion depends on it.
+//! Invariant: no read, upload or deletion depends on a loss, until an operator turns it into a [gap](super::Gaps).
 
 use kauri_base::ids::Offset;
 use kauri_log::segment::Row;
+
+use super::Gaps;
 
 record! {
     /// A page, the index of an object, or a block.
@@ -34,19 +36,31 @@ impl Losses {
         self.iter().any(|loss| loss.row == *row)
     }
 
-    /// Whether a loss of this row would be added.
+    /// The loss with the most offsets among those that have this one.
+    pub fn largest_at(&self, offset: Offset) -> Option<&Loss> {
+        let at_offset = self.iter().filter(|loss| loss.row.offsets().contains(&offset));
+        at_offset.max_by_key(|loss| loss.row.end.0 - loss.row.start.0)
+    }
+
+    /// Whether a loss of this row would be added. The oldest offsets win, because they are given up first.
     pub fn accepts(&self, row: &Row) -> bool {
-        self.losses.len() < Self::MAX && !self.contains(row)
+        (self.losses.len() < Self::MAX || self.iter().any(|loss| loss.row.end > row.end)) && !self.contains(row)
     }
 
     pub(super) fn insert(&mut self, loss: Loss) {
         if self.accepts(&loss.row) {
             self.losses.push(loss);
+            self.losses.sort_by_key(|loss| loss.row.end);
+            self.losses.truncate(Self::MAX);
         }
     }
 
     pub(super) fn remove(&mut self, row: &Row) {
         self.losses.retain(|loss| loss.row != *row);
+    }
+
+    pub(super) fn forget_within(&mut self, gaps: &Gaps) {
+        self.losses.retain(|loss| !gaps.covers(loss.row.offsets()));
     }
 
     pub(super) fn forget_before(&mut self, kept_start: Offset) {

@@ -1,6 +1,8 @@
 //! The replicated state of a partition, and what its commands do.
 
-use std::{convert::Infallible, time::Duration};
+mod tier_replay;
+
+use std::{convert::Infallible, ops::Range, time::Duration};
 
 use bytes::Bytes;
 use kauri_base::{
@@ -15,9 +17,10 @@ use kauri_protocol::{
 };
 use kauri_replication::command::{ApplyOutput, CommandHeader, Entry, StateMachine};
 
+pub use self::tier_replay::{ReplayStop, TierReplay};
 use super::{
-    Aborted, AbortedIndex, Compactions, CutId, Hold, Holds, Imported, LeaderEpochs, Loss, Losses, Manifest, Producers,
-    SequenceCheck, WriteTimes,
+    Aborted, AbortedIndex, Compactions, CutId, Gaps, Hold, Holds, Imported, LeaderEpochs, Loss, Losses, Manifest,
+    Producers, SequenceCheck, WriteTimes,
     aborted::marker_batch,
     share::{ShareCommand, ShareRanges, ShareStates, Span},
 };
@@ -66,6 +69,8 @@ record! {
         AddLoss(Loss) = 15,
         /// Records that such a part was read again. From feature level 2.
         RemoveLoss(Row) = 16,
+        /// Turns a recorded loss into a gap. `aborted` replaces the pages of aborted transactions in it. From level 2.
+        GiveUp { row: Row, aborted: Vec<Aborted> } = 17,
     }
 
     /// The topic settings that affect apply. They are replicated as a command, so all replicas agree on them.
@@ -108,8 +113,9 @@ pub struct PartitionState {
     holds: Holds,
     imported: Imported,
     manifest: Manifest,
-    /// Empty below feature level 2.
+    /// These two are empty below feature level 2.
     losses: Losses,
+    gaps: Gaps,
 }
 
 /// The payload of these commands is the batches themselves, without a length before them.
@@ -204,6 +210,15 @@ impl PartitionState {
         &self.losses
     }
 
+    pub fn gaps(&self) -> &Gaps {
+        &self.gaps
+    }
+
+    /// Whether readers may ask for a record of this part of the tier.
+    pub fn needs(&self, part: &Row) -> bool {
+        !self.gaps.covers(part.start.max(self.kept_start())..part.end)
+    }
+
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
@@ -257,6 +272,15 @@ impl PartitionState {
 
     pub fn aborted(&self) -> &AbortedIndex {
         &self.aborted
+    }
+
+    /// The aborted transactions in memory that overlap the batches at `offsets`, and the offsets of the pages that may
+    /// list more. `None` if the batches were deleted or given up since they were read.
+    pub fn aborted_in(&self, offsets: &Range<Offset>) -> Option<(Vec<Aborted>, Vec<Offset>)> {
+        let (mut rows, mut pages) = self.aborted.find(offsets).filter(|_| !self.gaps.contains(offsets.start))?;
+        pages.retain(|page| !self.gaps.contains(*page));
+        rows.extend(self.gaps.aborted().iter().filter(|row| row.overlaps(offsets)));
+        Some((rows, pages))
     }
 
     pub fn shares(&self) -> &ShareStates {
@@ -433,6 +457,19 @@ impl PartitionState {
         self.aborted.forget_before(self.kept_start());
         self.manifest.forget_before(self.kept_start());
         self.losses.forget_before(self.kept_start());
+        self.gaps.forget_before(self.kept_start());
+    }
+
+    fn give_up(&mut self, row: &Row, aborted: Vec<Aborted>) -> Result<AppendOutcome, ErrorCode> {
+        if !self.losses.contains(row) || row.end > self.local_start() {
+            return Err(ErrorCode::OffsetOutOfRange);
+        }
+        if !self.gaps.has_room_for(&aborted) {
+            return Err(ErrorCode::PolicyViolation);
+        }
+        self.gaps.insert(row.offsets(), aborted);
+        self.losses.forget_within(&self.gaps);
+        Ok(self.outcome(row.end, None))
     }
 
     fn compact(&mut self, next: Compaction, now: Wall) {
@@ -502,16 +539,7 @@ impl PartitionState {
         let batch = marker_batch(marker, entry.header.stamp, &page);
         self.epochs.wrote(leader_epoch, base_offset);
         self.next_offset = base_offset.plus(1);
-        Some(AppliedBatch {
-            header: Bytes::copy_from_slice(&batch.patch_header(base_offset.0, leader_epoch.0, None)),
-            body: batch.body(),
-            base_offset,
-            records: 1,
-            max_timestamp: entry.header.stamp.0,
-            leader_epoch,
-            allocation_bytes: batch.bytes().len(),
-            is_detached: false,
-        })
+        Some(applied_at(&batch, base_offset, leader_epoch))
     }
 
     fn find_first_unstable(&mut self) {
@@ -521,6 +549,20 @@ impl PartitionState {
     fn expire_producers(&mut self, before: Wall, now: Wall) {
         self.producers.expire(before, |producer| is_pinned(&self.transactions, producer));
         self.transactions.forget_markers(markers_before(before, now));
+    }
+}
+
+/// A batch whose timestamps are final, as the log stores it.
+fn applied_at(batch: &BatchView, base_offset: Offset, leader_epoch: LeaderEpoch) -> AppliedBatch {
+    AppliedBatch {
+        header: Bytes::copy_from_slice(&batch.patch_header(base_offset.0, leader_epoch.0, None)),
+        body: batch.body(),
+        base_offset,
+        records: batch.header().record_count.into(),
+        max_timestamp: batch.header().max_timestamp,
+        leader_epoch,
+        allocation_bytes: batch.bytes().len(),
+        is_detached: false,
     }
 }
 
@@ -582,11 +624,15 @@ impl StateMachine for PartitionState {
             PartitionCommand::AddPage(page) => self.manifest.add_page(page),
             PartitionCommand::AdvanceLocalStart { to } => self.manifest.advance_local_start(to),
             PartitionCommand::AddLoss(loss) => {
-                if self.level >= FeatureLevel::SECOND && loss.row.end > self.kept_start() {
+                if self.level >= FeatureLevel::SECOND && self.needs(&loss.row) {
                     self.losses.insert(loss);
                 }
             }
             PartitionCommand::RemoveLoss(row) => self.losses.remove(&row),
+            PartitionCommand::GiveUp { row, aborted } => {
+                let outcome = self.give_up(&row, aborted);
+                out.respond(entry, outcome);
+            }
             PartitionCommand::Hold(cut) => {
                 self.holds.insert(Hold { cut, start: self.log_start, end: self.next_offset, defers: false });
                 self.follow_kept_start();
@@ -634,6 +680,7 @@ impl StateMachine for PartitionState {
         self.manifest.encode(out);
         if self.level >= FeatureLevel::SECOND {
             self.losses.encode(out);
+            self.gaps.encode(out);
         }
     }
 
@@ -655,6 +702,7 @@ impl StateMachine for PartitionState {
             holds: from.read()?,
             manifest: from.read()?,
             losses: if level >= FeatureLevel::SECOND { from.read()? } else { Losses::default() },
+            gaps: if level >= FeatureLevel::SECOND { from.read()? } else { Gaps::default() },
         };
         state.find_first_unstable();
         let ends = [

@@ -195,6 +195,7 @@ macro_rules! each_request {
             | ApiKey::DescribeBalance
             | ApiKey::DescribeTier
             | ApiKey::AdoptTier
+            | ApiKey::GiveUpOffsets
             | ApiKey::UnpinPartitions
             | ApiKey::CheckStop
             | ApiKey::DescribeReplicas
@@ -278,6 +279,7 @@ macro_rules! each_response {
             | ApiKey::DescribeBalance
             | ApiKey::DescribeTier
             | ApiKey::AdoptTier
+            | ApiKey::GiveUpOffsets
             | ApiKey::UnpinPartitions
             | ApiKey::CheckStop
             | ApiKey::DescribeReplicas

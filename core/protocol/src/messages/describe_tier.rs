@@ -40,5 +40,14 @@ structure! {
         local_start: i64 [0..],
         /// The rows of the manifest, as docs/reference/segment-format.md describes them.
         rows: Bytes [0..],
+        /// The offsets that were given up.
+        gaps: Vec<TierGap> [0.., tag 0, ignorable],
+    }
+}
+
+structure! {
+    pub struct TierGap {
+        start_offset: i64 [0..],
+        end_offset: i64 [0..],
     }
 }

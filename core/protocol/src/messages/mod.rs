@@ -51,6 +51,7 @@ pub mod end_txn;
 pub mod export_users;
 pub mod fetch;
 pub mod find_coordinator;
+pub mod give_up_offsets;
 pub mod heartbeat;
 pub mod import;
 pub mod import_security;

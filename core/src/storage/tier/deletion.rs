@@ -1,4 +1,4 @@
-//! Deletes the objects that end at or below their partition's kept start, and those of deleted groups.
+//! Deletes the objects that end at or below their partition's kept start, and later those of deleted groups.
 //!
 //! Both facts are final. Nothing is deleted because a manifest lacks it. Invariant: names are listed first, then the
 //! metadata is read linearizably, then the claims are listed. So a node whose disk was restored does not trust its old
@@ -13,6 +13,7 @@ use slog::warn;
 
 use super::{
     Context,
+    deleted_topics::{DeletedTopics, Step},
     ownership::{Ownership, Ticket},
     store::{Backoff, Failure},
 };
@@ -20,9 +21,9 @@ use crate::{
     ids::{GroupId, Offset, OperationId},
     io::{StoreAction, StoreError, StoreOutput, StorePage, StoreResult, StoreUser},
     log::segment::Row,
-    metadata::{MetadataImage, tier::Tier, tier_description::Description},
+    metadata::{MetadataImage, tier::Tier},
     storage::StorageEvent,
-    time::Monotonic,
+    time::{Monotonic, Wall},
 };
 
 /// No further page is listed while this many names wait for their deletion.
@@ -36,9 +37,10 @@ pub(super) struct Deletions {
     partitions: BTreeMap<GroupId, PartitionSweep>,
     /// Only on the controller.
     tier: Option<TierSweep>,
+    deleted_topics: DeletedTopics,
     /// The directories to list, each with its next page.
     due: BTreeMap<Directory, Option<String>>,
-    doomed: BTreeSet<Doomed>,
+    changes: BTreeSet<Change>,
     phase: Phase,
     backoff: Backoff,
 }
@@ -55,8 +57,8 @@ struct PartitionSweep {
 struct TierSweep {
     /// An image without deletions since the search.
     image: MetadataImage,
-    at: Monotonic,
-    /// The time until the next search.
+    next_at: Monotonic,
+    /// The longest time between the last search and the next.
     pause: Duration,
 }
 
@@ -64,23 +66,57 @@ struct TierSweep {
 enum Directory {
     Tier(String),
     Partition(GroupId, String),
+    /// Of a deleted group, whose delay is over.
+    Deleted(GroupId, String),
 }
 
 impl Directory {
     fn name(&self) -> &str {
         match self {
-            Self::Tier(name) | Self::Partition(_, name) => name,
+            Self::Tier(name) | Self::Partition(_, name) | Self::Deleted(_, name) => name,
         }
     }
 }
 
-/// An object that is deleted if the checks pass.
+/// A change of the store that is made if the checks pass.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Doomed {
+struct Change {
     group: GroupId,
-    /// `None` for a description, which retention never passes.
-    end: Option<Offset>,
+    kind: ChangeKind,
     name: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum ChangeKind {
+    /// Deletes an object that retention has passed.
+    Expire {
+        end: Offset,
+    },
+    /// Deletes an object of a deleted group.
+    Purge,
+    WriteTombstone,
+    RevokeTombstone,
+}
+
+impl Change {
+    fn action(&self) -> StoreAction {
+        let name = self.name.clone();
+        match self.kind {
+            ChangeKind::WriteTombstone => StoreAction::Put { name, slices: Vec::new() },
+            ChangeKind::Expire { .. } | ChangeKind::Purge | ChangeKind::RevokeTombstone => StoreAction::Delete { name },
+        }
+    }
+
+    fn is_allowed(&self, context: &Context<'_, '_>) -> bool {
+        let is_live = || context.directory(self.group).is_some_and(|own| self.name.starts_with(&own));
+        match self.kind {
+            ChangeKind::Expire { end } => {
+                is_live() && kept_start(context, self.group).is_some_and(|start| end <= start)
+            }
+            ChangeKind::Purge | ChangeKind::WriteTombstone => context.host.image.is_deleted(self.group),
+            ChangeKind::RevokeTombstone => is_live(),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -91,7 +127,7 @@ enum Phase {
     /// Waits for a read of the metadata that began after this time.
     Confirming(Monotonic),
     Checking(Ticket),
-    Deleting(BTreeMap<OperationId, Doomed>),
+    Changing(BTreeMap<OperationId, Change>),
 }
 
 impl Deletions {
@@ -138,7 +174,8 @@ impl Deletions {
         let host = &*context.host;
         let pause = match self.tier.take().filter(|last| !host.image.has_deletions_since(&last.image)) {
             _ if !host.replicas.leads_metadata() => return,
-            Some(last) if context.now.since(last.at) < last.pause => {
+            // A search that takes longer than its pause must not keep its own results from being deleted.
+            Some(last) if context.now < last.next_at || self.is_purging() => {
                 self.tier = Some(TierSweep { image: host.image.clone(), ..last });
                 return;
             }
@@ -146,18 +183,26 @@ impl Deletions {
             None => PAUSE_MIN,
         };
         let pause = pause.min(host.config.tier_sweep_interval);
-        self.tier = Some(TierSweep { image: host.image.clone(), at: context.now, pause });
+        self.tier = Some(TierSweep { image: host.image.clone(), next_at: context.now + pause, pause });
         self.due.entry(Directory::Tier(tier.id.to_string())).or_default();
+    }
+
+    fn is_purging(&self) -> bool {
+        self.due.keys().any(|it| matches!(it, Directory::Tier(_) | Directory::Deleted(..)))
+            || self.changes.iter().any(|change| !matches!(change.kind, ChangeKind::Expire { .. }))
     }
 
     pub(super) fn poll(&mut self, context: &mut Context<'_, '_>, ownership: &mut Ownership) {
         if matches!(self.phase, Phase::Idle) && !self.backoff.is_paused(context.now) {
-            match self.due.first_key_value().filter(|_| self.doomed.len() < NAMES_MAX) {
+            match self.due.first_key_value().filter(|_| self.changes.len() < NAMES_MAX) {
                 Some((key, page)) => {
+                    if matches!(key, Directory::Tier(_)) && page.is_none() {
+                        self.deleted_topics.begin_listing();
+                    }
                     let action = StoreAction::List { directory: key.name().to_owned(), page: page.clone() };
                     self.phase = Phase::Listing(context.start(StoreUser::Deletion, action), key.clone());
                 }
-                None if self.doomed.is_empty() => self.backoff.succeed(),
+                None if self.changes.is_empty() => self.backoff.succeed(),
                 None => self.phase = Phase::Confirming(context.now),
             }
         }
@@ -171,17 +216,20 @@ impl Deletions {
         if let Phase::Checking(ticket) = self.phase
             && let Some(is_owner) = ownership.verdict(context.host, ticket)
         {
-            self.doomed.retain(|it| is_owner && is_deletable(context, it));
-            self.phase = Phase::Deleting(BTreeMap::new());
+            if !is_owner {
+                self.changes.clear();
+            }
+            self.phase = Phase::Changing(BTreeMap::new());
         }
-        if let Phase::Deleting(requests) = &mut self.phase {
+        if let Phase::Changing(requests) = &mut self.phase {
             // After a failure the checks are repeated, because an outage may outlast the ownership.
             while requests.len() < REQUESTS_MAX
                 && !self.backoff.is_paused(context.now)
-                && let Some(doomed) = self.doomed.pop_first()
+                && let Some(change) = self.changes.pop_first()
             {
-                let action = StoreAction::Delete { name: doomed.name.clone() };
-                requests.insert(context.start(StoreUser::Deletion, action), doomed);
+                if change.is_allowed(context) {
+                    requests.insert(context.start(StoreUser::Deletion, change.action()), change);
+                }
             }
             if requests.is_empty() {
                 self.phase = Phase::Idle;
@@ -189,20 +237,33 @@ impl Deletions {
         }
     }
 
-    pub(super) fn on_result(&mut self, context: &Context<'_, '_>, id: OperationId, result: StoreResult) {
+    /// `wall` is the time on which a majority of the clocks agrees.
+    pub(super) fn on_result(
+        &mut self,
+        context: &Context<'_, '_>,
+        wall: Option<Wall>,
+        id: OperationId,
+        result: StoreResult,
+    ) {
         let failed = match (std::mem::take(&mut self.phase), result) {
             (Phase::Listing(own, key), result) => {
                 assert_eq!(own, id, "one listing is in flight at a time");
                 match result {
-                    Ok(StoreOutput::Page(page)) => return self.on_page(context, key, page),
+                    Ok(StoreOutput::Page(page)) => return self.on_page(context, wall, key, page),
                     result => result.err(),
                 }
             }
-            (Phase::Deleting(mut requests), result) => {
+            (Phase::Changing(mut requests), result) => {
                 sometimes!(ObjectDeleted);
                 let failed = result.err().filter(|error| *error != StoreError::NotFound);
-                self.doomed.extend(requests.remove(&id).filter(|_| failed.is_some()));
-                self.phase = Phase::Deleting(requests);
+                let change = requests.remove(&id).expect("a request stays until it ends");
+                if failed.is_some() {
+                    self.changes.insert(change);
+                } else if change.kind == ChangeKind::Purge {
+                    // The next search finds what of the group is left.
+                    self.search_within(context, PAUSE_MIN);
+                }
+                self.phase = Phase::Changing(requests);
                 failed
             }
             (phase, _) => unreachable!("no request is in flight in {phase:?}"),
@@ -212,29 +273,28 @@ impl Deletions {
         }
     }
 
-    fn on_page(&mut self, context: &Context<'_, '_>, key: Directory, page: StorePage) {
-        let directory = key.name();
-        let mut next = page.next;
-        if let Directory::Partition(group, _) = key {
-            let known = page.objects.iter().filter_map(|(name, _)| Some((Row::end_in(name)?, name)));
-            for doomed in known.map(|(end, name)| Doomed { group, end: Some(end), name: format!("{directory}/{name}") })
-            {
-                if !is_deletable(context, &doomed) {
-                    // Names sort by their end offset.
-                    next = None;
-                    break;
-                }
-                self.doomed.insert(doomed);
-            }
-        } else {
-            for (name, _) in &page.objects {
-                if let Some(group) = Description::group_in(name).filter(|it| context.host.image.is_deleted(*it)) {
-                    self.doomed.insert(Doomed { group, end: None, name: format!("{directory}/{name}") });
+    fn on_page(&mut self, context: &Context<'_, '_>, wall: Option<Wall>, key: Directory, page: StorePage) {
+        let mut next = page.next.clone();
+        match &key {
+            Directory::Tier(tier) => {
+                self.deleted_topics.on_page(tier, &page);
+                if next.is_none() {
+                    for (group, step) in self.deleted_topics.end_listing(context, wall) {
+                        self.take_step(context, group, step);
+                    }
                 }
             }
-            for name in page.directories {
-                if let Some(group) = Tier::group_in(&name).filter(|group| context.host.image.is_deleted(*group)) {
-                    self.due.entry(Directory::Partition(group, format!("{directory}/{name}"))).or_default();
+            Directory::Partition(group, directory) | Directory::Deleted(group, directory) => {
+                for (end, name) in page.objects.iter().filter_map(|(name, _)| Some((Row::end_in(name)?, name))) {
+                    let is_deleted = matches!(key, Directory::Deleted(..));
+                    let kind = if is_deleted { ChangeKind::Purge } else { ChangeKind::Expire { end } };
+                    let change = Change { group: *group, kind, name: format!("{directory}/{name}") };
+                    if !change.is_allowed(context) {
+                        // Names sort by their end offset.
+                        next = None;
+                        break;
+                    }
+                    self.changes.insert(change);
                 }
             }
         }
@@ -243,16 +303,33 @@ impl Deletions {
             None => self.due.remove(&key),
         };
     }
+
+    fn take_step(&mut self, context: &Context<'_, '_>, group: GroupId, step: Step) {
+        let change = match step {
+            Step::Wait(left) => return self.search_within(context, left),
+            Step::EmptyDirectory(directory) => {
+                self.due.entry(Directory::Deleted(group, directory)).or_default();
+                return;
+            }
+            Step::WriteTombstone(name) => Change { group, kind: ChangeKind::WriteTombstone, name },
+            Step::RevokeTombstone(name) => Change { group, kind: ChangeKind::RevokeTombstone, name },
+            Step::Delete(name) => Change { group, kind: ChangeKind::Purge, name },
+        };
+        self.changes.insert(change);
+    }
+
+    fn search_within(&mut self, context: &Context<'_, '_>, pause: Duration) {
+        if let Some(sweep) = &mut self.tier {
+            sweep.next_at = sweep.next_at.min(context.now + pause.min(context.host.config.tier_sweep_interval));
+        }
+    }
 }
 
-fn is_deletable(context: &Context<'_, '_>, Doomed { group, end, name }: &Doomed) -> bool {
-    let host = &context.host;
-    // Only a current member may decide: a replica that `kauri recover` removed may have applied deletions that the
-    // recovered partition never did.
+/// Only a current member knows it: a replica that `kauri recover` removed may have applied deletions that the recovered
+/// partition never did.
+fn kept_start(context: &Context<'_, '_>, group: GroupId) -> Option<Offset> {
+    let replica = context.host.replicas.get(&group)?;
     let is_member =
-        |id| host.image.partition_of_group(*group).is_some_and(|it| it.all_replicas().any(|it| it.id == id));
-    let replica = host.replicas.get(group).filter(|replica| is_member(replica.group.replica()));
-    let partition = replica.and_then(|replica| replica.partition());
-    let is_expired = partition.zip(*end).is_some_and(|(it, end)| end <= it.state.kept_start());
-    host.image.is_deleted(*group) || is_expired && context.directory(*group).is_some_and(|own| name.starts_with(&own))
+        context.host.image.partition_of_group(group)?.all_replicas().any(|it| it.id == replica.group.replica());
+    replica.partition().filter(|_| is_member).map(|partition| partition.state.kept_start())
 }

@@ -1,4 +1,4 @@
-//! Follows up each read that has failed on a leader, until the part can be read or its records are deleted.
+//! Follows up each read that has failed on a leader, until the part can be read or its records are deleted or given up.
 //!
 //! A *probe* reads the part again. If that finds it missing or damaged, it reads the cluster's claim as a witness: an
 //! empty mount point, or a proxy without a route, fails that too. Losses go into the partition's replicated state.
@@ -25,6 +25,8 @@ use crate::{
 };
 
 const CONFIRMATIONS: u32 = 3;
+/// For each partition: its recorded losses, and as many suspects.
+const FINDINGS_MAX: usize = 2 * Losses::MAX;
 
 #[derive(Debug, Default)]
 pub(super) struct Findings {
@@ -109,11 +111,16 @@ impl Findings {
     /// Notes that a reader or the scrub could not read a part.
     pub(super) fn suspect(&mut self, context: &mut Context<'_, '_>, group: GroupId, part: &Part) {
         let key = part.key(group);
-        let known = self.findings.range(Key::first(group)..).take_while(|(key, _)| key.group == group).count();
-        if known < Losses::MAX && !self.findings.contains_key(&key) && keeper(context.host, key).is_some() {
-            self.findings.insert(key, Finding::new(part.clone()));
-            self.probe_next(context);
+        if self.findings.contains_key(&key) || !is_needed(context.host, key, part) {
+            return;
         }
+        self.findings.insert(key, Finding::new(part.clone()));
+        let known = self.findings.range(Key::first(group)..).map(|(key, _)| *key).take_while(|key| key.group == group);
+        // As among the recorded losses, the oldest offsets win.
+        if let Some(newest) = known.clone().max_by_key(|key| key.end).filter(|_| known.count() > FINDINGS_MAX) {
+            self.findings.remove(&newest);
+        }
+        self.probe_next(context);
     }
 
     /// Notes that a part was read and is intact.
@@ -130,21 +137,21 @@ impl Findings {
     pub(super) fn tick(&mut self, context: &mut Context<'_, '_>, led: impl Iterator<Item = GroupId>) {
         for group in led {
             let Some(state) = context.host.replicas.partition_state(group) else { continue };
-            for loss in state.losses().iter() {
+            for loss in state.losses().iter().filter(|loss| state.needs(&loss.row)) {
                 let part =
                     Part { row: loss.row, name: loss.name.as_str().into(), range: loss.first_byte..loss.end_byte };
                 let key = part.key(group);
                 self.findings.entry(key).or_insert_with(|| Finding::new(part)).report_loss(context.host, group);
             }
         }
-        self.findings.retain(|key, _| keeper(context.host, *key).is_some());
+        self.findings.retain(|key, finding| is_needed(context.host, *key, &finding.part));
         self.probe_next(context);
     }
 
     pub(super) fn on_result(&mut self, context: &mut Context<'_, '_>, id: OperationId, result: StoreResult) {
         let Probe { request, key, step } = self.probe.take().expect("a probe is known until it ends");
         assert_eq!(request, id, "one probe is in flight at a time");
-        let Some(finding) = self.findings.get(&key).filter(|_| keeper(context.host, key).is_some()) else { return };
+        let Some(finding) = self.findings.get(&key).filter(|it| is_needed(context.host, key, &it.part)) else { return };
         match (step, result) {
             (Step::Part, Ok(StoreOutput::Bytes(bytes))) if finding.part.content(&bytes).is_some() => {
                 self.clear(context, key);
@@ -241,6 +248,10 @@ impl Findings {
 fn keeper<'a>(host: &'a Host<'_>, key: Key) -> Option<&'a PartitionState> {
     let state = &host.replicas.get(&key.group).filter(|replica| replica.is_serving())?.partition()?.state;
     (key.end > state.kept_start() && host.image.topic_of_group(key.group).is_some()).then_some(state)
+}
+
+fn is_needed(host: &Host<'_>, key: Key, part: &Part) -> bool {
+    keeper(host, key).is_some_and(|state| state.needs(&part.row))
 }
 
 fn partition_name(host: &Host<'_>, group: GroupId) -> Option<String> {

@@ -1,9 +1,12 @@
 //! Moves the local start of the partitions that this node leads, and spills the rows before it into pages.
 //!
-//! Invariant: replicas drop batches, or the rows of a page, only after their copy was read back from the store, and a
+//! Invariant: replicas drop batches, or the rows of a page, only after a [`Proof`] of their copy in the store, and after a
 //! later listing of the claims has shown that this is the cluster's own store.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use slog::warn;
@@ -11,11 +14,13 @@ use slog::warn;
 use super::{
     Context,
     ownership::{Ownership, Ticket},
+    proof::{Proof, Verdict},
+    read_back::{Outcome, Request},
     store::{Backoff, Failure},
 };
 use crate::{
-    ids::{GroupId, Offset, OperationId},
-    io::{StoreAction, StoreError, StoreOutput, StoreResult, StoreUser},
+    ids::{GroupId, NodeId, Offset, OperationId},
+    io::{StoreAction, StoreResult, StoreUser},
     log::segment::Row,
     partition::{PartitionCommand, PartitionState},
     rng::Rng,
@@ -24,15 +29,21 @@ use crate::{
 
 /// The objects that one page lists.
 const PAGE_ROWS: usize = 128;
-const REQUESTS_MAX: usize = 32;
+const PROOFS_MAX: usize = 32;
+/// So that the proofs of a partition keep up with its uploads.
+const PARTITION_PROOFS_MAX: usize = 4;
+/// A shorter difference between two nodes may be a fault on the way from the store.
+const DIFFERENT_AFTER: Duration = Duration::from_secs(5);
 /// A command is prepared again if the state lacks it after this long.
 const REPEAT_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
 pub(super) struct LocalStarts {
     partitions: BTreeMap<GroupId, Progress>,
-    /// At most one for each partition.
-    requests: BTreeMap<OperationId, (GroupId, Row)>,
+    proofs: Vec<Proof>,
+    /// The partitions that wait for room among the proofs, in the order of their arrival.
+    waiting: VecDeque<GroupId>,
+    page_uploads: BTreeMap<OperationId, GroupId>,
 }
 
 #[derive(Debug, Default)]
@@ -45,9 +56,17 @@ struct Progress {
     bad: Option<Row>,
     page: Option<Page>,
     command: Command,
-    /// A request is in flight.
-    is_busy: bool,
+    difference: Option<Difference>,
+    is_waiting: bool,
     backoff: Backoff,
+}
+
+/// Another node does not find what the leader finds.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Difference {
+    pub(super) node: NodeId,
+    pub(super) since: Monotonic,
+    is_reported: bool,
 }
 
 #[derive(Debug)]
@@ -60,6 +79,7 @@ struct Page {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PageStage {
     Built,
+    Uploading(OperationId),
     Stored,
     Verified,
 }
@@ -84,6 +104,56 @@ impl Progress {
             let objects = Vec::from_iter(manifest.unpaged().take(page_rows).copied());
             let (row, content) = Row::page(group, random.next_u64(), &objects);
             self.page = Some(Page { row, content, stage: PageStage::Built });
+        }
+    }
+
+    /// The page, and then the next objects, that need a proof.
+    fn unproven(&self, state: &PartitionState) -> Vec<Row> {
+        let page = self.page.as_ref().filter(|page| page.stage == PageStage::Stored).map(|page| page.row);
+        let objects = self.unverified(state).take_while(|row| row.end <= self.wanted && self.bad.is_none());
+        page.into_iter().chain(objects.take(PARTITION_PROOFS_MAX).copied()).collect()
+    }
+
+    fn unverified<'a>(&self, state: &'a PartitionState) -> impl Iterator<Item = &'a Row> + use<'a> {
+        state.manifest().rows_after(self.verified.max(state.local_start()))
+    }
+
+    /// Takes the verdict on the page, or on the first unverified object.
+    fn conclude(&mut self, context: &Context<'_, '_>, group: GroupId, row: Row, verdict: Verdict) {
+        let now = context.now;
+        let earlier = self.difference.take();
+        match verdict {
+            Verdict::Intact => {
+                self.backoff.succeed();
+                match self.page.as_mut().filter(|page| page.row == row) {
+                    Some(page) => page.stage = PageStage::Verified,
+                    None => self.verified = row.end,
+                }
+            }
+            Verdict::Bad => {
+                sometimes!(ObjectReplaced);
+                warn!(context.host.logger, "an object cannot be read back from remote storage, and is uploaded again";
+                    "group" => group.0, "name" => row.name(), "offsets" => format!("{}..{}", row.start, row.end));
+                self.backoff.fail(now, format!("the object {} cannot be read back", row.name()));
+                if row.is_page() {
+                    self.page = None;
+                } else {
+                    self.bad = Some(row);
+                }
+            }
+            Verdict::Differs(node) => {
+                let since = earlier.map_or(now, |earlier| earlier.since);
+                let is_reported = now.since(since) >= DIFFERENT_AFTER;
+                if is_reported && !earlier.is_some_and(|earlier| earlier.is_reported) {
+                    warn!(context.host.logger, "another node has other content in its remote storage, so records stay local";
+                        "group" => group.0, "other_node" => node.0, "name" => row.name());
+                }
+                self.difference = Some(Difference { node, since, is_reported });
+                self.backoff.fail(now, format!("node {node} does not find the object {}", row.name()));
+            }
+            Verdict::Failed(reason) => {
+                self.backoff.fail(now, reason);
+            }
         }
     }
 
@@ -136,7 +206,8 @@ impl LocalStarts {
 
     pub(super) fn forget(&mut self, group: GroupId) {
         self.partitions.remove(&group);
-        self.requests.retain(|_, (of, _)| *of != group);
+        self.proofs.retain(|proof| proof.group() != group);
+        self.waiting.retain(|waiting| *waiting != group);
     }
 
     /// Lets the local start move up to `offset`.
@@ -154,72 +225,112 @@ impl LocalStarts {
         self.partitions.iter().filter(move |(_, progress)| waits(progress)).map(|(group, _)| *group)
     }
 
-    /// Proposes what was read back, and starts the partition's next request.
-    pub(super) fn step(&mut self, context: &mut Context<'_, '_>, ownership: &mut Ownership, group: GroupId) {
-        let Some(progress) = self.partitions.get_mut(&group) else { return };
-        let Some(state) = context.host.replicas.partition_state(group) else { return };
-        let now = context.now;
-        progress.prepare_page(group, state, context.random);
-        let next = state.manifest().rows_after(progress.verified.max(state.local_start())).next().copied();
-        progress.bad.take_if(|bad| next != Some(*bad));
-        let next = next.filter(|row| row.end <= progress.wanted && progress.bad.is_none());
-        if let Some(command) = progress.confirm_command(context, ownership, state) {
-            context.propose(group, command);
-        }
-        let page = progress.page.as_ref().filter(|page| page.stage != PageStage::Verified);
-        let Some(row) = page.map(|page| page.row).or(next) else {
-            if progress.bad.is_none() {
-                progress.backoff.succeed();
-            }
-            return;
-        };
-        if progress.is_busy || progress.backoff.is_paused(now) || self.requests.len() >= REQUESTS_MAX {
-            return;
-        }
-        let Some(name) = context.name(group, &row).filter(|_| context.is_owner) else { return };
-        let action = match page.filter(|page| page.stage == PageStage::Built) {
-            Some(page) => StoreAction::Put { name, slices: vec![page.content.clone()] },
-            None => StoreAction::Get { name, range: row.index_range() },
-        };
-        progress.is_busy = true;
-        self.requests.insert(context.start(StoreUser::LocalStart, action), (group, row));
+    pub(super) fn difference(&self, group: GroupId) -> Option<Difference> {
+        self.partitions.get(&group)?.difference.filter(|difference| difference.is_reported)
     }
 
-    /// Returns the partition, which needs a [`Self::step`], and an object that must be uploaded again.
-    pub(super) fn on_result(
-        &mut self,
-        context: &Context<'_, '_>,
-        id: OperationId,
-        result: StoreResult,
-    ) -> Option<(GroupId, Option<Row>)> {
-        let (group, row) = self.requests.remove(&id)?;
-        let progress = self.partitions.get_mut(&group).expect("the requests of a partition end with its leadership");
-        progress.is_busy = false;
-        let page = progress.page.as_mut().filter(|page| page.row == row);
-        match (result, page) {
-            (Ok(StoreOutput::Done), page) => page.into_iter().for_each(|page| page.stage = PageStage::Stored),
-            (Ok(StoreOutput::Bytes(index)), page) if row.children(&index).is_some() => {
-                progress.backoff.succeed();
-                let follows = context.host.replicas.partition_state(group).is_some_and(|state| {
-                    state.manifest().rows_after(progress.verified.max(state.local_start())).next() == Some(&row)
-                });
-                match page {
-                    Some(page) => page.stage = PageStage::Verified,
-                    None if follows => progress.verified = row.end,
-                    None => {}
-                }
-            }
-            (Ok(_) | Err(StoreError::NotFound), _) => {
-                sometimes!(ObjectReplaced);
-                warn!(context.host.logger, "an object cannot be read back from remote storage, and is uploaded again";
-                    "group" => group.0, "name" => row.name(), "offsets" => format!("{}..{}", row.start, row.end));
-                progress.backoff.fail(context.now, format!("the object {} cannot be read back", row.name()));
-                progress.page.take_if(|page| page.row == row);
-                progress.bad = Some(row).filter(|row| !row.is_page()).or(progress.bad);
-                return Some((group, progress.bad));
-            }
-            (Err(error), _) => drop(progress.backoff.fail(context.now, error)),
+    /// An object that must be uploaded again.
+    pub(super) fn bad(&self, group: GroupId) -> Option<Row> {
+        self.partitions.get(&group)?.bad
+    }
+
+    /// Proposes what is proven, stores a new page, and queues the partition if it needs further proofs.
+    pub(super) fn step(&mut self, context: &mut Context<'_, '_>, ownership: &mut Ownership, group: GroupId) {
+        self.end_proofs(context, group);
+        let Some(progress) = self.partitions.get_mut(&group) else { return };
+        let Some(state) = context.host.replicas.partition_state(group) else { return };
+        let command = progress.confirm_command(context, ownership, state);
+        let unproven = progress.unproven(state);
+        if let Some(command) = command {
+            context.propose(group, command);
         }
-        Some((group, None))
+        if unproven.is_empty() && progress.bad.is_none() && progress.page.is_none() {
+            progress.backoff.succeed();
+            progress.difference = None;
+        }
+        if progress.backoff.is_paused(context.now) || !context.is_owner {
+            return;
+        }
+        if let Some(page) = progress.page.as_mut().filter(|page| page.stage == PageStage::Built)
+            && let Some(name) = context.name(group, &page.row).filter(|_| self.page_uploads.len() < PROOFS_MAX)
+        {
+            let id =
+                context.start(StoreUser::LocalStart, StoreAction::Put { name, slices: vec![page.content.clone()] });
+            page.stage = PageStage::Uploading(id);
+            self.page_uploads.insert(id, group);
+        }
+        if !unproven.is_empty() && !std::mem::replace(&mut progress.is_waiting, true) {
+            self.waiting.push_back(group);
+        }
+    }
+
+    /// Drops the proofs that the manifest has overtaken, and takes the verdicts of the others in their order.
+    fn end_proofs(&mut self, context: &mut Context<'_, '_>, group: GroupId) {
+        let Some(progress) = self.partitions.get_mut(&group) else { return };
+        let Some(state) = context.host.replicas.partition_state(group) else { return };
+        progress.prepare_page(group, state, context.random);
+        let next = progress.unverified(state).next();
+        progress.bad.take_if(|bad| next != Some(bad));
+        let unproven = progress.unproven(state);
+        self.proofs.retain(|proof| proof.group() != group || unproven.contains(&proof.row()));
+        let mut is_first = true;
+        for row in unproven {
+            let Some(proof) = self.proofs.iter_mut().find(|proof| proof.group() == group && proof.row() == row) else {
+                // Later objects must not keep the room that this one needs.
+                if is_first && !row.is_page() {
+                    self.proofs.retain(|proof| proof.group() != group || proof.row().is_page());
+                }
+                is_first &= row.is_page();
+                continue;
+            };
+            let Some(verdict) = proof.poll(context).filter(|_| is_first) else {
+                // No object waits for the page.
+                is_first &= row.is_page();
+                continue;
+            };
+            let is_intact = matches!(verdict, Verdict::Intact);
+            // After a failure the later proofs go too, because they would grow old during the pause.
+            self.proofs.retain(|proof| proof.group() != group || is_intact && proof.row() != row);
+            progress.conclude(context, group, row, verdict);
+        }
+    }
+
+    /// Begins the proofs that have room.
+    pub(super) fn poll(&mut self, context: &mut Context<'_, '_>) {
+        while self.proofs.len() < PROOFS_MAX
+            && let Some(group) = self.waiting.pop_front()
+        {
+            let progress = self.partitions.get_mut(&group).expect("a partition waits only while it is led here");
+            progress.is_waiting = false;
+            let state = context.host.replicas.partition_state(group);
+            let Some(state) = state.filter(|_| !progress.backoff.is_paused(context.now)) else { continue };
+            let mut rows = progress.unproven(state);
+            // A failure that lasts should not cost many reads.
+            if progress.backoff.failure().is_some() {
+                rows.truncate(1);
+            }
+            rows.retain(|row| !self.proofs.iter().any(|proof| proof.group() == group && proof.row() == *row));
+            self.proofs.extend(rows.into_iter().map(|row| Proof::begin(context, group, row)));
+        }
+    }
+
+    /// The request's partition then needs a [`Self::step`].
+    pub(super) fn on_response(&mut self, from: NodeId, request: &Request, outcome: &Outcome) {
+        self.proofs.iter_mut().for_each(|proof| proof.on_response(from, request, outcome));
+    }
+
+    /// Completes the PUT of a page. Returns its partition, which needs a [`Self::step`].
+    pub(super) fn on_result(&mut self, now: Monotonic, id: OperationId, result: StoreResult) -> Option<GroupId> {
+        let group = self.page_uploads.remove(&id)?;
+        let progress = self.partitions.get_mut(&group)?;
+        let page = progress.page.as_mut().filter(|page| page.stage == PageStage::Uploading(id))?;
+        match result {
+            Ok(_) => page.stage = PageStage::Stored,
+            Err(error) => {
+                page.stage = PageStage::Built;
+                progress.backoff.fail(now, error);
+            }
+        }
+        Some(group)
     }
 }

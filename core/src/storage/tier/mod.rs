@@ -6,12 +6,15 @@
 //! Invariant: nothing waits for the store but a read below a partition's local start.
 
 mod cache;
+mod deleted_topics;
 mod deletion;
 mod descriptions;
 mod findings;
 mod local_start;
 mod ownership;
 mod problems;
+mod proof;
+mod read_back;
 mod reads;
 mod scrub;
 mod store;
@@ -24,13 +27,15 @@ use std::{
 
 use kauri_protocol::ErrorCode;
 
+pub(super) use self::reads::read_last_gap;
 use self::{
-    cache::{Cache, Miss},
+    cache::{Cache, Miss, Part},
     deletion::Deletions,
     descriptions::Descriptions,
     findings::Findings,
     local_start::LocalStarts,
     ownership::Ownership,
+    read_back::{Message, ReadBacks},
     reads::{Markers, Reader},
     scrub::Scrub,
     store::Store,
@@ -39,13 +44,15 @@ use self::{
 pub(crate) use self::{problems::TierProblem, store::StoreCounts};
 use super::{FinishedRead, Host, Queues, ReadStart, StorageEvent};
 use crate::{
+    codec::Codec,
     config::NodeConfig,
-    ids::{GroupId, Offset, OperationId, Waiter},
+    ids::{GroupId, NodeId, Offset, OperationId, Waiter},
     io::{Effects, Issuer, JobOutput, StoreAction, StoreResult, StoreUser},
     log::segment::{Batches, Read, Row},
+    network::PeerMessage,
     partition::{PartitionCommand, PartitionState},
     rng::Rng,
-    time::{Monotonic, earliest},
+    time::{Monotonic, Now, earliest},
     waits::ControllerError,
 };
 
@@ -59,6 +66,9 @@ pub(crate) struct Tier {
     markers: Markers,
     uploads: Uploads,
     local_starts: LocalStarts,
+    read_backs: ReadBacks,
+    /// Also has the messages to this node itself.
+    outbox: Vec<(NodeId, Message)>,
     deletions: Deletions,
     descriptions: Descriptions,
     /// The partitions led here that are tiered or have been, each with the end of its uploads as last seen.
@@ -93,6 +103,7 @@ struct Context<'a, 'b> {
     host: &'a mut Host<'b>,
     queues: &'a mut Queues,
     store: &'a mut Store,
+    outbox: &'a mut Vec<(NodeId, Message)>,
     random: &'a mut Rng,
     now: Monotonic,
     /// See [`Ownership::is_owner`].
@@ -106,6 +117,7 @@ macro_rules! context {
             host: &mut *$host,
             queues: &mut *$queues,
             store: &mut $tier.store,
+            outbox: &mut $tier.outbox,
             random: &mut $tier.random,
             now: $now,
         }
@@ -115,6 +127,10 @@ macro_rules! context {
 impl Context<'_, '_> {
     fn start(&mut self, user: StoreUser, action: StoreAction) -> OperationId {
         self.store.start(self.host.ids, user, action)
+    }
+
+    fn send(&mut self, to: NodeId, message: Message) {
+        self.outbox.push((to, message));
     }
 
     fn propose(&mut self, group: GroupId, command: PartitionCommand) {
@@ -136,6 +152,13 @@ fn directory(host: &Host<'_>, group: GroupId) -> Option<String> {
     Some(tier.directory(group, host.image.topic_of_group(group)?.0.id))
 }
 
+/// The index of the newest object or page whose records only the store has.
+fn newest_remote(host: &Host<'_>, group: GroupId) -> Option<Part> {
+    let state = host.replicas.partition_state(group)?;
+    let row = state.manifest().rows().iter().rfind(|row| row.end <= state.local_start() && state.needs(row))?;
+    Some(Part::index(&directory(host, group)?, *row))
+}
+
 impl Tier {
     pub(super) fn new(now: Monotonic, config: &NodeConfig, random: Rng) -> Self {
         let marker_bytes = config.resources.tier_cache_bytes / 8;
@@ -147,6 +170,8 @@ impl Tier {
             markers: Markers::new(marker_bytes),
             uploads: Uploads::default(),
             local_starts: LocalStarts::default(),
+            read_backs: ReadBacks::default(),
+            outbox: Vec::new(),
             deletions: Deletions::default(),
             descriptions: Descriptions::default(),
             led: BTreeMap::new(),
@@ -184,7 +209,7 @@ impl Tier {
 
     pub(crate) fn counts(&self) -> TierCounts {
         let cache_bytes = self.cache.bytes() + self.markers.bytes();
-        let upload_bytes = self.uploads.reserved_bytes();
+        let upload_bytes = self.uploads.reserved_bytes() + self.read_backs.reserved_bytes();
         TierCounts { store: self.store.counts, hits: self.hits, misses: self.misses, cache_bytes, upload_bytes }
     }
 
@@ -273,13 +298,45 @@ impl Tier {
         self.cache.admit(&mut self.store, host.ids);
         let context = context!(self, host, queues, now);
         for group in std::mem::take(&mut self.due) {
-            self.uploads.step(context, group);
             self.local_starts.step(context, &mut self.ownership, group);
+            if let Some(bad) = self.local_starts.bad(group) {
+                self.uploads.replace(group, bad);
+            }
+            self.uploads.step(context, group);
         }
+        self.local_starts.poll(context);
         self.uploads.poll(context);
         self.descriptions.poll(context, &self.ownership);
         self.deletions.poll(context, &mut self.ownership);
         self.ownership.poll(context);
+    }
+
+    pub(super) fn send_messages(&mut self, host: &mut Host<'_>, queues: &mut Queues, now: Now) {
+        for (to, message) in std::mem::take(&mut self.outbox) {
+            if to == host.config.node {
+                self.on_message(host, queues, now.monotonic, to, message);
+            } else {
+                // A leader repeats its request until it has a response.
+                let _ = host.network.try_send(now, to, PeerMessage::ReadBack, message.to_bytes().into());
+            }
+        }
+    }
+
+    pub(super) fn on_message(
+        &mut self,
+        host: &mut Host<'_>,
+        queues: &mut Queues,
+        now: Monotonic,
+        from: NodeId,
+        message: Message,
+    ) {
+        match message {
+            Message::Request(request) => self.read_backs.on_request(context!(self, host, queues, now), from, request),
+            Message::Response { request, outcome } => {
+                self.local_starts.on_response(from, &request, &outcome);
+                self.due.extend(self.led.contains_key(&request.group).then_some(request.group));
+            }
+        }
     }
 
     fn tick(&mut self, host: &mut Host<'_>, queues: &mut Queues, now: Monotonic) {
@@ -287,6 +344,9 @@ impl Tier {
             for (&group, replica) in host.replicas.iter().filter(|(_, replica)| replica.is_serving()) {
                 let is_tiered = || host.image.topic_of_group(group).is_some_and(|(it, _)| it.configs.is_tiered());
                 if replica.partition().is_some_and(|it| it.state.manifest().is_used() || is_tiered()) {
+                    if !self.led.contains_key(&group) {
+                        self.scrub.lead(host, group);
+                    }
                     self.led.entry(group).or_default();
                     self.uploads.lead(group);
                     self.local_starts.lead(group);
@@ -309,13 +369,14 @@ impl Tier {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
-        let has_work = !self.due.is_empty() || !self.retention_due.is_empty();
+        let has_work = !self.due.is_empty() || !self.retention_due.is_empty() || !self.outbox.is_empty();
         earliest(self.tick_at, self.uploads.next_deadline()).map(|at| if has_work { Monotonic(0) } else { at })
     }
 
     pub(super) fn take_effects(&mut self, effects: &mut Effects) {
         self.store.take_operations(effects);
         self.uploads.take_jobs(effects);
+        self.read_backs.take_jobs(effects);
     }
 
     pub(super) fn finish_read(&mut self, host: &mut Host<'_>, queues: &mut Queues, now: Monotonic, read: FinishedRead) {
@@ -330,17 +391,23 @@ impl Tier {
         job: OperationId,
         output: JobOutput,
     ) {
-        self.due.insert(self.uploads.job_done(context!(self, host, queues, now), job, output));
+        let context = context!(self, host, queues, now);
+        if job.issuer == Issuer::ReadBackJob {
+            self.read_backs.job_done(context, job, output);
+        } else {
+            self.due.insert(self.uploads.job_done(context, job, output));
+        }
     }
 
     pub(super) fn on_result(
         &mut self,
         host: &mut Host<'_>,
         queues: &mut Queues,
-        now: Monotonic,
+        time: Now,
         id: OperationId,
         result: StoreResult,
     ) {
+        let now = time.monotonic;
         let Issuer::Store(user) = id.issuer else { unreachable!("the tier issues every request to the store") };
         self.store.count(&result);
         self.cache.set_time(now);
@@ -361,13 +428,11 @@ impl Tier {
             StoreUser::Scrub => self.scrub.on_result(context, &mut self.findings, id, result),
             StoreUser::Findings => self.findings.on_result(context, id, result),
             StoreUser::Upload => drop(self.due.insert(self.uploads.on_result(context, id, result))),
-            StoreUser::LocalStart => {
-                if let Some((group, bad)) = self.local_starts.on_result(context, id, result) {
-                    bad.into_iter().for_each(|bad| self.uploads.replace(group, bad));
-                    self.due.insert(group);
-                }
+            StoreUser::LocalStart => self.due.extend(self.local_starts.on_result(now, id, result)),
+            StoreUser::ReadBack => self.read_backs.on_result(context, id, result),
+            StoreUser::Deletion => {
+                self.deletions.on_result(context, context.host.network.agreed_wall(time), id, result);
             }
-            StoreUser::Deletion => self.deletions.on_result(context, id, result),
             StoreUser::Description => self.descriptions.on_result(context, id, result),
             StoreUser::Ownership => {
                 self.ownership.on_result(context, id, result);

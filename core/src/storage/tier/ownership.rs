@@ -14,6 +14,7 @@ use slog::{info, warn};
 use super::{
     Context,
     cache::Part,
+    newest_remote,
     store::{Backoff, Failure},
 };
 use crate::{
@@ -415,11 +416,7 @@ impl Ownership {
 /// Objects that the cluster's store must hold, the newest last, because a lifecycle rule spares those. Only objects below
 /// a local start count: a later one may have been uploaded into an empty mount point.
 fn witnesses(context: &Context<'_, '_>) -> Vec<Part> {
-    let newest = context.host.replicas.iter().filter_map(|(group, replica)| {
-        let state = &replica.partition()?.state;
-        let row = state.manifest().rows().iter().rfind(|row| row.end <= state.local_start())?;
-        Some(Part::index(&context.directory(*group)?, *row))
-    });
+    let newest = context.host.replicas.keys().filter_map(|group| newest_remote(context.host, *group));
     let mut witnesses = Vec::from_iter(newest);
     witnesses.sort_by_key(|witness| witness.row.max_timestamp);
     witnesses.split_off(witnesses.len().saturating_sub(WITNESSES_MAX))

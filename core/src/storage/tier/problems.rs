@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, ops::Range, time::Duration};
 use super::{Tier, ownership::Claims, store::Failure};
 use crate::{
     config::NodeConfig,
-    ids::{ClusterId, GroupId, Offset},
+    ids::{ClusterId, GroupId, NodeId, Offset},
     metadata::MetadataImage,
     replicas::Replicas,
     time::Monotonic,
@@ -45,6 +45,11 @@ pub(crate) enum TierProblem {
          `kauri storage adopt`"
     )]
     Superseded,
+    #[error(
+        "node {node} does not find in its remote_storage what this node has in its own, so no records leave the disks: \
+         give both the same location, and check their mounts. Keep both stores until `kauri storage verify` is sound"
+    )]
+    StoresDiffer { node: NodeId, lasting: Duration },
     #[error("{what} failed for {} s: {reason}", .lasting.as_secs())]
     Failing { what: &'static str, lasting: Duration, reason: String },
     #[error(
@@ -53,8 +58,9 @@ pub(crate) enum TierProblem {
     )]
     Compacted { until: Offset, lasting: Duration },
     #[error(
-        "the offsets {} to {} cannot be read, because {name} is missing or damaged: put the object back, or seek \
-         consumers past them. The last resort is to delete the records before {}, also all the intact ones", .offsets.start, .offsets.end.0 - 1, .offsets.end
+        "the offsets {first} to {last} cannot be read, because {name} is missing or damaged: put the object back, also \
+         from the old location if the store has moved. The last resort is `kauri storage give-up TOPIC --partition \
+         PARTITION --offsets {first}-{last}`, after which readers skip them", first = .offsets.start, last = .offsets.end.0 - 1
     )]
     Lost { name: String, offsets: Range<Offset> },
 }
@@ -93,7 +99,10 @@ impl Tier {
             let compacted = self.uploads.compacted(*group);
             let compacted =
                 compacted.map(|it| TierProblem::Compacted { until: it.until, lasting: now.since(it.since) });
-            Some((Some(*group), compacted.or(failing("uploads have", failure))?))
+            let differing = self.local_starts.difference(*group);
+            let differing =
+                differing.map(|it| TierProblem::StoresDiffer { node: it.node, lasting: now.since(it.since) });
+            Some((Some(*group), compacted.or(differing).or(failing("uploads have", failure))?))
         });
         let of_reads = self.losses(replicas).into_iter().chain(self.failed_reads(now));
         let of_reads = of_reads.map(|(group, problem)| (Some(group), problem));
@@ -112,7 +121,8 @@ impl Tier {
             }
         }
         for (group, part) in self.findings.lost() {
-            if replicas.partition_state(group).is_some_and(|state| !state.losses().contains(&part.row)) {
+            if replicas.partition_state(group).is_some_and(|it| it.needs(&part.row) && !it.losses().contains(&part.row))
+            {
                 problems.push((
                     group,
                     TierProblem::Lost { name: part.name.to_string(), offsets: part.row.start..part.row.end },

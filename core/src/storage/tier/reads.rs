@@ -1,21 +1,24 @@
 //! Reads and searches below a partition's local start. They never wait: a miss starts a load, and is tried again.
 //!
 //! Invariant: a read returns the batch that holds its offset, or the next one. It never passes an offset that it could
-//! not load. A read of committed records succeeds only while the pages of their aborted transactions are in memory.
+//! not load, unless that was given up. A read of committed records succeeds only while the pages of their aborted
+//! transactions are in memory.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kauri_protocol::records::HEADER_BYTES;
 
 use super::{
     cache::{Cache, Content, IDLE_MAX, Key, Miss, Part},
     store::Store,
 };
 use crate::{
-    ids::{GroupId, Offset},
+    ids::{GroupId, LeaderEpoch, Offset},
     io::OperationIds,
-    log::segment::{Batches, Block, Read, Row, RowKind},
+    log::segment::{AppliedBatch, Batches, Block, Read, Row, RowKind},
     partition::PartitionState,
+    storage::ReadStart,
     time::Monotonic,
 };
 
@@ -56,7 +59,7 @@ enum Found {
 }
 
 impl Reader<'_> {
-    /// Reads from one block. `read.from` lies between the kept start and the local start.
+    /// Reads from one block. `read.from` lies between the kept start and the local start, and in no gap.
     pub(super) fn read(&mut self, read: Read, is_committed: bool) -> Result<Batches, Miss> {
         let marker = self.markers.get(self.group, read.from, self.cache.now());
         if let Some(batch) = marker.filter(|_| read.upper == read.from.plus(1) && read.at_least_one) {
@@ -130,6 +133,10 @@ impl Reader<'_> {
     fn descend(&mut self, from: &mut Offset, timestamp: i64) -> Found {
         let local_start = self.state.local_start();
         while *from < local_start {
+            if self.state.gaps().contains(*from) {
+                *from = self.state.gaps().skip(*from);
+                continue;
+            }
             let is_match = |row: &Row| row.end > *from && row.max_timestamp >= timestamp;
             let (child, end) = match self.cache.covering(self.group, *from) {
                 None => {
@@ -194,7 +201,7 @@ impl Reader<'_> {
 
     /// Keeps the markers in memory whose pages list transactions with records from `from` to `end`.
     fn load_markers(&mut self, from: Offset, end: Offset) -> Result<(), Miss> {
-        let (_, pages) = self.state.aborted().find(&(from..end)).unwrap_or_default();
+        let (_, pages) = self.state.aborted_in(&(from..end)).unwrap_or_default();
         let now = self.cache.now();
         let mut bytes = 0;
         for marker in pages.into_iter().take_while(|marker| *marker < self.state.local_start()) {
@@ -214,6 +221,17 @@ impl Reader<'_> {
         }
         Ok(())
     }
+}
+
+/// Serves a read whose offsets were all given up. A batch without records takes the consumer to the end of the log.
+pub(in crate::storage) fn read_last_gap(state: &PartitionState, read: Read) -> ReadStart {
+    if !read.at_least_one && read.max_bytes < HEADER_BYTES {
+        return ReadStart::Empty;
+    }
+    let last = read.upper.plus(-1);
+    let batch = AppliedBatch::empty_header(last, state.epochs().epoch_at(last).unwrap_or(LeaderEpoch::UNKNOWN));
+    let bytes = batch.len();
+    ReadStart::Ready(Batches { slices: vec![batch], bytes, held_bytes: bytes, next_offset: Some(read.upper) })
 }
 
 impl Markers {

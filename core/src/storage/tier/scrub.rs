@@ -5,17 +5,19 @@
 //!
 //! Invariant: a walk starts at most one GET in a tick and keeps to its rate. It judges nothing: [`Findings`] does.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use super::{
     Context,
     cache::{Content, Part},
     findings::Findings,
+    newest_remote,
 };
 use crate::{
     ids::{GroupId, OperationId},
     io::{StoreOutput, StoreResult, StoreUser},
     rng::Rng,
+    storage::Host,
     time::Monotonic,
 };
 
@@ -25,10 +27,14 @@ const SLOWER_THAN_DISKS: f64 = 32.0;
 const PAUSE_MIN: Duration = Duration::from_secs(60);
 /// The longest pause between two rounds through all blocks, as a multiple of that between rounds through the indexes.
 const BLOCK_PAUSES: u32 = 30;
+const NEWEST_READS_MAX: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct Scrub {
     walks: [Walk; 2],
+    /// See [`Scrub::lead`].
+    newest: BTreeMap<GroupId, Part>,
+    newest_reads: BTreeMap<OperationId, Target>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,10 +78,24 @@ impl Scrub {
             stage: Stage::BetweenReads { until: now },
             pause: PAUSE_MIN,
         };
-        Self { walks: [Depth::Indexes, Depth::Blocks].map(walk) }
+        Self {
+            walks: [Depth::Indexes, Depth::Blocks].map(walk),
+            newest: BTreeMap::new(),
+            newest_reads: BTreeMap::new(),
+        }
+    }
+
+    /// Has the newest object of a partition read at once. A store that was copied too early lacks just that one.
+    pub(super) fn lead(&mut self, host: &Host<'_>, group: GroupId) {
+        self.newest.extend(newest_remote(host, group).map(|part| (group, part)));
     }
 
     pub(super) fn tick(&mut self, context: &mut Context<'_, '_>, led: impl Iterator<Item = GroupId> + Clone) {
+        while self.newest_reads.len() < NEWEST_READS_MAX
+            && let Some((group, part)) = self.newest.pop_first()
+        {
+            self.newest_reads.insert(context.start(StoreUser::Scrub, part.request()), Target { group, part });
+        }
         if context.host.config.scrub_bytes_per_second == 0 || led.clone().next().is_none() {
             return;
         }
@@ -99,6 +119,12 @@ impl Scrub {
         id: OperationId,
         result: StoreResult,
     ) {
+        if let Some(Target { group, part }) = self.newest_reads.remove(&id) {
+            if !matches!(result, Ok(StoreOutput::Bytes(bytes)) if part.content(&bytes).is_some()) {
+                findings.suspect(context, group, &part);
+            }
+            return;
+        }
         let walk = self.walks.iter_mut().find(|walk| matches!(walk.stage, Stage::Reading(own, _) if own == id));
         walk.expect("a walk waits for its read").on_result(context, findings, result);
     }
@@ -124,7 +150,7 @@ impl Walk {
         let state_of = |group: GroupId| Some(&replicas.get(&group).filter(|it| it.is_serving())?.partition()?.state);
         loop {
             while let Some(target) = self.targets.pop() {
-                if state_of(target.group).is_some_and(|state| target.part.row.end > state.kept_start()) {
+                if state_of(target.group).is_some_and(|state| state.needs(&target.part.row)) {
                     return Some(target);
                 }
             }

@@ -1,6 +1,7 @@
 //! Every record that a replica has dropped for the tier is in a stored object, until retention has passed it.
 //!
-//! Also, a row follows its upload, and only a description gets other content. Consumers check the bytes of objects.
+//! Also, a row follows its upload, and only a description gets other content. The objects of a deleted topic stay for a
+//! while. Consumers check the bytes of objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,13 +10,26 @@ use kauri_core::{
     ids::{FeatureLevel, GroupId},
     io::StoreAction,
     log::segment::Row,
-    metadata::{MetadataImage, tier::Tier, tier_description::Description},
+    metadata::{
+        MetadataImage,
+        tier::{Tier, Tombstone},
+        tier_description::Description,
+    },
     partition::PartitionState,
     status::MachineState,
 };
 use kauri_protocol::crc;
 
-use crate::{failure::Failure, world::core::Core};
+use crate::{
+    failure::Failure,
+    plan::{Fault, Plan},
+    time::{Instant, Span},
+    world::core::Core,
+};
+
+pub const DELETED_TOPIC_RETENTION: Span = Span::seconds(6);
+/// By this much the clocks of two controllers may differ and drift.
+const CLOCK_TOLERANCE: Span = Span::seconds(3);
 
 #[derive(Debug, Default)]
 pub struct TierKeepsRecords {
@@ -24,6 +38,8 @@ pub struct TierKeepsRecords {
     acknowledged: BTreeSet<String>,
     /// The names that a node has had the right to delete.
     released: BTreeSet<String>,
+    /// The groups with objects, and when a node that uses the store first knew them to be deleted.
+    deleted_at: BTreeMap<GroupId, Option<Instant>>,
 }
 
 impl TierKeepsRecords {
@@ -35,6 +51,9 @@ impl TierKeepsRecords {
                 }
             }
             StoreAction::Put { name, slices } => {
+                if let Some(group) = group_of(name) {
+                    self.deleted_at.entry(group).or_default();
+                }
                 let content = slices.iter().fold(0, |sum, slice| crc::append(sum, slice));
                 if self.contents.insert(name.clone(), content).is_some_and(|before| before != content) {
                     return fail(format!("node {node} gives {name} other content"));
@@ -48,6 +67,32 @@ impl TierKeepsRecords {
                 self.released.insert(name.clone());
             }
             StoreAction::Get { .. } | StoreAction::List { .. } => {}
+        }
+        Ok(())
+    }
+
+    pub fn note_deletions(&mut self, now: Instant, image: &MetadataImage) {
+        for (_, at) in self.deleted_at.iter_mut().filter(|(group, _)| image.is_deleted(**group)) {
+            at.get_or_insert(now);
+        }
+    }
+
+    /// No object of a deleted topic goes before its time, unless the clocks are wrong.
+    pub fn check_delay(
+        &self,
+        plan: &Plan,
+        now: Instant,
+        core: &impl Core,
+        action: &StoreAction,
+    ) -> Result<(), Failure> {
+        let StoreAction::Delete { name } = action else { return Ok(()) };
+        let group = group_of(name).filter(|group| core.image().is_some_and(|image| image.is_deleted(*group)));
+        let Some(deleted_at) = group.and_then(|group| self.deleted_at.get(&group)) else { return Ok(()) };
+        let has_wrong_clock = plan.nodes.iter().any(|node| node.wall_offset_milliseconds.abs() > 1000)
+            || plan.faults.iter().any(|it| matches!(it.fault, Fault::ClockJump { .. }));
+        let age = now.since(deleted_at.unwrap_or(now));
+        if age + CLOCK_TOLERANCE < DELETED_TOPIC_RETENTION && !has_wrong_clock && name.split('/').count() > 2 {
+            return fail(format!("{name} is deleted only {age} after its topic"));
         }
         Ok(())
     }
@@ -94,14 +139,19 @@ pub fn partitions(core: &impl Core) -> BTreeMap<GroupId, &PartitionState> {
 
 /// Whether a node with this state knows that nobody needs the object.
 pub fn is_deletable(image: &MetadataImage, states: &BTreeMap<GroupId, &PartitionState>, name: &str) -> bool {
-    if let Some(group) = name.rsplit('/').next().and_then(Description::group_in) {
-        return image.is_deleted(group);
-    }
-    let mut parts = name.split('/').skip(1);
-    let (Some(group), Some(end)) = (parts.next().and_then(Tier::group_in), parts.next().and_then(Row::end_in)) else {
-        return false;
-    };
-    image.is_deleted(group) || states.get(&group).is_some_and(|state| end <= state.kept_start())
+    let Some(group) = group_of(name) else { return false };
+    let end = name.split('/').nth(2).and_then(Row::end_in);
+    let is_expired = states.get(&group).zip(end).is_some_and(|(state, end)| end <= state.kept_start());
+    let directory =
+        image.tier().zip(image.topic_of_group(group)).map(|(tier, (topic, _))| tier.directory(group, topic.id));
+    // A restore of the disks has brought the topic back.
+    let is_revoked = Tombstone::parse(name).is_some_and(|tombstone| directory.as_deref() == Some(tombstone.directory));
+    image.is_deleted(group) || is_expired || is_revoked
+}
+
+/// The group of an object, a description or a tombstone.
+fn group_of(name: &str) -> Option<GroupId> {
+    name.split('/').nth(1).and_then(Tier::group_in)
 }
 
 /// Whether a partition with objects lacks the description that a restore needs.

@@ -13,11 +13,12 @@ use kauri_protocol::{
         DescribeClusterRequest, DescribeConfigsRequest, DescribeGroupsRequest, DescribeLogDirsRequest,
         DescribeMirrorsRequest, DescribeQuorumRequest, DescribeReplicasRequest, DescribeTierRequest,
         DescribeTopicPartitionsRequest, DescribeUserScramCredentialsRequest, ElectLeadersRequest, ExportUsersRequest,
-        FindCoordinatorRequest, HeartbeatRequest, ImportSecurityRequest, IncrementalAlterConfigsRequest,
-        InitProducerIdRequest, JoinGroupRequest, LeaveGroupRequest, ListConfigResourcesRequest, ListGroupsRequest,
-        ListPartitionReassignmentsRequest, MetadataRequest, OffsetCommitRequest, OffsetDeleteRequest,
-        OffsetFetchRequest, OffsetForLeaderEpochRequest, RequestMessage, SaslAuthenticateRequest, SaslHandshakeRequest,
-        SyncGroupRequest, UnpinPartitionsRequest, UnregisterBrokerRequest, UpdateFeaturesRequest,
+        FindCoordinatorRequest, GiveUpOffsetsRequest, HeartbeatRequest, ImportSecurityRequest,
+        IncrementalAlterConfigsRequest, InitProducerIdRequest, JoinGroupRequest, LeaveGroupRequest,
+        ListConfigResourcesRequest, ListGroupsRequest, ListPartitionReassignmentsRequest, MetadataRequest,
+        OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest, OffsetForLeaderEpochRequest, RequestMessage,
+        SaslAuthenticateRequest, SaslHandshakeRequest, SyncGroupRequest, UnpinPartitionsRequest,
+        UnregisterBrokerRequest, UpdateFeaturesRequest,
         alter_configs::{AlterConfigsResource, AlterableConfig},
         alter_mirror::AlterMirrorTopic,
         create_acls::AclCreation,
@@ -162,6 +163,8 @@ fn frames_of_moves(frames: &mut Vec<Bytes>) {
         all(&DescribeReplicasRequest { topic: topics.iter().flatten().next().cloned(), ..Default::default() }, frames);
         all(&DescribeTierRequest { topic: topics.iter().flatten().next().cloned() }, frames);
         all(&AdoptTierRequest { validate_only: topics.is_some() }, frames);
+        let consent = topics.is_some().then(Default::default);
+        all(&GiveUpOffsetsRequest { topic: TOPIC.into(), consent, ..Default::default() }, frames);
         all(&UnpinPartitionsRequest { topics }, frames);
     }
 }

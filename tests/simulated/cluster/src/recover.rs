@@ -61,7 +61,7 @@ pub(super) fn carry_out_plan(
         operations += 1;
         if operations > operations_max { Err(DiskError::Io { errno: 5 }) } else { run(world, nodes[number], action) }
     };
-    let done = carry_out(plan, directories, &mut disks, now, &Logger::root(Discard, o!()));
+    let done = carry_out(plan, directories, &mut disks, &mut |_, _| Ok(None), now, &Logger::root(Discard, o!()));
     let done = done.map_err(|(_, exit)| exit)?;
     assert_eq!(done.len(), plan.sole_voters().count());
     for (group, outcome) in done {

@@ -63,6 +63,8 @@ pub(super) struct World {
     pub(super) held_jobs: Option<Vec<(NodeId, kauri_core::io::Job)>>,
     /// The stores of tiered storage, by the nodes' `remote_storage`.
     pub(super) stores: BTreeMap<String, Objects>,
+    /// What these nodes find at their location instead.
+    pub(super) stale_stores: BTreeMap<NodeId, Objects>,
     pub(super) is_store_down: bool,
     pub(super) store_fault: Option<Box<StoreFault>>,
 }
@@ -137,6 +139,7 @@ impl World {
             seen: None,
             held_jobs: None,
             stores: BTreeMap::new(),
+            stale_stores: BTreeMap::new(),
             is_store_down: false,
             store_fault: None,
             joined: BTreeSet::new(),
@@ -472,7 +475,8 @@ impl World {
             }
         }
         for operation in effects.store {
-            let store = self.stores.entry(self.config(id).remote_storage.unwrap()).or_default();
+            let shared = self.stores.entry(self.config(id).remote_storage.unwrap()).or_default();
+            let store = self.stale_stores.get_mut(&id).unwrap_or(shared);
             let result = if self.is_store_down {
                 Err(StoreError::Unavailable("down".into()))
             } else if let Some(error) = self.store_fault.as_ref().and_then(|fault| fault(id, &operation.action)) {

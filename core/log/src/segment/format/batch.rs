@@ -139,6 +139,24 @@ impl AppliedBatch {
         }
     }
 
+    /// A batch of one offset without a record, as Kafka's log cleaner leaves at the end of a log. Consumers pass it.
+    pub fn empty_header(offset: Offset, leader_epoch: LeaderEpoch) -> Bytes {
+        let mut header = records::BatchHeader {
+            base_offset: offset.0,
+            batch_bytes: HEADER_BYTES,
+            partition_leader_epoch: leader_epoch.0,
+            checksum: 0,
+            attributes: Attributes::default(),
+            last_offset_delta: 0,
+            base_timestamp: -1,
+            max_timestamp: -1,
+            producer: NO_PRODUCER,
+            record_count: 0,
+        };
+        header.checksum = crc::of(&header.encode()[records::CHECKSUM_START..]);
+        Bytes::copy_from_slice(&header.encode())
+    }
+
     pub fn is_filler(header: &records::BatchHeader) -> bool {
         header.record_count == 0 && header.base_timestamp == FILLER_MARK
     }

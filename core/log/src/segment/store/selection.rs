@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use kauri_base::ids::Offset;
+use kauri_protocol::records::HEADER_BYTES;
 
 use crate::segment::format::BatchHeader;
 
@@ -18,6 +19,14 @@ pub struct Batches {
     pub held_bytes: usize,
     /// The offset after the last batch, where the next read begins; `None` without a batch.
     pub next_offset: Option<Offset>,
+}
+
+impl Batches {
+    /// The base offset of the first batch. `None` if there is at most a batch without records.
+    pub fn first_record_offset(&self) -> Option<Offset> {
+        let base_offset = self.slices.iter().flatten().take(size_of::<i64>());
+        (self.bytes > HEADER_BYTES).then(|| Offset(base_offset.fold(0, |value, byte| value << 8 | i64::from(*byte))))
+    }
 }
 
 /// The limits of a read.

@@ -1,5 +1,8 @@
 //! Tests of tiered storage at its real sizes. The simulator has the faults in random order.
 
+mod ledger;
+mod losses;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -7,10 +10,7 @@ use kauri_core::{
     config::NodeConfig,
     ids::{ConnectionId, NodeId},
     io::{FileName, StoreAction, StoreError},
-    metadata::{
-        tier::{Claim, Tier},
-        tier_description::Description,
-    },
+    metadata::tier::{Claim, Tier},
 };
 use kauri_protocol::{
     error::ErrorCode,
@@ -33,6 +33,7 @@ const A_WHILE: Duration = Duration::from_secs(8);
 pub(super) fn with_store(config: &mut NodeConfig) {
     config.remote_storage = Some(STORE.to_owned());
     config.retention_check = Duration::from_secs(1);
+    config.deleted_topic_retention = 10 * A_WHILE;
     config.checkpoint_interval = Duration::from_secs(1);
 }
 
@@ -61,7 +62,7 @@ impl World {
 
     /// The names of the objects with records, in the order of their offsets.
     fn objects(&self) -> Vec<String> {
-        let has_records = |name: &&String| !name.contains(Tier::CLAIMS) && !name.ends_with(Description::SUFFIX);
+        let has_records = |name: &&String| !name.contains(Tier::CLAIMS) && name.split('/').count() == 3;
         self.stores[STORE].0.keys().filter(has_records).cloned().collect()
     }
 
@@ -179,7 +180,13 @@ fn retention_and_the_deletion_of_a_topic_empty_the_store() {
     assert_eq!((world.offset_at(leader, EARLIEST_TIMESTAMP), world.objects().len()), (2, 2));
     let connection = world.connect(leader);
     assert_eq!(world.call(connection, &delete_request(), 6).responses[0].error_code, ErrorCode::None);
-    world.run_for(A_WHILE);
+    // The delay goes on across restarts.
+    for _ in 0..4 {
+        assert_eq!(world.objects().len(), 2);
+        world.run_for(3 * A_WHILE);
+        (1..=3).for_each(|node| world.kill(NodeId(node)));
+        (1..=3).for_each(|node| world.start(NodeId(node)));
+    }
     assert_eq!(world.stores[STORE].0.keys().find(|name| !name.contains(Tier::CLAIMS)), None);
 }
 
@@ -377,6 +384,7 @@ fn small_fetches_that_compete_for_the_cache_load_each_block_once() {
     // Two blocks of ten batches, of which the cache holds one.
     (0..20).for_each(|offset| assert_eq!(world.produce(connection, batch_of_bytes(100_000, 7)).base_offset, offset));
     world.run_for(A_WHILE);
+    let read_back = world.metric(leader, "kauri_tier_fetched_bytes_total");
     let mut readers = [0..10, 10..20];
     for _ in 0..30 {
         for left in readers.iter_mut().filter(|left| left.start < left.end) {
@@ -386,6 +394,55 @@ fn small_fetches_that_compete_for_the_cache_load_each_block_once() {
         }
     }
     assert_eq!(readers, [10..10, 20..20]);
-    let fetched = world.metric(leader, "kauri_tier_fetched_bytes_total");
+    let fetched = world.metric(leader, "kauri_tier_fetched_bytes_total") - read_back;
     assert!((2_000_000..2_100_000).contains(&fetched), "{fetched}");
+}
+
+#[test]
+fn no_record_is_dropped_while_any_replica_has_a_stale_store() {
+    for stale in (1..=3).map(NodeId) {
+        let (mut world, leader) = tiered();
+        world.stale_stores.insert(stale, world.stores[STORE].clone());
+        world.write_object(leader, 6);
+        world.run_for(2 * A_WHILE);
+        assert_eq!(world.offset_at(leader, EARLIEST_LOCAL_TIMESTAMP), 6);
+        assert!(world.tier_problems(leader).contains("give both the same location"));
+        world.stale_stores.clear();
+        world.run_for(8 * A_WHILE);
+        assert_eq!(world.offset_at(leader, EARLIEST_LOCAL_TIMESTAMP), 8);
+        assert_eq!(world.tier_problems(leader), "");
+        let connection = world.connect(leader);
+        world.read_from(connection, 0..8);
+    }
+}
+
+#[test]
+fn an_object_that_is_damaged_before_the_replicas_drop_its_records_is_uploaded_again() {
+    let (mut world, leader) = tiered();
+    world.store_fault = Some(Box::new(move |node, action| {
+        (node != leader && matches!(action, StoreAction::Get { .. })).then(|| StoreError::Denied("no reads".into()))
+    }));
+    world.write_object(leader, 6);
+    assert_eq!(world.offset_at(leader, EARLIEST_LOCAL_TIMESTAMP), 6, "the leader's own read is not enough");
+    let name = world.objects()[3].clone();
+    let object = world.stores.get_mut(STORE).unwrap().0.get_mut(&name).unwrap();
+    *object = [&[0xff], &object[1..]].concat().into();
+    world.store_fault = None;
+    world.run_for(4 * A_WHILE);
+    assert_eq!(world.offset_at(leader, EARLIEST_LOCAL_TIMESTAMP), 8);
+    let connection = world.connect(leader);
+    world.read_from(connection, 0..8);
+}
+
+#[test]
+fn a_store_that_was_copied_too_early_is_noticed_at_the_start() {
+    let (mut world, leader) = tiered();
+    let copy = world.stores.clone();
+    world.write_object(leader, 6);
+    (1..=3).for_each(|node| world.kill(NodeId(node)));
+    world.stores = copy;
+    (1..=3).for_each(|node| world.start(NodeId(node)));
+    world.run_for(A_WHILE);
+    let leader = world.run_until_led(GROUP);
+    assert!(world.tier_problems(leader).contains("offsets 6 to 7"));
 }
