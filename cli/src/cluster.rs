@@ -15,7 +15,7 @@ use kauri_client::{
 use kauri_console::inspect;
 use kauri_core::config::Endpoint;
 use kauri_schema::{Http, Registry};
-use tokio::runtime::Builder;
+use tokio::runtime::{Builder, Runtime};
 
 use super::{
     access::{Access, Credentials},
@@ -157,9 +157,13 @@ pub(super) fn print_change(what: &str, changed: &Changed) {
     super::moves::note(&format!("{what}{note}"));
 }
 
+pub(super) fn runtime() -> Result<Runtime, Failure> {
+    Builder::new_multi_thread().worker_threads(2).enable_all().build().map_err(Failure::System)
+}
+
 /// Runs a client command.
 pub(super) fn block_on<T>(command: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().map_err(Failure::System)?;
+    let runtime = runtime()?;
     let result = runtime.block_on(command);
     // Do not wait for remaining tasks, which may be blocked on standard input.
     runtime.shutdown_background();

@@ -152,9 +152,10 @@ struct DeleteRecords {
     cluster: Cluster,
 }
 
-/// Deletes topics and all their records, also those in remote storage
+/// Deletes topics and all their records
 #[derive(Debug, Args)]
-#[command(after_help = "An internal topic, such as __consumer_offsets, is deleted only with --yes.\n\n\
+#[command(after_help = "An internal topic, such as __consumer_offsets, is deleted only with --yes.\n\
+                        What a tiered topic has uploaded stays for a day by default: see `kauri restore --tier`.\n\n\
                         Examples:\n  kauri topic delete orders\n  kauri topic delete orders payments\n\n\
                         Exits with 0 if it was done; with 1 if it failed; with 3 if --yes is needed but missing.")]
 struct Delete {

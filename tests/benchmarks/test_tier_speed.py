@@ -34,10 +34,12 @@ def writes(cluster, seconds, runs):
     (plain_p99, plain_cpu), (p99, cpu) = ([statistics.median(it) for it in zip(*topic)] for topic in zip(*rounds))
     until_local(cluster, "tiered", 112 * MEBIBYTE)
     uploaded = metric(cluster, "kauri_tier_uploaded_bytes_total") / describe(cluster, "tiered")[0]["remote_bytes"]
+    read_back = metric(cluster, "kauri_tier_fetched_bytes_total") / metric(cluster, "kauri_tier_uploaded_bytes_total")
     return [
         goal(f"p99 is {p99:.1f} ms, and {plain_p99:.1f} ms untiered", "1.25 times plus 5 ms", p99 <= 1.25 * plain_p99 + 5),
         goal(f"CPU is {cpu / plain_cpu:.2f} times that untiered", "at most 1.25", cpu <= 1.25 * plain_cpu),
         goal(f"{uploaded:.4f} times the records' bytes were uploaded", "at most 1.02", uploaded <= 1.02),
+        goal(f"{read_back:.3f} bytes were fetched for each byte uploaded", "at most 1.1", read_back <= 1.1),
     ]
 
 

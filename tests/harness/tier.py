@@ -6,6 +6,7 @@ import os
 import confluent_kafka
 
 from harness import until
+from harness.clusters import Kauri
 
 MEBIBYTE = 1 << 20
 
@@ -70,3 +71,19 @@ def read(bootstrap, topic):
     assert record.error().code() == confluent_kafka.KafkaError._PARTITION_EOF, record.error()
     consumer.close()
     return found
+
+
+def nodes(size, store, **settings):
+    return Kauri(size, remote_storage=store, retention_check_interval_ms=500, **settings)
+
+
+def upload(cluster, writer, transactions):
+    writer.write(transactions)
+    # A commit returns before its marker is written.
+    until("the last marker is written", lambda: ends(cluster, "read_committed") == ends(cluster, "read_uncommitted"))
+    until_local(cluster, "orders", 0)
+
+
+def ends(cluster, isolation="read_uncommitted", topic="orders"):
+    with confluent_kafka.Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": "unused", "isolation.level": isolation}) as consumer:
+        return consumer.get_watermark_offsets(confluent_kafka.TopicPartition(topic, 0), 60)

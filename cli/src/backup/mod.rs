@@ -16,7 +16,10 @@ use kauri_mirror::backup::{self, Catalog, Clock, Damage, Defect, Error, Event, R
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-pub(super) use self::{restore::Restore, tier::tiers_in};
+pub(super) use self::{
+    restore::Restore,
+    tier::{Tails, tiers_in},
+};
 use super::{
     cluster::block_on,
     failure::{CommandError, ExitStatus, Failure},

@@ -234,7 +234,7 @@ impl Cause {
                  docs/operations/diverged-replicas.md"
             }
             Self::AllCopiesLost { tiering: Tiering::Used | Tiering::Failing } => {
-                "do not delete the topic: that also deletes its records in remote storage. `kauri restore LOCATION --tier \
+                "do not delete the topic: its records in remote storage would go too, by default a day later. `kauri restore LOCATION --tier \
                  --topic TOPIC --as NEW` brings back what was uploaded, from feature level 2 on. An old data directory or a backup may have \
                  newer ones: see docs/operations/recover.md#a-partition-without-any-copy"
             }

@@ -7,6 +7,7 @@
 mod error;
 mod new_id;
 mod report;
+mod tier;
 
 use std::{
     fs,
@@ -25,8 +26,8 @@ use kauri_core::{
 };
 use slog::{Discard, Logger, o};
 
-use self::error::RecoverError;
 pub(super) use self::new_id::NewId;
+use self::{error::RecoverError, tier::Tier};
 use super::{failure::Failure, log::node_paths, say};
 
 /// Continues from the remaining replicas after a majority of disks was lost or restored from snapshots
@@ -38,6 +39,7 @@ use super::{failure::Failure, log::node_paths, say};
                         kauri recover --data-dir /mnt/node1 --data-dir /mnt/node4 --json --dry-run\n  \
                         kauri recover --data-dir /mnt/node1 --data-dir /mnt/node4 --yes\n  \
                         kauri recover --data-dir /mnt/1 --data-dir /mnt/2 --data-dir /mnt/3 --restored --yes\n  \
+                        kauri recover --data-dir /mnt/node1 --tier s3://bucket/tier --yes\n  \
                         kauri recover --data-dir /var/lib/kauri --take-back\n\n\
                         Exits with 0 if there was nothing to do, if it was done, or after --dry-run;\n\
                         with 1 if it failed; with 3 if there is something to do and --yes was not\n\
@@ -52,6 +54,9 @@ pub(super) struct Recover {
     /// The directories come from snapshots: every partition continues from its newest copy
     #[arg(long)]
     restored: bool,
+    /// The nodes' remote_storage: tiered partitions also take the records that it holds beyond their copies
+    #[arg(long, value_name = "LOCATION")]
+    tier: Option<String>,
     /// Only say what would be done
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
@@ -59,7 +64,7 @@ pub(super) struct Recover {
     #[arg(long)]
     json: bool,
     /// Restore directories to their state before their nodes abandoned them, if no other node has filled them since
-    #[arg(long, conflicts_with_all = ["yes", "dry_run", "json", "restored"])]
+    #[arg(long, conflicts_with_all = ["yes", "dry_run", "json", "restored", "tier"])]
     take_back: bool,
 }
 
@@ -91,25 +96,29 @@ impl Recover {
         }
         let plan = if self.restored { Plan::restored(&directories) } else { Plan::new(&directories) };
         let plan = plan.map_err(|conflict| report::conflict(&conflict, &paths))?;
+        let tier = Tier::open(self.tier.as_deref(), &plan)?;
         let is_needed = plan.is_needed();
-        let outcomes =
-            if self.yes && is_needed {
-                if !self.json {
-                    say(&report::text(&plan, &paths))?;
-                }
-                let done = carry_out(&plan, &directories, &mut disks, Clock::new().now().wall, &logger);
-                Some(done.map_err(|(number, exit)| RecoverError::RecoverStopped {
+        let outcomes = if self.yes && is_needed {
+            if !self.json {
+                say(&report::text(&plan, &paths, &tier))?;
+            }
+            let done = carry_out(&plan, &directories, &mut disks, &mut tier.reads(), Clock::new().now().wall, &logger);
+            Some(
+                done.map_err(|(number, exit)| RecoverError::RecoverStopped {
                     path: opened[number].path.clone(),
                     exit,
-                })?)
-            } else {
-                None
-            };
+                })?,
+            )
+        } else {
+            None
+        };
         match (&outcomes, self.json) {
-            (outcomes, true) => say(&report::json(&plan, &paths, outcomes.as_ref()))?,
-            (Some(outcomes), false) => say(&(report::outcomes(&plan, outcomes) + &report::next(&plan, &paths)))?,
-            (None, false) if is_needed => say(&(report::text(&plan, &paths) + &report::next(&plan, &paths)))?,
-            (None, false) => say(&report::text(&plan, &paths))?,
+            (outcomes, true) => say(&report::json(&plan, &paths, &tier, outcomes.as_ref()))?,
+            (Some(outcomes), false) => say(&(report::outcomes(&plan, outcomes)
+                + &tier.outcomes(&plan, outcomes)
+                + &report::next(&plan, &paths)))?,
+            (None, false) if is_needed => say(&(report::text(&plan, &paths, &tier) + &report::next(&plan, &paths)))?,
+            (None, false) => say(&report::text(&plan, &paths, &tier))?,
         }
         let failed = outcomes.iter().flatten().filter(|(_, outcome)| outcome.is_err()).count();
         if failed > 0 {

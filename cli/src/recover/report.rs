@@ -15,7 +15,7 @@ use kauri_core::{
 };
 use serde_json::{Value, json};
 
-use super::error::RecoverError;
+use super::{error::RecoverError, tier::Tier};
 use crate::failure::Failure;
 
 pub(super) type Outcomes = BTreeMap<GroupId, Result<Rebuilt, RebuildError>>;
@@ -36,9 +36,9 @@ pub(super) fn conflict(conflict: &DirectoryConflict, paths: &[&Path]) -> Failure
 }
 
 /// The findings and the plan, as text.
-pub(super) fn text(plan: &Plan, paths: &[&Path]) -> String {
+pub(super) fn text(plan: &Plan, paths: &[&Path], tier: &Tier) -> String {
     let mut out = String::new();
-    write_text(plan, paths, &mut out).expect("writing to a String cannot fail");
+    write_text(plan, paths, tier, &mut out).expect("writing to a String cannot fail");
     out
 }
 
@@ -49,7 +49,7 @@ pub(super) fn next(plan: &Plan, paths: &[&Path]) -> String {
     out
 }
 
-fn write_text(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Result {
+fn write_text(plan: &Plan, paths: &[&Path], tier: &Tier, out: &mut String) -> std::fmt::Result {
     for (directory, path) in plan.directories.iter().zip(paths) {
         write!(out, "{}: node {}", path.display(), directory.node)?;
         if let Some(reason) = &directory.unreadable {
@@ -90,41 +90,11 @@ fn write_text(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
              a topic to create it again also deletes its other partitions, and its records in the tier."
         )?;
     }
-    write_tiered(plan, out)?;
+    out.push_str(&tier.plan(plan));
     write_held(plan, paths, out)?;
     if !plan.is_needed() {
-        let place = if tiered_topics(plan).is_empty() { "" } else { " in these directories" };
+        let place = if tier.topics_to_restore(plan, None).is_empty() { "" } else { " in these directories" };
         writeln!(out, "There is nothing to do{place}.")?;
-    }
-    Ok(())
-}
-
-/// The tiered topics with a partition that is lost, or continues from a copy that may be stale.
-fn tiered_topics(plan: &Plan) -> BTreeSet<&str> {
-    let harmed = plan.groups.iter().filter(|group| match &group.verdict {
-        Verdict::Healthy => false,
-        Verdict::NoCopy => true,
-        Verdict::SoleVoter(sole) => {
-            plan.is_restore() || !sole.has_all_copies || sole.dropped.is_some() || group.commit > sole.end.0
-        }
-    });
-    let names = harmed.map(|group| group.group).chain(plan.absent.iter().copied()).filter_map(|it| plan.name(it));
-    names.filter(|name| name.is_tiered).map(|name| name.topic.as_str()).collect()
-}
-
-fn write_tiered(plan: &Plan, out: &mut String) -> std::fmt::Result {
-    let topics = tiered_topics(plan);
-    if topics.is_empty() {
-        return Ok(());
-    }
-    writeln!(
-        out,
-        "\nThe tier may have records that these directories lack. Restore them once the nodes run, BEFORE producers \
-         write to these topics and before you delete one. LOCATION is the nodes' remote_storage, and --dry-run shows how \
-         far each partition was uploaded:"
-    )?;
-    for topic in topics {
-        writeln!(out, "  kauri restore LOCATION --tier --topic {topic} --as {topic}-restored")?;
     }
     Ok(())
 }
@@ -308,17 +278,19 @@ pub(super) fn outcomes(plan: &Plan, outcomes: &Outcomes) -> String {
     for (group, outcome) in outcomes {
         let name = name(plan, *group);
         match outcome {
-            Ok(Rebuilt { end, next_offset: Some(next) }) => {
+            Ok(Rebuilt { end, next_offset: Some(next), .. }) => {
                 out.push_str(&format!("  {name}: continues after entry {end}; its next offset is {next}\n"));
             }
-            Ok(Rebuilt { end, next_offset: None }) => out.push_str(&format!("  {name}: continues after entry {end}\n")),
+            Ok(Rebuilt { end, next_offset: None, .. }) => {
+                out.push_str(&format!("  {name}: continues after entry {end}\n"))
+            }
             Err(reason) => out.push_str(&format!("  {name}: NOT RECOVERED, nothing was changed: {reason}\n")),
         }
     }
     out
 }
 
-pub(super) fn json(plan: &Plan, paths: &[&Path], outcomes: Option<&Outcomes>) -> String {
+pub(super) fn json(plan: &Plan, paths: &[&Path], tier: &Tier, outcomes: Option<&Outcomes>) -> String {
     let path = |number: usize| paths[number].display().to_string();
     let directories = plan.directories.iter().enumerate().map(|(number, directory)| {
         json!({
@@ -392,13 +364,14 @@ pub(super) fn json(plan: &Plan, paths: &[&Path], outcomes: Option<&Outcomes>) ->
             "entry": held.index.0,
             "stands_still": held.is_paused,
         })).collect::<Vec<Value>>(),
-        "restore_from_tier": tiered_topics(plan),
+        "restore_from_tier": tier.topics_to_restore(plan, outcomes),
+        "tier": tier.json(plan, outcomes),
         "needed": plan.is_needed(),
         "restored": plan.is_restore(),
     });
     if let Some(outcomes) = outcomes {
         let outcomes = outcomes.iter().map(|(group, outcome)| match outcome {
-            Ok(Rebuilt { end, next_offset }) => json!({
+            Ok(Rebuilt { end, next_offset, .. }) => json!({
                 "group": group.0,
                 "recovered": true,
                 "last_kept": end.0,

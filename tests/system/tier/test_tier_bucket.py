@@ -61,7 +61,7 @@ def test_consumers_read_a_gibibyte_from_a_bucket():
     with Minio() as store:
         variables = dict(AWS_ENDPOINT=store.url, AWS_ALLOW_HTTP="true", AWS_ACCESS_KEY_ID="kauri", AWS_SECRET_ACCESS_KEY=PASSWORD)
         os.environ.update(variables)
-        with Kauri(4, environment=variables, remote_storage="s3://lake/prod") as cluster:
+        with Kauri(4, environment=variables, remote_storage="s3://lake/prod", remote_deleted_topic_retention_ms=1000) as cluster:
             configs = lambda *words: run(*tool(cluster, "kafka.admin.ConfigCommand", *words))  # noqa: E731
             cluster.kauri(f"topic create orders --partitions 1 --config segment.bytes={16 * MEBIBYTE}")
             configs("--topic", "orders", "--alter", "--add-config", f"remote.storage.enable=true,local.retention.bytes={64 * MEBIBYTE}")

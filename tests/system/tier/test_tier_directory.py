@@ -3,7 +3,6 @@
 import glob
 import json
 import pathlib
-import threading
 import types
 
 from harness import free_port, until
@@ -19,7 +18,7 @@ class Nodes(Kauri):
 
     def __init__(self, name, store=STORE):
         (WORK / name).mkdir(exist_ok=True)
-        super().__init__(flags=["--data", WORK / name], remote_storage=store)
+        super().__init__(flags=["--data", WORK / name], remote_storage=store, remote_deleted_topic_retention_ms=0)
 
     def set_up(self):
         until("the replicas are in sync", lambda: "all replicas are in sync" in self.kauri("cluster status", code=None), 60)
@@ -129,5 +128,7 @@ def test_verify_repeats_requests_that_fail():
         link = WORK / "link"
         link.symlink_to(link)
         repaired.symlink_to(store)
-        threading.Timer(3, repaired.replace, [link]).start()
-        cluster.kauri("storage verify --read --location", link, prints="sound")
+        verify = Program("kauri", "storage", "verify", "--read", "--location", link, *cluster.admin())
+        verify.until_output("is repeated")
+        repaired.replace(link)
+        verify.wait(prints="sound")

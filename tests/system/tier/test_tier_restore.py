@@ -9,23 +9,7 @@ from harness import PASSWORD, until
 from harness.clusters import Kauri
 from harness.programs import WORK, run
 from harness.servers import Minio
-from harness.tier import Writer, create, describe, read, until_local
-
-
-def nodes(size, store, **settings):
-    return Kauri(size, remote_storage=store, retention_check_interval_ms=500, **settings)
-
-
-def upload(cluster, writer, transactions):
-    writer.write(transactions)
-    # A commit returns before its marker is written.
-    until("the last marker is written", lambda: ends(cluster, "read_committed") == ends(cluster, "read_uncommitted"))
-    until_local(cluster, "orders", 0)
-
-
-def ends(cluster, isolation="read_uncommitted", topic="orders"):
-    with confluent_kafka.Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": "unused", "isolation.level": isolation}) as consumer:
-        return consumer.get_watermark_offsets(confluent_kafka.TopicPartition(topic, 0), 60)
+from harness.tier import Writer, create, describe, ends, nodes, read, until_local, upload
 
 
 def until_described(store, log_start, end):
@@ -162,9 +146,34 @@ def test_recover_leads_to_the_records_beyond_a_stale_copy():
         assert read(stale.bootstrap, "newest") == read(stale.bootstrap, "orders")
 
 
+def test_recover_continues_a_stale_copy_from_the_tier():
+    store = WORK / "tier"
+    (WORK / "live").mkdir()
+    with nodes(3, store, flags=["--data", WORK / "live"]) as live:
+        create(live, "orders", 0)
+        writer = Writer(live, "orders")
+        upload(live, writer, 2)
+        live.crash([0], meanwhile=lambda: run("cp", "-a", "--sparse=always", "live/node-1", "stale"))
+        upload(live, writer, 70)
+        expected = read(live.bootstrap, "orders")
+    run("rm", "-r", *(WORK / "live").glob("node-*"))
+    run("mv", "stale", "live/node-1")
+    recover = ["kauri", "recover", "--yes", "--data-dir=live/node-1", "--tier"]
+    run(*recover, WORK / "live", code=1, prints="does not hold the cluster's tier")
+    assert "kauri restore" not in run(*recover, store, prints="came from the tier")
+    with nodes(3, store, flags=["--data", WORK / "live"]) as recovered:
+        assert read(recovered.bootstrap, "orders") == expected
+        recovered.kauri("storage adopt --yes")
+        later = Writer(recovered, "orders")
+        upload(recovered, later, 2)
+        assert [key for _, key in read(recovered.bootstrap, "orders")] == writer.committed + later.committed
+        restore(recovered, store, "--topic orders --as again")
+        assert read(recovered.bootstrap, "again") == read(recovered.bootstrap, "orders")
+
+
 def test_a_tier_of_level_1_is_described_after_the_upgrade():
     store = WORK / "tier"
-    with nodes(1, store, newest_feature_level=1) as old, Kauri(1) as new:
+    with nodes(1, store, newest_feature_level=1, remote_deleted_topic_retention_ms=1000) as old, Kauri(1) as new:
         create(old, "orders", 0)
         upload(old, Writer(old, "orders"), 5)
         assert not list(store.glob("*/*-description"))

@@ -5,6 +5,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Range,
+    rc::Rc,
     time::Duration,
 };
 
@@ -13,20 +14,20 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use kauri::store::Store;
 use kauri_core::{
     ids::{GroupId, Offset},
-    io::{StoreError, StorePage},
+    io::StorePage,
     log::segment::Row,
     metadata::{
-        tier::Tier,
+        tier::{Tier, Tombstone},
         tier_description::{Bounds, Description, DescriptionError},
     },
+    time::Wall,
 };
 use kauri_protocol::wire::Uuid;
-use tokio::time::Instant;
 
 use super::TierError;
+use crate::storage::with_retries;
 
 pub(super) const REQUESTS_AT_ONCE: usize = 16;
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// Holds the index of more than 400 blocks, and an object has a few dozen.
 const TAIL_BYTES: u64 = 16 << 10;
 
@@ -44,6 +45,8 @@ pub(super) struct StoredTopic {
     pub(super) id: Uuid,
     /// The newest one of its partitions.
     pub(super) description: Option<Description>,
+    /// Set if its cluster has deleted it, and keeps its objects only for a while.
+    pub(super) deleted_at: Option<Wall>,
     /// The groups that have a directory or a description.
     groups: BTreeSet<GroupId>,
     bounds: BTreeMap<GroupId, Bounds>,
@@ -57,7 +60,7 @@ pub(super) struct StoredPartition {
 }
 
 pub(super) struct StoredObject {
-    pub(super) name: String,
+    pub(super) name: Rc<str>,
     pub(super) end: Offset,
     pub(super) size: u64,
 }
@@ -112,7 +115,7 @@ impl Source<'_> {
         let directories: BTreeSet<&str> = described.chain(listed.directories.iter().map(String::as_str)).collect();
         let reads = directories.into_iter().filter_map(|directory| {
             let group = Tier::group_in(directory)?;
-            let id: Uuid = directory.split_once('-')?.1.parse().ok()?;
+            let id = topic_in(directory)?;
             Some(async move { (id, group, self.description(path(tier, directory) + Description::SUFFIX).await) })
         });
         let mut reads = stream::iter(reads).buffered(REQUESTS_AT_ONCE);
@@ -122,6 +125,7 @@ impl Source<'_> {
                 tier: tier.to_owned(),
                 id,
                 description: None,
+                deleted_at: None,
                 groups: BTreeSet::new(),
                 bounds: BTreeMap::new(),
             });
@@ -130,6 +134,11 @@ impl Source<'_> {
             topic.bounds.insert(group, description.bounds);
             if topic.description.as_ref().is_none_or(|known| known.version < description.version) {
                 topic.description = Some(description);
+            }
+        }
+        for tombstone in listed.objects.iter().filter_map(|(name, _)| Tombstone::parse(name)) {
+            if let Some(topic) = topic_in(tombstone.directory).and_then(|id| topics.get_mut(&id)) {
+                topic.deleted_at = Some(tombstone.at);
             }
         }
         Ok(topics.into_values().collect())
@@ -152,14 +161,22 @@ impl Source<'_> {
 
     async fn partition(self, topic: &StoredTopic, group: GroupId) -> Result<StoredPartition, TierError> {
         let directory = path(&topic.tier, &format!("{group}-{}", topic.id));
-        let bounds = topic.bounds.get(&group).copied();
+        self.objects_in(&directory, topic.bounds.get(&group).copied()).await
+    }
+
+    pub(super) async fn described_partition(self, directory: &str) -> Result<StoredPartition, TierError> {
+        let description = self.description(format!("{directory}{}", Description::SUFFIX)).await?;
+        self.objects_in(directory, description.map(|it| it.bounds)).await
+    }
+
+    async fn objects_in(self, directory: &str, bounds: Option<Bounds>) -> Result<StoredPartition, TierError> {
         let mut objects = Vec::new();
-        for (name, size) in self.list(&directory).await?.objects {
+        for (name, size) in self.list(directory).await?.objects {
             // Only the temporary file of an unfinished upload has an extension.
             if let Some(end) = Row::end_in(&name).filter(|_| !name.contains('.'))
                 && end > bounds.unwrap_or_default().log_start
             {
-                objects.push(StoredObject { name: path(&directory, &name), end, size });
+                objects.push(StoredObject { name: path(directory, &name).into(), end, size });
             }
         }
         Ok(StoredPartition { bounds, objects })
@@ -175,23 +192,16 @@ impl Source<'_> {
     }
 
     pub(super) async fn get(self, name: &str, range: Range<u64>) -> Result<Option<Bytes>, TierError> {
-        self.retry(async || self.store.get(name, range.clone()).await).await
+        with_retries(self.timeout, || self.store.get(name, range.clone())).await.map_err(TierError::Store)
     }
 
-    async fn list(self, directory: &str) -> Result<StorePage, TierError> {
-        self.retry(async || self.store.list(directory).await).await
+    pub(super) async fn list(self, directory: &str) -> Result<StorePage, TierError> {
+        with_retries(self.timeout, || self.store.list(directory)).await.map_err(TierError::Store)
     }
+}
 
-    async fn retry<T>(self, request: impl AsyncFn() -> Result<T, StoreError>) -> Result<T, TierError> {
-        let began = Instant::now();
-        loop {
-            match request().await {
-                Err(StoreError::Unavailable(_)) if began.elapsed() < self.timeout => {}
-                result => return result.map_err(TierError::Store),
-            }
-            tokio::time::sleep(RETRY_PAUSE).await;
-        }
-    }
+fn topic_in(directory: &str) -> Option<Uuid> {
+    directory.split_once('-')?.1.parse().ok()
 }
 
 fn path(directory: &str, name: &str) -> String {

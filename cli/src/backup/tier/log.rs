@@ -10,6 +10,7 @@ use std::{
     cmp::Reverse,
     collections::{BTreeMap, VecDeque},
     ops::Range,
+    rc::Rc,
 };
 
 use futures_util::{StreamExt, future::try_join_all, stream};
@@ -28,8 +29,8 @@ const BLOCKS_AT_ONCE: usize = 8;
 /// A marker has at most a page of aborted transactions.
 const MARKER_BYTES_MAX: usize = 1 << 20;
 
-pub(super) struct StoredBlock<'a> {
-    object: &'a str,
+pub(super) struct StoredBlock {
+    object: Rc<str>,
     position: u64,
     pub(super) row: Row,
 }
@@ -46,7 +47,7 @@ pub(super) enum Item {
 pub(super) struct Log<'a> {
     source: Source<'a>,
     /// Not read yet, by their starts.
-    blocks: &'a [StoredBlock<'a>],
+    blocks: &'a [StoredBlock],
     /// Read, by their starts and then with the newest leader epoch first.
     candidates: VecDeque<Candidate>,
     /// The offsets to read.
@@ -88,11 +89,11 @@ pub(super) enum Outcome {
 }
 
 /// The blocks that end after `from`, by their starts.
-pub(super) async fn blocks_after<'a>(
+pub(super) async fn blocks_after(
     source: Source<'_>,
-    partition: &'a StoredPartition,
+    partition: &StoredPartition,
     from: i64,
-) -> Result<Vec<StoredBlock<'a>>, TierError> {
+) -> Result<Vec<StoredBlock>, TierError> {
     let objects = partition.objects.iter().filter(|object| object.end.0 > from);
     let indexes = objects.map(|object| async move { (object, source.blocks(object).await) });
     let mut indexes = stream::iter(indexes).buffered(REQUESTS_AT_ONCE);
@@ -100,7 +101,7 @@ pub(super) async fn blocks_after<'a>(
     while let Some((object, rows)) = indexes.next().await {
         let mut position = 0;
         for row in rows? {
-            blocks.push(StoredBlock { object: &object.name, position, row });
+            blocks.push(StoredBlock { object: Rc::clone(&object.name), position, row });
             position += row.bytes;
         }
     }
@@ -114,7 +115,7 @@ impl<'a> Log<'a> {
     pub(super) fn new(
         source: Source<'a>,
         partition: &StoredPartition,
-        blocks: &'a [StoredBlock<'a>],
+        blocks: &'a [StoredBlock],
         from: i64,
         last_epoch: i32,
     ) -> Self {
@@ -189,7 +190,7 @@ impl<'a> Log<'a> {
 
     async fn load(&mut self) -> Result<(), TierError> {
         let (blocks, rest) = self.blocks.split_at(self.blocks.len().min(BLOCKS_AT_ONCE));
-        let reads = blocks.iter().map(|it| self.source.get(it.object, it.position..it.position + it.row.bytes));
+        let reads = blocks.iter().map(|it| self.source.get(&it.object, it.position..it.position + it.row.bytes));
         let contents = try_join_all(reads).await?;
         self.blocks = rest;
         for (block, bytes) in blocks.iter().zip(contents) {

@@ -6,6 +6,7 @@
 mod catalog;
 mod log;
 mod partition;
+mod tails;
 
 use std::{cell::Cell, time::Duration};
 
@@ -27,7 +28,7 @@ use kauri_protocol::{
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-pub(crate) use self::catalog::tiers_in;
+pub(crate) use self::{catalog::tiers_in, tails::Tails};
 use self::{
     catalog::{Source, StoredPartition, StoredTopic},
     partition::{Importer, Restored},
@@ -80,6 +81,8 @@ enum TierError {
     NewerFormat(String),
     #[error("this location has no tiered topic; give the remote_storage of the cluster that wrote the tier")]
     NoTopics,
+    #[error("this location does not hold the cluster's tier {0}; give the nodes' remote_storage")]
+    OtherTier(String),
     #[error("the tier has no topic {name}; it has:\n  {}", .known.join("\n  "))]
     UnknownTopic { name: Str, known: Vec<String> },
     #[error("this location has the tiers of several clusters; give one of these as the location:\n  {}", .0.join("\n  "))]
@@ -110,7 +113,7 @@ impl TierRestore<'_> {
     pub(super) async fn run(self) -> Result<(), Failure> {
         let mut notes = Notes::default();
         let mut topics = Vec::new();
-        for stored in self.select().await? {
+        for stored in self.select(&mut notes).await? {
             if stored.description.is_none() && self.options.selection == Selection::All {
                 notes.problems.push(format!("{}; restore it with --topic={} --as NAME", label(&stored), stored.id));
             } else {
@@ -129,7 +132,7 @@ impl TierRestore<'_> {
     }
 
     /// The topics that were asked for. They are in one tier, and have different names.
-    async fn select(&self) -> Result<Vec<StoredTopic>, Failure> {
+    async fn select(&self, notes: &mut Notes) -> Result<Vec<StoredTopic>, Failure> {
         let mut topics = self.source().topics().await?;
         if topics.is_empty() {
             return Err(TierError::NoTopics.into());
@@ -155,6 +158,9 @@ impl TierRestore<'_> {
             );
         }
         topics.retain(|topic| wanted.is_empty() || wanted.iter().any(|name| has_name(topic, name)));
+        for deleted in topics.extract_if(.., |topic| wanted.is_empty() && topic.deleted_at.is_some()) {
+            notes.warn(format!("left out: {}; --topic={} restores it", label(&deleted), deleted.id));
+        }
         topics.sort_by(|one, other| one.tier.cmp(&other.tier));
         let tiers = Vec::from_iter(topics.chunk_by(|one, next| one.tier == next.tier).map(|topics| {
             let names = Vec::from_iter(topics.iter().map(StoredTopic::name));
@@ -277,8 +283,8 @@ impl TierRestore<'_> {
                 }
                 DestinationState::Conflict(conflict) if !existing.contains(name) => conflicts.push(conflict),
                 DestinationState::Diverged | DestinationState::Conflict(_) => conflicts.push(format!(
-                    "topic {name} exists; choose another name with --topic and --as. Deleting a tiered topic deletes \
-                     its records in the store"
+                    "topic {name} exists; choose another name with --topic and --as. Deleting it loses the records \
+                     that are not uploaded"
                 )),
             }
         }
@@ -365,9 +371,10 @@ fn has_name(topic: &StoredTopic, name: &str) -> bool {
 }
 
 fn label(topic: &StoredTopic) -> String {
-    match &topic.description {
-        Some(description) => format!("{}, with the id {}", description.topic, topic.id),
-        None => format!("a topic without a description, with the id {}", topic.id),
+    let name = topic.description.as_ref().map_or("a topic without a description", |it| &it.topic);
+    match topic.deleted_at.and_then(|at| jiff::Timestamp::from_millisecond(at.0).ok()) {
+        Some(at) => format!("{name}, with the id {}, deleted at {at:.0}", topic.id),
+        None => format!("{name}, with the id {}", topic.id),
     }
 }
 

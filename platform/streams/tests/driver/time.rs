@@ -540,7 +540,7 @@ fn an_entry_expires_although_an_earlier_write_was_from_the_future() {
             t.stream(TIMED_A)
                 .process_values(EXPIRING, |context, key, value| Ok(context.put(&key, &value)?))
                 .outputs()
-                .to(OUT)
+                .to(OUT);
         },
     ];
     for topology in topologies {

@@ -1,6 +1,8 @@
-//! `kauri storage`: checks the objects of tiered storage against the manifests, and adopts them after a recovery.
+//! `kauri storage`: checks the objects of tiered storage against the manifests, adopts them, and gives lost ones up.
 //!
 //! Invariant: `verify` changes nothing, and reports damage only for offsets that a leader still keeps afterwards.
+
+mod give_up;
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
@@ -8,18 +10,13 @@ use clap::{Args, Subcommand};
 use futures_util::{StreamExt, future::join_all, stream};
 use kauri::store::Store;
 use kauri_client::{Admin, Error, error::AdminError, sans_io::RawAdmin};
-use kauri_core::{
-    codec::Codec,
-    ids::Offset,
-    io::StoreError,
-    log::segment::{Block, Row},
-    metadata::tier::Tier,
-};
+use kauri_core::{codec::Codec, ids::Offset, io::StoreError, log::segment::Row, metadata::tier::Tier};
 use kauri_protocol::{
     error::ErrorCode,
     messages::{AdoptTierRequest, AdoptTierResponse, DescribeTierRequest, describe_tier::TieredPartition},
 };
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::{
     backup::tiers_in,
@@ -31,11 +28,14 @@ use super::{
 };
 
 const PARTITIONS_AT_ONCE: usize = 8;
-/// The pause before a request is repeated doubles from the first to the last, which makes 25 s in all.
+const RETRY_FOR: Duration = Duration::from_secs(25);
+/// The pause before a request is repeated doubles from the first to the last.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(15);
+/// The user hears of a request that has failed four times.
+const PAUSE_NOTED: Duration = PAUSE_MIN.saturating_mul(8);
+const PAUSE_MAX: Duration = Duration::from_secs(4);
 
-/// Checks the objects of tiered storage, and takes them over after a recovery
+/// Checks the objects of tiered storage, takes them over after a recovery, and gives lost ones up
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  kauri storage verify\n  kauri storage adopt --yes")]
 pub(super) struct StorageCommand {
@@ -47,6 +47,7 @@ pub(super) struct StorageCommand {
 enum Action {
     Verify(Verify),
     Adopt(Adopt),
+    GiveUp(give_up::GiveUp),
 }
 
 /// Compares the objects that partitions need with those in remote storage
@@ -132,9 +133,9 @@ enum StorageError {
     #[error("partitions that were not checked: {0}; `kauri doctor` shows why they have no leader")]
     TierUnchecked(usize),
     #[error(
-        "objects that are missing or damaged: {0}; put them back. Otherwise remove those whose records the replicas still \
-         have. `kauri restore --tier --skip-lost` copies what is intact into a new topic. The last resort is \
-         `kauri topic delete-records`, which also deletes all earlier records"
+        "objects that are missing or damaged: {0}; put them back, also from the old location if the store has moved. \
+         For those whose records no replica has, the last resort is `kauri storage give-up`, after which readers skip \
+         their offsets"
     )]
     TierDamaged(usize),
     #[error("nothing was changed: {0}")]
@@ -164,6 +165,7 @@ impl StorageCommand {
             match self.action {
                 Action::Verify(verify) => verify.run().await,
                 Action::Adopt(adopt) => adopt.run().await,
+                Action::GiveUp(give_up) => give_up.run().await,
             }
         })
     }
@@ -178,7 +180,7 @@ impl Verify {
         let before = Manifests::fetch(&admin, self.topic.as_deref()).await?;
         let (tier, location) = before.tier.zip(self.location.or(before.location)).ok_or(StorageError::NoTier)?;
         let store = Store::open(&location)?;
-        let directories = with_retries(|| store.list(&tier)).await.map_err(StorageError::Store)?.directories;
+        let directories = with_retries(RETRY_FOR, || store.list(&tier)).await.map_err(StorageError::Store)?.directories;
         if directories.is_empty() {
             return Err(StorageError::TierNotHere { location, tier }.into());
         }
@@ -196,6 +198,7 @@ impl Verify {
         let after = Manifests::fetch(&admin, self.topic.as_deref()).await?.partitions;
         let (mut text, mut damage, mut unchecked, mut all) =
             (String::new(), Vec::new(), Vec::new(), Checked::default());
+        let mut given_up = Vec::new();
         for (partition, found) in checked {
             let Some(now) = after.get(&*partition.directory) else { continue };
             let (topic, index, now) =
@@ -207,13 +210,11 @@ impl Verify {
             }
             let rows = rows_of(now)?;
             let is_replaced = |row: &Row| rows.iter().any(|it| !it.is_page() && it.end == row.end && it != row);
-            for (row, offsets, flaw) in
-                found.damage.iter().filter(|it| it.1.end.0 > now.kept_start && !is_replaced(&it.0))
-            {
+            for (row, offsets, flaw) in found.damage.iter().filter(|it| is_needed(now, &it.1) && !is_replaced(&it.0)) {
                 let (name, is_local) = (format!("{}/{}", partition.directory, row.name()), row.end.0 > now.local_start);
                 let (first, last) = (offsets.start.0.max(now.kept_start), offsets.end.0 - 1);
                 let local = if is_local {
-                    "; the replicas still have its records, and upload them again if it is gone when they are due"
+                    "; the replicas still have its records, and upload them again before they drop them"
                 } else {
                     ""
                 };
@@ -223,6 +224,13 @@ impl Verify {
                     "name": name, "flaw": flaw, "is_local": is_local,
                 }));
             }
+            for gap in &now.gaps {
+                let first = gap.start_offset.max(now.kept_start);
+                let last = gap.end_offset - 1;
+                text += &format!("{topic}-{index}: offsets {first} to {last} were given up\n");
+                given_up
+                    .push(json!({ "topic": topic, "partition": index, "first_offset": first, "last_offset": last }));
+            }
             all.objects += found.objects;
             all.bytes += found.bytes;
             all.unnamed_bytes += found.unnamed_bytes;
@@ -231,14 +239,15 @@ impl Verify {
         for directory in directories.iter().filter(|name| self.topic.is_none() && *name != Tier::CLAIMS) {
             let directory = format!("{tier}/{directory}");
             if !before.partitions.contains_key(&directory) && !after.contains_key(&directory) {
-                let listed = with_retries(|| store.list(&directory)).await.map_err(StorageError::Store)?;
+                let listed = with_retries(RETRY_FOR, || store.list(&directory)).await.map_err(StorageError::Store)?;
                 let bytes = listed.objects.iter().map(|(_, bytes)| bytes).sum();
                 text += &format!("{directory}: {} of no partition of this cluster\n", size(bytes));
                 unknown.push(json!({ "directory": directory, "bytes": bytes }));
             }
         }
         if !unknown.is_empty() {
-            text += "those of a deleted topic go by themselves; remove others by hand only if no other cluster uses this tier\n";
+            text += "those of a deleted topic go by themselves, by default after a day; until then `kauri restore --tier` \
+                     brings it back. Remove others by hand only if no other cluster uses this tier\n";
         }
         let others = if self.topic.is_none() { other_tiers(&store, &tier).await } else { Vec::new() };
         for other in &others {
@@ -259,7 +268,7 @@ impl Verify {
         let json = json!({
             "location": location, "tier": tier, "objects": all.objects, "bytes": all.bytes, "unnamed_bytes": all.unnamed_bytes,
             "has_claim": has_claim, "damage": damage, "unchecked": unchecked, "unknown_directories": unknown,
-            "other_tiers": others,
+            "other_tiers": others, "given_up": given_up,
         });
         say(&if self.json { format!("{json:#}\n") } else { text })?;
         match (damage.len(), unchecked.len()) {
@@ -302,8 +311,10 @@ impl Manifests {
 /// The other tiers in the location that have records. A login may be limited to its own, so a failure is no error.
 async fn other_tiers(store: &Store, own: &str) -> Vec<String> {
     let mut others = Vec::new();
-    for tier in tiers_in(with_retries(|| store.list("")).await.unwrap_or_default()).filter(|tier| tier != own) {
-        let listed = with_retries(|| store.list(&tier)).await.unwrap_or_default();
+    for tier in
+        tiers_in(with_retries(RETRY_FOR, || store.list("")).await.unwrap_or_default()).filter(|tier| tier != own)
+    {
+        let listed = with_retries(RETRY_FOR, || store.list(&tier)).await.unwrap_or_default();
         if listed.directories.iter().any(|name| Tier::group_in(name).is_some()) {
             others.push(tier);
         }
@@ -320,36 +331,51 @@ fn rows_of(partition: &TieredPartition) -> Result<Vec<Row>, StorageError> {
 }
 
 /// Repeats a request that may succeed later. Stores ask for that, as S3 does with 503 SlowDown.
-async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(request: impl Fn() -> F) -> Result<T, StoreError> {
+pub(crate) async fn with_retries<T, F>(timeout: Duration, request: impl Fn() -> F) -> Result<T, StoreError>
+where
+    F: Future<Output = Result<T, StoreError>>,
+{
+    let began = Instant::now();
     let mut pause = PAUSE_MIN;
     loop {
         match request().await {
-            Err(StoreError::Unavailable(_)) if pause <= PAUSE_MAX => tokio::time::sleep(pause).await,
+            Err(error @ StoreError::Unavailable(_)) if began.elapsed() < timeout => {
+                if pause == PAUSE_NOTED {
+                    note(&format!("a request to the store is repeated: {error}"));
+                }
+                tokio::time::sleep(pause).await;
+            }
             result => return result,
         }
-        pause *= 2;
+        pause = PAUSE_MAX.min(2 * pause);
     }
 }
 
 async fn check(store: &Store, partition: &TieredPartition, reads_all: bool) -> Result<Checked, StorageError> {
-    let mut sizes = BTreeMap::from_iter(with_retries(|| store.list(&partition.directory)).await?.objects);
+    let mut sizes = BTreeMap::from_iter(with_retries(RETRY_FOR, || store.list(&partition.directory)).await?.objects);
     let (mut checked, mut rows) = (Checked::default(), rows_of(partition)?);
     while let Some(row) = rows.pop() {
         let name = format!("{}/{}", partition.directory, row.name());
-        let all = row.start..row.end;
+        let all = row.offsets();
+        if !is_needed(partition, &all) {
+            continue;
+        }
         let damage = match sizes.remove(&row.name()) {
             None => Some((all, "missing")),
             Some(bytes) if bytes != row.index_range().end => Some((all, "of the wrong size")),
             Some(_) if row.is_page() => {
-                let objects =
-                    with_retries(|| store.get(&name, Store::WHOLE)).await?.and_then(|page| row.children(&page));
+                let objects = with_retries(RETRY_FOR, || store.get(&name, Store::WHOLE))
+                    .await?
+                    .and_then(|page| row.children(&page));
                 rows.extend(objects.iter().flatten().filter(|object| object.end.0 > partition.kept_start));
                 objects.is_none().then_some((all, "damaged"))
             }
-            Some(_) if reads_all => damaged_offsets(store, &name, &row).await?.map(|offsets| (offsets, "damaged")),
+            Some(_) if reads_all => {
+                damaged_offsets(store, partition, &name, &row).await?.map(|offsets| (offsets, "damaged"))
+            }
             // A listing also shows objects that were archived, or whose key was disabled. That begins with the oldest.
             Some(_) if row.start.0 <= partition.kept_start => {
-                let index = with_retries(|| store.get(&name, row.index_range())).await?;
+                let index = with_retries(RETRY_FOR, || store.get(&name, row.index_range())).await?;
                 index.and_then(|index| row.children(&index)).is_none().then_some((all, "damaged"))
             }
             Some(_) => None,
@@ -363,14 +389,23 @@ async fn check(store: &Store, partition: &TieredPartition, reads_all: bool) -> R
     Ok(checked)
 }
 
-/// From the first damaged block to the last.
-async fn damaged_offsets(store: &Store, name: &str, object: &Row) -> Result<Option<Range<Offset>>, StoreError> {
-    let mut rest = with_retries(|| store.get(name, Store::WHOLE)).await?.unwrap_or_default();
-    let Some(blocks) = rest.get(object.bytes as usize..).and_then(|index| object.children(index)) else {
-        return Ok(Some(object.start..object.end));
-    };
-    let damaged = blocks.iter().filter(|block| Block::new(block, rest.split_to(block.bytes as usize)).is_none());
-    Ok(damaged.map(|block| block.start..block.end).reduce(|first, last| first.start..last.end))
+/// From the first damaged block that is needed to the last.
+async fn damaged_offsets(
+    store: &Store,
+    partition: &TieredPartition,
+    name: &str,
+    object: &Row,
+) -> Result<Option<Range<Offset>>, StoreError> {
+    let content = with_retries(RETRY_FOR, || store.get(name, Store::WHOLE)).await?.unwrap_or_default();
+    let damaged = object.damaged_parts(&content).into_iter().map(|part| part.offsets());
+    Ok(damaged.filter(|offsets| is_needed(partition, offsets)).reduce(|first, last| first.start..last.end))
+}
+
+/// Whether some of these offsets are neither deleted nor given up.
+fn is_needed(partition: &TieredPartition, offsets: &Range<Offset>) -> bool {
+    let start = offsets.start.0.max(partition.kept_start);
+    start < offsets.end.0
+        && !partition.gaps.iter().any(|gap| gap.start_offset <= start && offsets.end.0 <= gap.end_offset)
 }
 
 impl Adopt {
