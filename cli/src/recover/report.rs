@@ -282,7 +282,7 @@ pub(super) fn outcomes(plan: &Plan, outcomes: &Outcomes) -> String {
                 out.push_str(&format!("  {name}: continues after entry {end}; its next offset is {next}\n"));
             }
             Ok(Rebuilt { end, next_offset: None, .. }) => {
-                out.push_str(&format!("  {name}: continues after entry {end}\n"))
+                out.push_str(&format!("  {name}: continues after entry {end}\n"));
             }
             Err(reason) => out.push_str(&format!("  {name}: NOT RECOVERED, nothing was changed: {reason}\n")),
         }

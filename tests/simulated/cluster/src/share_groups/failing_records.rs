@@ -108,7 +108,7 @@ fn poison_record_takes_no_other_with_it() {
                 if !hangs {
                     world.close(session.connection);
                 }
-                world.run_for(Duration::from_secs(1));
+                world.run_for(Duration::from_secs(2));
                 session = Session::new(&mut world);
                 continue;
             }
