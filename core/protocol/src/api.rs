@@ -169,6 +169,8 @@ macro_rules! with_api_table {
                 adopt_tier::{AdoptTierRequest, AdoptTierResponse};
             GiveUpOffsets = 21013, supported 0..=0, advertised from 0, flexible from 0, records No,
                 give_up_offsets::{GiveUpOffsetsRequest, GiveUpOffsetsResponse};
+            AuthorizeSchemaChange = 21014, supported 0..=0, advertised from 0, flexible from 0, records No,
+                authorize_schema_change::{AuthorizeSchemaChangeRequest, AuthorizeSchemaChangeResponse};
         }
     };
 }

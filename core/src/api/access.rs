@@ -68,6 +68,16 @@ impl Access<'_> {
         self.check(operation, Resource::Topic, name, None).ok_or(ErrorCode::TopicAuthorizationFailed)
     }
 
+    /// As [`Self::topic`], for a command that another service carries out. It is audited with its description.
+    pub(super) fn command_on_topic(self, operation: Operation, name: &str, description: &str) -> Result<(), ErrorCode> {
+        self.assert_in_table(operation, Resource::Topic);
+        let Some(config) = &self.broker.config.security else { return Ok(()) };
+        let verdict = self.decide(config, operation, Resource::Topic, name);
+        let outcome = if verdict.is_allowed() { Outcome::Command } else { refusal(self.is_enforced(config)) };
+        self.broker.security.audit().record(self.context, outcome, operation.name(), description, &verdict.to_string());
+        if outcome == Outcome::Refused { Err(ErrorCode::TopicAuthorizationFailed) } else { Ok(()) }
+    }
+
     /// Checks that `operation` is allowed on the topic, or that the operation `on_cluster` is allowed on the cluster.
     pub(super) fn topic_or_cluster(
         self,
@@ -120,6 +130,13 @@ impl Access<'_> {
     pub(super) fn may(self, operation: Operation, resource: Resource, name: &str) -> bool {
         self.assert_in_table(operation, resource);
         self.passes(operation, resource, name)
+    }
+
+    /// As [`Self::may`], as if security were not in migration mode.
+    pub(super) fn has_right(self, operation: Operation, resource: Resource, name: &str) -> bool {
+        self.assert_in_table(operation, resource);
+        let security = self.broker.config.security.as_ref();
+        security.is_none_or(|config| self.decide(config, operation, resource, name).is_allowed())
     }
 
     pub(super) fn may_on_cluster(self, operation: Operation) -> bool {

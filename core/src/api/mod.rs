@@ -63,6 +63,7 @@ mod produce;
 mod quotas;
 mod reassignments;
 mod sasl;
+mod schema_changes;
 mod security_changes;
 mod share_acknowledge;
 mod share_fetch;

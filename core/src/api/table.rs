@@ -130,6 +130,7 @@ table! {
     DescribeTier: tier::describe, [Describe Cluster], Responses, AllPartitions, Drop;
     AdoptTier: tier::adopt, [Alter Cluster], Responses, Light, Drop;
     GiveUpOffsets: give_up_offsets::start, [Delete Topic], Responses, Search, Drop;
+    AuthorizeSchemaChange: schema_changes::authorize, [Write Topic, Delete Topic, AlterConfigs Topic], Responses, Light, Drop;
 }
 
 #[cfg(test)]

@@ -196,6 +196,7 @@ macro_rules! each_request {
             | ApiKey::DescribeTier
             | ApiKey::AdoptTier
             | ApiKey::GiveUpOffsets
+            | ApiKey::AuthorizeSchemaChange
             | ApiKey::UnpinPartitions
             | ApiKey::CheckStop
             | ApiKey::DescribeReplicas
@@ -280,6 +281,7 @@ macro_rules! each_response {
             | ApiKey::DescribeTier
             | ApiKey::AdoptTier
             | ApiKey::GiveUpOffsets
+            | ApiKey::AuthorizeSchemaChange
             | ApiKey::UnpinPartitions
             | ApiKey::CheckStop
             | ApiKey::DescribeReplicas

@@ -18,6 +18,7 @@ pub mod alter_partition_reassignments;
 pub mod alter_share_group_offsets;
 pub mod alter_user_scram_credentials;
 pub mod api_versions;
+pub mod authorize_schema_change;
 pub mod check_stop;
 pub mod consumer_group_describe;
 pub mod consumer_group_heartbeat;

@@ -7,13 +7,13 @@ use kauri_protocol::{
     error::ErrorCode,
     header::request_frame,
     messages::{
-        AdoptTierRequest, AlterConfigsRequest, ApiVersionsRequest, CheckStopRequest, ConsumerGroupDescribeRequest,
-        ConsumerGroupHeartbeatRequest, CreateAclsRequest, CutRequest, DeleteAclsRequest, DeleteGroupsRequest,
-        DeleteTopicsRequest, DescribeAclsRequest, DescribeBalanceRequest, DescribeClientQuotasRequest,
-        DescribeClusterRequest, DescribeConfigsRequest, DescribeGroupsRequest, DescribeLogDirsRequest,
-        DescribeMirrorsRequest, DescribeQuorumRequest, DescribeReplicasRequest, DescribeTierRequest,
-        DescribeTopicPartitionsRequest, DescribeUserScramCredentialsRequest, ElectLeadersRequest, ExportUsersRequest,
-        FindCoordinatorRequest, GiveUpOffsetsRequest, HeartbeatRequest, ImportSecurityRequest,
+        AdoptTierRequest, AlterConfigsRequest, ApiVersionsRequest, AuthorizeSchemaChangeRequest, CheckStopRequest,
+        ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest, CreateAclsRequest, CutRequest, DeleteAclsRequest,
+        DeleteGroupsRequest, DeleteTopicsRequest, DescribeAclsRequest, DescribeBalanceRequest,
+        DescribeClientQuotasRequest, DescribeClusterRequest, DescribeConfigsRequest, DescribeGroupsRequest,
+        DescribeLogDirsRequest, DescribeMirrorsRequest, DescribeQuorumRequest, DescribeReplicasRequest,
+        DescribeTierRequest, DescribeTopicPartitionsRequest, DescribeUserScramCredentialsRequest, ElectLeadersRequest,
+        ExportUsersRequest, FindCoordinatorRequest, GiveUpOffsetsRequest, HeartbeatRequest, ImportSecurityRequest,
         IncrementalAlterConfigsRequest, InitProducerIdRequest, JoinGroupRequest, LeaveGroupRequest,
         ListConfigResourcesRequest, ListGroupsRequest, ListPartitionReassignmentsRequest, MetadataRequest,
         OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest, OffsetForLeaderEpochRequest, RequestMessage,
@@ -165,6 +165,8 @@ fn frames_of_moves(frames: &mut Vec<Bytes>) {
         all(&AdoptTierRequest { validate_only: topics.is_some() }, frames);
         let consent = topics.is_some().then(Default::default);
         all(&GiveUpOffsetsRequest { topic: TOPIC.into(), consent, ..Default::default() }, frames);
+        let operation = if topics.is_some() { kauri_protocol::acl::Operation::Delete as i8 } else { 0 };
+        all(&AuthorizeSchemaChangeRequest { operation, topic: TOPIC.into(), ..Default::default() }, frames);
         all(&UnpinPartitionsRequest { topics }, frames);
     }
 }
