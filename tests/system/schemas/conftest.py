@@ -1,3 +1,5 @@
+import resource
+
 import pytest
 
 from harness.mirror import MirrorKauri
@@ -26,3 +28,10 @@ def other():
 def shared():
     """One that the tests of a file share."""
     yield from serve()
+
+
+@pytest.fixture
+def many_files():
+    """Lets the test open thousands of connections."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

@@ -141,12 +141,12 @@ def test_foreign_hosts_and_origins(shared):
             assert "foreign" not in ok(registry.rest("GET", "/subjects", headers=headers))
 
 
-def test_slow_clients_lock_nobody_out(shared, full):
+def test_slow_clients_lock_nobody_out(shared, many_files, full):
     with contextlib.ExitStack() as stack:
         slow = []
-        for _ in range(200):
+        for number in range(2200):
             slow.append(stack.enter_context(socket.create_connection(("127.0.0.1", shared.port), 30)))
-            assert shared.ready()
+            assert number % 100 or shared.ready()
         slow[-1].sendall(b"POST /subjects/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 8000000\r\n\r\n{")
         slow[-2].sendall(b"GET /subjects HTTP/1.1\r\nHo")
         register(shared, "quick", '"int"')
