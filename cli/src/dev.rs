@@ -246,6 +246,7 @@ impl Dev {
         let setup = kauri_registry::Setup {
             cluster,
             tls: single_certificate(None, key, &hosts)?.map(registry::handshake),
+            logger: logger.clone(),
             hosts,
         };
         let (url, logger) = (registry::url(&listener, &setup)?.replace("//0.0.0.0", "//127.0.0.1"), logger.clone());

@@ -3,7 +3,7 @@
 use std::{net::TcpListener, path::PathBuf, sync::Arc, time::Duration};
 
 use clap::Args;
-use kauri::security::single_certificate;
+use kauri::{logging::Log, security::single_certificate, settings::LogFormat};
 use kauri_client::Admin;
 use kauri_core::config::Endpoint;
 use kauri_mirror::Pattern;
@@ -26,7 +26,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Args)]
 #[command(
     after_help = "Its state is in the topic _kauri_schemas, so any number of instances can run side by side. If it\n\
-                        logs in to the cluster, its callers must too, and their ACLs on that topic decide who changes schemas.\n\n\
+                        logs in to the cluster, its callers must too, and a subject has the ACLs of its topic.\n\n\
                         Examples:\n  \
                         kauri registry\n  \
                         kauri registry --listen 0.0.0.0:8081 --insecure --allow-host registry --bootstrap one:9092\n  \
@@ -52,6 +52,9 @@ pub(super) struct RegistryCommand {
     /// Serve other machines without TLS
     #[arg(long, conflicts_with_all = ["listen_certificate", "listen_tls"])]
     insecure: bool,
+    /// The log format: human or json
+    #[arg(long, value_name = "FORMAT", default_value = "human")]
+    log_format: LogFormat,
     /// Print the address as a JSON object
     #[arg(long)]
     json: bool,
@@ -83,7 +86,12 @@ impl RegistryCommand {
         if tls.is_none() && !self.insecure && is_beyond_loopback(&self.listen) {
             return Err(RegistryError::OpenRegistry.into());
         }
-        let setup = Setup { cluster: self.cluster.config()?, hosts, tls: tls.map(handshake) };
+        let log = Log::to_standard_error(self.log_format, slog::Level::Info).map_err(Failure::System)?;
+        if let Err(error) = kauri::os::raise_open_files() {
+            slog::warn!(log.logger, "the limit of open files was not raised, so fewer clients can connect"; "error" => %error);
+        }
+        let setup =
+            Setup { cluster: self.cluster.config()?, hosts, tls: tls.map(handshake), logger: log.logger.clone() };
         let listener = running::listen("--listen", &self.listen)?;
         let url = url(&listener, &setup)?;
         block_on(async {
@@ -112,7 +120,7 @@ pub(super) fn url(listener: &TcpListener, setup: &Setup) -> Result<String, Failu
 pub(super) async fn serve(listener: TcpListener, mut setup: Setup) -> Result<(), Failure> {
     // It must outlast a restart of the cluster.
     setup.cluster.hang_up_timeout = None;
-    let listener = listener.set_nonblocking(true).and_then(|()| tokio::net::TcpListener::from_std(listener));
+    let listener = kauri::driver::listen(listener);
     match kauri_registry::serve(listener.map_err(Failure::System)?, setup).await? {}
 }
 

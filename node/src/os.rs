@@ -187,7 +187,7 @@ pub(crate) fn open_files_max() -> Option<u64> {
 }
 
 /// Raises the soft limit of open files to [`open_files_max`]. It starts at 1024 on most Linux systems and 256 on macOS.
-pub(crate) fn raise_open_files() -> io::Result<()> {
+pub fn raise_open_files() -> io::Result<()> {
     Ok(setrlimit(Resource::Nofile, Rlimit { current: open_files_max(), ..getrlimit(Resource::Nofile) })?)
 }
 

@@ -44,6 +44,6 @@ pub use self::{
     disk::Disk,
     machine::share_of_machine,
     monitor::serve_metrics,
-    node::{Node, NodeEnd, NodeSetup, NodeState},
+    node::{Node, NodeEnd, NodeSetup, NodeState, listen},
     process::{allow_many_files, random_seed},
 };

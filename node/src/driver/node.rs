@@ -260,8 +260,8 @@ impl Node {
     }
 }
 
-/// To be called within the runtime that is to watch the socket.
-fn listen(listener: TcpListener) -> io::Result<tokio::net::TcpListener> {
+/// Gives the socket a queue for many clients. To be called within the runtime that is to watch it.
+pub fn listen(listener: TcpListener) -> io::Result<tokio::net::TcpListener> {
     listener.set_nonblocking(true)?;
     tokio::net::TcpSocket::from_std_stream(OwnedFd::from(listener).into()).listen(LISTEN_BACKLOG)
 }

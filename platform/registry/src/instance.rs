@@ -4,6 +4,7 @@
 //! read its record back and found it applied; otherwise it decides again. Any call may be dropped at any time.
 
 use std::{
+    pin::pin,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering::SeqCst},
@@ -11,19 +12,25 @@ use std::{
     time::Duration,
 };
 
-use kauri_client::{Client, Error, ErrorCode, ErrorKind, FORMAT_HEADER, NewRecord, NewTopic, Start, Subscription};
+use kauri_client::{Client, Error, ErrorCode, ErrorKind, FORMAT_HEADER, NewRecord, NewTopic, Start, Str, Subscription};
+use kauri_protocol::Uuid;
 use kauri_schema::{Call, Transport};
 use serde::{Deserialize, Serialize};
+use slog::{Logger, error, info};
 use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
 
 use crate::{
     TOPIC,
     api::{Outcome, Request},
     refusal::{Code, Refusal, Result, to_response},
-    state::{Change, State},
+    rights::{Permit, Right, Writer},
+    state::{Change, Origin, State},
 };
 
+/// A request fails if no other has succeeded for this long.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
+/// Behind requests that advance, it waits up to this many times as long.
+const TIMEOUTS_MAX: usize = 5;
 /// JSON's escapes can make a schema six times as long.
 pub(crate) const RECORD_BYTES_MAX: usize = 4 << 20;
 const RETENTION: [(&str, &str); 3] = [("cleanup.policy", "delete"), ("retention.ms", "-1"), ("retention.bytes", "-1")];
@@ -47,7 +54,12 @@ pub(crate) struct Instance {
     writer: tokio::sync::Mutex<()>,
     /// Counts the calls of `catch_up`.
     calls: AtomicU64,
+    /// Counts the requests that needed the cluster, and have succeeded.
+    successes: AtomicU64,
     malformed: AtomicU64,
+    /// Why the topic cannot be followed, until an operator acts. An outage is no such reason.
+    defect: Mutex<Option<String>>,
+    logger: Logger,
     /// Bounds the decisions that run on other threads. Without it they run in place.
     pool: Option<Arc<Semaphore>>,
 }
@@ -63,17 +75,23 @@ struct Reader {
 }
 
 impl Instance {
-    pub(crate) fn new(client: Client, threads: Option<usize>) -> Self {
-        let (state, reader, writer, calls, malformed) = Default::default();
+    pub(crate) fn new(client: Client, threads: Option<usize>, logger: Logger) -> Self {
         Self {
             client,
-            state,
-            reader,
-            writer,
-            calls,
-            malformed,
+            state: Mutex::default(),
+            reader: tokio::sync::Mutex::default(),
+            writer: tokio::sync::Mutex::default(),
+            calls: AtomicU64::default(),
+            successes: AtomicU64::default(),
+            malformed: AtomicU64::default(),
+            defect: Mutex::default(),
+            logger,
             pool: threads.map(|count| Semaphore::new(count).into()),
         }
+    }
+
+    pub(crate) fn defect(&self) -> Option<String> {
+        lock(&self.defect).clone()
     }
 
     /// The state as far as it was read.
@@ -86,83 +104,129 @@ impl Instance {
         self.malformed.load(SeqCst)
     }
 
-    /// A change is written with the client of its `user`, if there are logins.
-    pub(crate) async fn handle(&self, request: Request, user: Option<&Client>) -> Result<String> {
+    /// The ACLs of the `caller` decide a change, if there are logins.
+    pub(crate) async fn handle(&self, request: Request, caller: Option<&Client>) -> Result<String> {
         let request = Arc::new(request);
         if request.is_timeless()
-            && let Ok((body, _)) = self.decide(&request, self.state()).await
+            && let Ok(outcome) = self.decide(&request, self.state()).await
         {
-            return Ok(body);
+            return Ok(outcome.body);
         }
-        let attempts = async {
-            let (mut state, mut turn) = (self.catch_up().await?, None);
-            loop {
-                let basis = (state.origin().to_owned(), state.changes());
-                let (body, change) = self.decide(&request, state).await?;
-                let Some(change) = change else { return Ok(body) };
-                if turn.is_none() {
-                    turn = Some(self.writer.lock().await);
-                }
-                if basis.0.is_empty() {
-                    self.create_topic().await?;
-                } else if self.append(&basis.0, Entry { seen: basis.1, change }, user).await? {
-                    return Ok(body);
-                }
-                state = self.catch_up().await?;
+        let mut attempts = pin!(self.decide_and_write(&request, caller));
+        for _ in 0..TIMEOUTS_MAX {
+            let before = self.successes.load(SeqCst);
+            if let Ok(result) = timeout(REQUEST_TIMEOUT, &mut attempts).await {
+                self.successes.fetch_add(result.is_ok().into(), SeqCst);
+                return result;
             }
-        };
-        let late = |_| {
-            Code::StoreTimeout
-                .because("the cluster does not respond in time; a change may yet take effect, and can be repeated")
-        };
-        timeout(REQUEST_TIMEOUT, attempts).await.map_err(late)?
+            if self.successes.load(SeqCst) == before {
+                break;
+            }
+        }
+        Err(Code::StoreTimeout
+            .because("the cluster does not respond in time; a change may yet take effect, and can be repeated"))
+    }
+
+    async fn decide_and_write(&self, request: &Arc<Request>, caller: Option<&Client>) -> Result<String> {
+        let mut state = self.catch_up().await?;
+        let mut turn = None;
+        loop {
+            let origin = state.origin();
+            let seen = state.changes();
+            let Outcome { body, change } = self.decide(request, state).await?;
+            let Some(change) = change else { return Ok(body) };
+            if turn.is_none() {
+                turn = Some(self.writer.lock().await);
+            }
+            state = match origin {
+                // The writers before this one have read their own changes back.
+                _ if !self.is_current(origin.as_ref(), seen) => self.state(),
+                None => {
+                    // An empty topic would make a restore fail, so a caller without rights must not cause it.
+                    Right::for_change(&change, request.chooses_id()).check(caller, &change).await?;
+                    self.create_topic().await?;
+                    self.catch_up().await?
+                }
+                Some(origin) => {
+                    self.check_retention().await?;
+                    let permit = Right::for_change(&change, request.chooses_id()).check(caller, &change).await?;
+                    if self.append(&origin, Entry { seen, change }, permit).await? {
+                        return Ok(body);
+                    }
+                    self.catch_up().await?
+                }
+            };
+        }
     }
 
     /// A state with every change that was acknowledged before this call.
     pub(crate) async fn catch_up(&self) -> Result<Arc<State>> {
         let call = self.calls.fetch_add(1, SeqCst) + 1;
         let mut reader = self.reader.lock().await;
+        // One round trip serves all calls that have waited for the one before.
         if reader.served < call {
-            let (calls, admin) = (self.calls.load(SeqCst), self.client.admin());
-            let (origin, offsets) = match admin.describe_topic(TOPIC).await {
-                Err(Error::NoTopic(_)) => (String::new(), 0..0),
-                topic => {
-                    let origin = format!("{}/{}", topic?.id, admin.describe_cluster().await?.cluster_id);
-                    (origin, admin.offsets(TOPIC).await?.remove(&0).unwrap_or_default())
-                }
-            };
-            if offsets.start > 0 {
-                return Err(Code::Store.because(format!(
-                    "the first records of {TOPIC} were deleted; if a backup has it, delete the topic and restore \
-                     it, which loses the schemas that are newer than the backup"
-                )));
-            } else if origin != self.lock().origin() || offsets.end < reader.position {
-                self.start_over(&mut reader, origin);
-            }
-            self.read_to(&mut reader, offsets.end).await?;
+            let calls = self.calls.load(SeqCst);
+            self.read_to_end(&mut reader).await?;
             reader.served = calls;
         }
         Ok(self.state())
     }
 
+    async fn read_to_end(&self, reader: &mut Reader) -> Result<()> {
+        let admin = self.client.admin();
+        let topic_id = match admin.describe_topic(TOPIC).await {
+            Err(Error::NoTopic(_)) => None,
+            topic => Some(topic?.id),
+        };
+        let cluster_id = admin.describe_cluster().await?.cluster_id;
+        let offsets =
+            if topic_id.is_some() { admin.offsets(TOPIC).await?.remove(&0).unwrap_or_default() } else { 0..0 };
+        if offsets.start > 0 {
+            return Err(self.report_defect(format!(
+                "the first records of {TOPIC} were deleted; if a backup has it, delete the topic and restore it, which \
+                 loses the schemas that are newer than the backup"
+            )));
+        }
+        let is_same_topic = self.lock().topic_id() == topic_id && self.lock().cluster_id() == &*cluster_id;
+        // A topic gets shorter when the cluster's disks are restored.
+        if !is_same_topic || offsets.end < reader.position {
+            self.start_over(reader, cluster_id, topic_id);
+        }
+        self.read_to(reader, offsets.end).await?;
+        if lock(&self.defect).take().is_some() {
+            info!(self.logger, "the registry follows its topic again");
+        }
+        Ok(())
+    }
+
+    fn report_defect(&self, reason: String) -> Refusal {
+        if lock(&self.defect).replace(reason.clone()).is_none() {
+            error!(self.logger, "the registry cannot follow its topic"; "reason" => &reason);
+        }
+        Code::Store.because(reason)
+    }
+
     async fn decide(&self, request: &Arc<Request>, state: Arc<State>) -> Result<Outcome> {
         let Some(pool) = self.pool.as_ref().filter(|_| request.is_costly()) else { return request.decide(&state) };
-        let (permit, request) = (Arc::clone(pool).acquire_owned().await, Arc::clone(request));
-        let decided = spawn_blocking(move || (request.decide(&state), permit).0).await;
-        decided.map_err(|error| Code::Store.because(error))?
+        let permit = Arc::clone(pool).acquire_owned().await;
+        let request = Arc::clone(request);
+        let decided = spawn_blocking(move || {
+            // The thread goes on if the request is dropped.
+            let _permit = permit;
+            request.decide(&state)
+        });
+        decided.await.map_err(|error| Code::Store.because(error))?
     }
 
     async fn create_topic(&self) -> Result<()> {
-        let topic = NewTopic::new(TOPIC).partitions(1).config("max.message.bytes", &RECORD_BYTES_MAX.to_string());
-        Ok(self
-            .client
-            .admin()
-            .ensure_topic(RETENTION.iter().fold(topic, |topic, (key, value)| topic.config(key, value)))
-            .await?)
+        let mut topic = NewTopic::new(TOPIC).partitions(1).config("max.message.bytes", &RECORD_BYTES_MAX.to_string());
+        for (key, value) in RETENTION {
+            topic = topic.config(key, value);
+        }
+        Ok(self.client.admin().ensure_topic(topic).await?)
     }
 
-    /// Returns whether the change was applied.
-    async fn append(&self, origin: &str, entry: Entry, user: Option<&Client>) -> Result<bool> {
+    async fn check_retention(&self) -> Result<()> {
         let config = self.client.admin().topic_config(TOPIC).await?;
         for (key, value) in RETENTION {
             if config.get(key).and_then(|it| it.value.as_deref()) != Some(value) {
@@ -170,17 +234,35 @@ impl Instance {
                 return Err(Code::NotPermitted.because(advice));
             }
         }
+        Ok(())
+    }
+
+    /// Whether the state is still the one that a decision has seen.
+    fn is_current(&self, origin: Option<&Origin>, changes: u64) -> bool {
+        let state = self.lock();
+        state.origin().as_ref() == origin && state.changes() == changes
+    }
+
+    /// Returns whether the change was applied.
+    async fn append(&self, origin: &Origin, entry: Entry, Permit { writer, user }: Permit<'_>) -> Result<bool> {
         // Nobody else may read the record back.
         let mut reader = self.reader.lock().await;
-        if self.lock().origin() != origin || self.lock().changes() != entry.seen {
+        if !self.is_current(Some(origin), entry.seen) {
             return Ok(false);
         }
+        let client = match writer {
+            Writer::Caller(client) => client,
+            Writer::Registry => &self.client,
+        };
         let json = serde_json::to_vec(&entry).expect("a change serializes as JSON");
-        let sent =
-            user.unwrap_or(&self.client).send(TOPIC, NewRecord::new(&json).partition(0)).await.map_err(not_written)?;
-        let offset =
-            sent.offset.ok_or(Code::Store.because("the broker has not told the offset of a change; repeat it"))?;
-        Ok(self.read_to(&mut reader, offset + 1).await? == Some(offset))
+        let sent = client.send(TOPIC, NewRecord::new(&json).partition(0)).await;
+        let offset = sent.map_err(|error| not_written(error, writer))?.offset;
+        let offset = offset.ok_or(Code::Store.because("the broker has not told the offset of a change; repeat it"))?;
+        let is_applied = self.read_to(&mut reader, offset + 1).await? == Some(offset);
+        if is_applied {
+            info!(self.logger, "a change is made"; "change" => %entry.change, "user" => user, "offset" => offset);
+        }
+        Ok(is_applied)
     }
 
     /// Applies the records before `end`, and returns the offset of the last one that took effect.
@@ -192,16 +274,17 @@ impl Instance {
                 None => {
                     let subscribe = self.client.subscribe(TOPIC).partitions([0]).start(Start::Offset(reader.position));
                     let subscribe = subscribe.consumer_config(|it| {
-                        (it.prefetch_bytes, it.fetch_bytes) = (2 * RECORD_BYTES_MAX, RECORD_BYTES_MAX);
+                        it.prefetch_bytes = 2 * RECORD_BYTES_MAX;
+                        it.fetch_bytes = RECORD_BYTES_MAX;
                     });
                     reader.records.insert(subscribe.await?)
                 }
             };
             let next = records.next_until(&[(TOPIC, 0, end)]).await;
-            let topic_id = records.topic_id(&TOPIC.into()).map(|id| id.to_string()).unwrap_or_default();
+            let topic_id = records.topic_id(&TOPIC.into());
             match next {
                 // The subscription goes on in a topic that was created again.
-                Ok(_) if !self.lock().origin().starts_with(&topic_id) => {
+                Ok(_) if topic_id.is_some() && topic_id != self.lock().topic_id() => {
                     reader.records = None;
                     return Err(Code::Store.because(format!("{TOPIC} has just been replaced; try again")));
                 }
@@ -209,7 +292,7 @@ impl Instance {
                 // Skipping it would also skip every later change, and give their ids out again.
                 Ok(Some(record)) if record.header(FORMAT_HEADER).is_some_and(|format| format != FORMAT) => {
                     reader.records = None;
-                    return Err(Code::Store.because(format!(
+                    return Err(self.report_defect(format!(
                         "offset {} of {TOPIC} has a newer format than this build knows; upgrade this registry",
                         record.offset
                     )));
@@ -221,7 +304,7 @@ impl Instance {
                 Err(error) => {
                     reader.records = None;
                     if !error.is_retriable() && error.kind() != ErrorKind::AccessDenied {
-                        self.start_over(reader, String::new());
+                        self.start_over(reader, Str::default(), None);
                     }
                     return Err(error.into());
                 }
@@ -242,13 +325,14 @@ impl Instance {
         is_applied
     }
 
-    fn start_over(&self, reader: &mut Reader, origin: String) {
+    fn start_over(&self, reader: &mut Reader, cluster_id: Str, topic_id: Option<Uuid>) {
         let mut state = self.lock();
-        (*state, *reader) = (state.successor(origin).into(), Reader::default());
+        *state = state.successor(cluster_id, topic_id).into();
+        *reader = Reader::default();
     }
 
     fn lock(&self) -> MutexGuard<'_, Arc<State>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 
@@ -259,11 +343,13 @@ impl Transport for Instance {
     }
 }
 
-fn not_written(error: Error) -> Refusal {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn not_written(error: Error, writer: Writer<'_>) -> Refusal {
     match error.kind() {
-        ErrorKind::AccessDenied => Code::Forbidden.because(format!(
-            "changing schemas needs the right to write to {TOPIC}: `kauri acl allow USER --produce {TOPIC}` ({error})"
-        )),
+        ErrorKind::AccessDenied if matches!(writer, Writer::Caller(_)) => Right::EVERYTHING.refusal(),
         _ if error.code() == Some(ErrorCode::PolicyViolation) => Code::NotPermitted.because(format!(
             "{TOPIC} is a mirror topic, so the registry only reads; promote it, or let its restore finish"
         )),

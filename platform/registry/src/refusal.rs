@@ -20,6 +20,7 @@ pub(crate) enum Code {
     Timeout = 408,
     TooLarge = 413,
     Busy = 429,
+    Unhealthy = 503,
     Forbidden = 40301,
     NoSubject = 40401,
     NoVersion = 40402,
@@ -59,7 +60,7 @@ impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
         let is_denied = error.kind() == ErrorKind::AccessDenied;
         let advice = if is_denied {
-            "; the registry's own login must create, read and describe it, also its configs"
+            "; the registry's own login must create, read, write and describe it, also its configs"
         } else {
             ""
         };
@@ -68,12 +69,12 @@ impl From<Error> for Refusal {
 }
 
 pub(crate) fn to_response(result: Result<String>) -> Response {
-    let (status, body) = match result {
-        Ok(body) => (200, body),
+    match result {
+        Ok(body) => Response { status: 200, body: body.into() },
         Err(Refusal { code, message }) => {
             let code = code as u16;
-            (if code < 1000 { code } else { code / 100 }, json!({"error_code": code, "message": message}).to_string())
+            let status = if code < 1000 { code } else { code / 100 };
+            Response { status, body: json!({"error_code": code, "message": message}).to_string().into() }
         }
-    };
-    Response { status, body: body.into() }
+    }
 }

@@ -1,96 +1,129 @@
-//! A schema that a client has sent: its stored form, its equals, and whether a subject takes it.
+//! A schema that a client has sent: its equals, and whether a subject takes it.
 //!
-//! Invariant: outside of the mode IMPORT, a new version is compatible with those that its subject's level names.
+//! Invariant: outside of the mode IMPORT, a new version is valid, and compatible with those that its subject's level
+//! names. A schema that the subject has already is found without either check.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
-use base64::{Engine, prelude::BASE64_STANDARD};
-use kauri_schema::{Parsed, REFERENCES_MAX, Reference, Schema, Value, protobuf};
-use sha2::{Digest, Sha256};
+use kauri_schema::{Parsed, Schema};
 
 use crate::{
     compatibility::{Steps, reasons},
-    refusal::{Code, Result},
-    state::{Change, Mode, State, Stored, Version},
+    instance::RECORD_BYTES_MAX,
+    references::{invalid, parse, used},
+    refusal::{Code, Refusal, Result},
+    state::{Change, Mode, State, Version},
+    stored::{Equality, Guid, Metadata, Stored},
 };
 
 /// The longest name of a subject or a reference.
 pub(crate) const NAME_BYTES_MAX: usize = 512;
+/// Leaves room for the rest of a record.
+const IMPORT_BYTES_MAX: usize = RECORD_BYTES_MAX - (64 << 10);
+/// In a reference, this stands for the newest version.
+const LATEST: i32 = -1;
+/// Parsing this much takes about as long as a step of a comparison.
+const BYTES_PER_STEP: usize = 4;
 
 pub(crate) struct Candidate<'a> {
     state: &'a State,
     subject: &'a str,
-    stored: Arc<Stored>,
-    parsed: Parsed,
-    /// Those of equal schemas.
-    ids: BTreeSet<i32>,
+    stored: Stored,
+    equality: Equality,
+}
+
+/// What a client may choose in the mode IMPORT.
+#[derive(Clone, Copy)]
+pub(crate) struct Choice {
+    pub(crate) id: Option<i32>,
+    pub(crate) version: Option<i32>,
+    pub(crate) guid: Option<Guid>,
+}
+
+pub(crate) struct Registration {
+    pub(crate) version: Version,
+    pub(crate) stored: Arc<Stored>,
+    /// `None` if the subject has the schema already.
+    pub(crate) change: Option<Change>,
+}
+
+/// Decides among equal versions, field by field. Each producer thus keeps the id that it had before an upgrade or an
+/// import, and its keys keep their partitions.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Preference {
+    has_same_metadata: bool,
+    has_same_spelling: bool,
+    number: i32,
 }
 
 impl<'a> Candidate<'a> {
-    pub(crate) fn new(state: &'a State, subject: &'a str, mut schema: Schema, normalizes: bool) -> Result<Self> {
-        for it in schema.references.iter_mut().filter(|it| it.version == -1) {
-            it.version = state.versions(&it.subject).iter().rfind(|it| !it.is_deleted).map_or(-1, |it| it.number);
+    pub(crate) fn new(
+        state: &'a State,
+        subject: &'a str,
+        mut schema: Schema,
+        metadata: Option<Metadata>,
+        normalizes: bool,
+    ) -> Self {
+        for reference in schema.references.iter_mut().filter(|it| it.version == LATEST) {
+            reference.version = state.latest(&reference.subject).map_or(LATEST, |it| it.number);
         }
-        let mut parsed = parse(state, &schema)?;
-        let [exact, normalized] = if let Parsed::Protobuf(file) = &parsed {
-            let printed = protobuf::print(file);
-            if protobuf::descriptor_bytes(&schema.text).is_some() {
-                schema.text.clone_from(&printed);
-                parsed = parse(state, &schema)?;
-            }
-            [printed.clone(), printed]
-        } else {
-            let mut value =
-                Value::from_json(schema.text.as_bytes()).map_err(|error| Code::InvalidSchema.because(error))?;
-            schema.text = serde_json::to_string(&value).expect("the value was JSON");
-            sort_keys(&mut value);
-            [schema.text.clone(), serde_json::to_string(&value).expect("the value was JSON")]
-        };
-        let digest = |text| {
-            let all = serde_json::json!([schema.format, BTreeSet::from_iter(&schema.references), text]);
-            BASE64_STANDARD.encode(Sha256::digest(all.to_string())).into()
-        };
-        let stored = Arc::new(Stored { digests: [exact, normalized].map(digest), schema });
-        let ids = state.ids_of(&stored, normalizes || state.in_force(subject, |it| it.normalize)).collect();
-        Ok(Self { state, subject, stored, parsed, ids })
+        let normalizes = normalizes || state.in_force(subject, |it| it.normalize);
+        let equality = if normalizes { Equality::Normalized } else { Equality::Exact };
+        Self { state, subject, stored: Stored::new(state, schema, metadata), equality }
     }
 
-    /// The newest version of the subject that has this schema.
-    pub(crate) fn version(&self, with_deleted: bool) -> Option<&'a Version> {
-        self.state
-            .versions(self.subject)
-            .iter()
-            .rfind(|it| (with_deleted || !it.is_deleted) && self.ids.contains(&it.id))
+    pub(crate) fn parse(&self) -> Result<Parsed> {
+        parse(self.state, self.stored.schema())
+    }
+
+    /// The version of the subject that has this schema, among those that are `is_wanted`.
+    pub(crate) fn find(&self, is_wanted: impl Fn(&Version) -> bool) -> Option<&'a Version> {
+        let wanted = self.state.versions(self.subject).iter().filter(|version| is_wanted(version));
+        wanted.filter(|version| self.matches(self.state.stored_of(version))).max_by_key(|version| {
+            let known = self.state.stored_of(version);
+            Preference {
+                has_same_metadata: known.metadata() == self.stored.metadata(),
+                has_same_spelling: known.is_spelled_as(&self.stored, self.equality),
+                number: version.number,
+            }
+        })
+    }
+
+    /// A serializer knows no metadata, and must find a schema that has some.
+    fn matches(&self, known: &Stored) -> bool {
+        self.stored.metadata().is_none_or(|own| known.metadata() == Some(own))
+            && self.stored.equals(known, self.state, self.equality)
     }
 
     /// Why it may not follow the `only` version, or else those that the subject's level names. Empty if it may.
     pub(crate) fn conflicts(&self, only: Option<&Version>) -> Result<Vec<String>> {
-        let (level, mut steps) = (self.state.in_force(self.subject, |it| it.level), Steps::default());
+        let new = self.parse()?;
+        if self.find(|version| !version.is_deleted).is_none() {
+            new.check_new().map_err(|why| invalid(self.stored.schema(), &why))?;
+        }
+        let level = self.state.in_force(self.subject, |it| it.level);
+        let mut steps = Steps::default();
         let all = only.map_or(self.state.versions(self.subject), std::slice::from_ref);
         for version in all.iter().rev().filter(|it| !it.is_deleted).take(level.versions()) {
-            let (number, schema) = (version.number, self.state.schema_of(version));
-            let bytes =
-                schema.text.len() + used(self.state, &schema.references)?.iter().map(|it| it.1.len()).sum::<usize>();
-            steps.take(bytes / 4);
-            let old = parse(self.state, schema)?;
-            let directions = [
-                (
-                    level.is_backward(),
-                    &self.parsed,
-                    &old,
-                    format!("the new schema cannot read data of version {number}"),
-                ),
-                (
-                    level.is_forward(),
-                    &old,
-                    &self.parsed,
-                    format!("version {number} cannot read data of the new schema"),
-                ),
-            ];
-            let found = directions.into_iter().filter(|it| it.0).flat_map(|(_, reader, writer, what)| {
-                reasons(reader, writer, &mut steps).into_iter().map(move |why| format!("{what} ({level}): {why}"))
-            });
-            let found = Vec::from_iter(found);
+            let number = version.number;
+            let old = match self.parse_version(version, &mut steps) {
+                Ok(old) => old,
+                Err(Refusal { message, .. }) => {
+                    return Ok(vec![format!(
+                        "version {number} was imported, and cannot be compared ({message}); soft-delete it, or set the \
+                         level NONE"
+                    )]);
+                }
+            };
+            let mut found = Vec::new();
+            if level.is_backward() {
+                let explain = |why| format!("the new schema cannot read data of version {number} ({level}): {why}");
+                found.extend(reasons(&new, &old, &mut steps).into_iter().map(explain));
+            }
+            if level.is_forward() {
+                let explain = |why| format!("version {number} cannot read data of the new schema ({level}): {why}");
+                found.extend(reasons(&old, &new, &mut steps).into_iter().map(explain));
+            }
             if !found.is_empty() {
                 return Ok(found);
             }
@@ -98,91 +131,103 @@ impl<'a> Candidate<'a> {
         Ok(Vec::new())
     }
 
-    /// The id that it has or gets. A client may choose id and version only in the mode IMPORT.
-    pub(crate) fn register(self, id: Option<i32>, number: Option<i32>) -> Result<(i32, Option<Change>)> {
-        let (state, subject, refuse) = (self.state, self.subject, |why: String| Err(Code::NotPermitted.because(why)));
-        let (versions, mode) = (state.versions(subject), state.in_force(subject, |it| it.mode));
-        let is_wanted = |it: &&Version| {
-            id.is_none_or(|id| id == it.id) && number.map_or(!it.is_deleted, |number| number == it.number)
+    fn parse_version(&self, version: &Version, steps: &mut Steps) -> Result<Parsed> {
+        let schema = self.state.stored_of(version).schema();
+        let used_bytes: usize = used(self.state, &schema.references)?.iter().map(|(_, text)| text.len()).sum();
+        steps.take((schema.text.len() + used_bytes) / BYTES_PER_STEP);
+        parse(self.state, schema)
+    }
+
+    pub(crate) fn register(self, choice: Choice) -> Result<Registration> {
+        let Self { state, subject, .. } = self;
+        let is_chosen = |it: &Version| {
+            choice.id.is_none_or(|id| id == it.id)
+                && choice.version.map_or(!it.is_deleted, |number| number == it.number)
         };
-        if let Some(found) = versions.iter().filter(is_wanted).rfind(|it| self.ids.contains(&it.id)) {
-            return Ok((found.id, None));
+        if let Some(found) = self.find(is_chosen) {
+            return Ok(Registration { version: *found, stored: Arc::clone(state.stored_of(found)), change: None });
         }
-        let exhausted = || Code::NotPermitted.because("no higher id or version is left");
-        let next = versions.last().map_or(Some(1), |it| it.number.checked_add(1));
-        let version = number.or(next).ok_or_else(exhausted)?;
-        let (id, origin) = match (mode, id) {
-            (Mode::ReadOnly, _) => return refuse(format!("{subject} is in the mode READONLY")),
-            (Mode::Import, None) => {
-                return refuse(format!(
-                    "{subject} is in the mode IMPORT, and needs an id; let `kauri schema import` finish, or run it again"
-                ));
-            }
-            (Mode::Import, Some(id)) if state.schema(id).is_some() && !self.ids.contains(&id) => {
-                return refuse(format!("the id {id} has another schema"));
-            }
-            (Mode::Import, Some(_)) if versions.iter().any(|it| it.number == version) => {
-                return refuse(format!("version {version} of {subject} has another schema or id"));
-            }
-            (Mode::Import, Some(id)) => (id, None),
-            (Mode::ReadWrite, None) if Some(version) == next => {
-                let conflicts = self.conflicts(None)?;
-                if !conflicts.is_empty() {
-                    return Err(Code::Incompatible
-                        .because(format!("the schema is incompatible with {subject}: {}", conflicts.join("; "))));
-                }
-                match self.ids.first() {
-                    Some(id) => (*id, None),
-                    None => (state.next_id().ok_or_else(exhausted)?, Some(state.origin().to_owned())),
-                }
-            }
-            (Mode::ReadWrite, _) => return refuse("ids and versions can be chosen only in the mode IMPORT".to_owned()),
-        };
-        let stored = state.schema(id).cloned().unwrap_or(self.stored);
-        Ok((id, Some(Change::Register { subject: subject.into(), version, id, stored, origin })))
-    }
-}
-
-pub(crate) fn parse(state: &State, schema: &Schema) -> Result<Parsed> {
-    let parsed = Parsed::new(schema, &used(state, &schema.references)?);
-    parsed.map_err(|why| Code::InvalidSchema.because(format!("the schema is not valid {}: {why}", schema.format)))
-}
-
-/// Each transitive reference with its text, after those that it uses.
-fn used<'a>(state: &'a State, references: &'a [Reference]) -> Result<Vec<(&'a Reference, &'a str)>> {
-    fn add<'a>(
-        state: &'a State,
-        references: &'a [Reference],
-        seen: &mut BTreeSet<&'a Reference>,
-        used: &mut Vec<(&'a Reference, &'a str)>,
-    ) -> Result<(), String> {
-        for reference @ Reference { name, subject, version } in references {
-            let found = state.versions(subject).iter().find(|it| it.number == *version);
-            let missing = || format!("the reference {name} needs version {version} of {subject}; register that first");
-            let schema = state.schema_of(found.ok_or_else(missing)?);
-            if !seen.insert(reference) {
-                continue;
-            } else if seen.len().max(references.len()) > REFERENCES_MAX || name.len() > NAME_BYTES_MAX {
-                return Err(format!(
-                    "a schema has at most {REFERENCES_MAX} references, with names of {NAME_BYTES_MAX} bytes"
-                ));
-            }
-            add(state, &schema.references, seen, used)?;
-            used.push((reference, &schema.text));
+        let last = state.versions(subject).last();
+        // 0.1.0 took such names, and its subjects go on.
+        if subject.starts_with(":.") && last.is_none() {
+            return Err(Code::InvalidSubject.because("contexts are not supported"));
         }
-        Ok(())
+        let next = last.map_or(Some(1), |it| it.number.checked_add(1));
+        let number = choice.version.or(next).ok_or_else(exhausted)?;
+        match (state.in_force(subject, |it| it.mode), choice.id) {
+            (Mode::ReadOnly, _) => refuse(format!("{subject} is in the mode READONLY")),
+            (Mode::Import, Some(id)) => self.import(number, id, choice.guid),
+            (Mode::Import, None) => refuse(format!(
+                "{subject} is in the mode IMPORT, and needs an id; let `kauri schema import` finish, or run it again"
+            )),
+            (Mode::ReadWrite, None) if Some(number) == next => self.add(number),
+            (Mode::ReadWrite, _) => refuse("ids and versions can be chosen only in the mode IMPORT".to_owned()),
+        }
     }
-    let mut used = Vec::new();
-    add(state, references, &mut BTreeSet::new(), &mut used)
-        .map(|()| used)
-        .map_err(|why| Code::InvalidSchema.because(why))
+
+    /// Takes what another registry has taken, also if it does not parse here.
+    fn import(mut self, number: i32, id: i32, guid: Option<Guid>) -> Result<Registration> {
+        let state = self.state;
+        let is_other = |id| state.schema(id).is_some_and(|known| !self.matches(known));
+        if is_other(id) {
+            return refuse(format!("the id {id} has another schema"));
+        }
+        if state.version(self.subject, number).is_some() {
+            return refuse(format!("version {number} of {} has another schema or id", self.subject));
+        }
+        if let Some(guid) = guid.filter(|guid| state.ids_of(*guid).any(is_other)) {
+            return refuse(format!("the GUID {guid} has another schema"));
+        }
+        if serde_json::to_vec(&self.stored).expect("a schema serializes as JSON").len() > IMPORT_BYTES_MAX {
+            return Err(Code::InvalidSchema.because(format!("the schema has more than {IMPORT_BYTES_MAX} bytes")));
+        }
+        self.stored = self.stored.with_guid(guid);
+        Ok(self.into_registration(number, id, None))
+    }
+
+    fn add(mut self, number: i32) -> Result<Registration> {
+        let Self { state, subject, equality, .. } = self;
+        let conflicts = self.conflicts(None)?;
+        if !conflicts.is_empty() {
+            let reason = format!("the schema is incompatible with {subject}: {}", conflicts.join("; "));
+            return Err(Code::Incompatible.because(reason));
+        }
+        // A soft-deleted schema comes back with its id.
+        if let Some(deleted) = self.find(|_| true) {
+            return Ok(self.into_registration(number, deleted.id, None));
+        }
+        self.stored = self.stored.inheriting(state.latest(subject).map(|latest| &**state.stored_of(latest)));
+        // With other references, this subject would depend on subjects that its client has not named.
+        let equals = state.schemas().filter(|(_, known)| {
+            known.metadata() == self.stored.metadata() && self.has_references_of(known) && self.matches(known)
+        });
+        match equals.min_by_key(|(_, known)| !known.is_spelled_as(&self.stored, equality)) {
+            Some((id, _)) => Ok(self.into_registration(number, id, None)),
+            None => {
+                let id = state.next_id().ok_or_else(exhausted)?;
+                Ok(self.into_registration(number, id, state.origin().map(|origin| origin.to_string())))
+            }
+        }
+    }
+
+    fn has_references_of(&self, known: &Stored) -> bool {
+        let own = &self.stored.schema().references;
+        let other = &known.schema().references;
+        own.len() == other.len() && own.iter().all(|reference| other.contains(reference))
+    }
+
+    fn into_registration(self, number: i32, id: i32, origin: Option<String>) -> Registration {
+        let stored = self.state.schema(id).cloned().unwrap_or_else(|| self.stored.into());
+        let change =
+            Change::Register { subject: self.subject.into(), version: number, id, stored: Arc::clone(&stored), origin };
+        Registration { version: Version { number, id, is_deleted: false }, stored, change: Some(change) }
+    }
 }
 
-fn sort_keys(value: &mut Value) {
-    if let Value::Struct(members) = value {
-        members.sort_by(|one, other| one.0.cmp(&other.0));
-        members.iter_mut().for_each(|(_, member)| sort_keys(member));
-    } else if let Value::Array(items) = value {
-        items.iter_mut().for_each(sort_keys);
-    }
+fn refuse<T>(reason: String) -> Result<T> {
+    Err(Code::NotPermitted.because(reason))
+}
+
+fn exhausted() -> Refusal {
+    Code::NotPermitted.because("no higher id or version is left")
 }

@@ -12,9 +12,11 @@ use axum::{
 };
 use kauri_client::{Builder, ClusterConfig};
 use kauri_http::{Site, Stream, allowed_host, is_allowed_origin, protective_headers};
+use slog::Logger;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{OwnedSemaphorePermit, Semaphore},
+    task::spawn_blocking,
     time::{sleep, timeout},
 };
 
@@ -35,6 +37,9 @@ const CHECKS_MAX: usize = 2;
 /// How often an idle instance catches up, so that it knows the ids of others if the cluster goes down.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The header by which Confluent's clients ask for a whole version after a registration.
+const NEW_MEMBERS_HEADER: &str = "confluent-accept-unknown-properties";
+
 /// Starts TLS on a connection.
 pub type Handshake =
     Box<dyn Fn(TcpStream) -> Pin<Box<dyn Future<Output = io::Result<Box<dyn Stream>>> + Send>> + Send + Sync>;
@@ -47,6 +52,8 @@ pub struct Setup {
     pub hosts: Vec<String>,
     /// `None`: plain HTTP.
     pub tls: Option<Handshake>,
+    /// It gets each change that this instance makes, and the reason if the instance is not healthy.
+    pub logger: Logger,
 }
 
 /// Serves until the future is dropped. It also starts while the cluster is down.
@@ -64,18 +71,14 @@ pub fn serve(
 }
 
 async fn run(listener: TcpListener, setup: Setup) -> kauri_client::Result<Infallible> {
-    let instance = Instance::new(for_schemas(setup.cluster.clone().into()).connect_lazy()?, Some(CHECKS_MAX));
-    let (logins, bytes) = (Logins::new(setup.cluster.clone()), Semaphore::new(2 * LIST_BYTES_MAX).into());
-    let server = Arc::new(Server { setup, instance, logins, bytes });
-    let refresh = async {
-        loop {
-            // A request meets the same failure, and reports it.
-            drop(timeout(CLUSTER_TIMEOUT, server.instance.catch_up()).await);
-            server.logins.iter().for_each(Logins::sweep);
-            sleep(REFRESH_INTERVAL).await;
-        }
-    };
-    tokio::join!(refresh, kauri_http::serve(listener, Arc::clone(&server))).0
+    let client = for_schemas(setup.cluster.clone().into()).connect_lazy()?;
+    let server = Arc::new(Server {
+        instance: Instance::new(client, Some(CHECKS_MAX), setup.logger.clone()),
+        logins: Logins::new(setup.cluster.clone()),
+        bytes: Semaphore::new(2 * LIST_BYTES_MAX).into(),
+        setup,
+    });
+    Ok(tokio::join!(server.refresh(), server.parse_ahead(), kauri_http::serve(listener, Arc::clone(&server))).0)
 }
 
 pub(crate) fn for_schemas(builder: Builder) -> Builder {
@@ -103,6 +106,9 @@ impl AsRef<[u8]> for Reserved {
 }
 
 impl Site for Server {
+    /// Each pod of a fleet has one.
+    const CONNECTIONS_MAX: usize = 2048;
+
     async fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn Stream>> {
         if let Some(tls) = &self.setup.tls { tls(stream).await } else { Ok(Box::new(stream)) }
     }
@@ -128,6 +134,28 @@ impl Site for Server {
 }
 
 impl Server {
+    async fn refresh(&self) -> Infallible {
+        loop {
+            // A request meets the same failure, and reports it.
+            drop(timeout(CLUSTER_TIMEOUT, self.instance.catch_up()).await);
+            self.logins.iter().for_each(Logins::sweep);
+            sleep(REFRESH_INTERVAL).await;
+        }
+    }
+
+    /// A new schema is compared with all others, and should not wait until they are parsed.
+    async fn parse_ahead(&self) -> Infallible {
+        let mut parsed_changes = 0;
+        loop {
+            sleep(REFRESH_INTERVAL).await;
+            let state = self.instance.state();
+            if std::mem::replace(&mut parsed_changes, state.changes()) != parsed_changes {
+                let parse = move || state.schemas().for_each(|(_, stored)| _ = stored.meaning(&state));
+                drop(spawn_blocking(parse).await);
+            }
+        }
+    }
+
     async fn route(&self, request: axum::extract::Request) -> Result<String> {
         let (head, body) = request.into_parts();
         let Some(host) = allowed_host(&head.headers, &self.setup.hosts) else {
@@ -138,7 +166,12 @@ impl Server {
             _ if !is_allowed_origin(&head.headers, host, false) => {
                 return Err(Code::Forbidden.because("requests from other sites are refused"));
             }
-            "/health" => return Ok("{}".to_owned()),
+            "/health" => {
+                return self
+                    .instance
+                    .defect()
+                    .map_or(Ok("{}".to_owned()), |defect| Err(Code::Unhealthy.because(defect)));
+            }
             "/metrics" => return Ok(self.metrics()),
             _ => {}
         }
@@ -156,26 +189,35 @@ impl Server {
         let request =
             Request::parse(head.method.as_str(), head.uri.path_and_query().map_or("", |it| it.as_str()), &body)?;
         drop(body);
+        let request = request.accepting_new_members(head.headers.contains_key(NEW_MEMBERS_HEADER));
         self.instance.handle(request, user.as_ref()).await
     }
 
     fn metrics(&self) -> String {
         let state = self.instance.state();
+        let is_healthy = self.instance.defect().is_none();
         let all = [
-            ("changes_total", "counter", "Changes that were applied.", state.changes()),
-            (
+            metric("changes_total", "counter", "Changes that were applied.", state.changes()),
+            metric(
                 "malformed_records_total",
                 "counter",
                 "Records of the topic that were skipped.",
                 self.instance.malformed(),
             ),
-            ("bytes", "gauge", "The size of the state, which has a limit.", state.bytes() as u64),
+            metric("bytes", "gauge", "The size of the state, which has a limit.", state.bytes() as u64),
+            metric(
+                "healthy",
+                "gauge",
+                "0 if the instance cannot follow its topic. Its log says why.",
+                is_healthy.into(),
+            ),
         ];
-        let lines = all.map(|(name, kind, help, value)| {
-            format!("# HELP kauri_registry_{name} {help}\n# TYPE kauri_registry_{name} {kind}\nkauri_registry_{name} {value}\n")
-        });
-        lines.concat()
+        all.concat()
     }
+}
+
+fn metric(name: &str, kind: &str, help: &str, value: u64) -> String {
+    format!("# HELP kauri_registry_{name} {help}\n# TYPE kauri_registry_{name} {kind}\nkauri_registry_{name} {value}\n")
 }
 
 fn charge(bytes: usize) -> u32 {

@@ -5,15 +5,23 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt,
     sync::Arc,
 };
 
-use kauri_schema::Schema;
+use kauri_client::Str;
+use kauri_protocol::Uuid;
+use kauri_schema::Reference;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::compatibility::Level;
+use crate::{
+    compatibility::Level,
+    stored::{Equality, Guid, Stored},
+};
 
+/// The settings of this subject are those of the whole registry.
+pub(crate) const GLOBAL: &str = "";
 const BYTES_MAX: usize = 256 << 20;
 /// About the memory of a version or a setting, without its texts.
 const ENTRY_BYTES: usize = 1 << 10;
@@ -36,16 +44,8 @@ pub(crate) enum Change {
     Register { subject: Arc<str>, version: i32, id: i32, stored: Arc<Stored>, origin: Option<String> },
     /// Without a version: all of them, and the subject's settings.
     Delete { subject: Arc<str>, version: Option<i32>, permanent: bool },
-    /// The empty subject has the global settings.
+    /// The subject may be [`GLOBAL`].
     Configure { subject: Arc<str>, settings: Settings },
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Stored {
-    #[serde(flatten)]
-    pub(crate) schema: Schema,
-    /// Hashes that are equal for equal schemas: as written, and normalized.
-    pub(crate) digests: [Arc<str>; 2],
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -62,31 +62,67 @@ pub(crate) struct Settings {
     pub(crate) mode: Option<Mode>,
 }
 
+/// The topic that holds a state. A restore or a mirror has another.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Origin {
+    pub(crate) topic: Uuid,
+    pub(crate) cluster: Str,
+}
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct State {
-    /// Names the cluster and the topic that hold this state. A restore or a mirror has another.
-    origin: String,
-    /// With the count of versions that have each.
-    schemas: BTreeMap<i32, (Arc<Stored>, usize)>,
-    /// By the normalized digest.
-    ids: BTreeSet<(Arc<str>, i32)>,
+    /// Empty until the cluster has responded.
+    cluster_id: Str,
+    /// `None` while there is no topic.
+    topic_id: Option<Uuid>,
+    schemas: BTreeMap<i32, Shared>,
+    /// An import can give one GUID several ids.
+    guids: BTreeSet<(Guid, i32)>,
     /// Sorted, and never empty.
     subjects: BTreeMap<Arc<str>, Vec<Version>>,
     settings: BTreeMap<Arc<str>, Settings>,
-    /// The highest id so far, and whether it was chosen under another origin.
-    last_id: (i32, bool),
+    highest_id: HighestId,
     changes: u64,
+    /// Without the metadata. Apply counts as 0.1.0 does, so that both take the same records during an upgrade.
     bytes: usize,
+    metadata_bytes: usize,
+}
+
+#[derive(Clone, Debug)]
+struct Shared {
+    stored: Arc<Stored>,
+    /// How many versions have it.
+    uses: usize,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct HighestId {
+    id: i32,
+    /// It was chosen under another origin, where later ones may be in use.
+    is_foreign: bool,
 }
 
 impl State {
-    /// An empty state for another topic. Records may still have the ids of this one.
-    pub(crate) fn successor(&self, origin: String) -> Self {
-        Self { origin, last_id: (self.last_id.0, self.last_id.0 > 0), ..Self::default() }
+    pub(crate) fn in_memory() -> Self {
+        Self { topic_id: Some(Uuid::default()), ..Self::default() }
     }
 
-    pub(crate) fn origin(&self) -> &str {
-        &self.origin
+    /// An empty state for another topic, or for none. Records may still have the ids of this one.
+    pub(crate) fn successor(&self, cluster_id: Str, topic_id: Option<Uuid>) -> Self {
+        let highest_id = HighestId { id: self.highest_id.id, is_foreign: self.highest_id.id > 0 };
+        Self { cluster_id, topic_id, highest_id, ..Self::default() }
+    }
+
+    pub(crate) fn cluster_id(&self) -> &str {
+        &self.cluster_id
+    }
+
+    pub(crate) fn topic_id(&self) -> Option<Uuid> {
+        self.topic_id
+    }
+
+    pub(crate) fn origin(&self) -> Option<Origin> {
+        self.topic_id.map(|topic| Origin { topic, cluster: self.cluster_id.clone() })
     }
 
     /// How many changes were applied.
@@ -95,29 +131,35 @@ impl State {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes + self.metadata_bytes
     }
 
     pub(crate) fn schema(&self, id: i32) -> Option<&Arc<Stored>> {
-        self.schemas.get(&id).map(|(stored, _)| stored)
+        self.schemas.get(&id).map(|shared| &shared.stored)
     }
 
-    pub(crate) fn schema_of(&self, version: &Version) -> &Schema {
-        &self.schemas[&version.id].0.schema
+    /// With their ids, the lowest first.
+    pub(crate) fn schemas(&self) -> impl Iterator<Item = (i32, &Stored)> {
+        self.schemas.iter().map(|(id, shared)| (*id, &*shared.stored))
     }
 
-    /// The ids of equal schemas. Imports can bring several.
-    pub(crate) fn ids_of(&self, stored: &Stored, normalizes: bool) -> impl Iterator<Item = i32> {
-        let [exact, normalized] = &stored.digests;
-        let ids = self.ids.range((Arc::clone(normalized), 0)..=(Arc::clone(normalized), i32::MAX)).map(|(_, id)| *id);
-        ids.filter(move |id| normalizes || self.schemas[id].0.digests[0] == *exact)
+    pub(crate) fn stored_of(&self, version: &Version) -> &Arc<Stored> {
+        &self.schemas[&version.id].stored
     }
 
-    /// Where the last id was chosen, later ones may be in use. The gap differs between two restores of one backup.
+    pub(crate) fn ids_of(&self, guid: Guid) -> impl Iterator<Item = i32> {
+        self.guids.range((guid, 0)..=(guid, i32::MAX)).map(|(_, id)| *id)
+    }
+
+    pub(crate) fn highest_id(&self) -> i32 {
+        self.highest_id.id
+    }
+
+    /// The gap after a foreign id differs between two restores of one backup.
     pub(crate) fn next_id(&self) -> Option<i32> {
-        let hash = Sha256::digest(&self.origin);
+        let hash = Sha256::digest(self.origin().unwrap_or_default().to_string());
         let gap = ID_GAP + i32::from_be_bytes([0, hash[0], hash[1], hash[2]]) % ID_GAP;
-        self.last_id.0.checked_add(if self.last_id.1 { gap } else { 1 })
+        self.highest_id.id.checked_add(if self.highest_id.is_foreign { gap } else { 1 })
     }
 
     /// With the soft-deleted ones.
@@ -125,12 +167,24 @@ impl State {
         self.subjects.get(subject).map_or(&[], |versions| versions)
     }
 
-    pub(crate) fn subjects(&self) -> impl Iterator<Item = (&str, &[Version])> {
-        self.subjects.iter().map(|(subject, versions)| (&**subject, &versions[..]))
+    /// Also if it is soft-deleted.
+    pub(crate) fn version(&self, subject: &str, number: i32) -> Option<&Version> {
+        self.versions(subject).iter().find(|version| version.number == number)
+    }
+
+    /// The newest version that is not deleted.
+    pub(crate) fn latest(&self, subject: &str) -> Option<&Version> {
+        self.versions(subject).iter().rfind(|version| !version.is_deleted)
     }
 
     pub(crate) fn all_versions(&self) -> impl Iterator<Item = (&str, &Version)> {
-        self.subjects().flat_map(|(subject, versions)| versions.iter().map(move |version| (subject, version)))
+        self.subjects.iter().flat_map(|(subject, versions)| versions.iter().map(|version| (&**subject, version)))
+    }
+
+    /// The versions whose schemas refer to this one, or to any of the subject.
+    pub(crate) fn users(&self, subject: &str, number: Option<i32>) -> impl Iterator<Item = (&str, &Version)> {
+        let is_named = move |it: &Reference| it.subject == subject && number.is_none_or(|number| number == it.version);
+        self.all_versions().filter(move |(_, it)| self.stored_of(it).schema().references.iter().any(is_named))
     }
 
     pub(crate) fn settings(&self, subject: &str) -> Settings {
@@ -139,14 +193,18 @@ impl State {
 
     /// The subject's own setting, or the global one, or the default.
     pub(crate) fn in_force<T: Default>(&self, subject: &str, setting: fn(Settings) -> Option<T>) -> T {
-        setting(self.settings(subject)).or(setting(self.settings(""))).unwrap_or_default()
+        setting(self.settings(subject)).or(setting(self.settings(GLOBAL))).unwrap_or_default()
     }
 
     pub(crate) fn has_room_for(&self, change: &Change) -> bool {
+        self.fits(change, self.bytes())
+    }
+
+    fn fits(&self, change: &Change, used_bytes: usize) -> bool {
         match change {
-            Change::Register { stored, .. } => self.bytes + ENTRY_BYTES + stored.bytes() <= BYTES_MAX,
+            Change::Register { stored, .. } => used_bytes + ENTRY_BYTES + stored.schema_bytes() <= BYTES_MAX,
             Change::Configure { subject, .. } => {
-                self.settings.contains_key(subject) || self.bytes + ENTRY_BYTES <= BYTES_MAX
+                self.settings.contains_key(subject) || used_bytes + ENTRY_BYTES <= BYTES_MAX
             }
             Change::Delete { .. } => true,
         }
@@ -154,48 +212,75 @@ impl State {
 
     /// Returns false, and changes nothing, if the change would break an invariant. No instance writes such a one.
     pub(crate) fn apply(&mut self, change: Change) -> bool {
+        if !self.fits(&change, self.bytes) || !self.is_valid(&change) {
+            return false;
+        }
         match change {
-            _ if !self.has_room_for(&change) => return false,
             Change::Register { subject, version, id, stored, origin } => {
-                let Err(at) = self.versions(&subject).binary_search_by_key(&version, |it| it.number) else {
-                    return false;
-                };
-                if id.min(version) < 1 || self.schema(id).is_some_and(|known| known.digests != stored.digests) {
-                    return false;
-                }
-                self.subjects
-                    .entry(subject)
-                    .or_default()
-                    .insert(at, Version { number: version, id, is_deleted: false });
-                self.bytes += ENTRY_BYTES
-                    + if self.ids.insert((Arc::clone(&stored.digests[1]), id)) { stored.bytes() } else { 0 };
-                self.schemas.entry(id).or_insert((stored, 0)).1 += 1;
-                if id > self.last_id.0 {
-                    self.last_id = (id, origin.as_ref() != Some(&self.origin));
+                self.register(subject, Version { number: version, id, is_deleted: false }, stored);
+                if id > self.highest_id.id {
+                    let is_own = origin.zip(self.origin()).is_some_and(|(chosen_in, own)| chosen_in == own.to_string());
+                    self.highest_id = HighestId { id, is_foreign: !is_own };
                 }
             }
-            Change::Delete { subject, version, permanent } => {
-                let Some(mut versions) = self.subjects.remove(&subject) else { return false };
-                let is_named = |it: &mut Version| version.is_none_or(|number| number == it.number);
-                versions.iter_mut().for_each(|it| it.is_deleted |= is_named(it));
-                versions.extract_if(.., |it| permanent && is_named(it)).for_each(|it| self.release(it.id));
-                if version.is_none() {
-                    self.configure(Arc::clone(&subject), Settings::default());
-                }
-                self.subjects.extend((!versions.is_empty()).then_some((subject, versions)));
-            }
+            Change::Delete { subject, version, permanent } => self.delete(subject, version, permanent),
             Change::Configure { subject, settings } => self.configure(subject, settings),
         }
         self.changes += 1;
         true
     }
 
+    fn is_valid(&self, change: &Change) -> bool {
+        match change {
+            Change::Register { subject, version, id, stored, .. } => {
+                *id.min(version) >= 1
+                    && self.version(subject, *version).is_none()
+                    && self.schema(*id).is_none_or(|known| known.is_spelled_as(stored, Equality::Exact))
+            }
+            Change::Delete { subject, .. } => self.subjects.contains_key(subject),
+            Change::Configure { .. } => true,
+        }
+    }
+
+    fn register(&mut self, subject: Arc<str>, version: Version, stored: Arc<Stored>) {
+        let versions = self.subjects.entry(subject).or_default();
+        versions.insert(versions.partition_point(|it| it.number < version.number), version);
+        self.bytes += ENTRY_BYTES;
+        if !self.schemas.contains_key(&version.id) {
+            self.bytes += stored.schema_bytes();
+            self.metadata_bytes += stored.metadata_bytes();
+            self.guids.insert((stored.guid(), version.id));
+        }
+        self.schemas.entry(version.id).or_insert(Shared { stored, uses: 0 }).uses += 1;
+    }
+
+    fn delete(&mut self, subject: Arc<str>, number: Option<i32>, permanent: bool) {
+        let mut kept = Vec::new();
+        for version in self.subjects.remove(&subject).unwrap_or_default() {
+            if number.is_some_and(|number| number != version.number) {
+                kept.push(version);
+            } else if permanent {
+                self.release(version.id);
+            } else {
+                kept.push(Version { is_deleted: true, ..version });
+            }
+        }
+        if number.is_none() {
+            self.configure(Arc::clone(&subject), Settings::default());
+        }
+        if !kept.is_empty() {
+            self.subjects.insert(subject, kept);
+        }
+    }
+
     fn release(&mut self, id: i32) {
-        let (stored, uses) = self.schemas.get_mut(&id).expect("each version has a schema");
-        (*uses, self.bytes) = (*uses - 1, self.bytes - ENTRY_BYTES);
+        let Shared { stored, uses } = self.schemas.get_mut(&id).expect("each version has a schema");
+        *uses -= 1;
+        self.bytes -= ENTRY_BYTES;
         if *uses == 0 {
-            self.bytes -= stored.bytes();
-            self.ids.remove(&(Arc::clone(&stored.digests[1]), id));
+            self.bytes -= stored.schema_bytes();
+            self.metadata_bytes -= stored.metadata_bytes();
+            self.guids.remove(&(stored.guid(), id));
             self.schemas.remove(&id);
         }
     }
@@ -209,9 +294,29 @@ impl State {
     }
 }
 
-impl Stored {
-    fn bytes(&self) -> usize {
-        self.schema.text.len()
-            + self.schema.references.iter().map(|it| 100 + it.name.len() + it.subject.len()).sum::<usize>()
+/// As a record has it.
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.topic, self.cluster)
+    }
+}
+
+/// For logs. The subject comes last, because the audit log cuts a long text.
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Register { subject, version, id, .. } => {
+                write!(f, "register id {id} as version {version} of Subject:{subject}")
+            }
+            Self::Delete { subject, version, permanent } => {
+                let verb = if *permanent { "permanently delete" } else { "soft-delete" };
+                let what = version.map_or("all versions".to_owned(), |number| format!("version {number}"));
+                write!(f, "{verb} {what} of Subject:{subject}")
+            }
+            Self::Configure { subject, settings } => {
+                let scope = if &**subject == GLOBAL { "the registry" } else { "Subject:" };
+                write!(f, "set {} for {scope}{subject}", serde_json::json!(settings))
+            }
+        }
     }
 }

@@ -6,9 +6,9 @@ import urllib.request
 
 from harness import PASSWORD, free_port, until
 from harness.clusters import Kauri
-from harness.programs import Program, run, secret
+from harness.programs import WORK, Program, run, secret
 from harness.servers import Registry
-from subjects import encoded, offer, ok, record, refused
+from subjects import body, encoded, offer, ok, record, refused
 
 
 def login(user, password=PASSWORD):
@@ -51,6 +51,57 @@ def test_the_acls_of_the_caller_decide(full):
             cluster.kill(0)
             ok(least.rest("GET", "/schemas/ids/1", headers=login("bob")))
             assert PASSWORD not in least.log() + admin.log()
+
+
+def changes_of(subject):
+    """Every route that changes a subject, in an order in which all succeed, with the operation that it needs."""
+    return [
+        ("write", "POST", f"/subjects/{subject}/versions", body('"long"')),
+        ("write", "POST", f"/subjects/:.:{subject}/versions", {"metadata": {"properties": {"owner": "me"}}}),
+        ("alter-configs", "PUT", f"/config/{subject}", {"compatibility": "NONE"}),
+        ("alter-configs", "DELETE", f"/config/{subject}", None),
+        ("alter-configs", "PUT", f"/mode/{subject}", {"mode": "READONLY"}),
+        ("alter-configs", "DELETE", f"/mode/{subject}", None),
+        ("delete", "DELETE", f"/subjects/{subject}/versions/1", None),
+        ("delete", "DELETE", f"/subjects/{subject}/versions/1?permanent=true", None),
+        ("delete", "DELETE", f"/subjects/{subject}", None),
+        ("delete", "DELETE", f"/subjects/{subject}?permanent=true", None),
+    ]
+
+
+def test_a_subject_has_the_acls_of_its_topic():
+    audit = WORK / "audit.log"
+    with Kauri(1, is_secure=True, audit_log=audit) as cluster:
+        own, *_ = map(cluster.add_user, ["registry", "producer", "shop", "bank"])
+        cluster.kauri("acl allow registry --operation create,read,write,describe-configs --topic _kauri_schemas")
+        cluster.kauri("acl allow producer --produce bank.payments")
+        cluster.kauri("acl allow shop --operation all --prefixed --topic shop.")
+        cluster.kauri("acl allow bank --operation delete,alter-configs --prefixed --topic bank.")
+        with Registry(cluster, *own) as registry:
+            refused(offer(registry, "bank.payments-value", '"int"', headers=login("shop")), 40301)
+            assert "_kauri_schemas" not in cluster.kauri("topic list")
+            ok(offer(registry, "bank.payments-value", '"int"', headers=login("producer")))
+            changes = changes_of("bank.payments-value")
+            for operation, *request in changes:
+                allowed = "producer" if operation == "write" else "bank"
+                for user in {"producer", "shop", "bank"} - {allowed}:
+                    refused(registry.rest(*request, login(user)), 40301, f"--operation {operation} --topic bank.payments`")
+                ok(registry.rest(*request, login(allowed)))
+
+            for path, content in ("/config", {"compatibility": "NONE"}), ("/mode?force=true", {"mode": "IMPORT"}):
+                for method in "PUT", "DELETE":
+                    refused(registry.rest(method, path, content, login("shop")), 40301, "_kauri_schemas")
+            # Records of the deleted subject still have the id 1.
+            ok(registry.rest("PUT", "/mode/shop.Order", {"mode": "IMPORT"}, login("shop")))
+            refused(registry.rest("POST", "/subjects/shop.Order/versions", body('"string"') | {"id": 1}, login("shop")), 40301)
+
+            until("the last change is in both logs", lambda: all("Subject:shop.Order" in it for it in (audit.read_text(), registry.log())))
+            assert registry.log().count("a change is made") == len(changes) + 2
+            lines = [json.loads(line) for line in audit.read_text().splitlines()]
+            commands = {it["resource"]: it["principal"] for it in lines if it.get("api") == "AuthorizeSchemaChange" and it["outcome"] == "command"}
+            # Both removals of a setting leave the same settings.
+            assert len(commands) == len(changes) + 1
+            assert commands["permanently delete all versions of Subject:bank.payments-value"] == "User:bank"
 
 
 def test_a_valid_login_is_not_audited_as_failed():
