@@ -15,9 +15,11 @@ pub(super) enum SchemaError {
     )]
     NoConsentToDeleteSchemas,
     #[error(
-        "the import is incomplete. Records whose id has another schema here would be misread: delete those subjects \
-         here permanently, or import into an empty registry"
+        "nothing was changed. Records whose id is left out could not be read, or would be misread, and clients apply no \
+         rule that is left out. An empty registry has no other schemas in the way; --partial imports the rest"
     )]
+    ImportRefused,
+    #[error("the import is incomplete: this registry has changed meanwhile, or runs another version; run it again")]
     NotImported,
 }
 
@@ -25,7 +27,7 @@ impl CommandError for SchemaError {
     fn exit_status(&self) -> ExitStatus {
         match self {
             Self::NoSchemaFormat(_) => ExitStatus::Usage,
-            Self::NoConsentToDeleteSchemas => ExitStatus::Refused,
+            Self::NoConsentToDeleteSchemas | Self::ImportRefused => ExitStatus::Refused,
             Self::Incompatible(_) | Self::NotImported => ExitStatus::Failed,
         }
     }

@@ -92,7 +92,12 @@ def test_an_import_keeps_ids_and_can_be_repeated(registry, other):
     register(registry, "both", record("There"))
     registry.kauri(f"schema register clash --id {own}", secret("clash.avsc", '"int"'))
     register(registry, "later", record("Later"))
-    other.kauri(command, code=1, prints=f"(?s)version 1 of both has another schema.*the id {own} has another schema")
+    before = contents(other)
+    named = f"(?s)version 1 of both has another schema.*the id {own} has another schema"
+    other.kauri(command, code=3, prints=named)
+    other.kauri(command, "--partial", "--dry-run", prints=named)
+    assert contents(other) == before
+    other.kauri(command, "--partial", prints=named)
     other.kauri(f"schema get --id {own}", prints="Here")
     other.kauri("schema get later", prints="Later")
     assert ok(other.rest("GET", "/mode")) == {"mode": "READWRITE"}
