@@ -90,6 +90,20 @@ impl ClusterKey {
         (certificate.pem(), Secret::new(key.serialize_pem()))
     }
 
+    /// A password for a service's user. Whoever has the key computes the same one.
+    pub fn password_of(&self, user: &str) -> Secret {
+        Secret::new(kauri_protocol::sasl::scram::printable(
+            self.0[0].derive("service password", user.as_bytes()).expose(),
+        ))
+    }
+
+    /// A new certificate for a server with these host names, and its private key. It is no login. `None` if a name is
+    /// not ASCII.
+    pub fn server_certificate_pem(&self, names: Vec<String>) -> Option<(String, Secret)> {
+        let (certificate, key) = self.sign("Kauri service", names, vec![ExtendedKeyUsagePurpose::ServerAuth]).ok()?;
+        Some((certificate.pem(), Secret::new(key.serialize_pem())))
+    }
+
     pub(super) fn roots(&self) -> RootCertStore {
         let mut roots = RootCertStore::empty();
         self.0.iter().for_each(|key| roots.add(authority(key).der().clone()).expect("a generated CA is a valid root"));

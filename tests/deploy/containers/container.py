@@ -11,6 +11,7 @@ The caller provides the namespaces, in which /var/lib/kauri is the container's v
 import json
 import os
 import re
+import subprocess
 import sys
 from pathlib import Path
 
@@ -29,7 +30,16 @@ def image(variables, arguments):
 def pod(file, index):
     wanted = "Deployment" if index == "registry" else "StatefulSet"
     [owner] = [it for it in yaml.safe_load_all(Path(file).read_text()) if it and it["kind"] == wanted]
-    [container] = owner["spec"]["template"]["spec"]["containers"]
+    spec = owner["spec"]["template"]["spec"]
+    for first in spec.get("initContainers", []):
+        variables, command = of_pod(owner, first, index)
+        subprocess.run(command, env={"PATH": os.environ["PATH"], **variables}, check=True)
+    [container] = spec["containers"]
+    assert index != "registry" or all(it["name"] != "key" for it in container.get("volumeMounts", [])), "the registry has the cluster key"
+    return of_pod(owner, container, index)
+
+
+def of_pod(owner, container, index):
     fields = {"metadata.name": f"{owner['metadata']['name']}-{index}", "metadata.labels['apps.kubernetes.io/pod-index']": index}
     variables = {}
 
@@ -41,9 +51,9 @@ def pod(file, index):
         variables[it["name"]] = expand(it["value"]) if "value" in it else fields[it["valueFrom"]["fieldRef"]["fieldPath"]]
     # Kubernetes sets these for Services with the names kauri and kauri-registry.
     links = {"KAURI_PORT": "tcp://10.96.0.7:9092", "KAURI_SERVICE_HOST": "10.96.0.7", "KAURI_REGISTRY_PORT": "tcp://10.96.0.8:8081"}
-    # The Secret's mount point does not exist here.
+    # The mount points do not exist here.
     variables = {name: value.replace("/etc/kauri/", "/var/lib/kauri/") for name, value in variables.items()}
-    return links | variables, [expand(word) for word in container["command"]]
+    return links | variables, [expand(word).replace("/run/registry", "/var/lib") for word in container["command"]]
 
 
 def service(file, name):

@@ -2,6 +2,9 @@
 {{- $name := print (include "kauri.name" .) "-registry" }}
 {{- $short := print $name "." .Release.Namespace }}
 {{- $hosts := concat (list $name $short (print $short ".svc") (include "kauri.registryDomain" .)) .Values.registry.hosts }}
+{{- $image := print .Values.image.repository ":" (.Values.image.tag | default .Chart.AppVersion) | quote }}
+{{- $bootstrap := print (include "kauri.domain" .) ":9092" | quote }}
+{{- $confined := "{allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}" }}
 {{- /* The Service, the budget and the policy of the nodes must not select these pods. */}}
 {{- $selector := dict "app.kubernetes.io/name" "kauri-registry" "app.kubernetes.io/instance" .Release.Name | toJson -}}
 apiVersion: v1
@@ -55,38 +58,65 @@ spec:
           labelSelector:
             matchLabels: {{ $selector }}
       {{- end }}
+      {{- if not .Values.insecure }}
+      # Only this container gets the cluster key, and it ends before the registry starts.
+      initContainers:
+        - name: user
+          image: {{ $image }}
+          command:
+            - sh
+            - -ec
+            - |
+              kauri key credentials /run/registry --user kauri-registry --hosts {{ join "," $hosts | squote }}
+              kauri user password kauri-registry --new-password-file /run/registry/password --timeout 5m ||
+                kauri user add kauri-registry --new-password-file /run/registry/password
+              kauri acl allow kauri-registry --operation create,read,write,describe-configs --topic _kauri_schemas
+          env:
+            - {name: KAURI_BOOTSTRAP, value: {{ $bootstrap }}}
+            - {name: KAURI_CLUSTER_KEY, value: /etc/kauri/cluster.key}
+          resources: {{ toJson .Values.registry.resources }}
+          securityContext: {{ $confined }}
+          volumeMounts:
+            - {name: key, mountPath: /etc/kauri, readOnly: true}
+            - {name: credentials, mountPath: /run/registry}
+      {{- end }}
       containers:
         - name: registry
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: {{ $image }}
           command:
             - kauri
             - registry
             - --listen=0.0.0.0:8081
             - --allow-host={{ join "," $hosts }}
-            - {{ .Values.insecure | ternary "--insecure" "--listen-tls" }}
-          env:
-            - {name: KAURI_BOOTSTRAP, value: "{{ include "kauri.domain" . }}:9092"}
-            {{- if not .Values.insecure }}
-            - {name: KAURI_CLUSTER_KEY, value: /etc/kauri/cluster.key}
+            - --log-format={{ (.Values.settings).log_format | default "human" }}
+            {{- if .Values.insecure }}
+            - --insecure
+            {{- else }}
+            - --listen-certificate=/run/registry/certificate.pem
+            - --listen-key=/run/registry/key.pem
+            - --ca=/run/registry/ca.pem
+            - --user=kauri-registry
+            - --password-file=/run/registry/password
             {{- end }}
+          env:
+            - {name: KAURI_BOOTSTRAP, value: {{ $bootstrap }}}
           ports:
             - {name: registry, containerPort: 8081}
-          # /health does not depend on the cluster, so known ids are still served while that is down.
-          {{- range list "livenessProbe" "readinessProbe" }}
-          {{ . }}:
-            httpGet: {path: /health, port: registry, scheme: {{ $.Values.insecure | ternary "HTTP" "HTTPS" }}}
+          # An outage of the cluster fails neither, so known ids are still served. A restart cures nothing that fails /health.
+          {{- range $probe, $path := dict "livenessProbe" "/metrics" "readinessProbe" "/health" }}
+          {{ $probe }}:
+            httpGet: {path: {{ $path }}, port: registry, scheme: {{ $.Values.insecure | ternary "HTTP" "HTTPS" }}}
             timeoutSeconds: 5
           {{- end }}
           resources: {{ toJson .Values.registry.resources }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          securityContext: {{ $confined }}
       {{- if not .Values.insecure }}
           volumeMounts:
-            - {name: key, mountPath: /etc/kauri, readOnly: true}
+            - {name: credentials, mountPath: /run/registry, readOnly: true}
       volumes:
         - name: key
           secret: {secretName: {{ .Values.clusterKeySecret | default (include "kauri.name" .) }}, defaultMode: 288}
+        - name: credentials
+          emptyDir: {medium: Memory}
       {{- end }}
 {{- end }}
