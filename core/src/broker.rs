@@ -533,6 +533,9 @@ impl Broker {
                 StorageEvent::Refused(Waiter { request, part }, error) => {
                     self.waits.notify(request, Event::Controller { part, outcome: Err(error) });
                 }
+                StorageEvent::LossChecked(waiter, verdict) => {
+                    self.waits.notify(waiter.request, Event::LossChecked { verdict });
+                }
                 StorageEvent::ConfirmMetadata(since) => {
                     let version = self.cluster.image().version();
                     self.cluster.controller_client_mut().is_current(version, since);

@@ -319,7 +319,7 @@ const fn how_to_make_room(tiering: Tiering) -> &'static str {
              the oldest records for good: see docs/operations/operations.md#disk-space"
         }
         Tiering::Used => {
-            "for tiered topics run `kauri topic configure TOPIC --set local.retention.bytes=...`, with \
+            "for tiered topics run `kauri topic configure TOPIC --set local.retention.bytes=0`, with \
              remote.log.copy.disable=false; or enlarge the disk. Neither loses a record. A lower retention.bytes deletes \
              the oldest records for good, first those in remote storage: see docs/operations/operations.md#disk-space"
         }

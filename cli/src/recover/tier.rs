@@ -39,10 +39,8 @@ struct Opened {
 impl Tier {
     pub(super) fn open(location: Option<&str>, plan: &Plan) -> Result<Self, Failure> {
         let Some(location) = location else { return Ok(Self { opened: None, ends: BTreeMap::new() }) };
-        let directory_of = |group| Some((group, plan.name(group)?.tier_directory.as_deref()?));
-        let directories = plan.sole_voters().filter_map(|(group, _)| directory_of(group)).collect();
         let runtime = runtime()?;
-        let tails = runtime.block_on(Tails::open(location, directories))?;
+        let tails = runtime.block_on(Tails::open(location, plan))?;
         Ok(Self { ends: tails.ends(), opened: Some(Opened { location: location.to_owned(), tails, runtime }) })
     }
 
@@ -66,14 +64,25 @@ impl Tier {
         let mut text = String::new();
         for (group, end) in &self.ends {
             if let Some(name) = plan.name(*group).filter(|_| plan.offsets(*group).is_none_or(|it| it.end < *end)) {
-                text +=
-                    &format!("\n{name}: the tier has further records up to offset {}, which are added\n", end.0 - 1);
+                text += &format!(
+                    "\n{name}: the tier reaches offset {}; what continues this copy without a gap is added\n",
+                    end.0 - 1
+                );
             }
         }
-        let is_tiered = |group| plan.name(group).is_some_and(|name| name.tier_directory.is_some());
+        let is_tiered = |group| plan.name(group).is_some_and(|name| name.configs.is_tiered());
         if self.opened.is_none() && stale_groups(plan).any(is_tiered) {
             text += "\nGive --tier with the nodes' remote_storage together with --yes, and tiered partitions also keep the \
                      records that were uploaded after their copies end.\n";
+        }
+        if let Some(opened) = &self.opened {
+            if plan.groups.iter().any(|it| it.verdict == Verdict::Healthy && is_tiered(it.group)) {
+                text += "\nA partition with a majority here takes nothing from the tier. If these directories come from \
+                         snapshots, give --restored.\n";
+            }
+            for warning in opened.tails.warnings() {
+                text += &format!("\nWARNING: {warning}\n");
+            }
         }
         text + &self.advice(&self.topics_to_restore(plan, None))
     }
@@ -109,7 +118,7 @@ impl Tier {
             );
             json!({ "partition": plan.name(*group).map(ToString::to_string), "uploaded_end": end.0, "added": added })
         });
-        partitions.collect()
+        json!({ "partitions": Value::from_iter(partitions), "warnings": self.opened.as_ref().map(|it| it.tails.warnings()) })
     }
 
     /// The tiered topics with a partition that is lost, or that may end before its uploads do.
@@ -120,8 +129,10 @@ impl Tier {
             self.ends.iter().filter(|(group, end)| replayed(outcomes, **group).is_some_and(|it| it.end < **end));
         let groups =
             without_copy.chain(plan.absent.iter().copied()).chain(unread).chain(short.map(|(group, _)| *group));
-        let names = groups.filter_map(|group| plan.name(group));
-        names.filter(|name| name.tier_directory.is_some()).map(|name| name.topic.as_str()).collect()
+        // A topic may have become tiered after these copies were made.
+        let names = groups
+            .filter_map(|group| plan.name(group).filter(|it| it.configs.is_tiered() || self.ends.contains_key(&group)));
+        names.map(|name| name.topic.as_str()).collect()
     }
 
     fn advice(&self, topics: &BTreeSet<&str>) -> String {

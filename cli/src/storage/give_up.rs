@@ -126,7 +126,7 @@ impl CommandError for GiveUpError {
 }
 
 fn parse_offsets(text: &str) -> Result<Range<i64>, &'static str> {
-    let parse = |(first, last): (&str, &str)| Some(first.parse().ok()?..last.parse::<i64>().ok()?.checked_add(1)?);
+    let parse = |(first, last): (&str, &str)| Some(first.parse().ok()?..last.parse::<i64>().ok()?.saturating_add(1));
     let offsets = text.split_once('-').and_then(parse).filter(|offsets| !offsets.is_empty());
     offsets.ok_or("give the first and the last offset, as in 800-899")
 }

@@ -241,13 +241,14 @@ impl Verify {
             if !before.partitions.contains_key(&directory) && !after.contains_key(&directory) {
                 let listed = with_retries(RETRY_FOR, || store.list(&directory)).await.map_err(StorageError::Store)?;
                 let bytes = listed.objects.iter().map(|(_, bytes)| bytes).sum();
-                text += &format!("{directory}: {} of no partition of this cluster\n", size(bytes));
+                text += &format!("{directory}: {} of no tiered partition of this cluster\n", size(bytes));
                 unknown.push(json!({ "directory": directory, "bytes": bytes }));
             }
         }
         if !unknown.is_empty() {
             text += "those of a deleted topic go by themselves, by default after a day; until then `kauri restore --tier` \
-                     brings it back. Remove others by hand only if no other cluster uses this tier\n";
+                     brings it back. Others may be the only copy of records that a recovery has forgotten: restore \
+                     them before you remove them\n";
         }
         let others = if self.topic.is_none() { other_tiers(&store, &tier).await } else { Vec::new() };
         for other in &others {

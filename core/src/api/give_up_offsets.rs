@@ -1,6 +1,7 @@
 //! GiveUpOffsets: turns a loss in the tier into a gap, which readers skip.
 //!
-//! Invariant: only a loss that a leader has confirmed and recorded is given up, so a wrong offset hides no record.
+//! Invariant: only a loss that is recorded, and that new reads confirm, is described or given up. So a wrong offset
+//! hides no record.
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -16,21 +17,30 @@ use crate::{
     broker::Broker,
     ids::{FeatureLevel, GroupId, LeaderEpoch, Offset, ProducerId, Waiter},
     log::segment::Row,
-    partition::{Aborted, AppendOutcome, PartitionCommand, PartitionState},
+    partition::{Aborted, AppendOutcome, Loss, PartitionCommand, PartitionState},
     replicas::ProposalOrigin,
     time::Now,
-    waits::ControllerError,
+    waits::{ControllerError, LossVerdict},
 };
 
-enum Decision {
-    Describe(Option<DescribedLoss>),
-    Propose { group: GroupId, command: PartitionCommand, loss: DescribedLoss },
+struct Found {
+    group: GroupId,
+    loss: Loss,
+    described: DescribedLoss,
+    /// `None` without consent.
+    command: Option<PartitionCommand>,
 }
 
 #[derive(Debug)]
 struct Pending {
     partition: String,
     loss: DescribedLoss,
+}
+
+waits_for! {
+    enum Checked {
+        LossChecked { verdict: LossVerdict },
+    }
 }
 
 waits_for! {
@@ -49,19 +59,50 @@ pub(super) fn start(
     if let Err(code) = access(broker, context).topic(Operation::Delete, &request.topic) {
         return respond(context, Err(code.into()));
     }
-    match decide(broker, &request) {
-        Ok(Decision::Propose { group, command, loss }) => {
-            let origin = ProposalOrigin::Produce(Waiter { request: context.id, part: 0 });
-            broker.replicas.propose_to_partition(&broker.network, group, command, origin);
-            broker.waits.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
-            wait(Pending { partition: format!("{}-{}", request.topic, request.partition_index), loss }, resume)
+    match find(broker, &request) {
+        Ok(Some(found)) => {
+            let waiter = Waiter { request: context.id, part: 0 };
+            broker.with_storage(|storage, host| storage.check_loss(host, now, found.group, &found.loss, waiter));
+            wait(request, on_checked)
         }
-        Ok(Decision::Describe(loss)) => respond(context, Ok(loss)),
-        Err(error) => respond(context, Err(error)),
+        result => respond(context, result.map(|_| None)),
     }
 }
 
-fn decide(broker: &Broker, request: &GiveUpOffsetsRequest) -> Result<Decision, ControllerError> {
+fn on_checked(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: GiveUpOffsetsRequest,
+    Checked::LossChecked { verdict }: Checked,
+) -> Progress {
+    let found = match verdict {
+        // The leadership may have ended meanwhile. A consent names its offsets, so it fits no other loss.
+        LossVerdict::Lost => find(broker, &request),
+        LossVerdict::Back => Ok(None),
+        LossVerdict::Elsewhere(node) => Err(refusal(&format!(
+            "offset {} is not lost: node {node} reads it from its remote_storage. Check the location and the mount of node {}",
+            request.offset, broker.config.node
+        ))),
+        LossVerdict::Unknown(reason) => {
+            Err(refusal(&format!("the loss of offset {} cannot be confirmed now: {reason}", request.offset)))
+        }
+    };
+    match found {
+        Ok(Some(Found { group, described, command: Some(command), .. })) => {
+            let origin = ProposalOrigin::Produce(Waiter { request: context.id, part: 0 });
+            broker.replicas.propose_to_partition(&broker.network, group, command, origin);
+            broker.waits.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
+            wait(
+                Pending { partition: format!("{}-{}", request.topic, request.partition_index), loss: described },
+                resume,
+            )
+        }
+        result => respond(context, result.map(|found| found.map(|found| found.described))),
+    }
+}
+
+fn find(broker: &Broker, request: &GiveUpOffsetsRequest) -> Result<Option<Found>, ControllerError> {
     let GiveUpOffsetsRequest { topic, partition_index, offset, consent } = request;
     let group =
         broker.cluster.led_group(&broker.network, &broker.replicas, topic, *partition_index, LeaderEpoch::UNKNOWN);
@@ -70,7 +111,7 @@ fn decide(broker: &Broker, request: &GiveUpOffsetsRequest) -> Result<Decision, C
     if broker.image().level() < FeatureLevel::SECOND {
         return Err(refusal("this needs feature level 2; run `kauri upgrade finalize`"));
     }
-    let Some(found) = state.losses().largest_at(Offset(*offset)) else { return Ok(Decision::Describe(None)) };
+    let Some(found) = state.losses().largest_at(Offset(*offset)) else { return Ok(None) };
     let row = found.row;
     let scan = state.aborted().scan_for(row.offsets());
     if !scan.remaining().is_empty() && scan.remaining().start < state.log_start() {
@@ -78,7 +119,7 @@ fn decide(broker: &Broker, request: &GiveUpOffsetsRequest) -> Result<Decision, C
             "a backup holds deleted records that depend on these offsets; try again when it has ended",
         ));
     }
-    let loss = DescribedLoss {
+    let described = DescribedLoss {
         start_offset: row.start.0,
         end_offset: row.end.0,
         name: found.name.as_str().into(),
@@ -86,10 +127,8 @@ fn decide(broker: &Broker, request: &GiveUpOffsetsRequest) -> Result<Decision, C
         scan_from: scan.remaining().start.0,
         markers_from: scan.markers_from().0,
     };
-    match consent {
-        Some(consent) => Ok(Decision::Propose { group, command: command(state, row, consent)?, loss }),
-        None => Ok(Decision::Describe(Some(loss))),
-    }
+    let command = consent.as_ref().map(|consent| command(state, row, consent)).transpose()?;
+    Ok(Some(Found { group, loss: found.clone(), described, command }))
 }
 
 fn command(state: &PartitionState, row: Row, consent: &Consent) -> Result<PartitionCommand, ControllerError> {

@@ -8,9 +8,9 @@ use std::{collections::BTreeMap, fmt};
 use super::Directory;
 use crate::{
     command::{ApplyOutput, CommandHeader, Entry, StateMachine},
-    ids::{GroupId, LogIndex, NodeId, PartitionIndex, ReplicaId},
+    ids::{GroupId, LogIndex, NodeId, PartitionIndex, ReplicaId, TopicId},
     log::record::EntryKind,
-    metadata::{MetadataImage, MetadataState, TopicName},
+    metadata::{MetadataImage, MetadataState, TopicConfigs, TopicName},
     startup::ScannedGroup,
 };
 
@@ -19,8 +19,8 @@ use crate::{
 pub struct PartitionName {
     pub topic: TopicName,
     pub partition: PartitionIndex,
-    /// Its directory in remote storage, if it is tiered. That may have records which no data directory has.
-    pub tier_directory: Option<String>,
+    pub topic_id: TopicId,
+    pub configs: TopicConfigs,
 }
 
 impl fmt::Display for PartitionName {
@@ -85,9 +85,15 @@ pub(super) fn names(image: &MetadataImage) -> BTreeMap<GroupId, PartitionName> {
     let partitions = image.topics().flat_map(|topic| {
         let index = (0..).map(PartitionIndex);
         topic.partitions.iter().zip(index).map(|(partition, index)| {
-            let tier = image.tier().filter(|_| topic.configs.is_tiered());
-            let tier_directory = tier.map(|tier| tier.directory(partition.group, topic.id));
-            (partition.group, PartitionName { topic: topic.name.clone(), partition: index, tier_directory })
+            (
+                partition.group,
+                PartitionName {
+                    topic: topic.name.clone(),
+                    partition: index,
+                    topic_id: topic.id,
+                    configs: topic.configs.clone(),
+                },
+            )
         })
     });
     partitions.collect()

@@ -29,7 +29,7 @@ use self::{
 use crate::{
     broker::Start,
     config::{Endpoint, NodeConfig, PeerConfig},
-    ids::{ClusterId, DirectoryId, GroupId, LogIndex, NodeId, Offset, OperationId, ReplicaId},
+    ids::{ClusterId, DirectoryId, GroupId, LogIndex, NodeId, Offset, OperationId, ReplicaId, TierId},
     io::{Directory as DirectoryName, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName},
     limits,
     log::{
@@ -84,6 +84,8 @@ pub struct Plan {
     pub absent: Vec<GroupId>,
     /// Replicas that this build has quarantined. After the plan is carried out, they retry the entry that failed.
     pub held: Vec<QuarantinedReplica>,
+    /// The directory of the cluster in remote storage.
+    pub tier: Option<TierId>,
     restore: Option<Restore>,
     /// The resulting offsets of the partitions that would be rebuilt.
     offsets: BTreeMap<GroupId, Offsets>,
@@ -229,6 +231,7 @@ impl Plan {
             groups,
             absent,
             held,
+            tier: latest.tier().or(image.tier()).map(|tier| tier.id),
             restore: None,
             offsets: BTreeMap::new(),
             names,

@@ -85,7 +85,7 @@ use crate::{
     },
     metadata::{MetadataCommand, MetadataImage},
     network::{Decoded, Network},
-    partition::PartitionCommand,
+    partition::{Loss, PartitionCommand},
     process::Process,
     replicas::{Machine, Replica, Replicas},
     replication::{
@@ -97,7 +97,7 @@ use crate::{
     },
     rng::Rng,
     time::{Monotonic, Now},
-    waits::{ControllerError, ReadOutcome},
+    waits::{ControllerError, LossVerdict, ReadOutcome},
 };
 
 /// The schedules, budgets and pending operations of checkpoints and partition logs.
@@ -157,6 +157,7 @@ pub(crate) enum StorageEvent {
     Call(Monotonic, MetadataCommand, Option<Waiter>),
     /// An adoption of the tier has failed.
     Refused(Waiter, ControllerError),
+    LossChecked(Waiter, LossVerdict),
     /// [`Host::image_as_of`] must pass this time.
     ConfirmMetadata(Monotonic),
     /// The payloads of Raft entries from this index on; `None` for damaged ones.
@@ -320,6 +321,11 @@ impl Storage {
 
     pub(crate) fn on_store_result(&mut self, host: &mut Host<'_>, now: Now, id: OperationId, result: StoreResult) {
         self.tier.on_result(host, &mut self.queues, now, id, result);
+    }
+
+    /// Reads a recorded loss again. The waiter gets one event.
+    pub(crate) fn check_loss(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, loss: &Loss, waiter: Waiter) {
+        self.tier.check_loss(host, &mut self.queues, now.monotonic, group, loss, waiter);
     }
 
     pub(crate) fn on_read_back(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) -> Decoded {

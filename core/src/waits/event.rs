@@ -29,6 +29,9 @@ pub(crate) enum Event {
         part: u32,
         outcome: ReadOutcome,
     },
+    LossChecked {
+        verdict: LossVerdict,
+    },
     /// A controller call has ended. If the command was applied, this node's image includes it.
     Controller {
         part: u32,
@@ -76,6 +79,17 @@ pub(crate) enum ReadOutcome {
     Records(Batches),
     Found(Option<Found>),
     Failed(ErrorCode),
+}
+
+/// What new reads say about a part of the tier that is recorded as lost.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum LossVerdict {
+    Lost,
+    /// The leader reads it again.
+    Back,
+    /// The leader's store lacks it, and that of this node has it.
+    Elsewhere(NodeId),
+    Unknown(String),
 }
 
 record! {

@@ -11,7 +11,7 @@ mod watch;
 
 use std::collections::VecDeque;
 
-pub(crate) use self::event::{ControllerError, Event, Found, ReadOutcome, ShareOffsets};
+pub(crate) use self::event::{ControllerError, Event, Found, LossVerdict, ReadOutcome, ShareOffsets};
 use self::{deadlines::Deadlines, watch::Watch};
 use crate::{
     ids::{GroupId, RequestId},

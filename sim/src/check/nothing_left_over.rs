@@ -12,7 +12,7 @@ use kauri_core::{
 };
 
 use crate::{
-    check::inside::tier_keeps_records::{is_deletable, lacks_description, partitions},
+    check::inside::tier_keeps_records::{is_left_over, lacks_description, partitions},
     failure::Failure,
     time::{Instant, Span},
     world::{World, core::Core, node::Node},
@@ -120,7 +120,7 @@ fn work_of_the_tier<C: Core>(world: &World<C>, node: &Node<C>) -> Vec<String> {
     let Some((image, states)) = core.and_then(|core| Some((core.image()?, partitions(core)))) else {
         return Vec::new();
     };
-    let obsolete = world.store.objects().keys().filter(|name| is_deletable(image, &states, name));
+    let obsolete = world.store.objects().keys().filter(|name| is_left_over(image, &states, name));
     let local = states.iter().filter(|(group, state)| {
         // Other topics may end with fillers, which no object holds.
         let topic = image.topic_of_group(**group).map(|(topic, _)| topic);

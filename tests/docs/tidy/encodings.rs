@@ -172,7 +172,14 @@ const PARTS: [Part; 5] = [
         ],
         // The stored digest of a Protobuf schema is that of its printed text.
         named: &[("registry/src/lib.rs", "TOPIC"), ("protobuf/print.rs", "*")],
-        unstored: &[("api/body.rs", "*"), ("api/mod.rs", "*"), ("api/reads.rs", "*"), ("src/logins.rs", "*"), ("src/refusal.rs", "*"), ("src/server.rs", "*")],
+        unstored: &[
+            ("api/body.rs", "*"),
+            ("api/mod.rs", "*"),
+            ("api/reads.rs", "*"),
+            ("src/logins.rs", "*"),
+            ("src/refusal.rs", "*"),
+            ("src/server.rs", "*"),
+        ],
     },
 ];
 

@@ -77,7 +77,7 @@ impl StoredTopic {
     }
 
     /// In the order of the partitions. Those that were added later have higher groups.
-    fn groups(&self) -> Vec<GroupId> {
+    pub(super) fn groups(&self) -> Vec<GroupId> {
         let described = self.description.as_ref().map_or(&[][..], |it| &it.groups);
         let later = self.groups.iter().filter(|group| !described.contains(group));
         described.iter().chain(later).copied().collect()
@@ -109,7 +109,7 @@ impl Source<'_> {
         Ok(topics)
     }
 
-    async fn topics_of(self, tier: &str) -> Result<Vec<StoredTopic>, TierError> {
+    pub(super) async fn topics_of(self, tier: &str) -> Result<Vec<StoredTopic>, TierError> {
         let listed = self.list(tier).await?;
         let described = listed.objects.iter().filter_map(|(name, _)| name.strip_suffix(Description::SUFFIX));
         let directories: BTreeSet<&str> = described.chain(listed.directories.iter().map(String::as_str)).collect();
@@ -159,24 +159,16 @@ impl Source<'_> {
         stream::iter(listings).buffered(REQUESTS_AT_ONCE).try_collect().await
     }
 
-    async fn partition(self, topic: &StoredTopic, group: GroupId) -> Result<StoredPartition, TierError> {
+    pub(super) async fn partition(self, topic: &StoredTopic, group: GroupId) -> Result<StoredPartition, TierError> {
         let directory = path(&topic.tier, &format!("{group}-{}", topic.id));
-        self.objects_in(&directory, topic.bounds.get(&group).copied()).await
-    }
-
-    pub(super) async fn described_partition(self, directory: &str) -> Result<StoredPartition, TierError> {
-        let description = self.description(format!("{directory}{}", Description::SUFFIX)).await?;
-        self.objects_in(directory, description.map(|it| it.bounds)).await
-    }
-
-    async fn objects_in(self, directory: &str, bounds: Option<Bounds>) -> Result<StoredPartition, TierError> {
+        let bounds = topic.bounds.get(&group).copied();
         let mut objects = Vec::new();
-        for (name, size) in self.list(directory).await?.objects {
+        for (name, size) in self.list(&directory).await?.objects {
             // Only the temporary file of an unfinished upload has an extension.
             if let Some(end) = Row::end_in(&name).filter(|_| !name.contains('.'))
                 && end > bounds.unwrap_or_default().log_start
             {
-                objects.push(StoredObject { name: path(directory, &name).into(), end, size });
+                objects.push(StoredObject { name: path(&directory, &name).into(), end, size });
             }
         }
         Ok(StoredPartition { bounds, objects })
@@ -201,7 +193,7 @@ impl Source<'_> {
 }
 
 fn topic_in(directory: &str) -> Option<Uuid> {
-    directory.split_once('-')?.1.parse().ok()
+    Tier::topic_in(directory).map(|topic| topic.0)
 }
 
 fn path(directory: &str, name: &str) -> String {

@@ -83,6 +83,8 @@ enum TierError {
     NoTopics,
     #[error("this location does not hold the cluster's tier {0}; give the nodes' remote_storage")]
     OtherTier(String),
+    #[error("these directories know of no tier; leave --tier out, and use `kauri restore --tier` once the nodes run")]
+    NoTier,
     #[error("the tier has no topic {name}; it has:\n  {}", .known.join("\n  "))]
     UnknownTopic { name: Str, known: Vec<String> },
     #[error("this location has the tiers of several clusters; give one of these as the location:\n  {}", .0.join("\n  "))]

@@ -2,15 +2,22 @@
 //!
 //! Invariant: a partition's batches come in their order, and end before the first lost or contradictory object.
 
-use std::{cell::OnceCell, collections::BTreeMap, time::Duration};
+use std::{
+    cell::OnceCell,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use kauri::store::Store;
-use kauri_core::ids::{GroupId, Offset};
+use kauri_core::{
+    disaster_recovery::{PartitionName, Plan},
+    ids::{GroupId, Offset},
+};
 use kauri_protocol::records::BatchView;
 
 use super::{
     TierError,
-    catalog::{Source, StoredPartition},
+    catalog::{Source, StoredPartition, StoredTopic},
     log::{Item, Log, StoredBlock, blocks_after},
 };
 use crate::failure::Failure;
@@ -20,6 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct Tails {
     store: Store,
     tails: BTreeMap<GroupId, Tail>,
+    warnings: Vec<String>,
 }
 
 struct Tail {
@@ -35,24 +43,41 @@ pub(crate) struct TailReader<'a> {
 }
 
 impl Tails {
-    /// Lists these directories of partitions, which begin with the id of their tier.
-    pub(crate) async fn open(location: &str, directories: BTreeMap<GroupId, &str>) -> Result<Self, Failure> {
+    /// Lists the objects of the partitions that the plan rebuilds.
+    pub(crate) async fn open(location: &str, plan: &Plan) -> Result<Self, Failure> {
         let store = Store::open(location)?;
         let source = Source { store: &store, timeout: TIMEOUT };
+        let tier = plan.tier.ok_or(TierError::NoTier)?.to_string();
         // A wrong location must not pass for a tier without further records.
-        if let Some((tier, _)) = directories.values().find_map(|directory| directory.split_once('/'))
-            && source.list(tier).await?.directories.is_empty()
-        {
-            return Err(TierError::OtherTier(tier.to_owned()).into());
+        if source.list(&tier).await?.directories.is_empty() {
+            return Err(TierError::OtherTier(tier).into());
         }
+        let rebuilt = BTreeSet::from_iter(plan.sole_voters().map(|(group, _)| group));
         let mut tails = BTreeMap::new();
-        for (group, directory) in directories {
-            tails.insert(
-                group,
-                Tail { partition: source.described_partition(directory).await?, blocks: OnceCell::new() },
-            );
+        let mut warnings = Vec::new();
+        for topic in source.topics_of(&tier).await? {
+            let known = |group: &GroupId| plan.name(*group).filter(|name| name.topic_id.0 == topic.id);
+            let groups = topic.groups();
+            if topic.deleted_at.is_none() && !groups.iter().all(|group| known(group).is_some()) {
+                warnings.push(format!(
+                    "these directories lack the topic {}, or some of its partitions. Once the nodes run: kauri restore \
+                     {location} --tier --topic={} --as NEW",
+                    topic.name(),
+                    topic.id
+                ));
+            }
+            warnings.extend(groups.iter().find_map(known).and_then(|name| other_configs(&topic, name)));
+            for group in groups.into_iter().filter(|group| rebuilt.contains(group) && known(group).is_some()) {
+                tails
+                    .insert(group, Tail { partition: source.partition(&topic, group).await?, blocks: OnceCell::new() });
+            }
         }
-        Ok(Self { store, tails })
+        Ok(Self { store, tails, warnings })
+    }
+
+    /// What the tier knows, and the recovered metadata does not.
+    pub(crate) fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     /// The offset after the last uploaded record of each partition.
@@ -87,4 +112,20 @@ impl TailReader<'_> {
             Item::Gap(_) | Item::Conflict(_) | Item::End => Ok(None),
         }
     }
+}
+
+/// An older, shorter retention would delete records.
+fn other_configs(stored: &StoredTopic, known: &PartitionName) -> Option<String> {
+    let own = BTreeMap::from_iter(known.configs.describe().map(|config| (config.name, config.value)));
+    let differing =
+        stored.description.as_ref()?.configs.iter().filter(|it| own.get(&*it.name).is_some_and(|own| *own != it.value));
+    let flags = Vec::from_iter(differing.map(|it| format!("--set {}={}", it.name, it.value))).join(" ");
+    (!flags.is_empty()).then(|| {
+        format!(
+            "the tier has other settings for {0} than these directories, whose retention applies as soon as the nodes \
+             run. What that deletes can be restored until `kauri storage adopt`. To set them again: kauri topic \
+             configure {0} {flags}",
+            known.topic
+        )
+    })
 }

@@ -48,6 +48,8 @@ pub struct MetadataImage {
     pub(super) transaction_version: u8,
     pub(super) security: SecurityState,
     pub(super) tier: Arc<TierState>,
+    /// The tiered topics that were deleted last, the oldest first. Empty below feature level 2.
+    pub(super) deleted_tiered: Arc<Vec<TopicId>>,
 }
 
 /// All topics, with their lookup indexes.

@@ -220,6 +220,7 @@ impl MetadataState {
             return false;
         }
         let removed = Arc::make_mut(&mut self.image.topics).remove(topic);
+        self.note_deletion(&removed);
         let deleted = Arc::make_mut(&mut self.image.deleted);
         removed.runs().into_iter().for_each(|run| deleted.insert(run.first, run.last));
         // The proposer may know no term of the topic if it just started or is cut off, so include the initial terms.
@@ -350,6 +351,9 @@ impl StateMachine for MetadataState {
         image.tier.encode(out);
         codec::encode_list(image.topics.by_id.values(), out);
         image.deleted.encode(out);
+        if image.level >= FeatureLevel::SECOND {
+            image.deleted_tiered.encode(out);
+        }
         self.next_group.encode(out);
         self.next_replica.encode(out);
         self.next_producer_id.encode(out);
@@ -389,6 +393,9 @@ impl StateMachine for MetadataState {
             topics.insert(Arc::new(topic));
         }
         image.deleted = from.read()?;
+        if level >= FeatureLevel::SECOND {
+            image.deleted_tiered = from.read()?;
+        }
         let state = Self {
             image,
             next_group: from.u64()?,

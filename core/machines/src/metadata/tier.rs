@@ -10,7 +10,10 @@ use kauri_base::{
     time::Wall,
 };
 
-use super::{MetadataImage, MetadataOutcome, MetadataState, Refusal, TopicConfigs};
+use super::{MetadataImage, MetadataOutcome, MetadataState, Refusal, Topic, TopicConfigs};
+
+/// If more are deleted before the store has their tombstones, the objects of the oldest stay.
+const DELETED_TOPICS_MAX: usize = 4096;
 
 record! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +76,11 @@ impl Tier {
     /// The group in the last part of a [`Self::directory`].
     pub fn group_in(directory: &str) -> Option<GroupId> {
         directory.split_once('-')?.0.parse().ok().map(GroupId)
+    }
+
+    /// The topic in the last part of a [`Self::directory`].
+    pub fn topic_in(directory: &str) -> Option<TopicId> {
+        directory.split_once('-')?.1.parse().ok().map(TopicId)
     }
 }
 
@@ -148,6 +156,14 @@ impl MetadataState {
         }
     }
 
+    pub(super) fn note_deletion(&mut self, topic: &Topic) {
+        if topic.configs.is_tiered() && self.image.level >= FeatureLevel::SECOND {
+            let deleted = Arc::make_mut(&mut self.image.deleted_tiered);
+            deleted.push(topic.id);
+            deleted.drain(..deleted.len().saturating_sub(DELETED_TOPICS_MAX));
+        }
+    }
+
     /// Call it when a topic gets these configurations.
     pub(super) fn note_tiering(&mut self, configs: &TopicConfigs) {
         if configs.is_tiered() {
@@ -160,6 +176,15 @@ impl MetadataImage {
     /// `None` until a controller with `remote_storage` has written the first claim.
     pub fn tier(&self) -> Option<&Tier> {
         self.tier.tier.as_ref()
+    }
+
+    /// Whether this cluster has deleted the topic of a partition's [directory](Tier::directory), given by its last part.
+    ///
+    /// A restore of the disks forgets the newest topics, and gives their groups to others. Feature level 1 cannot tell.
+    pub fn has_deleted(&self, directory: &str) -> bool {
+        Tier::group_in(directory).is_some_and(|group| self.is_deleted(group))
+            && (self.level < FeatureLevel::SECOND
+                || Tier::topic_in(directory).is_some_and(|it| self.deleted_tiered.contains(&it)))
     }
 
     /// The node's last [`ReportTierAccess`].

@@ -21,6 +21,7 @@ use crate::{
     ids::{GroupId, Offset, OperationId},
     io::{OperationIds, StoreAction, StoreError, StoreOutput, StoreResult, StoreUser},
     log::segment::{Block, Row, RowKind},
+    partition::Loss,
     time::Monotonic,
 };
 
@@ -138,6 +139,10 @@ impl Part {
     /// A page, or the index of an object.
     pub(super) fn index(directory: &str, row: Row) -> Self {
         Self { row, name: format!("{directory}/{}", row.name()).into(), range: row.index_range() }
+    }
+
+    pub(super) fn lost(loss: &Loss) -> Self {
+        Self { row: loss.row, name: loss.name.as_str().into(), range: loss.first_byte..loss.end_byte }
     }
 
     /// One of the `rows` that this part lists.

@@ -82,14 +82,20 @@ impl DeletedTopics {
         let mut all = Vec::new();
         for (directory, listed) in std::mem::take(&mut self.listed) {
             let group = listed.group;
-            let steps = if context.host.image.is_deleted(group) {
+            let image = context.host.image;
+            let is_deleted = if listed.tombstones.is_empty() {
+                directory.split_once('/').is_some_and(|(_, last)| image.has_deleted(last))
+            } else {
+                image.is_deleted(group)
+            };
+            let steps = if is_deleted {
                 let seen_at = *self.seen_at.entry(directory.clone()).or_insert(context.now);
                 let age = context.now.since(seen_at).max(listed.age(wall).unwrap_or_default());
                 listed.steps(directory, context.host.config.deleted_topic_retention.saturating_sub(age), wall)
             } else if context.directory(group) == Some(directory) {
                 listed.tombstones.into_keys().map(Step::RevokeTombstone).collect()
             } else {
-                // A restored image lacks groups that another cluster may need.
+                // A restore has forgotten this topic, and these objects may be its only copy.
                 Vec::new()
             };
             all.extend(steps.into_iter().map(|step| (group, step)));

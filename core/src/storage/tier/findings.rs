@@ -138,8 +138,7 @@ impl Findings {
         for group in led {
             let Some(state) = context.host.replicas.partition_state(group) else { continue };
             for loss in state.losses().iter().filter(|loss| state.needs(&loss.row)) {
-                let part =
-                    Part { row: loss.row, name: loss.name.as_str().into(), range: loss.first_byte..loss.end_byte };
+                let part = Part::lost(loss);
                 let key = part.key(group);
                 self.findings.entry(key).or_insert_with(|| Finding::new(part)).report_loss(context.host, group);
             }

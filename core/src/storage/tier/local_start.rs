@@ -13,6 +13,7 @@ use slog::warn;
 
 use super::{
     Context,
+    cache::Part,
     ownership::{Ownership, Ticket},
     proof::{Proof, Verdict},
     read_back::{Outcome, Request},
@@ -310,7 +311,9 @@ impl LocalStarts {
                 rows.truncate(1);
             }
             rows.retain(|row| !self.proofs.iter().any(|proof| proof.group() == group && proof.row() == *row));
-            self.proofs.extend(rows.into_iter().map(|row| Proof::begin(context, group, row)));
+            let Some(directory) = context.directory(group) else { continue };
+            self.proofs
+                .extend(rows.into_iter().map(|row| Proof::of_object(context, group, Part::index(&directory, row))));
         }
     }
 

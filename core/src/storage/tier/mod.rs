@@ -11,6 +11,7 @@ mod deletion;
 mod descriptions;
 mod findings;
 mod local_start;
+mod loss_checks;
 mod ownership;
 mod problems;
 mod proof;
@@ -34,6 +35,7 @@ use self::{
     descriptions::Descriptions,
     findings::Findings,
     local_start::LocalStarts,
+    loss_checks::LossChecks,
     ownership::Ownership,
     read_back::{Message, ReadBacks},
     reads::{Markers, Reader},
@@ -50,7 +52,7 @@ use crate::{
     io::{Effects, Issuer, JobOutput, StoreAction, StoreResult, StoreUser},
     log::segment::{Batches, Read, Row},
     network::PeerMessage,
-    partition::{PartitionCommand, PartitionState},
+    partition::{Loss, PartitionCommand, PartitionState},
     rng::Rng,
     time::{Monotonic, Now, earliest},
     waits::ControllerError,
@@ -83,6 +85,7 @@ pub(crate) struct Tier {
     retention_waits: BTreeSet<GroupId>,
     scrub: Scrub,
     findings: Findings,
+    loss_checks: LossChecks,
     /// `None` on a node without a store.
     tick_at: Option<Monotonic>,
     hits: u64,
@@ -181,6 +184,7 @@ impl Tier {
             retention_waits: BTreeSet::new(),
             scrub: Scrub::new(now),
             findings: Findings::default(),
+            loss_checks: LossChecks::default(),
             tick_at: config.remote_storage.is_some().then_some(now),
             hits: 0,
             misses: 0,
@@ -306,9 +310,22 @@ impl Tier {
         }
         self.local_starts.poll(context);
         self.uploads.poll(context);
+        self.loss_checks.poll(context, &mut self.ownership, &mut self.findings);
         self.descriptions.poll(context, &self.ownership);
         self.deletions.poll(context, &mut self.ownership);
         self.ownership.poll(context);
+    }
+
+    pub(super) fn check_loss(
+        &mut self,
+        host: &mut Host<'_>,
+        queues: &mut Queues,
+        now: Monotonic,
+        group: GroupId,
+        loss: &Loss,
+        waiter: Waiter,
+    ) {
+        self.loss_checks.start(context!(self, host, queues, now), group, Part::lost(loss), waiter);
     }
 
     pub(super) fn send_messages(&mut self, host: &mut Host<'_>, queues: &mut Queues, now: Now) {
@@ -333,6 +350,7 @@ impl Tier {
         match message {
             Message::Request(request) => self.read_backs.on_request(context!(self, host, queues, now), from, request),
             Message::Response { request, outcome } => {
+                self.loss_checks.on_response(from, &request, &outcome);
                 self.local_starts.on_response(from, &request, &outcome);
                 self.due.extend(self.led.contains_key(&request.group).then_some(request.group));
             }
@@ -360,6 +378,7 @@ impl Tier {
         self.deletions.schedule(context!(self, host, queues, now), self.led.keys().copied());
         self.ownership.tick(host, now);
         self.findings.tick(context!(self, host, queues, now), self.led.keys().copied());
+        self.scrub.read_newest(context!(self, host, queues, now));
         // During an outage the scrub would pass objects without having read them.
         if host.image.tier().is_some_and(|tier| self.ownership.finds(tier)) {
             self.scrub.tick(context!(self, host, queues, now), self.led.keys().copied());

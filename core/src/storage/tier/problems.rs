@@ -58,9 +58,9 @@ pub(crate) enum TierProblem {
     )]
     Compacted { until: Offset, lasting: Duration },
     #[error(
-        "the offsets {first} to {last} cannot be read, because {name} is missing or damaged: put the object back, also \
-         from the old location if the store has moved. The last resort is `kauri storage give-up TOPIC --partition \
-         PARTITION --offsets {first}-{last}`, after which readers skip them", first = .offsets.start, last = .offsets.end.0 - 1
+        "the offsets {first} to {last} cannot be read, because {name} is missing or damaged: check this node's mount, or \
+         put the object back, also from the old location if the store has moved. The last resort is `kauri storage \
+         give-up TOPIC --partition PARTITION --offsets {first}-{last}`, after which readers skip them", first = .offsets.start, last = .offsets.end.0 - 1
     )]
     Lost { name: String, offsets: Range<Offset> },
 }

@@ -1,4 +1,4 @@
-//! One attempt of a leader to show that an object is in the store that all nodes share.
+//! One attempt of a leader to show that an object is in the store that all nodes share, or that a part is not.
 //!
 //! Another node reads the whole object. The leader and the partition's other replicas read its index, because two nodes
 //! may still agree on an old location. Without other members, or at feature level 1, the leader reads the whole object.
@@ -9,12 +9,14 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{
     Context,
+    cache::{Key, Part},
     read_back::{Extent, Message, Outcome, Request},
 };
 use crate::{
     ids::{FeatureLevel, GroupId, NodeId},
     log::segment::Row,
     time::Monotonic,
+    waits::LossVerdict,
 };
 
 const REPEAT_AFTER: Duration = Duration::from_secs(2);
@@ -24,7 +26,7 @@ const RESPONSE_WAIT: Duration = Duration::from_secs(300);
 #[derive(Debug)]
 pub(super) struct Proof {
     group: GroupId,
-    row: Row,
+    part: Part,
     attempt: u64,
     began: Monotonic,
     reads: BTreeMap<NodeId, NodeRead>,
@@ -56,21 +58,36 @@ impl NodeRead {
 }
 
 impl Proof {
-    pub(super) fn begin(context: &mut Context<'_, '_>, group: GroupId, row: Row) -> Self {
+    /// `index` is that of an object, or a page.
+    pub(super) fn of_object(context: &mut Context<'_, '_>, group: GroupId, index: Part) -> Self {
+        Self::begin(context, group, index, Extent::Whole)
+    }
+
+    /// The same nodes read only this part. Its verdict comes from [`Self::poll_loss`].
+    pub(super) fn of_loss(context: &mut Context<'_, '_>, group: GroupId, part: Part) -> Self {
+        Self::begin(context, group, part, Extent::Part)
+    }
+
+    /// One node reads the `largest` extent.
+    fn begin(context: &mut Context<'_, '_>, group: GroupId, part: Part, largest: Extent) -> Self {
         let own = context.host.config.node;
         let image = context.host.image;
         let is_alone = image.level() < FeatureLevel::SECOND || image.nodes().all(|node| node.id == own);
         let mut reads = BTreeMap::new();
         if is_alone {
-            reads.insert(own, NodeRead::new(Extent::Whole));
+            reads.insert(own, NodeRead::new(largest));
         } else {
             let readers = other_readers(context, group);
-            reads.extend(readers.iter().chain([&own]).map(|node| (*node, NodeRead::new(Extent::Index))));
-            reads.extend(pick(context, &readers).map(|node| (node, NodeRead::new(Extent::Whole))));
+            reads.extend(readers.iter().chain([&own]).map(|node| (*node, NodeRead::new(Extent::Part))));
+            reads.extend(pick(context, &readers).map(|node| (node, NodeRead::new(largest))));
         }
-        let mut proof = Self { group, row, attempt: context.random.next_u64(), began: context.now, reads, is_alone };
+        let mut proof = Self { group, part, attempt: context.random.next_u64(), began: context.now, reads, is_alone };
         proof.send_requests(context);
         proof
+    }
+
+    pub(super) fn key(&self) -> Key {
+        self.part.key(self.group)
     }
 
     pub(super) fn group(&self) -> GroupId {
@@ -78,7 +95,7 @@ impl Proof {
     }
 
     pub(super) fn row(&self) -> Row {
-        self.row
+        self.part.row
     }
 
     /// Ignores the responses to other attempts.
@@ -105,6 +122,28 @@ impl Proof {
         }
     }
 
+    /// A part is lost only if every reader says so.
+    pub(super) fn poll_loss(&mut self, context: &mut Context<'_, '_>) -> Option<LossVerdict> {
+        self.send_requests(context);
+        if *self.reads[&context.host.config.node].outcome.as_ref()? == Outcome::Intact {
+            return Some(LossVerdict::Back);
+        }
+        for (&node, read) in &self.reads {
+            match read.outcome.as_ref()? {
+                Outcome::Missing | Outcome::Damaged => {}
+                Outcome::Intact => return Some(LossVerdict::Elsewhere(node)),
+                Outcome::Failed(reason) => {
+                    return Some(LossVerdict::Unknown(format!("node {node} cannot look: {reason}")));
+                }
+            }
+        }
+        if self.is_alone || self.reads.len() > 1 {
+            Some(LossVerdict::Lost)
+        } else {
+            Some(LossVerdict::Unknown("no other node that reaches remote storage can look".to_owned()))
+        }
+    }
+
     /// Judges the responses of the other nodes, after the leader's own read was intact.
     fn compare(&mut self, context: &mut Context<'_, '_>) -> Option<Verdict> {
         let own = context.host.config.node;
@@ -114,7 +153,7 @@ impl Proof {
         for (&node, read) in self.reads.iter().filter(|(node, _)| **node != own) {
             match read.outcome.as_ref()? {
                 // A new upload helps only if the damage is in the leader's store too.
-                Outcome::Damaged if self.reads[&own].extent == Extent::Index => return self.read_whole(context, own),
+                Outcome::Damaged if self.reads[&own].extent == Extent::Part => return self.read_whole(context, own),
                 Outcome::Damaged | Outcome::Missing => return Some(Verdict::Differs(node)),
                 Outcome::Intact if read.extent == Extent::Whole => has_whole_read = true,
                 Outcome::Intact => substitute = Some(node),
@@ -141,7 +180,15 @@ impl Proof {
                 read.outcome = Some(Outcome::Failed("there is no response".to_owned()));
             } else if read.sent_at.is_none_or(|at| now.since(at) >= REPEAT_AFTER) {
                 read.sent_at = Some(now);
-                let request = Request { attempt: self.attempt, group: self.group, row: self.row, extent: read.extent };
+                let request = Request {
+                    attempt: self.attempt,
+                    group: self.group,
+                    row: self.part.row,
+                    name: self.part.name.to_string(),
+                    first_byte: self.part.range.start,
+                    end_byte: self.part.range.end,
+                    extent: read.extent,
+                };
                 context.send(node, Message::Request(request));
             }
         }

@@ -1,4 +1,5 @@
-//! Reads objects from this node's store for a leader that wants to drop their records. That leader may be this node.
+//! Reads objects from this node's store for a leader that wants to drop their records, or to give them up.
+//! That leader may be this node.
 //!
 //! Invariant: [`Outcome::Intact`] means that a GET which began after the request has matched the checksums of its row.
 //! The reads in flight stay within their memory budget, unless a single object is larger.
@@ -9,7 +10,9 @@ use std::{
     time::Duration,
 };
 
-use super::Context;
+use bytes::Bytes;
+
+use super::{Context, cache::Part};
 use crate::{
     ids::{GroupId, NodeId, OperationId},
     io::{Effects, Issuer, Job, JobOutput, StoreAction, StoreError, StoreOutput, StoreResult, StoreUser},
@@ -31,19 +34,23 @@ record! {
         Response { request: Request, outcome: Outcome } = 1,
     }
 
-    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    #[derive(Clone, Debug, PartialEq, Eq)]
     pub(in crate::storage) struct Request where Self::check {
         /// Random, so that a late response does not count for a later attempt.
         pub(super) attempt: u64,
         pub(super) group: GroupId,
-        /// Of an object or a page.
         pub(super) row: Row,
+        pub(super) name: String,
+        pub(super) first_byte: u64,
+        pub(super) end_byte: u64,
         pub(super) extent: Extent,
     }
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(in crate::storage) enum Extent {
-        Index = 0,
+        /// A page, an index or a block.
+        Part = 0,
+        /// The object that ends with this index.
         Whole = 1,
     }
 
@@ -75,8 +82,8 @@ struct Task {
 impl Request {
     fn range(&self) -> Range<u64> {
         match self.extent {
-            Extent::Index => self.row.index_range(),
-            Extent::Whole => 0..self.row.index_range().end,
+            Extent::Part => self.first_byte..self.end_byte,
+            Extent::Whole => 0..self.end_byte,
         }
     }
 
@@ -85,20 +92,23 @@ impl Request {
         (range.end - range.start) as usize
     }
 
-    fn judge(&self, bytes: &[u8]) -> Outcome {
+    fn judge(&self, bytes: &Bytes) -> Outcome {
         let is_intact = match self.extent {
-            Extent::Index => self.row.children(bytes).is_some(),
+            Extent::Part => {
+                let part = Part { row: self.row, name: self.name.as_str().into(), range: self.range() };
+                part.content(bytes).is_some()
+            }
             Extent::Whole => self.row.damaged_parts(bytes).is_empty(),
         };
         if is_intact { Outcome::Intact } else { Outcome::Damaged }
     }
 
     fn check(&self) -> Result<(), &'static str> {
-        match self.row.kind {
-            RowKind::Page { .. } => Ok(()),
-            RowKind::Object { .. } if self.row.bytes <= u32::MAX.into() => Ok(()),
-            RowKind::Object { .. } | RowKind::Block => Err("the row of an object"),
-        }
+        let is_valid = self.first_byte < self.end_byte
+            && (self.row.is_page() || self.row.bytes.max(self.end_byte) <= u32::MAX.into())
+            && (self.extent == Extent::Part || self.row.kind != RowKind::Block)
+            && !self.name.contains('.');
+        if is_valid { Ok(()) } else { Err("a part of an object") }
     }
 }
 
@@ -136,19 +146,19 @@ impl ReadBacks {
             if !has_room && !self.open.is_empty() {
                 return self.queued.push_front(task);
             }
-            match context.name(task.request.group, &task.request.row) {
-                Some(name) => {
-                    let action = StoreAction::Get { name, range: task.request.range() };
-                    self.open.insert(context.start(StoreUser::ReadBack, action), task);
-                }
-                None => task.respond(context, Outcome::Failed("it lacks the store or the topic".to_owned())),
+            if context.directory(task.request.group).is_some_and(|directory| task.request.name.starts_with(&directory))
+            {
+                let action = StoreAction::Get { name: task.request.name.clone(), range: task.request.range() };
+                self.open.insert(context.start(StoreUser::ReadBack, action), task);
+            } else {
+                task.respond(context, Outcome::Failed("it lacks the store or the topic".to_owned()));
             }
         }
     }
 
     pub(super) fn on_result(&mut self, context: &mut Context<'_, '_>, id: OperationId, result: StoreResult) {
         let task = self.open.remove(&id).expect("a read stays until it ends");
-        let request = task.request;
+        let request = task.request.clone();
         match result {
             Ok(StoreOutput::Bytes(bytes)) if request.extent == Extent::Whole => {
                 let job = context.host.ids.next_id(Issuer::ReadBackJob);

@@ -90,12 +90,15 @@ impl Scrub {
         self.newest.extend(newest_remote(host, group).map(|part| (group, part)));
     }
 
-    pub(super) fn tick(&mut self, context: &mut Context<'_, '_>, led: impl Iterator<Item = GroupId> + Clone) {
+    pub(super) fn read_newest(&mut self, context: &mut Context<'_, '_>) {
         while self.newest_reads.len() < NEWEST_READS_MAX
             && let Some((group, part)) = self.newest.pop_first()
         {
             self.newest_reads.insert(context.start(StoreUser::Scrub, part.request()), Target { group, part });
         }
+    }
+
+    pub(super) fn tick(&mut self, context: &mut Context<'_, '_>, led: impl Iterator<Item = GroupId> + Clone) {
         if context.host.config.scrub_bytes_per_second == 0 || led.clone().next().is_none() {
             return;
         }

@@ -15,7 +15,8 @@ fn check(script: &str) {
             Err(Error::Refused { code, .. }) => Value::from(code),
             response => response.unwrap(),
         };
-        let (pointer, expected) = expected.split_once(' ').filter(|_| expected.starts_with('/')).unwrap_or(("", expected));
+        let (pointer, expected) =
+            expected.split_once(' ').filter(|_| expected.starts_with('/')).unwrap_or(("", expected));
         assert_eq!(response.pointer(pointer), Some(&json(expected)), "{line}: {response}");
     }
 }

@@ -138,7 +138,7 @@ pub fn partitions(core: &impl Core) -> BTreeMap<GroupId, &PartitionState> {
 }
 
 /// Whether a node with this state knows that nobody needs the object.
-pub fn is_deletable(image: &MetadataImage, states: &BTreeMap<GroupId, &PartitionState>, name: &str) -> bool {
+fn is_deletable(image: &MetadataImage, states: &BTreeMap<GroupId, &PartitionState>, name: &str) -> bool {
     let Some(group) = group_of(name) else { return false };
     let end = name.split('/').nth(2).and_then(Row::end_in);
     let is_expired = states.get(&group).zip(end).is_some_and(|(state, end)| end <= state.kept_start());
@@ -147,6 +147,13 @@ pub fn is_deletable(image: &MetadataImage, states: &BTreeMap<GroupId, &Partition
     // A restore of the disks has brought the topic back.
     let is_revoked = Tombstone::parse(name).is_some_and(|tombstone| directory.as_deref() == Some(tombstone.directory));
     image.is_deleted(group) || is_expired || is_revoked
+}
+
+/// Whether a node with this state must see to it that the object goes.
+pub fn is_left_over(image: &MetadataImage, states: &BTreeMap<GroupId, &PartitionState>, name: &str) -> bool {
+    let directory = name.split('/').nth(1).unwrap_or_default().trim_end_matches(Description::SUFFIX);
+    let is_forgotten = group_of(name).is_some_and(|group| image.is_deleted(group)) && !image.has_deleted(directory);
+    is_deletable(image, states, name) && (!is_forgotten || Tombstone::parse(name).is_some())
 }
 
 /// The group of an object, a description or a tombstone.

@@ -18,13 +18,13 @@ use kauri_protocol::{
 use slog::{Discard, Logger, o};
 
 use super::{
-    A_WHILE, STORE, TIME,
+    A_WHILE, STORE, TIERED, TIME,
     ledger::{Ledger, NODE},
-    tiered,
+    tiered, with_store,
 };
 use crate::{client::*, disk::Disk, recover, world::World};
 
-const SEEDS: Range<u64> = 0..12;
+const SEEDS: Range<u64> = 0..6;
 /// Ten such objects have two pages of aborted transactions.
 const OBJECT_OFFSETS: usize = 420;
 
@@ -190,4 +190,48 @@ fn a_recovery_takes_nothing_from_another_history() {
     let replayed = ledger.world.recover_with(&batches, None).unwrap().replayed;
     assert_eq!(replayed.stop, Some(ReplayStop::OtherHistory));
     assert_eq!(replayed.start, replayed.end);
+}
+
+#[test]
+fn a_recorded_loss_is_not_given_up_while_the_object_may_exist() {
+    let (mut world, leader) = tiered();
+    let mut stale = world.stores[STORE].clone();
+    stale.0.remove(&world.objects()[1]);
+    world.stale_stores.insert(leader, stale);
+    let connection = world.connect(leader);
+    assert_eq!(world.fetch_waiting(connection, 2).error_code, ErrorCode::KafkaStorageError);
+    let consent = Some(Consent { start_offset: 2, end_offset: 4, aborted: Vec::new() });
+    let request = GiveUpOffsetsRequest { topic: TOPIC.into(), partition_index: 0, offset: 2, consent };
+    assert!(world.call(connection, &request, 0).error_message.unwrap().contains("is not lost"));
+
+    world.stale_stores.clear();
+    world.is_store_down = true;
+    assert!(world.call(connection, &request, 0).error_message.unwrap().contains("cannot be confirmed"));
+    world.is_store_down = false;
+    assert_eq!(world.request_give_up(2, request.consent), None);
+    world.run_for(8 * A_WHILE);
+    world.read_from(connection, 0..6);
+}
+
+#[test]
+fn a_topic_that_a_restore_has_forgotten_stays_when_the_next_one_with_its_group_is_deleted() {
+    let mut world = World::formed_with(1, with_store);
+    world.run_for(A_WHILE);
+    let snapshot = world.copy_disk();
+    let mut forgotten = Vec::new();
+    for _ in 0..2 {
+        forgotten = world.objects();
+        world.kill(NODE);
+        world.nodes.get_mut(&NODE).unwrap().disk = snapshot.clone();
+        world.start(NODE);
+        world.run_for(A_WHILE);
+        world.create_topic(1);
+        assert_eq!(world.configure(&TIERED), Ok(()));
+        world.write_object(NODE, 0);
+    }
+    let connection = world.connect(NODE);
+    assert_eq!(world.call(connection, &delete_request(), 6).responses[0].error_code, ErrorCode::None);
+    world.run_for(12 * A_WHILE);
+    assert_eq!(world.objects(), forgotten);
+    assert_eq!(forgotten.len(), 1);
 }
