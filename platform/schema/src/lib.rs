@@ -28,6 +28,7 @@
 pub mod avro;
 mod budget;
 mod cache;
+mod canonical;
 mod codec;
 #[doc(hidden)]
 pub mod decimal;
@@ -46,6 +47,7 @@ mod value;
 
 pub use self::{
     budget::Budget,
+    canonical::Canonical,
     codec::*,
     error::{Error, Result},
     http::Http,

@@ -2,7 +2,7 @@
 //!
 //! Invariant: size and nesting are checked before a parser recurses.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, panic::UnwindSafe, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
@@ -89,15 +89,8 @@ impl Parsed {
     /// `used` has each transitive reference with its text, after those that it uses itself.
     pub fn new(schema: &Schema, used: &[(&Reference, &str)]) -> Result<Self, String> {
         let used = &by_name(schema.format, used)?[..];
-        let texts = || used.iter().map(|(_, text)| *text).chain([&*schema.text]);
-        if schema.text.len() > SCHEMA_BYTES_MAX {
-            return Err(format!("it has more than {SCHEMA_BYTES_MAX} bytes"));
-        } else if texts().map(str::len).sum::<usize>() > TOTAL_BYTES_MAX {
-            return Err(format!("with its references it has more than {TOTAL_BYTES_MAX} bytes"));
-        } else if texts().flat_map(|text| text.matches('{')).count() > BRACES_MAX {
-            return Err(format!("with its references it has more than {BRACES_MAX} braces, or is nested too deeply"));
-        }
-        let parse = || match schema.format {
+        check_size(schema, used)?;
+        guarded(|| match schema.format {
             #[cfg(feature = "avro")]
             Format::Avro => crate::avro::Types::parse(&schema.text, used).map(Self::Avro),
             #[cfg(feature = "json")]
@@ -106,14 +99,44 @@ impl Parsed {
             Format::Protobuf => crate::protobuf::parse(&schema.text, used).map(Self::Protobuf),
             #[allow(unreachable_patterns, reason = "each format is a feature")]
             format => Err(format!("kauri-schema was built without its feature for {format}")),
-        };
-        // The libraries are not written for hostile schemas.
-        with_stack(|| std::panic::catch_unwind(parse)).unwrap_or_else(|_| Err("the parser has panicked".to_owned()))
+        })
+    }
+
+    /// The stricter rules for a new schema. One that another registry took may break them, and its records are read.
+    pub fn check_new(&self) -> Result<(), String> {
+        match *self {
+            #[cfg(feature = "avro")]
+            Self::Avro(ref types) => types.check_new(),
+            #[cfg(feature = "json")]
+            Self::Json(ref document) => document.flaw.clone().map_or(Ok(()), Err),
+            #[cfg(feature = "protobuf")]
+            Self::Protobuf(_) => Ok(()),
+        }
     }
 }
 
+pub(crate) fn check_size(schema: &Schema, used: &[(&str, &str)]) -> Result<(), String> {
+    let texts = || used.iter().map(|(_, text)| *text).chain([&*schema.text]);
+    if schema.text.len() > SCHEMA_BYTES_MAX {
+        return Err(format!("it has more than {SCHEMA_BYTES_MAX} bytes"));
+    } else if texts().map(str::len).sum::<usize>() > TOTAL_BYTES_MAX {
+        return Err(format!("with its references it has more than {TOTAL_BYTES_MAX} bytes"));
+    } else if texts().flat_map(|text| text.matches('{')).count() > BRACES_MAX {
+        return Err(format!("with its references it has more than {BRACES_MAX} braces, or is nested too deeply"));
+    }
+    Ok(())
+}
+
+/// Runs a parser. The libraries are not written for hostile schemas.
+pub(crate) fn guarded<T>(parse: impl FnOnce() -> Result<T, String> + UnwindSafe) -> Result<T, String> {
+    with_stack(|| std::panic::catch_unwind(parse)).unwrap_or_else(|_| Err("the parser has panicked".to_owned()))
+}
+
 /// One text for each name. A program has only one version of a `.proto` file, so there the newest stands for the others.
-fn by_name<'a>(format: Format, used: &[(&'a Reference, &'a str)]) -> Result<Vec<(&'a str, &'a str)>, String> {
+pub(crate) fn by_name<'a>(
+    format: Format,
+    used: &[(&'a Reference, &'a str)],
+) -> Result<Vec<(&'a str, &'a str)>, String> {
     let mut kept = Vec::<(&Reference, &str)>::new();
     for &(new, text) in used {
         match kept.iter_mut().find(|(old, _)| old.name == new.name) {

@@ -37,6 +37,9 @@ const NAMES: [(&str, Types); 7] = [
 type Proof = Result<(), (String, String)>;
 
 pub(super) fn reason(reader: &Document, writer: &Document, steps: &mut Steps) -> Option<String> {
+    if let Some(flaw) = reader.flaw.as_ref().or(writer.flaw.as_ref()) {
+        return Some(format!("a schema that is not valid here cannot be compared ({flaw}); set the level NONE once"));
+    }
     let mut prover = Prover { reader: &reader.nodes, writer: &writer.nodes, steps, assumed: Vec::new(), depth: 0 };
     prover.accepts(reader.root, writer.root, ANY).err().map(|(path, rule)| format!("at #{path}: {rule}"))
 }

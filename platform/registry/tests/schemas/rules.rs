@@ -21,7 +21,7 @@ fn check(format: Format, whole: impl Fn(&str) -> String, lines: &str) {
 fn avro_follows_schema_resolution_and_keeps_scales_and_units() {
     check(Avro, record, "
         | {'name':'a','type':'int','default':1} | {'name':'a','type':'int'} | field `a` of R: the writer lacks it
-        | {'name':'a','type':['null','int'],'default':null} | {'name':'a','type':'int','default':null} | needs a default of its type
+        | {'name':'a','type':['null','int'],'default':null} | {'name':'a','type':['null','int']} | needs a default of its type
         {'name':'a','type':'int'} | {'name':'b','type':'int','aliases':['a']} | {'name':'b','type':'int'} | field `b`
         {'name':'a','type':['null','R']} | {'name':'a','type':['R','null']} | {'name':'a','type':['null','int']} | union lacks record R");
     check(Avro, |it| record(&format!("{{'name':'a','type':{it}}}")), "

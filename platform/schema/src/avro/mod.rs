@@ -4,6 +4,7 @@
 //! would expand the first two without a bound, and it drops the attributes that Kafka Connect gives to primitive types.
 //! Invariant: a field has a default only if that fits its type.
 
+mod names;
 mod read;
 mod write;
 
@@ -12,11 +13,13 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 use apache_avro::{Schema, reader::datum::GenericDatumReader, schema::ResolvedSchema, util};
 use serde_json::{Map, Value as Json, json};
 
+use self::names::{escape, escape_parts, unescape, unescape_parts, without_hyphens};
 use crate::{Budget, DEPTH_MAX, NAME_BYTES_MAX, Value, decimal::SCALE_MAX, error::brief, schema::parse_json};
 
 /// The parser copies a type once for each record around it. This bounds the bytes of all copies.
 const PARSER_BYTES_MAX: usize = 64 << 20;
 const DEFAULTS_BYTES_MAX: usize = 4 << 20;
+const KINDS: &str = "null boolean int long float double bytes string record error enum fixed array map";
 /// The attribute of a field with its name in values, if Avro does not allow that name.
 pub const ORIGINAL_NAME: &str = "connect.field";
 
@@ -24,6 +27,8 @@ pub struct Types {
     /// Types name each other by their positions here.
     pub all: Vec<Type>,
     pub root: usize,
+    /// The types before this position are those of the references.
+    first_own: usize,
     /// The memory of the defaults, which the length of the text does not bound.
     pub(crate) defaults_bytes: usize,
     binary: Binary,
@@ -39,6 +44,8 @@ pub struct Type {
     pub scale: Option<i32>,
     /// `logicalType`, `precision`, and those that begin with `connect.`.
     pub attributes: Map<String, Json>,
+    /// An attribute that Java refuses, and that is ignored here.
+    flaw: Option<String>,
 }
 
 #[derive(Debug)]
@@ -98,9 +105,9 @@ impl Types {
         let fields = fields.collect::<Result<Vec<_>, String>>()?;
         let mut json = json!({"type": "record", "name": "_schemas", "fields": fields});
         // First for its limits, on which the search for repetitions relies.
-        physical(&json, 1, &mut 0)?;
+        physical(&json, Place::Type, 1, &mut 0)?;
         name_repetitions(&mut json, "", &mut BTreeMap::new());
-        let whole = Schema::parse(physical(&json, 1, &mut 0)?).map_err(brief)?;
+        let whole = Schema::parse(physical(&json, Place::Type, 1, &mut 0)?).map_err(brief)?;
         let binary = Binary::try_new(whole, |whole| {
             let Schema::Record(record) = whole else { unreachable!("the schemas were put into a record") };
             GenericDatumReader::builder(&record.fields[used.len()].schema)
@@ -109,9 +116,39 @@ impl Types {
         });
         let (binary, mut all) = (binary.map_err(brief)?, Vec::new());
         add_type(binary.borrow_owner(), &json, &mut all, &mut BTreeMap::new());
-        let mut types = Self { root: all[0].fields()[used.len()].of_type, all, defaults_bytes: 0, binary };
+        let root = all[0].fields()[used.len()].of_type;
+        let is_only_name = matches!(binary.borrow_owner(), Schema::Record(it) if matches!(it.fields[used.len()].schema, Schema::Ref { .. }));
+        let first_own = if is_only_name { all.len() } else { root };
+        let mut types = Self { root, first_own, all, defaults_bytes: 0, binary };
         types.parse_defaults()?;
         Ok(types)
+    }
+
+    /// Refuses what the parsers of other clients would fail on. A reference may be imported, so it is not checked.
+    pub(crate) fn check_new(&self) -> Result<(), String> {
+        for own in &self.all[self.first_own..] {
+            let mut names = vec![own.short_name()];
+            names.extend(own.fields().iter().map(|field| &*field.name));
+            if let Kind::Enum { symbols, .. } = &own.kind {
+                names.extend(symbols.keys().map(String::as_str));
+            }
+            if let Some(name) = names.iter().find(|name| !names::is_valid(name)) {
+                return Err(format!("{own}: `{name}` is no valid name; use letters, `_`, and digits after the first"));
+            }
+            if let Some(flaw) = &own.flaw {
+                return Err(format!("{own}: {flaw}"));
+            }
+            for field in own.fields().iter().filter(|field| field.default.is_none()) {
+                if let Some(default) = field.written_default.as_ref().map(Json::to_string) {
+                    let place = format!("field `{}` of {}", field.name, own.name);
+                    return Err(format!(
+                        "{place}: the default {default:.100} does not fit the type {}",
+                        self.all[field.of_type]
+                    ));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// A default that does not fit is ignored, because other registries hold many such schemas.
@@ -224,8 +261,17 @@ impl Branch {
     }
 }
 
+/// What a part of a schema's JSON stands for.
+#[derive(Clone, Copy)]
+enum Place {
+    Type,
+    Namespace,
+    /// A field or a symbol. A dot in its name has no meaning.
+    Member,
+}
+
 /// The parts of a schema that decide its bytes. `bytes` counts what the parser will take for so many `copies`.
-fn physical(json: &Json, copies: usize, bytes: &mut usize) -> Result<Json, String> {
+fn physical(json: &Json, place: Place, copies: usize, bytes: &mut usize) -> Result<Json, String> {
     *bytes += copies * json.as_str().map_or(400, |text| 64 + text.len());
     *bytes += json["aliases"].as_array().map_or(0, |aliases| aliases.len() * 2 * NAME_BYTES_MAX);
     Ok(match json {
@@ -235,14 +281,25 @@ fn physical(json: &Json, copies: usize, bytes: &mut usize) -> Result<Json, Strin
         Json::String(name) if name.len() > NAME_BYTES_MAX => {
             return Err(format!("a name has more than {NAME_BYTES_MAX} bytes"));
         }
-        Json::String(name) => without_hyphens(name).into(),
-        Json::Array(items) => items.iter().map(|item| physical(item, copies, bytes)).collect::<Result<_, _>>()?,
+        Json::String(name) => match place {
+            Place::Type => escape_parts(&without_hyphens(name)).into(),
+            Place::Namespace => escape_parts(&name.replace('-', "_")).into(),
+            Place::Member => escape(name).into(),
+        },
+        Json::Array(items) => {
+            items.iter().map(|item| physical(item, place, copies, bytes)).collect::<Result<_, _>>()?
+        }
         Json::Object(members) => {
             let (mut kept, copies) = (Map::new(), copies + usize::from(members.contains_key("fields")));
             for key in ["type", "name", "namespace", "fields", "symbols", "size", "items", "values"] {
-                let part = match (key, members.get(key).map(|part| physical(part, copies, bytes)).transpose()?) {
+                let place = match key {
+                    "name" => place,
+                    "namespace" => Place::Namespace,
+                    "fields" | "symbols" => Place::Member,
+                    _ => Place::Type,
+                };
+                let part = match (key, members.get(key).map(|part| physical(part, place, copies, bytes)).transpose()?) {
                     (_, None) => continue,
-                    ("namespace", Some(Json::String(name))) => name.replace('-', "_").into(),
                     ("type", Some(word)) if word == "error" && members.contains_key("fields") => "record".into(),
                     (_, Some(part)) => part,
                 };
@@ -256,6 +313,14 @@ fn physical(json: &Json, copies: usize, bytes: &mut usize) -> Result<Json, Strin
 
 /// Replaces a type that is defined again in the same words by its name. Generated schemas each include what they share.
 fn name_repetitions(json: &mut Json, outer: &str, defined: &mut BTreeMap<String, String>) {
+    if let Json::String(name) = json {
+        // Java prints a type without a namespace by its short name, also within a namespace.
+        let is_outer = defined.contains_key(&format!(".{name}")) && !defined.contains_key(&format!("{outer}.{name}"));
+        if is_outer && !KINDS.split(' ').any(|kind| kind == name) {
+            name.insert(0, '.');
+        }
+        return;
+    }
     let mut name = format!("{}.", json["namespace"].as_str().unwrap_or(outer));
     if let (Some(own), Some("record" | "enum" | "fixed")) = (json["name"].as_str(), json["type"].as_str()) {
         name = if own.contains('.') { own.to_owned() } else { name + own };
@@ -270,10 +335,22 @@ fn name_repetitions(json: &mut Json, outer: &str, defined: &mut BTreeMap<String,
     ["type", "fields", "items", "values"].iter().for_each(|key| json.get_mut(key).into_iter().for_each(&mut visit));
 }
 
-/// Java has long allowed hyphens in namespaces, and apache-avro does not.
-fn without_hyphens(name: &str) -> String {
-    let (namespace, rest) = name.split_at(name.rfind('.').unwrap_or(0));
-    namespace.replace('-', "_") + rest
+/// What Java refuses in the attributes of a named type and its fields.
+fn flaw(json: &Json) -> Option<String> {
+    if let Some(symbols) = json["symbols"].as_array().filter(|_| json["type"] == "enum")
+        && json["default"].is_string()
+        && !symbols.contains(&json["default"])
+    {
+        return Some(brief(format!("the default {} is none of its symbols", json["default"])));
+    }
+    let fields = || json["fields"].as_array().into_iter().flatten();
+    let is_list = |aliases: &Json| aliases.as_array().is_some_and(|all| all.iter().all(Json::is_string));
+    if !fields().chain([json]).filter_map(|it| it.get("aliases")).all(is_list) {
+        return Some("`aliases` must be an array of names".to_owned());
+    }
+    let is_known = |order: &str| matches!(&*order.to_lowercase(), "ascending" | "descending" | "ignore");
+    let order = fields().filter_map(|it| it.get("order")).find(|order| !order.as_str().is_some_and(is_known))?;
+    Some(brief(format!("the order {order} is none of ascending, descending and ignore")))
 }
 
 /// Adds a parsed type, with what only its JSON says, and returns its position.
@@ -281,7 +358,9 @@ fn add_type(schema: &Schema, mut json: &Json, all: &mut Vec<Type>, named: &mut B
     while json["type"].is_object() || json["type"].is_array() {
         json = &json["type"];
     }
-    let (at, name) = (all.len(), schema.name().map_or_else(|| schema.to_string().to_lowercase(), ToString::to_string));
+    let at = all.len();
+    let name =
+        schema.name().map_or_else(|| schema.to_string().to_lowercase(), |name| unescape_parts(&name.to_string()));
     match schema {
         Schema::Ref { .. } => return named[&name],
         _ => named.extend(schema.name().map(|_| (name.clone(), at))),
@@ -300,7 +379,9 @@ fn add_type(schema: &Schema, mut json: &Json, all: &mut Vec<Type>, named: &mut B
     let is_decimal = json["logicalType"] == "decimal" && matches!(schema, Schema::Bytes | Schema::Fixed(_));
     let scale = json.get("scale").map_or(Some(0), Json::as_i64).filter(|_| is_decimal);
     let scale = scale.filter(|scale| scale.unsigned_abs() <= SCALE_MAX.into()).map(|scale| scale as i32);
-    all.push(Type { kind: Kind::Null, name, aliases: aliases(json, schema.namespace()), scale, attributes });
+    let namespace = schema.namespace().map(unescape_parts);
+    let flaw = schema.name().and_then(|_| flaw(json));
+    all.push(Type { kind: Kind::Null, name, aliases: aliases(json, namespace.as_deref()), scale, attributes, flaw });
     all[at].kind = match schema {
         Schema::Null => Kind::Null,
         Schema::Boolean => Kind::Boolean,
@@ -312,8 +393,8 @@ fn add_type(schema: &Schema, mut json: &Json, all: &mut Vec<Type>, named: &mut B
         Schema::String => Kind::String,
         Schema::Fixed(fixed) => Kind::Fixed(fixed.size),
         Schema::Enum(it) => Kind::Enum {
-            symbols: it.symbols.iter().cloned().zip(0..).collect(),
-            default: it.symbols.iter().find(|symbol| json["default"] == **symbol).cloned(),
+            symbols: it.symbols.iter().cloned().map(unescape).zip(0..).collect(),
+            default: it.symbols.iter().cloned().map(unescape).find(|symbol| json["default"] == *symbol),
         },
         Schema::Array(array) => Kind::Array(add_type(&array.items, &json["items"], all, named)),
         Schema::Map(map) => Kind::Map(add_type(&map.types, &json["values"], all, named)),
@@ -333,16 +414,18 @@ fn add_type(schema: &Schema, mut json: &Json, all: &mut Vec<Type>, named: &mut B
         Schema::Record(record) => {
             let fields = record.fields.iter().enumerate().map(|(at, field)| {
                 let json = &json["fields"][at];
+                let name = unescape(field.name.clone());
                 Field {
-                    name: field.name.clone(),
-                    label: json[ORIGINAL_NAME].as_str().unwrap_or(&field.name).into(),
+                    label: json[ORIGINAL_NAME].as_str().unwrap_or(&name).into(),
+                    name,
                     of_type: add_type(&field.schema, &json["type"], all, named),
                     aliases: aliases(json, None),
                     written_default: json.get("default").cloned(),
                     default: None,
                 }
             });
-            Kind::Record { fields: fields.collect(), positions: record.lookup.clone() }
+            let positions = record.lookup.iter().map(|(name, at)| (unescape(name.clone()), *at)).collect();
+            Kind::Record { fields: fields.collect(), positions }
         }
         _ => unreachable!("the parser gets no logical types"),
     };

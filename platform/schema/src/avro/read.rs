@@ -8,7 +8,7 @@ use std::sync::Arc;
 use apache_avro::{error::Details, types::Value as Datum};
 use serde_json::Value as Json;
 
-use super::{Kind, Type, Types};
+use super::{Kind, Type, Types, names::unescape};
 use crate::{
     Budget, DEPTH_MAX, Value,
     decimal::unpack_within,
@@ -84,6 +84,7 @@ impl Types {
                 }
                 Value::Struct(values)
             }
+            (.., Datum::Enum(index, symbol)) => scalar(own, written, Datum::Enum(index, unescape(symbol)), budget)?,
             (.., datum) => scalar(own, written, datum, budget)?,
         })
     }

@@ -2,8 +2,11 @@
 //!
 //! Invariant: an import is a reference or is built in, and never reaches a file.
 
+mod canonical;
+mod options;
 mod print;
 mod record;
+mod tokens;
 
 use std::collections::BTreeMap;
 
@@ -18,7 +21,9 @@ use prost_reflect::{
     },
 };
 
+pub(crate) use self::canonical::canonical;
 pub(crate) use self::record::{check_fields, check_kept, open, read, write, write_indexes};
+use self::tokens::tokens;
 pub use self::{
     print::print,
     record::{TIMESTAMP, wrapped},
@@ -28,17 +33,12 @@ use crate::{Budget, DEPTH_MAX, Error, NAME_BYTES_MAX, error::brief, schema::too_
 /// The name that Confluent's registry gives to the file of a schema.
 const OWN_NAME: &str = "default";
 const IMPORT_STEPS_MAX: usize = 100_000;
-
-/// The references that are not yet in the pool, or on their way there.
-type Texts<'a> = BTreeMap<&'a str, &'a str>;
+/// Confluent's converter uses the options of this file without importing it.
+const META: &str = "confluent/meta.proto";
+const NO_EDITIONS: &str = "editions are not supported; use proto2 or proto3";
 
 pub(crate) fn parse(text: &str, used: &[(&str, &str)]) -> Result<FileDescriptor, String> {
-    let (mut pool, mut unused) = (DescriptorPool::new(), used.iter().copied().collect::<Texts<'_>>());
-    if unused.contains_key(OWN_NAME) {
-        return Err(format!("no reference may have the name {OWN_NAME}"));
-    }
-    add(&mut pool, &mut unused, OWN_NAME, text)?;
-    Ok(pool.get_file_by_name(OWN_NAME).expect("the file was added"))
+    Ok(Files::parse(text, used)?.pool.get_file_by_name(OWN_NAME).expect("the file was added"))
 }
 
 /// The descriptor in a schema that is given in Base64.
@@ -56,86 +56,145 @@ pub(crate) fn find(file: &FileDescriptor, name: Option<&str>) -> Result<MessageD
     found.ok_or_else(|| Error::Invalid(format!("the schema has no message {}", name.unwrap_or("at all"))))
 }
 
-fn add(pool: &mut DescriptorPool, unused: &mut Texts<'_>, name: &str, text: &str) -> Result<(), String> {
-    let binary = descriptor_bytes(text);
-    let file = match &binary {
-        Some(bytes) => {
-            record::charge(&FileDescriptorProto::default().descriptor(), &mut &bytes[..], 0, &mut Budget::default())?;
-            FileDescriptorProto::decode(&bytes[..]).map_err(brief)?
+/// A schema and the files that it imports.
+struct Files<'a> {
+    pool: DescriptorPool,
+    /// The texts of the references that are not yet in the pool, or on their way there.
+    unused: BTreeMap<&'a str, &'a str>,
+    options: Options,
+    /// By file, the canonical form of the options that its descriptor lacks.
+    unresolved: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Copy)]
+enum Options {
+    MustResolve,
+    /// This costs a copy of the pool for each file.
+    NeedNotResolve,
+}
+
+impl<'a> Files<'a> {
+    fn parse(text: &str, used: &[(&'a str, &'a str)]) -> Result<Self, String> {
+        if used.iter().any(|(name, _)| *name == OWN_NAME) {
+            return Err(format!("no reference may have the name {OWN_NAME}"));
         }
-        None => {
-            check_nesting(text)?;
-            let file = protox_parse::parse(name, text).map_err(|error| {
-                let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or(text);
-                brief(format!("line {}: {error}", 1 + before.matches('\n').count()))
-            })?;
-            FileDescriptorProto { source_code_info: None, ..file }
+        let attempt = |options| {
+            let unused = used.iter().copied().collect();
+            let mut files = Self { pool: DescriptorPool::new(), unused, options, unresolved: BTreeMap::new() };
+            files.add(OWN_NAME, text).map(|()| files)
+        };
+        attempt(Options::MustResolve).or_else(|_| attempt(Options::NeedNotResolve))
+    }
+
+    fn add(&mut self, name: &str, text: &str) -> Result<(), String> {
+        let binary = descriptor_bytes(text);
+        let file = match &binary {
+            Some(bytes) => {
+                record::charge(
+                    &FileDescriptorProto::default().descriptor(),
+                    &mut &bytes[..],
+                    0,
+                    &mut Budget::default(),
+                )?;
+                FileDescriptorProto::decode(&bytes[..]).map_err(brief)?
+            }
+            None => parse_text(name, text)?,
+        };
+        if !matches!(file.syntax.as_deref(), None | Some("proto2" | "proto3")) {
+            return Err(NO_EDITIONS.to_owned());
         }
-    };
-    if !matches!(file.syntax.as_deref(), None | Some("proto2" | "proto3")) {
-        return Err("editions are not supported; use proto2 or proto3".to_owned());
+        if !file.package().is_empty() {
+            file.package().split('.').try_for_each(check_identifier)?;
+        }
+        file.message_type.iter().try_for_each(check_maps)?;
+        check_names(&file.transcode_to_dynamic(), file.package().len(), binary.is_some())?;
+        file.dependency.iter().try_for_each(|import| match self.unused.remove(&**import) {
+            Some(text) => self.add(import, text).map_err(|why| format!("in {import}: {why}")),
+            None => add_built_in(&mut self.pool, import),
+        })?;
+        check_public_imports(&self.pool, &file)?;
+        match (binary, self.options) {
+            (Some(mut bytes), _) => {
+                // Only the bytes have the options that are extensions. A later name replaces the earlier one.
+                bytes.extend(FileDescriptorProto { name: Some(name.to_owned()), ..Default::default() }.encode_to_vec());
+                self.pool.decode_file_descriptor_proto(&bytes[..]).map_err(brief)
+            }
+            (None, Options::MustResolve) => self.pool.add_file_descriptor_proto(file).map_err(brief),
+            (None, Options::NeedNotResolve) => self.add_with_any_options(file),
+        }
     }
-    if !file.package().is_empty() {
-        file.package().split('.').try_for_each(check_identifier)?;
+
+    fn add_with_any_options(&mut self, mut file: FileDescriptorProto) -> Result<(), String> {
+        // A pool that has refused a file may have lost extensions, so each attempt has a copy.
+        let attempt = |import: Option<&str>| {
+            let mut pool = self.pool.clone();
+            let mut file = file.clone();
+            if let Some(import) = import {
+                add_built_in(&mut pool, import).ok()?;
+                file.dependency.push(import.to_owned());
+            }
+            pool.add_file_descriptor_proto(file).ok().map(|()| pool)
+        };
+        if let Some(pool) = attempt(None).or_else(|| attempt(Some(META))) {
+            self.pool = pool;
+            return Ok(());
+        }
+        self.unresolved.insert(file.name().to_owned(), options::take_custom(&mut file)?);
+        self.pool.add_file_descriptor_proto(file).map_err(brief)
     }
-    file.message_type.iter().try_for_each(check_maps)?;
-    check_names(&file.transcode_to_dynamic(), file.package().len(), binary.is_some())?;
-    file.dependency.iter().try_for_each(|import| match unused.remove(&**import) {
-        Some(text) => add(pool, unused, import, text).map_err(|why| format!("in {import}: {why}")),
-        None => add_built_in(pool, import),
+}
+
+fn parse_text(name: &str, text: &str) -> Result<FileDescriptorProto, String> {
+    if tokens(text).next().is_some_and(|first| first.text == "edition") {
+        return Err(NO_EDITIONS.to_owned());
+    }
+    let text = &*options::expand_lists(text)?;
+    check_nesting(text)?;
+    let file = protox_parse::parse(name, text).map_err(|error| {
+        let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or(text);
+        brief(format!("line {}: {error}", 1 + before.matches('\n').count()))
     })?;
-    check_public_imports(pool, &file)?;
-    let Some(mut bytes) = binary else { return pool.add_file_descriptor_proto(file).map_err(brief) };
-    // Only the bytes have the options that are extensions. A later name replaces the earlier one.
-    bytes.extend(FileDescriptorProto { name: Some(name.to_owned()), ..Default::default() }.encode_to_vec());
-    pool.decode_file_descriptor_proto(&bytes[..]).map_err(brief)
+    Ok(FileDescriptorProto { source_code_info: None, ..file })
 }
 
 fn add_built_in(pool: &mut DescriptorPool, name: &str) -> Result<(), String> {
     if pool.get_file_by_name(name).is_some() {
         return Ok(());
-    } else if let Some(file) =
-        DescriptorPool::global().get_file_by_name(name).filter(|_| name.starts_with("google/protobuf/"))
-    {
-        file.dependencies().try_for_each(|import| add_built_in(pool, import.name()))?;
-        let file = FileDescriptorProto { source_code_info: None, ..file.file_descriptor_proto().clone() };
-        return pool.add_file_descriptor_proto(file).map_err(brief);
     }
-    let mut files = include_str!("built_in.proto").split("\n// ").filter_map(|file| file.split_once('\n'));
-    let found = files.find(|(found, _)| *found == name).zip(name.rsplit_once('/'));
-    let ((_, body), (directory, _)) =
-        found.ok_or_else(|| brief(format!("the import {name} is not among its references")))?;
-    add(
-        pool,
-        &mut Texts::new(),
-        name,
-        &format!("syntax = \"proto3\"; package {};\n{body}", directory.replace('/', ".")),
-    )
+    let file = match (well_known_file(name), built_in_text(name)) {
+        (Some(file), _) => FileDescriptorProto { source_code_info: None, ..file.file_descriptor_proto().clone() },
+        (None, Some(text)) => parse_text(name, &text)?,
+        (None, None) => return Err(brief(format!("the import {name} is not among its references"))),
+    };
+    file.dependency.iter().try_for_each(|import| add_built_in(pool, import))?;
+    pool.add_file_descriptor_proto(file).map_err(brief)
 }
 
-/// Counts the brackets outside of strings and comments.
+fn is_built_in(name: &str) -> bool {
+    well_known_file(name).is_some() || built_in_text(name).is_some()
+}
+
+fn well_known_file(name: &str) -> Option<FileDescriptor> {
+    name.starts_with("google/protobuf/").then(DescriptorPool::global)?.get_file_by_name(name)
+}
+
+fn built_in_text(name: &str) -> Option<String> {
+    let (directory, _) = name.rsplit_once('/')?;
+    let mut files = include_str!("built_in.proto").split("\n// ");
+    let body = files.find_map(|file| file.strip_prefix(name)?.strip_prefix('\n'))?;
+    Some(format!("syntax = \"proto3\"; package {};\n{body}", directory.replace('/', ".")))
+}
+
 fn check_nesting(text: &str) -> Result<(), String> {
-    let (mut rest, mut depth) = (text.as_bytes(), 0_usize);
-    while let [first, after @ ..] = rest {
-        let end_of = |end: &[u8]| after[1..].windows(end.len()).position(|it| it == end).map(|at| at + 1 + end.len());
-        let mut is_escaped = false;
-        let is_quote = |byte: &u8| {
-            let was_escaped = is_escaped;
-            is_escaped = !was_escaped && *byte == b'\\';
-            !was_escaped && byte == first || *byte == b'\n'
-        };
-        let skipped = match rest {
-            [b'/', b'/', ..] => end_of(b"\n"),
-            [b'/', b'*', ..] => end_of(b"*/"),
-            [b'"' | b'\'', ..] => after.iter().position(is_quote).map(|at| at + 1),
-            [b'#', ..] => return Err("it has a # outside of a string; comments begin with //".to_owned()),
-            _ => Some(0),
-        };
-        depth = (depth + usize::from(b"{<[".contains(first))).saturating_sub(usize::from(b"}>]".contains(first)));
-        if depth > DEPTH_MAX {
-            return Err(too_deep());
+    let mut depth = 0_usize;
+    for token in tokens(text) {
+        match token.text {
+            "{" | "<" | "[" if depth == DEPTH_MAX => return Err(too_deep()),
+            "{" | "<" | "[" => depth += 1,
+            "}" | ">" | "]" => depth = depth.saturating_sub(1),
+            "#" => return Err("it has a # outside of a string; comments begin with //".to_owned()),
+            _ => {}
         }
-        rest = &after[skipped.unwrap_or(after.len())..];
     }
     Ok(())
 }

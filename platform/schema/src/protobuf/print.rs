@@ -172,12 +172,12 @@ fn numbered(number: i32, options: &[String]) -> String {
     if options.is_empty() { format!("= {number}") } else { format!("= {number} [{}]", options.join(", ")) }
 }
 
-fn type_name(kind: &Kind) -> String {
+pub(super) fn type_name(kind: &Kind) -> String {
     // Its debug form is the word of the language, or the full name.
     format!("{}{kind:?}", if matches!(kind, Kind::Message(_) | Kind::Enum(_)) { "." } else { "" })
 }
 
-fn camel_case(name: &str) -> String {
+pub(super) fn camel_case(name: &str) -> String {
     let after = [' '].into_iter().chain(name.chars());
     let letters = name.chars().zip(after).filter(|(letter, _)| *letter != '_');
     letters.map(|(letter, before)| if before == '_' { letter.to_ascii_uppercase() } else { letter }).collect()
@@ -187,7 +187,7 @@ fn quoted(bytes: &[u8]) -> String {
     format!("\"{}\"", bytes.escape_ascii())
 }
 
-fn assignments(options: &DynamicMessage) -> Vec<String> {
+pub(super) fn assignments(options: &DynamicMessage) -> Vec<String> {
     members(options, ["(.", ")"], " =")
 }
 
@@ -200,7 +200,7 @@ fn members(message: &DynamicMessage, brackets: [&str; 2], sign: &str) -> Vec<Str
         .collect()
 }
 
-fn literals(kind: &Kind, value: &Value) -> Vec<String> {
+pub(super) fn literals(kind: &Kind, value: &Value) -> Vec<String> {
     vec![match value {
         Value::Bool(it) => it.to_string(),
         Value::I32(it) => it.to_string(),

@@ -3,6 +3,8 @@
 //! Invariant: a `$ref` leads only into the schema and its references. Every cycle of the graph goes into a part of the
 //! document, and boundedly many subschemas apply to one part.
 
+mod spelling;
+
 use std::{collections::BTreeMap, sync::OnceLock};
 
 use jsonschema::{Draft, PatternOptions, Validator, uri};
@@ -46,6 +48,8 @@ pub const NOTHING: usize = 1;
 pub struct Document {
     pub nodes: Vec<Node>,
     pub root: usize,
+    /// Why the schema is not valid here. Its records are read, but the graph says nothing, and none is written.
+    pub flaw: Option<String>,
     /// The references and then the schema itself, with their addresses.
     resources: Vec<(String, Json)>,
     /// The longest chain of subschemas that apply to one part of a document.
@@ -83,14 +87,28 @@ impl Node {
 impl Document {
     pub(crate) fn parse(text: &str, used: &[(&str, &str)]) -> Result<Self, String> {
         let own = parse_json(text)?;
+        // Another registry may have taken it, and JSON is read without its schema.
+        Ok(Self::resolve(own, text, used).unwrap_or_else(|why| Self {
+            nodes: constant_nodes(),
+            root: ANYTHING,
+            flaw: Some(why),
+            resources: Vec::new(),
+            chain: 0,
+            validator: OnceLock::new(),
+        }))
+    }
+
+    fn resolve(mut own: Json, text: &str, used: &[(&str, &str)]) -> Result<Self, String> {
+        spelling::correct(&mut own, used);
         let join = |base: &str, name: &str| {
-            let address = uri::resolve_against(&uri::from_str(base)?.borrow(), name)?;
+            let address = uri::resolve_against(&uri::from_str(base)?.borrow(), &spelling::escape(name))?;
             Ok::<_, referencing::Error>(address.as_str().trim_end_matches('#').to_owned())
         };
         // A name is relative to the schema that uses it. Each of those comes after its references.
         let (mut resources, mut users) = (Vec::new(), vec![(BASE.to_owned(), own, text)]);
         for (name, text) in used.iter().rev() {
-            let json = parse_json(text)?;
+            let mut json = parse_json(text)?;
+            spelling::correct(&mut json, used);
             let (base, user, _) =
                 users.iter().find(|(.., text)| text.contains(&format!("\"{name}"))).unwrap_or(&users[0]);
             let base = join(base, user.get("$id").or(user.get("id")).and_then(Json::as_str).unwrap_or_default());
@@ -115,7 +133,7 @@ impl Document {
         for at in 0..nodes.len() {
             chain = chain.max(applied(&nodes, at, 0, &mut sizes)?.1);
         }
-        Ok(Self { nodes, root, resources, chain, validator: OnceLock::new() })
+        Ok(Self { nodes, root, flaw: None, resources, chain, validator: OnceLock::new() })
     }
 
     pub(crate) fn write(&self, value: &Value, out: &mut Vec<u8>) -> Result<(), String> {
@@ -130,6 +148,9 @@ impl Document {
     }
 
     fn compile(&self) -> Result<Validator, String> {
+        if let Some(flaw) = &self.flaw {
+            return Err(format!("it cannot be checked, because the schema is not valid: {flaw}"));
+        }
         let patterns = self.nodes.iter().flat_map(|it| {
             it.all("patternProperties").iter().map(|(pattern, _)| &**pattern).chain(it.get("pattern").as_str())
         });
@@ -168,11 +189,17 @@ fn registry(resources: &[(String, Json)]) -> Result<Registry<'_>, String> {
     })
 }
 
+/// [`ANYTHING`] and [`NOTHING`].
+fn constant_nodes() -> Vec<Node> {
+    let constraints = Map::from_iter([("type".to_owned(), Json::Array(Vec::new()))]);
+    vec![Node::default(), Node { constraints, ..Node::default() }]
+}
+
 /// It copies at most `bytes_left` of JSON. A `$ref` into a constant makes it copy that again.
 fn graph(registry: &Registry<'_>, mut bytes_left: usize) -> Result<(Vec<Node>, usize), Box<dyn std::error::Error>> {
-    let nothing =
-        Node { constraints: Map::from_iter([("type".to_owned(), Json::Array(Vec::new()))]), ..Node::default() };
-    let (mut nodes, mut positions, mut found) = (vec![Node::default(), nothing], BTreeMap::new(), Vec::new());
+    let mut nodes = constant_nodes();
+    let mut positions = BTreeMap::new();
+    let mut found = Vec::new();
     let mut position = |json: &Json, rest, found: &mut Vec<_>| match json {
         Json::Bool(accepts) => usize::from(!accepts),
         _ => *positions.entry(std::ptr::from_ref(json)).or_insert_with(|| {
