@@ -331,6 +331,9 @@ impl Limit {
 const TAKEN_ONE_IN: u32 = 16;
 /// A branch that discards work is taken at most this often in a run, so that the work gets done in the end.
 const DISCARDS_MAX: u8 = 4;
+/// Enough for all partitions of a run. Without a limit, a partition whose producer has given up its first batch can stay
+/// empty: each refusal also holds the next batches back, and each new leader counts the sequence gap anew.
+const FIRST_REFUSALS_MAX: u8 = 64;
 /// One in this many stored structures is also decoded with a flipped bit.
 const FLIPPED_ONE_IN: u64 = 3;
 
@@ -408,7 +411,8 @@ pub fn is_taken(site: Rare) -> bool {
     let every_other = PASSED.get().count_ones().is_multiple_of(2);
     match site {
         // A partition is empty only once, and an id is new only once.
-        Rare::FirstBatchRefused | Rare::FewEpochsLeft => every_other,
+        Rare::FirstBatchRefused => every_other && may_discard(site),
+        Rare::FewEpochsLeft => every_other,
         Rare::RequestNotSent | Rare::BatchesRefused | Rare::SnapshotDiscarded => every_other && may_discard(site),
         Rare::CheckpointAbandoned | Rare::CompactionAbandoned => {
             PASSED.get().is_multiple_of(TAKEN_ONE_IN) && may_discard(site)
@@ -421,7 +425,7 @@ fn may_discard(site: Rare) -> bool {
     let mut discards = DISCARDS.get();
     discards[site as usize] = discards[site as usize].saturating_add(1);
     DISCARDS.set(discards);
-    discards[site as usize] <= DISCARDS_MAX
+    discards[site as usize] <= if site == Rare::FirstBatchRefused { FIRST_REFUSALS_MAX } else { DISCARDS_MAX }
 }
 
 #[cfg(test)]

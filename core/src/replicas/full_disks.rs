@@ -100,10 +100,11 @@ impl Replicas {
 
     /// The reason to refuse batches for lack of disk space, if any.
     pub(crate) fn lacks_room(&self, network: &Network, group: GroupId) -> Option<&'static str> {
-        let is_empty = || self.replicas[&group].partition().is_some_and(|own| own.state.next_offset().0 == 0);
-        if self.has_full_disk() || rare!(BatchRefused) || (rare!(FirstBatchRefused) && is_empty()) {
+        let replica = &self.replicas[&group];
+        let is_empty = || replica.partition().is_some_and(|own| own.state.next_offset().0 == 0);
+        if self.has_full_disk() || rare!(BatchRefused) || (is_empty() && rare!(FirstBatchRefused)) {
             Some("the disk of this broker is full")
-        } else if !self.majority_has_room(network, &self.replicas[&group]) {
+        } else if !self.majority_has_room(network, replica) {
             Some("the disks of most replicas of this partition are full")
         } else {
             None

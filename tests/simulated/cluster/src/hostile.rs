@@ -165,7 +165,7 @@ fn frames_of_moves(frames: &mut Vec<Bytes>) {
         all(&AdoptTierRequest { validate_only: topics.is_some() }, frames);
         let consent = topics.is_some().then(Default::default);
         all(&GiveUpOffsetsRequest { topic: TOPIC.into(), consent, ..Default::default() }, frames);
-        let operation = if topics.is_some() { kauri_protocol::acl::Operation::Delete as i8 } else { 0 };
+        let operation = if topics.is_some() { Operation::Delete as i8 } else { 0 };
         all(&AuthorizeSchemaChangeRequest { operation, topic: TOPIC.into(), ..Default::default() }, frames);
         all(&UnpinPartitionsRequest { topics }, frames);
     }
