@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use kauri_schema::{Budget, Error, Registered, Registry, Value, schema_id};
+use kauri_schema::{Budget, Error, Notation, Registered, Registry, Value, schema_id};
 
 use crate::text::{note, one_line};
 
@@ -24,13 +24,14 @@ pub struct Decoder {
     reported: BTreeSet<i32>,
     /// There is no registry, and that was not said yet.
     has_hint: bool,
+    notation: Notation,
 }
 
 impl Decoder {
     /// Takes the registry, and whether it was named.
-    pub fn new(registry: Option<(Registry, bool)>) -> Self {
+    pub fn new(registry: Option<(Registry, bool)>, notation: Notation) -> Self {
         let registry = registry.map(|(it, is_named)| (it.reject_unknown_ids(), is_named));
-        Self { has_hint: registry.is_none(), registry, ..Self::default() }
+        Self { has_hint: registry.is_none(), registry, notation, ..Self::default() }
     }
 
     /// The key and the value as JSON, each if it has a schema.
@@ -52,7 +53,7 @@ impl Decoder {
                 .by_id(id)
                 .await
                 .inspect(|_| _ = known.insert(id))
-                .and_then(|it| it.decode(bytes, &mut Budget::default()))
+                .and_then(|it| it.decode_as(self.notation, bytes, &mut Budget::default()))
             {
                 Ok((value, _)) => {
                     decoded[at] = Some(serde_json::to_vec(&value).expect("a value serializes as JSON").into());
@@ -88,6 +89,8 @@ pub struct Encoder {
     pub schemas: [Option<Arc<Registered>>; 2],
     /// The Protobuf message of the values.
     pub message: Option<String>,
+    /// That of the JSON.
+    pub notation: Notation,
 }
 
 impl Encoder {
@@ -105,7 +108,7 @@ impl Encoder {
             *part = if value.is_null() {
                 None
             } else {
-                Some(schema.encode(&value, message, &mut bytes).map(|()| bytes.into())?)
+                Some(schema.encode_as(self.notation, &value, message, &mut bytes).map(|()| bytes.into())?)
             };
         }
         Ok(())

@@ -16,6 +16,7 @@ use kauri_client::{
     admin::OffsetAt,
     error::{ConsumeError, PartitionError},
 };
+use kauri_schema::Notation;
 use tokio::{sync::oneshot, time::Instant};
 
 use self::error::ConsumeFailure;
@@ -93,6 +94,9 @@ pub(super) struct Consume {
     /// Do not decode records that have a schema
     #[arg(long)]
     raw: bool,
+    /// Print Avro and Protobuf in the JSON of their specifications
+    #[arg(long, conflicts_with = "raw")]
+    standard_json: bool,
     #[command(flatten)]
     registry: RegistryAddress,
     #[command(flatten)]
@@ -146,7 +150,9 @@ impl Consume {
     async fn print_all(&self, reading: &mut Reading, topic_partitions: &[TopicPartition]) -> Result<(), Failure> {
         // `io::stdout` reports success if its descriptor is not open for writing.
         let output = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(Failure::Output)?);
-        let decoder = if self.raw { Decoder::default() } else { Decoder::new(self.cluster.registry(&self.registry)?) };
+        let notation = if self.standard_json { Notation::Standard } else { Notation::Plain };
+        let decoder =
+            if self.raw { Decoder::default() } else { Decoder::new(self.cluster.registry(&self.registry)?, notation) };
         let layout = match &self.format {
             Some(format) => Layout::Format(format.clone()),
             None if self.json => Layout::Json,

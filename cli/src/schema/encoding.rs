@@ -2,6 +2,7 @@
 
 use clap::Args;
 use kauri_cli_records::schema::Encoder;
+use kauri_schema::Notation;
 
 use super::RegistryAddress;
 use crate::{cluster::Cluster, failure::Failure};
@@ -19,6 +20,9 @@ pub(crate) struct Encoding {
     /// The Protobuf message of the values [default: the first one]
     #[arg(long, value_name = "NAME", requires = "schema")]
     message: Option<String>,
+    /// Take Avro's own JSON, in which bytes and decimals have a character for each byte
+    #[arg(long)]
+    standard_json: bool,
     #[command(flatten)]
     address: RegistryAddress,
 }
@@ -35,6 +39,7 @@ impl Encoding {
             let id = if let Ok(id) = named.parse() { id } else { registry.version(subject, None).await?.id };
             *loaded = Some(registry.by_id(id).await?);
         }
-        Ok(Encoder { schemas, message: self.message.clone() })
+        let notation = if self.standard_json { Notation::Standard } else { Notation::Plain };
+        Ok(Encoder { schemas, notation, message: self.message.clone() })
     }
 }

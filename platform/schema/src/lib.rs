@@ -52,7 +52,7 @@ pub use self::{
     error::{Error, Result},
     http::Http,
     registry::{Call, Decoded, Registry, Response, Transport, Version, path_segment},
-    schema::{Format, Parsed, Reference, Registered, Schema, schema_id},
+    schema::{Format, Notation, Parsed, Reference, Registered, Schema, schema_id},
     value::Value,
 };
 

@@ -155,6 +155,19 @@ pub(crate) fn by_name<'a>(
     Ok(kept.into_iter().map(|(reference, text)| (&*reference.name, text)).collect())
 }
 
+/// How a [`Value`] stands for a record of Avro or Protobuf.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Notation {
+    /// For people. Fields have the schema's names, a nullable one is its value, and all numbers are numbers.
+    #[default]
+    Plain,
+    /// Avro's JSON encoding and Protobuf's JSON mapping, as other tools print them.
+    Standard,
+    /// For reading into typed columns: as `Plain`, but types such as `Duration` and `Struct` keep their fields.
+    #[doc(hidden)]
+    Fields,
+}
+
 /// A schema of a registry, ready to read and write records.
 #[derive(Debug)]
 pub struct Registered {
@@ -172,9 +185,16 @@ impl Registered {
     /// # Errors
     /// [`Error::Record`] names the field that does not fit. [`Error::Invalid`] if there is no such message.
     pub fn encode(&self, value: &Value, message: Option<&str>, out: &mut Vec<u8>) -> Result<()> {
+        self.encode_as(Notation::Plain, value, message, out)
+    }
+
+    /// As [`Registered::encode`], from another notation.
+    pub fn encode_as(&self, notation: Notation, value: &Value, message: Option<&str>, out: &mut Vec<u8>) -> Result<()> {
         self.begin_record(out);
         let written: Result<Result<(), String>> = with_stack(|| {
             Ok(match self.parsed {
+                #[cfg(feature = "avro")]
+                Parsed::Avro(ref types) if notation == Notation::Standard => types.write_standard(value, out),
                 #[cfg(feature = "avro")]
                 Parsed::Avro(ref types) => types.write(value, out),
                 #[cfg(feature = "json")]
@@ -193,16 +213,25 @@ impl Registered {
     /// # Errors
     /// [`Error::Record`] if it is malformed, has another id, or exceeds the budget.
     pub fn decode(&self, bytes: &[u8], budget: &mut Budget) -> Result<(Value, Option<String>)> {
+        self.decode_as(Notation::Plain, bytes, budget)
+    }
+
+    /// As [`Registered::decode`], into another notation.
+    pub fn decode_as(&self, notation: Notation, bytes: &[u8], budget: &mut Budget) -> Result<(Value, Option<String>)> {
         let (id, payload) = split_record(bytes)?;
         let read = match self.parsed {
             _ if id != self.id => Err(format!("it has the schema {id}")),
+            #[cfg(feature = "avro")]
+            Parsed::Avro(ref types) if notation == Notation::Standard => {
+                types.read_standard(payload, budget).map(|value| (value, None))
+            }
             #[cfg(feature = "avro")]
             Parsed::Avro(ref types) => types.read(types, payload, budget).map(|value| (value, None)),
             #[cfg(feature = "json")]
             Parsed::Json(_) => Value::parse(payload, budget).map(|it| (it, None)).map_err(|error| error.to_string()),
             #[cfg(feature = "protobuf")]
             Parsed::Protobuf(ref file) => crate::protobuf::open(file, payload, budget).and_then(|(message, bytes)| {
-                Ok((crate::protobuf::read(&message, bytes, budget)?, Some(message.full_name().to_owned())))
+                Ok((crate::protobuf::read(&message, bytes, notation, budget)?, Some(message.full_name().to_owned())))
             }),
         };
         read.map_err(|reason| self.misfit(reason))

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kauri_schema::{Format, Http, Registered, Registry, schema_id};
+use kauri_schema::{Format, Http, Notation, Registered, Registry, schema_id};
 use siphasher::sip::SipHasher13;
 
 use super::{Budget, Data, PerSchema, Placement, Schema, Type, Value, envelope::conform, mapping};
@@ -122,7 +122,8 @@ impl Schemas {
 
     pub(super) fn read(&mut self, bytes: &Bytes, budget: &mut Budget) -> Result<Data, String> {
         let registered = Arc::clone(self.prepared()?);
-        let (value, message) = registered.decode(bytes, budget).map_err(|error| error.to_string())?;
+        let (value, message) =
+            registered.decode_as(Notation::Fields, bytes, budget).map_err(|error| error.to_string())?;
         if self.mapped.len() > KNOWN_MAX {
             self.mapped.clear();
         }

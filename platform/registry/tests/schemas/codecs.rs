@@ -1,7 +1,9 @@
 use std::collections::BTreeMap;
 
 use kauri_registry::in_memory;
-use kauri_schema::{Avro, Error, Format, JsonSchema, Protobuf, Reference, Schema};
+use kauri_schema::{
+    Avro, Budget, Error, Format, JsonSchema, Notation, Parsed, Protobuf, Reference, Registered, Schema,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -177,4 +179,125 @@ fn references_that_meet_again_give_one_name_one_meaning() {
     assert_fails(add("u", Format::Avro, "['B','R']", &[("B", 1), ("R", 2)]), "not valid Avro");
     encode(&registry, add("u", Format::Avro, "['A','B']", &[("A", 1), ("B", 1)]).unwrap(), "{'B':{'r':{'price':1}}}")
         .unwrap();
+}
+
+/// A schema as an import leaves it, without the rules for a new one.
+fn imported(format: Format, text: &str) -> Registered {
+    let schema = schema(format, text);
+    Registered { id: 1, parsed: Parsed::new(&schema, &[]).expect(text), schema: schema.into() }
+}
+
+/// Writes JSON in one notation, and reads it in another.
+fn convert(schema: &Registered, json: &str, from: Notation, to: Notation) -> Result<String, Error> {
+    let value = kauri_schema::Value::from_json(json.replace('\'', "\"").as_bytes()).unwrap();
+    let mut bytes = Vec::new();
+    schema.encode_as(from, &value, None, &mut bytes)?;
+    let (value, _) = schema.decode_as(to, &bytes, &mut Budget::default())?;
+    Ok(serde_json::to_string(&value).unwrap().replace('"', "'"))
+}
+
+fn round_trip(schema: &Registered, json: &str) -> Result<String, Error> {
+    convert(schema, json, Notation::Plain, Notation::Plain)
+}
+
+#[test]
+fn spellings_that_other_registries_take_are_valid() {
+    for (format, text, json) in [
+        (Format::Avro, &*record("{'name':'größe','type':['null','R']}").replace('R', "erp.2024.Maß"), "{'größe':null}"),
+        (
+            Format::Avro,
+            "{'type':'array','items':{'type':'enum','name':'E','symbols':['Ä','_hex_41']}}",
+            "['Ä','_hex_41']",
+        ),
+        (Format::Json, "{'$schema':'http://json-schema.org/draft-04/schema#','required':[]}", "{}"),
+        (Format::Json, "{'definitions':{'P<U, V[]>':{}},'items':{'$ref':'#/definitions/P<U, V[]>'}}", "[1]"),
+        (Format::Json, "{'$id':'s/a.json','$ref':'a.json#/definitions/a','definitions':{'a':{}}}", "1"),
+        (
+            Format::Avro,
+            &record("{'name':'a','type':{'type':'record','name':'n.S','fields':[{'name':'r','type':['null','R']}]}}"),
+            "{'a':{'r':null}}",
+        ),
+        (Format::Json, "{'const':{'required':[]}}", "{'required':[]}"),
+        (Format::Protobuf, "message M { int32 a = 1 [(confluent.field_meta).tags = ['PII', 'b']]; }", "{'a':1}"),
+        (
+            Format::Protobuf,
+            "option (go.all) = [1, 2]; message M { map<bool, bool> a = 1 [new = true]; }",
+            "{'a':{'true':false}}",
+        ),
+    ] {
+        let schema = imported(format, text);
+        assert_eq!(schema.parsed.check_new(), Ok(()));
+        assert_eq!(round_trip(&schema, json).unwrap(), json);
+    }
+    assert_fails(Parsed::new(&Schema::new(Format::Protobuf, "edition = '2023';"), &[]), "editions are not supported");
+}
+
+#[test]
+fn an_imported_schema_is_read_though_a_new_one_is_refused() {
+    for (text, json, expected) in [
+        (&*record("{'name':'a','type':'string','default':null}"), "{'a':''}", "field `a` of R: the default null"),
+        (&record("{'name':'a.b c','type':'int'}"), "{'a.b c':1}", "no valid name"),
+        (&record("{'name':'a','type':'int','order':'up'}"), "{'a':1}", "the order"),
+        ("{'type':'enum','name':'E','symbols':['A'],'default':'B'}", "'A'", "none of its symbols"),
+    ] {
+        let old = imported(Format::Avro, text);
+        assert_fails(old.parsed.check_new(), expected);
+        assert_eq!(round_trip(&old, json).unwrap(), json);
+        let reference = Reference { name: "R".into(), subject: "r".into(), version: 1 };
+        let user = Parsed::new(&schema(Format::Avro, "['int']"), &[(&reference, &old.schema.text)]);
+        assert_eq!(user.unwrap().check_new(), Ok(()));
+    }
+    let old = imported(Format::Json, "{'$ref':'https://shop.example/a.json'}");
+    assert_fails(old.parsed.check_new(), "nothing is fetched");
+    assert_fails(round_trip(&old, "7"), "cannot be checked");
+    assert_eq!(old.decode(&[0, 0, 0, 0, 1, b'7'], &mut Budget::default()), Ok((7.into(), None)));
+}
+
+#[test]
+fn protobuf_has_its_standard_json() {
+    let imports = ["any", "duration", "field_mask", "struct", "wrappers"]
+        .map(|it| format!("import 'google/protobuf/{it}.proto';"));
+    let with = |kind| {
+        imported(
+            Format::Protobuf,
+            &format!("package google.protobuf; {} message M {{ {kind} a_b = 1; }}", imports.concat()),
+        )
+    };
+    for (kind, json) in [
+        ("repeated Duration", "['1.500s','-0.000000001s','1000s',{'seconds':'1','nanos':-1}]"),
+        ("Struct", "{'a':[1,0.5,null,true,'NaN',{},[]],'fields':{'b':null}}"),
+        ("Value", "null"),
+        ("optional NullValue", "null"),
+        ("ListValue", "[]"),
+        ("repeated FieldMask", "['a.firstName,b','',{'paths':['line_1']}]"),
+        ("Int64Value", "'0'"),
+        ("Any", "{'@type':'t/google.protobuf.M','aB':{'@type':'t/google.protobuf.Duration','value':'1s'}}"),
+        ("Any", "{'typeUrl':'t/Unknown','value':'AA=='}"),
+    ] {
+        let json = format!("{{'aB':{json}}}");
+        let plain = round_trip(&with(kind), &json).unwrap();
+        assert_eq!(convert(&with(kind), &plain, Notation::Plain, Notation::Standard).unwrap(), json);
+    }
+    assert_eq!(round_trip(&with("Value"), "{}").unwrap(), "{}");
+    assert_eq!(round_trip(&with("repeated int64"), "{'aB':[1e3,'2.0']}").unwrap(), "{'a_b':[1000,2]}");
+    assert_eq!(round_trip(&with("bytes"), "{'aB':'_w'}").unwrap(), "{'a_b':'/w=='}");
+    assert_fails(round_trip(&with("int32"), "{'aB':1.5}"), "int32");
+    assert_fails(round_trip(&with("int32"), "{'aB':1,'a_b':2}"), "twice");
+    assert_fails(round_trip(&with("Duration"), "{'aB':'0.0000000001s'}"), "a duration");
+    let for_sinks = convert(&with("Duration"), "{'aB':'2s'}", Notation::Plain, Notation::Fields);
+    assert_eq!(for_sinks.unwrap(), "{'a_b':{'seconds':2,'nanos':0}}");
+}
+
+#[test]
+fn avro_has_its_standard_json() {
+    let nullable = |kind: &str| imported(Format::Avro, &format!("['null',{kind}]"));
+    let order = nullable(&record(&format!("{PRICE},{{'name':'b','type':'bytes'}}")).replace('R', "my-shop.R"));
+    let standard = "{'my-shop.R':{'price':'ÿ','b':'abcd'}}";
+    let plain = "{'price':-0.01,'b':'YWJjZA=='}";
+    assert_eq!(convert(&order, standard, Notation::Standard, Notation::Plain).unwrap(), plain);
+    assert_eq!(convert(&order, plain, Notation::Plain, Notation::Standard).unwrap(), standard);
+    assert_eq!(round_trip(&order, &format!("{{'my-shop.R':{plain}}}")).unwrap(), plain);
+    let map = nullable("{'type':'map','values':'int'}");
+    assert_eq!(round_trip(&map, "{'map':{'a':1}}").unwrap(), "{'a':1}");
+    assert_eq!(round_trip(&map, "{'map':1}").unwrap(), "{'map':1}");
 }

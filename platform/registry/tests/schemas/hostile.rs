@@ -54,6 +54,7 @@ fn schemas_beyond_the_limits_are_refused() {
         (Protobuf, "import 'Cargo.toml';".to_owned(), "not among its references"),
         (Protobuf, format!("{options} option (m) = {};", nested("{ /* } */ m ", "{}", "}", 20_000)), "nested"),
         (Protobuf, format!("{options} option (m){} = {{}};", ".m".repeat(20_000)), "too long"),
+        (Protobuf, format!("option ({}) = [{}];", "n".repeat(100_000), "1,".repeat(100_000)), "too long"),
         (Protobuf, format!("package {};", "p".repeat(600)), "full name"),
     ] {
         assert_fails(register(&in_memory(), "s", format, &text), expected);
@@ -109,4 +110,20 @@ fn records_that_expand_are_malformed() {
         [outer, inner].concat()
     });
     assert_fails(read(Protobuf, message, &[&[0], &deep[..]].concat()), "nested");
+}
+
+#[test]
+fn an_any_is_unpacked_within_the_limits() {
+    let field = |key, bytes: &[u8]| {
+        let mut head = vec![key];
+        encode_varint(bytes.len() as u64, &mut head);
+        [&head[..], bytes].concat()
+    };
+    let read_packed = |bytes| {
+        let pack = |inner: Vec<u8>, _| [field(10, b"/google.protobuf.Any"), field(18, &inner)].concat();
+        let payload = [vec![0], field(10, &(0..1000).fold(vec![0; bytes], pack))].concat();
+        read(Protobuf, "import 'google/protobuf/any.proto'; message M { google.protobuf.Any a = 1; }", &payload)
+    };
+    assert_eq!(read_packed(0).unwrap().matches("@type").count(), 62);
+    assert_fails(read_packed(900_000), "in memory");
 }

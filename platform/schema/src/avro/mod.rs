@@ -6,6 +6,7 @@
 
 mod names;
 mod read;
+mod standard;
 mod write;
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
@@ -39,6 +40,8 @@ pub struct Type {
     pub kind: Kind,
     /// The full name of a named type, and otherwise Avro's word for its kind.
     pub name: String,
+    /// With the hyphens of its namespace.
+    written_name: String,
     pub aliases: Vec<String>,
     /// That of a decimal.
     pub scale: Option<i32>,
@@ -103,18 +106,18 @@ impl Types {
         let texts = used.iter().map(|(_, text)| *text).chain([text]).enumerate();
         let fields = texts.map(|(at, text)| Ok(json!({"name": format!("f{at}"), "type": parse_json(text)?})));
         let fields = fields.collect::<Result<Vec<_>, String>>()?;
-        let mut json = json!({"type": "record", "name": "_schemas", "fields": fields});
+        let mut json = json!({"type": "record", "name": "_schemas", "namespace": "", "fields": fields});
         // First for its limits, on which the search for repetitions relies.
         physical(&json, Place::Type, 1, &mut 0)?;
         name_repetitions(&mut json, "", &mut BTreeMap::new());
-        let whole = Schema::parse(physical(&json, Place::Type, 1, &mut 0)?).map_err(brief)?;
+        let whole = Schema::parse(physical(&json, Place::Type, 1, &mut 0)?).map_err(names::explain)?;
         let binary = Binary::try_new(whole, |whole| {
             let Schema::Record(record) = whole else { unreachable!("the schemas were put into a record") };
             GenericDatumReader::builder(&record.fields[used.len()].schema)
                 .resolved_writer_schemata(ResolvedSchema::new(whole)?)
                 .build()
         });
-        let (binary, mut all) = (binary.map_err(brief)?, Vec::new());
+        let (binary, mut all) = (binary.map_err(names::explain)?, Vec::new());
         add_type(binary.borrow_owner(), &json, &mut all, &mut BTreeMap::new());
         let root = all[0].fields()[used.len()].of_type;
         let is_only_name = matches!(binary.borrow_owner(), Schema::Record(it) if matches!(it.fields[used.len()].schema, Schema::Ref { .. }));
@@ -126,6 +129,7 @@ impl Types {
 
     /// Refuses what the parsers of other clients would fail on. A reference may be imported, so it is not checked.
     pub(crate) fn check_new(&self) -> Result<(), String> {
+        let mut budget = Budget::new(DEFAULTS_BYTES_MAX);
         for own in &self.all[self.first_own..] {
             let mut names = vec![own.short_name()];
             names.extend(own.fields().iter().map(|field| &*field.name));
@@ -139,7 +143,10 @@ impl Types {
                 return Err(format!("{own}: {flaw}"));
             }
             for field in own.fields().iter().filter(|field| field.default.is_none()) {
-                if let Some(default) = field.written_default.as_ref().map(Json::to_string) {
+                if let Some(default) = &field.written_default
+                    && !self.has_shape(field.of_type, default, 0, &mut budget)
+                {
+                    let default = default.to_string();
                     let place = format!("field `{}` of {}", field.name, own.name);
                     return Err(format!(
                         "{place}: the default {default:.100} does not fit the type {}",
@@ -149,6 +156,24 @@ impl Types {
             }
         }
         Ok(())
+    }
+
+    /// Java's check of a default. It takes any string for an enum, bytes or fixed, so programs have such schemas.
+    fn has_shape(&self, at: usize, json: &Json, depth: usize, budget: &mut Budget) -> bool {
+        if depth >= DEPTH_MAX || budget.charge(size_of::<Value>()).is_err() {
+            return false;
+        }
+        let mut fits = |at, json| self.has_shape(at, json, depth + 1, budget);
+        match (&self.all[at].kind, json) {
+            (Kind::Enum { .. } | Kind::Bytes | Kind::Fixed(_), _) => json.is_string(),
+            (Kind::Array(of_type), Json::Array(items)) => items.iter().all(|item| fits(*of_type, item)),
+            (Kind::Map(of_type), Json::Object(entries)) => entries.values().all(|value| fits(*of_type, value)),
+            (Kind::Record { fields, .. }, Json::Object(members)) => fields.iter().all(|field| {
+                members.get(&field.name).or(field.written_default.as_ref()).is_some_and(|it| fits(field.of_type, it))
+            }),
+            (Kind::Union(branches), _) => branches.iter().any(|branch| fits(branch.of_type, json)),
+            _ => self.default_of(at, json, depth, budget).is_some(),
+        }
     }
 
     /// A default that does not fit is ignored, because other registries hold many such schemas.
@@ -265,7 +290,6 @@ impl Branch {
 #[derive(Clone, Copy)]
 enum Place {
     Type,
-    Namespace,
     /// A field or a symbol. A dot in its name has no meaning.
     Member,
 }
@@ -282,8 +306,7 @@ fn physical(json: &Json, place: Place, copies: usize, bytes: &mut usize) -> Resu
             return Err(format!("a name has more than {NAME_BYTES_MAX} bytes"));
         }
         Json::String(name) => match place {
-            Place::Type => escape_parts(&without_hyphens(name)).into(),
-            Place::Namespace => escape_parts(&name.replace('-', "_")).into(),
+            Place::Type => escape_parts(name).into(),
             Place::Member => escape(name).into(),
         },
         Json::Array(items) => {
@@ -294,12 +317,12 @@ fn physical(json: &Json, place: Place, copies: usize, bytes: &mut usize) -> Resu
             for key in ["type", "name", "namespace", "fields", "symbols", "size", "items", "values"] {
                 let place = match key {
                     "name" => place,
-                    "namespace" => Place::Namespace,
                     "fields" | "symbols" => Place::Member,
                     _ => Place::Type,
                 };
                 let part = match (key, members.get(key).map(|part| physical(part, place, copies, bytes)).transpose()?) {
                     (_, None) => continue,
+                    ("name", _) if members[key] == "" => return Err("a name is empty".to_owned()),
                     ("type", Some(word)) if word == "error" && members.contains_key("fields") => "record".into(),
                     (_, Some(part)) => part,
                 };
@@ -379,9 +402,18 @@ fn add_type(schema: &Schema, mut json: &Json, all: &mut Vec<Type>, named: &mut B
     let is_decimal = json["logicalType"] == "decimal" && matches!(schema, Schema::Bytes | Schema::Fixed(_));
     let scale = json.get("scale").map_or(Some(0), Json::as_i64).filter(|_| is_decimal);
     let scale = scale.filter(|scale| scale.unsigned_abs() <= SCALE_MAX.into()).map(|scale| scale as i32);
-    let namespace = schema.namespace().map(unescape_parts);
+    let namespace =
+        schema.namespace().map(|name| unescape_parts(name).replace('-', "_")).filter(|name| !name.is_empty());
     let flaw = schema.name().and_then(|_| flaw(json));
-    all.push(Type { kind: Kind::Null, name, aliases: aliases(json, namespace.as_deref()), scale, attributes, flaw });
+    all.push(Type {
+        kind: Kind::Null,
+        name: without_hyphens(&name),
+        written_name: name,
+        aliases: aliases(json, namespace.as_deref()),
+        scale,
+        attributes,
+        flaw,
+    });
     all[at].kind = match schema {
         Schema::Null => Kind::Null,
         Schema::Boolean => Kind::Boolean,

@@ -20,12 +20,26 @@ pub(super) fn unescape(name: String) -> String {
     String::from_utf8_lossy(&Vec::from_iter(bytes)).into_owned()
 }
 
+/// For a full name or a namespace. The empty namespace gets a name too, or the library would take the enclosing one.
 pub(super) fn escape_parts(name: &str) -> String {
-    Vec::from_iter(name.split('.').map(escape)).join(".")
+    let escaped = Vec::from_iter(name.split('.').map(escape)).join(".");
+    if name.is_empty() || name.rfind('.') == Some(0) { MARK.to_owned() + &escaped } else { escaped }
 }
 
 pub(super) fn unescape_parts(name: &str) -> String {
-    Vec::from_iter(name.split('.').map(str::to_owned).map(unescape)).join(".")
+    let parts = name.split('.').filter(|part| *part != MARK);
+    Vec::from_iter(parts.map(str::to_owned).map(unescape)).join(".")
+}
+
+/// An error of the library, with the names that the user wrote.
+pub(super) fn explain(error: impl ToString) -> String {
+    let message = crate::error::brief(error);
+    let is_in_name = |it: char| it.is_ascii_alphanumeric() || matches!(it, '_' | '.');
+    let words = message.split_inclusive(|it| !is_in_name(it)).map(|word| {
+        let (name, rest) = word.split_at(word.find(|it| !is_in_name(it)).unwrap_or(word.len()));
+        unescape_parts(name) + rest
+    });
+    words.collect()
 }
 
 /// Java's rule, which takes the letters of all scripts. It has long had none for namespaces.

@@ -20,8 +20,12 @@ const ENTRY_BYTES: usize = size_of::<(Arc<str>, Value)>();
 
 impl Types {
     /// Reads a whole payload of `writer` as a value of this schema.
-    pub(crate) fn read(&self, writer: &Self, mut payload: &[u8], budget: &mut Budget) -> Result<Value, String> {
-        let datum = with_stack(|| writer.binary.borrow_dependent().read_value(&mut payload));
+    pub(crate) fn read(&self, writer: &Self, payload: &[u8], budget: &mut Budget) -> Result<Value, String> {
+        self.resolve(self.root, (writer, writer.root), writer.read_datum(payload)?, budget)
+    }
+
+    pub(super) fn read_datum(&self, mut payload: &[u8]) -> Result<Datum, String> {
+        let datum = with_stack(|| self.binary.borrow_dependent().read_value(&mut payload));
         let datum = datum.map_err(|error| match error.details() {
             Details::MemoryAllocation { maximum, .. } => format!("it would allocate more than {maximum} bytes"),
             Details::DecodeRecursionLimit { .. } => too_deep(),
@@ -30,7 +34,7 @@ impl Types {
         if !payload.is_empty() {
             return Err(format!("{} bytes are left after its end", payload.len()));
         }
-        self.resolve(self.root, (writer, writer.root), datum, budget)
+        Ok(datum)
     }
 
     fn resolve(&self, at: usize, from: (&Self, usize), datum: Datum, budget: &mut Budget) -> Result<Value, String> {
@@ -132,7 +136,7 @@ impl Types {
     }
 }
 
-fn scalar(own: &Type, written: &Type, datum: Datum, budget: &mut Budget) -> Result<Value, String> {
+pub(super) fn scalar(own: &Type, written: &Type, datum: Datum, budget: &mut Budget) -> Result<Value, String> {
     let value = match (&own.kind, datum) {
         (_, Datum::Null) => Value::Null,
         (_, Datum::Boolean(value)) => value.into(),

@@ -20,7 +20,8 @@ use crate::{
 
 impl Types {
     pub(crate) fn write(&self, value: &Value, out: &mut Vec<u8>) -> Result<(), String> {
-        Writer { types: &self.all, names: NamesRef::new(), budget: Budget::default(), out }.value(self.root, value, 0)
+        Writer { types: &self.all, names: NamesRef::new(), budget: Budget::default(), is_trying: false, out }
+            .value(self.root, value, 0)
     }
 }
 
@@ -30,6 +31,8 @@ struct Writer<'a> {
     names: NamesRef<'a>,
     /// What a reader will allocate.
     budget: Budget,
+    /// An outer value will be written again if this fails. Inner ones get no second try, which bounds the time.
+    is_trying: bool,
     out: &'a mut Vec<u8>,
 }
 
@@ -58,6 +61,9 @@ impl Writer<'_> {
             _ => self.scalar(own, value).ok_or_else(|| match own.scale {
                 Some(scale) => {
                     format!("it must be a decimal within its precision, with {scale} digits after the point")
+                }
+                None if matches!(own.kind, Kind::Bytes | Kind::Fixed(_)) => {
+                    format!("it must be of the type {own}, in Base64 unless the JSON is Avro's standard one")
                 }
                 None => format!("it must be of the type {own}"),
             }),
@@ -98,15 +104,14 @@ impl Writer<'_> {
             let inner = match (&branch.label, value) {
                 // Avro's own JSON names the branch of a nullable field too.
                 (None, Value::Struct(all))
-                    if all.len() == 1
-                        && *all[0].0 == of_type.name
-                        && !matches!(of_type.kind, Kind::Map(_) | Kind::Record { .. } | Kind::Null) =>
+                    if all.len() == 1 && is_named(of_type, &all[0].0) && !matches!(of_type.kind, Kind::Null) =>
                 {
-                    &all[0].1
+                    self.count(index);
+                    return self.named_branch(branch.of_type, value, &all[0].1, depth);
                 }
                 (None, _) if value.is_null() == matches!(of_type.kind, Kind::Null) => value,
                 (Some(label), Value::Struct(entries)) => match &entries[..] {
-                    [(name, inner)] if name == label || **name == of_type.name => inner,
+                    [(name, inner)] if name == label || is_named(of_type, name) => inner,
                     _ => continue,
                 },
                 (Some(_), _) if is_exact(of_type, value) => value,
@@ -118,6 +123,25 @@ impl Writer<'_> {
         let labels =
             Vec::from_iter(branches.iter().map(|it| it.label.as_deref().unwrap_or(&self.types[it.of_type].name)));
         Err(brief(format!("it must be one of {}, written as {{\"type\": value}}", labels.join(", "))))
+    }
+
+    /// The name may also be the only key of a map, or a field of a record. That meaning comes first.
+    fn named_branch(&mut self, at: usize, whole: &Value, inner: &Value, depth: usize) -> Result<(), String> {
+        let own = &self.types[at];
+        let is_ambiguous = matches!(own.kind, Kind::Map(_)) || own.fields().iter().any(|it| is_named(own, &it.label));
+        if !is_ambiguous {
+            return self.value(at, inner, depth);
+        } else if self.is_trying {
+            return self.value(at, whole, depth);
+        }
+        let start = self.out.len();
+        self.is_trying = true;
+        let tried = self.value(at, whole, depth);
+        self.is_trying = false;
+        tried.or_else(|_| {
+            self.out.truncate(start);
+            self.value(at, inner, depth)
+        })
     }
 
     fn scalar(&mut self, own: &Type, value: &Value) -> Option<()> {
@@ -146,6 +170,10 @@ impl Writer<'_> {
     fn primitive(&mut self, schema: &Schema, value: &impl Serialize) {
         write_avro_datum_ref(schema, &self.names, value, self.out).expect("the value has the type of the primitive");
     }
+}
+
+fn is_named(own: &Type, name: &str) -> bool {
+    own.name == name || own.written_name == name
 }
 
 /// Whether a value without the name of a branch can only mean this type, or one that holds the same value.

@@ -5,8 +5,11 @@
 mod canonical;
 mod options;
 mod print;
+mod read;
 mod record;
 mod tokens;
+mod well_known;
+mod write;
 
 use std::collections::BTreeMap;
 
@@ -21,9 +24,13 @@ use prost_reflect::{
     },
 };
 
-pub(crate) use self::canonical::canonical;
-pub(crate) use self::record::{check_fields, check_kept, open, read, write, write_indexes};
 use self::tokens::tokens;
+pub(crate) use self::{
+    canonical::canonical,
+    read::read,
+    record::{check_fields, check_kept, open, write_indexes},
+    write::write,
+};
 pub use self::{
     print::print,
     record::{TIMESTAMP, wrapped},

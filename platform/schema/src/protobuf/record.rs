@@ -1,22 +1,17 @@
-//! Protobuf records as values.
+//! The bytes of a Protobuf record: the indexes of its message, its cost, and what a decoder would drop or cut.
 //!
-//! Fields have the names of the `.proto` file, and one that is not set is null if it can tell. A `Timestamp` is text,
-//! and a wrapper is its value. Invariant: a payload is charged before it is decoded, because two bytes make a message.
+//! Invariant: a payload is charged before it is decoded, because two bytes make a message.
 
 use std::collections::BTreeMap;
 
 use prost_reflect::{
-    Cardinality, DynamicMessage, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor, ReflectMessage,
-    Value as Proto,
-    prost::{
-        Message,
-        encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_varint, skip_field},
-    },
-    prost_types::Timestamp,
+    DynamicMessage, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor, ReflectMessage, Value as Proto,
+    prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_varint, skip_field},
 };
 
+use super::well_known::WellKnown;
 use crate::{
-    Budget, DEPTH_MAX, Value,
+    Budget, DEPTH_MAX,
     error::brief,
     schema::{in_field, too_deep},
 };
@@ -29,6 +24,11 @@ const MESSAGE_BYTES: usize = 640;
 pub fn wrapped(message: &MessageDescriptor) -> Option<FieldDescriptor> {
     let is_wrapper = message.parent_file().name() == "google/protobuf/wrappers.proto";
     message.get_field(1).filter(|field| is_wrapper && field.kind().as_message().is_none())
+}
+
+/// Whether its JSON is something else than an object with its fields.
+pub(super) fn has_own_form(message: &MessageDescriptor) -> bool {
+    message.full_name() == TIMESTAMP || wrapped(message).is_some() || WellKnown::of(message).is_some()
 }
 
 /// The message that the indexes name, and its bytes.
@@ -109,68 +109,10 @@ fn check_width(kind: Option<&Kind>, field: u32, bytes: &mut &[u8]) -> Result<(),
 }
 
 /// Fails if the message has a field that its schema lacks, which a reader would drop.
-fn check_known(message: &DynamicMessage) -> Result<(), String> {
+pub(super) fn check_known(message: &DynamicMessage) -> Result<(), String> {
     let unknown = message.unknown_fields().next();
     unknown
         .map_or(Ok(()), |it| Err(format!("{} has no field number {}", message.descriptor().full_name(), it.number())))
-}
-
-pub(crate) fn read(message: &MessageDescriptor, bytes: &[u8], budget: &mut Budget) -> Result<Value, String> {
-    read_message(&DynamicMessage::decode(message.clone(), bytes).map_err(brief)?, budget)
-}
-
-fn read_message(message: &DynamicMessage, budget: &mut Budget) -> Result<Value, String> {
-    let (descriptor, mut fields) = (message.descriptor(), Vec::new());
-    check_known(message)?;
-    if descriptor.full_name() == TIMESTAMP {
-        return Ok(message.transcode_to::<Timestamp>().map_err(brief)?.to_string().into());
-    } else if let Some(field) = wrapped(&descriptor) {
-        return read_value(&field.kind(), &message.get_field(&field), budget);
-    }
-    for field in descriptor.fields() {
-        let has_default = field.field_descriptor_proto().default_value.is_some() && field.containing_oneof().is_none();
-        let is_null = field.supports_presence() && !message.has_field(&field) && !has_default;
-        let value = if is_null { Value::Null } else { read_value(&field.kind(), &message.get_field(&field), budget)? };
-        budget.charge_text(field.name()).and(budget.push(&mut fields, (field.name().into(), value)))?;
-    }
-    for (field, value) in message.extensions() {
-        let value = read_value(&field.kind(), value, budget)?;
-        budget.charge_text(field.json_name()).and(budget.push(&mut fields, (field.json_name().into(), value)))?;
-    }
-    Ok(Value::Struct(fields))
-}
-
-fn read_value(kind: &Kind, value: &Proto, budget: &mut Budget) -> Result<Value, String> {
-    let mut text = |text: &str| budget.charge_text(text).map(|()| Value::from(text));
-    Ok(match value {
-        Proto::Bool(it) => (*it).into(),
-        Proto::I32(it) => i64::from(*it).into(),
-        Proto::I64(it) => (*it).into(),
-        Proto::U32(it) => i64::from(*it).into(),
-        Proto::U64(it) => i64::try_from(*it).map_or_else(|_| Value::Decimal(it.to_string()), Value::from),
-        Proto::F32(it) => Value::Float32(*it),
-        Proto::F64(it) => Value::Float64(*it),
-        Proto::String(it) => text(it)?,
-        Proto::Bytes(it) => budget.charge(it.len()).map(|()| Value::Bytes(it.clone()))?,
-        Proto::EnumNumber(number) => match kind.as_enum().and_then(|it| it.get_value(*number)) {
-            Some(known) => text(known.name())?,
-            None => text(&number.to_string())?,
-        },
-        Proto::Message(message) => read_message(message, budget)?,
-        Proto::List(items) => {
-            Value::Array(items.iter().map(|it| read_value(kind, it, budget)).collect::<Result<_, _>>()?)
-        }
-        Proto::Map(entries) => {
-            let (kind, mut all) =
-                (kind.as_message().expect("a map has entries").map_entry_value_field().kind(), Vec::new());
-            for (key, value) in BTreeMap::from_iter(entries) {
-                let key = key.as_str().map_or_else(|| Proto::from(key.clone()).to_string(), str::to_owned);
-                budget.charge_text(&key)?;
-                all.push((key.into(), read_value(&kind, value, budget)?));
-            }
-            Value::Struct(all)
-        }
-    })
 }
 
 pub(crate) fn write_indexes(message: &MessageDescriptor, out: &mut Vec<u8>) {
@@ -178,11 +120,6 @@ pub(crate) fn write_indexes(message: &MessageDescriptor, out: &mut Vec<u8>) {
     let path = if message.path() == [4, 0] { &[] } else { message.path() };
     encode_varint(path.len() as u64, out);
     path.chunks(2).for_each(|step| encode_varint(2 * u64::from(step[1].unsigned_abs()), out));
-}
-
-pub(crate) fn write(message: &MessageDescriptor, value: &Value, out: &mut Vec<u8>) -> Result<(), String> {
-    write_indexes(message, out);
-    to_message(message, value)?.encode(out).map_err(brief)
 }
 
 /// As [`check_known`], for all messages in the bytes.
@@ -231,69 +168,4 @@ pub(crate) fn check_kept(
     }
     let decode = |bytes| DynamicMessage::decode(written.clone(), bytes).map(Proto::Message).map_err(brief);
     if bytes == again { Ok(()) } else { check(&decode(bytes)?, &decode(again)?, Some(known)) }
-}
-
-fn to_message(descriptor: &MessageDescriptor, value: &Value) -> Result<DynamicMessage, String> {
-    let mut message = DynamicMessage::new(descriptor.clone());
-    match (value, wrapped(descriptor)) {
-        (Value::String(time), _) if descriptor.full_name() == TIMESTAMP => {
-            message.transcode_from(&time.parse::<Timestamp>().map_err(brief)?).map_err(brief)?;
-        }
-        (_, Some(field)) => set(&mut message, &field, value)?,
-        (Value::Struct(entries), _) => {
-            for (name, value) in entries {
-                let field = descriptor.get_field_by_name(name).or_else(|| descriptor.get_field_by_json_name(name));
-                let field = field.ok_or_else(|| "the schema has no such field".to_owned());
-                field.and_then(|field| set(&mut message, &field, value)).map_err(|why| in_field(name, &why))?;
-            }
-        }
-        _ => return Err(format!("it must be of the type {}", descriptor.full_name())),
-    }
-    let missing = descriptor.fields().find(|it| it.cardinality() == Cardinality::Required && !message.has_field(it));
-    missing.map_or(Ok(message), |field| Err(in_field(field.name(), "it is required")))
-}
-
-fn set(message: &mut DynamicMessage, field: &FieldDescriptor, value: &Value) -> Result<(), String> {
-    let value = match (value, field.kind()) {
-        (Value::Null, _) => return Ok(()),
-        _ if field.containing_oneof().is_some_and(|oneof| oneof.fields().any(|it| message.has_field(&it))) => {
-            return Err("another field of its oneof is set".to_owned());
-        }
-        (Value::Struct(entries), Kind::Message(entry)) if field.is_map() => {
-            let entries = entries.iter().map(|(key, value)| {
-                let key = to_proto(&entry.map_entry_key_field().kind(), &Value::from(&**key))?.into_map_key();
-                Ok((key.ok_or("its keys have no valid type")?, to_proto(&entry.map_entry_value_field().kind(), value)?))
-            });
-            Proto::Map(entries.collect::<Result<_, String>>()?)
-        }
-        (Value::Array(items), kind) if field.is_list() => {
-            Proto::List(items.iter().map(|item| to_proto(&kind, item)).collect::<Result<_, _>>()?)
-        }
-        _ if field.is_list() => return Err("it must be an array".to_owned()),
-        (_, kind) => to_proto(&kind, value)?,
-    };
-    message.try_set_field(field, value).map_err(brief)
-}
-
-fn to_proto(kind: &Kind, value: &Value) -> Result<Proto, String> {
-    /// Protobuf's own JSON has large numbers and the keys of maps as strings.
-    fn parsed<T: std::str::FromStr>(value: &Value) -> Option<T> {
-        value.as_str().map_or_else(|| serde_json::to_string(value).ok()?.parse().ok(), |text| text.parse().ok())
-    }
-    let converted = match kind {
-        Kind::Double => value.to_f64().map(Proto::F64),
-        Kind::Float => value.to_f32().map(Proto::F32),
-        Kind::Int32 | Kind::Sint32 | Kind::Sfixed32 => parsed(value).map(Proto::I32),
-        Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 => parsed(value).map(Proto::I64),
-        Kind::Uint32 | Kind::Fixed32 => parsed(value).map(Proto::U32),
-        Kind::Uint64 | Kind::Fixed64 => parsed(value).map(Proto::U64),
-        Kind::Bool => parsed(value).map(Proto::Bool),
-        Kind::String => value.as_str().map(|text| Proto::String(text.to_owned())),
-        Kind::Bytes => value.to_bytes().map(|bytes| Proto::Bytes(bytes.into())),
-        Kind::Enum(it) => {
-            parsed(value).or_else(|| Some(it.get_value_by_name(value.as_str()?)?.number())).map(Proto::EnumNumber)
-        }
-        Kind::Message(it) => Some(Proto::Message(to_message(it, value)?)),
-    };
-    converted.ok_or_else(|| format!("it must be of the type {kind:?}"))
 }
