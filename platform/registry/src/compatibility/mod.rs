@@ -55,6 +55,7 @@ impl fmt::Display for Level {
     }
 }
 
+/// The work that the checks of one request have taken.
 #[derive(Default)]
 pub(crate) struct Steps(usize);
 
