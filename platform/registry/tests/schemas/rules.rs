@@ -21,7 +21,7 @@ fn check(format: Format, whole: impl Fn(&str) -> String, lines: &str) {
 fn avro_follows_schema_resolution_and_keeps_scales_and_units() {
     check(Avro, record, "
         | {'name':'a','type':'int','default':1} | {'name':'a','type':'int'} | field `a` of R: the writer lacks it
-        | {'name':'a','type':['null','int'],'default':null} | {'name':'a','type':['null','int']} | needs a default of its type
+        | {'name':'a','type':['null','int'],'default':null} | {'name':'a','type':{'type':'fixed','name':'F','size':1},'default':''} | needs a default of its type
         {'name':'a','type':'int'} | {'name':'b','type':'int','aliases':['a']} | {'name':'b','type':'int'} | field `b`
         {'name':'a','type':['null','R']} | {'name':'a','type':['R','null']} | {'name':'a','type':['null','int']} | union lacks record R");
     check(Avro, |it| record(&format!("{{'name':'a','type':{it}}}")), "
@@ -78,6 +78,27 @@ fn a_json_schema_must_accept_all_documents_of_the_last() {
         'allOf':[{'minimum':1},{'maximum':2}] | 'maximum':2 | 'allOf':[{'maximum':1}] | `maximum`
         'not':{'const':1} | | 'not':{'const':2} | `not`
         'maximum':1,'items':{'$ref':'#'} | 'maximum':2,'items':{'$ref':'#'} | 'items':{'items':{'maximum':0}} | at #/0/0");
+}
+
+#[test]
+fn a_json_schema_takes_everyday_changes() {
+    // `<a>` is the property a with a string, and `!` closes an object.
+    let whole = |text: &str| {
+        let text =
+            text.replace('<', "'").replace('>', "':{'type':'string'}").replace('!', "'additionalProperties':false");
+        format!("{{'$schema':'https://json-schema.org/draft/2020-12/schema',{text}}}")
+    };
+    check(Json, whole, "
+        'oneOf':[{'properties':{<a>},'required':['a']}] | 'oneOf':[{'properties':{<a>},'required':['a']},{'properties':{<b>},'required':['b']}] | 'oneOf':[{'properties':{<b>},'required':['b']}] | only the reader requires
+        'oneOf':[{'properties':{<a>},!},{'properties':{<b>},!}] | 'oneOf':[{'properties':{<a>,<c>},!},{'properties':{<b>},!}] | 'oneOf':[{'properties':{<a>},!},{'properties':{<a>,<b>},!}] | several parts
+        'properties':{<a>},'unevaluatedProperties':false | 'properties':{<a>,<b>},'unevaluatedProperties':false | 'unevaluatedProperties':false | at #/a
+        'allOf':[{'properties':{<a>}}],'unevaluatedProperties':false | 'allOf':[{'properties':{<a>,<b>}}],'unevaluatedProperties':false | 'properties':{<b>},'unevaluatedProperties':false | at #/a
+        'anyOf':[{'properties':{'a':{}}}],'unevaluatedProperties':false | 'title':'' | 'properties':{<a>} | at #/a
+        ! | 'properties':{'a':{'default':1}},'required':['a'] | 'properties':{'a':{}},'required':['a'] | no default
+        'patternProperties':{<^x>},! | 'properties':{'a':{'type':'null'}} | 'properties':{'xa':{'type':'null'}} | at #/xa
+        'properties':{<xa>},! | 'patternProperties':{<^x>},! | 'patternProperties':{<^y>},! | at #/xa
+        'dependentRequired':{'a':['b','c']} | 'dependentRequired':{'a':['c']} | 'dependentRequired':{'b':['c']} | `dependentRequired`
+        'not':{'enum':[1,2]} | 'not':{'const':1} | 'not':{'enum':[1,2,3]} | `not`");
 }
 
 #[test]

@@ -14,7 +14,7 @@ use serde_json::{Map, Value as Json};
 use crate::{
     DEPTH_MAX, NAME_BYTES_MAX, Value,
     error::brief,
-    schema::{children, depth, parse_json, too_deep},
+    schema::{children, depth, parse_json, too_deep, with_stack},
 };
 
 /// The address of a schema without an `$id`.
@@ -26,6 +26,8 @@ const CHECK_DEPTH_MAX: usize = 512;
 /// Each takes up to [`PATTERN_BYTES_MAX`] when it is compiled.
 const PATTERNS_MAX: usize = 500;
 const PATTERN_BYTES_MAX: usize = 512 << 10;
+/// For a [`Pattern`], which the registry compiles for its callers.
+const SMALL_PATTERN_BYTES_MAX: usize = 64 << 10;
 /// The constraints of the drafts themselves, to which a schema may refer.
 const META_SCHEMAS_BYTES: usize = 16 << 10;
 
@@ -65,6 +67,7 @@ pub struct Node {
     pub parts: Vec<(&'static str, Vec<(String, usize)>)>,
     /// `title`, and those that begin with `connect.`.
     pub annotations: Map<String, Json>,
+    pub has_default: bool,
     /// The work of one pass over its keywords, in words of eight bytes.
     pub size: usize,
 }
@@ -81,6 +84,27 @@ impl Node {
     /// A constraint, or null.
     pub fn get(&self, keyword: &str) -> &Json {
         self.constraints.get(keyword).unwrap_or(&Json::Null)
+    }
+}
+
+/// A regular expression of `patternProperties`.
+#[derive(Debug)]
+pub struct Pattern(Validator);
+
+impl Pattern {
+    /// `None` if it is large, or cannot be matched in linear time.
+    pub fn new(pattern: &str) -> Option<Self> {
+        if pattern.len() > NAME_BYTES_MAX {
+            return None;
+        }
+        let limits =
+            PatternOptions::regex().size_limit(SMALL_PATTERN_BYTES_MAX).dfa_size_limit(SMALL_PATTERN_BYTES_MAX);
+        let options = jsonschema::options().offline().with_pattern_options(limits);
+        with_stack(|| options.build(&serde_json::json!({"pattern": pattern})).ok().map(Self))
+    }
+
+    pub fn matches(&self, name: &str) -> bool {
+        self.0.is_valid(&Json::from(name))
     }
 }
 
@@ -210,7 +234,7 @@ fn graph(registry: &Registry<'_>, mut bytes_left: usize) -> Result<(Vec<Node>, u
     let (json, resolver, draft) = registry.resolver(uri::from_str(BASE)?).lookup("#")?.into_inner();
     let root = position(json, (json, resolver.in_subresource(draft.create_resource_ref(json))?, draft), &mut found);
     while let Some((json, resolver, draft)) = found.get(nodes.len() - 2).cloned() {
-        let mut node = Node::default();
+        let mut node = Node { has_default: json.get("default").is_some(), ..Node::default() };
         let has_only_ref = draft <= Draft::Draft7 && json["$ref"].is_string();
         let find = |list: &'static str, key: &str| list.split(' ').find(|word| *word == key);
         for (key, value) in json.as_object().into_iter().flatten() {
