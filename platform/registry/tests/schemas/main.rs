@@ -2,6 +2,7 @@
 
 mod api;
 mod codecs;
+mod equality;
 mod hostile;
 mod rules;
 mod streams;
