@@ -142,6 +142,9 @@ impl Stored {
 /// Returns the spellings by [`Equality`].
 fn respell_protobuf(state: &State, schema: &mut Schema) -> Option<[String; 2]> {
     let Ok(Parsed::Protobuf(file)) = parse(state, schema) else { return None };
+    if protobuf::has_unresolved_options(&schema.text, &used(state, &schema.references).ok()?) {
+        return None;
+    }
     let printed = protobuf::print(&file);
     if protobuf::descriptor_bytes(&schema.text).is_some() {
         schema.text.clone_from(&printed);

@@ -59,7 +59,7 @@ def test_sizes(shared):
     refused(offer(shared, "C", f"message {'n' * 513} {{}}", "PROTOBUF"), 42201, "512 bytes")
     for size, status in (8 << 20, 200), ((8 << 20) + 1, 413):
         assert send(shared, "POST", "/subjects/padded/versions", json.dumps(body('"int"')).ljust(size))[0] == status
-    refused(shared.rest("POST", "/subjects/C/versions", body('"int"') | {"ruleSet": {"domainRules": [{"name": "a"}]}}), 42201, "rules")
+    refused(shared.rest("POST", "/subjects/C/versions", body('"int"') | {"ruleSet": {"domainRules": [{"name": "a"}]}}), 42201, "ruleSet")
 
 
 def test_nesting(shared):

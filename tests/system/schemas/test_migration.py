@@ -41,7 +41,7 @@ def python_keys(url, topic, registers):
     settings = {"auto.register.schemas": registers, "subject.name.strategy.type": "TOPIC"}
     serializers = [AvroSerializer(client, json.dumps(schema), conf=dict(settings)) for schema in KEYS]
     if topic == "python":
-        serializers.append(JSONSerializer('{"type": "object", "title": "Key"}', client, conf=dict(settings)))
+        serializers.append(JSONSerializer('{"$schema": "http://json-schema.org/draft-07/schema#", "type": "object", "title": "Key"}', client, conf=dict(settings)))
     return [write({"id": 7}, SerializationContext(f"{topic}-{number}", "key")).hex() for number, write in enumerate(serializers)]
 
 

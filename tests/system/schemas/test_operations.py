@@ -140,7 +140,7 @@ def test_known_ids_are_served_while_the_cluster_is_down(registry, full):
         until("the idle instance has read it", lambda: "changes_total 1\n" in ok(idle.rest("GET", "/metrics")))
 
         def meanwhile():
-            assert [ok(it.rest("GET", "/schemas/ids/1")) for it in (registry, idle)] == [{"schema": '"int"'}] * 2
+            assert [ok(it.rest("GET", "/schemas/ids/1"))["schema"] for it in (registry, idle)] == ['"int"'] * 2
             # With 404, a reader would take a good record for a malformed one. This waits for a timeout.
             assert not full or idle.rest("GET", "/schemas/ids/2")[0] == 500
             registry.kill()

@@ -32,6 +32,9 @@ fn equal_schemas_share_an_id() {
         POST /subjects/c {'schema':'{~type~:~int~,~unit~:~cm~}'} -> 40403
         POST /subjects/p/versions {'schemaType':'PROTOBUF','schema':'message M {}'} -> {'id':2}
         POST /subjects/p/versions {'schemaType':'PROTOBUF','schema':'IgMKAU0='} -> {'id':2}
+        POST /subjects/p/versions {'schemaType':'PROTOBUF','schema':'option (x) = 1; message M {}'} -> {'id':3}
+        POST /subjects/p/versions {'schemaType':'PROTOBUF','schema':'message M {} option (x)=1;'} -> {'id':3}
+        POST /subjects/p/versions {'schemaType':'PROTOBUF','schema':'option (x) = 2; message M {}'} -> {'id':4}
         GET /schemas/ids/1/subjects -> ['a/b','c']
         GET /subjects?offset=1&limit=1 -> ['c']
         POST /subjects/d/versions {'schema':'~int~','ruleSet':{'domainRules':[{}]}} -> 42201

@@ -382,8 +382,7 @@ fn add_type(schema: &Schema, mut json: &Json, all: &mut Vec<Type>, named: &mut B
         json = &json["type"];
     }
     let at = all.len();
-    let name =
-        schema.name().map_or_else(|| schema.to_string().to_lowercase(), |name| unescape_parts(&name.to_string()));
+    let name = schema.name().map_or_else(|| schema.to_string().to_lowercase(), |name| unescape_parts(name.as_ref()));
     match schema {
         Schema::Ref { .. } => return named[&name],
         _ => named.extend(schema.name().map(|_| (name.clone(), at))),

@@ -35,7 +35,11 @@ pub use self::{
     print::print,
     record::{TIMESTAMP, wrapped},
 };
-use crate::{Budget, DEPTH_MAX, Error, NAME_BYTES_MAX, error::brief, schema::too_deep};
+use crate::{
+    Budget, DEPTH_MAX, Error, Format, NAME_BYTES_MAX, Reference,
+    error::brief,
+    schema::{by_name, guarded, too_deep},
+};
 
 /// The name that Confluent's registry gives to the file of a schema.
 const OWN_NAME: &str = "default";
@@ -46,6 +50,16 @@ const NO_EDITIONS: &str = "editions are not supported; use proto2 or proto3";
 
 pub(crate) fn parse(text: &str, used: &[(&str, &str)]) -> Result<FileDescriptor, String> {
     Ok(Files::parse(text, used)?.pool.get_file_by_name(OWN_NAME).expect("the file was added"))
+}
+
+/// Whether a schema has options that its descriptor, and so its [print], lacks.
+pub fn has_unresolved_options(text: &str, used: &[(&Reference, &str)]) -> bool {
+    // Only the names of extensions are in parentheses, and most schemas need no second parse.
+    let search = || {
+        let used = by_name(Format::Protobuf, used)?;
+        Ok(Files::parse(text, &used)?.unresolved.contains_key(OWN_NAME))
+    };
+    text.contains('(') && guarded(search) == Ok(true)
 }
 
 /// The descriptor in a schema that is given in Base64.
