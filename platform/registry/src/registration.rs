@@ -47,15 +47,6 @@ pub(crate) struct Registration {
     pub(crate) change: Option<Change>,
 }
 
-/// Decides among equal versions, field by field. Each producer thus keeps the id that it had before an upgrade or an
-/// import, and its keys keep their partitions.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Preference {
-    has_same_metadata: bool,
-    has_same_spelling: bool,
-    number: i32,
-}
-
 impl<'a> Candidate<'a> {
     pub(crate) fn new(
         state: &'a State,
@@ -77,16 +68,21 @@ impl<'a> Candidate<'a> {
     }
 
     /// The version of the subject that has this schema, among those that are `is_wanted`.
+    ///
+    /// An import or 0.1.0 may have left several. Each producer should keep its id, so the closest spelling wins.
     pub(crate) fn find(&self, is_wanted: impl Fn(&Version) -> bool) -> Option<&'a Version> {
-        let wanted = self.state.versions(self.subject).iter().filter(|version| is_wanted(version));
-        wanted.filter(|version| self.matches(self.state.stored_of(version))).max_by_key(|version| {
-            let known = self.state.stored_of(version);
-            Preference {
-                has_same_metadata: known.metadata() == self.stored.metadata(),
-                has_same_spelling: known.is_spelled_as(&self.stored, self.equality),
-                number: version.number,
-            }
-        })
+        let stored_of = |version: &Version| &**self.state.stored_of(version);
+        let mut equal = Vec::from_iter(self.state.versions(self.subject));
+        equal.retain(|version| is_wanted(version) && self.matches(stored_of(version)));
+        let newest_spelled_as = |model: &Stored, equality| {
+            let alike = equal.iter().copied().filter(|version| stored_of(version).is_spelled_as(model, equality));
+            alike.max_by_key(|version| (stored_of(version).metadata() == self.stored.metadata(), version.number))
+        };
+        newest_spelled_as(&self.stored, self.equality)
+            // Some registries sort the members of what they store.
+            .or_else(|| newest_spelled_as(&self.stored, Equality::Normalized))
+            // The oldest spelling, so that one which is added later moves nobody else.
+            .or_else(|| newest_spelled_as(stored_of(equal.first()?), Equality::Exact))
     }
 
     /// A serializer knows no metadata, and must find a schema that has some.

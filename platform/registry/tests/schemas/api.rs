@@ -105,7 +105,7 @@ fn each_producer_keeps_its_id_where_a_subject_has_equal_versions() {
         DELETE /mode -> /mode 'IMPORT'
         POST /subjects/a/versions {'schema':'{~type~: ~fixed~, ~name~: ~n.A~, ~size~: 1}'} -> {'id':9}
         POST /subjects/a/versions {'schema':'{~name~:~n.A~,~type~:~fixed~,~size~:1}'} -> {'id':4}
-        POST /subjects/a/versions {'schema':'{~type~:~fixed~,~namespace~:~n~,~name~:~A~,~size~:1}'} -> {'id':4}
+        POST /subjects/a/versions {'schema':'{~type~:~fixed~,~namespace~:~n~,~name~:~A~,~size~:1}'} -> {'id':9}
         POST /subjects/a {'schema':'{~size~:1,~type~:~fixed~,~name~:~n.A~}'} -> /id 4
         GET /subjects/a/versions -> [1,2]",
     );

@@ -34,7 +34,8 @@ fn avro_holds_the_types_of_serde() {
         payment("Cash")
     ));
     let codec = Avro::new(&registry).schema(&text).reference("Card", "card", 1);
-    let (price, sizes) = ("-1234567890123456789012.30".to_owned(), [("s".to_owned(), vec![0.1])].into());
+    let price = "-1234567890123456789012.30".to_owned();
+    let sizes = [("s".to_owned(), vec![0.1])].into();
     let order = Order { price, payment: Payment::Card { note: None }, photo: vec![0, 255], sizes };
     let bytes = block_on(codec.encode("orders", &order)).unwrap();
     let json =
@@ -48,8 +49,8 @@ fn avro_holds_the_types_of_serde() {
 
 #[test]
 fn avro_resolves_the_writers_schema_to_the_readers() {
-    let (registry, symbols) =
-        (in_memory(), "{'name':'e','type':{'type':'enum','name':'E','default':'A','symbols':['A','B']}}");
+    let registry = in_memory();
+    let symbols = "{'name':'e','type':{'type':'enum','name':'E','default':'A','symbols':['A','B']}}";
     let time = "{'name':'old','type':{'type':'int','logicalType':'time-millis'}}";
     register(&registry, "s", Format::Avro, &record(&format!("{time},{PRICE},{symbols}"))).unwrap();
     let bytes = encode(&registry, 1, "{'old':-2,'price':1.5,'e':'B'}").unwrap();

@@ -65,7 +65,8 @@ fn schemas_beyond_the_limits_are_refused() {
 
 #[test]
 fn schemas_at_the_limits_work() {
-    let (lists, aliases) = (nested("[", "", "]", 60), list(20_000, |at, _| format!("'a{at}'")));
+    let lists = nested("[", "", "]", 60);
+    let aliases = list(20_000, |at, _| format!("'a{at}'"));
     for (format, text, json) in [
         (Avro, nested("{'type':'array','items':", "'int'", "}", 64), &*lists),
         (Avro, format!("{{'type':'enum','name':'E','aliases':[{aliases}],'symbols':[{aliases}]}}"), "'a7'"),

@@ -29,7 +29,8 @@ fn register(registry: &Registry, subject: &str, format: Format, text: &str) -> R
 }
 
 fn encode(registry: &Registry, id: i32, json: &str) -> Result<Vec<u8>, Error> {
-    let (value, mut bytes) = (Value::from_json(json.replace('\'', "\"").as_bytes()).unwrap(), Vec::new());
+    let value = Value::from_json(json.replace('\'', "\"").as_bytes()).unwrap();
+    let mut bytes = Vec::new();
     block_on(registry.by_id(id))?.encode(&value, None, &mut bytes).map(|()| bytes)
 }
 

@@ -34,7 +34,8 @@ impl Transport for Proxy {
 
 #[test]
 fn a_service_waits_for_the_registry_and_for_an_id() {
-    let (behind, is_up) = (in_memory(), Arc::new(AtomicBool::new(false)));
+    let behind = in_memory();
+    let is_up = Arc::new(AtomicBool::new(false));
     let registry = Registry::with(Proxy(behind.clone(), Arc::clone(&is_up)));
     let read = async |registry: Registry| Avro::<i64>::new(&registry).decode(&SEVEN).await;
     let impatient = registry.clone().retry_for(Duration::from_secs(60));
@@ -50,7 +51,8 @@ fn a_service_waits_for_the_registry_and_for_an_id() {
 
 #[test]
 fn a_topology_skips_only_malformed_records() {
-    let (behind, is_up) = (in_memory(), Arc::new(AtomicBool::new(false)));
+    let behind = in_memory();
+    let is_up = Arc::new(AtomicBool::new(false));
     let registry = Registry::with(Proxy(behind.clone(), Arc::clone(&is_up)));
     let long = || Avro::<i64>::new(&registry).schema("\"long\"");
     let [input, output] = ["in", "out"].map(|name| Topic::<String, _>::new(name).values(long()));
@@ -77,7 +79,8 @@ fn keys_whose_bytes_depend_on_a_schema_id_cannot_split_state() {
     let registry = in_memory();
     let keys = |text| Avro::<i64>::new(&registry).schema(text);
     let [a, b] = ["a", "b"].map(|name| Topic::<_, i64>::new(name).keys(keys("\"int\"")));
-    let (counts, rows) = (Store::<i64, u64>::new("counts"), Store::<i64, i64>::new("rows"));
+    let counts = Store::<i64, u64>::new("counts");
+    let rows = Store::<i64, i64>::new("rows");
     for (text, expected) in [
         (Topology::describe(|t| _ = t.stream(a).join(t.table(b, rows), |a, b| a + b)), "repartition it"),
         (Topology::describe(|t| _ = t.stream(a).repartition_with(b, None)), "another codec"),
