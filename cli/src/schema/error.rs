@@ -11,7 +11,8 @@ pub(super) enum SchemaError {
     #[error("the schema is incompatible with {0}; change it, or the subject's level with `kauri schema level`")]
     Incompatible(String),
     #[error(
-        "nothing was deleted: records with these schemas could no longer be read; give --yes to delete them permanently"
+        "nothing was deleted: records with these schemas could no longer be read, and would be misread if an import \
+         gave their ids to other schemas; give --yes to delete them permanently"
     )]
     NoConsentToDeleteSchemas,
     #[error(

@@ -52,7 +52,7 @@ def test_producers_write_the_same_keys_after_an_import(registry):
         of_python = python_keys(old.url, "python", registers=True)
         # This registry gives the two producers of one topic an id each, if they spell its schema differently.
         of_both = [keys(old.url, "both", registers=True) for keys in (java_keys, python_keys)]
-        registry.kauri("schema import --from", old.url)
+        registry.kauri("schema import --from", old.url, prints="both-0-key has one schema under the ids")
     imported = ok(registry.rest("GET", "/schemas"))
     for registers in False, True:
         assert java_keys(registry.url, "java", registers) == of_java

@@ -92,12 +92,15 @@ def test_an_import_keeps_ids_and_can_be_repeated(registry, other):
     register(registry, "both", record("There"))
     registry.kauri(f"schema register clash --id {own}", secret("clash.avsc", '"int"'))
     register(registry, "later", record("Later"))
+    register(registry, "user", {"type": "array", "items": "There"}, "AVRO", ["both"])
+    other.kauri("schema level both none")
     before = contents(other)
     named = f"(?s)version 1 of both has another schema.*the id {own} has another schema"
     other.kauri(command, code=3, prints=named)
     other.kauri(command, "--partial", "--dry-run", prints=named)
     assert contents(other) == before
-    other.kauri(command, "--partial", prints=named)
+    other.kauri(command, "--partial", prints="(?s)NONE. in /config/both stays.*refers to version 1 of both, which is left out")
+    refused(other.rest("GET", "/subjects/user/versions"), 40401)
     other.kauri(f"schema get --id {own}", prints="Here")
     other.kauri("schema get later", prints="Later")
     assert ok(other.rest("GET", "/mode")) == {"mode": "READWRITE"}

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kauri_schema::{Error, Registry, Version, path_segment};
+use kauri_schema::{Error, Reference, Registry, Version, path_segment};
 use serde_json::Value;
 
 use super::importing;
@@ -27,23 +27,28 @@ const SUPPORTED: [&str; 10] = [
     "normalize",
 ];
 
+/// The search for unlisted ids ends at this many refusals.
+const UNLISTED_MAX: usize = 10_000;
+
 pub(super) struct Contents {
     /// Each follows those that it refers to.
     versions: Vec<Copied>,
-    /// By their paths in the API.
-    configs: BTreeMap<String, Value>,
+    /// By their paths in the API. `None` for a subject without one.
+    configs: BTreeMap<String, Option<Value>>,
+    /// What the registry has, and no write can bring along.
+    refusals: Vec<String>,
 }
 
-struct Copied {
-    version: Version,
+pub(super) struct Copied {
+    pub(super) version: Version,
     /// As the source sent it, so that what is not supported is refused, and not dropped.
-    body: Value,
-    is_deleted: bool,
+    pub(super) body: Value,
+    pub(super) is_deleted: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Name {
-    subject: String,
+pub(super) struct Name {
+    pub(super) subject: String,
     number: i32,
 }
 
@@ -55,11 +60,22 @@ enum Step {
 
 struct Writer<'a> {
     registry: &'a Registry,
+    taken: BTreeSet<Name>,
     refusals: Vec<String>,
 }
 
+impl From<&Reference> for Name {
+    fn from(reference: &Reference) -> Self {
+        Self { subject: reference.subject.clone(), number: reference.version }
+    }
+}
+
 impl Copied {
-    fn label(&self) -> String {
+    fn name(&self) -> Name {
+        Name { subject: self.version.subject.clone(), number: self.version.version }
+    }
+
+    pub(super) fn label(&self) -> String {
         let Version { subject, version, id, .. } = &self.version;
         format!("id {id}, version {version} of {subject}")
     }
@@ -70,18 +86,19 @@ impl Contents {
         let subjects: Vec<String> = registry.request("GET", "/subjects?deleted=true", None).await?;
         let mut all = BTreeSet::new();
         let mut live = BTreeSet::new();
-        let mut configs = BTreeMap::from_iter(read_config(registry, "/config".to_owned()).await?);
+        let mut configs = BTreeMap::from([read_config(registry, "/config".to_owned()).await?]);
         for (done, subject) in subjects.iter().enumerate() {
             line.show(&format!("listed {done} of {} subjects", subjects.len()));
             let name = |number| Name { subject: subject.clone(), number };
             // In this order, a version that is added meanwhile does not pass for a deleted one.
             all.extend(optional(versions(registry, subject, "?deleted=true").await)?.into_iter().flatten().map(name));
             live.extend(optional(versions(registry, subject, "").await)?.into_iter().flatten().map(name));
-            configs.extend(read_config(registry, format!("/config/{}", path_segment(subject))).await?);
+            configs.extend([read_config(registry, format!("/config/{}", path_segment(subject))).await?]);
         }
         let mut steps = Vec::from_iter(all.iter().rev().cloned().map(Step::Read));
         let mut seen = BTreeSet::new();
         let mut copies = Vec::new();
+        let mut refusals = Vec::new();
         while let Some(step) = steps.pop() {
             match step {
                 Step::Keep(copied) => copies.push(*copied),
@@ -91,18 +108,55 @@ impl Contents {
                     let copied = match read_version(registry, &name, is_deleted).await {
                         // Some registries let a schema go that others refer to.
                         Err(error) if error.status() == Some(404) && !all.contains(&name) => continue,
+                        Err(Error::Invalid(why)) => {
+                            refusals.push(why);
+                            continue;
+                        }
                         copied => copied?,
                     };
                     let references = copied.version.schema.references.clone();
                     steps.push(Step::Keep(copied.into()));
-                    steps.extend(
-                        references.into_iter().map(|it| Step::Read(Name { subject: it.subject, number: it.version })),
-                    );
+                    steps.extend(references.iter().map(|it| Step::Read(it.into())));
                 }
                 Step::Read(_) => {}
             }
         }
-        Ok(Self { versions: copies, configs })
+        Ok(Self { versions: copies, configs, refusals })
+    }
+
+    /// Some registries serve the ids of deleted versions, and list them nowhere. Such an id lies beside a listed one.
+    pub(super) async fn find_unlisted_ids(
+        &mut self,
+        registry: &Registry,
+        line: &mut ProgressLine,
+    ) -> Result<(), Error> {
+        let mut seen = BTreeSet::from_iter(self.versions.iter().map(|it| it.version.id));
+        let mut served = Vec::from_iter(seen.iter().copied());
+        while let Some(known) = served.pop().filter(|_| self.refusals.len() < UNLISTED_MAX) {
+            for id in [known - 1, known.saturating_add(1)].into_iter().filter(|id| *id > 0 && seen.insert(*id)) {
+                line.show(&format!("looking for the id {id}"));
+                match registry.request::<Value>("GET", &format!("/schemas/ids/{id}"), None).await {
+                    Ok(_) => {
+                        served.push(id);
+                        self.refusals.push(format!(
+                            "id {id}: the source serves it, but it is in no version that can be imported. If it is new, \
+                             run this again; otherwise `kauri schema register --id {id}` adds it"
+                        ));
+                    }
+                    Err(Error::Refused { .. }) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn by_name(&self) -> BTreeMap<Name, &Copied> {
+        self.versions.iter().map(|copied| (copied.name(), copied)).collect()
+    }
+
+    pub(super) fn configs(&self) -> &BTreeMap<String, Option<Value>> {
+        &self.configs
     }
 
     pub(super) fn versions(&self) -> usize {
@@ -120,13 +174,13 @@ impl Contents {
         line: &mut ProgressLine,
         verb: &str,
     ) -> Result<Vec<String>, Error> {
-        let mut writer = Writer { registry, refusals: Vec::new() };
+        let mut writer = Writer { registry, taken: BTreeSet::new(), refusals: self.refusals.clone() };
+        let all = self.by_name();
         let work = async {
             let mut deleted = Vec::new();
             for (done, copied) in self.versions.iter().enumerate() {
                 line.show(&format!("{verb} {done} of {} versions", self.versions.len()));
-                let is_taken =
-                    writer.send("POST", &versions_path(&copied.version.subject), &copied.body, &copied.label()).await?;
+                let is_taken = writer.add(copied, &all).await?;
                 deleted.extend((is_taken && copied.is_deleted).then_some(copied));
             }
             // A version can be deleted only after those that refer to it.
@@ -134,6 +188,7 @@ impl Contents {
                 writer.delete(copied).await?;
             }
             for (path, config) in &self.configs {
+                let Some(config) = config else { continue };
                 if optional(registry.request("GET", path, None).await)?.as_ref() != Some(config) {
                     writer.send("PUT", path, config, &format!("the settings in {path}")).await?;
                 }
@@ -159,6 +214,25 @@ impl Contents {
 }
 
 impl Writer<'_> {
+    /// Returns whether the registry has taken it. `all` are the versions of the source.
+    async fn add(&mut self, copied: &Copied, all: &BTreeMap<Name, &Copied>) -> Result<bool, Error> {
+        for name in copied.version.schema.references.iter().map(Name::from).filter(|name| !self.taken.contains(name)) {
+            // Its records would be read with whatever has that version here.
+            if all.contains_key(&name)
+                || optional(self.registry.version(&name.subject, Some(name.number)).await)?.is_some()
+            {
+                let Name { subject, number } = name;
+                self.refusals
+                    .push(format!("{}: it refers to version {number} of {subject}, which is left out", copied.label()));
+                return Ok(false);
+            }
+        }
+        let is_taken =
+            self.send("POST", &versions_path(&copied.version.subject), &copied.body, &copied.label()).await?;
+        self.taken.extend(is_taken.then(|| copied.name()));
+        Ok(is_taken)
+    }
+
     /// Returns whether the registry has taken at least the supported members.
     async fn send(&mut self, method: &str, path: &str, body: &Value, what: &str) -> Result<bool, Error> {
         let Some(refusal) = self.refusal(method, path, Some(body)).await? else { return Ok(true) };
@@ -197,14 +271,19 @@ fn versions_path(subject: &str) -> String {
     format!("/subjects/{}/versions", path_segment(subject))
 }
 
-async fn read_config(registry: &Registry, path: String) -> Result<Option<(String, Value)>, Error> {
-    Ok(optional(registry.request("GET", &path, None).await)?.map(|config| (path, config)))
+async fn read_config(registry: &Registry, path: String) -> Result<(String, Option<Value>), Error> {
+    optional(registry.request("GET", &path, None).await).map(|config| (path, config))
 }
 
 async fn read_version(registry: &Registry, Name { subject, number }: &Name, is_deleted: bool) -> Result<Copied, Error> {
     let body: Value =
         registry.request("GET", &format!("{}/{number}?deleted=true", versions_path(subject)), None).await?;
-    let version = serde_json::from_value(body.clone());
-    let version = version.map_err(|error| Error::Invalid(format!("version {number} of {subject}: {error}")))?;
+    let invalid = |why: &dyn ToString| {
+        Error::Invalid(format!("id {}, version {number} of {subject}: {}", body["id"], why.to_string()))
+    };
+    let version: Version = serde_json::from_value(body.clone()).map_err(|error| invalid(&error))?;
+    if version.id.min(version.version) < 1 {
+        return Err(invalid(&"ids and versions begin at 1 here"));
+    }
     Ok(Copied { version, body, is_deleted })
 }

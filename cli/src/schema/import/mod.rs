@@ -6,6 +6,7 @@
 //! rehearsal has kept every version of the source with its id, also the soft-deleted ones.
 
 mod contents;
+mod differences;
 
 use std::path::PathBuf;
 
@@ -21,7 +22,7 @@ use crate::{failure::Failure, one_line, progress::ProgressLine};
 #[derive(Debug, Args)]
 #[command(
     after_help = "Run it again to copy what is new, for the last time when the producers have left the source.\n\
-                        This registry takes no other schemas meanwhile.\n\n\
+                        This registry takes no other schemas meanwhile, and after an interruption until the command is run again.\n\n\
                         Examples:\n  \
                         kauri schema import --from http://old-registry:8081 --dry-run\n  \
                         kauri schema import --from http://old-registry:8081\n  \
@@ -59,9 +60,13 @@ impl Import {
         let source = Registry::with(source.expect("it has an address")).retry_for(self.common.cluster.timeout());
         let here = self.common.registry()?;
         let mut line = ProgressLine::new();
-        let contents = Contents::read(&source, &mut line).await?;
+        let mut contents = Contents::read(&source, &mut line).await?;
+        contents.find_unlisted_ids(&source, &mut line).await?;
+        let own = Contents::read(&here, &mut line).await?;
+        let warnings = differences::warnings(&contents, &own);
+        warnings.iter().for_each(|warning| line.note(&format!("warning: {}", one_line(warning))));
 
-        let rehearsal = copy_in_memory(&here, &contents, &mut line).await?;
+        let rehearsal = copy_in_memory(&here, &own, &contents, &mut line).await?;
         let mut refusals = contents.write(&rehearsal, &mut line, "checked").await?;
         let unreadable = contents.unreadable_in(&rehearsal, &mut line).await;
         for schema in &unreadable {
@@ -80,7 +85,8 @@ impl Import {
         let versions = contents.versions();
         let subjects = contents.subjects().len();
         let json = json!({
-            "subjects": subjects, "versions": versions, "refused": refusals, "unreadable": unreadable, "imported": is_written,
+            "subjects": subjects, "versions": versions, "refused": refusals, "unreadable": unreadable,
+            "warnings": warnings, "imported": is_written,
         });
         let result = if is_written { "imported" } else { "would import" };
         let exception = if refusals.is_empty() { "" } else { ", except for what is named" };
@@ -93,9 +99,14 @@ impl Import {
 }
 
 /// A registry that takes or refuses the `incoming` contents as this one would.
-async fn copy_in_memory(here: &Registry, incoming: &Contents, line: &mut ProgressLine) -> Result<Registry, Error> {
+async fn copy_in_memory(
+    here: &Registry,
+    own: &Contents,
+    incoming: &Contents,
+    line: &mut ProgressLine,
+) -> Result<Registry, Error> {
     let copy = kauri_registry::in_memory();
-    Contents::read(here, line).await?.write(&copy, line, "loaded").await?;
+    own.write(&copy, line, "loaded").await?;
     // A subject's own mode outranks that of the import.
     for subject in incoming.subjects() {
         let path = format!("/mode/{}", path_segment(subject));
