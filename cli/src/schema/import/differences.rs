@@ -45,7 +45,7 @@ fn of_configs(source: &Contents, here: &Contents) -> Vec<String> {
         };
         match source.configs().get(path) {
             Some(Some(other)) if level(other) != own => {
-                warnings.push(format!("the level in {path} changes from {own} to {}", level(other)))
+                warnings.push(format!("the level in {path} changes from {own} to {}", level(other)));
             }
             Some(None) => warnings.push(format!("the level {own} in {path} stays, although the source has none")),
             Some(Some(_)) | None => {}

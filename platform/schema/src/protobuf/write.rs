@@ -43,7 +43,7 @@ fn to_message(descriptor: &MessageDescriptor, value: &Value) -> Result<DynamicMe
             message.transcode_from(&duration).map_err(brief)?;
         }
         (Some(WellKnown::FieldMask), Value::String(text)) => {
-            message.transcode_from(&parse_mask(text)).map_err(brief)?
+            message.transcode_from(&parse_mask(text)).map_err(brief)?;
         }
         (Some(WellKnown::Collection), Value::Struct(_) | Value::Array(_)) => set(&mut message, &field(1), value)?,
         (Some(WellKnown::Value), _) => {
