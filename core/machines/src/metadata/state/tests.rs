@@ -520,6 +520,7 @@ fn golden_image(level: FeatureLevel) {
     replica.apply(MetadataCommand::ReplaceNode(command)).unwrap();
     let mut image = Vec::new();
     replica.state.encode_image(&mut image);
+    let deleted_tiered_topics: &[u8] = if level >= FeatureLevel::SECOND { &[0; 4] } else { &[] };
     #[rustfmt::skip]
     let golden = [
         &[level.0][..], &[0, 0, 0, 0, 0, 0, 0, 6], &[1], &[0xc1; 16],
@@ -533,7 +534,7 @@ fn golden_image(level: FeatureLevel) {
         &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 5], &[0, 0, 0, 1], &[9; 16],
         &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 3], &[0, 0, 0, 1], &[1; 16],
         &[1], &[0, 0, 0, 0, 0, 0, 0, 6], &[0; 8], &[0, 0, 0], &[0], &[0],
-        &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 1],
+        &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 1], deleted_tiered_topics,
         &[0, 0, 0, 0, 0, 0, 0, 3], &[0, 0, 0, 0, 0, 0, 0, 7], &[0, 0, 0, 0, 0, 0, 0, 0], &[0, 0, 0, 0, 0, 0, 0, 21],
         &[0; 8],
     ]
