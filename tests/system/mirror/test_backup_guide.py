@@ -74,7 +74,7 @@ def deleted_topic(page, live, saved):
 def schedule(page, live):
     command = page.block("--every")
     # A page needs 64 runs, and nodes limit how often they pause for a cut.
-    command[-1] = "exec " + command[-1].replace("5m", "10ms").replace("7d", "500ms") + " --no-cut"
+    command[-1] = "exec " + command[-1].replace("--every 5m", "--every 10ms").replace("--keep 7d", "--keep 500ms") + " --no-cut"
     running, producer = Program(*command), Program("kauri", "produce", "payments", "--linger", "0")
 
     def has_page():
