@@ -117,7 +117,8 @@ impl Types {
                 .resolved_writer_schemata(ResolvedSchema::new(whole)?)
                 .build()
         });
-        let (binary, mut all) = (binary.map_err(names::explain)?, Vec::new());
+        let binary = binary.map_err(names::explain)?;
+        let mut all = Vec::new();
         add_type(binary.borrow_owner(), &json, &mut all, &mut BTreeMap::new());
         let root = all[0].fields()[used.len()].of_type;
         let is_only_name = matches!(binary.borrow_owner(), Schema::Record(it) if matches!(it.fields[used.len()].schema, Schema::Ref { .. }));
