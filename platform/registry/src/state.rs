@@ -107,7 +107,8 @@ impl State {
         Self { topic_id: Some(Uuid::default()), ..Self::default() }
     }
 
-    /// An empty state for another topic, or for none. Records may still have the ids of this one.
+    /// The empty state after the registry's topic was deleted or replaced. It keeps the highest schema id,
+    /// because existing records may still use the old ids.
     pub(crate) fn successor(&self, cluster_id: Str, topic_id: Option<Uuid>) -> Self {
         let highest_id = HighestId { id: self.highest_id.id, is_foreign: self.highest_id.id > 0 };
         Self { cluster_id, topic_id, highest_id, ..Self::default() }

@@ -12,7 +12,8 @@ use kauri_base::{
 
 use super::{MetadataImage, MetadataOutcome, MetadataState, Refusal, Topic, TopicConfigs};
 
-/// If more are deleted before the store has their tombstones, the objects of the oldest stay.
+/// How many deleted tiered topics the metadata remembers. A topic that leaves this list before its tombstones
+/// are written keeps its objects in the store.
 const DELETED_TOPICS_MAX: usize = 4096;
 
 record! {

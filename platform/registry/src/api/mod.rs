@@ -28,7 +28,7 @@ pub(crate) struct Request {
     path: Vec<String>,
     query: Vec<(String, String)>,
     body: Body,
-    /// Old clients fail on a response to a registration that has more than the id.
+    /// Whether the client ignores unknown JSON fields. Old ones fail if a registration returns more than the id.
     accepts_new_members: bool,
 }
 

@@ -136,7 +136,7 @@ fn to_list(kind: &Kind, value: &Value) -> Result<Proto, String> {
     items.iter().map(|item| to_proto(kind, item)).collect::<Result<_, _>>().map(Proto::List)
 }
 
-/// Protobuf's JSON may have any number as a string, and has the keys of maps so.
+/// Accepts numbers in strings: Protobuf's JSON allows that for any number, and requires it for map keys.
 fn to_proto(kind: &Kind, value: &Value) -> Result<Proto, String> {
     let unquoted = || value.as_str().map(|text| Value::Decimal(text.to_owned()));
     let converted = match (kind, value) {

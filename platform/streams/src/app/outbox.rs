@@ -35,7 +35,7 @@ pub(super) struct Outbox {
     held: Vec<Output>,
     held_bytes: usize,
     calls: FuturesUnordered<BoxFuture<'static, Result<Ended>>>,
-    /// The error of each unfinished call in case it hangs, by the index of its output.
+    /// For each running call, the error to report if it never returns. The key is the index of its output.
     unfinished: BTreeMap<usize, Error>,
     calls_begun: usize,
     /// As many calls have run at once as may.

@@ -122,7 +122,7 @@ pub(crate) struct InputCommit {
 struct InputPartition {
     /// An index into [`Subtopology::inputs`].
     index: usize,
-    /// The number of lanes that the inputs before it had at the start.
+    /// The index of this input's first lane among all lanes of the task, when the task started.
     first_lane: usize,
     reader: Reader,
     /// `None` if no state depends on the partitions of its keys.

@@ -1,4 +1,4 @@
-//! What survives the loss of objects or of disks, among random transactions.
+//! Writes random transactions, loses objects or disks, and checks which records can still be read.
 
 use std::{collections::BTreeSet, ops::Range};
 
